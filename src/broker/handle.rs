@@ -22,6 +22,7 @@ use super::deliveries::Deliveries;
 use super::reads::{Changed, ChangedQuery, Fetch, Fetched, Read, ReadReply, TimeFound, TimeQuery};
 use super::status::{Phase, Status};
 use super::survey::{Survey, SurveyQuery};
+use super::task::{AnyTask, Call, Task, enqueue};
 use super::traces::{NamesPage, NamesWork, NewTrace, TracePage, TraceQuery};
 use crate::io::{IdSource, Waker};
 use crate::types::{IdHash, LeaseId, LogId, PartitionId};
@@ -137,24 +138,40 @@ impl Handle {
     /// # Errors
     /// It was not queued: the broker is not ready, stops, failed, or too many wait.
     pub fn send(&self, request: Request) -> Result<(), BrokerError> {
-        match self.inner.status.phase() {
-            Phase::Recovering => return Err(BrokerError::Starting("recovering".to_owned())),
-            Phase::Poisoned => {
-                return Err(BrokerError::OutcomeUnknown(self.inner.status.cause().unwrap_or_default()));
-            }
-            // What undoes a claim is taken as long as anybody is there to take it.
-            Phase::Stopping if !matches!(request.command, Command::Gone(_) | Command::Return { .. }) => {
-                return Err(BrokerError::Stopping);
-            }
-            Phase::Stopping | Phase::Ready | Phase::Full | Phase::Stalled => {}
-        }
+        // What undoes a claim is taken as long as anybody is there to take it.
+        self.check_phase(matches!(request.command, Command::Gone(_) | Command::Return { .. }))?;
         let work = request.command.work();
-        self.inner.requests.try_send(request).map_err(|error| match error {
-            mpsc::error::TrySendError::Full(_) => BrokerError::Overloaded { retry_seconds: 1 },
-            mpsc::error::TrySendError::Closed(_) => BrokerError::Stopping,
-        })?;
+        enqueue(&self.inner.requests, request)?;
         self.inner.waker.nudge(work);
         Ok(())
+    }
+
+    fn check_phase(&self, allowed_while_stopping: bool) -> Result<(), BrokerError> {
+        match self.inner.status.phase() {
+            Phase::Recovering => Err(BrokerError::Starting("recovering".to_owned())),
+            Phase::Poisoned => {
+                Err(BrokerError::OutcomeUnknown(self.inner.status.cause().unwrap_or_default()))
+            }
+            Phase::Stopping if !allowed_while_stopping => Err(BrokerError::Stopping),
+            Phase::Stopping | Phase::Ready | Phase::Full | Phase::Stalled => Ok(()),
+        }
+    }
+
+    /// The error for a request that the storage thread dropped because it failed or stopped.
+    fn dropped(&self) -> BrokerError {
+        self.inner.status.cause().map_or(BrokerError::Stopping, BrokerError::OutcomeUnknown)
+    }
+
+    /// Runs a task on the storage thread. Its changes are durable when this returns.
+    pub(crate) async fn run<T: Task>(&self, task: T) -> Result<T::Output, BrokerError>
+    where
+        AnyTask: From<Call<T>>,
+    {
+        self.check_phase(false)?;
+        let (sender, receiver) = oneshot::channel();
+        self.inner.status.tasks.send(Call::new(task, sender).into())?;
+        self.inner.waker.nudge(u32::MAX);
+        receiver.await.unwrap_or_else(|_| Err(self.dropped()))
     }
 
     async fn call(&self, command: Command) -> Result<Reply, BrokerError> {
@@ -167,11 +184,7 @@ impl Handle {
         match receiver.await {
             Ok(Answer { reply: Reply::Failed(error), .. }) => Err(error),
             Ok(answer) => Ok(answer),
-            // The storage thread dropped the request: it died or stopped before it could answer.
-            Err(_) => Err(match self.inner.status.cause() {
-                Some(cause) => BrokerError::OutcomeUnknown(cause),
-                None => BrokerError::Stopping,
-            }),
+            Err(_) => Err(self.dropped()),
         }
     }
 

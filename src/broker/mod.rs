@@ -45,6 +45,7 @@ pub mod status;
 pub mod storage;
 mod subscriptions;
 pub mod survey;
+pub(crate) mod task;
 pub mod traces;
 pub mod transaction;
 

@@ -5,6 +5,7 @@
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use super::task::TaskQueue;
 use crate::meters::Meters;
 
 /// Where the daemon is in its life.
@@ -49,6 +50,7 @@ pub struct Status {
     cause: Mutex<Option<String>>,
     backend: Mutex<&'static str>,
     meters: Arc<Meters>,
+    pub(super) tasks: TaskQueue,
 }
 
 impl Status {

@@ -16,6 +16,7 @@ use super::slack::Looks;
 use super::space::Space;
 use super::state::State;
 use super::status::{Phase, Status};
+use super::task::{AnyTask, Completion};
 use crate::engine::commit::Engine;
 use crate::engine::machine::Machine;
 use crate::index::Lookup;
@@ -58,10 +59,25 @@ pub enum Ended {
 /// Lookups that are asked for at once; who needs more asks again.
 const LOOKUPS_MAX: usize = 4096;
 
+/// What a job executes.
+enum Action {
+    Command(Work),
+    Task(AnyTask),
+}
+
+impl Action {
+    fn only_looks(&self) -> bool {
+        match self {
+            Action::Command(work) => work.only_looks(),
+            Action::Task(task) => task.is_read_only(),
+        }
+    }
+}
+
 /// A command on its way.
 struct Job {
     caller: Caller,
-    work: Work,
+    work: Action,
     /// Runs that were loaded for this work so far; forgotten when it is done.
     loaded: Vec<(PartitionId, Offset)>,
     /// Bytes of those runs.
@@ -73,7 +89,7 @@ struct Job {
 }
 
 impl Job {
-    fn new(caller: Caller, work: Work) -> Job {
+    fn new(caller: Caller, work: Action) -> Job {
         Job { caller, work, loaded: Vec::new(), bytes: 0, finds: Vec::new(), asked: Vec::new() }
     }
 
@@ -89,6 +105,11 @@ pub struct Storage<R: Ring> {
     pub(super) space: Space,
     pub(super) looks: Looks,
     requests: mpsc::Receiver<Request>,
+    tasks: mpsc::Receiver<AnyTask>,
+    /// Whether the last job came from `tasks`.
+    took_task: bool,
+    /// Results of tasks, ordered by the commit that they wait for.
+    completions: VecDeque<(Seq, Completion)>,
     answers: mpsc::UnboundedSender<Answers>,
     status: Arc<Status>,
     /// Answers in the order of the seq they wait for.
@@ -128,6 +149,9 @@ impl<R: Ring> Storage<R> {
             core,
             space: Space::default(),
             looks: Looks::default(),
+            tasks: status.tasks.open(requests.max_capacity()),
+            took_task: false,
+            completions: VecDeque::new(),
             requests,
             answers,
             status,
@@ -186,7 +210,7 @@ impl<R: Ring> Storage<R> {
         }
         for _ in 0..RESUMED_PER_STEP {
             let Some((caller, work)) = self.core.resumed.pop_front() else { break };
-            self.carry_on(Job::new(caller, work));
+            self.carry_on(Job::new(caller, Action::Command(work)));
         }
         if !stopping {
             self.core.sweep();
@@ -216,6 +240,7 @@ impl<R: Ring> Storage<R> {
 
     fn is_done(&self) -> bool {
         self.waiting.is_empty()
+            && self.completions.is_empty()
             && self.blocked.is_empty()
             && self.yielded.is_empty()
             && self.core.resumed.is_empty()
@@ -265,18 +290,28 @@ impl<R: Ring> Storage<R> {
     fn take_commands(&mut self) -> bool {
         for _ in 0..COMMANDS_PER_STEP {
             if !self.blocked.is_empty() || !self.core.journal.takes_more() {
-                return self.requests.is_empty();
+                break;
             }
-            let Ok(request) = self.requests.try_recv() else { return true };
+            // The two queues take turns, so that neither starves the other.
+            let is_tasks_turn = !self.took_task || self.requests.is_empty();
+            let task = if is_tasks_turn { self.tasks.try_recv().ok() } else { None };
+            self.took_task = task.is_some();
+            let (work, reply) = match task {
+                Some(task) => (Action::Task(task), None),
+                None => {
+                    let Ok(request) = self.requests.try_recv() else { break };
+                    (Action::Command(Work::new(request.command)), request.reply)
+                }
+            };
             self.next_id += 1;
             self.looks.note(self.core.now);
             let caller = Caller(self.next_id);
-            if let Some(slot) = request.reply {
+            if let Some(slot) = reply {
                 self.slots.insert(caller, slot);
             }
-            self.carry_on(Job::new(caller, Work::new(request.command)));
+            self.carry_on(Job::new(caller, work));
         }
-        self.requests.is_empty()
+        self.requests.is_empty() && self.tasks.is_empty()
     }
 
     /// Goes on with work that waited for room.
@@ -291,18 +326,31 @@ impl<R: Ring> Storage<R> {
     }
 
     fn carry_on(&mut self, mut job: Job) {
-        if job.work.only_looks() && self.slots.get(&job.caller).is_none_or(ReplySlot::is_closed) {
+        let step = match &mut job.work {
             // Nobody waits for what it would find.
-            self.forget(&job);
-            self.slots.remove(&job.caller);
-            return;
-        }
-        match self.core.execute(job.caller, &mut job.work) {
+            Action::Command(work)
+                if work.only_looks() && self.slots.get(&job.caller).is_none_or(ReplySlot::is_closed) =>
+            {
+                Step::Silent
+            }
+            Action::Command(work) => self.core.execute(job.caller, work),
+            Action::Task(task) => match task.step(&mut self.core) {
+                Ok(completion) => {
+                    self.completions.extend(completion.map(|done| (self.core.journal.staged(), done)));
+                    Step::Silent
+                }
+                Err(block) => Step::Blocked(block),
+            },
+        };
+        match step {
             Step::Done(reply) => {
                 self.forget(&job);
                 self.answer(job.caller, reply);
-                if job.work.is_light() && self.batch.spent.len() < SPENT_MAX {
-                    self.batch.spent.push(job.work);
+                if let Action::Command(work) = job.work
+                    && work.is_light()
+                    && self.batch.spent.len() < SPENT_MAX
+                {
+                    self.batch.spent.push(work);
                 }
             }
             Step::Silent => {
@@ -406,7 +454,13 @@ impl<R: Ring> Storage<R> {
                 Some(_) if job.dropped_since(&self.core.state) => self.carry_on(job),
                 Some(error) => {
                     self.forget(&job);
-                    self.answer(job.caller, Reply::Failed(BrokerError::IndexUnreadable(error)));
+                    let error = BrokerError::IndexUnreadable(error);
+                    match job.work {
+                        Action::Command(_) => self.answer(job.caller, Reply::Failed(error)),
+                        Action::Task(mut task) => {
+                            self.completions.push_back((self.core.journal.staged(), task.fail(error)));
+                        }
+                    }
                 }
             }
         }
@@ -484,6 +538,8 @@ impl<R: Ring> Storage<R> {
     /// Moves the answers that the watermark covers into the batch.
     fn publish(&mut self) {
         let watermark = self.core.journal.watermark();
+        let durable = self.completions.partition_point(|(seq, _)| *seq <= watermark);
+        self.completions.drain(..durable).for_each(|(_, complete)| complete());
         while self.waiting.front().is_some_and(|(seq, ..)| *seq <= watermark) {
             if let Some((_, caller, reply)) = self.waiting.pop_front()
                 && let Some(slot) = self.slots.remove(&caller)
@@ -503,6 +559,13 @@ impl<R: Ring> Storage<R> {
     fn fail_all(&mut self, cause: &str) {
         self.status.poison(cause);
         self.publish();
+        // The caller of a dropped task reads the cause from the status.
+        self.tasks.close();
+        while self.tasks.try_recv().is_ok() {}
+        self.completions.clear();
+        self.blocked.clear();
+        self.yielded.clear();
+        self.loading.clear();
         let error = BrokerError::OutcomeUnknown(cause.to_owned());
         let mut slots: Vec<(Caller, ReplySlot)> = self.slots.drain().collect();
         slots.sort_unstable_by_key(|(caller, _)| *caller); // in the order of arrival, as every other answer
