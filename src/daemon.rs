@@ -23,7 +23,7 @@ use tracing::{error, info, warn};
 use crate::broker::handle::{Answers, Handle, dispatch};
 use crate::broker::status::{Phase, Status};
 use crate::broker::storage::Ended;
-use crate::config::Config;
+use crate::config::{Config, Settings};
 use crate::http::{App, server};
 use crate::io::{keep_large_blocks_apart, trim_heap};
 
@@ -79,8 +79,16 @@ pub fn run<S>(config: Config, start: S) -> ExitCode
 where
     S: FnOnce(&Config, Arc<Status>) -> Result<Running, StartFailure> + Send + 'static,
 {
+    run_with(config.into(), start)
+}
+
+/// Like [`run`], with the settings that `Config` does not hold.
+pub fn run_with<S>(settings: Settings, start: S) -> ExitCode
+where
+    S: FnOnce(&Config, Arc<Status>) -> Result<Running, StartFailure> + Send + 'static,
+{
     keep_large_blocks_apart();
-    let mut runtime = match config.http.workers as usize {
+    let mut runtime = match settings.config.http.workers as usize {
         // One thread needs no queue that others take work from.
         1 => tokio::runtime::Builder::new_current_thread(),
         workers => {
@@ -93,7 +101,7 @@ where
     let ended = match runtime {
         Err(error) => Err(DaemonError::Runtime(error)),
         Ok(runtime) => {
-            let ended = runtime.block_on(live(config, start));
+            let ended = runtime.block_on(live(settings, start));
             // Whatever still runs was given its time.
             runtime.shutdown_background();
             ended
@@ -115,18 +123,19 @@ where
     }
 }
 
-async fn live<S>(config: Config, start: S) -> Result<Ended, DaemonError>
+async fn live<S>(settings: Settings, start: S) -> Result<Ended, DaemonError>
 where
     S: FnOnce(&Config, Arc<Status>) -> Result<Running, StartFailure> + Send + 'static,
 {
+    let config = settings.config.clone();
     let mut signals = Signals::new().map_err(DaemonError::Signals)?;
     let listener = listen(SocketAddr::new(config.bind, config.port))?;
-    info!(configuration = config.one_line(), "effective configuration");
+    info!(configuration = settings.one_line(), "effective configuration");
     if let Ok(address) = listener.local_addr() {
         info!(%address, version = env!("CARGO_PKG_VERSION"), "listening");
     }
     let status = Arc::new(Status::default());
-    let app = App::new(config.clone(), Arc::clone(&status));
+    let app = App::with_settings(settings, Arc::clone(&status));
     let (stop_http, http_stops) = oneshot::channel::<()>();
     let mut serving = tokio::spawn(server::serve(listener, Arc::clone(&app), async move {
         let _ = http_stops.await;

@@ -3,17 +3,19 @@
 use std::io::Write as _;
 use std::process::ExitCode;
 
-use comb::config::{ConfigError, load};
-use comb::daemon::run;
+use comb::config::{ConfigError, Startup};
+use comb::daemon::run_with;
 use comb::telemetry;
-use comb::wiring::{fit_connections, fit_memory, start_storage};
+use comb::wiring::{broker_options, fit_connections, fit_memory, start_storage_with};
 
 /// The configuration is wrong.
 const EXIT_CONFIGURATION: u8 = 2;
 
 fn main() -> ExitCode {
-    let invocation = match load(std::env::args_os(), std::env::vars_os()) {
-        Ok(invocation) => invocation,
+    let loaded = Startup::load(std::env::args_os(), std::env::vars_os())
+        .and_then(|startup| Ok((broker_options(&startup.settings)?, startup)));
+    let (options, Startup { mut settings, print, without_effect, warnings, .. }) = match loaded {
+        Ok(loaded) => loaded,
         Err(ConfigError::Usage(usage)) => {
             // Help and version go to standard output, errors to standard error.
             let _ = usage.print();
@@ -24,16 +26,23 @@ fn main() -> ExitCode {
             return ExitCode::from(EXIT_CONFIGURATION);
         }
     };
-    if invocation.print {
-        let printed = std::io::stdout().write_all(invocation.config.to_toml().as_bytes());
+    if print {
+        for warning in warnings {
+            let _ = writeln!(std::io::stderr(), "combd: warning: {warning}");
+        }
+        let printed = std::io::stdout().write_all(settings.to_toml().as_bytes());
         return if printed.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }
-    let _log = telemetry::init(&invocation.config);
-    for variable in invocation.without_effect {
+    let _log = telemetry::init(&settings.config);
+    for warning in warnings {
+        tracing::warn!("{warning}");
+    }
+    for variable in without_effect {
         tracing::warn!(
             variable,
             "this variable protects nothing here: combd has no TLS, encryption or tenants"
         );
     }
-    run(fit_connections(fit_memory(invocation.config)), start_storage)
+    settings.config = fit_connections(fit_memory(settings.config));
+    run_with(settings, |config, status| start_storage_with(config, options, status))
 }

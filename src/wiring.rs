@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use crate::broker::browse::PageLimits;
 use crate::broker::core::CoreSettings;
-use crate::broker::start::{BrokerSettings, start};
+use crate::broker::start::{BrokerOptions, BrokerSettings, start_with};
 use crate::broker::status::{Phase, Status};
-use crate::config::{self, Config};
+use crate::config::{self, Config, ConfigError, Settings};
 use crate::daemon::{Running, StartFailure};
-use crate::engine::EngineSettings;
+use crate::engine::{EngineOptions, EngineSettings, IndexReads};
 use crate::io::Backend;
 
 /// The broker's settings.
@@ -58,6 +58,23 @@ pub fn broker_settings(config: &Config) -> BrokerSettings {
     }
 }
 
+/// The broker's options.
+///
+/// # Errors
+/// A setting is invalid in a way that only the layers above `config` can detect.
+pub fn broker_options(settings: &Settings) -> Result<BrokerOptions, ConfigError> {
+    Ok(BrokerOptions {
+        engine: EngineOptions {
+            index_reads: if settings.maps_index_files() {
+                IndexReads::Mapped
+            } else {
+                IndexReads::Positional
+            },
+            recovery_window_seconds: settings.recovery_window_seconds(),
+        },
+    })
+}
+
 /// Takes less memory where there is little of it, so that a small container does not end the daemon at the first burst.
 #[must_use]
 pub fn fit_memory(mut config: Config) -> Config {
@@ -99,8 +116,20 @@ pub fn fit_connections(mut config: Config) -> Config {
 /// # Errors
 /// The data directory cannot be used; the text says which file and why.
 pub fn start_storage(config: &Config, status: Arc<Status>) -> Result<Running, StartFailure> {
-    let running =
-        start(broker_settings(config), Arc::clone(&status)).map_err(|error| StartFailure(Box::new(error)))?;
+    start_storage_with(config, BrokerOptions::default(), status)
+}
+
+/// Like [`start_storage`], with options.
+///
+/// # Errors
+/// See [`start_storage`].
+pub fn start_storage_with(
+    config: &Config,
+    options: BrokerOptions,
+    status: Arc<Status>,
+) -> Result<Running, StartFailure> {
+    let running = start_with(broker_settings(config), options, Arc::clone(&status))
+        .map_err(|error| StartFailure(Box::new(error)))?;
     let nudge = running.nudge();
     let (handle, answers, join) = running.split();
     let stop = move || {
@@ -108,4 +137,15 @@ pub fn start_storage(config: &Config, status: Arc<Status>) -> Result<Running, St
         nudge();
     };
     Ok(Running { handle, answers, stop: Box::new(stop), join: Box::new(join) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn default_engine_options_match_the_default_settings() {
+        let options = broker_options(&Config::defaults().into()).expect("the defaults are valid");
+        assert_eq!(options.engine, EngineOptions::default());
+    }
 }

@@ -18,7 +18,7 @@ use crate::engine::lookup::{Ask, LookedUp, LookupWorker, Lookups};
 use crate::engine::maintenance::{Job, Maintenance, Outcome};
 use crate::engine::recovery::{RecoveryError, recover};
 use crate::engine::removal::Removal;
-use crate::engine::{EngineSettings, Layout};
+use crate::engine::{EngineOptions, EngineSettings, Layout};
 use crate::io::{self as seam, Backend, Clock, Fs, IdSource, LockGuard, OsFs, Ring, SyncMode, Waker};
 use crate::types::LogId;
 
@@ -40,6 +40,14 @@ pub struct BrokerSettings {
     pub core: CoreSettings,
     /// Sizes of the engine.
     pub engine: EngineSettings,
+}
+
+/// Optional behaviour of the broker. Start from `default()`, which matches the daemon's defaults, and assign fields.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct BrokerOptions {
+    /// Options of the engine.
+    pub engine: EngineOptions,
 }
 
 /// Why the broker did not start.
@@ -90,13 +98,25 @@ impl Running {
 /// # Errors
 /// The data directory cannot be used; nothing in it was changed unless the error says so.
 pub fn start(settings: BrokerSettings, status: Arc<Status>) -> Result<Running, StartError> {
+    start_with(settings, BrokerOptions::default(), status)
+}
+
+/// Like [`start`], with options.
+///
+/// # Errors
+/// See [`start`].
+pub fn start_with(
+    settings: BrokerSettings,
+    options: BrokerOptions,
+    status: Arc<Status>,
+) -> Result<Running, StartError> {
     let clock = Clock::system();
     let ids = IdSource::system(clock.clone());
     let remembered = settings.remembered_messages;
     let (requests, receiver) = mpsc::channel(settings.queue_commands);
     let (answers, answers_receiver) = mpsc::unbounded_channel();
     let (ready, is_ready) = std_mpsc::sync_channel(1);
-    let parts = Start { settings, status: Arc::clone(&status), clock, ids: ids.clone(), ready };
+    let parts = Start { settings, options, status: Arc::clone(&status), clock, ids: ids.clone(), ready };
     let thread = seam::spawn("storage", move || parts.run(receiver, answers))?;
     match is_ready.recv() {
         Ok((waker, log)) => {
@@ -154,6 +174,22 @@ pub fn assemble<F: Fs, R: Ring<File = F::File>>(
     answers: mpsc::UnboundedSender<Answers>,
     status: Arc<Status>,
 ) -> Result<Assembled<F, R>, StartError> {
+    assemble_with(seams, settings, &BrokerOptions::default(), requests, answers, status)
+}
+
+/// Like [`assemble`], with options.
+///
+/// # Errors
+/// The data directory cannot be used.
+pub fn assemble_with<F: Fs, R: Ring<File = F::File>>(
+    seams: Seams<F, R>,
+    settings: &BrokerSettings,
+    options: &BrokerOptions,
+    requests: mpsc::Receiver<Request>,
+    answers: mpsc::UnboundedSender<Answers>,
+    status: Arc<Status>,
+) -> Result<Assembled<F, R>, StartError> {
+    tracing::debug!(?options, "opening storage");
     let Seams { fs, ring, clock, ids } = seams;
     let layout = Layout::new(&settings.data);
     let began_us = clock.boot_us();
@@ -215,6 +251,7 @@ pub fn assemble<F: Fs, R: Ring<File = F::File>>(
 
 struct Start {
     settings: BrokerSettings,
+    options: BrokerOptions,
     status: Arc<Status>,
     clock: Clock,
     ids: IdSource,
@@ -227,7 +264,7 @@ impl Start {
         requests: mpsc::Receiver<Request>,
         answers: mpsc::UnboundedSender<Answers>,
     ) -> Result<Ended, StartError> {
-        let Start { settings, status, clock, ids, ready } = self;
+        let Start { settings, options, status, clock, ids, ready } = self;
         let root = &settings.data;
         seam::create_data_dir(root)?;
         let _lock = LockGuard::acquire(root)?;
@@ -243,7 +280,7 @@ impl Start {
         let (waker, maintenance_waker, lookups_waker) = (ring.waker(), ring.waker(), ring.waker());
         let seams = Seams { fs, ring, clock, ids };
         let Assembled { storage, maintenance, jobs, outcomes, lookups, asks, looked_up, log } =
-            assemble(seams, &settings, requests, answers, status)?;
+            assemble_with(seams, &settings, &options, requests, answers, status)?;
         let maintenance = seam::spawn("maintenance", move || {
             maintenance.run(&jobs, &outcomes, &maintenance_waker);
         })?;

@@ -10,12 +10,13 @@
 //!
 //! Must not: open anything but the configuration file, nor act on a setting.
 
+mod effective;
 mod memory;
+pub mod parse;
 mod raw;
 mod settings;
 
 use std::ffi::OsString;
-use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -23,7 +24,8 @@ use std::time::Duration;
 use thiserror::Error;
 use tracing::level_filters::LevelFilter;
 
-use self::raw::{Raw, Values};
+pub use self::effective::{Settings, Startup};
+use self::raw::Values;
 
 /// What is wrong with the configuration. The process ends with status 2.
 #[derive(Debug, Error)]
@@ -295,6 +297,7 @@ pub struct Invocation {
 }
 
 /// Reads the configuration of a process with these arguments (the program's name first) and this environment.
+/// Settings that `Config` does not hold must have their defaults; [`Startup::load`] accepts all of them.
 ///
 /// # Errors
 /// What is wrong, where, and what would be right. `ConfigError::Usage` also carries `--help` and `--version`.
@@ -302,8 +305,8 @@ pub fn load(
     arguments: impl Iterator<Item = OsString>,
     environment: impl Iterator<Item = (OsString, OsString)>,
 ) -> Result<Invocation, ConfigError> {
-    let Raw { values, print, without_effect } = raw::read(arguments, environment)?;
-    Ok(Invocation { config: Config::resolve(&values)?, print, without_effect })
+    let Startup { settings, print, without_effect, .. } = Startup::load(arguments, environment)?;
+    Ok(Invocation { config: settings.into_config()?, print, without_effect })
 }
 
 impl Config {
@@ -443,34 +446,24 @@ impl Config {
     /// The effective configuration as TOML; `load` reads it back to the same.
     #[must_use]
     pub fn to_toml(&self) -> String {
-        let mut text = String::new();
-        let mut table = "";
-        for setting in settings::SETTINGS {
-            let (inside, key) = setting.key.split_once('.').unwrap_or(("", setting.key));
-            if inside != table {
-                table = inside;
-                let _ = write!(text, "\n[{table}]\n");
-            }
-            let _ = writeln!(text, "{key} = {}", self.shown(setting.key));
-        }
-        text
+        effective::to_toml(self.pairs())
     }
 
     /// The effective configuration as `key=value` pairs in one line, for the log.
     #[must_use]
     pub fn one_line(&self) -> String {
-        let pairs: Vec<String> = settings::SETTINGS
-            .iter()
-            .map(|setting| format!("{}={}", setting.key, self.shown(setting.key)))
-            .collect();
-        pairs.join(" ")
+        effective::one_line(self.pairs())
     }
 
-    /// One setting as a TOML value.
-    fn shown(&self, key: &str) -> String {
+    fn pairs(&self) -> impl Iterator<Item = (&'static str, String)> {
+        settings::SETTINGS.iter().filter_map(|setting| Some((setting.key, self.shown(setting.key)?)))
+    }
+
+    /// One setting as a TOML value, if `Config` holds it.
+    fn shown(&self, key: &str) -> Option<String> {
         let quoted = |text: &str| toml::Value::String(text.to_owned()).to_string();
         let (limits, log) = (&self.limits, &self.log);
-        match key {
+        Some(match key {
             "data" => quoted(&self.data.to_string_lossy()),
             "port" => self.port.to_string(),
             "bind" => quoted(&self.bind.to_string()),
@@ -535,8 +528,8 @@ impl Config {
             "metrics.queues" => self.metrics.queues.to_string(),
             "metrics.slow_ms" => self.metrics.slow_ms.to_string(),
             "http.workers" => self.http.workers.to_string(),
-            other => unreachable!("setting {other} is in the table but not printed"),
-        }
+            _ => return None,
+        })
     }
 }
 

@@ -7,20 +7,45 @@ use std::path::Path;
 use clap::{Arg, ArgAction, Command};
 
 use super::ConfigError;
+use super::parse::boolean;
 use super::settings::{Kind, SETTINGS, Setting};
 
 /// A value with the type of its setting.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub(super) enum Value {
     Number(u64),
     Flag(bool),
     Text(String),
+    Table(toml::Table),
 }
 
 /// The value of every setting, by key.
+#[derive(Clone, Debug)]
 pub(super) struct Values(HashMap<&'static str, Value>);
 
 impl Values {
+    pub(super) fn defaults() -> Values {
+        Values(SETTINGS.iter().map(|setting| (setting.key, default(setting))).collect())
+    }
+
+    /// One setting as a TOML value.
+    pub(super) fn shown(&self, key: &str) -> String {
+        match self.0.get(key) {
+            Some(Value::Number(number)) => number.to_string(),
+            Some(Value::Flag(flag)) => flag.to_string(),
+            Some(Value::Text(text)) => toml::Value::from(text.as_str()).to_string(),
+            Some(Value::Table(table)) => toml::Value::Table(table.clone()).to_string(),
+            None => unreachable!("setting {key} is not in the table"),
+        }
+    }
+
+    pub(super) fn json(&self, key: &str) -> serde_json::Value {
+        match self.0.get(key) {
+            Some(Value::Table(table)) => serde_json::json!(table),
+            other => unreachable!("setting {key} is a table, not {other:?}"),
+        }
+    }
+
     pub(super) fn number(&self, key: &str) -> u64 {
         match self.0.get(key) {
             Some(Value::Number(number)) => *number,
@@ -57,6 +82,7 @@ pub(super) struct Raw {
     pub(super) values: Values,
     pub(super) print: bool,
     pub(super) without_effect: Vec<&'static str>,
+    pub(super) warnings: Vec<String>,
 }
 
 /// The command line's grammar, from the table.
@@ -85,6 +111,7 @@ fn grammar() -> Command {
             Kind::Number { .. } => arg.value_name("N"),
             Kind::Word(_) => arg.value_name("WORD"),
             Kind::Text(_) => arg.value_name("TEXT"),
+            Kind::Table => arg.value_name("JSON"),
         });
     }
     command
@@ -93,7 +120,7 @@ fn grammar() -> Command {
 fn help(setting: &Setting) -> String {
     match setting.kind {
         Kind::Number { min, max, default } => format!("{} [{min}..={max}, default {default}]", setting.help),
-        Kind::Flag => setting.help.to_owned(),
+        Kind::Flag | Kind::Table => setting.help.to_owned(),
         Kind::Word(words) => format!("{} [{}]", setting.help, words.join(", ")),
         Kind::Text(default) => format!("{} [default {default}]", setting.help),
     }
@@ -126,7 +153,12 @@ pub(super) fn read(
         };
         values.insert(setting.key, value);
     }
-    Ok(Raw { values: Values(values), print: matches.get_flag("print-config"), without_effect })
+    Ok(Raw {
+        values: Values(values),
+        print: matches.get_flag("print-config"),
+        without_effect,
+        warnings: Vec::new(),
+    })
 }
 
 /// Our variables that say something, and the names of those that would protect another broker. One of ours that nobody knows is
@@ -137,7 +169,7 @@ fn variables(
     let (mut ours, mut without_effect) = (HashMap::new(), Vec::new());
     for (name, value) in environment {
         let name = name.to_string_lossy().into_owned();
-        let is_on = !value.is_empty() && value.to_str().and_then(truth) != Some(false);
+        let is_on = !value.is_empty() && value.to_str().and_then(boolean) != Some(false);
         if name == "JWT_ENABLED" && is_on {
             return Err(ConfigError::NoAuthentication { name });
         }
@@ -205,6 +237,7 @@ fn from_toml(setting: &Setting, value: toml::Value, path: &Path) -> Result<Value
     let name = format!("{} in {}", setting.key, path.display());
     match (setting.kind, value) {
         (Kind::Number { .. }, toml::Value::Integer(number)) => parse(setting, &number.to_string(), &name),
+        (Kind::Table, toml::Value::Table(table)) => Ok(Value::Table(table)),
         (Kind::Flag, toml::Value::Boolean(flag)) => Ok(Value::Flag(flag)),
         (Kind::Word(_) | Kind::Text(_), toml::Value::String(text)) => parse(setting, &text, &name),
         (kind, other) => {
@@ -216,7 +249,7 @@ fn from_toml(setting: &Setting, value: toml::Value, path: &Path) -> Result<Value
 /// What a TOML value may be: the type matters there.
 fn typed(kind: Kind) -> String {
     match kind {
-        Kind::Number { .. } => kind.allowed(),
+        Kind::Number { .. } | Kind::Table => kind.allowed(),
         Kind::Flag => "true or false".to_owned(),
         Kind::Word(_) | Kind::Text(_) => format!("a string: {}", kind.allowed()),
     }
@@ -226,16 +259,9 @@ fn default(setting: &Setting) -> Value {
     match setting.kind {
         Kind::Number { default, .. } => Value::Number(default),
         Kind::Flag => Value::Flag(false),
+        Kind::Table => Value::Table(toml::Table::new()),
         Kind::Word(words) => Value::Text(words.first().copied().unwrap_or_default().to_owned()),
         Kind::Text(default) => Value::Text(default.to_owned()),
-    }
-}
-
-fn truth(text: &str) -> Option<bool> {
-    match text.trim().to_ascii_lowercase().as_str() {
-        "true" | "1" | "yes" | "on" => Some(true),
-        "false" | "0" | "no" | "off" => Some(false),
-        _ => None,
     }
 }
 
@@ -246,7 +272,8 @@ fn parse(setting: &Setting, text: &str, name: &str) -> Result<Value, ConfigError
             .ok()
             .filter(|number| (min..=max).contains(number) && !text.starts_with('+'))
             .map(Value::Number),
-        Kind::Flag => truth(text).map(Value::Flag),
+        Kind::Flag => boolean(text).map(Value::Flag),
+        Kind::Table => serde_json::from_str(text).ok().map(Value::Table),
         Kind::Word(words) => words.contains(&text).then(|| Value::Text(text.to_owned())),
         Kind::Text(_) => (!text.is_empty()).then(|| Value::Text(text.to_owned())),
     };

@@ -20,6 +20,8 @@ pub(super) enum Kind {
     Word(&'static [&'static str]),
     /// Any text that is not empty, and its default.
     Text(&'static str),
+    /// A table, empty by default. A flag or variable gives it as a JSON object.
+    Table,
 }
 
 impl Kind {
@@ -30,6 +32,7 @@ impl Kind {
             Kind::Flag => "true, false, 1, 0, yes, no, on or off".to_owned(),
             Kind::Word(words) => format!("one of {}", words.join(", ")),
             Kind::Text(_) => "text that is not empty".to_owned(),
+            Kind::Table => "a TOML table or a JSON object without null values".to_owned(),
         }
     }
 }
@@ -76,6 +79,11 @@ pub(super) const SETTINGS: &[Setting] = &[
         key: "io.backend",
         kind: Kind::Word(&["auto", "uring", "threads"]),
         help: "How files are written; auto takes io_uring where the kernel allows it",
+    },
+    Setting {
+        key: "io.index_reads",
+        kind: Kind::Word(&["mapped", "positional"]),
+        help: "How sealed index files are read",
     },
     number("limits.body_bytes", KIB, GIB, 64 * MIB, "Longest request body"),
     number("limits.inflate_bytes", KIB, GIB, 64 * MIB, "Most that a compressed body inflates to"),
@@ -194,6 +202,18 @@ pub(super) const SETTINGS: &[Setting] = &[
     number("log.checkpoint_message_bytes", MIB, 64 * GIB, 256 * MIB, "Message bytes between two checkpoints"),
     number("log.retention_sweep_ms", 10, 86_400_000, 60_000, "Time between two looks for expired messages"),
     number("log.trace_retention_seconds", 1, 31_536_000, 604_800, "Age at which a trace goes"),
+    number(
+        "log.recovery_window_seconds",
+        0,
+        31_536_000,
+        0,
+        "Minimum period that a point-in-time restore can reach back",
+    ),
+    Setting {
+        key: "queues.defaults",
+        kind: Kind::Table,
+        help: "Options of new queues, named as in POST /api/v1/configure",
+    },
     Setting {
         key: "groups.default_subscription",
         kind: Kind::Word(&["new", "all"]),

@@ -141,3 +141,26 @@ fn workers_leave_a_core_for_storage_and_are_never_none() {
     assert!(Config::defaults().http.workers >= 1);
     assert_eq!(read(&["--http-workers=3"], &[]).unwrap().config.http.workers, 3);
 }
+
+fn startup(arguments: &[&str], environment: &[(&str, &str)]) -> Startup {
+    let environment = environment.iter().map(|&(name, value)| (name.into(), value.into()));
+    Startup::load(["combd"].iter().chain(arguments).map(OsString::from), environment).unwrap()
+}
+
+#[test]
+fn settings_outside_config_are_printed_and_read_back() {
+    let defaults = serde_json::json!({"leaseTime": 5, "retryBackoff": {"multiplier": 1.5}});
+    let environment = [("COMB_IO_INDEX_READS", "positional")];
+    let printed = startup(&["--queues-defaults", &defaults.to_string()], &environment).settings.to_toml();
+    let (_dir, path) = file(&printed);
+    let settings = startup(&["--config", &path], &[]).settings;
+    assert!(!settings.maps_index_files());
+    assert_eq!(settings.queue_defaults(), defaults);
+    assert_eq!(settings.to_toml(), printed);
+}
+
+#[test]
+fn load_rejects_a_setting_that_config_would_drop() {
+    let error = read(&["--io-index-reads=positional"], &[]).unwrap_err().to_string();
+    assert!(error.contains("io.index_reads") && error.contains("Startup::load"), "{error}");
+}

@@ -16,6 +16,7 @@ pub mod lane;
 pub mod lookup;
 pub mod machine;
 pub mod maintenance;
+mod options;
 pub mod readers;
 pub mod recovery;
 pub mod removal;
@@ -23,6 +24,7 @@ pub mod space;
 pub mod staging;
 pub mod superblock;
 
+pub use self::options::{EngineOptions, IndexReads};
 pub use crate::log::files::Layout;
 
 use crate::format::file_header::{FileHeader, FileKind};

@@ -65,7 +65,7 @@ use self::error::ApiError;
 use crate::broker::command::BrokerError;
 use crate::broker::handle::Handle;
 use crate::broker::status::{Phase, Status};
-use crate::config::Config;
+use crate::config::{Config, Settings};
 use crate::io::Clock;
 use crate::meters::history::History;
 use crate::meters::{Histogram, Meters};
@@ -87,6 +87,13 @@ impl App {
     /// An application that answers health checks, and everything else with 503 until `ready`.
     #[must_use]
     pub fn new(config: Config, status: Arc<Status>) -> Arc<App> {
+        App::with_settings(config.into(), status)
+    }
+
+    /// Like [`App::new`], with the settings that `Config` does not hold.
+    #[must_use]
+    pub fn with_settings(settings: Settings, status: Arc<Status>) -> Arc<App> {
+        let config = settings.config;
         let bytes = usize::try_from(config.limits.inflight_bytes).unwrap_or(usize::MAX);
         let inflight = Arc::new(Semaphore::new(bytes.min(Semaphore::MAX_PERMITS)));
         let (minutes, bytes) = (config.metrics.history_minutes, config.metrics.history_bytes);

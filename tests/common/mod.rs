@@ -265,9 +265,13 @@ const BE_THE_DAEMON: &str = "TEST_PROGRAM_IS_COMBD";
 pub(crate) fn be_the_daemon() {
     let Ok(arguments) = std::env::var(BE_THE_DAEMON) else { return };
     let arguments = ["combd"].into_iter().chain(arguments.lines()).map(Into::into);
-    let config = comb::config::load(arguments, std::iter::empty()).unwrap().config;
-    let log = comb::telemetry::init(&config);
-    let ended = comb::daemon::run(comb::wiring::fit_connections(config), comb::wiring::start_storage);
+    let mut settings = comb::config::Startup::load(arguments, std::iter::empty()).unwrap().settings;
+    let options = comb::wiring::broker_options(&settings).unwrap();
+    let log = comb::telemetry::init(&settings.config);
+    settings.config = comb::wiring::fit_connections(settings.config);
+    let ended = comb::daemon::run_with(settings, |config, status| {
+        comb::wiring::start_storage_with(config, options, status)
+    });
     drop(log); // it writes what is left
     // A failed disk ends it with another status, which a test harness would replace.
     std::process::exit(if ended == std::process::ExitCode::SUCCESS { 0 } else { 74 });

@@ -1,0 +1,121 @@
+//! The complete configuration of a daemon.
+//!
+//! [`Config`] has only public fields, so a new field would break programs that construct it. [`Settings`] wraps it and
+//! can grow. A new setting is a row in `settings.rs` and an accessor here; its flag, variable, TOML key and printed
+//! form follow from the row.
+
+use std::ffi::OsString;
+use std::fmt::Write as _;
+
+use super::raw::{self, Raw, Values};
+use super::settings::SETTINGS;
+use super::{Config, ConfigError};
+
+/// Every setting of the daemon, validated.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// The settings that are plain fields. The others have accessors.
+    pub config: Config,
+    values: Values,
+}
+
+/// What the command line, the environment and the configuration file request.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Startup {
+    /// The effective settings.
+    pub settings: Settings,
+    /// Print the settings and exit.
+    pub print: bool,
+    /// Environment variables that request a protection that Comb does not have.
+    pub without_effect: Vec<&'static str>,
+    /// Problems that do not prevent a start. The caller logs them.
+    pub warnings: Vec<String>,
+}
+
+impl Startup {
+    /// Reads the configuration of a process with these arguments (the program's name first) and this environment.
+    ///
+    /// # Errors
+    /// A setting is unknown or invalid. `ConfigError::Usage` also carries `--help` and `--version`.
+    pub fn load(
+        arguments: impl Iterator<Item = OsString>,
+        environment: impl Iterator<Item = (OsString, OsString)>,
+    ) -> Result<Startup, ConfigError> {
+        let Raw { values, print, without_effect, warnings } = raw::read(arguments, environment)?;
+        let settings = Settings { config: Config::resolve(&values)?, values };
+        Ok(Startup { settings, print, without_effect, warnings })
+    }
+}
+
+impl From<Config> for Settings {
+    /// Uses the default for every setting that `Config` does not hold.
+    fn from(config: Config) -> Settings {
+        Settings { config, values: Values::defaults() }
+    }
+}
+
+impl Settings {
+    /// Whether `io.index_reads` is `mapped`.
+    #[must_use]
+    pub fn maps_index_files(&self) -> bool {
+        self.values.text("io.index_reads") == "mapped"
+    }
+
+    /// `log.recovery_window_seconds`.
+    #[must_use]
+    pub fn recovery_window_seconds(&self) -> u64 {
+        self.values.number("log.recovery_window_seconds")
+    }
+
+    /// `queues.defaults`, as a JSON object with the option names of `POST /api/v1/configure`.
+    #[must_use]
+    pub fn queue_defaults(&self) -> serde_json::Value {
+        self.values.json("queues.defaults")
+    }
+
+    /// The settings as a TOML file that loads back to the same settings.
+    #[must_use]
+    pub fn to_toml(&self) -> String {
+        to_toml(self.pairs())
+    }
+
+    /// The settings as `key=value` pairs on one line, for the log.
+    #[must_use]
+    pub fn one_line(&self) -> String {
+        one_line(self.pairs())
+    }
+
+    fn pairs(&self) -> impl Iterator<Item = (&'static str, String)> {
+        let keys = SETTINGS.iter().map(|setting| setting.key);
+        keys.map(|key| (key, self.config.shown(key).unwrap_or_else(|| self.values.shown(key))))
+    }
+
+    /// Narrows to a `Config`, unless that would drop a setting that differs from its default.
+    pub(super) fn into_config(self) -> Result<Config, ConfigError> {
+        let narrowed = Settings::from(self.config.clone());
+        if let Some(((key, value), (_, default))) = self.pairs().zip(narrowed.pairs()).find(|(a, b)| a != b) {
+            let allowed = format!("{default}, unless the program uses config::Startup::load");
+            return Err(ConfigError::Value { key: key.to_owned(), value, allowed });
+        }
+        Ok(self.config)
+    }
+}
+
+pub(super) fn to_toml(pairs: impl Iterator<Item = (&'static str, String)>) -> String {
+    let mut text = String::new();
+    let mut table = "";
+    for (key, value) in pairs {
+        let (inside, key) = key.split_once('.').unwrap_or(("", key));
+        if inside != table {
+            table = inside;
+            let _ = write!(text, "\n[{table}]\n");
+        }
+        let _ = writeln!(text, "{key} = {value}");
+    }
+    text
+}
+
+pub(super) fn one_line(pairs: impl Iterator<Item = (&'static str, String)>) -> String {
+    pairs.map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(" ")
+}

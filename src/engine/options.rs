@@ -1,0 +1,22 @@
+//! Engine options that are not part of `EngineSettings`, which cannot gain fields without breaking its users.
+
+/// Optional behaviour of the engine. Start from `default()`, which matches the daemon's defaults, and assign fields.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct EngineOptions {
+    /// How sealed index files are read.
+    pub index_reads: IndexReads,
+    /// Minimum period that a point-in-time restore can reach back, in seconds.
+    pub recovery_window_seconds: u64,
+}
+
+/// How sealed index files are read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum IndexReads {
+    /// Through memory mappings, where the file system supports them.
+    #[default]
+    Mapped,
+    /// With positional reads.
+    Positional,
+}
