@@ -14,7 +14,6 @@ use std::sync::Arc;
 
 use super::gate::{self, Passage};
 use super::lane::put_aside;
-use super::ledger::place_of;
 use super::steps::{self, Refusal, Standing, Step as Taking};
 use crate::broker::ack::{CursorKey, Decision, Fate, Found, Item, live_lease};
 use crate::broker::command::{
@@ -83,7 +82,11 @@ impl<J: Journal> Changes<'_, J> {
     fn passage(&self, offset: Offset) -> Passage {
         let ledger = &self.core.state.ledger;
         self.at(offset).map_or(Passage::Unproven, |operation| {
-            Passage::of(operation, place_of(operation, self.key.0, offset), ledger.contract_of(operation))
+            Passage::of(
+                operation,
+                ledger.place_of(operation, self.key.0, offset),
+                ledger.contract_of(operation),
+            )
         })
     }
 
@@ -94,7 +97,7 @@ impl<J: Journal> Changes<'_, J> {
         let mut passages = vec![Passage::Unproven; messages];
         for (offset, known) in ledger.within(group, partition, first..last.next()) {
             let operation = self.newest(known.id).unwrap_or(known);
-            let place = place_of(operation, partition, offset);
+            let place = ledger.place_of(operation, partition, offset);
             let at = usize::try_from(offset.0 - first.0).ok().and_then(|at| passages.get_mut(at));
             if let Some(passage) = at {
                 *passage = Passage::of(operation, place, ledger.contract_of(operation));

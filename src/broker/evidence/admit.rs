@@ -17,7 +17,7 @@
 
 use std::sync::Arc;
 
-use hashbrown::DefaultHashBuilder;
+use hashbrown::{DefaultHashBuilder, HashMap};
 use indexmap::map::Entry;
 use sha2::{Digest, Sha256};
 
@@ -25,6 +25,7 @@ use super::acks::Ahead;
 use super::archive::Archived;
 use super::archive::UNREADABLE;
 use super::perform::PASSING_BYTES;
+use super::places::{self, PassedMessages};
 use super::steps::{Standing, Step as Taking};
 use super::view::record_bytes;
 use crate::broker::command::{Admission, Admit, Admitted, BrokerError, DifferingPush, Intent};
@@ -34,11 +35,21 @@ use crate::broker::journal::{DELTA_BYTES, Fit, Journal};
 use crate::format::ledger::{Delivery, Effect, Operation, Place, Times};
 use crate::types::{GroupId, LeaseId, Offset, OperationId, OwnerToken, PartitionId, QueueId};
 
-/// Messages of one operation that are remembered once cursors passed them. Those that are waited for are all remembered.
-const PASSED_MAX: usize = 16;
+/// Messages admitted in one step.
+const ADMITTED_PER_STEP: usize = 2048;
+
+/// List entries of known operations that one step of an admission copies before it yields.
+const COPIED_PER_STEP: usize = 16_384;
 
 /// What one more message of an operation takes in its record at most.
 const DELIVERY_BYTES: u64 = 48;
+
+/// What one step of an admission computes once per operation instead of once per message.
+#[derive(Default)]
+struct Seen {
+    passed: PassedMessages,
+    is_owner: Option<bool>,
+}
 
 /// What an operation is about before anybody did anything.
 pub(super) struct Asked {
@@ -72,8 +83,15 @@ impl<J: Journal> Core<J> {
         done: &mut Vec<Admitted>,
     ) -> Result<Result<bool, BrokerError>, Block> {
         done.reserve(admit.messages.len() - done.len());
-        let mut entering = Ahead::with_capacity_and_hasher(done.capacity(), DefaultHashBuilder::default());
+        let step = (admit.messages.len() - done.len()).min(ADMITTED_PER_STEP);
+        let mut entering = Ahead::with_capacity_and_hasher(step, DefaultHashBuilder::default());
+        let first = done.len();
         let outcome = self.enter(admit, done, &mut entering);
+        // A view shares the operation, so taking it earlier would copy the list for every further message.
+        for admitted in done.iter_mut().skip(first).filter(|admitted| !admitted.aside) {
+            let known = entering.get(&admitted.operation).filter(|known| has_past(known));
+            admitted.past = known.map(|known| Box::new(self.view(known)));
+        }
         // Staged together, they share what they have in common.
         self.stage_operations(&entering.into_values().collect::<Vec<_>>());
         outcome
@@ -86,8 +104,11 @@ impl<J: Journal> Core<J> {
         done: &mut Vec<Admitted>,
         entering: &mut Ahead,
     ) -> Result<Result<bool, BrokerError>, Block> {
-        let archived = self.may_be_archived(admit.messages.iter().map(|message| message.intent.operation));
-        let (mut held, mut bytes) = (None, 0);
+        let first = done.len();
+        let step = admit.messages.iter().skip(first).take(ADMITTED_PER_STEP);
+        let archived = self.may_be_archived(step.map(|message| message.intent.operation));
+        let (mut held, mut bytes, mut copied) = (None, 0, 0);
+        let mut seen: HashMap<OperationId, Seen> = HashMap::new();
         while let Some(message) = admit.messages.get(done.len()) {
             let partition = message.partition;
             if held.is_none_or(|(known, _)| known != partition) {
@@ -99,15 +120,31 @@ impl<J: Journal> Core<J> {
                 held = group.map(|group| (partition, group));
             }
             let Some((_, group)) = held else { return Ok(Ok(false)) };
-            let is_archived = archived.get(done.len()).copied().unwrap_or(true);
-            let operation = self.operation_for(group, message, is_archived, entering)?;
-            let place = position(&operation, partition, message.offset);
-            let is_aside = place.is_some_and(|(_, known)| known.place == Place::Aside);
-            if is_aside {
-                done.push(self.admitted(&operation, None, true));
+            let Some(is_archived) = archived.get(done.len() - first).copied() else {
+                return Err(Block::Yield);
+            };
+            let mut operation = self.operation_for(group, message, is_archived, entering)?;
+            let mut new = Seen::default();
+            let seen = match operation.deliveries.len() {
+                0 => &mut new,
+                _ if copied > COPIED_PER_STEP && !seen.contains_key(&operation.id) => {
+                    return Err(Block::Yield);
+                }
+                entries => seen.entry(operation.id).or_insert_with(|| {
+                    copied += entries;
+                    Seen { passed: PassedMessages::of(&operation), is_owner: None }
+                }),
+            };
+            let at =
+                seen.passed.position(self.state.ledger.places(), &operation, (partition, message.offset));
+            let place = at.and_then(|at| operation.deliveries.get(at)).map(|known| known.place);
+            if place == Some(Place::Aside) {
+                done.push(admitted(&operation, None, true));
                 continue;
             }
-            let at = place.map(|(at, _)| at);
+            if at.is_none() && self.check_unlisted(&mut operation, message) {
+                seen.is_owner = None;
+            }
             bytes += match entering.contains_key(&operation.id) {
                 true => DELIVERY_BYTES,
                 false => record_bytes(&operation) + DELIVERY_BYTES,
@@ -129,11 +166,13 @@ impl<J: Journal> Core<J> {
                 }
                 Entry::Vacant(new) => new.insert(operation),
             };
-            deliver(Arc::make_mut(operation), at, (partition, message.offset), admit.lease);
+            seen.passed.deliver(Arc::make_mut(operation), at, (partition, message.offset), admit.lease);
             let is_owner = admit.reserve
-                && self.judge_step(operation, &Taking::Reserve { lease: admit.lease }, None).is_ok();
+                && *seen.is_owner.get_or_insert_with(|| {
+                    self.judge_step(operation, &Taking::Reserve { lease: admit.lease }, None).is_ok()
+                });
             let token = is_owner.then(|| self.token(operation.id, operation.fence));
-            done.push(self.admitted(operation, token, false));
+            done.push(admitted(operation, token, false));
         }
         Ok(Ok(true))
     }
@@ -149,20 +188,14 @@ impl<J: Journal> Core<J> {
         }
     }
 
-    /// What is told of an operation that was admitted.
-    fn admitted(&self, operation: &Arc<Operation>, token: Option<OwnerToken>, aside: bool) -> Admitted {
-        let has_past = operation.attempt.is_some()
-            || operation.handoff.is_some()
-            || operation.evidence.is_some()
-            || !operation.reason.is_empty();
-        Admitted {
-            operation: operation.id,
-            standing: Standing::of(operation),
-            fence: operation.fence,
-            token,
-            aside,
-            past: has_past.then(|| Box::new(self.view(operation))),
+    /// Handles a message that its operation does not list. If the group passed it before, its evidence has expired and the
+    /// effect is unknown. Returns whether the operation changed.
+    fn check_unlisted(&self, operation: &mut Arc<Operation>, message: &Admission) -> bool {
+        let is_lost = may_be_attempted(operation) && self.was_passed(operation.group, message);
+        if is_lost {
+            self.lose_evidence(Arc::make_mut(operation));
         }
+        is_lost
     }
 
     /// The group that holds a partition under a live lease.
@@ -193,15 +226,7 @@ impl<J: Journal> Core<J> {
         let (id, conflicting) = match is_keyed {
             false => (asked, true),
             true => match known(asked, may_be_archived)? {
-                Some(known) if known.fingerprint == fingerprint => {
-                    let mut known = taken_over(known, group);
-                    let is_older = position(&known, message.partition, message.offset).is_none()
-                        && self.was_passed(group, message);
-                    if is_older && may_be_attempted(&known) {
-                        self.lose_evidence(Arc::make_mut(&mut known));
-                    }
-                    return Ok(known);
-                }
+                Some(known) if known.fingerprint == fingerprint => return Ok(taken_over(known, group)),
                 Some(known) if known.fingerprint == UNREADABLE => {
                     let queue = self.state.partitions.get(&message.partition).map(|known| known.queue);
                     let queue = queue.unwrap_or_default();
@@ -219,10 +244,7 @@ impl<J: Journal> Core<J> {
         }
         let queue = self.state.partitions.get(&message.partition).map_or(QueueId(0), |known| known.queue);
         let mut operation = self.new_operation(&Asked { id, queue, group, fingerprint, conflicting });
-        // What conflicts was never attempted.
-        if !conflicting && self.was_passed(group, message) {
-            self.lose_evidence(&mut operation);
-        } else if !is_keyed {
+        if !is_keyed {
             operation.reason = "the message has no operation key, or says one of its fields twice".into();
         }
         Ok(Arc::new(operation))
@@ -270,7 +292,10 @@ impl<J: Journal> Core<J> {
         let mut all = Vec::new();
         for AskedAgain { group, before, seems } in asked {
             if self.state.ledger.contract(*group).is_some() {
-                let operation = self.operation_for(*group, before, true, &Ahead::default())?;
+                let mut operation = self.operation_for(*group, before, true, &Ahead::default())?;
+                if places::search(&operation, before.partition, before.offset).is_none() {
+                    self.check_unlisted(&mut operation, before);
+                }
                 let alias = seems
                     .filter(|seems| *seems != operation.id)
                     .map(|seems| self.archived(&[(seems, &operation)]));
@@ -326,6 +351,19 @@ impl<J: Journal> Core<J> {
     }
 }
 
+fn admitted(operation: &Operation, token: Option<OwnerToken>, aside: bool) -> Admitted {
+    let standing = Standing::of(operation);
+    Admitted { operation: operation.id, standing, fence: operation.fence, token, aside, past: None }
+}
+
+/// Whether the worker needs more of the record than its state.
+fn has_past(operation: &Operation) -> bool {
+    operation.attempt.is_some()
+        || operation.handoff.is_some()
+        || operation.evidence.is_some()
+        || !operation.reason.is_empty()
+}
+
 /// Whether somebody may cause the effect of an operation, now or as soon as an open attempt is denied.
 fn may_be_attempted(operation: &Operation) -> bool {
     use Standing::{AttemptOpen, PendingEffect, Received, Reserved};
@@ -349,33 +387,4 @@ fn taken_over(mut operation: Arc<Operation>, group: GroupId) -> Arc<Operation> {
         operation.deliveries.iter_mut().for_each(|delivery| delivery.place = Place::Passed);
     }
     operation
-}
-
-/// Where a message stands among those of an operation.
-fn position(operation: &Operation, partition: PartitionId, offset: Offset) -> Option<(usize, &Delivery)> {
-    let mut known = operation.deliveries.iter().enumerate();
-    known.find(|(_, known)| (known.partition, known.offset) == (partition, offset))
-}
-
-/// Notes that a message was delivered. `at`: where it stands, if it was before.
-fn deliver(
-    operation: &mut Operation,
-    at: Option<usize>,
-    (partition, offset): (PartitionId, Offset),
-    lease: LeaseId,
-) {
-    if let Some(delivery) = at.and_then(|at| operation.deliveries.get_mut(at)) {
-        // One pop delivers a message once, however often its admission is repeated.
-        delivery.count = delivery.count.saturating_add(u32::from(delivery.lease != lease));
-        (delivery.lease, delivery.place) = (lease, Place::Waiting);
-        return;
-    }
-    let passed = operation.deliveries.iter().filter(|known| known.place == Place::Passed).count();
-    if passed >= PASSED_MAX
-        && let Some(oldest) =
-            operation.deliveries.iter().skip(1).position(|known| known.place == Place::Passed)
-    {
-        operation.deliveries.remove(oldest + 1); // the first one says where it came from
-    }
-    operation.deliveries.push(Delivery { partition, offset, count: 1, lease, place: Place::Waiting });
 }

@@ -42,7 +42,7 @@ const LEAVING_PER_STEP: usize = 256;
 /// Time between two walks over settled operations, in microseconds.
 const WALK_US: u64 = 1_000_000;
 
-/// Operations that a step looks at.
+/// Messages whose operations a step looks at.
 const LOOKED_AT_PER_STEP: usize = 1024;
 
 /// Operations on their way to an archive.
@@ -177,10 +177,13 @@ impl<J: Journal> Core<J> {
         let mut leaving: Vec<Arc<Operation>> = Vec::new();
         let (mut last, mut looked_at) = (self.evidence.archived, 0);
         for (settled, operation) in self.state.ledger.settled_after(last).take(LOOKED_AT_PER_STEP) {
-            if settled.0 + self.rests_us(operation) > now.0 || leaving.len() == LEAVING_PER_STEP {
+            if settled.0 + self.rests_us(operation) > now.0
+                || leaving.len() == LEAVING_PER_STEP
+                || looked_at >= LOOKED_AT_PER_STEP
+            {
                 break;
             }
-            (last, looked_at) = ((settled, operation.id), looked_at + 1);
+            (last, looked_at) = ((settled, operation.id), looked_at + operation.deliveries.len().max(1));
             let is_needed = self.is_awaited(operation) || self.is_to_be_passed(operation);
             if !is_needed && !self.waits_for_a_word(operation) {
                 leaving.push(Arc::clone(operation));

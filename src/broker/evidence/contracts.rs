@@ -208,7 +208,16 @@ impl<J: Journal> Core<J> {
             None => ledger.all_open(group).take(GIVEN_UP_PER_STEP).cloned().collect(),
         };
         let is_all = open.len() < GIVEN_UP_PER_STEP;
+        let mut messages = 0;
         for operation in open {
+            // Several messages of a span can share one operation.
+            if !self.state.ledger.operations.get(&operation.id).is_some_and(|known| is_open(&known)) {
+                continue;
+            }
+            if messages >= super::MESSAGES_PER_TURN {
+                return Err(Block::Yield);
+            }
+            messages += operation.deliveries.len();
             self.ledger_room(record_bytes(&operation) + reason.len() as u64)?;
             let mut operation = operation;
             steps::give_up(Arc::make_mut(&mut operation), reason, "", self.moment());

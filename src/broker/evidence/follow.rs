@@ -15,7 +15,6 @@ use std::sync::Arc;
 
 use hashbrown::HashSet;
 
-use super::ledger::place_of;
 use super::steps::{self, Standing};
 use crate::broker::ack::{CursorKey, live_lease};
 use crate::broker::core::{Block, Caller, Core, Work};
@@ -127,7 +126,7 @@ impl<J: Journal> Core<J> {
         let from = cursor.next.max(start);
         let aside = ledger.within(group, partition, from..Offset(u64::MAX));
         let next = aside.fold(from, |next, (offset, operation)| {
-            let is_next = offset == next && place_of(operation, partition, offset) == Place::Aside;
+            let is_next = offset == next && ledger.place_of(operation, partition, offset) == Place::Aside;
             if is_next { next.next() } else { next }
         });
         if next > from {
@@ -195,16 +194,19 @@ impl<J: Journal> Core<J> {
         }
     }
 
-    /// Ends the holds of relays that ran out while their attempt was open.
+    /// Ends the holds of relays that ran out while their attempt was open, and continues the fan-out of wide operations.
     pub(in crate::broker) fn end_claims(&mut self) {
-        self.evidence.claims_wait = self.try_to_end_claims().is_err();
+        self.evidence.claims_wait = self.try_to_end_claims().and_then(|()| self.fan_out_some()).is_err();
     }
 
     fn try_to_end_claims(&mut self) -> Result<(), NoRoom> {
+        let mut messages = 0;
         while let Some((ends, id)) = self.state.ledger.next_claim()
+            && messages < super::MESSAGES_PER_TURN
             && ends < self.now
         {
             let Some(known) = self.state.ledger.operations.get(&id) else { return Ok(()) };
+            messages += 1 + known.deliveries.len();
             let mut ended = Arc::clone(known);
             self.room(super::view::record_bytes(&ended))?;
             steps::lease_end(Arc::make_mut(&mut ended), self.moment());
@@ -213,8 +215,11 @@ impl<J: Journal> Core<J> {
         Ok(())
     }
 
-    /// When the first hold of a relay runs out.
+    /// When the first hold of a relay runs out; now if a fan-out is in progress.
     pub(in crate::broker) fn claims_due(&self) -> Option<LogTime> {
+        if !self.state.ledger.fanout.is_empty() && !self.evidence.claims_wait {
+            return Some(self.now);
+        }
         let first = self.state.ledger.next_claim().filter(|_| !self.evidence.claims_wait);
         first.map(|(ends, _)| ends.plus_us(1))
     }

@@ -11,7 +11,7 @@
 
 use std::sync::Arc;
 
-use super::ledger::place_of;
+use super::fanout::is_wide;
 use super::steps::Standing;
 use super::view::record_bytes;
 use crate::broker::ack::{Copy, CursorKey, Fetched, live_lease};
@@ -45,7 +45,8 @@ impl<J: Journal> Core<J> {
         let Some(cursor) = self.state.cursors.get(&key) else { return Ok(Ok(())) };
         let operation = self.state.ledger.at(group, partition, offset).cloned();
         let operation = operation.filter(|operation| {
-            place_of(operation, partition, offset) == Place::Waiting && !Standing::of(operation).is_settled()
+            self.state.ledger.place_of(operation, partition, offset) == Place::Waiting
+                && !Standing::of(operation).is_settled()
         });
         let Some(operation) = operation.filter(|_| live_lease(&cursor, self.now).is_none()) else {
             return Ok(Ok(()));
@@ -67,12 +68,27 @@ impl<J: Journal> Core<J> {
             Fit::Full { free_bytes, .. } => return Ok(Err(format!("{free_bytes} bytes of disk are free"))),
             Fit::TooLarge { limit } => return Ok(Err(format!("it does not fit {limit} bytes"))),
         }
-        self.stage_lane(&operation, key, offset, &copy);
+        self.stage_lane(&self.with_idle_messages_aside(operation), key, offset, &copy);
         if next == offset {
             let state = CursorState { next: offset.next(), ..CursorState::default() };
             self.stage(&Delta::Cursor(CursorDelta { partition, group, cause: Cause::Nack, state }));
         }
         Ok(Ok(()))
+    }
+
+    /// Sets aside, in one record, the other messages of a wide operation whose lease has ended. The lane holds one copy for
+    /// all of them, and a record for each would repeat the whole list.
+    fn with_idle_messages_aside(&self, mut operation: Arc<Operation>) -> Arc<Operation> {
+        if is_wide(&operation) {
+            let Operation { deliveries, lane, group, .. } = Arc::make_mut(&mut operation);
+            let idle = deliveries.iter_mut().filter(|known| {
+                known.place == Place::Waiting
+                    && Some(known.partition) != *lane
+                    && !self.holds(known.lease, (known.partition, *group))
+            });
+            idle.take(super::MESSAGES_PER_TURN).for_each(|known| known.place = Place::Aside);
+        }
+        operation
     }
 
     /// Stages the lane of an operation with the copy of its message, and the operation.

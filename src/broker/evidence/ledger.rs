@@ -14,9 +14,11 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 use smol_str::SmolStr;
 
+use super::fanout::{Fanout, is_wide};
+use super::places::{self, MessageKey, Places};
 use super::rows::{Row, Rows};
 use super::steps::{self, Standing};
-use crate::broker::state::{Partition, Table};
+use crate::broker::state::{Partition, Table, Touched};
 use crate::format::contract::Contract;
 use crate::format::ledger::{ContractDef, Delivery, Effect, LeaseUse, Operation, Place, Settlement};
 use crate::types::{GroupId, LeaseId, LogTime, Offset, OperationId, PartitionId, QueueId, WallTime};
@@ -49,6 +51,7 @@ pub struct Ledger {
     /// Operations in memory.
     pub operations: Rows,
     tables: Tables,
+    pub(super) fanout: Fanout,
     /// How leases were extended, for as long as they live.
     pub uses: BTreeMap<LeaseId, LeaseUse>,
     /// Cursors that were moved back, and how far they had come: below, a message without an operation had one once.
@@ -63,9 +66,7 @@ pub struct Ledger {
 #[derive(Debug, Default)]
 struct Tables {
     /// The operations of messages that a cursor has to pass yet. Whoever walks a span finds them side by side.
-    places: BTreeMap<(GroupId, PartitionId, Offset), Row>,
-    /// Messages whose acknowledgement waits for one below them.
-    intended: BTreeSet<(GroupId, PartitionId, Offset)>,
+    places: Places,
     /// Attempts of those who hold their operation without a message, by the end of that.
     claimed: BTreeSet<(LogTime, OperationId)>,
     /// Settled operations by the time from which on memory need not have them, the first in front.
@@ -114,38 +115,11 @@ fn follow<K: Ord>(table: &mut BTreeSet<K>, before: Option<K>, after: Option<K>) 
 }
 
 impl Tables {
-    /// Its messages are waited for here.
-    fn place(&mut self, operation: &Operation, row: Row) {
-        for waiting in waiting(operation) {
-            self.places.insert(waiting, row);
-            if operation.settlement == Settlement::Intended {
-                self.intended.insert(waiting);
-            }
-        }
-    }
-
-    fn take_away(&mut self, operation: &Operation) {
-        for waiting in waiting(operation) {
-            self.places.remove(&waiting);
-            if operation.settlement == Settlement::Intended {
-                self.intended.remove(&waiting);
-            }
-        }
-    }
-
-    /// Cursors passed messages of an operation: those are waited for no more. Whether one of them had not gone elsewhere. The
-    /// others stay where they are.
-    fn pass(&mut self, operation: &mut Operation, is_passed: impl Fn(&Delivery) -> bool) -> bool {
-        let mut completes = false;
-        let ahead = operation.deliveries.iter_mut().filter(|delivery| delivery.place != Place::Passed);
-        for delivery in ahead.filter(|delivery| is_passed(delivery)) {
-            let place = (operation.group, delivery.partition, delivery.offset);
-            self.places.remove(&place);
-            self.intended.remove(&place);
-            completes |= delivery.place == Place::Waiting;
-            delivery.place = Place::Passed;
-        }
-        completes
+    /// A cursor passed the message at this list position. Returns whether it was passed as completed.
+    fn pass(&mut self, operation: &mut Operation, at: usize) -> bool {
+        let Some(delivery) = operation.deliveries.get_mut(at) else { return false };
+        self.places.remove(&(operation.group, delivery.partition, delivery.offset));
+        std::mem::replace(&mut delivery.place, Place::Passed) == Place::Waiting
     }
 
     /// An operation changed, came or went.
@@ -174,10 +148,15 @@ impl Tables {
     }
 }
 
-/// Where messages are that a cursor has to pass yet.
-fn waiting(operation: &Operation) -> impl Iterator<Item = (GroupId, PartitionId, Offset)> {
-    let waiting = operation.deliveries.iter().filter(|delivery| delivery.place != Place::Passed);
-    waiting.map(|delivery| (operation.group, delivery.partition, delivery.offset))
+/// Notes the cursors that have yet to pass these messages.
+fn touch<'a>(group: GroupId, deliveries: impl Iterator<Item = &'a Delivery>, touched: &mut Vec<Touched>) {
+    for delivery in deliveries.filter(|delivery| delivery.place != Place::Passed) {
+        let cursor = Touched::Cursor(delivery.partition, group);
+        // Many operations of one partition may change in a row.
+        if touched.last() != Some(&cursor) {
+            touched.push(cursor);
+        }
+    }
 }
 
 /// From when on memory need not have a settled operation. One that was given up keeps its message in the lane from being
@@ -200,8 +179,7 @@ fn claim_end(operation: &Operation) -> Option<LogTime> {
 /// What became of a message of this operation.
 #[must_use]
 pub fn place_of(operation: &Operation, partition: PartitionId, offset: Offset) -> Place {
-    let mut deliveries = operation.deliveries.iter();
-    let found = deliveries.find(|known| (known.partition, known.offset) == (partition, offset));
+    let found = places::search(operation, partition, offset).and_then(|at| operation.deliveries.get(at));
     found.map_or(Place::Waiting, |delivery| delivery.place)
 }
 
@@ -248,7 +226,26 @@ impl Ledger {
     /// The operation that a message asks for which a cursor has to pass yet.
     #[must_use]
     pub fn at(&self, group: GroupId, partition: PartitionId, offset: Offset) -> Option<&Arc<Operation>> {
-        self.operations.at(*self.tables.places.get(&(group, partition, offset))?)
+        self.operations.at(self.tables.places.row(&(group, partition, offset))?)
+    }
+
+    pub(super) fn places(&self) -> &Places {
+        &self.tables.places
+    }
+
+    /// The list entry of a message, found through the index.
+    pub(super) fn delivery<'a>(
+        &self,
+        operation: &'a Operation,
+        partition: PartitionId,
+        offset: Offset,
+    ) -> Option<&'a Delivery> {
+        operation.deliveries.get(self.tables.places.position(operation, partition, offset)?)
+    }
+
+    /// `place_of`, through the index.
+    pub(super) fn place_of(&self, operation: &Operation, partition: PartitionId, offset: Offset) -> Place {
+        self.delivery(operation, partition, offset).map_or(Place::Waiting, |delivery| delivery.place)
     }
 
     /// The operations that messages of a span ask for, in the order of offsets.
@@ -260,14 +257,14 @@ impl Ledger {
     ) -> impl Iterator<Item = (Offset, &Arc<Operation>)> {
         let end = span.end.max(span.start);
         let places = self.tables.places.range((group, partition, span.start)..(group, partition, end));
-        places.filter_map(|((.., offset), row)| Some((*offset, self.operations.at(*row)?)))
+        places.filter_map(|((.., offset), row, _)| Some((offset, self.operations.at(row)?)))
     }
 
     /// The last message of a partition whose acknowledgement waits for one below it.
     #[must_use]
     pub fn last_intended(&self, group: GroupId, partition: PartitionId) -> Option<Offset> {
         let all = (group, partition, Offset(0))..=(group, partition, Offset(u64::MAX));
-        self.tables.intended.range(all).next_back().map(|(.., offset)| *offset)
+        self.tables.places.intended().range(all).next_back().map(|(.., offset)| *offset)
     }
 
     /// The lanes of a group's operations.
@@ -290,10 +287,9 @@ impl Ledger {
     pub fn holds_up(&self, group: GroupId, partition: &Partition, next: Offset) -> bool {
         self.at(group, partition.id, next).is_some_and(|operation| {
             let standing = Standing::of(operation);
-            // The place comes last: it is searched for among all messages of the operation.
             (matches!(standing, Standing::AttemptOpen | Standing::Indeterminate)
                 || (partition.lane_of().is_some() && standing.is_settled()))
-                && place_of(operation, partition.id, next) == Place::Waiting
+                && self.place_of(operation, partition.id, next) == Place::Waiting
         })
     }
 
@@ -329,7 +325,56 @@ impl Ledger {
     #[must_use]
     pub fn ends_with(&self, (partition, group): (PartitionId, GroupId), lease: LeaseId) -> bool {
         let mut all = self.within(group, partition, Offset(0)..Offset(u64::MAX));
-        all.any(|(_, operation)| steps::ends_with(operation, Some(lease)))
+        all.any(|(offset, operation)| {
+            // The usual case of a waiting acknowledgement needs no search of the list.
+            let is_under_lease =
+                || self.delivery(operation, partition, offset).is_some_and(|known| known.lease == lease);
+            (operation.settlement == Settlement::Intended && is_under_lease())
+                || steps::ends_with(operation, Some(lease))
+        })
+    }
+
+    /// Notes the cursors that are affected when `operation` replaces its stored version. Call before `apply`.
+    pub(in crate::broker) fn touch_for_change(&mut self, operation: &Operation, touched: &mut Vec<Touched>) {
+        if !is_wide(operation) {
+            return touch(operation.group, operation.deliveries.iter(), touched);
+        }
+        let state = |known: &Operation| (known.effect, known.settlement, known.handoff.is_some());
+        match self.operations.get(&operation.id).filter(|before| state(before) == state(operation)) {
+            Some(before) => {
+                let changed = places::differing(operation, Some(before));
+                touch(operation.group, changed.map(|(_, delivery)| delivery), touched);
+            }
+            None => self.fanout.start(operation.id),
+        }
+    }
+
+    /// The operations that the end of a lease over a partition changes.
+    pub(super) fn ending_with(
+        &self,
+        (partition, group): (PartitionId, GroupId),
+        lease: LeaseId,
+    ) -> Vec<Arc<Operation>> {
+        let all = self.within(group, partition, Offset(0)..Offset(u64::MAX));
+        let mut all: Vec<&Arc<Operation>> = all.map(|(_, operation)| operation).collect();
+        all.sort_unstable_by_key(|operation| operation.id);
+        all.dedup_by_key(|operation| operation.id);
+        all.into_iter().filter(|operation| steps::ends_with(operation, Some(lease))).cloned().collect()
+    }
+
+    /// Notes the cursors of those operations, which may be in other partitions. Call before `lease_ended`.
+    pub(in crate::broker) fn touch_for_lease_end(
+        &mut self,
+        key: (PartitionId, GroupId),
+        lease: LeaseId,
+        touched: &mut Vec<Touched>,
+    ) {
+        for operation in self.ending_with(key, lease) {
+            match is_wide(&operation) {
+                true => self.fanout.start(operation.id),
+                false => touch(operation.group, operation.deliveries.iter(), touched),
+            }
+        }
     }
 
     /// An operation is as it says from now on.
@@ -337,22 +382,20 @@ impl Ledger {
         let known = self.row_of(&operation);
         let Some((row, known)) = known.and_then(|row| Some((row, self.operations.at_mut(row)?))) else {
             let row = self.operations.insert(Arc::clone(&operation));
-            self.tables.place(&operation, row);
+            self.tables.places.update(row, None, Some(&operation));
             return self.tables.follow(Marks::default(), Marks::of(&operation, row));
         };
         let before = std::mem::replace(known, Arc::clone(&operation));
-        // Most changes leave its messages where they were.
-        if before.settlement != operation.settlement || !waiting(&before).eq(waiting(&operation)) {
-            self.tables.take_away(&before);
-            self.tables.place(&operation, row);
-        }
+        self.tables.places.update(row, Some(&before), Some(&operation));
         self.tables.follow(Marks::of(&before, row), Marks::of(&operation, row));
     }
 
     /// Where an operation is, if it is in memory.
     fn row_of(&self, operation: &Operation) -> Option<Row> {
         // It is nearly always the one that its last message asks for, and that is close to those of its neighbours.
-        let asked = waiting(operation).last().and_then(|place| self.tables.places.get(&place)).copied();
+        let last = operation.deliveries.last();
+        let asked =
+            last.and_then(|last| self.tables.places.row(&(operation.group, last.partition, last.offset)));
         let is_it = |row: &Row| self.operations.at(*row).is_some_and(|known| known.id == operation.id);
         asked.filter(is_it).or_else(|| self.operations.row(operation.id))
     }
@@ -360,7 +403,7 @@ impl Ledger {
     /// An operation leaves memory; whether it was there.
     pub fn forget(&mut self, id: OperationId) -> bool {
         let Some((row, known)) = self.operations.remove(id) else { return false };
-        self.tables.take_away(&known);
+        self.tables.places.update(row, Some(&known), None);
         self.tables.follow(Marks::of(&known, row), Marks::default());
         true
     }
@@ -369,21 +412,20 @@ impl Ledger {
     /// its own, so a change costs what it changes.
     fn change(
         &mut self,
-        places: RangeInclusive<(GroupId, PartitionId, Offset)>,
+        places: RangeInclusive<MessageKey>,
         is_meant: impl Fn(&Operation) -> bool,
-        change: impl Fn(&mut Tables, &mut Operation),
+        change: impl Fn(&mut Tables, &mut Operation, usize),
     ) {
-        let mut rows: Vec<Row> = self.tables.places.range(places).map(|(_, row)| *row).collect();
-        rows.sort_unstable(); // several messages may ask for one
-        rows.dedup();
-        for row in rows {
+        let entries: Vec<(Row, usize)> =
+            self.tables.places.range(places).map(|(_, row, at)| (row, at)).collect();
+        for (row, at) in entries {
             let Some(operation) = self.operations.at_mut(row).filter(|known| is_meant(known)) else {
                 continue;
             };
             let (before, settlement) = (Marks::of(operation, row), operation.settlement);
-            change(&mut self.tables, Arc::make_mut(operation));
+            change(&mut self.tables, Arc::make_mut(operation), at);
             if settlement == Settlement::Intended && operation.settlement != settlement {
-                waiting(operation).for_each(|place| _ = self.tables.intended.remove(&place));
+                self.tables.places.clear_intended(operation);
             }
             self.tables.follow(before, Marks::of(operation, row));
         }
@@ -395,9 +437,8 @@ impl Ledger {
         self.change(
             (group, partition, Offset(0))..=(group, partition, last),
             |_| true,
-            |tables, operation| {
-                let is_passed = |known: &Delivery| known.partition == partition && known.offset < next;
-                let completes = tables.pass(operation, is_passed);
+            |tables, operation, at| {
+                let completes = tables.pass(operation, at);
                 if completes && matches!(operation.settlement, Settlement::Open | Settlement::Intended) {
                     let by_lane = operation.lane.is_some();
                     operation.settlement =
@@ -417,7 +458,7 @@ impl Ledger {
     ) {
         let all = (group, partition, Offset(0))..=(group, partition, Offset(u64::MAX));
         let ends = |operation: &Operation| steps::ends_with(operation, Some(lease));
-        self.change(all, ends, |_, operation| steps::lease_end(operation, time));
+        self.change(all, ends, |_, operation, _| steps::lease_end(operation, time));
     }
 
     /// A cursor is there now, or gone. What it has come to again needs no floor.
@@ -437,9 +478,10 @@ impl Ledger {
         self.change(
             all,
             |_| true,
-            |tables, operation| {
-                let lane = operation.lane;
-                tables.pass(operation, |known| Some(known.partition) != lane);
+            |tables, operation, at| {
+                if operation.deliveries.get(at).is_some_and(|known| Some(known.partition) != operation.lane) {
+                    tables.pass(operation, at);
+                }
             },
         );
     }
@@ -455,10 +497,10 @@ impl Ledger {
     /// What follows from the records and is in none, free of order.
     #[cfg(test)]
     pub(in crate::broker) fn picture(&self) -> Vec<String> {
-        let Tables { places, intended, claimed, settled, unknown, open, open_by_group, standing } =
-            &self.tables;
+        let Tables { places, claimed, settled, unknown, open, open_by_group, standing } = &self.tables;
         let id = |row: &Row| self.operations.at(*row).map(|known| known.id);
-        let places: Vec<_> = places.iter().map(|(place, row)| (place, id(row))).collect();
+        let intended = places.intended();
+        let places: Vec<_> = places.range(..).map(|(place, row, at)| (place, id(&row), at)).collect();
         let open: BTreeSet<_> = open.iter().map(|(group, row)| (group, id(row))).collect();
         let open_by_group: BTreeMap<_, _> = open_by_group.iter().collect();
         vec![

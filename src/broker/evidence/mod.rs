@@ -20,11 +20,13 @@ mod admit;
 mod archive;
 mod contracts;
 mod extend;
+mod fanout;
 mod follow;
 pub(super) mod gate;
 mod lane;
 pub mod ledger;
 mod perform;
+pub(super) mod places;
 mod privacy;
 mod refusal;
 mod rows;
@@ -54,13 +56,21 @@ pub struct LedgerWork {
     admitted: Vec<Admitted>,
     verdicts: Vec<StepVerdict>,
     page: OperationPage,
+    /// The last step is waiting for its fan-out.
+    is_fanning_out: bool,
 }
 
 impl LedgerWork {
     /// Work for a call.
     #[must_use]
     pub fn new(call: LedgerCall) -> LedgerWork {
-        LedgerWork { call, admitted: Vec::new(), verdicts: Vec::new(), page: OperationPage::default() }
+        LedgerWork {
+            call,
+            admitted: Vec::new(),
+            verdicts: Vec::new(),
+            page: OperationPage::default(),
+            is_fanning_out: false,
+        }
     }
 
     /// How many messages or operations it names.
@@ -83,11 +93,28 @@ impl<J: Journal> Core<J> {
         }
     }
 
+    /// Waits for the fan-out of a step, then refreshes its verdict: the fan-out may have acknowledged the operation.
+    fn finish_step(
+        &mut self,
+        verdict: Option<&mut StepVerdict>,
+        is_fanning_out: &mut bool,
+    ) -> Result<(), Block> {
+        let Some(view) = verdict.and_then(|verdict| verdict.view.as_deref_mut()) else { return Ok(()) };
+        self.await_fanout(view.operation.id).inspect_err(|_| *is_fanning_out = true)?;
+        if std::mem::take(is_fanning_out)
+            && let Some(known) = self.state.ledger.operations.get(&view.operation.id)
+            && (known.fence, known.effect) == (view.operation.fence, view.operation.effect)
+        {
+            *view = self.view(known);
+        }
+        Ok(())
+    }
+
     fn go_on_with_ledger(
         &mut self,
         work: &mut LedgerWork,
     ) -> Result<Result<LedgerReply, super::command::BrokerError>, Block> {
-        let LedgerWork { call, admitted, verdicts, page } = work;
+        let LedgerWork { call, admitted, verdicts, page, is_fanning_out } = work;
         Ok(Ok(match call {
             LedgerCall::PutContract { queue, group, contract } => {
                 return self
@@ -105,7 +132,9 @@ impl<J: Journal> Core<J> {
             }
             LedgerCall::Steps(requests) => {
                 let mut messages = 0;
-                while let Some(request) = requests.get(verdicts.len()) {
+                loop {
+                    self.finish_step(verdicts.last_mut(), is_fanning_out)?;
+                    let Some(request) = requests.get(verdicts.len()) else { break };
                     if messages >= MESSAGES_PER_TURN {
                         return Err(Block::Yield);
                     }

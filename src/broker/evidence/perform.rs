@@ -3,7 +3,8 @@
 //! Invariants:
 //! - A step is judged after the end of its owner's lease was recorded, if that has passed.
 //! - Steps of one call are taken in order, each on what the one before left.
-//! - A proven effect commits the acknowledgements that waited for it in the same group commit.
+//! - A proven effect commits the acknowledgements that waited for it in the same group commit, or through `fanout`
+//!   if the operation has many messages.
 //! - An owner's token follows from the log, the operation and the fence: none is kept, and an earlier one is still known as
 //!   that.
 
@@ -13,8 +14,8 @@ use sha2::{Digest, Sha256};
 use smallvec::SmallVec;
 
 use super::acks::Ahead;
+use super::fanout::is_wide;
 use super::gate::{self, Passage};
-use super::ledger::place_of;
 use super::privacy;
 use super::steps::{self, Refusal, Standing, Step as Taking};
 use super::view::record_bytes;
@@ -42,7 +43,7 @@ impl<J: Journal> Core<J> {
         let Some(known) = self.recall(request.operation)? else {
             return Ok(StepVerdict { view: None, token: None, refusal: None });
         };
-        for key in keys(&known) {
+        for key in self.leases_to_check(&known) {
             self.ledger_room(DELTA_BYTES)?;
             self.end_lease(key);
         }
@@ -62,6 +63,16 @@ impl<J: Journal> Core<J> {
             Ok(()) => verdict,
             Err(refusal) => StepVerdict { token: None, refusal: Some(refusal), ..verdict },
         })
+    }
+
+    /// The cursors whose lease expiry is recorded before a step. For a wide operation these are the owner's only; timers
+    /// handle the rest.
+    fn leases_to_check(&self, operation: &Operation) -> SmallVec<[CursorKey; 2]> {
+        if !is_wide(operation) {
+            return keys(operation);
+        }
+        let held = operation.owner.and_then(|owner| self.state.leases.get(&owner.lease?));
+        held.into_iter().flatten().copied().filter(|(_, group)| *group == operation.group).collect()
     }
 
     /// What is answered to a step that was taken.
@@ -196,7 +207,11 @@ impl<J: Journal> Core<J> {
     fn passage(&self, (partition, group): CursorKey, offset: Offset) -> Passage {
         let ledger = &self.state.ledger;
         ledger.at(group, partition, offset).map_or(Passage::Unproven, |operation| {
-            Passage::of(operation, place_of(operation, partition, offset), ledger.contract_of(operation))
+            Passage::of(
+                operation,
+                ledger.place_of(operation, partition, offset),
+                ledger.contract_of(operation),
+            )
         })
     }
 
@@ -315,8 +330,11 @@ pub(in crate::broker) fn step_bytes(operation: &Operation) -> u64 {
     record_bytes(operation) + PASSING_BYTES * keys(operation).len() as u64
 }
 
-/// The cursors that messages of an operation are in front of.
+/// The cursors that messages of an operation are in front of. Empty for a wide operation: `fanout` visits its cursors.
 fn keys(operation: &Operation) -> SmallVec<[CursorKey; 2]> {
+    if is_wide(operation) {
+        return SmallVec::new();
+    }
     let waiting = operation.deliveries.iter().filter(|delivery| delivery.place == Place::Waiting);
     let mut keys: SmallVec<[CursorKey; 2]> =
         waiting.map(|delivery| (delivery.partition, operation.group)).collect();

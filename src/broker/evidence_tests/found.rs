@@ -1,6 +1,7 @@
 //! What went wrong once, as short as it could be made.
 
 mod cursors;
+mod wide;
 
 use std::collections::BTreeSet;
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::{State, Touched, impossible};
 use crate::engine::machine::Impossible;
-use crate::format::ledger::{LedgerDelta, Operation, Place};
+use crate::format::ledger::{LedgerDelta, Operation};
 
 impl State {
     /// Applies a record of the ledger. Operations may outlive their groups and queues, so nothing is asked of those.
@@ -26,6 +26,7 @@ impl State {
             }
             LedgerDelta::LeaseEnded { partition, group, lease, time } => {
                 self.note_stamp(*time);
+                self.ledger.touch_for_lease_end((*partition, *group), *lease, &mut self.touched);
                 self.ledger.lease_ended((*partition, *group), *lease, *time);
                 self.touched.push(Touched::Cursor(*partition, *group));
             }
@@ -63,14 +64,7 @@ impl State {
         for time in [times.received, times.reserved, times.effect, times.settled] {
             self.note_stamp(time);
         }
-        let ahead = operation.deliveries.iter().filter(|delivery| delivery.place != Place::Passed);
-        for delivery in ahead {
-            let touched = Touched::Cursor(delivery.partition, operation.group);
-            // Many operations of one partition may change in a row.
-            if self.touched.last() != Some(&touched) {
-                self.touched.push(touched);
-            }
-        }
+        self.ledger.touch_for_change(operation, &mut self.touched);
         self.ledger.apply(Arc::clone(operation));
     }
 }
