@@ -76,6 +76,10 @@ pub(crate) struct Messages {
     /// Give every message of a request a partition of its own.
     #[arg(long)]
     pub(crate) spread: bool,
+    /// Choose partitions at random from a Zipf distribution with this exponent; 0 is uniform, 1 is a typical skew.
+    /// With `--spread`, a request can then contain several messages for one partition.
+    #[arg(long, value_name = "EXPONENT", value_parser = exponent)]
+    pub(crate) zipf: Option<f64>,
     /// Send the binary form, which is answered with counts.
     #[arg(long)]
     pub(crate) binary: bool,
@@ -102,6 +106,10 @@ pub(crate) struct Push {
     /// File to which every answered request is appended, for `verify`.
     #[arg(long)]
     pub(crate) ledger: Option<PathBuf>,
+    /// Append one line per request to this file: connection, due time (Unix microseconds), latency (microseconds),
+    /// and `stored` or `unknown`.
+    #[arg(long)]
+    pub(crate) samples: Option<PathBuf>,
     /// Take 204 for a full answer: the target is `server204`.
     #[arg(long)]
     pub(crate) target_204: bool,
@@ -176,6 +184,16 @@ pub(crate) struct Pipeline {
     /// Push requests that may be ahead of the consumers before producers pause.
     #[arg(long, default_value_t = 64, value_parser = one_to(1_000_000))]
     pub(crate) ahead: usize,
+    /// Pause the consumers for this many seconds and report how long they take to catch up. Producers continue,
+    /// regardless of `--ahead`. Consumers have caught up when the backlog is at most one full pop per consumer.
+    #[arg(long, value_parser = seconds)]
+    pub(crate) pause: Option<f64>,
+    /// Seconds between the first push and the pause; by default consumers start paused.
+    #[arg(long, requires = "pause", value_parser = seconds)]
+    pub(crate) pause_after: Option<f64>,
+    /// Stop pushing when the consumers have caught up; fail if they have not within `--seconds`.
+    #[arg(long, requires = "pause")]
+    pub(crate) until_caught_up: bool,
 }
 
 /// Options of `verify`.
@@ -261,6 +279,11 @@ fn scale(text: &str) -> Result<f64, String> {
         Ok(number) if number > 0.0 && number <= 1.0 => Ok(number),
         _ => Err("a number above 0 and up to 1 is needed".to_owned()),
     }
+}
+
+fn exponent(text: &str) -> Result<f64, String> {
+    let number = text.parse().ok().filter(|number| (0.0..=10.0).contains(number));
+    number.ok_or_else(|| "expected a number from 0 to 10".to_owned())
 }
 
 fn one_to(most: usize) -> impl Fn(&str) -> Result<usize, String> + Clone + Send + Sync + 'static {

@@ -52,7 +52,7 @@ pub(crate) async fn pop(
 
 /// The messages of a pop's answer; an unreadable one is counted and empty.
 pub(crate) fn messages<'a>(answer: &'a Bytes, tally: &mut Tally) -> Vec<Message<'a>> {
-    match serde_json::from_slice::<Popped<'a>>(answer) {
+    match wire::parse::<Popped<'a>>(answer) {
         Ok(popped) => popped.messages,
         Err(error) => {
             tally.errors.other("answer_unreadable", "pop", &error);
@@ -81,7 +81,7 @@ pub(crate) async fn acknowledge(
         tally.errors.status("ack", status.as_u16(), &answer);
         return Ok(0);
     }
-    let verdicts: Vec<Acked> = match serde_json::from_slice(&answer) {
+    let verdicts: Vec<Acked> = match wire::parse(&answer) {
         Ok(verdicts) => verdicts,
         Err(error) => {
             tally.errors.other("answer_unreadable", "ack", &error);

@@ -88,19 +88,37 @@ pub(crate) enum Sighting {
 struct Range {
     stretch: Stretch,
     stored: bool,
-    seen: Vec<u64>,
+    /// Index of its first word in `Ledger::seen`.
+    word: usize,
 }
 
 impl Range {
-    fn seen(&self) -> u64 {
-        self.seen.iter().map(|word| u64::from(word.count_ones())).sum()
+    fn words(&self) -> usize {
+        usize::try_from(self.stretch.count.div_ceil(64)).unwrap_or(0)
     }
+
+    fn contains(&self, sequence: u64) -> bool {
+        sequence.checked_sub(self.stretch.first).is_some_and(|offset| offset < self.stretch.count)
+    }
+
+    fn seen(&self, bits: &[u64]) -> u64 {
+        bits.iter().skip(self.word).take(self.words()).map(|word| u64::from(word.count_ones())).sum()
+    }
+}
+
+/// The range that contains a sequence number. A producer's ranges normally have equal lengths, so no search is needed.
+fn find(ranges: &[Range], sequence: u64) -> Option<&Range> {
+    let at = |index: usize| ranges.get(index).filter(|range| range.contains(sequence));
+    at(usize::try_from(sequence / ranges.first()?.stretch.count).ok()?)
+        .or_else(|| at(ranges.partition_point(|range| range.stretch.first <= sequence).checked_sub(1)?))
 }
 
 /// A ledger read back, or kept in memory, with a bit per message.
 #[derive(Default)]
 pub(crate) struct Ledger {
     producers: HashMap<Producer, Vec<Range>>,
+    /// One bit per message, set on delivery.
+    seen: Vec<u64>,
     newest: HashMap<(Producer, u64), u64>,
     /// Messages answered as stored and not seen yet.
     missing: u64,
@@ -163,8 +181,9 @@ impl Ledger {
     /// Messages that may come, and must if they were answered as stored. Without reading a file, in the order of sequences.
     pub(crate) fn expect(&mut self, stretch: Stretch, stored: bool) {
         self.missing += if stored { stretch.count } else { 0 };
-        let seen = vec![0; usize::try_from(stretch.count.div_ceil(64)).unwrap_or(0)];
-        self.producers.entry(stretch.producer).or_default().push(Range { stretch, stored, seen });
+        let range = Range { stretch, stored, word: self.seen.len() };
+        self.seen.resize(range.word + range.words(), 0);
+        self.producers.entry(stretch.producer).or_default().push(range);
     }
 
     /// The newest stretches of a producer were answered as stored.
@@ -172,26 +191,23 @@ impl Ledger {
         let ranges = self.producers.entry(producer).or_default();
         for range in ranges.iter_mut().rev().take(stretches) {
             range.stored = true;
-            self.missing += range.stretch.count - range.seen();
+            self.missing += range.stretch.count - range.seen(&self.seen);
         }
     }
 
-    /// Whether nothing is missing.
-    pub(crate) fn is_complete(&self) -> bool {
-        self.missing == 0
+    /// Messages that are stored and not yet delivered.
+    pub(crate) fn backlog(&self) -> u64 {
+        self.missing
     }
 
     /// One delivered message. Within a partition, call in the order of delivery.
     pub(crate) fn see(&mut self, producer: Producer, partition: &str, sequence: u64) -> Sighting {
-        let Some(range) = self.producers.get_mut(&producer).and_then(|ranges| {
-            let after = ranges.partition_point(|range| range.stretch.first <= sequence);
-            let range = ranges.get_mut(after.checked_sub(1)?)?;
-            (sequence - range.stretch.first < range.stretch.count).then_some(range)
-        }) else {
+        let Some(range) = self.producers.get(&producer).and_then(|ranges| find(ranges, sequence)) else {
             return Sighting::Foreign;
         };
         let bit = sequence - range.stretch.first;
-        let Some(word) = usize::try_from(bit / 64).ok().and_then(|at| range.seen.get_mut(at)) else {
+        let Some(word) = usize::try_from(bit / 64).ok().and_then(|at| self.seen.get_mut(range.word + at))
+        else {
             return Sighting::Foreign;
         };
         let mask = 1 << (bit % 64);
@@ -214,7 +230,7 @@ impl Ledger {
     pub(crate) fn remainder(&self) -> Remainder {
         let mut sum = Remainder::default();
         for range in self.producers.values().flatten() {
-            let seen = range.seen();
+            let seen = range.seen(&self.seen);
             let count = range.stretch.count;
             if range.stored {
                 sum.stored += count;

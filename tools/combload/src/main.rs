@@ -4,8 +4,8 @@
 //! still there. `abuse` alone starts brokers itself, and prints a table.
 //!
 //! Invariants:
-//! - Memory is bounded by the options: connections, batch and payload; `verify` adds one bit per message of the
-//!   ledger.
+//! - Memory is bounded by the options: connections, batch and payload; `verify` and `pipeline` add one bit per
+//!   message and 56 bytes per request, or per message with `--spread`.
 //! - Every latency of a paced run counts from the moment at which the request was due, so that a stalled server
 //!   cannot hide requests that were never sent.
 //! - A run that met any error ends with a failing exit code.
@@ -18,10 +18,12 @@ mod bare;
 mod body;
 mod client;
 mod consume;
+mod keys;
 mod ledger;
 mod pipeline;
 mod plot;
 mod push;
+mod samples;
 mod stats;
 mod verify;
 mod wire;
@@ -60,6 +62,14 @@ pub(crate) enum LoadError {
         path: String,
         /// Which line, from 1.
         line: usize,
+    },
+    /// The sample file cannot be written.
+    #[error("writing {path}: {source}; give --samples a writable path")]
+    Samples {
+        /// The file.
+        path: std::path::PathBuf,
+        /// The operating system's error.
+        source: std::io::Error,
     },
     /// No picture.
     #[error("{text}")]

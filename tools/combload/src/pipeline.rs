@@ -1,5 +1,6 @@
 //! `pipeline`: producers and consumers at the same time, and whether each message came, once and in order.
 
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -12,15 +13,21 @@ use crate::args::{Args, Pipeline};
 use crate::body::check_stamped;
 use crate::client::{Client, allow_connections};
 use crate::consume::{acknowledge, messages, pop};
+use crate::keys::Keys;
 use crate::ledger::Ledger;
 use crate::push::{Pusher, gather, run_number};
 use crate::stats::{Pacer, Report, Tally};
 use crate::verify::{conclude, judge};
 use crate::wire::{self, Pop};
 
+/// Interval between checks of the backlog.
+const BACKLOG_POLL: Duration = Duration::from_millis(5);
+
 /// What all workers share.
 struct Shared {
     start: Instant,
+    /// When consumers do not pop.
+    pause: Option<Range<Instant>>,
     /// Messages that may still be pushed before consumers have to catch up.
     room: Semaphore,
     ledger: Mutex<Ledger>,
@@ -47,10 +54,11 @@ impl Shared {
 pub(crate) async fn run(args: &Args, options: &Pipeline) -> Result<Report, LoadError> {
     check_stamped(options.messages.payload)?;
     allow_connections(options.producers + options.consumers)?;
+    let keys = Keys::new(options.messages.partitions, options.messages.zipf);
     let run = run_number();
     let mut pushers = Vec::with_capacity(options.producers);
     for worker in 0..options.producers {
-        pushers.push(Pusher::new(args, &options.messages, run, (worker, options.producers)).await?);
+        pushers.push(Pusher::new(args, &options.messages, &keys, run, (worker, options.producers)).await?);
     }
     let mut clients = Vec::with_capacity(options.consumers);
     for _ in 0..options.consumers {
@@ -67,10 +75,19 @@ pub(crate) async fn run(args: &Args, options: &Pipeline) -> Result<Report, LoadE
     }
     .path()
     .into();
-    let room = options.ahead.max(options.producers).saturating_mul(options.messages.batch);
+    let start = Instant::now() + Duration::from_secs_f64(options.head_start.unwrap_or(0.0));
+    let pause = options.pause.map(|length| {
+        let after = options.pause_after.map(Duration::from_secs_f64);
+        let end = start + after.unwrap_or_default() + Duration::from_secs_f64(length);
+        after.map_or_else(Instant::now, |after| start + after)..end
+    });
+    let ahead = if pause.is_some() { usize::MAX } else { options.ahead };
+    let room = ahead.max(options.producers).saturating_mul(options.messages.batch);
     let shared = Arc::new(Shared {
-        start: Instant::now() + Duration::from_secs_f64(options.head_start.unwrap_or(0.0)),
-        room: Semaphore::new(room.min(Semaphore::MAX_PERMITS)),
+        start,
+        pause,
+        // Redeliveries return extra permits, which must not overflow the semaphore.
+        room: Semaphore::new(room.min(Semaphore::MAX_PERMITS / 2)),
         ledger: Mutex::default(),
         last_us: AtomicU64::new(0),
         stop: watch::Sender::new(false),
@@ -90,10 +107,12 @@ pub(crate) async fn run(args: &Args, options: &Pipeline) -> Result<Report, LoadE
 
     // Consumers that stop early with an error would leave producers waiting for room.
     let producing = async {
-        let tally = gather(producers).await?;
+        let (mut tally, catch_up) =
+            tokio::try_join!(gather(producers), async { Ok(watch_catch_up(&shared, options).await) })?;
+        tally.merge(catch_up);
         let deadline = Instant::now() + Duration::from_secs_f64(options.grace);
-        while !shared.ledger().is_complete() && Instant::now() < deadline {
-            tokio::time::sleep(Duration::from_millis(5)).await;
+        while shared.ledger().backlog() > 0 && Instant::now() < deadline {
+            tokio::time::sleep(BACKLOG_POLL).await;
         }
         shared.stop.send_replace(true);
         Ok(tally)
@@ -108,6 +127,29 @@ pub(crate) async fn run(args: &Args, options: &Pipeline) -> Result<Report, LoadE
     tally.merge(produced);
     conclude(&shared.ledger(), &mut tally);
     Ok(tally.report(Duration::from_micros(shared.last_us.load(Ordering::SeqCst))))
+}
+
+/// Waits for the end of the pause, then measures how long consumers take to catch up while producers continue.
+async fn watch_catch_up(shared: &Shared, options: &Pipeline) -> Tally {
+    let mut tally = Tally::new();
+    let Some(pause) = &shared.pause else { return tally };
+    tokio::time::sleep_until(pause.end.into()).await;
+    tally.count("backlog_after_pause", shared.ledger().backlog());
+    while shared.start.elapsed().as_secs_f64() < options.seconds {
+        if shared.ledger().backlog() <= (options.consumers * options.pop_batch) as u64 {
+            tally.count("catch_up_ms", pause.end.elapsed().as_millis() as u64);
+            if options.until_caught_up {
+                shared.room.close();
+            }
+            return tally;
+        }
+        tokio::time::sleep(BACKLOG_POLL).await;
+    }
+    if options.until_caught_up {
+        let text = format!("{} messages were undelivered when --seconds elapsed", shared.ledger().backlog());
+        tally.errors.other("not_caught_up", "catching up", &text);
+    }
+    tally
 }
 
 async fn produce(
@@ -142,7 +184,9 @@ async fn produce(
             shared.room.add_permits(batch);
         }
     }
-    tally.unsent(&pacer, batch as u64);
+    if !shared.room.is_closed() {
+        tally.unsent(&pacer, batch as u64);
+    }
     tally.messages = 0;
     Ok(tally)
 }
@@ -156,6 +200,9 @@ async fn consume(
     let mut tally = Tally::new();
     let mut stop = shared.stop.subscribe();
     loop {
+        if let Some(pause) = shared.pause.as_ref().filter(|pause| pause.contains(&Instant::now())) {
+            tokio::time::sleep_until(pause.end.into()).await;
+        }
         let popped = tokio::select! {
             popped = pop(&mut client, &path, &mut tally) => popped?,
             _ = stop.wait_for(|stop| *stop) => return Ok(tally),

@@ -1,5 +1,6 @@
 //! `push`: batches from many connections.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -10,7 +11,9 @@ use crate::LoadError;
 use crate::args::{Args, Messages, Push};
 use crate::body::{Form, Producer, Shape, Template, check_stamped};
 use crate::client::Client;
+use crate::keys::Keys;
 use crate::ledger::{LedgerWriter, Stretch};
+use crate::samples::Samples;
 use crate::stats::{Pacer, Report, Tally};
 use crate::wire::{self, Counts, Pushed};
 
@@ -46,7 +49,7 @@ pub(crate) struct Pusher {
     template: Template,
     shape: Shape,
     producer: Producer,
-    partitions: usize,
+    keys: Keys,
     accept_204: bool,
     /// Pushers of the run, so that they take turns with the partitions.
     workers: usize,
@@ -61,6 +64,7 @@ impl Pusher {
     pub(crate) async fn new(
         args: &Args,
         messages: &Messages,
+        keys: &Keys,
         run: u32,
         (worker, workers): (usize, usize),
     ) -> Result<Pusher, LoadError> {
@@ -73,7 +77,7 @@ impl Pusher {
             shape,
             client: Client::connect(&args.address).await?,
             producer,
-            partitions: messages.partitions,
+            keys: keys.clone(),
             accept_204: false,
             workers,
             requests: 0,
@@ -90,9 +94,9 @@ impl Pusher {
         let request = usize::try_from(self.requests).unwrap_or(usize::MAX);
         let turn = request.wrapping_mul(self.workers).wrapping_add(usize::from(self.producer.number));
         if self.shape.spread {
-            turn.wrapping_mul(self.shape.batch).wrapping_add(index) % self.partitions
+            self.keys.partition(turn.wrapping_mul(self.shape.batch).wrapping_add(index))
         } else {
-            turn % self.partitions
+            self.keys.partition(turn)
         }
     }
 
@@ -145,7 +149,7 @@ impl Pusher {
             tally.errors.add("item_not_queued", (batch as u64).saturating_sub(counts.queued));
             return counts.queued == batch as u64;
         }
-        let items: Vec<Pushed> = match serde_json::from_slice(answer) {
+        let items: Vec<Pushed> = match wire::parse(answer) {
             Ok(items) => items,
             Err(error) => {
                 tally.errors.other("answer_unreadable", "push", &error);
@@ -185,10 +189,13 @@ pub(crate) async fn run(args: &Args, options: &Push) -> Result<Report, LoadError
         check_stamped(options.messages.payload)?;
     }
     let ledger = options.ledger.as_deref().map(LedgerWriter::open).transpose()?;
+    let samples = options.samples.as_deref().map(Samples::open).transpose()?.map(Arc::new);
+    let keys = Keys::new(options.messages.partitions, options.messages.zipf);
     let run = run_number();
     let mut pushers = Vec::with_capacity(options.connections);
     for worker in 0..options.connections {
-        let mut pusher = Pusher::new(args, &options.messages, run, (worker, options.connections)).await?;
+        let mut pusher =
+            Pusher::new(args, &options.messages, &keys, run, (worker, options.connections)).await?;
         pusher.accept_204 = options.target_204;
         pushers.push(pusher);
     }
@@ -202,7 +209,7 @@ pub(crate) async fn run(args: &Args, options: &Push) -> Result<Report, LoadError
                 (most.div_ceil(options.messages.batch as u64), options.connections as u64);
             requests / others + u64::from((worker as u64) < requests % others)
         });
-        workers.spawn(work(pusher, pacer, start, most, ledger.clone()));
+        workers.spawn(work(pusher, pacer, start, most, ledger.clone(), samples.clone()));
     }
     let tally = gather(workers).await;
     let elapsed = start.elapsed();
@@ -218,6 +225,7 @@ async fn work(
     start: Instant,
     most: Option<u64>,
     ledger: Option<LedgerWriter>,
+    samples: Option<Arc<Samples>>,
 ) -> Result<Tally, LoadError> {
     let mut tally = Tally::new();
     while pusher.requests < most.unwrap_or(u64::MAX) {
@@ -228,9 +236,13 @@ async fn work(
         let time_us = begun.saturating_duration_since(start).as_micros() as u64;
         let planned: Vec<Stretch> = ledger.iter().flat_map(|_| pusher.upcoming()).collect();
         let stored = pusher.push(time_us, &mut tally).await;
-        tally.latency.record(begun.elapsed());
+        let latency = begun.elapsed();
+        tally.latency.record(latency);
         for stretch in &planned {
             ledger.iter().try_for_each(|ledger| ledger.line(stretch, matches!(stored, Ok(true))))?;
+        }
+        if let Some(samples) = &samples {
+            samples.record(pusher.producer.number, latency, matches!(stored, Ok(true)))?;
         }
         stored?;
     }

@@ -63,6 +63,14 @@ impl Pop<'_> {
     }
 }
 
+/// Parses a response. Validating UTF-8 once is cheaper than validating each key and string separately.
+///
+/// # Errors
+/// The body is not JSON of the expected shape.
+pub(crate) fn parse<'a, T: Deserialize<'a>>(body: &'a [u8]) -> serde_json::Result<T> {
+    serde_json::from_str(std::str::from_utf8(body).map_err(serde::de::Error::custom)?)
+}
+
 /// One item of a push's answer.
 #[derive(Deserialize)]
 pub(crate) struct Pushed<'a> {

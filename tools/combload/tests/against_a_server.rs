@@ -310,6 +310,45 @@ fn the_pipeline_finds_what_a_bad_queue_did() {
     }
 }
 
+/// Runs a pipeline of spread Zipf pushes whose consumers start paused.
+fn paused_pipeline(fault: Fault, extra: &str) -> Value {
+    let common =
+        "pipeline --spread --zipf 1 --partitions 20 --batch 10 --rate 100 --producers 1 --ahead 1 --pause 1";
+    let words: Vec<&str> = common.split(' ').chain(extra.split(' ')).collect();
+    combload(&serve(fault).address, &words).1
+}
+
+#[test]
+fn paused_consumers_catch_up_and_end_the_run() {
+    let line = paused_pipeline(Fault::None, "--seconds 600 --until-caught-up --pop-batch 5");
+    assert_eq!(line["errors"], json!({}));
+    assert!(line["backlog_after_pause"].as_u64().unwrap() > 10, "{line}");
+    assert!(line["catch_up_ms"].is_u64() && line["never_sent"].is_null(), "{line}");
+    assert_eq!(line["messages"], line["stored"]);
+}
+
+#[test]
+fn catching_up_after_the_producers_stop_does_not_count() {
+    let line = paused_pipeline(Fault::None, "--seconds 0.9 --until-caught-up");
+    assert_eq!(line["errors"], json!({"not_caught_up": 1}));
+}
+
+#[test]
+fn faults_are_detected_in_a_backlog_of_spread_pushes() {
+    for (fault, error) in [(Fault::Lose, "lost"), (Fault::Reverse, "misordered")] {
+        let line = paused_pipeline(fault, "--seconds 1 --grace 2");
+        assert!(line["errors"][error].is_u64(), "{error}: {line}");
+    }
+}
+
+#[test]
+fn every_request_has_a_sample_with_its_outcome() {
+    let (server, file) = (serve(Fault::Refuse), Ledger::new("samples"));
+    combload(&server.address, &["push", "--batch", "1", "--messages-max", "30", "--samples", file.path()]);
+    let samples = std::fs::read_to_string(file.path()).unwrap();
+    assert_eq!((samples.matches(" stored\n").count(), samples.matches(" unknown\n").count()), (27, 3));
+}
+
 #[test]
 fn a_number_of_messages_goes_to_as_many_partitions() {
     for rate in [&[][..], &["--rate", "1000"]] {
