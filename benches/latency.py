@@ -29,7 +29,7 @@ def main():
                 runs.append(server.run("push", *single, "--rate", rate, "--seconds", arguments.seconds))
                 print(json.dumps(runs[-1]), flush=True)
     LINES.write_text("".join(json.dumps(run) + "\n" for run in runs))
-    server.output(server.needs[1], "plot", LINES, "--out", PICTURE)
+    server.output(server.bin / "combload", "plot", LINES, "--out", PICTURE)
 
 
 if __name__ == "__main__":

@@ -1,0 +1,106 @@
+"""Renders one run of compare/compare.py as the comparison table and as the README's headline figures."""
+
+import json
+import statistics
+from pathlib import Path
+
+from harness import PAGE, RESULTS, ROOT, Json, caption, markdown, update_block
+
+RUN = RESULTS / "compare.jsonl"
+COMB, HTTP = "comb", "HTTP alone"
+QUEUES = ("queen on PostgreSQL", "redis streams", "nats jetstream", "postgresql table")
+TITLES = {
+    "push-1x1": "single pushes, 1 connection",
+    "push-1x64": "single pushes, 64 connections",
+    "push-1x256": "single pushes, 256 connections",
+    "push-100x16": "push batches of 100",
+    "push-100x16-binary": "push batches of 100, binary",
+    "drain-100x16": "pop and ack batches of 100",
+    "drain-10x16": "pop and ack batches of 10",
+    "drain-1x16": "pop and ack single messages",
+    "ack-1x16": "single acks",
+    "pipeline": "end to end, batches of 100, 64 partitions",
+    "pipeline-20k": "end to end at 20,000 messages/s",
+    "fan-out": "end to end at 1,000 messages/s, 10,000 parked polls",
+    "partitions-in": "push one message to each of 100,000 partitions",
+    "partitions-out": "drain one message from each of 100,000 partitions",
+    "restart": "restart after SIGKILL, at least 1,000,000 messages",
+}
+HEADLINES = ("push-100x16", "drain-100x16", "push-1x64")
+# The offered rate is fixed, so these are ranked by latency.
+PACED = ("pipeline-20k", "fan-out")
+
+
+class Comparison:
+    """The measurements of exactly one run."""
+
+    def __init__(self, lines: list[Json]) -> None:
+        runs = {(line["run"], line["build"]["commit"]) for line in lines}
+        if len(runs) != 1:
+            raise SystemExit(f"expected one run of one commit, found {len(runs)}; run benches/compare/compare.py")
+        self.lines = lines
+        self.present = {line["peer"] for line in lines}
+
+    @classmethod
+    def read(cls, path: Path) -> "Comparison":
+        return cls([json.loads(line) for line in path.read_text().splitlines()])
+
+    def medians(self, peer: str, shape: str) -> dict[str, float]:
+        """Empty if the peer did not run the shape."""
+        lines = [line for line in self.lines if (line["peer"], line["shape"]) == (peer, shape)]
+        keys = [key for key in ("messages_per_s", "p50_ms", "p99_ms", "seconds") if lines and key in lines[0]]
+        return {key: statistics.median(line[key] for line in lines) for key in keys}
+
+    def cell(self, peer: str, shape: str, latency: bool = True) -> str:
+        figures = self.medians(peer, shape)
+        if not figures:
+            return "–" if peer in self.present else "absent"
+        if "seconds" in figures:
+            return f"{figures['seconds']:.2f} s"
+        rate, percentiles = f"{figures['messages_per_s']:,.0f}", f"{figures['p50_ms']:.1f} / {figures['p99_ms']:.1f}"
+        if latency:
+            return f"{rate}; {percentiles}"
+        return f"p50 / p99 {percentiles} ms" if shape in PACED else f"{rate}/s"
+
+    def is_ahead(self, peer: str, shape: str) -> bool:
+        ours, theirs = self.medians(COMB, shape), self.medians(peer, shape)
+        if not ours or not theirs:
+            return False
+        if "seconds" in ours:
+            return theirs["seconds"] < ours["seconds"]
+        if shape in PACED:
+            return any(theirs[key] < ours[key] for key in ("p50_ms", "p99_ms"))
+        return theirs["messages_per_s"] > ours["messages_per_s"]
+
+    def table(self) -> str:
+        peers = (COMB, HTTP, *QUEUES)
+        rows = [[title, *(self.cell(peer, shape) for peer in peers)] for shape, title in TITLES.items()]
+        first, rounds = self.lines[0], len({line["round"] for line in self.lines})
+        length = f" of {first['length_s']:g} s" if "length_s" in first else ""
+        versions = "; ".join(sorted({line["conditions"]["version"] for line in self.lines}))
+        return (
+            f"{markdown(['load', *peers], rows)}\n\n"
+            f"Messages per second; p50 / p99 in ms. A dash means not measured. Medians of {rounds} rounds{length}.\n"
+            f"{caption(first['build'])}\nVersions: {versions}."
+        )
+
+    def headline(self) -> str:
+        """The main figures, and every load on which another queue is ahead."""
+        rows = []
+        for shape in dict.fromkeys([*HEADLINES, *TITLES]):
+            ahead = [f"{peer} ({self.cell(peer, shape, False)})" for peer in QUEUES if self.is_ahead(peer, shape)]
+            if self.medians(COMB, shape) and (ahead or shape in HEADLINES):
+                compared = any(self.medians(peer, shape) for peer in QUEUES)
+                verdict = ", ".join(ahead) or ("none" if compared else "not compared")
+                rows.append([TITLES[shape], self.cell(COMB, shape, False), verdict])
+        text = f"{markdown(['load', 'Comb', 'ahead of Comb'], rows)}\n\n{caption(self.lines[0]['build'])}"
+        for label, present in (("Compared with", True), ("Absent from this run", False)):
+            if peers := [peer for peer in QUEUES if (peer in self.present) == present]:
+                text += f"\n{label}: {', '.join(peers)}."
+        return text
+
+
+def publish(check: bool = False) -> None:
+    comparison = Comparison.read(RUN)
+    update_block(PAGE, "compare", comparison.table(), check)
+    update_block(ROOT / "README.md", "headline", comparison.headline(), check)

@@ -1,0 +1,18 @@
+#!/usr/bin/env python3
+"""Generates the tables in README.md and docs/PERFORMANCE.md from benches/results."""
+
+import argparse
+
+import backlog
+import catchup
+import comparison
+import growth
+import stalls
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--check", action="store_true", help="fail if a table is out of date; write nothing")
+    check = parser.parse_args().check
+    comparison.publish(check)
+    for benchmark in (backlog.BENCHMARK, stalls.BENCHMARK, catchup.BENCHMARK, growth.BENCHMARK):
+        benchmark.publish(check)
