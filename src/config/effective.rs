@@ -74,6 +74,18 @@ impl Settings {
         self.values.json("queues.defaults")
     }
 
+    /// `http.allowed_origins`, in the form in which browsers send an origin.
+    #[must_use]
+    pub fn allowed_origins(&self) -> &[String] {
+        self.values.list("http.allowed_origins")
+    }
+
+    /// `http.allowed_hosts`, in lower case and without ports.
+    #[must_use]
+    pub fn allowed_hosts(&self) -> &[String] {
+        self.values.list("http.allowed_hosts")
+    }
+
     /// The settings as a TOML file that loads back to the same settings.
     #[must_use]
     pub fn to_toml(&self) -> String {

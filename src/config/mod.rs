@@ -5,13 +5,16 @@
 //!
 //! Invariants:
 //! - Flags win over the environment, the environment over the file, the file over defaults.
-//! - Nothing is accepted and ignored: unknown names, wrong types and values out of range are errors.
+//! - Nothing is accepted and ignored: unknown names, wrong types and values out of range are errors. Only an
+//!   environment variable that resembles no setting is a warning.
 //! - A `Config` is sound as a whole: limits that depend on each other were compared.
 //!
 //! Must not: open anything but the configuration file, nor act on a setting.
 
 mod effective;
+mod environment;
 mod memory;
+mod network;
 pub mod parse;
 mod raw;
 mod settings;
@@ -25,6 +28,7 @@ use thiserror::Error;
 use tracing::level_filters::LevelFilter;
 
 pub use self::effective::{Settings, Startup};
+pub(crate) use self::network::host_and_port;
 use self::raw::Values;
 
 /// What is wrong with the configuration. The process ends with status 2.
@@ -326,7 +330,8 @@ impl Config {
             bind: values.text("bind").parse().map_err(|_| ConfigError::Value {
                 key: "bind".to_owned(),
                 value: format!("{:?}", values.text("bind")),
-                allowed: "an IP address such as 127.0.0.1, 0.0.0.0 or ::1".to_owned(),
+                allowed: "localhost or an IP address, with an optional port: 0.0.0.0, ::1, 127.0.0.1:7000"
+                    .to_owned(),
             })?,
             log_filter: values.text("log_filter").to_owned(),
             log_json: values.flag("log_json"),

@@ -1,13 +1,16 @@
 //! Raw settings: what flags, environment and file say, checked for names and types but not yet for sense.
 
+use std::cmp::Ordering;
 use std::collections::HashMap;
 use std::ffi::OsString;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgAction, Command};
 
 use super::ConfigError;
-use super::parse::boolean;
+use super::environment::{known_variables, near_miss};
+use super::network::bind_address;
+use super::parse::{boolean, duration, expand_home, size};
 use super::settings::{Kind, SETTINGS, Setting};
 
 /// A value with the type of its setting.
@@ -17,6 +20,7 @@ pub(super) enum Value {
     Flag(bool),
     Text(String),
     Table(toml::Table),
+    List(Vec<String>),
 }
 
 /// The value of every setting, by key.
@@ -35,7 +39,15 @@ impl Values {
             Some(Value::Flag(flag)) => flag.to_string(),
             Some(Value::Text(text)) => toml::Value::from(text.as_str()).to_string(),
             Some(Value::Table(table)) => toml::Value::Table(table.clone()).to_string(),
+            Some(Value::List(list)) => toml::Value::from(list.clone()).to_string(),
             None => unreachable!("setting {key} is not in the table"),
+        }
+    }
+
+    pub(super) fn list(&self, key: &str) -> &[String] {
+        match self.0.get(key) {
+            Some(Value::List(list)) => list,
+            other => unreachable!("setting {key} is a list, not {other:?}"),
         }
     }
 
@@ -93,7 +105,7 @@ fn grammar() -> Command {
         .after_help(
             "Every setting is also an environment variable (--limits-body-bytes: COMB_LIMITS_BODY_BYTES) and a \
              key of the configuration file (body_bytes in [limits]). Flags win over the environment, the \
-             environment wins over the file.",
+             environment wins over the file. Sizes and durations accept units: 64MiB, 30s.",
         )
         .arg(Arg::new("config").long("config").value_name("FILE").help("Configuration file (TOML); COMB_CONFIG"))
         .arg(
@@ -112,6 +124,7 @@ fn grammar() -> Command {
             Kind::Word(_) => arg.value_name("WORD"),
             Kind::Text(_) => arg.value_name("TEXT"),
             Kind::Table => arg.value_name("JSON"),
+            Kind::List { .. } => arg.value_name("A,B"),
         });
     }
     command
@@ -120,7 +133,7 @@ fn grammar() -> Command {
 fn help(setting: &Setting) -> String {
     match setting.kind {
         Kind::Number { min, max, default } => format!("{} [{min}..={max}, default {default}]", setting.help),
-        Kind::Flag | Kind::Table => setting.help.to_owned(),
+        Kind::Flag | Kind::Table | Kind::List { .. } => setting.help.to_owned(),
         Kind::Word(words) => format!("{} [{}]", setting.help, words.join(", ")),
         Kind::Text(default) => format!("{} [default {default}]", setting.help),
     }
@@ -132,60 +145,121 @@ pub(super) fn read(
     environment: impl Iterator<Item = (OsString, OsString)>,
 ) -> Result<Raw, ConfigError> {
     let matches = grammar().try_get_matches_from(arguments).map_err(ConfigError::Usage)?;
-    let (mut environment, without_effect) = variables(environment)?;
+    let Variables { ours: mut environment, home, without_effect, mut warnings } = variables(environment)?;
     let config = matches.get_one::<String>("config").cloned().or_else(|| environment.remove("COMB_CONFIG"));
     let mut file = match config {
-        Some(path) => from_file(Path::new(&path))?,
+        Some(path) => from_file(Path::new(&full_path("config", &path, home.as_deref())?))?,
         None => HashMap::new(),
     };
-    let mut values = HashMap::new();
+    let (mut values, mut sources) = (Values::defaults(), HashMap::new());
     for setting in SETTINGS {
-        let value = if let Some(text) = matches.get_one::<String>(setting.key) {
-            parse(setting, text, &format!("--{}", setting.flag()))?
+        let (source, value) = if let Some(text) = matches.get_one::<String>(setting.key) {
+            (Source::Flag, parse(setting, text, &format!("--{}", setting.flag()))?)
         } else if let Some(text) = environment.get(&setting.variable()) {
-            parse(setting, text, &setting.variable())?
+            (Source::Variable, parse(setting, text, &setting.variable())?)
         } else if let Some(text) = environment.get("PORT").filter(|_| setting.key == "port") {
-            parse(setting, text, "PORT")?
+            (Source::PortVariable, parse(setting, text, "PORT")?)
         } else if let Some(value) = file.remove(setting.key) {
-            value
+            (Source::File, value)
         } else {
-            default(setting)
+            continue;
         };
-        values.insert(setting.key, value);
+        values.0.insert(setting.key, value);
+        sources.insert(setting.key, source);
     }
-    Ok(Raw {
-        values: Values(values),
-        print: matches.get_flag("print-config"),
-        without_effect,
-        warnings: Vec::new(),
-    })
+    split_bind(&mut values, sources.get("bind").cmp(&sources.get("port")))?;
+    let data = data_path(values.text("data"), home.as_deref(), &mut warnings)?;
+    values.0.insert("data", Value::Text(data));
+    Ok(Raw { values, print: matches.get_flag("print-config"), without_effect, warnings })
 }
 
-/// Our variables that say something, and the names of those that would protect another broker. One of ours that nobody knows is
-/// refused: it is a typing error that would silently change nothing.
-fn variables(
-    environment: impl Iterator<Item = (OsString, OsString)>,
-) -> Result<(HashMap<String, String>, Vec<&'static str>), ConfigError> {
-    let (mut ours, mut without_effect) = (HashMap::new(), Vec::new());
+/// Where a value comes from, in ascending precedence.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Source {
+    File,
+    PortVariable,
+    Variable,
+    Flag,
+}
+
+/// Moves a port in `bind` to `port`. `precedence` compares the source of `bind` with that of `port`.
+fn split_bind(values: &mut Values, precedence: Ordering) -> Result<(), ConfigError> {
+    // An invalid address is reported when the `Config` is built.
+    let Some((address, port)) = bind_address(values.text("bind")) else { return Ok(()) };
+    match (port.map(u64::from), precedence) {
+        (Some(port), Ordering::Greater) => {
+            values.0.insert("port", Value::Number(port));
+        }
+        (Some(port), Ordering::Equal) if port != values.number("port") => {
+            return Err(ConfigError::Value {
+                key: "bind".to_owned(),
+                value: values.shown("bind"),
+                allowed: format!("an address without a port, because port is {}", values.shown("port")),
+            });
+        }
+        _ => {}
+    }
+    values.0.insert("bind", Value::Text(address.to_string()));
+    Ok(())
+}
+
+/// Version 0.1.0 did not expand `~`. A log that it created in a directory of that name stays in use, because the daemon
+/// would otherwise start empty after an upgrade.
+fn data_path(text: &str, home: Option<&Path>, warnings: &mut Vec<String>) -> Result<String, ConfigError> {
+    if text.starts_with('~') && Path::new(text).join("segments").is_dir() {
+        let literal = format!("./{text}");
+        warnings.push(format!("~ is not expanded in data, because {literal:?} holds a log; stop the daemon and move that directory"));
+        return Ok(literal);
+    }
+    full_path("data", text, home)
+}
+
+fn full_path(key: &str, text: &str, home: Option<&Path>) -> Result<String, ConfigError> {
+    let invalid = |allowed: &str| ConfigError::Value {
+        key: key.to_owned(),
+        value: format!("{text:?}"),
+        allowed: allowed.to_owned(),
+    };
+    let path = expand_home(Path::new(text), home).map_err(|error| invalid(error.expected))?;
+    path.into_os_string().into_string().map_err(|_| invalid("a full path, because HOME is not UTF-8"))
+}
+
+/// The relevant part of the environment.
+#[derive(Default)]
+struct Variables {
+    /// Settings that are not empty.
+    ours: HashMap<String, String>,
+    home: Option<PathBuf>,
+    without_effect: Vec<&'static str>,
+    warnings: Vec<String>,
+}
+
+/// Sorts the environment. An unknown `COMB_` variable is an error if it resembles a setting, and otherwise a warning.
+fn variables(environment: impl Iterator<Item = (OsString, OsString)>) -> Result<Variables, ConfigError> {
+    let mut found = Variables::default();
     for (name, value) in environment {
         let name = name.to_string_lossy().into_owned();
+        if name == "HOME" && !value.is_empty() {
+            found.home = Some(PathBuf::from(&value));
+        }
         let is_on = !value.is_empty() && value.to_str().and_then(boolean) != Some(false);
         if name == "JWT_ENABLED" && is_on {
             return Err(ConfigError::NoAuthentication { name });
         }
-        without_effect.extend(PROTECTION.iter().filter(|known| **known == name && is_on));
+        found.without_effect.extend(PROTECTION.iter().filter(|known| **known == name && is_on));
         if (name != "PORT" && !name.starts_with("COMB_")) || is_service_link(&name, &value.to_string_lossy())
         {
             continue;
         }
-        if name != "PORT" && name != "COMB_CONFIG" && !SETTINGS.iter().any(|s| s.variable() == name) {
-            let mut allowed: Vec<String> = SETTINGS.iter().map(Setting::variable).collect();
-            allowed.push("COMB_CONFIG".to_owned());
-            return Err(ConfigError::Unknown {
-                what: "environment variable",
-                name,
-                allowed: allowed.join(", "),
-            });
+        if name != "PORT" && !known_variables().any(|known| known == name) {
+            if let Some(meant) = near_miss(&name) {
+                let allowed = format!("{meant} (probably intended) and the others that --help lists");
+                return Err(ConfigError::Unknown { what: "environment variable", name, allowed });
+            }
+            found
+                .warnings
+                .push(format!("ignoring the environment variable {name:?}: it is not a setting of combd"));
+            continue;
         }
         let value = value.into_string().map_err(|value| ConfigError::Value {
             key: name.clone(),
@@ -194,10 +268,10 @@ fn variables(
         })?;
         // A variable that is there and empty is how compose files and units say that it is not set.
         if !value.is_empty() {
-            ours.insert(name, value);
+            found.ours.insert(name, value);
         }
     }
-    Ok((ours, without_effect))
+    Ok(found)
 }
 
 /// Whether Kubernetes put this variable into the container, as it does for each service whose name begins with `comb`.
@@ -210,10 +284,18 @@ fn is_service_link(name: &str, value: &str) -> bool {
 }
 
 fn from_file(path: &Path) -> Result<HashMap<&'static str, Value>, ConfigError> {
-    let text = std::fs::read_to_string(path)
-        .map_err(|source| ConfigError::File { path: path.to_owned(), reason: source.to_string() })?;
-    let table: toml::Table = toml::from_str(&text)
-        .map_err(|e| ConfigError::File { path: path.to_owned(), reason: e.to_string() })?;
+    let failed = |reason: String| ConfigError::File { path: path.to_owned(), reason };
+    let bytes = std::fs::read(path).map_err(|error| failed(error.to_string()))?;
+    let text = String::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
+    let text = text.ok_or_else(|| failed("it is not UTF-8; save it with that encoding".to_owned()))?;
+    let table: toml::Table = toml::from_str(&text).map_err(|error| {
+        let is_unquoted = error
+            .span()
+            .and_then(|span| text.get(span))
+            .is_some_and(|value| size(value).is_ok() || duration(value).is_ok());
+        let hint = if is_unquoted { "a value with a unit needs quotes: \"64MiB\", \"30s\"" } else { "" };
+        failed(format!("{error}{hint}"))
+    })?;
     let mut values = HashMap::new();
     for (key, value) in table {
         let inner = match value {
@@ -239,7 +321,11 @@ fn from_toml(setting: &Setting, value: toml::Value, path: &Path) -> Result<Value
         (Kind::Number { .. }, toml::Value::Integer(number)) => parse(setting, &number.to_string(), &name),
         (Kind::Table, toml::Value::Table(table)) => Ok(Value::Table(table)),
         (Kind::Flag, toml::Value::Boolean(flag)) => Ok(Value::Flag(flag)),
-        (Kind::Word(_) | Kind::Text(_), toml::Value::String(text)) => parse(setting, &text, &name),
+        (Kind::List { .. }, toml::Value::Array(entries)) if entries.iter().all(toml::Value::is_str) => {
+            let entries: Vec<&str> = entries.iter().filter_map(toml::Value::as_str).collect();
+            parse(setting, &entries.join(","), &name)
+        }
+        (_, toml::Value::String(text)) => parse(setting, &text, &name),
         (kind, other) => {
             Err(ConfigError::Value { key: name, value: other.to_string(), allowed: typed(kind) })
         }
@@ -249,7 +335,7 @@ fn from_toml(setting: &Setting, value: toml::Value, path: &Path) -> Result<Value
 /// What a TOML value may be: the type matters there.
 fn typed(kind: Kind) -> String {
     match kind {
-        Kind::Number { .. } | Kind::Table => kind.allowed(),
+        Kind::Number { .. } | Kind::Table | Kind::List { .. } => kind.allowed(),
         Kind::Flag => "true or false".to_owned(),
         Kind::Word(_) | Kind::Text(_) => format!("a string: {}", kind.allowed()),
     }
@@ -260,6 +346,7 @@ fn default(setting: &Setting) -> Value {
         Kind::Number { default, .. } => Value::Number(default),
         Kind::Flag => Value::Flag(false),
         Kind::Table => Value::Table(toml::Table::new()),
+        Kind::List { .. } => Value::List(Vec::new()),
         Kind::Word(words) => Value::Text(words.first().copied().unwrap_or_default().to_owned()),
         Kind::Text(default) => Value::Text(default.to_owned()),
     }
@@ -267,19 +354,25 @@ fn default(setting: &Setting) -> Value {
 
 fn parse(setting: &Setting, text: &str, name: &str) -> Result<Value, ConfigError> {
     let value = match setting.kind {
-        Kind::Number { min, max, .. } => text
-            .parse::<u64>()
-            .ok()
+        Kind::Number { min, max, .. } => setting
+            .parse_number(text)
             .filter(|number| (min..=max).contains(number) && !text.starts_with('+'))
             .map(Value::Number),
         Kind::Flag => boolean(text).map(Value::Flag),
         Kind::Table => serde_json::from_str(text).ok().map(Value::Table),
-        Kind::Word(words) => words.contains(&text).then(|| Value::Text(text.to_owned())),
+        Kind::Word(words) => {
+            let word = text.trim().to_ascii_lowercase();
+            words.contains(&word.as_str()).then_some(Value::Text(word))
+        }
+        Kind::List { normalize, .. } => {
+            let entries = text.split(',').map(str::trim).filter(|entry| !entry.is_empty());
+            entries.map(normalize).collect::<Option<_>>().map(Value::List)
+        }
         Kind::Text(_) => (!text.is_empty()).then(|| Value::Text(text.to_owned())),
     };
     value.ok_or_else(|| ConfigError::Value {
         key: name.to_owned(),
         value: format!("{text:?}"),
-        allowed: setting.kind.allowed(),
+        allowed: setting.allowed(),
     })
 }

@@ -4,13 +4,17 @@
 //! none of them can disagree. `limits.body_bytes` is `--limits-body-bytes`, `COMB_LIMITS_BODY_BYTES` and the key
 //! `body_bytes` of the table `[limits]`.
 
+use std::time::Duration;
+
+use super::{network, parse};
+
 const KIB: u64 = 1024;
 const MIB: u64 = 1024 * KIB;
 const GIB: u64 = 1024 * MIB;
 const TIB: u64 = 1024 * GIB;
 
 /// What a setting holds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug)]
 pub(super) enum Kind {
     /// A whole number of this range, and its default.
     Number { min: u64, max: u64, default: u64 },
@@ -22,6 +26,8 @@ pub(super) enum Kind {
     Text(&'static str),
     /// A table, empty by default. A flag or variable gives it as a JSON object.
     Table,
+    /// A list, empty by default. A flag or variable separates the entries with commas.
+    List { normalize: fn(&str) -> Option<String>, entries: &'static str },
 }
 
 impl Kind {
@@ -32,6 +38,7 @@ impl Kind {
             Kind::Flag => "true, false, 1, 0, yes, no, on or off".to_owned(),
             Kind::Word(words) => format!("one of {}", words.join(", ")),
             Kind::Text(_) => "text that is not empty".to_owned(),
+            Kind::List { entries, .. } => format!("a list of {entries}"),
             Kind::Table => "a TOML table or a JSON object without null values".to_owned(),
         }
     }
@@ -48,7 +55,43 @@ pub(super) struct Setting {
     pub(super) help: &'static str,
 }
 
+/// What a number measures.
+enum Unit {
+    Bytes,
+    Time(Duration),
+}
+
 impl Setting {
+    /// The unit that the key names: `limits.poll_ms_max` is in milliseconds.
+    fn unit(&self) -> Option<Unit> {
+        self.key.split('_').find_map(|word| match word {
+            "bytes" => Some(Unit::Bytes),
+            "ms" => Some(Unit::Time(Duration::from_millis(1))),
+            "seconds" => Some(Unit::Time(Duration::from_secs(1))),
+            "minutes" => Some(Unit::Time(Duration::from_secs(60))),
+            _ => None,
+        })
+    }
+
+    /// Parses a number, or a size or duration that it converts to the setting's unit.
+    pub(super) fn parse_number(&self, text: &str) -> Option<u64> {
+        match self.unit() {
+            Some(Unit::Bytes) => parse::size(text).ok(),
+            Some(Unit::Time(unit)) => parse::duration_in(text, unit).ok(),
+            None => text.trim().parse().ok(),
+        }
+    }
+
+    /// The accepted values, for error messages.
+    pub(super) fn allowed(&self) -> String {
+        self.kind.allowed()
+            + match self.unit() {
+                Some(Unit::Bytes) => ", or such a size with a unit (KiB, MiB, GiB, kB, MB, GB)",
+                Some(Unit::Time(_)) => ", or such a duration with a unit (ms, s, m, h, d)",
+                None => "",
+            }
+    }
+
     /// The flag without its dashes.
     pub(super) fn flag(&self) -> String {
         self.key.replace(['.', '_'], "-")
@@ -68,7 +111,11 @@ const fn number(key: &'static str, min: u64, max: u64, default: u64, help: &'sta
 pub(super) const SETTINGS: &[Setting] = &[
     Setting { key: "data", kind: Kind::Text("./data"), help: "Data directory; created when it is not there" },
     number("port", 0, 65_535, 6632, "TCP port; 0 takes a free one. PORT is read too, COMB_PORT wins"),
-    Setting { key: "bind", kind: Kind::Text("127.0.0.1"), help: "IP address to listen on" },
+    Setting {
+        key: "bind",
+        kind: Kind::Text("127.0.0.1"),
+        help: "IP address or localhost to listen on, with an optional port",
+    },
     Setting {
         key: "log_filter",
         kind: Kind::Text("info"),
@@ -181,7 +228,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         10_000,
         "Most look-ups into sealed segments for a page of messages",
     ),
-    number("limits.request_seconds", 1, 60, 30, "Time for storage to answer before a request fails"),
+    number("limits.request_seconds", 1, 60, 25, "Time for storage to answer before a request fails"),
     number("limits.queue_commands", 16, 1_000_000, 65_536, "Most commands that wait for the storage thread"),
     number("log.segment_bytes", MIB, GIB, 64 * MIB, "Size of a segment; a multiple of 4096"),
     number("log.cursor_file_bytes", 256 * KIB, GIB, 16 * MIB, "Size of a cursor file; a multiple of 4096"),
@@ -230,6 +277,19 @@ pub(super) const SETTINGS: &[Setting] = &[
     number("metrics.queues", 0, 100_000, 1000, "Most queues by name in one family of a scrape"),
     number("metrics.slow_ms", 1, 60_000, 50, "A push, pop or ack that takes longer counts as slow"),
     number("http.workers", 0, 1024, 0, "Threads for HTTP; 0 takes one less than the cores"),
+    Setting {
+        key: "http.allowed_origins",
+        kind: Kind::List {
+            normalize: network::origin,
+            entries: "origins such as https://app.example.com, or *",
+        },
+        help: "Origins of web pages that may call the API from a browser",
+    },
+    Setting {
+        key: "http.allowed_hosts",
+        kind: Kind::List { normalize: network::host, entries: "host names such as comb.example.com, or *" },
+        help: "Host names that requests may use; if empty, only browsers are restricted",
+    },
 ];
 
 #[cfg(test)]

@@ -52,12 +52,12 @@ type Case<'a> = (&'a [&'a str], &'a [(&'a str, &'a str)], &'a [&'a str]);
 #[test]
 fn errors_name_the_setting_the_value_and_what_is_allowed() {
     let (_dir, typo) = file("[limits]\nbody_byte = 1\n");
-    let (_dir2, wrong) = file("[limits]\nbody_bytes = \"64MiB\"\n");
+    let (_dir2, wrong) = file("[limits]\nbody_bytes = \"64 lots\"\n");
     let (_dir3, negative) = file("[limits]\nbody_bytes = -1\n");
     let (_dir4, table) = file("limits = 3\n");
     let cases: &[Case] = &[
         (&["--config", &typo], &[], &["limits.body_byte", "limits.body_bytes"]),
-        (&["--config", &wrong], &[], &["limits.body_bytes", "64MiB", "1024", "1073741824"]),
+        (&["--config", &wrong], &[], &["limits.body_bytes", "64 lots", "1024", "1073741824"]),
         (&["--config", &negative], &[], &["limits.body_bytes", "-1", "1024"]),
         (&["--config", &table], &[], &["limits", "limits.body_bytes"]),
         (&["--config", "/nowhere/comb.toml"], &[], &["/nowhere/comb.toml"]),
@@ -67,7 +67,18 @@ fn errors_name_the_setting_the_value_and_what_is_allowed() {
         (&[], &[("PORT", "65536")], &["PORT", "65536", "65535"]),
         (&[], &[("COMB_LOG_JSON", "maybe")], &["COMB_LOG_JSON", "maybe", "yes"]),
         (&["--limits-body-bytes=-1"], &[], &["--limits-body-bytes", "-1", "1024"]),
-        (&["--bind=localhost"], &[], &["bind", "localhost", "127.0.0.1"]),
+        (&["--bind=example.com"], &[], &["bind", "example.com", "127.0.0.1"]),
+        (&["--bind=127.0.0.1:70000"], &[], &["bind", "70000"]),
+        (&["--bind=127.0.0.1:7000", "--port=7001"], &[], &["bind", "7000", "7001"]),
+        (&["--limits-body-bytes=2GiB"], &[], &["2GiB", "1073741824"]),
+        (&["--limits-request-seconds=1500ms"], &[], &["1500ms", "whole"]),
+        (&["--limits-headers=1KiB"], &[], &["--limits-headers", "1KiB"]),
+        (&["--data=~/comb"], &[], &["data", "HOME"]),
+        (&["--http-allowed-origins=app.example.com"], &[], &["app.example.com", "https://"]),
+        (&["--http-allowed-hosts=https://a.example"], &[], &["--http-allowed-hosts", "host names"]),
+        (&[], &[("COMB_DATA_DIR", "/d")], &["COMB_DATA_DIR", "COMB_DATA ("]),
+        (&[], &[("COMB_PROT", "1")], &["COMB_PROT", "COMB_PORT"]),
+        (&[], &[("COMB_BODY_SIZE", "1")], &["COMB_LIMITS_BODY_BYTES"]),
         (&["--io-backend=aio"], &[], &["--io-backend", "aio", "uring"]),
         (&["--log-segment-bytes=1048577"], &[], &["log.segment_bytes", "1048577", "4096"]),
         (&["--log-filter=a=b=c"], &[], &["log_filter", "a=b=c"]),
@@ -163,4 +174,50 @@ fn settings_outside_config_are_printed_and_read_back() {
 fn load_rejects_a_setting_that_config_would_drop() {
     let error = read(&["--io-index-reads=positional"], &[]).unwrap_err().to_string();
     assert!(error.contains("io.index_reads") && error.contains("Startup::load"), "{error}");
+}
+
+#[test]
+fn sizes_and_durations_take_units_in_every_source() {
+    let (_dir, path) = file("\u{feff}[limits]\r\nbody_bytes = \"2 MiB\"\r\npoll_ms_max = \"2m\"\r\n");
+    let arguments = ["--config", &path, "--metrics-history-minutes=1d"];
+    let config = read(&arguments, &[("COMB_LIMITS_REQUEST_SECONDS", "30s")]).unwrap().config;
+    assert_eq!((config.limits.body_bytes, config.limits.poll_ms_max), (2 << 20, 120_000));
+    assert_eq!((config.metrics.history_minutes, config.limits.request_seconds), (1440, 30));
+}
+
+#[test]
+fn a_port_in_bind_has_the_precedence_of_its_source() {
+    for (flag, variable, address) in [
+        ("--bind=localhost", ("PORT", ""), "127.0.0.1:6632"),
+        ("--bind=[::1]:7000", ("PORT", ""), "[::1]:7000"),
+        ("--bind=::1", ("PORT", "80"), "[::1]:80"),
+        ("--bind=127.0.0.1:7000", ("COMB_PORT", "80"), "127.0.0.1:7000"),
+        ("--port=80", ("COMB_BIND", "LOCALHOST:7000"), "127.0.0.1:80"),
+    ] {
+        let config = read(&[flag], &[variable]).unwrap().config;
+        assert_eq!(std::net::SocketAddr::new(config.bind, config.port).to_string(), address);
+    }
+}
+
+#[test]
+fn tilde_is_the_home_directory() {
+    let (home, _) = file("data = \"~/comb\"");
+    let config = read(&["--config=~/comb.toml"], &[("HOME", home.path().to_str().unwrap())]).unwrap().config;
+    assert_eq!(config.data, home.path().join("comb"));
+}
+
+#[test]
+fn an_unrelated_variable_is_a_warning_without_its_value() {
+    for name in ["COMB_URL", "COMB_HOST", "COMB_GROUP", "COMB_QUEUE", "COMB_API_TOKEN", "COMB_VERSION"] {
+        let warnings = startup(&[], &[(name, "secret")]).warnings.concat();
+        assert!(warnings.contains(name) && !warnings.contains("secret"), "{warnings}");
+    }
+}
+
+#[test]
+fn origins_are_normalized_and_read_back() {
+    let flag = "--http-allowed-origins=HTTPS://App.example:443/, http://localhost:3000";
+    let (_dir, path) = file(&startup(&[flag], &[]).settings.to_toml());
+    let settings = startup(&["--config", &path], &[]).settings;
+    assert_eq!(settings.allowed_origins(), ["https://app.example", "http://localhost:3000"]);
 }
