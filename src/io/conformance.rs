@@ -89,11 +89,19 @@ fn buffer(data: &[u8]) -> Arc<AlignedBuf> {
     Arc::new(AlignedBuf::from(data))
 }
 
+/// Reports a test that this machine cannot run.
+fn report_skip(reason: &str) {
+    // Unlike `eprintln!`, this bypasses the capture that hides the output of passing tests.
+    let line = format!("SKIPPED {}: {reason}\n", std::thread::current().name().unwrap_or_default());
+    std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes()).unwrap();
+}
+
 fn run(backend: Backend, mode: SyncMode, test: fn(&mut Bench)) {
     if backend == Backend::Uring
         && let Err(error) = open_ring(backend, CAPACITY, mode)
     {
-        eprintln!("not tried, no io_uring here: {error}");
+        assert!(std::env::var_os("CI").is_none(), "CI requires io_uring: {error}");
+        report_skip(&format!("io_uring is unavailable: {error}"));
         return;
     }
     for direct in [true, false] {
@@ -282,7 +290,7 @@ fn a_short_write_is_taken_up_again(bench: &mut Bench) {
     probe.set_len(0).unwrap();
     let limit = possible;
     if !limit.is_multiple_of(BLOCK_BYTES as u64) || limit < 4 * BLOCK_BYTES as u64 {
-        eprintln!("not tried: the largest file here, {limit} bytes, does not end on a block");
+        report_skip(&format!("the maximum file size, {limit} bytes, is not a multiple of the block size"));
         return;
     }
     let position = limit - 2 * BLOCK_BYTES as u64;

@@ -25,6 +25,7 @@ use bytes::Bytes;
 use rustix::fs::{Advice, CWD, Mode, OFlags, RenameFlags};
 use rustix::io::{Errno, ReadWriteFlags, retry_on_intr};
 
+use super::filesystem::{FileSystem, disable_copy_on_write};
 use super::progress::{Progress, Step, Sync};
 use super::{
     AlignedBuf, BLOCK_BYTES, Entry, Fs, FsFile, OpenMode, ReadAt, SyncMode, shared_bytes, with_path,
@@ -38,10 +39,6 @@ const DIRECTORY_MODE: u32 = 0o750;
 
 /// A read of more than this is compared with the file's length before memory is taken for it.
 const CHECKED_READ_BYTES: usize = 1 << 20;
-
-/// File systems (`statfs(2)` magic) that are known to honour `RWF_DSYNC` on direct writes: ext2 to ext4, XFS, Btrfs.
-/// Elsewhere nothing is taken on trust, and every write has its own data sync (`docs/adr/0005`).
-const WRITE_DSYNC_FILE_SYSTEMS: [u64; 3] = [0xEF53, 0x5846_5342, 0x9123_683E];
 
 /// The operating system's file system.
 #[derive(Clone, Debug)]
@@ -57,11 +54,12 @@ impl OsFs {
     /// When no file can be made in `dir`, with the path in the text.
     pub fn new(dir: &Path) -> io::Result<OsFs> {
         let direct = takes_direct(dir).map_err(|error| with_path(&error, "trying direct I/O in", dir))?;
-        let kind = rustix::fs::statfs(dir)
-            .map_err(|error| with_path(&error.into(), "asking for the file system of", dir))?
-            .f_type;
-        let sync = if direct && WRITE_DSYNC_FILE_SYSTEMS.contains(&(kind as u64)) {
-            SyncMode::WriteDsync
+        let stat = rustix::fs::statfs(dir)
+            .map_err(|error| with_path(&error.into(), "asking for the file system of", dir))?;
+        let kind = FileSystem::of(&stat);
+        kind.warn_if_unsuitable(dir);
+        let sync = if direct {
+            kind.direct_sync_mode(&rustix::system::uname().release().to_string_lossy())
         } else {
             SyncMode::LinkedFsync
         };
@@ -295,6 +293,11 @@ impl Fs for OsFs {
         let open = |extra: OFlags| {
             retry_on_intr(|| {
                 rustix::fs::open(path, flags | extra | OFlags::CLOEXEC, Mode::from_raw_mode(FILE_MODE))
+            })
+            .inspect(|fd| {
+                if flags.contains(OFlags::RDWR) {
+                    disable_copy_on_write(fd, path);
+                }
             })
         };
         let fail = |errno: Errno| with_path(&io::Error::from(errno), doing, path);

@@ -17,6 +17,7 @@ mod buffer;
 mod clock;
 #[cfg(test)]
 mod conformance;
+mod filesystem;
 mod fs;
 mod lock;
 mod memory;

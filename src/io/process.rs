@@ -44,7 +44,10 @@ impl Usage {
 /// has.
 #[must_use]
 pub fn memory_limit() -> Option<u64> {
-    let read = |path: &Path| std::fs::read_to_string(path).ok();
+    memory_limit_from(|path| std::fs::read_to_string(path).ok())
+}
+
+fn memory_limit_from(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let machine = read(Path::new("/proc/meminfo")).and_then(|text| {
         let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
         Some(line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()? << 10)
@@ -53,16 +56,18 @@ pub fn memory_limit() -> Option<u64> {
     let limits = groups.lines().flat_map(|line| {
         // number:controllers:path; version 2 has no controllers there.
         let (controllers, path) = line.split_once(':').and_then(|(_, rest)| rest.split_once(':'))?;
-        let (root, file) = match controllers {
-            "" => ("/sys/fs/cgroup", "memory.max"),
+        let (root, files): (_, &[&str]) = match controllers {
+            // Above `memory.high` the kernel throttles the process almost to a halt.
+            "" => ("/sys/fs/cgroup", &["memory.max", "memory.high"]),
             _ if controllers.split(',').any(|name| name == "memory") => {
-                ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
+                ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"])
             }
             _ => return None,
         };
         // A limit further up counts as well. A container may see its own group as the root, whatever the path says.
         let within = Path::new(path.trim_start_matches('/')).ancestors();
-        within.filter_map(|dir| read(&Path::new(root).join(dir).join(file))?.trim().parse().ok()).min()
+        let paths = within.flat_map(|dir| files.iter().map(move |file| Path::new(root).join(dir).join(file)));
+        paths.filter_map(|path| read(&path)?.trim().parse().ok()).min()
     });
     limits.chain(machine).min()
 }
@@ -99,6 +104,20 @@ pub fn disk_usage(dir: &Path) -> (u64, u64) {
 #[expect(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_lowest_of_memory_high_and_memory_max_is_the_limit() {
+        for (high, max, limit) in [("100", "max", 100), ("300", "200", 200), ("max", "max", 4096)] {
+            let read = |path: &Path| match path.to_str()? {
+                "/proc/meminfo" => Some("MemTotal: 4 kB\n".to_owned()),
+                "/proc/self/cgroup" => Some("0::/system.slice/comb.service\n".to_owned()),
+                "/sys/fs/cgroup/system.slice/memory.high" => Some(format!("{high}\n")),
+                "/sys/fs/cgroup/system.slice/comb.service/memory.max" => Some(format!("{max}\n")),
+                _ => None,
+            };
+            assert_eq!(memory_limit_from(read), Some(limit));
+        }
+    }
 
     #[test]
     fn usage_is_what_the_process_uses() {

@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 use std::thread::JoinHandle;
 
+use super::filesystem::disable_copy_on_write;
 use super::with_path;
 
 /// Starts a named thread.
@@ -40,10 +41,15 @@ pub fn create_data_dir(path: &Path) -> io::Result<()> {
     if path.is_dir() {
         return Ok(());
     }
+    let absolute = std::path::absolute(path).map_err(|error| with_path(&error, "cannot resolve", path))?;
+    let missing = absolute.ancestors().take_while(|dir| !dir.is_dir()).count();
     std::fs::create_dir_all(path).map_err(|error| with_path(&error, "cannot create", path))?;
-    // Any of the parents may be new; a name is durable once the directory that holds it is synced.
-    let absolute = path.canonicalize().map_err(|error| with_path(&error, "cannot resolve", path))?;
-    for parent in absolute.ancestors().skip(1) {
+    disable_copy_on_write(
+        std::fs::File::open(path).map_err(|error| with_path(&error, "cannot open", path))?,
+        path,
+    );
+    // Only the directories that gained an entry are synced. Those above may be on a read-only mount that rejects fsync.
+    for parent in absolute.ancestors().skip(1).take(missing) {
         let synced = std::fs::File::open(parent).and_then(|dir| dir.sync_all());
         match synced {
             // A parent that may not be read is older than this process.

@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 /// Runs a program to its end. What is missing fails the test by name.
-fn run(program: &str, arguments: &[&str]) {
+pub(crate) fn run(program: &str, arguments: &[&str]) {
     let output = Command::new(program).args(arguments).output();
     let output = output.unwrap_or_else(|error| panic!("this test needs {program}: {error}"));
     let said = String::from_utf8_lossy(&output.stderr);
@@ -66,14 +66,19 @@ pub(crate) struct SmallDisk(TempDir);
 
 impl SmallDisk {
     pub(crate) fn new(bytes: u64) -> SmallDisk {
+        // No space is kept for root, who runs this.
+        SmallDisk::formatted(bytes, |image| run("mkfs.ext4", &["-q", "-m", "0", image]))
+    }
+
+    /// `format` creates a file system in the image file that it is given.
+    pub(crate) fn formatted(bytes: u64, format: impl FnOnce(&str)) -> SmallDisk {
         let home = TempDir::with_prefix("combd-disk-").unwrap();
         let image = home.path().join("image");
         std::fs::File::create(&image).unwrap().set_len(bytes).unwrap();
         let disk = SmallDisk(home);
         std::fs::create_dir(disk.path()).unwrap();
         let (image, path) = (image.to_str().unwrap(), disk.path());
-        // No space is kept for root, who runs this.
-        run("mkfs.ext4", &["-q", "-m", "0", image]);
+        format(image);
         run("mount", &["-o", "loop", image, path.to_str().unwrap()]);
         disk
     }

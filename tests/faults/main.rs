@@ -9,6 +9,7 @@
 #[path = "../common/mod.rs"]
 mod common;
 mod disks;
+mod filesystems;
 #[path = "../history/mod.rs"]
 mod history;
 mod limits;
