@@ -6,6 +6,8 @@
 
 #[path = "http_protocol/binary.rs"]
 mod binary;
+#[path = "http_protocol/browsers.rs"]
+mod browsers;
 #[path = "common/mod.rs"]
 mod common;
 #[path = "http_protocol/delivery.rs"]
@@ -24,6 +26,8 @@ mod limits;
 mod lists;
 #[path = "http_protocol/metrics.rs"]
 mod metrics;
+#[path = "http_protocol/parameters.rs"]
+mod parameters;
 #[path = "http_protocol/reads.rs"]
 mod reads;
 #[path = "http_protocol/routes.rs"]
@@ -32,3 +36,5 @@ mod routes;
 mod shapes;
 #[path = "http_protocol/slow.rs"]
 mod slow;
+#[path = "http_protocol/stalls.rs"]
+mod stalls;

@@ -76,7 +76,12 @@ fn common_lease(transaction: &Transaction) -> Reference<LeaseId> {
 }
 
 fn rolled_back(reason: RollbackReason, why: &str) -> Stop {
-    let error = format!("{why}; the transaction rolled back");
+    // The resend of a committed transaction fails on its own effects: stored ids, a released lease, a step already taken.
+    let caveat = match reason {
+        RollbackReason::TooLarge => "",
+        _ => " (if this request was sent before, an earlier attempt may have committed)",
+    };
+    let error = format!("{why}{caveat}; the transaction rolled back");
     Box::new(Step::Done(Reply::Transaction(TransactionReply::RolledBack { reason, error })))
 }
 

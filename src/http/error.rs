@@ -96,6 +96,11 @@ impl ApiError {
         ApiError::new(StatusCode::CONFLICT, code, text)
     }
 
+    /// The caller may not make this request.
+    pub(crate) fn forbidden(code: &'static str, text: String) -> ApiError {
+        ApiError::new(StatusCode::FORBIDDEN, code, text)
+    }
+
     /// No such path.
     pub(crate) fn no_such_route() -> ApiError {
         ApiError::new(StatusCode::NOT_FOUND, "no_such_route", "Not Found")
@@ -208,6 +213,11 @@ impl ApiError {
     /// Whether the broker has a fault, or its storage does.
     pub(crate) fn is_internal(&self) -> bool {
         self.status == StatusCode::INTERNAL_SERVER_ERROR
+    }
+
+    /// Whether storage did not respond in time.
+    pub(crate) fn is_timeout(&self) -> bool {
+        self.code == "timeout"
     }
 
     /// The same, and the connection ends with it.

@@ -10,6 +10,7 @@ use super::body::{Answer, Received};
 use super::error::ApiError;
 use super::json::{Object, wire_time};
 use super::names::lease_reference;
+use crate::config::parse::duration;
 
 /// Seconds of an extension that does not say.
 const SECONDS_DEFAULT: u32 = 60;
@@ -49,6 +50,9 @@ fn seconds(body: &[u8], limit: u32) -> Result<u32, ApiError> {
         Some(value) if value.as_i64().is_some_and(|seconds| seconds < 1) => Ok(1),
         Some(value) => value
             .as_u64()
+            .or_else(|| {
+                Some(duration(value.as_str()?).ok().filter(|time| time.subsec_nanos() == 0)?.as_secs())
+            })
             .and_then(|seconds| u32::try_from(seconds).ok())
             .filter(|seconds| (1..=limit).contains(seconds))
             .ok_or_else(|| {
@@ -73,6 +77,7 @@ mod tests {
         }
         assert_eq!(seconds(br#"{"seconds":1}"#, 100).unwrap(), 1);
         assert_eq!(seconds(br#"{"seconds":100}"#, 100).unwrap(), 100);
+        assert_eq!(seconds(br#"{"seconds":"1m30s"}"#, 100).unwrap(), 90);
         for value in ["0", "-1"] {
             assert_eq!(seconds(format!("{{\"seconds\":{value}}}").as_bytes(), 100).unwrap(), 1, "{value}");
         }

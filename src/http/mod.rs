@@ -15,6 +15,7 @@ mod ack;
 mod analytics;
 mod binary;
 mod body;
+mod browser;
 mod configure;
 mod conn;
 mod consumer_groups;
@@ -38,14 +39,17 @@ mod push;
 mod query;
 mod read;
 mod reads;
+mod resend;
 mod resources;
 mod router;
 pub mod server;
+mod strict;
+mod subscription;
 mod traces;
 mod transaction;
 
 use std::future::Future;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -81,6 +85,8 @@ pub struct App {
     /// The seat of the scrape that shows what storage counted.
     scrapes: Arc<Semaphore>,
     history: Arc<Mutex<History>>,
+    browsers: browser::BrowserPolicy,
+    timed_out: resend::TimedOutTransactions,
 }
 
 impl App {
@@ -93,6 +99,7 @@ impl App {
     /// Like [`App::new`], with the settings that `Config` does not hold.
     #[must_use]
     pub fn with_settings(settings: Settings, status: Arc<Status>) -> Arc<App> {
+        let browsers = browser::BrowserPolicy::new(&settings);
         let config = settings.config;
         let bytes = usize::try_from(config.limits.inflight_bytes).unwrap_or(usize::MAX);
         let inflight = Arc::new(Semaphore::new(bytes.min(Semaphore::MAX_PERMITS)));
@@ -101,7 +108,17 @@ impl App {
         let history = Arc::new(Mutex::new(history));
         let lists = Arc::new(Semaphore::new(lists::AT_ONCE));
         let scrapes = Arc::new(Semaphore::new(1));
-        Arc::new(App { config, status, handle: OnceLock::new(), inflight, lists, scrapes, history })
+        Arc::new(App {
+            config,
+            status,
+            handle: OnceLock::new(),
+            inflight,
+            lists,
+            scrapes,
+            browsers,
+            timed_out: resend::TimedOutTransactions::default(),
+            history,
+        })
     }
 
     /// What is counted.
@@ -198,6 +215,20 @@ impl App {
             _ => Err(ApiError::too_many_bytes(limit)),
         }
     }
+}
+
+/// The published clients abandon a poll 5 s after its timeout, and the Python consumer then stops. They retry after a 503.
+const POLL_GRACE: Duration = Duration::from_secs(4);
+
+/// Fails a poll with 503 before a client that asked for this timeout abandons it.
+async fn before_client_gives_up<T>(
+    timeout: Duration,
+    poll: Pin<&mut impl Future<Output = Result<T, ApiError>>>,
+) -> Result<T, ApiError> {
+    let limit = timeout + POLL_GRACE;
+    tokio::time::timeout(limit, poll).await.unwrap_or_else(|_| {
+        Err(BrokerError::Timeout { seconds: u32::try_from(limit.as_secs()).unwrap_or(u32::MAX) }.into())
+    })
 }
 
 /// A JSON answer.

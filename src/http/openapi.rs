@@ -1,7 +1,8 @@
 //! `GET /openapi.json`: the table of routes as an OpenAPI document, with an example of what each route takes.
 //!
 //! An example is a request that works and names every field that the route knows. The tests make hostile requests out of
-//! them, so a route that is added with its example is covered.
+//! them, so a route that is added with its example is covered. Administrative changes accept only the names in their
+//! example (`strict`).
 
 use serde_json::{Map, Value, json};
 
@@ -238,6 +239,15 @@ const EXAMPLES: &[Example] = &[
     Example("POST", "/api/v1/operations/{id}/reopen", "", r#"{"reason":"order renewed","by":"billing-ops"}"#),
 ];
 
+/// The example query and body of a route; empty if it takes none.
+pub(super) fn example(method: &str, path: &str) -> (&'static str, &'static str) {
+    let example = EXAMPLES.iter().find(|known| known.0 == method && known.1 == path);
+    example.map_or(("", ""), |known| (known.2, known.3))
+}
+
+const CONFLICT: &str = "conflicts with the current state; under a contract, the reported result or an anomaly may \
+                        still have been recorded, so read the operation: {\"error\",\"code\"}";
+
 /// An example as a value of its type, and the name of that.
 fn typed(example: &str) -> (Value, &'static str) {
     match serde_json::from_str(example) {
@@ -256,8 +266,7 @@ pub(super) fn document(routes: &[Row]) -> Value {
         let mut parameters: Vec<Value> = names
             .map(|name| json!({"name": name, "in": "path", "required": true, "schema": {"type": "string"}}))
             .collect();
-        let example = EXAMPLES.iter().find(|known| known.0 == method && known.1 == path);
-        let (query, body) = example.map_or(("", ""), |known| (known.2, known.3));
+        let (query, body) = example(method, path);
         for (name, value) in Query::parse(Some(query)).unwrap_or_default().pairs() {
             let (example, kind) = typed(value);
             let schema = json!({"type": kind});
@@ -269,7 +278,8 @@ pub(super) fn document(routes: &[Row]) -> Value {
             "x-comb-level": level.name(),
             "responses": {
                 "2XX": {"description": "done; see docs/PROTOCOL.md for the shape"},
-                "4XX": {"description": "refused, nothing was changed: {\"error\",\"code\"}"},
+                "409": {"description": CONFLICT},
+                "4XX": {"description": "rejected; the requested change was not made: {\"error\",\"code\"}"},
                 "5XX": {"description": "not done, or the outcome is unknown: {\"error\",\"code\"}"},
             },
         });

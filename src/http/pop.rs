@@ -9,10 +9,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{Response, StatusCode};
-use jiff::Timestamp;
-use jiff::civil::date;
-use jiff::fmt::temporal::Pieces;
-use jiff::tz::Offset as ZoneOffset;
 use tokio::time::Instant;
 
 use super::App;
@@ -26,10 +22,15 @@ use super::json::{put_number, put_text, put_uuid, wire_time};
 use super::names::check_names;
 use super::query::Query;
 use super::read;
+use super::subscription::start;
 use crate::broker::command::{Autopilot, Open, Piece, Pop, PopReply, PopTarget, StartRequest};
 use crate::broker::deliveries::Delivered;
-use crate::config::{Config, Subscription};
+use crate::config::Config;
+use crate::config::parse::timestamp;
 use crate::types::{Offset, QUEUE_MODE_GROUP, WallTime};
+
+/// The default poll timeout of the published clients.
+const CLIENT_TIMEOUT_MS: u32 = 30_000;
 
 /// A pop as its parameters say it, free of the request that it came in.
 pub(crate) struct Asked {
@@ -54,6 +55,16 @@ impl Asked {
 
 /// Delivers messages: 200 with a body, or 204 where there is nothing to say.
 pub(crate) async fn pop(app: &App, asked: Asked) -> Result<Response<Answer>, ApiError> {
+    let Wanted { auto_ack, client_timeout_ms, .. } = asked.wanted;
+    let response = pin!(deliver(app, asked));
+    if auto_ack {
+        // Its messages cannot be handed back, so a late response is better than none.
+        return response.await;
+    }
+    super::before_client_gives_up(Duration::from_millis(client_timeout_ms.into()), response).await
+}
+
+async fn deliver(app: &App, asked: Asked) -> Result<Response<Answer>, ApiError> {
     let handle = app.handle()?;
     let Asked { target, wanted } = asked;
     let queue = match &target {
@@ -167,6 +178,8 @@ struct Wanted {
     conflation: bool,
     auto_ack: bool,
     wait_us: u64,
+    /// The poll timeout that the client bases its own deadline on, with or without `wait`.
+    client_timeout_ms: u32,
     lease_seconds: Option<u32>,
     start: StartRequest,
     /// Answer with frames.
@@ -222,7 +235,9 @@ impl Wanted {
         };
         let batch = bounded(batch, limits.pop_batch_default, limits.pop_batch_max);
         let partitions = bounded(partitions, 1, limits.pop_partitions_max);
-        let timeout_ms = bounded(query.number("timeout")?, limits.poll_ms_default, limits.poll_ms_max);
+        let timeout = query.duration("timeout", Duration::from_millis(1))?;
+        let client_timeout_ms = bounded(timeout, limits.poll_ms_default.max(CLIENT_TIMEOUT_MS), u32::MAX);
+        let timeout_ms = bounded(timeout, limits.poll_ms_default, limits.poll_ms_max);
         Ok(Wanted {
             group: group.to_owned(),
             batch,
@@ -230,9 +245,13 @@ impl Wanted {
             open,
             conflation,
             auto_ack,
+            client_timeout_ms,
             wait_us: if query.flag("wait")? { u64::from(timeout_ms) * 1000 } else { 0 },
-            lease_seconds: lease_seconds(query.number("leaseSeconds")?, limits.lease_seconds_max)?,
-            start: start(group, query, config.groups.default_subscription),
+            lease_seconds: lease_seconds(
+                query.duration("leaseSeconds", Duration::from_secs(1))?,
+                limits.lease_seconds_max,
+            )?,
+            start: start(group, query, config.groups.default_subscription)?,
             frames: query.flag("frames")?,
             reserve: query.flag("reserve")?,
         })
@@ -248,50 +267,12 @@ fn lease_seconds(wish: Option<i64>, limit: u32) -> Result<Option<u32>, String> {
     }
 }
 
-/// Where a new group begins. Queue mode has no say: it always begins with the first kept message.
-fn start(group: &str, query: &Query<'_>, default: Subscription) -> StartRequest {
-    if group == QUEUE_MODE_GROUP {
-        return StartRequest::All;
-    }
-    if let Some(from) = query.get("subscriptionFrom").map(str::trim) {
-        if from.eq_ignore_ascii_case("now") {
-            return StartRequest::New;
-        }
-        if let Some(time) = instant(from) {
-            return StartRequest::From(time);
-        }
-    }
-    match query.get("subscriptionMode") {
-        None => match default {
-            Subscription::New => StartRequest::New,
-            Subscription::All => StartRequest::All,
-        },
-        Some(mode) => match mode.trim().to_ascii_lowercase().as_str() {
-            "new" | "new-only" | "new_only" | "newonly" => StartRequest::New,
-            _ => StartRequest::All,
-        },
-    }
-}
-
-/// An ISO timestamp. Without an offset it is UTC; a `+` that became a space on its way is put back. What is before 1970, or
-/// later than the last time that can be shown, counts as the first or the last one: people write 9999-12-31 for never.
+/// An absolute time in a request. A `+` that was decoded as a space is put back.
 pub(crate) fn instant(text: &str) -> Option<WallTime> {
-    let read = |text: &str| {
-        let pieces = Pieces::parse(text).ok()?;
-        let offset = match (pieces.to_numeric_offset(), pieces.time_zone_annotation()) {
-            (Some(offset), _) => offset,
-            (None, None) => ZoneOffset::UTC,
-            // The name of a zone alone: it would be taken for UTC.
-            (None, Some(_)) => return None,
-        };
-        let time = pieces.date().to_datetime(pieces.time().unwrap_or_default());
-        let since = time.duration_since(date(1970, 1, 1).at(0, 0, 0, 0));
-        Some(since.as_micros() - i128::from(offset.seconds()) * 1_000_000)
-    };
-    let plus = || text.rsplit_once(' ').map(|(time, zone)| format!("{time}+{zone}"));
-    let us = read(text).or_else(|| read(&plus()?))?;
-    let last = Timestamp::MAX.as_microsecond();
-    Some(WallTime(u64::try_from(us.clamp(0, i128::from(last))).unwrap_or(0)))
+    timestamp(text).ok().or_else(|| {
+        let (time, zone) = text.rsplit_once(' ')?;
+        timestamp(&format!("{time}+{zone}")).ok()
+    })
 }
 
 /// The body of an answer with messages, and with the operations of those that are under a contract. `delivered` gets what stands where.
@@ -533,7 +514,9 @@ mod tests {
             ("subscriptionFrom=2026-11-30T13:00:00%2B01:00", time),
             ("subscriptionFrom=2026-11-30T13:00:00+01:00", time),
             ("subscriptionFrom=2026-11-30%2012:00:00", time),
-            ("subscriptionMode=all&subscriptionFrom=yesterday", StartRequest::All),
+            ("subscriptionFrom=2026/11/30+12:00", time),
+            ("subscriptionMode=timestamp&subscriptionFrom=1796040000", time),
+            ("subscriptionMode=all&subscriptionFrom=", StartRequest::All),
         ] {
             assert_eq!(wanted(&format!("consumerGroup=g&{query}")).unwrap().start, start, "{query}");
         }

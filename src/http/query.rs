@@ -1,10 +1,12 @@
 //! Query strings and path segments: decoded once, strictly.
 
 use std::borrow::Cow;
+use std::time::Duration;
 
 use percent_encoding::percent_decode;
 
 use super::error::ApiError;
+use crate::config::parse::duration_in;
 
 /// The parameters of a query, in order.
 #[derive(Debug, Default)]
@@ -53,6 +55,17 @@ impl<'a> Query<'a> {
             .transpose()
     }
 
+    /// A count of `unit`, written as a whole number or as a duration such as `30s`.
+    ///
+    /// # Errors
+    /// It is neither.
+    pub(crate) fn duration(&self, key: &str, unit: Duration) -> Result<Option<i64>, String> {
+        self.number(key).or_else(|error| {
+            let count = self.get(key).and_then(|text| i64::try_from(duration_in(text, unit).ok()?).ok());
+            count.map(Some).ok_or_else(|| format!("{error} or a duration such as 30s"))
+        })
+    }
+
     /// A truth value; absent is false.
     ///
     /// # Errors
@@ -60,8 +73,8 @@ impl<'a> Query<'a> {
     pub(crate) fn flag(&self, key: &str) -> Result<bool, String> {
         match self.get(key) {
             None => Ok(false),
-            Some("true" | "1") => Ok(true),
-            Some("false" | "0") => Ok(false),
+            Some(text) if text == "1" || text.eq_ignore_ascii_case("true") => Ok(true),
+            Some(text) if text == "0" || text.eq_ignore_ascii_case("false") => Ok(false),
             Some(text) => {
                 Err(format!("{key} is {:?}, it must be true or false", super::error::clip(text, 100)))
             }

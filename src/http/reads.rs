@@ -124,7 +124,9 @@ pub(crate) async fn fetch(app: &App, received: Received) -> Result<Response<Answ
     let entries = Arc::clone(&fetch.entries);
     let names = |entry: &FetchEntry| ENTRY_BYTES + entry.queue.len() + entry.partition.len();
     let _room = received.into_room(entries.iter().map(names).sum());
-    let found = app.within(Duration::from_micros(fetch.wait_us), handle.fetch(fetch)).await?;
+    let wait = Duration::from_micros(fetch.wait_us);
+    let call = std::pin::pin!(app.within(wait, handle.fetch(fetch)));
+    let found = if wait.is_zero() { call.await? } else { super::before_client_gives_up(wait, call).await? };
     let pieces = || found.iter().flat_map(|found| &found.pieces);
     let records: u64 = pieces().map(|piece| piece.last.0 - piece.first.0 + 1).sum();
     let permit = app.room(read::bytes(pieces()).saturating_add(records * RECORD_BYTES)).await?;

@@ -53,7 +53,12 @@ pub(crate) fn bounded(truncated: bool, body: &impl Serialize) -> Response<Answer
 
 /// A number of a query, not negative.
 pub(crate) fn whole(query: &Query<'_>, key: &str, default: u32) -> Result<usize, ApiError> {
-    let Some(number) = query.number(key).map_err(ApiError::bad_request)? else { return Ok(default as usize) };
+    let number = if key.ends_with("Seconds") {
+        query.duration(key, Duration::from_secs(1))
+    } else {
+        query.number(key)
+    };
+    let Some(number) = number.map_err(ApiError::bad_request)? else { return Ok(default as usize) };
     usize::try_from(number)
         .map_err(|_| ApiError::bad_request(format!("{key} is {number}, it must not be negative")))
 }

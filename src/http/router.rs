@@ -15,6 +15,7 @@ use super::evidence::{contracts, operations, steps};
 use super::lists::{self, List};
 use super::query::{Query, decode};
 use super::server::Call;
+use super::strict::{self, Scope};
 use super::{
     App, ack, configure, consumer_groups, dlq, health, lease, messages, metrics, pop, push, reads, traces,
     transaction,
@@ -452,6 +453,21 @@ impl Route {
         matches!(self, Route::Pop | Route::PopQueue | Route::PopPartition)
     }
 
+    /// What `strict` checks before `administer` calls the handler. A route that changes state is checked in full by default.
+    fn strict_scope(self, method: &str) -> Option<Scope> {
+        match self {
+            _ if method == "GET" => None,
+            Route::Refresh | Route::Trace | Route::Fetch | Route::FetchOffsets | Route::Changed => None,
+            Route::Configure
+            | Route::Seek
+            | Route::SeekPartition
+            | Route::ContractPut
+            | Route::Step(_)
+            | Route::StepBatch => Some(Scope::Query),
+            _ => Some(Scope::QueryAndBody),
+        }
+    }
+
     /// What becomes of a request whose client closes behind it.
     fn when_closed(self) -> Closed {
         match self {
@@ -566,6 +582,11 @@ async fn administer(
 ) -> Result<Response<Answer>, ApiError> {
     let parameter = |name: &str| decode(params.get(name).unwrap_or_default());
     let text = |name: &str| parameter(name).map(std::borrow::Cow::into_owned);
+    if let Some(Row(method, path, ..)) = TABLE.iter().find(|row| row.3 == route)
+        && let Some(scope) = route.strict_scope(method)
+    {
+        strict::check(call, path, query, scope).await?;
+    }
     match route {
         Route::Configure => configure::configure(&app, json_body(call).await?).await,
         Route::List(list) => {

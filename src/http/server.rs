@@ -12,11 +12,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::body::{Body as _, Incoming};
-use hyper::header::{CONNECTION, CONTENT_ENCODING, EXPECT, HOST, HeaderValue};
+use hyper::header::{
+    CACHE_CONTROL, CONNECTION, CONTENT_ENCODING, EXPECT, HOST, HeaderValue, TRANSFER_ENCODING,
+};
 use hyper::http::request::Parts;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper::{HeaderMap, Request, Response, Uri, Version};
+use hyper::{HeaderMap, Method, Request, Response, Uri, Version};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
@@ -25,13 +27,14 @@ use tracing::{debug, warn};
 
 use super::App;
 use super::body::{Answer, Received, discard, receive};
+use super::browser::Cors;
 use super::conn::{Conn, Watched};
 use super::error::ApiError;
 use super::metrics::sample;
 use super::router::Router;
 use crate::io::Clock;
 
-/// Buffer of a connection. Larger than any allowed head, so that a head that is too large gets a JSON answer.
+/// Minimum buffer limit of a connection. It grows with `limits.header_bytes`, so that the error can name that setting.
 const BUFFER_BYTES: usize = 128 * 1024;
 /// Headers that hyper parses at least, for the same reason. For more than a hundred it takes memory from the heap, for each
 /// request twice.
@@ -53,6 +56,7 @@ pub(crate) struct Call {
     pub(crate) app: Arc<App>,
     pub(crate) parts: Parts,
     body: Option<Incoming>,
+    peeked: Option<Received>,
 }
 
 impl Call {
@@ -62,17 +66,29 @@ impl Call {
         self.parts.headers = HeaderMap::new();
     }
 
-    /// The request's body. On an error the rest of it stays here and is discarded later.
+    /// Reads the body and keeps it for `receive`.
+    pub(crate) async fn peek_body(&mut self) -> Result<&[u8], ApiError> {
+        let received = self.receive().await?;
+        Ok(&self.peeked.insert(received).bytes)
+    }
+
+    /// The request's body, without a UTF-8 byte order mark. On an error the rest of it stays here and is discarded later.
     ///
     /// # Errors
     /// See `body::receive`.
     pub(crate) async fn receive(&mut self) -> Result<Received, ApiError> {
+        if let Some(received) = self.peeked.take() {
+            return Ok(received);
+        }
         let Some(incoming) = self.body.as_mut() else {
             return Err(ApiError::internal("the body was read twice"));
         };
-        let received =
+        let mut received =
             receive(incoming, &self.parts.headers, &self.app.config.limits, &self.app.inflight).await?;
         self.body = None;
+        if let Some(rest) = received.bytes.strip_prefix("\u{feff}".as_bytes()) {
+            received.bytes = received.bytes.slice_ref(rest);
+        }
         Ok(received)
     }
 }
@@ -150,7 +166,7 @@ where
         .timer(TokioTimer::new())
         // The watched socket keeps the times, idle ones apart from slow heads.
         .header_read_timeout(None)
-        .max_buf_size(BUFFER_BYTES)
+        .max_buf_size(BUFFER_BYTES.max(2 * limits.header_bytes as usize))
         .max_headers(HEADERS_MIN.max(limits.headers as usize + HEADERS_BEYOND))
         .serve_connection(TokioIo::new(Watched::new(socket, Arc::clone(&conn), limits)), service);
     let mut connection = pin!(connection);
@@ -180,15 +196,25 @@ async fn answer(
     let expects = parts.headers.contains_key(EXPECT);
     let meters = Arc::clone(app.status.meters());
     let is_probe = parts.uri.path().starts_with("/health");
-    let mut call = Call { app, parts, body: Some(body) };
-    let mut response = match check(&call, is_clear) {
+    let mut call = Call { app, parts, body: Some(body), peeked: None };
+    let cors = call.app.browsers.cors(&call.parts);
+    let preflight = || cors.as_ref().and_then(|_| Cors::preflight(&call.parts));
+    let mut response = match check(&call, is_clear, is_probe).map(|()| preflight()) {
+        Ok(Some(response)) => response,
         Err(error) => error.into_response(),
         // In memory of its own, because a connection keeps what its requests need at most.
-        Ok(()) => match Box::pin(router.answer(&mut call, &conn)).await {
+        Ok(None) => match Box::pin(router.answer(&mut call, &conn)).await {
             Ok(response) => response,
             Err(error) => error.into_response(),
         },
     };
+    if let Some(cors) = cors {
+        cors.apply(response.headers_mut());
+    }
+    if matches!(call.parts.method, Method::GET | Method::HEAD) {
+        // A cached pop would deliver its messages again, and every other GET reports live state.
+        response.headers_mut().entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
+    }
     if !is_probe {
         meters.requests.answered(response.status().as_u16()); // a probe that hears "not yet" is no failure
     }
@@ -225,11 +251,21 @@ fn close(response: &mut Response<Answer>) {
 }
 
 /// What is refused whatever the path.
-fn check(call: &Call, is_clear: bool) -> Result<(), ApiError> {
+fn check(call: &Call, is_clear: bool, is_probe: bool) -> Result<(), ApiError> {
     let (parts, limits) = (&call.parts, &call.app.config.limits);
     if !is_clear {
         return Err(ApiError::bad_http(
             "the request's head is ambiguous: one Content-Length or one Transfer-Encoding, and lines that end in CR LF",
+        ));
+    }
+    // hyper removes the chunking and would pass on a body that is still compressed.
+    if parts
+        .headers
+        .get(TRANSFER_ENCODING)
+        .is_some_and(|coding| !coding.as_bytes().eq_ignore_ascii_case(b"chunked"))
+    {
+        return Err(ApiError::bad_http(
+            "the only supported Transfer-Encoding is chunked; send the body uncompressed",
         ));
     }
     let mut hosts = parts.headers.get_all(HOST).iter();
@@ -259,10 +295,9 @@ fn check(call: &Call, is_clear: bool) -> Result<(), ApiError> {
     {
         return Err(ApiError::expectation());
     }
-    if let Some(encoding) = parts.headers.get(CONTENT_ENCODING)
-        && !encoding.as_bytes().eq_ignore_ascii_case(b"identity")
-    {
+    let mut encodings = parts.headers.get_all(CONTENT_ENCODING).iter();
+    if encodings.any(|encoding| !encoding.as_bytes().eq_ignore_ascii_case(b"identity")) {
         return Err(ApiError::encoding());
     }
-    Ok(())
+    if is_probe { Ok(()) } else { call.app.browsers.check(parts) }
 }

@@ -16,6 +16,7 @@ use super::groups::{Groups, Message, Place};
 use super::json::{Items, Text, envelope, given, parse, put_number, put_text, put_uuid};
 use super::names::{check_names, lease_reference};
 use super::push::verdict;
+use super::resend::Outcome;
 use crate::broker::command::{
     AckVerdict, PushVerdict, Reference, RollbackReason, StepVerdict, Transaction, TransactionAck,
     TransactionReply,
@@ -152,7 +153,7 @@ pub(crate) async fn transaction(
     if let Some(packed) = &packed {
         packed.section.each(|part, at| groups.take(part, at))?;
     }
-    let (pushes, places) = groups.finish();
+    let (pushes, mut places) = groups.finish();
     let taken = requests(&body.steps.flatten().unwrap_or_default(), limits)?;
     if acks.is_empty() && places.is_empty() && taken.is_empty() {
         return Err(ApiError::bad_request("the transaction is empty: it needs a push, an ack or a step"));
@@ -167,12 +168,10 @@ pub(crate) async fn transaction(
         })
         .collect();
     let own_id = handle.ids().message_id().text();
-    let reply = app
-        .timed(
-            &app.meters().requests.ack_us,
-            handle.transaction(Transaction { acks, pushes, required, steps: taken }),
-        )
-        .await?;
+    let results = acks.len() + places.len() + taken.len();
+    let (handle, transaction) = (handle.clone(), Transaction { acks, pushes, required, steps: taken });
+    let outcome = Box::pin(async move { handle.transaction(transaction).await });
+    let reply = resolve(app, &received.bytes, outcome, results, &mut places).await?;
     let out = match reply {
         TransactionReply::Committed { acks, pushes, steps: _ }
             if packed.as_ref().is_some_and(|packed| packed.short) =>
@@ -193,6 +192,34 @@ pub(crate) async fn transaction(
         .into_bytes(),
     };
     Ok(super::json_response(StatusCode::OK, out))
+}
+
+/// Waits for a transaction's result. If it rolls back because an identical request timed out and then committed, the
+/// result and the ids in `places` are those of that request.
+async fn resolve(
+    app: &App,
+    body: &[u8],
+    mut outcome: Outcome,
+    results: usize,
+    places: &mut [Place<'_>],
+) -> Result<TransactionReply, ApiError> {
+    let reply = app.timed(&app.meters().requests.ack_us, &mut outcome).await;
+    match &reply {
+        Err(error) if error.is_timeout() => {
+            let push_ids = places.iter().map(|place| place.transaction_id.to_string()).collect();
+            app.timed_out.keep(body, outcome, results, push_ids);
+        }
+        Ok(TransactionReply::RolledBack { .. }) => {
+            if let Some((committed, push_ids)) = app.timed_out.take_committed(body).await {
+                for (place, id) in places.iter_mut().zip(push_ids) {
+                    place.transaction_id = id.into();
+                }
+                return Ok(committed);
+            }
+        }
+        _ => {}
+    }
+    reply
 }
 
 fn word(reason: RollbackReason) -> &'static str {

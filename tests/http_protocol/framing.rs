@@ -37,6 +37,7 @@ async fn ambiguous_or_broken_requests_are_400_and_close() {
         ("a negative length", format!("{post}Content-Length: -1\r\n\r\n{BODY}")),
         ("an overflowing length", format!("{post}Content-Length: 18446744073709551617\r\n\r\n{BODY}")),
         ("an encoding that is not chunked", format!("{post}Transfer-Encoding: gzip\r\n\r\n{chunk}")),
+        ("gzip before chunked", format!("{post}Transfer-Encoding: gzip, chunked\r\n\r\n{chunk}")),
         ("chunked not last", format!("{post}Transfer-Encoding: chunked, gzip\r\n\r\n{chunk}")),
         (
             "chunks in HTTP/1.0",

@@ -16,7 +16,7 @@ use comb::broker::handle::{Answers, Handle, ReplySlot, Request, dispatch};
 use comb::broker::reads::{Changed, ChangedQueue, Fetched, Read, ReadReply, TimeFound};
 use comb::broker::status::{Phase, Status};
 use comb::broker::traces::{NamesPage, TracePage};
-use comb::config::Config;
+use comb::config::{Config, Settings};
 use comb::format::entry::Entry;
 use comb::format::id_hash;
 use comb::format::run::{Packing, RunForm, RunHeader};
@@ -53,17 +53,17 @@ pub(crate) struct Server {
     pub(crate) serving: tokio::task::JoinHandle<()>,
 }
 
-pub(crate) async fn start(config: Config) -> Server {
+pub(crate) async fn start(config: impl Into<Settings>) -> Server {
     scripted(config, |_| Act::Usual).await
 }
 
 pub(crate) async fn scripted(
-    config: Config,
+    config: impl Into<Settings>,
     mut script: impl FnMut(&Command) -> Act + Send + 'static,
 ) -> Server {
     let status = Arc::new(Status::default());
     status.enter(Phase::Ready);
-    let app = App::new(config, Arc::clone(&status));
+    let app = App::with_settings(config.into(), Arc::clone(&status));
     let (requests, mut receiver) = mpsc::channel::<Request>(1024);
     let ids = IdSource::seeded(Clock::system(), 1);
     let handle = Handle::new(requests, Waker::new().unwrap(), Arc::clone(&status), ids, LOG, 1000);

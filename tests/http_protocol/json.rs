@@ -70,7 +70,7 @@ async fn refused_bodies_name_the_place_and_store_nothing() {
         (r#"{"items":null}"#.into(), &["items", "array"]),
         (r#"{"items":[]} x"#.into(), &["trailing"]),
         (r#"{"items":[],"items":[]}"#.into(), &["items is there twice"]),
-        (format!("\u{feff}{}", items(good)), &["push body"]),
+        (format!(" \u{feff}{}", items(good)), &["push body"]),
         (items(&format!("{good},5")), &["items", "[1]", "object"]),
         (items(&format!(r#"{good},{{"payload":1}}"#)), &["items[1]", "queue is required"]),
         (items(r#"{"queue":null,"payload":1}"#), &["[0]", "queue"]),

@@ -1,0 +1,72 @@
+//! Rejects administrative changes that carry a parameter the route does not understand.
+//!
+//! Ignoring `dryRun=true` or a misspelled filter would delete more than the caller intended. A route accepts the names in
+//! its OpenAPI example, so a new route is strict by default and the check cannot disagree with the documentation.
+
+use super::error::{ApiError, clip};
+use super::json::{Object, parse};
+use super::openapi;
+use super::query::Query;
+use super::server::Call;
+
+/// The part of a request that is checked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Scope {
+    /// The query only, because the handler rejects unknown body fields itself.
+    Query,
+    /// The query and the top-level fields of the body.
+    QueryAndBody,
+}
+
+/// Checks a request to the route with this path pattern. The body stays available to the handler.
+pub(super) async fn check(
+    call: &mut Call,
+    path: &str,
+    query: &Query<'_>,
+    scope: Scope,
+) -> Result<(), ApiError> {
+    let (example_query, example_body) = openapi::example(call.parts.method.as_str(), path);
+    check_query(query, &Query::parse(Some(example_query))?)?;
+    if scope == Scope::Query {
+        return Ok(());
+    }
+    let depth = call.app.config.limits.json_depth;
+    let body = call.peek_body().await?;
+    if body.trim_ascii().is_empty() {
+        return Ok(());
+    }
+    let action = path.rsplit('/').find(|segment| !segment.starts_with('{')).unwrap_or_default();
+    let Object(fields) = parse(body, depth, action)?;
+    let known: Object = serde_json::from_str(example_body).unwrap_or_default();
+    match fields.iter().find(|(name, value)| !value.is_null() && known.get(name).is_none()) {
+        Some((name, _)) => Err(unknown("body field", name, known.0.iter().map(|(name, _)| name.as_str()))),
+        None => Ok(()),
+    }
+}
+
+fn check_query(query: &Query<'_>, known: &Query<'_>) -> Result<(), ApiError> {
+    for (name, value) in query.pairs() {
+        if known.get(name).is_none() {
+            return Err(unknown("query parameter", name, known.pairs().map(|(name, _)| name)));
+        }
+        // Usually an unset shell variable. As a filter it would match everything.
+        if value.is_empty() {
+            return Err(rejected(name, &format!("{name} is empty: give it a value or leave it out")));
+        }
+        if query.get(name) != Some(value) {
+            return Err(rejected(name, &format!("{name} has several values: send one request for each")));
+        }
+    }
+    Ok(())
+}
+
+fn unknown<'a>(kind: &str, name: &str, known: impl Iterator<Item = &'a str>) -> ApiError {
+    let name = clip(name, 100);
+    let known = known.collect::<Vec<_>>().join(", ");
+    let known = if known.is_empty() { "none" } else { &known };
+    rejected(name, &format!("unknown {kind} {name:?}: this request accepts {known}"))
+}
+
+fn rejected(name: &str, reason: &str) -> ApiError {
+    ApiError::bad_request(format!("{reason}; nothing was changed")).with("invalid", name)
+}
