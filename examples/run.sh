@@ -3,7 +3,9 @@
 # Arguments: names of examples, like outbox; all without them.
 . "$(dirname "${BASH_SOURCE[0]}")/../tools/python-client/common.sh"
 
-examples="$root/examples"
+# EXAMPLES_FROM selects the examples of another source tree; the daemon is always built from this one.
+tree="${EXAMPLES_FROM:-$root}"
+examples="$tree/examples"
 [ "$#" -gt 0 ] || set -- curl local_transaction outbox idempotent_provider blind_provider reproducible_work
 with_python "queen-mq==2.6.0"
 with_daemon
@@ -12,7 +14,7 @@ for example in "$@"; do
     printf '\n== %s\n' "$example"
     if [ "$example" = curl ]; then
         # The one that docs/EVIDENCE.md begins with, as it stands there.
-        awk '$0 == "```sh curl" { inside = 1; next } inside && /^```/ { exit } inside' "$root/docs/EVIDENCE.md" >"$scratch/curl.sh"
+        awk '$0 == "```sh curl" { inside = 1; next } inside && /^```/ { exit } inside' "$tree/docs/EVIDENCE.md" >"$scratch/curl.sh"
         COMB_URL="$url" bash -eu "$scratch/curl.sh" | tee "$scratch/curl.out"
         echo
         grep --quiet '"complete":true' "$scratch/curl.out"

@@ -477,3 +477,9 @@ fn operations_lists_every_setting() {
         keys.iter().filter(|key| !page.contains(&format!("`{key}`"))).map(|key| (*key).to_owned()).collect();
     report("docs/OPERATIONS.md does not mention", &missing);
 }
+
+/// Compiles only while the library has the public API of the last release; see `docs/COMPATIBILITY.md`.
+#[allow(warnings, unsafe_op_in_unsafe_fn, clippy::all, reason = "generated code that is never run")]
+mod released_api {
+    include!("fixtures/release/public_api.in");
+}

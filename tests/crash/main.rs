@@ -17,6 +17,7 @@ mod history;
 mod judge_tests;
 
 mod keepsakes;
+mod upgrade;
 
 use std::ops::Range;
 use std::sync::Arc;

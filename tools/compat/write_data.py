@@ -1,0 +1,124 @@
+"""Write two data directory fixtures with a released combd: one stopped cleanly, one killed.
+
+Each has sealed segments, a checkpoint, leases, dead letters and open operations. Files are compressed with the
+zstd command. expected.json records the responses of the release; tests/crash/upgrade.rs checks them.
+"""
+
+import argparse
+import json
+import signal
+import subprocess
+import tempfile
+import time
+from pathlib import Path
+from typing import Any
+
+from daemon import Daemon, running
+
+SMALL_FILES = [
+    "--log-segment-bytes=1048576",
+    "--log-cursor-file-bytes=262144",
+    "--log-checkpoint-message-bytes=2097152",
+    "--log-group-bytes=131072",
+    "--log-spare-segments=0",
+]
+WEEK = 7 * 86_400
+TEN_YEARS = 3650 * 86_400
+BACKLOG_MESSAGES = 120
+PADDING_BYTES = 20_000
+
+
+def push(daemon: Daemon, queue: str, partition: str, key: str, payload: object) -> Any:
+    """Push one message and return its result."""
+    item = {"queue": queue, "partition": partition, "transactionId": key, "payload": payload}
+    return daemon.call("POST", "/api/v1/push", {"items": [item]})[0]
+
+
+def pop(daemon: Daemon, queue: str, partition: str, query: str = "") -> Any:
+    """Lease the next message of a partition for a week."""
+    options = f"consumerGroup=workers&subscriptionMode=all&batch=1&leaseSeconds={WEEK}{query}"
+    return daemon.call("GET", f"/api/v1/pop/queue/{queue}/partition/{partition}?{options}")["messages"][0]
+
+
+def ack_body(message: Any, status: str = "completed") -> dict[str, str]:
+    """Return the request body that acknowledges a message."""
+    keys = ("transactionId", "partitionId", "leaseId", "consumerGroup")
+    return {key: message[key] for key in keys} | {"status": status}
+
+
+def write_jobs(daemon: Daemon, partition: str) -> dict[str, str]:
+    """Leave one completed, one dead, one leased and one waiting message; return the outstanding ack."""
+    for name in ("completed", "dead", "leased", "waiting"):
+        push(daemon, "jobs", partition, name, {"job": name})
+    daemon.call("POST", "/api/v1/ack", ack_body(pop(daemon, "jobs", partition)))
+    daemon.call("POST", "/api/v1/ack", ack_body(pop(daemon, "jobs", partition), "dlq") | {"error": "invalid"})
+    return ack_body(pop(daemon, "jobs", partition))
+
+
+def write_operation(daemon: Daemon, key: str, steps: list[str]) -> dict[str, Any]:
+    """Reserve an operation and take the steps; return what is needed to continue it."""
+    push(daemon, "payments", key, key, {"total": 19.99})
+    message = pop(daemon, "payments", key, "&reserve=true")
+    path = f"/api/v1/operations/{message['operation']['id']}"
+    owner = {name: message["operation"][name] for name in ("ownerToken", "fence")}
+    for step in steps:
+        fields = {"resultId": key} if step == "confirm" else {"attemptId": "1"}
+        daemon.call("POST", f"{path}/{step}", owner | fields)
+    return {"path": path, "owner": owner, "ack": ack_body(message), "record": daemon.call("GET", path)}
+
+
+def write_work(daemon: Daemon, name: str) -> dict[str, Any]:
+    """Leave jobs and operations in progress."""
+    histories = [[], ["attempt"], ["attempt", "unknown"], ["attempt", "confirm"]]
+    operations = [write_operation(daemon, f"{name}-{n}", steps) for n, steps in enumerate(histories)]
+    return {"partition": name, "ack": write_jobs(daemon, name), "operations": operations}
+
+
+def populate(daemon: Daemon, data: Path) -> dict[str, Any]:
+    """Write the same kinds of state before and after a checkpoint."""
+    options = {"leaseTime": 77, "retryLimit": 5, "dedupWindowSeconds": TEN_YEARS}
+    daemon.call("POST", "/api/v1/configure", {"queue": "backlog", "options": options})
+    contract = {"requiredEffect": "charged once", "retentionHorizonSeconds": TEN_YEARS}
+    daemon.call("PUT", "/api/v1/contracts/payments/workers", contract)
+    work = [write_work(daemon, "checkpointed")]
+    backlog = [
+        push(daemon, "backlog", f"p{n % 3}", f"m{n}", {"n": n, "padding": "x" * PADDING_BYTES})["message_id"]
+        for n in range(BACKLOG_MESSAGES)
+    ]
+    time.sleep(2)
+    if not any(data.glob("checkpoints/*.ckpt")) or not any(data.glob("segments/*.idx")):
+        raise SystemExit("the load produced no checkpoint or no sealed segment; increase BACKLOG_MESSAGES")
+    work.append(write_work(daemon, "logged"))
+    dead_letters = daemon.call("GET", "/api/v1/dlq?queue=jobs")["messages"]
+    return {"options": options, "backlog": backlog, "work": work, "deadLetters": dead_letters}
+
+
+def write_fixture(combd: Path, target: Path, stop: signal.Signals) -> None:
+    """Populate a directory, stop the daemon with a signal, and store the compressed files."""
+    with tempfile.TemporaryDirectory() as scratch:
+        data = Path(scratch)
+        with running(combd, data, *SMALL_FILES) as daemon:
+            expected = populate(daemon, data)
+            daemon.process.send_signal(stop)
+            daemon.process.wait()
+        target.mkdir(parents=True)
+        (target / "expected.json").write_text(json.dumps(expected) + "\n")
+        for file in data.rglob("*"):
+            if file.is_file() and file.name != "LOCK":
+                compressed = target / "files" / f"{file.relative_to(data)}.zst"
+                compressed.parent.mkdir(parents=True, exist_ok=True)
+                subprocess.run(["zstd", "--quiet", "-19", file, "-o", compressed], check=True)
+
+
+def main() -> None:
+    """Write both fixtures."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("combd", type=Path, help="the released binary")
+    parser.add_argument("target", type=Path, help="a new directory in tests/fixtures/upgrade")
+    arguments = parser.parse_args()
+    write_fixture(arguments.combd, arguments.target / "stopped", signal.SIGTERM)
+    write_fixture(arguments.combd, arguments.target / "killed", signal.SIGKILL)
+
+
+if __name__ == "__main__":
+    main()
