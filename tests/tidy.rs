@@ -50,6 +50,7 @@ const TOKIO: &[&str] = &[
     "src/broker/handle.rs",
     "src/broker/start.rs",
     "src/broker/storage.rs",
+    "src/broker/task.rs",
     "src/daemon.rs",
     "src/main.rs",
     "src/wiring.rs",
