@@ -71,7 +71,7 @@ impl State {
     pub fn free_some(&mut self, most: usize) -> bool {
         let mut left = most;
         while left > 0 {
-            let Some(mut grave) = self.graveyard.pop() else { return false };
+            let Some(mut grave) = self.graveyard.pop() else { break };
             let mut more = true;
             while more && left > 0 {
                 left -= 1;
@@ -81,6 +81,7 @@ impl State {
                 self.graveyard.push(grave);
             }
         }
+        self.attributes.free_orphans(left);
         self.has_remains()
     }
 
@@ -92,7 +93,7 @@ impl State {
     /// Whether deleted queues left something that is to be freed.
     #[must_use]
     pub fn has_remains(&self) -> bool {
-        !self.graveyard.is_empty()
+        !self.graveyard.is_empty() || self.attributes.has_orphans()
     }
 
     /// Frees one thing; `false` if there was none.
@@ -112,6 +113,7 @@ impl State {
         } else {
             let known = if grave.keep { None } else { self.partitions.swap_remove(partition) };
             if let Some(known) = known {
+                self.attributes.release_partition(known.id);
                 for span in known.spans.iter() {
                     let messages = span.end().0.saturating_sub(span.base.max(known.start).0);
                     self.index.died(span.segment(), messages);

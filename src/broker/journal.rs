@@ -4,6 +4,7 @@ use crate::broker::command::Source;
 use crate::engine::commit::Engine;
 use crate::engine::staging::Bytesource;
 pub use crate::engine::staging::Room as Fit;
+use crate::format::attribute::AttributeRecord;
 use crate::format::delta::Delta;
 use crate::format::run::RunHeader;
 use crate::index::runs::{Place, Run};
@@ -18,6 +19,9 @@ pub trait Journal {
 
     /// Stages one record into the open group.
     fn stage(&mut self, delta: &Delta<'_>);
+
+    /// Stages an attribute record into the open group. The default does not persist it.
+    fn stage_attribute(&mut self, _record: &AttributeRecord) {}
 
     /// Stages one run into the open group; `entries` are its encoded entries, `run.bytes` in all.
     fn stage_run(&mut self, run: &RunHeader, entries: &[&[u8]]) -> Place;
@@ -38,6 +42,10 @@ impl<R: Ring> Journal for Engine<R> {
         Engine::stage(self, delta);
     }
 
+    fn stage_attribute(&mut self, record: &AttributeRecord) {
+        Engine::stage_attribute(self, record);
+    }
+
     fn stage_run(&mut self, run: &RunHeader, entries: &[&[u8]]) -> Place {
         Engine::stage_run(self, run, entries)
     }
@@ -56,11 +64,12 @@ pub(crate) mod memory {
     use std::collections::BTreeMap;
     use std::sync::Arc;
 
-    use super::{Fit, Journal, Place, Run, Source};
+    use super::{AttributeRecord, Fit, Journal, Place, Run, Source};
     use crate::broker::core::Core;
     use crate::broker::state::State;
     use crate::engine::machine::Machine;
     use crate::format::delta::Delta;
+    use crate::format::record::Record;
     use crate::format::run::{RunHeader, RunItem};
     use crate::index::rows::SegmentRows;
     use crate::index::{Found, Lookup};
@@ -153,7 +162,7 @@ pub(crate) mod memory {
             for staged in &self.log {
                 let applied = match staged {
                     Staged::Record(bytes) => {
-                        state.apply(&Delta::decode(&mut bytes.as_slice()).expect("a record"))
+                        state.apply_record(&Record::decode(&mut bytes.as_slice()).expect("a record"))
                     }
                     Staged::Run(run, ids, place) => state.apply_run(run, ids, *place),
                 };
@@ -189,6 +198,13 @@ pub(crate) mod memory {
             self.records.push(format!("{delta:?}"));
             let mut bytes = Vec::new();
             delta.encode(&mut bytes);
+            self.log.push(Staged::Record(bytes));
+        }
+
+        fn stage_attribute(&mut self, record: &AttributeRecord) {
+            self.records.push(format!("{record:?}"));
+            let mut bytes = Vec::new();
+            record.encode(&mut bytes);
             self.log.push(Staged::Record(bytes));
         }
 

@@ -5,14 +5,17 @@
 
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
+mod attributes;
+
 use proptest::prelude::*;
 
 use super::state::State;
-use crate::engine::machine::{Impossible, Machine, SnapshotCursor};
+use crate::engine::machine::{Impossible, Machine, Snapshot};
 use crate::format::delta::{
     Cause, CursorDelta, CursorState, DeadLetterDef, Delta, GroupDef, Lease, PartitionDef, QueueDef,
     StartPolicy,
 };
+use crate::format::record::Record;
 use crate::format::run::{Packing, RunForm, RunHeader};
 use crate::format::subscription::{Subscription, Wanted, group_hash};
 use crate::format::trace::TraceDef;
@@ -38,7 +41,7 @@ fn apply_run(state: &mut State, run: &RunHeader, place: Place) -> Result<(), Imp
 }
 
 fn apply_bytes(state: &mut State, mut bytes: &[u8]) -> Result<(), Impossible> {
-    state.apply(&Delta::decode(&mut bytes).unwrap())
+    state.apply_record(&Record::decode(&mut bytes).unwrap())
 }
 
 /// A live state, its log, and a checkpoint that is being taken.
@@ -48,7 +51,7 @@ struct Bench {
     /// Groups in order; the last one is open.
     groups: Vec<Staged>,
     now: u64,
-    cursor: SnapshotCursor,
+    cursor: Snapshot,
     records: Vec<Vec<u8>>,
     /// Groups before the checkpoint, once it began.
     begun: Option<usize>,
@@ -213,7 +216,7 @@ impl Bench {
         }
         let records = &mut self.records;
         let before = records.len();
-        let done = self.live.snapshot_slice(&mut self.cursor, budget, &mut |delta| {
+        let done = self.cursor.slice(&self.live, budget, &mut |delta| {
             let mut bytes = Vec::new();
             delta.encode(&mut bytes);
             records.push(bytes);
@@ -277,7 +280,7 @@ fn picture(state: &State) -> Vec<String> {
 /// The same without where messages are.
 pub(super) fn tables(state: &State) -> Vec<String> {
     let mut lines = state.ledger.picture();
-    state.snapshot(&mut |delta| lines.push(format!("{delta:?}")));
+    Snapshot::default().slice(state, usize::MAX, &mut |record| lines.push(format!("{record:?}")));
     for (name, id) in &state.queue_names {
         lines.push(format!("name {name} {id}"));
     }

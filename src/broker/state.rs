@@ -7,12 +7,15 @@
 //!
 //! Must not: decide anything.
 
+mod attributes;
 mod evidence;
 mod groups;
 mod letters;
+mod machine;
 mod subscriptions;
 pub mod traces;
 
+pub use attributes::Attributes;
 pub use letters::LetterKey;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,20 +31,15 @@ use super::cursors::Cursors;
 use super::evidence::ledger::Ledger;
 use super::graveyard::{Grave, Letters};
 use super::names::Names;
-use super::snapshot;
-use crate::engine::machine::{Impossible, Machine, SnapshotCursor};
-use crate::format::delta::{
-    Cause, CursorDelta, CursorState, Delta, GroupDef, PartitionDef, QueueDef, StartPolicy,
-};
-use crate::format::index::{IndexInfo, SpanRow};
-use crate::format::run::{RunForm, RunHeader};
+use crate::engine::machine::Impossible;
+use crate::format::attribute::Owner;
+use crate::format::delta::{Cause, CursorDelta, CursorState, GroupDef, PartitionDef, QueueDef, StartPolicy};
 use crate::format::subscription::Subscription;
-use crate::index::runs::Place;
-use crate::index::spans::{Span, Spans};
+use crate::index::spans::Spans;
 use crate::index::{Index, Lookup, RunsFrom};
 use crate::types::{
-    DeadLetterId, FileNumber, GroupId, IdHash, LeaseId, LogId, LogTime, MessageId, Offset, PartitionId,
-    QueueId, QueueOptions, WallTime,
+    DeadLetterId, FileNumber, GroupId, LeaseId, LogId, LogTime, Offset, PartitionId, QueueId, QueueOptions,
+    WallTime,
 };
 
 /// A table that a checkpoint can be taken of in slices while it changes. Entries have positions: a new one goes on
@@ -247,6 +245,8 @@ pub struct State {
     pub subscriptions: BTreeMap<Subscription, WallTime>,
     /// Contracts, and operations that are not settled or were lately.
     pub ledger: Ledger,
+    /// Typed values attached to the log, queues, groups, partitions and cursors.
+    pub attributes: Attributes,
     /// Next queue id.
     pub next_queue: QueueId,
     /// Next partition id.
@@ -288,6 +288,7 @@ impl Default for State {
             traces: Traces::default(),
             subscriptions: BTreeMap::new(),
             ledger: Ledger::default(),
+            attributes: Attributes::default(),
             // Ids start at 1: a client that takes 0 for nothing must never meet one.
             next_queue: QueueId(1),
             next_partition: PartitionId(1),
@@ -445,12 +446,14 @@ impl State {
         let Some(queue) = self.queues.swap_remove(&id) else { return };
         self.queue_names.remove(&queue.name);
         self.ledger.archives.remove(&id);
+        self.attributes.release(Owner::Queue(id));
         let mut groups: Vec<GroupId> = queue.groups.into_values().collect();
         groups.sort_unstable(); // the tables keep one order wherever the log is replayed
         let mut internal = Vec::new();
         for group in &groups {
             internal.extend(self.groups.swap_remove(group).and_then(|known| known.dead_letter_partition));
             internal.extend(self.ledger.forget_group(*group));
+            self.attributes.release(Owner::Group(*group));
             self.touched.push(Touched::GroupGone(*group));
         }
         self.retired.retain(|_, group| {
@@ -560,6 +563,7 @@ impl State {
             self.set_cursor(id, group, None);
         }
         let Some(partition) = self.partitions.swap_remove(&id) else { return Ok(()) };
+        self.attributes.release_partition(id);
         if let Some(group) = partition.lane_of() {
             self.ledger.lanes.remove(&(group, partition.name.clone(), id));
         }
@@ -584,7 +588,10 @@ impl State {
         self.ledger.note_cursor(key, state.map(|state| state.next));
         let old = match state {
             Some(state) => self.cursors.insert(key, state),
-            None => self.cursors.swap_remove(&key),
+            None => {
+                self.attributes.release(Owner::Cursor(partition, group));
+                self.cursors.swap_remove(&key)
+            }
         };
         let old_lease = old.and_then(|cursor| cursor.lease).map(|lease| lease.id);
         let new_lease = state.and_then(|cursor| cursor.lease).map(|lease| lease.id);
@@ -651,147 +658,5 @@ impl State {
             (first, last) = (first.min(from), last.max(to));
         }
         self.dropped.insert(first, last);
-    }
-}
-
-impl Machine for State {
-    fn apply(&mut self, delta: &Delta<'_>) -> Result<(), Impossible> {
-        match delta {
-            Delta::Queue(def) => self.apply_queue(def)?,
-            Delta::QueueDeleted(id) => self.apply_queue_deleted(*id),
-            Delta::Partition(def) => self.apply_partition(def)?,
-            Delta::Group(def) => self.apply_group(def)?,
-            Delta::GroupDeleted(id) => self.apply_group_deleted(*id)?,
-            Delta::Cursor(delta) => self.apply_cursor(delta)?,
-            Delta::DeadLetter(def) => self.apply_dead_letter(def)?,
-            Delta::DeadLetterRemoved(id) => self.remove_dead_letter(*id),
-            Delta::Trace(def) => self.apply_trace(def)?,
-            Delta::TracesGone(until) => self.apply_traces_gone(*until),
-            Delta::Subscribed { subscription, since } => self.apply_subscribed(*subscription, *since),
-            Delta::Unsubscribed { group, until } => self.apply_unsubscribed(*group, *until),
-            Delta::SegmentsDropped { first, last } => self.apply_dropped(*first, *last),
-            Delta::PartitionStart { partition, start } => self.apply_partition_start(*partition, *start)?,
-            Delta::PartitionDeleted(partition) => self.apply_partition_deleted(*partition)?,
-            Delta::Ledger(delta) => self.apply_ledger(delta)?,
-            Delta::NextIds { queue, partition, group } => {
-                self.next_queue = self.next_queue.max(*queue);
-                self.next_partition = self.next_partition.max(*partition);
-                self.next_group = self.next_group.max(*group);
-            }
-        }
-        Ok(())
-    }
-
-    fn apply_run(
-        &mut self,
-        run: &RunHeader,
-        ids: &[(IdHash, MessageId)],
-        place: Place,
-    ) -> Result<(), Impossible> {
-        self.note_stamp(run.created);
-        let Some(partition) = self.partitions.get_mut(&run.partition) else {
-            if run.partition < self.next_partition {
-                // Deleted since. The index of its segment has the run all the same: that follows from the segment alone.
-                self.index.add(&mut Spans::default(), run, ids, place, false);
-                return Ok(());
-            }
-            return Err(impossible(format!("run of partition {} that was never created", run.partition)));
-        };
-        let end = Offset(run.base.0 + u64::from(run.count));
-        if run.form != RunForm::Pushed {
-            if end > partition.next {
-                return Err(impossible(format!(
-                    "messages of partition {} up to offset {end} were moved, and {} comes next",
-                    run.partition, partition.next
-                )));
-            }
-        } else if run.base == partition.next {
-            partition.next = end;
-            partition.last_created = run.created;
-            partition.last_logged = run.logged;
-            self.touched.push(Touched::Partition(run.partition));
-        } else if end > partition.next || !self.catching_up {
-            return Err(impossible(format!(
-                "run of partition {} at offset {} where {} comes next",
-                run.partition, run.base, partition.next
-            )));
-        }
-        // Ids outlive the messages.
-        let readable = run.form != RunForm::Bare && end > partition.start;
-        self.index.add(&mut partition.spans, run, ids, place, readable);
-        Ok(())
-    }
-
-    fn attach_segment(&mut self, info: &IndexInfo) {
-        self.index.attach_segment(info);
-    }
-
-    fn is_dropped(&self, segment: FileNumber) -> bool {
-        let before = self.dropped.range(..=segment).next_back();
-        before.is_some_and(|(_, last)| segment <= *last)
-    }
-
-    fn attach_span(&mut self, segment: FileNumber, row: &SpanRow) {
-        let Some(partition) = self.partitions.get_mut(&row.partition) else { return };
-        if row.bare || row.end <= partition.start {
-            return;
-        }
-        let base = row.base.max(partition.start); // retention took what is in front
-        let span = Span::cold(segment, base, row.end, row.first_created, row.last_logged);
-        self.index.attach(&mut partition.spans, span);
-    }
-
-    fn forget_notes(&mut self) {
-        self.touched.clear();
-        self.free_some(usize::MAX); // recovery has nobody to wait for
-    }
-
-    fn verify(&self) -> Result<(), Impossible> {
-        // Of internal partitions only the copies of dead letters count.
-        for (partition, offset) in self.copies.keys() {
-            let known = self.partitions.get(partition);
-            if known.is_some_and(|known| known.spans.holding(*offset).is_none()) {
-                return Err(impossible(format!(
-                    "the copy of a dead letter at offset {offset} of partition {partition} is missing"
-                )));
-            }
-        }
-        for partition in self.partitions.values().filter(|known| known.dead_letters_of().is_none()) {
-            if partition.start > partition.next {
-                return Err(impossible(format!(
-                    "partition {} starts at {} and ends at {}",
-                    partition.id, partition.start, partition.next
-                )));
-            }
-            if let Some(gap) = partition.spans.gap(partition.start, partition.next) {
-                return Err(impossible(format!(
-                    "message {gap} of partition {} is missing, and all up to {} were acknowledged: a segment was cut or removed",
-                    partition.id, partition.next
-                )));
-            }
-        }
-        Ok(())
-    }
-
-    fn set_log(&mut self, log: LogId) {
-        self.log = log;
-        self.seed = (log.0 >> 64) as u64 ^ log.0 as u64;
-        self.traces.set_log(log);
-    }
-
-    fn set_catching_up(&mut self, catching_up: bool) {
-        self.catching_up = catching_up;
-        if !catching_up {
-            self.queues.values_mut().for_each(|queue| queue.partitions.settle());
-        }
-    }
-
-    fn snapshot_slice(
-        &self,
-        cursor: &mut SnapshotCursor,
-        budget: usize,
-        each: &mut dyn FnMut(&Delta<'_>),
-    ) -> bool {
-        snapshot::slice(self, cursor, budget, each)
     }
 }

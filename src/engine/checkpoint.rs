@@ -19,7 +19,7 @@ use std::io;
 use std::path::PathBuf;
 
 use crate::engine::commit::{AGAIN_US, Engine, Parts};
-use crate::engine::machine::{Machine, SnapshotCursor};
+use crate::engine::machine::{Machine, Snapshot};
 use crate::engine::maintenance::Job;
 use crate::format::checkpoint::{CheckpointInfo, Encoder, Ending};
 use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, Ring};
@@ -74,7 +74,7 @@ enum Stage {
 #[derive(Debug)]
 struct Scanning {
     info: CheckpointInfo,
-    cursor: SnapshotCursor,
+    cursor: Snapshot,
     encoder: Encoder,
 }
 
@@ -215,7 +215,7 @@ impl<R: Ring> Engine<R> {
         self.checkpointing.cursor_bytes = 0;
         self.checkpointing.message_bytes = 0;
         let encoder = Encoder::new(self.log, seq);
-        let scanning = Scanning { info, cursor: SnapshotCursor::default(), encoder };
+        let scanning = Scanning { info, cursor: Snapshot::default(), encoder };
         self.checkpointing.stage = Stage::Scanning(Box::new(scanning));
         self.send_checkpoint(Job::CheckpointBegin { seq });
     }
@@ -233,7 +233,7 @@ impl<R: Ring> Engine<R> {
         let full = encoder.bytes() + SLICE_BYTES;
         let mut records = 0;
         let done = loop {
-            let done = machine.snapshot_slice(cursor, STRIDE, &mut |delta| encoder.push(delta));
+            let done = cursor.slice(machine, STRIDE, &mut |record| encoder.push_record(record));
             records += STRIDE;
             if done || records >= SLICE_RECORDS || encoder.bytes() >= full {
                 break done;

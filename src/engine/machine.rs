@@ -2,8 +2,10 @@
 
 use thiserror::Error;
 
+use crate::format::attribute::AttributeRecord;
 use crate::format::delta::Delta;
 use crate::format::index::{IndexInfo, SpanRow};
+use crate::format::record::Record;
 use crate::format::run::RunHeader;
 use crate::index::runs::Place;
 use crate::types::{FileNumber, IdHash, LogId, MessageId, WallTime};
@@ -20,6 +22,30 @@ pub trait Machine {
     /// # Errors
     /// The record contradicts the state.
     fn apply(&mut self, delta: &Delta<'_>) -> Result<(), Impossible>;
+
+    /// Sets or removes an attribute. The default is for machines that keep no attributes.
+    ///
+    /// # Errors
+    /// The record contradicts the state.
+    fn apply_attribute(&mut self, _record: &AttributeRecord) -> Result<(), Impossible> {
+        Ok(())
+    }
+
+    /// Applies a delta or an attribute.
+    ///
+    /// # Errors
+    /// The record contradicts the state.
+    fn apply_record(&mut self, record: &Record<'_>) -> Result<(), Impossible> {
+        match record {
+            Record::Delta(delta) => self.apply(delta),
+            Record::Attribute(attribute) => self.apply_attribute(attribute),
+        }
+    }
+
+    /// The first attribute, or the one after `previous`, ordered by kind and key.
+    fn attribute_after(&self, _previous: Option<&AttributeRecord>) -> Option<AttributeRecord> {
+        None
+    }
 
     /// Applies one run of a message frame. `ids` holds hash and id of each message. A run that the state covers
     /// already (it is below a checkpoint) is only indexed; one of a deleted partition is passed over.
@@ -61,7 +87,7 @@ pub trait Machine {
     /// told otherwise is not catching up.
     fn set_catching_up(&mut self, catching_up: bool);
 
-    /// Hands out records of this state, runs excepted, from where `cursor` stands, at most `budget` of them, and moves
+    /// Hands out the deltas of this state (`Snapshot` adds the attributes), from where `cursor` stands, at most `budget` of them, and moves
     /// it. Whether that was the last of them.
     ///
     /// The state may change between two calls. Everything that is there from the first call to the last is handed out,
@@ -75,7 +101,7 @@ pub trait Machine {
         each: &mut dyn FnMut(&Delta<'_>),
     ) -> bool;
 
-    /// Hands out records that rebuild this state when they are applied to an empty one, runs excepted.
+    /// Hands out records that rebuild this state when they are applied to an empty one, runs and attributes excepted.
     fn snapshot(&self, each: &mut dyn FnMut(&Delta<'_>)) {
         self.snapshot_slice(&mut SnapshotCursor::default(), usize::MAX, each);
     }
@@ -90,4 +116,43 @@ pub struct SnapshotCursor {
     pub below: Option<usize>,
     /// In a table that is walked upwards by time and id: what lies above this is yet to come. Unset: all of it.
     pub after: Option<(WallTime, u128)>,
+}
+
+/// An incremental scan of all records of a machine: its deltas, then its attributes.
+#[derive(Clone, Debug, Default)]
+pub struct Snapshot {
+    deltas: SnapshotCursor,
+    deltas_done: bool,
+    last_attribute: Option<AttributeRecord>,
+}
+
+impl Snapshot {
+    /// Yields up to `budget` records and returns whether the scan is complete. The machine may change between calls,
+    /// as for `Machine::snapshot_slice`.
+    pub fn slice(
+        &mut self,
+        machine: &impl Machine,
+        budget: usize,
+        each: &mut dyn FnMut(&Record<'_>),
+    ) -> bool {
+        let mut left = budget;
+        if !self.deltas_done {
+            self.deltas_done = machine.snapshot_slice(&mut self.deltas, budget, &mut |delta| {
+                left = left.saturating_sub(1);
+                each(&Record::Delta(delta.clone()));
+            });
+        }
+        if !self.deltas_done {
+            return false;
+        }
+        while let Some(attribute) = machine.attribute_after(self.last_attribute.as_ref()) {
+            if left == 0 {
+                return false;
+            }
+            left -= 1;
+            each(&Record::Attribute(attribute.clone()));
+            self.last_attribute = Some(attribute);
+        }
+        true
+    }
 }

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use super::commit::{CURSOR_GROUP_BYTES, Engine, LOAD};
 use super::lookup::Unpack;
 use super::space::Relief;
+use crate::format::attribute::AttributeRecord;
 use crate::format::delta::Delta;
 use crate::format::frame::FRAME_HEADER_BYTES;
 use crate::format::run::{RUN_HEADER_BYTES, RunHeader};
@@ -131,6 +132,11 @@ impl<R: Ring> Engine<R> {
     /// Stages one record.
     pub fn stage(&mut self, delta: &Delta<'_>) {
         delta.encode(&mut self.open.deltas);
+        self.open.records += 1;
+    }
+
+    pub(crate) fn stage_attribute(&mut self, record: &AttributeRecord) {
+        record.encode(&mut self.open.deltas);
         self.open.records += 1;
     }
 

@@ -11,6 +11,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::delta::{Delta, Deltas};
 use super::file_header::{FileHeader, FileKind};
+use super::record::Record;
 use super::wire::{Cells, Reader};
 use super::{BLOCK_BYTES, DecodeError};
 use crate::types::{Epoch, FileNumber, LogId, LogTime, Seq, WallTime};
@@ -141,6 +142,16 @@ impl Encoder {
     /// Adds a record. Order is kept.
     pub fn push(&mut self, delta: &Delta<'_>) {
         delta.encode(&mut self.out);
+        self.count_record();
+    }
+
+    /// Adds a delta or an attribute.
+    pub fn push_record(&mut self, record: &Record<'_>) {
+        record.encode(&mut self.out);
+        self.count_record();
+    }
+
+    fn count_record(&mut self) {
         self.chunk_records += 1;
         self.records += 1;
         if self.out.len() - self.chunk - CHUNK_HEADER_BYTES >= CHUNK_TARGET_BYTES {
@@ -314,11 +325,22 @@ where
         &self.header
     }
 
-    /// Hands out every record in order. What is read is verified again, chunk by chunk.
+    /// Hands out every delta in order. What is read is verified again, chunk by chunk.
     ///
     /// # Errors
     /// The first error of `each`, or of reading. What was handed out before is then not to be used either.
     pub fn for_each(&mut self, mut each: impl FnMut(&Delta<'_>) -> Result<(), E>) -> Result<(), E> {
+        self.for_each_record(|record| match record {
+            Record::Delta(delta) => each(delta),
+            Record::Attribute(_) => Ok(()),
+        })
+    }
+
+    /// Like `for_each`, including attributes.
+    ///
+    /// # Errors
+    /// As `for_each`.
+    pub fn for_each_record(&mut self, mut each: impl FnMut(&Record<'_>) -> Result<(), E>) -> Result<(), E> {
         walk(&mut self.read, &self.header, &mut each).map(|_| ())
     }
 }
@@ -327,7 +349,7 @@ where
 fn walk<B: AsRef<[u8]>, E: From<DecodeError>>(
     read: &mut impl FnMut(u64, usize) -> Result<B, E>,
     header: &FileHeader,
-    each: &mut dyn FnMut(&Delta<'_>) -> Result<(), E>,
+    each: &mut dyn FnMut(&Record<'_>) -> Result<(), E>,
 ) -> Result<CheckpointInfo, E> {
     let (log, seq) = (header.log, Seq(header.number.0));
     let mut position = BLOCK_BYTES as u64;
@@ -360,8 +382,8 @@ fn walk<B: AsRef<[u8]>, E: From<DecodeError>>(
             break (CheckpointInfo::decode(contents)?, left);
         }
         let mut counted = 0_u64;
-        for delta in Deltas::new(contents) {
-            each(&delta?)?;
+        for record in Deltas::new(contents).records() {
+            each(&record?)?;
             counted += 1;
         }
         if counted != u64::from(chunk.records) {

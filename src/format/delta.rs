@@ -3,6 +3,7 @@
 //! A checkpoint is a list of the same records: applied to an empty state they rebuild it.
 
 use super::ledger::{self, LedgerDelta};
+use super::record::{Record, Records};
 use super::subscription::Subscription;
 use super::trace::TraceDef;
 use super::wire::{Reader, VARINT_MAX_BYTES, put_varint, put_varint_text, unzigzag, zigzag};
@@ -717,17 +718,23 @@ fn decode_dead_letter(body: &[u8]) -> Result<Delta<'_>, DecodeError> {
 /// The records of a cursor frame's body behind its message reference, or of a checkpoint's chunk, in order. Ends
 /// after the first error: nothing behind a record that is not understood is believed.
 ///
-/// How many there should be is in the frame's header; the caller compares.
+/// Attribute records are validated and skipped. The count in the frame's header includes them; see `records`.
 #[derive(Clone, Debug)]
 pub struct Deltas<'a> {
-    rest: &'a [u8],
+    records: Records<'a>,
 }
 
 impl<'a> Deltas<'a> {
     /// Walks encoded records.
     #[must_use]
     pub fn new(bytes: &'a [u8]) -> Deltas<'a> {
-        Deltas { rest: bytes }
+        Deltas { records: Records { rest: bytes } }
+    }
+
+    /// The remaining records, including attributes.
+    #[must_use]
+    pub fn records(self) -> Records<'a> {
+        self.records
     }
 }
 
@@ -735,14 +742,11 @@ impl<'a> Iterator for Deltas<'a> {
     type Item = Result<Delta<'a>, DecodeError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.rest.is_empty() {
-            return None;
-        }
-        let delta = Delta::decode(&mut self.rest);
-        if delta.is_err() {
-            self.rest = &[];
-        }
-        Some(delta)
+        self.records.find_map(|record| match record {
+            Ok(Record::Delta(delta)) => Some(Ok(delta)),
+            Ok(Record::Attribute(_)) => None,
+            Err(error) => Some(Err(error)),
+        })
     }
 }
 

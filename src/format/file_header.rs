@@ -1,7 +1,7 @@
 //! The first block of every segment, cursor file and checkpoint.
 
 use super::wire::{Cells, Prefix, seal_block};
-use super::{BLOCK_BYTES, DecodeError, FORMAT_VERSION};
+use super::{BLOCK_BYTES, DecodeError, LAYOUT_VERSION};
 use crate::types::{Epoch, FileNumber, LogId, Seq};
 
 /// What a file is.
@@ -82,7 +82,7 @@ impl FileHeader {
     pub fn encode(&self) -> Vec<u8> {
         let mut block = vec![0; BLOCK_BYTES];
         let mut cells = Cells::new(&mut block);
-        Prefix { magic: self.kind.magic(), version: FORMAT_VERSION, kind: self.kind.code() }.put(&mut cells);
+        Prefix { magic: self.kind.magic(), version: LAYOUT_VERSION, kind: self.kind.code() }.put(&mut cells);
         cells.put(BLOCK.to_le_bytes());
         cells.put(self.log.0.to_le_bytes());
         cells.put(self.number.0.to_le_bytes());

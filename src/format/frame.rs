@@ -7,7 +7,7 @@
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::wire::{Cells, Prefix, Reader, seal_block};
-use super::{BLOCK_BYTES, DecodeError, FORMAT_VERSION};
+use super::{BLOCK_BYTES, DecodeError, LAYOUT_VERSION};
 use crate::types::{Epoch, FileNumber, LogId, LogTime, Seq};
 
 /// First four bytes of a frame: `CbFr`.
@@ -110,7 +110,7 @@ impl FrameHeader {
     pub fn encode(&self, out: &mut [u8; FRAME_HEADER_BYTES]) {
         *out = [0; FRAME_HEADER_BYTES];
         let mut cells = Cells::new(out);
-        Prefix { magic: FRAME_MAGIC, version: FORMAT_VERSION, kind: self.kind.code() }.put(&mut cells);
+        Prefix { magic: FRAME_MAGIC, version: LAYOUT_VERSION, kind: self.kind.code() }.put(&mut cells);
         cells.put(self.body_bytes.to_le_bytes());
         cells.put(self.file.0.to_le_bytes());
         cells.put(self.epoch.0.to_le_bytes());

@@ -11,6 +11,7 @@
 //! Must not: do I/O, read clocks, hold state.
 
 pub mod alike;
+pub mod attribute;
 pub mod checkpoint;
 pub mod contract;
 pub mod delta;
@@ -21,6 +22,7 @@ pub mod index;
 pub mod ledger;
 mod options;
 pub mod packed;
+pub mod record;
 pub mod run;
 pub mod subscription;
 pub mod superblock;
@@ -32,8 +34,11 @@ use thiserror::Error;
 
 use crate::types::{IdHash, LogId, Offset, PartitionId};
 
-/// Version of everything on disk. A file with a newer one is refused and nothing is written.
-pub const FORMAT_VERSION: u16 = 1;
+/// Version of the data directory, stored in the superblock. A file with a newer one is refused and nothing is written.
+pub const FORMAT_VERSION: u16 = 2;
+
+/// Version in file, index and frame headers: the last format version that changed their layout.
+const LAYOUT_VERSION: u16 = 1;
 
 pub use crate::types::BLOCK_BYTES;
 

@@ -12,6 +12,7 @@ use crate::broker::dead_letters::{DeadLetterPage, DeadLetterQuery};
 use crate::broker::journal::memory::{MemoryIndex, MemoryJournal};
 use crate::broker::journal::{Fit, Journal};
 use crate::broker::state::State;
+use crate::format::attribute::AttributeRecord;
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, GroupDef, Lease, StartPolicy};
 use crate::format::entry::Entry;
 use crate::format::id_hash;
@@ -53,6 +54,10 @@ impl Journal for Script {
 
     fn stage(&mut self, delta: &Delta<'_>) {
         self.inner.stage(delta);
+    }
+
+    fn stage_attribute(&mut self, record: &AttributeRecord) {
+        self.inner.stage_attribute(record);
     }
 
     fn stage_run(&mut self, run: &RunHeader, entries: &[&[u8]]) -> Place {

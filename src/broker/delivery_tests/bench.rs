@@ -13,9 +13,11 @@ use crate::broker::journal::memory::{MemoryIndex, MemoryJournal};
 use crate::broker::journal::{Fit, Journal};
 use crate::broker::reads::{Fetched, ReadReply};
 use crate::broker::state::State;
+use crate::format::attribute::AttributeRecord;
 use crate::format::delta::{CursorState, Delta};
 use crate::format::entry::Entry;
 use crate::format::id_hash;
+use crate::format::record::Record;
 use crate::format::run::RunHeader;
 use crate::index::runs::{Place, Run};
 use crate::io::{Clock, IdSource, ManualClock};
@@ -37,6 +39,19 @@ pub(in crate::broker) struct Script {
     is_staging: Cell<bool>,
 }
 
+impl Script {
+    fn use_room(&mut self, record: &Record<'_>) {
+        if let Some(room) = &mut self.room {
+            *room = room.checked_sub(1).expect("staged without room");
+        }
+        let mut bytes = Vec::new();
+        record.encode(&mut bytes);
+        let left = self.promised.get().checked_sub(bytes.len() as u64);
+        self.promised.set(left.unwrap_or_else(|| panic!("no room was asked for {record:?}")));
+        self.is_staging.set(true);
+    }
+}
+
 impl Journal for Script {
     fn fits(&self, run_bytes: u64, delta_bytes: u64) -> Fit {
         self.asked.set(self.asked.get() + 1);
@@ -49,15 +64,13 @@ impl Journal for Script {
     }
 
     fn stage(&mut self, delta: &Delta<'_>) {
-        if let Some(room) = &mut self.room {
-            *room = room.checked_sub(1).expect("staged without room");
-        }
-        let mut bytes = Vec::new();
-        delta.encode(&mut bytes);
-        let left = self.promised.get().checked_sub(bytes.len() as u64);
-        self.promised.set(left.unwrap_or_else(|| panic!("no room was asked for {delta:?}")));
-        self.is_staging.set(true);
+        self.use_room(&Record::Delta(delta.clone()));
         self.inner.stage(delta);
+    }
+
+    fn stage_attribute(&mut self, record: &AttributeRecord) {
+        self.use_room(&Record::Attribute(record.clone()));
+        self.inner.stage_attribute(record);
     }
 
     fn stage_run(&mut self, run: &RunHeader, entries: &[&[u8]]) -> Place {

@@ -4,13 +4,13 @@ use super::world::World;
 use crate::broker::journal::memory::Staged;
 use crate::broker::snapshot_tests::tables;
 use crate::broker::state::State;
-use crate::engine::machine::{Machine, SnapshotCursor};
-use crate::format::delta::Delta;
+use crate::engine::machine::{Machine, Snapshot};
+use crate::format::record::Record;
 
 /// A checkpoint that is being taken.
 #[derive(Default)]
 pub(super) struct Checkpoint {
-    cursor: SnapshotCursor,
+    cursor: Snapshot,
     records: Vec<Vec<u8>>,
     /// What was in the log when it began.
     begun: Option<usize>,
@@ -19,8 +19,8 @@ pub(super) struct Checkpoint {
 }
 
 fn apply(state: &mut State, mut bytes: &[u8]) {
-    let delta = Delta::decode(&mut bytes).unwrap();
-    state.apply(&delta).unwrap_or_else(|error| panic!("{error}: {delta:?}"));
+    let delta = Record::decode(&mut bytes).unwrap();
+    state.apply_record(&delta).unwrap_or_else(|error| panic!("{error}: {delta:?}"));
 }
 
 /// Applies a group as recovery does: its records, then its runs.
@@ -52,7 +52,7 @@ impl World {
         let Checkpoint { cursor, records, begun, .. } = &mut self.checkpoint;
         begun.get_or_insert(end);
         let budget = 1 + usize::try_from(self.chance.below(12)).unwrap();
-        let done = self.bench.core.state.snapshot_slice(cursor, budget, &mut |delta| {
+        let done = cursor.slice(&self.bench.core.state, budget, &mut |delta| {
             let mut bytes = Vec::new();
             delta.encode(&mut bytes);
             records.push(bytes);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use super::{Grave, Group, State, Touched, impossible};
 use crate::engine::machine::Impossible;
+use crate::format::attribute::Owner;
 use crate::format::delta::{GroupDef, StartPolicy};
 use crate::types::{GroupId, PartitionId};
 
@@ -71,6 +72,7 @@ impl State {
         }
         if let Some(internal) = group.dead_letter_partition {
             self.partitions.swap_remove(&internal);
+            self.attributes.release_partition(internal);
         }
         Ok(())
     }
@@ -78,6 +80,7 @@ impl State {
     /// Takes a group out of sight. Its cursors go a bounded number at a time.
     fn take_group(&mut self, id: GroupId) -> Option<Group> {
         let group = self.groups.swap_remove(&id)?;
+        self.attributes.release(Owner::Group(id));
         if let Some(queue) = self.queues.get_mut(&group.queue) {
             if queue.groups.get(&group.name) == Some(&id) {
                 queue.groups.remove(&group.name);

@@ -384,8 +384,8 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
             machine.set_log(self.superblock.0.log);
             // Its records are of different moments; replay of the groups up to `until` makes them one state.
             machine.set_catching_up(true);
-            decoder.for_each(|delta| {
-                machine.apply(delta)?;
+            decoder.for_each_record(|record| {
+                machine.apply_record(record)?;
                 machine.forget_notes();
                 Ok(())
             })?;
@@ -667,9 +667,9 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
             },
         };
         let mut records = 0;
-        for delta in deltas {
-            let delta = delta.map_err(|error| Self::impossible(path, found, &error))?;
-            self.machine.apply(&delta).map_err(|error| Self::impossible(path, found, &error))?;
+        for record in deltas.records() {
+            let record = record.map_err(|error| Self::impossible(path, found, &error))?;
+            self.machine.apply_record(&record).map_err(|error| Self::impossible(path, found, &error))?;
             records += 1;
         }
         if records != found.header.records {

@@ -17,7 +17,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::run::Packing;
 use super::wire::{Cells, Prefix, Reader, seal_block};
-use super::{BLOCK_BYTES, DecodeError, FORMAT_VERSION};
+use super::{BLOCK_BYTES, DecodeError, LAYOUT_VERSION};
 use crate::types::{FileNumber, IdHash, LogId, LogTime, MessageId, Offset, PartitionId, WallTime};
 
 /// First four bytes of an index file: `CbIx`.
@@ -354,7 +354,7 @@ impl IndexInfo {
     pub fn encode(&self) -> Vec<u8> {
         let mut block = vec![0; BLOCK_BYTES];
         let mut cells = Cells::new(&mut block);
-        Prefix { magic: MAGIC, version: FORMAT_VERSION, kind: KIND }.put(&mut cells);
+        Prefix { magic: MAGIC, version: LAYOUT_VERSION, kind: KIND }.put(&mut cells);
         cells.put((BLOCK_BYTES as u32).to_le_bytes());
         cells.put(self.log.0.to_le_bytes());
         cells.put(self.segment.0.to_le_bytes());

@@ -14,13 +14,14 @@ use std::sync::Arc;
 
 use clap::Args;
 use comb::engine::checkpoint::Writing;
-use comb::engine::machine::{Machine as _, SnapshotCursor};
+use comb::engine::machine::{Machine as _, Snapshot};
 use comb::engine::{Layout, index_file, superblock};
 use comb::format::checkpoint::{CheckpointInfo, Encoder};
 use comb::format::delta::Delta;
 use comb::format::file_header::{FileHeader, FileKind};
 use comb::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind, body_hash, chain_after, mark};
 use comb::format::ledger::{LedgerDelta, Owner};
+use comb::format::record::Record;
 use comb::format::run::{RunForm, Runs};
 use comb::format::superblock::Superblock;
 use comb::http::wire_time;
@@ -351,14 +352,13 @@ impl Copy<'_> {
         let Directory { state, last_seq, log_time, epoch, segment_end, .. } = self.from;
         let mut writing = Writing::begin(&self.fs, &self.to, *last_seq)?;
         let mut encoder = Encoder::new(self.log, *last_seq);
-        let mut cursor = SnapshotCursor::default();
+        let mut snapshot = Snapshot::default();
         let mut is_done = false;
         while !is_done {
-            is_done =
-                state.snapshot_slice(&mut cursor, SLICE_RECORDS, &mut |delta| match self.is_another() {
-                    true => encoder.push(&run_out(delta)),
-                    false => encoder.push(delta),
-                });
+            is_done = snapshot.slice(state, SLICE_RECORDS, &mut |record| match record {
+                Record::Delta(delta) if self.is_another() => encoder.push(&run_out(delta)),
+                record => encoder.push_record(record),
+            });
             if let Some(bytes) = encoder.take_closed() {
                 writing.append(&bytes)?;
             }

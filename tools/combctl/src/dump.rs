@@ -10,6 +10,7 @@ use comb::broker::state::State;
 use comb::cursor::read_body;
 use comb::format::file_header::FileKind;
 use comb::format::frame::{FRAME_HEADER_BYTES, FrameKind};
+use comb::format::record::Record;
 use comb::format::run::{RunForm, Runs};
 use comb::io::{Fs as _, OpenMode};
 use comb::log::walk::{Found, Walk};
@@ -22,7 +23,7 @@ use crate::failure::Failure;
 use crate::groups::each_group;
 use crate::output::{Lines, Output, relative};
 use crate::range::Range;
-use crate::records::{described, names};
+use crate::records::{attribute_fields, described, names};
 use crate::scan::Scan;
 use crate::view::{Horizon, View};
 
@@ -162,12 +163,17 @@ impl Dump<'_> {
     fn records(&mut self, at: &At<'_>) -> Result<(), Failure> {
         let damaged = |error| Failure::file(Path::new(at.file), at.found.position, error);
         let (_, deltas) = read_body(&at.found.body).map_err(damaged)?;
-        for delta in deltas {
-            let delta = delta.map_err(damaged)?;
-            if self.selection.operation.is_some_and(|id| !names(&delta, OperationId(id.as_u128()))) {
-                continue;
-            }
-            let (kind, fields) = described(&delta, &self.state);
+        let operation = self.selection.operation.map(|id| OperationId(id.as_u128()));
+        for record in deltas.records() {
+            let (kind, fields) = match record.map_err(damaged)? {
+                Record::Delta(delta) if operation.is_none_or(|id| names(&delta, id)) => {
+                    described(&delta, &self.state)
+                }
+                Record::Attribute(record) if operation.is_none() => {
+                    (record.name(), attribute_fields(&record))
+                }
+                _ => continue,
+            };
             let is_of = |partition| fields.get("partition").and_then(Value::as_u64) == Some(partition);
             if self.selection.partition.is_none_or(is_of) {
                 self.put(at, at.found.position, kind, &fields.to_string())?;

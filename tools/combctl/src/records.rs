@@ -3,12 +3,27 @@
 //! Must not: leave a kind out; the compiler sees to that.
 
 use comb::broker::state::State;
+use comb::format::attribute::{AttributeRecord, Owner};
 use comb::format::delta::{CursorDelta, Delta, StartPolicy};
 use comb::format::ledger::LedgerDelta;
 use comb::http::evidence::{contract, record};
 use comb::http::{options_value, wire_time};
 use comb::types::{GroupId, OperationId, PartitionId};
 use serde_json::{Value, json};
+
+/// The key and value of an attribute record. The value of a removal is null.
+pub(crate) fn attribute_fields(record: &AttributeRecord) -> Value {
+    let (id, value) = (format!("{:x}", record.key().id), record.describe());
+    let owner = match record.key().owner {
+        Owner::Queue(queue) => vec![("queue", queue.0)],
+        Owner::Group(group) => vec![("group", group.0)],
+        Owner::Partition(partition) => vec![("partition", partition.0)],
+        Owner::Cursor(partition, group) => vec![("partition", partition.0), ("group", group.0)],
+        _ => Vec::new(),
+    };
+    let owner = owner.into_iter().map(|(name, id)| (name, json!(id)));
+    owner.chain([("id", json!(id)), ("value", json!(value))]).collect()
+}
 
 /// The name of a record's kind, and its fields. `state` has the names around operations.
 pub(crate) fn described(delta: &Delta<'_>, state: &State) -> (&'static str, Value) {

@@ -175,7 +175,7 @@ fn next_of_kind(files: &Files, path: &Path) -> Option<PathBuf> {
 fn make_newer(header: &mut [u8]) {
     let Some((prefix, rest)) = header.split_first_chunk_mut::<12>() else { return };
     let [_, _, _, _, version, ..] = prefix;
-    *version += 1;
+    [*version, _] = (comb::format::FORMAT_VERSION + 1).to_le_bytes();
     let mut sum = crc32fast::Hasher::new();
     sum.update(&prefix[..8]);
     sum.update(rest);

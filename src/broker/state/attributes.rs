@@ -1,0 +1,156 @@
+//! The attributes in the state: one ordered table per kind.
+//!
+//! A checkpoint lists attributes after their owners. While recovery catches up, an attribute of an unknown owner is
+//! skipped: either the owner was deleted, or it is newer than the checkpoint and replay restores both.
+
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::ops::{Bound, RangeBounds, RangeInclusive};
+use std::sync::Arc;
+
+use super::{State, Touched, impossible};
+use crate::broker::core::Core;
+use crate::broker::journal::Journal;
+use crate::engine::machine::Impossible;
+use crate::format::attribute::{Attribute, AttributeRecord, Key, Owner, Value};
+use crate::types::{GroupId, PartitionId};
+
+/// Maximum number of a deleted owner's attributes that are freed at a time.
+const FREE_BATCH: usize = 64;
+
+/// All attributes.
+#[derive(Debug, Default)]
+pub struct Attributes {
+    tables: BTreeMap<u8, BTreeMap<Key, Arc<dyn Value>>>,
+    /// Keys of deleted owners that still have to be freed. Owner ids are never reused.
+    orphans: Vec<RangeInclusive<Key>>,
+}
+
+fn keys(first: Owner, last: Owner) -> RangeInclusive<Key> {
+    Key::new(first, 0)..=Key::new(last, u128::MAX)
+}
+
+impl Attributes {
+    /// The attribute of type `A` with this key.
+    #[must_use]
+    pub fn get<A: Attribute>(&self, key: impl Into<Key>) -> Option<&A> {
+        (&**self.tables.get(&A::KIND)?.get(&key.into())? as &dyn Any).downcast_ref()
+    }
+
+    /// The attributes of type `A` in a key range. This can include those of an owner that was just deleted.
+    pub fn range<A: Attribute>(
+        &self,
+        keys: impl RangeBounds<Key>,
+    ) -> impl DoubleEndedIterator<Item = (Key, &A)> {
+        let entries = self.tables.get(&A::KIND).map(|table| table.range(keys)).unwrap_or_default();
+        entries.filter_map(|(key, value)| Some((*key, (&**value as &dyn Any).downcast_ref()?)))
+    }
+
+    /// An owner's attributes of type `A`, ordered by id.
+    pub fn of<A: Attribute>(&self, owner: Owner) -> impl DoubleEndedIterator<Item = (Key, &A)> {
+        self.range(keys(owner, owner))
+    }
+
+    /// The number of attributes of type `A`.
+    #[must_use]
+    pub fn count<A: Attribute>(&self) -> usize {
+        self.tables.get(&A::KIND).map_or(0, BTreeMap::len)
+    }
+
+    /// The attribute that follows `previous`, ordered by kind and key.
+    pub(super) fn after(&self, previous: Option<&AttributeRecord>) -> Option<AttributeRecord> {
+        self.tables.range(previous.map_or(0, |record| record.kind)..).find_map(|(kind, table)| {
+            let previous = previous.filter(|record| record.kind == *kind);
+            let from = previous.map_or(Bound::Unbounded, |record| Bound::Excluded(record.key));
+            let (key, value) = table.range((from, Bound::Unbounded)).next()?;
+            Some(AttributeRecord { kind: *kind, key: *key, value: Some(Arc::clone(value)) })
+        })
+    }
+
+    /// Frees the attributes of a deleted owner.
+    pub(in crate::broker) fn release(&mut self, owner: Owner) {
+        self.free(keys(owner, owner));
+    }
+
+    /// Frees the attributes of a deleted partition and of its cursors.
+    pub(in crate::broker) fn release_partition(&mut self, id: PartitionId) {
+        self.release(Owner::Partition(id));
+        self.free(keys(Owner::Cursor(id, GroupId(0)), Owner::Cursor(id, GroupId(u64::MAX))));
+    }
+
+    /// Continues freeing, up to about `budget` attributes.
+    pub(in crate::broker) fn free_orphans(&mut self, budget: usize) {
+        for _ in 0..budget.div_ceil(FREE_BATCH) {
+            let Some(keys) = self.orphans.pop() else { return };
+            self.free(keys);
+        }
+    }
+
+    pub(in crate::broker) fn has_orphans(&self) -> bool {
+        !self.orphans.is_empty()
+    }
+
+    fn free(&mut self, keys: RangeInclusive<Key>) {
+        let mut left = FREE_BATCH;
+        for table in self.tables.values_mut() {
+            while let Some(key) = table.range(keys.clone()).next().map(|(key, _)| *key) {
+                if left == 0 {
+                    return self.orphans.push(keys);
+                }
+                left -= 1;
+                table.remove(&key);
+            }
+        }
+    }
+}
+
+impl State {
+    fn has_owner(&self, owner: Owner) -> bool {
+        match owner {
+            Owner::Log => true,
+            Owner::Queue(queue) => self.queues.contains_key(&queue),
+            Owner::Group(group) => self.groups.contains_key(&group),
+            Owner::Partition(partition) => self.partitions.contains_key(&partition),
+            Owner::Cursor(partition, group) => {
+                self.partitions.contains_key(&partition) && self.groups.contains_key(&group)
+            }
+        }
+    }
+
+    pub(super) fn store_attribute(&mut self, record: &AttributeRecord) -> Result<(), Impossible> {
+        let (key, has_owner) = (record.key, self.has_owner(record.key.owner));
+        let table = self.attributes.tables.entry(record.kind).or_default();
+        match &record.value {
+            None => drop(table.remove(&key)),
+            Some(value) if has_owner => drop(table.insert(key, Arc::clone(value))),
+            Some(_) if self.catching_up => {}
+            Some(_) => return Err(impossible(format!("{} of unknown {:?}", record.name(), key.owner))),
+        }
+        if has_owner && let Owner::Cursor(partition, group) = key.owner {
+            self.touched.push(Touched::Cursor(partition, group));
+        }
+        Ok(())
+    }
+}
+
+impl<J: Journal> Core<J> {
+    /// Stages and applies an attribute. Its owner must exist, and the caller has checked `Journal::fits`.
+    pub(crate) fn set_attribute<A: Attribute>(&mut self, key: impl Into<Key>, value: A) {
+        self.stage_attribute(&AttributeRecord::set(key, value));
+    }
+
+    /// Stages and applies the removal of an attribute, if it exists.
+    pub(crate) fn remove_attribute<A: Attribute>(&mut self, key: impl Into<Key>) {
+        let key = key.into();
+        if self.state.attributes.get::<A>(key).is_some() {
+            self.stage_attribute(&AttributeRecord::remove::<A>(key));
+        }
+    }
+
+    fn stage_attribute(&mut self, record: &AttributeRecord) {
+        self.journal.stage_attribute(record);
+        if let Err(error) = self.state.store_attribute(record) {
+            unreachable!("a staged record must apply: {error}");
+        }
+    }
+}

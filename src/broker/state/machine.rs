@@ -1,0 +1,162 @@
+//! The state as the engine sees it: applying records and runs, verification and snapshots.
+
+use super::{State, Touched, impossible};
+use crate::broker::snapshot;
+use crate::engine::machine::{Impossible, Machine, SnapshotCursor};
+use crate::format::attribute::AttributeRecord;
+use crate::format::delta::Delta;
+use crate::format::index::{IndexInfo, SpanRow};
+use crate::format::run::{RunForm, RunHeader};
+use crate::index::runs::Place;
+use crate::index::spans::{Span, Spans};
+use crate::types::{FileNumber, IdHash, LogId, MessageId, Offset};
+
+impl Machine for State {
+    fn apply(&mut self, delta: &Delta<'_>) -> Result<(), Impossible> {
+        match delta {
+            Delta::Queue(def) => self.apply_queue(def)?,
+            Delta::QueueDeleted(id) => self.apply_queue_deleted(*id),
+            Delta::Partition(def) => self.apply_partition(def)?,
+            Delta::Group(def) => self.apply_group(def)?,
+            Delta::GroupDeleted(id) => self.apply_group_deleted(*id)?,
+            Delta::Cursor(delta) => self.apply_cursor(delta)?,
+            Delta::DeadLetter(def) => self.apply_dead_letter(def)?,
+            Delta::DeadLetterRemoved(id) => self.remove_dead_letter(*id),
+            Delta::Trace(def) => self.apply_trace(def)?,
+            Delta::TracesGone(until) => self.apply_traces_gone(*until),
+            Delta::Subscribed { subscription, since } => self.apply_subscribed(*subscription, *since),
+            Delta::Unsubscribed { group, until } => self.apply_unsubscribed(*group, *until),
+            Delta::SegmentsDropped { first, last } => self.apply_dropped(*first, *last),
+            Delta::PartitionStart { partition, start } => self.apply_partition_start(*partition, *start)?,
+            Delta::PartitionDeleted(partition) => self.apply_partition_deleted(*partition)?,
+            Delta::Ledger(delta) => self.apply_ledger(delta)?,
+            Delta::NextIds { queue, partition, group } => {
+                self.next_queue = self.next_queue.max(*queue);
+                self.next_partition = self.next_partition.max(*partition);
+                self.next_group = self.next_group.max(*group);
+            }
+        }
+        Ok(())
+    }
+
+    fn apply_attribute(&mut self, record: &AttributeRecord) -> Result<(), Impossible> {
+        self.store_attribute(record)
+    }
+
+    fn attribute_after(&self, previous: Option<&AttributeRecord>) -> Option<AttributeRecord> {
+        self.attributes.after(previous)
+    }
+
+    fn apply_run(
+        &mut self,
+        run: &RunHeader,
+        ids: &[(IdHash, MessageId)],
+        place: Place,
+    ) -> Result<(), Impossible> {
+        self.note_stamp(run.created);
+        let Some(partition) = self.partitions.get_mut(&run.partition) else {
+            if run.partition < self.next_partition {
+                // Deleted since. The index of its segment has the run all the same: that follows from the segment alone.
+                self.index.add(&mut Spans::default(), run, ids, place, false);
+                return Ok(());
+            }
+            return Err(impossible(format!("run of partition {} that was never created", run.partition)));
+        };
+        let end = Offset(run.base.0 + u64::from(run.count));
+        if run.form != RunForm::Pushed {
+            if end > partition.next {
+                return Err(impossible(format!(
+                    "messages of partition {} up to offset {end} were moved, and {} comes next",
+                    run.partition, partition.next
+                )));
+            }
+        } else if run.base == partition.next {
+            partition.next = end;
+            partition.last_created = run.created;
+            partition.last_logged = run.logged;
+            self.touched.push(Touched::Partition(run.partition));
+        } else if end > partition.next || !self.catching_up {
+            return Err(impossible(format!(
+                "run of partition {} at offset {} where {} comes next",
+                run.partition, run.base, partition.next
+            )));
+        }
+        // Ids outlive the messages.
+        let readable = run.form != RunForm::Bare && end > partition.start;
+        self.index.add(&mut partition.spans, run, ids, place, readable);
+        Ok(())
+    }
+
+    fn attach_segment(&mut self, info: &IndexInfo) {
+        self.index.attach_segment(info);
+    }
+
+    fn is_dropped(&self, segment: FileNumber) -> bool {
+        let before = self.dropped.range(..=segment).next_back();
+        before.is_some_and(|(_, last)| segment <= *last)
+    }
+
+    fn attach_span(&mut self, segment: FileNumber, row: &SpanRow) {
+        let Some(partition) = self.partitions.get_mut(&row.partition) else { return };
+        if row.bare || row.end <= partition.start {
+            return;
+        }
+        let base = row.base.max(partition.start); // retention took what is in front
+        let span = Span::cold(segment, base, row.end, row.first_created, row.last_logged);
+        self.index.attach(&mut partition.spans, span);
+    }
+
+    fn forget_notes(&mut self) {
+        self.touched.clear();
+        self.free_some(usize::MAX); // recovery has nobody to wait for
+    }
+
+    fn verify(&self) -> Result<(), Impossible> {
+        // Of internal partitions only the copies of dead letters count.
+        for (partition, offset) in self.copies.keys() {
+            let known = self.partitions.get(partition);
+            if known.is_some_and(|known| known.spans.holding(*offset).is_none()) {
+                return Err(impossible(format!(
+                    "the copy of a dead letter at offset {offset} of partition {partition} is missing"
+                )));
+            }
+        }
+        for partition in self.partitions.values().filter(|known| known.dead_letters_of().is_none()) {
+            if partition.start > partition.next {
+                return Err(impossible(format!(
+                    "partition {} starts at {} and ends at {}",
+                    partition.id, partition.start, partition.next
+                )));
+            }
+            if let Some(gap) = partition.spans.gap(partition.start, partition.next) {
+                return Err(impossible(format!(
+                    "message {gap} of partition {} is missing, and all up to {} were acknowledged: a segment was cut or removed",
+                    partition.id, partition.next
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    fn set_log(&mut self, log: LogId) {
+        self.log = log;
+        self.seed = (log.0 >> 64) as u64 ^ log.0 as u64;
+        self.traces.set_log(log);
+    }
+
+    fn set_catching_up(&mut self, catching_up: bool) {
+        self.catching_up = catching_up;
+        if !catching_up {
+            self.queues.values_mut().for_each(|queue| queue.partitions.settle());
+        }
+    }
+
+    fn snapshot_slice(
+        &self,
+        cursor: &mut SnapshotCursor,
+        budget: usize,
+        each: &mut dyn FnMut(&Delta<'_>),
+    ) -> bool {
+        snapshot::slice(self, cursor, budget, each)
+    }
+}

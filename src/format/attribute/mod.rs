@@ -1,0 +1,213 @@
+//! Attributes: typed values attached to the log, a queue, a consumer group, a partition or a cursor.
+//!
+//! A record sets or removes one attribute. Recovery, checkpoints and the offline tools treat all kinds alike, so a
+//! feature only implements [`Attribute`] and adds it to `KINDS`.
+
+use std::any::Any;
+use std::fmt::Debug;
+use std::sync::Arc;
+
+use super::DecodeError;
+use super::wire::{Reader, put_varint};
+use crate::types::{GroupId, PartitionId, QueueId};
+
+/// Every kind of attribute. `docs/FORMAT.md` describes their values.
+const KINDS: &[Kind] = &[
+    #[cfg(test)]
+    Kind::of::<tests::Label>(),
+];
+
+/// The value of an attribute.
+pub trait Attribute: Debug + Send + Sync + Sized + 'static {
+    /// Its record kind, from 64 to 127.
+    const KIND: u8;
+    /// Its name in errors and in `combctl dump`.
+    const NAME: &'static str;
+
+    /// Appends the encoded value.
+    fn encode(&self, out: &mut Vec<u8>);
+
+    /// Decodes exactly the bytes that `encode` wrote.
+    ///
+    /// # Errors
+    /// The bytes are not a valid value.
+    fn decode(bytes: &[u8]) -> Result<Self, DecodeError>;
+}
+
+/// A value of any kind.
+pub(crate) trait Value: Any + Debug + Send + Sync {
+    fn append_to(&self, out: &mut Vec<u8>);
+}
+
+impl<A: Attribute> Value for A {
+    fn append_to(&self, out: &mut Vec<u8>) {
+        self.encode(out);
+    }
+}
+
+type Decode = fn(&[u8]) -> Result<Arc<dyn Value>, DecodeError>;
+
+struct Kind {
+    number: u8,
+    name: &'static str,
+    decode: Decode,
+}
+
+impl Kind {
+    const fn of<A: Attribute>() -> Kind {
+        Kind { number: A::KIND, name: A::NAME, decode: |bytes| Ok(Arc::new(A::decode(bytes)?)) }
+    }
+
+    fn find(number: u8) -> Option<&'static Kind> {
+        KINDS.iter().find(|kind| kind.number == number)
+    }
+
+    /// The kind number of `A`. Recovery could not read a kind that is not registered, so writing one is a bug.
+    fn registered<A: Attribute>() -> u8 {
+        assert!(Kind::find(A::KIND).is_some_and(|kind| kind.name == A::NAME), "{} is not in KINDS", A::NAME);
+        A::KIND
+    }
+}
+
+/// What an attribute is attached to. Deleting the owner deletes its attributes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[non_exhaustive]
+pub enum Owner {
+    /// The data directory.
+    Log,
+    /// A queue.
+    Queue(QueueId),
+    /// A consumer group.
+    Group(GroupId),
+    /// A partition.
+    Partition(PartitionId),
+    /// A consumer group in one partition.
+    Cursor(PartitionId, GroupId),
+}
+
+/// Identifies an attribute among those of its kind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[non_exhaustive]
+pub struct Key {
+    /// What it is attached to.
+    pub owner: Owner,
+    /// Distinguishes the attributes of one owner; 0 if there is only one.
+    pub id: u128,
+}
+
+impl From<Owner> for Key {
+    fn from(owner: Owner) -> Key {
+        Key::new(owner, 0)
+    }
+}
+
+impl Key {
+    /// The key of one of several attributes of an owner.
+    #[must_use]
+    pub const fn new(owner: Owner, id: u128) -> Key {
+        Key { owner, id }
+    }
+
+    fn encode(self, out: &mut Vec<u8>) {
+        let owner: &[u64] = match self.owner {
+            Owner::Log => &[0],
+            Owner::Queue(queue) => &[1, queue.0],
+            Owner::Group(group) => &[2, group.0],
+            Owner::Partition(partition) => &[3, partition.0],
+            Owner::Cursor(partition, group) => &[4, partition.0, group.0],
+        };
+        for number in owner.iter().chain(&[self.id as u64, (self.id >> 64) as u64]) {
+            put_varint(out, *number);
+        }
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<Key, DecodeError> {
+        let owner = match reader.varint()? {
+            0 => Owner::Log,
+            1 => Owner::Queue(QueueId(reader.varint()?)),
+            2 => Owner::Group(GroupId(reader.varint()?)),
+            3 => Owner::Partition(PartitionId(reader.varint()?)),
+            4 => Owner::Cursor(PartitionId(reader.varint()?), GroupId(reader.varint()?)),
+            other => return Err(reader.field("owner type", other)),
+        };
+        Ok(Key::new(owner, u128::from(reader.varint()?) | u128::from(reader.varint()?) << 64))
+    }
+}
+
+/// A record that sets or removes one attribute. Applying it is idempotent.
+#[derive(Clone, Debug)]
+pub struct AttributeRecord {
+    pub(crate) kind: u8,
+    pub(crate) key: Key,
+    pub(crate) value: Option<Arc<dyn Value>>,
+}
+
+impl AttributeRecord {
+    /// A record that sets an attribute.
+    #[must_use]
+    pub fn set<A: Attribute>(key: impl Into<Key>, value: A) -> AttributeRecord {
+        AttributeRecord { kind: Kind::registered::<A>(), key: key.into(), value: Some(Arc::new(value)) }
+    }
+
+    /// A record that removes an attribute.
+    #[must_use]
+    pub fn remove<A: Attribute>(key: impl Into<Key>) -> AttributeRecord {
+        AttributeRecord { kind: Kind::registered::<A>(), key: key.into(), value: None }
+    }
+
+    /// The name of its kind.
+    #[must_use]
+    pub fn name(&self) -> &'static str {
+        Kind::find(self.kind).map_or("attribute", |kind| kind.name)
+    }
+
+    /// The attribute that it changes.
+    #[must_use]
+    pub fn key(&self) -> Key {
+        self.key
+    }
+
+    /// The value, if the record sets an attribute of type `A`.
+    #[must_use]
+    pub fn value<A: Attribute>(&self) -> Option<&A> {
+        (self.value.as_deref()? as &dyn Any).downcast_ref()
+    }
+
+    /// The value as diagnostic text; `None` for a removal.
+    #[must_use]
+    pub fn describe(&self) -> Option<String> {
+        self.value.as_ref().map(|value| format!("{value:?}"))
+    }
+
+    /// Appends the record: kind, varint length, key, presence byte, value.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        let mut body = Vec::with_capacity(64);
+        self.key.encode(&mut body);
+        body.push(u8::from(self.value.is_some()));
+        if let Some(value) = &self.value {
+            value.append_to(&mut body);
+        }
+        out.push(self.kind);
+        put_varint(out, body.len() as u64);
+        out.extend_from_slice(&body);
+    }
+
+    /// Decodes the next record and advances `bytes`, if that record is an attribute of a known kind.
+    pub(super) fn decode(bytes: &mut &[u8]) -> Result<Option<AttributeRecord>, DecodeError> {
+        let Some(kind) = bytes.first().and_then(|number| Kind::find(*number)) else { return Ok(None) };
+        let mut record = Reader::new(kind.name, bytes);
+        let (number, length) = (record.u8()?, record.varint_len()?);
+        let mut body = Reader::new(kind.name, record.bytes(length)?);
+        let key = Key::decode(&mut body)?;
+        let value = match body.u8()? {
+            0 => body.end().map(|()| None)?,
+            1 => Some((kind.decode)(body.rest())?),
+            other => return Err(body.field("presence", u64::from(other))),
+        };
+        *bytes = record.rest();
+        Ok(Some(AttributeRecord { kind: number, key, value }))
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

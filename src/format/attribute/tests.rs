@@ -1,0 +1,68 @@
+//! The encoding that all attributes share.
+
+#![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
+
+use super::*;
+use crate::format::delta::{Delta, Deltas};
+use crate::format::record::Record;
+
+/// An attribute that exists only in unit tests.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Label(pub(crate) u64);
+
+impl Attribute for Label {
+    const KIND: u8 = 127;
+    const NAME: &'static str = "label";
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.0);
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Label, DecodeError> {
+        let mut reader = Reader::new(Self::NAME, bytes);
+        let label = Label(reader.varint()?);
+        reader.end().map(|()| label)
+    }
+}
+
+const SET: [u8; 9] = [127, 7, 4, 5, 6, 2, 1, 1, 9];
+
+#[test]
+fn kinds_are_unique_and_documented() {
+    let manual = include_str!("../../../docs/FORMAT.md");
+    for Kind { number, name, .. } in KINDS.iter().filter(|kind| kind.name != Label::NAME) {
+        assert!((64..128).contains(number), "{name}");
+        assert_eq!(KINDS.iter().filter(|kind| kind.number == *number || kind.name == *name).count(), 1);
+        assert!(manual.contains(&format!("| {number} | `{name}` |")), "FORMAT.md lacks {name}");
+    }
+}
+
+#[test]
+fn records_round_trip_and_delta_readers_skip_them() {
+    let key = Key::new(Owner::Cursor(PartitionId(5), GroupId(6)), 1 << 64 | 2);
+    let mut bytes = Vec::new();
+    AttributeRecord::set(key, Label(9)).encode(&mut bytes);
+    assert_eq!(bytes, SET);
+    Delta::QueueDeleted(QueueId(1)).encode(&mut bytes);
+    AttributeRecord::remove::<Label>(Owner::Log).encode(&mut bytes);
+
+    let records: Vec<_> = Deltas::new(&bytes).records().map(Result::unwrap).collect();
+    let [Record::Attribute(set), Record::Delta(_), Record::Attribute(removal)] = &records[..] else {
+        panic!("{records:?}");
+    };
+    assert_eq!((set.key(), set.value()), (key, Some(&Label(9))));
+    assert_eq!((removal.key(), removal.describe()), (Owner::Log.into(), None));
+    assert_eq!(Deltas::new(&bytes).collect::<Vec<_>>(), [Ok(Delta::QueueDeleted(QueueId(1)))]);
+}
+
+#[test]
+fn malformed_records_are_errors() {
+    let is_rejected = |bytes: &[u8]| Deltas::new(bytes).next().unwrap().is_err();
+    assert!((1..SET.len()).all(|length| is_rejected(&SET[..length])));
+    // Unknown kind, unknown owner type, removal with a value, invalid presence byte, truncated value.
+    for (position, byte) in [(0, 126), (2, 5), (7, 0), (7, 2), (8, 0x80)] {
+        let mut bytes = SET;
+        bytes[position] = byte;
+        assert!(is_rejected(&bytes), "{bytes:?}");
+    }
+}

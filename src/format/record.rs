@@ -1,0 +1,53 @@
+//! Any record of a cursor frame or checkpoint: a delta (format version 1) or an attribute (version 2).
+
+use super::DecodeError;
+use super::attribute::AttributeRecord;
+use super::delta::Delta;
+
+/// One record.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum Record<'a> {
+    /// A change to a queue, partition, consumer group, cursor, dead letter, trace or the ledger.
+    Delta(Delta<'a>),
+    /// A change to an attribute.
+    Attribute(AttributeRecord),
+}
+
+impl<'a> Record<'a> {
+    /// Appends the encoded record.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        match self {
+            Record::Delta(delta) => delta.encode(out),
+            Record::Attribute(attribute) => attribute.encode(out),
+        }
+    }
+
+    /// Decodes one record and advances `bytes` past it.
+    ///
+    /// # Errors
+    /// The record is malformed or its kind is unknown.
+    pub fn decode(bytes: &mut &'a [u8]) -> Result<Record<'a>, DecodeError> {
+        match AttributeRecord::decode(bytes)? {
+            Some(attribute) => Ok(Record::Attribute(attribute)),
+            None => Delta::decode(bytes).map(Record::Delta),
+        }
+    }
+}
+
+/// Iterates over encoded records and stops after the first error.
+#[derive(Clone, Debug)]
+pub struct Records<'a> {
+    pub(super) rest: &'a [u8],
+}
+
+impl<'a> Iterator for Records<'a> {
+    type Item = Result<Record<'a>, DecodeError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        if self.rest.is_empty() {
+            return None;
+        }
+        Some(Record::decode(&mut self.rest).inspect_err(|_| self.rest = &[]))
+    }
+}
