@@ -486,9 +486,9 @@ impl<J: Journal> Core<J> {
         let parks = self.keep_evidence(partition, queue, &mut found);
         *units = units.saturating_sub(found.units);
         if found.start > partition.start {
-            if self.journal.fits(0, DELTA_BYTES) == Fit::Later {
-                return Err(NoRoom);
-            }
+            self.record_expiry(id, found.start).map_err(|_| NoRoom)?;
+            let Some(partition) = self.state.partitions.get(&id) else { return Ok(()) };
+            let Some(queue) = self.state.queues.get(&partition.queue) else { return Ok(()) };
             let skipped_by = |group: &GroupId| {
                 let cursor = self.state.cursor_or_seed(partition, self.state.groups.get(group)?).ok()?;
                 Some(found.start.0.saturating_sub(cursor.next.0))
@@ -539,7 +539,7 @@ impl<J: Journal> Core<J> {
         self.look_at_empty(id)
     }
 
-    /// Messages of open operations stay. Those that may not, by the word of their contract, go to the lane first: they are
+    /// Messages that a contract still needs stay. Those that may not, by the word of their contract, go to the lane first: they are
     /// returned, and what is behind them goes with a later sweep.
     fn keep_evidence(
         &self,
@@ -547,26 +547,14 @@ impl<J: Journal> Core<J> {
         queue: &Queue,
         found: &mut Found,
     ) -> Vec<(GroupId, Offset)> {
-        let mut parks = Vec::new();
-        let ledger = &self.state.ledger;
-        if ledger.contracts.is_empty() || found.start <= partition.start {
-            return parks;
+        if found.start <= partition.start {
+            return Vec::new();
         }
-        let expired = found.start; // by age; what one group keeps decides nothing for another
-        for group in queue.groups.values() {
-            let Some(contract) = ledger.contract(*group).and_then(|bound| bound.current()) else { continue };
-            let Some(open) = ledger.first_open(*group, partition.id).filter(|open| *open < expired) else {
-                continue;
-            };
-            if contract.contract.retention_overrides {
-                parks.push((*group, open));
-            }
-            (found.start, found.by_age) = (found.start.min(open), found.by_age.min(open));
+        let (limit, parks) = self.expiry_limit(partition, queue, found.start);
+        if limit < found.start {
+            (found.start, found.by_age) = (limit, found.by_age.min(limit));
             (found.first, found.more) = (None, false);
         }
-        found.start = found.start.max(partition.start);
-        found.by_age = found.by_age.max(partition.start);
-        parks.sort_unstable(); // a log does not depend on chance
         parks
     }
 

@@ -14,7 +14,7 @@
 //!
 //! Must not: change anything.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use smol_str::SmolStr;
@@ -397,12 +397,18 @@ impl<J: Journal> Core<J> {
         let slowest = cursors.iter().map(|(_, _, cursor)| cursor.next).min().unwrap_or(partition.start);
         let unread = partition.next.0.saturating_sub(slowest.0);
         let mut leased: Vec<(u64, u64)> = Vec::new();
+        let mut parked_offsets = BTreeSet::new();
         for (at, id, cursor) in &cursors {
             let lease = live_lease(cursor, self.now);
             let end = lease.map_or(cursor.next, |lease| lease.end.next().min(partition.next));
             leased.push((cursor.next.0, end.0));
             open.row.leases += u64::from(lease.is_some());
-            let lag = partition.next.0.saturating_sub(cursor.next.0);
+            // The cursor has passed parked messages, but they are outstanding until their operation is resolved.
+            let parked: Vec<_> = self.state.unresolved(partition.id, *id, cursor.next).collect();
+            let parked_since = parked.iter().map(|message| message.since).min();
+            parked_offsets.extend(parked.iter().map(|message| message.offset));
+            looks += parked.len();
+            let lag = partition.next.0.saturating_sub(cursor.next.0) + parked.len() as u64;
             let stored = self.state.cursors.contains_key(&(partition.id, *id));
             let Some(row) = open.groups.get_mut(id) else { continue };
             row.cursors += u64::from(stored);
@@ -410,6 +416,7 @@ impl<J: Journal> Core<J> {
             if lag > 0 {
                 row.lagging += 1;
                 row.lag += lag;
+                row.unread_since = row.unread_since.into_iter().chain(parked_since).min();
             }
             // No unread message is older than the first one of its segment: most need no closer look.
             let span = partition.spans.holding(cursor.next).filter(|_| lag > 0);
@@ -434,7 +441,12 @@ impl<J: Journal> Core<J> {
             }
             let mut is_old = |least: u64| {
                 looks += 1;
-                let since = self.pushed_at(partition, cursor.next).unwrap_or(not_before);
+                let since = self
+                    .pushed_at(partition, cursor.next)
+                    .unwrap_or(not_before)
+                    .into_iter()
+                    .chain(parked_since)
+                    .min();
                 since.is_some_and(|since| self.wall_of(self.now).0.saturating_sub(since.0) >= least)
             };
             if query.pairs > 0 && stored && query.unread_us.is_none_or(|least| lag > 0 && is_old(least)) {
@@ -445,11 +457,13 @@ impl<J: Journal> Core<J> {
                     id: partition.id,
                     next: cursor.next,
                     lag,
-                    unread_since: None,
+                    unread_since: parked_since,
                     lease: lease.map(|lease| lease.id),
                 });
             }
         }
+        let unread =
+            unread + parked_offsets.range(partition.start..slowest.max(partition.start)).count() as u64;
         let processing = union(leased);
         let dead_letters = self.state.letters_from.get(&partition.id).copied().unwrap_or_default();
         let counts =
@@ -514,7 +528,7 @@ impl<J: Journal> Core<J> {
         }
         while let Some(row) = work.survey.pairs.get_mut(work.timed.1) {
             match created(row.id, row.next) {
-                Ok(since) => row.unread_since = since,
+                Ok(since) => row.unread_since = row.unread_since.into_iter().chain(since).min(),
                 Err(lookup) => return Step::Blocked(Block::Index(vec![lookup])),
             }
             work.timed.1 += 1;

@@ -9,6 +9,7 @@ use tracing::warn;
 use super::App;
 use super::body::{Answer, Received};
 use super::error::{ApiError, clip};
+use super::evidence::ended::EndingContracts;
 use super::json::{Object, Text, envelope, parse};
 use super::names::check_names;
 use super::query::Query;
@@ -253,8 +254,10 @@ pub(crate) async fn delete(
     let handle = app.handle()?;
     check_names(&queue, "", "", app.config.limits.name_bytes)?;
     let force = query.flag("force").map_err(ApiError::bad_request)?;
+    let ending = EndingContracts::find(app, Some(&queue), None).await?;
     let existed = app.within(Duration::ZERO, handle.delete_queue(queue.clone(), force)).await?;
     let mut body = json!({"deleted": true, "queue": queue, "existed": existed});
+    ending.report(&mut body);
     if !existed && let Some(body) = body.as_object_mut() {
         body.insert("message".to_owned(), Value::from("there was no such queue"));
     }

@@ -9,6 +9,7 @@ use serde_json::{Map, Value, json};
 use super::App;
 use super::body::{Answer, Received};
 use super::error::ApiError;
+use super::evidence::ended::EndingContracts;
 use super::json::{Object, parse, wire_time};
 use super::lists::Rows;
 use super::names::check_names;
@@ -243,6 +244,11 @@ pub(crate) async fn delete(
     let forget = query.get("deleteMetadata").is_none()
         || query.flag("deleteMetadata").map_err(ApiError::bad_request)?;
     let force = query.flag("force").map_err(ApiError::bad_request)?;
+    let ending = if forget {
+        EndingContracts::find(app, queue.as_deref(), Some(&group)).await?
+    } else {
+        EndingContracts::default()
+    };
     let reply =
         change(app, GroupChange::Delete { group: group.clone(), queue: queue.clone(), forget, force })
             .await?;
@@ -252,6 +258,7 @@ pub(crate) async fn delete(
         "deletedPartitions": reply.changed,
         "metadataDeleted": forget,
     });
+    ending.report(&mut body);
     if let (Some(queue), Some(body)) = (queue, body.as_object_mut()) {
         body.insert("queueName".to_owned(), Value::from(queue));
     }

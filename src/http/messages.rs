@@ -10,6 +10,7 @@ use super::App;
 use super::body::Answer;
 use super::configure::options_value;
 use super::error::{ApiError, clip};
+use super::evidence::operations::put_unresolved;
 use super::json::wire_time;
 use super::names::partition_reference;
 use super::page;
@@ -126,6 +127,7 @@ fn fields(slice: &Slice, offset: Offset, entry: Option<&Entry<'_>>) -> Value {
         "createdAt": wire_time(run.created),
         "leaseExpiresAt": slice.standing.leased_until(offset).map(wire_time),
     });
+    put_unresolved(&mut fields, &slice.standing, offset);
     put_entry(&mut fields, entry);
     fields
 }
@@ -176,7 +178,7 @@ pub(crate) async fn detail(
             json!({
                 "name": &*reader.group,
                 "group": &*reader.group,
-                "consumed": reader.next > found.offset,
+                "consumed": found.standing.is_consumed_by(reader, found.offset),
                 "leaseExpiresAt": reader.leased_until(found.offset).map(wire_time),
             })
         })
@@ -198,6 +200,7 @@ pub(crate) async fn detail(
         "consumerGroups": consumer_groups,
         "mode": mode(Mode { queue_mode, groups }),
     });
+    put_unresolved(&mut fields, &found.standing, found.offset);
     let mut out = Vec::new();
     for (piece, bytes) in loaded {
         read::entries(&piece, &bytes?, |_, entry| {

@@ -8,6 +8,7 @@
 //!
 //! Must not: know requests, records or files.
 
+pub(crate) mod evidence;
 pub mod history;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -274,6 +275,7 @@ pub struct Meters {
     pub unanswered: Number,
     /// Consumer groups with a contract.
     pub contracts: Number,
+    pub(crate) evidence: evidence::EvidenceEvents,
     /// Group commits.
     pub commits: Commits,
     /// Requests.
@@ -291,6 +293,7 @@ impl Default for Meters {
             parked: Number::default(),
             unanswered: Number::default(),
             contracts: Number::default(),
+            evidence: evidence::EvidenceEvents::default(),
             commits: Commits {
                 sync_us: times(),
                 entries: Histogram::new(Histogram::NUMBERS),

@@ -17,6 +17,7 @@ mod desk;
 mod matrix;
 mod numbers;
 mod provider;
+mod repeats;
 mod rules;
 mod storm;
 mod worker;

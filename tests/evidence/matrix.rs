@@ -19,7 +19,7 @@ const SHORT_LEASE_SECONDS: u64 = 3;
 const FOR_EVER: Duration = Duration::from_secs(3600);
 
 /// A bit longer than an attempt may call the provider.
-async fn until_nobody_calls_any_more() {
+pub(crate) async fn until_nobody_calls_any_more() {
     tokio::time::sleep(ATTEMPT_MAX + Duration::from_millis(250)).await;
 }
 
@@ -303,7 +303,7 @@ async fn evidence_expires_before_a_delayed_redelivery() {
 }
 
 /// Moves the group back to the first message.
-async fn rewind(desk: &Desk) {
+pub(crate) async fn rewind(desk: &Desk) {
     let path = format!("/api/v1/consumer-groups/{}/queues/{}/seek", desk.lane.group, desk.lane.queue);
     let answer = desk.lane.api.post(&path, &json!({"timestamp": "2000-01-01T00:00:00Z"})).await;
     assert_eq!(answer.status, 200, "{answer:?}");

@@ -8,7 +8,7 @@ use crate::common::{Daemon, SHARED};
 use crate::desk::Desk;
 
 /// A sample of the Prometheus page.
-async fn sample(desk: &Desk, name: &str) -> f64 {
+pub(crate) async fn sample(desk: &Desk, name: &str) -> f64 {
     let page = desk.lane.api.get("/metrics/prometheus").await.text;
     let line = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     line.unwrap_or_else(|| panic!("no {name} in {page}")).parse().unwrap()

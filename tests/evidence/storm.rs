@@ -268,6 +268,8 @@ impl Actor {
             };
             let mut word = word;
             word["reconciler"] = "on-call".into();
+            word["attemptId"] = operation["attempt"]["id"].clone();
+            word["fence"] = operation["fence"].clone();
             self.step(id, "reconcile", word).await;
         }
     }

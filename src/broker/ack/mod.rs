@@ -540,25 +540,7 @@ impl<J: Journal> Core<J> {
                 self.stage_lane(&operation, plan.key, offset, copy);
             }
             (Fate::Filed { offset, retries_used, reason }, Some(copy), None) => {
-                let (partition, offset) = self.home_of(plan.key, offset);
-                let copy_partition = self.dead_letter_partition(plan.key);
-                let copy_offset =
-                    self.stage_run(copy_partition, Packing::NONE, &[&copy.entry], &[(copy.hash, copy.id)]);
-                let failed = self.stamp();
-                let id = DeadLetterId(self.ids.message_id().0);
-                self.stage(&Delta::DeadLetter(DeadLetterDef {
-                    id,
-                    partition,
-                    group,
-                    offset,
-                    copy_partition,
-                    copy_offset,
-                    retries_used,
-                    error: reason,
-                    created: copy.created,
-                    failed,
-                }));
-                self.meters.count(&self.state, plan.queue, &[(Event::DeadLetters, 1)]);
+                self.stage_dead_letter(plan.key, offset, copy, retries_used, reason);
             }
             (Fate::Dropped { offset, retries_used }, ..) => tracing::warn!(
                 %partition, %group, %offset, retries_used,
@@ -577,6 +559,38 @@ impl<J: Journal> Core<J> {
             let conflated = plan.verdicts().iter().find_map(|verdict| verdict.conflated).unwrap_or_default();
             let events = [(Event::Processed, passed), (Event::Conflated, conflated)];
             self.meters.count(&self.state, plan.queue, &events);
+        }
+    }
+
+    /// Stages a dead letter and the copy of its message. The caller moves the cursor.
+    pub(super) fn stage_dead_letter(
+        &mut self,
+        key @ (_, group): CursorKey,
+        offset: Offset,
+        copy: &Copy,
+        retries_used: u32,
+        reason: &str,
+    ) {
+        let (partition, offset) = self.home_of(key, offset);
+        let copy_partition = self.dead_letter_partition(key);
+        let copy_offset =
+            self.stage_run(copy_partition, Packing::NONE, &[&copy.entry], &[(copy.hash, copy.id)]);
+        let failed = self.stamp();
+        let id = DeadLetterId(self.ids.message_id().0);
+        self.stage(&Delta::DeadLetter(DeadLetterDef {
+            id,
+            partition,
+            group,
+            offset,
+            copy_partition,
+            copy_offset,
+            retries_used,
+            error: reason,
+            created: copy.created,
+            failed,
+        }));
+        if let Some(known) = self.state.groups.get(&group) {
+            self.meters.count(&self.state, known.queue, &[(Event::DeadLetters, 1)]);
         }
     }
 

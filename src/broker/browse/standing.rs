@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use crate::broker::ack::live_lease;
 use crate::broker::core::Core;
+use crate::broker::evidence::unresolved::Unresolved;
 use crate::broker::journal::Journal;
 use crate::broker::state::{Partition, Queue};
 use crate::index::Lookup;
@@ -59,6 +60,8 @@ pub struct Standing {
     pub readers: Vec<Reader>,
     /// Below this every group of the queue is through.
     slowest: Offset,
+    /// Passed messages whose operation is parked, by offset.
+    unresolved: Vec<Unresolved>,
 }
 
 impl Standing {
@@ -67,7 +70,7 @@ impl Standing {
     pub fn status(&self, offset: Offset) -> Status {
         match self.leased_until(offset) {
             Some(_) => Status::Processing,
-            None if offset < self.slowest => Status::Completed,
+            None if offset < self.slowest && self.unresolved(offset).next().is_none() => Status::Completed,
             None => Status::Pending,
         }
     }
@@ -78,17 +81,32 @@ impl Standing {
         self.readers.iter().filter_map(|reader| reader.leased_until(offset)).max()
     }
 
+    /// The parked operations of a message, one per group.
+    pub(crate) fn unresolved(&self, offset: Offset) -> impl Iterator<Item = &Unresolved> {
+        let first = self.unresolved.partition_point(|message| message.offset < offset);
+        self.unresolved.iter().skip(first).take_while(move |message| message.offset == offset)
+    }
+
+    /// Whether a group has finished with a message.
+    pub(crate) fn is_consumed_by(&self, reader: &Reader, offset: Offset) -> bool {
+        reader.next > offset && self.unresolved(offset).all(|message| message.group != reader.group)
+    }
+
     /// How many named groups have a cursor, and how many of them read a message.
     #[must_use]
     pub fn read_by(&self, offset: Offset) -> (usize, usize) {
         let named = || self.readers.iter().filter(|reader| !reader.is_queue_mode());
-        (named().filter(|reader| reader.next > offset).count(), named().count())
+        (named().filter(|reader| self.is_consumed_by(reader, offset)).count(), named().count())
     }
 
     /// The lowest offset down to which every message has the status of this one.
     pub(super) fn same_down_to(&self, offset: Offset) -> Offset {
         let leases = self.readers.iter().filter_map(|reader| Some([reader.next, reader.lease?.0.next()]));
-        let bounds = leases.flatten().chain([self.slowest]).filter(|bound| *bound <= offset);
+        let nearest = self.unresolved.partition_point(|message| message.offset <= offset).checked_sub(1);
+        let parked = nearest
+            .and_then(|at| self.unresolved.get(at))
+            .map(|message| [message.offset, message.offset.next()]);
+        let bounds = leases.chain(parked).flatten().chain([self.slowest]).filter(|bound| *bound <= offset);
         bounds.max().unwrap_or(Offset(0))
     }
 }
@@ -99,13 +117,14 @@ impl<J: Journal> Core<J> {
     /// # Errors
     /// What has to be looked up first.
     pub(super) fn standing(&self, queue: &Queue, partition: &Partition) -> Result<Standing, Lookup> {
-        let mut standing = Standing { readers: Vec::new(), slowest: partition.next };
+        let mut standing = Standing { slowest: partition.next, ..Standing::default() };
         if queue.groups.is_empty() {
             standing.slowest = partition.start;
         }
         for group in queue.groups.values().filter_map(|id| self.state.groups.get(id)) {
             let cursor = self.state.cursor_or_seed(partition, group)?;
             standing.slowest = standing.slowest.min(cursor.next);
+            standing.unresolved.extend(self.state.unresolved(partition.id, group.id, cursor.next));
             if self.state.cursors.contains_key(&(partition.id, group.id)) {
                 let lease = live_lease(&cursor, self.now);
                 standing.readers.push(Reader {
@@ -116,6 +135,7 @@ impl<J: Journal> Core<J> {
             }
         }
         standing.readers.sort_unstable_by(|one, other| one.group.cmp(&other.group));
+        standing.unresolved.sort_by_key(|message| (message.offset, message.operation));
         Ok(standing)
     }
 }
@@ -131,7 +151,7 @@ mod tests {
     #[test]
     fn every_message_of_a_stretch_has_the_same_status() {
         let readers = vec![reader(3, Some(5)), reader(8, None), reader(4, Some(11))];
-        let standing = Standing { readers, slowest: Offset(3) };
+        let standing = Standing { readers, slowest: Offset(3), unresolved: Vec::new() };
         let all: Vec<Status> = (0..15).map(|offset| standing.status(Offset(offset))).collect();
         assert_eq!(all.iter().filter(|status| **status == Status::Completed).count(), 3);
         assert_eq!(all.iter().filter(|status| **status == Status::Processing).count(), 9);

@@ -14,7 +14,9 @@ use std::sync::Arc;
 
 use super::gate::{self, Passage};
 use super::lane::put_aside;
+use super::notes::Note;
 use super::steps::{self, Refusal, Standing, Step as Taking};
+use super::{budget, unproven};
 use crate::broker::ack::{CursorKey, Decision, Fate, Found, Item, live_lease};
 use crate::broker::command::{
     AckEvidence, AckItem, AckRefusal, AckStatus, AckVerdict, Reference, StepRequest,
@@ -164,6 +166,7 @@ impl<J: Journal> Core<J> {
             judged.push(gate::Item { status: item.status, found: item.found, refusal });
         }
         let live = live_lease(cursor, self.now).filter(|live| lease == Reference::Id(live.id));
+        changes.record_unproven(cursor, lease, items);
         let Some(live) = live else {
             let (decision, operations) = (refuse(cursor, lease, items), changes.changed);
             let held_up = self.held_up_by(operations.values());
@@ -205,6 +208,7 @@ impl<J: Journal> Core<J> {
                 changes.change(*offset, |operation| operation.settlement = Settlement::Intended);
             }
         }
+        changes.credit_deliveries(cursor.next..decided.next);
         let lease_released = state.lease.is_none();
         let is_filed = |item: &Item<'_>| match fate {
             Fate::Filed { offset, .. } => parked.is_none() && item.found == Found::In(offset),
@@ -242,6 +246,56 @@ impl<J: Journal> Core<J> {
 }
 
 impl<J: Journal> Changes<'_, J> {
+    /// Records the messages that a call reports as completed although the ledger says that nothing happened.
+    fn record_unproven(&mut self, cursor: &CursorState, lease: Reference<LeaseId>, items: &[Item<'_>]) {
+        let named = |is_completed: bool| {
+            items.iter().filter_map(move |item| match item.found {
+                Found::In(offset) if (item.status == AckStatus::Completed) == is_completed => Some(offset),
+                _ => None,
+            })
+        };
+        let is_unproven =
+            |offset: &Offset| self.at(*offset).is_some_and(|known| unproven::contradicts_completion(known));
+        let mut offsets: Vec<Offset> = named(true).filter(is_unproven).collect();
+        let Some(last) = offsets.iter().max().copied() else { return };
+        // An ack also reports the earlier messages as completed, up to the first that it reports as failed.
+        let implied = cursor.next..named(false).fold(last, Offset::min);
+        let implied = self.core.state.ledger.within(self.key.1, self.key.0, implied);
+        offsets.extend(implied.map(|(offset, _)| offset));
+        let (live, time) = (live_lease(cursor, self.core.now).map(|live| live.id), self.core.moment());
+        for offset in offsets {
+            let is_news = |known: &&Arc<Operation>| {
+                unproven::contradicts_completion(known) && unproven::lease(known).is_none()
+            };
+            let Some(known) = self.at(offset).filter(is_news) else { continue };
+            // A worker whose lease has ended cannot add evidence, but it does not interrupt the current owner either.
+            let until = live.filter(|live| {
+                [Reference::Id(*live), Reference::Absent].contains(&lease) || self.core.owner_lives(known)
+            });
+            self.change(offset, |operation| unproven::record(operation, until, time));
+        }
+    }
+
+    /// Records which message settles an operation that has several.
+    fn credit_deliveries(&mut self, passed: std::ops::Range<Offset>) {
+        let (core, (partition, group)) = (self.core, self.key);
+        let shared = core
+            .state
+            .ledger
+            .within(group, partition, passed)
+            .filter(|(_, known)| known.deliveries.len() > 1);
+        for (offset, known) in shared {
+            let known = self.newest(known.id).unwrap_or(known);
+            let is_first = !Standing::of(known).is_settled() && !Note::Acknowledged.is_on(known);
+            let delivery = core.state.ledger.delivery(known, partition, offset).copied();
+            if let Some(delivery) = delivery.filter(|delivery| is_first && delivery.place == Place::Waiting) {
+                self.change(offset, |operation| {
+                    Note::Acknowledged.set_delivery(operation, delivery, core.moment())
+                });
+            }
+        }
+    }
+
     /// Notes an explicit failure. If the operation is given up by it: how often it had failed before.
     fn charge(
         &mut self,
@@ -250,11 +304,17 @@ impl<J: Journal> Changes<'_, J> {
         contract: &Contract,
         reason: &str,
     ) -> Option<u32> {
+        let operation = self.at(offset)?;
+        let delivery = self.core.state.ledger.delivery(operation, self.key.0, offset);
         if status == AckStatus::Retry {
+            // The worker withdraws its earlier `completed`. `failed` does not: it may only be reporting the rejected ack.
+            if delivery.is_some_and(|delivery| unproven::lease(operation) == Some(delivery.lease)) {
+                self.change(offset, |operation| Note::UnprovenAck.remove(operation));
+            }
             return None;
         }
-        let operation = self.at(offset)?;
-        let failures = operation.failures;
+        let is_counted = delivery.is_some_and(|delivery| budget::is_counted(operation, delivery));
+        let failures = operation.failures.saturating_sub(u32::from(is_counted));
         let reasons = contract.retryable_reasons.as_ref();
         let gives_up = status == AckStatus::DeadLetter
             || matches!(Standing::of(operation), Standing::Conflicting | Standing::Terminal)

@@ -24,6 +24,7 @@ use sha2::{Digest, Sha256};
 use super::acks::Ahead;
 use super::archive::Archived;
 use super::archive::UNREADABLE;
+use super::notes::{self, Note};
 use super::perform::PASSING_BYTES;
 use super::places::{self, PassedMessages};
 use super::steps::{Standing, Step as Taking};
@@ -145,6 +146,8 @@ impl<J: Journal> Core<J> {
             if at.is_none() && self.check_unlisted(&mut operation, message) {
                 seen.is_owner = None;
             }
+            let is_acknowledged = Standing::of(&operation) == Standing::Acknowledged;
+            bytes += u64::from(is_acknowledged) * DELTA_BYTES; // for its notes
             bytes += match entering.contains_key(&operation.id) {
                 true => DELIVERY_BYTES,
                 false => record_bytes(&operation) + DELIVERY_BYTES,
@@ -166,6 +169,9 @@ impl<J: Journal> Core<J> {
                 }
                 Entry::Vacant(new) => new.insert(operation),
             };
+            if is_acknowledged {
+                self.note_delivery_after_ack(Arc::make_mut(operation), at, message);
+            }
             seen.passed.deliver(Arc::make_mut(operation), at, (partition, message.offset), admit.lease);
             let is_owner = admit.reserve
                 && *seen.is_owner.get_or_insert_with(|| {
@@ -185,6 +191,25 @@ impl<J: Journal> Core<J> {
         match self.journal.fits(0, bytes) {
             Fit::TooLarge { limit } => Some(BrokerError::OperationTooLarge { messages, bytes, limit }),
             Fit::Now | Fit::Later | Fit::Full { .. } => None,
+        }
+    }
+
+    /// Keeps the statement of an acknowledged operation as it is, and records an anomaly if the group had passed this message.
+    fn note_delivery_after_ack(&self, operation: &mut Operation, at: Option<usize>, message: &Admission) {
+        let time = self.moment();
+        if !Note::Acknowledged.is_on(operation)
+            && let Some(credited) = notes::acknowledged_delivery(operation)
+        {
+            Note::Acknowledged.set_delivery(operation, credited, time);
+        }
+        let known = at.and_then(|at| operation.deliveries.get(at));
+        if known.is_some_and(|known| known.place == Place::Passed)
+            || self.was_passed(operation.group, message)
+        {
+            let Admission { partition, offset, .. } = *message;
+            let count = known.map_or(1, |known| known.count).saturating_add(1);
+            let delivery = Delivery { partition, offset, count, lease: LeaseId(0), place: Place::Waiting };
+            Note::Redelivered.set_delivery(operation, delivery, time);
         }
     }
 

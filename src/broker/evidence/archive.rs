@@ -19,9 +19,10 @@ use crate::broker::ack::Fetched;
 use crate::broker::core::{Block, Core};
 use crate::broker::journal::{DELTA_BYTES, Fit, Journal};
 use crate::broker::retention::NoRoom;
+use crate::broker::state::Partition;
 use crate::format::delta::{Delta, PartitionDef, QueueDef};
 use crate::format::entry::{Entry, TransactionId};
-use crate::format::ledger::{Delivery, Effect, LedgerDelta, Operation, Place, Settlement};
+use crate::format::ledger::{Delivery, Effect, LedgerDelta, Operation, Place};
 use crate::format::run::{Packing, RUN_HEADER_BYTES};
 use crate::types::{
     GroupId, IdHash, LogTime, MessageId, Offset, OperationId, PartitionId, QueueId, QueueOptions, WallTime,
@@ -70,8 +71,8 @@ impl<J: Journal> Core<J> {
         }
         let mut asked = Vec::new();
         let mut found = None;
-        for (archive, since) in self.archives() {
-            let hits = self.find_ids(archive, IdHash(id.0), since, |hits| !hits.is_empty(), &mut asked);
+        for archive in self.archives() {
+            let hits = self.find_ids(archive, IdHash(id.0), LogTime(0), |hits| !hits.is_empty(), &mut asked);
             // An older one may be what led to another operation once.
             found = found.max(hits.first().map(|hit| (hit.logged, archive, hit.offset)));
         }
@@ -91,6 +92,7 @@ impl<J: Journal> Core<J> {
                 let operation =
                     Entry::decode(&copy.entry).and_then(|(entry, _)| Operation::decode(entry.payload));
                 match operation {
+                    Ok(known) if self.has_expired(partition, offset, &known) => Ok(None),
                     Ok(alias) if alias.id != id => self.recall(alias.id),
                     Ok(known) => Ok(Some(Arc::new(known))),
                     Err(error) => {
@@ -102,21 +104,24 @@ impl<J: Journal> Core<J> {
         }
     }
 
-    /// The partition of each archive, and from when on it has anything: a sweep may be late.
-    fn archives(&self) -> impl Iterator<Item = (PartitionId, LogTime)> {
-        self.state.ledger.archives.iter().filter_map(|queue| {
-            let known = self.state.queues.get(queue)?;
-            let since = self.now.minus_seconds(u64::from(known.options.retention_seconds));
-            Some((known.partitions.values().next()?, since))
-        })
+    /// The partition of each archive.
+    fn archives(&self) -> impl Iterator<Item = PartitionId> {
+        self.state.ledger.archives.iter().filter_map(|queue| self.archive_of(*queue))
+    }
+
+    /// Whether an archive entry is beyond its horizon and no waiting message may need it. The sweep removes it later.
+    fn has_expired(&self, archive: &Partition, offset: Offset, operation: &Operation) -> bool {
+        let Some(Ok(run)) = self.state.runs(archive, offset).next() else { return false };
+        run.logged.plus_us(horizon_us(operation)) < self.now
+            && !self.backlog_needs(operation.queue, run.created, operation.horizon_seconds)
     }
 
     /// Which of these operations an archive may have: `false` is certain.
     pub(super) fn may_be_archived(&self, ids: impl Iterator<Item = OperationId> + Clone) -> Vec<bool> {
         let hashes = ids.map(|id| IdHash(id.0));
         let mut may = vec![false; hashes.clone().count()];
-        for (archive, since) in self.archives() {
-            let has_like = self.state.index.may_know(archive, hashes.clone(), since);
+        for archive in self.archives() {
+            let has_like = self.state.index.may_know(archive, hashes.clone(), LogTime(0));
             may.iter_mut().zip(has_like).for_each(|(may, has_like)| *may |= has_like);
         }
         may
@@ -127,8 +132,13 @@ impl<J: Journal> Core<J> {
         self.state.queues.get(&queue)?.partitions.values().next()
     }
 
-    /// When something leaves memory.
+    /// When `archive_some` has work to do.
     pub(in crate::broker) fn archive_due(&self) -> Option<LogTime> {
+        self.leaving_due().into_iter().chain(self.backlog_scan_due()).min()
+    }
+
+    /// When something leaves memory.
+    fn leaving_due(&self) -> Option<LogTime> {
         let (settled, operation) = self.state.ledger.settled_after((WallTime(0), OperationId(0))).next()?;
         let left_us = (settled.0 + self.rests_us(operation)).saturating_sub(self.moment().0);
         Some(self.now.plus_us(left_us).max(self.evidence.archive_again))
@@ -155,11 +165,8 @@ impl<J: Journal> Core<J> {
 
     /// Whether the contract gave an operation up, and its message waits in the lane for somebody to say what is to become of it.
     fn waits_for_a_word(&self, operation: &Operation) -> bool {
-        let lane = operation.lane.filter(|lane| self.is_lane_of(*lane, operation.group));
-        let is_there = |known: &Delivery| Some(known.partition) == lane && known.place == Place::Waiting;
-        operation.settlement == Settlement::Terminal
-            && operation.decided_by.is_empty()
-            && operation.deliveries.iter().any(is_there)
+        operation.lane.is_some_and(|lane| self.is_lane_of(lane, operation.group))
+            && super::unresolved::is_parked(operation)
     }
 
     /// Whether a cursor is yet to pass a message that went elsewhere: only what is in memory is passed like that.
@@ -170,6 +177,7 @@ impl<J: Journal> Core<J> {
 
     /// Lets settled operations out of memory. One whose message is yet to be passed is looked at again with the next walk.
     pub(in crate::broker) fn archive_some(&mut self) -> Result<(), NoRoom> {
+        self.scan_backlogs();
         if self.evidence.archive_again > self.now {
             return Ok(());
         }

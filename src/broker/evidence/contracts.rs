@@ -115,6 +115,8 @@ impl<J: Journal> Core<J> {
             contract: Arc::new(contract.clone()),
         };
         self.stage_one(&Delta::Ledger(LedgerDelta::Contract(def.clone())));
+        // Deletions read this gauge, so it has to be current before the response is sent.
+        self.meters.all.contracts.set(self.state.ledger.contracts.len() as u64);
         if before.is_some() {
             self.look_at_group(queue, id); // what holds a partition up may go to the lane from now on
         }

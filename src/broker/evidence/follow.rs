@@ -15,16 +15,18 @@ use std::sync::Arc;
 
 use hashbrown::HashSet;
 
+use super::budget;
 use super::steps::{self, Standing};
+use super::view::record_bytes;
 use crate::broker::ack::{CursorKey, live_lease};
 use crate::broker::core::{Block, Caller, Core, Work};
 use crate::broker::journal::{DELTA_BYTES, Journal};
 use crate::broker::pop::NoRoom;
 use crate::broker::state::Partition;
-use crate::format::contract::Order;
+use crate::format::contract::{Boundary, Order};
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta};
 use crate::format::ledger::{LedgerDelta, Place};
-use crate::types::{GroupId, LogTime, Offset, OperationId, WallTime};
+use crate::types::{GroupId, LeaseId, LogTime, Offset, OperationId, WallTime};
 
 /// What follows from the state and is yet to be done.
 #[derive(Debug, Default)]
@@ -35,6 +37,7 @@ pub(in crate::broker) struct Pending {
     pub(super) parking: HashSet<(CursorKey, Offset)>,
     /// The hold of a relay could not be ended for want of room.
     claims_wait: bool,
+    pub(super) backlogs: super::horizon::Backlogs,
     /// The settled operation that was looked at last for the archive.
     pub(super) archived: (WallTime, OperationId),
     /// When the next walk over them begins.
@@ -70,8 +73,7 @@ impl<J: Journal> Core<J> {
             && kept != Some(lease)
             && self.state.ledger.ends_with(key, lease)
         {
-            let time = self.moment();
-            self.stage_one(&Delta::Ledger(LedgerDelta::LeaseEnded { partition, group, lease, time }));
+            self.stage_lease_end(key, lease);
         }
         if next < before.next {
             // It may have been moved back before, from further on.
@@ -87,26 +89,39 @@ impl<J: Journal> Core<J> {
         let Some(contract) = self.state.ledger.contract(group).and_then(|bound| bound.current()) else {
             return;
         };
-        let Some(cursor) = self.state.cursors.get(&key) else { return };
+        let cursor = self.state.cursors.get(&key).unwrap_or_default();
         if live_lease(&cursor, self.now).is_some() {
             return;
         }
-        if cursor.lease.is_some_and(|lease| self.state.ledger.ends_with(key, lease.id)) {
-            self.evidence.lapsed.push_back(key);
-        } else if contract.contract.unknown_order == Order::Park {
-            let start = self.state.partitions.get(&partition).map_or(Offset(0), |known| known.start);
-            let next = cursor.next.max(start);
-            let operation = self.state.ledger.at(group, partition, next);
-            if operation.is_some_and(|operation| Standing::of(operation) == Standing::Indeterminate) {
-                self.park_soon(key, next);
-            }
+        let ledger = &self.state.ledger;
+        if cursor.lease.is_some()
+            && ledger.within(group, partition, Offset(0)..Offset(u64::MAX)).next().is_some()
+        {
+            return self.evidence.lapsed.push_back(key);
+        }
+        let start = self.state.partitions.get(&partition).map_or(Offset(0), |known| known.start);
+        let next = cursor.next.max(start);
+        let Some(operation) = ledger.at(group, partition, next) else { return };
+        if self.is_bound_for_dead_letters(operation, partition, next) {
+            self.move_soon(key, next);
+        } else if ledger.awaits_routing(operation, partition, next)
+            || (contract.contract.unknown_order == Order::Park
+                && Standing::of(operation) == Standing::Indeterminate)
+        {
+            self.park_soon(key, next);
         }
     }
 
     /// Has a message go to a lane, if it is not there or on its way.
     pub(in crate::broker) fn park_soon(&mut self, key: CursorKey, offset: Offset) {
         let is_lane = self.state.partitions.get(&key.0).is_none_or(|known| known.lane_of().is_some());
-        if !is_lane && self.evidence.parking.insert((key, offset)) {
+        if !is_lane {
+            self.move_soon(key, offset);
+        }
+    }
+
+    fn move_soon(&mut self, key: CursorKey, offset: Offset) {
+        if self.evidence.parking.insert((key, offset)) {
             self.resumed.push_back((Caller(0), Work::Park(key, offset)));
         }
     }
@@ -175,10 +190,26 @@ impl<J: Journal> Core<J> {
     /// Records the ends of leases that ran out.
     pub(in crate::broker) fn end_lapsed(&mut self) -> Result<(), NoRoom> {
         while let Some(key) = self.evidence.lapsed.front().copied() {
-            self.room(DELTA_BYTES)?;
+            self.release_expired(key)?;
             self.evidence.lapsed.pop_front();
-            self.end_lease(key);
         }
+        Ok(())
+    }
+
+    /// Counts an expired lease as a failure and removes it from its cursor, so that it counts once.
+    fn release_expired(&mut self, key @ (partition, group): CursorKey) -> Result<(), NoRoom> {
+        let cursor = self
+            .state
+            .cursors
+            .get(&key)
+            .filter(|_| self.state.ledger.contract(group).is_some())
+            .unwrap_or_default();
+        let Some(lease) = cursor.lease.filter(|lease| lease.expires < self.now) else { return Ok(()) };
+        let charged = self.charged_for_expiry(key, &lease);
+        self.ledger_room(DELTA_BYTES + charged.as_deref().map_or(0, record_bytes)).map_err(|_| NoRoom)?;
+        self.stage_operations(charged.as_slice());
+        let state = CursorState { lease: None, ..cursor };
+        self.stage(&Delta::Cursor(CursorDelta { partition, group, cause: Cause::Return, state }));
         Ok(())
     }
 
@@ -187,14 +218,19 @@ impl<J: Journal> Core<J> {
         let lease = self.state.cursors.get(&key).and_then(|cursor| cursor.lease);
         let Some(lease) = lease.filter(|lease| lease.expires < self.now) else { return };
         if self.state.ledger.ends_with(key, lease.id) {
-            let (partition, group) = key;
-            let time = self.moment();
-            let ended = LedgerDelta::LeaseEnded { partition, group, lease: lease.id, time };
-            self.stage_one(&Delta::Ledger(ended));
+            self.stage_lease_end(key, lease.id);
         }
     }
 
-    /// Ends the holds of relays that ran out while their attempt was open, and continues the fan-out of wide operations.
+    fn stage_lease_end(&mut self, (partition, group): CursorKey, lease: LeaseId) {
+        let time = self.moment();
+        let mut ending = self.state.ledger.ending_with((partition, group), lease);
+        ending.iter_mut().for_each(|operation| steps::lease_end(Arc::make_mut(operation), time));
+        self.alert_on_changes(&ending);
+        self.stage_one(&Delta::Ledger(LedgerDelta::LeaseEnded { partition, group, lease, time }));
+    }
+
+    /// Ends the holds of relays that ran out before they finished, and continues the fan-out of wide operations.
     pub(in crate::broker) fn end_claims(&mut self) {
         self.evidence.claims_wait = self.try_to_end_claims().and_then(|()| self.fan_out_some()).is_err();
     }
@@ -208,8 +244,16 @@ impl<J: Journal> Core<J> {
             let Some(known) = self.state.ledger.operations.get(&id) else { return Ok(()) };
             messages += 1 + known.deliveries.len();
             let mut ended = Arc::clone(known);
-            self.room(super::view::record_bytes(&ended))?;
-            steps::lease_end(Arc::make_mut(&mut ended), self.moment());
+            let (contract, time) = (self.contract_for(known), self.moment());
+            let next = Arc::make_mut(&mut ended);
+            if steps::ends_with(next, None) {
+                steps::lease_end(next, time);
+            } else if contract.boundary == Boundary::Handoff && next.handoff.is_some() {
+                next.owner = None; // the contract is already satisfied
+            } else {
+                budget::charge(next, &contract, "the claim expired", time);
+            }
+            self.room(record_bytes(&ended))?;
             self.stage_operation(ended);
         }
         Ok(())

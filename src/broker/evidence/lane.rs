@@ -17,20 +17,21 @@ use super::view::record_bytes;
 use crate::broker::ack::{Copy, CursorKey, Fetched, live_lease};
 use crate::broker::core::{Block, Core, Step};
 use crate::broker::journal::{DELTA_BYTES, Fit, Journal};
+use crate::format::contract::Route;
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, PartitionDef};
 use crate::format::ledger::{Delivery, Operation, Place};
 use crate::format::run::Packing;
 use crate::types::{GroupId, LeaseId, LogTime, Offset, PartitionId, WallTime};
 
 impl<J: Journal> Core<J> {
-    /// Moves a message to a lane, if it is still open and nobody holds it.
+    /// Moves an unleased message to a lane, or to the dead letters if that is the route of its exhausted operation.
     pub(in crate::broker) fn park_message(&mut self, key: CursorKey, offset: Offset) -> Step {
         match self.try_to_park(key, offset) {
             Err(block) => return Step::Blocked(block),
             Ok(Ok(())) => {}
             Ok(Err(cause)) => tracing::error!(
                 partition = %key.0, group = %key.1, %offset, cause,
-                "a message of an open operation could not be moved to the lane; its partition waits for it"
+                "a message could not be moved to the lane or the dead letters; its partition waits for it"
             ),
         }
         self.evidence.parking.remove(&(key, offset));
@@ -42,16 +43,27 @@ impl<J: Journal> Core<J> {
         // Of a lease that ran out the end comes first: nobody could tell later that an attempt was open under it.
         self.room(DELTA_BYTES).map_err(|_| Block::Room)?;
         self.end_lease(key);
-        let Some(cursor) = self.state.cursors.get(&key) else { return Ok(Ok(())) };
+        if self.state.ledger.contract(group).is_none() {
+            return Ok(Ok(()));
+        }
+        let stored = self.state.cursors.get(&key);
+        let cursor = stored.unwrap_or_default();
         let operation = self.state.ledger.at(group, partition, offset).cloned();
         let operation = operation.filter(|operation| {
             self.state.ledger.place_of(operation, partition, offset) == Place::Waiting
-                && !Standing::of(operation).is_settled()
+                && match Standing::of(operation).is_settled() {
+                    true => self.state.ledger.awaits_routing(operation, partition, offset),
+                    false => stored.is_some(),
+                }
         });
         let Some(operation) = operation.filter(|_| live_lease(&cursor, self.now).is_none()) else {
             return Ok(Ok(()));
         };
         let Some(known) = self.state.partitions.get(&partition) else { return Ok(Ok(())) };
+        let is_dead_letter = self.is_bound_for_dead_letters(&operation, partition, offset);
+        if known.lane_of().is_some() && !is_dead_letter {
+            return Ok(Ok(()));
+        }
         let next = cursor.next.max(known.start); // retention may have taken what is below
         let copy = match self.fetch(known, offset) {
             Fetched::Copy(copy) => copy,
@@ -59,21 +71,44 @@ impl<J: Journal> Core<J> {
             Fetched::Expired => return Ok(Err("the message expired".to_owned())),
             Fetched::Unreadable(cause) => return Ok(Err(cause)),
         };
-        match self
-            .journal
-            .fits(copy.run_bytes(), record_bytes(&operation) + 2 * DELTA_BYTES + known.name.len() as u64)
-        {
+        match self.journal.fits(
+            copy.run_bytes(),
+            record_bytes(&operation) + 4 * DELTA_BYTES + (known.name.len() + operation.reason.len()) as u64,
+        ) {
             Fit::Now | Fit::Full { copies: true, .. } => {}
             Fit::Later => return Err(Block::Room),
             Fit::Full { free_bytes, .. } => return Ok(Err(format!("{free_bytes} bytes of disk are free"))),
             Fit::TooLarge { limit } => return Ok(Err(format!("it does not fit {limit} bytes"))),
         }
-        self.stage_lane(&self.with_idle_messages_aside(operation), key, offset, &copy);
+        let mut operation = self.with_idle_messages_aside(operation);
+        if is_dead_letter {
+            self.stage_dead_letter(
+                key,
+                offset,
+                &copy,
+                operation.failures.saturating_sub(1),
+                &operation.reason,
+            );
+            put_aside(Arc::make_mut(&mut operation), partition, offset);
+            self.stage_operation(operation);
+        } else {
+            self.stage_lane(&operation, key, offset, &copy);
+        }
         if next == offset {
             let state = CursorState { next: offset.next(), ..CursorState::default() };
             self.stage(&Delta::Cursor(CursorDelta { partition, group, cause: Cause::Nack, state }));
         }
         Ok(Ok(()))
+    }
+
+    pub(super) fn is_bound_for_dead_letters(
+        &self,
+        operation: &Operation,
+        partition: PartitionId,
+        offset: Offset,
+    ) -> bool {
+        self.state.ledger.awaits_routing(operation, partition, offset)
+            && self.contract_for(operation).terminal_route == Route::DeadLetter
     }
 
     /// Sets aside, in one record, the other messages of a wide operation whose lease has ended. The lane holds one copy for

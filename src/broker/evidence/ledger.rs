@@ -14,10 +14,12 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 use smol_str::SmolStr;
 
+use super::budget;
 use super::fanout::{Fanout, is_wide};
 use super::places::{self, MessageKey, Places};
 use super::rows::{Row, Rows};
 use super::steps::{self, Standing};
+use super::unresolved::Originals;
 use crate::broker::state::{Partition, Table, Touched};
 use crate::format::contract::Contract;
 use crate::format::ledger::{ContractDef, Delivery, Effect, LeaseUse, Operation, Place, Settlement};
@@ -52,6 +54,7 @@ pub struct Ledger {
     pub operations: Rows,
     tables: Tables,
     pub(super) fanout: Fanout,
+    pub(super) originals: Originals,
     /// How leases were extended, for as long as they live.
     pub uses: BTreeMap<LeaseId, LeaseUse>,
     /// Cursors that were moved back, and how far they had come: below, a message without an operation had one once.
@@ -169,10 +172,11 @@ fn rests_from(operation: &Operation) -> WallTime {
     }
 }
 
-/// When an attempt ends of somebody who holds the operation without a message.
+/// When the claim ends of a relay that has not finished.
 fn claim_end(operation: &Operation) -> Option<LogTime> {
     let owner = operation.owner.filter(|owner| owner.lease.is_none())?;
-    let is_open = operation.effect == Effect::Attempted && operation.settlement == Settlement::Open;
+    let is_open = matches!(operation.effect, Effect::Attempted | Effect::Pending)
+        && operation.settlement == Settlement::Open;
     is_open.then_some(owner.expires)
 }
 
@@ -288,9 +292,21 @@ impl Ledger {
         self.at(group, partition.id, next).is_some_and(|operation| {
             let standing = Standing::of(operation);
             (matches!(standing, Standing::AttemptOpen | Standing::Indeterminate)
-                || (partition.lane_of().is_some() && standing.is_settled()))
+                || (partition.lane_of().is_some() && standing.is_settled())
+                || self.awaits_routing(operation, partition.id, next))
                 && self.place_of(operation, partition.id, next) == Place::Waiting
         })
+    }
+
+    /// Whether the broker has yet to send this message along the terminal route.
+    pub(super) fn awaits_routing(
+        &self,
+        operation: &Operation,
+        partition: PartitionId,
+        offset: Offset,
+    ) -> bool {
+        self.delivery(operation, partition, offset)
+            .is_some_and(|delivery| budget::awaits_routing(operation, delivery))
     }
 
     /// The first message of a partition whose operation is not settled.
@@ -300,7 +316,7 @@ impl Ledger {
         all.find(|(_, operation)| !Standing::of(operation).is_settled()).map(|(offset, _)| offset)
     }
 
-    /// The attempt that ends first of those whose owner has no message.
+    /// The unfinished claim that ends first.
     #[must_use]
     pub fn next_claim(&self) -> Option<(LogTime, OperationId)> {
         self.tables.claimed.first().copied()
@@ -339,7 +355,9 @@ impl Ledger {
         if !is_wide(operation) {
             return touch(operation.group, operation.deliveries.iter(), touched);
         }
-        let state = |known: &Operation| (known.effect, known.settlement, known.handoff.is_some());
+        let state = |known: &Operation| {
+            (known.effect, known.settlement, known.handoff.is_some(), known.anomalies.len())
+        };
         match self.operations.get(&operation.id).filter(|before| state(before) == state(operation)) {
             Some(before) => {
                 let changed = places::differing(operation, Some(before));
@@ -383,10 +401,12 @@ impl Ledger {
         let Some((row, known)) = known.and_then(|row| Some((row, self.operations.at_mut(row)?))) else {
             let row = self.operations.insert(Arc::clone(&operation));
             self.tables.places.update(row, None, Some(&operation));
+            self.originals.update(row, None, Some(&operation));
             return self.tables.follow(Marks::default(), Marks::of(&operation, row));
         };
         let before = std::mem::replace(known, Arc::clone(&operation));
         self.tables.places.update(row, Some(&before), Some(&operation));
+        self.originals.update(row, Some(&before), Some(&operation));
         self.tables.follow(Marks::of(&before, row), Marks::of(&operation, row));
     }
 
@@ -404,6 +424,7 @@ impl Ledger {
     pub fn forget(&mut self, id: OperationId) -> bool {
         let Some((row, known)) = self.operations.remove(id) else { return false };
         self.tables.places.update(row, Some(&known), None);
+        self.originals.update(row, Some(&known), None);
         self.tables.follow(Marks::of(&known, row), Marks::default());
         true
     }

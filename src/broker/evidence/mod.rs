@@ -17,14 +17,20 @@
 
 mod acks;
 mod admit;
+mod alerts;
 mod archive;
+mod budget;
 mod contracts;
+pub mod decisions;
+mod expiry;
 mod extend;
 mod fanout;
 mod follow;
 pub(super) mod gate;
+mod horizon;
 mod lane;
 pub mod ledger;
+pub(crate) mod notes;
 mod perform;
 pub(super) mod places;
 mod privacy;
@@ -33,6 +39,8 @@ mod rows;
 pub mod steps;
 #[cfg(test)]
 mod table_tests;
+mod unproven;
+pub(crate) mod unresolved;
 mod view;
 
 pub(super) use acks::{Addressed, Ahead, Judged};

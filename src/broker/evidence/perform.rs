@@ -16,9 +16,9 @@ use smallvec::SmallVec;
 use super::acks::Ahead;
 use super::fanout::is_wide;
 use super::gate::{self, Passage};
-use super::privacy;
 use super::steps::{self, Refusal, Standing, Step as Taking};
 use super::view::record_bytes;
+use super::{decisions, privacy};
 use crate::broker::ack::{CursorKey, live_lease};
 use crate::broker::command::{OwnerProof, StepRequest, StepVerdict};
 use crate::broker::core::{Block, Core};
@@ -132,7 +132,10 @@ impl<J: Journal> Core<J> {
         }
         let proved = request.owner.and_then(|owner| self.proved(operation.id, &owner));
         let mut next = Arc::clone(operation);
-        let verdict = self.judge_step(&mut next, &request.step, proved);
+        let verdict = match decisions::is_decision(request.step.kind()) {
+            true => self.judge_decision(&mut next, request),
+            false => self.judge_step(&mut next, &request.step, proved),
+        };
         if Arc::ptr_eq(&next, operation) {
             return Taken { operation: None, verdict };
         }
@@ -162,15 +165,43 @@ impl<J: Journal> Core<J> {
         proved: Option<u64>,
     ) -> Result<(), Refusal> {
         let contract = self.contract_for(operation);
-        let context = steps::Context {
-            contract: &contract,
+        let context = self.step_context(&contract, operation, proved);
+        steps::take(operation, step, &context)
+    }
+
+    /// Takes a `reconcile`, `reopen` or `terminate` step unless it is stale.
+    fn judge_decision(&self, operation: &mut Arc<Operation>, request: &StepRequest) -> Result<(), Refusal> {
+        let contract = self.contract_for(operation);
+        let context = self.step_context(&contract, operation, None);
+        let mut next = Arc::clone(operation);
+        let verdict = steps::take(&mut next, &request.step, &context);
+        if matches!(verdict, Ok(()) | Err(Refusal::TooEarly))
+            && let Err(stale) = decisions::check(operation, request)
+        {
+            steps::keep_evidence(operation, &request.step, &context);
+            return Err(stale);
+        }
+        if verdict.is_ok() && !Arc::ptr_eq(&next, operation) {
+            decisions::remember(Arc::make_mut(&mut next), request, context.stamp);
+        }
+        *operation = next;
+        verdict
+    }
+
+    fn step_context<'a>(
+        &self,
+        contract: &'a Contract,
+        operation: &Operation,
+        proved: Option<u64>,
+    ) -> steps::Context<'a> {
+        steps::Context {
+            contract,
             now: self.now,
             stamp: self.moment(),
             fence_min: self.fence_min(),
             owner_lives: self.owner_lives(operation),
             proved,
-        };
-        steps::take(operation, step, &context)
+        }
     }
 
     /// The contract that an operation runs under. Where that is gone, so is whatever it asked for.
@@ -179,17 +210,28 @@ impl<J: Journal> Core<J> {
     }
 
     /// Whether the owner's hold is live: its lease may go on over other messages.
-    fn owner_lives(&self, operation: &Operation) -> bool {
+    pub(super) fn owner_lives(&self, operation: &Operation) -> bool {
         let Some(owner) = operation.owner else { return false };
         let Some(lease) = owner.lease else { return owner.expires >= self.now };
-        let mut held = operation.deliveries.iter().filter(|known| known.lease == lease);
-        held.any(|known| {
-            known.place == Place::Waiting && self.holds(lease, (known.partition, operation.group))
-        })
+        self.is_delivered_under(operation, lease)
     }
 
     /// Whether a message of an operation is under this lease, and the lease is live.
     fn is_delivered_under(&self, operation: &Operation, lease: LeaseId) -> bool {
+        if is_wide(operation) {
+            // The lease covers fewer messages than the operation lists.
+            let (ledger, mut held) =
+                (&self.state.ledger, self.state.leases.get(&lease).into_iter().flatten());
+            return held.any(|&(partition, group)| {
+                self.holds(lease, (partition, group))
+                    && ledger.within(group, partition, Offset(0)..Offset(u64::MAX)).any(|(offset, known)| {
+                        known.id == operation.id
+                            && ledger
+                                .delivery(operation, partition, offset)
+                                .is_some_and(|own| (own.lease, own.place) == (lease, Place::Waiting))
+                    })
+            });
+        }
         let mut waiting = operation.deliveries.iter().filter(|delivery| delivery.place == Place::Waiting);
         waiting.any(|delivery| {
             delivery.lease == lease && self.holds(lease, (delivery.partition, operation.group))
@@ -264,11 +306,13 @@ impl<J: Journal> Core<J> {
 
     /// Stages an operation as it is from now on; its room was made sure of.
     pub(in crate::broker) fn stage_operation(&mut self, operation: Arc<Operation>) {
+        self.alert_on_changes(std::slice::from_ref(&operation));
         self.stage_one(&Delta::Ledger(LedgerDelta::Operation(operation)));
     }
 
     /// Stages many, in their order.
     pub(in crate::broker) fn stage_operations(&mut self, operations: &[Arc<Operation>]) {
+        self.alert_on_changes(operations);
         alike::records(operations).for_each(|record| self.stage_one(&Delta::Ledger(record)));
     }
 

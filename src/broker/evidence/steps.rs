@@ -14,7 +14,9 @@
 
 use std::sync::Arc;
 
+use super::notes::{self, Note};
 pub use super::refusal::Refusal;
+use super::{budget, unproven};
 use crate::format::contract::{Attempts, Contract};
 use crate::format::ledger::{Attempt, Effect, Evidence, Operation, Owner, Settlement};
 use crate::types::{LeaseId, LogTime, WallTime};
@@ -329,6 +331,11 @@ pub fn take(operation: &mut Arc<Operation>, step: &Step, context: &Context<'_>) 
     }
     ruled?;
     match step {
+        // A worker reported completion, and its evidence may still arrive.
+        Step::Reserve { lease } if unproven::lease(operation).is_some_and(|other| other != *lease) => {
+            return Err(Refusal::Reserved);
+        }
+        Step::Claim { .. } if unproven::lease(operation).is_some() => return Err(Refusal::Reserved),
         Step::Reserve { lease } => {
             if context.owner_lives {
                 // One pop may deliver an operation twice: it has one owner.
@@ -413,7 +420,8 @@ pub fn take(operation: &mut Arc<Operation>, step: &Step, context: &Context<'_>) 
             return reconcile(operation, standing, happened.as_ref(), by, reason, context);
         }
         Step::Terminate { reason, by } => {
-            let unknown = matches!(standing, Standing::Indeterminate | Standing::AttemptOpen);
+            let unknown = matches!(standing, Standing::Indeterminate | Standing::AttemptOpen)
+                || unproven::lease(operation).is_some();
             let reconciler = &context.contract.reconciler;
             if unknown && (by.is_empty() || (!reconciler.is_empty() && by != reconciler)) {
                 return Err(Refusal::OwnerOnly);
@@ -429,6 +437,7 @@ pub fn take(operation: &mut Arc<Operation>, step: &Step, context: &Context<'_>) 
             next.reason = reason.into();
             next.decided_by = by.into();
             next.failures = 0;
+            Note::Exhausted.remove(next);
             settle(next, Settlement::Open, context);
             if next.effect != Effect::Unknown {
                 rest(next, given_up, context);
@@ -441,7 +450,8 @@ pub fn take(operation: &mut Arc<Operation>, step: &Step, context: &Context<'_>) 
 /// An operation will not be attempted again. What was being attempted is unknown, and so it stays. What happened is no
 /// failure: only its acknowledgement will never come.
 pub(super) fn give_up(operation: &mut Operation, reason: &str, by: &str, time: WallTime) {
-    if operation.effect == Effect::Attempted {
+    if operation.effect == Effect::Attempted || unproven::lease(operation).is_some() {
+        Note::UnprovenAck.remove(operation);
         operation.effect = Effect::Unknown;
         operation.times.effect = time;
     }
@@ -476,13 +486,17 @@ fn own(operation: &mut Operation, owner: Owner, context: &Context<'_>) {
 }
 
 fn set_effect(operation: &mut Operation, effect: Effect, context: &Context<'_>) {
+    if effect != Effect::Owned {
+        Note::UnprovenAck.remove(operation);
+        Note::Restored.remove(operation);
+    }
     operation.effect = effect;
     operation.times.effect = context.stamp;
 }
 
 /// Nothing is being attempted, and it can be. Unless a result was recorded since then: somebody is wrong.
 fn rest(operation: &mut Operation, since: WallTime, context: &Context<'_>) {
-    let is_contested = operation.anomalies.iter().any(|evidence| evidence.recorded >= since);
+    let is_contested = notes::contrary_results(operation).any(|evidence| evidence.recorded >= since);
     if is_contested {
         operation.reason = CONTESTED.into();
     }
@@ -502,7 +516,7 @@ fn attested(evidence: &Evidence, context: &Context<'_>) -> Result<Evidence, Refu
     }
     let authority = &contract.evidence_source;
     let source = if evidence.source.is_empty() { authority.into() } else { evidence.source.clone() };
-    if !authority.is_empty() && source != *authority {
+    if notes::is_reserved(&source) || (!authority.is_empty() && source != *authority) {
         return Err(Refusal::NotAuthoritative);
     }
     let (result, observed) = (evidence.result.clone(), evidence.observed);
@@ -556,6 +570,16 @@ fn confirm(
     Err(refusal)
 }
 
+/// Keeps the evidence of a step that is rejected as stale.
+pub(super) fn keep_evidence(operation: &mut Arc<Operation>, step: &Step, context: &Context<'_>) {
+    if let Step::Reconcile { happened: Some(evidence), .. } = step
+        && let Ok(evidence) = attested(evidence, context)
+        && !is_settled_by(operation, &evidence)
+    {
+        contest(operation, evidence, context);
+    }
+}
+
 fn is_same(one: &Evidence, other: &Evidence) -> bool {
     (&one.result, &one.source) == (&other.result, &other.source)
 }
@@ -582,7 +606,10 @@ fn contest(operation: &mut Arc<Operation>, evidence: Evidence, context: &Context
     }
     let next = Arc::make_mut(operation);
     // What was found before, and said to be wrong, was found again: `rest` asks when.
-    let place = known.unwrap_or(ANOMALIES_MAX - 1);
+    Note::Restored.remove(next);
+    let is_full = notes::contrary_results(next).count() >= ANOMALIES_MAX;
+    let known = next.anomalies.iter().position(|known| is_same(known, &evidence));
+    let place = known.unwrap_or(next.anomalies.len() - usize::from(is_full));
     match next.anomalies.get_mut(place) {
         Some(place) => *place = evidence,
         None => next.anomalies.push(evidence),
@@ -598,6 +625,7 @@ fn contest(operation: &mut Arc<Operation>, evidence: Evidence, context: &Context
 pub(super) fn ends_with(operation: &Operation, lease: Option<LeaseId>) -> bool {
     match (operation.settlement, operation.effect) {
         (Settlement::Open, Effect::Attempted) => operation.owner.is_some_and(|owner| owner.lease == lease),
+        (Settlement::Open, _) => lease.is_some() && unproven::lease(operation) == lease,
         (Settlement::Intended, _) => {
             lease.is_some() && operation.deliveries.iter().any(|delivery| Some(delivery.lease) == lease)
         }
@@ -610,6 +638,8 @@ pub(super) fn lease_end(operation: &mut Operation, time: WallTime) {
     if operation.settlement == Settlement::Intended {
         operation.settlement = Settlement::Open;
         operation.times.settled = WallTime(0);
+    } else if unproven::lease(operation).is_some() {
+        unproven::make_indeterminate(operation, time);
     } else {
         operation.reason = "the lease ended while the attempt was open".into();
         operation.effect = Effect::Unknown;
@@ -651,9 +681,21 @@ fn reconcile(
                 return Err(Refusal::TooEarly);
             }
             let next = Arc::make_mut(operation);
-            next.reason = reason.into();
-            next.owner = None;
+            // Doubt that came from a restore or a stray result is not a failed attempt.
+            let was_attempted = (next.attempts > 0 || next.reason == unproven::REASON)
+                && next.reason != CONTESTED
+                && !Note::Restored.is_on(next);
+            (next.reason, next.decided_by, next.owner) = (reason.into(), by.into(), None);
             set_effect(next, Effect::Pending, context);
+            if was_attempted {
+                budget::charge(
+                    next,
+                    context.contract,
+                    &format!("{by} reconciled it as did_not_happen"),
+                    context.stamp,
+                );
+            }
+            return Ok(());
         }
         (_, Some(evidence)) => contest(operation, attested(evidence, context)?, context),
         (_, None) => return Err(Refusal::NotUnknown),

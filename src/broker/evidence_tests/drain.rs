@@ -126,6 +126,7 @@ impl World {
                 let Reply::Ack(verdicts) = self.bench.done(Command::Ack(call)) else { panic!() };
                 self.tell(|| format!("  {verdicts:?}"));
             }
+            self.run_resumed();
             self.judge();
         }
     }

@@ -1,6 +1,8 @@
 //! What went wrong once, as short as it could be made.
 
 mod cursors;
+mod repeats;
+mod retention;
 mod wide;
 
 use std::collections::BTreeSet;
@@ -349,7 +351,7 @@ fn what_happened_is_not_attempted_again_by_a_group_that_was_made_anew() {
 
 #[test]
 fn a_message_on_its_way_to_the_lane_when_its_group_is_moved_back_is_passed_later() {
-    let mut world = world(|contract| contract.unknown_order = Order::Park);
+    let mut world = world(|contract| (contract.unknown_order, contract.terminal_after) = (Order::Park, 9));
     for name in ["t1", "t2", "t3"] {
         world.push_one("a", name);
     }
@@ -583,7 +585,7 @@ fn what_nobody_could_carry_out_is_not_opened_again() {
 /// Where evidence takes more than a group commit holds, what came with an acknowledgement is decided again after each.
 #[test]
 fn a_late_result_that_is_known_changes_nothing() {
-    let mut world = world(|contract| contract.attempts = Attempts::Required);
+    let mut world = world(|contract| (contract.attempts, contract.terminal_after) = (Attempts::Required, 9));
     world.push_one("a", "t1");
     let late = world.take_messages(1).remove(0);
     world.pass(31);

@@ -6,6 +6,7 @@ use crate::broker::command::{
     Reference, Reply, SeekTo, StepRequest,
 };
 use crate::broker::dead_letters::{AskedAgain, DeadLetterQuery, LetterFilter, Replay, Replayed};
+use crate::broker::evidence::decisions::Subject;
 use crate::broker::evidence::steps::{Standing, Step};
 use crate::format::contract::{Attempts, Boundary, Contract, Order, Route};
 use crate::format::ledger::Operation;
@@ -51,9 +52,11 @@ impl World {
 
     pub(super) fn reconcile_one(&mut self, operation: OperationId) {
         let happened = self.provider.find(operation).map(|result| World::evidence(result));
-        let reason = "the provider has nothing".to_owned();
+        let reason = format!("the provider has nothing at record {}", self.bench.records());
         let step = Step::Reconcile { happened, by: RECONCILER.to_owned(), reason };
-        self.take(StepRequest { operation, step, owner: None });
+        let known = self.bench.core.state.ledger.operations.get(&operation);
+        let owner = known.and_then(|known| Subject::of(known).encode());
+        self.take(StepRequest { operation, step, owner });
     }
 
     /// Time passes: mostly a little, sometimes beyond every lease, sometimes beyond every horizon.
@@ -236,7 +239,7 @@ impl World {
             self.bench.core.state.ledger.operations.values().map(|known| Operation::clone(known)).collect();
         let Some(known) = self.pick(&all) else { return };
         let by = if self.chance.one_in(4) { String::new() } else { RECONCILER.to_owned() };
-        let reason = "by hand".to_owned();
+        let reason = format!("by hand {}", self.bench.records() % 4);
         let step = match Standing::of(&known) {
             Standing::Terminal => Step::Reopen { reason, by },
             _ => Step::Terminate { reason, by },

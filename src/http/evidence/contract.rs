@@ -7,10 +7,12 @@
 //! Must not: judge what needs the queue; the broker does.
 
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
+use crate::config::parse::duration_in;
 use crate::format::contract::{Attempts, Boundary, Contract, Order, Route};
 use crate::http::error::{ApiError, clip};
 use crate::http::json::{Items, Text, envelope, given, parse};
@@ -189,7 +191,13 @@ fn number(
     range: RangeInclusive<u32>,
 ) -> Result<Option<u32>, ApiError> {
     let Some(raw) = raw.map(RawValue::get).filter(|raw| *raw != "null") else { return Ok(None) };
-    raw.parse().ok().filter(|number| range.contains(number)).map(Some).ok_or_else(|| {
+    // Durations may have a unit, as in "30s" or "7d".
+    let duration = || {
+        let text = raw.trim_matches('"');
+        let has_unit = field.ends_with("Seconds") && text.ends_with(char::is_alphabetic);
+        u32::try_from(duration_in(text, Duration::from_secs(1)).ok().filter(|_| has_unit)?).ok()
+    };
+    raw.parse().ok().or_else(duration).filter(|number| range.contains(number)).map(Some).ok_or_else(|| {
         let (first, last) = range.into_inner();
         invalid(field, format!("is {}, it must be a whole number from {first} to {last}", clip(raw, 100)))
     })

@@ -13,6 +13,7 @@ mod canonical;
 mod contract;
 pub(super) mod contracts;
 pub(super) mod differing;
+pub(super) mod ended;
 mod identity;
 pub(super) mod late;
 pub(super) mod operations;

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use super::record::record;
 use super::statement::statement;
 use super::steps::{no_such_operation, operation_id};
+use crate::broker::browse;
 use crate::broker::command::{OperationQuery, OperationView, PageEnd};
 use crate::broker::evidence::steps::Standing;
 use crate::http::App;
@@ -16,7 +17,7 @@ use crate::http::error::{ApiError, clip};
 use crate::http::json_value;
 use crate::http::page::{ROWS_MAX, whole};
 use crate::http::query::Query;
-use crate::types::Epoch;
+use crate::types::{Epoch, Offset};
 
 /// Rows of a page that does not say.
 const LIMIT_DEFAULT: u64 = 100;
@@ -73,4 +74,15 @@ pub(crate) async fn detail(app: &App, id: &str) -> Result<Response<Answer>, ApiE
 /// `GET /api/v1/operations/{id}/statement`
 pub(crate) async fn completion(app: &App, id: &str) -> Result<Response<Answer>, ApiError> {
     Ok(json_value(&statement(&find(app, id).await?)))
+}
+
+/// Adds `unresolvedOperations` to a message whose operation is parked for any group.
+pub(crate) fn put_unresolved(message: &mut Value, standing: &browse::Standing, offset: Offset) {
+    let parked = standing.unresolved(offset).map(|parked| {
+        json!({"group": &*parked.group, "operationId": parked.operation.text(), "state": parked.state.name()})
+    });
+    let parked: Vec<Value> = parked.collect();
+    if let Some(message) = message.as_object_mut().filter(|_| !parked.is_empty()) {
+        message.insert("unresolvedOperations".to_owned(), parked.into());
+    }
 }

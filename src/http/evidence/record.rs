@@ -5,8 +5,9 @@
 use serde_json::{Map, Value, json};
 
 use crate::broker::command::{Admitted, OperationView};
+use crate::broker::evidence::notes::{Note, contrary_results};
 use crate::broker::evidence::steps::Standing;
-use crate::format::ledger::{Evidence, Operation};
+use crate::format::ledger::{Delivery, Evidence, Operation};
 use crate::http::json::{put_number, put_text, put_uuid, wire_time};
 use crate::types::WallTime;
 
@@ -36,16 +37,18 @@ pub(super) fn evidence(evidence: &Evidence) -> Value {
     ])
 }
 
-/// The messages that ask for an operation.
-pub(super) fn deliveries(operation: &Operation) -> Value {
-    let each = operation.deliveries.iter().map(|delivery| {
-        json!({
-            "partitionId": delivery.partition.to_string(),
-            "offset": delivery.offset.0,
-            "count": delivery.count,
-        })
+/// A message that asks for an operation.
+pub(super) fn delivery(delivery: &Delivery) -> Value {
+    json!({"partitionId": delivery.partition.to_string(), "offset": delivery.offset.0, "count": delivery.count})
+}
+
+/// Contradicting results, followed by the latest delivery of an acknowledged message.
+fn anomalies(operation: &Operation) -> Value {
+    let note = Note::Redelivered;
+    let redelivered = note.delivery(operation).zip(note.get(operation)).map(|(again, (_, recorded))| {
+        json!({"kind": "redelivered_after_ack", "delivery": delivery(&again), "recordedAt": time(recorded)})
     });
-    each.collect()
+    contrary_results(operation).map(evidence).chain(redelivered).collect()
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -89,8 +92,9 @@ pub fn record(view: &OperationView) -> Map<String, Value> {
         ("handoff", operation.handoff.as_deref().into()),
         ("attempt", attempt(view).into()),
         ("evidence", operation.evidence.as_ref().map(evidence).into()),
-        ("anomalies", operation.anomalies.iter().map(evidence).collect()),
-        ("deliveries", deliveries(operation)),
+        ("anomalies", anomalies(operation)),
+        ("deliveries", operation.deliveries.iter().map(delivery).collect()),
+        ("ackedWithoutEvidenceAt", Note::UnprovenAck.get(operation).and_then(|(_, at)| time(at)).into()),
         ("inLane", operation.lane.is_some().into()),
         ("reconciler", text(&contract.reconciler).into()),
         ("reason", text(&operation.reason).into()),

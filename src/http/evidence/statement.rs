@@ -4,8 +4,9 @@
 
 use serde_json::{Value, json};
 
-use super::record::{deliveries, evidence, time};
+use super::record::{delivery, evidence, time};
 use crate::broker::command::OperationView;
+use crate::broker::evidence::notes::{Note, acknowledged_delivery, contrary_results};
 use crate::broker::evidence::steps::Standing;
 use crate::format::contract::Boundary;
 use crate::format::ledger::{Effect, Operation, Settlement};
@@ -39,9 +40,20 @@ pub fn statement(view: &OperationView) -> Value {
             "evidence": operation.evidence.as_ref().map(evidence),
             "acknowledgedAt": is_acknowledged(operation).then(|| time(operation.times.settled)).flatten(),
             "deliveries": deliveries(operation),
-            "anomalies": operation.anomalies.iter().map(evidence).collect::<Value>(),
+            "anomalies": contrary_results(operation).map(evidence).collect::<Value>(),
         },
     })
+}
+
+/// The operation's messages. The one that was acknowledged keeps the delivery count it had then.
+fn deliveries(operation: &Operation) -> Value {
+    let credited = Note::Acknowledged.delivery(operation);
+    let each = operation.deliveries.iter().map(|known| {
+        let same = credited
+            .filter(|credited| (credited.partition, credited.offset) == (known.partition, known.offset));
+        delivery(&same.unwrap_or(*known))
+    });
+    each.collect()
 }
 
 fn is_acknowledged(operation: &Operation) -> bool {
@@ -73,7 +85,7 @@ fn complete(name: &str, view: &OperationView) -> String {
         ),
     };
     let settled = at(operation.times.settled);
-    let delivery = operation.deliveries.last().map_or_else(String::new, |delivery| {
+    let delivery = acknowledged_delivery(operation).map_or_else(String::new, |delivery| {
         format!(
             " for delivery {} of message {} in partition {}",
             delivery.count, delivery.offset, delivery.partition
@@ -89,7 +101,7 @@ fn complete(name: &str, view: &OperationView) -> String {
             format!("the broker {then}confirmed the acknowledgement{delivery} at {settled}")
         }
     };
-    let contrary = match operation.anomalies.len() {
+    let contrary = match contrary_results(operation).count() {
         0 => String::new(),
         count => format!(" Results that contradict this were recorded, too: {count}."),
     };
@@ -113,6 +125,14 @@ fn missing(view: &OperationView) -> Vec<String> {
     let by_handoff = view.contract.boundary == Boundary::Handoff && operation.handoff.is_some();
     match operation.effect {
         Effect::Confirmed => {}
+        Effect::None | Effect::Owned | Effect::Pending if Note::UnprovenAck.get(operation).is_some() => {
+            missing.push(
+                "there is no effect evidence, although a worker reported the message as completed".to_owned(),
+            );
+        }
+        Effect::Pending if operation.attempts == 0 && operation.handoff.is_none() => {
+            missing.push(because("there is no effect evidence: no attempt is recorded"));
+        }
         Effect::None | Effect::Owned => {
             missing.push("there is no effect evidence: nothing was attempted".to_owned())
         }

@@ -15,6 +15,7 @@ use serde_json::{Map, Value, json};
 use super::contract::VALUE_BYTES_MAX;
 use super::record::record;
 use crate::broker::command::{OwnerProof, StepRequest, StepVerdict};
+use crate::broker::evidence::decisions::{Subject, explain, is_decision};
 use crate::broker::evidence::steps::{Refusal, Step, StepKind};
 use crate::config::Limits;
 use crate::format::ledger::Evidence;
@@ -67,10 +68,10 @@ const STEPS: [(&str, StepKind, &[&str]); 10] = [
     (
         "reconcile",
         StepKind::Reconcile,
-        &["outcome", "reconciler", "reason", "resultId", "source", "observedAt"],
+        &["outcome", "reconciler", "reason", "resultId", "source", "observedAt", "attemptId", "fence"],
     ),
-    ("terminate", StepKind::Terminate, &["reason", "by"]),
-    ("reopen", StepKind::Reopen, &["reason", "by"]),
+    ("terminate", StepKind::Terminate, &["reason", "by", "attemptId", "fence"]),
+    ("reopen", StepKind::Reopen, &["reason", "by", "attemptId", "fence"]),
 ];
 
 /// A field that may be there.
@@ -257,7 +258,13 @@ impl Asked<'_> {
         if let Some(field) = self.names().find(|field| !takes.contains(field) && !own.contains(field)) {
             return Err(reader.refuse(format_args!("{field} is not a field of {name}")));
         }
-        let owner = if takes.contains(&"ownerToken") { reader.owner()? } else { None };
+        let owner = if takes.contains(&"ownerToken") {
+            reader.owner()?
+        } else if is_decision(*kind) {
+            Subject::new(given(&self.attempt), self.fence.flatten().map(|Count(fence)| fence)).encode()
+        } else {
+            None
+        };
         // What is no id is as unknown as the id that no operation has.
         Ok(StepRequest { operation: operation_id(id), step: reader.step(*kind, limits)?, owner })
     }
@@ -301,13 +308,14 @@ pub(crate) async fn take(
     let body = if received.bytes.trim_ascii().is_empty() { &b"{}"[..] } else { &received.bytes };
     let asked: Asked<'_> = parse(body, limits.json_depth, name)?;
     let request = asked.request(id, name, String::new(), &[], limits)?;
+    let kind = request.step.kind();
     let verdicts = app.within(Duration::ZERO, app.handle()?.take_steps(vec![request])).await?;
     let verdict =
         verdicts.first().ok_or_else(|| ApiError::internal("the broker answered without a verdict"))?;
     match (told(verdict), verdict.refusal) {
         (None, _) => Err(no_such_operation()),
         (Some(operation), None) => Ok(crate::http::json_value(&Value::Object(operation))),
-        (Some(operation), Some(refusal)) => Err(refused(refusal).with("operation", operation)),
+        (Some(operation), Some(refusal)) => Err(refused(refusal, kind).with("operation", operation)),
     }
 }
 
@@ -319,26 +327,29 @@ pub(crate) async fn batch(app: &App, received: Received) -> Result<Response<Answ
     if requests.is_empty() {
         return Err(ApiError::bad_request("steps is required: a list of steps, at least one"));
     }
+    let kinds: Vec<StepKind> = requests.iter().map(|request| request.step.kind()).collect();
     let verdicts = app.within(Duration::ZERO, app.handle()?.take_steps(requests)).await?;
-    let results: Vec<Value> = verdicts.iter().map(result).collect();
+    let results: Vec<Value> = verdicts
+        .iter()
+        .zip(kinds)
+        .map(|(verdict, kind)| match verdict.refusal {
+            None => result(verdict),
+            Some(refusal) => {
+                let (code, text) = explain(refusal, kind);
+                json!({"success": false, "code": code, "error": text, "operation": told(verdict)})
+            }
+        })
+        .collect();
     Ok(crate::http::json_value(&json!({"results": results})))
 }
 
-/// The verdict on one of many steps.
+/// The verdict on one of many steps, unless it was rejected.
 pub(crate) fn result(verdict: &StepVerdict) -> Value {
     let Some(operation) = told(verdict) else {
         let (code, text) = NO_SUCH_OPERATION;
         return json!({"success": false, "code": code, "error": text});
     };
-    match verdict.refusal {
-        None => json!({"success": true, "operation": operation}),
-        Some(refusal) => json!({
-            "success": false,
-            "code": refusal.code(),
-            "error": refusal.to_string(),
-            "operation": operation,
-        }),
-    }
+    json!({"success": true, "operation": operation})
 }
 
 /// Code and text for an operation that is not there.
@@ -364,13 +375,13 @@ fn told(verdict: &StepVerdict) -> Option<Map<String, Value>> {
     Some(record)
 }
 
-fn refused(refusal: Refusal) -> ApiError {
-    let text = refusal.to_string();
+fn refused(refusal: Refusal, kind: StepKind) -> ApiError {
+    let (code, text) = explain(refusal, kind);
     match refusal {
         // What a contract keeps out of the ledger is wrong in every state.
         Refusal::ValueForbidden { field } | Refusal::ValueTooLong { field, .. } => {
-            ApiError::unprocessable(refusal.code(), text).with("invalid", field)
+            ApiError::unprocessable(code, text).with("invalid", field)
         }
-        _ => ApiError::conflict(refusal.code(), text),
+        _ => ApiError::conflict(code, text),
     }
 }

@@ -218,6 +218,11 @@ fn counted(page: &mut Page, meters: &Meters) {
         "Partitions that came and went.",
         by("change", counts(&changes)),
     );
+    page.counters(
+        "queen_operation_events",
+        "Ledger events that need attention.",
+        by("event", meters.evidence.counts()),
+    );
     let transactions = [("committed", count(Event::Transactions)), ("rolled_back", meters.rolled_back.get())];
     page.counters(
         "queen_transactions",

@@ -96,7 +96,7 @@ fn messages_of_one_operation_that_fail_in_one_transaction_are_all_there_when_it_
 
 #[test]
 fn a_dead_letter_out_of_the_lane_is_filed_where_its_message_was_pushed_to() {
-    let mut world = world(|contract| contract.unknown_order = Order::Park);
+    let mut world = world(|contract| (contract.unknown_order, contract.terminal_after) = (Order::Park, 2));
     for (partition, name) in [("a", "t0"), ("a", "t1"), ("b", "t1")] {
         world.push_one(partition, name);
     }

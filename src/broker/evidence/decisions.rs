@@ -1,0 +1,135 @@
+//! Protects `reconcile`, `reopen` and `terminate` from delayed and repeated requests.
+//!
+//! A decision about one attempt must not apply to a later one. A request can name its attempt. In addition, a request that
+//! allowed another attempt is remembered by its digest and never applied twice.
+
+use sha2::{Digest, Sha256};
+
+use super::notes::Note;
+use super::steps::{Refusal, Step, StepKind};
+use crate::broker::command::{OwnerProof, StepRequest};
+use crate::format::ledger::Operation;
+use crate::types::{OwnerToken, WallTime};
+
+/// Digests kept per operation. With this many, a request has to name its attempt.
+const DIGESTS_MAX: usize = 32;
+
+/// Upper half of a token that encodes a `Subject`. Bit 0 is set if it has a fence, bit 1 if it has an attempt.
+const SUBJECT_TAG: u64 = u64::from_be_bytes(*b"subject\0");
+
+fn digest(parts: &[&[u8]]) -> u64 {
+    let mut hash = Sha256::new();
+    for part in parts {
+        hash.update((part.len() as u64).to_le_bytes());
+        hash.update(part);
+    }
+    hash.finalize().first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes))
+}
+
+/// The attempt and fence that a decision is about.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Subject {
+    attempt: Option<u64>,
+    fence: Option<u64>,
+}
+
+impl Subject {
+    /// Names an attempt, a fence, or both.
+    #[must_use]
+    pub fn new(attempt: Option<&str>, fence: Option<u64>) -> Subject {
+        Subject { attempt: attempt.map(|id| digest(&[id.as_bytes()])), fence }
+    }
+
+    /// The latest attempt and the fence of an operation.
+    #[must_use]
+    pub fn of(operation: &Operation) -> Subject {
+        Subject::new(operation.attempt.as_ref().map(|attempt| attempt.id.as_str()), Some(operation.fence))
+    }
+
+    /// The value for `StepRequest::owner`, which a decision does not otherwise use.
+    #[must_use]
+    pub fn encode(self) -> Option<OwnerProof> {
+        let present = u64::from(self.fence.is_some()) | u64::from(self.attempt.is_some()) << 1;
+        let token = u128::from(SUBJECT_TAG | present) << 64 | u128::from(self.attempt.unwrap_or(0));
+        (present != 0).then_some(OwnerProof { fence: self.fence.unwrap_or(0), token: OwnerToken(token) })
+    }
+
+    fn decode(owner: Option<OwnerProof>) -> Subject {
+        let Some(OwnerProof { fence, token }) = owner else { return Subject::default() };
+        let present = (token.0 >> 64) as u64 ^ SUBJECT_TAG;
+        Subject {
+            fence: matches!(present, 1 | 3).then_some(fence),
+            attempt: matches!(present, 2 | 3).then_some(token.0 as u64),
+        }
+    }
+}
+
+pub(crate) fn is_decision(kind: StepKind) -> bool {
+    matches!(kind, StepKind::Reconcile | StepKind::Reopen | StepKind::Terminate)
+}
+
+/// The digest of a request that allows another attempt.
+fn request_digest(request: &StepRequest) -> Option<String> {
+    let (step, by, reason) = match &request.step {
+        Step::Reconcile { happened: None, by, reason } => ("reconcile", by, reason),
+        Step::Reopen { reason, by } => ("reopen", by, reason),
+        _ => return None,
+    };
+    let subject = Subject::decode(request.owner).encode();
+    let (fence, token) = subject.map_or((0, 0), |subject| (subject.fence, subject.token.0));
+    let parts =
+        [step.as_bytes(), by.as_bytes(), reason.as_bytes(), &fence.to_le_bytes(), &token.to_le_bytes()];
+    Some(format!("{:016x}", digest(&parts)))
+}
+
+fn applied(operation: &Operation) -> impl Iterator<Item = &str> {
+    Note::Decisions.get(operation).into_iter().flat_map(|(digests, _)| digests.split(' '))
+}
+
+/// Rejects a decision that is not about the operation's current attempt. `explain` has the codes and texts.
+pub(super) fn check(operation: &Operation, request: &StepRequest) -> Result<(), Refusal> {
+    let (named, current) = (Subject::decode(request.owner), Subject::of(operation));
+    if named.attempt.is_some() && named.attempt != current.attempt {
+        return Err(Refusal::AttemptOver);
+    }
+    if named.fence.is_some() && named.fence != current.fence {
+        return Err(Refusal::StaleFence);
+    }
+    let Some(digest) = request_digest(request) else { return Ok(()) };
+    let may_be_forgotten = named == Subject::default() && applied(operation).count() >= DIGESTS_MAX;
+    if may_be_forgotten || applied(operation).any(|known| known == digest) {
+        return Err(Refusal::AttemptRequired);
+    }
+    Ok(())
+}
+
+/// Remembers an applied decision.
+pub(super) fn remember(operation: &mut Operation, request: &StepRequest, time: WallTime) {
+    let Some(digest) = request_digest(request) else { return };
+    let digests: Vec<&str> =
+        [digest.as_str()].into_iter().chain(applied(operation)).take(DIGESTS_MAX).collect();
+    let digests = digests.join(" ");
+    Note::Decisions.set(operation, digests, time);
+}
+
+/// The error code and text of a rejected step.
+pub(crate) fn explain(refusal: Refusal, kind: StepKind) -> (&'static str, String) {
+    let (code, text) = match is_decision(kind).then_some(refusal) {
+        Some(Refusal::AttemptOver) => (
+            "stale_attempt",
+            "attemptId is not the operation's latest attempt; read the operation and check the outcome of that attempt",
+        ),
+        Some(Refusal::StaleFence) => (
+            "stale_fence",
+            "fence is not the operation's current fence; read the operation and check the outcome of its latest attempt",
+        ),
+        Some(Refusal::AttemptRequired) => (
+            "repeated_decision",
+            "this request cannot be told apart from one that was already applied, and the effect may have happened since; \
+             check the latest attempt and name it with attemptId and fence, or give a new reason if neither has changed",
+        ),
+        _ => return (refusal.code(), refusal.to_string()),
+    };
+    (code, text.to_owned())
+}

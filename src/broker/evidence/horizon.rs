@@ -1,0 +1,161 @@
+//! Keeps archived evidence beyond its horizon while a message that was pushed within the horizon still waits.
+//!
+//! The key of a message is unknown until it is delivered, so the broker tracks one time per queue: no message that a contracted
+//! group has yet to pass is older. A sliced scan refreshes these times. They are not stored, and no evidence expires after a
+//! start until the first scan has finished.
+
+use std::collections::BTreeMap;
+
+use crate::broker::core::Core;
+use crate::broker::journal::Journal;
+use crate::broker::state::{Group, Partition, Queue};
+use crate::index::Lookup;
+use crate::types::{GroupId, LogTime, Offset, PartitionId, QueueId, WallTime};
+
+/// Partitions examined in one step.
+const PARTITIONS_PER_STEP: usize = 512;
+
+/// Minimum pause between scans for each partition examined, in microseconds. It keeps scans of large queues infrequent.
+const PAUSE_PER_PARTITION_US: u64 = 20;
+
+/// Lower bounds on the push times of waiting messages.
+#[derive(Debug, Default)]
+struct Oldest {
+    /// When the scan began: the bound for queues without a backlog.
+    scanned: WallTime,
+    by_queue: BTreeMap<QueueId, WallTime>,
+    /// By the horizon in seconds, which identifies an archive.
+    by_horizon: BTreeMap<u32, WallTime>,
+}
+
+/// A scan in progress.
+#[derive(Debug, Default)]
+struct Scan {
+    found: Oldest,
+    /// Remaining groups; the last is being examined.
+    groups: Vec<GroupId>,
+    partitions: Vec<PartitionId>,
+    is_collected: bool,
+    oldest_of_group: Option<WallTime>,
+    examined: u64,
+}
+
+/// The age of the contracted groups' backlogs.
+#[derive(Debug, Default)]
+pub(super) struct Backlogs {
+    oldest: Oldest,
+    scan: Option<Scan>,
+    next_scan: LogTime,
+}
+
+fn lower<K: Ord>(bounds: &mut BTreeMap<K, WallTime>, key: K, time: WallTime) {
+    bounds.entry(key).and_modify(|bound| *bound = time.min(*bound)).or_insert(time);
+}
+
+fn horizon_before(time: WallTime, horizon_seconds: u32) -> WallTime {
+    WallTime(time.0.saturating_sub(u64::from(horizon_seconds) * 1_000_000))
+}
+
+impl<J: Journal> Core<J> {
+    /// Whether a waiting message of this queue may need evidence that was archived at this time.
+    pub(super) fn backlog_needs(&self, queue: QueueId, archived: WallTime, horizon_seconds: u32) -> bool {
+        let oldest = &self.evidence.backlogs.oldest;
+        archived
+            >= horizon_before(oldest.by_queue.get(&queue).copied().unwrap_or(oldest.scanned), horizon_seconds)
+    }
+
+    /// The first offset of an archive that a waiting message may need.
+    pub(super) fn archive_needed_from(&self, archive: &Partition, queue: &Queue) -> Offset {
+        let (oldest, horizon) = (&self.evidence.backlogs.oldest, queue.options.retention_seconds);
+        let time =
+            horizon_before(oldest.by_horizon.get(&horizon).copied().unwrap_or(oldest.scanned), horizon);
+        if time > archive.last_created {
+            return archive.next;
+        }
+        match self.state.index.first_created_from(archive.id, &archive.spans, time, archive.next) {
+            Ok(offset) | Err(Lookup::Created { base: offset, .. }) => offset,
+            Err(_) => archive.start,
+        }
+    }
+
+    /// The shortest horizon among the archives that are not empty.
+    fn shortest_horizon(&self) -> Option<u32> {
+        let archives = self.state.ledger.archives.iter().filter_map(|queue| self.state.queues.get(queue));
+        let has_entries =
+            |id| self.state.partitions.get(&id).is_some_and(|archive| archive.start < archive.next);
+        archives
+            .filter(|queue| queue.partitions.values().any(has_entries))
+            .map(|queue| queue.options.retention_seconds)
+            .min()
+    }
+
+    pub(super) fn backlog_scan_due(&self) -> Option<LogTime> {
+        self.shortest_horizon().map(|_| self.evidence.backlogs.next_scan.max(self.now))
+    }
+
+    /// Runs one slice of the scan if it is due.
+    pub(super) fn scan_backlogs(&mut self) {
+        if self.evidence.backlogs.next_scan > self.now {
+            return;
+        }
+        let Some(horizon) = self.shortest_horizon() else { return };
+        let mut scan = self.evidence.backlogs.scan.take().unwrap_or_else(|| Scan {
+            found: Oldest { scanned: self.stamp(), ..Oldest::default() },
+            groups: self.state.ledger.contracts.keys().copied().collect(),
+            ..Scan::default()
+        });
+        self.scan_slice(&mut scan);
+        let backlogs = &mut self.evidence.backlogs;
+        if !scan.groups.is_empty() {
+            backlogs.scan = Some(scan);
+            return;
+        }
+        let period_us = self.settings.retention_sweep_us.min(u64::from(horizon.max(1)) * 500_000);
+        backlogs.next_scan = self.now.plus_us(period_us.max(scan.examined * PAUSE_PER_PARTITION_US));
+        backlogs.oldest = scan.found;
+    }
+
+    fn scan_slice(&self, scan: &mut Scan) {
+        let until = scan.examined + PARTITIONS_PER_STEP as u64;
+        while scan.examined < until
+            && let Some(id) = scan.groups.last()
+        {
+            scan.examined += 1;
+            let group = self.state.groups.get(id);
+            let queue = group.and_then(|group| self.state.queues.get(&group.queue));
+            scan.is_collected =
+                scan.is_collected || queue.is_none_or(|queue| queue.partitions.collect(&mut scan.partitions));
+            if !scan.is_collected {
+                return;
+            }
+            if let Some(partition) = scan.partitions.pop() {
+                let since = group.and_then(|group| self.waiting_since(partition, group));
+                scan.oldest_of_group = scan.oldest_of_group.into_iter().chain(since).min();
+                continue;
+            }
+            if let Some((group, since)) = group.zip(scan.oldest_of_group.take()) {
+                let since = since.min(scan.found.scanned);
+                lower(&mut scan.found.by_queue, group.queue, since);
+                for def in
+                    self.state.ledger.contract(*id).into_iter().flat_map(|bound| bound.versions.values())
+                {
+                    lower(&mut scan.found.by_horizon, def.contract.horizon_seconds, since);
+                }
+            }
+            scan.groups.pop();
+            scan.is_collected = false;
+        }
+    }
+
+    /// A lower bound on the push time of the first message that the group has never passed. It needs no index lookup.
+    fn waiting_since(&self, partition: PartitionId, group: &Group) -> Option<WallTime> {
+        let partition = self.state.partitions.get(&partition)?;
+        let next = Some(self.first_unpassed(partition, group)).filter(|next| *next < partition.next)?;
+        match self.state.runs(partition, next).next()? {
+            Ok(run) => Some(run.created),
+            Err(_) => {
+                Some(partition.spans.holding(next).map_or(partition.created, |span| span.first_created))
+            }
+        }
+    }
+}
