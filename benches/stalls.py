@@ -74,39 +74,55 @@ def pop_by_namespace(daemon: Daemon) -> Operations:
     return (partial(concurrently, 4, partial(consume, number)) for number in count())
 
 
+def evidence_for(message: Json) -> Json:
+    return {"resultId": "result", **{key: message["operation"][key] for key in ("ownerToken", "fence")}}
+
+
 def confirm_wide_operation(daemon: Daemon) -> Operations:
-    partitions = scaled(daemon.options, 5000)
+    """In every partition, an ack waits for a message of one shared operation. Confirming it moves all the cursors."""
+    partitions = scaled(daemon.options, 20_000)
     for number in count():
         queue = f"wide{number}"
         daemon.call("PUT", f"/api/v1/contracts/{queue}/g", {"attempt": "optional"})
-        item = {"queue": queue, "transactionId": "shared", "payload": 0}
-        daemon.call("POST", "/api/v1/push", {"items": [{**item, "partition": f"p{n}"} for n in range(partitions)]})
-        messages: list[Json] = []
-        while batch := daemon.pop(queue, "g", query="batch=64&partitions=64&leaseSeconds=3600"):
-            messages += batch
-        if len(messages) != partitions or len({message["operation"]["id"] for message in messages}) != 1:
-            raise BenchmarkError(f"expected one operation with {partitions} messages; {len(messages)} were delivered")
-        path = f"/api/v1/operations/{messages[0]['operation']['id']}"
-        owner = daemon.call("POST", f"{path}/reserve", {"leaseId": messages[0]["leaseId"]})
-        evidence = {"ownerToken": owner["ownerToken"], "fence": owner["fence"], "resultId": "result"}
-        yield partial(daemon.call, "POST", f"{path}/confirm", evidence)
+        items = [
+            {"queue": queue, "partition": f"p{partition}", "transactionId": key, "payload": 0}
+            for partition in range(partitions)
+            for key in ("shared", f"own{partition}")
+        ]
+        daemon.call("POST", "/api/v1/push", {"items": items})
+        shared: list[Json] = []
+        pending = 0
+        while batch := daemon.pop(queue, "g", query="batch=128&partitions=64&leaseSeconds=3600&reserve=true"):
+            shared += [message for message in batch if message["transactionId"] == "shared"]
+            acks = [
+                {key: message[key] for key in ("transactionId", "partitionId", "leaseId")}
+                | {"status": "completed", "evidence": evidence_for(message)}
+                for message in batch
+                if message["transactionId"] != "shared"
+            ]
+            results = daemon.call("POST", "/api/v1/ack/batch", {"consumerGroup": "g", "acknowledgments": acks})
+            pending += sum(result.get("pending", False) for result in results)
+        if pending != partitions:
+            raise BenchmarkError(f"expected {partitions} pending acks, found {pending}")
+        owner = next(message for message in shared if message["operation"].get("ownerToken"))
+        path = f"/api/v1/operations/{owner['operation']['id']}/confirm"
+        yield partial(daemon.call, "POST", path, evidence_for(owner))
 
 
 def ack_repeated_id(daemon: Daemon) -> Operations:
-    def acknowledge(group: str, partition: str) -> None:
-        item = {"transactionId": "repeated", "partitionId": partition, "status": "completed"}
-        body = {"consumerGroup": group, "acknowledgments": [item] * 100}
-        results = daemon.call("POST", "/api/v1/ack/batch", body, repeat=5)
-        if not all(result["success"] for result in results):
-            raise BenchmarkError(f"an ack without a lease was rejected\n{results[0]}")
+    def acknowledge(group: str, partition: str, _client: int) -> None:
+        ack = {"consumerGroup": group, "transactionId": "repeated", "partitionId": partition, "status": "completed"}
+        result = daemon.call("POST", "/api/v1/ack", ack, repeat=10)[0]
+        if not result["success"]:
+            raise BenchmarkError(f"an ack without a lease was rejected\n{result}")
 
     daemon.call("POST", "/api/v1/configure", {"queue": "load", "options": {"dedupWindowSeconds": 0}})
     # Repeats within a request are always collapsed, so each message needs its own request.
     push = {"items": [{"queue": "load", "transactionId": "repeated", "payload": 0}]}
-    concurrently(10, lambda _: daemon.call("POST", "/api/v1/push", push, repeat=scaled(daemon.options, 5000)))
+    concurrently(10, lambda _: daemon.call("POST", "/api/v1/push", push, repeat=scaled(daemon.options, 10_000)))
     for number in count():
         consumed = daemon.pop("load", f"g{number}", query=f"batch={scaled(daemon.options, 10_000)}&autoAck=true")
-        yield partial(acknowledge, f"g{number}", consumed[0]["partitionId"])
+        yield partial(concurrently, 50, partial(acknowledge, f"g{number}", consumed[0]["partitionId"]))
 
 
 def rebuild_ready_lists(daemon: Daemon) -> Operations:
@@ -124,8 +140,8 @@ SCENARIOS: dict[str, tuple[str, Callable[[Daemon], Operations]]] = {
     "register": ("register two groups on 1,000,000 partitions", register_group),
     "groups": ("push to 5,000 partitions of a queue with 1,000 groups", push_to_many_groups),
     "namespace": ("100 pops by namespace over 20,000 queues, four clients", pop_by_namespace),
-    "confirm": ("confirm an operation that spans 5,000 partitions", confirm_wide_operation),
-    "repeated-id": ("500 acks without a lease of an id stored 50,000 times", ack_repeated_id),
+    "confirm": ("confirm an operation that spans 20,000 partitions", confirm_wide_operation),
+    "repeated-id": ("500 acks without a lease of an id stored 100,000 times, 50 clients", ack_repeated_id),
     "rebuild": ("rebuild three ready lists of 1,000,000 partitions", rebuild_ready_lists),
 }
 
