@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Comb beside other durable queues, on this machine, in one run.
 
-Usage: compare.py [--install] [--rounds 3] [--seconds 2] [--peers "comb,redis streams"] [--shapes push-1x64]
+Usage: compare.py [--install] [--rounds 3] [--seconds 1.5] [--peers "comb,redis streams"] [--shapes push-1x64]
        compare.py --table | --check
 
 Starts each peer on its own directory with fsync before every response, and runs the same loads on each in rotating order. A
@@ -384,24 +384,30 @@ class Nats(Peer):
         connection.close()
         return json.loads(answer[answer.index(b"{", answer.index(b"MSG")):])
 
-    def closed_loop(self, connections, seconds, request, answers):
-        """Every connection sends as soon as it has the answers; `answers` says whether it has, and what comes next."""
-        loop, latencies, messages, began = selectors.DefaultSelector(), [], 0, time.monotonic()
-        for _ in range(connections):
-            connection = self.connect()
+    def closed_loop(self, connections, seconds, request, answers, requests=sys.maxsize):
+        """Sends requests until `seconds` or `requests` are used up, then waits for those in flight. `answers` returns the number of
+        messages in a complete response, otherwise None."""
+        loop, latencies, messages = selectors.DefaultSelector(), [], 0
+        sockets = [self.connect() for _ in range(min(connections, requests))]
+        requests -= len(sockets)
+        began = time.monotonic()
+        for connection in sockets:
             loop.register(connection, selectors.EVENT_READ, [b"", time.monotonic()])
             connection.sendall(request(connection))
-        while loop.get_map() and (time.monotonic() - began < seconds or not latencies):
+        while loop.get_map():
+            if time.monotonic() - began > seconds + 60:
+                raise SystemExit(f"{self.name} did not respond within 60 seconds")
             for key, _ in loop.select(0.1):
                 key.data[0] += key.fileobj.recv(1 << 20)
-                done = answers(key.fileobj, key.data[0])
+                done = answers(key.fileobj, key.data[0].removesuffix(b"PING\r\n"))
                 if done is None:
                     continue
                 latencies.append((time.monotonic() - key.data[1]) * 1000)
                 messages += done
-                if done == 0:
+                if requests == 0 or time.monotonic() - began >= seconds:
                     loop.unregister(key.fileobj)
                     continue
+                requests -= 1
                 key.data[:] = [b"", time.monotonic()]
                 key.fileobj.sendall(request(key.fileobj))
         return result(messages, time.monotonic() - began, latencies)
@@ -414,23 +420,22 @@ class Nats(Peer):
         return self.closed_loop(connections, seconds, publish, stored)
 
     def drain(self, connections, batch, seconds):
-        settings = {"durable_name": "c", "ack_policy": "explicit", "max_ack_pending": 1_000_000}
-        self.ask("$JS.API.CONSUMER.DURABLE.CREATE.load.c", {"stream_name": "load", "config": settings})
-        wanted = json.dumps({"batch": batch, "no_wait": True}).encode()
-        subject = b"$JS.API.CONSUMER.MSG.NEXT.load.c"
+        # NATS drains much faster than it fills. Request only what is stored, so that no time on an empty stream is counted.
+        settings = {"durable_name": f"c{batch}", "ack_policy": "explicit", "max_ack_pending": 1_000_000}
+        stored = self.ask(f"$JS.API.CONSUMER.DURABLE.CREATE.load.c{batch}", {"stream_name": "load", "config": settings})["num_pending"]
+        wanted = json.dumps({"batch": batch}).encode()
+        subject = b"$JS.API.CONSUMER.MSG.NEXT.load.c%d" % batch
         take = lambda connection: b"PUB %s in.%d %d\r\n%s\r\n" % (subject, connection.fileno(), len(wanted), wanted)
         whole = PAYLOAD_BYTES * batch
 
         def taken(connection, data):
-            if b"NATS/1.0 404" in data or b"NATS/1.0 408" in data:
-                return 0
             acks = re.findall(rb"\$JS\.ACK\.\S+", data) if len(data) > whole and data.endswith(b"\r\n") else []
             if len(acks) < batch:
                 return None
             connection.sendall(b"".join(b"PUB %s 0\r\n\r\n" % ack for ack in acks))
             return len(acks)
 
-        return self.closed_loop(connections, seconds, take, taken)
+        return self.closed_loop(connections, seconds, take, taken, stored // batch)
 
 
 PEERS = {peer.name: peer for peer in (Comb, Bare, Queen, Redis, Nats, Postgres)}
@@ -495,7 +500,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--install", action="store_true", help="install the peers that are missing")
     parser.add_argument("--rounds", type=positive(int), default=3)
-    parser.add_argument("--seconds", type=positive(float), default=2.0)
+    parser.add_argument("--seconds", type=positive(float), default=1.5)
     parser.add_argument("--peers", type=selection(PEERS))
     parser.add_argument("--shapes", type=selection(SHAPES))
     parser.add_argument("--drained", type=int, default=300_000, help="most messages of one run that empties a queue")
