@@ -140,7 +140,10 @@ macro_rules! tasks {
     };
 }
 
-tasks! {}
+tasks! {
+    LostIntervals(super::evidence::release::LostIntervals),
+    Release(super::evidence::release::Release),
+}
 
 /// The sending end of the task queue. The storage thread opens it, and handles find it in the shared status.
 #[derive(Debug, Default)]

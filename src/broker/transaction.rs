@@ -4,7 +4,7 @@
 //!
 //! Invariants:
 //! - Nothing is staged before everything is decided and room for all of it is certain.
-//! - Every refusal says that the transaction rolled back, and nothing of it happened.
+//! - Every refusal says that the transaction rolled back, and nothing of it happened. The ledger still notes an ack without evidence.
 //! - The repeat of a committed bundle rolls back: its acks do not pass as repeats, so its pushes cannot happen twice.
 //!
 //! Must not: keep what was decided while a bundle waits; it is decided again.
@@ -19,6 +19,7 @@ use super::command::{
     TransactionReply,
 };
 use super::core::{Block, Core, Step, Stop, blocked};
+use super::evidence::decisions::explain;
 use super::evidence::{Ahead, step_bytes};
 use super::journal::{Fit, Journal};
 use super::push::PushPlan;
@@ -110,6 +111,9 @@ impl<J: Journal> Core<J> {
             Ok(plans) => plans,
             Err(stop) => {
                 if let Step::Done(_) = *stop {
+                    if let Err(block) = self.record_rolled_back_acks(transaction, groups) {
+                        return Step::Blocked(block);
+                    }
                     self.meters.all.rolled_back.add(1);
                 }
                 return *stop;
@@ -218,7 +222,7 @@ impl<J: Journal> Core<J> {
             };
             let known = known.ok_or_else(|| refused("no such operation".to_owned()))?;
             let taken = self.take_step(&known, request);
-            taken.verdict.map_err(|refusal| refused(refusal.to_string()))?;
+            taken.verdict.map_err(|refusal| refused(explain(refusal, request.step.kind()).1))?;
             ahead.insert(known.id, taken.operation.unwrap_or(known));
         }
         Ok(ahead)
@@ -280,7 +284,7 @@ impl<J: Journal> Core<J> {
         steps: &Ahead,
     ) -> Result<Vec<AckPlan<'a>>, Stop> {
         let mut unit = Unit { operations: steps.clone(), ..Unit::default() };
-        let mut plans = Vec::with_capacity(groups.len());
+        let (mut plans, mut ledger_bytes) = (Vec::with_capacity(groups.len()), 0);
         for group in groups {
             let acks: Vec<_> = group.items.iter().filter_map(|index| transaction.acks.get(*index)).collect();
             let items: Vec<&AckItem> = acks.iter().map(|ack| &ack.item).collect();
@@ -302,7 +306,12 @@ impl<J: Journal> Core<J> {
             unit.cursors.insert(plan.key(), plan.state());
             let operations = plan.operations().iter();
             unit.operations.extend(operations.map(|(id, operation)| (*id, Arc::clone(operation))));
+            // Each plan may hold its own copy of an operation with thousands of messages. Stop once the caller must reject it.
+            ledger_bytes += if plan.operations().is_empty() { 0 } else { plan.cost().1 };
             plans.push(plan);
+            if ledger_bytes > 0 && matches!(self.journal.fits(0, ledger_bytes), Fit::TooLarge { .. }) {
+                break;
+            }
         }
         Ok(plans)
     }

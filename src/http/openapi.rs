@@ -171,6 +171,12 @@ const EXAMPLES: &[Example] = &[
     Example("GET", "/api/v1/contracts", "queue=orders&group=billing", ""),
     Example("PUT", "/api/v1/contracts/{queue}/{group}", "", CONTRACT),
     Example(
+        "POST",
+        "/api/v1/contracts/{queue}/{group}/release",
+        "",
+        r#"{"by":"billing-ops","reason":"no charges since the backup"}"#,
+    ),
+    Example(
         "GET",
         "/api/v1/operations",
         "queue=orders&group=billing&state=effect_indeterminate&after=1-100&limit=100",
@@ -227,16 +233,22 @@ const EXAMPLES: &[Example] = &[
         "POST",
         "/api/v1/operations/{id}/reconcile",
         "",
-        r#"{"outcome":"happened","reconciler":"billing-ops","reason":"found by its key","resultId":"ch_4711",
+        r#"{"attemptId":"1","fence":4294967296,
+            "outcome":"happened","reconciler":"billing-ops","reason":"found by its key","resultId":"ch_4711",
             "source":"payments","observedAt":"2026-11-30T12:00:00Z"}"#,
     ),
     Example(
         "POST",
         "/api/v1/operations/{id}/terminate",
         "",
-        r#"{"reason":"order cancelled","by":"billing-ops"}"#,
+        r#"{"attemptId":"1","fence":4294967296,"reason":"order cancelled","by":"billing-ops"}"#,
     ),
-    Example("POST", "/api/v1/operations/{id}/reopen", "", r#"{"reason":"order renewed","by":"billing-ops"}"#),
+    Example(
+        "POST",
+        "/api/v1/operations/{id}/reopen",
+        "",
+        r#"{"reason":"order renewed","by":"billing-ops","attemptId":"1","fence":4294967296}"#,
+    ),
 ];
 
 /// The example query and body of a route; empty if it takes none.

@@ -57,6 +57,7 @@ enum Route {
     ContractPut,
     Contract,
     ContractDelete,
+    ContractRelease,
     Operation,
     Statement,
     Step(&'static str),
@@ -347,6 +348,13 @@ pub(super) const TABLE: &[Row] = &[
         "Give a consumer group a contract, or another version of it",
     ),
     Row("DELETE", "/api/v1/contracts/{queue}/{group}", Level::Admin, Route::ContractDelete, "End a contract"),
+    Row(
+        "POST",
+        "/api/v1/contracts/{queue}/{group}/release",
+        Level::Admin,
+        Route::ContractRelease,
+        "Release the work that a restore left in doubt",
+    ),
     Row("GET", "/api/v1/operations", Level::ReadOnly, Route::List(List::Operations), "List operations"),
     Row(
         "POST",
@@ -640,6 +648,10 @@ async fn administer(
         Route::ContractPut => {
             let (queue, group) = (text("queue")?, text("group")?);
             contracts::put(&app, queue, group, json_body(call).await?).await
+        }
+        Route::ContractRelease => {
+            let (queue, group) = (text("queue")?, text("group")?);
+            contracts::release(&app, queue, group, json_body(call).await?).await
         }
         Route::ContractDelete => contracts::delete(&app, text("queue")?, text("group")?).await,
         Route::Operation => operations::detail(&app, &parameter("id")?).await,

@@ -147,3 +147,15 @@ async fn redelivery_after_an_ack_is_an_anomaly_and_keeps_the_statement() {
     assert_eq!(get(&desk, &path).await["statement"], statement["statement"]);
     assert_eq!(events(&desk, "redelivered_after_ack").await, 2.0, "a duplicate message is no anomaly");
 }
+
+#[tokio::test]
+async fn a_release_needs_a_name_and_leaves_real_attempts_indeterminate() {
+    let desk = Desk::new("release", json!({})).await;
+    desk.push("order-1", json!(1)).await;
+    let job = lose_response(&desk, "1").await;
+    let path = format!("/api/v1/contracts/{}/{}/release", desk.lane.queue, desk.lane.group);
+    assert_eq!(desk.lane.api.post(&path, &json!({"by": "", "reason": "checked"})).await.status, 400);
+    let released = desk.lane.api.post(&path, &json!({"by": "on-call", "reason": "checked"})).await;
+    assert_eq!(released.json()["releasedOperations"], 0, "{released:?}");
+    assert_eq!(desk.state(job.id()).await, "effect_indeterminate");
+}

@@ -143,7 +143,10 @@ impl<J: Journal> Core<J> {
                 done.push(admitted(&operation, None, true));
                 continue;
             }
-            if at.is_none() && self.check_unlisted(&mut operation, message) {
+            if at.is_none()
+                && (self.check_unlisted(&mut operation, message)
+                    || self.doubt_if_restored(&mut operation, message)?)
+            {
                 seen.is_owner = None;
             }
             let is_acknowledged = Standing::of(&operation) == Standing::Acknowledged;

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use super::extend::taken_at;
 use super::gate::Passage;
 use super::notes::Note;
 use super::steps::{self, Standing};
@@ -66,6 +67,11 @@ impl<J: Journal> Core<J> {
             (!is_finished).then_some((known, delivery))
         })?;
         if delivery.lease != lease.id || Note::UnprovenAck.is_on(known) || self.owner_lives(known) {
+            return None;
+        }
+        // Reopened, reconciled or released during the lease: its worker was not allowed to act.
+        if known.effect == Effect::Pending && known.owner.is_none() && known.times.effect > taken_at(lease.id)
+        {
             return None;
         }
         // Duplicates that expire together are one failure.

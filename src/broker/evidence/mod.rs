@@ -35,6 +35,8 @@ mod perform;
 pub(super) mod places;
 mod privacy;
 mod refusal;
+pub(crate) mod release;
+pub mod restore;
 mod rows;
 pub mod steps;
 #[cfg(test)]

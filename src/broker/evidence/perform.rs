@@ -140,6 +140,7 @@ impl<J: Journal> Core<J> {
             return Taken { operation: None, verdict };
         }
         if let Taking::Reopen { .. } = request.step {
+            self.doubt_reopened(Arc::make_mut(&mut next), operation.times.settled);
             // A message may have expired meanwhile. The cursor that comes to its place completes nothing by that.
             let operation = Arc::make_mut(&mut next);
             let group = operation.group;

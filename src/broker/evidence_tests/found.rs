@@ -2,6 +2,7 @@
 
 mod cursors;
 mod repeats;
+mod restored;
 mod retention;
 mod wide;
 
@@ -85,10 +86,14 @@ impl World {
     }
 
     /// Acknowledgements that stand or fall together.
-    fn commit(&mut self, items: Vec<AckItem>) {
+    fn transact_acks(&mut self, items: Vec<AckItem>) -> Reply {
         let acks = items.into_iter().map(|item| TransactionAck { group: GROUP.to_owned(), item }).collect();
         let transaction = Transaction { acks, pushes: Vec::new(), required: Vec::new(), steps: Vec::new() };
-        let reply = self.bench.done(Command::Transaction(transaction));
+        self.bench.done(Command::Transaction(transaction))
+    }
+
+    fn commit(&mut self, items: Vec<AckItem>) {
+        let reply = self.transact_acks(items);
         assert!(matches!(reply, Reply::Transaction(TransactionReply::Committed { .. })), "{reply:?}");
     }
 

@@ -485,7 +485,10 @@ impl World {
         self.tell(|| format!("  {reply:?}"));
         if let Reply::Transaction(TransactionReply::RolledBack { .. }) = reply {
             let records = &self.bench.core.journal.inner.records[before..];
-            let own = records.iter().filter(|record| !record.contains("LeaseEnded")).count();
+            // An ack without evidence is recorded although it is rejected.
+            let allowed = ["LeaseEnded", "unproven_ack", "ack_without_evidence"];
+            let own =
+                records.iter().filter(|record| !allowed.iter().any(|word| record.contains(word))).count();
             assert_eq!(own, 0, "a transaction that was rolled back left {records:?}");
         }
     }

@@ -3,6 +3,8 @@
 //! A record sets or removes one attribute. Recovery, checkpoints and the offline tools treat all kinds alike, so a
 //! feature only implements [`Attribute`] and adds it to `KINDS`.
 
+pub(crate) mod lost_interval;
+
 use std::any::Any;
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -13,6 +15,7 @@ use crate::types::{GroupId, PartitionId, QueueId};
 
 /// Every kind of attribute. `docs/FORMAT.md` describes their values.
 const KINDS: &[Kind] = &[
+    Kind::of::<lost_interval::LostInterval>(),
     #[cfg(test)]
     Kind::of::<tests::Label>(),
 ];

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use super::record::{delivery, evidence, time};
 use crate::broker::command::OperationView;
 use crate::broker::evidence::notes::{Note, acknowledged_delivery, contrary_results};
+use crate::broker::evidence::restore::RECOVERED;
 use crate::broker::evidence::steps::Standing;
 use crate::format::contract::Boundary;
 use crate::format::ledger::{Effect, Operation, Settlement};
@@ -92,6 +93,7 @@ fn complete(name: &str, view: &OperationView) -> String {
         )
     });
     let acknowledged = match operation.settlement {
+        Settlement::ByLane if operation.reason == RECOVERED => format!("it was settled by {RECOVERED}"),
         Settlement::ByLane => format!("its message had been set aside, and was settled by that at {settled}"),
         // Of what was acknowledged for its handoff, evidence may come later.
         _ => {

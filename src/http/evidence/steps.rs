@@ -174,7 +174,7 @@ impl Reader<'_, '_> {
 }
 
 /// A value that may enter the ledger, as far as that can be said without a contract.
-fn value<'t>(at: &dyn Display, name: &'static str, text: &'t str) -> Result<&'t str, ApiError> {
+pub(super) fn value<'t>(at: &dyn Display, name: &'static str, text: &'t str) -> Result<&'t str, ApiError> {
     if text.len() > VALUE_BYTES_MAX as usize {
         let fault = format!("{at}{name} takes {} bytes, the limit is {VALUE_BYTES_MAX}", text.len());
         return Err(ApiError::unprocessable("value_too_long", fault).with("invalid", name));
@@ -375,7 +375,7 @@ fn told(verdict: &StepVerdict) -> Option<Map<String, Value>> {
     Some(record)
 }
 
-fn refused(refusal: Refusal, kind: StepKind) -> ApiError {
+pub(super) fn refused(refusal: Refusal, kind: StepKind) -> ApiError {
     let (code, text) = explain(refusal, kind);
     match refusal {
         // What a contract keeps out of the ledger is wrong in every state.

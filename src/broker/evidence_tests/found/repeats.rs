@@ -179,3 +179,13 @@ fn a_message_that_can_never_be_completed_is_not_delivered_forever() {
     assert!(pop_plainly(&mut world).is_empty());
     assert_eq!(world.bench.core.state.dead_letters.len(), 1);
 }
+
+#[test]
+fn an_ack_without_evidence_counts_although_its_transaction_rolls_back() {
+    let mut world = waiting(&["t1"], 9);
+    let held = pop_plainly(&mut world).remove(0);
+    let reply = world.transact_acks(vec![World::item_about(&held, AckStatus::Completed)]);
+    assert!(matches!(reply, Reply::Transaction(TransactionReply::RolledBack { .. })));
+    world.pass(31);
+    assert_eq!(world.standing(held.operation), Standing::Indeterminate);
+}

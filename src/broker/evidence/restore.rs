@@ -1,0 +1,238 @@
+//! The ledger after a restore or a lossy salvage: work that may have run in the lost interval is indeterminate.
+//!
+//! Open operations are marked offline. A waiting message has no operation yet, so its group gets a `LostInterval` attribute, and
+//! admission marks every message that is older. Each is reconciled individually, or all are released together (`release`).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::gate::Passage;
+use super::notes::Note;
+use super::steps::{self, Standing};
+use super::unproven;
+use crate::broker::command::Admission;
+use crate::broker::core::{Block, Core};
+use crate::broker::journal::Journal;
+use crate::broker::state::{Group, State};
+use crate::engine::machine::Machine;
+use crate::format::attribute::AttributeRecord;
+use crate::format::attribute::lost_interval::LostInterval;
+use crate::format::delta::Delta;
+use crate::format::ledger::{Effect, LedgerDelta, Operation, Place, Settlement};
+use crate::types::{GroupId, LogTime, OperationId, PartitionId, WallTime};
+
+const IN_DOUBT: &str =
+    "restored: the effect may have happened in the interval that a restore or salvage lost";
+
+/// The reason of an operation whose evidence was recovered without its acknowledgement.
+pub(crate) const RECOVERED: &str = "evidence recovered from the source of a restore or salvage";
+
+/// What is in doubt after a restore.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct LostWork {
+    /// One entry per contracted group, ordered by queue and name.
+    pub groups: Vec<LostGroup>,
+}
+
+/// What is in doubt for one consumer group.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct LostGroup {
+    /// The queue's name.
+    pub queue: Arc<str>,
+    /// The group's name.
+    pub group: Arc<str>,
+    /// Waiting messages without evidence. This is an upper bound: keys are not known before delivery.
+    pub messages: u64,
+    /// Operations that are indeterminate now. Their waiting messages are included in `messages`.
+    pub operations: u64,
+    /// Operations that are confirmed by evidence from the source.
+    pub confirmed: u64,
+}
+
+/// Marks the work that may have run after `state`, whose log time is `now`. Call it before writing the restored checkpoint.
+///
+/// `later` holds the versions of operations that the source still has, oldest first. Their evidence is kept.
+pub fn mark_lost_interval(
+    state: &mut State,
+    now: LogTime,
+    later: impl IntoIterator<Item = Arc<Operation>>,
+) -> LostWork {
+    let mut newest: BTreeMap<OperationId, Arc<Operation>> = BTreeMap::new();
+    for version in later {
+        if version.effect == Effect::Confirmed
+            || newest.get(&version.id).is_none_or(|known| known.effect != Effect::Confirmed)
+        {
+            newest.insert(version.id, version);
+        }
+    }
+    let mut confirmed: BTreeMap<GroupId, u64> = BTreeMap::new();
+    for version in newest.into_values() {
+        let Some(merged) = merge(state, now, &version) else { continue };
+        *confirmed.entry(merged.group).or_default() += u64::from(merged.effect == Effect::Confirmed);
+        store(state, merged);
+    }
+    let mut proven: BTreeMap<GroupId, u64> = BTreeMap::new();
+    for (_, known) in state.ledger.operations.from(0).filter(|(_, known)| known.effect == Effect::Confirmed) {
+        *proven.entry(known.group).or_default() += waiting_messages_of(state, known);
+    }
+    let contracted: Vec<Group> =
+        state.ledger.contracts.keys().filter_map(|id| state.groups.get(id).cloned()).collect();
+    let mut groups = Vec::new();
+    for group in contracted {
+        mark_group(state, &group);
+        let count = |counts: &BTreeMap<GroupId, u64>| counts.get(&group.id).copied().unwrap_or(0);
+        groups.extend(
+            state.queues.get(&group.queue).map(|queue| LostGroup {
+                queue: Arc::clone(&queue.name),
+                group: Arc::clone(&group.name),
+                messages: backlog(state, &group).saturating_sub(count(&proven)),
+                operations: state
+                    .ledger
+                    .all_open(group.id)
+                    .filter(|known| known.effect == Effect::Unknown)
+                    .count() as u64,
+                confirmed: count(&confirmed),
+            }),
+        );
+    }
+    state.forget_notes();
+    groups.sort_unstable_by(|one, other| (&one.queue, &one.group).cmp(&(&other.queue, &other.group)));
+    LostWork { groups }
+}
+
+fn store(state: &mut State, operation: Operation) {
+    state
+        .apply(&Delta::Ledger(LedgerDelta::Operation(Arc::new(operation))))
+        .expect("an operation applies to any state");
+}
+
+/// A later version of an operation, adapted to the restored cursors. `None` if it adds nothing or its group has no contract.
+fn merge(state: &State, now: LogTime, later: &Operation) -> Option<Operation> {
+    let contract = state.ledger.contract_of(later)?;
+    let stored = state.ledger.operations.get(&later.id);
+    if stored.is_some_and(|stored| {
+        stored.effect == Effect::Confirmed || stored.fingerprint != later.fingerprint || **stored == *later
+    }) {
+        return None;
+    }
+    let mut merged = Operation { owner: None, lane: stored.and_then(|stored| stored.lane), ..later.clone() };
+    match stored {
+        Some(stored) => merged.deliveries.clone_from(&stored.deliveries),
+        // Its offsets may belong to other messages now. Admission binds them again by key.
+        None => merged.deliveries.iter_mut().for_each(|delivery| delivery.place = Place::Passed),
+    }
+    if let Some(attempt) = &mut merged.attempt {
+        attempt.call_before =
+            attempt.call_before.min(now.plus_seconds(u64::from(contract.attempt_max_seconds)));
+    }
+    if merged.settlement == Settlement::Intended {
+        merged.settlement = Settlement::Open;
+    }
+    let is_awaited = merged
+        .deliveries
+        .iter()
+        .any(|known| known.place == Place::Waiting && Some(known.partition) != merged.lane);
+    if Standing::of(&merged) == Standing::Confirmed && !is_awaited {
+        let time = merged.times.effect;
+        steps::give_up(&mut merged, RECOVERED, &later.decided_by, time); // settles a confirmed effect without an ack
+    }
+    Some(merged)
+}
+
+fn mark_group(state: &mut State, group: &Group) {
+    let time = state.last_stamp;
+    let open: Vec<Operation> = state.ledger.all_open(group.id).map(|known| Operation::clone(known)).collect();
+    for mut operation in open {
+        match Passage::of(&operation, Place::Waiting, state.ledger.contract_of(&operation)) {
+            // These are known to have started, so a bulk release does not cover them.
+            Passage::Attempted => steps::lease_end(&mut operation, time),
+            Passage::Unproven if unproven::lease(&operation).is_some() => {
+                steps::lease_end(&mut operation, time)
+            }
+            Passage::Unproven if !operation.conflicting => put_in_doubt(&mut operation, time),
+            _ => continue,
+        }
+        store(state, operation);
+    }
+    let mark = AttributeRecord::set(LostInterval::key(group.queue, &group.name), LostInterval(time));
+    state.apply_attribute(&mark).expect("the queue of a group exists");
+}
+
+fn put_in_doubt(operation: &mut Operation, time: WallTime) {
+    Note::Restored.set(operation, "", time);
+    (operation.effect, operation.times.effect) = (Effect::Unknown, time);
+    (operation.reason, operation.owner) = (IN_DOUBT.into(), None);
+}
+
+/// The offsets of a partition that a group has yet to pass.
+fn unread(state: &State, group: &Group, partition: PartitionId) -> std::ops::Range<u64> {
+    let Some(known) = state.partitions.get(&partition) else { return 0..0 };
+    state.cursor_or_seed(known, group).map_or(known.start, |cursor| cursor.next).0..known.next.0
+}
+
+fn backlog(state: &State, group: &Group) -> u64 {
+    let partitions = state.queues.get(&group.queue).into_iter().flat_map(|queue| queue.partitions.values());
+    let unread =
+        partitions.chain(state.ledger.lanes_of(group.id)).map(|partition| unread(state, group, partition));
+    unread.map(|offsets| offsets.end.saturating_sub(offsets.start)).sum()
+}
+
+fn waiting_messages_of(state: &State, operation: &Operation) -> u64 {
+    let Some(group) = state.groups.get(&operation.group) else { return 0 };
+    operation
+        .deliveries
+        .iter()
+        .filter(|known| unread(state, group, known.partition).contains(&known.offset.0))
+        .count() as u64
+}
+
+impl<J: Journal> Core<J> {
+    /// When the unreleased lost interval of a group began.
+    pub(super) fn lost_since(&self, group: GroupId) -> Option<WallTime> {
+        if self.state.attributes.count::<LostInterval>() == 0 {
+            return None;
+        }
+        let group = self.state.groups.get(&group)?;
+        self.state
+            .attributes
+            .get::<LostInterval>(LostInterval::key(group.queue, &group.name))
+            .map(|lost| lost.0)
+    }
+
+    /// Makes an operation indeterminate if this message was waiting during a lost interval. Returns whether it did.
+    pub(super) fn doubt_if_restored(
+        &self,
+        operation: &mut Arc<Operation>,
+        message: &Admission,
+    ) -> Result<bool, Block> {
+        let Some(since) = self.lost_since(operation.group) else { return Ok(false) };
+        let is_reconciled = Note::Decisions.get(operation).is_some_and(|(_, decided)| decided > since);
+        let is_open = unproven::contradicts_completion(operation)
+            && unproven::lease(operation).is_none()
+            && !is_reconciled;
+        let Some(partition) = self.state.partitions.get(&message.partition).filter(|_| is_open) else {
+            return Ok(false);
+        };
+        let is_new = partition.spans.holding(message.offset).is_some_and(|span| span.first_created > since);
+        let was_waiting = partition.last_created <= since
+            || !is_new && {
+                let run = self.state.runs(partition, message.offset).next().transpose();
+                run.map_err(|lookup| Block::Index(vec![lookup]))?.is_none_or(|run| run.created <= since)
+            };
+        if was_waiting {
+            put_in_doubt(Arc::make_mut(operation), self.moment());
+        }
+        Ok(was_waiting)
+    }
+
+    /// An operation that was given up before a lost interval may have been reopened and run during it.
+    pub(super) fn doubt_reopened(&self, operation: &mut Operation, given_up: WallTime) {
+        if operation.effect == Effect::Pending
+            && self.lost_since(operation.group).is_some_and(|since| given_up <= since)
+        {
+            put_in_doubt(operation, self.moment());
+        }
+    }
+}
