@@ -80,7 +80,7 @@ def evidence_for(message: Json) -> Json:
 
 def confirm_wide_operation(daemon: Daemon) -> Operations:
     """In every partition, an ack waits for a message of one shared operation. Confirming it moves all the cursors."""
-    partitions = scaled(daemon.options, 20_000)
+    partitions = scaled(daemon.options, 6000)  # One operation record holds fewer than 6,900 messages.
     for number in count():
         queue = f"wide{number}"
         daemon.call("PUT", f"/api/v1/contracts/{queue}/g", {"attempt": "optional"})
@@ -140,7 +140,7 @@ SCENARIOS: dict[str, tuple[str, Callable[[Daemon], Operations]]] = {
     "register": ("register two groups on 1,000,000 partitions", register_group),
     "groups": ("push to 5,000 partitions of a queue with 1,000 groups", push_to_many_groups),
     "namespace": ("100 pops by namespace over 20,000 queues, four clients", pop_by_namespace),
-    "confirm": ("confirm an operation that spans 20,000 partitions", confirm_wide_operation),
+    "confirm": ("confirm an operation that spans 6,000 partitions", confirm_wide_operation),
     "repeated-id": ("500 acks without a lease of an id stored 100,000 times, 50 clients", ack_repeated_id),
     "rebuild": ("rebuild three ready lists of 1,000,000 partitions", rebuild_ready_lists),
 }
