@@ -228,7 +228,30 @@ pub(crate) fn parse<'a, T: Deserialize<'a>>(bytes: &'a [u8], depth: u32, what: &
         ApiError::bad_body(format!("bad {what} body: not UTF-8 after byte {}", error.valid_up_to()))
     })?;
     check_depth(bytes, depth, what)?;
-    serde_json::from_str(text).map_err(|error| ApiError::bad_body(format!("bad {what} body: {error}")))
+    serde_json::from_str(text).map_err(|error| {
+        let hint = syntax_hint(text).unwrap_or_default();
+        ApiError::bad_body(format!("bad {what} body: {error}{hint}"))
+    })
+}
+
+/// Names a common cause of a syntax error that the parser reports only by position.
+fn syntax_hint(text: &str) -> Option<&'static str> {
+    if text.trim_ascii().is_empty() {
+        return Some("; the body is empty");
+    }
+    let error = serde_json::from_str::<de::IgnoredAny>(text).err()?;
+    let line = text.lines().nth(error.line().checked_sub(1)?)?;
+    let rest = line.get(error.column().checked_sub(1)?..)?;
+    let hints: [(&[&str], _); 5] = [
+        (&["NaN", "Infinity"], "; JSON has no NaN or Infinity: send null or a string"),
+        (&["'"], "; JSON strings need double quotes"),
+        (&["//", "/*", "#"], "; JSON has no comments"),
+        (&["```"], "; remove the Markdown fence"),
+        (&["\0"], "; the body must be UTF-8, not UTF-16"),
+    ];
+    hints
+        .into_iter()
+        .find_map(|(starts, hint)| starts.iter().any(|start| rest.starts_with(start)).then_some(hint))
 }
 
 /// Bounds the nesting of a body.

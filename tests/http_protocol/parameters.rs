@@ -94,3 +94,21 @@ async fn the_largest_header_limit_takes_effect() {
     client.write(request(1 << 20)).await;
     assert!(client.answer().await.unwrap().fault(431, "headers_too_large").contains("limits.header_bytes"));
 }
+
+#[tokio::test]
+async fn a_syntax_error_names_its_likely_cause() {
+    let server = start(Config::defaults()).await;
+    let mut client = server.client().await;
+    for (body, cause) in [
+        (items(r#"{"queue":"é","payload":{"a":NaN}}"#), "no NaN"),
+        (items("{\r\n\"payload\":-Infinity}"), "or Infinity"),
+        (items("{'queue':'q'}"), "double quotes"),
+        ("// orders\n{}".to_owned(), "no comments"),
+        ("```json\n{}\n```".to_owned(), "Markdown"),
+        ("{\0}\0".to_owned(), "UTF-16"),
+        (String::new(), "empty"),
+    ] {
+        let error = client.push(body).await.fault(400, "bad_body");
+        assert!(error.contains(cause), "{error}");
+    }
+}
