@@ -75,7 +75,7 @@ pub(super) fn disable_copy_on_write(file: impl AsFd, path: &Path) {
         WARNING.call_once(|| {
             tracing::warn!(
                 ?path,
-                "cannot set NOCOW on this Btrfs file: the daemon exits if the disk fills up; to convert the directory, copy it with `combctl backup`"
+                "cannot set NOCOW on this Btrfs file: the daemon exits if the disk fills up; to convert the directory, see 'File systems' in docs/OPERATIONS.md"
             );
         });
     }
