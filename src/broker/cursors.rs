@@ -8,12 +8,12 @@
 //! - Both have positions as `state::Table` has: a walk downwards over first one, then the other meets every cursor
 //!   that did not change meanwhile.
 
-use hashbrown::HashTable;
-use hashbrown::hash_table::Entry;
+pub(super) mod sharded;
+
 use xxhash_rust::xxh3::xxh3_64;
 
+use self::sharded::ShardedTable;
 use super::slack::Slack;
-use super::state::Table;
 use crate::format::delta::CursorState;
 use crate::types::{GroupId, Offset, PartitionId};
 
@@ -26,10 +26,73 @@ type Idle = [u32; 5];
 /// The cursors.
 #[derive(Debug, Default)]
 pub struct Cursors {
-    idle: Vec<Idle>,
-    /// Positions in `idle`.
-    index: HashTable<u32>,
-    full: Table<CursorKey, CursorState>,
+    idle: Rows<Idle>,
+    full: Rows<(CursorKey, CursorState)>,
+}
+
+trait Row {
+    fn key(&self) -> CursorKey;
+}
+
+impl Row for Idle {
+    fn key(&self) -> CursorKey {
+        key_of(self)
+    }
+}
+
+impl Row for (CursorKey, CursorState) {
+    fn key(&self) -> CursorKey {
+        self.0
+    }
+}
+
+/// Rows by position and by key. The index is sharded, so growth never rehashes all of it at once.
+#[derive(Debug, Default)]
+struct Rows<R> {
+    rows: Vec<R>,
+    index: ShardedTable<u32>,
+}
+
+fn key_at<R: Row>(rows: &[R], position: u32) -> Option<CursorKey> {
+    rows.get(position as usize).map(Row::key)
+}
+
+impl<R: Row> Rows<R> {
+    fn position(&self, key: CursorKey) -> Option<usize> {
+        self.index.find(hash_of(key), |at| key_at(&self.rows, *at) == Some(key)).map(|at| *at as usize)
+    }
+
+    fn get(&self, key: CursorKey) -> Option<&R> {
+        self.rows.get(self.position(key)?)
+    }
+
+    fn insert(&mut self, row: R) -> Option<R> {
+        if let Some(position) = self.position(row.key()) {
+            return self.rows.get_mut(position).map(|old| std::mem::replace(old, row));
+        }
+        let at = u32::try_from(self.rows.len()).expect("cursors are counted in 32 bits");
+        self.index.insert_unique(hash_of(row.key()), at, |at| key_at(&self.rows, *at).map_or(0, hash_of));
+        self.rows.push(row);
+        None
+    }
+
+    fn swap_remove(&mut self, key: CursorKey) -> Option<R> {
+        let stored = |at: &u32| key_at(&self.rows, *at);
+        let at = self.index.remove(
+            hash_of(key),
+            |at| stored(at) == Some(key),
+            |at| stored(at).map_or(0, hash_of),
+        )?;
+        let row = self.rows.swap_remove(at as usize);
+        // The last row has taken its position.
+        if let Some(moved) = key_at(&self.rows, at)
+            && let Some(position) =
+                self.index.find_mut(hash_of(moved), |last| *last as usize == self.rows.len())
+        {
+            *position = at;
+        }
+        Some(row)
+    }
 }
 
 fn halves(number: u64) -> (u32, u32) {
@@ -50,8 +113,8 @@ fn key_of(&[a, b, group, ..]: &Idle) -> CursorKey {
     (PartitionId(whole(a, b)), GroupId(u64::from(group)))
 }
 
-fn next_of(&[.., c, d]: &Idle) -> Offset {
-    Offset(whole(c, d))
+fn state_of(&[.., c, d]: &Idle) -> CursorState {
+    CursorState { next: Offset(whole(c, d)), ..CursorState::default() }
 }
 
 fn hash_of((partition, group): CursorKey) -> u64 {
@@ -63,93 +126,56 @@ fn hash_of((partition, group): CursorKey) -> u64 {
 }
 
 impl Cursors {
-    fn position(&self, key: CursorKey) -> Option<u32> {
-        let same = |at: &u32| self.idle.get(*at as usize).is_some_and(|row| key_of(row) == key);
-        self.index.find(hash_of(key), same).copied()
-    }
-
     /// A cursor.
     #[must_use]
     pub fn get(&self, key: &CursorKey) -> Option<CursorState> {
-        if let Some(full) = self.full.get(key) {
-            return Some(*full);
-        }
-        let row = self.idle.get(self.position(*key)? as usize)?;
-        Some(CursorState { next: next_of(row), ..CursorState::default() })
+        self.full.get(*key).map(|(_, state)| *state).or_else(|| self.idle.get(*key).map(state_of))
     }
 
     /// Whether there is one.
     #[must_use]
     pub fn contains_key(&self, key: &CursorKey) -> bool {
-        self.full.contains_key(key) || self.position(*key).is_some()
+        self.full.get(*key).is_some() || self.idle.get(*key).is_some()
     }
 
     /// Sets a cursor; the one before.
     pub fn insert(&mut self, key: CursorKey, state: CursorState) -> Option<CursorState> {
         let is_idle = state == CursorState { next: state.next, ..CursorState::default() };
-        let Some(row) = pack(key, state.next).filter(|_| is_idle) else {
-            let old = self.remove_idle(key);
-            return self.full.insert(key, state).or(old);
-        };
-        let old = self.full.swap_remove(&key);
-        let rows = &mut self.idle;
-        let entry = self.index.entry(
-            hash_of(key),
-            |at| rows.get(*at as usize).is_some_and(|row| key_of(row) == key),
-            |at| rows.get(*at as usize).map_or(0, |row| hash_of(key_of(row))),
-        );
-        match entry {
-            Entry::Occupied(entry) => {
-                let place = self.idle.get_mut(*entry.get() as usize)?;
-                let before = std::mem::replace(place, row);
-                Some(CursorState { next: next_of(&before), ..CursorState::default() })
-            }
-            Entry::Vacant(entry) => {
-                let at = u32::try_from(self.idle.len()).expect("idle cursors are counted in 32 bits");
-                entry.insert(at);
-                self.idle.push(row);
-                old
-            }
+        match pack(key, state.next).filter(|_| is_idle) {
+            Some(row) => self.idle.insert(row).as_ref().map(state_of).or_else(|| self.remove_full(key)),
+            None => self.full.insert((key, state)).map(|(_, old)| old).or_else(|| self.remove_idle(key)),
         }
     }
 
     /// Removes a cursor; the one that was there.
     pub fn swap_remove(&mut self, key: &CursorKey) -> Option<CursorState> {
-        self.full.swap_remove(key).or_else(|| self.remove_idle(*key))
+        self.remove_full(*key).or_else(|| self.remove_idle(*key))
     }
 
     fn remove_idle(&mut self, key: CursorKey) -> Option<CursorState> {
-        let rows = &self.idle;
-        let same = |at: &u32| rows.get(*at as usize).is_some_and(|row| key_of(row) == key);
-        let Ok(entry) = self.index.find_entry(hash_of(key), same) else { return None };
-        let (at, _) = entry.remove();
-        let last = u32::try_from(self.idle.len() - 1).ok()?;
-        let row = self.idle.swap_remove(at as usize);
-        if let Some(moved) = self.idle.get(at as usize) {
-            // The topmost one has come down.
-            if let Some(place) = self.index.find_mut(hash_of(key_of(moved)), |place| *place == last) {
-                *place = at;
-            }
-        }
-        Some(CursorState { next: next_of(&row), ..CursorState::default() })
+        self.idle.swap_remove(key).as_ref().map(state_of)
+    }
+
+    fn remove_full(&mut self, key: CursorKey) -> Option<CursorState> {
+        self.full.swap_remove(key).map(|(_, state)| state)
     }
 
     /// Cursors that are numbers.
     #[must_use]
     pub fn idle_len(&self) -> usize {
-        self.idle.len()
+        self.idle.rows.len()
     }
 
     /// Cursors that know more.
     #[must_use]
     pub fn full_len(&self) -> usize {
-        self.full.len()
+        self.full.rows.len()
     }
 
     /// All of them.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.idle.len() + self.full.len()
+        self.idle.rows.len() + self.full.rows.len()
     }
 
     /// Whether there are none.
@@ -161,26 +187,19 @@ impl Cursors {
     /// The cursor at a position among those that are numbers.
     #[must_use]
     pub fn idle_at(&self, position: usize) -> Option<(CursorKey, CursorState)> {
-        let row = self.idle.get(position)?;
-        Some((key_of(row), CursorState { next: next_of(row), ..CursorState::default() }))
+        self.idle.rows.get(position).map(|row| (key_of(row), state_of(row)))
     }
 
     /// The cursor at a position among those that know more.
     #[must_use]
     pub fn full_at(&self, position: usize) -> Option<(CursorKey, CursorState)> {
-        self.full.get_index(position).map(|(key, state)| (*key, *state))
+        self.full.rows.get(position).copied()
     }
 }
 
 impl Slack for Cursors {
     fn give_back(&mut self) -> bool {
-        if !self.idle.give_back() {
-            return self.full.give_back();
-        }
-        let rows = &self.idle;
-        let hash = |at: &u32| rows.get(*at as usize).map_or(0, |row| hash_of(key_of(row)));
-        self.index.shrink_to(2 * rows.len(), hash);
-        true
+        self.idle.rows.give_back() || self.full.rows.give_back()
     }
 }
 
