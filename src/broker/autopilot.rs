@@ -35,7 +35,7 @@ const WINDOW_US: u64 = 1_000_000;
 
 /// Messages that a group finished in this second and in the one before, which fades out as this one goes by.
 #[derive(Clone, Copy, Debug, Default)]
-struct Drain {
+pub(super) struct Drain {
     began: LogTime,
     before: u64,
     current: u64,
@@ -51,7 +51,12 @@ impl Drain {
         }
     }
 
-    fn per_second(self, now: LogTime) -> u64 {
+    pub(super) fn add(&mut self, messages: u64, now: LogTime) {
+        *self = self.at(now);
+        self.current = self.current.saturating_add(messages);
+    }
+
+    pub(super) fn per_second(self, now: LogTime) -> u64 {
         let drain = self.at(now);
         let left = WINDOW_US - (now.0.saturating_sub(drain.began.0)).min(WINDOW_US);
         drain.current + drain.before.saturating_mul(left) / WINDOW_US
@@ -66,9 +71,7 @@ impl Drains {
     /// A group finished messages.
     pub(super) fn note(&mut self, group: GroupId, messages: u64, now: LogTime) {
         if messages > 0 {
-            let drain = self.0.entry(group).or_default();
-            *drain = drain.at(now);
-            drain.current = drain.current.saturating_add(messages);
+            self.0.entry(group).or_default().add(messages, now);
         }
     }
 
@@ -86,6 +89,17 @@ impl Drains {
     pub(super) fn len(&self) -> usize {
         self.0.len()
     }
+}
+
+/// Totals over the groups that a pop addresses.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Load {
+    /// Claimable partitions.
+    pub(super) claimable: usize,
+    /// Leases, an estimate of the busy consumers.
+    pub(super) holders: usize,
+    /// Messages per second.
+    pub(super) rate: u64,
 }
 
 /// How much a pop may take.
@@ -113,13 +127,14 @@ impl<J: Journal> Core<J> {
         if !(open.autopilot && (open.batch || open.partitions)) {
             return Size { batch, partitions, said: None };
         }
-        let rate: u64 = groups.iter().map(|(_, group)| self.drains.per_second(*group, self.now)).sum();
+        let load = self.ready.views.load(pop, self.now).unwrap_or_else(|| self.load(groups));
+        let rate = load.rate;
         if open.batch {
             let wish = u32::try_from(rate.saturating_mul(BATCH_MS) / 1000).unwrap_or(u32::MAX);
             batch = wish.clamp(BATCH_LEAST, BATCH_MOST).min(self.settings.pop_batch);
         }
         if open.partitions {
-            partitions = self.share(groups).clamp(1, widest);
+            partitions = self.share(groups, load).clamp(1, widest);
         }
         let wait_ms = 1000_u64.checked_div(rate).unwrap_or(WAIT_MS_MOST).clamp(WAIT_MS_LEAST, WAIT_MS_MOST);
         let wait_ms = u32::try_from(wait_ms).unwrap_or(u32::MAX);
@@ -127,16 +142,29 @@ impl<J: Journal> Core<J> {
     }
 
     /// The partitions that are ready, shared among those who wait for them and those who are busy with others.
-    fn share(&self, groups: &Groups) -> u32 {
-        let (mut ready, mut busy, mut waiting) = (0, 0, 1);
-        for (queue, group) in groups {
-            let known = self.state.queues.get(queue).zip(self.state.groups.get(group));
-            let Some((queue, known)) = known else { continue };
-            ready += self.ready.claimable(*group);
-            busy += known.holders as usize;
-            waiting = waiting.max(self.parked.others(queue, &known.name));
+    fn share(&self, groups: &Groups, load: Load) -> u32 {
+        let waiting = groups.iter().filter_map(|(queue, group)| {
+            Some(self.parked.others(self.state.queues.get(queue)?, &self.state.groups.get(group)?.name))
+        });
+        let consumers = load.holders + waiting.fold(1, usize::max);
+        u32::try_from(load.claimable.div_ceil(consumers)).unwrap_or(u32::MAX)
+    }
+
+    fn load(&self, groups: &Groups) -> Load {
+        let mut load = Load::default();
+        for group in groups.iter().filter_map(|(_, group)| self.state.groups.get(group)) {
+            load.claimable += self.ready.claimable(group.id);
+            load.holders += group.holders as usize;
+            load.rate += self.drains.per_second(group.id, self.now);
         }
-        u32::try_from(ready.div_ceil(busy + waiting)).unwrap_or(u32::MAX)
+        load
+    }
+
+    /// An upper bound on the number of partitions that a pop claims.
+    pub(super) fn partitions_wanted(&self, pop: &Pop) -> usize {
+        let chosen = if pop.open.partitions { PARTITIONS_MAX.min(self.settings.pop_partitions) } else { 1 };
+        let batch = if pop.open.batch && pop.open.autopilot { BATCH_MOST } else { 1 };
+        pop.partitions.max(chosen).min(pop.batch.max(batch)) as usize
     }
 }
 

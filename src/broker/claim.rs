@@ -19,7 +19,7 @@ use super::command::{BrokerError, Claim, Conflation, Contracted, Pop, PopReply, 
 use super::core::Core;
 use super::journal::{DELTA_BYTES, Journal};
 use super::pop::{Groups, NoRoom};
-use super::ready::{Visibility, evaluate};
+use super::ready::{SLICE, Visibility, evaluate};
 use super::span::Span;
 use super::state::{Group, Partition};
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, Lease};
@@ -50,6 +50,8 @@ struct Taking<'a> {
 pub(super) enum Stop {
     /// The open group has no room for a record.
     NoRoom,
+    /// The pop has done one slice of work and continues in a later step.
+    Yield,
     /// The pop asks for what its group must not have.
     Refused(BrokerError),
 }
@@ -73,6 +75,8 @@ enum Taken {
     Claimed,
     /// The answer is as large as it may be.
     Enough,
+    /// Stale list entries were skipped, and more entries remain.
+    Yield,
     NoRoom,
 }
 
@@ -113,7 +117,11 @@ impl<J: Journal> Core<J> {
         if taken == Taken::NoRoom && taking.claims.is_empty() {
             return Err(Stop::NoRoom);
         }
-        if taking.claims.is_empty() {
+        self.ready.views.count_delivered(pop, size.batch - taking.batch, self.now);
+        if taken == Taken::Yield && taking.claims.is_empty() {
+            return Err(Stop::Yield);
+        }
+        if taking.claims.is_empty() && !matches!(pop.target, PopTarget::Partition { .. }) {
             // An empty answer must be true: nothing is there, not nothing is known.
             let unknown = groups.iter().flat_map(|(_, group)| self.ready.unknown(*group));
             taking.asked.extend(unknown.take(UNKNOWN_MAX));
@@ -222,14 +230,23 @@ impl<J: Journal> Core<J> {
         Ok((low > from).then(|| Offset(low.0 - 1)))
     }
 
-    fn take_named(&mut self, taking: &mut Taking<'_>, queue: QueueId, name: &str, group: GroupId) -> Taken {
+    /// The partitions that a pop of one partition name addresses.
+    pub(super) fn partitions_named(
+        &self,
+        queue: QueueId,
+        name: &str,
+        group: GroupId,
+    ) -> SmallVec<[PartitionId; 4]> {
         let queue = self.state.queues.get(&queue);
         let own = queue.and_then(|queue| queue.partitions.get(&self.state.partitions, name));
         // What came back out of the lane is older than whatever is there.
         let ledger = &self.state.ledger;
         let lanes = (!ledger.lanes.is_empty()).then(|| ledger.lanes_named(group, name));
-        let partitions: SmallVec<[PartitionId; 4]> = lanes.into_iter().flatten().chain(own).collect();
-        for partition in partitions {
+        lanes.into_iter().flatten().chain(own).collect()
+    }
+
+    fn take_named(&mut self, taking: &mut Taking<'_>, queue: QueueId, name: &str, group: GroupId) -> Taken {
+        for partition in self.partitions_named(queue, name, group) {
             // The list says so too, unless something changed in this very step.
             if self.pass_aside((partition, group)).is_err() {
                 return Taken::NoRoom;
@@ -237,6 +254,9 @@ impl<J: Journal> Core<J> {
             match evaluate(&self.state, self.now, partition, group) {
                 Visibility::Now => return self.take(taking, partition, group),
                 other => {
+                    if let Visibility::Unknown(lookup) = other {
+                        taking.asked.push(lookup);
+                    }
                     self.ready.set(partition, group, other);
                 }
             }
@@ -249,7 +269,11 @@ impl<J: Journal> Core<J> {
         let fronts =
             groups.iter().filter_map(|(_, group)| Some(Reverse((self.ready.front(*group)?.0, *group))));
         let mut fronts: BinaryHeap<Reverse<(u64, GroupId)>> = fronts.collect();
+        let mut skipped = 0;
         while let Some(Reverse((_, group))) = fronts.pop() {
+            if skipped >= SLICE {
+                break;
+            }
             if taking.partitions == 0 || taking.batch == 0 {
                 return Taken::Enough;
             }
@@ -263,6 +287,7 @@ impl<J: Journal> Core<J> {
                     end => return end,
                 },
                 other => {
+                    skipped += 1;
                     self.ready.set(partition, group, other);
                 }
             }
@@ -270,7 +295,10 @@ impl<J: Journal> Core<J> {
                 fronts.push(Reverse((place, group)));
             }
         }
-        Taken::Enough
+        // A view supplies only some of its groups, so others may still have claimable partitions.
+        let view_has_more =
+            || self.ready.views.load(taking.pop, self.now).is_some_and(|load| load.claimable > 0);
+        if skipped >= SLICE || (skipped > 0 && view_has_more()) { Taken::Yield } else { Taken::Enough }
     }
 
     /// Claims a partition that is visible to the group.

@@ -22,7 +22,7 @@ use crate::index::Lookup;
 use crate::types::{GroupId, Offset, PartitionId, QueueId, WallTime};
 
 /// Cursors counted before others have their turn: about 100 ns each.
-const CURSORS_PER_STEP: usize = 4096;
+const CURSORS_PER_STEP: usize = 1024;
 
 /// A queue with more partitions has a step of its own for that.
 const FEW: usize = 16;
@@ -30,12 +30,19 @@ const FEW: usize = 16;
 /// Records staged before others have their turn.
 const TARGETS_PER_STEP: usize = 1024;
 
+/// Groups compared by name, or partitions turned into targets, in one step.
+const GATHERED_PER_STEP: usize = 4096;
+
 /// A change being carried out.
 #[derive(Debug)]
 pub struct GroupWork {
     change: GroupChange,
     /// What is left to do; made at the first step.
     left: Option<Vec<Target>>,
+    /// Targets found so far, until they are complete and become `left`.
+    gathered: Vec<Target>,
+    /// Positions in the group table below this remain to be searched.
+    unsearched: usize,
     /// How much of it was looked at.
     looked_at: usize,
     /// Nothing speaks against it.
@@ -50,7 +57,7 @@ pub struct GroupWork {
 }
 
 /// Something that is to be changed.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Target {
     Group(GroupId),
     /// It goes to this offset, once it was looked at.
@@ -64,6 +71,8 @@ impl GroupWork {
         GroupWork {
             change,
             left: None,
+            gathered: Vec::new(),
+            unsearched: usize::MAX,
             looked_at: 0,
             is_decided: false,
             reply: GroupReply::default(),
@@ -126,48 +135,61 @@ impl<J: Journal> Core<J> {
             GroupChange::Delete { group, queue, .. } => (group, queue.as_deref()),
             GroupChange::Seek { group, queue, partition, .. } => {
                 reply.queue_known = self.state.queue_named(queue).is_some();
-                return self.seek_targets(group, queue, partition.as_deref(), &mut work.partitions);
+                let partitions = (&mut work.partitions, &mut work.collected);
+                self.seek_targets(group, queue, partition.as_deref(), partitions, &mut work.gathered)?;
+                return Ok(std::mem::take(&mut work.gathered));
             }
         };
-        let mut groups: Vec<GroupId> = match queue {
-            Some(queue) => {
-                let known = self.state.queue_named(queue);
-                reply.queue_known = known.is_some();
-                known.and_then(|queue| queue.groups.get(name.as_str()).copied()).into_iter().collect()
-            }
-            None => {
-                let named = self.state.groups.values().filter(|known| *known.name == **name);
-                named.map(|known| known.id).collect()
-            }
-        };
-        groups.sort_unstable();
-        Ok(groups.into_iter().map(Target::Group).collect())
+        if let Some(queue) = queue {
+            let known = self.state.queue_named(queue);
+            reply.queue_known = known.is_some();
+            let group = known.and_then(|queue| queue.groups.get(name.as_str()).copied());
+            return Ok(group.map(Target::Group).into_iter().collect());
+        }
+        // A downward walk meets every group at least once while the table changes (`state::Table`).
+        let end = work.unsearched.min(self.state.groups.len());
+        work.unsearched = end.saturating_sub(GATHERED_PER_STEP);
+        let slice = (work.unsearched..end).rev().filter_map(|position| self.state.groups.get_index(position));
+        work.gathered
+            .extend(slice.filter(|(_, known)| *known.name == **name).map(|(id, _)| Target::Group(*id)));
+        if work.unsearched > 0 {
+            return Err(Block::Yield);
+        }
+        work.gathered.sort_unstable();
+        work.gathered.dedup();
+        Ok(std::mem::take(&mut work.gathered))
     }
 
+    /// Gathers the cursors of a seek in descending order. They are moved last to first, so partitions become
+    /// claimable in partition-id order.
     fn seek_targets(
         &mut self,
         name: &str,
         queue: &str,
         partition: Option<&str>,
-        all: &mut Vec<PartitionId>,
-    ) -> Result<Vec<Target>, Block> {
-        let Some(known) = self.state.queue_named(queue) else { return Ok(Vec::new()) };
+        (all, collected): (&mut Vec<PartitionId>, &mut bool),
+        targets: &mut Vec<Target>,
+    ) -> Result<(), Block> {
+        let Some(known) = self.state.queue_named(queue) else { return Ok(()) };
         let (id, group) = (known.id, known.groups.get(name).copied());
         match partition {
-            Some(partition) => {
-                *all = known.partitions.get(&self.state.partitions, partition).into_iter().collect()
-            }
+            _ if *collected => {}
+            Some(partition) => all.extend(known.partitions.get(&self.state.partitions, partition)),
             None if known.partitions.collect(all) => {}
             None => return Err(Block::Yield),
         }
+        *collected = true;
         if all.is_empty() {
-            return Ok(Vec::new());
+            return Ok(());
         }
         let group = match group {
             Some(group) => group,
             None => self.register_at_first(id, name)?,
         };
-        Ok(all.drain(..).map(|partition| Target::Cursor(partition, group, Offset(0))).collect())
+        targets.reserve_exact(all.len());
+        let slice = all.drain(all.len().saturating_sub(GATHERED_PER_STEP)..).rev();
+        targets.extend(slice.map(|partition| Target::Cursor(partition, group, Offset(0))));
+        if all.is_empty() { Ok(()) } else { Err(Block::Yield) }
     }
 
     /// Registers a group that begins at the first message: nobody asked to skip anything.
@@ -338,7 +360,7 @@ impl<J: Journal> Core<J> {
         Ok(next)
     }
 
-    fn seek(
+    pub(super) fn seek(
         &mut self,
         (partition, group): CursorKey,
         next: Offset,

@@ -8,8 +8,11 @@
 //!   (`subscriptions`).
 //! - Nothing is claimed for a client that is known to be gone.
 //! - Who waits for room loses nothing and keeps its turn.
+//! - A pop returns nothing, or parks, only if the ready lists of its groups are up to date. Until then it yields.
 //!
 //! Must not: decide what is claimed; `claim` does.
+
+use std::collections::BTreeSet;
 
 use smallvec::{SmallVec, smallvec};
 
@@ -17,8 +20,19 @@ use super::claim::{LOOKS_MAX, Stop};
 use super::command::{BrokerError, Pop, PopReply, PopTarget, Reply, StartRequest};
 use super::core::{Block, Caller, Core, Step};
 use super::journal::{DELTA_BYTES, Fit, Journal};
+use super::ready::{Freshness, SLICE};
 use crate::format::delta::{Delta, GroupDef};
+use crate::index::Lookup;
 use crate::types::{GroupId, LogTime, PartitionId, QUEUE_MODE_GROUP, QueueId, name_bytes};
+
+/// Units of deferred work that a pop does on arrival. Many pops can arrive in one step, so this is less than a slice.
+const ARRIVAL_UNITS: usize = SLICE / 2;
+
+/// Timers of any group that an arriving pop fires.
+const ARRIVAL_TIMERS: usize = 16;
+
+/// Maximum number of changes since its last turn that a yielded pop evaluates in addition to its slice.
+const EXTRA_UNITS_MAX: u64 = 4096;
 
 /// The open group has no room for a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,6 +48,8 @@ enum Served {
     Again,
     /// Nobody waits for this pair.
     Nobody,
+    /// The next poll of the group needs index rows; their arrival wakes it.
+    AwaitsRows,
     NoRoom,
 }
 
@@ -50,7 +66,9 @@ impl<J: Journal> Core<J> {
     /// Answers a pop, or parks it.
     pub(super) fn pop(&mut self, caller: Caller, pop: &mut Pop) -> Step {
         self.catch_up(); // whoever waits already comes first
-        if pop.presence.left() {
+        let last_turn = self.ready.yielded.remove(&caller);
+        // A registration in many queues is completed even if its client has left.
+        if pop.presence.left() && !self.ready.views.is_building(pop) {
             return Step::Done(Reply::Pop(PopReply::default()));
         }
         let (bytes, limit) = (pop_name_bytes(pop), self.settings.name_bytes);
@@ -63,7 +81,15 @@ impl<J: Journal> Core<J> {
         } else if pop.start == StartRequest::New {
             pop.start = StartRequest::Arrived(self.stamp());
         }
-        match self.claim(pop, u32::MAX) {
+        // The extra units let the pop catch up with producers that keep pushing.
+        let changes = self.ready.changes();
+        let units =
+            last_turn.map_or(ARRIVAL_UNITS, |seen| SLICE + (changes - seen).min(EXTRA_UNITS_MAX) as usize);
+        match self.refresh_and_claim(pop, units) {
+            Err(Stop::Yield) => {
+                self.ready.yielded.insert(caller, changes);
+                Step::Blocked(Block::Yield)
+            }
             Err(Stop::NoRoom) => Step::Blocked(Block::Room),
             Err(Stop::Refused(error)) => Step::Done(Reply::Failed(error)),
             Ok((reply, asked)) if reply.claims.is_empty() && !asked.is_empty() => {
@@ -87,6 +113,47 @@ impl<J: Journal> Core<J> {
         }
     }
 
+    /// Updates the lists that a pop reads, then claims if they are current or hold as much as it wants.
+    fn refresh_and_claim(&mut self, pop: &Pop, mut units: usize) -> Result<(PopReply, Vec<Lookup>), Stop> {
+        let (mut freshness, mut claimable) = (Freshness::Current, 0);
+        if self.prepare_view(pop, &mut units)? {
+            freshness = self.refresh_view(pop, &mut units);
+            claimable = self.ready.views.load(pop, self.now).map_or(0, |load| load.claimable);
+        } else {
+            for (queue, group) in self.groups_of(pop)? {
+                freshness = freshness.max(self.refresh(queue, group, &mut units));
+                claimable += self.ready.claimable(group);
+                if freshness != Freshness::Current
+                    && let PopTarget::Partition { partition, .. } = &pop.target
+                {
+                    for partition in self.partitions_named(queue, partition, group) {
+                        self.look_at(partition, group);
+                    }
+                    freshness = Freshness::Current;
+                }
+            }
+        }
+        if pop.presence.left() || (freshness == Freshness::Behind && claimable < self.partitions_wanted(pop))
+        {
+            return Err(Stop::Yield);
+        }
+        if self.wants_room() {
+            self.settle(); // long polls that arrived earlier come first
+        }
+        let (reply, asked) = self.claim(pop, u32::MAX)?;
+        if reply.claims.is_empty() && asked.is_empty() && freshness != Freshness::Current {
+            return Err(Stop::Yield);
+        }
+        Ok((reply, asked))
+    }
+
+    /// Completes the view of a pop over many queues; returns whether the pop uses one.
+    fn prepare_view(&mut self, pop: &Pop, units: &mut usize) -> Result<bool, Stop> {
+        let Some(filter) = self.view_filter(pop) else { return Ok(false) };
+        self.subscribe_to_wanted(pop)?;
+        if self.build_view(&filter, pop, units)? { Ok(true) } else { Err(Stop::Yield) }
+    }
+
     /// Follows what commands changed: ready lists, timers, waiters. Answers go to `answers`.
     pub fn settle(&mut self) {
         loop {
@@ -103,9 +170,18 @@ impl<J: Journal> Core<J> {
 
     /// Does what is due at `now`, then settles.
     pub fn tick(&mut self) {
+        let mut postponed = std::mem::take(&mut self.ready.postponed);
+        postponed.sort_unstable();
+        postponed.dedup();
+        self.ready.fresh.extend(postponed);
+        self.advance_deferred();
+        self.handle_deadlines(SLICE);
+    }
+
+    fn handle_deadlines(&mut self, timers: usize) {
         self.end_polls();
         self.end_fetches();
-        self.fire_timers();
+        self.fire_timers(timers);
         self.end_claims();
         self.settle();
     }
@@ -119,6 +195,14 @@ impl<J: Journal> Core<J> {
     /// When `tick` has something to do next, if nothing happens before.
     #[must_use]
     pub fn tick_due(&self) -> Option<LogTime> {
+        if self.has_deferred() || !self.ready.postponed.is_empty() {
+            Some(self.now)
+        } else {
+            self.next_deadline()
+        }
+    }
+
+    fn next_deadline(&self) -> Option<LogTime> {
         let waiting = self.parked.next_due().into_iter().chain(self.waiting.next_due());
         self.ready.next_due().into_iter().chain(waiting).chain(self.claims_due()).min()
     }
@@ -138,9 +222,9 @@ impl<J: Journal> Core<J> {
     fn catch_up(&mut self) {
         if self.wants_room()
             || !self.state.touched.is_empty()
-            || self.tick_due().is_some_and(|due| due <= self.now)
+            || self.next_deadline().is_some_and(|due| due <= self.now)
         {
-            self.tick();
+            self.handle_deadlines(ARRIVAL_TIMERS);
         }
     }
 
@@ -167,6 +251,9 @@ impl<J: Journal> Core<J> {
                     SmallVec::<[QueueId; 1]>::new()
                 }
             },
+            PopTarget::Discovery { .. } if self.view_filter(pop).is_some() => {
+                return Ok(self.view_groups(pop));
+            }
             PopTarget::Discovery { namespace, task } => {
                 self.subscribe_to_wanted(pop)?;
                 let matching = &self.ready.matching;
@@ -184,7 +271,7 @@ impl<J: Journal> Core<J> {
 
     /// The pop's group in a queue; registered with the pop's start if it is new there. `None` where its name and the
     /// queue's are too long together, which only a discovery pop can meet: it goes without that queue.
-    fn register(&mut self, queue: QueueId, pop: &Pop) -> Result<Option<GroupId>, NoRoom> {
+    pub(super) fn register(&mut self, queue: QueueId, pop: &Pop) -> Result<Option<GroupId>, NoRoom> {
         let Some(known) = self.state.queues.get(&queue) else { return Ok(None) };
         if let Some(group) = known.groups.get(pop.group.as_str()) {
             return Ok(Some(*group));
@@ -231,12 +318,16 @@ impl<J: Journal> Core<J> {
         {
             match self.serve_one(partition, group, true) {
                 Served::Again => {}
-                Served::Nobody => index += 1,
+                Served::Nobody | Served::AwaitsRows => index += 1,
                 Served::NoRoom => return,
             }
         }
+        // Another attempt for one of these groups would request the same rows again.
+        let mut awaiting_rows = BTreeSet::new();
         while let Some((partition, group)) = self.ready.fresh.front().copied() {
-            match self.serve_one(partition, group, false) {
+            let is_awaiting = awaiting_rows.contains(&group);
+            match if is_awaiting { Served::Nobody } else { self.serve_one(partition, group, false) } {
+                Served::AwaitsRows => _ = awaiting_rows.insert(group),
                 Served::Again => {}
                 Served::Nobody => {
                     self.ready.fresh.pop_front();
@@ -247,6 +338,7 @@ impl<J: Journal> Core<J> {
     }
 
     fn serve_one(&mut self, partition: PartitionId, group: GroupId, pinned: bool) -> Served {
+        let pair = (partition, group);
         if !self.ready.is_listed(partition, group) {
             return Served::Nobody;
         }
@@ -272,7 +364,16 @@ impl<J: Journal> Core<J> {
             self.answer_empty(arrival);
             return Served::Again;
         }
-        match self.claim(&pop, most) {
+        // Once a long poll has used up a slice, the rest of its group waits for the next step as well.
+        let claimed = match self.ready.postponed.last() {
+            Some((_, postponed)) if *postponed == group => Err(Stop::Yield),
+            _ => self.prepare_view(&pop, &mut { SLICE }).and_then(|_| self.claim(&pop, most)),
+        };
+        match claimed {
+            Err(Stop::Yield) => {
+                self.ready.postponed.push(pair);
+                Served::Nobody
+            }
             Err(Stop::NoRoom) => Served::NoRoom,
             Err(Stop::Refused(error)) => {
                 if let Some(poll) = self.unpark(arrival) {
@@ -281,8 +382,9 @@ impl<J: Journal> Core<J> {
                 Served::Again
             }
             Ok((reply, asked)) if reply.claims.is_empty() => {
+                let served = if asked.is_empty() { Served::Nobody } else { Served::AwaitsRows };
                 self.wanted.extend(asked);
-                Served::Nobody
+                served
             }
             Ok((reply, asked)) => {
                 self.wanted.extend(asked);

@@ -8,18 +8,28 @@
 //! - Lists are first in, first out; what was claimed comes back at the end, so no partition starves another.
 //! - A timer is never later than the moment at which its pair becomes visible. It may be earlier: then it is set
 //!   anew when it fires, which spares moving it at every push.
+//! - A list may lag behind the state while `deferred` has work for its group or one of its timers is overdue.
 //! - All of it follows from the state and the time; it is rebuilt at start and never stored.
 //!
 //! Must not: change the state, know who waits.
 
+mod deferred;
+mod list;
+mod views;
+
+pub(super) use deferred::{Freshness, SLICE};
+
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
+use std::collections::{BTreeSet, BinaryHeap, VecDeque};
 
 use hashbrown::HashMap;
 use smallvec::SmallVec;
 
+use self::deferred::Deferred;
+use self::list::List;
+use self::views::Views;
 use super::ack::live_lease;
-use super::core::Core;
+use super::core::{Caller, Core};
 use super::journal::Journal;
 use super::matching::Matching;
 use super::slack::Slack;
@@ -40,8 +50,11 @@ pub(super) enum Visibility {
     Unknown(Lookup),
 }
 
-/// Timers that fire in one step: others wait for it. Those that are left are due in the next one.
-const FIRED_PER_STEP: usize = 2048;
+/// A scan evaluates this many partitions immediately, so small queues need no deferred work.
+const INLINE_PARTITIONS: usize = 16;
+
+/// In a queue with at most this many groups, a changed partition is always evaluated immediately.
+const INLINE_GROUPS: usize = 4;
 
 /// When a group can claim a partition.
 #[must_use]
@@ -84,100 +97,67 @@ pub(super) fn evaluate(state: &State, now: LogTime, partition: PartitionId, grou
     if from <= now { Visibility::Now } else { Visibility::At(from) }
 }
 
-/// Where a pair is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Slot {
-    /// In the list, at this place.
-    Listed(u64),
-    /// Under this timer.
-    Timed(LogTime),
-    /// Among those of which something has to be looked up.
-    Unknown,
-}
-
-/// One group's.
-#[derive(Debug, Default)]
-struct List {
-    order: BTreeMap<u64, PartitionId>,
-    unknown: BTreeMap<PartitionId, Lookup>,
-    slots: HashMap<PartitionId, Slot>,
-}
-
 /// Ready lists and timers.
 #[derive(Debug, Default)]
 pub(super) struct Ready {
     lists: HashMap<GroupId, List>,
-    timers: BTreeSet<(LogTime, GroupId, PartitionId)>,
+    /// The first timer of each list.
+    timers: BTreeSet<(LogTime, GroupId)>,
+    deferred: Deferred,
     last_place: u64,
     /// Pairs that became claimable while polls were parked and that no waiter was looked for yet.
     pub(super) fresh: VecDeque<(PartitionId, GroupId)>,
     /// Queues by namespace and task.
     pub(super) matching: Matching,
+    pub(super) views: Views,
+    /// Entries of `fresh` whose long poll used up its slice; the next tick retries them.
+    pub(super) postponed: Vec<(PartitionId, GroupId)>,
+    /// Pops that yielded, with the value of `Ready::changes` at that moment.
+    pub(super) yielded: HashMap<Caller, u64>,
+    /// Evaluations recorded so far, for tests that bound the work per step.
+    #[cfg(test)]
+    pub(super) evaluations: usize,
 }
 
 impl Slack for Ready {
     fn give_back(&mut self) -> bool {
-        self.lists.give_back() || self.fresh.give_back() || self.matching.give_back()
+        self.lists.give_back()
+            || self.fresh.give_back()
+            || self.matching.give_back()
+            || self.yielded.give_back()
     }
 }
 
 impl Ready {
     /// Records what `evaluate` said; whether the pair became claimable by this.
     pub(super) fn set(&mut self, partition: PartitionId, group: GroupId, visibility: Visibility) -> bool {
+        #[cfg(test)]
+        {
+            self.evaluations += 1;
+        }
         if visibility == Visibility::Never && !self.lists.contains_key(&group) {
             return false;
         }
         let list = self.lists.entry(group).or_default();
-        let old = list.slots.get(&partition).copied();
-        match (old, visibility) {
-            (Some(Slot::Listed(_)), Visibility::Now) | (None, Visibility::Never) => return false,
-            (Some(Slot::Unknown), Visibility::Unknown(lookup)) => {
-                // Retention may have taken the segment that was asked about.
-                list.unknown.insert(partition, lookup);
-                return false;
-            }
-            (Some(Slot::Timed(set)), Visibility::At(time)) if set <= time => return false,
-            _ => {}
+        let first_timer = |list: &List| list.first_timer().map(|(time, _)| (time, group));
+        let before = first_timer(list);
+        if !list.set(partition, visibility, self.last_place + 1) {
+            return false;
         }
-        match old {
-            Some(Slot::Listed(place)) => {
-                list.order.remove(&place);
-            }
-            Some(Slot::Timed(time)) => {
-                self.timers.remove(&(time, group, partition));
-            }
-            Some(Slot::Unknown) => {
-                list.unknown.remove(&partition);
-            }
-            None => {}
-        }
-        match visibility {
-            Visibility::Now => {
-                self.last_place += 1;
-                list.order.insert(self.last_place, partition);
-                list.slots.insert(partition, Slot::Listed(self.last_place));
-                true
-            }
-            Visibility::At(time) => {
-                self.timers.insert((time, group, partition));
-                list.slots.insert(partition, Slot::Timed(time));
-                false
-            }
-            Visibility::Unknown(lookup) => {
-                list.unknown.insert(partition, lookup);
-                list.slots.insert(partition, Slot::Unknown);
-                false
-            }
-            Visibility::Never => {
-                list.slots.remove(&partition);
-                false
-            }
-        }
+        self.last_place += 1;
+        views::replace(&mut self.timers, before, first_timer(list));
+        self.views.list_changed(group, list);
+        visibility == Visibility::Now
+    }
+
+    /// Number of partition changes that were deferred since the start.
+    pub(super) fn changes(&self) -> u64 {
+        self.deferred.changes()
     }
 
     /// The partition that has been claimable for longest, with its place; places are ordered over all groups.
     pub(super) fn front(&self, group: GroupId) -> Option<(u64, PartitionId)> {
-        let (place, partition) = self.lists.get(&group)?.order.first_key_value()?;
+        let (place, partition) = self.lists.get(&group)?.order().first_key_value()?;
         Some((*place, *partition))
     }
 
@@ -190,7 +170,7 @@ impl Ready {
         let mut fronts: BinaryHeap<Reverse<(u64, GroupId)>> = fronts.collect();
         std::iter::from_fn(move || {
             let Reverse((place, group)) = fronts.pop()?;
-            let mut rest = self.lists.get(&group)?.order.range(place..);
+            let mut rest = self.lists.get(&group)?.order().range(place..);
             let (_, partition) = rest.next()?;
             if let Some((next, _)) = rest.next() {
                 fronts.push(Reverse((*next, group)));
@@ -201,41 +181,33 @@ impl Ready {
 
     /// What has to be looked up before all of a group's partitions can be judged.
     pub(super) fn unknown(&self, group: GroupId) -> impl Iterator<Item = Lookup> {
-        self.lists.get(&group).into_iter().flat_map(|list| list.unknown.values().copied())
+        self.lists.get(&group).into_iter().flat_map(|list| list.unknown().values().copied())
     }
 
     /// Partitions that can be claimed.
     pub(super) fn claimable(&self, group: GroupId) -> usize {
-        self.lists.get(&group).map_or(0, |list| list.order.len())
+        self.lists.get(&group).map_or(0, |list| list.order().len())
     }
 
     /// Whether a pair is in its group's list.
     pub(super) fn is_listed(&self, partition: PartitionId, group: GroupId) -> bool {
-        let slot = self.lists.get(&group).and_then(|list| list.slots.get(&partition));
-        matches!(slot, Some(Slot::Listed(_)))
+        self.lists.get(&group).is_some_and(|list| list.is_listed(partition))
     }
 
     /// Forgets a group.
     fn drop_group(&mut self, group: GroupId) {
-        let Some(list) = self.lists.remove(&group) else { return };
-        for (partition, slot) in list.slots {
-            if let Slot::Timed(time) = slot {
-                self.timers.remove(&(time, group, partition));
-            }
+        let list = self.lists.remove(&group);
+        if let Some((time, _)) = list.as_ref().and_then(List::first_timer) {
+            self.timers.remove(&(time, group));
         }
+        self.views.remove_member(group);
+        self.deferred.discard(group, list);
     }
 
-    /// Takes a timer that is due.
-    fn take_due(&mut self, now: LogTime) -> Option<(PartitionId, GroupId)> {
-        let (time, group, partition) = *self.timers.first()?;
-        if time > now {
-            return None;
-        }
-        self.timers.pop_first();
-        if let Some(list) = self.lists.get_mut(&group) {
-            list.slots.remove(&partition);
-        }
-        Some((partition, group))
+    /// The partition of the group's first timer, if it is due.
+    fn due_timer(&self, group: GroupId, now: LogTime) -> Option<PartitionId> {
+        let (time, partition) = self.lists.get(&group)?.first_timer()?;
+        (time <= now).then_some(partition)
     }
 
     /// When the first timer fires.
@@ -246,19 +218,20 @@ impl Ready {
     /// Pairs in lists or under timers, groups with a list, timers: for tests of what is kept.
     #[cfg(test)]
     pub(super) fn kept(&self) -> (usize, usize, usize) {
-        (self.lists.values().map(|list| list.slots.len()).sum(), self.lists.len(), self.timers.len())
+        let timers = self.lists.values().map(|list| list.len() - list.order().len() - list.unknown().len());
+        (self.lists.values().map(List::len).sum(), self.lists.len(), timers.sum())
     }
 }
 
 impl<J: Journal> Core<J> {
-    /// Builds every list and timer from the state. Costs a look at each pair of partition and group.
+    /// Starts building every list and timer from the state; large queues are scanned while requests are served.
     pub(super) fn rebuild_ready(&mut self) {
         self.ready = Ready::default();
         let mut queues: Vec<QueueId> = self.state.queues.keys().copied().collect();
         queues.sort_unstable(); // one order of partitions at every start from the same log
         for queue in queues {
             self.ready.matching.note(queue, self.state.queues.get(&queue));
-            self.look_at_pairs(queue);
+            self.scan_queue(queue, &mut { SLICE });
         }
     }
 
@@ -279,6 +252,8 @@ impl<J: Journal> Core<J> {
         if !self.parked.is_empty()
             && let Some(queue) = self.state.partitions.get(&partition).map(|partition| partition.queue)
             && let Some(queue) = self.state.queues.get(&queue)
+            // With more groups, `look_at_change` wakes the polls.
+            && queue.groups.len() <= INLINE_GROUPS
         {
             let listed = queue.groups.values().filter(|group| self.ready.is_listed(partition, **group));
             let listed: SmallVec<[GroupId; 8]> = listed.copied().collect();
@@ -288,45 +263,62 @@ impl<J: Journal> Core<J> {
         self.look_at_expiry(partition);
     }
 
-    /// Looks at every partition of a group's queue: once, when the group is registered.
-    pub(super) fn look_at_group(&mut self, queue: QueueId, group: GroupId) {
-        let Some(queue) = self.state.queues.get(&queue) else { return };
-        let lanes = self.state.ledger.lanes_of(group);
-        let partitions: Vec<PartitionId> = queue.partitions.values().chain(lanes).collect();
-        for partition in partitions {
-            self.look_at(partition, group);
+    /// Evaluates a changed partition of a queue with many groups. The change may be the arrival of index rows that a
+    /// long poll needs, so polls are woken even if the partition was already claimable.
+    fn look_at_change(&mut self, partition: PartitionId, group: GroupId) {
+        if !self.parked.is_empty() && self.ready.is_listed(partition, group) {
+            self.ready.fresh.push_back((partition, group));
         }
+        self.look_at(partition, group);
     }
 
-    fn look_at_pairs(&mut self, queue: QueueId) {
+    /// Evaluates every partition of a queue for a group: the first few now, the rest in slices.
+    pub(super) fn look_at_group(&mut self, queue: QueueId, group: GroupId) {
+        self.start_scan(queue, group);
+        self.advance_scan(group, &mut { INLINE_PARTITIONS });
+    }
+
+    /// Starts a scan for every group of a queue and runs them as far as `units` allow.
+    fn scan_queue(&mut self, queue: QueueId, units: &mut usize) {
         let Some(known) = self.state.queues.get(&queue) else { return };
         let mut groups: Vec<GroupId> = known.groups.values().copied().collect();
         groups.sort_unstable();
         for group in groups {
-            self.look_at_group(queue, group);
+            self.start_scan(queue, group);
+            if *units > 0 {
+                self.advance_scan(group, units);
+            }
         }
     }
 
     /// Looks again at whatever the state says was touched.
     pub(super) fn follow_touched(&mut self) {
         let mut touched = std::mem::take(&mut self.state.touched);
+        let mut units = SLICE;
+        let mut fanned_out = BTreeSet::new();
         for touched in touched.drain(..) {
             match touched {
-                Touched::Cursor(partition, group) => self.look_at(partition, group),
+                Touched::Cursor(partition, group) => {
+                    self.look_at(partition, group);
+                    let holders = || self.state.groups.get(&group).map_or(0, |group| group.holders as usize);
+                    self.ready.views.holders_changed(group, holders);
+                }
                 Touched::Partition(partition) => {
                     self.wake_readers(partition);
-                    self.look_at_partition(partition);
+                    self.look_at_partition(partition, &mut units, &mut fanned_out);
                 }
                 Touched::Start(partition) => self.wake_readers(partition),
                 Touched::Queue(queue) => {
                     self.wake_readers_of(queue);
                     self.note_limits(queue);
-                    self.ready.matching.note(queue, self.state.queues.get(&queue));
+                    let known = self.state.queues.get(&queue);
+                    let former = self.ready.matching.note(queue, known);
+                    self.ready.views.queue_changed(queue, former.as_ref(), known);
                     if self.state.queues.contains_key(&queue) && !self.parked.is_empty() {
                         self.parked.unregistered.push_back(queue);
                     }
                 }
-                Touched::Delays(queue) => self.look_at_pairs(queue),
+                Touched::Delays(queue) => self.scan_queue(queue, &mut units),
                 Touched::Group(queue, group) => self.look_at_group(queue, group),
                 Touched::GroupGone(group) => {
                     self.ready.drop_group(group);
@@ -335,10 +327,19 @@ impl<J: Journal> Core<J> {
             }
         }
         self.state.touched = touched; // empty; keeps its buffer
+        for queue in fanned_out.iter().filter_map(|queue| self.state.queues.get(queue)) {
+            self.ready.views.mark_queue_behind(queue);
+        }
     }
 
-    /// Messages were appended: each group of the queue may see them.
-    fn look_at_partition(&mut self, partition: PartitionId) {
+    /// Messages were appended: each group of the queue may see them. If that is deferred, the queue is added to
+    /// `fanned_out`.
+    fn look_at_partition(
+        &mut self,
+        partition: PartitionId,
+        units: &mut usize,
+        fanned_out: &mut BTreeSet<QueueId>,
+    ) {
         let Some(known) = self.state.partitions.get(&partition) else { return };
         if known.dead_letters_of().is_some() {
             return;
@@ -347,22 +348,38 @@ impl<J: Journal> Core<J> {
             return self.look_at(partition, group);
         }
         let Some(queue) = self.state.queues.get(&known.queue) else { return };
+        let has_many = queue.groups.len() > INLINE_GROUPS;
+        if has_many {
+            if queue.groups.len() > *units || self.ready.deferred.is_fanning_out(queue.id) {
+                fanned_out.insert(queue.id);
+                return self.ready.deferred.fan_out(queue.id, partition);
+            }
+            *units -= queue.groups.len();
+        }
         let window = queue.options.window_buffer_seconds > 0;
         let mut groups: SmallVec<[GroupId; 8]> = queue.groups.values().copied().collect();
         groups.sort_unstable();
         for group in groups {
-            // A push takes visibility away from nobody, except where the partition must be quiet.
-            if window || !self.ready.is_listed(partition, group) {
+            if has_many {
+                self.look_at_change(partition, group);
+            } else if window || !self.ready.is_listed(partition, group) {
+                // A push takes visibility away from nobody, except where the partition must be quiet.
                 self.look_at(partition, group);
             }
         }
     }
 
-    /// Looks again at every pair whose time has come.
-    pub(super) fn fire_timers(&mut self) {
-        for _ in 0..FIRED_PER_STEP {
-            let Some((partition, group)) = self.ready.take_due(self.now) else { return };
-            self.look_at(partition, group);
+    fn fire_timer(&mut self, partition: PartitionId, group: GroupId) {
+        self.ready.set(partition, group, Visibility::Never);
+        self.look_at(partition, group);
+    }
+
+    /// Fires up to `limit` due timers, the earliest first.
+    pub(super) fn fire_timers(&mut self, limit: usize) {
+        for _ in 0..limit {
+            let Some((_, group)) = self.ready.timers.first().copied() else { return };
+            let Some(partition) = self.ready.due_timer(group, self.now) else { return };
+            self.fire_timer(partition, group);
         }
     }
 }

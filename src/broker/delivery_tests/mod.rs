@@ -14,6 +14,7 @@ mod polls;
 mod reads;
 mod retention;
 mod settled;
+mod slices;
 mod subscriptions;
 mod visibility;
 mod wakes;
