@@ -8,6 +8,7 @@ use crate::broker::command::{
     AckItem, AckStatus, AckVerdict, Admission, LedgerCall, LedgerReply, StepRequest, StepVerdict,
 };
 use crate::broker::core::minted_at;
+use crate::broker::evidence::notes::Note;
 use crate::broker::evidence::steps::{Refusal, Standing, Step};
 use crate::broker::ready::{Visibility, evaluate};
 use crate::format::contract::Boundary;
@@ -31,6 +32,7 @@ impl World {
     pub(super) fn judge(&mut self) {
         self.judge_effects();
         self.judge_waiting();
+        self.judge_doubt();
         self.judge_cursors();
         self.judge_progress();
         self.judge_evidence();
@@ -49,6 +51,27 @@ impl World {
                 matches!(known.effect, Effect::Attempted | Effect::Unknown | Effect::Confirmed),
                 "the effect happened or may happen, and the ledger has {known:?}"
             );
+        }
+    }
+
+    /// An ack without evidence does not outlive its lease, and a parked operation is never shown as finished.
+    fn judge_doubt(&self) {
+        let (state, now) = (&self.bench.core.state, self.bench.core.now);
+        for known in state.ledger.operations.values().filter(|known| !Standing::of(known).is_settled()) {
+            let cursor = |partition| state.cursors.get(&(partition, known.group)).unwrap_or_default();
+            if Note::UnprovenAck.get(known).is_some() && known.effect != Effect::Unknown {
+                let is_leased =
+                    known.deliveries.iter().any(|own| live_lease(&cursor(own.partition), now).is_some());
+                assert!(is_leased, "the handler could run again: {known:?}");
+            }
+            for own in known.deliveries.iter().filter(|_| known.lane.is_some()) {
+                let next = cursor(own.partition).next;
+                let mut shown = state.unresolved(own.partition, known.group, next);
+                assert!(
+                    own.offset >= next || shown.any(|shown| shown.offset == own.offset),
+                    "hidden: {known:?}"
+                );
+            }
         }
     }
 

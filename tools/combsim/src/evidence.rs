@@ -10,10 +10,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use comb::broker::command::{
-    AckCall, AckItem, AckStatus, Admission, Admit, Admitted, BrokerError, Command, GroupChange, Intent,
-    LedgerCall, LedgerReply, Open, OperationQuery, OwnerProof, Pop, PopReply, PopTarget, PopTicket, Presence,
-    PushGroup, PushItem, Reference, Reply, SeekTo, StartRequest, StepRequest,
+    AckCall, AckItem, AckRefusal, AckStatus, Admission, Admit, Admitted, BrokerError, Command, GroupChange,
+    Intent, LedgerCall, LedgerReply, Open, OperationQuery, OwnerProof, Pop, PopReply, PopTarget, PopTicket,
+    Presence, PushGroup, PushItem, Reference, Reply, SeekTo, StartRequest, StepRequest,
 };
+use comb::broker::evidence::decisions::Subject;
 use comb::broker::evidence::steps::{Standing, Step};
 use comb::broker::handle::DeliveryGuard;
 use comb::broker::traces::{NewTrace, TraceQuery, TracesOf};
@@ -81,6 +82,8 @@ pub struct Job {
     partition: PartitionId,
     lease: LeaseId,
     transaction: String,
+    /// Its handler causes the effect without announcing it, and acknowledges without evidence.
+    is_careless: bool,
 }
 
 /// The worker's desk and the provider's books.
@@ -99,6 +102,14 @@ pub struct Desk {
     effects: BTreeMap<OperationId, String>,
     /// What was answered to be recorded.
     proven: BTreeMap<OperationId, String>,
+    /// The attempt and fence that the reconciler last saw.
+    subjects: BTreeMap<OperationId, Subject>,
+    /// The reconcile request in flight.
+    reconciling: Option<StepRequest>,
+    /// Applied `did_not_happen` requests, which the network may deliver again.
+    applied: Vec<StepRequest>,
+    /// When operations were acknowledged, according to their first redelivery.
+    acknowledged: BTreeMap<OperationId, WallTime>,
 }
 
 /// The operation that a transaction id asks for.
@@ -129,6 +140,10 @@ impl Desk {
             traced: BTreeMap::new(),
             effects: BTreeMap::new(),
             proven: BTreeMap::new(),
+            subjects: BTreeMap::new(),
+            reconciling: None,
+            applied: Vec::new(),
+            acknowledged: BTreeMap::new(),
         })
     }
 
@@ -255,16 +270,53 @@ impl Desk {
                 Command::Ledger(LedgerCall::Operations(query))
             }
             Deed::Reconcile(operation) => {
-                let happened = self.effects.get(operation).map(|result| evidence(result));
-                let (by, reason) = ("on-call".to_owned(), String::new());
-                Desk::step(*operation, Step::Reconcile { happened, by, reason }, None)
+                let request = self.reconcile(*operation);
+                self.reconciling = Some(request.clone());
+                Command::Ledger(LedgerCall::Steps(vec![request]))
             }
         }
+    }
+
+    /// A truthful reconcile request, with or without its attempt, or a delayed copy of an earlier one.
+    fn reconcile(&mut self, operation: OperationId) -> StepRequest {
+        if let Some(earlier) = self.applied.iter().find(|earlier| earlier.operation == operation)
+            && self.chance.one_in(3)
+        {
+            return earlier.clone();
+        }
+        let happened = self.effects.get(&operation).map(|result| evidence(result));
+        let (by, reason) = ("on-call".to_owned(), format!("lookup {}", self.chance.bits()));
+        let owner = self
+            .subjects
+            .get(&operation)
+            .filter(|_| self.chance.one_in(2))
+            .and_then(|subject| subject.encode());
+        StepRequest { operation, step: Step::Reconcile { happened, by, reason }, owner }
+    }
+
+    /// A redelivery never changes when an operation was acknowledged.
+    fn check_redelivery(&mut self, admitted: &Admitted) -> Result<(), Failure> {
+        let Some(view) = admitted.past.as_ref().filter(|_| admitted.standing == Standing::Acknowledged)
+        else {
+            return Ok(());
+        };
+        let settled = view.operation.times.settled;
+        let first = *self.acknowledged.entry(admitted.operation).or_insert(settled);
+        check(first == settled, Invariant::Evidence, || {
+            format!("acknowledged at {first:?}, and now {view:?}")
+        })
     }
 
     /// What an answer means to the worker. `sent`: when it asked.
     fn take(&mut self, deed: Deed, reply: Reply, sent: u64) -> Result<(), Failure> {
         match (deed, reply) {
+            // Once the broker has rejected the ack it knows of the effect, and must not let it happen again.
+            (Deed::Ack(job), Reply::Ack(verdicts))
+                if job.is_careless
+                    && verdicts.iter().any(|verdict| verdict.refusal == Some(AckRefusal::NoEvidence)) =>
+            {
+                self.call(job.operation)?;
+            }
             // Storage may have failed, or its disk is full: the outcome is unknown, and it goes on.
             (_, Reply::Failed(_))
             | (Deed::Rewind, Reply::Group(_))
@@ -281,16 +333,27 @@ impl Desk {
             (Deed::Admit(admit, transactions), Reply::Ledger(LedgerReply::Admitted(admitted))) => {
                 let messages = admit.messages.iter().zip(transactions).zip(admitted.into_iter().flatten());
                 for ((message, transaction), admitted) in messages.filter(|(_, admitted)| !admitted.aside) {
-                    self.todo.extend(begin(admit.lease, message, transaction, &admitted));
+                    self.check_redelivery(&admitted)?;
+                    self.todo.extend(begin(admit.lease, message, transaction, &admitted).map(
+                        |deed| match deed {
+                            Deed::Attempt(job) if self.chance.one_in(6) => {
+                                Deed::Ack(Job { is_careless: true, ..job })
+                            }
+                            deed => deed,
+                        },
+                    ));
                 }
             }
             (Deed::Look, Reply::Ledger(LedgerReply::Operations(page))) => {
+                self.subjects.extend(
+                    page.operations.iter().map(|view| (view.operation.id, Subject::of(&view.operation))),
+                );
                 let over = page.operations.iter().filter(|view| view.call_before.is_none());
                 self.todo.extend(over.map(|view| Deed::Reconcile(view.operation.id)));
             }
             (deed, Reply::Ledger(LedgerReply::Steps(verdicts))) => {
                 if verdicts.iter().all(|verdict| verdict.refusal.is_none() && verdict.view.is_some()) {
-                    self.taken(deed, sent);
+                    self.taken(deed, sent)?;
                 }
             }
             (deed, reply) => return Err(guilty(format!("{deed:?} was answered {reply:?}"))),
@@ -299,7 +362,7 @@ impl Desk {
     }
 
     /// A step was taken, durably.
-    fn taken(&mut self, deed: Deed, sent: u64) {
+    fn taken(&mut self, deed: Deed, sent: u64) -> Result<(), Failure> {
         match deed {
             Deed::Attempt(job) => {
                 let lease = job.lease;
@@ -313,12 +376,18 @@ impl Desk {
                 self.todo.push(Deed::Ack(job));
             }
             Deed::Reconcile(operation) => {
+                let request = self.reconciling.take();
+                let is_repeat = request.as_ref().is_some_and(|request| self.applied.contains(request));
+                check(!is_repeat, Invariant::Evidence, || format!("{request:?} was applied twice"))?;
                 if let Some(result) = self.effects.get(&operation) {
                     self.proven.insert(operation, result.clone());
+                } else {
+                    self.applied.extend(request);
                 }
             }
             _ => {}
         }
+        Ok(())
     }
 }
 
@@ -326,7 +395,7 @@ impl Desk {
 fn begin(lease: LeaseId, message: &Admission, transaction: String, admitted: &Admitted) -> Option<Deed> {
     let proof = admitted.token.map(|token| OwnerProof { fence: admitted.fence, token });
     let (operation, partition) = (admitted.operation, message.partition);
-    let job = Job { operation, proof, partition, lease, transaction };
+    let job = Job { operation, proof, partition, lease, transaction, is_careless: false };
     match admitted.standing {
         Standing::Reserved | Standing::PendingEffect if proof.is_some() => Some(Deed::Attempt(job)),
         Standing::Confirmed | Standing::AckPending | Standing::Acknowledged => Some(Deed::Ack(job)),
