@@ -566,6 +566,12 @@ async fn expiring(name: &str, overrides: bool) -> (Desk, Job) {
     let job = desk.reserve_for(1).await;
     desk.take(&job, "attempt", json!({"attemptId": "a"})).await;
     desk.wait_for(job.id(), "effect_indeterminate").await;
+    if !overrides {
+        // It is past its retention time, and kept until it is finished.
+        let other = desk.partition("other").reserve().await;
+        desk.carry_out(&other, &Provider::new(FOR_EVER)).await;
+        assert!(desk.ack(&other, "completed").await.success);
+    }
     let path = format!("/api/v1/messages?queue={}", desk.lane.queue);
     for _ in 0..500 {
         if !desk.lane.api.get(&path).await.text.contains("order-2") {
@@ -573,7 +579,7 @@ async fn expiring(name: &str, overrides: bool) -> (Desk, Job) {
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    panic!("order-2 asks for nothing, and does not expire");
+    panic!("order-2 has no open operation, and does not expire");
 }
 
 #[tokio::test]

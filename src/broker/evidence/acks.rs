@@ -265,7 +265,9 @@ impl<J: Journal> Changes<'_, J> {
         let (live, time) = (live_lease(cursor, self.core.now).map(|live| live.id), self.core.moment());
         for offset in offsets {
             let is_news = |known: &&Arc<Operation>| {
-                unproven::contradicts_completion(known) && unproven::lease(known).is_none()
+                unproven::contradicts_completion(known)
+                    && unproven::lease(known).is_none()
+                    && !unproven::was_denied_under(known, lease)
             };
             let Some(known) = self.at(offset).filter(is_news) else { continue };
             // A worker whose lease has ended cannot add evidence, but it does not interrupt the current owner either.

@@ -11,7 +11,7 @@ use super::notes::Note;
 use super::steps::Standing;
 use super::view::record_bytes;
 use crate::broker::ack::{AckGroup, AckOutcome, Unit};
-use crate::broker::command::{AckItem, AckStatus, Transaction};
+use crate::broker::command::{AckItem, AckStatus, Reference, Transaction};
 use crate::broker::core::{Block, Core};
 use crate::broker::journal::Journal;
 use crate::format::ledger::{Effect, Operation};
@@ -24,6 +24,12 @@ pub(super) const REASON: &str =
 pub(super) fn contradicts_completion(operation: &Operation) -> bool {
     matches!(Standing::of(operation), Standing::Received | Standing::Reserved | Standing::PendingEffect)
         && operation.handoff.is_none()
+}
+
+/// Whether the holder of this lease already reported that its attempt had no effect.
+pub(super) fn was_denied_under(operation: &Operation, lease: Reference<LeaseId>) -> bool {
+    operation.owner.and_then(|owner| owner.lease).map(Reference::Id) == Some(lease)
+        && operation.attempt.as_ref().is_some_and(|attempt| attempt.fence == operation.fence)
 }
 
 /// The lease during which evidence for a rejected ack can still arrive.
