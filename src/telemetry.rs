@@ -4,6 +4,8 @@
 //!
 //! Must not: hold anything a client sent without bounding it; that is up to whoever logs.
 
+pub mod escape;
+
 use tracing_appender::non_blocking::{NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::time::SystemTime;
@@ -18,7 +20,7 @@ pub fn init(config: &Config) -> WorkerGuard {
     // The filter was checked when the configuration was validated.
     let filter = EnvFilter::try_new(&config.log_filter).unwrap_or_else(|_| EnvFilter::new("info"));
     let lines = NonBlockingBuilder::default().buffered_lines_limit(WAITING_LINES).thread_name("log");
-    let (writer, guard) = lines.finish(std::io::stderr());
+    let (writer, guard) = lines.finish(escape::Events(std::io::stderr()));
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_timer(SystemTime)
