@@ -14,6 +14,10 @@ use crate::log::tail::Verdict;
 use crate::log::walk::OpenError;
 use crate::types::Seq;
 
+/// What to do about corrupt or missing files.
+const REMEDY: &str = "nothing was changed. Run `combctl --data DIR verify` to list the damage, then \
+                      `combctl --data DIR salvage NEW_DIR` to recover what is readable, or restore a backup";
+
 /// Why a start is refused. Nothing was changed.
 #[derive(Debug, Error)]
 pub enum RecoveryError {
@@ -21,11 +25,11 @@ pub enum RecoveryError {
     #[error("{0}; check the disk and start again, nothing that was acknowledged was changed")]
     Io(#[from] io::Error),
     /// The superblock cannot be used.
-    #[error("SUPERBLOCK: {0}; restore it from a backup, nothing was changed")]
+    #[error("SUPERBLOCK: {}; {}", .0, superblock_remedy(.0))]
     Superblock(DecodeError),
     /// There are files and no superblock.
     #[error(
-        "{dir} holds {files} segment or cursor files and no SUPERBLOCK; restore it from a backup or start with an empty directory, nothing was changed"
+        "{dir} holds {files} segment or cursor files and no SUPERBLOCK; nothing was changed. Run `combctl --data {dir} salvage NEW_DIR`, which rebuilds it from the other files, and check the result with `combctl verify`"
     )]
     MissingSuperblock {
         /// The data directory.
@@ -34,7 +38,7 @@ pub enum RecoveryError {
         files: usize,
     },
     /// A file that must be there is not.
-    #[error("{path} is missing: {why}; restore it from a backup, nothing was changed")]
+    #[error("{path} is missing: {why}; {REMEDY}")]
     MissingFile {
         /// The file.
         path: PathBuf,
@@ -42,7 +46,7 @@ pub enum RecoveryError {
         why: String,
     },
     /// A file cannot be opened for what it is.
-    #[error("{path}: {error}; restore it from a backup, nothing was changed")]
+    #[error("{path}: {error}; {REMEDY}")]
     File {
         /// The file.
         path: PathBuf,
@@ -58,7 +62,7 @@ pub enum RecoveryError {
         error: DecodeError,
     },
     /// No kept checkpoint can be used.
-    #[error("{path}: {error}; restore it from a backup, nothing was changed")]
+    #[error("{path}: {error}; {REMEDY}")]
     Checkpoint {
         /// The newest one.
         path: PathBuf,
@@ -66,7 +70,7 @@ pub enum RecoveryError {
         error: String,
     },
     /// An index file was built anew and still cannot be read.
-    #[error("{path}: {error}; check the disk, nothing of the log was changed")]
+    #[error("{path}: {error}; check the disk and run `combctl verify`, nothing of the log was changed")]
     Index {
         /// The file.
         path: PathBuf,
@@ -74,10 +78,10 @@ pub enum RecoveryError {
         error: String,
     },
     /// A segment cannot be read whole.
-    #[error("{0}; restore it from a backup, nothing was changed")]
+    #[error("{0}; {REMEDY}")]
     Segment(IndexFileError),
     /// What is there does not add up to what the records promise.
-    #[error("{place}: {error}; restore the missing file from a backup, nothing was changed")]
+    #[error("{place}: {error}; {REMEDY}")]
     Incomplete {
         /// The data directory, or the segment that has probably lost its end, and where it ends.
         place: String,
@@ -85,9 +89,7 @@ pub enum RecoveryError {
         error: Impossible,
     },
     /// A record that no writer writes.
-    #[error(
-        "{path}: frame at byte {position}, seq {seq}: {error}; this is a bug or tampering, nothing was changed"
-    )]
+    #[error("{path}: frame at byte {position}, seq {seq}: {error}; this is a bug or tampering; {REMEDY}")]
     Impossible {
         /// The file.
         path: PathBuf,
@@ -100,7 +102,7 @@ pub enum RecoveryError {
     },
     /// The tail rule refuses.
     #[error(
-        "{path}: damage at byte {position}, seq {seq}: {verdict:?} ({detail}); acknowledged data may be there, so it is not cut; nothing was changed"
+        "{path}: damage at byte {position}, seq {seq}: {verdict:?} ({detail}); acknowledged data may be there, so it is not cut; {REMEDY}"
     )]
     Refused {
         /// The file.
@@ -114,6 +116,16 @@ pub enum RecoveryError {
         /// What was found behind it.
         detail: String,
     },
+}
+
+fn superblock_remedy(error: &DecodeError) -> &'static str {
+    match error {
+        DecodeError::Version { .. } => "start a build that reads it, nothing was changed",
+        _ => {
+            "nothing was changed. Run `combctl --data DIR salvage NEW_DIR`, which rebuilds it from the other files, \
+              and check the result with `combctl verify`"
+        }
+    }
 }
 
 impl RecoveryError {
