@@ -21,6 +21,7 @@ pub mod evidence;
 mod graveyard;
 mod groups;
 pub mod handle;
+pub(crate) mod import;
 mod inflated;
 pub mod journal;
 mod lease;
@@ -46,8 +47,10 @@ pub mod storage;
 mod subscriptions;
 pub mod survey;
 pub(crate) mod task;
+mod timeline;
 pub mod traces;
 pub mod transaction;
+pub(crate) mod unreadable;
 
 #[cfg(test)]
 mod command_tests;

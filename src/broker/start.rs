@@ -14,6 +14,7 @@ use super::state::State;
 use super::status::Status;
 use super::storage::{Ended, Storage};
 use crate::engine::commit::{Channels, Engine};
+use crate::engine::history::History;
 use crate::engine::lookup::{Ask, LookedUp, LookupWorker, Lookups};
 use crate::engine::maintenance::{Job, Maintenance, Outcome};
 use crate::engine::recovery::{RecoveryError, recover};
@@ -213,6 +214,7 @@ pub fn assemble_with<F: Fs, R: Ring<File = F::File>>(
     let (asks, asks_receiver) = std_mpsc::channel();
     let (looked_up, looked_up_receiver) = std_mpsc::channel();
     let lookups = LookupWorker::new(fs.clone(), layout.clone(), log);
+    let history = History::open(&fs, &layout, options.engine.recovery_window_seconds, clock.clone())?;
     let maintenance = Maintenance {
         fs,
         layout,
@@ -222,7 +224,7 @@ pub fn assemble_with<F: Fs, R: Ring<File = F::File>>(
         superblock: recovered.superblock,
         checkpoints: recovered.checkpoints,
         writing: None,
-        removal: Removal::default(),
+        removal: Removal::with_history(history),
         filters: crate::index::tiers::Builder::default(),
     };
     let channels =
@@ -236,7 +238,8 @@ pub fn assemble_with<F: Fs, R: Ring<File = F::File>>(
     core.count_in(status.meters());
     status.set_epoch(epoch.0);
     status.recovered();
-    let storage = Storage::new(core, requests, answers, status);
+    let mut storage = Storage::new(core, requests, answers, status);
+    storage.timeline.window_seconds = options.engine.recovery_window_seconds;
     Ok(Assembled {
         storage,
         maintenance,

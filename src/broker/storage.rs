@@ -17,6 +17,7 @@ use super::space::Space;
 use super::state::State;
 use super::status::{Phase, Status};
 use super::task::{AnyTask, Completion};
+use super::timeline::TimelineRecorder;
 use crate::engine::commit::Engine;
 use crate::engine::machine::Machine;
 use crate::index::Lookup;
@@ -129,6 +130,7 @@ pub struct Storage<R: Ring> {
     timeout: Option<Duration>,
     /// Everything is answered and the engine is being closed: nothing more is taken.
     closing: bool,
+    pub(super) timeline: TimelineRecorder,
 }
 
 impl<R: Ring> Storage<R> {
@@ -166,6 +168,7 @@ impl<R: Ring> Storage<R> {
             batch: Answers::default(),
             timeout: Some(Duration::ZERO),
             closing: false,
+            timeline: TimelineRecorder::default(),
         }
     }
 
@@ -220,6 +223,7 @@ impl<R: Ring> Storage<R> {
         self.collect_parked_answers();
         self.look_up_wanted();
         self.tend_space();
+        self.timeline.record(&mut self.core);
         let made_room = self.core.journal.submit();
         // Behind `submit`: under steady load this is where the open group is empty every now and then.
         let last_stamp = self.core.state.last_stamp;

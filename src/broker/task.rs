@@ -141,6 +141,9 @@ macro_rules! tasks {
 }
 
 tasks! {
+    Import(super::import::Import),
+    SeekOffset(super::unreadable::SeekOffset),
+    ShortenLease(super::unreadable::ShortenLease),
     LostIntervals(super::evidence::release::LostIntervals),
     Release(super::evidence::release::Release),
 }

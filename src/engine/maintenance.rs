@@ -8,6 +8,7 @@ use std::sync::{Arc, mpsc};
 
 use crate::engine::EngineSettings;
 use crate::engine::checkpoint::Writing;
+use crate::engine::history::EXPIRY_INTERVAL;
 use crate::engine::index_file::{self, IndexFileError, remove_if_there};
 use crate::engine::lane::Prepared;
 use crate::engine::removal::{Dropped, Frames, Removal};
@@ -193,7 +194,7 @@ impl<F: Fs> Maintenance<F> {
         outcomes: &mpsc::Sender<Outcome<F::File>>,
         waker: &Waker,
     ) {
-        while let Ok(job) = jobs.recv() {
+        while let Some(job) = self.next_job(jobs) {
             let closing = matches!(job, Job::Close { .. });
             let outcome = self.work(job);
             if outcomes.send(outcome).is_err() {
@@ -204,6 +205,19 @@ impl<F: Fs> Maintenance<F> {
                 return;
             }
         }
+    }
+
+    /// Waits for a job, and trims the history meanwhile.
+    fn next_job(&mut self, jobs: &mpsc::Receiver<Job<F::File>>) -> Option<Job<F::File>> {
+        while !self.removal.history.is_empty() {
+            self.removal.history.expire(&self.fs);
+            self.removal.history.make_space(&self.fs, self.settings.reserve_bytes);
+            match jobs.recv_timeout(EXPIRY_INTERVAL) {
+                Err(mpsc::RecvTimeoutError::Timeout) => {}
+                job => return job.ok(),
+            }
+        }
+        jobs.recv().ok()
     }
 
     /// Does one job.
@@ -301,6 +315,7 @@ impl<F: Fs> Maintenance<F> {
         if self.recycle(&header)? {
             return Prepared::open(&self.fs, &self.layout, &header, None);
         }
+        self.removal.history.make_space(&self.fs, header.file_bytes + keep_free);
         let free_bytes = self.fs.free_bytes(self.layout.root())?;
         if free_bytes < header.file_bytes + keep_free {
             return Err(io::Error::new(
@@ -352,12 +367,12 @@ impl<F: Fs> Maintenance<F> {
         // Two checkpoints are kept, and the cursor files from the older one on.
         while self.checkpoints.len() > 2 {
             let (old, _) = self.checkpoints.remove(0);
-            self.fs.remove(&self.layout.checkpoint(old))?;
+            self.removal.history.discard(&self.fs, &self.layout.checkpoint(old))?;
         }
         if let [(_, first_needed), _] = self.checkpoints.as_slice() {
             let (numbers, _) = self.layout.numbers(&self.fs, FileKind::Cursor)?;
             for number in numbers.into_iter().filter(|number| number < first_needed) {
-                self.fs.remove(&self.layout.path(FileKind::Cursor, number))?;
+                self.removal.history.discard(&self.fs, &self.layout.path(FileKind::Cursor, number))?;
             }
             self.fs.sync_dir(&self.layout.dir(FileKind::Cursor))?;
         }

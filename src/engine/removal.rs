@@ -11,6 +11,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use crate::engine::history::History;
 use crate::engine::index_file::remove_if_there;
 use crate::engine::maintenance::Maintenance;
 use crate::engine::readers::Reader;
@@ -58,11 +59,18 @@ pub struct Removal<File> {
     /// A segment was made of what is kept free: the next dead file gives its space back.
     pub(super) owes: bool,
     pub(super) collecting: Option<(FileNumber, Walk<File>)>,
+    pub(super) history: History,
 }
 
 impl<File> Default for Removal<File> {
     fn default() -> Removal<File> {
-        Removal { dropped: Vec::new(), recyclable: Vec::new(), owes: false, collecting: None }
+        Removal::with_history(History::default())
+    }
+}
+
+impl<File> Removal<File> {
+    pub(crate) fn with_history(history: History) -> Removal<File> {
+        Removal { history, dropped: Vec::new(), recyclable: Vec::new(), owes: false, collecting: None }
     }
 }
 
@@ -89,7 +97,7 @@ impl<F: Fs> Maintenance<F> {
     /// Removes a segment and its index; whether its file was kept to be written over.
     fn remove(&mut self, dropped: &Dropped<F::File>) -> io::Result<bool> {
         let path = self.layout.path(FileKind::Segment, dropped.segment);
-        remove_if_there(&self.fs, &self.layout.index(dropped.segment))?;
+        self.removal.history.discard(&self.fs, &self.layout.index(dropped.segment))?;
         // The engine gives nobody this reader any more, so the count only falls.
         let is_ours = Arc::strong_count(&dropped.reader) == 1;
         let there = match self.fs.open(&path, OpenMode::Read) {
@@ -101,7 +109,9 @@ impl<F: Fs> Maintenance<F> {
         if !is_ours && there.is_some() {
             dropped.reader.keep()?;
         }
+        let is_kept = self.removal.history.keep(&self.fs, &path);
         let recycle = is_ours
+            && !is_kept
             && !std::mem::take(&mut self.removal.owes)
             && self.removal.recyclable.len() < RECYCLABLE_MAX
             && there == Some(self.settings.segment_bytes)

@@ -18,7 +18,9 @@ use super::query::Query;
 use super::resources::{age, rendered, survey, whole};
 use crate::broker::command::{GroupChange, GroupReply, SeekTo};
 use crate::broker::survey::{GroupRow, SurveyQuery};
+use crate::broker::unreadable::SeekOffset;
 use crate::format::delta::StartPolicy;
+use crate::types::Offset;
 use crate::types::QUEUE_MODE_GROUP;
 
 /// Seconds behind from which a partition is listed where the request does not say.
@@ -120,6 +122,16 @@ async fn change(app: &App, change: GroupChange) -> Result<GroupReply, ApiError> 
     app.within(Duration::ZERO, app.handle()?.change_group(change)).await
 }
 
+async fn seek_offset(app: &App, seek: SeekOffset) -> Result<GroupReply, ApiError> {
+    let offset = seek.offset;
+    app.within(Duration::ZERO, app.handle()?.run(seek)).await?.map_err(|valid| {
+        let (first, end) = valid.into_inner();
+        ApiError::bad_request(format!(
+            "offset is {offset}; it must be from {first} (the oldest retained message) to {end} (the end)"
+        ))
+    })
+}
+
 /// `POST /api/v1/consumer-groups/{group}/subscription`
 pub(crate) async fn subscription(
     app: &App,
@@ -171,11 +183,9 @@ pub(crate) async fn seek(
         _ => parse(&received.bytes, limits.json_depth, "seek")?,
     };
     let refused = || ApiError::bad_request("Must specify toEnd=true or a timestamp");
-    if let Some((key, _)) = body
-        .0
-        .iter()
-        .find(|(key, value)| !["toEnd", "timestamp", "skip"].contains(&key.as_str()) && !value.is_null())
-    {
+    if let Some((key, _)) = body.0.iter().find(|(key, value)| {
+        !["toEnd", "timestamp", "offset", "skip"].contains(&key.as_str()) && !value.is_null()
+    }) {
         let key = super::error::clip(key, 100);
         return Err(ApiError::bad_request(format!(
             "{key} is unknown. Must specify toEnd=true or a timestamp"
@@ -191,21 +201,35 @@ pub(crate) async fn seek(
         Some(Value::String(text)) => Some(text.clone()),
         Some(_) => return Err(refused()),
     };
+    let offset = body.get("offset").filter(|offset| !offset.is_null());
     let to = match (body.get("toEnd"), &time) {
-        (Some(Value::Bool(true)), None) => SeekTo::End,
+        (Some(Value::Bool(true)), None) => Some(SeekTo::End),
+        (None | Some(Value::Null | Value::Bool(false)), None) => None,
         (None | Some(Value::Null | Value::Bool(false)), Some(text)) => {
-            SeekTo::Time(instant(text).ok_or_else(|| bad_time("timestamp", text))?)
+            Some(SeekTo::Time(instant(text).ok_or_else(|| bad_time("timestamp", text))?))
         }
         _ => return Err(refused()),
     };
-    let asked = GroupChange::Seek {
-        group: group.clone(),
-        queue: queue.clone(),
-        partition: partition.clone(),
-        to,
-        skip,
+    let reply = {
+        let (group, queue) = (group.clone(), queue.clone());
+        match (to, offset, partition.clone()) {
+            (Some(to), None, partition) => {
+                change(app, GroupChange::Seek { group, queue, partition, to, skip }).await?
+            }
+            (None, Some(offset), Some(partition)) => {
+                let offset = offset.as_u64().or_else(|| offset.as_str()?.parse().ok()).map(Offset);
+                let offset =
+                    offset.ok_or_else(|| ApiError::bad_request("offset must be a non-negative integer"))?;
+                seek_offset(app, SeekOffset { group, queue, partition, offset, skip }).await?
+            }
+            (None, None, _) => return Err(refused()),
+            (_, Some(_), _) => {
+                let text =
+                    "offset requires the route .../partitions/{partition}/seek, without toEnd or timestamp";
+                return Err(ApiError::bad_request(text));
+            }
+        }
     };
-    let reply = change(app, asked).await?;
     let mut answer = json!({"consumerGroup": group, "queueName": queue});
     let Some(fields) = answer.as_object_mut() else { return Err(ApiError::internal("an object is none")) };
     let mut put = |key: &str, value: Value| fields.insert(key.to_owned(), value);
@@ -227,7 +251,10 @@ pub(crate) async fn seek(
         );
         return Ok(super::json_response(StatusCode::NOT_FOUND, answer.to_string().into_bytes()));
     }
-    put("seekToEnd", Value::Bool(to == SeekTo::End));
+    put("seekToEnd", Value::Bool(to == Some(SeekTo::End)));
+    if let Some(offset) = offset {
+        put("targetOffset", offset.clone());
+    }
     put("targetTimestamp", time.map_or(Value::Null, Value::from));
     Ok(super::json_value(&answer))
 }

@@ -3,13 +3,17 @@
 //! Invariants:
 //! - Damage in one partition keeps nobody from the others.
 //! - Under a lease nothing is delivered behind damage: its acknowledgement would pass what nobody has seen.
+//! - A lease ends before the damage, so the pop after its acknowledgement reports the damage immediately.
+
+use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::App;
 use super::error::ApiError;
 use super::read::{self, Loaded};
-use crate::broker::command::{Piece, PopReply};
+use crate::broker::command::{Claim, Piece, PopReply};
+use crate::broker::unreadable::ShortenLease;
 use crate::types::Offset;
 
 /// How closely stored messages are looked at.
@@ -25,7 +29,7 @@ pub(super) enum Depth {
 ///
 /// # Errors
 /// Nothing is left at all; the first thing that cannot be read.
-pub(super) fn leave_out(
+pub(super) async fn leave_out(
     app: &App,
     reply: &mut PopReply,
     loaded: Vec<Loaded>,
@@ -33,17 +37,20 @@ pub(super) fn leave_out(
 ) -> Result<Vec<(Piece, Bytes)>, ApiError> {
     let mut sound = Sound { parts: Vec::with_capacity(loaded.len()), first_error: None };
     let (mut back, mut loaded) = (Vec::new(), loaded.into_iter());
+    let mut shortened = Vec::new();
     // What was committed at delivery nobody would get again.
     let goes_on = reply.lease.is_none();
     reply.claims.retain_mut(|claim| {
         let (before, mut is_damaged) = (sound.parts.len(), false);
         for (piece, bytes) in loaded.by_ref().take(claim.pieces.len()) {
             if !is_damaged || goes_on {
-                is_damaged |= sound.take(piece, bytes, depth);
+                is_damaged |= sound.take(claim, piece, bytes, depth);
             }
         }
         if is_damaged {
             claim.pieces = sound.parts.iter().skip(before).map(|(piece, _)| piece.clone()).collect();
+            shortened.extend(claim.pieces.last().map(|piece| (claim.partition, piece.last)));
+            app.meters().corrupt_reads.add_shared(1);
         }
         if claim.pieces.is_empty() {
             back.push(claim.partition);
@@ -57,7 +64,27 @@ pub(super) fn leave_out(
     if let Some(lease) = reply.lease.filter(|_| !back.is_empty()) {
         app.handle()?.return_some(lease, back);
     }
+    if let Some(lease) = reply.lease.filter(|_| !shortened.is_empty()) {
+        let shorten = app.handle()?.run(ShortenLease { lease, last: shortened });
+        // If this fails, the lease expires instead. The box keeps the future of an ordinary pop small.
+        let _ = Box::pin(app.within(Duration::ZERO, shorten)).await;
+    }
     Ok(sound.parts)
+}
+
+/// Logs an unreadable message, and adds its position and the remedy to the error.
+fn locate(error: ApiError, claim: &Claim, offset: Offset) -> ApiError {
+    let (partition, next) = (claim.partition_name.as_str(), offset.next());
+    tracing::error!(partition, partition_id = %claim.partition, %offset, "a pop cannot deliver an unreadable message");
+    error
+        .followed_by(&format!(
+            ". The message is offset {offset} of partition {partition:?}. If `combctl verify` confirms the loss, skip it: \
+             POST {{\"offset\":{next}}} to /api/v1/consumer-groups/GROUP/queues/QUEUE/partitions/PARTITION/seek"
+        ))
+        .with("reason", "corrupt_message")
+        .with("partition", partition)
+        .with("partitionId", claim.partition.to_string())
+        .with("offset", offset.0)
 }
 
 /// What can be read.
@@ -69,7 +96,7 @@ struct Sound {
 impl Sound {
     /// Takes what can be read of a piece; whether that is not all. Behind a damaged message its run is not read: the length that
     /// leads to the next one may be what is damaged, and that one would pass for another.
-    fn take(&mut self, piece: Piece, bytes: Result<Bytes, ApiError>, depth: Depth) -> bool {
+    fn take(&mut self, claim: &Claim, piece: Piece, bytes: Result<Bytes, ApiError>, depth: Depth) -> bool {
         let mut end = piece.first;
         let read = bytes.and_then(|bytes| {
             let read = match depth {
@@ -85,7 +112,7 @@ impl Sound {
             }
             read
         });
-        read.map_err(|error| self.first_error.get_or_insert(error)).is_err()
+        read.map_err(|error| self.first_error.get_or_insert(locate(error, claim, end))).is_err()
     }
 }
 

@@ -56,6 +56,12 @@ impl ApiError {
         self
     }
 
+    /// Appends to the error text.
+    pub(crate) fn followed_by(mut self, text: &str) -> ApiError {
+        self.text.push_str(text);
+        self
+    }
+
     /// The body does not parse.
     pub(crate) fn bad_body(text: impl Into<String>) -> ApiError {
         ApiError::new(StatusCode::BAD_REQUEST, "bad_body", text)

@@ -26,6 +26,7 @@ pub mod evidence;
 mod groups;
 mod head;
 mod health;
+mod import;
 mod json;
 mod lease;
 mod lists;

@@ -51,6 +51,13 @@ const EXAMPLES: &[Example] = &[
         r#"{"items":[{"queue":"orders","partition":"eu","payload":{"total":19.99},"transactionId":"order-4711",
             "traceId":"0193aaaa-0000-4000-8000-000000000001"}]}"#,
     ),
+    Example(
+        "POST",
+        "/api/v1/import",
+        "",
+        r#"{"queue":"orders","partition":"eu","payload":{"total":19.99},"transactionId":"order-4711",
+            "messageId":"0193aaaa-0000-7000-8000-000000000002"}"#,
+    ),
     Example("GET", "/api/v1/pop", DISCOVER, ""),
     Example("GET", "/api/v1/pop/queue/{queue}", POP, ""),
     Example("GET", "/api/v1/pop/queue/{queue}/partition/{partition}", POP, ""),
@@ -115,7 +122,12 @@ const EXAMPLES: &[Example] = &[
         r#"{"subscriptionTimestamp":"2026-11-30T12:00:00Z"}"#,
     ),
     Example("POST", "/api/v1/consumer-groups/{group}/queues/{queue}/seek", "", SEEK),
-    Example("POST", "/api/v1/consumer-groups/{group}/queues/{queue}/partitions/{partition}/seek", "", SEEK),
+    Example(
+        "POST",
+        "/api/v1/consumer-groups/{group}/queues/{queue}/partitions/{partition}/seek",
+        "",
+        r#"{"timestamp":"2026-11-30T12:00:00Z","toEnd":false,"offset":null,"skip":false}"#,
+    ),
     Example(
         "GET",
         "/api/v1/messages",

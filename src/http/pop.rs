@@ -107,7 +107,7 @@ async fn deliver(app: &App, asked: Asked) -> Result<Response<Answer>, ApiError> 
     let bytes = read::bytes(reply.claims.iter().flat_map(|claim| &claim.pieces));
     let permit = if wanted.auto_ack { app.room_for_done(bytes).await? } else { app.room(bytes).await? };
     let pieces = reply.claims.iter().flat_map(|claim| claim.pieces.iter().cloned()).collect();
-    let mut loaded = leave_out(app, &mut reply, read::load(pieces).await?, Depth::Runs)?;
+    let mut loaded = leave_out(app, &mut reply, read::load(pieces).await?, Depth::Runs).await?;
     let form = Form { queue: &queue, group: &group, frames, reserve };
     let rendered = match render_answer(app, &form, &reply, &loaded).await {
         Ok(rendered) => rendered,
@@ -115,7 +115,7 @@ async fn deliver(app: &App, asked: Asked) -> Result<Response<Answer>, ApiError> 
             // It may be damage that shows only where messages are read one by one.
             let before = messages(&loaded);
             let again = loaded.into_iter().map(|(piece, bytes)| (piece, Ok(bytes))).collect();
-            loaded = leave_out(app, &mut reply, again, Depth::Messages)?;
+            loaded = leave_out(app, &mut reply, again, Depth::Messages).await?;
             if messages(&loaded) == before {
                 return Err(error);
             }

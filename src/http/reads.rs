@@ -131,7 +131,7 @@ pub(crate) async fn fetch(app: &App, received: Received) -> Result<Response<Answ
     let records: u64 = pieces().map(|piece| piece.last.0 - piece.first.0 + 1).sum();
     let permit = app.room(read::bytes(pieces()).saturating_add(records * RECORD_BYTES)).await?;
     let loaded = read::load(pieces().cloned().collect()).await?;
-    let body = fetched(&entries, &found, loaded);
+    let body = fetched(app, &entries, &found, loaded);
     Ok(page::respond(body, permit))
 }
 
@@ -168,7 +168,7 @@ fn fault_word(fault: ReadFault) -> &'static str {
 }
 
 /// The body of an answer with messages.
-fn fetched(entries: &[FetchEntry], found: &[Fetched], loaded: Vec<Loaded>) -> Vec<u8> {
+fn fetched(app: &App, entries: &[FetchEntry], found: &[Fetched], loaded: Vec<Loaded>) -> Vec<u8> {
     let mut out = b"{\"entries\":[".to_vec();
     let mut loaded = loaded.into_iter();
     for (index, (entry, found)) in entries.iter().zip(found).enumerate() {
@@ -206,6 +206,9 @@ fn fetched(entries: &[FetchEntry], found: &[Fetched], loaded: Vec<Loaded>) -> Ve
         put_number(&mut out, found.bounds.next.0);
         out.extend_from_slice(b",\"logStartOffset\":");
         put_number(&mut out, found.bounds.start.0);
+        if is_damaged {
+            app.meters().corrupt_reads.add_shared(1);
+        }
         // Behind whole messages it is told to the next one who asks.
         let error = found.fault.map(fault_word).or((is_damaged && first).then_some("CORRUPT_MESSAGE"));
         if let Some(error) = error {

@@ -26,6 +26,7 @@ use crate::broker::command::PopTarget;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Route {
     Push,
+    Import,
     Pop,
     PopQueue,
     PopPartition,
@@ -103,6 +104,7 @@ pub(super) struct Row(
 
 pub(super) const TABLE: &[Row] = &[
     Row("POST", "/api/v1/push", Level::WriteOnly, Route::Push, "Store messages"),
+    Row("POST", "/api/v1/import", Level::WriteOnly, Route::Import, "Store a message that reuses an id"),
     Row("GET", "/api/v1/pop", Level::ReadWrite, Route::Pop, "Deliver messages of a namespace or task"),
     Row("GET", "/api/v1/pop/queue/{queue}", Level::ReadWrite, Route::PopQueue, "Deliver messages of a queue"),
     Row(
@@ -467,6 +469,7 @@ impl Route {
             _ if method == "GET" => None,
             Route::Refresh | Route::Trace | Route::Fetch | Route::FetchOffsets | Route::Changed => None,
             Route::Configure
+            | Route::Import
             | Route::Seek
             | Route::SeekPartition
             | Route::ContractPut
@@ -596,6 +599,7 @@ async fn administer(
         strict::check(call, path, query, scope).await?;
     }
     match route {
+        Route::Import => super::import::import(&app, json_body(call).await?).await,
         Route::Configure => configure::configure(&app, json_body(call).await?).await,
         Route::List(list) => {
             let name = params.iter().next().map(|(_, name)| decode(name)).transpose()?;

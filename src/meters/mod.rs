@@ -269,6 +269,8 @@ pub struct Meters {
     pub flow: Flow,
     /// Transactions that rolled back.
     pub rolled_back: Number,
+    /// Times that a pop or fetch met an unreadable message.
+    pub(crate) corrupt_reads: Number,
     /// Polls that wait.
     pub parked: Number,
     /// Commands that storage took and did not answer, parked polls and fetches excepted.
@@ -289,6 +291,7 @@ impl Default for Meters {
         let times = || Histogram::new(Histogram::TIMES);
         Meters {
             flow: Flow::default(),
+            corrupt_reads: Number::default(),
             rolled_back: Number::default(),
             parked: Number::default(),
             unanswered: Number::default(),

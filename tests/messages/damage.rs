@@ -74,3 +74,41 @@ async fn a_damaged_message_keeps_nobody_from_others() {
     assert_eq!(told(2), (0, &json!("CORRUPT_MESSAGE")), "{answer}");
     assert_eq!(told(3), (3, &json!(null)), "{answer}");
 }
+
+#[tokio::test]
+async fn a_corrupt_message_is_reported_immediately_and_can_be_skipped_alone() {
+    let daemon = Arc::new(Daemon::start(&["--log-tail-cache-bytes=0", "--log-segment-bytes=1048576"]));
+    let lane = Lane::on(Arc::clone(&daemon), "skipped");
+    lane.push(&["first", "second", "the-third", "fourth", "fifth"]).await;
+    damage(&daemon.data(), "the-third");
+    let popped = lane.pop(10).await;
+    assert_eq!(popped.ids(), ["first", "second"]);
+    assert!(lane.complete(&popped).await[1].lease_released);
+    let Lane { api, queue, group, partition, .. } = &lane;
+    for _ in 0..2 {
+        let response = api.get(&format!("/api/v1/pop/queue/{queue}?consumerGroup={group}")).await;
+        assert_eq!(response.status, 500, "{response:?}");
+        let error = response.json();
+        assert!(
+            error["reason"] == "corrupt_message" && error["partition"] == *partition && error["offset"] == 2,
+            "{error}"
+        );
+    }
+    assert!(api.get("/metrics/prometheus").await.text.contains("queen_corrupt_reads_total 3"));
+
+    let seek =
+        |group: &str| format!("/api/v1/consumer-groups/{group}/queues/{queue}/partitions/{partition}/seek");
+    for invalid in [json!({"offset": 6}), json!({"offset": -1}), json!({"offset": 3, "toEnd": true})] {
+        assert_eq!(api.post(&seek(group), &invalid).await.status, 400, "{invalid}");
+    }
+    let whole_queue = format!("/api/v1/consumer-groups/{group}/queues/{queue}/seek");
+    assert_eq!(api.post(&whole_queue, &json!({"offset": 3})).await.status, 400);
+    assert_eq!(api.post(&seek(group), &json!({"offset": 3})).await.json()["targetOffset"], 3);
+    assert_eq!(lane.ids().await, ["fourth", "fifth"]);
+
+    api.put(&format!("/api/v1/contracts/{queue}/billing"), &json!({})).await;
+    assert_eq!(lane.group("billing").ids().await, ["first", "second"]);
+    assert_eq!(api.post(&seek("billing"), &json!({"offset": 3})).await.json()["code"], "skips_messages");
+    assert_eq!(api.post(&seek("billing"), &json!({"offset": 3, "skip": true})).await.status, 200);
+    assert_eq!(lane.group("billing").ids().await, ["fourth", "fifth"]);
+}

@@ -4,6 +4,7 @@
 //! feature only implements [`Attribute`] and adds it to `KINDS`.
 
 pub(crate) mod lost_interval;
+pub mod timeline;
 
 use std::any::Any;
 use std::fmt::Debug;
@@ -16,6 +17,7 @@ use crate::types::{GroupId, PartitionId, QueueId};
 /// Every kind of attribute. `docs/FORMAT.md` describes their values.
 const KINDS: &[Kind] = &[
     Kind::of::<lost_interval::LostInterval>(),
+    Kind::of::<timeline::Timeline>(),
     #[cfg(test)]
     Kind::of::<tests::Label>(),
 ];

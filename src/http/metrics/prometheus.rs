@@ -223,6 +223,11 @@ fn counted(page: &mut Page, meters: &Meters) {
         "Ledger events that need attention.",
         by("event", meters.evidence.counts()),
     );
+    page.counter(
+        "queen_corrupt_reads",
+        "Times that a pop or fetch met an unreadable message.",
+        meters.corrupt_reads.get(),
+    );
     let transactions = [("committed", count(Event::Transactions)), ("rolled_back", meters.rolled_back.get())];
     page.counters(
         "queen_transactions",

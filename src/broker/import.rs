@@ -1,0 +1,67 @@
+//! Stores a message whose transaction id an earlier message of its partition also has.
+//!
+//! It is a duplicate only if both its transaction id and its message id match, so an import can be retried.
+
+use super::command::{PushGroup, PushVerdict, Reply};
+use super::core::{Block, Core, Step};
+use super::journal::Journal;
+use super::push::PushWork;
+use super::task::{Interrupt, Task};
+use crate::index::Ids;
+use crate::types::{IdHash, MessageId, Offset};
+
+/// Imports one message.
+pub(crate) struct Import {
+    queue: String,
+    partition: String,
+    id: MessageId,
+    hash: IdHash,
+    push: PushWork,
+}
+
+/// Where the message is.
+pub(crate) struct Imported {
+    pub(crate) offset: Offset,
+    pub(crate) duplicate: bool,
+}
+
+impl Import {
+    /// `None` unless the group has exactly one message.
+    pub(crate) fn new(mut group: PushGroup) -> Option<Import> {
+        let [item] = group.items.as_mut_slice() else { return None };
+        // A push does not deduplicate an item that is marked like this.
+        item.minted = true;
+        let (id, hash, queue, partition) = (item.id, item.hash, group.queue.clone(), group.partition.clone());
+        Some(Import { queue, partition, id, hash, push: PushWork::new(vec![group]) })
+    }
+
+    fn stored_at<J: Journal>(&self, core: &Core<J>) -> Result<Option<Offset>, Block> {
+        let Some(queue) = core.state.queue_named(&self.queue) else { return Ok(None) };
+        let window = u64::from(queue.options.dedup_window_seconds);
+        let partition = queue.partitions.get(&core.state.partitions, &self.partition);
+        let Some(partition) = partition.filter(|_| window > 0) else { return Ok(None) };
+        let offset = |hits: &Ids| hits.iter().find(|hit| hit.id == self.id).map(|hit| hit.offset);
+        let (since, mut lookups) = (core.now.minus_seconds(window), Vec::new());
+        let hits = core.find_ids(partition, self.hash, since, |hits| offset(hits).is_some(), &mut lookups);
+        if lookups.is_empty() { Ok(offset(&hits)) } else { Err(Block::Index(lookups)) }
+    }
+}
+
+impl Task for Import {
+    type Output = Imported;
+
+    fn step<J: Journal>(&mut self, core: &mut Core<J>) -> Result<Imported, Interrupt> {
+        if let Some(offset) = self.stored_at(core)? {
+            return Ok(Imported { offset, duplicate: true });
+        }
+        match core.push(&mut self.push) {
+            Step::Done(Reply::Push(verdicts)) => {
+                let verdict = verdicts.into_iter().flatten().next();
+                let PushVerdict { offset, duplicate, .. } =
+                    verdict.expect("a push has one verdict per message");
+                Ok(Imported { offset, duplicate })
+            }
+            other => Err(other.into()),
+        }
+    }
+}

@@ -1,0 +1,44 @@
+//! Keeps the `Timeline` attribute current, so that every group commit has a wall time.
+//!
+//! Log time and wall time advance together, so a record is needed only after a restart or a step of the wall clock.
+
+use super::core::Core;
+use super::journal::{Fit, Journal as _};
+use crate::engine::commit::Engine;
+use crate::format::attribute::Owner;
+use crate::format::attribute::timeline::Timeline;
+use crate::io::Ring;
+
+/// Maximum error of a commit's wall time, in microseconds.
+const TOLERANCE_US: u64 = 100;
+
+/// Maximum size of the encoded record.
+const RECORD_BYTES: u64 = 40;
+
+/// Adds the record to commits that need it. It never causes a commit of its own.
+#[derive(Debug, Default)]
+pub(super) struct TimelineRecorder {
+    pub(super) window_seconds: u64,
+}
+
+impl TimelineRecorder {
+    /// Call before the open group commit is submitted.
+    pub(super) fn record<R: Ring>(&self, core: &mut Core<Engine<R>>) {
+        if !core.journal.has_open() {
+            return;
+        }
+        // In this order, a delay between the two readings cannot date the commit after its submission.
+        let wall_time = core.wall_of(core.now);
+        let log_time = core.journal.log_time();
+        let is_current = core.state.attributes.get::<Timeline>(Owner::Log).is_some_and(|timeline| {
+            timeline.window_seconds == self.window_seconds
+                && timeline.wall_time_at(log_time).0.abs_diff(wall_time.0) <= TOLERANCE_US
+        });
+        if !is_current && core.journal.fits(0, RECORD_BYTES) == Fit::Now {
+            core.set_attribute(
+                Owner::Log,
+                Timeline { log_time, wall_time, window_seconds: self.window_seconds },
+            );
+        }
+    }
+}
