@@ -8,7 +8,7 @@
 //! - The superblock is written last: without it, what is there is no data directory.
 //! - The lower half of the log's id stays: hashes of transaction ids are made with it, and some are all that is left of one.
 
-use std::io::{self, Write as _};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -22,9 +22,7 @@ use comb::format::file_header::{FileHeader, FileKind};
 use comb::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind, body_hash, chain_after, mark};
 use comb::format::ledger::{LedgerDelta, Owner};
 use comb::format::record::Record;
-use comb::format::run::{RunForm, Runs};
 use comb::format::superblock::Superblock;
-use comb::http::wire_time;
 use comb::io::{
     AlignedBuf, BLOCK_BYTES, Clock, DirectFile, Fs as _, FsFile as _, IdSource, OpenMode, OsFs, ReadAt as _,
     create_data_dir,
@@ -34,13 +32,12 @@ use comb::log::sealed::{IndexError, Sealed};
 use comb::log::walk::Walk;
 use comb::types::{FileNumber, LogId, LogTime, Seq, WallTime};
 
-use crate::directory::{Directory, MadeUp, checkpoint_info, identify};
+use crate::directory::{Directory, MadeUp};
 use crate::failure::Failure;
-use crate::groups::each_group;
 use crate::index::known_runs;
-use crate::output::Output;
+use crate::lost_work::LostWork;
+use crate::output::{Output, warn};
 use crate::progress::Progress;
-use crate::salvage::newest;
 use crate::scan::{Scan, headed};
 
 /// Records that are taken of the state at a time.
@@ -52,9 +49,9 @@ pub(crate) struct Moment {
     /// The last group commit that counts.
     #[arg(long, value_name = "SEQ")]
     to_seq: Option<u64>,
-    /// Everything in front of the first message that was created later, such as 2026-01-31T08:00:00Z.
-    #[arg(long, value_name = "TIME", conflicts_with = "to_seq")]
-    to_time: Option<jiff::Timestamp>,
+    /// The state at this time: 2026-01-31T08:00:00Z, "2026-01-31 08:00:00" (UTC), a date, or an age such as 10m.
+    #[arg(long, value_name = "TIME", conflicts_with = "to_seq", value_parser = crate::arguments::time)]
+    to_time: Option<WallTime>,
 }
 
 /// Runs `backup`.
@@ -62,9 +59,17 @@ pub(crate) struct Moment {
 /// # Errors
 /// A start would be refused, a segment is damaged, or the target cannot be written.
 pub(crate) fn backup(path: &Path, target: &Path, output: &Output) -> Result<bool, Failure> {
-    let directory = Directory::open(path)?;
+    let mut directory = Directory::open(path)?;
+    let mut lost = LostWork::default();
+    if directory.live.is_some() {
+        lost = LostWork::mark(&mut directory, &MadeUp::new())?;
+    } else if !directory.state.ledger.contracts.is_empty() {
+        warn(
+            "if a daemon runs on the source again, use this backup only through `combctl restore`; otherwise effects under a contract can repeat",
+        );
+    }
     name_damage(&copy(&directory, target, directory.log())?);
-    report(&directory, target, output)
+    report(&directory, &lost, target, output)
 }
 
 /// Runs `restore`.
@@ -72,25 +77,14 @@ pub(crate) fn backup(path: &Path, target: &Path, output: &Output) -> Result<bool
 /// # Errors
 /// The files do not reach back so far, or as `backup`.
 pub(crate) fn restore(path: &Path, target: &Path, moment: &Moment, output: &Output) -> Result<bool, Failure> {
-    let seq = match (moment.to_seq, moment.to_time) {
-        (Some(seq), _) => Some(Seq(seq)),
-        (None, Some(time)) => match Directory::open(path) {
-            Err(refused @ Failure::Refused { .. }) => {
-                let (layout, block, _) = identify(path)?;
-                let sound = newest(&layout, &block, &MadeUp::new())?;
-                let found = sound.map_or(Ok(None), |sound| last_before(&sound, time))?;
-                Some(found.ok_or(refused)?) // what is damaged may be older than that
-            }
-            directory => last_before(&directory?, time)?,
-        },
-        (None, None) => None,
+    let mut directory = match (moment.to_seq, moment.to_time) {
+        (Some(seq), _) => Directory::open_at(path, Seq(seq))?,
+        (None, Some(time)) => crate::timeline::open_at(path, time)?,
+        (None, None) => Directory::open(path)?,
     };
-    let directory = match seq {
-        Some(seq) => Directory::open_at(path, seq)?,
-        None => Directory::open(path)?,
-    };
+    let lost = LostWork::mark(&mut directory, &MadeUp::new())?;
     name_damage(&copy_anew(&directory, target)?);
-    report(&directory, target, output)
+    report(&directory, &lost, target, output)
 }
 
 /// A stretch of a file that is damaged, and is so in the copy.
@@ -102,11 +96,10 @@ pub(crate) struct Damaged {
 
 fn name_damage(damaged: &[Damaged]) {
     for Damaged { path, from, to } in damaged {
-        let _ = writeln!(
-            io::stderr(),
-            "combctl: {}, bytes {from} to {to}, is damaged, and so is the copy; `combctl verify` says what that costs",
+        warn(&format!(
+            "{}, bytes {from} to {to}, is damaged, and so is the copy; `combctl verify` says what that costs",
             path.display()
-        );
+        ));
     }
 }
 
@@ -120,42 +113,8 @@ pub(crate) fn copy_anew(directory: &Directory, target: &Path) -> Result<Vec<Dama
     copy(directory, target, LogId(random & !LOWER | directory.log().0 & LOWER))
 }
 
-/// The last group in front of the first one with a message that was created after a time; none if there is no such message.
-fn last_before(directory: &Directory, time: jiff::Timestamp) -> Result<Option<Seq>, Failure> {
-    let time = WallTime(u64::try_from(time.as_microsecond()).unwrap_or(0));
-    let mut messages = directory.messages();
-    let (after, first) = directory.checkpoints.first().copied().unwrap_or((Seq(0), FileNumber(1)));
-    if after > Seq(0) {
-        let oldest = checkpoint_info(&directory.view, &directory.layout, directory.log(), after)?.last_stamp;
-        if time < oldest {
-            let (time, oldest) = (wire_time(time), wire_time(oldest));
-            return Err(Failure::Plain(format!(
-                "what was there at {time} is not in the files any more: they reach back to {oldest}"
-            )));
-        }
-    }
-    let mut last = None;
-    each_group(directory, (first, after), |path, found| {
-        let (reference, _) = comb::cursor::read_body(&found.body)
-            .map_err(|error| Failure::file(path, found.position, error))?;
-        let Some(reference) = reference.filter(|_| last.is_none()) else { return Ok(()) };
-        let Some(frame) = messages.frame_of(found.header.seq, &reference)? else { return Ok(()) };
-        // One group has messages of several moments; those that were moved from older segments were there before.
-        for run in Runs::new(&frame.body) {
-            let run = run
-                .map_err(|error| Failure::file(&messages.path(reference.segment), frame.position, error))?
-                .header;
-            if run.form == RunForm::Pushed && run.created > time {
-                last = Some(Seq(found.header.seq.0 - 1));
-            }
-        }
-        Ok(())
-    })?;
-    Ok(last)
-}
-
 /// Reads the copy as a start would, and says what it is.
-fn report(directory: &Directory, target: &Path, output: &Output) -> Result<bool, Failure> {
+fn report(directory: &Directory, lost: &LostWork, target: &Path, output: &Output) -> Result<bool, Failure> {
     let copy = Directory::open(target)?;
     if copy.last_seq != directory.last_seq {
         let (one, other) = (copy.last_seq, directory.last_seq);
@@ -165,11 +124,16 @@ fn report(directory: &Directory, target: &Path, output: &Output) -> Result<bool,
         )));
     }
     match output.is_json {
-        true => output.json(&output.about(&copy))?,
+        true => {
+            let mut document = output.about(&copy);
+            crate::inspect::add(&mut document, "inDoubt", lost.rows().into());
+            output.json(&document)?;
+        }
         false => output.text(&format!(
-            "{} holds everything up to seq {}, and a start can read it\n",
+            "{} holds everything up to seq {}, and a start can read it\n{}",
             target.display(),
-            copy.last_seq
+            copy.last_seq,
+            lost.text()
         ))?,
     }
     Ok(true)
@@ -188,7 +152,7 @@ fn copy(directory: &Directory, target: &Path, log: LogId) -> Result<Vec<Damaged>
     copy.to.create(&copy.fs)?;
     let damaged = copy.segments()?;
     copy.cursor_file()?;
-    copy.checkpoint()?;
+    copy.checkpoint(FileNumber(1))?;
     let block = Superblock {
         generation: 1,
         log,
@@ -201,6 +165,27 @@ fn copy(directory: &Directory, target: &Path, log: LogId) -> Result<Vec<Damaged>
     };
     superblock::create(&copy.fs, &copy.to, &block)?;
     Ok(damaged)
+}
+
+/// Makes the changed state of a cleanly stopped copy its only checkpoint.
+///
+/// # Errors
+/// The directory cannot be written.
+pub(crate) fn save_state(directory: &Directory) -> Result<(), Failure> {
+    let (layout, seq) = (&directory.layout, directory.last_seq);
+    let copy =
+        Copy { from: directory, fs: OsFs::new(layout.root())?, to: layout.clone(), log: directory.log() };
+    let block =
+        superblock::read(&copy.fs, layout).map_err(|error| Failure::file(&layout.superblock(), 0, error))?;
+    let mut block = block.ok_or_else(|| Failure::NoDirectory(layout.root().to_owned()))?;
+    // If this is interrupted, no daemon starts on the directory. That is safer than starting on the unchanged state.
+    for number in layout.numbers(&copy.fs, FileKind::Checkpoint)?.0 {
+        copy.fs.remove(&layout.path(FileKind::Checkpoint, number))?;
+    }
+    copy.checkpoint(directory.cursor_file)?;
+    Ok(superblock::write(&copy.fs, layout, &mut block, |block| {
+        (block.checkpoint, block.previous_checkpoint) = (seq, Seq(0))
+    })?)
 }
 
 /// Writes bytes that begin at a block, and zeros to the end of the last one.
@@ -348,7 +333,7 @@ impl Copy<'_> {
         Ok(prepare(&self.fs, &self.to, &header)?)
     }
 
-    fn checkpoint(&self) -> Result<(), Failure> {
+    fn checkpoint(&self, cursor_file: FileNumber) -> Result<(), Failure> {
         let Directory { state, last_seq, log_time, epoch, segment_end, .. } = self.from;
         let mut writing = Writing::begin(&self.fs, &self.to, *last_seq)?;
         let mut encoder = Encoder::new(self.log, *last_seq);
@@ -368,7 +353,7 @@ impl Copy<'_> {
             until: *last_seq,
             log_time: *log_time,
             last_stamp: state.last_stamp,
-            cursor_file: 1,
+            cursor_file: cursor_file.0,
             records: 0, // the encoder counts
             segment: segment_end.0,
             segment_position: segment_end.1,

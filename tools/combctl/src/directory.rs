@@ -27,6 +27,7 @@ use comb::types::{Epoch, FileNumber, LogId, LogTime, Seq};
 use comb::wiring::broker_settings;
 
 use crate::failure::Failure;
+use crate::history::History;
 use crate::messages::Messages;
 use crate::progress::Progress;
 use crate::view::{Horizon, View};
@@ -39,6 +40,10 @@ const BETWEEN_TRIES: Duration = Duration::from_millis(100);
 
 /// So many files are held open at most, the oldest ones, which go first. Processes often have no more than 1024 descriptors.
 const HELD_MAX: usize = 256;
+
+/// What to do if the files do not reach back far enough.
+pub(crate) const WINDOW_ADVICE: &str =
+    "restore an older backup, and set log.recovery_window_seconds to keep more history";
 
 /// Headers for files that have none, by path.
 pub(crate) type MadeUp = HashMap<PathBuf, FileHeader>;
@@ -63,6 +68,10 @@ pub(crate) struct Directory {
     pub(crate) epoch: Epoch,
     /// Segment and byte at which the next message frame would go.
     pub(crate) segment_end: (FileNumber, u64),
+    /// The cursor file in which the next commit would go.
+    pub(crate) cursor_file: FileNumber,
+    /// Recovery stopped at a chosen commit, so there may be later ones.
+    pub(crate) is_rewound: bool,
     /// Checkpoints that can be used and the first cursor file that each needs, older first.
     pub(crate) checkpoints: Vec<(Seq, FileNumber)>,
     /// What recovery did, in memory.
@@ -78,8 +87,16 @@ pub(crate) fn identify(path: &Path) -> Result<(Layout, Superblock, Option<String
     let live = lock_holder(path)?;
     match superblock::read(&OsFs::buffered(), &layout) {
         Ok(Some((superblock, _))) => Ok((layout, superblock, live)),
-        Ok(None) => Err(Failure::NoDirectory(path.to_owned())),
-        Err(error) => Err(Failure::file(&layout.superblock(), 0, error)),
+        Ok(None) => {
+            let count =
+                |kind| layout.numbers(&OsFs::buffered(), kind).map_or(0, |(numbers, _)| numbers.len());
+            Err(match count(FileKind::Segment) + count(FileKind::Cursor) {
+                0 => Failure::NoDirectory(path.to_owned()),
+                files => RecoveryError::MissingSuperblock { dir: path.to_owned(), files }.into(),
+            })
+        }
+        Err(error @ superblock::SuperblockError::Io(_)) => Err(Failure::file(&layout.superblock(), 0, error)),
+        Err(error) => Err(RecoveryError::from(error).into()),
     }
 }
 
@@ -124,13 +141,7 @@ impl Directory {
     /// # Errors
     /// As `open`, or the files do not reach back so far.
     pub(crate) fn open_at(path: &Path, seq: Seq) -> Result<Directory, Failure> {
-        patiently(path, |layout, block, live| {
-            let (block, held) = match live {
-                Some(_) => hold(&layout)?,
-                None => (block, Horizon::default()),
-            };
-            Directory::at(layout, block, live, seq, &held)
-        })
+        with_history(path, |layout, block, live, horizon| Directory::at(layout, block, live, seq, &horizon))
     }
 
     /// The same, where the superblock is known, and something about the files.
@@ -147,9 +158,9 @@ impl Directory {
         let disk = View::new(Horizon { made_up: MadeUp::new(), ..known.clone() });
         let mut begin = None;
         let mut oldest = Seq(1);
-        for checkpoint in
-            [block.checkpoint, block.previous_checkpoint].into_iter().filter(|seq| *seq > Seq(0))
-        {
+        let checkpoints =
+            layout.numbers(&disk, FileKind::Checkpoint)?.0.into_iter().map(|number| Seq(number.0));
+        for checkpoint in checkpoints.rev().filter(|seq| *seq <= block.checkpoint) {
             let Ok(info) = checkpoint_info(&disk, &layout, block.log, checkpoint) else { continue };
             oldest = info.until;
             if info.until <= seq {
@@ -159,7 +170,9 @@ impl Directory {
         }
         let has_all = layout.numbers(&disk, FileKind::Cursor)?.0.first() == Some(&FileNumber(1));
         let too_old = || {
-            Failure::Plain(format!("seq {seq} is not in the files any more: they reach back to seq {oldest}"))
+            Failure::Plain(format!(
+                "seq {seq} is not in the files any more: they reach back to seq {oldest}; {WINDOW_ADVICE}"
+            ))
         };
         if seq == Seq(0) || (begin.is_none() && !has_all) {
             return Err(too_old());
@@ -180,7 +193,7 @@ impl Directory {
             let last = directory.last_seq;
             return Err(Failure::Plain(format!("seq {seq} is not in the files: they end with seq {last}")));
         }
-        Ok(directory)
+        Ok(Directory { is_rewound: true, ..directory })
     }
 
     /// Recovers the state in memory, up to the horizon if there is one.
@@ -213,6 +226,8 @@ impl Directory {
             log_time: recovered.parts.log_time,
             epoch: recovered.parts.epoch,
             segment_end: (active.number(), active.position()),
+            cursor_file: recovered.parts.cursors.active.number(),
+            is_rewound: false,
             checkpoints: recovered.checkpoints,
             report: recovered.report,
         })
@@ -293,6 +308,29 @@ fn patiently<T>(
             result => return result,
         }
     }
+}
+
+/// Like `patiently`, with a horizon that includes the files of the recovery window.
+///
+/// # Errors
+/// It is no data directory, or the error of `work`.
+pub(crate) fn with_history<T>(
+    path: &Path,
+    mut work: impl FnMut(Layout, Superblock, Option<String>, Horizon) -> Result<T, Failure>,
+) -> Result<T, Failure> {
+    patiently(path, |layout, block, live| {
+        let (block, mut horizon) = match live {
+            Some(_) => hold(&layout)?,
+            None => (block, Horizon::default()),
+        };
+        let history = History::new(&layout);
+        for (dir, entries) in &mut horizon.listings {
+            history.extend(dir, entries)?;
+        }
+        horizon.history = Some(Arc::new(history));
+        list(&mut horizon, &layout, FileKind::Checkpoint)?;
+        work(layout, block, live, horizon)
+    })
 }
 
 /// The superblock of a directory that a daemon writes to, and the checkpoints and cursor files that go with it, held open.

@@ -2,7 +2,6 @@
 //!
 //! A file that is named is read without the state, so that one of a directory with damage can be looked at, too.
 
-use std::io::Write as _;
 use std::path::Path;
 
 use clap::Args;
@@ -14,6 +13,7 @@ use comb::format::record::Record;
 use comb::format::run::{RunForm, Runs};
 use comb::io::{Fs as _, OpenMode};
 use comb::log::walk::{Found, Walk};
+use comb::telemetry::escape;
 use comb::types::{FileNumber, Offset, OperationId, Seq};
 use serde_json::{Value, json};
 
@@ -21,7 +21,7 @@ use crate::directory::{Directory, identify};
 use crate::export::{Message, with_raw};
 use crate::failure::Failure;
 use crate::groups::each_group;
-use crate::output::{Lines, Output, relative};
+use crate::output::{Lines, Output, relative, warn};
 use crate::range::Range;
 use crate::records::{attribute_fields, described, names};
 use crate::scan::Scan;
@@ -92,7 +92,7 @@ impl Dump<'_> {
             }
             false => format!("{seq}  {file}:{position}  {kind}  {fields}"),
         };
-        Ok(self.lines.put(&line)?)
+        Ok(self.lines.put(&escape::json(&line))?)
     }
 
     /// Groups from the cursor files that are kept, each with its messages.
@@ -154,8 +154,7 @@ impl Dump<'_> {
             }
         }
         for (from, to) in &scan.damaged {
-            let _ =
-                writeln!(std::io::stderr(), "combctl: {name}, bytes {from} to {to}: there is no whole frame");
+            warn(&format!("{name}, bytes {from} to {to}: there is no whole frame"));
         }
         Ok(scan.damaged.is_empty())
     }
@@ -204,7 +203,7 @@ impl Dump<'_> {
             let read = header.messages(run.entries, header.base, last, |offset, entry| {
                 if self.selection.offsets.contains(offset.0) {
                     let (queue, partition, created) = (&*queue, &*partition, header.created);
-                    lines.push(Message { queue, partition, offset, created, entry }.line());
+                    lines.push(Message { queue, partition, offset, created, entry, is_repeat: false }.line());
                 }
             });
             for line in lines {

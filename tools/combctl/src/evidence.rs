@@ -97,7 +97,7 @@ pub(crate) fn run(directory: &mut Directory, id: &str, output: &Output) -> Resul
         return Ok(is_complete);
     }
     let mut text = output.head(directory);
-    let said = completion.get("statement").and_then(Value::as_str).unwrap_or_default();
+    let said = shown("", completion.get("statement"));
     let _ = writeln!(text, "{said}\n\nWhat the {source} says rests on:\n");
     text.push_str(&table(&trail.witnesses));
     output.text(&text)?;

@@ -1,7 +1,7 @@
 //! `combctl export`: messages of a queue, as lines that can be pushed again.
 
 use std::collections::HashMap;
-use std::io::Write as _;
+use std::io::IsTerminal as _;
 use std::str::FromStr;
 
 use clap::Args;
@@ -10,6 +10,7 @@ use comb::cursor::read_body;
 use comb::format::entry::Entry;
 use comb::format::run::{RunForm, Runs};
 use comb::http::wire_time;
+use comb::telemetry::escape;
 use comb::types::{FileNumber, Offset, PartitionId, Seq, WallTime};
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
@@ -18,9 +19,10 @@ use crate::directory::Directory;
 use crate::failure::Failure;
 use crate::groups::each_group;
 use crate::messages::Messages;
-use crate::output::Lines;
+use crate::output::{Lines, warn};
 use crate::progress::Progress;
 use crate::range::Range;
+use crate::repeats::Repeats;
 
 /// Which messages are meant.
 #[derive(Clone, Debug, Args)]
@@ -33,12 +35,12 @@ pub(crate) struct Selection {
     /// These offsets alone: 7, 7-9, 7- or -9, both ends included.
     #[arg(long, default_value = "0-", value_name = "RANGE", allow_hyphen_values = true)]
     offsets: Range,
-    /// Messages that were created then or later, such as 2026-01-31T08:00:00Z.
-    #[arg(long, value_name = "TIME")]
-    since: Option<jiff::Timestamp>,
+    /// Messages that were created then or later: 2026-01-31T08:00:00Z, "2026-01-31 08:00:00" (UTC), a date, or an age such as 1h.
+    #[arg(long, value_name = "TIME", value_parser = crate::arguments::time)]
+    since: Option<WallTime>,
     /// Messages that were created before.
-    #[arg(long, value_name = "TIME")]
-    before: Option<jiff::Timestamp>,
+    #[arg(long, value_name = "TIME", value_parser = crate::arguments::time)]
+    before: Option<WallTime>,
     /// Messages of these group commits alone, as `dump` shows them. The files have them as far back as `restore` reaches.
     #[arg(long, value_name = "RANGE", allow_hyphen_values = true)]
     seq: Option<Range>,
@@ -66,10 +68,6 @@ impl FromStr for After {
     }
 }
 
-fn wall(time: jiff::Timestamp) -> WallTime {
-    WallTime(u64::try_from(time.as_microsecond()).unwrap_or(0))
-}
-
 /// A message and where it was.
 pub(crate) struct Message<'a> {
     pub(crate) queue: &'a str,
@@ -77,13 +75,15 @@ pub(crate) struct Message<'a> {
     pub(crate) offset: Offset,
     pub(crate) created: WallTime,
     pub(crate) entry: &'a Entry<'a>,
+    /// An earlier message of the partition has the same transaction id.
+    pub(crate) is_repeat: bool,
 }
 
 impl Message<'_> {
     /// The message on one line. Its payload stays as it was pushed, but for line breaks between its parts.
     pub(crate) fn line(&self) -> String {
         let entry = self.entry;
-        let head = json!({
+        let mut head = json!({
             "queue": self.queue,
             "partition": self.partition,
             "offset": self.offset.0,
@@ -92,6 +92,9 @@ impl Message<'_> {
             "createdAt": wire_time(self.created),
             "producerSub": entry.producer,
         });
+        if let Some(head) = head.as_object_mut().filter(|_| self.is_repeat) {
+            head.insert("repeatsId".to_owned(), true.into());
+        }
         // What the broker keeps for itself is no JSON.
         match std::str::from_utf8(entry.payload) {
             Ok(payload) if serde_json::from_str::<IgnoredAny>(payload).is_ok() => {
@@ -212,13 +215,18 @@ fn of_partition(
     let Some(partition) = state.partitions.get(&id) else { return Ok(0) };
     let name = partition.name.clone();
     if let Some(since) = selection.since {
-        offset = offset.max(messages.first_since(state, partition, wall(since))?);
+        offset = offset.max(messages.first_since(state, partition, since)?);
     }
+    if offset >= end {
+        return Ok(0);
+    }
+    let start = partition.start;
+    let mut repeats = ids_before(messages, state, id, start..offset);
     let mut lost = 0;
     while offset < end {
         told(offset);
         let Some(run) = messages.run(state, id, offset)? else { break };
-        if selection.before.is_some_and(|before| run.created >= wall(before)) {
+        if selection.before.is_some_and(|before| run.created >= before) {
             break;
         }
         let last = Offset(run.end().min(end).0 - 1);
@@ -228,7 +236,8 @@ fn of_partition(
             let read = messages.read(id, &run, (next, last), |offset, entry| {
                 let (queue, partition, created) = (&*selection.queue, &*name, run.created);
                 if result.is_ok() {
-                    result = each(&Message { queue, partition, offset, created, entry });
+                    let is_repeat = repeats.note(id, &entry.transaction_id, &entry.id.text());
+                    result = each(&Message { queue, partition, offset, created, entry, is_repeat });
                 }
                 next = offset.next();
             });
@@ -237,13 +246,34 @@ fn of_partition(
             if let Err(error) = read {
                 lost += 1;
                 let place = format!("message {next} of partition {name} of queue {}", selection.queue);
-                let _ = writeln!(std::io::stderr(), "combctl: {place} is lost: {error}");
+                warn(&format!("{place} is lost: {error}"));
                 next = next.next();
             }
         }
         offset = run.end();
     }
     Ok(lost)
+}
+
+/// The ids of the readable messages before a selection, which an earlier replay may have stored in the same target.
+fn ids_before(
+    messages: &mut Messages,
+    state: &mut State,
+    id: PartitionId,
+    mut offsets: std::ops::Range<Offset>,
+) -> Repeats {
+    let mut repeats = Repeats::default();
+    while !offsets.is_empty()
+        && let Ok(Some(run)) = messages.run(state, id, offsets.start)
+    {
+        let last = Offset(run.end().min(offsets.end).0 - 1);
+        // Corruption outside the selection is not an error of this export.
+        let _ = messages.read(id, &run, (offsets.start.max(run.base), last), |_, entry| {
+            repeats.note(id, &entry.transaction_id, &entry.id.text());
+        });
+        offsets.start = run.end();
+    }
+    repeats
 }
 
 /// Runs the command; whether every message could be read.
@@ -253,7 +283,12 @@ fn of_partition(
 pub(crate) fn run(directory: &mut Directory, selection: &Selection) -> Result<bool, Failure> {
     let mut lines = Lines::new();
     let progress = Progress::beside_output("exporting");
-    let lost = each_message(directory, selection, &progress, |message| Ok(lines.put(&message.line())?))?;
+    // A file or pipe gets payloads byte for byte.
+    let is_terminal = std::io::stdout().is_terminal();
+    let lost = each_message(directory, selection, &progress, |message| {
+        let line = message.line();
+        Ok(if is_terminal { lines.put(&escape::json(&line)) } else { lines.put(&line) }?)
+    })?;
     lines.end()?;
     Ok(lost == 0)
 }

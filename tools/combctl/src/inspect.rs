@@ -5,7 +5,9 @@ use std::path::Path;
 
 use comb::broker::evidence::steps::Standing;
 use comb::broker::state::{Group, Queue};
-use comb::engine::Layout;
+use comb::engine::{Layout, history};
+use comb::format::attribute::Owner;
+use comb::format::attribute::timeline::Timeline;
 use comb::format::file_header::FileKind;
 use comb::format::superblock::Superblock;
 use comb::http::wire_time;
@@ -30,6 +32,7 @@ pub(crate) fn run(path: &Path, queue: Option<&str>, output: &Output) -> Result<b
         add(&mut document, "superblock", described(&directory.superblock));
         add(&mut document, "log", output.about(directory));
         add(&mut document, "checkpoints", checkpoints(directory));
+        add(&mut document, "recovery", recovery(directory)?);
         add(&mut document, "segments", segments(directory));
         state(directory, queue, &mut document)
     });
@@ -48,7 +51,7 @@ pub(crate) fn run(path: &Path, queue: Option<&str>, output: &Output) -> Result<b
     Ok(is_sound)
 }
 
-fn add(document: &mut Value, field: &str, value: Value) {
+pub(crate) fn add(document: &mut Value, field: &str, value: Value) {
     if let Some(object) = document.as_object_mut() {
         object.insert(field.to_owned(), value);
     }
@@ -85,7 +88,19 @@ fn files(layout: &Layout) -> Result<Value, Failure> {
     listed("checkpoints", &layout.dir(FileKind::Checkpoint), ".ckpt")?;
     listed("being prepared", &layout.spare_dir(), "")?;
     listed("quarantine", &layout.quarantine_dir(), "")?;
+    listed("history", &history::directory(layout), "")?;
     Ok(rows.into())
+}
+
+/// The recovery window as of the last commit, and how far back `restore` reaches.
+fn recovery(directory: &Directory) -> Result<Value, Failure> {
+    let timeline = directory.state.attributes.get::<Timeline>(Owner::Log);
+    let oldest = crate::timeline::oldest(directory.layout.root())?;
+    Ok(json!({
+        "recoveryWindowSeconds": timeline.map(|timeline| timeline.window_seconds),
+        "restorableFromSeq": oldest.as_ref().map(|point| point.seq.0),
+        "restorableFromTime": oldest.and_then(|point| point.known_time()).map(wire_time),
+    }))
 }
 
 fn checkpoints(directory: &Directory) -> Value {
@@ -223,6 +238,8 @@ fn text(document: &Value) -> String {
     }
     if part("log").is_object() {
         let _ = write!(text, "\n{}", lines(&["lastSeq", "watermark", "cutSeq", "logTimeUs"], part("log")));
+        let fields = ["recoveryWindowSeconds", "restorableFromSeq", "restorableFromTime"];
+        let _ = write!(text, "\n{}", lines(&fields, part("recovery")));
     }
     let tables: [(&str, &[&str]); 9] = [
         ("files", &["kind", "files", "bytes"]),

@@ -5,12 +5,13 @@
 //!
 //! Exit status: 0 yes, 1 no, 2 the question has no answer; what yes and no mean, each command says.
 
-use std::io::{ErrorKind, Write as _};
+use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
+mod arguments;
 mod copy;
 mod directory;
 mod dump;
@@ -18,18 +19,25 @@ mod evidence;
 mod export;
 mod failure;
 mod groups;
+mod history;
 mod index;
 mod inside;
 mod inspect;
+mod losses;
+mod lost_work;
 mod messages;
+mod ndjson;
 mod output;
 mod progress;
 mod push;
 mod range;
 mod records;
+mod repeats;
 mod salvage;
 mod scan;
+mod spool;
 mod table;
+mod timeline;
 mod verify;
 mod view;
 
@@ -45,7 +53,7 @@ use output::Output;
 #[command(version)]
 struct Args {
     /// The data directory, as `combd --data` had it.
-    #[arg(long, global = true, env = "COMB_DATA", default_value = "./data")]
+    #[arg(long, global = true, env = "COMB_DATA", default_value = "./data", value_parser = arguments::path())]
     data: PathBuf,
     /// Print JSON for programs instead of text.
     #[arg(long, global = true)]
@@ -107,7 +115,8 @@ Example:
     /// Copy the log into a new directory, while a daemon runs on it or not.
     ///
     /// The copy holds what was durable when the command began, and is read once at the end as a start would read it. It is the same log: run a
-    /// daemon on it in place of the first one, never beside it. `restore` makes another log of it.
+    /// daemon on it in place of the first one, never beside it. `restore` makes another log of it. In the backup of a running daemon,
+    /// unfinished work under a contract is indeterminate, because that daemon may still do it.
     #[command(after_help = "\
 Exit status: 0 the copy is whole, 2 there is none.
 
@@ -115,20 +124,23 @@ Example:
   combctl --data /var/lib/comb backup /backup/comb-monday")]
     Backup {
         /// The new directory; it must be empty if it is there.
+        #[arg(value_parser = arguments::path())]
         target: PathBuf,
     },
     /// Make a new directory with the log as it was behind an earlier group commit.
     ///
-    /// It is another log from then on: leases have run out, and attempts that were open under a contract are unknown. The files reach back to the
-    /// older of the two kept checkpoints, which `inspect` shows. Damage that came later does not matter, so this is also the way out where a start is refused.
+    /// It is another log from then on: leases have run out, and work under a contract that may have run since is indeterminate. `inspect` shows how far back
+    /// the files reach; the daemon's --log-recovery-window-seconds extends that. Damage that came later does not matter, so this is also the way out where a start is refused.
     #[command(after_help = "\
 Exit status: 0 the new directory is whole, 2 there is none.
 
 Examples:
   combctl --data /var/lib/comb restore /var/lib/comb-before --to-seq 4710
+  combctl --data /var/lib/comb restore /var/lib/comb-before --to-time 10m
   combctl --data /backup/comb-monday restore /var/lib/comb-new")]
     Restore {
         /// The new directory; it must be empty if it is there.
+        #[arg(value_parser = arguments::path())]
         target: PathBuf,
         #[command(flatten)]
         moment: copy::Moment,
@@ -146,6 +158,7 @@ Example:
   combctl import /var/lib/comb-saved.ndjson")]
     Salvage {
         /// The new directory; it must be empty if it is there.
+        #[arg(value_parser = arguments::path())]
         target: PathBuf,
     },
     /// Print records and messages as they stand in the files, one a line.
@@ -184,6 +197,7 @@ Examples:
   zcat orders.ndjson.gz | combctl import - --into orders-again --rate 1000")]
     Import {
         /// The file; - is standard input.
+        #[arg(value_parser = arguments::path())]
         file: PathBuf,
         /// Leave out so many lines at the beginning.
         #[arg(long, default_value_t = 0, value_name = "LINES")]
@@ -222,7 +236,7 @@ fn main() -> ExitCode {
         // Whoever reads the output has seen enough.
         Err(Failure::Io(error)) if error.kind() == ErrorKind::BrokenPipe => ExitCode::SUCCESS,
         Err(failure) => {
-            let _ = writeln!(std::io::stderr(), "combctl: {failure}");
+            output::warn(&failure.to_string());
             ExitCode::from(EXIT_FAILURE)
         }
     }

@@ -5,6 +5,7 @@ use std::io::{self, BufWriter, StdoutLock, Write as _};
 use std::path::Path;
 
 use comb::engine::Layout;
+use comb::telemetry::escape;
 use serde_json::{Value, json};
 
 use crate::directory::Directory;
@@ -25,12 +26,13 @@ impl Output {
         self.text(&format!("{value:#}\n"))
     }
 
-    /// Prints text.
+    /// Prints lines of text, escaped. The caller escapes names that may contain line breaks.
     ///
     /// # Errors
     /// As `Lines::put`.
     pub(crate) fn text(&self, text: &str) -> io::Result<()> {
-        io::stdout().write_all(text.as_bytes())
+        let lines: Vec<_> = text.split('\n').map(escape::text).collect();
+        io::stdout().write_all(lines.join("\n").as_bytes())
     }
 
     /// What was looked at, for the beginning of a text.
@@ -63,6 +65,11 @@ impl Output {
             "cutSeq": directory.report.cut.map(|seq| seq.0),
         })
     }
+}
+
+/// Prints one escaped line on standard error.
+pub(crate) fn warn(text: &str) {
+    let _ = writeln!(io::stderr(), "combctl: {}", escape::text(text));
 }
 
 /// Lines that are printed one after the other, however many there are.

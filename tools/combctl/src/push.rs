@@ -7,7 +7,7 @@
 //! Must not: know how a message is stored.
 
 use std::fs::File;
-use std::io::{self, BufRead, BufReader};
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -28,8 +28,10 @@ use crate::directory::Directory;
 use crate::export::{Selection, each_message};
 use crate::failure::Failure;
 use crate::inside::Inside;
+use crate::ndjson::Lines;
 use crate::output::Output;
 use crate::progress::Progress;
+use crate::repeats::Repeats;
 
 /// A request takes no more messages once it has so many bytes.
 const REQUEST_BYTES: usize = 4 << 20;
@@ -48,7 +50,7 @@ pub(crate) struct Target {
     #[arg(long, default_value = "http://127.0.0.1:6632", value_name = "URL")]
     to: Uri,
     /// A data directory that no daemon runs on, instead of a daemon. One that is not there is made.
-    #[arg(long, value_name = "DIRECTORY", conflicts_with = "to")]
+    #[arg(long, value_name = "DIRECTORY", conflicts_with = "to", value_parser = crate::arguments::path())]
     to_data: Option<PathBuf>,
     /// The queue that gets them; otherwise the one that they are from.
     #[arg(long, value_name = "QUEUE")]
@@ -72,12 +74,28 @@ struct Line<'a> {
     payload: &'a RawValue,
     #[serde(default, rename = "offset")]
     _offset: Option<u64>,
-    #[serde(default, rename = "messageId")]
-    _message_id: Option<String>,
+    message_id: Option<String>,
+    #[serde(default)]
+    repeats_id: bool,
     #[serde(default, rename = "createdAt")]
     _created_at: Option<String>,
     #[serde(default, rename = "producerSub")]
     _producer_sub: Option<String>,
+}
+
+impl Line<'_> {
+    fn parse(text: &str) -> Result<Line<'_>, Failure> {
+        const FORM: &str = "each line must be one JSON object with queue, transactionId and payload";
+        if text.starts_with('[') {
+            return Err(Failure::Plain(format!("{FORM}; convert an array with `jq -c '.[]'`")));
+        }
+        serde_json::from_str(text).map_err(|error| {
+            Failure::Plain(format!(
+                "{}; {FORM}",
+                error.to_string().replace(" at line 1 column ", " at column ")
+            ))
+        })
+    }
 }
 
 /// Who stores messages.
@@ -90,7 +108,8 @@ enum Daemon {
 struct Pusher<'a> {
     target: &'a Target,
     daemon: Daemon,
-    uri: Uri,
+    /// The common prefix of the daemon's routes.
+    api: String,
     /// What `daemon` is called.
     name: String,
     runtime: Runtime,
@@ -108,7 +127,9 @@ struct Pusher<'a> {
 impl<'a> Pusher<'a> {
     fn new(target: &'a Target) -> Result<Pusher<'a>, Failure> {
         let text = target.to.to_string();
-        let uri = format!("{}/api/v1/push", text.trim_end_matches('/')).parse();
+        let scheme = if target.to.scheme().is_some() { "" } else { "http://" };
+        let api = format!("{scheme}{}/api/v1", text.trim_end_matches('/'));
+        let uri = api.parse();
         let uri = uri.ok().filter(|uri: &Uri| uri.scheme_str() == Some("http"));
         let uri = uri.ok_or_else(|| {
             Failure::Plain(format!("--to is {text:?}; it must look like http://127.0.0.1:6632"))
@@ -124,7 +145,7 @@ impl<'a> Pusher<'a> {
         Ok(Pusher {
             target,
             daemon,
-            uri,
+            api,
             name,
             runtime,
             began: Instant::now(),
@@ -137,14 +158,22 @@ impl<'a> Pusher<'a> {
         })
     }
 
-    fn add(&mut self, line: &str) -> Result<(), Failure> {
-        let line: Line<'_> = serde_json::from_str(line).map_err(|error| Failure::Plain(error.to_string()))?;
-        let item = json!({
+    /// Adds a message. `place` is the value of `--skip` or `--after` that resumes after it.
+    fn add(&mut self, line: &Line<'_>, place: String) -> Result<(), Failure> {
+        let mut item = json!({
             "queue": self.target.into.as_ref().unwrap_or(&line.queue),
             "partition": line.partition,
             "transactionId": line.transaction_id,
         });
+        if let Some(item) = item.as_object_mut().filter(|_| line.repeats_id) {
+            item.insert("messageId".to_owned(), line.message_id.clone().into());
+            self.send()?;
+        }
+        self.place = Some(place);
         let item = crate::export::with_raw(&item, "payload", line.payload.get());
+        if line.repeats_id {
+            return self.store("import", item.into(), 1);
+        }
         self.bytes += item.len();
         self.items.push(item);
         if self.items.len() >= self.target.batch as usize || self.bytes >= REQUEST_BYTES {
@@ -159,10 +188,20 @@ impl<'a> Pusher<'a> {
             return Ok(());
         }
         let body = Bytes::from(format!("{{\"items\":[{}]}}", self.items.join(",")));
+        self.store("push", body, self.items.len() as u64)
+    }
+
+    /// Posts messages to a route until they are stored.
+    fn store(&mut self, route: &str, body: Bytes, messages: u64) -> Result<(), Failure> {
         let mut attempt = 1;
         let answer = loop {
-            match self.runtime.block_on(self.post(body.clone())) {
+            match self.runtime.block_on(self.post(route, body.clone())) {
                 Ok((201, answer)) => break answer,
+                Ok((404, _)) if route == "import" => {
+                    return Err(self.stopped(
+                        "this daemon cannot store two messages with one transaction id; upgrade it",
+                    ));
+                }
                 Ok((status, answer)) if status != 429 && status < 500 => {
                     return Err(self.stopped(&format!("answered {status}: {answer}")));
                 }
@@ -176,7 +215,7 @@ impl<'a> Pusher<'a> {
         };
         let verdicts: Vec<Value> = serde_json::from_str(&answer)
             .map_err(|error| self.stopped(&format!("its answer is no list of verdicts: {error}")))?;
-        self.stored += self.items.len() as u64;
+        self.stored += messages;
         self.duplicates += verdicts.iter().filter(|verdict| verdict["status"] == "duplicate").count() as u64;
         self.stored_place.clone_from(&self.place);
         self.items.clear();
@@ -188,8 +227,9 @@ impl<'a> Pusher<'a> {
         Ok(())
     }
 
-    async fn post(&self, body: Bytes) -> Result<(u16, String), String> {
-        let request = Request::post(self.uri.clone()).header("content-type", "application/json");
+    async fn post(&self, route: &str, body: Bytes) -> Result<(u16, String), String> {
+        let request =
+            Request::post(format!("{}/{route}", self.api)).header("content-type", "application/json");
         let request = request.body(Full::new(body)).map_err(|error| error.to_string())?;
         let answer = async {
             let answer = match &self.daemon {
@@ -212,9 +252,33 @@ impl<'a> Pusher<'a> {
         Failure::Plain(format!("{}: {why}; {} messages are stored", self.name, self.stored))
     }
 
-    /// An import that stopped, and how it goes on. A line is a message, so what is stored can be left out.
-    fn go_on(&self, skip: u64, why: &str) -> Failure {
-        Failure::Plain(format!("{why}; go on with --skip {}", skip + self.stored))
+    /// Pushes the lines after the first `skip`. Blank lines count, so that numbers match those of an editor.
+    fn add_file(&mut self, (mut lines, bytes): (Lines, u64), skip: u64) -> Result<(), Failure> {
+        let progress = Progress::new("importing");
+        // Exports of earlier versions do not mark repeated ids.
+        let mut repeats = Repeats::default();
+        for number in 1_u64.. {
+            let at_line = |error: Failure| Failure::Plain(format!("line {number}: {error}"));
+            let text = match lines.next() {
+                Ok(None) => break,
+                Ok(Some(text)) => text,
+                Err(error) if number <= skip && error.kind() == io::ErrorKind::InvalidData => continue,
+                Err(error) => return Err(at_line(error.into())),
+            };
+            progress.set(lines.bytes_read(), bytes);
+            let mut line = match Line::parse(&text) {
+                Err(_) if number <= skip || text.is_empty() => continue,
+                line => line.map_err(at_line)?,
+            };
+            if let Some(id) = &line.message_id {
+                let queue = self.target.into.as_ref().unwrap_or(&line.queue);
+                line.repeats_id |= repeats.note((queue, &line.partition), &line.transaction_id, id);
+            }
+            if number > skip {
+                self.add(&line, number.to_string()).map_err(at_line)?;
+            }
+        }
+        self.send()
     }
 
     fn end(mut self, output: &Output) -> Result<(), Failure> {
@@ -228,35 +292,39 @@ impl<'a> Pusher<'a> {
     }
 }
 
+/// The lines of a file or of standard input, and its size if that is known.
+fn open(file: &Path) -> io::Result<(Lines, u64)> {
+    let (input, bytes): (Box<dyn Read>, u64) = match file.to_str() {
+        Some("-") => (Box::new(io::stdin().lock()), 0),
+        _ => (Box::new(File::open(file)?), file.metadata()?.len()),
+    };
+    Ok((Lines::new(input)?, bytes))
+}
+
 /// Pushes the lines of a file behind the first `skip`.
 ///
 /// # Errors
 /// A line is none of `export`'s, or the daemon does not take it. The text says how many lines are stored.
 pub(crate) fn import(file: &Path, skip: u64, target: &Target, output: &Output) -> Result<bool, Failure> {
-    let (input, all): (Box<dyn BufRead>, u64) = match file.to_str() {
-        Some("-") => (Box::new(io::stdin().lock()), 0),
-        _ => {
-            let opened = File::open(file).map_err(|error| comb::io::with_path(&error, "opening", file))?;
-            let bytes = opened.metadata()?.len();
-            (Box::new(BufReader::new(opened)), bytes)
-        }
-    };
+    let input = open(file).map_err(|error| comb::io::with_path(&error, "opening", file))?;
     let mut pusher = Pusher::new(target)?;
-    let progress = Progress::new("importing");
-    let mut done = 0;
-    for (line, number) in input.lines().zip(1_u64..) {
-        let line = line?;
-        done += line.len() as u64 + 1;
-        progress.set(done, all);
-        if number > skip {
-            let added = pusher.add(&line).map_err(|error| format!("line {number}: {error}"));
-            added.map_err(|error| pusher.go_on(skip, &error))?;
-        }
-    }
-    pusher.send().map_err(|error| pusher.go_on(skip, &error.to_string()))?;
-    drop(progress);
+    pusher.add_file(input, skip).map_err(|error| {
+        let stored = pusher.stored_place.clone().unwrap_or_else(|| skip.to_string());
+        Failure::Plain(format!("{error}; go on with --skip {stored}"))
+    })?;
     pusher.end(output)?;
     Ok(true)
+}
+
+/// Stores all lines of a file in a data directory.
+///
+/// # Errors
+/// As `import`.
+pub(crate) fn import_into(file: &Path, data: &Path) -> Result<(), Failure> {
+    let to_data = Some(data.to_owned());
+    let target =
+        Target { to: Uri::from_static("http://localhost"), to_data, into: None, rate: None, batch: 1000 };
+    Pusher::new(&target)?.add_file(open(file)?, 0)
 }
 
 /// Pushes selected messages of a data directory.
@@ -278,8 +346,7 @@ pub(crate) fn replay(
     let mut pusher = Pusher::new(target)?;
     let progress = Progress::new("replaying");
     let pushed = each_message(directory, selection, &progress, |message| {
-        pusher.place = Some(format!("{}:{}", message.partition, message.offset));
-        pusher.add(&message.line())
+        pusher.add(&Line::parse(&message.line())?, format!("{}:{}", message.partition, message.offset))
     });
     let pushed = pushed.and_then(|lost| pusher.send().map(|()| lost));
     let lost = pushed.map_err(|error| match &pusher.stored_place {

@@ -7,12 +7,13 @@
 //! Must not: write to the directory, nor claim that something is whole which is not.
 
 use std::collections::BTreeSet;
-use std::fs::{self, OpenOptions};
-use std::io::{self, BufWriter, Write as _};
+use std::fs;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use comb::cursor::read_body;
 use comb::engine::{Layout, superblock};
+use comb::format::DecodeError;
 use comb::format::checkpoint::Decoder;
 use comb::format::delta::Delta;
 use comb::format::file_header::{FileHeader, FileKind};
@@ -24,14 +25,17 @@ use comb::log::walk::Walk;
 use comb::types::{Epoch, FileNumber, Offset, PartitionId, QueueId, Seq};
 use serde_json::{Value, json};
 
-use crate::copy::{Damaged, copy_anew};
+use crate::copy::{Damaged, copy_anew, save_state};
 use crate::directory::{Directory, MadeUp, checkpoint_info, last_in_a_row};
 use crate::export::Message;
 use crate::failure::Failure;
+use crate::losses;
+use crate::lost_work::{CONTRACT_LOST, LostWork};
 use crate::messages::Messages;
-use crate::output::{Output, relative};
+use crate::output::{Output, relative, warn};
 use crate::progress::Progress;
 use crate::scan::Scan;
+use crate::spool::Spool;
 use crate::view::{Horizon, View};
 
 /// Runs the command; whether nothing was lost.
@@ -45,22 +49,25 @@ pub(crate) fn run(path: &Path, target: &Path, output: &Output) -> Result<bool, F
             path.display()
         )));
     }
-    let mut name = target.file_name().unwrap_or_default().to_owned();
-    name.push(".ndjson");
-    let file = target.with_file_name(name);
-    if file.exists() {
-        return Err(Failure::Plain(format!("{} is there already; name another target", file.display())));
-    }
+    let spools = [Spool::beside(target, ".ndjson")?, Spool::beside(target, ".contracts.ndjson")?];
     let layout = Layout::new(path);
     let mut block = match superblock::read(&OsFs::buffered(), &layout) {
         Ok(Some((block, _))) => block,
+        Err(superblock::SuperblockError::Decode(error @ DecodeError::Version { .. })) => {
+            return Err(Failure::file(&layout.superblock(), 0, error));
+        }
         Ok(None) | Err(superblock::SuperblockError::Decode(_)) => make_up(&layout)?,
         Err(error) => return Err(Failure::file(&layout.superblock(), 0, error)),
     };
     name_newest(&layout, &mut block);
     let mended = mend(&layout, &block)?;
     let made_up = mended.iter().map(|file| (file.path.clone(), file.header)).collect();
-    let (restored, why) = match newest(&layout, &block, &made_up)? {
+    let mut found = newest(&layout, &block, &made_up)?;
+    let mut in_doubt = match &mut found {
+        Ok(directory) if may_lack_commits(directory, &mended) => LostWork::mark(directory, &made_up)?,
+        _ => LostWork::default(),
+    };
+    let (restored, why) = match found {
         Ok(directory) => match restore(&directory, target)? {
             Ok(damaged) => (Some((directory, damaged)), None),
             Err(why) => (None, Some(why)),
@@ -68,7 +75,7 @@ pub(crate) fn run(path: &Path, target: &Path, output: &Output) -> Result<bool, F
         Err(why) => (None, Some(why)),
     };
     let (restored, damaged) = restored.unzip();
-    let mut rest = Rest::new(&layout, &block, made_up, file);
+    let mut rest = Rest::new(&layout, &block, made_up, spools);
     for Mended { path, lost: (from, to), why, .. } in &mended {
         rest.lose(path, *from, *to, why);
     }
@@ -81,7 +88,39 @@ pub(crate) fn run(path: &Path, target: &Path, output: &Output) -> Result<bool, F
     rest.learn_names(restored.as_ref())?;
     rest.messages(restored.as_ref())?;
     rest.why = why;
+    if rest.contracted.messages > 0 {
+        import_in_doubt(&rest.contracted.path, target, &mut in_doubt).map_err(|error| {
+            Failure::Plain(format!(
+                "{error}; {} is incomplete, do not start a daemon on it",
+                target.display()
+            ))
+        })?;
+    }
+    if rest.has_contracts && restored.is_none() {
+        warn(CONTRACT_LOST);
+    }
+    rest.in_doubt = if restored.is_some() { in_doubt } else { LostWork::default() };
     rest.report(restored.as_ref(), target, output)
+}
+
+/// Whether commits may have followed the recovered ones. The end of a mended file can pass for the end of the log.
+fn may_lack_commits(directory: &Directory, mended: &[Mended]) -> bool {
+    directory.is_rewound
+        || mended.iter().any(|file| file.header.kind == FileKind::Cursor || directory.report.cut.is_some())
+}
+
+/// Stores the salvaged messages of queues with a contract. A later `import` would deliver them as new work.
+fn import_in_doubt(file: &Path, target: &Path, in_doubt: &mut LostWork) -> Result<(), Failure> {
+    crate::push::import_into(file, target)?;
+    let mut copy = Directory::open(target)?;
+    in_doubt.extend(&mut copy);
+    save_state(&copy)?;
+    Ok(fs::remove_file(file)?)
+}
+
+fn has_contract(directory: &Directory, queue: &str) -> bool {
+    let mut groups = directory.state.queue_named(queue).into_iter().flat_map(|queue| queue.groups.values());
+    groups.any(|group| directory.state.ledger.contract(*group).is_some())
 }
 
 /// Restores a moment; what is damaged in the copy, or why there is none. Where a segment and its index are both damaged, the copy
@@ -214,7 +253,7 @@ fn needed(
 ///
 /// # Errors
 /// The files cannot be read.
-pub(crate) fn newest(
+fn newest(
     layout: &Layout,
     block: &Superblock,
     made_up: &MadeUp,
@@ -262,34 +301,47 @@ struct Rest<'a> {
     /// What is on disk.
     view: View,
     /// Where messages go.
-    file: PathBuf,
+    saved: Spool,
+    /// Where the messages of queues with a contract go.
+    contracted: Spool,
+    has_contracts: bool,
+    in_doubt: LostWork,
     queues: std::collections::HashMap<QueueId, String>,
     partitions: std::collections::HashMap<PartitionId, (QueueId, String)>,
-    saved: u64,
     /// The last group that is there or that something vouches for: what those behind the restored moment acknowledged and set is
     /// lost, whether they can be read or not.
     reached: Seq,
     /// Their messages that do not stand where they should: seq, segment and stretch.
     unpaired: Vec<(Seq, PathBuf, u64, u64)>,
     lost: Vec<Value>,
+    /// Corrupt ranges of segments from which no message was saved.
+    skipped: Vec<(FileNumber, Range<u64>)>,
     /// Why there is no restored directory.
     why: Option<String>,
 }
 
 impl<'a> Rest<'a> {
-    fn new(layout: &'a Layout, block: &'a Superblock, made_up: MadeUp, file: PathBuf) -> Rest<'a> {
+    fn new(
+        layout: &'a Layout,
+        block: &'a Superblock,
+        made_up: MadeUp,
+        [saved, contracted]: [Spool; 2],
+    ) -> Rest<'a> {
         let (queues, partitions) = Default::default();
         Rest {
             layout,
             block,
             view: View::new(Horizon { made_up, ..Horizon::default() }),
-            file,
+            saved,
+            contracted,
+            has_contracts: false,
+            in_doubt: LostWork::default(),
             queues,
             partitions,
-            saved: 0,
             reached: block.clean_seq.max(block.checkpoint),
             unpaired: vec![],
             lost: vec![],
+            skipped: vec![],
             why: None,
         }
     }
@@ -319,6 +371,7 @@ impl<'a> Rest<'a> {
             Delta::Partition(def) => {
                 drop(self.partitions.insert(def.partition, (def.queue, def.name.to_owned())));
             }
+            Delta::Ledger(_) => self.has_contracts = true,
             _ => {}
         }
     }
@@ -372,7 +425,7 @@ impl<'a> Rest<'a> {
     /// Messages that the restored directory does not have.
     fn messages(&mut self, restored: Option<&Directory>) -> Result<(), Failure> {
         let (last, first) = restored.map_or((Seq(0), FileNumber(1)), |it| (it.last_seq, it.segment_end.0));
-        let mut lines = None;
+        let mut earlier = restored.map(|directory| (directory.messages(), &directory.state));
         let progress = Progress::new("reading segments");
         let all = self.layout.numbers(&self.view, FileKind::Segment)?.0;
         let all: Vec<FileNumber> = all.into_iter().filter(|number| *number >= first).collect();
@@ -402,16 +455,20 @@ impl<'a> Rest<'a> {
                     let end = Offset(run.header.end().0 - 1);
                     let read = run.header.messages(run.entries, run.header.base, end, |offset, entry| {
                         let created = run.header.created;
-                        text.push_str(&Message { queue, partition, offset, created, entry }.line());
+                        let is_repeat = earlier.as_mut().is_some_and(|(messages, state)| {
+                            let hits = messages.find(state, run.header.partition, entry.hash);
+                            !hits.is_ok_and(|hits| hits.is_empty())
+                        });
+                        text.push_str(
+                            &Message { queue, partition, offset, created, entry, is_repeat }.line(),
+                        );
                         text.push('\n');
                         count += 1;
                     });
-                    let lines = match &mut lines {
-                        Some(lines) => lines,
-                        None => lines.insert(create(&self.file)?),
-                    };
-                    lines.write_all(text.as_bytes())?;
-                    self.saved += count;
+                    match restored.is_some_and(|directory| has_contract(directory, queue)) {
+                        true => self.contracted.append(&text, count)?,
+                        false => self.saved.append(&text, count)?,
+                    }
                     if let Err(damage) = read {
                         let at = found.position + FRAME_HEADER_BYTES as u64 + u64::from(run.position);
                         let path = self.layout.path(FileKind::Segment, number);
@@ -425,6 +482,7 @@ impl<'a> Rest<'a> {
                 }
             }
             for (from, to) in scan.damaged {
+                self.skipped.push((number, from..to));
                 self.lose(&self.layout.path(FileKind::Segment, number), from, to, "messages");
             }
         }
@@ -439,27 +497,41 @@ impl<'a> Rest<'a> {
                 self.lose(&path, from, to, &format!("the messages of seq {seq}"));
             }
         }
-        match lines.map(BufWriter::into_inner) {
-            Some(Ok(file)) => Ok(file.sync_all()?),
-            Some(Err(error)) => Err(error.into_error().into()),
-            None => Ok(()),
-        }
+        Ok(self.saved.finish().and(self.contracted.finish())?)
     }
 
     fn report(&self, restored: Option<&Directory>, target: &Path, output: &Output) -> Result<bool, Failure> {
         let last = restored.map(|directory| directory.last_seq.0);
         let groups = self.reached.0.saturating_sub(last.unwrap_or(0));
-        let is_whole = self.lost.is_empty() && restored.is_some() && self.saved == 0 && groups == 0;
-        let file = (self.saved > 0).then(|| self.file.display().to_string());
+        let is_whole = self.lost.is_empty() && restored.is_some() && self.saved.messages == 0 && groups == 0;
+        let file = (self.saved.messages > 0).then(|| self.saved.path.display().to_string());
+        let is_named = |number: &FileNumber| {
+            let file = relative(self.layout, &self.layout.path(FileKind::Segment, *number));
+            self.lost.iter().any(|lost| lost.get("file").is_some_and(|name| *name == file))
+        };
+        let segments = self.layout.numbers(&self.view, FileKind::Segment)?.0.into_iter().filter(is_named);
+        let restored_end = restored.map_or((FileNumber(0), 0), |directory| directory.segment_end);
+        let loss = losses::count(self.layout, &self.view, self.block.log, segments, |at| {
+            // After the restored commit, only valid frames are saved.
+            (at.segment, at.position) >= restored_end
+                && self
+                    .skipped
+                    .iter()
+                    .any(|(segment, range)| *segment == at.segment && range.contains(&at.position))
+        })?;
         if output.is_json {
             output.json(&json!({
                 "restoredTo": restored.map(|_| target.display().to_string()),
                 "lastSeq": last,
                 "notRestored": self.why,
                 "groupsBehind": groups,
-                "messages": self.saved,
+                "messages": self.saved.messages,
+                "messagesImported": self.contracted.messages,
+                "inDoubt": self.in_doubt.rows(),
                 "messagesIn": file,
                 "lost": self.lost,
+                "lostMessages": loss.messages,
+                "lostMessagesIsMinimum": loss.is_minimum,
             }))?;
             return Ok(is_whole);
         }
@@ -471,8 +543,17 @@ impl<'a> Rest<'a> {
             text += &format!("{groups} groups came behind that: what they acknowledged and set is lost\n");
         }
         if let Some(file) = file {
-            text += &format!("{file} holds {} messages from behind that, for `combctl import`; ", self.saved);
+            text += &format!(
+                "{file} holds {} messages from behind that, for `combctl import`; ",
+                self.saved.messages
+            );
             text += "what was acknowledged of them is not known\n";
+        }
+        if self.contracted.messages > 0 {
+            text += &format!(
+                "{} later messages of queues with a contract were stored in it\n",
+                self.contracted.messages
+            );
         }
         for lost in &self.lost {
             let field = |name: &str| crate::table::shown("", lost.get(name));
@@ -484,12 +565,10 @@ impl<'a> Rest<'a> {
                 field("why")
             );
         }
-        output.text(&text)?;
+        if loss.messages > 0 {
+            text += &format!("lost in total: {loss}\n");
+        }
+        output.text(&(text + &self.in_doubt.text()))?;
         Ok(is_whole)
     }
-}
-
-fn create(path: &Path) -> io::Result<BufWriter<std::fs::File>> {
-    let file = OpenOptions::new().write(true).create_new(true).open(path);
-    file.map(BufWriter::new).map_err(|error| comb::io::with_path(&error, "creating", path))
 }

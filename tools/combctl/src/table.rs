@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 
+use comb::telemetry::escape;
 use serde_json::Value;
 
 /// Rows under a head.
@@ -81,7 +82,7 @@ fn title(field: &str) -> String {
 pub(crate) fn shown(field: &str, value: Option<&Value>) -> String {
     match value {
         None | Some(Value::Null) => "-".to_owned(),
-        Some(Value::String(text)) => text.clone(),
+        Some(Value::String(text)) => escape::text(text).into_owned(),
         Some(Value::Bool(is_so)) => if *is_so { "yes" } else { "no" }.to_owned(),
         Some(value) => match value.as_u64().filter(|_| field.ends_with("ytes")) {
             Some(bytes) => size(bytes),

@@ -11,18 +11,20 @@ use std::path::Path;
 use comb::cursor::read_body;
 use comb::engine::Layout;
 use comb::engine::machine::Machine as _;
-use comb::format::file_header::FileKind;
+use comb::format::file_header::{FileHeader, FileKind};
 use comb::format::frame::{FRAME_HEADER_BYTES, FrameKind};
 use comb::format::run::Runs;
 use comb::format::superblock::Superblock;
 use comb::io::{BLOCK_BYTES, Fs as _, FsFile as _, OpenMode, OsFs, ReadAt as _};
 use comb::log::walk::{Found, Walk};
+use comb::telemetry::escape;
 use comb::types::{FileNumber, LogId, Offset, PartitionId, Seq};
 use serde_json::{Value, json};
 
-use crate::directory::{Directory, checkpoint_info, identify};
+use crate::directory::{Directory, MadeUp, checkpoint_info, identify};
 use crate::failure::Failure;
 use crate::index::{Difference, compare};
+use crate::losses::{self, Loss};
 use crate::messages::Messages;
 use crate::output::{Output, relative};
 use crate::progress::Progress;
@@ -73,6 +75,9 @@ pub(crate) fn run(path: &Path, output: &Output) -> Result<bool, Failure> {
         files: 0,
         bytes: 0,
         messages,
+        unpaired: BTreeMap::new(),
+        truncated: MadeUp::new(),
+        lost: Loss::default(),
     };
     check.superblock()?;
     check.checkpoints(&superblock);
@@ -94,6 +99,11 @@ struct Check {
     files: u64,
     bytes: u64,
     messages: Messages,
+    /// For each segment, the first position at which a commit's messages should be and are not.
+    unpaired: BTreeMap<FileNumber, (u64, String)>,
+    /// Truncated files, which are read at their full size to count what is left in them.
+    truncated: MadeUp,
+    lost: Loss,
 }
 
 impl Check {
@@ -186,11 +196,24 @@ impl Check {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound && self.is_live => return Ok(None),
             file => file?,
         };
-        self.count(file.bytes()?);
+        let bytes = file.bytes()?;
+        self.count(bytes);
+        let header =
+            file.read_at(0, BLOCK_BYTES).ok().and_then(|block| FileHeader::decode(&block, kind, number).ok());
+        self.truncated
+            .extend(header.filter(|header| bytes < header.file_bytes).map(|header| (path.clone(), header)));
         match Walk::open(file, self.log, kind, number) {
             Ok(walk) => Ok(Some(walk)),
             Err(error) => {
-                self.find(&path, 0, error, "a start is refused");
+                let cost = if kind == FileKind::Segment {
+                    self.lost_in(number)?
+                } else {
+                    "a start is refused".to_owned()
+                };
+                match self.truncated.contains_key(&path) {
+                    true => self.find(&path, bytes, format!("the file is truncated: {error}"), cost),
+                    false => self.find(&path, 0, error, cost),
+                }
                 Ok(None)
             }
         }
@@ -211,12 +234,14 @@ impl Check {
                 let seq = found.header.seq;
                 let wrong = match read_body(&found.body) {
                     Err(error) => Some(error.to_string()),
-                    Ok((reference, mut deltas)) => match deltas.find_map(Result::err) {
-                        Some(error) => Some(error.to_string()),
-                        None => reference
-                            .and_then(|reference| self.messages.pair(seq, &reference).err())
-                            .map(|error| format!("its messages: {error}")),
-                    },
+                    Ok((reference, mut deltas)) => {
+                        // This frame's checksum is valid, so the fault is the segment's.
+                        if let Some(at) = reference.filter(|at| self.messages.pair(seq, at).is_err()) {
+                            let what = format!("the messages of seq {seq} should begin here and do not");
+                            self.unpaired.entry(at.segment).or_insert((at.position, what));
+                        }
+                        deltas.find_map(Result::err).map(|error| error.to_string())
+                    }
                 };
                 if let Some(wrong) = wrong {
                     self.find(
@@ -272,13 +297,20 @@ impl Check {
                 }
             }
             let path = self.layout.path(FileKind::Segment, number);
-            match damage {
+            match damage.or_else(|| self.unpaired.remove(&number)) {
                 Some((position, what)) => {
                     let cost = self.lost_in(number)?;
                     self.find(&path, position, what, cost);
                 }
                 None if indexes.contains(&number) => self.index(number, walk.resume().position)?,
                 None => {}
+            }
+        }
+        // A daemon removes the index before its segment.
+        for number in indexes.into_iter().filter(|number| numbers.binary_search(number).is_err()) {
+            if self.directory.is_none() {
+                let cost = self.lost_in(number)?;
+                self.find(&self.layout.path(FileKind::Segment, number), 0, "the file is missing", cost);
             }
         }
         Ok(())
@@ -308,7 +340,10 @@ impl Check {
     /// Which messages of a damaged segment cannot be read any more.
     fn lost_in(&mut self, segment: FileNumber) -> Result<String, Failure> {
         let Some(directory) = &mut self.directory else {
-            return Ok("unknown messages, as long as a start is refused".to_owned());
+            let view = View::new(Horizon { made_up: self.truncated.clone(), ..Horizon::default() });
+            let loss = losses::count(&self.layout, &view, self.log, [segment], |_| false)?;
+            self.lost = self.lost.plus(loss);
+            return Ok(format!("{loss}; a start is refused"));
         };
         let messages = &mut self.messages;
         let state = &mut directory.state;
@@ -335,6 +370,7 @@ impl Check {
         if lost.is_empty() {
             return Ok("no message that is still needed".to_owned());
         }
+        self.lost.messages += lost.values().map(|offsets| offsets.len() as u64).sum::<u64>();
         let mut text = String::from("cannot be read any more: ");
         for (place, (id, offsets)) in lost.iter().enumerate() {
             let partition = state.partitions.get(id);
@@ -358,6 +394,8 @@ impl Check {
             output.json(&json!({
                 "whole": is_whole,
                 "refused": refused,
+                "lostMessages": self.lost.messages,
+                "lostMessagesIsMinimum": self.lost.is_minimum,
                 "findings": self.findings.iter().map(Finding::json).collect::<Value>(),
                 "files": self.files,
                 "bytes": self.bytes,
@@ -366,11 +404,15 @@ impl Check {
         }
         let mut text = String::new();
         for Finding { path, position, what, cost, is_harmless } in &self.findings {
+            let cost = escape::text(cost);
             let word = if *is_harmless { "harmless" } else { "DAMAGED" };
             let _ = writeln!(text, "{word}  {path}, byte {position}: {what}\n          costs {cost}");
         }
         if let Some(why) = refused {
             let _ = writeln!(text, "REFUSED   a start would say: {why}");
+        }
+        if self.lost.messages > 0 {
+            let _ = writeln!(text, "LOST      {}", self.lost);
         }
         let verdict = if is_whole { "nothing is damaged" } else { "something is damaged" };
         let size = crate::table::size(self.bytes);

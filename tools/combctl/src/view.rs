@@ -18,6 +18,8 @@ use bytes::Bytes;
 use comb::format::file_header::FileHeader;
 use comb::io::{AlignedBuf, BLOCK_BYTES, DirectFile, Entry, Fs, FsFile, OpenMode, OsFs, ReadAt, with_path};
 
+use crate::history::History;
+
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
 /// Where what is seen of files ends that are still being written.
@@ -31,6 +33,8 @@ pub(crate) struct Horizon {
     pub(crate) made_up: HashMap<PathBuf, FileHeader>,
     /// Files that were opened before a daemon could remove them: their names may be gone.
     pub(crate) held: HashMap<PathBuf, Arc<DirectFile>>,
+    /// If set, retired files appear at their original paths.
+    pub(crate) history: Option<Arc<History>>,
 }
 
 /// The file system that recovery gets.
@@ -98,7 +102,14 @@ impl View {
     fn on_disk(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<DirectFile>> {
         match self.shared.horizon.held.get(path) {
             Some(file) => Ok(Arc::clone(file)),
-            None => self.disk.open(path, mode).map(Arc::new),
+            None => {
+                let retired = || self.shared.horizon.history.as_ref()?.find(path);
+                let file = self
+                    .disk
+                    .open(path, mode)
+                    .or_else(|error| self.disk.open(&retired().ok_or(error)?, mode));
+                file.map(Arc::new)
+            }
         }
     }
 
@@ -221,10 +232,16 @@ impl Fs for View {
     fn list(&self, dir: &Path) -> io::Result<Vec<Entry>> {
         let mut entries = match self.shared.horizon.listings.get(dir) {
             Some(entries) => entries.clone(),
-            None => match self.disk.list(dir) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-                listed => listed?,
-            },
+            None => {
+                let mut entries = match self.disk.list(dir) {
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+                    listed => listed?,
+                };
+                if let Some(history) = &self.shared.horizon.history {
+                    history.extend(dir, &mut entries)?;
+                }
+                entries
+            }
         };
         let nodes = held(&self.shared.nodes);
         entries.retain(|entry| !nodes.contains_key(&dir.join(&entry.name)));

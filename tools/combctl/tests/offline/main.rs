@@ -15,9 +15,13 @@ mod provider;
 
 mod copies;
 mod ctl;
+mod diagnosis;
 mod evidence;
+mod input;
 mod inspect;
+mod lost_work;
 mod mutilated;
+mod point_in_time;
 mod salvage;
 mod setups;
 mod transfer;

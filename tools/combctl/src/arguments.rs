@@ -1,0 +1,18 @@
+//! Parsers for command-line values, with the spellings that the daemon accepts.
+
+use std::path::PathBuf;
+
+use clap::builder::{PathBufValueParser, TypedValueParser};
+use comb::config::parse::{self, ParseError};
+use comb::io::Clock;
+use comb::types::WallTime;
+
+/// A date, a date and time, or an age such as `1h`.
+pub(crate) fn time(text: &str) -> Result<WallTime, ParseError> {
+    parse::time(text, WallTime(Clock::system().wall_us()))
+}
+
+/// A path in which a leading `~` is the home directory.
+pub(crate) fn path() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new().try_map(parse::path)
+}

@@ -1,0 +1,115 @@
+//! Work under a contract that may have run after the state in a copy, and that must not run again unnoticed.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use comb::broker::evidence::restore::{LostGroup, mark_lost_interval};
+use comb::cursor::read_body;
+use comb::format::delta::Delta;
+use comb::format::file_header::FileKind;
+use comb::format::frame::FrameKind;
+use comb::format::ledger::{Effect, LedgerDelta, Operation};
+use comb::io::{Fs as _, OpenMode};
+use comb::log::walk::Walk;
+use serde_json::{Value, json};
+
+use crate::directory::{Directory, MadeUp};
+use crate::failure::Failure;
+use crate::history::History;
+use crate::output::warn;
+use crate::scan::Scan;
+use crate::table::Table;
+use crate::view::{Horizon, View};
+
+/// The warning for a contract that the source has and the result does not.
+pub(crate) const CONTRACT_LOST: &str = "a contract of the source is not in the result, so its effects can repeat; check which of its \
+                                        messages were processed before you start consumers";
+
+/// What is in doubt, for each consumer group with a contract.
+#[derive(Debug, Default)]
+pub(crate) struct LostWork(Vec<LostGroup>);
+
+impl LostWork {
+    /// Marks the work in a state that is about to be copied, using the evidence in later commits of its directory.
+    ///
+    /// # Errors
+    /// The cursor files cannot be read.
+    pub(crate) fn mark(directory: &mut Directory, made_up: &MadeUp) -> Result<LostWork, Failure> {
+        let later = later_operations(directory, made_up)?;
+        Ok(LostWork(mark_lost_interval(&mut directory.state, directory.log_time, later).groups))
+    }
+
+    /// Extends the marks to messages that were added to the copy.
+    pub(crate) fn extend(&mut self, copy: &mut Directory) {
+        let mut groups = mark_lost_interval(&mut copy.state, copy.log_time, []).groups;
+        groups.iter_mut().zip(&self.0).for_each(|(group, before)| group.confirmed += before.confirmed);
+        self.0 = groups;
+    }
+
+    pub(crate) fn rows(&self) -> Vec<Value> {
+        let row = |group: &LostGroup| {
+            json!({
+                "queue": &*group.queue,
+                "group": &*group.group,
+                "messagesInDoubt": group.messages,
+                "indeterminateOperations": group.operations,
+                "confirmedBySource": group.confirmed,
+            })
+        };
+        self.0.iter().map(row).collect()
+    }
+
+    pub(crate) fn text(&self) -> String {
+        if self.0.iter().all(|group| group.messages + group.operations + group.confirmed == 0) {
+            return String::new();
+        }
+        let columns = ["queue", "group", "messagesInDoubt", "indeterminateOperations", "confirmedBySource"];
+        format!(
+            "\nWork under a contract may have run after this state. In the new directory it is indeterminate\n\
+             unless the source has its evidence:\n\n{}\n\
+             Reconcile each operation, or release those that did not run:\n  \
+             POST /api/v1/contracts/QUEUE/GROUP/release {{\"by\":\"NAME\",\"reason\":\"TEXT\"}}\n",
+            Table::of(&columns, &self.rows()).text()
+        )
+    }
+}
+
+/// The newest readable version of each operation that changed after the recovered state. A confirmation is final.
+/// Warns if a contract began later, because the copy cannot protect its work.
+fn later_operations(directory: &Directory, made_up: &MadeUp) -> Result<Vec<Arc<Operation>>, Failure> {
+    let layout = &directory.layout;
+    let history = Some(Arc::new(History::new(layout)));
+    let view = View::new(Horizon { made_up: made_up.clone(), history, ..Horizon::default() });
+    let mut lacks_contract = false;
+    let mut operations = HashMap::new();
+    for number in layout
+        .numbers(&view, FileKind::Cursor)?
+        .0
+        .into_iter()
+        .filter(|number| *number >= directory.cursor_file)
+    {
+        // Without a file's evidence, its operations stay in doubt.
+        let Ok(file) = view.open(&layout.path(FileKind::Cursor, number), OpenMode::Read) else { continue };
+        let Ok(mut scan) = Walk::open(file, directory.log(), FileKind::Cursor, number).map(Scan::new) else {
+            continue;
+        };
+        while let Some(found) = scan.next()? {
+            let is_later = found.header.kind == FrameKind::Commit && found.header.seq > directory.last_seq;
+            let Some((_, deltas)) = read_body(&found.body).ok().filter(|_| is_later) else { continue };
+            for delta in deltas.map_while(Result::ok) {
+                let Delta::Ledger(delta) = delta else { continue };
+                lacks_contract |= matches!(&delta, LedgerDelta::Contract(def) if directory.state.ledger.contract(def.group).is_none());
+                for version in delta.operations() {
+                    let known = operations.entry(version.id).or_insert_with(|| Arc::clone(version));
+                    if known.effect != Effect::Confirmed || version.effect == Effect::Confirmed {
+                        *known = Arc::clone(version);
+                    }
+                }
+            }
+        }
+    }
+    if lacks_contract {
+        warn(CONTRACT_LOST);
+    }
+    Ok(operations.into_values().collect())
+}

@@ -1,0 +1,47 @@
+//! A file of salvaged messages in the format of `export`. It is created with its first message.
+
+use std::fs::File;
+use std::io::{self, BufWriter, Write as _};
+use std::path::{Path, PathBuf};
+
+use crate::failure::Failure;
+
+pub(crate) struct Spool {
+    pub(crate) path: PathBuf,
+    pub(crate) messages: u64,
+    file: Option<BufWriter<File>>,
+}
+
+impl Spool {
+    /// A file named like a directory, with a suffix.
+    ///
+    /// # Errors
+    /// It exists already.
+    pub(crate) fn beside(directory: &Path, suffix: &str) -> Result<Spool, Failure> {
+        let mut name = directory.file_name().unwrap_or_default().to_owned();
+        name.push(suffix);
+        let path = directory.with_file_name(name);
+        if path.exists() {
+            return Err(Failure::Plain(format!("{} is there already; name another target", path.display())));
+        }
+        Ok(Spool { path, messages: 0, file: None })
+    }
+
+    pub(crate) fn append(&mut self, lines: &str, messages: u64) -> io::Result<()> {
+        let file = match &mut self.file {
+            Some(file) => file,
+            None => {
+                let file = File::create_new(&self.path)
+                    .map_err(|error| comb::io::with_path(&error, "creating", &self.path))?;
+                self.file.insert(BufWriter::new(file))
+            }
+        };
+        self.messages += messages;
+        file.write_all(lines.as_bytes())
+    }
+
+    /// Flushes and syncs the file.
+    pub(crate) fn finish(&mut self) -> io::Result<()> {
+        self.file.take().map_or(Ok(()), |file| file.into_inner()?.sync_all())
+    }
+}

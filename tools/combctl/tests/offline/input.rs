@@ -1,0 +1,88 @@
+//! Files and arguments as people write them, and transaction ids that occur more than once.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use serde_json::{Value, json};
+
+use crate::ctl::ctl;
+use crate::setups::{small, target};
+
+fn exported(data: &Path, queue: &str) -> Value {
+    ctl(data, &["export", queue])
+        .lines()
+        .iter()
+        .map(|line| json!([line["transactionId"], line["payload"]]))
+        .collect()
+}
+
+#[tokio::test]
+async fn messages_that_share_an_id_are_all_transferred_once_and_in_order() {
+    let (daemon, lane) = small("repeated");
+    lane.api.configure(&lane.queue, json!({"dedupWindowSeconds": 0})).await;
+    let messages = [("a", 1), ("b", 2), ("a", 3), ("a", 3), ("c", 4)];
+    for (id, payload) in messages {
+        lane.api.push_items(json!([{"queue": lane.queue, "transactionId": id, "payload": payload}])).await;
+    }
+    let (data, url) = (daemon.data(), daemon.url());
+    let (_home, file) = target();
+    // Version 0.1.0 exports no marks.
+    fs::write(&file, ctl(&data, &["export", &lane.queue]).out.replace("\"repeatsId\":true,", "")).unwrap();
+    let (replay, import) = (["replay", &lane.queue], ["import", file.to_str().unwrap()]);
+    for (command, into, selection, stored) in [
+        (replay, "whole", "--offsets=0-", 5),
+        (replay, "whole", "--offsets=0-", 0),
+        (import, "whole", "--skip=0", 0),
+        (replay, "resumed", "--offsets=0-1", 2),
+        (replay, "resumed", "--after=Default:1", 3),
+        (replay, "skipped", "--offsets=0-1", 2),
+        (import, "skipped", "--skip=2", 3),
+    ] {
+        let said = ctl(&data, &[&command[..], &["--json", "--to", &url, "--into", into, selection]].concat());
+        assert_eq!(said.json()["stored"], stored, "{into} {selection}: {said:?}");
+    }
+    for queue in ["whole", "resumed", "skipped"] {
+        assert_eq!(exported(&data, queue), json!(messages), "{queue}");
+    }
+}
+
+#[tokio::test]
+async fn import_accepts_byte_order_marks_and_blank_lines() {
+    let (daemon, _) = small("unused");
+    let (_home, file) = target();
+    let import = |queue: &str, bytes: &[u8]| {
+        fs::write(&file, bytes).unwrap();
+        ctl(
+            &daemon.data(),
+            &["import", file.to_str().unwrap(), "--to", &daemon.url(), "--into", queue, "--batch=1"],
+        )
+    };
+    let line = |id| json!({"queue": "q", "transactionId": id, "payload": "größe"});
+    let text = format!("\u{feff}{}\r\n\r\n \t\n\u{feff}{}\n\n", line("a"), line("b"));
+    let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    for (queue, bytes) in [("utf8", text.as_bytes()), ("utf16", &utf16)] {
+        assert_eq!(import(queue, bytes).status, 0);
+        assert_eq!(exported(&daemon.data(), queue), json!([["a", "größe"], ["b", "größe"]]));
+    }
+    let error = import("latin1", &[text.as_bytes(), b"\"gr\xf6\xdfe\""].concat()).error;
+    assert!(["line 6", "UTF-8", "--skip 4"].iter().all(|part| error.contains(part)), "{error}");
+}
+
+#[tokio::test]
+async fn times_and_paths_accept_common_spellings() {
+    let (daemon, lane) = small("spellings");
+    lane.push(&["a"]).await;
+    daemon.kill();
+    for time in ["2020-12-24", "2020-12-24 23:07:50", "1h", "2 days ago"] {
+        for (flag, messages) in [("--since", 1), ("--before", 0)] {
+            let said = ctl(&daemon.data(), &["export", &lane.queue, flag, time]);
+            assert_eq!((said.status, said.lines().len()), (0, messages), "{flag} {time}");
+        }
+    }
+    assert_eq!(ctl(&daemon.data(), &["export", &lane.queue, "--since", "01/02/2026"]).status, 2);
+    let home = daemon.data().parent().unwrap().to_owned();
+    let mut backup = Command::new(env!("CARGO_BIN_EXE_combctl"));
+    backup.env("HOME", &home).current_dir(&home).args(["--data=~/data", "backup", "~/copy"]);
+    assert!(backup.output().unwrap().status.success() && home.join("copy/SUPERBLOCK").exists());
+}

@@ -1,0 +1,83 @@
+//! After a restore or a lossy salvage, no effect under a contract is repeated unnoticed.
+
+use std::path::Path;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use crate::common::{Daemon, SMALL_FILES};
+use crate::ctl::ctl;
+use crate::desk::Desk;
+use crate::setups::{lane_on, small, target, write};
+
+async fn charge(desk: &Desk) {
+    let job = desk.reserve().await;
+    desk.take(&job, "attempt", json!({"attemptId": "1"})).await;
+    desk.take(&job, "confirm", json!({"resultId": "charge-1"})).await;
+}
+
+fn start_on(data: &Path, desk: &Desk) -> Desk {
+    let daemon = Daemon::start_on(data, SMALL_FILES);
+    daemon.kill();
+    daemon.restart();
+    Desk { lane: lane_on(daemon, &desk.lane) }
+}
+
+/// The next operation of a partition, after checking that a worker cannot own it.
+async fn unowned(desk: &Desk) -> Value {
+    let operation = desk.lane.pop_with(&[("reserve", "true")]).await.messages.remove(0).operation.unwrap();
+    assert_eq!(operation["ownerToken"], Value::Null, "{operation}");
+    desk.lane.api.get(&format!("/api/v1/operations/{}", operation["id"].as_str().unwrap())).await.json()
+}
+
+#[tokio::test]
+async fn work_that_was_waiting_in_a_backup_is_indeterminate() {
+    let (daemon, _) = small("unused");
+    let desk = Desk::on(daemon.clone(), "backed-up", json!({})).await;
+    desk.push("order-1", json!(1)).await;
+    let [(_a, live), (_b, stopped), (_c, restored)] = [target(), target(), target()];
+    assert!(ctl(&daemon.data(), &["backup", live.to_str().unwrap()]).out.contains("/release"));
+    daemon.kill();
+    assert!(ctl(&daemon.data(), &["backup", stopped.to_str().unwrap()]).error.contains("combctl restore"));
+    let report = ctl(&stopped, &["--json", "restore", restored.to_str().unwrap()]).json();
+    assert_eq!(report["inDoubt"][0]["messagesInDoubt"], 1, "{report}");
+    for data in [live, restored] {
+        let desk = start_on(&data, &desk);
+        assert_eq!(unowned(&desk).await["state"], "effect_indeterminate");
+        desk.partition("new").push("order-2", json!(2)).await;
+        charge(&desk.partition("new")).await;
+        let release = format!("/api/v1/contracts/{}/{}/release", desk.lane.queue, desk.lane.group);
+        let released = desk.lane.api.post(&release, &json!({"by": "on-call", "reason": "checked"})).await;
+        assert_eq!(released.json()["releasedOperations"], 1, "{released:?}");
+    }
+    // A copy of a stopped daemon continues where that stopped.
+    charge(&start_on(&stopped, &desk)).await;
+}
+
+#[tokio::test]
+async fn restore_and_salvage_keep_later_evidence_and_doubt_the_rest() {
+    let (daemon, lane) = small("plain");
+    let desk = Desk::on(daemon.clone(), "rewound", json!({})).await;
+    desk.push("order-1", json!(1)).await;
+    lane.configure(json!({})).await;
+    let cut = ctl(&daemon.data(), &["--json", "dump"]).lines().pop().unwrap();
+    charge(&desk).await;
+    desk.partition("later").push("order-2", json!(2)).await;
+    daemon.terminate(Duration::from_secs(20));
+
+    let [(_a, restored), (_b, salvaged)] = [target(), target()];
+    let seq = cut["seq"].to_string();
+    let restore = ctl(&daemon.data(), &["--json", "restore", restored.to_str().unwrap(), "--to-seq", &seq]);
+    write(&daemon.data(), cut["file"].as_str().unwrap(), cut["position"].as_u64().unwrap(), b"damage");
+    let salvage = ctl(&daemon.data(), &["--json", "salvage", salvaged.to_str().unwrap()]);
+    assert_eq!((salvage.status, &salvage.json()["messagesImported"]), (1, &json!(1)), "{salvage:?}");
+    for (said, data, has_later) in [(restore, restored, false), (salvage, salvaged, true)] {
+        assert_eq!(said.json()["inDoubt"][0]["confirmedBySource"], 1, "{said:?}");
+        assert_eq!(ctl(&data, &["verify"]).status, 0);
+        let desk = start_on(&data, &desk);
+        assert_eq!(unowned(&desk).await["evidence"]["resultId"], "charge-1");
+        if has_later {
+            assert_eq!(unowned(&desk.partition("later")).await["state"], "effect_indeterminate");
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! `restore --to-time` and the recovery window.
+
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use comb::http::wire_time;
+use comb::io::Clock;
+use comb::types::WallTime;
+use serde_json::{Value, json};
+
+use crate::common::lane::Lane;
+use crate::common::{Daemon, SMALL_FILES};
+use crate::ctl::ctl;
+use crate::setups::{FIRST_SEGMENT, fill, fill_until, small, target};
+
+/// A time strictly between the requests before and after the call.
+async fn now() -> String {
+    tokio::time::sleep(Duration::from_millis(5)).await;
+    let now = wire_time(WallTime(Clock::system().wall_us()));
+    tokio::time::sleep(Duration::from_millis(5)).await;
+    now
+}
+
+fn inspect(data: &Path) -> Value {
+    ctl(data, &["--json", "inspect"]).json()
+}
+
+/// Restores and verifies a state, and returns what `inspect` shows of it.
+fn restored(data: &Path, flag: &str, value: &str) -> Value {
+    let (_home, path) = target();
+    let made = ctl(data, &["restore", path.to_str().unwrap(), flag, value]);
+    assert_eq!(made.status, 0, "{made:?}");
+    assert_eq!(ctl(&path, &["verify"]).status, 0);
+    inspect(&path)
+}
+
+#[tokio::test]
+async fn acks_and_deletions_after_the_time_are_undone_across_restarts() {
+    let (daemon, lane) = small("undone");
+    lane.push(&["a", "b"]).await;
+    let popped = lane.pop(1).await;
+    daemon.kill();
+    tokio::time::sleep(Duration::from_millis(300)).await;
+    let while_stopped = now().await;
+    daemon.restart();
+    lane.complete(&popped).await;
+    let after_ack = now().await;
+    lane.api.delete(&format!("/api/v1/resources/queues/{}", lane.queue)).await;
+    let after_deletion = now().await;
+    let check = || {
+        let at = |time| restored(&daemon.data(), "--to-time", time);
+        assert_eq!(at(&while_stopped)["groups"][0]["waiting"], 2);
+        assert_eq!(at(&after_ack)["groups"][0]["waiting"], 1);
+        assert_eq!(at(&after_deletion)["queues"], json!([]));
+    };
+    check();
+    daemon.kill();
+    check();
+}
+
+#[tokio::test]
+async fn the_recovery_window_outlasts_checkpoints_reclaimed_segments_and_restarts() {
+    let daemon = Arc::new(Daemon::start(&[SMALL_FILES, &["--log-recovery-window-seconds=1h"]].concat()));
+    let (lane, data) = (Lane::on(Arc::clone(&daemon), "deleted"), daemon.data());
+    lane.push(&["first"]).await;
+    let early = now().await;
+    fill(&lane).await;
+    let (late, before) = (now().await, inspect(&data));
+    lane.api.delete(&format!("/api/v1/resources/queues/{}", lane.queue)).await;
+    fill_until(&Lane::on(Arc::clone(&daemon), "load"), || !data.join(FIRST_SEGMENT).exists()).await;
+    daemon.terminate(Duration::from_secs(20));
+    daemon.restart();
+
+    let recovery = &inspect(&data)["recovery"];
+    assert_eq!([&recovery["recoveryWindowSeconds"], &recovery["restorableFromSeq"]], [3600, 1]);
+    assert_eq!(restored(&data, "--to-time", &early)["queues"][0]["messages"], 1);
+    assert_eq!(restored(&data, "--to-time", &late)["queues"], before["queues"]);
+    assert_eq!(
+        restored(&data, "--to-seq", &before["log"]["lastSeq"].to_string())["queues"],
+        before["queues"]
+    );
+
+    daemon.kill();
+    let daemon = Daemon::start_on(&data, &[SMALL_FILES, &["--log-recovery-window-seconds=1"]].concat());
+    let (data, begun) = (daemon.data(), Instant::now());
+    while fs::read_dir(data.join("history")).unwrap().next().is_some() {
+        assert!(begun.elapsed() < Duration::from_secs(60), "an idle daemon keeps expired history");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    daemon.kill();
+    let (_home, path) = target();
+    let rejected = ctl(&data, &["restore", path.to_str().unwrap(), "--to-time", &early]);
+    assert!(rejected.status == 2 && rejected.error.contains("log.recovery_window_seconds"), "{rejected:?}");
+    restored(&data, "--to-time", inspect(&data)["recovery"]["restorableFromTime"].as_str().unwrap());
+}
