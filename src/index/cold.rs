@@ -1,79 +1,104 @@
-//! Rows of runs that were looked up lately: the pop that asked finds them here when it is tried again, and the next
-//! pops of the same consumer find them too.
+//! A cache of runs that were looked up in index files, for the pop that asked and for the pops after it.
 //!
-//! Invariant: bounded; what came first goes first. Dropping anything is always right.
+//! Invariant: bounded, first in, first out. Dropping an entry is always correct.
 
 use std::collections::VecDeque;
 
 use hashbrown::HashMap;
+use smallvec::SmallVec;
 
 use super::runs::Run;
 use crate::types::{FileNumber, Offset, PartitionId};
 
-/// Most bytes of rows.
+/// Maximum size of the cache.
 const BYTES_MAX: usize = 16 << 20;
 
-/// Runs in offset order, without a gap.
+/// Runs of a partition in offset order, without a gap. They may lie in several segments.
 #[derive(Debug)]
 struct Window {
     age: u64,
+    offsets: std::ops::Range<Offset>,
     runs: Box<[Run]>,
 }
 
 /// The cache.
 #[derive(Debug, Default)]
 pub struct ColdRows {
-    windows: HashMap<(FileNumber, PartitionId), Vec<Window>>,
-    ages: VecDeque<(u64, FileNumber, PartitionId)>,
+    windows: HashMap<PartitionId, SmallVec<[Window; 1]>>,
+    ages: VecDeque<(u64, PartitionId)>,
     last_age: u64,
     bytes: usize,
 }
 
 impl ColdRows {
-    /// Adds runs of a partition in a segment, in offset order and without a gap.
-    pub fn insert(&mut self, segment: FileNumber, partition: PartitionId, runs: Vec<Run>) {
-        if runs.is_empty() {
-            return;
-        }
+    /// Adds runs of a partition, in offset order and without a gap. Each run names its own segment.
+    pub fn insert(&mut self, _first_segment: FileNumber, partition: PartitionId, runs: Vec<Run>) {
+        let Some((first, last)) = runs.first().zip(runs.last()) else { return };
         self.last_age += 1;
-        let window = Window { age: self.last_age, runs: runs.into_boxed_slice() };
+        let offsets = first.base..last.end();
+        let window = Window { age: self.last_age, offsets, runs: runs.into_boxed_slice() };
         self.bytes += bytes_of(&window);
-        self.ages.push_back((self.last_age, segment, partition));
-        self.windows.entry((segment, partition)).or_default().push(window);
+        self.ages.push_back((self.last_age, partition));
+        let windows = self.windows.entry(partition).or_default();
+        windows.push(window);
         while self.bytes > BYTES_MAX && self.ages.len() > 1 {
-            let Some((age, segment, partition)) = self.ages.pop_front() else { break };
-            self.remove(segment, partition, |window| window.age == age);
+            let Some((age, partition)) = self.ages.pop_front() else { break };
+            self.remove(partition, |window| window.age == age);
         }
     }
 
     /// Forgets a segment's rows of a partition.
     pub fn forget(&mut self, segment: FileNumber, partition: PartitionId) {
-        self.remove(segment, partition, |_| true);
+        self.remove(partition, |window| window.runs.iter().any(|run| run.place.segment == segment));
     }
 
-    fn remove(&mut self, segment: FileNumber, partition: PartitionId, which: impl Fn(&Window) -> bool) {
-        let Some(windows) = self.windows.get_mut(&(segment, partition)) else { return };
+    fn remove(&mut self, partition: PartitionId, which: impl Fn(&Window) -> bool) {
+        let Some(windows) = self.windows.get_mut(&partition) else { return };
         windows.retain(|window| {
             let goes = which(window);
             self.bytes -= if goes { bytes_of(window) } else { 0 };
             !goes
         });
         if windows.is_empty() {
-            self.windows.remove(&(segment, partition));
+            self.windows.remove(&partition);
         }
     }
 
     /// The run that holds an offset.
     #[must_use]
     pub fn get(&self, segment: FileNumber, partition: PartitionId, offset: Offset) -> Option<Run> {
-        // The newest window first: it is the one that was asked for.
-        self.windows.get(&(segment, partition))?.iter().rev().find_map(|window| {
-            let at = window.runs.partition_point(|run| run.end() <= offset);
-            window.runs.get(at).filter(|run| run.base <= offset).copied()
-        })
+        self.reader(partition).run(segment, offset).copied()
+    }
+
+    pub(super) fn reader(&self, partition: PartitionId) -> ColdReader<'_> {
+        ColdReader { cache: self, partition, rest: &[] }
+    }
+}
+
+/// Reads the cached runs of one partition. Consecutive runs need no search.
+pub(super) struct ColdReader<'a> {
+    cache: &'a ColdRows,
+    partition: PartitionId,
+    /// The runs after the one that was returned last.
+    rest: &'a [Run],
+}
+
+impl<'a> ColdReader<'a> {
+    /// The run that holds an offset in a segment. Compaction may have left a copy in another segment in the cache.
+    pub(super) fn run(&mut self, segment: FileNumber, offset: Offset) -> Option<&'a Run> {
+        let holds = |run: &Run| run.place.segment == segment && (run.base..run.end()).contains(&offset);
+        if !self.rest.first().is_some_and(holds) {
+            // The newest window is the most likely one.
+            let windows = self.cache.windows.get(&self.partition)?.iter().rev();
+            self.rest = windows.filter(|window| window.offsets.contains(&offset)).find_map(|window| {
+                let at = window.runs.partition_point(|run| run.end() <= offset);
+                window.runs.get(at..).filter(|rest| rest.first().is_some_and(holds))
+            })?;
+        }
+        self.rest.split_off_first()
     }
 }
 
 fn bytes_of(window: &Window) -> usize {
-    size_of::<Window>() + window.runs.len() * size_of::<Run>() + 64
+    2 * size_of::<Window>() + window.runs.len() * size_of::<Run>() + 64
 }

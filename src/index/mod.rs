@@ -15,6 +15,7 @@
 //! Must not: do I/O, know queues or groups.
 
 pub mod cold;
+mod row_lists;
 pub mod rows;
 pub mod runs;
 pub mod spans;
@@ -28,11 +29,14 @@ use smallvec::SmallVec;
 use crate::format::index::IndexInfo;
 use crate::format::run::{BARE_BYTES, RUN_HEADER_BYTES, RunForm, RunHeader};
 use crate::types::{FileNumber, IdHash, LogTime, MessageId, Offset, PartitionId, WallTime};
-use cold::ColdRows;
+use cold::{ColdReader, ColdRows};
 use rows::SegmentRows;
 use runs::{Place, Run};
 use spans::{Span, Spans};
 use tiers::{Candidates, Keys, Tiers};
+
+/// Maximum runs that one `Lookup::Runs` returns.
+pub(crate) const RUNS_PER_LOOKUP: u32 = 256;
 
 /// A question that the index file of a segment answers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -288,11 +292,14 @@ impl Index {
                 logged: run.logged,
                 place,
             };
-            if let Some(covered) = spans.place(&at, row) {
+            let before = rows.bytes();
+            let covered = spans.place(&at, row, &mut rows.lists);
+            if covered.is_some() {
                 rows.note_partition(run.partition);
-                for (segment, messages) in covered {
-                    self.died(segment, messages);
-                }
+            }
+            self.resident_bytes += rows.bytes() - before;
+            for (segment, messages) in covered.into_iter().flatten() {
+                self.died(segment, messages);
             }
         }
     }
@@ -322,6 +329,7 @@ impl Index {
         let numbers: Vec<FileNumber> = self.segments.range(first..=last).map(|(number, _)| *number).collect();
         for number in numbers {
             self.unknown.remove(&number);
+            self.with_rows.remove(&number);
             let known = self.segments.remove(&number);
             let rows = known.and_then(|known| known.rows);
             self.resident_bytes -= rows.map_or(0, |rows| rows.bytes()).min(self.resident_bytes);
@@ -409,6 +417,14 @@ impl Index {
         self.segments.get(&segment)?.rows.as_deref()
     }
 
+    /// The rows of a span's segment and the numbers of the span's runs among them, while they are in memory.
+    fn resident_runs<'a>(&'a self, span: &'a Span) -> Option<(&'a SegmentRows, &'a [u32])> {
+        // Most spans of a backlog are older than every resident segment.
+        self.with_rows.first().filter(|oldest| **oldest <= span.segment())?;
+        let rows = self.resident(span.segment())?;
+        Some((rows, rows.lists.get(&span.rows)?))
+    }
+
     /// Live messages of a segment.
     #[must_use]
     pub fn live(&self, segment: FileNumber) -> u64 {
@@ -438,7 +454,7 @@ impl Index {
             self.with_rows.remove(&number);
             return true;
         };
-        let partitions = rows.partitions();
+        let partitions = if rows.has_moved { rows.partitions() } else { &[] };
         let to = (done + EVICTED_PER_STEP).min(partitions.len());
         for partition in partitions.get(done..to).unwrap_or_default() {
             spans_of(*partition, &mut |spans| spans.forget_rows(number));
@@ -469,17 +485,19 @@ impl Index {
         asked: &mut Vec<Lookup>,
     ) {
         let (mut offset, mut left) = (from, messages);
+        let mut cold = self.cold.reader(partition);
         for span in spans.from(from) {
             offset = offset.max(span.base);
-            let is_resident = self.resident(span.segment()).is_some() && span.resident().is_some();
+            let is_resident = self.resident_runs(span).is_some();
             while offset < span.end() && left > 0 {
                 let end = if is_resident {
                     span.end()
-                } else if let Some(run) = self.cold.get(span.segment(), partition, offset) {
+                } else if let Some(run) = cold.run(span.segment(), offset) {
                     run.end().min(span.end())
                 } else {
                     asked.push(Lookup::Runs { segment: span.segment(), partition, from: offset });
-                    span.end()
+                    // Each run may hold a single message.
+                    span.end().min(Offset(offset.0 + u64::from(RUNS_PER_LOOKUP)))
                 };
                 left = left.saturating_sub(end.0 - offset.0);
                 offset = end;
@@ -499,7 +517,16 @@ impl Index {
     /// The runs of a partition from the one that holds `offset`, or the first one behind it. Ends with a lookup where
     /// the rows are not in memory.
     pub fn runs<'a>(&'a self, partition: PartitionId, spans: &'a Spans, offset: Offset) -> RunsFrom<'a> {
-        RunsFrom { index: self, partition, spans: spans.from(offset), offset, reading: None, over: false }
+        let cold = self.cold.reader(partition);
+        RunsFrom {
+            index: self,
+            cold,
+            partition,
+            spans: spans.from(offset),
+            offset,
+            reading: None,
+            over: false,
+        }
     }
 
     /// Offset of the first message created at or after `time`; the end if there is none.
@@ -515,7 +542,7 @@ impl Index {
     ) -> Result<Offset, Lookup> {
         let Some((before, after)) = spans.around(time) else { return Ok(end) };
         let Some(span) = before else { return Ok(after.unwrap_or(end)) };
-        let (Some(rows), Some(numbers)) = (self.resident(span.segment()), span.resident()) else {
+        let Some((rows, numbers)) = self.resident_runs(span) else {
             return Err(Lookup::Created {
                 segment: span.segment(),
                 partition,
@@ -539,16 +566,29 @@ impl Index {
         hashes: impl Iterator<Item = IdHash> + Clone,
         not_before: LogTime,
     ) -> Vec<bool> {
+        self.may_know_each(hashes.map(|hash| (partition, hash)), not_before)
+    }
+
+    /// As `may_know`, for ids of several partitions.
+    pub(crate) fn may_know_each(
+        &self,
+        hashes: impl Iterator<Item = (PartitionId, IdHash)> + Clone,
+        not_before: LogTime,
+    ) -> Vec<bool> {
         let is_recent = |number| self.segments.get(number).is_some_and(|it| it.last_logged >= not_before);
         if self.unknown.iter().any(is_recent) {
             return hashes.map(|_| true).collect();
         }
-        let in_files = |hash| !self.tiers.candidates(Keys::of(partition, hash), not_before).is_empty();
+        let in_files =
+            |(partition, hash)| !self.tiers.candidates(Keys::of(partition, hash), not_before).is_empty();
         let mut may: Vec<bool> = hashes.clone().map(in_files).collect();
         // Of a sealed segment the filter has told already.
         for (_, rows) in self.resident_since(not_before).filter(|(number, _)| !self.tiers.knows(**number)) {
-            let like: Vec<bool> = hashes.clone().map(|hash| rows.may_have(partition, hash)).collect();
-            for ((may, hash), _) in may.iter_mut().zip(hashes.clone()).zip(like).filter(|(_, like)| *like) {
+            let like: Vec<bool> =
+                hashes.clone().map(|(partition, hash)| rows.may_have(partition, hash)).collect();
+            for ((may, (partition, hash)), _) in
+                may.iter_mut().zip(hashes.clone()).zip(like).filter(|(_, like)| *like)
+            {
                 *may |= rows.has(partition, hash);
             }
         }
@@ -601,6 +641,7 @@ impl Index {
 /// See `Index::runs`.
 pub struct RunsFrom<'a> {
     index: &'a Index,
+    cold: ColdReader<'a>,
     partition: PartitionId,
     spans: std::slice::Iter<'a, Span>,
     offset: Offset,
@@ -618,7 +659,7 @@ struct Reading<'a> {
 impl<'a> RunsFrom<'a> {
     fn begin(&mut self, span: &'a Span) {
         self.offset = self.offset.max(span.base);
-        let resident = self.index.resident(span.segment()).zip(span.resident()).map(|(rows, numbers)| {
+        let resident = self.index.resident_runs(span).map(|(rows, numbers)| {
             let run = |row: &u32| rows.run(*row, span.segment());
             let at = numbers.partition_point(|row| run(row).is_none_or(|run| run.end() <= self.offset));
             (rows, numbers.get(at..).unwrap_or_default().iter())
@@ -644,7 +685,7 @@ impl Iterator for RunsFrom<'_> {
             let segment = reading.span.segment();
             let run = match &mut reading.resident {
                 Some((rows, numbers)) => numbers.next().and_then(|row| rows.run(*row, segment)),
-                None => self.index.cold.get(segment, self.partition, self.offset),
+                None => self.cold.run(segment, self.offset).copied(),
             };
             match run {
                 Some(run) => {

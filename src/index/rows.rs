@@ -5,6 +5,7 @@
 use hashbrown::HashTable;
 
 use super::IdHit;
+use super::row_lists::RowLists;
 use super::runs::{Place, Run};
 use crate::format::run::{Packing, RunForm, RunHeader};
 use crate::types::{FileNumber, IdHash, LogTime, MessageId, Offset, PartitionId, WallTime};
@@ -64,6 +65,9 @@ pub struct SegmentRows {
     table: HashTable<u32>,
     /// Partitions with readable messages here.
     partitions: Vec<PartitionId>,
+    pub(super) lists: RowLists,
+    /// Whether compaction moved runs here. Their spans are merged when the rows are evicted.
+    pub(super) has_moved: bool,
 }
 
 impl SegmentRows {
@@ -71,16 +75,16 @@ impl SegmentRows {
     #[must_use]
     pub fn with_capacity(ids: usize) -> SegmentRows {
         SegmentRows {
-            runs: Vec::new(),
             ids: Vec::with_capacity(ids),
             table: HashTable::with_capacity(ids),
-            partitions: Vec::new(),
+            ..SegmentRows::default()
         }
     }
 
     /// Adds a run with the ids of its messages. The row's number.
     pub(super) fn push(&mut self, run: &RunHeader, ids: &[(IdHash, MessageId)], position: u64) -> u32 {
         let row = number(self.runs.len());
+        self.has_moved |= run.form == RunForm::Moved;
         self.runs.push(Row {
             partition: run.partition,
             base: run.base,
@@ -214,7 +218,7 @@ impl SegmentRows {
     pub fn bytes(&self) -> u64 {
         let runs = self.runs.len() * size_of::<Row>();
         let ids = self.ids.len() * (size_of::<Id>() + 8);
-        (runs + ids + self.partitions.len() * 40) as u64
+        (runs + ids + self.partitions.len() * size_of::<PartitionId>() + self.lists.bytes()) as u64
     }
 
     /// Every run in commit order, with the ids of its messages: what an index file is built from. Each is the

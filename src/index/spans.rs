@@ -4,6 +4,7 @@
 
 use smallvec::SmallVec;
 
+use super::row_lists::{RowList, RowLists};
 use super::runs::Run;
 use crate::types::{FileNumber, LogTime, Offset, WallTime};
 
@@ -19,8 +20,7 @@ pub struct Span {
     count: u32,
     segment: u32,
     /// Numbers of its runs among the rows of the segment, while those are resident.
-    #[expect(clippy::box_collection, reason = "most spans have none, and a partition has a span always")]
-    rows: Option<Box<Vec<u32>>>,
+    pub(super) rows: RowList,
 }
 
 fn narrow(number: u64) -> u32 {
@@ -38,7 +38,7 @@ impl Span {
             last_logged: logged,
             count: narrow(end.0 - base.0),
             segment: narrow(segment.0),
-            rows: None,
+            rows: RowList::NONE,
         }
     }
 
@@ -69,16 +69,12 @@ impl Span {
     /// Takes in a span that continues this one in the same segment, if the rows of neither are resident; whether it did.
     fn join(&mut self, next: &Span) -> bool {
         let is_one = self.end() == next.base && self.segment == next.segment;
-        if !is_one || self.rows.is_some() || next.rows.is_some() {
+        if !is_one || self.rows != RowList::NONE || next.rows != RowList::NONE {
             return false;
         }
         self.count += next.count;
         self.last_logged = next.last_logged;
         true
-    }
-
-    pub(super) fn resident(&self) -> Option<&[u32]> {
-        self.rows.as_ref().map(|rows| rows.as_slice())
     }
 }
 
@@ -92,18 +88,18 @@ pub struct Spans(SmallVec<[Span; 1]>);
 impl Spans {
     /// Places a run whose row in its segment has this number. Nothing where it continues the last span; otherwise what
     /// its own span covers.
-    pub(super) fn place(&mut self, run: &Run, row: u32) -> Option<Covered> {
+    pub(super) fn place(&mut self, run: &Run, row: u32, lists: &mut RowLists) -> Option<Covered> {
         if let Some(last) = self.0.last_mut()
             && last.end() == run.base
             && last.segment() == run.place.segment
-            && let Some(rows) = &mut last.rows
+            && last.rows != RowList::NONE
         {
-            rows.push(row);
+            lists.push(&mut last.rows, row);
             last.count = narrow(run.end().0 - last.base.0);
             last.last_logged = run.logged;
             return None;
         }
-        let rows = Some(Box::new(vec![row]));
+        let rows = RowList::of(row);
         let cold = Span::cold(run.place.segment, run.base, run.end(), run.created, run.logged);
         Some(self.attach(Span { rows, ..cold }))
     }
@@ -111,6 +107,14 @@ impl Spans {
     /// Puts a span in its place, over whatever is there.
     pub(super) fn attach(&mut self, span: Span) -> Covered {
         let mut covered = Covered::new();
+        if self.0.len() == self.0.capacity() {
+            // Spans are most of the memory of a large backlog, so doubling would waste too much.
+            self.0.reserve_exact(self.0.len() / 4 + 3);
+        }
+        if self.end().is_none_or(|end| end <= span.base) {
+            self.0.push(span);
+            return covered;
+        }
         let from = self.0.partition_point(|other| other.end() <= span.base);
         let mut to = from;
         let mut keep: SmallVec<[Span; 2]> = SmallVec::new();
@@ -137,7 +141,7 @@ impl Spans {
     pub(super) fn forget_rows(&mut self, segment: FileNumber) {
         for span in &mut self.0 {
             if span.segment() == segment {
-                span.rows = None;
+                span.rows = RowList::NONE;
             }
         }
         self.0.dedup_by(|next, before| before.segment() == segment && before.join(next));
@@ -191,6 +195,9 @@ impl Spans {
             gone += usize::from(span.end() <= new);
         }
         self.0.drain(..gone);
+        if self.0.len() < self.0.capacity() / 4 {
+            self.0.shrink_to_fit();
+        }
         // What is left of a span must not stay behind when a later one covers only what is still there.
         if let Some(first) = self.0.first_mut().filter(|first| first.base < new) {
             *first = first.part(new, first.end());
