@@ -95,6 +95,15 @@ impl Names {
         self.places.find(spread(hash), same).and_then(row).map(id_of)
     }
 
+    /// For each name, a partition whose name has the same hash. The caller compares the names.
+    pub(super) fn candidates<'a>(&self, names: impl Iterator<Item = &'a str>) -> Vec<Option<PartitionId>> {
+        let hashes: Vec<u32> = names.map(|name| self.hash(name)).collect();
+        let row = |place: &u32| self.rows.get(*place as usize);
+        let find =
+            |hash| self.places.find(spread(hash), |place| row(place).is_some_and(|[it, ..]| *it == hash));
+        hashes.into_iter().map(|hash| find(hash).and_then(row).map(id_of)).collect()
+    }
+
     /// Adds a partition under a name that no other one has.
     pub fn insert(&mut self, name: &str, id: PartitionId) {
         let hash = self.hash(name);

@@ -10,12 +10,20 @@
 //!
 //! Must not: look at entries beyond their lengths.
 
+mod probe;
+
+use smallvec::SmallVec;
+
+use self::probe::{Unseen, probe};
 use super::command::{BrokerError, PackedMessages, PushGroup, PushVerdict, Reply};
 use super::core::{Block, Core, Step};
 use super::journal::{DELTA_BYTES, Fit, Journal};
 use crate::format::run::{Packing, RUN_HEADER_BYTES};
 use crate::index::{Ids, Lookup};
-use crate::types::{IdHash, MessageId, Offset, name_bytes};
+use crate::types::{IdHash, MessageId, Offset, PartitionId, name_bytes};
+
+/// Partitions that a push appends to before it lets other requests run.
+const PARTITIONS_PER_STEP: usize = 1024;
 
 /// A push being carried out.
 #[derive(Debug)]
@@ -30,7 +38,7 @@ impl PushWork {
     /// Work for these groups.
     #[must_use]
     pub fn new(groups: Vec<PushGroup>) -> PushWork {
-        PushWork { groups, checked: false, verdicts: Vec::new() }
+        PushWork { verdicts: Vec::with_capacity(groups.len()), groups, checked: false }
     }
 
     /// Bytes of its messages.
@@ -44,6 +52,8 @@ impl PushWork {
 pub(super) struct PushPlan {
     /// One per item; new messages are those that are no duplicates.
     verdicts: Vec<PushVerdict>,
+    /// The partition, if it exists.
+    partition: Option<PartitionId>,
     /// Offset of the first new message.
     base: Offset,
     /// New messages.
@@ -96,9 +106,22 @@ impl<J: Journal> Core<J> {
             }
             work.checked = true;
         }
-        while let Some(group) = work.groups.get(work.verdicts.len()) {
-            let plan = self.plan_push(group);
+        let step_end = work.verdicts.len() + PARTITIONS_PER_STEP;
+        let mut probes = Vec::new().into_iter();
+        while let Some(rest @ [group, later @ ..]) = work.groups.get(work.verdicts.len()..) {
+            if work.verdicts.len() == step_end {
+                return Step::Blocked(Block::Yield);
+            }
+            if probes.len() == 0 {
+                probes = probe(&self.state, self.now, rest).into_iter();
+            }
+            let unseen = probes.next().flatten().and_then(|unseen| self.plan_unseen(group, unseen));
+            let mut plan = unseen.unwrap_or_else(|| self.plan_push(group));
             if !plan.asked.is_empty() {
+                // One wait serves the following partitions too.
+                for (group, _) in later.iter().zip(probes).filter(|(_, unseen)| unseen.is_none()) {
+                    plan.asked.append(&mut self.plan_push(group).asked);
+                }
                 return Step::Blocked(Block::Index(plan.asked));
             }
             let (run_bytes, delta_bytes) = plan.cost(group);
@@ -163,6 +186,27 @@ impl<J: Journal> Core<J> {
         })
     }
 
+    /// The plan that stores a whole group, unless the probe is out of date or the group repeats an id.
+    fn plan_unseen(&self, group: &PushGroup, Unseen { partition, next }: Unseen) -> Option<PushPlan> {
+        let has_repeats = group.items.iter().any(|item| item.repeat_of.is_some());
+        self.state.partitions.get(&partition).filter(|known| known.next == next && !has_repeats)?;
+        let verdicts = group.items.iter().zip(next.0..).map(|(item, offset)| PushVerdict {
+            id: item.id,
+            offset: Offset(offset),
+            duplicate: false,
+            contracted: None,
+        });
+        Some(PushPlan {
+            verdicts: verdicts.collect(),
+            partition: Some(partition),
+            base: next,
+            fresh: group.items.len(),
+            bytes: group.items.last().map_or(0, |item| u64::from(item.end)),
+            stored: None,
+            asked: Vec::new(),
+        })
+    }
+
     /// Tells new messages from duplicates.
     pub(super) fn plan_push(&self, group: &PushGroup) -> PushPlan {
         let queue = self.state.queue_named(&group.queue);
@@ -179,6 +223,7 @@ impl<J: Journal> Core<J> {
         let contracted = partition.map(|partition| partition.id).filter(|_| is_contracted);
         let mut plan = PushPlan {
             verdicts: Vec::with_capacity(group.items.len()),
+            partition: partition.map(|partition| partition.id),
             base,
             fresh: 0,
             bytes: 0,
@@ -232,8 +277,8 @@ impl<J: Journal> Core<J> {
         if plan.fresh == 0 {
             return verdicts;
         }
-        let mut entries: Vec<&[u8]> = Vec::with_capacity(plan.fresh);
-        let mut ids: Vec<(IdHash, MessageId)> = Vec::with_capacity(plan.fresh);
+        let mut entries: SmallVec<[&[u8]; 4]> = SmallVec::with_capacity(plan.fresh);
+        let mut ids: SmallVec<[(IdHash, MessageId); 4]> = SmallVec::with_capacity(plan.fresh);
         let mut rest = group.entries.as_slice();
         let mut start = 0;
         for (item, verdict) in group.items.iter().zip(&verdicts) {
@@ -245,7 +290,8 @@ impl<J: Journal> Core<J> {
                 ids.push((item.hash, item.id));
             }
         }
-        let partition = self.partition_on_use(&group.queue, &group.partition);
+        let partition =
+            plan.partition.unwrap_or_else(|| self.partition_on_use(&group.queue, &group.partition));
         let base = match packed {
             Some(packed) => self.stage_run(partition, packed.packing(), &packed.parts(), &ids),
             None => self.stage_run(partition, Packing::NONE, &entries, &ids),

@@ -244,6 +244,11 @@ impl<'a> Groups<'a> {
             return Ok(index);
         }
         if let Some((queue, partition, index)) = self.last {
+            if self.groups.len() == 3 {
+                // A request with several partitions often has one per message: skip the small sizes.
+                self.by_name.reserve(100);
+                self.groups.reserve(100);
+            }
             self.by_name.insert((queue, partition), index);
         }
         let index = match self.by_name.get(&(queue, partition)) {
@@ -254,6 +259,7 @@ impl<'a> Groups<'a> {
                 self.groups.push(PushGroup {
                     queue: queue.to_owned(),
                     partition: partition.to_owned(),
+                    items: Vec::with_capacity(1),
                     ..PushGroup::default()
                 });
                 index
