@@ -4,6 +4,8 @@
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests fail by panicking")]
 
 mod common;
+#[path = "sealed/spread.rs"]
+mod spread;
 
 use std::fs;
 use std::sync::Arc;

@@ -19,6 +19,7 @@ use super::command::{BrokerError, Claim, Conflation, Contracted, Pop, PopReply, 
 use super::core::Core;
 use super::journal::{DELTA_BYTES, Journal};
 use super::pop::{Groups, NoRoom};
+use super::read_ahead::Pass;
 use super::ready::{SLICE, Visibility, evaluate};
 use super::span::Span;
 use super::state::{Group, Partition};
@@ -95,6 +96,9 @@ impl<J: Journal> Core<J> {
         let mut reply = PopReply { conflation, autopilot: size.said, ..PopReply::default() };
         let partitions = size.partitions.min(most).max(1);
         let asked = self.rows_missing(pop, &groups, partitions, size.batch);
+        if !matches!(pop.target, PopTarget::Partition { .. }) {
+            self.prefetch_runs(&groups, (partitions, size.batch), !asked.is_empty());
+        }
         if !asked.is_empty() && pop.looks < LOOKS_MAX {
             return Ok((reply, asked));
         }
@@ -158,19 +162,8 @@ impl<J: Journal> Core<J> {
     fn rows_missing(&self, pop: &Pop, groups: &Groups, partitions: u32, mut batch: u32) -> Vec<Lookup> {
         let mut asked = Vec::new();
         let mut look = |partition: PartitionId, group: GroupId| {
-            let known = self.state.partitions.get(&partition).zip(self.state.groups.get(&group));
-            let Some((partition, group)) = known else { return };
-            let Ok(cursor) = self.state.cursor_or_seed(partition, group) else { return };
-            match self.wanted(partition, group, cursor.next, batch) {
-                Ok((from, messages)) => {
-                    let there = u32::try_from(partition.next.0.saturating_sub(from.0)).unwrap_or(u32::MAX);
-                    let messages = messages.min(there).min(batch);
-                    let spans = &partition.spans;
-                    self.state.index.missing(partition.id, spans, from, u64::from(messages), &mut asked);
-                    batch -= messages;
-                }
-                Err(lookup) => asked.push(lookup),
-            }
+            batch -= self.missing_of((partition, group), batch, &mut asked);
+            batch > 0
         };
         if let (PopTarget::Partition { partition, .. }, Some((queue, group))) = (&pop.target, groups.first())
         {
@@ -184,10 +177,47 @@ impl<J: Journal> Core<J> {
         } else {
             let turns = self.ready.in_turn(groups.iter().map(|(_, group)| *group));
             for (partition, group) in turns.take(partitions as usize) {
-                look(partition, group);
+                if !look(partition, group) {
+                    break;
+                }
             }
         }
         asked
+    }
+
+    /// Appends the lookups for up to `batch` messages of a partition. Returns the number of these messages.
+    fn missing_of(
+        &self,
+        (partition, group): (PartitionId, GroupId),
+        batch: u32,
+        asked: &mut Vec<Lookup>,
+    ) -> u32 {
+        let known = self.state.partitions.get(&partition).zip(self.state.groups.get(&group));
+        let Some((partition, group)) = known else { return 0 };
+        let Ok(cursor) = self.state.cursor_or_seed(partition, group) else { return 0 };
+        match self.wanted(partition, group, cursor.next, batch) {
+            Ok((from, messages)) => {
+                let there = u32::try_from(partition.next.0.saturating_sub(from.0)).unwrap_or(u32::MAX);
+                let messages = messages.min(there).min(batch);
+                self.state.index.missing(partition.id, &partition.spans, from, u64::from(messages), asked);
+                messages
+            }
+            Err(lookup) => {
+                asked.push(lookup);
+                0
+            }
+        }
+    }
+
+    /// Requests the runs that the next pops of this size will need, when a pass is due.
+    fn prefetch_runs(&mut self, groups: &Groups, size @ (_, batch): (u32, u32), missed: bool) {
+        let Some(&(_, first)) = groups.first() else { return };
+        if self.read_ahead.is_due(first, missed, self.wanted.len()) {
+            let ready = self.ready.in_turn(groups.iter().map(|(_, group)| *group));
+            let mut pass = Pass::over(ready, size, |pair, asked| self.missing_of(pair, batch, asked));
+            self.read_ahead.finish(first, &pass);
+            self.wanted.append(&mut pass.lookups);
+        }
     }
 
     /// Whether messages of a partition that were stored then are old enough to be delivered.

@@ -16,6 +16,7 @@ use super::inflated::InflatedRuns;
 use super::journal::Journal;
 use super::metering::Metering;
 use super::parked::Parked;
+use super::read_ahead::ReadAhead;
 use super::reads::{ReadWork, Waiting};
 use super::ready::Ready;
 use super::retention::Retention;
@@ -25,12 +26,9 @@ use crate::engine::machine::Machine;
 use crate::format::delta::Delta;
 use crate::format::run::{Packing, RunForm, RunHeader};
 use crate::index::runs::Run;
-use crate::index::{Found, Ids, Lookup};
+use crate::index::{Found, Ids, Lookup, RUNS_PER_LOOKUP};
 use crate::io::{Clock, IdSource};
 use crate::types::{Epoch, IdHash, LeaseId, LogTime, MessageId, Offset, PartitionId, WallTime};
-
-/// Runs that one look-up gives, from an offset upwards.
-const RUNS_PER_LOOKUP: u64 = 256;
 
 /// Names who waits for an answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -203,6 +201,7 @@ pub struct Core<J> {
     /// What has to be looked up so that parked polls can be served. No more than pairs of partition and group.
     pub wanted: Vec<Lookup>,
     pub(super) ready: Ready,
+    pub(super) read_ahead: ReadAhead,
     pub(super) parked: Parked,
     pub(super) waiting: Waiting,
     pub(super) retention: Retention,
@@ -243,6 +242,7 @@ impl<J: Journal> Core<J> {
             finds: HashMap::new(),
             wanted: Vec::new(),
             ready: Ready::default(),
+            read_ahead: ReadAhead::default(),
             parked: Parked::default(),
             waiting: Waiting::default(),
             retention,
@@ -364,7 +364,7 @@ impl<J: Journal> Core<J> {
             Ok(run) => Ok(run.filter(|run| run.base <= offset)),
             Err(Lookup::Runs { segment, partition: id, from }) => {
                 let begin = partition.spans.holding(from).map_or(from, |span| span.base);
-                let below = begin.max(Offset((from.0 + 1).saturating_sub(RUNS_PER_LOOKUP)));
+                let below = begin.max(Offset((from.0 + 1).saturating_sub(RUNS_PER_LOOKUP.into())));
                 // If that was answered already and did not reach so far, it is asked exactly.
                 let is_known = self.state.index.cold.get(segment, id, below).is_some();
                 Err(Lookup::Runs { segment, partition: id, from: if is_known { from } else { below } })

@@ -32,6 +32,7 @@ mod parked;
 mod pop;
 pub mod push;
 mod queues;
+mod read_ahead;
 pub mod reads;
 mod ready;
 pub mod retention;

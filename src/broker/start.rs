@@ -213,7 +213,13 @@ pub fn assemble_with<F: Fs, R: Ring<File = F::File>>(
     let (outcomes, outcomes_receiver) = std_mpsc::channel();
     let (asks, asks_receiver) = std_mpsc::channel();
     let (looked_up, looked_up_receiver) = std_mpsc::channel();
-    let lookups = LookupWorker::new(fs.clone(), layout.clone(), log);
+    let mut lookups = LookupWorker::new(fs.clone(), layout.clone(), log);
+    let open_max = seam::page_cache::open_files_max();
+    lookups.serve_storage(status.meters(), open_max);
+    recovered.parts.readers.set_open_max(open_max);
+    if options.engine.index_reads == crate::engine::IndexReads::Mapped {
+        lookups.enable_mapping();
+    }
     let history = History::open(&fs, &layout, options.engine.recovery_window_seconds, clock.clone())?;
     let maintenance = Maintenance {
         fs,

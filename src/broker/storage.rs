@@ -233,6 +233,8 @@ impl<R: Ring> Storage<R> {
         self.publish();
         self.send_batch();
         self.report();
+        let took_us = self.core.journal.log_time().0.saturating_sub(self.core.now.0);
+        self.status.meters().steps.duration_us.note(took_us);
         self.closing = stopping && drained && self.is_done();
         if self.closing {
             self.core.journal.time_passed();

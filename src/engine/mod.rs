@@ -83,7 +83,7 @@ impl EngineSettings {
         const REST: u64 = 48;
         let written =
             (self.prepared_files.max(1) as u64 + WRITTEN_OR_LEFT) * u64::from(self.pipeline_depth.max(1));
-        2 * written + (readers::OPEN_MAX + lookup::OPEN_MAX) as u64 + REST
+        2 * written + 2 * crate::io::page_cache::open_files_max() as u64 + REST
     }
 
     /// Header of a new file.

@@ -13,7 +13,7 @@
 //! Invariants:
 //! - There is one reader per segment, and it is never replaced: its `Arc` count says whether anybody else may still read
 //!   the file, open or not. Removal goes by that count, so the pool must hold files only, never readers.
-//! - Never more than `OPEN_MAX` files are open here. A read that finds all of them being read from waits for one; that
+//! - No more files are open than the pool has places. A read that finds all of them being read from waits for one; that
 //!   ends, since a read holds one file and waits for nothing else.
 //! - A segment that was dropped gets no new holder. Those from before may read on: before removal takes the name away
 //!   it has the reader keep the file open for them (`keep`). These files are on top of the pool's, and as few as
@@ -21,6 +21,8 @@
 //! - A file that cannot be opened is an error of that read, like any other.
 //!
 //! Must not: be read from by the storage thread.
+
+mod prefetch;
 
 use std::fmt;
 use std::io;
@@ -30,14 +32,14 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use bytes::Bytes;
 use hashbrown::HashMap;
 
+use self::prefetch::Prefetch;
 use crate::format::file_header::FileKind;
-use crate::io::{Fs, FsFile, OpenMode, ReadAt};
+use crate::io::{CachedRead, Fs, FsFile, OpenMode, ReadAt, page_cache};
 use crate::log::files::Layout;
 use crate::types::FileNumber;
 
-/// Segments that are open for reads at most. More of them at once than a device has use for; small enough for a limit of
-/// 256 descriptors, beside as many index files (`engine::lookup`).
-pub(super) const OPEN_MAX: usize = 64;
+/// Default maximum of segments that are open for reads: small enough for a limit of 256 descriptors.
+const OPEN_MAX: usize = 64;
 
 /// The readers of all segments that were not dropped.
 #[derive(Debug)]
@@ -56,9 +58,14 @@ impl<File: FsFile> Readers<File> {
     }
 
     fn with_places(layout: &Layout, places: usize, open: Opener<File>) -> Readers<File> {
-        let files = Mutex::new(Files { open: Vec::new(), opening: 0 });
-        let pool = Arc::new(Pool { open, places, files, freed: Condvar::new() });
+        let files = Mutex::new(Files { open: HashMap::new(), places, opening: 0, waiting: 0, uses: 0 });
+        let pool = Arc::new(Pool { open, files, freed: Condvar::new() });
         Readers { layout: layout.clone(), pool, segments: HashMap::new() }
+    }
+
+    /// Sets the maximum of open segments.
+    pub(crate) fn set_open_max(&self, places: usize) {
+        self.pool.files().places = places;
     }
 
     /// Takes in a segment, whose file has so many bytes; one that is known stays as it is.
@@ -70,6 +77,7 @@ impl<File: FsFile> Readers<File> {
                 path: self.layout.path(FileKind::Segment, segment),
                 pool: Arc::clone(&self.pool),
                 kept: OnceLock::new(),
+                prefetch: Prefetch::new(file_bytes),
             })
         });
     }
@@ -96,6 +104,7 @@ pub struct Reader<File> {
     pool: Arc<Pool<File>>,
     /// The file, once its name goes away.
     kept: OnceLock<File>,
+    prefetch: Prefetch,
 }
 
 impl<File: FsFile> Reader<File> {
@@ -128,6 +137,23 @@ impl<File: FsFile> ReadAt for Reader<File> {
         }
     }
 
+    fn with_cache(&self, reads: &mut dyn FnMut(&mut CachedRead<'_>)) {
+        let borrowed = self.pool.borrow(self.segment, &self.path).ok();
+        let Some(file) = borrowed.as_ref().and_then(|borrowed| borrowed.file.as_ref()?.descriptor()) else {
+            return reads(&mut |_, _| false);
+        };
+        let mut requested = 0;
+        reads(&mut |position, buffer| {
+            requested += buffer.len() as u64;
+            let is_cached = page_cache::read_cached(file, position, buffer);
+            if is_cached == Some(false) {
+                page_cache::prefetch(file, self.prefetch.widen(position..position + buffer.len() as u64));
+            }
+            is_cached == Some(true)
+        });
+        self.prefetch.count(requested);
+    }
+
     fn path(&self) -> &Path {
         &self.path
     }
@@ -144,17 +170,30 @@ type Opener<File> = Box<dyn Fn(&Path) -> io::Result<File> + Send + Sync>;
 
 struct Pool<File> {
     open: Opener<File>,
-    places: usize,
     files: Mutex<Files<File>>,
     /// A file is not read from any more.
     freed: Condvar,
 }
 
 struct Files<File> {
-    /// The one that was used last at the end. So few that looking through them costs nothing beside a read.
-    open: Vec<Open<File>>,
+    open: HashMap<FileNumber, Open<File>>,
+    places: usize,
+    /// Threads that wait for a place. Notifying costs a system call even if there are none.
+    waiting: usize,
+    /// Counts reads, to find the least recently used file.
+    uses: u64,
     /// Places of files that are being opened.
     opening: usize,
+}
+
+impl<File> Files<File> {
+    /// Starts a read of a segment if it is open.
+    fn lend(&mut self, segment: FileNumber) -> Option<Arc<File>> {
+        let open = self.open.get_mut(&segment)?;
+        self.uses += 1;
+        (open.reads, open.last_use) = (open.reads + 1, self.uses);
+        Some(Arc::clone(&open.file))
+    }
 }
 
 struct Open<File> {
@@ -163,11 +202,12 @@ struct Open<File> {
     /// Reads that are under way. Only a file without any is closed for another one: closing it would free no descriptor
     /// before they end.
     reads: usize,
+    last_use: u64,
 }
 
 impl<File> fmt::Debug for Pool<File> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Pool").field("places", &self.places).finish_non_exhaustive()
+        f.debug_struct("Pool").finish_non_exhaustive()
     }
 }
 
@@ -181,20 +221,19 @@ impl<File> Pool<File> {
     fn borrow(&self, segment: FileNumber, path: &Path) -> io::Result<Borrowed<'_, File>> {
         let mut files = self.files();
         let closed = loop {
-            if let Some(at) = files.open.iter().position(|open| open.segment == segment) {
-                let mut open = files.open.remove(at);
-                open.reads += 1;
-                let file = Arc::clone(&open.file);
-                files.open.push(open);
-                return Ok(Borrowed { pool: self, file: Some(file) });
+            if let Some(file) = files.lend(segment) {
+                return Ok(Borrowed { pool: self, segment, file: Some(file) });
             }
-            if files.open.len() + files.opening < self.places {
+            if files.open.len() + files.opening < files.places {
                 break None;
             }
-            if let Some(idle) = files.open.iter().position(|open| open.reads == 0) {
-                break Some(files.open.remove(idle));
+            let idle = files.open.values().filter(|open| open.reads == 0);
+            if let Some((_, oldest)) = idle.map(|open| (open.last_use, open.segment)).min() {
+                break files.open.remove(&oldest);
             }
+            files.waiting += 1;
             files = self.freed.wait(files).unwrap_or_else(PoisonError::into_inner);
+            files.waiting -= 1;
         };
         files.opening += 1;
         drop(files);
@@ -210,9 +249,9 @@ impl<File> Pool<File> {
                 return Err(error);
             }
         };
-        // Two reads may open the same segment at a time; each gives its own back, and both files are closed in turn.
-        files.open.push(Open { segment, file: Arc::clone(&file), reads: 1 });
-        Ok(Borrowed { pool: self, file: Some(file) })
+        // If another read opened the segment meanwhile, this descriptor is closed.
+        files.open.entry(segment).or_insert(Open { segment, file, reads: 0, last_use: 0 });
+        Ok(Borrowed { pool: self, segment, file: files.lend(segment) })
     }
 
     /// Where a file is there and cannot be opened, the process may have no descriptor left: one more try without the
@@ -233,7 +272,7 @@ impl<File> Pool<File> {
     /// Closes files that nobody reads from. Whether there were any.
     fn close_if(&self, is_meant: impl Fn(&Open<File>) -> bool) -> bool {
         let mut files = self.files();
-        let closed: Vec<Open<File>> = files.open.extract_if(.., |open| is_meant(open)).collect();
+        let closed: Vec<_> = files.open.extract_if(|_, open| is_meant(open)).collect();
         drop(files);
         !closed.is_empty()
     }
@@ -242,6 +281,7 @@ impl<File> Pool<File> {
 /// A file of the pool while a read is under way.
 struct Borrowed<'a, File> {
     pool: &'a Pool<File>,
+    segment: FileNumber,
     /// Set until it is given back.
     file: Option<Arc<File>>,
 }
@@ -250,13 +290,14 @@ impl<File> Drop for Borrowed<'_, File> {
     fn drop(&mut self) {
         let Some(file) = self.file.take() else { return };
         let mut files = self.pool.files();
-        if let Some(open) = files.open.iter_mut().find(|open| Arc::ptr_eq(&open.file, &file)) {
+        if let Some(open) = files.open.get_mut(&self.segment) {
             open.reads -= 1;
         }
         // Before anybody can close the file for another one and count on its descriptor.
         drop(file);
-        drop(files);
-        self.pool.freed.notify_one();
+        if files.waiting > 0 {
+            self.pool.freed.notify_all();
+        }
     }
 }
 

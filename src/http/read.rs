@@ -1,9 +1,10 @@
 //! Reads the messages of pieces: from memory, or from a segment on a blocking thread.
 
-use std::sync::Arc;
+mod batch;
 
 use bytes::{Buf as _, Bytes, BytesMut};
 
+use self::batch::Batch;
 use super::App;
 use super::error::ApiError;
 use crate::broker::command::{BrokerError, Piece, Source};
@@ -11,16 +12,10 @@ use crate::format::DecodeError;
 use crate::format::entry::{self, Entry};
 use crate::format::packed::Packed;
 use crate::format::run::RUN_HEADER_BYTES;
-use crate::io::ReadAt;
 use crate::types::Offset;
 
 /// Read at once of a run of which only a part is wanted.
 const WINDOW_BYTES: u32 = 1 << 20;
-
-/// Runs of one file that are no further apart are read together: a system call costs as much as copying so many bytes.
-const GAP_BYTES: u64 = 8 << 10;
-/// But no more than this at once.
-const TOGETHER_BYTES: u64 = 1 << 20;
 
 /// Bytes that reading the pieces may take, for admission.
 pub(crate) fn bytes<'a>(pieces: impl Iterator<Item = &'a Piece>) -> u64 {
@@ -67,68 +62,24 @@ pub(crate) async fn load(pieces: Vec<Piece>) -> Result<Vec<Loaded>, ApiError> {
 
 /// As `load`, on the spot.
 pub(crate) fn load_now(pieces: Vec<Piece>) -> Vec<Loaded> {
-    let mut stretch = Stretch::default();
-    let read: Vec<_> = (0..pieces.len())
-        .map(|index| match pieces.get(index..) {
-            Some([piece, ..]) if is_inflated(piece) => Ok(Bytes::new()),
-            Some([Piece { source: Source::Memory(bytes), .. }, ..]) => Ok(bytes.clone()),
-            Some(rest @ [piece, ..]) => {
-                stretch.cover(rest);
-                read_file(piece, &stretch)
-            }
-            _ => Ok(Bytes::new()),
-        })
-        .collect();
-    pieces.into_iter().zip(read).collect()
-}
-
-/// A part of a file that holds several runs.
-#[derive(Default)]
-struct Stretch {
-    file: Option<Arc<dyn ReadAt>>,
-    begin: u64,
-    end: u64,
-    /// Nothing where they could not be read together: each run is read by itself then, so that the right one is blamed.
-    bytes: Bytes,
-}
-
-impl Stretch {
-    /// Reads the runs together that begin the pieces and lie close behind each other, unless they were read already.
-    fn cover(&mut self, pieces: &[Piece]) {
-        let Some(Piece { source: Source::File { file, position, bytes }, .. }) = pieces.first() else {
-            return;
+    let batch = Batch::read(&pieces);
+    let load = |(index, piece): (usize, Piece)| {
+        let bytes = match (&piece.source, batch.run(index)) {
+            _ if is_inflated(&piece) => Ok(Bytes::new()),
+            (Source::Memory(bytes), _) => Ok(bytes.clone()),
+            (Source::File { .. }, Some(run)) => without_header(&piece, run),
+            (Source::File { .. }, None) => read_file(&piece),
         };
-        let begin = position - RUN_HEADER_BYTES as u64;
-        if self.is_of(file) && self.begin <= begin && position + u64::from(*bytes) <= self.end {
-            return;
-        }
-        let mut end = begin;
-        let close = pieces.iter().take_while(|piece| match &piece.source {
-            Source::File { file: other, position, bytes } if Arc::ptr_eq(file, other) => {
-                let (from, to) = (position - RUN_HEADER_BYTES as u64, position + u64::from(*bytes));
-                let is_close = from >= end && from - end <= GAP_BYTES && to - begin <= TOGETHER_BYTES;
-                end = if is_close { to } else { end };
-                is_close
-            }
-            _ => false,
-        });
-        *self = Stretch::default();
-        if close.count() > 1 {
-            let bytes = file.read_at(begin, usize::try_from(end - begin).unwrap_or(0)).unwrap_or_default();
-            *self = Stretch { file: Some(Arc::clone(file)), begin, end, bytes };
-        }
-    }
+        (piece, bytes)
+    };
+    pieces.into_iter().enumerate().map(load).collect()
+}
 
-    fn is_of(&self, file: &Arc<dyn ReadAt>) -> bool {
-        self.file.as_ref().is_some_and(|known| Arc::ptr_eq(known, file))
-    }
-
-    /// A part of it, if it is of this file and there.
-    fn get(&self, file: &Arc<dyn ReadAt>, position: u64, bytes: usize) -> Option<Bytes> {
-        let from = usize::try_from(position.checked_sub(self.begin)?).ok()?;
-        let to = from.checked_add(bytes)?;
-        (self.is_of(file) && to <= self.bytes.len()).then(|| self.bytes.slice(from..to))
-    }
+/// Checks that the bytes start with the header of the piece's run, and removes it.
+fn without_header(piece: &Piece, mut run: Bytes) -> Result<Bytes, ApiError> {
+    piece.run.check_place(&run).map_err(|error| damaged(piece, 0, &error))?;
+    run.advance(RUN_HEADER_BYTES);
+    Ok(run)
 }
 
 /// Whether somebody inflated the piece's run before: nothing has to be read.
@@ -136,8 +87,8 @@ fn is_inflated(piece: &Piece) -> bool {
     piece.inflated.as_ref().is_some_and(|place| place.get().is_some())
 }
 
-/// Reads a run, or its beginning when the wanted entries end early; out of `stretch` what is in there.
-fn read_file(piece: &Piece, stretch: &Stretch) -> Result<Bytes, ApiError> {
+/// Reads a run, or its beginning when the wanted entries end early.
+fn read_file(piece: &Piece) -> Result<Bytes, ApiError> {
     let Source::File { file, position, bytes } = &piece.source else { return Ok(Bytes::new()) };
     let wanted = piece.last.0.saturating_sub(piece.run.base.0).saturating_add(1);
     let whole = wanted >= u64::from(piece.run.count) || piece.run.packing.is_packed();
@@ -151,13 +102,11 @@ fn read_file(piece: &Piece, stretch: &Stretch) -> Result<Bytes, ApiError> {
         let header = if done == 0 { RUN_HEADER_BYTES } else { 0 };
         let at = position + u64::from(done) - header as u64;
         let length = window as usize + header;
-        let mut got = stretch
-            .get(file, at, length)
-            .map_or_else(|| file.read_at(at, length), Ok)
+        let mut got = file
+            .read_at(at, length)
             .map_err(|error| unreadable(piece, u64::from(done), &format!("cannot be read: {error}")))?;
         if header > 0 {
-            piece.run.check_place(&got).map_err(|error| damaged(piece, 0, &error))?;
-            got.advance(header);
+            got = without_header(piece, got)?;
         }
         if whole {
             return Ok(got);
@@ -234,41 +183,4 @@ fn unreadable(piece: &Piece, at: u64, what: &str) -> ApiError {
     ApiError::internal(format!(
         "a stored message of partition {partition} {what} ({place}); see the daemon's log"
     ))
-}
-
-#[cfg(test)]
-#[expect(clippy::unwrap_used, reason = "tests")]
-mod tests {
-    use std::io;
-    use std::path::Path;
-
-    use super::*;
-
-    struct Filled(u8);
-
-    impl ReadAt for Filled {
-        fn read_at(&self, _: u64, bytes: usize) -> io::Result<Bytes> {
-            Ok(vec![self.0; bytes].into())
-        }
-
-        fn path(&self) -> &Path {
-            Path::new("filled")
-        }
-    }
-
-    #[test]
-    fn what_was_read_together_is_of_one_file() {
-        let files: [Arc<dyn ReadAt>; 2] = [Arc::new(Filled(1)), Arc::new(Filled(2))];
-        let [one, other] = &files;
-        let stretch = Stretch {
-            file: Some(Arc::clone(one)),
-            begin: 100,
-            end: 300,
-            bytes: one.read_at(100, 200).unwrap(),
-        };
-        assert_eq!(stretch.get(one, 150, 2).as_deref(), Some(&[1, 1][..]));
-        assert_eq!(stretch.get(other, 150, 2), None);
-        assert_eq!(stretch.get(one, 299, 2), None);
-        assert_eq!(stretch.get(one, 99, 2), None);
-    }
 }

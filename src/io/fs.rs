@@ -265,6 +265,10 @@ impl ReadAt for DirectFile {
 }
 
 impl FsFile for DirectFile {
+    fn descriptor(&self) -> Option<BorrowedFd<'_>> {
+        (!self.direct).then(|| self.as_fd())
+    }
+
     fn bytes(&self) -> io::Result<u64> {
         let meta =
             self.file.metadata().map_err(|error| with_path(&error, "asking the length of", &self.path))?;

@@ -14,13 +14,16 @@
 
 mod backend;
 mod buffer;
+mod bus_error;
 mod clock;
 #[cfg(test)]
 mod conformance;
 mod filesystem;
 mod fs;
 mod lock;
+pub(crate) mod mapped;
 mod memory;
+pub(crate) mod page_cache;
 mod pool;
 mod process;
 mod progress;
@@ -32,6 +35,7 @@ pub mod uring;
 mod wake;
 
 use std::io;
+use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -75,6 +79,9 @@ pub struct Entry {
     pub directory: bool,
 }
 
+/// Fills a buffer from a position if that needs no device read, and returns whether it did.
+pub type CachedRead<'a> = dyn FnMut(u64, &mut [u8]) -> bool + 'a;
+
 /// Something that can be read by position from any thread: what a pop's answer holds while it is being written.
 pub trait ReadAt: Send + Sync + 'static {
     /// Reads exactly `bytes` bytes at `position`; `UnexpectedEof` if the file ends before. Any alignment.
@@ -83,6 +90,12 @@ pub trait ReadAt: Send + Sync + 'static {
     /// # Errors
     /// What the operating system said, with the path in the text.
     fn read_at(&self, position: u64, bytes: usize) -> io::Result<Bytes>;
+
+    /// Calls `reads` once with a function that reads from the page cache. A miss starts a device read in the
+    /// background; `read_at` then waits for it.
+    fn with_cache(&self, reads: &mut dyn FnMut(&mut CachedRead<'_>)) {
+        reads(&mut |_, _| false);
+    }
 
     /// The path, for error texts.
     fn path(&self) -> &Path;
@@ -107,6 +120,11 @@ pub trait FsFile: ReadAt {
     /// # Errors
     /// What the operating system said. Never retry: earlier writes may be gone.
     fn sync_data(&self) -> io::Result<()>;
+
+    /// The descriptor, if this is a file of the operating system that is read through the page cache.
+    fn descriptor(&self) -> Option<BorrowedFd<'_>> {
+        None
+    }
 }
 
 /// The file system, blocking operations.

@@ -4,7 +4,12 @@
 //!
 //! Must not: be used by the storage thread.
 
+mod run_search;
+
+pub(crate) use run_search::RunSearch;
+
 use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use thiserror::Error;
@@ -58,6 +63,7 @@ pub type EachRun<'a> = dyn FnMut(RunRow, &[(IdHash, MessageId)]) + 'a;
 pub struct Sealed<File> {
     file: File,
     info: IndexInfo,
+    pages_read: AtomicU64,
 }
 
 impl<File: FsFile> Sealed<File> {
@@ -69,7 +75,7 @@ impl<File: FsFile> Sealed<File> {
         let file_bytes = file.bytes()?;
         let most = usize::try_from(file_bytes).unwrap_or(BLOCK_BYTES).min(BLOCK_BYTES);
         let info = IndexInfo::decode(&file.read_at(0, most)?, log, segment, file_bytes)?;
-        Ok(Sealed { file, info })
+        Ok(Sealed { file, info, pages_read: AtomicU64::new(0) })
     }
 
     /// What it says about itself.
@@ -77,7 +83,17 @@ impl<File: FsFile> Sealed<File> {
         &self.info
     }
 
+    pub(crate) fn file(&self) -> &File {
+        &self.file
+    }
+
+    /// Pages that were read and verified for searches.
+    pub(crate) fn pages_read(&self) -> u64 {
+        self.pages_read.load(Ordering::Relaxed)
+    }
+
     fn page(&self, page: u32) -> Result<Bytes, IndexError> {
+        self.pages_read.fetch_add(1, Ordering::Relaxed);
         let data = self.file.read_at((u64::from(page) + 1) * BLOCK_BYTES as u64, BLOCK_BYTES)?;
         let rows = open_page(&self.info, page, &data).map_err(|error| IndexError::Page { page, error })?;
         Ok(data.slice_ref(rows))
@@ -334,7 +350,7 @@ impl<File: FsFile> Sealed<File> {
 }
 
 fn decode_rows<R: Row>(page: u32, data: &[u8]) -> Result<Vec<R>, IndexError> {
-    let mut rows = Vec::new();
+    let mut rows = Vec::with_capacity(R::PER_PAGE);
     for cell in data.chunks_exact(R::BYTES).take(R::PER_PAGE) {
         match R::decode(cell).map_err(|error| IndexError::Page { page, error })? {
             Some(row) => rows.push(row),

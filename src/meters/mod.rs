@@ -283,7 +283,21 @@ pub struct Meters {
     /// Requests.
     pub requests: Requests,
     /// Queues that history does not know of yet.
+    /// Storage steps and index lookups.
+    pub steps: Steps,
     new_queues: Mutex<Vec<Arc<QueueMeter>>>,
+}
+
+/// The work of the storage thread and of the lookup thread.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Steps {
+    /// Time that a step of the storage thread took, without its wait for work.
+    pub duration_us: Histogram,
+    /// Lookups in index files.
+    pub lookups: Number,
+    /// Index pages that were read and verified for them.
+    pub index_pages: Number,
 }
 
 impl Default for Meters {
@@ -292,6 +306,7 @@ impl Default for Meters {
         Meters {
             flow: Flow::default(),
             corrupt_reads: Number::default(),
+            steps: Steps { duration_us: times(), lookups: Number::default(), index_pages: Number::default() },
             rolled_back: Number::default(),
             parked: Number::default(),
             unanswered: Number::default(),

@@ -133,6 +133,14 @@ fn read_flags(reader: &mut Reader<'_>) -> Result<Option<bool>, DecodeError> {
     }
 }
 
+impl RunRow {
+    /// Partition and offset of an encoded row, for searching without decoding it. `None` for an empty cell.
+    pub(crate) fn sort_key(cell: &[u8; RunRow::BYTES]) -> Option<(u64, u64)> {
+        let number = |at: usize| Some(u64::from_le_bytes(*cell.get(at..)?.first_chunk()?));
+        number(4).zip(number(12)).filter(|_| !cell.starts_with(&[0, 0]))
+    }
+}
+
 impl Row for RunRow {
     const BYTES: usize = 52;
 

@@ -200,6 +200,11 @@ fn counted(page: &mut Page, meters: &Meters) {
     ] {
         page.counter(name, help, value);
     }
+    let steps = &meters.steps;
+    page.counter("queen_index_lookups", "Lookups in index files.", steps.lookups.get());
+    page.counter("queen_index_pages_read", "Index pages read and verified.", steps.index_pages.get());
+    let help = "Duration of storage thread steps; other requests wait meanwhile.";
+    page.histogram("queen_storage_step_seconds", help, &steps.duration_us, 1e6);
     let counts = |events: &[(&'static str, Event)]| -> Vec<(&'static str, f64)> {
         events.iter().map(|(text, event)| (*text, count(*event) as f64)).collect()
     };

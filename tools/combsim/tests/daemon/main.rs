@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
+mod backlog;
 mod padding;
 mod time;
 
@@ -11,7 +12,7 @@ use comb::broker::command::{
     BrokerError, Command, Open, Pop, PopReply, PopTarget, PopTicket, Presence, PushGroup, PushItem, Reply,
     StartRequest,
 };
-use comb::broker::handle::Request;
+use comb::broker::handle::{Answer, Request};
 use comb::broker::start::BrokerSettings;
 use comb::format::entry::Entry;
 use comb::format::id_hash;
@@ -58,8 +59,16 @@ impl Bench {
     }
 
     fn call(&mut self, command: Command) -> Reply {
-        let (sender, mut receiver) = oneshot::channel();
+        self.receive(self.send(command))
+    }
+
+    fn send(&self, command: Command) -> oneshot::Receiver<Answer> {
+        let (sender, receiver) = oneshot::channel();
         assert!(self.process.handle.send(Request { command, reply: Some(sender) }).is_ok());
+        receiver
+    }
+
+    fn receive(&mut self, mut receiver: oneshot::Receiver<Answer>) -> Reply {
         for _ in 0..1000 {
             self.turn();
             if let Ok(answer) = receiver.try_recv() {
@@ -78,20 +87,25 @@ impl Bench {
         self.hands.advance_us(1_000);
     }
 
-    /// False: there was no space.
-    fn push(&mut self, queue: &str, number: u64) -> bool {
+    /// One message whose number is padded to `digits`.
+    fn message(&self, queue: &str, partition: &str, number: u64, digits: usize) -> PushGroup {
         let ids = self.process.handle.ids().clone();
         let (id, text) = (ids.message_id(), format!("t{number}"));
         let hash = id_hash(self.process.handle.log(), &text);
-        let payload = format!("{{\"number\":{number:01200}}}");
+        let payload = format!("{{\"number\":{number:0digits$}}}");
         let mut group =
-            PushGroup { queue: queue.to_owned(), partition: "p".to_owned(), ..PushGroup::default() };
+            PushGroup { queue: queue.to_owned(), partition: partition.to_owned(), ..PushGroup::default() };
         let payload = payload.as_bytes();
         Entry { id, hash, transaction_id: text.into(), trace: None, producer: None, payload }
             .encode(&mut group.entries);
         let end = u32::try_from(group.entries.len()).unwrap();
         group.items.push(PushItem { id, hash, minted: false, repeat_of: None, end });
-        match self.call(Command::Push(vec![group])) {
+        group
+    }
+
+    /// False: there was no space.
+    fn push(&mut self, queue: &str, number: u64) -> bool {
+        match self.call(Command::Push(vec![self.message(queue, "p", number, 1200)])) {
             Reply::Push(_) => true,
             Reply::Failed(BrokerError::StorageFull { .. }) => false,
             other => panic!("{other:?}"),
@@ -100,21 +114,7 @@ impl Bench {
 
     /// The next thousand messages, under a lease or acknowledged at once.
     fn take(&mut self, lease_seconds: Option<u32>) -> PopReply {
-        let reply = self.call(Command::Pop(Pop {
-            ticket: PopTicket(u64::MAX),
-            target: PopTarget::Queue("q".to_owned()),
-            group: "g".to_owned(),
-            batch: 1000,
-            partitions: 1,
-            open: Open::default(),
-            conflation: false,
-            auto_ack: lease_seconds.is_none(),
-            wait_us: 0,
-            lease_seconds,
-            start: StartRequest::All,
-            presence: Arc::new(Presence::default()),
-            looks: 0,
-        }));
+        let reply = self.call(Command::Pop(pop_request(lease_seconds)));
         let Reply::Pop(reply) = reply else { panic!("{reply:?}") };
         reply
     }
@@ -124,5 +124,23 @@ impl Bench {
         let reply = self.take(None);
         let pieces = reply.claims.iter().flat_map(|claim| &claim.pieces);
         pieces.map(|piece| piece.last.0 + 1 - piece.first.0).sum()
+    }
+}
+
+fn pop_request(lease_seconds: Option<u32>) -> Pop {
+    Pop {
+        ticket: PopTicket(u64::MAX),
+        target: PopTarget::Queue("q".to_owned()),
+        group: "g".to_owned(),
+        batch: 1000,
+        partitions: 1,
+        open: Open::default(),
+        conflation: false,
+        auto_ack: lease_seconds.is_none(),
+        wait_us: 0,
+        lease_seconds,
+        start: StartRequest::All,
+        presence: Arc::new(Presence::default()),
+        looks: 0,
     }
 }

@@ -1,0 +1,100 @@
+//! The index files that the lookup thread has open.
+//!
+//! Invariant: descriptors, mappings and mapped memory are bounded; the least recently used file is closed first.
+
+use std::io;
+use std::sync::Arc;
+
+use hashbrown::HashMap;
+
+use crate::engine::index_file::{self, IndexFileError};
+use crate::io::mapped::{MapBudget, MappedFile};
+use crate::io::{Fs, OpenMode};
+use crate::log::files::Layout;
+use crate::log::sealed::{IndexError, RunSearch, Sealed};
+use crate::types::{FileNumber, LogId};
+
+/// Maximum bytes of index files that are faulted in at once.
+const MAPPED_BYTES: usize = 32 << 20;
+
+pub(super) type IndexFile<F> = Sealed<MappedFile<<F as Fs>::File>>;
+
+pub(super) struct IndexFiles<F: Fs> {
+    fs: F,
+    pub(super) layout: Layout,
+    log: LogId,
+    pub(super) open_max: usize,
+    /// Each file with the value of `uses` at its last use.
+    open: HashMap<FileNumber, (u64, IndexFile<F>)>,
+    uses: u64,
+    /// These outlive open files, so that a log with more segments than `open_max` costs no additional page reads.
+    searches: HashMap<FileNumber, RunSearch>,
+    /// Without a budget, reads are positional.
+    budget: Option<Arc<MapBudget>>,
+}
+
+impl<F: Fs> IndexFiles<F> {
+    pub(super) fn new(fs: F, layout: Layout, log: LogId, open_max: usize) -> IndexFiles<F> {
+        let (open, searches) = (HashMap::new(), HashMap::new());
+        IndexFiles { fs, layout, log, open_max, open, uses: 0, searches, budget: None }
+    }
+
+    /// Maps the files that are opened from now on.
+    pub(super) fn enable_mapping(&mut self) {
+        self.budget = Some(Arc::new(MapBudget::new(MAPPED_BYTES)));
+    }
+
+    pub(super) fn get(&mut self, segment: FileNumber) -> Result<(&IndexFile<F>, &mut RunSearch), IndexError> {
+        if self.budget.as_ref().is_some_and(|budget| budget.take_stale()) {
+            self.release_mapped();
+        }
+        if !self.open.contains_key(&segment) {
+            let file = self.open_file(segment)?;
+            self.open.insert(segment, (0, file));
+        }
+        let Some((used, file)) = self.open.get_mut(&segment) else { unreachable!("it was just opened") };
+        self.uses += 1;
+        *used = self.uses;
+        Ok((file, self.searches.entry(segment).or_default()))
+    }
+
+    fn open_file(&mut self, segment: FileNumber) -> Result<IndexFile<F>, IndexError> {
+        if self.open.len() >= self.open_max
+            && let Some((_, oldest)) = self.open.iter().map(|(number, (used, _))| (*used, *number)).min()
+        {
+            self.open.remove(&oldest);
+        }
+        let path = self.layout.index(segment);
+        let file = match self.fs.open(&path, OpenMode::Cached) {
+            // The process may be out of descriptors: retry after closing ours.
+            Err(error) if error.kind() != io::ErrorKind::NotFound && !self.open.is_empty() => {
+                self.open.clear();
+                self.fs.open(&path, OpenMode::Cached)
+            }
+            opened => opened,
+        };
+        // When the pool is full a file may be closed after one read, which does not pay for a mapping.
+        let budget = self.budget.as_ref().filter(|_| self.open.len() + 1 < self.open_max);
+        Sealed::open(MappedFile::new(file?, budget), self.log, segment)
+    }
+
+    pub(super) fn close(&mut self, segment: FileNumber) {
+        self.open.remove(&segment);
+        self.searches.remove(&segment);
+    }
+
+    /// Writes the index file again from its segment.
+    pub(super) fn rebuild(&mut self, segment: FileNumber) -> Result<(), IndexFileError> {
+        self.close(segment);
+        index_file::rebuild(&self.fs, &self.layout, self.log, segment)
+    }
+
+    pub(super) fn has_mapped(&self) -> bool {
+        self.budget.as_ref().is_some_and(|budget| budget.is_used())
+    }
+
+    /// Removes mapped pages from the process's resident memory.
+    pub(super) fn release_mapped(&self) {
+        self.open.values().for_each(|(_, sealed)| sealed.file().release());
+    }
+}

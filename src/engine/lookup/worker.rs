@@ -1,0 +1,189 @@
+//! The lookup thread: resolves batches of lookups against index files.
+
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use hashbrown::HashMap;
+
+use super::files::{IndexFile, IndexFiles};
+use super::{Answer, Ask, LookedUp, OPEN_MAX};
+use crate::format::index::RunRow;
+use crate::index::runs::{Place, Run};
+use crate::index::{Found, IdHit, Lookup, RUNS_PER_LOOKUP};
+use crate::io::{Fs, Waker};
+use crate::log::files::Layout;
+use crate::log::sealed::{IndexError, RunSearch};
+use crate::meters::Meters;
+use crate::types::{FileNumber, LogId, Offset, PartitionId};
+
+/// Idle time after which mapped pages are released.
+const IDLE: Duration = Duration::from_secs(2);
+
+/// Why a lookup has no result.
+#[derive(Debug, thiserror::Error)]
+enum LookupError {
+    #[error("{0}")]
+    Index(#[from] IndexError),
+    #[error("segment {segment} has no message {offset} of partition {partition}")]
+    Missing { segment: FileNumber, partition: PartitionId, offset: Offset },
+}
+
+/// The thread's state.
+pub struct LookupWorker<F: Fs> {
+    files: IndexFiles<F>,
+    /// The outcome of each rebuild of the current batch. A file is rebuilt at most once per batch.
+    rebuilds: HashMap<FileNumber, Result<(), String>>,
+    /// Whether run lookups that continue each other share one answer.
+    joins_runs: bool,
+    meters: Arc<Meters>,
+}
+
+impl<F: Fs> LookupWorker<F> {
+    /// A worker over the index files of a data directory.
+    #[must_use]
+    pub fn new(fs: F, layout: Layout, log: LogId) -> LookupWorker<F> {
+        let files = IndexFiles::new(fs, layout, log, OPEN_MAX);
+        LookupWorker { files, rebuilds: HashMap::new(), joins_runs: false, meters: Arc::default() }
+    }
+
+    /// Configures the worker for a storage thread. Run lookups that continue each other then share the answer of the
+    /// first, so that the storage thread's cost is per partition, not per partition and segment.
+    pub(crate) fn serve_storage(&mut self, meters: &Arc<Meters>, open_max: usize) {
+        (self.joins_runs, self.meters, self.files.open_max) = (true, Arc::clone(meters), open_max);
+    }
+
+    /// Reads index files through memory mappings if the file system has them.
+    pub(crate) fn enable_mapping(&mut self) {
+        self.files.enable_mapping();
+    }
+
+    /// Answers until the other end is gone.
+    pub fn run(mut self, asks: &mpsc::Receiver<Ask>, answers: &mpsc::Sender<LookedUp>, waker: &Waker) {
+        while let Some(ask) = self.receive(asks) {
+            if let Some(looked_up) = self.work(ask) {
+                if answers.send(looked_up).is_err() {
+                    return;
+                }
+                waker.wake();
+            }
+        }
+    }
+
+    fn receive(&self, asks: &mpsc::Receiver<Ask>) -> Option<Ask> {
+        if self.files.has_mapped() {
+            match asks.recv_timeout(IDLE) {
+                Ok(ask) => return Some(ask),
+                Err(_) => self.files.release_mapped(),
+            }
+        }
+        asks.recv().ok()
+    }
+
+    /// Does what is asked.
+    pub fn work(&mut self, ask: Ask) -> Option<LookedUp> {
+        match ask {
+            Ask::Look { key, lookups } => Some(LookedUp::Index(key, self.answer_all(&lookups))),
+            Ask::Unpack { key, message } => Some(LookedUp::Entry(key, message.entry())),
+            Ask::Forget(segment) => {
+                self.files.close(segment);
+                None
+            }
+        }
+    }
+
+    fn answer_all(&mut self, mut lookups: &[Lookup]) -> Vec<Answer> {
+        self.rebuilds.clear();
+        self.meters.steps.lookups.add(lookups.len() as u64);
+        let (mut answers, mut runs) = (Vec::new(), Vec::new());
+        while let Some(&lookup) = lookups.split_off_first() {
+            let found = match lookup {
+                Lookup::Runs { segment, partition, from } => {
+                    runs.clear();
+                    self.append_runs(segment, partition, from, &mut runs).map(|()| {
+                        while lookups.first().is_some_and(|next| self.join(partition, *next, &mut runs)) {
+                            lookups.split_off_first();
+                        }
+                        Found::Runs(runs.clone())
+                    })
+                }
+                Lookup::Created { segment, partition, base, end, time } => self.read(segment, |file, _| {
+                    let missing = LookupError::Missing { segment, partition, offset: base };
+                    let first = file.first_created(&file.span(partition, base)?.ok_or(missing)?, time)?;
+                    Ok(Found::Created(first.map_or(end, |row| row.base.clamp(base, end))))
+                }),
+                Lookup::Find { segment, partition, hash } => self.read(segment, |file, _| {
+                    let ids = file.find(partition, hash)?.into_iter();
+                    Ok(Found::Ids(ids.map(|(offset, id, logged)| IdHit { offset, id, logged }).collect()))
+                }),
+            };
+            answers.push((lookup, found));
+        }
+        answers
+    }
+
+    /// Extends a partition's runs so that they also answer `next`. Returns whether they do.
+    fn join(&mut self, owner: PartitionId, next: Lookup, runs: &mut Vec<Run>) -> bool {
+        let Lookup::Runs { segment, partition, from } = next else { return false };
+        let Some(last) = runs.last().copied().filter(|_| self.joins_runs && partition == owner) else {
+            return false;
+        };
+        if from == last.end() {
+            return self.append_runs(segment, partition, from, runs).is_ok();
+        }
+        let holder = runs.get(runs.partition_point(|run| run.end() <= from));
+        holder.is_some_and(|run| run.base <= from && run.place.segment == segment)
+    }
+
+    /// Appends consecutive runs of one segment, starting with the one that holds `from`.
+    fn append_runs(
+        &mut self,
+        segment: FileNumber,
+        partition: PartitionId,
+        from: Offset,
+        runs: &mut Vec<Run>,
+    ) -> Result<(), String> {
+        let before = runs.len();
+        self.read(segment, |file, search| {
+            runs.truncate(before);
+            let mut push = |row: &RunRow| runs.push(run_of(segment, row));
+            if search.runs(file, (partition, from), RUNS_PER_LOOKUP, &mut push)? > 0 {
+                return Ok(());
+            }
+            // The span table tells copies of a run apart.
+            let missing = || LookupError::Missing { segment, partition, offset: from };
+            let rows = file.runs(&file.span(partition, from)?.ok_or_else(missing)?, from, RUNS_PER_LOOKUP)?;
+            rows.first().filter(|row| row.base <= from).ok_or_else(missing)?;
+            rows.iter().for_each(push);
+            Ok(())
+        })
+    }
+
+    /// Runs a query on an index file. If it fails, the file is rebuilt and the query runs again.
+    fn read<T>(
+        &mut self,
+        segment: FileNumber,
+        mut query: impl FnMut(&IndexFile<F>, &mut RunSearch) -> Result<T, LookupError>,
+    ) -> Result<T, String> {
+        let LookupWorker { files, rebuilds, meters, .. } = self;
+        let mut attempt = |files: &mut IndexFiles<F>| {
+            let (file, search) = files.get(segment)?;
+            let before = file.pages_read();
+            let result = query(file, search);
+            meters.steps.index_pages.add(file.pages_read() - before);
+            result
+        };
+        attempt(files).or_else(|error| {
+            let rebuilt = rebuilds.entry(segment).or_insert_with(|| {
+                tracing::warn!("building the index of segment {segment} anew: {error}");
+                files.rebuild(segment).map_err(|error| error.to_string())
+            });
+            let result = rebuilt.clone().and_then(|()| attempt(files).map_err(|error| error.to_string()));
+            result.map_err(|error| format!("{}: {error}", files.layout.index(segment).display()))
+        })
+    }
+}
+
+fn run_of(segment: FileNumber, row: &RunRow) -> Run {
+    let &RunRow { base, count, bytes, packing, created, logged, position, .. } = row;
+    Run { base, count, bytes, packing, created, logged, place: Place { segment, position: position.into() } }
+}
