@@ -12,24 +12,31 @@ use comb::index::runs::{Place, Run};
 use comb::io::{Fs as _, OpenMode};
 use comb::log::sealed::Sealed;
 use comb::log::walk::Walk;
-use comb::types::{FileNumber, LogId};
+use comb::types::{FileNumber, LogId, PartitionId};
 
 use crate::failure::Failure;
 use crate::messages::Messages;
 use crate::scan::Scan;
+use crate::table::size;
 use crate::view::View;
 
 /// Unreadable messages, including any that were already consumed or expired.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Loss {
     pub(crate) messages: u64,
-    /// Without an index the size of an unreadable commit is unknown, and it counts as one message.
+    /// Without an index the number of messages in an unreadable commit is unknown, and counts as one.
     pub(crate) is_minimum: bool,
+    /// The size of those commits.
+    uncounted_bytes: u64,
 }
 
 impl Loss {
     pub(crate) fn plus(self, other: Loss) -> Loss {
-        Loss { messages: self.messages + other.messages, is_minimum: self.is_minimum || other.is_minimum }
+        Loss {
+            messages: self.messages + other.messages,
+            is_minimum: self.is_minimum || other.is_minimum,
+            uncounted_bytes: self.uncounted_bytes + other.uncounted_bytes,
+        }
     }
 }
 
@@ -38,12 +45,19 @@ impl fmt::Display for Loss {
         if self.is_minimum && self.messages == 0 {
             return f.write_str("no message of the commits that can be checked");
         }
-        let bound = if self.is_minimum { "at least " } else { "" };
-        write!(f, "{bound}{} message{}", self.messages, if self.messages == 1 { "" } else { "s" })
+        let count = format!("{} message{}", self.messages, if self.messages == 1 { "" } else { "s" });
+        match self.is_minimum {
+            true => write!(
+                f,
+                "at least {count} (one for each unindexed commit, {} in total)",
+                size(self.uncounted_bytes)
+            ),
+            false => f.write_str(&count),
+        }
     }
 }
 
-/// Counts the loss in these segments. A run at an abandoned place is lost even if parts of it are readable.
+/// Counts the loss in these segments.
 ///
 /// # Errors
 /// The cursor files cannot be read.
@@ -52,17 +66,14 @@ pub(crate) fn count(
     view: &View,
     log: LogId,
     segments: impl IntoIterator<Item = FileNumber>,
-    is_abandoned: impl Fn(Place) -> bool,
 ) -> Result<Loss, Failure> {
     let mut messages = Messages::new(layout, view, log);
     let mut losses = BTreeMap::new();
     for segment in segments {
-        let mut lost = 0;
-        let index = view.open(&layout.index(segment), OpenMode::Read).ok();
-        let index = index.and_then(|file| Sealed::open(file, log, segment).ok());
-        let mut count_run = |row| lost += lost_in_run(&mut messages, segment, row, &is_abandoned);
-        let is_indexed = index.is_some_and(|index| index.each_run(&mut count_run).is_ok());
-        losses.insert(segment, Loss { messages: if is_indexed { lost } else { 0 }, is_minimum: !is_indexed });
+        let runs = indexed_runs(layout, view, log, segment);
+        let lost =
+            runs.iter().flatten().map(|(partition, run)| messages.lost(*partition, run).len() as u64).sum();
+        losses.insert(segment, Loss { messages: lost, is_minimum: runs.is_none(), uncounted_bytes: 0 });
     }
     if losses.values().all(|loss| !loss.is_minimum) {
         return Ok(losses.into_values().fold(Loss::default(), Loss::plus));
@@ -77,26 +88,30 @@ pub(crate) fn count(
                 && !matches!(messages.frame_of(found.header.seq, &reference), Ok(Some(_)))
             {
                 loss.messages += 1;
+                loss.uncounted_bytes += u64::from(reference.body_bytes);
             }
         }
     }
     Ok(losses.into_values().fold(Loss::default(), Loss::plus))
 }
 
-fn lost_in_run(
-    messages: &mut Messages,
+/// The runs with payloads that a segment's index lists, in file order. `None` without a valid index.
+pub(crate) fn indexed_runs(
+    layout: &Layout,
+    view: &View,
+    log: LogId,
     segment: FileNumber,
-    row: RunRow,
-    is_abandoned: &dyn Fn(Place) -> bool,
-) -> u64 {
-    let RunRow { partition, base, count, bytes, created, logged, packing, .. } = row;
-    let place = Place { segment, position: row.position.into() };
-    let run = Run { base, count, bytes, packing, created, logged, place };
-    if row.bare {
-        0
-    } else if is_abandoned(place) {
-        count.into()
-    } else {
-        messages.lost(partition, &run).len() as u64
-    }
+) -> Option<Vec<(PartitionId, Run)>> {
+    let index = Sealed::open(view.open(&layout.index(segment), OpenMode::Read).ok()?, log, segment).ok()?;
+    let mut runs = Vec::new();
+    let mut add = |row: RunRow| {
+        let RunRow { partition, base, count, bytes, created, logged, packing, .. } = row;
+        let place = Place { segment, position: row.position.into() };
+        runs.extend(
+            (!row.bare).then_some((partition, Run { base, count, bytes, packing, created, logged, place })),
+        );
+    };
+    index.each_run(&mut add).ok()?;
+    runs.sort_unstable_by_key(|(_, run)| run.place.position);
+    Some(runs)
 }

@@ -229,12 +229,38 @@ impl Messages {
 
     /// The messages of a run that cannot be read, one by one as a consumer would ask for them.
     pub(crate) fn lost(&mut self, partition: PartitionId, run: &Run) -> Vec<Offset> {
-        let all = run.base.0..run.end().0;
-        if self.read(partition, run, (run.base, Offset(all.end - 1)), |_, _| ()).is_ok() {
-            return Vec::new();
+        self.each_readable(partition, run, |_, _| ())
+    }
+
+    /// Calls `each` with every readable message of a run, and returns the offsets of the others.
+    pub(crate) fn each_readable(
+        &mut self,
+        partition: PartitionId,
+        run: &Run,
+        mut each: impl FnMut(Offset, &Entry<'_>),
+    ) -> Vec<Offset> {
+        let header = run.header(partition);
+        let file = self.segment(run.place.segment).ok();
+        let bytes = file
+            .and_then(|file| file.read_at(run.place.position, RUN_HEADER_BYTES + run.bytes as usize).ok());
+        let body = bytes
+            .filter(|bytes| header.check_place(bytes).is_ok())
+            .map(|bytes| bytes.slice(RUN_HEADER_BYTES..));
+        let (mut lost, mut next, last) = (Vec::new(), run.base, Offset(run.end().0 - 1));
+        while let Some(body) = body.as_ref().filter(|_| next <= last) {
+            let read = header.messages(body, next, last, |offset, entry| {
+                each(offset, entry);
+                next = offset.next();
+            });
+            // A compressed run has one checksum for all its messages.
+            if read.is_ok() || run.packing.is_packed() {
+                break;
+            }
+            lost.push(next);
+            next = next.next();
         }
-        let is_lost = |offset: &Offset| self.read(partition, run, (*offset, *offset), |_, _| ()).is_err();
-        all.map(Offset).filter(is_lost).collect()
+        lost.extend((next.0..=last.0).map(Offset));
+        lost
     }
 
     /// The frame that holds a byte of a segment. Every frame up to it is verified on the way.

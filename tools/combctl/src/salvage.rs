@@ -16,9 +16,10 @@ use comb::engine::{Layout, superblock};
 use comb::format::DecodeError;
 use comb::format::checkpoint::Decoder;
 use comb::format::delta::Delta;
+use comb::format::entry::Entry;
 use comb::format::file_header::{FileHeader, FileKind};
 use comb::format::frame::{FRAME_HEADER_BYTES, FrameKind, frame_bytes};
-use comb::format::run::{RunForm, Runs};
+use comb::format::run::{RunForm, RunHeader, Runs};
 use comb::format::superblock::Superblock;
 use comb::io::{BLOCK_BYTES, Fs as _, FsFile as _, OpenMode, OsFs, ReadAt as _, lock_holder};
 use comb::log::walk::Walk;
@@ -314,8 +315,8 @@ struct Rest<'a> {
     /// Their messages that do not stand where they should: seq, segment and stretch.
     unpaired: Vec<(Seq, PathBuf, u64, u64)>,
     lost: Vec<Value>,
-    /// Corrupt ranges of segments from which no message was saved.
-    skipped: Vec<(FileNumber, Range<u64>)>,
+    /// Looks up ids in the restored state.
+    earlier: Option<Messages>,
     /// Why there is no restored directory.
     why: Option<String>,
 }
@@ -341,7 +342,7 @@ impl<'a> Rest<'a> {
             reached: block.clean_seq.max(block.checkpoint),
             unpaired: vec![],
             lost: vec![],
-            skipped: vec![],
+            earlier: None,
             why: None,
         }
     }
@@ -422,17 +423,76 @@ impl<'a> Rest<'a> {
         Ok(())
     }
 
+    /// Saves the messages of a run that `read` yields.
+    fn save(
+        &mut self,
+        restored: Option<&Directory>,
+        run: &RunHeader,
+        read: impl FnOnce(&mut dyn FnMut(Offset, &Entry<'_>)),
+    ) -> Result<(), Failure> {
+        let unknown = (QueueId(0), format!("partition-{}", run.partition));
+        let (queue, partition) = self.partitions.get(&run.partition).unwrap_or(&unknown);
+        if partition.is_empty() {
+            return Ok(()); // copies that the broker keeps for itself
+        }
+        let queue = &self.queues.get(queue).cloned().unwrap_or_else(|| format!("salvaged-{queue}"));
+        let (mut text, mut count) = (String::new(), 0);
+        read(&mut |offset, entry| {
+            let is_repeat = self.earlier.as_mut().zip(restored).is_some_and(|(messages, directory)| {
+                !messages.find(&directory.state, run.partition, entry.hash).is_ok_and(|hits| hits.is_empty())
+            });
+            text.push_str(
+                &Message { queue, partition, offset, created: run.created, entry, is_repeat }.line(),
+            );
+            text.push('\n');
+            count += 1;
+        });
+        let is_contracted = restored.is_some_and(|directory| has_contract(directory, queue));
+        let spool = if is_contracted { &mut self.contracted } else { &mut self.saved };
+        if count > 0 {
+            spool.append(&text, count)?;
+        }
+        Ok(())
+    }
+
+    /// Saves the valid messages in a corrupt range of a segment, if its index says where they are.
+    fn save_indexed(
+        &mut self,
+        restored: Option<&Directory>,
+        segment: FileNumber,
+        range: Range<u64>,
+    ) -> Result<(), Failure> {
+        let mut messages = Messages::new(self.layout, &self.view, self.block.log);
+        for (partition, run) in
+            losses::indexed_runs(self.layout, &self.view, self.block.log, segment).unwrap_or_default()
+        {
+            let known = restored.and_then(|directory| directory.state.partitions.get(&partition));
+            if range.contains(&run.place.position) && known.is_none_or(|known| run.base >= known.next) {
+                self.save(restored, &run.header(partition), |each| {
+                    drop(messages.each_readable(partition, &run, each))
+                })?;
+            }
+        }
+        Ok(())
+    }
+
     /// Messages that the restored directory does not have.
     fn messages(&mut self, restored: Option<&Directory>) -> Result<(), Failure> {
         let (last, first) = restored.map_or((Seq(0), FileNumber(1)), |it| (it.last_seq, it.segment_end.0));
-        let mut earlier = restored.map(|directory| (directory.messages(), &directory.state));
+        self.earlier = restored.map(Directory::messages);
         let progress = Progress::new("reading segments");
         let all = self.layout.numbers(&self.view, FileKind::Segment)?.0;
         let all: Vec<FileNumber> = all.into_iter().filter(|number| *number >= first).collect();
         for (done, number) in all.iter().copied().enumerate() {
             progress.set(done as u64, all.len() as u64);
             let Some(mut scan) = self.scan(FileKind::Segment, number)? else { continue };
-            while let Some(found) = scan.next()? {
+            loop {
+                let known = scan.damaged.len();
+                let found = scan.next()?;
+                for (from, to) in scan.damaged.iter().skip(known) {
+                    self.save_indexed(restored, number, *from..*to)?;
+                }
+                let Some(found) = found else { break };
                 self.reached = self.reached.max(found.header.seq).max(found.header.watermark);
                 if found.header.kind != FrameKind::Commit || found.header.seq <= last {
                     continue;
@@ -444,31 +504,10 @@ impl<'a> Rest<'a> {
                     {
                         continue;
                     }
-                    let unknown = (QueueId(0), format!("partition-{}", run.header.partition));
-                    let (queue, partition) = self.partitions.get(&run.header.partition).unwrap_or(&unknown);
-                    if partition.is_empty() {
-                        continue; // copies that the broker keeps for itself
-                    }
-                    let named = self.queues.get(queue).cloned();
-                    let queue = &named.unwrap_or_else(|| format!("salvaged-{queue}"));
-                    let (mut text, mut count) = (String::new(), 0);
-                    let end = Offset(run.header.end().0 - 1);
-                    let read = run.header.messages(run.entries, run.header.base, end, |offset, entry| {
-                        let created = run.header.created;
-                        let is_repeat = earlier.as_mut().is_some_and(|(messages, state)| {
-                            let hits = messages.find(state, run.header.partition, entry.hash);
-                            !hits.is_ok_and(|hits| hits.is_empty())
-                        });
-                        text.push_str(
-                            &Message { queue, partition, offset, created, entry, is_repeat }.line(),
-                        );
-                        text.push('\n');
-                        count += 1;
-                    });
-                    match restored.is_some_and(|directory| has_contract(directory, queue)) {
-                        true => self.contracted.append(&text, count)?,
-                        false => self.saved.append(&text, count)?,
-                    }
+                    let (end, mut read) = (Offset(run.header.end().0 - 1), Ok(()));
+                    self.save(restored, &run.header, |each| {
+                        read = run.header.messages(run.entries, run.header.base, end, each)
+                    })?;
                     if let Err(damage) = read {
                         let at = found.position + FRAME_HEADER_BYTES as u64 + u64::from(run.position);
                         let path = self.layout.path(FileKind::Segment, number);
@@ -482,7 +521,6 @@ impl<'a> Rest<'a> {
                 }
             }
             for (from, to) in scan.damaged {
-                self.skipped.push((number, from..to));
                 self.lose(&self.layout.path(FileKind::Segment, number), from, to, "messages");
             }
         }
@@ -510,15 +548,7 @@ impl<'a> Rest<'a> {
             self.lost.iter().any(|lost| lost.get("file").is_some_and(|name| *name == file))
         };
         let segments = self.layout.numbers(&self.view, FileKind::Segment)?.0.into_iter().filter(is_named);
-        let restored_end = restored.map_or((FileNumber(0), 0), |directory| directory.segment_end);
-        let loss = losses::count(self.layout, &self.view, self.block.log, segments, |at| {
-            // After the restored commit, only valid frames are saved.
-            (at.segment, at.position) >= restored_end
-                && self
-                    .skipped
-                    .iter()
-                    .any(|(segment, range)| *segment == at.segment && range.contains(&at.position))
-        })?;
+        let loss = losses::count(self.layout, &self.view, self.block.log, segments)?;
         if output.is_json {
             output.json(&json!({
                 "restoredTo": restored.map(|_| target.display().to_string()),

@@ -341,7 +341,7 @@ impl Check {
     fn lost_in(&mut self, segment: FileNumber) -> Result<String, Failure> {
         let Some(directory) = &mut self.directory else {
             let view = View::new(Horizon { made_up: self.truncated.clone(), ..Horizon::default() });
-            let loss = losses::count(&self.layout, &view, self.log, [segment], |_| false)?;
+            let loss = losses::count(&self.layout, &view, self.log, [segment])?;
             self.lost = self.lost.plus(loss);
             return Ok(format!("{loss}; a start is refused"));
         };

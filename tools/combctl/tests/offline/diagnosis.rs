@@ -6,15 +6,12 @@ use std::time::Duration;
 use serde_json::json;
 
 use crate::ctl::{copy, ctl};
-use crate::setups::{SECOND_SEGMENT, consumed, filled, small, target};
+use crate::setups::{SECOND_SEGMENT, consumed, fill_until, filled, small, target};
 
 #[tokio::test]
 async fn a_truncated_segment_is_named_and_its_lost_messages_are_counted() {
     for (daemon, lane) in [filled("checkpointed").await, consumed("logged").await] {
-        crate::setups::fill_until(&lane, || {
-            daemon.data().join(SECOND_SEGMENT).with_extension("idx").exists()
-        })
-        .await;
+        fill_until(&lane, || daemon.data().join(SECOND_SEGMENT).with_extension("idx").exists()).await;
         daemon.terminate(Duration::from_secs(20));
         let count = |data| ctl(data, &["export", &lane.queue]).out.lines().count() as u64;
         let (original, damaged, (_home, saved)) = (daemon.data(), copy(&daemon.data()), target());
