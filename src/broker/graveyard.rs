@@ -16,6 +16,10 @@ use super::names::{IntoValues, Names};
 use super::state::State;
 use crate::types::{DeadLetterId, GroupId, PartitionId, WallTime};
 use std::collections::BTreeSet;
+use std::ops::Range;
+
+/// A queue's partitions are visited by id range, instead of being copied, if it owns at least one id in this many.
+const DENSITY_MIN: u64 = 8;
 
 /// Keys of dead letters.
 pub(super) type Letters = BTreeSet<(WallTime, DeadLetterId)>;
@@ -29,6 +33,8 @@ pub(super) struct Grave {
     keep: bool,
     /// Partitions beside those that the queue names.
     more: Vec<PartitionId>,
+    /// Further partition ids to try; some may belong to other queues or to none.
+    range: Range<u64>,
     /// The groups, which are gone already.
     groups: Vec<GroupId>,
     /// The dead letters.
@@ -45,24 +51,25 @@ impl Grave {
         groups: Vec<GroupId>,
         letters: Letters,
     ) -> Grave {
-        Grave { partitions, keep: false, more: internal, groups, letters, open: None }
+        Grave { partitions, keep: false, more: internal, range: 0..0, groups, letters, open: None }
     }
 
     /// Of a group: the partitions that only it got.
     pub(super) fn of_lanes(lanes: Vec<PartitionId>, group: GroupId) -> Grave {
-        Grave { keep: false, ..Grave::of_group(lanes, group) }
+        Grave::of_queue(Names::new(0).into_values(), lanes, vec![group], Letters::new())
     }
 
-    /// Of a group: the partitions in which it may have cursors.
-    pub(super) fn of_group(partitions: Vec<PartitionId>, group: GroupId) -> Grave {
-        Grave {
-            partitions: Names::new(0).into_values(),
-            keep: true,
-            more: partitions,
-            groups: vec![group],
-            letters: Letters::new(),
-            open: None,
-        }
+    /// Of a group: the partitions in which it may have cursors. They are not ordered by id while a checkpoint is loaded.
+    pub(super) fn of_group(partitions: &Names, is_ordered: bool, group: GroupId) -> Grave {
+        let ends = partitions.values().next().zip(partitions.values().next_back());
+        let range = ends.map_or(0..0, |(first, last)| first.0..last.0 + 1);
+        let is_dense = range
+            .end
+            .checked_sub(range.start)
+            .is_some_and(|ids| ids <= DENSITY_MIN * partitions.len() as u64);
+        let (more, range) =
+            if is_dense && is_ordered { (Vec::new(), range) } else { (partitions.values().collect(), 0..0) };
+        Grave { keep: true, range, ..Grave::of_lanes(more, group) }
     }
 }
 
@@ -99,7 +106,11 @@ impl State {
     /// Frees one thing; `false` if there was none.
     fn free_one(&mut self, grave: &mut Grave) -> bool {
         if grave.open.is_none() {
-            let next = grave.partitions.next().or_else(|| grave.more.pop());
+            let next = grave
+                .partitions
+                .next()
+                .or_else(|| grave.more.pop())
+                .or_else(|| grave.range.next_back().map(PartitionId));
             grave.open = next.map(|id| (id, 0));
         }
         let Some((partition, gone)) = &mut grave.open else {

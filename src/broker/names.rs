@@ -10,9 +10,9 @@
 //!
 //! Must not: hold names.
 
-use hashbrown::HashTable;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::cursors::sharded::ShardedTable;
 use super::state::{Partition, Table};
 use crate::types::PartitionId;
 
@@ -33,7 +33,7 @@ const ROWS_PER_STEP: usize = 16_384;
 pub struct Names {
     rows: Vec<Row>,
     /// Places in `rows`, by the hash that is there.
-    places: HashTable<u32>,
+    places: ShardedTable<u32>,
     /// What clients do not know, so that they cannot choose names that collide.
     seed: u64,
     /// Rows were added out of order.
@@ -118,8 +118,8 @@ impl Names {
     /// Removes a partition.
     pub fn remove(&mut self, name: &str, id: PartitionId) {
         let same = |place: &u32| self.rows.get(*place as usize).is_some_and(|row| id_of(row) == id);
-        let Ok(entry) = self.places.find_entry(spread(self.hash(name)), same) else { return };
-        let (place, _) = entry.remove();
+        let hasher = |place: &u32| spread_at(&self.rows, *place);
+        let Some(place) = self.places.remove(spread(self.hash(name)), same, hasher) else { return };
         if let Some([_, _, high]) = self.rows.get_mut(place as usize) {
             *high |= GONE;
         }
@@ -141,7 +141,7 @@ impl Names {
         if std::mem::take(&mut self.mixed) {
             self.rows.sort_unstable_by_key(id_of);
         }
-        self.places = HashTable::with_capacity(self.rows.len());
+        self.places = ShardedTable::with_capacity(self.rows.len());
         for (place, [hash, ..]) in (0..).zip(&self.rows) {
             self.places.insert_unique(spread(*hash), place, |place| spread_at(&self.rows, *place));
         }
@@ -181,7 +181,7 @@ impl Names {
     /// Whether there are none.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.places.is_empty()
+        self.places.len() == 0
     }
 }
 

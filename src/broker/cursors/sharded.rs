@@ -25,6 +25,12 @@ impl<T> Default for ShardedTable<T> {
 }
 
 impl<T> ShardedTable<T> {
+    /// A table that holds `capacity` entries without splitting a shard.
+    pub(in crate::broker) fn with_capacity(capacity: usize) -> Self {
+        let shard = |_| HashTable::with_capacity(capacity.min(SPLIT_LOAD));
+        ShardedTable { shards: (0..capacity.div_ceil(SPLIT_LOAD)).map(shard).collect(), len: 0 }
+    }
+
     /// Uses the middle bits of the hash, because `HashTable` uses the lowest and the highest.
     fn shard_of(&self, hash: u64) -> usize {
         let width = self.shards.len().next_power_of_two();

@@ -8,7 +8,7 @@ use super::{Grave, Group, State, Touched, impossible};
 use crate::engine::machine::Impossible;
 use crate::format::attribute::Owner;
 use crate::format::delta::{GroupDef, StartPolicy};
-use crate::types::{GroupId, PartitionId};
+use crate::types::GroupId;
 
 impl State {
     pub(super) fn apply_group(&mut self, def: &GroupDef<'_>) -> Result<(), Impossible> {
@@ -85,8 +85,7 @@ impl State {
             if queue.groups.get(&group.name) == Some(&id) {
                 queue.groups.remove(&group.name);
             }
-            let partitions: Vec<PartitionId> = queue.partitions.values().collect();
-            self.graveyard.push(Grave::of_group(partitions, id));
+            self.graveyard.push(Grave::of_group(&queue.partitions, !self.catching_up, id));
             self.graveyard.push(Grave::of_lanes(self.ledger.forget_group(id), id));
         }
         self.touched.push(Touched::GroupGone(id));
