@@ -16,7 +16,7 @@ use std::sync::Arc;
 use smallvec::SmallVec;
 
 use super::command::{BrokerError, Claim, Conflation, Contracted, Pop, PopReply, PopTarget};
-use super::core::Core;
+use super::core::{Block, Core};
 use super::journal::{DELTA_BYTES, Journal};
 use super::pop::{Groups, NoRoom};
 use super::read_ahead::Pass;
@@ -26,7 +26,7 @@ use super::state::{Group, Partition};
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, Lease};
 use crate::index::Lookup;
 use crate::index::runs::Run;
-use crate::types::{GroupId, LeaseId, LogTime, Offset, PartitionId, QueueId};
+use crate::types::{GroupId, LeaseId, LogTime, Offset, PartitionId, QueueId, WallTime};
 
 /// Length of a lease where neither the pop nor the queue says one, in seconds.
 const LEASE_SECONDS: u32 = 60;
@@ -63,6 +63,9 @@ impl From<NoRoom> for Stop {
     }
 }
 
+/// Units of work charged for expiring messages, in addition to one per group of the queue.
+const EXPIRY_UNITS: usize = 4;
+
 /// Partitions about which a pop asks at once when it knows of none to claim.
 const UNKNOWN_MAX: usize = 256;
 
@@ -76,7 +79,7 @@ enum Taken {
     Claimed,
     /// The answer is as large as it may be.
     Enough,
-    /// Stale list entries were skipped, and more entries remain.
+    /// Stale list entries or expired messages were skipped, and there may be more to claim.
     Yield,
     NoRoom,
 }
@@ -221,10 +224,10 @@ impl<J: Journal> Core<J> {
     }
 
     /// Whether messages of a partition that were stored then are old enough to be delivered.
-    fn is_over(&self, partition: &Partition, logged: LogTime) -> bool {
+    fn is_over(&self, partition: &Partition, logged: LogTime, created: WallTime) -> bool {
         let queue = self.state.queues.get(&partition.queue);
         let delay = queue.map_or(0, |queue| u64::from(queue.options.delayed_processing_seconds));
-        delay == 0 || logged.plus_seconds(delay) <= self.now
+        delay == 0 || self.state.age.deadline(logged, created, delay * 1_000_000) <= self.now
     }
 
     /// Where the messages begin that a group whose cursor is at `next` gets, and how many they are at most: a conflating
@@ -247,13 +250,13 @@ impl<J: Journal> Core<J> {
     fn newest(&self, partition: &Partition, from: Offset) -> Result<Option<Offset>, Lookup> {
         // What is below `low` is old enough, what is at `high` or behind it is not.
         let (mut low, mut high) = (from, partition.next);
-        if self.is_over(partition, partition.last_logged) {
+        if self.is_over(partition, partition.last_logged, partition.last_created) {
             low = high;
         }
         while low < high {
             let middle = Offset(low.0.midpoint(high.0));
             match self.state.runs(partition, middle).next().transpose()? {
-                Some(run) if self.is_over(partition, run.logged) => low = run.end(),
+                Some(run) if self.is_over(partition, run.logged, run.created) => low = run.end(),
                 run => high = run.map_or(middle, |run| run.base.min(middle)),
             }
         }
@@ -314,6 +317,7 @@ impl<J: Journal> Core<J> {
             match evaluate(&self.state, self.now, partition, group) {
                 Visibility::Now => match self.take(taking, partition, group) {
                     Taken::Claimed => {}
+                    Taken::Yield => skipped += EXPIRY_UNITS + self.groups_in_queue(group),
                     end => return end,
                 },
                 other => {
@@ -331,8 +335,22 @@ impl<J: Journal> Core<J> {
         if skipped >= SLICE || (skipped > 0 && view_has_more()) { Taken::Yield } else { Taken::Enough }
     }
 
+    fn groups_in_queue(&self, group: GroupId) -> usize {
+        let queue = self.state.groups.get(&group).and_then(|group| self.state.queues.get(&group.queue));
+        queue.map_or(0, |queue| queue.groups.len())
+    }
+
     /// Claims a partition that is visible to the group.
     fn take(&mut self, taking: &mut Taking<'_>, partition: PartitionId, group: GroupId) -> Taken {
+        match self.expire_before_claim(partition, group) {
+            Ok(false) => {}
+            Ok(true) => return Taken::Yield,
+            Err(Block::Index(lookups)) => {
+                taking.asked.extend(lookups);
+                return Taken::Enough;
+            }
+            Err(_) => return Taken::NoRoom,
+        }
         if self.room(DELTA_BYTES).is_err() {
             return Taken::NoRoom;
         }
@@ -347,7 +365,7 @@ impl<J: Journal> Core<J> {
         let Ok(cursor) = self.state.cursor_or_seed(known, consumer) else {
             unreachable!("partition {partition} is visible to group {group}, so its cursor is known");
         };
-        let visible = |run: &Run| self.is_over(known, run.logged);
+        let visible = |run: &Run| self.is_over(known, run.logged, run.created);
         let must = taking.claims.is_empty();
         let wanted = self.wanted(known, consumer, cursor.next, taking.batch);
         let contract = self.state.ledger.contract(group).and_then(|bound| bound.current());

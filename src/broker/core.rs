@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 
 use hashbrown::HashMap;
 
+use super::age::AgeClock;
 use super::autopilot::Drains;
 use super::browse::PageLimits;
 use super::command::{BrokerError, Command, Piece, Reply};
@@ -222,7 +223,7 @@ impl<J: Journal> Core<J> {
     /// A core over a recovered state.
     #[must_use]
     pub fn new(
-        state: State,
+        mut state: State,
         journal: J,
         settings: CoreSettings,
         clock: Clock,
@@ -230,6 +231,7 @@ impl<J: Journal> Core<J> {
         epoch: Epoch,
         now: LogTime,
     ) -> Core<J> {
+        state.age = AgeClock::start(&state, &clock, epoch, now);
         let retention = Retention::new(&state, now.plus_us(settings.retention_sweep_us));
         let mut core = Core {
             state,

@@ -28,7 +28,7 @@ const CURSORS_PER_STEP: usize = 1024;
 const FEW: usize = 16;
 
 /// Records staged before others have their turn.
-const TARGETS_PER_STEP: usize = 1024;
+const TARGETS_PER_STEP: usize = 128;
 
 /// Groups compared by name, or partitions turned into targets, in one step.
 const GATHERED_PER_STEP: usize = 4096;
@@ -118,6 +118,9 @@ impl<J: Journal> Core<J> {
             if let GroupChange::Delete { group, queue: None, forget: true, .. } = &work.change {
                 self.group_room(1, "").map_err(blocked)?;
                 self.unsubscribe(group);
+            }
+            if let GroupChange::Delete { group, queue: Some(queue), forget: true, .. } = &work.change {
+                self.unsubscribe_from(group, queue).map_err(|_| blocked(Block::Room))?;
             }
             work.is_decided = true;
         }
@@ -313,7 +316,7 @@ impl<J: Journal> Core<J> {
     /// All cursors of a group go with one record.
     fn delete_group(&mut self, id: GroupId, forget: bool) -> Result<(), Block> {
         let Some(group) = self.state.groups.get(&id).cloned() else { return Ok(()) };
-        self.group_room(2, &group.name)?;
+        self.group_room(3, &group.name)?;
         let contract = self.state.ledger.contract(id).cloned();
         if group.letters > 0 {
             self.stage(&Delta::Group(def(&group, id, group.start, true, group.created)));

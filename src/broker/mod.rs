@@ -9,6 +9,7 @@
 //! Must not: touch files, sockets, clocks; know HTTP or JSON.
 
 pub mod ack;
+mod age;
 mod autopilot;
 pub mod browse;
 mod claim;

@@ -134,6 +134,9 @@ impl<J: Journal> Core<J> {
         let Some((queue, partitions)) = known.map(|queue| (queue.id, queue.partitions.len() as u64)) else {
             return Step::Done(Reply::DeleteQueue(false));
         };
+        if let Err(block) = self.remember_groups(queue) {
+            return Step::Blocked(block);
+        }
         if self.journal.fits(0, DELTA_BYTES) == Fit::Later {
             return Step::Blocked(Block::Room);
         }

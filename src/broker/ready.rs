@@ -86,13 +86,17 @@ pub(super) fn evaluate(state: &State, now: LogTime, partition: PartitionId, grou
     let mut from = LogTime(0);
     if delay > 0 {
         match state.runs(partition, cursor.next).next() {
-            Some(Ok(run)) => from = run.logged.plus_seconds(u64::from(delay)),
+            Some(Ok(run)) => from = state.age.deadline(run.logged, run.created, u64::from(delay) * 1_000_000),
             Some(Err(lookup)) => return Visibility::Unknown(lookup),
             None => return Visibility::Never,
         }
     }
     if window > 0 {
-        from = from.max(partition.last_logged.plus_seconds(u64::from(window)));
+        from = from.max(state.age.deadline(
+            partition.last_logged,
+            partition.last_created,
+            u64::from(window) * 1_000_000,
+        ));
     }
     if from <= now { Visibility::Now } else { Visibility::At(from) }
 }

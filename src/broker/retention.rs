@@ -5,14 +5,16 @@
 //! What it decides is one record per partition; the space is freed by whoever removes segments.
 //!
 //! Invariants:
-//! - Whole runs go, in the order of offsets, by their log time; at an age limit exactly a message is still there.
-//! - A limit holds for what is there when the sweep comes by, so changed options take effect with the next one.
+//! - Whole runs go, in the order of offsets, by their age (`age`); at an age limit exactly a message is still there.
+//! - A limit holds for what is there when the sweep comes by, and for what a pop or fetch is about to read (`on_demand`).
 //! - Nothing is decided by rows that are not in memory: they are asked for, and the partition is looked at again
 //!   when they come.
 //! - One step looks at a bounded number of partitions, runs and lookups. One partition's groups are one step.
 //! - Where no queue has a limit and nothing is empty, there is no sweep.
 //!
 //! Must not: free space, touch dead letters or their copies.
+
+mod on_demand;
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -31,6 +33,9 @@ use crate::types::{GroupId, LogTime, Offset, PartitionId, QueueId, QueueOptions}
 /// What one step does, in units: a partition is one, each of its groups another, and so are some runs. About 100 µs.
 const UNITS_PER_STEP: usize = 512;
 
+/// Units charged for staging a record and following it.
+const UNITS_PER_RECORD: usize = 3;
+
 /// Runs that are walked over in one unit.
 const RUNS_PER_UNIT: usize = 8;
 
@@ -41,7 +46,7 @@ const RUNS_PER_LOOK: usize = 2048;
 const WAITING_MAX: usize = 256;
 
 /// New partitions that are noted in one step.
-const NOTED_PER_STEP: u64 = 4096;
+const NOTED_PER_STEP: u64 = 1024;
 
 /// Partitions of which the age of the first message is remembered, because it took a lookup. 32 bytes each.
 const FIRSTS_MAX: usize = 100_000;
@@ -157,6 +162,13 @@ fn is_limited(options: &QueueOptions) -> bool {
     options.max_wait_seconds > 0 || (options.retention_enabled && gated)
 }
 
+/// Whether the age of messages matters in a client's queue.
+pub(super) fn depends_on_age(queue: &Queue) -> bool {
+    let options = &queue.options;
+    let is_delayed = options.delayed_processing_seconds > 0 || options.window_buffer_seconds > 0;
+    !queue.name.is_empty() && (is_delayed || is_limited(options))
+}
+
 /// Since when messages are kept.
 #[derive(Clone, Copy, Debug)]
 struct Cutoffs {
@@ -169,7 +181,8 @@ struct Cutoffs {
 }
 
 impl Cutoffs {
-    fn of(options: &QueueOptions, now: LogTime) -> Cutoffs {
+    fn of(state: &State, queue: &Queue, now: LogTime) -> Cutoffs {
+        let options = &queue.options;
         let gate = options.retention_enabled;
         // There is no archive that could say what it has, so what is held for one is held for the longest time.
         let is_held = !options.retention_sink_hold.is_empty();
@@ -180,7 +193,14 @@ impl Cutoffs {
         let all = age.into_iter().chain(wait).min();
         let completed = limit(options.completed_retention_seconds);
         let completed = completed.filter(|seconds| all.is_none_or(|all| *seconds < all));
-        let since = |seconds: u32| now.minus_seconds(u64::from(seconds));
+        // Evidence archives, like deduplication windows, do not age during downtime.
+        let since = |seconds: u32| {
+            if queue.name.is_empty() {
+                now.minus_seconds(u64::from(seconds))
+            } else {
+                state.age.cutoff(now, seconds)
+            }
+        };
         Cutoffs {
             all: all.map(since),
             waits: age.is_none_or(|age| all < Some(age)),
@@ -252,22 +272,6 @@ fn walk(
     (start, Stop::Bound)
 }
 
-/// The lowest cursor of all groups of a queue in a partition. Nothing without groups, or if one is at the start.
-///
-/// # Errors
-/// What has to be looked up first.
-fn slowest(state: &State, partition: &Partition, queue: &Queue) -> Result<Option<Offset>, Lookup> {
-    let (mut lowest, mut unknown) = (None, None);
-    for group in queue.groups.values().filter_map(|group| state.groups.get(group)) {
-        match state.cursor_or_seed(partition, group) {
-            Ok(cursor) if cursor.next <= partition.start => return Ok(None),
-            Ok(cursor) => lowest = Some(lowest.map_or(cursor.next, |offset: Offset| offset.min(cursor.next))),
-            Err(lookup) => unknown = Some(lookup),
-        }
-    }
-    unknown.map_or(Ok(lowest), Err)
-}
-
 /// What a look at a partition found.
 #[derive(Clone, Copy, Debug)]
 struct Found {
@@ -285,11 +289,14 @@ struct Found {
     units: usize,
 }
 
-/// Which messages of a partition go.
-fn find(state: &State, partition: &Partition, queue: &Queue, now: LogTime) -> Found {
-    let cutoffs = Cutoffs::of(&queue.options, now);
-    let start = partition.start;
+/// Which messages of a partition go. If a read found those below `expired` too old, exactly those.
+fn find(state: &State, partition: &Partition, queue: &Queue, expired: Offset, now: LogTime) -> Found {
+    let cutoffs = Cutoffs::of(state, queue, now);
+    let start = partition.start.max(expired);
     let mut found = Found { start, by_age: start, first: None, ask: None, more: false, units: 0 };
+    if start > partition.start {
+        return found;
+    }
     let mut runs = RUNS_PER_LOOK;
     let mut go_on = |found: &mut Found, cutoff: LogTime, bound: Offset| {
         let (start, stop) = walk(state, partition, found.start, cutoff, bound, &mut runs);
@@ -315,9 +322,9 @@ fn find(state: &State, partition: &Partition, queue: &Queue, now: LogTime) -> Fo
         && found.first.is_none_or(|first| first < cutoff)
     {
         found.units += queue.groups.len();
-        match slowest(state, partition, queue) {
-            Ok(None) => {}
-            Ok(Some(bound)) => {
+        match state.first_needed(queue, partition) {
+            Ok(bound) if bound <= partition.start => {}
+            Ok(bound) => {
                 found.first = None;
                 go_on(&mut found, cutoff, bound);
             }
@@ -330,6 +337,7 @@ fn find(state: &State, partition: &Partition, queue: &Queue, now: LogTime) -> Fo
 impl<J: Journal> Core<J> {
     /// Goes on with the sweep of retention, if it is on its way or due. Call `settle` afterwards.
     pub fn sweep(&mut self) {
+        self.save_downtime();
         if self.retention.due.is_some_and(|due| due <= self.now) && self.retention.walk.is_none() {
             self.retention.walk = Some(Walk::default());
             self.retention.next_empty = None;
@@ -373,6 +381,7 @@ impl<J: Journal> Core<J> {
 
     /// A queue was created, deleted or changed: it may have limits now, or none.
     pub(super) fn note_limits(&mut self, queue: QueueId) {
+        self.state.age.is_used |= self.state.queues.get(&queue).is_some_and(depends_on_age);
         match self.state.queues.get(&queue) {
             Some(known) if is_limited(&known.options) => {
                 self.retention.limited.insert(queue);
@@ -404,7 +413,7 @@ impl<J: Journal> Core<J> {
         while *units > 0
             && let Some((partition, answered)) = self.retention.again.front().copied()
         {
-            self.look_for_expired(partition, answered, units)?;
+            self.look_for_expired(partition, Offset(0), answered, units)?;
             self.retention.again.pop_front();
         }
         let Some(mut walk) = self.retention.walk else { return Ok(()) };
@@ -417,7 +426,7 @@ impl<J: Journal> Core<J> {
                 return Ok(());
             };
             if self.state.partitions.contains_key(&partition) {
-                self.look_for_expired(partition, None, units)?;
+                self.look_for_expired(partition, Offset(0), None, units)?;
                 if let Some(cell) = self.retention.partitions.get_mut(walk.write) {
                     *cell = partition;
                     walk.write += 1;
@@ -464,9 +473,11 @@ impl<J: Journal> Core<J> {
     }
 
     /// Looks at one partition, and takes what is too old. `answered`: what was looked up for this.
+    /// Messages below `expired` are known to be too old.
     fn look_for_expired(
         &mut self,
         id: PartitionId,
+        expired: Offset,
         answered: Option<Lookup>,
         units: &mut usize,
     ) -> Result<(), NoRoom> {
@@ -474,30 +485,30 @@ impl<J: Journal> Core<J> {
         let Some(partition) = self.state.partitions.get(&id) else { return Ok(()) };
         let Some(queue) = self.state.queues.get(&partition.queue) else { return Ok(()) };
         if partition.start >= partition.next {
-            return self.look_at_empty(id);
+            return self.look_at_empty(id, units);
         }
-        let cutoffs = Cutoffs::of(&queue.options, self.now);
+        let cutoffs = Cutoffs::of(&self.state, queue, self.now);
         let Some(latest) = cutoffs.latest() else { return Ok(()) };
         let first = self.retention.firsts.get(&id);
         if first.is_some_and(|(start, logged)| *start == partition.start && *logged >= latest) {
             return Ok(());
         }
-        let mut found = find(&self.state, partition, queue, self.now);
+        let mut found = find(&self.state, partition, queue, expired, self.now);
         let parks = self.keep_evidence(partition, queue, &mut found);
         *units = units.saturating_sub(found.units);
         if found.start > partition.start {
             self.record_expiry(id, found.start).map_err(|_| NoRoom)?;
             let Some(partition) = self.state.partitions.get(&id) else { return Ok(()) };
             let Some(queue) = self.state.queues.get(&partition.queue) else { return Ok(()) };
-            let skipped_by = |group: &GroupId| {
-                let cursor = self.state.cursor_or_seed(partition, self.state.groups.get(group)?).ok()?;
+            let skipped_by = |consumer| {
+                let cursor = self.state.position(partition, consumer).ok()?;
                 Some(found.start.0.saturating_sub(cursor.next.0))
             };
             let expired = Expired {
                 messages: found.start.0 - partition.start.0,
-                skipped: queue.groups.values().filter_map(skipped_by).sum(),
+                skipped: self.state.consumers(queue).filter_map(skipped_by).sum(),
             };
-            *units = units.saturating_sub(queue.groups.len());
+            *units = units.saturating_sub(UNITS_PER_RECORD + queue.groups.len());
             let is_ours = queue.name.is_empty(); // nobody counts the broker's own messages
             if !is_ours {
                 self.retention.taken.entry(queue.id).or_default().add(expired);
@@ -536,7 +547,7 @@ impl<J: Journal> Core<J> {
         if found.more {
             self.retention.again.push_back((id, None));
         }
-        self.look_at_empty(id)
+        self.look_at_empty(id, units)
     }
 
     /// Messages that a contract still needs stay. Those that may not, by the word of their contract, go to the lane first: they are
@@ -560,7 +571,7 @@ impl<J: Journal> Core<J> {
 
     /// Deletes a partition without messages to which nothing was pushed for long. Not one that somebody holds a lease
     /// of, that dead letters came from, or whose ids are still to be known.
-    fn look_at_empty(&mut self, id: PartitionId) -> Result<(), NoRoom> {
+    fn look_at_empty(&mut self, id: PartitionId, units: &mut usize) -> Result<(), NoRoom> {
         let Some(partition) = self.state.partitions.get(&id) else { return Ok(()) };
         let Some(queue) = self.state.queues.get(&partition.queue) else { return Ok(()) };
         if partition.start < partition.next || partition.next == Offset(0) {
@@ -571,6 +582,7 @@ impl<J: Journal> Core<J> {
             self.retention.look_at_empty(until.plus_us(1));
             return Ok(());
         }
+        *units = units.saturating_sub(UNITS_PER_RECORD + queue.groups.len());
         let is_leased = |group: &GroupId| {
             let cursor = self.state.cursors.get(&(id, *group));
             cursor.is_some_and(|cursor| live_lease(&cursor, self.now).is_some())

@@ -8,6 +8,7 @@
 //! Must not: decide anything.
 
 mod attributes;
+mod consumers;
 mod evidence;
 mod groups;
 mod letters;
@@ -16,6 +17,7 @@ mod subscriptions;
 pub mod traces;
 
 pub use attributes::Attributes;
+pub(super) use consumers::Consumer;
 pub use letters::LetterKey;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,6 +29,7 @@ use smallvec::SmallVec;
 use smol_str::SmolStr;
 
 use self::traces::Traces;
+use super::age::AgeClock;
 use super::cursors::Cursors;
 use super::evidence::ledger::Ledger;
 use super::graveyard::{Grave, Letters};
@@ -265,6 +268,8 @@ pub struct State {
     seed: u64,
     /// What deleted queues left.
     pub(super) graveyard: Vec<Grave>,
+    /// Set when a core starts; not derived from records alone.
+    pub(super) age: AgeClock,
 }
 
 impl Default for State {
@@ -299,6 +304,7 @@ impl Default for State {
             log: LogId(0),
             seed: 0,
             graveyard: Vec::new(),
+            age: AgeClock::default(),
         }
     }
 }
@@ -374,20 +380,14 @@ impl State {
         if logged >= now.minus_seconds(queue.options.id_horizon_seconds()) {
             return true; // the usual case, before every cursor is looked at
         }
-        let wanted = |group: &GroupId| {
-            let leased = self
-                .cursors
-                .get(&(partition.id, *group))
-                .filter(|cursor| cursor.lease.is_some_and(|lease| lease.expires >= now));
-            match leased {
-                Some(cursor) => Some(cursor.next), // also where retention took the messages meanwhile
-                // Where it begins is not known in memory: nothing is forgotten until it is.
-                None => self
-                    .cursor_or_seed(partition, self.groups.get(group)?)
-                    .map_or(Some(Offset(0)), |cursor| Some(cursor.next)),
-            }
+        // A live lease counts even if retention has removed its messages.
+        let is_leased = |group: &GroupId| {
+            let cursor = self.cursors.get(&(partition.id, *group)).filter(|cursor| cursor.next <= offset);
+            cursor.and_then(|cursor| cursor.lease).is_some_and(|lease| lease.expires >= now)
         };
-        offset >= queue.groups.values().filter_map(wanted).min().unwrap_or(partition.start)
+        // While a start position needs a lookup, nothing is forgotten.
+        offset >= self.first_needed(queue, partition).unwrap_or(Offset(0))
+            || queue.groups.values().any(is_leased)
     }
 
     fn note_stamp(&mut self, stamp: WallTime) {

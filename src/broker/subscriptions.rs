@@ -10,29 +10,35 @@
 //! and every push slower.
 //!
 //! Invariants:
-//! - Only pops that begin at new messages leave a subscription; from any other start nothing is missed.
+//! - Every such pop leaves a subscription, whatever its start position, because retention has to wait for its group.
+//! - Deleting a queue subscribes its groups to the next queue of that name.
 //! - What a pop asks for is written once. Later ones look it up.
-//!
-//! Must not: register anybody.
 
 use super::command::{Pop, PopTarget, StartRequest};
-use super::core::Core;
+use super::core::{Block, Core};
 use super::journal::{DELTA_BYTES, Journal};
 use super::pop::NoRoom;
+use crate::format::attribute::delivery::Subscriber;
 use crate::format::delta::{Delta, StartPolicy};
 use crate::format::subscription::{Subscription, Wanted, group_hash};
-use crate::types::QueueId;
+use crate::types::{QueueId, WallTime};
 
-/// Most subscriptions, about 50 bytes each. Whoever asks for names that never become queues must not fill the memory.
+/// Most subscriptions, about 250 bytes each. Whoever asks for names that never become queues must not fill the memory.
 const SUBSCRIPTIONS_MAX: usize = 100_000;
 
 /// Of so many the oldest one goes when there are too many.
 const FORGOTTEN_SHARE: usize = 10;
 
+/// Maximum number of remembered groups of deleted queues. The limit is separate, so that temporary queues cannot evict
+/// the subscriptions of pops.
+const DELETED_QUEUE_GROUPS_MAX: usize = 50_000;
+
+/// Records that the deletion of a queue stages in one step.
+const RECORDS_PER_STEP: usize = 512;
+
 impl<J: Journal> Core<J> {
     /// Remembers what a pop asks for that may not be there yet.
     pub(super) fn subscribe_to_wanted(&mut self, pop: &Pop) -> Result<(), NoRoom> {
-        let StartRequest::Arrived(since) = pop.start else { return Ok(()) };
         let wanted = match &pop.target {
             PopTarget::Queue(queue) | PopTarget::Partition { queue, .. } => Wanted::Queue(queue),
             PopTarget::Discovery { namespace, task } => {
@@ -40,16 +46,93 @@ impl<J: Journal> Core<J> {
             }
         };
         let subscription = Subscription::new(self.state.log(), &pop.group, wanted);
-        if self.state.subscriptions.contains_key(&subscription) {
+        let known = self.state.attributes.get::<Subscriber>(Subscriber::key(subscription));
+        if known.is_some_and(|subscriber| *subscriber.group == *pop.group) {
             return Ok(());
         }
-        self.room(2 * DELTA_BYTES)?;
+        self.room(3 * DELTA_BYTES + pop.group.len() as u64)?;
+        let since = match (self.state.subscriptions.get(&subscription), pop.start) {
+            (Some(since), _) => *since, // only the name is missing
+            (None, StartRequest::Arrived(time)) => time,
+            (None, _) => self.stamp(),
+        };
         if self.state.subscriptions.len() >= SUBSCRIPTIONS_MAX {
             let mut times: Vec<_> = self.state.subscriptions.values().copied().collect();
             let (_, until, _) = times.select_nth_unstable(SUBSCRIPTIONS_MAX / FORGOTTEN_SHARE);
             self.stage(&Delta::Unsubscribed { group: None, until: *until });
         }
+        self.stage_subscription(subscription, &pop.group, since);
+        Ok(())
+    }
+
+    fn stage_subscription(&mut self, subscription: Subscription, group: &str, since: WallTime) {
         self.stage(&Delta::Subscribed { subscription, since });
+        self.set_attribute(
+            Subscriber::key(subscription),
+            Subscriber { group: group.into(), queue_deleted: None },
+        );
+    }
+
+    /// Subscribes the groups of a queue that is about to be deleted to its name. Continues where an earlier call stopped.
+    pub(super) fn remember_groups(&mut self, queue: QueueId) -> Result<(), Block> {
+        let Some(queue) = self.state.queues.get(&queue) else { return Ok(()) };
+        let key = |group: &str| {
+            Subscriber::key(Subscription::new(self.state.log(), group, Wanted::Queue(&queue.name)))
+        };
+        let groups = queue.groups.iter().map(|(name, id)| (*id, key(name)));
+        let mut missing: Vec<_> =
+            groups.filter(|(_, key)| self.state.attributes.get::<Subscriber>(*key).is_none()).collect();
+        missing.sort_unstable(); // the log must not depend on hash order
+        if missing.len() == queue.groups.len() {
+            self.evict_groups_of_deleted_queues()?;
+        }
+        for (id, key) in missing.iter().take(RECORDS_PER_STEP) {
+            let Some(group) = self.state.groups.get(id).map(|group| group.name.clone()) else { continue };
+            self.room(DELTA_BYTES + group.len() as u64).map_err(|NoRoom| Block::Room)?;
+            let queue_deleted = Some(self.stamp());
+            self.set_attribute(*key, Subscriber { group, queue_deleted });
+        }
+        if missing.len() > RECORDS_PER_STEP { Err(Block::Yield) } else { Ok(()) }
+    }
+
+    /// Removes the oldest of them, a batch per step, until they are within their limit.
+    fn evict_groups_of_deleted_queues(&mut self) -> Result<(), Block> {
+        if self.state.attributes.count::<Subscriber>()
+            < self.state.subscriptions.len() + DELETED_QUEUE_GROUPS_MAX
+        {
+            return Ok(());
+        }
+        let mut all: Vec<_> = self.state.subscribers_of_deleted_queues().collect();
+        if all.len() < DELETED_QUEUE_GROUPS_MAX {
+            return Ok(());
+        }
+        for (_, key) in all.select_nth_unstable(RECORDS_PER_STEP).0 {
+            self.room(DELTA_BYTES).map_err(|NoRoom| Block::Room)?;
+            self.remove_attribute::<Subscriber>(*key);
+        }
+        Err(Block::Yield)
+    }
+
+    /// Deletes a group from a queue in which it is only subscribed, or from a deleted queue.
+    pub(super) fn unsubscribe_from(&mut self, group: &str, queue: &str) -> Result<(), NoRoom> {
+        self.room(4 * DELTA_BYTES + 2 * group.len() as u64)?;
+        let subscription = Subscription::new(self.state.log(), group, Wanted::Queue(queue));
+        match self.state.queue_named(queue) {
+            None if !self.state.subscriptions.contains_key(&subscription) => {
+                self.remove_attribute::<Subscriber>(Subscriber::key(subscription));
+            }
+            Some(known)
+                if !known.groups.contains_key(group)
+                    && self.state.subscribed_since(group, known).is_some() =>
+            {
+                // The record that registers a group ends its subscription to the queue's name.
+                let queue = known.id;
+                let id = self.register_at_first(queue, group).map_err(|_| NoRoom)?;
+                self.stage(&Delta::GroupDeleted(id));
+                self.subscribe_anew(group, queue);
+            }
+            _ => {}
+        }
         Ok(())
     }
 
@@ -76,13 +159,13 @@ impl<J: Journal> Core<J> {
         }
     }
 
-    /// A group was forgotten in one queue. It begins anew there, whatever it asked for before. At most one record.
+    /// A group was forgotten in one queue. It begins anew there, whatever it asked for before. At most two records.
     pub(super) fn subscribe_anew(&mut self, group: &str, queue: QueueId) {
         let Some(queue) = self.state.queues.get(&queue) else { return };
         if self.state.subscribed_since(group, queue).is_some() {
             let subscription = Subscription::new(self.state.log(), group, Wanted::Queue(&queue.name));
             let since = self.stamp();
-            self.stage(&Delta::Subscribed { subscription, since });
+            self.stage_subscription(subscription, group, since);
         }
     }
 }

@@ -24,13 +24,13 @@ use super::command::Reply;
 use super::core::{Block, Core, Step};
 use super::evidence::LedgerCounts;
 use super::journal::Journal;
-use super::state::{Partition, Queue};
+use super::state::{Consumer, Partition, Queue};
 use crate::format::delta::StartPolicy;
 use crate::index::Lookup;
-use crate::types::{GroupId, LeaseId, Offset, PartitionId, QueueId, QueueOptions, WallTime};
+use crate::types::{LeaseId, Offset, PartitionId, QueueId, QueueOptions, WallTime};
 
 /// Pairs of partition and group looked at in one step: about 100 ns each.
-const PAIRS_PER_STEP: usize = 4096;
+const PAIRS_PER_STEP: usize = 1024;
 /// Most looks into index files for the ages of groups: a scrape has a second for everything.
 const LOOKUPS_MAX: usize = 256;
 
@@ -65,7 +65,7 @@ pub struct Survey {
     pub partitions: Vec<PartitionRow>,
     /// Groups by queue.
     pub groups: Vec<GroupRow>,
-    /// Stored cursors, furthest behind first.
+    /// Pairs with a cursor or unread messages, furthest behind first.
     pub pairs: Vec<PairRow>,
     /// Rows of partitions or pairs were left out for the limit.
     pub truncated: bool,
@@ -219,6 +219,8 @@ pub struct SurveyWork {
     unsure: Vec<Unsure>,
     /// Rows of partitions and pairs whose times are known.
     timed: (usize, usize),
+    /// Rows of unregistered groups without unread messages, which are left out at the end.
+    idle_subscribers: BTreeSet<usize>,
 }
 
 /// The first unread message of a group in a partition.
@@ -240,7 +242,7 @@ struct Open {
     partitions: Vec<PartitionId>,
     /// All of them are there.
     collected: bool,
-    groups: BTreeMap<GroupId, GroupRow>,
+    groups: BTreeMap<Consumer, GroupRow>,
 }
 
 impl SurveyWork {
@@ -254,6 +256,7 @@ impl SurveyWork {
             open: None,
             unsure: Vec::new(),
             timed: (0, 0),
+            idle_subscribers: BTreeSet::new(),
         }
     }
 }
@@ -289,7 +292,12 @@ impl<J: Journal> Core<J> {
                 } else if let Some(Open { row, groups, .. }) = work.open.take() {
                     work.survey.queues.push(row);
                     if work.query.groups {
-                        work.survey.groups.extend(groups.into_values());
+                        for (consumer, row) in groups {
+                            if consumer.id().is_none() && row.lag == 0 {
+                                work.idle_subscribers.insert(work.survey.groups.len());
+                            }
+                            work.survey.groups.push(row);
+                        }
                     }
                 }
                 continue;
@@ -329,25 +337,25 @@ impl<J: Journal> Core<J> {
 
     fn open(&self, queue: &Queue, query: &SurveyQuery) -> Open {
         let asked = |name: &str| query.group.as_deref().is_none_or(|group| group == name);
-        let groups: BTreeMap<GroupId, GroupRow> = queue
-            .groups
-            .values()
-            .filter_map(|id| self.state.groups.get(id))
-            .filter(|group| asked(&group.name))
-            .map(|group| {
+        let groups: BTreeMap<Consumer, GroupRow> = self
+            .state
+            .consumers(queue)
+            .filter_map(|consumer| {
+                let (name, start) = self.state.describe(consumer).filter(|(name, _)| asked(name))?;
+                let group = consumer.id().and_then(|id| self.state.groups.get(&id));
                 let row = GroupRow {
-                    name: Arc::clone(&group.name),
+                    name,
                     queue: Arc::clone(&queue.name),
                     cursors: 0,
                     lagging: 0,
                     lag: 0,
                     unread_since: None,
                     consumed: false,
-                    start: group.start,
-                    created: group.created,
-                    conflating: group.conflating,
+                    start,
+                    created: group.map_or(queue.created, |group| group.created),
+                    conflating: group.is_some_and(|group| group.conflating),
                 };
-                (group.id, row)
+                Some((consumer, row))
             })
             .collect();
         Open {
@@ -387,30 +395,42 @@ impl<J: Journal> Core<J> {
         unsure: &mut Vec<Unsure>,
     ) -> Result<usize, Lookup> {
         let mut cursors = Vec::with_capacity(open.groups.len());
-        for (at, id) in open.groups.keys().enumerate() {
-            if let Some(group) = self.state.groups.get(id) {
-                cursors.push((survey.groups.len() + at, *id, self.state.cursor_or_seed(partition, group)?));
-            }
+        // Expired messages that the sweep has not removed yet are not delivered, so they are not counted.
+        let unexpired = self.first_unexpired(partition);
+        let queue = self.state.queues.get(&partition.queue);
+        let start = queue.map_or(partition.start, |queue| self.first_kept(queue, partition, unexpired));
+        for (at, consumer) in open.groups.keys().enumerate() {
+            let mut cursor = self.state.position(partition, *consumer)?;
+            let has_contract = consumer.id().is_some_and(|id| self.state.ledger.contract(id).is_some());
+            cursor.next = cursor.next.max(if has_contract { start } else { unexpired });
+            cursors.push((survey.groups.len() + at, *consumer, cursor));
         }
-        let mut looks = cursors.len();
-        let total = partition.next.0.saturating_sub(partition.start.0);
-        let slowest = cursors.iter().map(|(_, _, cursor)| cursor.next).min().unwrap_or(partition.start);
+        let mut looks =
+            cursors.len() + (unexpired.0 - partition.start.0).min(PAIRS_PER_STEP as u64) as usize / 8;
+        let total = partition.next.0.saturating_sub(start.0);
+        let is_read = query.group.is_some() || queue.is_some_and(|queue| !queue.groups.is_empty());
+        let slowest =
+            cursors.iter().map(|(_, _, cursor)| cursor.next).min().filter(|_| is_read).unwrap_or(start);
         let unread = partition.next.0.saturating_sub(slowest.0);
         let mut leased: Vec<(u64, u64)> = Vec::new();
         let mut parked_offsets = BTreeSet::new();
-        for (at, id, cursor) in &cursors {
+        for (at, consumer, cursor) in &cursors {
             let lease = live_lease(cursor, self.now);
             let end = lease.map_or(cursor.next, |lease| lease.end.next().min(partition.next));
             leased.push((cursor.next.0, end.0));
             open.row.leases += u64::from(lease.is_some());
             // The cursor has passed parked messages, but they are outstanding until their operation is resolved.
-            let parked: Vec<_> = self.state.unresolved(partition.id, *id, cursor.next).collect();
+            let parked: Vec<_> = consumer
+                .id()
+                .into_iter()
+                .flat_map(|id| self.state.unresolved(partition.id, id, cursor.next))
+                .collect();
             let parked_since = parked.iter().map(|message| message.since).min();
             parked_offsets.extend(parked.iter().map(|message| message.offset));
             looks += parked.len();
             let lag = partition.next.0.saturating_sub(cursor.next.0) + parked.len() as u64;
-            let stored = self.state.cursors.contains_key(&(partition.id, *id));
-            let Some(row) = open.groups.get_mut(id) else { continue };
+            let stored = consumer.id().is_some_and(|id| self.state.cursors.contains_key(&(partition.id, id)));
+            let Some(row) = open.groups.get_mut(consumer) else { continue };
             row.cursors += u64::from(stored);
             row.consumed |= stored && cursor.next > Offset(0);
             if lag > 0 {
@@ -449,7 +469,10 @@ impl<J: Journal> Core<J> {
                     .min();
                 since.is_some_and(|since| self.wall_of(self.now).0.saturating_sub(since.0) >= least)
             };
-            if query.pairs > 0 && stored && query.unread_us.is_none_or(|least| lag > 0 && is_old(least)) {
+            if query.pairs > 0
+                && (stored || lag > 0)
+                && query.unread_us.is_none_or(|least| lag > 0 && is_old(least))
+            {
                 survey.pairs.push(PairRow {
                     group: Arc::clone(&row.name),
                     queue: Arc::clone(&row.queue),
@@ -462,8 +485,7 @@ impl<J: Journal> Core<J> {
                 });
             }
         }
-        let unread =
-            unread + parked_offsets.range(partition.start..slowest.max(partition.start)).count() as u64;
+        let unread = unread + parked_offsets.range(start..slowest.max(start)).count() as u64;
         let processing = union(leased);
         let dead_letters = self.state.letters_from.get(&partition.id).copied().unwrap_or_default();
         let counts =
@@ -537,6 +559,8 @@ impl<J: Journal> Core<J> {
                 return Step::Blocked(Block::Yield);
             }
         }
+        let mut rows = 0..;
+        work.survey.groups.retain(|_| rows.next().is_some_and(|row| !work.idle_subscribers.contains(&row)));
         work.survey.traces = (self.state.traces.len() as u64, self.state.traces.bytes());
         work.survey.ledger = self.count_ledger();
         work.survey.now = self.wall_of(self.now);

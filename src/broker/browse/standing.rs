@@ -28,7 +28,7 @@ pub enum Status {
     DeadLetter,
 }
 
-/// A group with a cursor in the partition.
+/// A group with a cursor or unread messages in the partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reader {
     /// Its name.
@@ -56,7 +56,7 @@ impl Reader {
 /// The groups of a partition at one instant.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Standing {
-    /// Groups with a cursor, by name.
+    /// Groups with a cursor or unread messages, by name.
     pub readers: Vec<Reader>,
     /// Below this every group of the queue is through.
     slowest: Offset,
@@ -92,7 +92,7 @@ impl Standing {
         reader.next > offset && self.unresolved(offset).all(|message| message.group != reader.group)
     }
 
-    /// How many named groups have a cursor, and how many of them read a message.
+    /// How many named groups are readers, and how many of them read a message.
     #[must_use]
     pub fn read_by(&self, offset: Offset) -> (usize, usize) {
         let named = || self.readers.iter().filter(|reader| !reader.is_queue_mode());
@@ -117,21 +117,19 @@ impl<J: Journal> Core<J> {
     /// # Errors
     /// What has to be looked up first.
     pub(super) fn standing(&self, queue: &Queue, partition: &Partition) -> Result<Standing, Lookup> {
-        let mut standing = Standing { slowest: partition.next, ..Standing::default() };
-        if queue.groups.is_empty() {
-            standing.slowest = partition.start;
-        }
-        for group in queue.groups.values().filter_map(|id| self.state.groups.get(id)) {
-            let cursor = self.state.cursor_or_seed(partition, group)?;
-            standing.slowest = standing.slowest.min(cursor.next);
-            standing.unresolved.extend(self.state.unresolved(partition.id, group.id, cursor.next));
-            if self.state.cursors.contains_key(&(partition.id, group.id)) {
-                let lease = live_lease(&cursor, self.now);
-                standing.readers.push(Reader {
-                    group: Arc::clone(&group.name),
-                    next: cursor.next,
-                    lease: lease.map(|lease| (lease.end, self.wall_of(lease.expires))),
-                });
+        let mut standing =
+            Standing { slowest: self.state.first_needed(queue, partition)?, ..Standing::default() };
+        for consumer in self.state.consumers(queue) {
+            let cursor = self.state.position(partition, consumer)?;
+            let mut is_reader = cursor.next < partition.next;
+            if let Some(group) = consumer.id() {
+                standing.unresolved.extend(self.state.unresolved(partition.id, group, cursor.next));
+                is_reader |= self.state.cursors.contains_key(&(partition.id, group));
+            }
+            if is_reader && let Some((group, _)) = self.state.describe(consumer) {
+                let lease =
+                    live_lease(&cursor, self.now).map(|lease| (lease.end, self.wall_of(lease.expires)));
+                standing.readers.push(Reader { group, next: cursor.next, lease });
             }
         }
         standing.readers.sort_unstable_by(|one, other| one.group.cmp(&other.group));

@@ -65,6 +65,13 @@ fn slowly(bench: &Bench, times: &Times, query: &BrowseQuery) -> Vec<Seen> {
         for offset in partition.start.0..partition.next.0 {
             let created = times[&(partition.id, offset)];
             let mut status = if queue.groups.is_empty() { Status::Pending } else { Status::Completed };
+            let unregistered = GROUPS.iter().filter(|name| !queue.groups.contains_key(**name));
+            if unregistered
+                .filter_map(|name| state.subscribed_since(name, queue))
+                .any(|since| created >= since)
+            {
+                status = Status::Pending;
+            }
             for group in queue.groups.values() {
                 let begin = match state.groups.get(group).unwrap().start {
                     StartPolicy::All => true,

@@ -241,7 +241,7 @@ fn only_a_wildcard_pop_creates_its_queue() {
     let mut bench = Bench::new();
     bench.pop(discovery(Some("a"), None));
     bench.pop(pinned("a.b.c", "p"));
-    assert_eq!(bench.records(), 0);
+    assert!(bench.core.state.queues.is_empty());
     bench.pop(pop("a.b.c"));
     let queue = bench.core.state.queue_named("a.b.c").unwrap();
     assert_eq!((queue.namespace.as_str(), queue.task.as_str()), ("a", "b"));

@@ -19,7 +19,7 @@ use crate::broker::survey::{Counts, Survey, SurveyQuery};
 use crate::format::delta::{CursorState, StartPolicy};
 use crate::format::run::RunForm;
 use crate::meters::Event::{self, *};
-use crate::types::{GroupId, IdHash, Offset, PartitionId, QueueId, WallTime};
+use crate::types::{IdHash, Offset, PartitionId, QueueId, WallTime};
 
 const QUEUES: [&str; 2] = ["q", "r.s"];
 const GROUPS: [&str; 2] = ["g", "h"];
@@ -74,7 +74,7 @@ struct Look {
     /// Queue, first offset and next offset.
     partitions: HashMap<PartitionId, (QueueId, u64, u64)>,
     /// Where groups are.
-    cursors: HashMap<(PartitionId, GroupId), u64>,
+    cursors: HashMap<(PartitionId, &'static str), u64>,
     letters: HashMap<QueueId, u64>,
 }
 
@@ -112,10 +112,38 @@ impl Check {
         messages
     }
 
-    /// Where a group is in a partition, found message by message where it has no cursor.
-    fn position(&self, partition: PartitionId, group: GroupId) -> (u64, Option<CursorState>) {
+    /// The groups that are registered in a queue, or were in a deleted queue of its name.
+    fn groups(&self, queue: QueueId) -> impl Iterator<Item = &'static str> {
         let state = &self.bench.core.state;
-        let (known, group) = (&state.partitions[&partition], &state.groups[&group]);
+        let queue = &state.queues[&queue];
+        GROUPS
+            .into_iter()
+            .filter(|name| queue.groups.contains_key(*name) || state.subscribed_since(name, queue).is_some())
+    }
+
+    /// The first offset that is counted. Only expired messages may be left out before a sweep removes them.
+    fn first_counted(&self, partition: PartitionId) -> u64 {
+        let core = &self.bench.core;
+        let known = &core.state.partitions[&partition];
+        let (first, options) = (core.first_unexpired(known), &core.state.queues[&known.queue].options);
+        let limit = u64::from(options.retention_seconds.max(options.max_wait_seconds));
+        for staged in &core.journal.inner.log {
+            if let Staged::Run(run, ..) = staged
+                && run.partition == partition
+                && (known.start..first).contains(&run.base)
+            {
+                assert!(limit > 0 && run.logged.plus_seconds(limit) < core.now, "{run:?} has not expired");
+            }
+        }
+        first.0
+    }
+
+    /// Where a group is in a partition, found message by message where it has no cursor.
+    fn position(&self, partition: PartitionId, group: &str) -> (u64, Option<CursorState>) {
+        let state = &self.bench.core.state;
+        let known = &state.partitions[&partition];
+        let Some(group) = state.queues[&known.queue].groups.get(group) else { return (known.start.0, None) };
+        let group = &state.groups[group];
         if let Some(cursor) = state.cursors.get(&(partition, group.id)) {
             return (cursor.next.0.max(known.start.0), Some(cursor));
         }
@@ -133,8 +161,8 @@ impl Check {
             for partition in queue.partitions.values() {
                 let known = &state.partitions[&partition];
                 look.partitions.insert(partition, (queue.id, known.start.0, known.next.0));
-                for group in queue.groups.values() {
-                    look.cursors.insert((partition, *group), self.position(partition, *group).0);
+                for group in self.groups(queue.id) {
+                    look.cursors.insert((partition, group), self.position(partition, group).0);
                 }
             }
         }
@@ -154,7 +182,8 @@ impl Check {
             let now = is_there.map_or(*next, |(_, start, _)| *start); // only empty ones are deleted
             self.count(Some(*queue), ExpiredRetention, now - start);
             if now > *start {
-                for ((_, _), next) in before.cursors.iter().filter(|((of, _), _)| of == partition) {
+                for group in self.groups(*queue).collect::<Vec<_>>() {
+                    let next = before.cursors.get(&(*partition, group)).unwrap_or(start);
                     self.count(Some(*queue), ExpiredUnread, now.saturating_sub(*next));
                 }
             }
@@ -196,6 +225,11 @@ impl Check {
     }
 
     fn act(&mut self, act: &Act) {
+        if !self.parked.is_empty() && matches!(act, Act::Ack { .. } | Act::Seek { .. } | Act::Forget { .. }) {
+            // A poll that the act wakes could expire messages, which `compare` cannot tell from the cursor's move.
+            self.bench.core.sweep_in(0);
+            self.act(&Act::Pass { seconds: 0 });
+        }
         let before = self.look();
         let mut acked = false;
         match act {
@@ -324,15 +358,15 @@ impl Check {
     }
 
     /// What a look at each message says about a partition, and how far each group is behind: in messages, and since when.
-    fn scan(&self, partition: PartitionId) -> (Counts, BTreeMap<GroupId, (u64, Option<WallTime>)>) {
+    fn scan(&self, partition: PartitionId) -> (Counts, BTreeMap<&'static str, (u64, Option<WallTime>)>) {
         let state = &self.bench.core.state;
         let known = &state.partitions[&partition];
-        let groups = state.queues[&known.queue].groups.values();
-        let places: Vec<_> = groups.map(|group| (*group, self.position(partition, *group))).collect();
+        let groups = self.groups(known.queue);
+        let places: Vec<_> = groups.map(|group| (group, self.position(partition, group))).collect();
         let mut counts = Counts::default();
         let messages = self.messages();
         let mut behind: BTreeMap<_, _> = places.iter().map(|(group, _)| (*group, (0, None))).collect();
-        for offset in known.start.0..known.next.0 {
+        for offset in self.first_counted(partition)..known.next.0 {
             assert!(known.spans.holding(Offset(offset)).is_some(), "message {offset} is kept and nowhere");
             let held = |(next, cursor): &(u64, Option<CursorState>)| {
                 let lease = cursor.and_then(|cursor| cursor.lease);
@@ -379,11 +413,12 @@ impl Check {
             }
             assert_eq!((row.counts, row.partitions_pending), (all, pending), "{}", row.name);
             assert_eq!(row.partitions, queue.partitions.len() as u64);
-            for (group, behind) in behind {
-                let name = &state.groups[&group].name;
-                let shown = survey.groups.iter().find(|known| known.name == *name && known.queue == row.name);
+            for (name, behind) in behind {
+                let shown =
+                    survey.groups.iter().find(|known| *known.name == *name && known.queue == row.name);
                 let shown = shown.map(|row| (row.lag, row.unread_since));
-                assert_eq!(shown, Some(behind), "{name} in {}", row.name);
+                let is_listed = behind.0 > 0 || queue.groups.contains_key(name);
+                assert_eq!(shown, is_listed.then_some(behind), "{name} in {}", row.name);
             }
         }
         let meters = &self.bench.core.meters;

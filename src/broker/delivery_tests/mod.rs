@@ -2,11 +2,13 @@
 
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
+mod age;
 mod autopilot;
 pub(super) mod bench;
 mod browse;
 mod claims;
 mod conflation;
+mod consumers;
 mod counters;
 mod groups;
 mod leases;

@@ -1,7 +1,7 @@
 //! Reads by offset and time, and partitions that changed. Nearly every message is in a sealed segment.
 
 use super::bench::{Bench, pop, span, waiting};
-use crate::broker::command::{BrokerError, Command, PopTicket, Reference, Reply};
+use crate::broker::command::{BrokerError, Command, Patch, PopTicket, Reference, Reply};
 use crate::broker::core::{Caller, Step, Work};
 use crate::broker::reads::{
     Changed, ChangedEntry, ChangedQuery, Fetch, FetchEntry, Fetched, Read, ReadFault, ReadReply, TimeQuery,
@@ -402,4 +402,16 @@ fn a_walk_over_very_many_partitions_takes_many_steps() {
         steps += 1;
     }
     assert!(steps > 2, "{steps}");
+}
+
+#[test]
+fn a_fetch_returns_no_expired_message_before_the_sweep() {
+    let mut bench = Bench::new();
+    bench.options("q", |change| change.options.max_wait_seconds = Patch::Set(1));
+    bench.push("q", "p", 2);
+    bench.pass_ms(1001);
+    (0..20).for_each(|_| _ = bench.push("q", "p", 1));
+    let found = bench.fetch(fetch(&[("q", "p", 0), ("q", "p", 2)]));
+    assert_eq!((found[0].fault, bounds(&found[0])), (Some(ReadFault::OffsetOutOfRange), (2, 22)));
+    assert_eq!(ends(&found[1]), Some((2, 21)));
 }

@@ -599,9 +599,10 @@ struct Lane {
     runs: Vec<(u64, u64)>,
     start: u64,
     cursors: [u64; 2],
+    leased_until: [u64; 2],
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct Model {
     lanes: [Lane; 3],
     registered: [bool; 2],
@@ -610,8 +611,22 @@ struct Model {
 }
 
 impl Model {
-    fn sweep(&mut self, options: &QueueOptions, now: u64) {
-        for lane in &mut self.lanes {
+    /// A pop that would deliver an expired message removes the expired messages of its partition.
+    fn before_pop(&mut self, options: QueueOptions, now: u64, partition: usize, group: usize) {
+        let mut swept = self.clone();
+        swept.sweep(
+            &QueueOptions { completed_retention_seconds: 0, ..options },
+            now,
+            partition..partition + 1,
+        );
+        let lane = &swept.lanes[partition];
+        if lane.leased_until[group] < now && lane.start > lane.cursors[group] {
+            *self = swept;
+        }
+    }
+
+    fn sweep(&mut self, options: &QueueOptions, now: u64, partitions: std::ops::Range<usize>) {
+        for lane in &mut self.lanes[partitions] {
             let old = lane.start;
             let older = |logged: u64, limit: u32| limit > 0 && now - logged > u64::from(limit) * 1_000_000;
             let groups = self.registered.iter().zip(&lane.cursors).filter(|(known, _)| **known);
@@ -667,6 +682,7 @@ proptest! {
                     let one = Pop { batch, ..named(GROUPS[group], pinned("q", PARTITIONS[partition])) };
                     let reply = bench.pop(one);
                     model.registered[group] = true;
+                    model.before_pop(bench.effective("q"), bench.core.now.0, partition, group);
                     let lane = &mut model.lanes[partition];
                     for (_, first, last) in spans(&reply) {
                         prop_assert_eq!(first, lane.cursors[group].max(lane.start));
@@ -675,12 +691,13 @@ proptest! {
                             lane.cursors[group] = last + 1;
                         } else {
                             lane.cursors[group] = first;
+                            lane.leased_until[group] = bench.core.now.plus_seconds(20).0;
                         }
                     }
                 }
                 Act::Pass { seconds } => {
                     bench.pass_ms(seconds * 1000);
-                    model.sweep(&bench.effective("q"), bench.core.now.0);
+                    model.sweep(&bench.effective("q"), bench.core.now.0, 0..PARTITIONS.len());
                 }
                 Act::Limits { enabled, age, completed, max_wait } => set(&mut bench, |options| {
                     options.retention_enabled = Patch::Set(enabled);

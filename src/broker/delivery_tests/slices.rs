@@ -12,7 +12,7 @@ use crate::types::WallTime;
 const MANY: usize = 16 * SLICE;
 
 /// Maximum number of evaluations and records in one turn of a command, or in one tick.
-const WORK_MAX: usize = 8 * SLICE;
+const WORK_MAX: usize = 3 * SLICE;
 
 impl Bench {
     fn work_done(&self) -> usize {

@@ -4,12 +4,12 @@ use super::bench::{Bench, GROUP, Spans, discovery, named, pinned, pop, span, wai
 use crate::broker::command::{Command, GroupChange, Patch, Pop, PopTarget, StartRequest};
 use crate::types::{QUEUE_MODE_GROUP, WallTime};
 
-fn new(pop: Pop) -> Pop {
+pub(super) fn new(pop: Pop) -> Pop {
     Pop { start: StartRequest::New, ..pop }
 }
 
 /// Everything that asks for the queue `n.t` before it is there, and does not create it.
-fn requests() -> [Pop; 4] {
+pub(super) fn requests() -> [Pop; 4] {
     [
         discovery(Some("n"), None),
         discovery(None, Some("t")),
@@ -19,7 +19,7 @@ fn requests() -> [Pop; 4] {
     .map(new)
 }
 
-fn forget(bench: &mut Bench, queue: Option<&str>) {
+pub(super) fn forget(bench: &mut Bench, queue: Option<&str>) {
     let queue = queue.map(str::to_owned);
     let change = GroupChange::Delete { group: GROUP.to_owned(), queue, forget: true, force: false };
     bench.done(Command::Group(change));
@@ -82,7 +82,11 @@ fn what_is_asked_for_is_written_once_and_fulfilled_once() {
         for _ in 0..3 {
             bench.pop(request.clone());
         }
-        assert_eq!((bench.records(), bench.records_of("Subscribed")), (1, 1));
+        assert_eq!(
+            (bench.records(), bench.records_of("Subscribed")),
+            (2, 1),
+            "the subscription and its name"
+        );
         bench.push("n.t", "p", 1);
         bench.pop(request.clone());
         let stays = !matches!(request.target, PopTarget::Partition { .. });
@@ -91,13 +95,13 @@ fn what_is_asked_for_is_written_once_and_fulfilled_once() {
 }
 
 #[test]
-fn who_says_where_it_begins_misses_nothing_and_leaves_nothing() {
+fn every_start_position_leaves_a_subscription() {
     for request in requests() {
         let mut bench = Bench::new();
         bench.pop(named(QUEUE_MODE_GROUP, request.clone()));
         bench.pop(Pop { start: StartRequest::All, ..request.clone() });
         bench.pop(Pop { start: StartRequest::From(WallTime(5)), ..request });
-        assert_eq!(bench.records(), 0);
+        assert_eq!(bench.records_of("Subscribed"), 2, "one per group");
     }
 }
 

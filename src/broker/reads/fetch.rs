@@ -138,6 +138,14 @@ impl<J: Journal> Core<J> {
         let mut left = UNITS_PER_STEP;
         while let Some(entry) = work.fetch.entries.get(work.found.len()) {
             let Some(rest) = left.checked_sub(1) else { return Step::Blocked(Block::Yield) };
+            if work.open.as_ref().is_none_or(|open| open.pieces.is_empty())
+                && let Some((_, Some(partition))) = self.place(&entry.queue, &entry.partition)
+            {
+                work.open = None;
+                if let Err(block) = self.expire_before_read(partition.id, entry.offset) {
+                    return Step::Blocked(block);
+                }
+            }
             let mut open = work.open.take();
             match self.fetch_entry(entry, &work.fetch, work.taken, &mut open) {
                 Ok(found) => {

@@ -3,6 +3,7 @@
 //! A record sets or removes one attribute. Recovery, checkpoints and the offline tools treat all kinds alike, so a
 //! feature only implements [`Attribute`] and adds it to `KINDS`.
 
+pub(crate) mod delivery;
 pub(crate) mod lost_interval;
 pub mod timeline;
 
@@ -18,6 +19,8 @@ use crate::types::{GroupId, PartitionId, QueueId};
 const KINDS: &[Kind] = &[
     Kind::of::<lost_interval::LostInterval>(),
     Kind::of::<timeline::Timeline>(),
+    Kind::of::<delivery::Subscriber>(),
+    Kind::of::<delivery::Downtime>(),
     #[cfg(test)]
     Kind::of::<tests::Label>(),
 ];

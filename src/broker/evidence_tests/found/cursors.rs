@@ -36,7 +36,7 @@ fn a_seek_that_is_refused_for_one_partition_moves_none() {
 
 #[test]
 fn a_long_seek_that_was_allowed_passes_nothing_that_comes_back_meanwhile() {
-    const PARTITIONS: u64 = 600; // they are looked at in one step, and changed in two
+    const PARTITIONS: u64 = 100; // they are looked at in one step, and changed in two
     let mut world = world(|_| {});
     (0..PARTITIONS).for_each(|partition| world.push_one(&partition.to_string(), "t1"));
     assert!(matches!(

@@ -1,0 +1,106 @@
+//! Attributes that delivery and retention depend on: subscribers and downtime.
+
+use std::sync::Arc;
+
+use super::{Attribute, Key, Owner};
+use crate::format::DecodeError;
+use crate::format::subscription::Subscription;
+use crate::format::wire::{Reader, put_varint, put_varint_text};
+use crate::types::{Epoch, LogTime, WallTime};
+
+/// A consumer group that receives the messages of queues in which it is not registered yet.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Subscriber {
+    /// The group's name. Empty if only its hash is known, as in format version 1.
+    pub(crate) group: Arc<str>,
+    /// Set if the group was registered in a queue that was deleted at this time. Otherwise a `subscribed` record
+    /// holds the start time.
+    pub(crate) queue_deleted: Option<WallTime>,
+}
+
+impl Subscriber {
+    /// Keys sort by target, so the subscribers of one target form a range.
+    pub(crate) fn key(subscription: Subscription) -> Key {
+        Key::new(Owner::Log, u128::from(subscription.wanted) << 64 | u128::from(subscription.group))
+    }
+
+    /// The inverse of `key`.
+    pub(crate) fn subscription(key: Key) -> Subscription {
+        Subscription { group: key.id as u64, wanted: (key.id >> 64) as u64 }
+    }
+}
+
+impl Attribute for Subscriber {
+    const KIND: u8 = 80;
+    const NAME: &'static str = "subscriber";
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        put_varint_text(out, &self.group);
+        put_varint(out, self.queue_deleted.map_or(0, |time| time.0));
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Subscriber, DecodeError> {
+        let mut reader = Reader::new(Self::NAME, bytes);
+        let (group, deleted) = (reader.varint_text("group")?.into(), reader.varint()?);
+        reader.end()?;
+        Ok(Subscriber { group, queue_deleted: (deleted > 0).then_some(WallTime(deleted)) })
+    }
+}
+
+/// The clock readings at a process start, and the time that log time missed at that start and earlier ones.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Downtime {
+    pub(crate) epoch: Epoch,
+    pub(crate) log_time: LogTime,
+    pub(crate) boot_us: u64,
+    pub(crate) wall: WallTime,
+    /// The log time of a start and the microseconds missed just before it, oldest first.
+    pub(crate) gaps: Vec<(LogTime, u64)>,
+}
+
+impl Attribute for Downtime {
+    const KIND: u8 = 81;
+    const NAME: &'static str = "downtime";
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        let gaps = self.gaps.iter().flat_map(|(at, us)| [at.0, *us]);
+        for number in [self.epoch.0, self.log_time.0, self.boot_us, self.wall.0].into_iter().chain(gaps) {
+            put_varint(out, number);
+        }
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Downtime, DecodeError> {
+        let mut reader = Reader::new(Self::NAME, bytes);
+        let (epoch, log_time) = (Epoch(reader.varint()?), LogTime(reader.varint()?));
+        let (boot_us, wall) = (reader.varint()?, WallTime(reader.varint()?));
+        let mut gaps = Vec::new();
+        while !reader.rest().is_empty() {
+            gaps.push((LogTime(reader.varint()?), reader.varint()?));
+        }
+        Ok(Downtime { epoch, log_time, boot_us, wall, gaps })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check<A: Attribute + PartialEq>(value: A, expected: &[u8]) {
+        let mut bytes = Vec::new();
+        value.encode(&mut bytes);
+        assert_eq!(bytes, expected);
+        assert_eq!(A::decode(&bytes).ok(), Some(value));
+        bytes.pop();
+        assert!(A::decode(&bytes).is_err());
+    }
+
+    #[test]
+    fn values_have_a_fixed_encoding_and_truncation_is_detected() {
+        check(Subscriber { group: "g".into(), queue_deleted: Some(WallTime(7)) }, b"\x01g\x07");
+        check(Subscriber::default(), &[0, 0]);
+        let gaps = vec![(LogTime(5), 6)];
+        let downtime =
+            Downtime { epoch: Epoch(1), log_time: LogTime(2), boot_us: 3, wall: WallTime(4), gaps };
+        check(downtime, &[1, 2, 3, 4, 5, 6]);
+    }
+}
