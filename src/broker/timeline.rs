@@ -15,22 +15,26 @@ const TOLERANCE_US: u64 = 100;
 /// Maximum size of the encoded record.
 const RECORD_BYTES: u64 = 40;
 
-/// Adds the record to commits that need it. It never causes a commit of its own.
+/// Adds the record to commits that need it. Only a changed recovery window causes a commit of its own.
 #[derive(Debug, Default)]
 pub(super) struct TimelineRecorder {
     pub(super) window_seconds: u64,
+    has_run: bool,
 }
 
 impl TimelineRecorder {
     /// Call before the open group commit is submitted.
-    pub(super) fn record<R: Ring>(&self, core: &mut Core<Engine<R>>) {
-        if !core.journal.has_open() {
+    pub(super) fn record<R: Ring>(&mut self, core: &mut Core<Engine<R>>) {
+        let stored = || core.state.attributes.get::<Timeline>(Owner::Log);
+        let is_new_window = !std::mem::replace(&mut self.has_run, true)
+            && stored().map_or(0, |timeline| timeline.window_seconds) != self.window_seconds;
+        if !core.journal.has_open() && !is_new_window {
             return;
         }
         // In this order, a delay between the two readings cannot date the commit after its submission.
         let wall_time = core.wall_of(core.now);
         let log_time = core.journal.log_time();
-        let is_current = core.state.attributes.get::<Timeline>(Owner::Log).is_some_and(|timeline| {
+        let is_current = stored().is_some_and(|timeline| {
             timeline.window_seconds == self.window_seconds
                 && timeline.wall_time_at(log_time).0.abs_diff(wall_time.0) <= TOLERANCE_US
         });

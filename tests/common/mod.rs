@@ -10,6 +10,7 @@
 
 pub(crate) mod api;
 pub(crate) mod chance;
+pub(crate) mod fixtures;
 pub(crate) mod frames;
 pub(crate) mod lane;
 

@@ -11,28 +11,13 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::common::api::{Api, Popped};
+use crate::common::fixtures::{children, decompress};
 use crate::common::{Daemon, SMALL_FILES};
-
-fn children(directory: &Path) -> Vec<PathBuf> {
-    fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).collect()
-}
 
 fn fixtures() -> Vec<PathBuf> {
     let versions = children(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/upgrade"));
     assert!(!versions.is_empty());
     versions.iter().flat_map(|version| [version.join("stopped"), version.join("killed")]).collect()
-}
-
-fn decompress(from: &Path, to: &Path) {
-    fs::create_dir_all(to).unwrap();
-    for path in children(from) {
-        let target = to.join(path.file_stem().unwrap());
-        if path.is_dir() {
-            decompress(&path, &target);
-        } else {
-            fs::write(target, zstd::decode_all(fs::File::open(path).unwrap()).unwrap()).unwrap();
-        }
-    }
 }
 
 /// Asserts that every field of a released response is unchanged. New fields are allowed.

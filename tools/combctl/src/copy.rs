@@ -16,6 +16,7 @@ use clap::Args;
 use comb::engine::checkpoint::Writing;
 use comb::engine::machine::{Machine as _, Snapshot};
 use comb::engine::{Layout, index_file, superblock};
+use comb::format::attribute::{self, AttributeRecord};
 use comb::format::checkpoint::{CheckpointInfo, Encoder};
 use comb::format::delta::Delta;
 use comb::format::file_header::{FileHeader, FileKind};
@@ -347,6 +348,9 @@ impl Copy<'_> {
             if let Some(bytes) = encoder.take_closed() {
                 writing.append(&bytes)?;
             }
+        }
+        if let Some(timeline) = crate::timeline::for_copy(self.from) {
+            encoder.push_record(&Record::Attribute(AttributeRecord::set(attribute::Owner::Log, timeline)));
         }
         let info = CheckpointInfo {
             seq: *last_seq,

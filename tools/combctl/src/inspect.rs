@@ -92,12 +92,12 @@ fn files(layout: &Layout) -> Result<Value, Failure> {
     Ok(rows.into())
 }
 
-/// The recovery window as of the last commit, and how far back `restore` reaches.
+/// The recovery window of the last daemon, and how far back `restore` reaches.
 fn recovery(directory: &Directory) -> Result<Value, Failure> {
     let timeline = directory.state.attributes.get::<Timeline>(Owner::Log);
     let oldest = crate::timeline::oldest(directory.layout.root())?;
     Ok(json!({
-        "recoveryWindowSeconds": timeline.map(|timeline| timeline.window_seconds),
+        "recoveryWindowSeconds": timeline.map_or(0, |timeline| timeline.window_seconds),
         "restorableFromSeq": oldest.as_ref().map(|point| point.seq.0),
         "restorableFromTime": oldest.and_then(|point| point.known_time()).map(wire_time),
     }))

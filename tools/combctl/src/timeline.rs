@@ -8,6 +8,7 @@ use std::time::UNIX_EPOCH;
 
 use comb::cursor::read_body;
 use comb::engine::Layout;
+use comb::format::attribute::Owner;
 use comb::format::attribute::timeline::Timeline;
 use comb::format::checkpoint::Decoder;
 use comb::format::delta::{Cause, Delta};
@@ -24,6 +25,7 @@ use comb::types::{Epoch, FileNumber, Seq, WallTime};
 use crate::directory::{Directory, WINDOW_ADVICE, with_history};
 use crate::failure::Failure;
 use crate::messages::Messages;
+use crate::output::warn;
 use crate::view::{View, ViewFile};
 
 /// Within this many microseconds of the requested time, the creation times of a commit's messages are checked as well.
@@ -76,6 +78,7 @@ pub(crate) fn open_at(path: &Path, time: WallTime) -> Result<Directory, Failure>
         // Only a recovery can tell the end of the log from corruption that hides more commits.
         let whole = Directory::open(path)?;
         if whole.last_seq <= seq {
+            warn(&format!("the source has no commit after {}; restoring all of it", wire_time(time)));
             return Ok(whole);
         }
         if live.is_none() || seq < block.checkpoint {
@@ -96,6 +99,19 @@ pub(crate) fn oldest(path: &Path) -> Result<Option<Point>, Failure> {
     with_history(path, |layout, block, _, horizon| {
         Log { layout: &layout, block: &block, view: View::new(horizon) }.oldest()
     })
+}
+
+/// The timeline for a copy's checkpoint. That checkpoint has the log time of the last idle frame, but its state has
+/// been the same since the last commit, so it gets that commit's wall time.
+pub(crate) fn for_copy(directory: &Directory) -> Option<Timeline> {
+    let mut timeline = *directory.state.attributes.get::<Timeline>(Owner::Log)?;
+    let log = Log { layout: &directory.layout, block: &directory.superblock, view: directory.view.clone() };
+    let files = (1..=directory.cursor_file.0).rev().map_while(|number| log.walk(FileNumber(number)));
+    let mut frames =
+        files.flat_map(|mut walk| std::iter::from_fn(move || Some(walk.next_frame().ok()??.header)));
+    let last = frames.find(|frame| frame.kind == FrameKind::Commit && frame.seq == directory.last_seq)?;
+    (timeline.wall_time, timeline.log_time) = (timeline.wall_time_at(last.log_time), directory.log_time);
+    Some(timeline)
 }
 
 struct Log<'a> {

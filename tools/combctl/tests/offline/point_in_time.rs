@@ -56,8 +56,15 @@ async fn acks_and_deletions_after_the_time_are_undone_across_restarts() {
         assert_eq!(at(&after_deletion)["queues"], json!([]));
     };
     check();
-    daemon.kill();
+    daemon.terminate(Duration::from_secs(20));
     check();
+
+    let (_home, backup) = target();
+    assert_eq!(ctl(&daemon.data(), &["backup", backup.to_str().unwrap()]).status, 0);
+    assert_eq!(restored(&backup, "--to-time", &after_deletion)["queues"], json!([]));
+    let too_early =
+        ctl(&backup, &["restore", backup.with_extension("new").to_str().unwrap(), "--to-time", &after_ack]);
+    assert!(too_early.status == 2 && too_early.error.contains("reach back to"), "{too_early:?}");
 }
 
 #[tokio::test]
@@ -94,4 +101,19 @@ async fn the_recovery_window_outlasts_checkpoints_reclaimed_segments_and_restart
     let rejected = ctl(&data, &["restore", path.to_str().unwrap(), "--to-time", &early]);
     assert!(rejected.status == 2 && rejected.error.contains("log.recovery_window_seconds"), "{rejected:?}");
     restored(&data, "--to-time", inspect(&data)["recovery"]["restorableFromTime"].as_str().unwrap());
+}
+
+#[test]
+fn format_version_1_is_dated_by_its_pushes_and_pops() {
+    let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures/upgrade/v1/stopped");
+    let expected: Value = serde_json::from_slice(&fs::read(data.join("expected.json")).unwrap()).unwrap();
+    let (_home, path) = target();
+    crate::common::fixtures::decompress(&data.join("files"), &path);
+    // The newer of the two dead letters was pushed a few commits before it failed.
+    let pushed = expected["deadLetters"][0]["createdAt"].as_str().unwrap();
+    for (time, dead_letters) in [(pushed, 1), ("2100-01-01", 2)] {
+        let state = restored(&path, "--to-time", time);
+        let jobs = state["queues"].as_array().unwrap().iter().find(|queue| queue["queue"] == "jobs").unwrap();
+        assert_eq!(jobs["deadLetters"], dead_letters, "{time}");
+    }
 }
