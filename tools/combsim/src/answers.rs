@@ -109,7 +109,7 @@ impl World {
                 Ok(())
             }
             (Asked::Change(queue, _), Reply::DeleteQueue(_)) => {
-                self.oracle.model.forget_queue(*queue);
+                self.oracle.queue_deleted(*queue);
                 let model = &self.oracle.model;
                 self.holdings.retain(|holding| !model.facts(holding.lane).gone);
                 self.old_holdings.retain(|holding| !model.facts(holding.lane).gone);
@@ -134,6 +134,7 @@ impl World {
     }
 
     fn configured(&mut self, index: usize, options: &Options) {
+        self.oracle.configured.insert(index, self.now());
         let model = &mut self.oracle.model;
         let Some(queue) = model.queues.get(index) else { return };
         let fresh = queue.lanes.iter().all(|lane| model.facts(*lane).by_transaction.is_empty());
@@ -166,6 +167,9 @@ impl World {
         let spans: Vec<_> = reply.claims.iter().map(|claim| (claim.partition.0, span(claim))).collect();
         self.note(format_args!("{} answered lease {:?} {spans:?}", outstanding.id, reply.lease));
         let Some(group) = *group else { return Ok(()) };
+        if queue.is_none() {
+            self.oracle.popped_by_namespace(group, self.now());
+        }
         let newest = group == NEWEST;
         let expected = Conflation { applied: newest, conflict: newest != *conflation };
         check(reply.conflation == expected, Invariant::Conflation, || {

@@ -100,6 +100,7 @@ impl Oracle {
             queue.registered.entry(group).or_insert(now);
         }
         self.is_there(lane, first)?;
+        self.judge_unexpired(claim)?;
         let cursor = self.model.cursor(lane, group);
         if let Some(hold) = cursor.hold.as_ref().filter(|hold| hold.doubts.is_empty() && hold.until >= now) {
             return Err(Failure::new(

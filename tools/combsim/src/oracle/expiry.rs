@@ -4,6 +4,7 @@
 //! runs ahead of the clock, so nothing is younger to the oracle than to the daemon.
 
 use super::Oracle;
+use super::claims::Claimed;
 use super::model::{Fate, Lane};
 use crate::failure::{Failure, Invariant, check};
 use crate::profile::Options;
@@ -64,7 +65,13 @@ impl Oracle {
         // Groups that came when it may have been gone already were not asked.
         let first = sent + u64::from(seconds) * SECOND;
         let registered = self.model.queues.get(facts.queue).map(|queue| &queue.registered);
-        let mut asked = registered.into_iter().flatten().filter(|(_, since)| **since < first);
+        let subscribed = self
+            .subscribed
+            .iter()
+            .filter(|((queue, _), _)| *queue == facts.queue)
+            .map(|((_, group), since)| (group, since));
+        let mut asked =
+            registered.into_iter().flatten().chain(subscribed).filter(|(_, since)| **since < first);
         asked.all(|(group, _)| {
             let cursor = self.model.cursors.get(&(lane, *group));
             cursor.is_none_or(|cursor| cursor.limit().is_none_or(|limit| offset < limit))
@@ -112,6 +119,19 @@ impl Oracle {
         check(first >= start, Invariant::Retention, || {
             format!("the message at {first} of {} was gone: it began at {start}", self.model.name(lane))
         })
+    }
+
+    /// Checks that a pop did not receive a message that had expired before the pop was sent. Messages from earlier
+    /// processes are exempt, because the daemon cannot confirm all downtime.
+    pub(super) fn judge_unexpired(&self, claim: &Claimed) -> Result<(), Failure> {
+        let facts = self.model.facts(claim.lane);
+        let is_configured = self.configured.get(&facts.queue).is_some_and(|since| *since < claim.sent);
+        match facts.places.get(&claim.first) {
+            Some(number) if is_configured && self.model.item(*number).life == self.model.life => {
+                self.judge_kept(claim.lane, *number, claim.sent)
+            }
+            _ => Ok(()),
+        }
     }
 
     /// A sweep went over everything, and a message is still there.

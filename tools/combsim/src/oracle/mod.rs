@@ -15,6 +15,7 @@ pub mod model;
 pub mod moves;
 pub mod newest;
 pub mod pushes;
+mod subscribers;
 
 use std::collections::HashMap;
 
@@ -95,13 +96,23 @@ pub struct Oracle {
     bundles: HashMap<CommandId, Bundle>,
     /// Moves of dead letters without an answer: where the letter was, and the item that it becomes.
     moves: HashMap<CommandId, (letters::LetterPlace, u64)>,
+    /// Since when retention has to wait for a group that may not be registered, by queue and group.
+    subscribed: HashMap<(usize, usize), u64>,
+    /// When the last change of each queue's options was confirmed.
+    pub(crate) configured: HashMap<usize, u64>,
 }
 
 impl Oracle {
     /// The oracle of an empty data directory.
     #[must_use]
     pub fn new(options: &[Option<Options>]) -> Oracle {
-        Oracle { model: Model::new(options), bundles: HashMap::new(), moves: HashMap::new() }
+        Oracle {
+            model: Model::new(options),
+            bundles: HashMap::new(),
+            moves: HashMap::new(),
+            subscribed: HashMap::new(),
+            configured: HashMap::new(),
+        }
     }
 
     /// The client of a command left: it will never be answered.

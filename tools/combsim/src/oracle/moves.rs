@@ -50,6 +50,7 @@ impl Oracle {
             Change::Forget { group, .. } => (group, None),
             Change::Seek { group, partition, .. } => (group, partition),
         };
+        self.subscribed.remove(&(queue, group));
         if matches!(change, Change::Forget { registration: true, .. }) {
             known.registered.remove(&group);
         } else if matches!(change, Change::Seek { .. }) || known.registered.contains_key(&group) {

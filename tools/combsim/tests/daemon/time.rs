@@ -1,4 +1,4 @@
-//! Leases, delays and retention go by the time that a daemon was up, at rest or not, and no start gives any of it back.
+//! Leases, delays and expiry across restarts.
 
 use comb::broker::command::{Command, Configure, OptionsPatch, Patch, Reference, Reply};
 use comb::io::sim::Faults;
@@ -6,6 +6,17 @@ use comb::io::sim::Faults;
 use crate::Bench;
 
 impl Bench {
+    /// A daemon with one message in a queue with these options.
+    fn with_message(options: OptionsPatch) -> Bench {
+        let mut bench = Bench::new(Faults::none(), 0);
+        let configure = Configure { queue: "q".to_owned(), options, ..Configure::default() };
+        assert!(matches!(bench.call(Command::Configure(configure)), Reply::Configure(_)));
+        assert!(bench.push("q", 1));
+        bench.rest(1);
+        assert!(bench.push("later", 1), "a later commit records that time has passed");
+        bench
+    }
+
     /// Lets time pass in which nothing else happens.
     fn rest(&mut self, seconds: u64) {
         for _ in 0..seconds * 10 {
@@ -35,20 +46,34 @@ fn a_lease_that_ended_stays_ended_after_a_start() {
 
 #[test]
 fn a_delay_ends_however_often_the_daemon_starts_meanwhile() {
-    // After a crash half of the time at rest may be missing.
-    for (cleanly, most) in [(true, 62), (false, 130)] {
-        let mut bench = Bench::new(Faults::none(), 0);
-        let options = OptionsPatch { delayed_processing_seconds: Patch::Set(60), ..OptionsPatch::default() };
-        let configure = Configure { queue: "q".to_owned(), options, ..Configure::default() };
-        assert!(matches!(bench.call(Command::Configure(configure)), Reply::Configure(_)));
-        assert!(bench.push("q", 1));
+    for cleanly in [true, false] {
+        let mut bench = Bench::with_message(OptionsPatch {
+            delayed_processing_seconds: Patch::Set(60),
+            ..OptionsPatch::default()
+        });
         let mut seconds = 0;
         while bench.pop() == 0 {
             bench.rest(5);
             seconds += 5;
             bench.restart(cleanly);
-            assert!(seconds <= most, "cleanly {cleanly}: not there after {seconds} s");
+            assert!(seconds <= 62, "cleanly {cleanly}: not there after {seconds} s");
         }
         assert!(seconds >= 60, "cleanly {cleanly}: there after {seconds} s");
+    }
+}
+
+#[test]
+fn downtime_counts_towards_expiry_across_any_number_of_crashes() {
+    for (crashes, delivered) in [(45, 1), (50, 0)] {
+        let mut bench = Bench::with_message(OptionsPatch {
+            max_wait_seconds: Patch::Set(500),
+            ..OptionsPatch::default()
+        });
+        for number in 0..crashes {
+            bench.hands.advance_us(10_000_000);
+            bench.restart(false);
+            assert!(bench.push("other", number));
+        }
+        assert_eq!(bench.pop(), delivered, "after {crashes} crashes");
     }
 }
