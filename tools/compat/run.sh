@@ -10,7 +10,8 @@ mkdir "$released"
 git -C "$root" archive "$release" Cargo.toml tools/combctl examples docs/EVIDENCE.md | tar -x -C "$released"
 
 echo "== released flags, settings and routes"
-(cd "$root" && cargo build --quiet --workspace --bin combd --bin combctl)
+# These targets need combd and combctl, and reuse what `cargo test --workspace` has built.
+(cd "$root" && cargo test --quiet --workspace --no-run --test tidy --test offline)
 python3 "$root/tools/compat/interface.py" "$CARGO_TARGET_DIR/debug" --check "$root/tests/fixtures/release/interface.txt"
 
 echo "== the released combctl compiles against the current library"
@@ -21,4 +22,4 @@ cp "$root/Cargo.lock" "$released/"
 (cd "$released" && cargo check --quiet)
 
 echo "== the released examples run against the current daemon"
-EXAMPLES_FROM="$released" "$root/examples/run.sh"
+COMBD="$CARGO_TARGET_DIR/debug/combd" EXAMPLES_FROM="$released" "$root/examples/run.sh"

@@ -1,6 +1,6 @@
 # Shared by the scripts here; to be sourced. Needs: bash, cargo, curl, python3 with venv.
 #
-# with_python makes a virtual environment with the given packages; build_daemon builds combd; with_daemon starts it on an
+# with_python makes a virtual environment with the given packages; build_daemon builds combd unless COMBD names one; with_daemon starts it on an
 # empty directory and a free port. All is cleaned up when the script ends.
 
 set -euo pipefail
@@ -35,9 +35,9 @@ free_port() {
 }
 
 build_daemon() {
-    (cd "$root" && cargo build --quiet --bin combd)
+    [ -n "${COMBD:-}" ] || (cd "$root" && cargo build --quiet --bin combd)
     target="${CARGO_TARGET_DIR:-$root/target}"
-    combd="$target/debug/combd"
+    combd="${COMBD:-$target/debug/combd}"
 }
 
 with_daemon() {
