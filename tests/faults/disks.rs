@@ -195,6 +195,21 @@ async fn a_full_disk_refuses_pushes_lets_consumers_go_on_and_stops_no_start() {
     assert_eq!(push_until_taken(&lane, refused).await, 0);
 }
 
+#[tokio::test]
+#[ignore = "needs root, to mount a small disk"]
+async fn the_recovery_window_is_shortened_before_pushes_are_rejected() {
+    let disk = SmallDisk::new(48 << 20);
+    let flags = [SMALL_FILES, &["--log-reserve-bytes=4194304", "--log-recovery-window-seconds=1d"]].concat();
+    let daemon = Arc::new(Daemon::start_through(&[], Some(&disk.path().join("data")), &flags));
+    let lane = Lane::on(Arc::clone(&daemon), "filled");
+    let capacity = push_until_full(&lane, 0).await;
+    assert_eq!(lane.api.delete(&format!("/api/v1/resources/queues/{}", lane.queue)).await.status, 200);
+    for number in 0..capacity / 2 {
+        push_until_taken(&lane, number).await;
+    }
+    assert!(daemon.log_tail().contains("the recovery window was shortened"));
+}
+
 /// Small cursor files, so that soon there is no next one. What is left of the last is not for pushes.
 #[tokio::test]
 #[ignore = "needs root, to mount a small disk"]

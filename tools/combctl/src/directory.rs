@@ -27,7 +27,7 @@ use comb::types::{Epoch, FileNumber, LogId, LogTime, Seq};
 use comb::wiring::broker_settings;
 
 use crate::failure::Failure;
-use crate::history::History;
+use crate::history::{History, hide_obsolete};
 use crate::messages::Messages;
 use crate::progress::Progress;
 use crate::view::{Horizon, View};
@@ -40,6 +40,9 @@ const BETWEEN_TRIES: Duration = Duration::from_millis(100);
 
 /// So many files are held open at most, the oldest ones, which go first. Processes often have no more than 1024 descriptors.
 const HELD_MAX: usize = 256;
+
+/// Maximum files after a restored commit that recovery sees. It scans each of them, and history may hold thousands.
+const LATER_FILES_MAX: u64 = 8;
 
 /// What to do if the files do not reach back far enough.
 pub(crate) const WINDOW_ADVICE: &str =
@@ -183,7 +186,10 @@ impl Directory {
         let previous_checkpoint =
             if checkpoint == block.checkpoint { block.previous_checkpoint } else { Seq(0) };
         let block = Superblock { checkpoint, previous_checkpoint, clean_seq: Seq(0), ..block };
-        let horizon = survey(&layout, &block, seq, known)?.0;
+        let mut horizon = survey(&layout, &block, seq, known)?.0;
+        if horizon.history.is_some() && checkpoint > Seq(0) {
+            hide_obsolete(&mut horizon, &layout, &block)?;
+        }
         let directory = match Directory::recover(layout, block, live, Some(horizon)) {
             // Segments went since, which the checkpoint knows and the records before it do not.
             Err(Failure::Refused { .. }) if !was_complete => return Err(too_old()),
@@ -457,7 +463,8 @@ fn survey(
         let (mut is_readable, mut before) = (true, None);
         for number in all.into_iter().filter(|number| *number >= last) {
             let path = layout.path(kind, number);
-            if wanted > Seq(0) && number > last {
+            is_readable &= known.history.is_none() || number.0 <= last.0 + LATER_FILES_MAX;
+            if is_readable && wanted > Seq(0) && number > last {
                 // Recovery looks at every header and wants every number, and later files do not matter here.
                 let opened =
                     disk.open(&path, OpenMode::Read).map(|file| Walk::open(file, block.log, kind, number));
@@ -466,7 +473,8 @@ fn survey(
             }
             before = Some(number);
             if let (false, Some(seen)) = (is_readable, horizon.listings.get_mut(&layout.dir(kind))) {
-                seen.retain(|entry| layout.dir(kind).join(&entry.name) != path);
+                let name = path.file_name().unwrap_or_default();
+                seen.retain(|entry| name != entry.name.as_str());
                 horizon.made_up.remove(&path);
             }
             horizon.ends.insert(path, if number == last { end } else { begin });

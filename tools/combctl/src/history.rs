@@ -6,7 +6,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use comb::engine::{Layout, history};
-use comb::io::{Entry, OsFs};
+use comb::format::checkpoint::Decoder;
+use comb::format::delta::Delta;
+use comb::format::file_header::FileKind;
+use comb::format::superblock::Superblock;
+use comb::io::{Entry, Fs as _, FsFile as _, OpenMode, OsFs, ReadAt as _};
+
+use crate::failure::Failure;
+use crate::view::{Horizon, View};
 
 /// The history of a data directory. A running daemon may add to it at any time.
 #[derive(Debug)]
@@ -48,4 +55,39 @@ impl History {
         entries.dedup_by(|one, other| one.name == other.name);
         Ok(())
     }
+}
+
+/// Hides the files that a superblock's checkpoint does not need. Recovery opens every file that it sees, and a running
+/// daemon keeps deleting the oldest.
+///
+/// # Errors
+/// The checkpoint cannot be read.
+pub(crate) fn hide_obsolete(
+    horizon: &mut Horizon,
+    layout: &Layout,
+    block: &Superblock,
+) -> Result<(), Failure> {
+    let file = View::new(horizon.clone()).open(&layout.checkpoint(block.checkpoint), OpenMode::Read)?;
+    let read = |position, bytes| file.read_at(position, bytes).map_err(Failure::from);
+    let mut decoder = Decoder::new(read, file.bytes()?, block.log, block.checkpoint)?;
+    let mut dropped = Vec::new();
+    decoder.for_each(|delta| {
+        if let Delta::SegmentsDropped { first, last } = delta {
+            dropped.push(first.0..=last.0);
+        }
+        Ok(())
+    })?;
+    let mut hide = |kind, is_obsolete: &dyn Fn(u64) -> bool| {
+        if let Some(entries) = horizon.listings.get_mut(&layout.dir(kind)) {
+            entries.retain(|entry| {
+                !entry.name.split_once('.').is_some_and(|(number, _)| number.parse().is_ok_and(is_obsolete))
+            });
+        }
+    };
+    let info = decoder.info();
+    hide(FileKind::Cursor, &|number| number < info.cursor_file);
+    hide(FileKind::Segment, &|number| {
+        number < info.segment.0 && dropped.iter().any(|range| range.contains(&number))
+    });
+    Ok(())
 }

@@ -90,6 +90,13 @@ async fn the_recovery_window_outlasts_checkpoints_reclaimed_segments_and_restart
     );
 
     daemon.kill();
+    // A restore must not depend on older history, which can expire while it runs.
+    for file in fs::read_dir(data.join("history")).unwrap() {
+        fs::write(file.unwrap().path(), "").unwrap();
+    }
+    let last = inspect(&data);
+    assert_eq!(restored(&data, "--to-seq", &last["log"]["lastSeq"].to_string())["queues"], last["queues"]);
+
     let daemon = Daemon::start_on(&data, &[SMALL_FILES, &["--log-recovery-window-seconds=1"]].concat());
     let (data, begun) = (daemon.data(), Instant::now());
     while fs::read_dir(data.join("history")).unwrap().next().is_some() {
