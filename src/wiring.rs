@@ -63,7 +63,17 @@ pub fn broker_settings(config: &Config) -> BrokerSettings {
 /// # Errors
 /// A setting is invalid in a way that only the layers above `config` can detect.
 pub fn broker_options(settings: &Settings) -> Result<BrokerOptions, ConfigError> {
+    let defaults = settings.queue_defaults();
+    let queue_defaults =
+        crate::http::queue_defaults(&defaults, &settings.config.limits).map_err(|reason| {
+            ConfigError::Value {
+                key: "queues.defaults".to_owned(),
+                value: defaults.to_string(),
+                allowed: format!("valid queue options ({reason})"),
+            }
+        })?;
     Ok(BrokerOptions {
+        queue_defaults,
         engine: EngineOptions {
             index_reads: if settings.maps_index_files() {
                 IndexReads::Mapped

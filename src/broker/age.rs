@@ -95,6 +95,25 @@ impl AgeClock {
         if created > self.recovered_stamp {
             return logged.plus_us(delay_us);
         }
+        self.recovered_deadline(logged, created, delay_us)
+    }
+
+    /// The same for a delay that began during the process start `epoch`.
+    pub(super) fn deadline_in(
+        &self,
+        epoch: Epoch,
+        logged: LogTime,
+        wall: WallTime,
+        delay_us: u64,
+    ) -> LogTime {
+        if epoch == self.downtime.epoch {
+            logged.plus_us(delay_us)
+        } else {
+            self.recovered_deadline(logged, wall, delay_us)
+        }
+    }
+
+    fn recovered_deadline(&self, logged: LogTime, created: WallTime, delay_us: u64) -> LogTime {
         let start = &self.downtime;
         let gaps = start.gaps.iter().rev().take_while(|(at, _)| logged < *at);
         let confirmed = gaps.fold(delay_us, |left, (_, us)| left.saturating_sub(*us));

@@ -133,6 +133,7 @@ impl<J: Journal> Core<J> {
             let unknown = groups.iter().flat_map(|(_, group)| self.ready.unknown(*group));
             taking.asked.extend(unknown.take(UNKNOWN_MAX));
         }
+        self.note_single_delivery(taking.lease, &taking.claims);
         (reply.lease, reply.claims) = (taking.lease, taking.claims);
         Ok((reply, taking.asked))
     }
@@ -240,9 +241,10 @@ impl<J: Journal> Core<J> {
         batch: u32,
     ) -> Result<(Offset, u32), Lookup> {
         if !group.conflating {
-            return Ok((next, batch));
+            return Ok((next, self.state.addressed_to(partition.id, group, next, batch)));
         }
-        Ok((self.newest(partition, next)?.unwrap_or(next), 1))
+        let newest = self.newest(partition, next)?.unwrap_or(next);
+        Ok((self.state.newest_unmarked(partition.id, next, newest), 1))
     }
 
     /// The newest message from `from` on that is old enough to be delivered. Looks at a number of runs that grows with
@@ -278,10 +280,19 @@ impl<J: Journal> Core<J> {
         lanes.into_iter().flatten().chain(own).collect()
     }
 
+    /// Moves a cursor past messages that were set aside or are for another group. The two kinds can alternate.
+    fn pass_undeliverable(&mut self, key: (PartitionId, GroupId)) -> Result<(), NoRoom> {
+        self.pass_aside(key)?;
+        while self.skip_foreign(key)? {
+            self.pass_aside(key)?;
+        }
+        Ok(())
+    }
+
     fn take_named(&mut self, taking: &mut Taking<'_>, queue: QueueId, name: &str, group: GroupId) -> Taken {
         for partition in self.partitions_named(queue, name, group) {
             // The list says so too, unless something changed in this very step.
-            if self.pass_aside((partition, group)).is_err() {
+            if self.pass_undeliverable((partition, group)).is_err() {
                 return Taken::NoRoom;
             }
             match evaluate(&self.state, self.now, partition, group) {
@@ -311,7 +322,7 @@ impl<J: Journal> Core<J> {
                 return Taken::Enough;
             }
             let Some((_, partition)) = self.ready.front(group) else { continue };
-            if self.pass_aside((partition, group)).is_err() {
+            if self.pass_undeliverable((partition, group)).is_err() {
                 return Taken::NoRoom;
             }
             match evaluate(&self.state, self.now, partition, group) {
@@ -376,6 +387,12 @@ impl<J: Journal> Core<J> {
         });
         let most =
             contract.as_ref().map_or(u32::MAX, |_| self.most_under_contract(known, group, cursor.next));
+        let head = wanted.ok().filter(|_| !taking.pop.auto_ack);
+        let isolation = head.and_then(|(head, _)| self.state.isolation(partition, consumer, &cursor, head));
+        if isolation.is_some() && !taking.claims.is_empty() {
+            return Taken::Enough; // it stays at the front of the list for the next pop
+        }
+        let most = if isolation.is_some() { 1 } else { most };
         let span = wanted.and_then(|(from, batch)| {
             let batch = batch.min(most);
             Span::gather(self.state.runs(known, from), from, visible, (batch, taking.bytes), must)
@@ -416,11 +433,12 @@ impl<J: Journal> Core<J> {
         // Out of the list: where more is visible it comes back at the end.
         self.ready.set(partition, group, Visibility::Never);
         self.stage(&Delta::Cursor(CursorDelta { partition, group, cause, state }));
+        self.note_delivery((partition, group), &state, isolation);
         let now = self.wall_of(self.now);
         self.meters.count_claim(&self.state, queue, &pieces, now, taking.pop.auto_ack);
         taking.batch -= span.messages;
         taking.bytes = taking.bytes.saturating_sub(span.bytes);
-        taking.partitions -= 1;
+        taking.partitions = if isolation.is_some() { 0 } else { taking.partitions - 1 };
         taking.claims.push(Claim { partition, partition_name, attempt, pieces, contract });
         Taken::Claimed
     }

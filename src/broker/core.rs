@@ -6,28 +6,32 @@
 
 use std::collections::VecDeque;
 
-use hashbrown::HashMap;
+use hashbrown::{HashMap, HashSet};
 
 use super::age::AgeClock;
 use super::autopilot::Drains;
 use super::browse::PageLimits;
 use super::command::{BrokerError, Command, Piece, Reply};
+use super::dead_letters::ReplayScope;
 use super::evidence::Pending;
+use super::id_search::RepeatedIds;
 use super::inflated::InflatedRuns;
 use super::journal::Journal;
 use super::metering::Metering;
 use super::parked::Parked;
+use super::policy::{Policies, PolicyPatch};
 use super::read_ahead::ReadAhead;
 use super::reads::{ReadWork, Waiting};
 use super::ready::Ready;
 use super::retention::Retention;
 use super::settled::Settled;
 use super::state::{Partition, State};
+use super::task::AnyTask;
 use crate::engine::machine::Machine;
 use crate::format::delta::Delta;
 use crate::format::run::{Packing, RunForm, RunHeader};
 use crate::index::runs::Run;
-use crate::index::{Found, Ids, Lookup, RUNS_PER_LOOKUP};
+use crate::index::{Found, Lookup, RUNS_PER_LOOKUP};
 use crate::io::{Clock, IdSource};
 use crate::types::{Epoch, IdHash, LeaseId, LogTime, MessageId, Offset, PartitionId, WallTime};
 
@@ -201,6 +205,12 @@ pub struct Core<J> {
     pub finds: HashMap<Lookup, Found>,
     /// What has to be looked up so that parked polls can be served. No more than pairs of partition and group.
     pub wanted: Vec<Lookup>,
+    /// Background tasks that the storage thread has not started yet.
+    pub(super) spawned: VecDeque<AnyTask>,
+    /// Cursors with a pending `SkipForeign` task.
+    pub(super) skipping: HashSet<super::ack::CursorKey>,
+    pub(super) policies: Policies,
+    pub(super) repeated_ids: RepeatedIds,
     pub(super) ready: Ready,
     pub(super) read_ahead: ReadAhead,
     pub(super) parked: Parked,
@@ -245,6 +255,10 @@ impl<J: Journal> Core<J> {
             wanted: Vec::new(),
             ready: Ready::default(),
             read_ahead: ReadAhead::default(),
+            spawned: VecDeque::new(),
+            skipping: HashSet::new(),
+            policies: Policies::default(),
+            repeated_ids: RepeatedIds::default(),
             parked: Parked::default(),
             waiting: Waiting::default(),
             retention,
@@ -287,12 +301,12 @@ impl<J: Journal> Core<J> {
                 }
                 Command::Return { lease, only } => self.return_lease(*lease, only.as_deref()),
                 Command::Extend { lease, seconds } => self.extend(*lease, *seconds),
-                Command::Configure(configure) => self.configure(configure),
+                Command::Configure(configure) => self.configure(configure, &PolicyPatch::default()),
                 Command::DeleteQueue { queue, force } => self.delete_queue(queue, *force),
                 Command::Trace(trace) => self.record_trace(trace),
                 Command::Traces(query) => self.list_traces(query),
                 Command::TraceNames(work) => self.list_trace_names(work),
-                Command::Replay(replay) => self.replay(replay),
+                Command::Replay(replay) => self.replay(replay, ReplayScope::Queue),
                 Command::Push(_)
                 | Command::Ack(_)
                 | Command::Transaction(_)
@@ -322,6 +336,7 @@ impl<J: Journal> Core<J> {
 
     /// Stages a record and applies it, and nothing else.
     pub(super) fn stage_one(&mut self, delta: &Delta<'_>) {
+        self.follow_policies(delta);
         self.journal.stage(delta);
         if let Err(error) = self.state.apply(delta) {
             unreachable!("a staged record must apply: {error}: {delta:?}");
@@ -353,6 +368,7 @@ impl<J: Journal> Core<J> {
             created,
             logged: self.now,
         };
+        self.policies.backlogs.touch(&self.state, partition);
         let place = self.journal.stage_run(&run, parts);
         if let Err(error) = self.state.apply_run(&run, ids, place) {
             unreachable!("a staged run must apply: {error}: {run:?}");
@@ -384,44 +400,6 @@ impl<J: Journal> Core<J> {
             last,
             inflated: self.inflated.place(partition, run, first, last),
         }
-    }
-
-    /// The messages of a partition with an id that were appended at or after `since`, newest first. Appends to `asked`
-    /// what has to be looked up before that can be said; the answer is not whole then. `enough`: whether what is in
-    /// memory answers the question already.
-    pub(super) fn find_ids(
-        &self,
-        partition: PartitionId,
-        hash: IdHash,
-        since: LogTime,
-        enough: impl FnOnce(&Ids) -> bool,
-        asked: &mut Vec<Lookup>,
-    ) -> Ids {
-        let mut hits: Ids = self.state.index.find_resident(partition, hash, since).collect();
-        in_order(&mut hits, since);
-        if enough(&hits) {
-            return hits;
-        }
-        self.find_elsewhere((partition, hash), since, &mut hits, asked);
-        hits
-    }
-
-    /// Adds those that are not in memory.
-    pub(super) fn find_elsewhere(
-        &self,
-        (partition, hash): (PartitionId, IdHash),
-        since: LogTime,
-        hits: &mut Ids,
-        asked: &mut Vec<Lookup>,
-    ) {
-        for segment in self.state.index.elsewhere(partition, hash, since) {
-            let lookup = Lookup::Find { segment, partition, hash };
-            match self.finds.get(&lookup) {
-                Some(Found::Ids(ids)) => hits.extend_from_slice(ids),
-                _ => asked.push(lookup),
-            }
-        }
-        in_order(hits, since);
     }
 
     /// Takes the answer to a lookup in, for whoever asks again.
@@ -482,14 +460,4 @@ impl<J: Journal> Core<J> {
 /// Orders leases by when they were taken, whatever the clock said.
 pub(super) fn minted_at(lease: LeaseId) -> u128 {
     (lease.0 >> 64 & 0xFFF) << 62 | (lease.0 & 0x3FFF_FFFF_FFFF_FFFF)
-}
-
-/// Sorts hits, newest first. Segments are not in the order of offsets where messages were moved, and a message that was
-/// moved is there twice.
-fn in_order(hits: &mut Ids, since: LogTime) {
-    hits.retain(|hit| hit.logged >= since);
-    if hits.len() > 1 {
-        hits.sort_unstable_by_key(|hit| std::cmp::Reverse(hit.offset));
-        hits.dedup_by_key(|hit| hit.offset);
-    }
 }

@@ -18,6 +18,7 @@ use self::probe::{Unseen, probe};
 use super::command::{BrokerError, PackedMessages, PushGroup, PushVerdict, Reply};
 use super::core::{Block, Core, Step};
 use super::journal::{DELTA_BYTES, Fit, Journal};
+use super::policy::backlog::{Reservation, Size};
 use crate::format::run::{Packing, RUN_HEADER_BYTES};
 use crate::index::{Ids, Lookup};
 use crate::types::{IdHash, MessageId, Offset, PartitionId, name_bytes};
@@ -30,6 +31,7 @@ const PARTITIONS_PER_STEP: usize = 1024;
 pub struct PushWork {
     groups: Vec<PushGroup>,
     checked: bool,
+    reservation: Option<Reservation>,
     /// Of the groups that are done.
     verdicts: Vec<Vec<PushVerdict>>,
 }
@@ -38,7 +40,7 @@ impl PushWork {
     /// Work for these groups.
     #[must_use]
     pub fn new(groups: Vec<PushGroup>) -> PushWork {
-        PushWork { verdicts: Vec::with_capacity(groups.len()), groups, checked: false }
+        PushWork { verdicts: Vec::with_capacity(groups.len()), groups, checked: false, reservation: None }
     }
 
     /// Bytes of its messages.
@@ -70,6 +72,11 @@ impl PushPlan {
     /// Whether nothing is to be stored.
     pub(super) fn idle(&self) -> bool {
         self.fresh == 0
+    }
+
+    /// The size of its new messages.
+    pub(super) fn size(&self) -> Size {
+        Size { messages: self.fresh as u64, bytes: self.bytes }
     }
 
     /// Verdict of one item.
@@ -104,6 +111,10 @@ impl<J: Journal> Core<J> {
             if let Some(free_bytes) = self.no_space_for(&work.groups) {
                 return Step::Done(Reply::Failed(self.storage_full(free_bytes)));
             }
+            work.reservation = match self.admit_pushes(&work.groups, []) {
+                Ok(reservation) => reservation,
+                Err(stop) => return *stop,
+            };
             work.checked = true;
         }
         let step_end = work.verdicts.len() + PARTITIONS_PER_STEP;
@@ -134,6 +145,7 @@ impl<J: Journal> Core<J> {
                 };
                 if let Some(refusal) = refusal {
                     self.count_push(&work.groups, &work.verdicts); // what was stored stays
+                    work.reservation = None;
                     return Step::Done(Reply::Failed(refusal));
                 }
             }
@@ -141,6 +153,7 @@ impl<J: Journal> Core<J> {
             work.verdicts.push(verdicts);
         }
         self.count_push(&work.groups, &work.verdicts);
+        work.reservation = None;
         Step::Done(Reply::Push(std::mem::take(&mut work.verdicts)))
     }
 

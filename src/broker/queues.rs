@@ -11,6 +11,7 @@
 use super::command::{BrokerError, Configure, ConfigureReply, OptionsPatch, Patch, Reply};
 use super::core::{Block, Core, Step};
 use super::journal::{DELTA_BYTES, Fit, Journal};
+use super::policy::PolicyPatch;
 use crate::format::delta::{Delta, PartitionDef, QueueDef};
 use crate::meters::Event;
 use crate::types::{GroupId, LogTime, Offset, PartitionId, QueueId, QueueOptions, WallTime, name_bytes};
@@ -30,8 +31,9 @@ impl<J: Journal> Core<J> {
         }
         let (namespace, task) = dotted(name);
         let (queue, created) = (self.state.next_queue, self.stamp());
-        let options = QueueOptions::created_on_use();
+        let options = self.policies.defaults.over(QueueOptions::created_on_use());
         self.stage(&Delta::Queue(QueueDef { queue, name, namespace, task, created, options }));
+        self.stage_policy(queue, self.policies.defaults.policy);
         queue
     }
 
@@ -65,7 +67,7 @@ impl<J: Journal> Core<J> {
     }
 
     /// Creates a queue or changes one.
-    pub(super) fn configure(&mut self, change: &Configure) -> Step {
+    pub(super) fn configure(&mut self, change: &Configure, policy: &PolicyPatch) -> Step {
         let limit = self.settings.name_bytes;
         let bytes = name_bytes(&change.queue, "", "");
         if bytes > limit {
@@ -83,7 +85,7 @@ impl<J: Journal> Core<J> {
             queue: self.state.next_queue,
             namespace: String::new(),
             task: String::new(),
-            options: QueueOptions::configured(),
+            options: self.policies.defaults.over(QueueOptions::configured()),
         };
         let defaults = fresh();
         let current = before.clone().unwrap_or_else(fresh);
@@ -93,7 +95,10 @@ impl<J: Journal> Core<J> {
             task: merged(&change.task, current.task, defaults.task, change.replace),
             options: merged_options(&change.options, current.options, defaults.options, change.replace),
         };
-        if before.as_ref() == Some(&after) {
+        let default_policy = self.policies.defaults.policy;
+        let current_policy = known.map_or(default_policy, |queue| self.state.policy(queue.id));
+        let policy = policy.apply(current_policy, default_policy, change.replace);
+        if before.as_ref() == Some(&after) && policy == current_policy {
             return Step::Done(Reply::Configure(after));
         }
         let texts = [&change.queue, &after.namespace, &after.task, &after.options.retention_sink_hold];
@@ -114,6 +119,7 @@ impl<J: Journal> Core<J> {
             created,
             options: after.options.clone(),
         }));
+        self.stage_policy(after.queue, policy);
         Step::Done(Reply::Configure(after))
     }
 
@@ -147,7 +153,7 @@ impl<J: Journal> Core<J> {
     }
 }
 
-fn merged<T: Clone>(patch: &Patch<T>, current: T, default: T, replace: bool) -> T {
+pub(super) fn merged<T: Clone>(patch: &Patch<T>, current: T, default: T, replace: bool) -> T {
     match patch {
         Patch::Set(value) => value.clone(),
         Patch::Reset => default,
@@ -156,7 +162,7 @@ fn merged<T: Clone>(patch: &Patch<T>, current: T, default: T, replace: bool) -> 
     }
 }
 
-fn merged_options(
+pub(super) fn merged_options(
     patch: &OptionsPatch,
     current: QueueOptions,
     default: QueueOptions,

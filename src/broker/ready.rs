@@ -77,6 +77,9 @@ pub(super) fn evaluate(state: &State, now: LogTime, partition: PartitionId, grou
     if cursor.next >= partition.next {
         return Visibility::Never;
     }
+    if let Some(until) = state.withheld_until(partition.id, group, &cursor, now) {
+        return Visibility::At(until);
+    }
     // What was given up stays in its lane, also when its contract is gone.
     let is_held = partition.lane_of().is_some() || state.ledger.contract(group.id).is_some();
     if is_held && state.ledger.holds_up(group.id, partition, cursor.next) {
@@ -243,6 +246,8 @@ impl<J: Journal> Core<J> {
     pub(super) fn look_at(&mut self, partition: PartitionId, group: GroupId) {
         let visibility = evaluate(&self.state, self.now, partition, group);
         self.watch((partition, group));
+        self.watch_poison((partition, group));
+        self.watch_foreign((partition, group));
         if let Visibility::Unknown(lookup) = visibility {
             self.wanted.push(lookup);
         }

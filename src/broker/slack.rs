@@ -113,6 +113,7 @@ impl<R: Ring> Storage<R> {
             || core.parked.give_back()
             || core.retention.give_back()
             || core.meters.give_back()
+            || core.repeated_ids.give_back()
             || self.slots.give_back()
             || self.waiting.give_back();
         if !gave && std::mem::take(&mut self.looks.shrunk) {

@@ -10,6 +10,7 @@ use tokio::sync::mpsc;
 
 use super::core::{Core, CoreSettings};
 use super::handle::{Answers, Handle, Request};
+use super::policy::QueueDefaults;
 use super::state::State;
 use super::status::Status;
 use super::storage::{Ended, Storage};
@@ -49,6 +50,8 @@ pub struct BrokerSettings {
 pub struct BrokerOptions {
     /// Options of the engine.
     pub engine: EngineOptions,
+    /// Options of new queues.
+    pub queue_defaults: QueueDefaults,
 }
 
 /// Why the broker did not start.
@@ -242,6 +245,7 @@ pub fn assemble_with<F: Fs, R: Ring<File = F::File>>(
     state.last_stamp = state.last_stamp.max(recovered.last_stamp);
     let mut core = Core::new(state, engine, settings.core.clone(), clock, ids, epoch, now);
     core.count_in(status.meters());
+    core.set_queue_defaults(options.queue_defaults.clone());
     status.set_epoch(epoch.0);
     status.recovered();
     let mut storage = Storage::new(core, requests, answers, status);

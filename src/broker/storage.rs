@@ -61,6 +61,7 @@ pub enum Ended {
 const LOOKUPS_MAX: usize = 4096;
 
 /// What a job executes.
+#[expect(clippy::large_enum_variant, reason = "boxing would add an allocation to every push, pop and ack")]
 enum Action {
     Command(Work),
     Task(AnyTask),
@@ -207,6 +208,7 @@ impl<R: Ring> Storage<R> {
         self.finish_loads();
         self.finish_lookups();
         self.go_on();
+        self.start_spawned();
         let drained = self.take_commands();
         if let Some(job) = self.yielded.pop_front() {
             self.carry_on(job);
@@ -250,6 +252,7 @@ impl<R: Ring> Storage<R> {
             && self.blocked.is_empty()
             && self.yielded.is_empty()
             && self.core.resumed.is_empty()
+            && self.core.spawned.is_empty()
             && self.loading.is_empty()
             && self.looking.is_none()
             && self.core.journal.is_idle()
@@ -278,7 +281,8 @@ impl<R: Ring> Storage<R> {
         let can_go_on =
             (made_room && waits_for_room) || (!drained && self.blocked.is_empty() && engine.takes_more());
         let can_retry = !self.blocked.is_empty() && !engine.has_open() && engine.is_idle();
-        let has_more = !self.yielded.is_empty() || !self.core.resumed.is_empty();
+        let has_more =
+            !self.yielded.is_empty() || !self.core.resumed.is_empty() || !self.core.spawned.is_empty();
         if can_go_on || has_more || self.core.state.has_remains() {
             return Some(Duration::ZERO);
         }
@@ -318,6 +322,14 @@ impl<R: Ring> Storage<R> {
             self.carry_on(Job::new(caller, work));
         }
         self.requests.is_empty() && self.tasks.is_empty()
+    }
+
+    /// Starts background tasks. They come before new commands, which may depend on their results.
+    fn start_spawned(&mut self) {
+        for _ in 0..RESUMED_PER_STEP {
+            let Some(task) = self.core.spawned.pop_front() else { return };
+            self.carry_on(Job::new(Caller(0), Action::Task(task)));
+        }
     }
 
     /// Goes on with work that waited for room.
@@ -515,7 +527,7 @@ impl<R: Ring> Storage<R> {
             self.core.loaded.remove(at);
         }
         for lookup in &job.finds {
-            self.core.finds.remove(lookup);
+            self.core.release_lookup(*lookup);
         }
     }
 

@@ -141,11 +141,32 @@ macro_rules! tasks {
 }
 
 tasks! {
+    Ack(super::ack::AckWork),
+    ConfigurePolicy(super::policy::calls::ConfigurePolicy),
+    LocateLetters(super::dead_letters::bulk::LocateLetters),
+    PruneAudiences(super::dead_letters::audience::PruneAudiences),
+    Push(super::push::PushWork),
+    ReadPolicy(super::policy::calls::ReadPolicy),
+    ReplayLetters(super::dead_letters::bulk::ReplayLetters),
+    RetirePoison(super::policy::poison::RetirePoison),
+    SelectLetters(super::dead_letters::bulk::SelectLetters),
+    SkipForeign(super::dead_letters::audience::SkipForeign),
+    Transaction(super::transaction::TransactionWork),
     Import(super::import::Import),
     SeekOffset(super::unreadable::SeekOffset),
     ShortenLease(super::unreadable::ShortenLease),
     LostIntervals(super::evidence::release::LostIntervals),
     Release(super::evidence::release::Release),
+}
+
+impl<J: Journal> Core<J> {
+    /// Schedules a task that has no caller.
+    pub(super) fn spawn<T: Task>(&mut self, task: T)
+    where
+        AnyTask: From<Call<T>>,
+    {
+        self.spawned.push_back(Call { task, caller: None }.into());
+    }
 }
 
 /// The sending end of the task queue. The storage thread opens it, and handles find it in the shared status.

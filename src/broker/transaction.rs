@@ -55,13 +55,24 @@ impl TransactionWork {
                     let at = *known.entry((partition, &ack.group, lease)).or_insert(groups.len());
                     match groups.get_mut(at) {
                         Some(group) => group.items.push(index),
-                        None => groups.push(AckGroup { partition, lease, items: vec![index] }),
+                        None => groups.push(AckGroup {
+                            partition,
+                            lease,
+                            items: vec![index],
+                            retry_after_ms: None,
+                        }),
                     }
                 }
             }
         }
         drop(known);
         TransactionWork { transaction, groups, malformed }
+    }
+
+    /// Adds the `retryAfterMs` of each ack.
+    pub(super) fn with_delays(mut self, retry_after_ms: &[Option<u32>]) -> Self {
+        AckGroup::share_delays(&mut self.groups, retry_after_ms);
+        self
     }
 }
 
@@ -107,6 +118,10 @@ impl<J: Journal> Core<J> {
             Some((index, refusal)) => Err(rejected(index, refusal)),
             None => self.plan_transaction(transaction, groups),
         };
+        let planned = planned.and_then(|planned| {
+            let moved = planned.acks.iter().map(|plan| (plan.key(), plan.state().next));
+            self.admit_pushes(&transaction.pushes, moved).map(|_| planned)
+        });
         let Planned { steps, mut acks, pushes } = match planned {
             Ok(plans) => plans,
             Err(stop) => {

@@ -1,11 +1,18 @@
 //! `POST /api/v1/configure` and `DELETE /api/v1/resources/queues/{queue}`
 
+mod policy;
+mod warnings;
+
+pub(crate) use policy::delay_ms;
+pub use policy::options_with_policy;
+
 use std::time::Duration;
 
 use hyper::{Response, StatusCode};
 use serde_json::{Value, json};
 use tracing::warn;
 
+use self::warnings::warnings;
 use super::App;
 use super::body::{Answer, Received};
 use super::error::{ApiError, clip};
@@ -14,6 +21,9 @@ use super::json::{Object, Text, envelope, parse};
 use super::names::check_names;
 use super::query::Query;
 use crate::broker::command::{Configure, ConfigureReply, OptionsPatch, Patch};
+use crate::broker::policy::{QueueDefaults, QueuePolicy};
+use crate::config::Limits;
+use crate::config::parse::duration_in;
 use crate::types::QueueOptions;
 
 envelope!(
@@ -25,6 +35,7 @@ envelope!(
 pub(crate) async fn configure(app: &App, received: Received) -> Result<Response<Answer>, ApiError> {
     let handle = app.handle()?;
     let limits = &app.config.limits;
+    policy::check_nested(&received.bytes, limits.json_depth)?;
     // Read twice, so that a key that is there twice is refused and a wrong value is named in the options, too. Values are
     // parsed recursively, which serde_json bounds by itself at 128.
     let parts: Parts<'_> = parse(&received.bytes, limits.json_depth, "configure")?;
@@ -72,11 +83,53 @@ pub(crate) async fn configure(app: &App, received: Received) -> Result<Response<
             ));
         }
     }
-    if configure.options.encryption_enabled == Patch::Set(true) {
-        warn!(queue, "encryptionEnabled is stored and has no effect: payloads are kept as they come");
+    let change = handle.configure_with_policy(configure, fields.policy()?);
+    let (reply, policy) = app.within(Duration::ZERO, change).await?;
+    let mut body = answer(&queue, &reply, &policy);
+    let warnings = warnings(&reply.options, &policy);
+    if let Some(body) = body.as_object_mut().filter(|_| !warnings.is_empty()) {
+        // The published clients do not show the response to their users.
+        warn!(queue, "{}", warnings.join(". "));
+        body.insert("warnings".to_owned(), warnings.into());
     }
-    let reply = app.within(Duration::ZERO, handle.configure(configure)).await?;
-    Ok(super::json_response(StatusCode::OK, answer(&queue, &reply).to_string().into_bytes()))
+    Ok(super::json_value(&body))
+}
+
+/// Parses the daemon's `queues.defaults`, and logs the warnings that a configure request would get.
+pub(crate) fn queue_defaults(value: &Value, limits: &Limits) -> Result<QueueDefaults, String> {
+    let options = Object(value.as_object().cloned().unwrap_or_default().into_iter().collect());
+    let fields = Fields { options, top: Object::default() };
+    if fields.get("namespace").or(fields.get("task")).is_some() {
+        return Err("namespace and task can only be set per queue".to_owned());
+    }
+    let parsed =
+        fields.check_known().and_then(|()| Ok((fields.options(limits.lease_seconds_max)?, fields.policy()?)));
+    let (options, policy) = parsed.map_err(ApiError::into_text)?;
+    let defaults = QueueDefaults {
+        options,
+        policy: policy.apply(QueuePolicy::default(), QueuePolicy::default(), false),
+    };
+    for warning in warnings(&defaults.over(QueueOptions::configured()), &defaults.policy) {
+        warn!("queues.defaults: {warning}");
+    }
+    Ok(defaults)
+}
+
+/// The unit of an option that is a duration, and its name.
+fn time_unit(key: &str) -> Option<(Duration, &'static str)> {
+    if matches!(key, "minPopWaitTime" | "retryDelay") {
+        return Some((Duration::from_millis(1), "milliseconds"));
+    }
+    (key.ends_with("Seconds") || matches!(key, "leaseTime" | "delayedProcessing" | "windowBuffer" | "ttl"))
+        .then_some((Duration::from_secs(1), "seconds"))
+}
+
+/// A JSON integer, or a duration with units converted to `unit`.
+fn whole_units(value: &Value, unit: Duration) -> Option<i64> {
+    match value.as_str().filter(|text| text.contains(char::is_alphabetic)) {
+        Some(text) => duration_in(text, unit).ok()?.try_into().ok(),
+        None => value.as_i64(),
+    }
 }
 
 /// The fields of a body: those in `options` win over those at the top.
@@ -90,11 +143,17 @@ impl Fields {
     fn check_known(&self) -> Result<(), ApiError> {
         let known = options_value("", "", &QueueOptions::configured());
         let top = self.top.0.iter().filter(|(key, _)| !["queue", "options", "mode"].contains(&key.as_str()));
-        match top.chain(&self.options.0).find(|(key, value)| known.get(key).is_none() && !value.is_null()) {
+        let known = known.as_object().into_iter().flat_map(|known| known.keys().map(String::as_str));
+        let known: Vec<&str> = known.chain(policy::NAMES).collect();
+        match top
+            .chain(&self.options.0)
+            .find(|(key, value)| !known.contains(&key.as_str()) && !value.is_null())
+        {
             None => Ok(()),
             Some((key, _)) => Err(ApiError::bad_request(format!(
-                "{} is not an option of a queue; the answer to a configure without options lists all",
-                clip(key, 100)
+                "{} is not an option of a queue; the options are {}",
+                clip(key, 100),
+                known.join(", ")
             ))),
         }
     }
@@ -116,22 +175,20 @@ impl Fields {
     }
 
     fn flag(&self, key: &'static str) -> Result<Patch<bool>, ApiError> {
-        match self.get(key) {
-            None => Ok(Patch::Keep),
-            Some(Value::Null) => Ok(Patch::Reset),
-            Some(Value::Bool(flag)) => Ok(Patch::Set(*flag)),
-            Some(other) => Err(wrong(key, other, "true or false")),
-        }
+        self.patch(key, |value| value.as_bool().ok_or_else(|| wrong(key, value, "true or false")))
     }
 
     fn number(&self, key: &'static str) -> Result<Patch<i64>, ApiError> {
-        match self.get(key) {
-            None => Ok(Patch::Keep),
-            Some(Value::Null) => Ok(Patch::Reset),
-            Some(value) => {
-                value.as_i64().map(Patch::Set).ok_or_else(|| wrong(key, value, "a whole number of 64 bits"))
-            }
-        }
+        self.patch(key, |value| match time_unit(key) {
+            None => value.as_i64().ok_or_else(|| wrong(key, value, "a whole number of 64 bits")),
+            Some((unit, name)) => whole_units(value, unit).ok_or_else(|| {
+                wrong(
+                    key,
+                    value,
+                    &format!("a whole number of {name}, as a number or a duration such as \"30s\""),
+                )
+            }),
+        })
     }
 
     fn range(&self, key: &'static str, min: u32, max: u32) -> Result<Patch<u32>, ApiError> {
@@ -204,7 +261,7 @@ fn wrong(key: &'static str, value: &Value, allowed: &str) -> ApiError {
     ApiError::bad_option(key, format!("{key} is {}, it must be {allowed}", clip(&value, 100)))
 }
 
-fn answer(queue: &str, reply: &ConfigureReply) -> Value {
+fn answer(queue: &str, reply: &ConfigureReply, policy: &QueuePolicy) -> Value {
     json!({
         "configured": true,
         "queueId": reply.queue.to_string(),
@@ -213,7 +270,7 @@ fn answer(queue: &str, reply: &ConfigureReply) -> Value {
         "namespace": reply.namespace,
         "task": reply.task,
         "storage": "segments",
-        "options": options_value(&reply.namespace, &reply.task, &reply.options),
+        "options": options_with_policy(&reply.namespace, &reply.task, &reply.options, policy),
     })
 }
 

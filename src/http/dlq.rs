@@ -3,6 +3,10 @@
 //! A move takes two commands: one says where the copy is, which is read and encoded anew here, the other stores it and
 //! removes the dead letter as one. Whoever was quicker with the same one wins.
 
+mod bulk;
+
+pub(crate) use bulk::replay_matching;
+
 use std::time::Duration;
 
 use hyper::{Response, StatusCode};
@@ -18,7 +22,9 @@ use super::page;
 use super::query::Query;
 use super::read;
 use crate::broker::command::{PushGroup, PushItem, PushVerdict, Reference};
-use crate::broker::dead_letters::{DeadLetterQuery, DeadLetterRow, LetterFilter, Replay, Replayed};
+use crate::broker::dead_letters::{
+    DeadLetterQuery, DeadLetterRow, LetterFilter, Replay, ReplayScope, Replayed,
+};
 use crate::format::entry::Entry;
 use crate::format::id_hash;
 use crate::types::{DeadLetterId, MessageId};
@@ -158,13 +164,21 @@ pub(crate) async fn delete(
 
 envelope!(
     /// Where a dead letter is to go.
-    Target { "queue" queue: Option<Text<'a>>, "partition" partition: Option<Text<'a>> }
+    Target { "queue" queue: Option<Text<'a>>, "partition" partition: Option<Text<'a>>, "scope" scope: Option<Text<'a>> }
 );
 
-/// Queue and partition of a body, which may be empty.
-fn target(app: &App, received: &Received) -> Result<(Option<String>, Option<String>), ApiError> {
+/// Where replayed messages go. The default is the partition that they came from.
+#[derive(Default)]
+struct Destination {
+    queue: Option<String>,
+    partition: Option<String>,
+    scope: ReplayScope,
+}
+
+/// The destination in a body, which may be empty.
+fn target(app: &App, received: &Received) -> Result<Destination, ApiError> {
     if received.bytes.trim_ascii().is_empty() {
-        return Ok((None, None));
+        return Ok(Destination::default());
     }
     let target: Target<'_> = parse(&received.bytes, app.config.limits.json_depth, "replay")?;
     let name = |key: &str, field: Option<Option<Text<'_>>>| {
@@ -174,7 +188,19 @@ fn target(app: &App, received: &Received) -> Result<(Option<String>, Option<Stri
             text => Ok(text),
         }
     };
-    Ok((name("queue", target.queue)?, name("partition", target.partition)?))
+    let scope = match name("scope", target.scope)?.as_deref() {
+        None | Some("queue") => ReplayScope::Queue,
+        Some("group") => ReplayScope::Group,
+        Some(other) => {
+            let text = format!("scope is {:?}, it must be \"queue\" or \"group\"", clip(other, 100));
+            return Err(ApiError::bad_option("scope", text));
+        }
+    };
+    Ok(Destination {
+        queue: name("queue", target.queue)?,
+        partition: name("partition", target.partition)?,
+        scope,
+    })
 }
 
 /// `POST /api/v1/messages/{partition}/{transaction}/retry`: moves the newest dead letter of a message.
@@ -215,18 +241,18 @@ pub(crate) async fn replay(app: &App, id: &str, received: Received) -> Result<Re
     }))
 }
 
-/// Moves the newest dead letter that matches; nothing if there is none.
-async fn move_one(
-    app: &App,
-    filter: LetterFilter,
-    (queue, partition): (Option<String>, Option<String>),
-) -> Result<Option<Response<Answer>>, ApiError> {
+/// A replay, with the message's old and new transaction id.
+struct Prepared {
+    replay: Replay,
+    original: String,
+    transaction: String,
+}
+
+/// Reads a dead letter's payload and encodes it as a new message.
+async fn prepare(app: &App, row: &DeadLetterRow, destination: &Destination) -> Result<Prepared, ApiError> {
     let handle = app.handle()?;
-    let asked = DeadLetterQuery { filter, limit: 1, offset: 0 };
-    let found = app.within(Duration::ZERO, handle.dead_letters(asked)).await?;
-    let Some(row) = found.rows.into_iter().next() else { return Ok(None) };
-    let queue = queue.unwrap_or_else(|| row.queue.to_string());
-    let partition = partition.unwrap_or_else(|| row.partition_name.to_string());
+    let queue = destination.queue.clone().unwrap_or_else(|| row.queue.to_string());
+    let partition = destination.partition.clone().unwrap_or_else(|| row.partition_name.to_string());
     check_names(&queue, &partition, "", app.config.limits.name_bytes)?;
     let (id, transaction) = (handle.ids().message_id(), format!("dlq:{}", row.id.text()));
     let hash = id_hash(handle.log(), &transaction);
@@ -239,20 +265,28 @@ async fn move_one(
     let end = u32::try_from(entries.len())
         .map_err(|_| ApiError::internal("a stored message has more bytes than any can have"))?;
     let item = PushItem { id, hash, minted: false, repeat_of: None, end };
-    let group = PushGroup {
-        queue: queue.clone(),
-        partition: partition.clone(),
-        items: vec![item],
-        entries,
-        packed: None,
-    };
+    let group = PushGroup { queue: queue.clone(), partition, items: vec![item], entries, packed: None };
     let asked = if *row.queue == *queue {
-        asked_before(app, &row, (&original, &transaction), &payload).await?
+        asked_before(app, row, (&original, &transaction), &payload).await?
     } else {
         Vec::new()
     };
-    let replay = Replay { letter: row.id, group, asked };
-    let replayed = app.within(Duration::ZERO, handle.replay(replay)).await?;
+    Ok(Prepared { replay: Replay { letter: row.id, group, asked }, original, transaction })
+}
+
+/// Moves the newest dead letter that matches; nothing if there is none.
+async fn move_one(
+    app: &App,
+    filter: LetterFilter,
+    destination: Destination,
+) -> Result<Option<Response<Answer>>, ApiError> {
+    let handle = app.handle()?;
+    let asked = DeadLetterQuery { filter, limit: 1, offset: 0 };
+    let found = app.within(Duration::ZERO, handle.dead_letters(asked)).await?;
+    let Some(row) = found.rows.into_iter().next() else { return Ok(None) };
+    let Prepared { replay, original, transaction } = prepare(app, &row, &destination).await?;
+    let (queue, partition) = (replay.group.queue.clone(), replay.group.partition.clone());
+    let replayed = app.within(Duration::ZERO, handle.replay_checked(replay, destination.scope)).await??;
     let (verdict, moved) = match replayed {
         Replayed::Moved(verdict) => (verdict, true),
         // Whose message it is does not matter here, only that nothing was stored.

@@ -9,6 +9,8 @@ use serde_json::{Map, Value};
 
 use super::body::Answer;
 use crate::broker::command::BrokerError;
+use crate::broker::dead_letters::bulk::ReplayError;
+use crate::broker::policy::backlog::BacklogFull;
 
 /// Longest error text in bytes; what a client sent may be part of it.
 const TEXT_BYTES: usize = 1024;
@@ -266,6 +268,11 @@ impl ApiError {
         Value::Object(body).to_string()
     }
 
+    /// The message without status and code.
+    pub(crate) fn into_text(self) -> String {
+        self.text
+    }
+
     /// The answer as it goes over the wire, where there is no request to answer.
     pub(crate) fn into_bytes(self) -> Bytes {
         let (status, body) = (self.status, self.body());
@@ -292,6 +299,28 @@ impl ApiError {
             headers.insert(CONNECTION, HeaderValue::from_static("close"));
         }
         response
+    }
+}
+
+impl From<BacklogFull> for ApiError {
+    fn from(BacklogFull { queue, unit, backlog, incoming, limit }: BacklogFull) -> ApiError {
+        let remedy =
+            if incoming > limit { "send smaller requests" } else { "wait for its slowest consumer group" };
+        let text = format!(
+            "queue {queue:?} has a backlog of {backlog} {unit}, and {incoming} more would exceed its limit of {limit}; \
+             they were not stored: {remedy}, or raise maxBacklog.{unit}"
+        );
+        let error = ApiError::new(StatusCode::TOO_MANY_REQUESTS, "backlog_full", text);
+        ApiError { retry_seconds: Some(1), ..error.with("queue", queue) }
+    }
+}
+
+impl From<ReplayError> for ApiError {
+    fn from(error: ReplayError) -> ApiError {
+        match error {
+            ReplayError::Broker(error) => error.into(),
+            ReplayError::Backlog(full) => full.into(),
+        }
     }
 }
 

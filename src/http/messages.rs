@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::App;
 use super::body::Answer;
-use super::configure::options_value;
+use super::configure::options_with_policy;
 use super::error::{ApiError, clip};
 use super::evidence::operations::put_unresolved;
 use super::json::wire_time;
@@ -164,6 +164,7 @@ pub(crate) async fn detail(
     let Reference::Id(id) = partition_reference(Some(partition)) else { return Err(not_found()) };
     let hash = id_hash(handle.log(), transaction);
     let found = app.within(Duration::ZERO, handle.message(id, hash)).await?.ok_or_else(not_found)?;
+    let policy = app.within(Duration::ZERO, handle.policy(&found.queue)).await?;
     let (loaded, room) = page::load(app, vec![found.piece.clone()], PAYLOAD.len() as u64).await?;
     let (reason, retries) = match &found.letter {
         Some((reason, retries)) => (Some(&**reason), *retries),
@@ -196,7 +197,7 @@ pub(crate) async fn detail(
         "errorMessage": reason,
         "leaseExpiresAt": found.standing.leased_until(found.offset).map(wire_time),
         "offset": found.offset.0,
-        "queueConfig": options_value(&found.namespace, &found.task, &found.options),
+        "queueConfig": options_with_policy(&found.namespace, &found.task, &found.options, &policy),
         "consumerGroups": consumer_groups,
         "mode": mode(Mode { queue_mode, groups }),
     });

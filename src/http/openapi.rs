@@ -21,9 +21,9 @@ const DISCOVER: &str = "namespace=shop&task=billing&batch=10&partitions=2&wait=t
                         &frames=false&autopilot=true&conflation=false&reserve=false";
 
 const ACK: &str = r#"{"consumerGroup":"billing","acknowledgments":[{"transactionId":"order-4711","partitionId":"17",
-    "leaseId":"0193aaaa-0000-7000-8000-000000000001","status":"failed","error":"no such customer"}]}"#;
+    "leaseId":"0193aaaa-0000-7000-8000-000000000001","retryAfterMs":null,"status":"failed","error":"no such customer"}]}"#;
 
-const MOVE: &str = r#"{"queue":"orders","partition":"eu"}"#;
+const MOVE: &str = r#"{"queue":"orders","partition":"eu","scope":"group"}"#;
 
 const SEEK: &str = r#"{"timestamp":"2026-11-30T12:00:00Z","toEnd":false}"#;
 
@@ -82,7 +82,9 @@ const EXAMPLES: &[Example] = &[
             "retryLimit":3,"deadLetterQueue":true,"dlqAfterMaxRetries":true,"delayedProcessing":0,"windowBuffer":0,
             "dedupWindowSeconds":3600,"retentionEnabled":false,"retentionSeconds":0,"completedRetentionSeconds":0,
             "maxWaitTimeSeconds":0,"encryptionEnabled":false,"minPopWaitTime":0,"priority":0,"retryDelay":1000,
-            "ttl":3600,"maxSize":0,"retentionSinkHold":"","retentionSinkHoldMaxSeconds":604800}}"#,
+            "ttl":3600,"maxSize":0,"retentionSinkHold":"","retentionSinkHoldMaxSeconds":604800,"retryScope":"message",
+            "retryBackoff":{"initialMs":1000,"maxMs":60000,"multiplier":2,"jitter":0.2},"maxDeliveries":10,
+            "maxBacklog":{"messages":1000000,"bytes":"1GiB"}}}"#,
     ),
     Example("GET", "/api/v1/resources/queues", PAGE, ""),
     Example("GET", "/api/v1/resources/queues/{queue}/depth", "group=billing", ""),
@@ -149,6 +151,13 @@ const EXAMPLES: &[Example] = &[
         "queue=orders&partition=eu&consumerGroup=billing&transactionId=order-4711&error=customer\
          &from=2026-11-30T12:00:00Z&to=2026-11-30T13:00:00Z",
         "",
+    ),
+    Example(
+        "POST",
+        "/api/v1/dlq/replay",
+        "queue=orders&partition=eu&consumerGroup=billing&transactionId=order-4711&error=customer\
+         &from=2026-11-30T12:00:00Z&to=2026-11-30T13:00:00Z&limit=10000&dryRun=false",
+        MOVE,
     ),
     Example("POST", "/api/v1/dlq/{id}/replay", "", MOVE),
     Example(

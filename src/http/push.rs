@@ -110,7 +110,7 @@ async fn store<'a>(
 ) -> Result<Response<Answer>, ApiError> {
     let verdicts = match groups.is_empty() {
         true => Vec::new(),
-        false => app.timed(&app.meters().requests.push_us, handle.push(groups)).await?,
+        false => app.timed(&app.meters().requests.push_us, handle.push_checked(groups)).await??,
     };
     let is_contracted = verdicts.iter().flatten().any(|verdict| verdict.contracted.is_some());
     let differ = match is_contracted {

@@ -15,6 +15,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::time::{Instant, timeout_at};
 
 use crate::broker::command::{BrokerError, TransactionReply};
+use crate::broker::policy::backlog::BacklogFull;
 
 /// Maximum estimated memory of all kept attempts. The oldest are dropped first.
 const MAX_BYTES: usize = 8 << 20;
@@ -27,7 +28,8 @@ const MAX_AGE: Duration = Duration::from_secs(600);
 const HAND_OVER: Duration = Duration::from_millis(500);
 
 /// The result of a transaction that was submitted to storage.
-pub(super) type Outcome = Pin<Box<dyn Future<Output = Result<TransactionReply, BrokerError>> + Send>>;
+pub(super) type Outcome =
+    Pin<Box<dyn Future<Output = Result<Result<TransactionReply, BacklogFull>, BrokerError>> + Send>>;
 
 struct Attempt {
     digest: [u8; 32],
@@ -68,7 +70,7 @@ impl TimedOutTransactions {
         let (digest, deadline) = (Sha256::digest(body).into(), Instant::now() + HAND_OVER);
         loop {
             let attempt = self.take(digest)?;
-            if let Ok(Ok(reply @ TransactionReply::Committed { .. })) =
+            if let Ok(Ok(Ok(reply @ TransactionReply::Committed { .. }))) =
                 timeout_at(deadline, attempt.outcome).await
             {
                 return Some((reply, attempt.push_ids));
@@ -100,7 +102,7 @@ mod tests {
         let kept = TimedOutTransactions::default();
         for body in [b"old", b"new"] {
             let reply = TransactionReply::Committed { acks: vec![], pushes: vec![], steps: vec![] };
-            kept.keep(body, Box::pin(async { Ok(reply) }), MAX_BYTES / RESULT_BYTES / 2, vec![]);
+            kept.keep(body, Box::pin(async { Ok(Ok(reply)) }), MAX_BYTES / RESULT_BYTES / 2, vec![]);
         }
         assert!(kept.take_committed(b"old").await.is_none());
         assert!(kept.take_committed(b"new").await.is_some());

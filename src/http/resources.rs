@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use super::App;
 use super::analytics::rate;
 use super::body::Answer;
-use super::configure::options_value;
+use super::configure::options_with_policy;
 use super::error::ApiError;
 use super::json::wire_time;
 use super::lists::Rows;
@@ -127,6 +127,11 @@ fn only(survey: &Survey) -> Result<&QueueRow, ApiError> {
     survey.queues.first().ok_or_else(|| ApiError::not_found("Queue not found"))
 }
 
+async fn options(app: &App, row: &QueueRow) -> Result<Value, ApiError> {
+    let policy = app.within(Duration::ZERO, app.handle()?.policy(&row.name)).await?;
+    Ok(options_with_policy(&row.namespace, &row.task, &row.options, &policy))
+}
+
 /// One queue with rows of its partitions, by name.
 async fn one(app: &App, queue: String) -> Result<Survey, ApiError> {
     check_names(&queue, "", "", app.config.limits.name_bytes)?;
@@ -160,7 +165,7 @@ pub(crate) async fn queue(app: &App, queue: String) -> Result<Response<Answer>, 
         "namespace": row.namespace,
         "task": row.task,
         "createdAt": wire_time(row.created),
-        "options": options_value(&row.namespace, &row.task, &row.options),
+        "options": options(app, row).await?,
         "partitions": partitions,
         "totals": stats(&row.counts),
         "retainedBytes": row.bytes,
@@ -342,7 +347,7 @@ pub(crate) async fn status_queue(app: &App, queue: String) -> Result<Response<An
             "namespace": row.namespace,
             "task": row.task,
             "createdAt": wire_time(row.created),
-            "config": options_value(&row.namespace, &row.task, &row.options),
+            "config": options(app, row).await?,
         },
         "partitions": survey.partitions.iter().map(partition).collect::<Vec<_>>(),
         "totals": stats(&row.counts),

@@ -49,6 +49,7 @@ enum Route {
     Dlq,
     DlqPurge,
     DlqReplay,
+    DlqReplayMatching,
     Trace,
     TracesByName,
     TracesOfMessage,
@@ -302,6 +303,13 @@ pub(super) const TABLE: &[Row] = &[
         Level::ReadWrite,
         Route::DlqReplay,
         "Move a dead letter back to a queue",
+    ),
+    Row(
+        "POST",
+        "/api/v1/dlq/replay",
+        Level::Admin,
+        Route::DlqReplayMatching,
+        "Move the dead letters that match a filter back to a queue",
     ),
     Row("POST", "/api/v1/traces", Level::ReadWrite, Route::Trace, "Say something about a message"),
     Row(
@@ -633,6 +641,7 @@ async fn administer(
         }
         Route::Dlq => dlq::list(&app, query).await,
         Route::DlqPurge => dlq::purge(&app, query).await,
+        Route::DlqReplayMatching => dlq::replay_matching(&app, query, call.receive().await?).await,
         Route::DlqReplay => {
             let id = parameter("id")?;
             dlq::replay(&app, &id, call.receive().await?).await

@@ -50,6 +50,7 @@ envelope!(
         "consumerGroup" group: Option<Text<'a>>,
         "leaseId" lease_id: Option<Text<'a>>,
         "error" error: &'a RawValue,
+        "retryAfterMs" retry_after_ms: Option<&'a RawValue>,
         "evidence" evidence: Option<Box<Proof<'a>>>,
     }
 );
@@ -86,6 +87,7 @@ impl<'a> Operation<'a> {
                     status: self.status,
                     lease_id: self.lease_id,
                     error: self.error,
+                    retry_after_ms: self.retry_after_ms,
                     evidence: self.evidence,
                 },
             )),
@@ -129,7 +131,7 @@ pub(crate) async fn transaction(
         steps.push(operation.step(index)?);
     }
     let mut groups = Groups::new(handle, limits);
-    let mut acks = Vec::new();
+    let (mut acks, mut delays) = (Vec::new(), Vec::new());
     for (index, step) in steps.iter().enumerate() {
         match step {
             Step::Push(_) if binary => {
@@ -145,6 +147,7 @@ pub(crate) async fn transaction(
             }
             Step::Ack(group, item) => {
                 check_names("", "", group, limits.name_bytes)?;
+                delays.push(item.retry_after()?);
                 let item = item.item(handle, limits, format_args!("operations[{index}]: "))?;
                 acks.push(TransactionAck { group: group.clone(), item });
             }
@@ -170,7 +173,7 @@ pub(crate) async fn transaction(
     let own_id = handle.ids().message_id().text();
     let results = acks.len() + places.len() + taken.len();
     let (handle, transaction) = (handle.clone(), Transaction { acks, pushes, required, steps: taken });
-    let outcome = Box::pin(async move { handle.transaction(transaction).await });
+    let outcome = Box::pin(async move { handle.transaction_checked(transaction, &delays).await });
     let reply = resolve(app, &received.bytes, outcome, results, &mut places).await?;
     let out = match reply {
         TransactionReply::Committed { acks, pushes, steps: _ }
@@ -203,7 +206,7 @@ async fn resolve(
     results: usize,
     places: &mut [Place<'_>],
 ) -> Result<TransactionReply, ApiError> {
-    let reply = app.timed(&app.meters().requests.ack_us, &mut outcome).await;
+    let reply = app.timed(&app.meters().requests.ack_us, &mut outcome).await.and_then(|reply| Ok(reply?));
     match &reply {
         Err(error) if error.is_timeout() => {
             let push_ids = places.iter().map(|place| place.transaction_id.to_string()).collect();
@@ -282,6 +285,7 @@ fn committed(
                 put_error(&mut out, verdict);
                 put_flag(&mut out, "dlq", verdict.dead_lettered);
                 put_flag(&mut out, "noop", verdict.noop);
+                item.put_warning(&mut out);
                 out.push(b'}');
             }
         }

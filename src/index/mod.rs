@@ -15,6 +15,7 @@
 //! Must not: do I/O, know queues or groups.
 
 pub mod cold;
+pub(crate) mod id_query;
 mod row_lists;
 pub mod rows;
 pub mod runs;

@@ -2,13 +2,23 @@
 //!
 //! Must not: be changed once the segment is sealed; whoever builds the index file reads it meanwhile.
 
-use hashbrown::HashTable;
+use std::collections::BTreeMap;
 
-use super::IdHit;
+use hashbrown::{HashMap, HashTable};
+use smallvec::SmallVec;
+
+use super::id_query::IdQuery;
 use super::row_lists::RowLists;
 use super::runs::{Place, Run};
+use super::{IdHit, Ids};
 use crate::format::run::{Packing, RunForm, RunHeader};
 use crate::types::{FileNumber, IdHash, LogTime, MessageId, Offset, PartitionId, WallTime};
+
+/// An id with more copies than this in a segment is also indexed by offset.
+const MAX_CHAIN: usize = 16;
+
+/// Approximate memory per entry of that index.
+const REPEATED_ROW_BYTES: usize = 28;
 
 /// One run. 56 bytes.
 #[derive(Clone, Copy, Debug)]
@@ -63,6 +73,9 @@ pub struct SegmentRows {
     ids: Vec<Id>,
     /// The newest row of each partition and hash.
     table: HashTable<u32>,
+    /// The rows of frequently repeated ids, by offset.
+    repeated: HashMap<(PartitionId, IdHash), BTreeMap<Offset, u32>>,
+    repeated_rows: usize,
     /// Partitions with readable messages here.
     partitions: Vec<PartitionId>,
     pub(super) lists: RowLists,
@@ -123,6 +136,9 @@ impl SegmentRows {
             };
             if let Some(id) = self.ids.last_mut() {
                 id.previous = previous;
+            }
+            if previous != 0 {
+                self.index_repeat((run.partition, IdHash(whole(hash))), at);
             }
         }
         row
@@ -187,18 +203,46 @@ impl SegmentRows {
 
     /// The messages of a partition with this id, in the order of commits, newest first.
     pub fn find(&self, partition: PartitionId, hash: IdHash) -> impl Iterator<Item = IdHit> {
-        let mut next = self.newest(partition, hash);
-        std::iter::from_fn(move || {
-            let row = next?;
-            let id = self.ids.get(row as usize)?;
-            let run = self.runs.get(id.run as usize)?;
-            next = id.previous.checked_sub(1);
-            Some(IdHit {
-                offset: Offset(run.base.0 + u64::from(row - run.first_id)),
-                id: MessageId(whole(id.id)),
-                logged: run.logged,
-            })
-        })
+        self.chain(self.newest(partition, hash)).filter_map(|row| self.hit(row))
+    }
+
+    /// A row and the earlier rows with the same partition and hash.
+    fn chain(&self, newest: Option<u32>) -> impl Iterator<Item = u32> {
+        std::iter::successors(newest, |row| self.ids.get(*row as usize)?.previous.checked_sub(1))
+    }
+
+    fn hit(&self, row: u32) -> Option<IdHit> {
+        let id = self.ids.get(row as usize)?;
+        let run = self.runs.get(id.run as usize)?;
+        let offset = Offset(run.base.0 + u64::from(row - run.first_id));
+        Some(IdHit { offset, id: MessageId(whole(id.id)), logged: run.logged })
+    }
+
+    /// Adds the newest row of a repeated id to `repeated`, once its chain is too long to search.
+    #[cold]
+    fn index_repeat(&mut self, key: (PartitionId, IdHash), newest: u32) {
+        let missing = match self.repeated.contains_key(&key) {
+            true => 1,
+            false if self.chain(Some(newest)).count() > MAX_CHAIN => MAX_CHAIN + 1,
+            false => return,
+        };
+        let rows =
+            self.chain(Some(newest)).take(missing).filter_map(|row| Some((self.hit(row)?.offset, row)));
+        let rows: SmallVec<[(Offset, u32); 1]> = rows.collect();
+        self.repeated_rows += rows.len();
+        self.repeated.entry(key).or_default().extend(rows);
+    }
+
+    /// Merges this segment's hits for a query into `result`.
+    pub(super) fn query(&self, query: &IdQuery, result: &mut Ids) {
+        match self.repeated.get(&(query.partition, query.hash)) {
+            Some(_) if query.offsets.is_empty() => {}
+            Some(rows) => {
+                let rows = rows.range(query.offsets.clone());
+                query.merge_ascending(result, rows.filter_map(|(_, row)| self.hit(*row)));
+            }
+            None => query.merge(result, self.find(query.partition, query.hash)),
+        }
     }
 
     /// Messages, those without a payload included.
@@ -217,7 +261,7 @@ impl SegmentRows {
     #[must_use]
     pub fn bytes(&self) -> u64 {
         let runs = self.runs.len() * size_of::<Row>();
-        let ids = self.ids.len() * (size_of::<Id>() + 8);
+        let ids = self.ids.len() * (size_of::<Id>() + 8) + self.repeated_rows * REPEATED_ROW_BYTES;
         (runs + ids + self.partitions.len() * size_of::<PartitionId>() + self.lists.bytes()) as u64
     }
 

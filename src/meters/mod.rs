@@ -10,6 +10,7 @@
 
 pub(crate) mod evidence;
 pub mod history;
+mod policies;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -282,6 +283,7 @@ pub struct Meters {
     pub commits: Commits,
     /// Requests.
     pub requests: Requests,
+    pub(crate) policies: policies::PolicyMeters,
     /// Queues that history does not know of yet.
     /// Storage steps and index lookups.
     pub steps: Steps,
@@ -308,6 +310,7 @@ impl Default for Meters {
             corrupt_reads: Number::default(),
             steps: Steps { duration_us: times(), lookups: Number::default(), index_pages: Number::default() },
             rolled_back: Number::default(),
+            policies: policies::PolicyMeters::default(),
             parked: Number::default(),
             unanswered: Number::default(),
             contracts: Number::default(),

@@ -16,6 +16,7 @@ mod books;
 mod desk;
 mod matrix;
 mod numbers;
+mod policies;
 mod provider;
 mod repeats;
 mod rules;

@@ -60,6 +60,11 @@ impl Span {
         Span { alone_from: alone_from.filter(|_| span.end.is_some()), ..span }
     }
 
+    /// Whether only its last message was delivered.
+    pub(crate) fn is_conflated(&self) -> bool {
+        self.alone_from.is_some()
+    }
+
     /// First offset, and the last one if there is one.
     pub(crate) fn ends(&self) -> (Offset, Option<Offset>) {
         (self.next, self.end)
@@ -106,11 +111,6 @@ impl Meant {
     /// Whether messages in the span are all that matters: no other one can change the answer.
     pub(crate) fn is_certain(&self, is_whole: bool) -> bool {
         self.is_alone || is_whole && !self.open.is_empty()
-    }
-
-    /// Whether nothing but messages below the cursor was found.
-    pub(crate) fn is_below(&self) -> bool {
-        self.open.is_empty() && self.below
     }
 
     /// What the next item that names the id is about: the first one the lowest message, each further one the next, and

@@ -11,6 +11,8 @@
 
 mod decide;
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use hashbrown::HashMap;
 
@@ -18,11 +20,14 @@ use super::command::{AckCall, AckItem, AckRefusal, AckVerdict, DeliveredAt, Refe
 use super::core::{Block, Core, Step};
 use super::evidence::{Addressed, Ahead, Judged, record_bytes};
 use super::journal::{DELTA_BYTES, Fit, Journal};
+use super::policy::RetryScope;
+use super::policy::retry::Nack;
 use super::state::Partition;
 use crate::format::delta::{CursorDelta, CursorState, DeadLetterDef, Delta, PartitionDef};
 use crate::format::entry::{self, Entry};
 use crate::format::ledger::Settlement;
 use crate::format::run::{Packing, RUN_HEADER_BYTES};
+use crate::index::id_query::IdQuery;
 use crate::index::{Ids, Lookup};
 use crate::meters::Event;
 use crate::types::{
@@ -46,6 +51,28 @@ pub(super) struct AckGroup {
     pub(super) lease: Reference<LeaseId>,
     /// Indexes of its items in the call, ascending.
     pub(super) items: Vec<usize>,
+    /// The `retryAfterMs` of every item in the call, if any item has one.
+    pub(super) retry_after_ms: Option<Arc<[Option<u32>]>>,
+}
+
+impl AckGroup {
+    pub(super) fn share_delays(groups: &mut [AckGroup], retry_after_ms: &[Option<u32>]) {
+        let shared = Some(Arc::from(retry_after_ms));
+        groups.iter_mut().for_each(|group| group.retry_after_ms.clone_from(&shared));
+    }
+
+    /// The `retryAfterMs` of the group's n-th item.
+    fn delay_of(&self, item: usize) -> Option<u32> {
+        *self.retry_after_ms.as_ref()?.get(*self.items.get(item)?)?
+    }
+}
+
+/// Introduces the note that a failure's reason gets when its status word is unknown.
+pub(crate) const UNKNOWN_STATUS_NOTE: &str = " (unknown ack status ";
+
+/// A failure's reason without that note.
+pub(super) fn client_reason(reason: &str) -> &str {
+    reason.split_once(UNKNOWN_STATUS_NOTE).map_or(reason, |(own, _)| own)
 }
 
 /// Partition and transaction id of an item, if both were sent and can be ours.
@@ -85,12 +112,23 @@ impl AckWork {
                     let at = *known.entry((partition, item.lease)).or_insert(groups.len());
                     match groups.get_mut(at) {
                         Some(group) => group.items.push(index),
-                        None => groups.push(AckGroup { partition, lease: item.lease, items: vec![index] }),
+                        None => groups.push(AckGroup {
+                            partition,
+                            lease: item.lease,
+                            items: vec![index],
+                            retry_after_ms: None,
+                        }),
                     }
                 }
             }
         }
         AckWork { call, groups, done: 0, verdicts }
+    }
+
+    /// Adds the `retryAfterMs` of each ack.
+    pub(super) fn with_delays(mut self, retry_after_ms: &[Option<u32>]) -> Self {
+        AckGroup::share_delays(&mut self.groups, retry_after_ms);
+        self
     }
 
     /// How many items it has.
@@ -125,6 +163,7 @@ pub(super) struct AckPlan<'a> {
     is_remembered: bool,
     decision: Decision<'a>,
     copy: Option<Copy>,
+    nack: Option<Nack>,
     /// Under a contract: operations that change with it.
     operations: Ahead,
     /// The one of them whose message goes to the lane, not to the dead letters.
@@ -167,13 +206,14 @@ impl AckPlan<'_> {
     /// Bytes of runs and of records that staging it takes, with the end of the lease behind it.
     pub(super) fn cost(&self) -> (u64, u64) {
         let operations: u64 = self.operations.values().map(|operation| record_bytes(operation)).sum();
-        let operations = operations + self.held_up.len() as u64 * DELTA_BYTES;
+        let operations =
+            operations + self.held_up.len() as u64 * DELTA_BYTES + self.nack.map_or(0, |_| DELTA_BYTES);
         match (&self.copy, self.decision.fate) {
             (Some(copy), Fate::Filed { reason, .. }) => {
                 // The copies' partition and the dead letter as well.
                 (copy.run_bytes(), operations + 4 * DELTA_BYTES + reason.len() as u64)
             }
-            _ if self.idle() && self.operations.is_empty() => (0, 0),
+            _ if self.idle() && self.operations.is_empty() && self.nack.is_none() => (0, 0),
             _ => (0, operations + 2 * DELTA_BYTES),
         }
     }
@@ -182,7 +222,7 @@ impl AckPlan<'_> {
     fn unfile(&mut self, items: &[Item<'_>], why: AckRefusal) {
         self.decision.unfiled(&self.before, items, why);
         self.operations.retain(|_, operation| operation.settlement != Settlement::Terminal);
-        (self.copy, self.parked) = (None, None);
+        (self.copy, self.parked, self.nack) = (None, None, None);
     }
 }
 
@@ -344,8 +384,12 @@ impl<J: Journal> Core<J> {
         let Some(before) = unit.cursors.get(&key).copied().or_else(|| self.state.cursors.get(&key)) else {
             return AckOutcome::Refused(AckRefusal::NoCursor);
         };
+        let policy = self.state.policy(queue.id);
+        let limited = (policy.max_deliveries > 0).then(|| self.state.groups.get(consumer)).flatten();
+        let is_last_delivery =
+            limited.is_some_and(|group| self.state.exhausted_message(partition.id, group, &before).is_some());
         let rules = Rules {
-            retry_limit: queue.options.retry_limit,
+            retry_limit: if is_last_delivery { 0 } else { queue.options.retry_limit },
             dead_letters: queue.options.dead_letters(),
             conflating: self.state.groups.get(consumer).is_some_and(|consumer| consumer.conflating),
             repeats,
@@ -363,6 +407,12 @@ impl<J: Journal> Core<J> {
             return AckOutcome::Load(Block::Index(asked));
         }
         let judged = match self.contract_over(key, &before) {
+            None if policy.retry_scope == RetryScope::Message => {
+                let cursor = CursorState { retries_used: self.state.earlier_failures(key, &items), ..before };
+                let decision = decide::decide(&cursor, group.lease, &items, rules, self.now);
+                let state = if decision.state == cursor { before } else { decision.state };
+                Ok(Judged::plain(Decision { state, ..decision }))
+            }
             None => Ok(Judged::plain(decide::decide(&before, group.lease, &items, rules, self.now))),
             Some(contract) => {
                 let addressed = Addressed { key, cursor: before, lease: group.lease };
@@ -374,6 +424,7 @@ impl<J: Journal> Core<J> {
             Err(block) => return AckOutcome::Load(block),
         };
         let fate = decision.fate;
+        let nack = Nack::find(&policy, &items, &decision, |item| group.delay_of(item));
         let mut plan = Box::new(AckPlan {
             key,
             queue: queue.id,
@@ -382,6 +433,7 @@ impl<J: Journal> Core<J> {
             is_remembered,
             decision,
             copy: None,
+            nack,
             operations,
             parked,
             held_up,
@@ -434,7 +486,7 @@ impl<J: Journal> Core<J> {
                 Some(DeliveredAt::Several(offsets)) if offsets.iter().any(|offset| in_span(*offset)) => {
                     span.locate(offsets.iter().copied())
                 }
-                _ => self.look_for(partition, span, hash, is_resident, asked),
+                _ => self.look_for(partition, span, (hash, items.len()), is_resident, asked),
             });
             meant.next()
         };
@@ -446,33 +498,39 @@ impl<J: Journal> Core<J> {
         items.iter().map(item).collect()
     }
 
-    /// What an id means, by the messages that carry it. `is_resident`: all of the span is in memory.
+    /// What an id means if up to `mentions` items name it. `is_resident`: all of the span is in memory.
     fn look_for(
         &self,
         partition: &Partition,
         span: &Span,
-        hash: IdHash,
+        (hash, mentions): (IdHash, usize),
         is_resident: bool,
         asked: &mut Vec<Lookup>,
     ) -> Meant {
-        // There may be hundreds of thousands: they are gone through, never gathered.
-        let resident = || self.state.index.find_resident(partition.id, hash, LogTime(0));
-        let meant = span.locate(resident().map(|hit| hit.offset));
-        if meant.is_certain(is_resident) {
-            return meant;
-        }
-        let mut elsewhere = Ids::new();
-        self.find_elsewhere((partition.id, hash), LogTime(0), &mut elsewhere, asked);
-        let hits = || resident().chain(elsewhere.iter().copied());
-        let meant = span.locate(hits().map(|hit| hit.offset));
-        // If the newest one below is forgotten, all are.
-        let newest = hits().filter(|hit| hit.offset < span.ends().0).max_by_key(|hit| hit.offset);
-        match newest.filter(|_| meant.is_below()) {
-            Some(hit) if !self.state.knows_id(partition, hit.offset, hit.logged, self.now) => {
-                Meant::default()
+        let (next, end) = span.ends();
+        let newest = IdQuery {
+            offsets: next..end.map_or(Offset(u64::MAX), Offset::next),
+            ..IdQuery::newest(partition.id, hash)
+        };
+        let locate = |hits: &Ids| span.locate(hits.iter().map(|hit| hit.offset));
+        let is_certain = |hits: &Ids| locate(hits).is_certain(is_resident);
+        let asked_before = asked.len();
+        if span.is_conflated() {
+            let meant = locate(&self.query_ids(&newest, is_certain, asked));
+            if meant.is_certain(false) || asked.len() > asked_before {
+                return meant;
             }
-            _ => meant,
         }
+        // Without a lease, all mentions mean the oldest message.
+        let oldest = IdQuery { newest_first: false, limit: end.map_or(1, |_| mentions), ..newest };
+        let mut hits = self.query_ids(&oldest, is_certain, asked);
+        if hits.is_empty() && asked.len() == asked_before {
+            // If the newest message below the cursor is forgotten, all are.
+            let below = IdQuery { offsets: Offset(0)..next, ..IdQuery::newest(partition.id, hash) };
+            hits = self.query_ids(&below, |_| false, asked);
+            hits.retain(|hit| self.state.knows_id(partition, hit.offset, hit.logged, self.now));
+        }
+        locate(&hits)
     }
 
     /// The stored bytes of one message.
@@ -559,6 +617,9 @@ impl<J: Journal> Core<J> {
             let conflated = plan.verdicts().iter().find_map(|verdict| verdict.conflated).unwrap_or_default();
             let events = [(Event::Processed, passed), (Event::Conflated, conflated)];
             self.meters.count(&self.state, plan.queue, &events);
+        }
+        if let Some(nack) = plan.nack {
+            self.stage_nack(plan.key, nack);
         }
     }
 

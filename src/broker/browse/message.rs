@@ -106,8 +106,11 @@ impl<J: Journal> Core<J> {
                 (offset, run.created, self.piece(partition.id, &run, offset, offset), letter)
             }
             None => {
-                while work.found.is_none() && !work.walk.is_over() {
+                if work.found.is_none() {
                     work.found = self.walk_letters(&mut work.walk)?.first().copied();
+                }
+                if work.found.is_none() && !work.walk.is_over() {
+                    return Err(Block::Yield);
                 }
                 let letter = work.found.and_then(|key| self.state.dead_letters.get(&key));
                 let Some(letter) = letter else { return Ok(None) };

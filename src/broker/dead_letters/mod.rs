@@ -10,14 +10,20 @@
 //!
 //! Must not: read payloads; a row says where its copy is.
 
+pub(super) mod audience;
+pub(crate) mod bulk;
 mod list;
 mod removal;
+
+use std::collections::BTreeSet;
 
 use super::core::{Block, Core};
 use super::journal::Journal;
 use super::state::{DeadLetter, Group, LetterKey, Partition, Queue};
-use crate::types::{DeadLetterId, IdHash, LogTime, Offset, PartitionId, WallTime};
+use crate::index::id_query::IdQuery;
+use crate::types::{DeadLetterId, IdHash, Offset, PartitionId, WallTime};
 
+pub use bulk::ReplayScope;
 pub(super) use list::ListWork;
 pub use list::{DeadLetterPage, DeadLetterQuery, DeadLetterRow};
 pub(super) use removal::RemovalWork;
@@ -61,10 +67,10 @@ pub(super) struct Walk {
     filter: LetterFilter,
     /// It goes on below this key; nothing before the first step.
     below: Option<LetterKey>,
-    /// Partitions of copies that are still to be searched for the transaction id.
-    unsearched: Vec<PartitionId>,
+    /// Partitions of copies that are still to be searched for the transaction id, each below an offset.
+    unsearched: Vec<(PartitionId, Offset)>,
     /// The letters that were looked up by an id, in ascending order. Nothing: any letter may match.
-    named: Option<Vec<LetterKey>>,
+    named: Option<BTreeSet<LetterKey>>,
     /// There are no more.
     over: bool,
 }
@@ -101,9 +107,7 @@ impl<J: Journal> Core<J> {
             return Ok(Vec::new());
         }
         let keys: Vec<LetterKey> = match (&walk.named, &walk.filter.queue) {
-            (Some(named), _) => {
-                named.iter().rev().filter(|key| (above..below).contains(key)).copied().collect()
-            }
+            (Some(named), _) => named.range(above..below).rev().take(UNITS_PER_STEP).copied().collect(),
             (None, Some(queue)) => {
                 let letters = self.state.queue_named(queue).map(|queue| queue.letters.range(above..below));
                 letters.into_iter().flat_map(Iterator::rev).take(UNITS_PER_STEP).copied().collect()
@@ -145,10 +149,12 @@ impl<J: Journal> Core<J> {
                 (None, Some(queue)) => self.state.queue_named(queue).map(|queue| queue.id),
                 (None, None) => None,
             };
-            walk.named = Some(Vec::new());
+            walk.named = Some(BTreeSet::new());
             if queue.is_some() || (filter.place.is_none() && filter.queue.is_none()) {
                 let groups = self.state.groups_with_letters(queue);
-                walk.unsearched = groups.filter_map(|group| group.dead_letter_partition).collect();
+                walk.unsearched = groups
+                    .filter_map(|group| Some((group.dead_letter_partition?, Offset(u64::MAX))))
+                    .collect();
             }
         }
     }
@@ -157,22 +163,27 @@ impl<J: Journal> Core<J> {
     /// are copies of may be gone.
     fn search_copies(&self, walk: &mut Walk) -> Result<(), Block> {
         let Some(hash) = walk.filter.transaction else { return Ok(()) };
-        let mut asked = Vec::new();
-        let at = walk.unsearched.len().saturating_sub(SEARCHED_PER_STEP);
-        let mut found = Vec::new();
-        for copies in walk.unsearched.iter().skip(at).filter_map(|id| self.state.partitions.get(id)) {
-            let is_resident = self.state.index.is_resident(&copies.spans, Offset(0), None);
-            for hit in self.find_ids(copies.id, hash, LogTime(0), |_| is_resident, &mut asked) {
-                found.extend(self.state.copies.get(&(copies.id, hit.offset)).copied());
+        let (mut left, named) = (UNITS_PER_STEP, walk.named.get_or_insert_default());
+        for _ in 0..SEARCHED_PER_STEP {
+            let Some((id, end)) = walk.unsearched.last_mut() else { break };
+            let is_resident = self
+                .state
+                .partitions
+                .get(id)
+                .is_none_or(|copies| self.state.index.is_resident(&copies.spans, Offset(0), None));
+            let query = IdQuery { offsets: Offset(0)..*end, limit: left, ..IdQuery::newest(*id, hash) };
+            let mut asked = Vec::new();
+            let hits = self.query_ids(&query, |_| is_resident, &mut asked);
+            if !asked.is_empty() {
+                return Err(Block::Index(asked));
             }
-        }
-        if !asked.is_empty() {
-            return Err(Block::Index(asked));
-        }
-        walk.unsearched.truncate(at);
-        if let Some(named) = &mut walk.named {
-            named.extend(found);
-            named.sort_unstable();
+            named.extend(hits.iter().filter_map(|hit| self.state.copies.get(&(*id, hit.offset))));
+            left -= hits.len();
+            if let Some(oldest) = hits.last().filter(|_| left == 0) {
+                *end = oldest.offset;
+                break;
+            }
+            walk.unsearched.pop();
         }
         Ok(())
     }

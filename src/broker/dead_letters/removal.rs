@@ -2,7 +2,7 @@
 //!
 //! Must not: read payloads; what is moved was read and encoded anew before it came here.
 
-use super::{LetterFilter, Walk};
+use super::{LetterFilter, ReplayScope, Walk};
 use crate::broker::command::{Admission, BrokerError, PushGroup, PushVerdict, Reply};
 use crate::broker::core::{Block, Core, Step};
 use crate::broker::evidence::Again;
@@ -112,13 +112,14 @@ impl<J: Journal> Core<J> {
     }
 
     /// Moves a dead letter.
-    pub(in crate::broker) fn replay(&mut self, replay: &Replay) -> Step {
+    pub(in crate::broker) fn replay(&mut self, replay: &Replay, scope: ReplayScope) -> Step {
         let Replay { letter, group, asked } = replay;
         let time = self.state.dead_letter_times.get(letter);
         let known = time.and_then(|time| self.state.dead_letters.get(&(*time, *letter)));
-        if known.and_then(|known| self.origin(known)).is_none() {
+        let Some((.., failed_in)) = known.and_then(|known| self.origin(known)) else {
             return Step::Done(Reply::Replay(Replayed::Gone));
-        }
+        };
+        let audience = (scope == ReplayScope::Group).then(|| failed_in.name.clone());
         if let Some(error) = self.refuse_names(std::slice::from_ref(group)) {
             return Step::Done(Reply::Failed(error));
         }
@@ -130,13 +131,23 @@ impl<J: Journal> Core<J> {
         if verdict.duplicate {
             return Step::Done(Reply::Replay(Replayed::Duplicate(verdict)));
         }
-        let operations = match self.operations_of(asked) {
+        if let Err(stop) = self.admit_pushes(std::slice::from_ref(group), []) {
+            return *stop;
+        }
+        let mut asked = asked.clone();
+        if let Some(audience) = &audience {
+            asked.retain(|asked| {
+                self.state.groups.get(&asked.group).is_some_and(|known| known.name == *audience)
+            });
+        }
+        let operations = match self.operations_of(&asked) {
             Ok(operations) => operations,
             Err(block) => return Step::Blocked(block),
         };
         let costs = operations.iter().map(Again::cost);
         let (runs, records) = costs.fold(plan.cost(group), |sum, cost| (sum.0 + cost.0, sum.1 + cost.1));
         let run_bytes = runs;
+        let records = records + audience.as_ref().map_or(0, |name| DELTA_BYTES + name.len() as u64);
         match self.journal.fits(run_bytes, records + REMOVAL_BYTES) {
             Fit::Now => {}
             Fit::Later => return Step::Blocked(Block::Room),
@@ -146,6 +157,11 @@ impl<J: Journal> Core<J> {
             }
         }
         let verdicts = self.stage_push(group, plan);
+        if let Some(audience) = audience {
+            let partition = self.partition_on_use(&group.queue, &group.partition);
+            self.restrict_message(partition, verdict.offset, &audience);
+        }
+        self.meters.all.policies.replayed_letters.add(1);
         self.stage_replayed(&group.queue, &group.partition, verdict.offset, operations);
         self.count_push(std::slice::from_ref(group), &[verdicts]);
         self.end_letter(*letter);

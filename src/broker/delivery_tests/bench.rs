@@ -13,6 +13,7 @@ use crate::broker::journal::memory::{MemoryIndex, MemoryJournal};
 use crate::broker::journal::{Fit, Journal};
 use crate::broker::reads::{Fetched, ReadReply};
 use crate::broker::state::State;
+use crate::broker::task::{Interrupt, Task};
 use crate::format::attribute::AttributeRecord;
 use crate::format::delta::{CursorState, Delta};
 use crate::format::entry::Entry;
@@ -206,7 +207,9 @@ fn core_over(state: State, journal: Script, clock: &Clock, epoch: u64, now: LogT
         contracts: 1000,
     };
     let ids = IdSource::seeded(clock.clone(), epoch);
-    Core::new(state, journal, settings, clock.clone(), ids, Epoch(epoch), now)
+    let mut core = Core::new(state, journal, settings, clock.clone(), ids, Epoch(epoch), now);
+    core.set_queue_defaults(crate::broker::policy::QueueDefaults::default());
+    core
 }
 
 impl Bench {
@@ -292,6 +295,31 @@ impl Bench {
                 Step::Blocked(Block::Room) if self.core.journal.full_every.is_some() => {}
                 step => return step,
             }
+        }
+    }
+
+    /// Repeats a step until it is no longer blocked.
+    fn drive<T>(&mut self, mut step: impl FnMut(&mut Core<Script>) -> Result<T, Interrupt>) -> T {
+        self.index.seal(&mut self.core);
+        loop {
+            let result = step(&mut self.core);
+            self.core.settle();
+            match result {
+                Ok(output) => return output,
+                Err(Interrupt::Blocked(Block::Index(lookups))) => self.index.answer(&mut self.core, &lookups),
+                Err(Interrupt::Blocked(Block::Yield)) => {}
+                Err(other) => panic!("{other:?}"),
+            }
+        }
+    }
+
+    pub(in crate::broker) fn run_task<T: Task>(&mut self, mut task: T) -> T::Output {
+        self.drive(|core| task.step(core))
+    }
+
+    pub(in crate::broker) fn run_spawned(&mut self) {
+        while let Some(mut task) = self.core.spawned.pop_front() {
+            self.drive(|core| Ok(task.step(core)?));
         }
     }
 

@@ -17,7 +17,7 @@ use super::lane::put_aside;
 use super::notes::Note;
 use super::steps::{self, Refusal, Standing, Step as Taking};
 use super::{budget, unproven};
-use crate::broker::ack::{CursorKey, Decision, Fate, Found, Item, live_lease};
+use crate::broker::ack::{CursorKey, Decision, Fate, Found, Item, client_reason, live_lease};
 use crate::broker::command::{
     AckEvidence, AckItem, AckRefusal, AckStatus, AckVerdict, Reference, StepRequest,
 };
@@ -320,7 +320,7 @@ impl<J: Journal> Changes<'_, J> {
         let reasons = contract.retryable_reasons.as_ref();
         let gives_up = status == AckStatus::DeadLetter
             || matches!(Standing::of(operation), Standing::Conflicting | Standing::Terminal)
-            || reasons.is_some_and(|reasons| !reasons.iter().any(|known| known == reason))
+            || reasons.is_some_and(|reasons| !reasons.iter().any(|known| known == client_reason(reason)))
             || failures.saturating_add(1) >= contract.terminal_after;
         let reason = within(reason, contract.value_bytes_max);
         let time = self.core.moment();

@@ -7,6 +7,8 @@ pub(crate) mod delivery;
 pub(crate) mod lost_interval;
 pub mod timeline;
 
+pub(crate) mod policy;
+
 use std::any::Any;
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -17,6 +19,10 @@ use crate::types::{GroupId, PartitionId, QueueId};
 
 /// Every kind of attribute. `docs/FORMAT.md` describes their values.
 const KINDS: &[Kind] = &[
+    Kind::of::<policy::QueuePolicy>(),
+    Kind::of::<policy::Retries>(),
+    Kind::of::<policy::Isolation>(),
+    Kind::of::<policy::Audience>(),
     Kind::of::<lost_interval::LostInterval>(),
     Kind::of::<timeline::Timeline>(),
     Kind::of::<delivery::Subscriber>(),

@@ -239,6 +239,9 @@ fn counted(page: &mut Page, meters: &Meters) {
         "Transactions.",
         by("outcome", transactions.map(|(outcome, number)| (outcome, number as f64))),
     );
+    for (name, help, count) in meters.policies.counters() {
+        page.counter(name, help, count.get());
+    }
     page.gauge("queen_long_polls", "Polls that wait now.", meters.parked.get() as f64);
 }
 

@@ -1,0 +1,250 @@
+//! Attributes for failure handling: a queue's policy, and the retry, isolation and replay state that follows from it.
+
+use smallvec::SmallVec;
+use smol_str::SmolStr;
+
+use super::Attribute;
+use crate::format::DecodeError;
+use crate::format::wire::{Reader, put_varint, put_varint_text};
+use crate::types::{Epoch, LogTime, Offset, WallTime};
+
+/// Exponential backoff between the redeliveries of a failed message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Backoff {
+    /// Delay after the first failure.
+    pub initial_ms: u32,
+    /// Maximum delay.
+    pub max_ms: u32,
+    /// Factor between consecutive delays, in thousandths.
+    pub multiplier_permille: u32,
+    /// Maximum random reduction of a delay, in thousandths.
+    pub jitter_permille: u32,
+}
+
+impl Default for Backoff {
+    fn default() -> Backoff {
+        Backoff { initial_ms: 1000, max_ms: 60_000, multiplier_permille: 2000, jitter_permille: 0 }
+    }
+}
+
+/// What `retryLimit` counts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum RetryScope {
+    /// All failures in a partition since a batch was last completed.
+    #[default]
+    Batch,
+    /// The failures of each message.
+    Message,
+}
+
+/// Limits on a queue's unacknowledged messages; 0 means unlimited.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BacklogLimit {
+    /// Maximum number of messages.
+    pub messages: u64,
+    /// Maximum uncompressed size of their log entries.
+    pub bytes: u64,
+}
+
+/// The queue options for failure handling and backpressure. A queue with the default policy has no attribute.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct QueuePolicy {
+    /// `retryBackoff`.
+    pub backoff: Option<Backoff>,
+    /// `retryScope`.
+    pub retry_scope: RetryScope,
+    /// `maxDeliveries`; 0 means unlimited.
+    pub max_deliveries: u32,
+    /// `maxBacklog`.
+    pub max_backlog: BacklogLimit,
+}
+
+const HAS_BACKOFF: u8 = 1;
+const MESSAGE_SCOPE: u8 = 2;
+
+fn put_all<const N: usize>(out: &mut Vec<u8>, numbers: [u64; N]) {
+    numbers.into_iter().for_each(|number| put_varint(out, number));
+}
+
+impl Attribute for QueuePolicy {
+    const KIND: u8 = 64;
+    const NAME: &'static str = "queuePolicy";
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        let scope = u8::from(self.retry_scope == RetryScope::Message) * MESSAGE_SCOPE;
+        out.push(scope + u8::from(self.backoff.is_some()) * HAS_BACKOFF);
+        put_all(out, [self.max_deliveries.into(), self.max_backlog.messages, self.max_backlog.bytes]);
+        if let Some(Backoff { initial_ms, max_ms, multiplier_permille, jitter_permille }) = self.backoff {
+            put_all(out, [initial_ms, max_ms, multiplier_permille, jitter_permille].map(u64::from));
+        }
+    }
+
+    fn decode(bytes: &[u8]) -> Result<QueuePolicy, DecodeError> {
+        let mut reader = Reader::new(Self::NAME, bytes);
+        let flags = reader.u8()?;
+        if flags > HAS_BACKOFF | MESSAGE_SCOPE {
+            return Err(reader.field("flags", flags.into()));
+        }
+        let policy = QueuePolicy {
+            retry_scope: if flags & MESSAGE_SCOPE == 0 { RetryScope::Batch } else { RetryScope::Message },
+            max_deliveries: reader.varint32("maximum deliveries")?,
+            max_backlog: BacklogLimit { messages: reader.varint()?, bytes: reader.varint()? },
+            backoff: match flags & HAS_BACKOFF {
+                0 => None,
+                _ => Some(Backoff {
+                    initial_ms: reader.varint32("initial delay")?,
+                    max_ms: reader.varint32("maximum delay")?,
+                    multiplier_permille: reader.varint32("multiplier")?,
+                    jitter_permille: reader.varint32("jitter")?,
+                }),
+            },
+        };
+        reader.end().map(|()| policy)
+    }
+}
+
+/// The nacked messages that a cursor has not passed yet.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Retries {
+    /// The message that was nacked last.
+    pub(crate) offset: Offset,
+    /// When that happened.
+    pub(crate) epoch: Epoch,
+    pub(crate) logged: LogTime,
+    pub(crate) wall: WallTime,
+    /// Nothing is delivered for this long, unless the cursor passes `offset`.
+    pub(crate) delay_us: u64,
+    /// Failures per message, ordered by offset.
+    pub(crate) failures: SmallVec<[(Offset, u32); 1]>,
+}
+
+impl Attribute for Retries {
+    const KIND: u8 = 65;
+    const NAME: &'static str = "retries";
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        put_all(out, [self.offset.0, self.epoch.0, self.logged.0, self.wall.0, self.delay_us]);
+        self.failures.iter().for_each(|(offset, count)| put_all(out, [offset.0, u64::from(*count)]));
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Retries, DecodeError> {
+        let mut reader = Reader::new(Self::NAME, bytes);
+        let (offset, epoch) = (Offset(reader.varint()?), Epoch(reader.varint()?));
+        let (logged, wall, delay_us) =
+            (LogTime(reader.varint()?), WallTime(reader.varint()?), reader.varint()?);
+        let mut failures = SmallVec::new();
+        while !reader.rest().is_empty() {
+            failures.push((Offset(reader.varint()?), reader.varint32("failures")?));
+        }
+        Ok(Retries { offset, epoch, logged, wall, delay_us, failures })
+    }
+}
+
+/// A cursor whose messages are delivered one at a time, to find the one that makes workers fail.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Isolation {
+    /// The message that is being delivered alone.
+    pub(crate) head: Offset,
+    /// The last suspect message.
+    pub(crate) end: Offset,
+    /// Deliveries of `head` before it was isolated.
+    pub(crate) earlier_deliveries: u32,
+    /// The cursor's attempt count when `head` was isolated.
+    pub(crate) attempts_before: u32,
+}
+
+impl Attribute for Isolation {
+    const KIND: u8 = 66;
+    const NAME: &'static str = "isolation";
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        put_all(out, [self.head.0, self.end.0, self.earlier_deliveries.into(), self.attempts_before.into()]);
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Isolation, DecodeError> {
+        let mut reader = Reader::new(Self::NAME, bytes);
+        let isolation = Isolation {
+            head: Offset(reader.varint()?),
+            end: Offset(reader.varint()?),
+            earlier_deliveries: reader.varint32("deliveries")?,
+            attempts_before: reader.varint32("attempts")?,
+        };
+        reader.end().map(|()| isolation)
+    }
+}
+
+/// Consecutive messages that were replayed to one consumer group. The id of the key is their first offset.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Audience {
+    /// The offset after the last message.
+    pub(crate) end: Offset,
+    /// The group's name, which survives a reset of the group.
+    pub(crate) group: SmolStr,
+}
+
+impl Attribute for Audience {
+    const KIND: u8 = 67;
+    const NAME: &'static str = "audience";
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.end.0);
+        put_varint_text(out, &self.group);
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Audience, DecodeError> {
+        let mut reader = Reader::new(Self::NAME, bytes);
+        let audience = Audience { end: Offset(reader.varint()?), group: reader.varint_text("group")?.into() };
+        reader.end().map(|()| audience)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check<A: Attribute + PartialEq>(value: A, expected: &[u8]) {
+        let mut bytes = Vec::new();
+        value.encode(&mut bytes);
+        assert_eq!(bytes, expected);
+        assert_eq!(A::decode(&bytes), Ok(value));
+        bytes.push(0);
+        assert!(A::decode(&bytes).is_err(), "a trailing byte");
+    }
+
+    #[test]
+    fn policy_attributes_have_a_stable_encoding() {
+        let policy = QueuePolicy {
+            backoff: Some(Backoff {
+                initial_ms: 7,
+                max_ms: 8,
+                multiplier_permille: 2000,
+                jitter_permille: 9,
+            }),
+            retry_scope: RetryScope::Message,
+            max_deliveries: 4,
+            max_backlog: BacklogLimit { messages: 5, bytes: 6 },
+        };
+        check(policy, &[3, 4, 5, 6, 7, 8, 0xd0, 0x0f, 9]);
+        check(QueuePolicy::default(), &[0; 4]);
+        check(
+            Retries {
+                offset: Offset(1),
+                epoch: Epoch(2),
+                logged: LogTime(3),
+                wall: WallTime(4),
+                delay_us: 5,
+                failures: [(Offset(6), 7)].into(),
+            },
+            &[1, 2, 3, 4, 5, 6, 7],
+        );
+        check(
+            Isolation { head: Offset(1), end: Offset(2), earlier_deliveries: 3, attempts_before: 4 },
+            &[1, 2, 3, 4],
+        );
+        check(Audience { end: Offset(5), group: "g".into() }, &[5, 1, b'g']);
+    }
+}

@@ -1,0 +1,114 @@
+//! Warnings about queue options that have no effect, or that defeat each other.
+
+use crate::broker::policy::{Backoff, QueuePolicy, RetryScope};
+use crate::types::QueueOptions;
+
+/// One sentence per problem, naming the remedy.
+pub(super) fn warnings(options: &QueueOptions, policy: &QueuePolicy) -> Vec<String> {
+    let mut warnings = inert(options);
+    warnings.extend(overridden(options, policy).map(str::to_owned));
+    warnings.extend(expiring(options, policy));
+    warnings
+}
+
+fn inert(options: &QueueOptions) -> Vec<String> {
+    let default = QueueOptions::configured();
+    [
+        ("maxSize", options.max_size != default.max_size, "maxBacklog to limit the queue"),
+        (
+            "retryDelay",
+            options.retry_delay_ms != default.retry_delay_ms,
+            "retryBackoff, or retryAfterMs on a nack",
+        ),
+        (
+            "ttl",
+            options.ttl_seconds != default.ttl_seconds,
+            "maxWaitTimeSeconds, or retentionSeconds with retentionEnabled",
+        ),
+        (
+            "priority",
+            options.priority != default.priority,
+            "a separate queue per priority, and pop the urgent one first",
+        ),
+        (
+            "minPopWaitTime",
+            options.min_pop_wait_ms != default.min_pop_wait_ms,
+            "windowBuffer to collect larger batches",
+        ),
+        (
+            "encryptionEnabled",
+            options.encryption_enabled,
+            "an encrypted volume, or encrypt payloads in the producer",
+        ),
+    ]
+    .into_iter()
+    .filter(|(_, is_set, _)| *is_set)
+    .map(|(name, _, remedy)| format!("{name} is stored but has no effect; use {remedy}"))
+    .collect()
+}
+
+fn hold_seconds(options: &QueueOptions) -> u32 {
+    if options.retention_sink_hold.is_empty() { 0 } else { options.retention_sink_hold_max_seconds }
+}
+
+fn overridden(options: &QueueOptions, policy: &QueuePolicy) -> impl Iterator<Item = &'static str> {
+    let (enabled, all, completed) =
+        (options.retention_enabled, options.retention_seconds, options.completed_retention_seconds);
+    [
+        (!enabled && all > 0, "retentionSeconds has no effect until retentionEnabled is true"),
+        (!enabled && completed > 0, "completedRetentionSeconds has no effect until retentionEnabled is true"),
+        (enabled && all == 0 && completed == 0, "retentionEnabled has no effect; set retentionSeconds or completedRetentionSeconds"),
+        (
+            options.dead_letter_queue != options.dlq_after_max_retries,
+            "messages are still dead-lettered; to drop them, set both deadLetterQueue and dlqAfterMaxRetries to false",
+        ),
+        (
+            enabled && [all, completed].iter().any(|seconds| (1..hold_seconds(options)).contains(seconds)),
+            "retentionSinkHold extends retention to retentionSinkHoldMaxSeconds; lower that, or clear the hold",
+        ),
+        (options.retry_limit == 0 && policy.backoff.is_some(), "retryBackoff has no effect while retryLimit is 0, except under a contract; raise retryLimit"),
+        (options.retry_limit == 0 && policy.retry_scope == RetryScope::Message, "retryScope has no effect while retryLimit is 0; raise retryLimit"),
+        (
+            (1..=options.retry_limit).contains(&policy.max_deliveries),
+            "maxDeliveries ends retries before retryLimit is reached; set maxDeliveries above retryLimit",
+        ),
+        (
+            policy.max_deliveries > 0 && !options.dead_letters(),
+            "messages that reach maxDeliveries are dropped; set deadLetterQueue to true to keep them",
+        ),
+    ]
+    .into_iter()
+    .filter_map(|(applies, warning)| applies.then_some(warning))
+}
+
+/// The sum of the delays before `retries` retries, in milliseconds. It is a lower bound above 1,000 retries.
+fn total_backoff_ms(backoff: &Backoff, retries: u32) -> u64 {
+    let delay_ms = |failures| backoff.delay_us(failures, 0) / 1000;
+    let summed = retries.min(1000);
+    (1..=summed).map(delay_ms).sum::<u64>() + u64::from(retries - summed) * delay_ms(summed)
+}
+
+/// Options that need a message for longer than its age limit allows.
+fn expiring(options: &QueueOptions, policy: &QueuePolicy) -> Vec<String> {
+    let if_enabled = |seconds: u32| {
+        if options.retention_enabled && seconds > 0 { seconds.max(hold_seconds(options)) } else { 0 }
+    };
+    let retention = if_enabled(options.retention_seconds);
+    let limits = [(options.max_wait_seconds, "maxWaitTimeSeconds"), (retention, "retentionSeconds")];
+    let Some((seconds, limit)) = limits.into_iter().filter(|(seconds, _)| *seconds > 0).min() else {
+        return Vec::new();
+    };
+    let backoff_ms = policy.backoff.map_or(0, |backoff| total_backoff_ms(&backoff, options.retry_limit));
+    [
+        (options.delayed_processing_seconds >= seconds, "delayedProcessing makes them visible"),
+        (options.window_buffer_seconds >= seconds, "windowBuffer makes them visible"),
+        (backoff_ms >= u64::from(seconds) * 1000, "retryBackoff allows their last retry"),
+        (retention > seconds, "retentionSeconds is reached"),
+        (options.max_wait_seconds > seconds, "maxWaitTimeSeconds is reached"),
+        (if_enabled(options.completed_retention_seconds) > seconds, "completedRetentionSeconds is reached"),
+    ]
+    .into_iter()
+    .filter(|(applies, _)| *applies)
+    .map(|(_, event)| format!("{limit} deletes messages after {seconds} s, before {event}; raise {limit}"))
+    .collect()
+}

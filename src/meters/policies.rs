@@ -1,0 +1,49 @@
+//! Counters of failure handling and backpressure.
+
+use super::Number;
+
+#[derive(Debug, Default)]
+pub(crate) struct PolicyMeters {
+    /// 1 once any queue has had a policy in this process.
+    pub(crate) any_policy: Number,
+    /// 1 once any queue has had a backlog limit in this process.
+    pub(crate) any_backlog_limit: Number,
+    pub(crate) delayed_retries: Number,
+    pub(crate) isolated_deliveries: Number,
+    pub(crate) poison_messages: Number,
+    pub(crate) repeated_deliveries: Number,
+    pub(crate) backlog_rejections: Number,
+    pub(crate) replayed_letters: Number,
+    pub(crate) unknown_statuses: Number,
+}
+
+impl PolicyMeters {
+    /// Name, help text and value of each exported counter.
+    pub(crate) fn counters(&self) -> [(&'static str, &'static str, &Number); 7] {
+        [
+            ("queen_delayed_retries", "Nacks that delayed their redelivery.", &self.delayed_retries),
+            (
+                "queen_isolated_deliveries",
+                "Messages delivered alone because of maxDeliveries.",
+                &self.isolated_deliveries,
+            ),
+            (
+                "queen_poison_messages",
+                "Unacknowledged messages removed at maxDeliveries.",
+                &self.poison_messages,
+            ),
+            (
+                "queen_repeated_deliveries",
+                "Fifth and later deliveries without an ack or failure, in queues without maxDeliveries.",
+                &self.repeated_deliveries,
+            ),
+            ("queen_backlog_rejections", "Requests rejected by maxBacklog.", &self.backlog_rejections),
+            ("queen_replayed_dead_letters", "Dead letters moved back to a queue.", &self.replayed_letters),
+            (
+                "queen_ack_unknown_status",
+                "Acks with an unknown status, treated as failed.",
+                &self.unknown_statuses,
+            ),
+        ]
+    }
+}
