@@ -11,6 +11,7 @@ pub mod failure;
 pub mod mutilation;
 pub mod oracle;
 pub mod payload;
+pub mod policies;
 pub mod process;
 pub mod profile;
 pub mod world;

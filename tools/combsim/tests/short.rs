@@ -110,3 +110,10 @@ fn the_same_seed_makes_the_same_history_and_the_same_bytes() {
         assert_eq!(combsim::run(seed).unwrap(), combsim::run(seed).unwrap(), "seed {seed}");
     }
 }
+
+#[test]
+fn queue_policies_hold_across_crashes() {
+    for seed in 0..seeds().div_ceil(20) {
+        combsim::policies::run(seed).unwrap_or_else(|failure| panic!("policy history {seed}: {failure}"));
+    }
+}

@@ -1,0 +1,123 @@
+//! An exact model of one queue with a policy, for a client that sends one request at a time.
+//!
+//! Invariants:
+//! - Each group receives its messages in order, and never one that was replayed to another group.
+//! - A nacked message is not redelivered before its delay ends.
+//! - A message is dead-lettered exactly when its own failures or deliveries reach their limit.
+//! - A push or replay is rejected exactly when it would exceed the backlog limit.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::failure::{Failure, Invariant, check};
+
+pub(crate) const GROUPS: [&str; 2] = ["a", "b"];
+pub(crate) const RETRY_LIMIT: u32 = 2;
+/// High enough that only a fatal message reaches it.
+pub(crate) const MAX_DELIVERIES: u32 = 5;
+pub(crate) const MAX_BACKLOG: u64 = 12;
+/// The backoff doubles from this value.
+pub(crate) const INITIAL_MS: u32 = 4000;
+
+/// What a message does to its worker.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Behavior {
+    /// It fails this many times in each group, then succeeds.
+    Fails(u32),
+    /// The worker dies before it acknowledges anything of the pop.
+    Fatal,
+    /// It was replayed to this group, and succeeds.
+    Replayed(&'static str),
+}
+
+/// Group, partition and offset.
+pub(crate) type Delivery = (&'static str, u64, u64);
+
+#[derive(Debug, Default)]
+pub(crate) struct PolicyOracle {
+    messages: BTreeMap<(u64, u64), Behavior>,
+    /// What each group still has to receive, with its failures or fatal deliveries so far.
+    pending: BTreeMap<Delivery, u32>,
+    not_before_us: BTreeMap<Delivery, u64>,
+    pub(crate) dead_letters: BTreeSet<Delivery>,
+}
+
+impl PolicyOracle {
+    pub(crate) fn next_offset(&self, partition: u64) -> u64 {
+        self.messages.range((partition, 0)..(partition + 1, 0)).count() as u64
+    }
+
+    pub(crate) fn backlog(&self) -> u64 {
+        let is_needed = |(partition, offset): &&(u64, u64)| {
+            GROUPS.iter().any(|group| {
+                self.pending.range((*group, *partition, 0)..=(*group, *partition, *offset)).next().is_some()
+            })
+        };
+        self.messages.keys().filter(is_needed).count() as u64
+    }
+
+    /// Checks the result of a push or replay.
+    pub(crate) fn appended(
+        &mut self,
+        partition: u64,
+        messages: &[Behavior],
+        accepted: bool,
+    ) -> Result<(), Failure> {
+        let backlog = self.backlog();
+        check(accepted == (backlog + messages.len() as u64 <= MAX_BACKLOG), Invariant::RefusedPush, || {
+            format!("{messages:?} on a backlog of {backlog}: accepted is {accepted}")
+        })?;
+        for (offset, behavior) in (self.next_offset(partition)..).zip(messages).filter(|_| accepted) {
+            self.messages.insert((partition, offset), *behavior);
+            let groups =
+                GROUPS.iter().filter(|group| !matches!(behavior, Behavior::Replayed(only) if only != *group));
+            self.pending.extend(groups.map(|group| ((*group, partition, offset), 0)));
+        }
+        Ok(())
+    }
+
+    /// Checks one claim of a pop, and returns whether it kills the worker.
+    pub(crate) fn delivered(&mut self, claim: &[Delivery], now_us: u64) -> Result<bool, Failure> {
+        let Some(first @ (group, partition, _)) = claim.first() else { return Ok(false) };
+        let expected: Vec<Delivery> =
+            self.pending.range((*group, *partition, 0)..).map(|(at, _)| *at).take(claim.len()).collect();
+        check(claim == expected, Invariant::CursorOrder, || {
+            format!("received {claim:?}, expected {expected:?}")
+        })?;
+        let due_us = self.not_before_us.get(first).copied().unwrap_or(0);
+        check(now_us >= due_us, Invariant::Lease, || {
+            format!("{first:?} is due at {due_us}, received at {now_us}")
+        })?;
+        let mut is_fatal = false;
+        for at in claim {
+            if self.messages.get(&(at.1, at.2)) == Some(&Behavior::Fatal) {
+                is_fatal = true;
+                self.charge(*at, MAX_DELIVERIES);
+            }
+        }
+        Ok(is_fatal)
+    }
+
+    /// Processes a message, and returns whether it succeeds.
+    pub(crate) fn process(&mut self, at: Delivery, now_us: u64, retry_after_ms: Option<u32>) -> bool {
+        let failures = self.pending.get(&at).copied().unwrap_or(0);
+        let fails =
+            matches!(self.messages.get(&(at.1, at.2)), Some(Behavior::Fails(times)) if failures < *times);
+        if fails {
+            self.not_before_us
+                .insert(at, now_us + 1000 * u64::from(retry_after_ms.unwrap_or(INITIAL_MS << failures)));
+            self.charge(at, RETRY_LIMIT + 1);
+        } else {
+            self.pending.remove(&at);
+        }
+        !fails
+    }
+
+    fn charge(&mut self, at: Delivery, limit: u32) {
+        let count = self.pending.entry(at).or_default();
+        *count += 1;
+        if *count == limit {
+            self.pending.remove(&at);
+            self.dead_letters.insert(at);
+        }
+    }
+}
