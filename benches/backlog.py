@@ -91,6 +91,11 @@ class Backlogs:
             backlog.grow_to(messages)
             yield backlog
 
+    def baseline(self, layout: Layout, claim: int = 64, contract: bool = False) -> Json:
+        """Drains a fresh small backlog. A reused one would age out of the tail cache and flatter the ratio."""
+        with self.private(layout) as small:
+            return small.drain(claim=claim, contract=contract)
+
     def measure(self, name: str) -> list[Json]:
         try:
             return SCENARIOS[name][1](self)
@@ -101,12 +106,11 @@ class Backlogs:
 
 def drain(layout: Layout, messages: int, backlogs: Backlogs, claim: int = 64) -> list[Json]:
     large = backlogs.shared(layout, messages)
-    with backlogs.private(layout) as small:
-        return interleave(
-            backlogs.options.rounds,
-            baseline=lambda _: small.drain(claim=claim),
-            measured=lambda _: large.drain(claim=claim),
-        )
+    return interleave(
+        backlogs.options.rounds,
+        baseline=lambda _: backlogs.baseline(layout, claim=claim),
+        measured=lambda _: large.drain(claim=claim),
+    )
 
 
 def drain_cold(messages: int, backlogs: Backlogs) -> list[Json]:
@@ -123,8 +127,9 @@ def drain_cold(messages: int, backlogs: Backlogs) -> list[Json]:
                 daemon.stop()
 
     daemon.stop()
-    with backlogs.private(Layout()) as small:
-        rounds = interleave(backlogs.options.rounds, baseline=lambda _: small.drain(), measured=restart_and_drain)
+    rounds = interleave(
+        backlogs.options.rounds, baseline=lambda _: backlogs.baseline(Layout()), measured=restart_and_drain
+    )
     daemon.start()
     return rounds
 
@@ -150,10 +155,8 @@ def drain_positional(messages: int, backlogs: Backlogs) -> list[Json]:
 
 
 def drain_with_contract(backlogs: Backlogs) -> list[Json]:
-    # Settled operations are archived in the log, which would push a reused baseline out of the tail cache.
     def baseline(_: int) -> Json:
-        with backlogs.private(Layout()) as small:
-            return small.drain(contract=True)
+        return backlogs.baseline(Layout(), contract=True)
 
     backlogs.close()
     with backlogs.private(Layout(), SIZES["2m"]) as large:
