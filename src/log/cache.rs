@@ -73,6 +73,8 @@ impl TailCache {
     /// Bytes of a segment, if the frame that holds them is here.
     #[must_use]
     pub fn get(&self, segment: FileNumber, position: u64, bytes: usize) -> Option<Bytes> {
+        // Most reads of a backlog are older than the whole cache.
+        self.frames.first_key_value().filter(|((oldest, _), _)| *oldest <= segment)?;
         let (key, (_, frame)) = self.frames.range(..=(segment, position)).next_back()?;
         if key.0 != segment {
             return None;

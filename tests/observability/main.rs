@@ -150,6 +150,7 @@ async fn every_counter_moves_by_what_happened() {
     let still = [
         "queen_contracts",
         "queen_operation",
+        "queen_index_", // moved by tests/sealed
         "queen_long_polls",
         "queen_raft_admit_bytes",
         "queen_raft_inflight",

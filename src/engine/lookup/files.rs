@@ -27,6 +27,8 @@ pub(super) struct IndexFiles<F: Fs> {
     /// Each file with the value of `uses` at its last use.
     open: HashMap<FileNumber, (u64, IndexFile<F>)>,
     uses: u64,
+    /// The value of `uses` at the start of the batch, and the segments used since.
+    batch: (u64, Vec<FileNumber>),
     /// These outlive open files, so that a log with more segments than `open_max` costs no additional page reads.
     searches: HashMap<FileNumber, RunSearch>,
     /// Without a budget, reads are positional.
@@ -36,7 +38,17 @@ pub(super) struct IndexFiles<F: Fs> {
 impl<F: Fs> IndexFiles<F> {
     pub(super) fn new(fs: F, layout: Layout, log: LogId, open_max: usize) -> IndexFiles<F> {
         let (open, searches) = (HashMap::new(), HashMap::new());
-        IndexFiles { fs, layout, log, open_max, open, uses: 0, searches, budget: None }
+        IndexFiles {
+            fs,
+            layout,
+            log,
+            open_max,
+            open,
+            uses: 0,
+            batch: (0, Vec::new()),
+            searches,
+            budget: None,
+        }
     }
 
     /// Maps the files that are opened from now on.
@@ -53,9 +65,20 @@ impl<F: Fs> IndexFiles<F> {
             self.open.insert(segment, (0, file));
         }
         let Some((used, file)) = self.open.get_mut(&segment) else { unreachable!("it was just opened") };
+        if *used <= self.batch.0 {
+            self.batch.1.push(segment);
+        }
         self.uses += 1;
         *used = self.uses;
         Ok((file, self.searches.entry(segment).or_default()))
+    }
+
+    /// Frees the pages that a batch of lookups has shared.
+    pub(super) fn finish_batch(&mut self) {
+        self.batch.0 = self.uses;
+        for segment in self.batch.1.drain(..) {
+            self.searches.entry(segment).and_modify(RunSearch::release_page);
+        }
     }
 
     fn open_file(&mut self, segment: FileNumber) -> Result<IndexFile<F>, IndexError> {

@@ -118,6 +118,7 @@ impl<F: Fs> LookupWorker<F> {
             };
             answers.push((lookup, found));
         }
+        self.files.finish_batch();
         answers
     }
 

@@ -26,6 +26,11 @@ pub(crate) struct RunSearch {
 }
 
 impl RunSearch {
+    /// Frees the page that was read last.
+    pub(crate) fn release_page(&mut self) {
+        (self.current, self.rows) = (None, Bytes::new());
+    }
+
     /// Calls `each` with up to `limit` consecutive readable runs, starting with the one that holds `from`. Returns how
     /// many there were. A segment can hold several copies of a run; if the last one has no payloads, none is found.
     pub(crate) fn runs<File: FsFile>(

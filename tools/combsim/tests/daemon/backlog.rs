@@ -23,6 +23,7 @@ fn backlog(messages: u64, partition_of: impl Fn(u64) -> u64) -> Bench {
 
 /// Drains with concurrent pops, and checks order and completeness. Returns index pages and lookups per message.
 fn drain(bench: &mut Bench, group: &str, partitions: u32, messages: u64) -> (f64, f64) {
+    bench.restart(true); // empties the cache of runs
     let meters = Arc::clone(bench.process.handle.status().meters());
     let (pages, lookups) = (meters.steps.index_pages.get(), meters.steps.lookups.get());
     let (mut next, mut delivered) = (HashMap::new(), 0);
@@ -55,7 +56,7 @@ fn index_pages_per_message_are_bounded_for_partitions_written_in_turn() {
         for (group, width) in [("wide", 64), ("narrow", 1)] {
             let (pages, lookups) = drain(&mut bench, group, width, messages);
             let case = format!("{messages} in {partitions}, {group}: {pages} pages, {lookups} lookups");
-            assert!(pages > 0.0 && pages < 0.1 && lookups < 1.5, "{case}");
+            assert!(pages > 0.0 && pages < 0.2 && lookups < 1.5, "{case}");
         }
     }
 }
