@@ -201,6 +201,7 @@ where
 async fn keep_memory() {
     loop {
         tokio::time::sleep(TRIM).await;
+        crate::broker::push::spare::clear();
         // Nothing comes of it when the runtime ends.
         let _ = tokio::task::spawn_blocking(trim_heap).await;
     }

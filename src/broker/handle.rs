@@ -523,4 +523,9 @@ pub fn deliver(handle: &Handle, batch: Answers) {
         // A caller that left drops the answer, and the guard hands its claims back.
         let _ = slot.send(Answer { reply, guard });
     }
+    for work in batch.spent {
+        if let Work::Push(push) = work {
+            push.recycle();
+        }
+    }
 }

@@ -11,6 +11,7 @@
 //! Must not: look at entries beyond their lengths.
 
 mod probe;
+pub(crate) mod spare;
 
 use smallvec::SmallVec;
 
@@ -41,6 +42,11 @@ impl PushWork {
     #[must_use]
     pub fn new(groups: Vec<PushGroup>) -> PushWork {
         PushWork { verdicts: Vec::with_capacity(groups.len()), groups, checked: false, reservation: None }
+    }
+
+    /// Keeps its buffers for later pushes.
+    pub(super) fn recycle(self) {
+        spare::give(self.groups);
     }
 
     /// Bytes of its messages.
@@ -230,10 +236,14 @@ impl<J: Journal> Core<J> {
         let since = self.now.minus_seconds(window);
         let base = partition.map_or(Offset(0), |partition| partition.next);
         let ledger = &self.state.ledger;
-        let is_contracted = !ledger.contracts.is_empty()
-            && queue
-                .is_some_and(|queue| queue.groups.values().any(|group| ledger.contract(*group).is_some()));
-        let contracted = partition.map(|partition| partition.id).filter(|_| is_contracted);
+        let is_contracted = || {
+            !ledger.contracts.is_empty()
+                && queue
+                    .is_some_and(|queue| queue.groups.values().any(|group| ledger.contract(*group).is_some()))
+        };
+        // Only duplicates need this walk over the consumer groups.
+        let contracted =
+            std::cell::LazyCell::new(|| partition.map(|partition| partition.id).filter(|_| is_contracted()));
         let mut plan = PushPlan {
             verdicts: Vec::with_capacity(group.items.len()),
             partition: partition.map(|partition| partition.id),
@@ -271,7 +281,7 @@ impl<J: Journal> Core<J> {
                 _ => None,
             };
             plan.verdicts.push(match original {
-                Some((id, offset)) => PushVerdict { id, offset, duplicate: true, contracted },
+                Some((id, offset)) => PushVerdict { id, offset, duplicate: true, contracted: *contracted },
                 None => {
                     let offset = Offset(base.0 + plan.fresh as u64);
                     plan.fresh += 1;

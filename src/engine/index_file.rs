@@ -92,6 +92,7 @@ pub fn write<F: Fs>(
     rows: &SegmentRows,
 ) -> io::Result<Leaf> {
     let mut builder = Builder::new(log, segment);
+    builder.reserve(rows.runs(), rows.ids());
     let mut ids: Vec<(IdHash, MessageId)> = Vec::new();
     let mut leaf = Leaf::empty(u32::try_from(rows.ids()).unwrap_or(u32::MAX), rows.last_logged());
     rows.each(segment, |partition, run, bare, of_run| {

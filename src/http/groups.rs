@@ -11,6 +11,7 @@ use super::json::{Text, envelope, given};
 use super::names::{check_names, uuid};
 use crate::broker::command::{BrokerError, PackedMessages, PushGroup, PushItem};
 use crate::broker::handle::Handle;
+use crate::broker::push::spare;
 use crate::config::Limits;
 use crate::format::entry::{Entry, TransactionId};
 use crate::format::zstd_frame::is_common;
@@ -93,6 +94,8 @@ pub(crate) struct Groups<'a> {
     /// The time that minted ids carry.
     now_us: u64,
     groups: Vec<PushGroup>,
+    /// Empty groups whose buffers an earlier request allocated.
+    spare: Vec<PushGroup>,
     /// The transaction ids that were sent for each group, and their items. An id that is alone in its group is not there: most
     /// requests bring one message, and need no table.
     seen: HashMap<(usize, IdHash), u32>,
@@ -110,6 +113,7 @@ impl<'a> Groups<'a> {
             limits,
             now_us: handle.ids().wall_us(),
             groups: Vec::new(),
+            spare: Vec::new(),
             seen: HashMap::new(),
             by_name: HashMap::new(),
             last: None,
@@ -244,11 +248,6 @@ impl<'a> Groups<'a> {
             return Ok(index);
         }
         if let Some((queue, partition, index)) = self.last {
-            if self.groups.len() == 3 {
-                // A request with several partitions often has one per message: skip the small sizes.
-                self.by_name.reserve(100);
-                self.groups.reserve(100);
-            }
             self.by_name.insert((queue, partition), index);
         }
         let index = match self.by_name.get(&(queue, partition)) {
@@ -256,12 +255,15 @@ impl<'a> Groups<'a> {
             None => {
                 check_names(queue, partition, "", self.limits.name_bytes)?;
                 let index = self.groups.len();
-                self.groups.push(PushGroup {
-                    queue: queue.to_owned(),
-                    partition: partition.to_owned(),
-                    items: Vec::with_capacity(1),
-                    ..PushGroup::default()
-                });
+                if index + 1 == spare::WIDE {
+                    self.spare = spare::take();
+                    self.by_name.reserve(self.spare.len());
+                    self.groups.reserve(self.spare.len());
+                }
+                let mut group = self.spare.pop().unwrap_or_default();
+                group.queue.push_str(queue);
+                group.partition.push_str(partition);
+                self.groups.push(group);
                 index
             }
         };

@@ -245,6 +245,10 @@ impl SegmentRows {
         }
     }
 
+    pub(crate) fn runs(&self) -> usize {
+        self.runs.len()
+    }
+
     /// Messages, those without a payload included.
     #[must_use]
     pub fn ids(&self) -> usize {

@@ -25,6 +25,12 @@ impl Builder {
         Builder { log, segment, runs: Vec::new(), ids: Vec::new() }
     }
 
+    /// Allocates for this many runs and messages.
+    pub(crate) fn reserve(&mut self, runs: usize, messages: usize) {
+        self.runs.reserve_exact(runs);
+        self.ids.reserve_exact(messages);
+    }
+
     /// Adds the next run of the segment with the ids of its messages; `first_id` is filled in.
     pub fn push_run(&mut self, run: RunRow, ids: &[(IdHash, MessageId)]) {
         let row = number(self.runs.len());
@@ -67,17 +73,21 @@ impl Builder {
 
     /// Sorts runs by partition and offset; messages stay where they are and name their runs' new rows.
     fn sort(&mut self) {
-        let mut order: Vec<u32> = (0..number(self.runs.len())).collect();
-        order.sort_by_key(|row| {
-            self.runs.get(*row as usize).map(|run| (run.partition, run.base, run.position))
-        });
+        let mut order: Vec<(u64, u32)> = self.runs.iter().map(|run| run.partition.0).zip(0..).collect();
+        order.sort_by_key(|(partition, _)| *partition);
+        // Within a partition only compaction leaves runs out of order.
+        for rows in order.chunk_by_mut(|one, other| one.0 == other.0) {
+            rows.sort_by_key(|(_, row)| self.runs.get(*row as usize).map(|run| (run.base, run.position)));
+        }
         let mut new_rows = vec![0; order.len()];
-        for (new, old) in (0..).zip(&order) {
-            if let Some(row) = new_rows.get_mut(*old as usize) {
+        let mut sorted = Vec::with_capacity(order.len());
+        for (new, (_, old)) in (0..).zip(&order) {
+            if let Some((row, run)) = new_rows.get_mut(*old as usize).zip(self.runs.get(*old as usize)) {
                 *row = new;
+                sorted.push(*run);
             }
         }
-        self.runs = order.iter().filter_map(|row| self.runs.get(*row as usize).copied()).collect();
+        self.runs = sorted;
         for id in &mut self.ids {
             id.run = new_rows.get(id.run as usize).copied().unwrap_or(id.run);
         }
@@ -131,7 +141,7 @@ impl<E, W: FnMut(&[u8]) -> Result<(), E>> Pages<'_, W> {
 
     fn packed<R: Row>(&mut self, rows: &[R]) -> Result<(), E> {
         for rows in rows.chunks(R::PER_PAGE) {
-            let mut page = vec![0; R::PER_PAGE * R::BYTES];
+            let mut page = vec![0; BLOCK_BYTES];
             for (cell, row) in page.chunks_exact_mut(R::BYTES).zip(rows) {
                 row.encode(cell);
             }
@@ -147,7 +157,7 @@ impl<E, W: FnMut(&[u8]) -> Result<(), E>> Pages<'_, W> {
         rows: impl Iterator<Item = (u64, R)>,
     ) -> Result<(), E> {
         let count = self.info.pages(section);
-        let mut buckets: Vec<Vec<R>> = (0..count).map(|_| Vec::new()).collect();
+        let mut buckets: Vec<Vec<R>> = (0..count).map(|_| Vec::with_capacity(R::PER_PAGE)).collect();
         for (key, row) in rows {
             let mut place = place_of(key, count);
             while let Some(bucket) = buckets.get_mut(place as usize) {
