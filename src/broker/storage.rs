@@ -36,6 +36,12 @@ const LOAD_BYTES_MAX: u64 = 64 << 20;
 /// Commands taken between two looks at the disk.
 const COMMANDS_PER_STEP: usize = 4096;
 
+/// Maximum time for new commands in one step: each is bounded, but many expensive ones can arrive together.
+const COMMANDS_US: u64 = 1000;
+
+/// After a step this long, responses that are durable are sent before the next step's work instead of after it.
+const LONG_STEP_US: u64 = 200;
+
 /// Things of deleted queues freed in a step: 50 to 100 ns each, so about 100 µs.
 const FREED_PER_STEP: usize = 1024;
 
@@ -131,6 +137,7 @@ pub struct Storage<R: Ring> {
     timeout: Option<Duration>,
     /// Everything is answered and the engine is being closed: nothing more is taken.
     closing: bool,
+    last_step_us: u64,
     pub(super) timeline: TimelineRecorder,
 }
 
@@ -169,6 +176,7 @@ impl<R: Ring> Storage<R> {
             batch: Answers::default(),
             timeout: Some(Duration::ZERO),
             closing: false,
+            last_step_us: 0,
             timeline: TimelineRecorder::default(),
         }
     }
@@ -200,6 +208,9 @@ impl<R: Ring> Storage<R> {
             self.core.journal.time_passed();
         }
         self.publish();
+        if self.last_step_us >= LONG_STEP_US {
+            self.send_batch();
+        }
         let stopping = self.status.phase() == Phase::Stopping;
         if stopping {
             self.core.release_all_parked();
@@ -235,8 +246,8 @@ impl<R: Ring> Storage<R> {
         self.publish();
         self.send_batch();
         self.report();
-        let took_us = self.core.journal.log_time().0.saturating_sub(self.core.now.0);
-        self.status.meters().steps.duration_us.note(took_us);
+        self.last_step_us = self.step_us();
+        self.status.meters().steps.duration_us.note(self.last_step_us);
         self.closing = stopping && drained && self.is_done();
         if self.closing {
             self.core.journal.time_passed();
@@ -244,6 +255,11 @@ impl<R: Ring> Storage<R> {
         self.timeout =
             if self.closing { Some(Duration::ZERO) } else { self.next_timeout(drained, made_room, stopping) };
         None
+    }
+
+    /// Time since the start of this step.
+    fn step_us(&self) -> u64 {
+        self.core.journal.log_time().0.saturating_sub(self.core.now.0)
     }
 
     fn is_done(&self) -> bool {
@@ -298,7 +314,11 @@ impl<R: Ring> Storage<R> {
 
     /// Takes commands while the open group has room; whether all that came were taken.
     fn take_commands(&mut self) -> bool {
-        for _ in 0..COMMANDS_PER_STEP {
+        let end_us = self.step_us() + COMMANDS_US;
+        for taken in 0..COMMANDS_PER_STEP {
+            if taken > 0 && self.step_us() >= end_us {
+                break;
+            }
             if !self.blocked.is_empty() || !self.core.journal.takes_more() {
                 break;
             }
