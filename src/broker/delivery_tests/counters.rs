@@ -121,11 +121,13 @@ impl Check {
             .filter(|name| queue.groups.contains_key(*name) || state.subscribed_since(name, queue).is_some())
     }
 
-    /// The first offset that is counted. Only expired messages may be left out before a sweep removes them.
-    fn first_counted(&self, partition: PartitionId) -> u64 {
+    /// The first offset that a survey counted. It may leave out expired messages, depending on the index rows that
+    /// are in memory, but no others.
+    fn first_counted(&self, partition: PartitionId, total: u64) -> u64 {
         let core = &self.bench.core;
         let known = &core.state.partitions[&partition];
-        let (first, options) = (core.first_unexpired(known), &core.state.queues[&known.queue].options);
+        let (first, options) =
+            (Offset(known.next.0 - total).max(known.start), &core.state.queues[&known.queue].options);
         let limit = u64::from(options.retention_seconds.max(options.max_wait_seconds));
         for staged in &core.journal.inner.log {
             if let Staged::Run(run, ..) = staged
@@ -358,7 +360,11 @@ impl Check {
     }
 
     /// What a look at each message says about a partition, and how far each group is behind: in messages, and since when.
-    fn scan(&self, partition: PartitionId) -> (Counts, BTreeMap<&'static str, (u64, Option<WallTime>)>) {
+    fn scan(
+        &self,
+        partition: PartitionId,
+        first: u64,
+    ) -> (Counts, BTreeMap<&'static str, (u64, Option<WallTime>)>) {
         let state = &self.bench.core.state;
         let known = &state.partitions[&partition];
         let groups = self.groups(known.queue);
@@ -366,7 +372,7 @@ impl Check {
         let mut counts = Counts::default();
         let messages = self.messages();
         let mut behind: BTreeMap<_, _> = places.iter().map(|(group, _)| (*group, (0, None))).collect();
-        for offset in self.first_counted(partition)..known.next.0 {
+        for offset in first..known.next.0 {
             assert!(known.spans.holding(Offset(offset)).is_some(), "message {offset} is kept and nowhere");
             let held = |(next, cursor): &(u64, Option<CursorState>)| {
                 let lease = cursor.and_then(|cursor| cursor.lease);
@@ -400,8 +406,9 @@ impl Check {
             let queue = &state.queues[&row.id];
             let (mut all, mut pending, mut behind) = (Counts::default(), 0, BTreeMap::new());
             for partition in queue.partitions.values() {
-                let (counts, groups) = self.scan(partition);
                 let shown = survey.partitions.iter().find(|row| row.id == partition).unwrap();
+                let (counts, groups) =
+                    self.scan(partition, self.first_counted(partition, shown.counts.total));
                 assert_eq!(shown.counts, counts, "partition {partition}");
                 all.add(&counts);
                 pending += u64::from(counts.pending > 0);
