@@ -42,6 +42,10 @@ const COMMANDS_US: u64 = 1000;
 /// After a step this long, responses that are durable are sent before the next step's work instead of after it.
 const LONG_STEP_US: u64 = 200;
 
+/// Between slices of long work the thread sleeps for half a slice, up to this; requests and completions end the sleep.
+/// Otherwise the kernel worker that completes an fsync waits for this thread's whole time slice.
+const PAUSE_US_MAX: u64 = 100;
+
 /// Things of deleted queues freed in a step: 50 to 100 ns each, so about 100 µs.
 const FREED_PER_STEP: usize = 1024;
 
@@ -299,14 +303,18 @@ impl<R: Ring> Storage<R> {
         let can_retry = !self.blocked.is_empty() && !engine.has_open() && engine.is_idle();
         let has_more =
             !self.yielded.is_empty() || !self.core.resumed.is_empty() || !self.core.spawned.is_empty();
-        if can_go_on || has_more || self.core.state.has_remains() {
+        if can_go_on {
             return Some(Duration::ZERO);
+        }
+        let pause = Duration::from_micros((self.last_step_us / 2).min(PAUSE_US_MAX));
+        if has_more || self.core.state.has_remains() {
+            return Some(pause);
         }
         let space = self.space.next_due(self.core.state.index.changes());
         // Nothing is swept while it stops, so that is not due either.
         let core = if stopping { self.core.tick_due() } else { self.core.next_due() };
         let due = core.into_iter().chain(space).chain(self.looks.due()).min();
-        let due = due.map(|due| Duration::from_micros(due.0.saturating_sub(self.core.now.0)));
+        let due = due.map(|due| Duration::from_micros(due.0.saturating_sub(self.core.now.0)).max(pause));
         // Blocked work with nothing in flight waits for maintenance, which wakes; the cap only bounds the wait.
         let retry = can_retry.then_some(Duration::from_millis(100));
         [due, engine.idle_timeout(), retry].into_iter().flatten().min()
