@@ -8,7 +8,11 @@ use super::journal::Journal;
 use super::push::PushWork;
 use super::task::{Interrupt, Task};
 use crate::index::Ids;
+use crate::index::id_query::IdQuery;
 use crate::types::{IdHash, MessageId, Offset};
+
+/// Maximum messages with the same transaction id that one step compares.
+const HITS_PER_STEP: usize = 256;
 
 /// Imports one message.
 pub(crate) struct Import {
@@ -16,6 +20,8 @@ pub(crate) struct Import {
     partition: String,
     id: MessageId,
     hash: IdHash,
+    /// Where the search continues. It goes forward, so it also finds a concurrent import of this message.
+    searched: Offset,
     push: PushWork,
 }
 
@@ -32,18 +38,28 @@ impl Import {
         // A push does not deduplicate an item that is marked like this.
         item.minted = true;
         let (id, hash, queue, partition) = (item.id, item.hash, group.queue.clone(), group.partition.clone());
-        Some(Import { queue, partition, id, hash, push: PushWork::new(vec![group]) })
+        Some(Import { queue, partition, id, hash, searched: Offset(0), push: PushWork::new(vec![group]) })
     }
 
-    fn stored_at<J: Journal>(&self, core: &Core<J>) -> Result<Option<Offset>, Block> {
+    fn stored_at<J: Journal>(&mut self, core: &Core<J>) -> Result<Option<Offset>, Block> {
         let Some(queue) = core.state.queue_named(&self.queue) else { return Ok(None) };
         let window = u64::from(queue.options.dedup_window_seconds);
         let partition = queue.partitions.get(&core.state.partitions, &self.partition);
         let Some(partition) = partition.filter(|_| window > 0) else { return Ok(None) };
         let offset = |hits: &Ids| hits.iter().find(|hit| hit.id == self.id).map(|hit| hit.offset);
         let (since, mut lookups) = (core.now.minus_seconds(window), Vec::new());
-        let hits = core.find_ids(partition, self.hash, since, |hits| offset(hits).is_some(), &mut lookups);
-        if lookups.is_empty() { Ok(offset(&hits)) } else { Err(Block::Index(lookups)) }
+        let offsets = self.searched..Offset(u64::MAX);
+        let query =
+            IdQuery { partition, hash: self.hash, since, offsets, newest_first: false, limit: HITS_PER_STEP };
+        let hits = core.query_ids(&query, |hits| offset(hits).is_some(), &mut lookups);
+        match (offset(&hits), hits.get(HITS_PER_STEP - 1)) {
+            (None, _) if !lookups.is_empty() => Err(Block::Index(lookups)),
+            (None, Some(last)) => {
+                self.searched = last.offset.next();
+                Err(Block::Yield)
+            }
+            (found, _) => Ok(found),
+        }
     }
 }
 

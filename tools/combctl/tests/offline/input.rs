@@ -48,6 +48,17 @@ async fn messages_that_share_an_id_are_all_transferred_once_and_in_order() {
 }
 
 #[tokio::test]
+async fn an_import_of_hundreds_of_messages_with_one_id_can_be_repeated() {
+    let ((daemon, _), (_home, file)) = (small("unused"), target());
+    let line = |n| json!({"queue": "q", "transactionId": "a", "messageId": uuid::Uuid::from_u128(n).to_string(), "payload": 1});
+    fs::write(&file, (1..=600).map(|n| line(n).to_string() + "\n").collect::<String>()).unwrap();
+    for stored in [600, 0] {
+        let said = ctl(&daemon.data(), &["--json", "import", file.to_str().unwrap(), "--to", &daemon.url()]);
+        assert_eq!(said.json()["stored"], stored, "{said:?}");
+    }
+}
+
+#[tokio::test]
 async fn import_accepts_byte_order_marks_and_blank_lines() {
     let (daemon, _) = small("unused");
     let (_home, file) = target();
