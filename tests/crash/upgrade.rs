@@ -69,6 +69,17 @@ async fn check_backlog(api: &Api, expected: &Value) {
     }
 }
 
+/// Checks the state that format version 2 added.
+async fn check_attributes(api: &Api, queue: &str, options: &Value) {
+    let configured = api.post("/api/v1/configure", &json!({"queue": queue, "options": {}})).await.json();
+    assert_contains(&configured["options"], options, "options");
+    assert_eq!(pop(api, queue, "replayed").await.messages[0].offset, 1);
+    let other_group = [("consumerGroup", "others"), ("subscriptionMode", "all"), ("autoAck", "true")];
+    for ids in [&["replayed"][..], &[]] {
+        assert_eq!(api.pop(&format!("/queue/{queue}/partition/replayed"), &other_group).await.ids(), ids);
+    }
+}
+
 async fn finish_operation(api: &Api, operation: &Value) {
     let path = operation["path"].as_str().unwrap();
     assert_contains(&api.get(path).await.json(), &operation["record"], path);
@@ -93,6 +104,9 @@ async fn check_and_continue(daemon: Daemon, fixture: &Path) {
     let api = Api::of(Arc::new(daemon));
     check_backlog(&api, &expected).await;
     for work in expected["work"].as_array().unwrap() {
+        if let Some(queue) = work["attributes"]["queue"].as_str() {
+            check_attributes(&api, queue, &work["attributes"]["options"]).await;
+        }
         let while_leased = pop(&api, "jobs", work["partition"].as_str().unwrap()).await;
         assert_eq!(while_leased.ids(), [""; 0]);
         ack(&api, &work["ack"]).await;

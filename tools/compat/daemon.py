@@ -34,7 +34,7 @@ def running(combd: Path, data: Path, *flags: str) -> Iterator[Daemon]:
     """Start combd, wait until it is ready, and kill it on exit if it is still running."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
-    command = [str(combd), f"--data={data}", f"--port={port}", "--log-filter=warn", *flags]
+    command = [str(combd), f"--data={data}", f"--port={port}", "--log-filter=error", *flags]
     with subprocess.Popen(command, env={}) as process:
         try:
             daemon = Daemon(process, f"http://127.0.0.1:{port}")

@@ -67,11 +67,33 @@ def write_operation(daemon: Daemon, key: str, steps: list[str]) -> dict[str, Any
     return {"path": path, "owner": owner, "ack": ack_body(message), "record": daemon.call("GET", path)}
 
 
+def write_attributes(daemon: Daemon, queue: str) -> dict[str, Any] | None:
+    """Leave a backoff, an isolated message, a replay for one group and a subscriber; None for format version 1."""
+    options = {"retryBackoff": {"initialMs": 60_000, "maxMs": 90_000}, "retryScope": "message", "maxDeliveries": 2}
+    configured = daemon.call("POST", "/api/v1/configure", {"queue": queue, "options": options})
+    if "maxDeliveries" not in configured["options"]:
+        return None
+    for partition, status in (("failed", "failed"), ("replayed", "dlq")):
+        push(daemon, queue, partition, partition, 1)
+        daemon.call("POST", "/api/v1/ack", ack_body(pop(daemon, queue, partition), status))
+    daemon.call("POST", f"/api/v1/dlq/replay?queue={queue}&consumerGroup=workers", {"scope": "group"})
+    for key in ("first", "second"):
+        push(daemon, queue, "poison", key, 1)
+    for seconds in (1, WEEK):
+        query = f"consumerGroup=workers&wait=true&leaseSeconds={seconds}"
+        daemon.call("GET", f"/api/v1/pop/queue/{queue}/partition/poison?{query}")
+    daemon.call("GET", f"/api/v1/pop?namespace=future-{queue}&consumerGroup=audit")
+    # A delay makes the daemon record its downtime.
+    daemon.call("POST", "/api/v1/configure", {"queue": f"delayed-{queue}", "options": {"delayedProcessing": 5}})
+    return {"queue": queue, "options": options}
+
+
 def write_work(daemon: Daemon, name: str) -> dict[str, Any]:
     """Leave jobs and operations in progress."""
     histories = [[], ["attempt"], ["attempt", "unknown"], ["attempt", "confirm"]]
     operations = [write_operation(daemon, f"{name}-{n}", steps) for n, steps in enumerate(histories)]
-    return {"partition": name, "ack": write_jobs(daemon, name), "operations": operations}
+    attributes = write_attributes(daemon, f"policy-{name}")
+    return {"partition": name, "ack": write_jobs(daemon, name), "operations": operations, "attributes": attributes}
 
 
 def populate(daemon: Daemon, data: Path) -> dict[str, Any]:

@@ -17,6 +17,7 @@ mod copies;
 mod ctl;
 mod diagnosis;
 mod evidence;
+mod formats;
 mod input;
 mod inspect;
 mod lost_work;

@@ -1,0 +1,65 @@
+//! Every command handles the data directories of every format version, and copies keep all attributes.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use comb::broker::state::State;
+use comb::config::Config;
+use comb::engine::Layout;
+use comb::engine::machine::Snapshot;
+use comb::engine::recovery::recover;
+use comb::format::record::Record;
+use comb::io::OsFs;
+use comb::types::LogId;
+
+use crate::common::fixtures::{children, decompress};
+use crate::ctl::{copy, ctl, ctl_still};
+use crate::setups::target;
+
+/// The name and content of each attribute that a start recovers, except those that a copy changes on purpose.
+fn attributes(data: &Path) -> BTreeSet<(&'static str, String)> {
+    let (data, settings) = (copy(data), comb::wiring::broker_settings(&Config::defaults()).engine);
+    let recovered =
+        recover::<State, _>(&OsFs::buffered(), &Layout::new(data.path()), &settings, LogId(0), &|_, _| ());
+    let (state, mut snapshot, mut found) = (recovered.unwrap().machine, Snapshot::default(), BTreeSet::new());
+    let mut collect = |record: &Record<'_>| {
+        if let Record::Attribute(record) = record
+            && !["timeline", "lost_interval"].contains(&record.name())
+        {
+            found.insert((record.name(), format!("{record:?}")));
+        }
+    };
+    while !snapshot.slice(&state, 1000, &mut collect) {}
+    found
+}
+
+#[test]
+fn copies_of_every_format_version_keep_messages_and_attributes() {
+    let mut kinds = BTreeSet::new();
+    for version in children(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures/upgrade")) {
+        let (_home, data) = target();
+        decompress(&version.join("killed/files"), &data);
+        assert_eq!(ctl_still(&data, &["verify"]).status, 0);
+        let (stored, dump) = (
+            attributes(&data),
+            ctl(&data, &["--json", "dump", "--file=cursors/0000000000000001.wal"]).lines(),
+        );
+        for (kind, _) in &stored {
+            assert!(dump.iter().any(|line| line["kind"] == *kind), "dump omits {kind}");
+            kinds.insert(*kind);
+        }
+        let messages = ctl(&data, &["export", "backlog"]).lines();
+        for command in ["backup", "restore", "salvage"] {
+            let (_home, path) = target();
+            let made = ctl_still(&data, &[command, path.to_str().unwrap()]);
+            assert_eq!(made.status, 0, "{made:?}");
+            assert_eq!(attributes(&path), stored, "{command}");
+            assert!(
+                messages.len() == 120 && ctl(&path, &["export", "backlog"]).lines() == messages,
+                "{command}"
+            );
+        }
+    }
+    let version_2 = ["audience", "downtime", "isolation", "queuePolicy", "retries", "subscriber"];
+    assert!(kinds.is_superset(&version_2.into()), "{kinds:?}");
+}
