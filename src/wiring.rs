@@ -138,6 +138,7 @@ pub fn start_storage_with(
     options: BrokerOptions,
     status: Arc<Status>,
 ) -> Result<Running, StartFailure> {
+    crate::http::warn_about_defaults(&options.queue_defaults);
     let running = start_with(broker_settings(config), options, Arc::clone(&status))
         .map_err(|error| StartFailure(Box::new(error)))?;
     let nudge = running.nudge();

@@ -95,7 +95,7 @@ pub(crate) async fn configure(app: &App, received: Received) -> Result<Response<
     Ok(super::json_value(&body))
 }
 
-/// Parses the daemon's `queues.defaults`, and logs the warnings that a configure request would get.
+/// Parses the daemon's `queues.defaults`.
 pub(crate) fn queue_defaults(value: &Value, limits: &Limits) -> Result<QueueDefaults, String> {
     let options = Object(value.as_object().cloned().unwrap_or_default().into_iter().collect());
     let fields = Fields { options, top: Object::default() };
@@ -105,14 +105,14 @@ pub(crate) fn queue_defaults(value: &Value, limits: &Limits) -> Result<QueueDefa
     let parsed =
         fields.check_known().and_then(|()| Ok((fields.options(limits.lease_seconds_max)?, fields.policy()?)));
     let (options, policy) = parsed.map_err(ApiError::into_text)?;
-    let defaults = QueueDefaults {
-        options,
-        policy: policy.apply(QueuePolicy::default(), QueuePolicy::default(), false),
-    };
+    Ok(QueueDefaults { options, policy: policy.apply(QueuePolicy::default(), QueuePolicy::default(), false) })
+}
+
+/// Logs the warnings that a configure request with these options would get.
+pub(crate) fn warn_about_defaults(defaults: &QueueDefaults) {
     for warning in warnings(&defaults.over(QueueOptions::configured()), &defaults.policy) {
         warn!("queues.defaults: {warning}");
     }
-    Ok(defaults)
 }
 
 /// The unit of an option that is a duration, and its name.

@@ -60,8 +60,8 @@ use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-pub(crate) use self::configure::queue_defaults;
 pub use self::configure::{options_value, options_with_policy};
+pub(crate) use self::configure::{queue_defaults, warn_about_defaults};
 pub use self::json::wire_time;
 #[cfg(feature = "sim")]
 pub use self::{pop::render as render_pop, push::JsonPush};

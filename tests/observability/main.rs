@@ -64,6 +64,34 @@ async fn tell(lane: &Lane) {
     }
 }
 
+/// Causes each event that queue policies count exactly once.
+async fn exercise_policies(lane: &Lane) {
+    lane.push(&["m1"]).await;
+    for delivery in 1..=6 {
+        if delivery == 6 {
+            lane.configure(json!({"maxDeliveries": 6, "maxBacklog": {"messages": 1}, "retryBackoff": {}}))
+                .await;
+        }
+        lane.settle(&lane.pop(1).await, &[("m1", "retry")]).await;
+    }
+    await_sample(&lane.api, "queen_poison_messages_total", 1.0).await;
+    lane.api.post(&format!("/api/v1/dlq/replay?queue={}", lane.queue), &json!({})).await;
+    let replayed = lane.pop(1).await;
+    lane.settle(&replayed, &[(replayed.ids()[0], "Completed")]).await;
+    lane.api.post("/api/v1/push", &json!({"items": [{"queue": lane.queue, "payload": 1}]})).await;
+    let page = scrape(&lane.api, "").await;
+    for event in [
+        "repeated_deliveries",
+        "isolated_deliveries",
+        "replayed_dead_letters",
+        "ack_unknown_status",
+        "delayed_retries",
+        "backlog_rejections",
+    ] {
+        assert_eq!(page.get(&format!("queen_{event}_total")), 1.0, "{event}");
+    }
+}
+
 #[tokio::test]
 async fn every_counter_moves_by_what_happened() {
     let daemon = Arc::new(Daemon::start(STORY));
@@ -146,6 +174,8 @@ async fn every_counter_moves_by_what_happened() {
     }
     assert_eq!(after.get(&format!("queen_dlq_depth_by_queue{{queue=\"{}\"}}", lane.queue)), 1.0);
     assert!(after.get("queen_consume_cold_claims_total") >= 1.0, "nothing is kept in memory");
+    exercise_policies(&Lane::on(daemon.clone(), "policies")).await;
+    let after = scrape(&api, "").await;
     // The wait is over; what only a full disk or slow requests move is tested with a scripted broker, contracts with theirs.
     let still = [
         "queen_contracts",

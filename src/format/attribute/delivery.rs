@@ -84,15 +84,7 @@ impl Attribute for Downtime {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn check<A: Attribute + PartialEq>(value: A, expected: &[u8]) {
-        let mut bytes = Vec::new();
-        value.encode(&mut bytes);
-        assert_eq!(bytes, expected);
-        assert_eq!(A::decode(&bytes).ok(), Some(value));
-        bytes.pop();
-        assert!(A::decode(&bytes).is_err());
-    }
+    use crate::format::attribute::tests::check;
 
     #[test]
     fn values_have_a_fixed_encoding_and_truncation_is_detected() {

@@ -205,15 +205,7 @@ impl Attribute for Audience {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn check<A: Attribute + PartialEq>(value: A, expected: &[u8]) {
-        let mut bytes = Vec::new();
-        value.encode(&mut bytes);
-        assert_eq!(bytes, expected);
-        assert_eq!(A::decode(&bytes), Ok(value));
-        bytes.push(0);
-        assert!(A::decode(&bytes).is_err(), "a trailing byte");
-    }
+    use crate::format::attribute::tests::check;
 
     #[test]
     fn policy_attributes_have_a_stable_encoding() {

@@ -25,6 +25,17 @@ impl Attribute for Label {
     }
 }
 
+/// Checks the exact encoding of a value, and that a missing or extra byte is an error.
+pub(super) fn check<A: Attribute + PartialEq>(value: A, expected: &[u8]) {
+    let mut bytes = Vec::new();
+    value.encode(&mut bytes);
+    assert_eq!(bytes, expected);
+    assert_eq!(A::decode(&bytes), Ok(value));
+    assert!(A::decode(&bytes[..bytes.len() - 1]).is_err(), "a missing byte");
+    bytes.push(0);
+    assert!(A::decode(&bytes).is_err(), "a trailing byte");
+}
+
 const SET: [u8; 9] = [127, 7, 4, 5, 6, 2, 1, 1, 9];
 
 #[test]
