@@ -62,6 +62,7 @@ impl IdQuery {
 
     /// Merges the result of a `Lookup::Find`, which is in descending order.
     pub(crate) fn merge_found(&self, result: &mut Ids, found: &[IdHit]) {
+        let found = found.split_at(found.partition_point(|hit| hit.logged >= self.since)).0;
         let at_or_above = |offset| found.partition_point(|hit| hit.offset >= offset);
         let in_range = found.get(at_or_above(self.offsets.end)..at_or_above(self.offsets.start));
         self.merge_ascending(result, in_range.unwrap_or_default().iter().rev().copied());

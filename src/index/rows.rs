@@ -233,12 +233,25 @@ impl SegmentRows {
         self.repeated.entry(key).or_default().extend(rows);
     }
 
+    /// The start of a query's range without the copies from before `since`. Log time grows with the offset.
+    fn first_recent(&self, rows: &BTreeMap<Offset, u32>, query: &IdQuery) -> Offset {
+        let (mut low, mut high) = (query.offsets.start, query.offsets.end);
+        while low < high && query.since > LogTime(0) {
+            let middle = Offset(low.0.midpoint(high.0));
+            match rows.range(middle..high).next().and_then(|(_, row)| self.hit(*row)) {
+                Some(hit) if hit.logged < query.since => low = hit.offset.next(),
+                _ => high = middle,
+            }
+        }
+        low
+    }
+
     /// Merges this segment's hits for a query into `result`.
     pub(super) fn query(&self, query: &IdQuery, result: &mut Ids) {
         match self.repeated.get(&(query.partition, query.hash)) {
             Some(_) if query.offsets.is_empty() => {}
             Some(rows) => {
-                let rows = rows.range(query.offsets.clone());
+                let rows = rows.range(self.first_recent(rows, query)..query.offsets.end);
                 query.merge_ascending(result, rows.filter_map(|(_, row)| self.hit(*row)));
             }
             None => query.merge(result, self.find(query.partition, query.hash)),

@@ -180,7 +180,8 @@ async fn every_counter_moves_by_what_happened() {
     let still = [
         "queen_contracts",
         "queen_operation",
-        "queen_index_", // moved by tests/sealed
+        "queen_corrupt_reads_total", // moved by tests/messages/damage.rs
+        "queen_index_",              // moved by tests/sealed
         "queen_long_polls",
         "queen_raft_admit_bytes",
         "queen_raft_inflight",

@@ -3,7 +3,7 @@
 use super::bench::{Bench, GROUP, ack_item, named, pop};
 use crate::broker::command::{AckStatus, Command, Patch, Pop, Reply};
 use crate::broker::dead_letters::{DeadLetterQuery, LetterFilter};
-use crate::index::id_query::EXAMINED;
+use crate::index::id_query::{EXAMINED, IdQuery};
 
 /// A queue with five runs of copies of one id. Two sealed segments hold the first four.
 fn repeated(per_run: usize) -> Bench {
@@ -61,4 +61,19 @@ fn a_search_that_takes_several_steps_finds_every_dead_letter_with_an_id() {
     };
     let Reply::DeadLetters(page) = bench.done(Command::DeadLetters(query)) else { panic!() };
     assert_eq!((page.total, page.rows[0].offset.0), (1250, 1249));
+}
+
+#[test]
+fn copies_from_before_a_time_do_not_use_up_the_limit_of_a_search() {
+    let mut bench = repeated(100);
+    bench.pass_ms(1);
+    let (partition, since) = (bench.partition("q", "p"), bench.core.now);
+    let hash = ack_item(partition, "x", AckStatus::Completed, None).hash.unwrap();
+    let query = IdQuery { since, newest_first: false, ..IdQuery::newest(partition, hash) };
+    // The first push shares a resident segment with old copies, and the second one seals it.
+    for _ in 0..2 {
+        bench.push_named("q", "p", &["x", "x"]);
+        bench.done(Command::Message(partition, hash)); // performs the lookups
+        assert_eq!(bench.core.query_ids(&query, |_| false, &mut Vec::new())[0].offset.0, 500);
+    }
 }
