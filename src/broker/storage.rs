@@ -284,7 +284,9 @@ impl<R: Ring> Storage<R> {
         self.status.set_oldest_commit(engine.oldest_commit_us());
         let meters = self.status.meters();
         let waiting = meters.parked.get() + self.core.waiting.len() as u64;
-        meters.unanswered.set((self.slots.len() as u64).saturating_sub(waiting));
+        meters
+            .unanswered
+            .set((self.slots.len() as u64).saturating_sub(waiting) + self.completions.len() as u64);
         meters.contracts.set(self.core.state.ledger.contracts.len() as u64);
         match (self.status.phase(), engine.is_full()) {
             (Phase::Ready, true) => self.status.turn(Phase::Ready, Phase::Full),
