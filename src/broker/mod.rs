@@ -38,6 +38,7 @@ mod queues;
 mod read_ahead;
 pub mod reads;
 mod ready;
+pub(crate) mod registration;
 pub mod retention;
 mod settled;
 mod slack;

@@ -154,6 +154,7 @@ tasks! {
     Transaction(super::transaction::TransactionWork),
     Import(super::import::Import),
     SeekOffset(super::unreadable::SeekOffset),
+    IsRegistered(super::registration::IsRegistered),
     ShortenLease(super::unreadable::ShortenLease),
     LostIntervals(super::evidence::release::LostIntervals),
     Release(super::evidence::release::Release),

@@ -16,12 +16,17 @@ use crate::config::{Settings, host_and_port};
 static SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
 /// A reverse proxy adds at least one of these.
-const PROXY_HEADERS: [&str; 4] = ["forwarded", "x-forwarded-for", "x-forwarded-host", "x-forwarded-proto"];
+const PROXY_HEADERS: [&str; 6] =
+    ["forwarded", "via", "x-real-ip", "x-forwarded-for", "x-forwarded-host", "x-forwarded-proto"];
+
+/// Top-level domains that the owner of a web page cannot register.
+const PRIVATE_DOMAINS: [&str; 8] = ["internal", "local", "localdomain", "lan", "home", "corp", "arpa", "svc"];
 
 /// `http.allowed_origins` and `http.allowed_hosts`.
 pub(super) struct BrowserPolicy {
     origins: Vec<String>,
     hosts: Vec<String>,
+    is_loopback: bool,
 }
 
 impl BrowserPolicy {
@@ -29,6 +34,7 @@ impl BrowserPolicy {
         BrowserPolicy {
             origins: settings.allowed_origins().to_vec(),
             hosts: settings.allowed_hosts().to_vec(),
+            is_loopback: settings.config.bind.is_loopback(),
         }
     }
 
@@ -38,7 +44,7 @@ impl BrowserPolicy {
         let (origin, site) = (text(headers, header::ORIGIN), text(headers, &SEC_FETCH_SITE));
         let is_browser = origin.is_some() || site.is_some() || has_browser_agent(headers);
         if !is_browser && self.hosts.is_empty() {
-            return Ok(());
+            return if self.is_loopback { self.check_loopback(request) } else { Ok(()) };
         }
         let host = text(headers, header::HOST).unwrap_or_default();
         if !self.hosts.is_empty() {
@@ -51,7 +57,7 @@ impl BrowserPolicy {
         // A rebound page talks to the daemon directly, so it cannot have an HTTPS origin or this header.
         if site == Some("same-origin")
             && page.is_none_or(|page| page.starts_with("https://"))
-            && PROXY_HEADERS.iter().any(|name| headers.contains_key(*name))
+            && is_proxied(headers)
         {
             return Ok(());
         }
@@ -75,6 +81,24 @@ impl BrowserPolicy {
             return Err(ApiError::forbidden("origin_not_allowed", text));
         }
         self.check_host(host)
+    }
+
+    /// A public host name reaches the loopback only through a local proxy or by DNS rebinding, so less evidence of a browser
+    /// is enough there, and a deletion needs none.
+    fn check_loopback(&self, request: &Parts) -> Result<(), ApiError> {
+        let headers = &request.headers;
+        // A page can replace `User-Agent` and add proxy headers, but the browser still sends `Accept-Language`. So does
+        // Node's fetch, together with a header that a page cannot set.
+        let may_be_page =
+            headers.contains_key(header::ACCEPT_LANGUAGE) && !headers.contains_key("sec-fetch-mode");
+        let is_direct_deletion = request.method == Method::DELETE && !is_proxied(headers);
+        if (may_be_page || is_direct_deletion)
+            && let Some(host) = text(headers, header::HOST)
+            && !is_private_name(host)
+        {
+            return self.check_host(host);
+        }
+        Ok(())
     }
 
     /// IP addresses and `localhost` are always allowed, because no DNS server can rebind them.
@@ -119,6 +143,17 @@ impl Cors {
         headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static("*"));
         headers.insert(header::VARY, HeaderValue::from_static("origin"));
     }
+}
+
+fn is_proxied(headers: &HeaderMap) -> bool {
+    PROXY_HEADERS.iter().any(|name| headers.contains_key(*name))
+}
+
+fn is_private_name(host: &str) -> bool {
+    !host.contains('.')
+        || host_and_port(host).is_some_and(|(name, _)| {
+            name.rsplit('.').next().is_some_and(|domain| PRIVATE_DOMAINS.contains(&domain))
+        })
 }
 
 fn allows(list: &[String], value: &str) -> bool {

@@ -1,7 +1,7 @@
 //! `GET /openapi.json`: the table of routes as an OpenAPI document, with an example of what each route takes.
 //!
 //! An example is a request that works and names every field that the route knows. The tests make hostile requests out of
-//! them, so a route that is added with its example is covered. Administrative changes accept only the names in their
+//! them, so a route that is added with its example is covered. Destructive routes accept only the names in their
 //! example (`strict`).
 
 use serde_json::{Map, Value, json};

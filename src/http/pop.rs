@@ -25,6 +25,7 @@ use super::read;
 use super::subscription::start;
 use crate::broker::command::{Autopilot, Open, Piece, Pop, PopReply, PopTarget, StartRequest};
 use crate::broker::deliveries::Delivered;
+use crate::broker::registration::IsRegistered;
 use crate::config::Config;
 use crate::config::parse::timestamp;
 use crate::types::{Offset, QUEUE_MODE_GROUP, WallTime};
@@ -72,6 +73,13 @@ async fn deliver(app: &App, asked: Asked) -> Result<Response<Answer>, ApiError> 
         PopTarget::Discovery { .. } => String::new(),
     };
     let (group, frames, reserve) = (wanted.group.clone(), wanted.frames, wanted.reserve);
+    if let Some(error) = wanted.start_error {
+        let task = IsRegistered { queue: queue.clone(), group: group.clone() };
+        // Boxed, so that this rare case does not enlarge every waiting poll.
+        if !Box::pin(app.within(Duration::ZERO, handle.run(task))).await? {
+            return Err(ApiError::bad_pop(error));
+        }
+    }
     let (ticket, presence) = handle.pop_identity();
     let call = pin!(handle.pop(Pop {
         ticket,
@@ -182,6 +190,8 @@ struct Wanted {
     client_timeout_ms: u32,
     lease_seconds: Option<u32>,
     start: StartRequest,
+    /// Why the requested start is invalid. That matters only if this pop could register the group.
+    start_error: Option<String>,
     /// Answer with frames.
     frames: bool,
     /// Own the operations that the messages ask for.
@@ -238,6 +248,12 @@ impl Wanted {
         let timeout = query.duration("timeout", Duration::from_millis(1))?;
         let client_timeout_ms = bounded(timeout, limits.poll_ms_default.max(CLIENT_TIMEOUT_MS), u32::MAX);
         let timeout_ms = bounded(timeout, limits.poll_ms_default, limits.poll_ms_max);
+        let (start, start_error) = match start(group, query, config.groups.default_subscription) {
+            Ok(start) => (start, None),
+            Err(error) if matches!(target, PopTarget::Discovery { .. }) => return Err(error.into()),
+            // If the group is deleted during this pop, it starts again without skipping a message.
+            Err(error) => (StartRequest::All, Some(error)),
+        };
         Ok(Wanted {
             group: group.to_owned(),
             batch,
@@ -251,7 +267,8 @@ impl Wanted {
                 query.duration("leaseSeconds", Duration::from_secs(1))?,
                 limits.lease_seconds_max,
             )?,
-            start: start(group, query, config.groups.default_subscription)?,
+            start,
+            start_error,
             frames: query.flag("frames")?,
             reserve: query.flag("reserve")?,
         })

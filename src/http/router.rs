@@ -472,17 +472,14 @@ impl Route {
     }
 
     /// What `strict` checks before `administer` calls the handler. A route that changes state is checked in full by default.
-    fn strict_scope(self, method: &str) -> Option<Scope> {
+    fn strict_scope(self, method: &str, path: &str) -> Option<Scope> {
         match self {
             _ if method == "GET" => None,
             Route::Refresh | Route::Trace | Route::Fetch | Route::FetchOffsets | Route::Changed => None,
-            Route::Configure
-            | Route::Import
-            | Route::Seek
-            | Route::SeekPartition
-            | Route::ContractPut
-            | Route::Step(_)
-            | Route::StepBatch => Some(Scope::Query),
+            Route::Import | Route::Seek | Route::SeekPartition => Some(Scope::Query),
+            Route::Step(_) if path.ends_with("/terminate") => Some(Scope::Query),
+            Route::Configure | Route::ContractPut | Route::Step(_) | Route::StepBatch => Some(Scope::DryRun),
+            Route::MessageRetry | Route::DlqReplay => Some(Scope::Replay),
             _ => Some(Scope::QueryAndBody),
         }
     }
@@ -602,7 +599,7 @@ async fn administer(
     let parameter = |name: &str| decode(params.get(name).unwrap_or_default());
     let text = |name: &str| parameter(name).map(std::borrow::Cow::into_owned);
     if let Some(Row(method, path, ..)) = TABLE.iter().find(|row| row.3 == route)
-        && let Some(scope) = route.strict_scope(method)
+        && let Some(scope) = route.strict_scope(method, path)
     {
         strict::check(call, path, query, scope).await?;
     }

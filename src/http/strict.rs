@@ -1,7 +1,8 @@
-//! Rejects administrative changes that carry a parameter the route does not understand.
+//! Rejects destructive requests that carry a parameter the route does not understand.
 //!
 //! Ignoring `dryRun=true` or a misspelled filter would delete more than the caller intended. A route accepts the names in
 //! its OpenAPI example, so a new route is strict by default and the check cannot disagree with the documentation.
+//! Routes that destroy nothing ignore unknown parameters, as the protocol requires, unless one asks for a dry run.
 
 use super::error::{ApiError, clip};
 use super::json::{Object, parse};
@@ -16,6 +17,16 @@ pub(super) enum Scope {
     Query,
     /// The query and the top-level fields of the body.
     QueryAndBody,
+    /// Only a dry run in the query is rejected. The handler checks the body.
+    DryRun,
+    /// Only a dry run is rejected, in the query or the body, and a `scope` in the query, which would reach every group.
+    Replay,
+}
+
+/// Whether a parameter asks not to apply the change.
+fn is_dry_run(name: &str) -> bool {
+    let word = name.replace(['_', '-'], "").to_ascii_lowercase();
+    ["dryrun", "simulate", "preview", "validateonly"].contains(&word.as_str())
 }
 
 /// Checks a request to the route with this path pattern. The body stays available to the handler.
@@ -26,19 +37,30 @@ pub(super) async fn check(
     scope: Scope,
 ) -> Result<(), ApiError> {
     let (example_query, example_body) = openapi::example(call.parts.method.as_str(), path);
-    check_query(query, &Query::parse(Some(example_query))?)?;
-    if scope == Scope::Query {
+    let is_strict = matches!(scope, Scope::Query | Scope::QueryAndBody);
+    if is_strict {
+        check_query(query, &Query::parse(Some(example_query))?)?;
+    } else if let Some((name, _)) = query.pairs().find(|(name, _)| is_dry_run(name)) {
+        return Err(rejected(
+            clip(name, 100),
+            &format!("{} is not supported by this request", clip(name, 100)),
+        ));
+    } else if scope == Scope::Replay && query.get("scope").is_some() {
+        return Err(rejected("scope", "scope belongs in the JSON body"));
+    }
+    if matches!(scope, Scope::Query | Scope::DryRun) {
         return Ok(());
     }
     let depth = call.app.config.limits.json_depth;
     let body = call.peek_body().await?;
-    if body.trim_ascii().is_empty() {
+    if matches!(body.trim_ascii(), b"" | b"null") {
         return Ok(());
     }
     let action = path.rsplit('/').find(|segment| !segment.starts_with('{')).unwrap_or_default();
     let Object(fields) = parse(body, depth, action)?;
     let known: Object = serde_json::from_str(example_body).unwrap_or_default();
-    match fields.iter().find(|(name, value)| !value.is_null() && known.get(name).is_none()) {
+    let is_rejected = |name: &str| if is_strict { known.get(name).is_none() } else { is_dry_run(name) };
+    match fields.iter().find(|(name, value)| !value.is_null() && is_rejected(name)) {
         Some((name, _)) => Err(unknown("body field", name, known.0.iter().map(|(name, _)| name.as_str()))),
         None => Ok(()),
     }

@@ -84,3 +84,23 @@ async fn a_list_of_hosts_applies_to_every_client_except_health_checks() {
         assert_eq!(send(&server, DELETE, head).await.status, 200, "{head}");
     }
 }
+
+#[tokio::test]
+async fn a_public_host_name_is_restricted_on_the_loopback() {
+    let mut local = server(&[]).await;
+    for head in ["other.example", "OTHER.example.:7000|User-Agent: curl/8.5.0"] {
+        send(&local, DELETE, head).await.fault(403, "host_not_allowed");
+    }
+    let page = "other.example|User-Agent: app|Accept-Language: en|X-Forwarded-For: ::1";
+    send(&local, POP, page).await.fault(403, "host_not_allowed");
+    local.assert_untouched("a public host name");
+    for head in ["q.example|X-Real-IP: ::1", "host.docker.internal:7000", "127.0.0.1|Accept-Language: en"] {
+        assert_eq!(send(&local, DELETE, head).await.status, 200, "{head}");
+    }
+    for head in ["q.example", "q.example|Accept-Language: *|Sec-Fetch-Mode: cors"] {
+        assert_eq!(send(&local, POP, head).await.status, 204, "{head}");
+    }
+    for flag in ["--bind=0.0.0.0", "--http-allowed-hosts=q.example"] {
+        assert_eq!(send(&server(&[flag]).await, DELETE, "q.example").await.status, 200, "{flag}");
+    }
+}

@@ -3,10 +3,11 @@
 use comb::broker::command::Command;
 use comb::config::Config;
 
-use crate::harness::{items, start};
+use crate::common::Daemon;
+use crate::harness::{Client, items, start};
 
 #[tokio::test]
-async fn every_administrative_change_rejects_unknown_parameters_and_fields() {
+async fn every_administrative_change_rejects_an_unsupported_dry_run() {
     let mut server = start(Config::defaults()).await;
     let mut client = server.client().await;
     let document = client.get("/openapi.json").await.json();
@@ -49,17 +50,48 @@ async fn a_filter_that_would_be_dropped_deletes_nothing() {
 }
 
 #[tokio::test]
-async fn an_unclear_subscription_registers_no_group() {
-    let mut server = start(Config::defaults()).await;
-    let mut client = server.client().await;
+async fn an_unclear_subscription_registers_no_group_and_is_ignored_for_a_registered_one() {
+    let daemon = Daemon::start(&[]);
+    let mut client = Client::connect(daemon.address()).await;
+    client.get("/api/v1/pop/queue/q?consumerGroup=known").await;
     for rest in
         ["From=yesterday", "From=01/02/2020", "Mode=nwe", "Mode=timestamp", "Mode=nwe&subscriptionFrom=now"]
     {
         let response = client.get(&format!("/api/v1/pop/queue/q?consumerGroup=g&subscription{rest}")).await;
         assert_eq!(response.status, 400, "{rest}");
         assert!(response.text().contains(&format!("subscription{}", &rest[..4])), "{}", response.text());
+        client.push(items(r#"{"queue":"q","payload":1}"#)).await;
+        let query = format!("consumerGroup=known&autoAck=true&subscription{rest}");
+        assert_eq!(client.get(&format!("/api/v1/pop/queue/q?{query}")).await.status, 200, "{rest}");
+        assert_eq!(client.get(&format!("/api/v1/pop/queue/other?{query}")).await.status, 400, "{rest}");
+        assert_eq!(client.get(&format!("/api/v1/pop?namespace=n&{query}")).await.status, 400, "{rest}");
     }
-    server.assert_untouched("an unclear subscription");
+    let groups = client.get("/api/v1/consumer-groups").await.json();
+    assert_eq!(groups.as_array().unwrap().len(), 1, "{groups}");
+}
+
+#[tokio::test]
+async fn only_destructive_requests_reject_unrelated_parameters() {
+    let daemon = Daemon::start(&[]);
+    let mut client = Client::connect(daemon.address()).await;
+    for (method, path, body, status) in [
+        ("POST", "configure?trace=1", r#"{"queue":"q"}"#, 200),
+        ("PUT", "contracts/q/g?trace=1", r#"{"requiredEffect":"charge"}"#, 200),
+        ("POST", "operations/ID/claim?trace=1", "{}", 404),
+        ("POST", "messages/1/a/retry?trace=1", r#"{"reason":"fixed"}"#, 404),
+        ("POST", "dlq/ID/replay?trace=1", "", 404),
+        ("POST", "dlq/ID/replay?scope=group", "", 400),
+        ("POST", "dlq/ID/replay", r#"{"dry_run":true}"#, 400),
+        ("POST", "dlq/replay?queue=q&trace=1", "", 400),
+        ("POST", "operations/ID/terminate?trace=1", r#"{"by":"ops","reason":"void"}"#, 400),
+        ("POST", "consumer-groups/g/queues/q/seek?trace=1", r#"{"toEnd":true}"#, 400),
+        ("DELETE", "resources/queues/q?trace=1", "", 400),
+        ("DELETE", "resources/queues/q", "null", 200),
+    ] {
+        let path = format!("/api/v1/{}", path.replace("ID", "0193aaaa-0000-4000-8000-000000000002"));
+        let response = client.request(method, &path, body).await;
+        assert_eq!(response.status, status, "{method} {path}: {}", response.text());
+    }
 }
 
 #[tokio::test]
