@@ -201,6 +201,18 @@ fn the_effective_configuration_can_be_printed_and_read_back() {
 }
 
 #[test]
+fn short_help_fits_one_screen_and_long_help_has_headings() {
+    let [short, long] = ["-h", "--help"].map(|flag| output(&mut combd(&[flag])));
+    let (short, long) = (text(&short.stdout), text(&long.stdout));
+    let rows: usize = short.lines().map(|line| line.len().div_ceil(80).max(1)).sum();
+    assert!(rows <= 24 && short.contains("--data"), "{short}");
+    assert!(
+        long.contains("\nStorage:\n") && long.contains("[default: 64MiB] [range: 1KiB to 1GiB]"),
+        "{long}"
+    );
+}
+
+#[test]
 fn what_keeps_it_from_starting_is_status_1_and_named() {
     let home = TempDir::new().unwrap();
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -11,6 +11,7 @@
 //!
 //! Must not: open anything but the configuration file, nor act on a setting.
 
+mod command_line;
 mod effective;
 mod environment;
 mod memory;
@@ -67,8 +68,7 @@ pub enum ConfigError {
     },
     /// Requests should be authenticated, and nobody here does that.
     #[error(
-        "{name} is set, and combd has no authentication: everybody who reaches its port could read and write. Put a proxy in \
-         front that checks who is there, and unset {name}"
+        "{name} is set, but combd has no authentication: any client that can reach its port can read and write. Use an authenticating reverse proxy and unset {name}"
     )]
     NoAuthentication {
         /// The environment variable that asks for it.

@@ -5,9 +5,8 @@ use std::collections::HashMap;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-use clap::{Arg, ArgAction, Command};
-
 use super::ConfigError;
+use super::command_line::grammar;
 use super::environment::{known_variables, near_miss};
 use super::network::bind_address;
 use super::parse::{boolean, duration, expand_home, size};
@@ -95,48 +94,6 @@ pub(super) struct Raw {
     pub(super) print: bool,
     pub(super) without_effect: Vec<&'static str>,
     pub(super) warnings: Vec<String>,
-}
-
-/// The command line's grammar, from the table.
-fn grammar() -> Command {
-    let mut command = Command::new("combd")
-        .about("Comb: a durable queue daemon")
-        .version(env!("CARGO_PKG_VERSION"))
-        .after_help(
-            "Every setting is also an environment variable (--limits-body-bytes: COMB_LIMITS_BODY_BYTES) and a \
-             key of the configuration file (body_bytes in [limits]). Flags win over the environment, the \
-             environment wins over the file. Sizes and durations accept units: 64MiB, 30s.",
-        )
-        .arg(Arg::new("config").long("config").value_name("FILE").help("Configuration file (TOML); COMB_CONFIG"))
-        .arg(
-            Arg::new("print-config")
-                .long("print-config")
-                .action(ArgAction::SetTrue)
-                .help("Print the effective configuration as TOML and exit"),
-        );
-    for setting in SETTINGS {
-        let arg = Arg::new(setting.key).long(setting.flag()).help(help(setting)).allow_hyphen_values(true);
-        command = command.arg(match setting.kind {
-            Kind::Flag => {
-                arg.num_args(0..=1).require_equals(true).default_missing_value("true").value_name("BOOL")
-            }
-            Kind::Number { .. } => arg.value_name("N"),
-            Kind::Word(_) => arg.value_name("WORD"),
-            Kind::Text(_) => arg.value_name("TEXT"),
-            Kind::Table => arg.value_name("JSON"),
-            Kind::List { .. } => arg.value_name("A,B"),
-        });
-    }
-    command
-}
-
-fn help(setting: &Setting) -> String {
-    match setting.kind {
-        Kind::Number { min, max, default } => format!("{} [{min}..={max}, default {default}]", setting.help),
-        Kind::Flag | Kind::Table | Kind::List { .. } => setting.help.to_owned(),
-        Kind::Word(words) => format!("{} [{}]", setting.help, words.join(", ")),
-        Kind::Text(default) => format!("{} [default {default}]", setting.help),
-    }
 }
 
 /// Reads flags, then environment, then the file that one of them names.

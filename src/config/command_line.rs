@@ -1,0 +1,111 @@
+//! The flags and help text of `combd`, derived from the table of settings.
+
+use clap::{Arg, ArgAction, Command};
+
+use super::settings::{Kind, SETTINGS, Setting, Unit};
+
+/// The headings of `--help`, in order, with their key prefixes. The longest matching prefix decides.
+const HEADINGS: &[(&str, &[&str])] = &[
+    ("HTTP server", &["http.", "limits.header", "limits.connections", "limits.idle_", "limits.body_timeout"]),
+    (
+        "Queues and delivery",
+        &["queues.", "groups.", "limits.pop_", "limits.poll_", "limits.parked_", "limits.lease_"],
+    ),
+    ("Storage", &["log.", "io."]),
+    ("Request and memory limits", &["limits."]),
+    ("Admin queries", &["limits.page_", "limits.list_"]),
+    ("Metrics and traces", &["metrics.", "limits.trace", "log.trace_"]),
+];
+
+const SHORT_FOOTER: &str = "\
+Example:
+  combd --data /var/lib/comb --bind 127.0.0.1:7000
+
+Run combd --help for the HTTP, queue, storage, limit and metrics settings.";
+
+const LONG_FOOTER: &str = "\
+Each setting can be given in three ways, from highest to lowest precedence:
+  flag                  --limits-body-bytes 64MiB
+  environment variable  COMB_LIMITS_BODY_BYTES=64MiB
+  configuration file    body_bytes = \"64MiB\" under [limits]
+
+Sizes and durations accept units (64MiB, 30s); a plain number is in the unit
+that the setting's name states. PORT is used if COMB_PORT is not set.";
+
+/// The command line. `-h` lists only the settings without a heading.
+pub(super) fn grammar() -> Command {
+    let mut settings: Vec<&Setting> = SETTINGS.iter().collect();
+    settings.sort_by_key(|setting| heading(setting));
+    Command::new("combd")
+        .about("Comb: a durable queue daemon")
+        .version(env!("CARGO_PKG_VERSION"))
+        .after_help(SHORT_FOOTER)
+        .after_long_help(LONG_FOOTER)
+        .args(settings.into_iter().map(flag))
+        .arg(
+            Arg::new("config")
+                .long("config")
+                .value_name("FILE")
+                .help("TOML configuration file [env: COMB_CONFIG]"),
+        )
+        .arg(
+            Arg::new("print-config")
+                .long("print-config")
+                .action(ArgAction::SetTrue)
+                .help("Print the effective configuration and exit"),
+        )
+}
+
+/// The position and title of a setting's heading.
+fn heading(setting: &Setting) -> Option<(usize, &'static str)> {
+    let matches = HEADINGS.iter().enumerate().flat_map(|(position, (title, prefixes))| {
+        let matching = prefixes.iter().filter(|prefix| setting.key.starts_with(**prefix));
+        matching.map(move |prefix| (prefix.len(), (position, *title)))
+    });
+    matches.max().map(|(_, heading)| heading)
+}
+
+fn flag(setting: &Setting) -> Arg {
+    let title = heading(setting).map(|(_, title)| title);
+    let flag = Arg::new(setting.key)
+        .long(setting.flag())
+        .allow_hyphen_values(true)
+        .help_heading(title)
+        .hide_short_help(title.is_some());
+    let help = setting.help;
+    match setting.kind {
+        Kind::Flag => flag
+            .num_args(0..=1)
+            .require_equals(true)
+            .default_missing_value("true")
+            .value_name("BOOL")
+            .help(help),
+        Kind::Number { min, max, default } => {
+            let (name, show): (_, fn(u64) -> String) = match setting.unit() {
+                Some(Unit::Bytes) => ("SIZE", size),
+                Some(Unit::Time(_)) => ("DURATION", |number| number.to_string()),
+                None => ("N", |number| number.to_string()),
+            };
+            let [min, max, default] = [min, max, default].map(show);
+            flag.value_name(name)
+                .help(format!("{help} [default: {default}]"))
+                .long_help(format!("{help}\n[default: {default}] [range: {min} to {max}]"))
+        }
+        Kind::Word(words) => {
+            let default = words.first().copied().unwrap_or_default();
+            flag.value_name(words.join("|")).help(format!("{help}\n[default: {default}]"))
+        }
+        Kind::Text(default) => flag.value_name("TEXT").help(format!("{help} [default: {default}]")),
+        Kind::Table => flag.value_name("JSON").help(help),
+        Kind::List { .. } => flag.value_name("A,B").help(help),
+    }
+}
+
+/// A size in the largest unit that represents it exactly.
+fn size(bytes: u64) -> String {
+    let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
+    match units.into_iter().find(|(bits, _)| bytes > 0 && bytes.trailing_zeros() >= *bits) {
+        Some((bits, unit)) => format!("{}{unit}", bytes >> bits),
+        None => bytes.to_string(),
+    }
+}
