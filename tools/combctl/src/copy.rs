@@ -47,7 +47,7 @@ const SLICE_RECORDS: usize = 4096;
 /// Up to when.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Moment {
-    /// The last group commit that counts.
+    /// Sequence number of the last commit to restore.
     #[arg(long, value_name = "SEQ")]
     to_seq: Option<u64>,
     /// The state at this time: 2026-01-31T08:00:00Z, "2026-01-31 08:00:00" (UTC), a date, or an age such as 10m.
@@ -98,7 +98,7 @@ pub(crate) struct Damaged {
 fn name_damage(damaged: &[Damaged]) {
     for Damaged { path, from, to } in damaged {
         warn(&format!(
-            "{}, bytes {from} to {to}, is damaged, and so is the copy; `combctl verify` says what that costs",
+            "{}, bytes {from} to {to}, is corrupt in the source and in the copy; run `combctl verify` to see what is lost",
             path.display()
         ));
     }
@@ -131,7 +131,7 @@ fn report(directory: &Directory, lost: &LostWork, target: &Path, output: &Output
             output.json(&document)?;
         }
         false => output.text(&format!(
-            "{} holds everything up to seq {}, and a start can read it\n{}",
+            "{} contains all commits up to seq {} and passed the recovery check\n{}",
             target.display(),
             copy.last_seq,
             lost.text()

@@ -30,19 +30,19 @@ use crate::view::{Horizon, View};
 /// What is to be shown.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Selection {
-    /// Group commits with these seqs: 7, 7-9, 7- or -9, both ends included.
+    /// Only commits with these sequence numbers: 7, 7-9, 7- or -9 (inclusive).
     #[arg(long, default_value = "0-", value_name = "RANGE", allow_hyphen_values = true)]
     seq: Range,
-    /// This file alone, such as cursors/0000000000000001.wal or segments/0000000000000001.seg.
+    /// Only this file, such as cursors/0000000000000001.wal or segments/0000000000000001.seg.
     #[arg(long)]
     file: Option<String>,
-    /// Records that name this operation alone.
+    /// Only records of this operation.
     #[arg(long)]
     operation: Option<uuid::Uuid>,
-    /// Records and messages of this partition alone, by number, as `inspect --queue` shows it.
+    /// Only the partition with this id, as shown by `inspect --queue`.
     #[arg(long, conflicts_with = "operation")]
     partition: Option<u64>,
-    /// Messages with these offsets alone.
+    /// Only messages with these offsets.
     #[arg(
         long,
         default_value = "0-",
@@ -127,7 +127,7 @@ impl Dump<'_> {
         });
         let Some((kind, number)) = known else {
             return Err(Failure::Plain(format!(
-                "{name:?} is neither a segment nor a cursor file of {}: those look like cursors/0000000000000001.wal",
+                "{name:?} is neither a segment nor a cursor file of {}; use a name such as cursors/0000000000000001.wal",
                 root.display()
             )));
         };
@@ -154,7 +154,7 @@ impl Dump<'_> {
             }
         }
         for (from, to) in &scan.damaged {
-            warn(&format!("{name}, bytes {from} to {to}: there is no whole frame"));
+            warn(&format!("{name}, bytes {from} to {to}: no valid frame"));
         }
         Ok(scan.damaged.is_empty())
     }

@@ -64,7 +64,7 @@ impl Witness {
 /// It is not known, or the files cannot be read, or they contradict themselves.
 pub(crate) fn run(directory: &mut Directory, id: &str, output: &Output) -> Result<bool, Failure> {
     let id = uuid::Uuid::try_parse(id).map(|id| OperationId(id.as_u128())).map_err(|_| {
-        Failure::Plain(format!("{id:?} is no id of an operation: those look like {}", OperationId(0)))
+        Failure::Plain(format!("{id:?} is not an operation id; expected a UUID such as {}", OperationId(0)))
     })?;
     let mut trail = follow(directory, id)?;
     let in_memory = directory.state.ledger.operations.get(&id).cloned();
@@ -79,7 +79,7 @@ pub(crate) fn run(directory: &mut Directory, id: &str, output: &Output) -> Resul
     };
     if trail.last.as_ref().is_some_and(|last| *last != operation) {
         return Err(Failure::Plain(format!(
-            "the records of operation {id} lead to another state than the ledger has; please report this with the output of `combctl dump --operation {id}`"
+            "the records of operation {id} do not match its state in the ledger; please report this with the output of `combctl dump --operation {id}`"
         )));
     }
     let view = directory.state.operation_view(&operation);
@@ -98,7 +98,7 @@ pub(crate) fn run(directory: &mut Directory, id: &str, output: &Output) -> Resul
     }
     let mut text = output.head(directory);
     let said = shown("", completion.get("statement"));
-    let _ = writeln!(text, "{said}\n\nWhat the {source} says rests on:\n");
+    let _ = writeln!(text, "{said}\n\nSupporting records (from the {source}):\n");
     text.push_str(&table(&trail.witnesses));
     output.text(&text)?;
     Ok(is_complete)
@@ -108,7 +108,7 @@ fn unknown(id: OperationId, trail: &Trail) -> Failure {
     let forgotten = trail.witnesses.iter().rev().find(|witness| witness.record == "forgotten");
     Failure::Plain(match forgotten {
         Some(witness) => format!(
-            "operation {id} is beyond the horizon of its contract: {}, byte {}, seq {} let it go",
+            "operation {id} is beyond the horizon of its contract: it was removed by {}, byte {}, seq {}",
             witness.file, witness.position, witness.seq
         ),
         None => format!("there is no operation {id}, or it is beyond the horizon of its contract"),

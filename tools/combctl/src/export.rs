@@ -27,24 +27,25 @@ use crate::repeats::Repeats;
 /// Which messages are meant.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Selection {
-    /// The queue.
+    /// Source queue.
     pub(crate) queue: String,
-    /// This partition alone.
+    /// Only this partition.
     #[arg(long)]
     partition: Option<String>,
-    /// These offsets alone: 7, 7-9, 7- or -9, both ends included.
+    /// Only these offsets: 7, 7-9, 7- or -9 (inclusive).
     #[arg(long, default_value = "0-", value_name = "RANGE", allow_hyphen_values = true)]
     offsets: Range,
-    /// Messages that were created then or later: 2026-01-31T08:00:00Z, "2026-01-31 08:00:00" (UTC), a date, or an age such as 1h.
+    /// Only messages created at or after this time: 2026-01-31T08:00:00Z, "2026-01-31 08:00:00" (UTC), a date,
+    /// or an age such as 1h.
     #[arg(long, value_name = "TIME", value_parser = crate::arguments::time)]
     since: Option<WallTime>,
-    /// Messages that were created before.
+    /// Only messages created before this time.
     #[arg(long, value_name = "TIME", value_parser = crate::arguments::time)]
     before: Option<WallTime>,
-    /// Messages of these group commits alone, as `dump` shows them. The files have them as far back as `restore` reaches.
+    /// Only messages of these commits, as shown by `dump`; available back to the oldest restore point.
     #[arg(long, value_name = "RANGE", allow_hyphen_values = true)]
     seq: Option<Range>,
-    /// Go on behind this message: a partition that comes later, or a later offset of the same one.
+    /// Resume after this message, in partition and offset order.
     #[arg(long, value_name = "PARTITION:OFFSET")]
     after: Option<After>,
 }
@@ -64,7 +65,9 @@ impl FromStr for After {
         let place = text.rsplit_once(':').and_then(|(partition, offset)| {
             Some(After { partition: partition.to_owned(), offset: Offset(offset.parse().ok()?) })
         });
-        place.ok_or_else(|| format!("{text:?} is no message: write partition:offset, such as customer-42:7"))
+        place.ok_or_else(|| {
+            format!("{text:?} is not a message position: use partition:offset, such as customer-42:7")
+        })
     }
 }
 

@@ -16,7 +16,7 @@ pub(crate) enum Failure {
     Io(#[from] io::Error),
     /// There is no superblock.
     #[error(
-        "{} is no data directory of Comb: there is no SUPERBLOCK in it; --data names the directory that `combd --data` had",
+        "no data directory at {}: SUPERBLOCK is missing; set --data to the directory used by `combd --data`",
         .0.display()
     )]
     NoDirectory(PathBuf),
@@ -34,7 +34,7 @@ pub(crate) enum Failure {
         error: String,
     },
     /// A start would be refused.
-    #[error("a start would be refused: {why}")]
+    #[error("the daemon cannot start: {why}")]
     Refused {
         /// The text of the daemon.
         why: String,

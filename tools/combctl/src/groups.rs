@@ -35,7 +35,11 @@ pub(crate) fn each_group(
     let mut stand = Stand { path: layout.path(FileKind::Cursor, first), position: 0 };
     let missing = |stand: &Stand, last: Option<Seq>| {
         let wanted = last.unwrap_or(after).next();
-        Failure::file(&stand.path, stand.position, format!("the group commit with seq {wanted} is not here"))
+        Failure::file(
+            &stand.path,
+            stand.position,
+            format!("the group commit with seq {wanted} was not found"),
+        )
     };
     for number in layout.numbers(view, FileKind::Cursor)?.0.into_iter().filter(|number| *number >= first) {
         let path = layout.path(FileKind::Cursor, number);

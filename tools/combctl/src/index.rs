@@ -88,7 +88,7 @@ pub(crate) fn reindex(path: &Path, output: &Output) -> Result<bool, Failure> {
         let difference = compare(layout, log, *segment)?;
         if difference == Some(Difference::SegmentIsShort) {
             return Err(Failure::Plain(format!(
-                "{} holds fewer messages than its index knows of: it is damaged, and the index stays; `combctl verify` says what is lost",
+                "{} is damaged: it has fewer messages than its index, so the index was kept; run `combctl verify` to see what is lost",
                 layout.path(FileKind::Segment, *segment).display()
             )));
         }

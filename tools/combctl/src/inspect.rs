@@ -233,7 +233,7 @@ fn text(document: &Value) -> String {
     if let Some(pid) = part("liveProcess").as_str() {
         let _ = writeln!(
             text,
-            "\nProcess {pid} is writing to it; what came after this command began is not shown."
+            "\nProcess {pid} is writing to this directory; changes made after this command started are not shown."
         );
     }
     if part("log").is_object() {
@@ -261,7 +261,7 @@ fn text(document: &Value) -> String {
                 let _ = write!(text, "\n{}", Table::of(fields, rows).text());
             }
             Value::String(why) => {
-                let _ = writeln!(text, "\nA start would be refused: {why}");
+                let _ = writeln!(text, "\nThe daemon cannot start: {why}");
             }
             _ => {}
         }

@@ -45,17 +45,17 @@ use directory::Directory;
 use failure::Failure;
 use output::Output;
 
-/// Looks into data directories of Comb without a daemon.
+/// Inspect, verify, back up and recover Comb data directories.
 ///
-/// Nothing in the directory is changed, except by `reindex`. A daemon may be running on it: it is not disturbed, and what is
-/// shown is what was durable when the command began.
+/// Only `reindex` modifies the --data directory. Commands other than `reindex` and `salvage` also work
+/// while a daemon is running, and see the data that was durable when they started.
 #[derive(Debug, Parser)]
 #[command(version)]
 struct Args {
-    /// The data directory, as `combd --data` had it.
+    /// Data directory, as given to `combd --data`.
     #[arg(long, global = true, env = "COMB_DATA", default_value = "./data", value_parser = arguments::path())]
     data: PathBuf,
-    /// Print JSON for programs instead of text.
+    /// Print JSON instead of text.
     #[arg(long, global = true)]
     json: bool,
     #[command(subcommand)]
@@ -64,109 +64,115 @@ struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Prove from the files what became of an operation under a contract.
+    /// Show the outcome of an operation and the evidence for it.
     ///
-    /// Prints the completion statement, as `GET /api/v1/operations/{id}/statement` words it, and everything in the files that it
-    /// rests on: each record that changed the operation, with file, byte, seq and log time, the checkpoint that holds
-    /// what older records said, and the archive's message of an operation that was settled a while ago.
+    /// Prints the same completion statement as `GET /api/v1/operations/{id}/statement`, followed by each
+    /// supporting log record, checkpoint and archive entry with its file, byte position, sequence number and
+    /// log time.
     #[command(after_help = "\
-Exit status: 0 the operation is complete, 1 it is not, 2 it is not known or the files cannot be read.
+Exit status: 0 complete, 1 not complete, 2 unknown operation or unreadable files.
 
 Example:
   combctl --data /var/lib/comb evidence 0b9f7c1e-5d0a-4f3b-9a55-6f2f5f1d8c11")]
     Evidence {
-        /// The operation's id.
+        /// Operation id.
         operation: String,
     },
-    /// Show what is in the directory.
+    /// Summarize the files, queues and consumer groups.
     ///
-    /// Superblock, files with their sizes, checkpoints, segments with the part of their messages that is still needed, queues, groups with
-    /// what they have yet to read, and operations by state. Where a start would be refused, that is said, and only
-    /// what does not need the state is shown.
+    /// Shows the superblock, recovery window, file sizes, checkpoints, live data per segment, queues, consumer
+    /// lag and operations by state. If recovery fails, shows the error and the file-level information.
     #[command(after_help = "\
-Exit status: 0 all is shown, 1 a start would be refused, 2 this is no data directory or it cannot be read.
+Exit status: 0 success, 1 the daemon cannot start, 2 missing or unreadable data directory.
 
 Examples:
   combctl --data /var/lib/comb inspect
   combctl --data /var/lib/comb inspect --queue orders      # its partitions and cursors, too
   combctl --data /var/lib/comb inspect --json | jq '.segments[] | select(.liveRatio < 0.1)'")]
     Inspect {
-        /// Show this queue alone, with its partitions and the cursors in them.
+        /// Show only this queue, with its partitions and cursors.
         #[arg(long)]
         queue: Option<String>,
     },
-    /// Check every checksum, chain, pair of frames and index, and say what damage costs.
+    /// Check all files for corruption and report what is lost.
     ///
-    /// Reads all files once, those of messages twice. Names the first byte of each damaged place, the messages that cannot be read any more, and
-    /// whether a start would be refused. A torn tail that a start cuts is no damage, and is said to be that.
+    /// Verifies checksums, frame chains, frame pairs and indexes; segments are read twice. Reports the position
+    /// of each corruption, the unreadable messages, and whether the daemon can start. A torn final write, which
+    /// startup discards, is reported but does not count as corruption.
     #[command(after_help = "\
-Exit status: 0 nothing is damaged, 1 something is, 2 this is no data directory or it cannot be read.
+Exit status: 0 no corruption, 1 corruption found, 2 missing or unreadable data directory.
 
 Example:
   combctl --data /var/lib/comb verify")]
     Verify,
-    /// Build index files anew that are missing or are not those of their segments. Refuses a directory that a daemon runs on.
+    /// Rebuild missing or invalid index files (stop the daemon first).
     #[command(after_help = "\
-Exit status: 0 all are right now, 2 a daemon runs on the directory, a start would be refused, or a segment is damaged.
+Exit status: 0 success, 2 directory in use, recovery failed or corrupt segment.
 
 Example:
   combctl --data /var/lib/comb reindex")]
     Reindex,
-    /// Copy the log into a new directory, while a daemon runs on it or not.
+    /// Copy the data to a new directory, online or offline.
     ///
-    /// The copy holds what was durable when the command began, and is read once at the end as a start would read it. It is the same log: run a
-    /// daemon on it in place of the first one, never beside it. `restore` makes another log of it. In the backup of a running daemon,
-    /// unfinished work under a contract is indeterminate, because that daemon may still do it.
+    /// The backup contains everything that was durable when the command started, and is checked by running
+    /// recovery on it. It has the same identity as the source, so never run daemons on both; use `restore` for
+    /// an independent copy.
+    ///
+    /// In the backup of a running daemon, unfinished work under a contract is marked indeterminate, because
+    /// that daemon may still complete it.
     #[command(after_help = "\
-Exit status: 0 the copy is whole, 2 there is none.
+Exit status: 0 success, 2 failure.
 
 Example:
   combctl --data /var/lib/comb backup /backup/comb-monday")]
     Backup {
-        /// The new directory; it must be empty if it is there.
+        /// Target directory; must be empty or not exist.
         #[arg(value_parser = arguments::path())]
         target: PathBuf,
     },
-    /// Make a new directory with the log as it was behind an earlier group commit.
+    /// Restore a backup or an earlier point in time to a new directory.
     ///
-    /// It is another log from then on: leases have run out, and work under a contract that may have run since is indeterminate. `inspect` shows how far back
-    /// the files reach; the daemon's --log-recovery-window-seconds extends that. Damage that came later does not matter, so this is also the way out where a start is refused.
+    /// The result is an independent log: leases have expired, and work under a contract that may have run since
+    /// is indeterminate. Corruption after the restore point does not affect the result.
+    ///
+    /// `inspect` shows the oldest restore point; the daemon's --log-recovery-window-seconds keeps more history.
     #[command(after_help = "\
-Exit status: 0 the new directory is whole, 2 there is none.
+Exit status: 0 success, 2 failure.
 
 Examples:
   combctl --data /var/lib/comb restore /var/lib/comb-before --to-seq 4710
   combctl --data /var/lib/comb restore /var/lib/comb-before --to-time 10m
   combctl --data /backup/comb-monday restore /var/lib/comb-new")]
     Restore {
-        /// The new directory; it must be empty if it is there.
+        /// Target directory; must be empty or not exist.
         #[arg(value_parser = arguments::path())]
         target: PathBuf,
         #[command(flatten)]
         moment: copy::Moment,
     },
-    /// Save what is left of a directory on which no daemon starts.
+    /// Recover the readable data from a corrupt directory.
     ///
-    /// Restores the newest moment that has no damage in front of it into a new directory. Messages that can be read behind it go into a file beside
-    /// that, <target>.ndjson, for `import`: what was acknowledged of them is not known any more. Names every stretch of a file that is lost.
+    /// Restores the last consistent state to a new directory and lists every lost byte range. Readable messages
+    /// after that state are written to <target>.ndjson for `import`; their acknowledgements are lost.
     #[command(after_help = "\
-Exit status: 0 nothing is lost, 1 something is, and was named, 2 nothing could be saved.
+Exit status: 0 nothing lost, 1 some data lost, 2 nothing recovered.
 
 Example:
   combctl --data /var/lib/comb salvage /var/lib/comb-saved
   combd --data /var/lib/comb-saved &
   combctl import /var/lib/comb-saved.ndjson")]
     Salvage {
-        /// The new directory; it must be empty if it is there.
+        /// Target directory; must be empty or not exist.
         #[arg(value_parser = arguments::path())]
         target: PathBuf,
     },
-    /// Print records and messages as they stand in the files, one a line.
+    /// Print raw log records and messages, one per line.
     ///
-    /// Without --file: the group commits that the cursor files still hold, each with its messages. With --file: the frames of that file
-    /// alone, whatever the rest of the directory looks like. Numbers of queues, partitions and groups are those of `inspect`.
+    /// By default, prints the group commits in the retained cursor files, with their messages. With --file,
+    /// reads only that file, even if the rest of the directory is corrupt. `inspect` shows the ids of queues,
+    /// partitions and groups.
     #[command(after_help = "\
-Exit status: 0 all is printed, 1 the file has damage, which is named, and the rest is printed, 2 it cannot be read.
+Exit status: 0 success, 1 corrupt ranges skipped, 2 unreadable file.
 
 Examples:
   combctl --data /var/lib/comb dump --seq 4711-4720
@@ -174,43 +180,44 @@ Examples:
   combctl --data /var/lib/comb dump --file segments/0000000000000001.seg
   combctl --data /var/lib/comb dump --operation 0b9f7c1e-5d0a-4f3b-9a55-6f2f5f1d8c11")]
     Dump(dump::Selection),
-    /// Print messages of a queue as JSON, one a line, for `import`.
+    /// Print the messages of a queue as NDJSON, for `import`.
     ///
-    /// Partition by partition, in the order of offsets. Messages that cannot be read are named on standard error, and those behind them follow.
+    /// Output is ordered by partition and offset. Unreadable messages are skipped and reported on standard
+    /// error.
     #[command(after_help = "\
-Exit status: 0 all are printed, 1 some cannot be read, 2 there is no such queue, or the directory cannot be read.
+Exit status: 0 success, 1 unreadable messages skipped, 2 unknown queue or unreadable directory.
 
 Examples:
   combctl --data /var/lib/comb export orders > orders.ndjson
   combctl --data /var/lib/comb export orders --partition customer-42 --since 2026-01-31T08:00:00Z")]
     Export(export::Selection),
-    /// Push lines that `export` printed to a running daemon, or into a data directory that none runs on.
+    /// Push exported messages to a daemon or an offline data directory.
     ///
-    /// A message whose transaction id the partition knows already is not stored again, so an import that was interrupted can be repeated, as
-    /// long as the queue remembers ids (dedupWindowSeconds). --skip leaves out lines that are known to be stored.
+    /// Messages are deduplicated by transaction id, so an interrupted import can be repeated within the queue's
+    /// dedupWindowSeconds. After that, resume with --skip.
     #[command(after_help = "\
-Exit status: 0 all are stored, 2 not all; standard error says how many are.
+Exit status: 0 success, 2 incomplete (standard error has the number of stored messages).
 
 Examples:
   combctl import orders.ndjson --to http://127.0.0.1:6632
   combctl import orders.ndjson --to-data /var/lib/comb-new
   zcat orders.ndjson.gz | combctl import - --into orders-again --rate 1000")]
     Import {
-        /// The file; - is standard input.
+        /// NDJSON file, or - for standard input.
         #[arg(value_parser = arguments::path())]
         file: PathBuf,
-        /// Leave out so many lines at the beginning.
+        /// Skip this many lines at the start of the file.
         #[arg(long, default_value_t = 0, value_name = "LINES")]
         skip: u64,
         #[command(flatten)]
         target: push::Target,
     },
-    /// Push messages of a data directory to a running daemon, or into another data directory: `export` and `import` in one.
+    /// Export and import in one step.
     ///
-    /// A replay that was interrupted can be repeated like an import. One that stops says behind which message --after goes on, which also
-    /// works when the queue has forgotten the ids.
+    /// An interrupted replay can be repeated like an import. A failed replay prints the --after value to resume
+    /// with, which also works after the deduplication window.
     #[command(after_help = "\
-Exit status: 0 all are stored, 1 some cannot be read and the rest is stored, 2 not all are stored.
+Exit status: 0 success, 1 unreadable messages skipped, 2 incomplete.
 
 Examples:
   combctl --data /backup/comb replay orders --offsets 100-199 --to http://127.0.0.1:6632 --into orders-again

@@ -143,8 +143,7 @@ impl Messages {
             header => header.map_err(|error| Failure::file(&path, position, error))?,
         };
         if (header.seq, header.body_bytes, header.body_hash) != (seq, body_bytes, body_hash) {
-            let other =
-                format!("the messages of seq {seq} should be here, and those of seq {} are", header.seq);
+            let other = format!("expected the messages of seq {seq}, found those of seq {}", header.seq);
             return Err(Failure::file(&path, position, other));
         }
         Ok(Some(header))
@@ -277,6 +276,6 @@ impl Messages {
                 return Ok(found);
             }
         }
-        Err(Failure::file(&path, walk.resume().position, "no whole frame begins here, and one is needed"))
+        Err(Failure::file(&path, walk.resume().position, "no valid frame at a position where one is needed"))
     }
 }

@@ -40,11 +40,11 @@ impl Output {
     pub(crate) fn head(&self, directory: &Directory) -> String {
         let mut text = format!("{} up to seq {}", directory.layout.root().display(), directory.last_seq);
         let _ = match &directory.live {
-            Some(pid) => write!(text, "; process {pid} is writing to it, and what came later is not shown"),
+            Some(pid) => write!(text, "; process {pid} is writing to it, and later changes are not shown"),
             None => Ok(()),
         };
         if let Some(cut) = directory.report.cut {
-            let _ = write!(text, "; a start will cut seq {cut}, which was never acknowledged");
+            let _ = write!(text, "; the next startup discards seq {cut}, which was never acknowledged");
         }
         text.push_str("\n\n");
         text

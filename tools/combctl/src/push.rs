@@ -46,19 +46,19 @@ const ANSWER_MAX: Duration = Duration::from_secs(60);
 /// Where messages go, and how fast.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Target {
-    /// The daemon.
+    /// URL of the target daemon.
     #[arg(long, default_value = "http://127.0.0.1:6632", value_name = "URL")]
     to: Uri,
-    /// A data directory that no daemon runs on, instead of a daemon. One that is not there is made.
+    /// Write to this offline data directory instead of a daemon; created if missing.
     #[arg(long, value_name = "DIRECTORY", conflicts_with = "to", value_parser = crate::arguments::path())]
     to_data: Option<PathBuf>,
-    /// The queue that gets them; otherwise the one that they are from.
+    /// Target queue; defaults to each message's original queue.
     #[arg(long, value_name = "QUEUE")]
     into: Option<String>,
-    /// Most messages a second.
+    /// Maximum messages per second.
     #[arg(long, value_name = "MESSAGES", value_parser = clap::value_parser!(u32).range(1..))]
     rate: Option<u32>,
-    /// Most messages of one request.
+    /// Maximum messages per request.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     batch: u32,
 }
@@ -202,11 +202,15 @@ impl<'a> Pusher<'a> {
                         "this daemon cannot store two messages with one transaction id; upgrade it",
                     ));
                 }
+                // The request alone exceeds the queue's maxBacklog, so a retry cannot succeed.
+                Ok((429, answer)) if answer.contains("send smaller requests") => {
+                    return Err(self.stopped(&format!("answered 429: {answer}; use a smaller --batch")));
+                }
                 Ok((status, answer)) if status != 429 && status < 500 => {
                     return Err(self.stopped(&format!("answered {status}: {answer}")));
                 }
                 Ok((status, answer)) if attempt == ATTEMPTS => {
-                    return Err(self.stopped(&format!("still answers {status}: {answer}")));
+                    return Err(self.stopped(&format!("still returns {status}: {answer}")));
                 }
                 Err(error) if attempt == ATTEMPTS => return Err(self.stopped(&error)),
                 Ok(_) | Err(_) => thread::sleep(PAUSE),
@@ -214,7 +218,7 @@ impl<'a> Pusher<'a> {
             attempt += 1;
         };
         let verdicts: Vec<Value> = serde_json::from_str(&answer)
-            .map_err(|error| self.stopped(&format!("its answer is no list of verdicts: {error}")))?;
+            .map_err(|error| self.stopped(&format!("the response is not a list of push results: {error}")))?;
         self.stored += messages;
         self.duplicates += verdicts.iter().filter(|verdict| verdict["status"] == "duplicate").count() as u64;
         self.stored_place.clone_from(&self.place);
@@ -310,7 +314,7 @@ pub(crate) fn import(file: &Path, skip: u64, target: &Target, output: &Output) -
     let mut pusher = Pusher::new(target)?;
     pusher.add_file(input, skip).map_err(|error| {
         let stored = pusher.stored_place.clone().unwrap_or_else(|| skip.to_string());
-        Failure::Plain(format!("{error}; go on with --skip {stored}"))
+        Failure::Plain(format!("{error}; resume with --skip {stored}"))
     })?;
     pusher.end(output)?;
     Ok(true)
@@ -341,7 +345,10 @@ pub(crate) fn replay(
     if let Some(path) = &target.to_data
         && path.canonicalize().is_ok_and(|path| root.canonicalize().is_ok_and(|root| root == path))
     {
-        return Err(Failure::Plain(format!("{} is where the messages are; name another", path.display())));
+        return Err(Failure::Plain(format!(
+            "{} is the source directory; name another target",
+            path.display()
+        )));
     }
     let mut pusher = Pusher::new(target)?;
     let progress = Progress::new("replaying");
@@ -350,7 +357,7 @@ pub(crate) fn replay(
     });
     let pushed = pushed.and_then(|lost| pusher.send().map(|()| lost));
     let lost = pushed.map_err(|error| match &pusher.stored_place {
-        Some(place) => Failure::Plain(format!("{error}; go on with --after {place:?}")),
+        Some(place) => Failure::Plain(format!("{error}; resume with --after {place:?}")),
         None => error,
     })?;
     drop(progress);

@@ -26,7 +26,7 @@ impl FromStr for Range {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Range, String> {
-        let wrong = || format!("{text:?} is no range: write 7, 7-9, 7- or -9");
+        let wrong = || format!("{text:?} is not a range: use 7, 7-9, 7- or -9");
         let number = |text: &str, open: u64| match text {
             "" => Ok(open),
             digits => digits.parse().map_err(|_| wrong()),

@@ -46,7 +46,7 @@ use crate::view::{Horizon, View};
 pub(crate) fn run(path: &Path, target: &Path, output: &Output) -> Result<bool, Failure> {
     if let Some(pid) = lock_holder(path)? {
         return Err(Failure::Plain(format!(
-            "process {pid} runs on {}, so it can be read: take a `combctl backup`",
+            "process {pid} is using {}; use `combctl backup` to copy the data of a running daemon",
             path.display()
         )));
     }
@@ -84,7 +84,7 @@ pub(crate) fn run(path: &Path, target: &Path, output: &Output) -> Result<bool, F
         mended.iter().any(|file| file.path == damaged.path && file.lost.0 <= damaged.from)
     };
     for Damaged { path, from, to } in damaged.into_iter().flatten().filter(|it| !is_named(it)) {
-        rest.lose(&path, from, to, "messages; `combctl verify` of the new directory names them");
+        rest.lose(&path, from, to, "messages; run `combctl verify` on the new directory to list them");
     }
     rest.learn_names(restored.as_ref())?;
     rest.messages(restored.as_ref())?;
@@ -566,18 +566,17 @@ impl<'a> Rest<'a> {
             return Ok(is_whole);
         }
         let mut text = match last {
-            Some(last) => format!("{} holds everything up to seq {last}\n", target.display()),
-            None => format!("no moment can be restored: {}\n", self.why.as_deref().unwrap_or_default()),
+            Some(last) => format!("{} contains all commits up to seq {last}\n", target.display()),
+            None => {
+                format!("no consistent state can be restored: {}\n", self.why.as_deref().unwrap_or_default())
+            }
         };
         if groups > 0 {
-            text += &format!("{groups} groups came behind that: what they acknowledged and set is lost\n");
+            text += &format!("the acknowledgements and settings of {groups} later commits are lost\n");
         }
         if let Some(file) = file {
-            text += &format!(
-                "{file} holds {} messages from behind that, for `combctl import`; ",
-                self.saved.messages
-            );
-            text += "what was acknowledged of them is not known\n";
+            text += &format!("{file} contains {} later messages for `combctl import`; ", self.saved.messages);
+            text += "it is unknown whether any of them was acknowledged\n";
         }
         if self.contracted.messages > 0 {
             text += &format!(

@@ -138,7 +138,7 @@ impl Check {
             let position = slot * BLOCK_BYTES as u64;
             let length = usize::try_from(bytes.saturating_sub(position)).unwrap_or(0).min(BLOCK_BYTES);
             if let Err(error) = Superblock::decode(&file.read_at(position, length)?) {
-                self.find_harmless(&path, position, error, "nothing: the other slot counts");
+                self.find_harmless(&path, position, error, "nothing: the other slot is valid");
             }
         }
         Ok(())
@@ -157,7 +157,7 @@ impl Check {
                         other => other.to_string(),
                     };
                     let cost = match self.directory {
-                        Some(_) => "nothing yet: a start takes the other checkpoint",
+                        Some(_) => "nothing yet: startup uses the other checkpoint",
                         None => "a start is refused",
                     };
                     self.find(&path, 0, what, cost);
@@ -183,7 +183,7 @@ impl Check {
             let kind = if kind == "seg" { FileKind::Segment } else { FileKind::Cursor };
             let path = self.layout.path(kind, FileNumber(number.parse().unwrap_or(0)));
             let what = format!("a torn tail: seq {cut} was being written when the process died");
-            let cost = "nothing: it was never acknowledged, and a start cuts it";
+            let cost = "nothing: it was never acknowledged, and startup discards it";
             self.find_harmless(&path, position.parse().unwrap_or(0), what, cost);
         }
         Ok(())
@@ -237,7 +237,7 @@ impl Check {
                     Ok((reference, mut deltas)) => {
                         // This frame's checksum is valid, so the fault is the segment's.
                         if let Some(at) = reference.filter(|at| self.messages.pair(seq, at).is_err()) {
-                            let what = format!("the messages of seq {seq} should begin here and do not");
+                            let what = format!("the messages of seq {seq} are missing at this position");
                             self.unpaired.entry(at.segment).or_insert((at.position, what));
                         }
                         deltas.find_map(Result::err).map(|error| error.to_string())
@@ -248,7 +248,7 @@ impl Check {
                         &path,
                         found.position,
                         format!("seq {seq}: {wrong}"),
-                        "what this group changed cannot be proven",
+                        "the changes of this commit cannot be verified",
                     );
                 }
             }
@@ -256,13 +256,13 @@ impl Check {
                 let cost = match (&self.directory, needed) {
                     (None, _) => "a start is refused",
                     (_, Some((_, first))) if number >= first => {
-                        "nothing yet: the newest checkpoint covers it, and the older one cannot stand in for it"
+                        "nothing yet: the newest checkpoint covers it, but the older one is no longer a usable fallback"
                     }
                     _ => "nothing: both checkpoints cover it",
                 };
                 let resume = walk.resume();
                 let what = format!(
-                    "no whole frame begins here, and the file goes on; the last one before has seq {}",
+                    "invalid frame before the end of the file; the last valid frame has seq {}",
                     resume.last_seq
                 );
                 self.find(&path, resume.position, what, cost);
@@ -290,7 +290,7 @@ impl Check {
                     Some(found) => damage = damage.or_else(|| damage_in(&found)),
                     None if walk.ends_here()? => break,
                     None => {
-                        let what = "no whole frame begins here, and the file goes on".to_owned();
+                        let what = "invalid frame before the end of the file".to_owned();
                         damage = damage.or(Some((walk.resume().position, what)));
                         break;
                     }
@@ -324,11 +324,11 @@ impl Check {
             Ok(Some(Difference::SegmentIsShort)) => {
                 let cost = self.lost_in(segment)?;
                 let path = self.layout.path(FileKind::Segment, segment);
-                self.find(&path, end, "the segment ends here, and its index knows of more messages", cost);
+                self.find(&path, end, "the segment ends here, but its index lists more messages", cost);
             }
             Ok(Some(Difference::From(position))) => {
-                let cost = "no message; `combctl reindex` builds it anew, while no daemon runs";
-                self.find(&path, position, "it is not the index of its segment", cost);
+                let cost = "no message; stop the daemon and run `combctl reindex` to rebuild it";
+                self.find(&path, position, "the index does not match its segment", cost);
             }
             Err(_) if self.is_live => {} // the segment went away meanwhile
             Err(error) => return Err(error),
@@ -406,15 +406,15 @@ impl Check {
         for Finding { path, position, what, cost, is_harmless } in &self.findings {
             let cost = escape::text(cost);
             let word = if *is_harmless { "harmless" } else { "DAMAGED" };
-            let _ = writeln!(text, "{word}  {path}, byte {position}: {what}\n          costs {cost}");
+            let _ = writeln!(text, "{word}  {path}, byte {position}: {what}\n          lost: {cost}");
         }
         if let Some(why) = refused {
-            let _ = writeln!(text, "REFUSED   a start would say: {why}");
+            let _ = writeln!(text, "REFUSED   startup fails with: {why}");
         }
         if self.lost.messages > 0 {
             let _ = writeln!(text, "LOST      {}", self.lost);
         }
-        let verdict = if is_whole { "nothing is damaged" } else { "something is damaged" };
+        let verdict = if is_whole { "nothing is damaged" } else { "damaged files found" };
         let size = crate::table::size(self.bytes);
         let _ = writeln!(text, "{} files, {size}: {verdict}", self.files);
         output.text(&text)?;

@@ -148,7 +148,10 @@ impl ReadAt for ViewFile {
         let end = position.saturating_add(bytes as u64);
         let changes = held(&self.node.changes);
         if end > changes.bytes {
-            let ends = format!("reading {bytes} bytes at {position}, behind {} bytes, of", changes.bytes);
+            let ends = format!(
+                "reading {bytes} bytes at {position}, past the length of {} bytes, of",
+                changes.bytes
+            );
             return Err(with_path(&io::ErrorKind::UnexpectedEof.into(), &ends, &self.path));
         }
         let mut changed = changes.blocks.range(position / BLOCK..end.div_ceil(BLOCK)).peekable();
@@ -275,7 +278,7 @@ impl Fs for View {
     }
 
     fn links(&self, path: &Path) -> io::Result<u64> {
-        if self.is_there(path) { Ok(1) } else { Err(not_there("asking the links of", path)) }
+        if self.is_there(path) { Ok(1) } else { Err(not_there("reading the link count of", path)) }
     }
 
     fn sync_dir(&self, _dir: &Path) -> io::Result<()> {

@@ -5,7 +5,9 @@ use std::path::PathBuf;
 use clap::{Parser, Subcommand, ValueEnum};
 use serde::Serialize;
 
-/// Puts load on a queue broker, or judges what it kept. Prints one JSON line per run, `abuse` a table.
+/// Generate load for a queue broker and verify what it stored.
+///
+/// Each run prints one line of JSON; `abuse` prints a table.
 #[derive(Debug, Parser)]
 #[command(version)]
 pub(crate) struct Args {
@@ -24,21 +26,21 @@ pub(crate) struct Args {
 #[derive(Debug, Serialize, Subcommand)]
 #[serde(untagged)]
 pub(crate) enum Command {
-    /// Push batches, as fast as answered or at a rate.
+    /// Push batches at full speed or at a fixed rate.
     Push(Push),
     /// Pop and acknowledge whole batches until the queue is empty.
     Drain(Drain),
-    /// Pop batches and acknowledge every message with a request of its own, until the queue is empty.
+    /// Pop batches and acknowledge each message separately until the queue is empty.
     Ack(Drain),
     /// Push, pop and acknowledge at the same time; latencies are from push to delivery.
     Pipeline(Pipeline),
-    /// Compare what a queue holds with what `push --ledger` recorded.
+    /// Check a queue's contents against the file written by `push --ledger`.
     Verify(Verify),
-    /// Be a server that reads bodies and answers 204: what HTTP alone costs on this machine.
+    /// Run a server that only returns 204, to measure HTTP overhead.
     Server204(Server204),
-    /// Draw latency over offered load, from the lines of runs with `--rate`.
+    /// Plot latency against offered load from the output of `--rate` runs.
     Plot(Plot),
-    /// Start a daemon, abuse it, and judge what its memory does. Prints a table; fails when a bound is broken.
+    /// Start a daemon, overload it and check that its memory stays within bounds.
     Abuse(Abuse),
 }
 
@@ -64,23 +66,23 @@ pub(crate) struct Messages {
     /// Queue.
     #[arg(long, default_value = "load", value_parser = name)]
     pub(crate) queue: String,
-    /// Partitions, used in turn: one per request, or with `--spread` one per message.
+    /// Number of partitions, used round-robin: one per request, or one per message with `--spread`.
     #[arg(long, default_value_t = 16, value_parser = one_to(1_000_000))]
     pub(crate) partitions: usize,
     /// Messages per push request.
     #[arg(long, default_value_t = 100, value_parser = one_to(100_000))]
     pub(crate) batch: usize,
-    /// Bytes of one payload. Below 73 there is no room for what `pipeline` and `verify` know messages by.
+    /// Payload size in bytes; `pipeline` and `verify` need at least 73 to identify messages.
     #[arg(long, default_value_t = 256, value_parser = one_to(1 << 20))]
     pub(crate) payload: usize,
-    /// Give every message of a request a partition of its own.
+    /// Send each message of a request to a different partition.
     #[arg(long)]
     pub(crate) spread: bool,
     /// Choose partitions at random from a Zipf distribution with this exponent; 0 is uniform, 1 is a typical skew.
     /// With `--spread`, a request can then contain several messages for one partition.
     #[arg(long, value_name = "EXPONENT", value_parser = exponent)]
     pub(crate) zipf: Option<f64>,
-    /// Send the binary form, which is answered with counts.
+    /// Use the binary push format, whose response contains only counts.
     #[arg(long)]
     pub(crate) binary: bool,
 }
@@ -94,23 +96,23 @@ pub(crate) struct Push {
     /// Connections, each with one request in flight.
     #[arg(long, default_value_t = 16, value_parser = one_to(4096))]
     pub(crate) connections: usize,
-    /// How long.
+    /// Duration in seconds.
     #[arg(long, default_value_t = 10.0, value_parser = seconds)]
     pub(crate) seconds: f64,
-    /// Stop after so many messages, in whole requests, if that comes first.
+    /// Stop early after this many messages, rounded to whole requests.
     #[arg(long)]
     pub(crate) messages_max: Option<u64>,
-    /// Requests per second over all connections; without it every connection sends as soon as it is answered.
+    /// Total requests per second; unlimited by default.
     #[arg(long, value_parser = rate)]
     pub(crate) rate: Option<f64>,
-    /// File to which every answered request is appended, for `verify`.
+    /// Append every completed request to this file, for `verify`.
     #[arg(long)]
     pub(crate) ledger: Option<PathBuf>,
     /// Append one line per request to this file: connection, due time (Unix microseconds), latency (microseconds),
     /// and `stored` or `unknown`.
     #[arg(long)]
     pub(crate) samples: Option<PathBuf>,
-    /// Take 204 for a full answer: the target is `server204`.
+    /// Count status 204 as success, for use with `server204`.
     #[arg(long)]
     pub(crate) target_204: bool,
 }
@@ -121,7 +123,7 @@ pub(crate) struct Drain {
     /// Queue.
     #[arg(long, default_value = "load", value_parser = name)]
     pub(crate) queue: String,
-    /// Consumer group; without it the queue's own.
+    /// Consumer group; queue mode by default.
     #[arg(long, value_parser = name)]
     pub(crate) group: Option<String>,
     /// Connections.
@@ -130,16 +132,16 @@ pub(crate) struct Drain {
     /// Messages per pop.
     #[arg(long, default_value_t = 100, value_parser = one_to(100_000))]
     pub(crate) batch: usize,
-    /// Partitions that one pop may claim.
+    /// Maximum partitions per pop.
     #[arg(long, default_value_t = 1, value_parser = one_to(64))]
     pub(crate) claim: usize,
-    /// The group has a contract: own the operations of the messages, and send evidence with each acknowledgement.
+    /// Reserve operations and send evidence with each acknowledgement, for a group with a contract.
     #[arg(long, requires = "group")]
     pub(crate) reserve: bool,
-    /// Stop after so long even if the queue is not empty.
+    /// Stop after this many seconds even if the queue is not empty.
     #[arg(long, default_value_t = 3600.0, value_parser = seconds)]
     pub(crate) seconds: f64,
-    /// Pops per second over all connections, of `ack` acknowledgements; without it as fast as answered.
+    /// Total pops per second (acknowledgements per second for `ack`); unlimited by default.
     #[arg(long, value_parser = rate)]
     pub(crate) rate: Option<f64>,
 }
@@ -150,38 +152,38 @@ pub(crate) struct Pipeline {
     #[command(flatten)]
     #[serde(flatten)]
     pub(crate) messages: Messages,
-    /// Connections that push.
+    /// Number of producer connections.
     #[arg(long, default_value_t = 8, value_parser = one_to(4096))]
     pub(crate) producers: usize,
-    /// Connections that pop and acknowledge. Thousands of them at a small rate, with a long `--wait`, are a fan-out of
-    /// long polls.
+    /// Number of consumer connections. To test long-poll fan-out, use thousands with a low rate and a long
+    /// `--wait`.
     #[arg(long, default_value_t = 8, value_parser = one_to(15_000))]
     pub(crate) consumers: usize,
     /// Messages per pop.
     #[arg(long, default_value_t = 100, value_parser = one_to(100_000))]
     pub(crate) pop_batch: usize,
-    /// Partitions that one pop may claim.
+    /// Maximum partitions per pop.
     #[arg(long, default_value_t = 1, value_parser = one_to(64))]
     pub(crate) claim: usize,
-    /// Consumer group; without it the queue's own.
+    /// Consumer group; queue mode by default.
     #[arg(long, value_parser = name)]
     pub(crate) group: Option<String>,
-    /// How long to push.
+    /// Seconds to push for.
     #[arg(long, default_value_t = 10.0, value_parser = seconds)]
     pub(crate) seconds: f64,
-    /// How long to wait for the rest afterwards.
+    /// Seconds to wait for the remaining messages after the last push.
     #[arg(long, default_value_t = 10.0, value_parser = seconds)]
     pub(crate) grace: f64,
     /// Push requests per second over all producers.
     #[arg(long, value_parser = rate)]
     pub(crate) rate: Option<f64>,
-    /// Seconds that a poll waits for messages.
+    /// Long-poll timeout in seconds.
     #[arg(long, default_value_t = 0.5, value_parser = seconds)]
     pub(crate) wait: f64,
-    /// Seconds that consumers have to park their polls before the first push.
+    /// Seconds to wait before the first push, so that consumers can start polling.
     #[arg(long, value_parser = seconds)]
     pub(crate) head_start: Option<f64>,
-    /// Push requests that may be ahead of the consumers before producers pause.
+    /// Maximum unconsumed push requests before producers pause.
     #[arg(long, default_value_t = 64, value_parser = one_to(1_000_000))]
     pub(crate) ahead: usize,
     /// Pause the consumers for this many seconds and report how long they take to catch up. Producers continue,
@@ -202,10 +204,10 @@ pub(crate) struct Verify {
     /// Queue.
     #[arg(long, default_value = "load", value_parser = name)]
     pub(crate) queue: String,
-    /// What `push --ledger` wrote.
+    /// File written by `push --ledger`.
     #[arg(long)]
     pub(crate) ledger: PathBuf,
-    /// Consumer group to read with; a fresh one unless given, so that nothing is taken from anybody.
+    /// Consumer group to read with; defaults to a new group, which leaves other consumers unaffected.
     #[arg(long, value_parser = name)]
     pub(crate) group: Option<String>,
     /// Messages per pop.
@@ -216,10 +218,10 @@ pub(crate) struct Verify {
 /// Options of `server204`.
 #[derive(Debug, Serialize, clap::Args)]
 pub(crate) struct Server204 {
-    /// Port on 127.0.0.1; 0 takes a free one, which is printed to stderr.
+    /// Port on 127.0.0.1; 0 picks a free port and prints it to standard error.
     #[arg(long, default_value_t = 6699)]
     pub(crate) port: u16,
-    /// Stop after so long; without it, at an interrupt.
+    /// Stop after this many seconds; by default, run until interrupted.
     #[arg(long, value_parser = seconds)]
     pub(crate) seconds: Option<f64>,
 }
@@ -227,9 +229,9 @@ pub(crate) struct Server204 {
 /// Options of `plot`.
 #[derive(Debug, Serialize, clap::Args)]
 pub(crate) struct Plot {
-    /// File with a line per run.
+    /// Input file with one line of JSON per run.
     pub(crate) lines: PathBuf,
-    /// The picture, SVG.
+    /// Output SVG file.
     #[arg(long)]
     pub(crate) out: PathBuf,
 }
@@ -237,27 +239,26 @@ pub(crate) struct Plot {
 /// Options of `abuse`.
 #[derive(Debug, Serialize, clap::Args)]
 pub(crate) struct Abuse {
-    /// The daemon to start, one for each case, on an empty directory and the loopback; the `combd` beside this program
-    /// unless given. `--address` is not used.
+    /// Daemon executable; defaults to the `combd` next to this program. Each case starts it on the loopback
+    /// with an empty directory; `--address` is ignored.
     #[arg(long)]
     pub(crate) daemon: Option<PathBuf>,
-    /// Where those directories are made; the system's temporary directory unless given.
+    /// Parent of the data directories; defaults to the system's temporary directory.
     #[arg(long)]
     pub(crate) data: Option<PathBuf>,
-    /// Cases; all of them unless given.
+    /// Cases to run; all by default.
     #[arg(long, value_delimiter = ',')]
     pub(crate) case: Vec<Case>,
-    /// Milliseconds that every sync of a file takes longer while bodies are pushed, as on a slow disk. Needs `strace`; 0
-    /// does without.
+    /// Milliseconds added to each fsync during pushes, to simulate a slow disk. Requires `strace` unless 0.
     #[arg(long, default_value_t = 500)]
     pub(crate) sync_ms: u64,
-    /// Connections, clients, queues and time, as a part of the full numbers.
+    /// Scale factor for connections, clients, queues and duration.
     #[arg(long, default_value_t = 1.0, value_parser = scale)]
     pub(crate) scale: f64,
-    /// Seconds between the end of the load and the last look.
+    /// Seconds between the end of the load and the final memory measurement.
     #[arg(long, default_value_t = 30.0, value_parser = seconds)]
     pub(crate) rest: f64,
-    /// Settings for the daemon, behind `--`.
+    /// Arguments for the daemon, after `--`.
     #[arg(last = true)]
     pub(crate) flags: Vec<String>,
 }
@@ -266,7 +267,7 @@ pub(crate) struct Abuse {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Case {
-    /// 15,000 connections, each with a parked poll.
+    /// 15,000 connections, each with a waiting long poll.
     Polls,
     /// 500 clients that push bodies of 4 MiB for 20 seconds, faster than the disk takes them.
     Bodies,

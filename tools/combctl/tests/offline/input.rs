@@ -97,3 +97,13 @@ async fn times_and_paths_accept_common_spellings() {
     backup.env("HOME", &home).current_dir(&home).args(["--data=~/data", "backup", "~/copy"]);
     assert!(backup.output().unwrap().status.success() && home.join("copy/SUPERBLOCK").exists());
 }
+
+#[tokio::test]
+async fn an_import_names_the_remedy_when_a_batch_exceeds_the_backlog_limit() {
+    let ((daemon, lane), (_home, file)) = (small("bounded"), target());
+    lane.api.configure(&lane.queue, json!({"maxBacklog": {"messages": 2}})).await;
+    let line = |id| json!({"queue": lane.queue, "transactionId": id, "payload": 1}).to_string();
+    fs::write(&file, ["a", "b", "c"].map(line).join("\n")).unwrap();
+    let said = ctl(&daemon.data(), &["import", file.to_str().unwrap(), "--to", &daemon.url()]);
+    assert!(said.error.contains("use a smaller --batch; 0 messages are stored"), "{said:?}");
+}
