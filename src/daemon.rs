@@ -61,13 +61,15 @@ pub struct StartFailure(pub Box<dyn std::error::Error + Send + Sync>);
 enum DaemonError {
     #[error("cannot start the HTTP threads: {0}")]
     Runtime(std::io::Error),
-    #[error("cannot listen on {address}: {error}; choose another --bind or --port, or stop who has it")]
+    #[error(
+        "cannot listen on {address}: {error}; choose another --bind or --port, or stop the process that is using this port"
+    )]
     Listen { address: SocketAddr, error: std::io::Error },
     #[error("cannot receive signals: {0}")]
     Signals(std::io::Error),
-    #[error("storage does not start: {0}")]
+    #[error("cannot open storage: {0}")]
     Storage(#[from] StartFailure),
-    #[error("the thread that starts storage was lost")]
+    #[error("the storage startup thread exited unexpectedly")]
     Lost,
 }
 
@@ -113,11 +115,11 @@ where
             ExitCode::SUCCESS
         }
         Ok(Ended::Poisoned(cause)) => {
-            error!(%cause, "storage failed; what was answered is durable, what was in flight may or may not be");
+            error!(%cause, "storage failed; acknowledged writes are durable, and the outcome of writes in flight is unknown");
             ExitCode::from(EXIT_POISONED)
         }
         Err(error) => {
-            error!(%error, "the daemon does not start");
+            error!(%error, "the daemon failed to start");
             ExitCode::FAILURE
         }
     }
@@ -188,7 +190,7 @@ where
                 Ok(Ok(ended)) => Ok(ended),
                 Ok(Err(_)) => Err(DaemonError::Lost),
                 Err(_) => Ok(Ended::Poisoned(format!(
-                    "storage did not finish within {} s of the stop",
+                    "storage did not shut down within {} s",
                     STORAGE_DRAIN.as_secs()
                 ))),
             },

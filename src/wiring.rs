@@ -94,7 +94,7 @@ pub fn fit_memory(mut config: Config) -> Config {
             memory_bytes,
             inflight_bytes = config.limits.inflight_bytes,
             tail_cache_bytes = config.log.tail_cache_bytes,
-            "there is little memory, so defaults that fill it are smaller; the effective configuration shows them"
+            "there is little memory, so cache and buffer defaults were reduced; see the effective configuration"
         );
     }
     config
@@ -114,7 +114,7 @@ pub fn fit_connections(mut config: Config) -> Config {
             storage,
             room,
             wanted,
-            "fewer connections are taken than limits.connections says: raise the limit of open files (LimitNOFILE of systemd, ulimit -n)"
+            "limits.connections was reduced: raise the limit of open files (LimitNOFILE of systemd, ulimit -n)"
         );
         config.limits.connections = room;
     }

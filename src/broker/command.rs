@@ -237,10 +237,10 @@ pub enum AckRefusal {
     )]
     NoEvidence,
     /// Under a contract: the provider may be at work.
-    #[error("effect_unknown: an attempt is open for this message; say confirm, deny or unknown first")]
+    #[error("effect_unknown: an attempt is open for this message; send confirm, deny or unknown first")]
     AttemptOpen,
     /// Under a contract: nobody knows.
-    #[error("effect_unknown: nobody knows whether the effect of this message happened; reconcile it first")]
+    #[error("effect_unknown: it is unknown whether the effect of this message happened; reconcile it first")]
     EffectUnknown,
     /// Under a contract: a failure of what happened.
     #[error("effect_exists: the effect of this message is proven; acknowledge it")]
@@ -609,7 +609,7 @@ pub enum BrokerError {
         retry_seconds: u32,
     },
     /// Too many parked polls.
-    #[error("{limit} polls are parked, which is the limit (limits.parked_polls)")]
+    #[error("{limit} long polls are waiting, which is the limit (limits.parked_polls)")]
     TooManyPolls {
         /// The limit.
         limit: u32,
@@ -698,7 +698,7 @@ pub enum BrokerError {
     },
     /// A page of messages would take too many look-ups.
     #[error(
-        "this page needs more than {limit} look-ups into sealed segments (limits.page_lookups): name a queue or a partition, or take a smaller offset or a later end of the window"
+        "this page needs more than {limit} look-ups into sealed segments (limits.page_lookups): name a queue or a partition, or use a smaller offset or a later end time"
     )]
     PageTooCostly {
         /// The limit.
@@ -706,7 +706,7 @@ pub enum BrokerError {
     },
     /// An index file is damaged and could not be built anew from its segment.
     #[error(
-        "an index cannot be read: {0}; nothing of this request beyond what it says is done, and other data is served; see the daemon's log"
+        "an index cannot be read: {0}; the rest of this request was not applied, and other data is still available; see the daemon's log"
     )]
     IndexUnreadable(String),
     /// A request deadline passed.

@@ -177,7 +177,7 @@ pub(crate) async fn ack(app: &App, received: Received) -> Result<Response<Answer
     let call = AckCall { group: group.to_owned(), items: items.collect::<Result<_, _>>()? };
     let verdicts = app.timed(&app.meters().requests.ack_us, handle.ack_with_delays(call, &delays)).await?;
     if verdicts.len() != list.len() {
-        return Err(ApiError::internal("the broker answered without a verdict for every acknowledgement"));
+        return Err(ApiError::internal("the broker did not return a result for every acknowledgement"));
     }
     let refused = list.iter().zip(&verdicts).filter(|(item, verdict)| {
         verdict.refusal.is_some() && item.evidence.as_ref().is_some_and(Option::is_some)

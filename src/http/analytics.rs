@@ -80,7 +80,9 @@ fn window(query: &Query<'_>, default_us: u64) -> Result<Window, ApiError> {
     let time = |key: &str| match query.text(key) {
         None => Ok(None),
         Some(text) => instant(text).map(Some).ok_or_else(|| {
-            ApiError::bad_request(format!("{key} is no time; it must be like 2026-11-30T12:00:00Z"))
+            ApiError::bad_request(format!(
+                "{key} is not a valid time; use a timestamp such as 2026-11-30T12:00:00Z"
+            ))
         }),
     };
     let to = time("to")?.unwrap_or(WallTime(crate::io::Clock::system().wall_us()));

@@ -69,7 +69,7 @@ pub(crate) async fn receive(
                     None => return Ok(None),
                     Some(Err(error)) => {
                         return Err(ApiError::bad_body(format!(
-                            "the body broke off or its framing is wrong: {error}"
+                            "the body is incomplete or incorrectly framed: {error}"
                         ))
                         .closing());
                     }

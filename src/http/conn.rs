@@ -207,7 +207,7 @@ impl<S> Watched<S> {
         if self.writing.passed(cx, since + self.limits.body_timeout()) {
             return Poll::Ready(Err(io::Error::new(
                 io::ErrorKind::TimedOut,
-                "the client does not read its answer",
+                "timed out waiting for the client to read the response",
             )));
         }
         Poll::Pending
@@ -230,8 +230,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
             }
             Poll::Pending => {
                 let (limit, what) = match this.conn.phase.load(Ordering::Acquire) {
-                    IDLE => (this.limits.idle_timeout(), "the connection is idle for too long"),
-                    HEAD => (this.limits.header_timeout(), "the request's head takes too long"),
+                    IDLE => (this.limits.idle_timeout(), "the idle connection timed out"),
+                    HEAD => (this.limits.header_timeout(), "timed out reading the request headers"),
                     _ => return Poll::Pending,
                 };
                 if this.reading.passed(cx, this.since + limit) {

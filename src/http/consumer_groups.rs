@@ -148,7 +148,7 @@ pub(crate) async fn subscription(
     let Some(start) = instant(&text) else { return Err(bad_time("subscriptionTimestamp", &text)) };
     if group == QUEUE_MODE_GROUP {
         return Err(ApiError::bad_request(
-            "queue mode begins with the first kept message always; use a consumer group, or seek",
+            "queue mode always starts at the oldest retained message; use a consumer group, or seek",
         ));
     }
     let reply = change(app, GroupChange::Subscribe { group: group.clone(), start }).await?;

@@ -111,7 +111,7 @@ pub(crate) async fn purge(app: &App, query: &Query<'_>) -> Result<Response<Answe
     }
     if let Some(key) = ["limit", "offset"].into_iter().find(|key| query.get(key).is_some()) {
         return Err(ApiError::bad_request(format!(
-            "{key} is not possible here: whatever matches is removed"
+            "{key} is not supported here: every matching dead letter is removed"
         )));
     }
     let (queue, group) = (filter.queue.clone(), filter.group.clone());
@@ -150,8 +150,7 @@ pub(crate) async fn delete(
         None => 0,
     };
     if deleted == 0 {
-        let message =
-            "it has no dead letter; messages themselves are removed by retention or with their queue only";
+        let message = "it has no dead letter; ordinary messages are removed only by retention or by deleting their queue";
         return Ok(not_found(partition, transaction, message));
     }
     Ok(super::json_value(&json!({
@@ -263,7 +262,7 @@ async fn prepare(app: &App, row: &DeadLetterRow, destination: &Destination) -> R
     });
     let (entries, original, payload) = copied.await?;
     let end = u32::try_from(entries.len())
-        .map_err(|_| ApiError::internal("a stored message has more bytes than any can have"))?;
+        .map_err(|_| ApiError::internal("a stored message exceeds the maximum message size"))?;
     let item = PushItem { id, hash, minted: false, repeat_of: None, end };
     let group = PushGroup { queue: queue.clone(), partition, items: vec![item], entries, packed: None };
     let asked = if *row.queue == *queue {

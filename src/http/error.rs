@@ -142,7 +142,7 @@ impl ApiError {
     /// The body inflates to more than allowed.
     pub(crate) fn inflates_too_large(bytes: u64, limit: u32) -> ApiError {
         let text = format!(
-            "the body inflates to {bytes} bytes or more, the limit is {limit} (limits.inflate_bytes)"
+            "the body decompresses to {bytes} bytes or more, the limit is {limit} (limits.inflate_bytes)"
         );
         ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "body_too_large", text)
     }
@@ -184,7 +184,7 @@ impl ApiError {
         ApiError::new(
             StatusCode::EXPECTATION_FAILED,
             "bad_request",
-            "the only known expectation is 100-continue",
+            "the only supported Expect value is 100-continue",
         )
     }
 
@@ -196,7 +196,9 @@ impl ApiError {
 
     /// Too many bytes are in memory.
     pub(crate) fn too_many_bytes(limit: u32) -> ApiError {
-        let text = format!("bodies and answers in memory reach {limit} bytes (limits.inflight_bytes)");
+        let text = format!(
+            "request and response bodies have reached the memory limit of {limit} bytes (limits.inflight_bytes)"
+        );
         ApiError {
             retry_seconds: Some(1),
             ..ApiError::new(StatusCode::TOO_MANY_REQUESTS, "overloaded", text)
@@ -206,7 +208,7 @@ impl ApiError {
     /// Others have their lists made.
     pub(crate) fn too_many_lists(at_once: usize) -> ApiError {
         let text =
-            format!("lists and surveys are made {at_once} at a time, and it was not this one's turn in time");
+            format!("timed out waiting for a list-query slot; at most {at_once} list queries run at a time");
         ApiError {
             retry_seconds: Some(1),
             ..ApiError::new(StatusCode::TOO_MANY_REQUESTS, "overloaded", text)
@@ -237,13 +239,13 @@ impl ApiError {
     pub(crate) fn of_head(answer: &[u8]) -> ApiError {
         match answer.get(9..12) {
             Some(b"431") => {
-                ApiError::headers_too_large("the request has too many headers, or too long ones".to_owned())
+                ApiError::headers_too_large("the request headers are too many or too large".to_owned())
             }
             Some(b"414") => {
                 ApiError::headers_too_large("the request's path and query are too long".to_owned())
             }
             _ => ApiError::bad_http(
-                "this is no HTTP/1.1 request: its method, path, a header or its length holds what may not be there",
+                "malformed HTTP/1.1 request: invalid method, path, header or content length",
             ),
         }
     }

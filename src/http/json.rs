@@ -57,7 +57,7 @@ impl<'de> Deserialize<'de> for Count {
         impl Visitor<'_> for CountVisitor {
             type Value = Count;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a whole number from 0 on")
+                f.write_str("a non-negative whole number")
             }
             fn visit_u64<E: de::Error>(self, number: u64) -> Result<Count, E> {
                 Ok(Count(number))
@@ -80,7 +80,7 @@ impl<'de: 'a, 'a> Deserialize<'de> for Scalar<'a> {
         impl<'de> Visitor<'de> for ScalarVisitor {
             type Value = Scalar<'de>;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a string or a whole number from 0 on")
+                f.write_str("a string or a non-negative whole number")
             }
             fn visit_borrowed_str<E: de::Error>(self, text: &'de str) -> Result<Scalar<'de>, E> {
                 Ok(Scalar { text: Text(text.into()), is_number: false })

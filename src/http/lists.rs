@@ -117,7 +117,7 @@ pub(super) async fn aside(app: Arc<App>, making: impl Future<Output = Made> + Se
             let _ = answer.send(made);
         });
     });
-    answered.await.unwrap_or_else(|_| Err(ApiError::internal("a list could not be made")))
+    answered.await.unwrap_or_else(|_| Err(ApiError::internal("the list query failed")))
 }
 
 /// A list whose rows are made while it is written. All of them at once would take ten times their text.

@@ -193,5 +193,5 @@ pub(crate) fn verdict(verdicts: &[Vec<PushVerdict>], place: &Place<'_>) -> Resul
         .get(place.group)
         .and_then(|group| group.get(place.item))
         .copied()
-        .ok_or_else(|| ApiError::internal("the broker answered without a verdict for every item"))
+        .ok_or_else(|| ApiError::internal("the broker did not return a result for every item"))
 }

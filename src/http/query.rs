@@ -99,12 +99,14 @@ pub(crate) fn decode(text: &str) -> Result<Cow<'_, str>, ApiError> {
     while let Some(byte) = bytes.next() {
         let hex = |byte: Option<u8>| byte.is_some_and(|byte| byte.is_ascii_hexdigit());
         if byte == b'%' && !(hex(bytes.next()) && hex(bytes.next())) {
-            return Err(ApiError::bad_request("the URL holds a % that two hexadecimal digits do not follow"));
+            return Err(ApiError::bad_request(
+                "the URL contains a % that is not followed by two hexadecimal digits",
+            ));
         }
     }
     percent_decode(text.as_bytes())
         .decode_utf8()
-        .map_err(|_| ApiError::bad_request("the URL holds escapes that are not UTF-8"))
+        .map_err(|_| ApiError::bad_request("the URL contains escapes that are not UTF-8"))
 }
 
 #[cfg(test)]

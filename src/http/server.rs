@@ -255,7 +255,7 @@ fn check(call: &Call, is_clear: bool, is_probe: bool) -> Result<(), ApiError> {
     let (parts, limits) = (&call.parts, &call.app.config.limits);
     if !is_clear {
         return Err(ApiError::bad_http(
-            "the request's head is ambiguous: one Content-Length or one Transfer-Encoding, and lines that end in CR LF",
+            "the request headers are ambiguous: send one Content-Length or one Transfer-Encoding, and end lines with CR LF",
         ));
     }
     // hyper removes the chunking and would pass on a body that is still compressed.

@@ -86,7 +86,7 @@ fn partition_id(text: &str) -> Result<PartitionId, ApiError> {
     match partition_reference(Some(text)) {
         Reference::Id(partition) => Ok(partition),
         _ => Err(ApiError::bad_request(
-            "partitionId is none: it must be the decimal number that a pop answers",
+            "partitionId is invalid: it must be the decimal number returned by a pop",
         )),
     }
 }

@@ -270,7 +270,7 @@ fn committed(
     out.extend_from_slice(b",\"success\":true,\"results\":[");
     let (mut places, mut acks) = (places.iter(), acks.iter());
     let mut index = 0_u64;
-    let missing = || ApiError::internal("the broker answered without a verdict for every operation");
+    let missing = || ApiError::internal("the broker did not return a result for every operation");
     for step in steps {
         match step {
             Step::Push(messages) => {

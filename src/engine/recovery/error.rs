@@ -102,7 +102,7 @@ pub enum RecoveryError {
     },
     /// The tail rule refuses.
     #[error(
-        "{path}: damage at byte {position}, seq {seq}: {verdict:?} ({detail}); acknowledged data may be there, so it is not cut; {REMEDY}"
+        "{path}: damage at byte {position}, seq {seq}: {verdict:?} ({detail}); the file was not truncated, because it may contain acknowledged data; {REMEDY}"
     )]
     Refused {
         /// The file.

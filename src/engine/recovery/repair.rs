@@ -76,7 +76,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
                     seq: stop,
                     verdict,
                     detail: format!(
-                        "frames vouch for everything up to seq {}, highest seq found behind it: {}{or}",
+                        "commits up to seq {} are known to be durable, highest later seq found: {}{or}",
                         found.vouched,
                         found.highest_seq.map_or_else(|| "none".to_owned(), |seq| seq.to_string()),
                     ),

@@ -76,7 +76,7 @@ pub(crate) fn is_binary(content_type: &[u8], body: &[u8], route: Option<Kind>) -
     match route {
         Some(kind) if found == Some(kind) => Ok(true),
         Some(kind) => Err(ApiError::bad_body(format!(
-            "a binary body of this route begins with {}; send that, or JSON as application/json",
+            "a binary body for this route must begin with {}; send that, or JSON as application/json",
             kind.name()
         ))),
         None => Err(ApiError::bad_body("this route takes no binary body; send JSON as application/json")),
@@ -89,7 +89,7 @@ fn known_flags(flags: u8, known: u8, what: &str) -> Result<u8, ApiError> {
         return Ok(flags);
     }
     Err(ApiError::bad_body(format!(
-        "bad {what} body: flags are {flags}, this broker knows the bits of {known} here"
+        "bad {what} body: flags are {flags}, but this route supports only the bit mask {known}"
     )))
 }
 

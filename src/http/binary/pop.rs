@@ -179,5 +179,7 @@ fn length(length: usize) -> Result<u32, ApiError> {
 }
 
 fn too_large() -> ApiError {
-    ApiError::internal("the messages do not fit a framed answer; pop fewer at once, or without frames=true")
+    ApiError::internal(
+        "the messages do not fit in a framed response; use a smaller batch, or omit frames=true",
+    )
 }

@@ -184,7 +184,7 @@ fn inflate(bytes: &[u8], into: &mut [u8]) -> Result<(), String> {
         let head = head(&mut reader, Form::Framed).map_err(in_group)?;
         let (part, behind) = rest
             .split_at_mut_checked(head.inflated)
-            .ok_or_else(|| in_group("its frame declares another size than before".to_owned()))?;
+            .ok_or_else(|| in_group("its frame declares inconsistent sizes".to_owned()))?;
         inflater.inflate(head.frame, part).map_err(|text| in_group(format!("its frame {text}")))?;
         rest = behind;
     }

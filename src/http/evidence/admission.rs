@@ -56,7 +56,7 @@ pub(crate) async fn admit(
     let contracted = reply.claims.iter().filter(|claim| claim.contract.is_some()).count();
     if reserve && contracted < reply.claims.len() {
         let text = format!(
-            "group {group:?} has no contract for everything that it was to be given, and reserve=true needs one; nothing was delivered"
+            "reserve=true requires a contract, and group {group:?} has no contract for some of the matching messages; nothing was delivered"
         );
         return Err(ApiError::conflict("no_contract", text));
     }
@@ -76,7 +76,7 @@ pub(crate) async fn admit(
     let admitted = app.within(Duration::ZERO, app.handle()?.admit(admit)).await?;
     let Some(admitted) = admitted else { return Ok(None) };
     if admitted.len() != asked {
-        return Err(ApiError::internal("the broker answered without a verdict for every message"));
+        return Err(ApiError::internal("the broker did not return a result for every message"));
     }
     let is_empty = contracted == reply.claims.len() && admitted.iter().all(|admitted| admitted.aside);
     Ok((!is_empty).then(|| Operations(admitted.into_iter())))

@@ -242,7 +242,7 @@ fn pointer(field: &'static str, text: &str) -> Result<String, ApiError> {
     let escapes_are_whole = text.split('~').skip(1).all(|rest| rest.starts_with(['0', '1']));
     if !text.starts_with('/') || !escapes_are_whole {
         let text = clip(text, 100);
-        return Err(invalid(field, format!("has {text:?}, which is no JSON pointer like /order/id")));
+        return Err(invalid(field, format!("has {text:?}, which is not a JSON pointer such as /order/id")));
     }
     bounded(field, text, NAME_BYTES)
 }

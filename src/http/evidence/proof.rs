@@ -25,7 +25,7 @@ impl Proof<'_> {
         let operation = given(&self.operation).map(|text| {
             uuid(text)
                 .map(OperationId)
-                .ok_or_else(|| ApiError::bad_request(format!("{at}evidence: operationId is no id")))
+                .ok_or_else(|| ApiError::bad_request(format!("{at}evidence: operationId is not a valid id")))
         });
         let owner = given(&self.token).zip(self.fence.flatten());
         Ok(AckEvidence {

@@ -106,7 +106,7 @@ impl Reader<'_, '_> {
     fn owner(&self) -> Result<Option<OwnerProof>, ApiError> {
         let missing = |name: &str| {
             self.refuse(format_args!(
-                "{name} is required: pops with reserve=true, reserve and claim answer it"
+                "{name} is required: it is returned by reserve, claim and pops with reserve=true"
             ))
         };
         let token = given(&self.asked.token).ok_or_else(|| missing("ownerToken"))?;
@@ -167,7 +167,7 @@ impl Reader<'_, '_> {
                 by: self.required("by", &asked.by)?,
             },
             StepKind::LeaseEnd => {
-                return Err(self.refuse("step is none that can be asked for"));
+                return Err(self.refuse("this step cannot be requested"));
             }
         })
     }
@@ -181,7 +181,7 @@ pub(super) fn value<'t>(at: &dyn Display, name: &'static str, text: &'t str) -> 
     }
     if text.trim_start().starts_with(['{', '[']) && serde_json::from_str::<IgnoredAny>(text).is_ok() {
         let fault = format!(
-            "{at}{name} is a JSON document, and nobody knows what is in it; send a reference or a sentence"
+            "{at}{name} is a JSON document, which may contain sensitive data; send a reference or a sentence"
         );
         return Err(ApiError::unprocessable("value_forbidden", fault).with("invalid", name));
     }
@@ -310,8 +310,7 @@ pub(crate) async fn take(
     let request = asked.request(id, name, String::new(), &[], limits)?;
     let kind = request.step.kind();
     let verdicts = app.within(Duration::ZERO, app.handle()?.take_steps(vec![request])).await?;
-    let verdict =
-        verdicts.first().ok_or_else(|| ApiError::internal("the broker answered without a verdict"))?;
+    let verdict = verdicts.first().ok_or_else(|| ApiError::internal("the broker did not return a result"))?;
     match (told(verdict), verdict.refusal) {
         (None, _) => Err(no_such_operation()),
         (Some(operation), None) => Ok(crate::http::json_value(&Value::Object(operation))),
@@ -353,8 +352,10 @@ pub(crate) fn result(verdict: &StepVerdict) -> Value {
 }
 
 /// Code and text for an operation that is not there.
-const NO_SUCH_OPERATION: (&str, &str) =
-    ("no_such_operation", "no such operation: it never was, or its evidence is beyond its retention horizon");
+const NO_SUCH_OPERATION: (&str, &str) = (
+    "no_such_operation",
+    "no such operation: it never existed, or its evidence is beyond its retention horizon",
+);
 
 /// An operation that is not there.
 pub(super) fn no_such_operation() -> ApiError {
