@@ -174,6 +174,8 @@ pub(super) fn depends_on_age(queue: &Queue) -> bool {
 struct Cutoffs {
     /// Older messages go.
     all: Option<LogTime>,
+    /// The age at which they do, in seconds.
+    max_age: Option<u32>,
     /// By the limit on how long they wait, which is the shorter one.
     waits: bool,
     /// Older messages go once every group has passed them. Nothing where `all` says as much.
@@ -203,6 +205,7 @@ impl Cutoffs {
         };
         Cutoffs {
             all: all.map(since),
+            max_age: all,
             waits: age.is_none_or(|age| all < Some(age)),
             completed: completed.map(since),
         }

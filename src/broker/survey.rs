@@ -411,7 +411,7 @@ impl<J: Journal> Core<J> {
         let is_read = query.group.is_some() || queue.is_some_and(|queue| !queue.groups.is_empty());
         let slowest =
             cursors.iter().map(|(_, _, cursor)| cursor.next).min().filter(|_| is_read).unwrap_or(start);
-        let unread = partition.next.0.saturating_sub(slowest.0);
+        let mut unread = partition.next.0.saturating_sub(slowest.0);
         let mut leased: Vec<(u64, u64)> = Vec::new();
         let mut parked_offsets = BTreeSet::new();
         for (at, consumer, cursor) in &cursors {
@@ -428,9 +428,14 @@ impl<J: Journal> Core<J> {
             let parked_since = parked.iter().map(|message| message.since).min();
             parked_offsets.extend(parked.iter().map(|message| message.offset));
             looks += parked.len();
-            let lag = partition.next.0.saturating_sub(cursor.next.0) + parked.len() as u64;
             let stored = consumer.id().is_some_and(|id| self.state.cursors.contains_key(&(partition.id, id)));
             let Some(row) = open.groups.get_mut(consumer) else { continue };
+            let (foreign, marks) = self.state.count_foreign(partition.id, &row.name, cursor.next);
+            looks += marks / 8;
+            if cursors.len() == 1 && is_read {
+                unread -= foreign;
+            }
+            let lag = partition.next.0.saturating_sub(cursor.next.0 + foreign) + parked.len() as u64;
             row.cursors += u64::from(stored);
             row.consumed |= stored && cursor.next > Offset(0);
             if lag > 0 {

@@ -19,6 +19,9 @@ use crate::types::{Offset, PartitionId};
 /// Marks of expired messages that one step removes.
 const PRUNED_PER_STEP: usize = 256;
 
+/// Marks that one measurement of lag examines. Messages under later marks count as lag.
+const COUNTED_MARKS: usize = 1024;
+
 fn key(partition: PartitionId, first: Offset) -> Key {
     Key::new(Owner::Partition(partition), first.0.into())
 }
@@ -36,7 +39,11 @@ impl State {
     }
 
     /// The marked range that contains an offset.
-    fn audience_at(&self, partition: PartitionId, offset: Offset) -> Option<(Range<Offset>, &str)> {
+    pub(in crate::broker) fn audience_at(
+        &self,
+        partition: PartitionId,
+        offset: Offset,
+    ) -> Option<(Range<Offset>, &str)> {
         self.audiences(partition, Offset(0)..offset.next())
             .next_back()
             .filter(|(range, _)| offset < range.end)
@@ -53,6 +60,21 @@ impl State {
         let mut marks = self.audiences(partition, next..Offset(next.0 + u64::from(batch)));
         let foreign = marks.find(|(_, name)| **name != *group.name);
         foreign.map_or(batch, |(range, _)| (range.start.0 - next.0) as u32)
+    }
+
+    /// How many messages from `next` on are for other groups, and how many marks were examined.
+    pub(in crate::broker) fn count_foreign(
+        &self,
+        partition: PartitionId,
+        group: &str,
+        next: Offset,
+    ) -> (u64, usize) {
+        let first = self.audience_at(partition, next).map_or(next, |(range, _)| range.start);
+        let marks = self.audiences(partition, first..Offset(u64::MAX)).take(COUNTED_MARKS);
+        marks.fold((0, 0), |(messages, marks), (range, name)| {
+            let foreign = if name == group { 0 } else { range.end.0 - range.start.max(next).0 };
+            (messages + foreign, marks + 1)
+        })
     }
 
     /// The newest unmarked message from `next` to `newest`, or else `next`. A replay never supersedes a value that a

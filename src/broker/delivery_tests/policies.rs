@@ -322,3 +322,53 @@ fn a_replay_does_not_supersede_an_unread_value_of_its_own_group() {
     bench.replay_to_group();
     assert_eq!(bench.drain(&newest), [2, 3]);
 }
+
+#[test]
+fn max_deliveries_counts_the_nacks_of_a_conflating_group() {
+    let mut bench = queue(&["a", "b"], |policy| policy.max_deliveries = Patch::Set(3));
+    for _ in 0..3 {
+        let reply = bench.pop(Pop { conflation: true, ..pop("q") });
+        bench.ack(&reply, "b", Retry);
+        bench.run_spawned();
+    }
+    assert_eq!(bench.dead_offsets(), [1]);
+}
+
+/// Limits the age of messages to two seconds, and lets the first sweep pass.
+fn limit_age(bench: &mut Bench) {
+    bench.options("q", |change| change.options.max_wait_seconds = Patch::Set(2));
+    bench.pass_ms(1500);
+}
+
+#[test]
+fn expired_messages_free_the_backlog_before_the_sweep() {
+    let mut bench = limited(&["a", "b"], 2, 0);
+    limit_age(&mut bench);
+    assert!(!bench.accepts_sizes("other", &[1]));
+    bench.pass_ms(501);
+    assert!(bench.accepts_sizes("other", &[1, 1]));
+}
+
+#[test]
+fn a_backoff_ends_when_its_message_expires() {
+    let backoff = Backoff { initial_ms: 30_000, max_ms: 30_000, ..BACKOFF };
+    let mut bench = queue(&["a"], |policy| policy.backoff = Patch::Set(Some(backoff)));
+    limit_age(&mut bench);
+    let reply = bench.pop(pop("q"));
+    bench.push("q", "p", 1);
+    bench.ack(&reply, "a", Failed);
+    assert!(bench.drain(&pop("q")).is_empty());
+    bench.pass_ms(501);
+    assert_eq!(bench.drain(&pop("q")), [1]);
+}
+
+#[test]
+fn a_scoped_replay_does_not_keep_an_expired_value_deliverable() {
+    let mut bench = queue(&["a"], |_| {});
+    limit_age(&mut bench);
+    let reply = bench.pop(pop("q"));
+    bench.ack(&reply, "a", DeadLetter);
+    bench.replay_to_group();
+    bench.pass_ms(501);
+    assert!(bench.drain(&Pop { conflation: true, ..named("latest", pop("q")) }).is_empty());
+}

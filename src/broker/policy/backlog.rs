@@ -24,6 +24,8 @@ use crate::types::{Offset, PartitionId, QueueId};
 const STEP_BUDGET: usize = 4096;
 /// Index lookups that one step requests.
 const STEP_LOOKUPS: usize = 64;
+/// Partitions that are checked for expired messages before a push is rejected.
+const EXPIRY_CHECKS: usize = 32;
 /// Small runs are merged into chunks of up to this fraction of the byte limit.
 const CHUNKS_PER_LIMIT: u64 = 1 << 16;
 
@@ -101,6 +103,8 @@ struct Backlog {
     stale: BTreeSet<PartitionId>,
     /// All partitions with a higher id are stale too. A new backlog starts at 0.
     scanned: PartitionId,
+    /// Where the next check for expired messages starts.
+    next_expiry_check: PartitionId,
 }
 
 /// Updates a partition's window, and returns whether the budget was enough.
@@ -273,6 +277,9 @@ impl<J: Journal> Core<J> {
                 incoming = self.without_duplicates(&pushes).map_err(blocked)?;
             }
             if let Some(full) = exceeded(name, limit, used, incoming) {
+                if let Some(queue) = queue {
+                    self.expire_backlog(queue.id).map_err(blocked)?;
+                }
                 self.policies.backlogs.rejection = Some(full);
                 self.meters.all.policies.backlog_rejections.add(1);
                 return Err(Box::new(Step::Done(Reply::Failed(BrokerError::Overloaded {
@@ -284,6 +291,21 @@ impl<J: Journal> Core<J> {
         let reservation = (!admitted.is_empty()).then(|| Arc::new(admitted));
         self.policies.backlogs.reservations.extend(reservation.as_ref().map(Arc::downgrade));
         Ok(reservation)
+    }
+
+    /// Removes expired messages from some partitions of a full backlog, and yields if there were any.
+    fn expire_backlog(&mut self, queue: QueueId) -> Result<(), Block> {
+        let Some(backlog) = self.policies.backlogs.queues.get_mut(&queue) else { return Ok(()) };
+        let from = backlog.next_expiry_check;
+        let in_turn = backlog.windows.range(from..).chain(backlog.windows.range(..from));
+        let partitions: Vec<PartitionId> = in_turn.take(EXPIRY_CHECKS).map(|(id, _)| *id).collect();
+        backlog.next_expiry_check = partitions.last().copied().unwrap_or(from);
+        for id in partitions {
+            self.expire_before_read(id, Offset(0))?;
+        }
+        let has_shrunk =
+            self.policies.backlogs.queues.get(&queue).is_some_and(|backlog| !backlog.stale.is_empty());
+        if has_shrunk { Err(Block::Yield) } else { Ok(()) }
     }
 
     /// The size of the new messages. The resend of a stored push must succeed even if the backlog is full.

@@ -14,7 +14,7 @@ use crate::broker::journal::{DELTA_BYTES, Fit, Journal};
 use crate::broker::state::{Group, State};
 use crate::broker::task::{Interrupt, Task};
 use crate::format::attribute::Owner;
-use crate::format::attribute::policy::Isolation;
+use crate::format::attribute::policy::{Isolation, Retries};
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta};
 use crate::meters::Event;
 use crate::types::{LeaseId, LogTime, Offset, PartitionId};
@@ -71,8 +71,11 @@ impl State {
         if current.is_some_and(|current| current.head == head) {
             return current;
         }
-        let expired_end = cursor.lease.map(|lease| lease.end);
-        let suspects_end = expired_end.max(current.map(|current| current.end)).filter(|end| *end >= head);
+        // The cursor of a conflating group does not say which value was delivered, so counting starts at its first nack.
+        let nacked =
+            self.attributes.get::<Retries>(Owner::Cursor(partition, group.id)).filter(|_| group.conflating);
+        let unfinished_end = cursor.lease.map(|lease| lease.end).max(nacked.map(|retries| retries.offset));
+        let suspects_end = unfinished_end.max(current.map(|current| current.end)).filter(|end| *end >= head);
         let attempts_before = attempts(cursor);
         // The earlier attempts of a conflating group may have delivered other messages.
         let own_attempts = if group.conflating && head != cursor.next { 0 } else { attempts_before };

@@ -64,6 +64,11 @@ pub(in crate::broker) struct Nack {
 }
 
 impl Nack {
+    /// A delay that is not a failure.
+    pub(in crate::broker) fn delay(offset: Offset, ms: u32) -> Nack {
+        Nack { offset, failed: false, retry_after_ms: Some(ms) }
+    }
+
     /// The lowest such nack in a decision, if it has to be recorded. `retry_after_ms` gives the delay that an item
     /// requested; the longest one applies.
     pub(in crate::broker) fn find(
@@ -83,7 +88,11 @@ impl Nack {
         let failed = (policy.backoff.is_some() || policy.retry_scope == RetryScope::Message)
             && (decision.cause, decision.fate) == (Cause::Nack, Fate::Kept)
             && nacks.any(|(nacked, status, _)| (nacked, status) == (offset, AckStatus::Failed));
-        (failed || retry_after_ms.is_some()).then_some(Nack { offset, failed, retry_after_ms })
+        (failed || retry_after_ms.is_some() || policy.max_deliveries > 0).then_some(Nack {
+            offset,
+            failed,
+            retry_after_ms,
+        })
     }
 }
 
@@ -114,7 +123,13 @@ impl<J: Journal> Core<J> {
                 delay_us = backoff.delay_us(failures, self.ids.random_u64() as u32);
             }
         }
-        let delay_us = nack.retry_after_ms.map_or(delay_us, |ms| u64::from(ms) * 1000);
+        let mut delay_us = nack.retry_after_ms.map_or(delay_us, |ms| u64::from(ms) * 1000);
+        // Otherwise an expired message would withhold newer ones until the next sweep. A contract keeps its messages.
+        if self.state.ledger.contract(key.1).is_none()
+            && let Some(expired) = self.expired_by(key.0, nack.offset)
+        {
+            delay_us = delay_us.min(expired.0.saturating_sub(self.now.0));
+        }
         let (epoch, logged, wall) = (self.epoch, self.now, self.wall_of(self.now));
         self.meters.all.policies.delayed_retries.add((delay_us > 0).into());
         self.set_attribute(

@@ -17,6 +17,14 @@ impl<J: Journal> Core<J> {
         Cutoffs::of(&self.state, queue, self.now).all
     }
 
+    /// A time by which a message will have expired, if its queue limits the age of messages.
+    pub(in crate::broker) fn expired_by(&self, id: PartitionId, offset: Offset) -> Option<LogTime> {
+        let partition = self.state.partitions.get(&id).filter(|partition| is_swept(partition))?;
+        let max_age = Cutoffs::of(&self.state, self.state.queues.get(&partition.queue)?, self.now).max_age?;
+        let run = self.state.runs(partition, offset.max(partition.start)).next().and_then(Result::ok);
+        Some(run.map_or(partition.last_logged, |run| run.logged).plus_seconds(max_age.into()).plus_us(1))
+    }
+
     /// The end of the expired messages that start at `from`. More may follow, unless the result is `from`.
     fn expired_from(&self, partition: &Partition, from: Offset, cutoff: LogTime) -> Result<Offset, Lookup> {
         if partition.last_logged < cutoff {
@@ -86,6 +94,7 @@ impl<J: Journal> Core<J> {
         let is_undelayed = |queue: &Queue| queue.options.delayed_processing_seconds == 0;
         if consumer.conflating
             && partition.last_logged >= cutoff
+            && self.state.audience_at(id, Offset(partition.next.0.saturating_sub(1))).is_none()
             && self.state.queues.get(&queue).is_some_and(is_undelayed)
         {
             return Ok(false); // it receives only the last message
