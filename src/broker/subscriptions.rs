@@ -65,6 +65,21 @@ impl<J: Journal> Core<J> {
         Ok(())
     }
 
+    /// Subscribes a group to a queue that it does not read yet, so that a message replayed to it alone is kept and delivered.
+    pub(super) fn subscribe_recipient(&mut self, group: &str, queue: &str) {
+        let subscription = Subscription::new(self.state.log(), group, Wanted::Queue(queue));
+        let is_consumer = match self.state.queue_named(queue) {
+            Some(known) => {
+                known.groups.contains_key(group) || self.state.subscribed_since(group, known).is_some()
+            }
+            None => self.state.subscriptions.contains_key(&subscription),
+        };
+        if !is_consumer {
+            let since = self.stamp();
+            self.stage_subscription(subscription, group, since);
+        }
+    }
+
     fn stage_subscription(&mut self, subscription: Subscription, group: &str, since: WallTime) {
         self.stage(&Delta::Subscribed { subscription, since });
         self.set_attribute(

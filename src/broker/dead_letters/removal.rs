@@ -134,20 +134,14 @@ impl<J: Journal> Core<J> {
         if let Err(stop) = self.admit_pushes(std::slice::from_ref(group), []) {
             return *stop;
         }
-        let mut asked = asked.clone();
-        if let Some(audience) = &audience {
-            asked.retain(|asked| {
-                self.state.groups.get(&asked.group).is_some_and(|known| known.name == *audience)
-            });
-        }
-        let operations = match self.operations_of(&asked) {
+        let operations = match self.operations_of(asked, audience.as_deref()) {
             Ok(operations) => operations,
             Err(block) => return Step::Blocked(block),
         };
         let costs = operations.iter().map(Again::cost);
         let (runs, records) = costs.fold(plan.cost(group), |sum, cost| (sum.0 + cost.0, sum.1 + cost.1));
         let run_bytes = runs;
-        let records = records + audience.as_ref().map_or(0, |name| DELTA_BYTES + name.len() as u64);
+        let records = records + audience.as_ref().map_or(0, |name| 4 * DELTA_BYTES + 2 * name.len() as u64);
         match self.journal.fits(run_bytes, records + REMOVAL_BYTES) {
             Fit::Now => {}
             Fit::Later => return Step::Blocked(Block::Room),
@@ -155,6 +149,9 @@ impl<J: Journal> Core<J> {
             Fit::TooLarge { limit } => {
                 return Step::Done(Reply::Failed(BrokerError::GroupTooLarge { bytes: run_bytes, limit }));
             }
+        }
+        if let Some(audience) = &audience {
+            self.subscribe_recipient(audience, &group.queue);
         }
         let verdicts = self.stage_push(group, plan);
         if let Some(audience) = audience {

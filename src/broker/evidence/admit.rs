@@ -25,11 +25,10 @@ use super::acks::Ahead;
 use super::archive::Archived;
 use super::archive::UNREADABLE;
 use super::notes::{self, Note};
-use super::perform::PASSING_BYTES;
 use super::places::{self, PassedMessages};
 use super::steps::{Standing, Step as Taking};
 use super::view::record_bytes;
-use crate::broker::command::{Admission, Admit, Admitted, BrokerError, DifferingPush, Intent};
+use crate::broker::command::{Admission, Admit, Admitted, DifferingPush, Intent};
 use crate::broker::core::{Block, Core};
 use crate::broker::dead_letters::AskedAgain;
 use crate::broker::journal::{DELTA_BYTES, Fit, Journal};
@@ -43,13 +42,22 @@ const ADMITTED_PER_STEP: usize = 2048;
 const COPIED_PER_STEP: usize = 16_384;
 
 /// What one more message of an operation takes in its record at most.
-const DELIVERY_BYTES: u64 = 48;
+pub(super) const DELIVERY_BYTES: u64 = 48;
 
 /// What one step of an admission computes once per operation instead of once per message.
 #[derive(Default)]
 struct Seen {
     passed: PassedMessages,
     is_owner: Option<bool>,
+}
+
+/// Why one step of an admission ended.
+enum Entered {
+    All,
+    /// The lease ended or a contract changed.
+    Lost,
+    /// The operation of the next message cannot list it.
+    Full(Arc<Operation>, PartitionId, Offset),
 }
 
 /// What an operation is about before anybody did anything.
@@ -66,6 +74,8 @@ pub(in crate::broker) struct Again {
     operation: Arc<Operation>,
     /// What leads to it from the message's new transaction id, for as long as evidence is kept.
     alias: Option<Archived>,
+    /// Whether the group receives the message. If not, it still needs the alias: a later replay may be for all groups.
+    is_addressed: bool,
 }
 
 impl Again {
@@ -78,11 +88,7 @@ impl Again {
 
 impl<J: Journal> Core<J> {
     /// Carries an admission on; whether lease and contracts were the same all the time.
-    pub(super) fn admit(
-        &mut self,
-        admit: &Admit,
-        done: &mut Vec<Admitted>,
-    ) -> Result<Result<bool, BrokerError>, Block> {
+    pub(super) fn admit(&mut self, admit: &Admit, done: &mut Vec<Admitted>) -> Result<bool, Block> {
         done.reserve(admit.messages.len() - done.len());
         let step = (admit.messages.len() - done.len()).min(ADMITTED_PER_STEP);
         let mut entering = Ahead::with_capacity_and_hasher(step, DefaultHashBuilder::default());
@@ -95,16 +101,21 @@ impl<J: Journal> Core<J> {
         }
         // Staged together, they share what they have in common.
         self.stage_operations(&entering.into_values().collect::<Vec<_>>());
-        outcome
+        match outcome? {
+            Entered::All => Ok(true),
+            Entered::Lost => Ok(false),
+            Entered::Full(operation, partition, offset) => {
+                self.end_batch_before((partition, operation.group), offset)?;
+                let rest =
+                    admit.messages.iter().skip(done.len()).take_while(|next| next.partition == partition);
+                done.extend(rest.map(|_| admitted(&operation, None, true)));
+                Err(Block::Yield)
+            }
+        }
     }
 
     /// Decides as many messages as can be staged together. `entering`: what becomes of their operations.
-    fn enter(
-        &self,
-        admit: &Admit,
-        done: &mut Vec<Admitted>,
-        entering: &mut Ahead,
-    ) -> Result<Result<bool, BrokerError>, Block> {
+    fn enter(&self, admit: &Admit, done: &mut Vec<Admitted>, entering: &mut Ahead) -> Result<Entered, Block> {
         let first = done.len();
         let step = admit.messages.iter().skip(first).take(ADMITTED_PER_STEP);
         let archived = self.may_be_archived(step.map(|message| message.intent.operation));
@@ -120,7 +131,7 @@ impl<J: Journal> Core<J> {
                 });
                 held = group.map(|group| (partition, group));
             }
-            let Some((_, group)) = held else { return Ok(Ok(false)) };
+            let Some((_, group)) = held else { return Ok(Entered::Lost) };
             let Some(is_archived) = archived.get(done.len() - first).copied() else {
                 return Err(Block::Yield);
             };
@@ -156,9 +167,10 @@ impl<J: Journal> Core<J> {
                 false => record_bytes(&operation) + DELIVERY_BYTES,
             };
             if at.is_none()
-                && let Some(error) = self.refuse_growth(&operation)
+                && !seen.passed.has_spare()
+                && !self.can_list(&operation, (partition, group), message.offset)
             {
-                return Ok(Err(error));
+                return Ok(Entered::Full(operation, partition, message.offset));
             }
             // Together they may be more than any group commit holds: those that were decided go first.
             if matches!(self.journal.fits(0, bytes), Fit::Later | Fit::TooLarge { .. }) {
@@ -183,18 +195,7 @@ impl<J: Journal> Core<J> {
             let token = is_owner.then(|| self.token(operation.id, operation.fence));
             done.push(admitted(operation, token, false));
         }
-        Ok(Ok(true))
-    }
-
-    /// Refuses one more message of an operation where a group commit could not hold what follows once its effect is known, even
-    /// if each of its messages waits in a partition of its own.
-    fn refuse_growth(&self, operation: &Operation) -> Option<BrokerError> {
-        let messages = operation.deliveries.len() as u64 + 1;
-        let bytes = record_bytes(operation) + messages * (DELIVERY_BYTES + PASSING_BYTES);
-        match self.journal.fits(0, bytes) {
-            Fit::TooLarge { limit } => Some(BrokerError::OperationTooLarge { messages, bytes, limit }),
-            Fit::Now | Fit::Later | Fit::Full { .. } => None,
-        }
+        Ok(Entered::All)
     }
 
     /// Keeps the statement of an acknowledged operation as it is, and records an anomaly if the group had passed this message.
@@ -316,21 +317,43 @@ impl<J: Journal> Core<J> {
     }
 
     /// The operations that a message asks for which comes back out of the dead letters.
-    pub(in crate::broker) fn operations_of(&mut self, asked: &[AskedAgain]) -> Result<Vec<Again>, Block> {
+    pub(in crate::broker) fn operations_of(
+        &mut self,
+        asked: &[AskedAgain],
+        audience: Option<&str>,
+    ) -> Result<Vec<Again>, Block> {
         let mut all = Vec::new();
         for AskedAgain { group, before, seems } in asked {
             if self.state.ledger.contract(*group).is_some() {
-                let mut operation = self.operation_for(*group, before, true, &Ahead::default())?;
+                let mut operation = self.operation_of_letter(*group, before)?;
                 if places::search(&operation, before.partition, before.offset).is_none() {
                     self.check_unlisted(&mut operation, before);
+                    self.doubt_if_restored(&mut operation, before)?;
                 }
                 let alias = seems
                     .filter(|seems| *seems != operation.id)
                     .map(|seems| self.archived(&[(seems, &operation)]));
-                all.push(Again { operation, alias });
+                let name = self.state.groups.get(group).map(|group| &*group.name);
+                all.push(Again { operation, alias, is_addressed: audience.is_none() || audience == name });
             }
         }
         Ok(all)
+    }
+
+    /// The operation of a dead letter's message, which may itself be a replay that this group skipped.
+    fn operation_of_letter(&self, group: GroupId, message: &Admission) -> Result<Arc<Operation>, Block> {
+        let mut operation = self.operation_for(group, message, true, &Ahead::default())?;
+        if self.recall(operation.id)?.is_none()
+            && let Some(target) = self.archive_entry(operation.id)?
+        {
+            // The alias leads nowhere: the group has not received the original yet, or its evidence has expired.
+            let operation = Arc::make_mut(&mut operation);
+            (operation.id, operation.conflicting) = (target.id, target.conflicting);
+            if !target.deliveries.is_empty() || !may_be_attempted(&target) {
+                self.lose_evidence(operation);
+            }
+        }
+        Ok(operation)
     }
 
     /// Binds those operations to the message's new place: its new transaction id must not make a new effect of it.
@@ -346,9 +369,12 @@ impl<J: Journal> Core<J> {
         else {
             return;
         };
-        for Again { mut operation, alias } in operations {
+        for Again { mut operation, alias, is_addressed } in operations {
             if let Some(alias) = alias {
                 self.stage_archived(operation.horizon_seconds, &alias);
+            }
+            if !is_addressed {
+                continue;
             }
             let delivery = Delivery { partition, offset, count: 0, lease: LeaseId(0), place: Place::Waiting };
             Arc::make_mut(&mut operation).deliveries.push(delivery);

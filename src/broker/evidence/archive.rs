@@ -69,6 +69,14 @@ impl<J: Journal> Core<J> {
         if let Some(known) = self.state.ledger.operations.get(&id) {
             return Ok(Some(Arc::clone(known)));
         }
+        match self.archive_entry(id)? {
+            Some(alias) if alias.id != id => self.recall(alias.id),
+            found => Ok(found),
+        }
+    }
+
+    /// The newest archive entry under an id. For an alias, that is its target as it was when the alias was written.
+    pub(super) fn archive_entry(&self, id: OperationId) -> Result<Option<Arc<Operation>>, Block> {
         let mut asked = Vec::new();
         let mut found = None;
         for archive in self.archives() {
@@ -93,7 +101,6 @@ impl<J: Journal> Core<J> {
                     Entry::decode(&copy.entry).and_then(|(entry, _)| Operation::decode(entry.payload));
                 match operation {
                     Ok(known) if self.has_expired(partition, offset, &known) => Ok(None),
-                    Ok(alias) if alias.id != id => self.recall(alias.id),
                     Ok(known) => Ok(Some(Arc::new(known))),
                     Err(error) => {
                         tracing::error!(operation = %id, %error, "an operation's evidence is damaged");

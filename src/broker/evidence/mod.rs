@@ -31,6 +31,7 @@ mod horizon;
 mod lane;
 pub mod ledger;
 pub(crate) mod notes;
+mod overflow;
 mod perform;
 pub(super) mod places;
 mod privacy;
@@ -136,9 +137,7 @@ impl<J: Journal> Core<J> {
                 LedgerReply::ContractDeleted(self.delete_contract(queue, group)?)
             }
             LedgerCall::Admit(admit) => {
-                return self.admit(admit, admitted).map(|outcome| {
-                    outcome.map(|is_held| LedgerReply::Admitted(is_held.then(|| std::mem::take(admitted))))
-                });
+                LedgerReply::Admitted(self.admit(admit, admitted)?.then(|| std::mem::take(admitted)))
             }
             LedgerCall::Steps(requests) => {
                 let mut messages = 0;

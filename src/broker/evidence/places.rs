@@ -163,6 +163,11 @@ impl PassedMessages {
         passed.or_else(|| places.indexed(operation, partition, offset))
     }
 
+    /// Whether a new message takes the position of a passed one, so that the list does not grow.
+    pub(super) fn has_spare(&self) -> bool {
+        self.positions.len() >= PASSED_MAX
+    }
+
     /// Records a delivery. `at` is the message's position if it was delivered before.
     pub(super) fn deliver(
         &mut self,

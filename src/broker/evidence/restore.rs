@@ -217,6 +217,7 @@ impl<J: Journal> Core<J> {
         };
         let is_new = partition.spans.holding(message.offset).is_some_and(|span| span.first_created > since);
         let was_waiting = partition.last_created <= since
+            || message.offset < partition.start
             || !is_new && {
                 let run = self.state.runs(partition, message.offset).next().transpose();
                 run.map_err(|lookup| Block::Index(vec![lookup]))?.is_none_or(|run| run.created <= since)

@@ -92,3 +92,14 @@ fn a_dead_letter_may_have_been_reopened_in_the_lost_interval() {
     world.reopen(held.operation);
     assert_eq!(world.standing(held.operation), Standing::Indeterminate);
 }
+
+#[test]
+fn a_replay_of_another_groups_dead_letter_is_in_doubt_like_its_original() {
+    let mut world = world(|_| {});
+    world.push_one("original", "t1");
+    let reply = world.bench.pop(named("plain", pop(QUEUE)));
+    world.bench.ack_as("plain", reply.claims[0].partition, "t1", AckStatus::DeadLetter, reply.lease);
+    restore(&mut world, Vec::new());
+    world.replay_letter();
+    assert_eq!(world.bench.core.state.ledger.count(Standing::Indeterminate), 1);
+}
