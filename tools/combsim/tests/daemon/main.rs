@@ -5,6 +5,7 @@
 mod backlog;
 mod padding;
 mod time;
+mod upgrade;
 
 use std::sync::Arc;
 
