@@ -334,9 +334,13 @@ impl Desk {
                 let messages = admit.messages.iter().zip(transactions).zip(admitted.into_iter().flatten());
                 for ((message, transaction), admitted) in messages.filter(|(_, admitted)| !admitted.aside) {
                     self.check_redelivery(&admitted)?;
+                    // Within one batch, only an announced attempt can stop a second message of the same operation.
+                    let is_alone =
+                        admit.messages.iter().filter(|it| it.intent.operation == admitted.operation).count()
+                            == 1;
                     self.todo.extend(begin(admit.lease, message, transaction, &admitted).map(
                         |deed| match deed {
-                            Deed::Attempt(job) if self.chance.one_in(6) => {
+                            Deed::Attempt(job) if self.chance.one_in(6) && is_alone => {
                                 Deed::Ack(Job { is_careless: true, ..job })
                             }
                             deed => deed,
@@ -514,6 +518,7 @@ impl World {
             let mut does = false;
             while let Some(deed) = self.desk.as_mut().and_then(|desk| desk.todo.pop()) {
                 let sent = self.now();
+                self.note(format_args!("final: {deed:?}"));
                 does |= !matches!(deed, Deed::Pop | Deed::Look);
                 if let Some(command) = self.begin_deed(&deed)? {
                     let (reply, guard) = self.call(command)?;
