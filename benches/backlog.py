@@ -113,8 +113,8 @@ def drain(layout: Layout, messages: int, backlogs: Backlogs, claim: int = 64) ->
     )
 
 
-def drain_cold(messages: int, backlogs: Backlogs) -> list[Json]:
-    large = backlogs.shared(Layout(), messages)
+def drain_cold(layout: Layout, messages: int, backlogs: Backlogs) -> list[Json]:
+    large = backlogs.shared(layout, messages)
     daemon = large.daemon
 
     def restart_and_drain(_: int) -> Json:
@@ -128,7 +128,7 @@ def drain_cold(messages: int, backlogs: Backlogs) -> list[Json]:
 
     daemon.stop()
     rounds = interleave(
-        backlogs.options.rounds, baseline=lambda _: backlogs.baseline(Layout()), measured=restart_and_drain
+        backlogs.options.rounds, baseline=lambda _: backlogs.baseline(layout), measured=restart_and_drain
     )
     daemon.start()
     return rounds
@@ -205,9 +205,12 @@ def scenarios() -> Iterator[tuple[str, str, Callable[[Backlogs], list[Json]]]]:
                 if size == "2m":
                     yield "one-partition", f"{title}, one per pop", partial(drain, layout, messages, claim=1)
                 yield f"positional-{size}", f"{title}, positional vs. mapped", partial(drain_positional, messages)
-                yield f"cold-{size}", f"{title}, cold restart in 1 GiB", partial(drain_cold, messages)
+                yield f"cold-{size}", f"{title}, cold restart in 1 GiB", partial(drain_cold, layout, messages)
     title = "drain 2 million, 100,000 partitions"
     yield "random", f"{title}, uniformly random keys", partial(drain, Layout(zipf=0), SIZES["2m"])
+    deep = "drain 20 million, 100,000 partitions, uniformly random keys"
+    yield "random-20m", deep, partial(drain, Layout(zipf=0), SIZES["20m"])
+    yield "random-cold", f"{deep}, cold restart in 1 GiB", partial(drain_cold, Layout(zipf=0), SIZES["20m"])
     yield "zipf", f"{title}, Zipf keys", partial(drain, Layout(zipf=1), SIZES["2m"])
     yield "single-pushes", f"{title}, written by single pushes", partial(drain, Layout(batch=1), SIZES["2m"])
     yield "three-groups", f"{title}, three groups at different depths", drain_at_three_depths
