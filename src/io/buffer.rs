@@ -20,11 +20,18 @@ use bytes::Bytes;
 
 use super::BLOCK_BYTES;
 
+/// From this capacity on, a buffer is allocated one block larger and aligned by hand. An aligned allocation of the C library
+/// needs a free chunk that is larger than the result, so it cannot reuse the memory of an equal buffer once small, long-lived
+/// objects lie next to it; the heap would grow with every group commit.
+const PADDED_BYTES: usize = 4 * BLOCK_BYTES;
+
 /// A growable byte buffer, aligned to `BLOCK_BYTES`.
 pub struct AlignedBuf {
     start: NonNull<u8>,
     length: usize,
     capacity: usize,
+    /// Bytes between the start of the allocation and `start`.
+    padding: usize,
 }
 
 /// Gives an unallocated buffer an address that is aligned like an allocated one.
@@ -42,7 +49,7 @@ impl AlignedBuf {
     /// An empty buffer without memory.
     #[must_use]
     pub fn new() -> AlignedBuf {
-        AlignedBuf { start: NonNull::<Block>::dangling().cast(), length: 0, capacity: 0 }
+        AlignedBuf { start: NonNull::<Block>::dangling().cast(), length: 0, capacity: 0, padding: 0 }
     }
 
     /// An empty buffer with room for at least `bytes` bytes.
@@ -165,7 +172,11 @@ impl AlignedBuf {
     }
 
     fn layout(capacity: usize) -> Layout {
-        Layout::from_size_align(capacity, BLOCK_BYTES).expect("a buffer is shorter than the address space")
+        let layout = match capacity {
+            PADDED_BYTES.. => Layout::from_size_align(capacity.saturating_add(BLOCK_BYTES), 1),
+            _ => Layout::from_size_align(capacity, BLOCK_BYTES),
+        };
+        layout.expect("a buffer is shorter than the address space")
     }
 
     /// Moves the bytes to a new allocation of at least `bytes` bytes; `bytes` is above zero.
@@ -178,21 +189,25 @@ impl AlignedBuf {
         let layout = AlignedBuf::layout(capacity);
         // SAFETY: the layout's size is at least one block.
         let memory = unsafe { alloc(layout) };
-        let Some(start) = NonNull::new(memory) else { handle_alloc_error(layout) };
+        let Some(memory) = NonNull::new(memory) else { handle_alloc_error(layout) };
+        let padding = memory.addr().get().wrapping_neg() % BLOCK_BYTES;
+        // SAFETY: the allocation is either aligned, so that `padding` is 0, or one block larger than `capacity`.
+        let start = unsafe { memory.add(padding) };
         // SAFETY: the old memory holds `length` initialised bytes, the new one is larger and distinct.
         unsafe {
             start.as_ptr().copy_from_nonoverlapping(self.start.as_ptr(), self.length);
         }
         self.free();
         self.start = start;
+        self.padding = padding;
         self.capacity = capacity;
     }
 
     /// Gives the memory back; the caller replaces `start` and `capacity` or never uses them again.
     fn free(&mut self) {
         if self.capacity > 0 {
-            // SAFETY: a capacity above zero says that `start` came from `alloc` with this very layout.
-            unsafe { dealloc(self.start.as_ptr(), AlignedBuf::layout(self.capacity)) }
+            // SAFETY: a capacity above zero says that `start` less `padding` came from `alloc` with this very layout.
+            unsafe { dealloc(self.start.as_ptr().sub(self.padding), AlignedBuf::layout(self.capacity)) }
         }
     }
 }
@@ -291,5 +306,17 @@ mod tests {
         let slice = shared_bytes(&buf).slice(3..6);
         drop(buf);
         assert_eq!(&slice[..], b"345");
+    }
+
+    #[test]
+    fn alignment_and_content_survive_growth_into_padded_allocations() {
+        let (mut buf, mut expected) = (AlignedBuf::new(), Vec::new());
+        for byte in 0..100 {
+            buf.extend_from_slice(&[byte; 3000]);
+            expected.extend_from_slice(&[byte; 3000]);
+            assert!(buf.as_slice().as_ptr().addr().is_multiple_of(BLOCK_BYTES));
+            assert!(buf.padding + buf.capacity <= AlignedBuf::layout(buf.capacity).size());
+        }
+        assert_eq!(buf.as_slice(), expected);
     }
 }
