@@ -104,16 +104,16 @@ class Backlogs:
             raise
 
 
-def drain(layout: Layout, messages: int, backlogs: Backlogs, claim: int = 64) -> list[Json]:
+def drain(layout: Layout, messages: int, backlogs: Backlogs, claim: int = 64, periods: int = 1) -> list[Json]:
     large = backlogs.shared(layout, messages)
     return interleave(
         backlogs.options.rounds,
         baseline=lambda _: backlogs.baseline(layout, claim=claim),
-        measured=lambda _: large.drain(claim=claim),
+        measured=lambda _: large.drain(claim=claim, seconds=periods * backlogs.options.seconds),
     )
 
 
-def drain_cold(layout: Layout, messages: int, backlogs: Backlogs) -> list[Json]:
+def drain_cold(layout: Layout, messages: int, backlogs: Backlogs, periods: int = 2) -> list[Json]:
     large = backlogs.shared(layout, messages)
     daemon = large.daemon
 
@@ -122,7 +122,7 @@ def drain_cold(layout: Layout, messages: int, backlogs: Backlogs) -> list[Json]:
         with memory_cgroup(1 << 30) as cgroup:
             try:
                 ready = daemon.start(cgroup=cgroup)
-                return {**large.drain(seconds=2 * backlogs.options.seconds), "ready_s": round(ready, 2)}
+                return {**large.drain(seconds=periods * backlogs.options.seconds), "ready_s": round(ready, 2)}
             finally:
                 daemon.stop()
 
@@ -208,9 +208,10 @@ def scenarios() -> Iterator[tuple[str, str, Callable[[Backlogs], list[Json]]]]:
                 yield f"cold-{size}", f"{title}, cold restart in 1 GiB", partial(drain_cold, layout, messages)
     title = "drain 2 million, 100,000 partitions"
     yield "random", f"{title}, uniformly random keys", partial(drain, Layout(zipf=0), SIZES["2m"])
+    # With random keys, the first seconds read the whole log from disk.
     deep = "drain 20 million, 100,000 partitions, uniformly random keys"
-    yield "random-20m", deep, partial(drain, Layout(zipf=0), SIZES["20m"])
-    yield "random-cold", f"{deep}, cold restart in 1 GiB", partial(drain_cold, Layout(zipf=0), SIZES["20m"])
+    yield "random-20m", deep, partial(drain, Layout(zipf=0), SIZES["20m"], periods=6)
+    yield "random-cold", f"{deep}, cold restart in 1 GiB", partial(drain_cold, Layout(zipf=0), SIZES["20m"], periods=6)
     yield "zipf", f"{title}, Zipf keys", partial(drain, Layout(zipf=1), SIZES["2m"])
     yield "single-pushes", f"{title}, written by single pushes", partial(drain, Layout(batch=1), SIZES["2m"])
     yield "three-groups", f"{title}, three groups at different depths", drain_at_three_depths
