@@ -23,7 +23,7 @@ use crate::format::delta::{Delta, StartPolicy};
 use crate::format::subscription::{Subscription, Wanted, group_hash};
 use crate::types::{QueueId, WallTime};
 
-/// Most subscriptions, about 250 bytes each. Whoever asks for names that never become queues must not fill the memory.
+/// Maximum number of subscriptions, about 250 bytes each. Bounds the memory used by pops of queues that never exist.
 const SUBSCRIPTIONS_MAX: usize = 100_000;
 
 /// Of so many the oldest one goes when there are too many.
