@@ -1,0 +1,174 @@
+//! The files, tests and settings that the documentation names exist.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+
+use crate::workspace::{files, report, root, rust};
+
+/// Names of all test functions, as `file stem::function` and as `function`.
+fn test_functions() -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for source in rust() {
+        let mut is_test = false;
+        let mut in_proptest = false;
+        for line in source.text.lines() {
+            let line = line.trim();
+            if line.starts_with("proptest!") {
+                in_proptest = true;
+            }
+            if line.starts_with("#[test]") || line.starts_with("#[tokio::test") {
+                is_test = true;
+            }
+            let declared = line.strip_prefix("async fn ").or_else(|| line.strip_prefix("fn "));
+            if let Some(declared) = declared {
+                if is_test || in_proptest {
+                    names.insert(declared.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect());
+                }
+                is_test = false;
+            }
+        }
+    }
+    names
+}
+
+/// Rows of the tables of a document whose last column has tests: the cells before it, and their names.
+fn rows_with_tests(document: &str) -> Vec<(Vec<String>, Vec<String>)> {
+    let text = fs::read_to_string(root().join(document)).unwrap();
+    let mut rows = Vec::new();
+    let mut has_tests = false;
+    for line in text.lines() {
+        let cells = line.trim_matches('|').split('|').map(|cell| cell.trim().to_owned());
+        let mut cells: Vec<String> = cells.collect();
+        let last = cells.pop().unwrap_or_default();
+        if !line.starts_with('|') || last == "tests" {
+            has_tests = last == "tests";
+        } else if has_tests && !last.starts_with("---") {
+            rows.push((cells, last.split('`').skip(1).step_by(2).map(str::to_owned).collect()));
+        }
+    }
+    rows
+}
+
+/// The numbered statements of `docs/TESTING.md`: (number, statement, tests).
+fn statements() -> Vec<(String, String, Vec<String>)> {
+    let rows = rows_with_tests("docs/TESTING.md").into_iter();
+    rows.map(|(cells, tests)| match <[String; 2]>::try_from(cells) {
+        Ok([number, statement]) => (number, statement, tests),
+        Err(cells) => panic!("docs/TESTING.md has a line that is no statement: {cells:?}"),
+    })
+    .collect()
+}
+
+#[test]
+fn every_rule_about_evidence_and_every_fault_names_tests_that_exist() {
+    let known = test_functions();
+    for (document, least) in [("docs/EVIDENCE.md", 28), ("docs/FAULTS.md", 79)] {
+        let rows = rows_with_tests(document);
+        assert!(rows.len() >= least, "{document} has only {} lines with tests", rows.len());
+        let mut faults = Vec::new();
+        for (cells, tests) in &rows {
+            if tests.is_empty() {
+                faults.push(format!("{:?} has no test", cells.first()));
+            }
+            let unknown = tests.iter().filter(|test| !known.contains(*test));
+            faults.extend(unknown.map(|test| format!("{:?}: there is no test {test}", cells.first())));
+        }
+        report(document, &faults);
+    }
+}
+
+#[test]
+fn every_statement_names_tests_that_exist() {
+    let known = test_functions();
+    let rows = statements();
+    assert!(rows.len() >= 40, "docs/TESTING.md has only {} statements", rows.len());
+    let mut faults = Vec::new();
+    let mut numbers = BTreeMap::new();
+    for (number, statement, tests) in &rows {
+        if statement.is_empty() || tests.is_empty() {
+            faults.push(format!("statement {number} has no test"));
+        }
+        if let Some(before) = numbers.insert(number, statement) {
+            faults.push(format!("{number} is both {before:?} and {statement:?}"));
+        }
+        for test in tests {
+            if !known.contains(test) {
+                faults.push(format!("statement {number}: there is no test {test}"));
+            }
+        }
+    }
+    report("docs/TESTING.md", &faults);
+}
+
+#[test]
+fn every_test_of_the_reference_stands_for_a_statement() {
+    let named: BTreeSet<String> = statements().into_iter().flat_map(|(_, _, tests)| tests).collect();
+    let mut faults = Vec::new();
+    for source in rust().iter().filter(|source| source.path.starts_with("tests/reference/")) {
+        let mut is_test = false;
+        for line in source.text.lines() {
+            is_test |= line.starts_with("#[tokio::test");
+            if let Some(rest) = line.strip_prefix("async fn ").filter(|_| is_test) {
+                let name: String = rest.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect();
+                if !named.contains(&name) {
+                    faults.push(format!("{}: {name}", source.path));
+                }
+                is_test = false;
+            }
+        }
+    }
+    report("tests that docs/TESTING.md does not name", &faults);
+}
+
+#[test]
+fn documents_name_files_that_exist() {
+    let mut faults = Vec::new();
+    for document in files(&["md"]) {
+        let directory = root().join(&document.path);
+        let directory = directory.parent().unwrap();
+        for (number, line) in document.text.lines().enumerate() {
+            // Markdown links to files of ours.
+            for target in line.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
+                let file = target.split('#').next().unwrap_or_default();
+                if file.is_empty() || target.contains("://") {
+                    continue;
+                }
+                if !directory.join(file).exists() {
+                    faults.push(format!("{}:{}: {target}", document.path, number + 1));
+                }
+            }
+            // Paths in code spans.
+            for span in line.split('`').skip(1).step_by(2) {
+                let ours = ["docs/", "src/", "tests/", "tools/", "examples/", ".ci/"]
+                    .iter()
+                    .any(|start| span.starts_with(start));
+                let plain = span.chars().all(|c| c.is_alphanumeric() || "/._-".contains(c));
+                if ours && plain && !root().join(span).exists() {
+                    faults.push(format!("{}:{}: {span}", document.path, number + 1));
+                }
+            }
+        }
+    }
+    report("documents name files that do not exist", &faults);
+}
+
+#[test]
+fn operations_lists_every_setting() {
+    let table = fs::read_to_string(root().join("src/config/settings.rs")).unwrap();
+    let page = fs::read_to_string(root().join("docs/OPERATIONS.md")).unwrap();
+    // In the table a key is the first string of a line `number("…"`, `"…",` or `key: "…"`.
+    let table = table.split("#[cfg(test)]").next().unwrap();
+    let keys: BTreeSet<&str> = table
+        .split('"')
+        .skip(1)
+        .step_by(2)
+        .filter(|text| {
+            let known = ["io.", "limits.", "log.", "groups.", "http.", "metrics."];
+            known.iter().any(|start| text.starts_with(start)) && !text.contains(' ')
+        })
+        .collect();
+    assert!(keys.len() > 20, "{keys:?}");
+    let missing: Vec<String> =
+        keys.iter().filter(|key| !page.contains(&format!("`{key}`"))).map(|key| (*key).to_owned()).collect();
+    report("docs/OPERATIONS.md does not mention", &missing);
+}

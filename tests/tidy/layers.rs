@@ -1,0 +1,90 @@
+//! Imports between the top-level modules of `src` only go down.
+
+use std::collections::BTreeSet;
+
+use crate::workspace::{daemon, report};
+
+/// What each part of `src` may use of the others. Calls go down only.
+const LAYERS: &[(&str, &[&str])] = &[
+    ("types", &[]),
+    ("format", &["types"]),
+    ("io", &["types"]),
+    ("index", &["types", "format"]),
+    ("meters", &["types", "io"]),
+    ("cursor", &["types", "format", "io"]),
+    ("log", &["types", "format", "io"]),
+    ("engine", &["types", "format", "io", "meters", "log", "index", "cursor"]),
+    ("broker", &["types", "format", "io", "meters", "index", "engine"]),
+    ("config", &["types"]),
+    ("telemetry", &["config"]),
+    ("http", &["types", "format", "io", "meters", "config", "broker"]),
+];
+
+/// Files that put the layers together and may use all of them.
+const TOPS: &[&str] = &["main", "lib", "daemon", "wiring"];
+
+/// `src/log/walk.rs` and `src/types.rs` belong to `log` and `types`.
+fn layer_of(path: &str) -> &str {
+    let inside = path.strip_prefix("src/").unwrap_or(path);
+    inside.split('/').next().unwrap_or(inside).trim_end_matches(".rs")
+}
+
+/// The modules that a `crate::` path or group on this line names.
+fn used_layers(line: &str) -> Vec<String> {
+    let mut used = Vec::new();
+    for rest in line.split("crate::").skip(1) {
+        if let Some(group) = rest.strip_prefix('{') {
+            // A group of several modules: the names right after its braces and top-level commas.
+            let mut depth = 0_usize;
+            let mut name = String::new();
+            for c in group.chars() {
+                match c {
+                    '{' => depth += 1,
+                    '}' if depth == 0 => break,
+                    '}' => depth -= 1,
+                    ',' if depth == 0 => used.push(std::mem::take(&mut name)),
+                    _ if depth == 0 => name.push(c),
+                    _ => {}
+                }
+            }
+            used.push(name);
+        } else {
+            used.push(rest.to_owned());
+        }
+    }
+    used.iter()
+        .map(|name| name.trim().chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect())
+        .filter(|name: &String| !name.is_empty())
+        .collect()
+}
+
+#[test]
+fn layers_use_only_what_is_below_them() {
+    let mut faults = Vec::new();
+    let mut known: BTreeSet<&str> = TOPS.iter().copied().collect();
+    known.extend(LAYERS.iter().map(|(layer, _)| *layer));
+    for source in daemon() {
+        let layer = layer_of(&source.path);
+        if !known.contains(layer) {
+            faults.push(format!("{}: {layer} has no place among the layers", source.path));
+        }
+        let Some((_, below)) = LAYERS.iter().find(|(name, _)| *name == layer) else { continue };
+        for (number, line) in source.code() {
+            for used in used_layers(line) {
+                let is_module = known.contains(used.as_str());
+                if is_module && used != layer && !below.contains(&used.as_str()) {
+                    faults.push(format!("{}:{number}: {layer} uses {used}", source.path));
+                }
+            }
+        }
+    }
+    report("calls go down only", &faults);
+}
+
+#[test]
+fn the_layer_rule_reads_paths_and_groups() {
+    assert_eq!(used_layers("use crate::log::walk;"), ["log"]);
+    assert_eq!(used_layers("use crate::{log::{a, b}, types::X};"), ["log", "types"]);
+    assert_eq!(used_layers("    let x = crate::io::now();"), ["io"]);
+    assert_eq!(used_layers("use super::x;"), [""; 0]);
+}
