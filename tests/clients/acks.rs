@@ -1,9 +1,9 @@
 //! Ack, nack and leases through the typed client.
 
 use queen_mq::{AckStatus, QueueOptions};
+use testkit::unique;
 
 use super::{Client, LEASE_OVER, ids, numbered};
-use crate::common::unique;
 
 #[tokio::test]
 async fn an_acked_message_is_gone() {

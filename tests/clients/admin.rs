@@ -2,9 +2,9 @@
 
 use queen_mq::SeekRequest;
 use serde_json::{Value, json};
+use testkit::unique;
 
 use super::{Client, ids, numbered};
-use crate::common::unique;
 
 /// The row of a list whose `key` is `name`.
 #[track_caller]

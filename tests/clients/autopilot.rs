@@ -2,9 +2,9 @@
 
 use queen_mq::{PushItem, SubscriptionMode};
 use serde_json::json;
+use testkit::unique;
 
 use super::{Client, numbered};
-use crate::common::unique;
 
 #[tokio::test]
 async fn a_pop_that_says_nothing_gets_many_partitions_and_is_told_how_many() {

@@ -3,9 +3,9 @@
 use queen_mq::push_binary::{PushBatch, PushCounts, encode_push_binary, encode_push_frames};
 use queen_mq::{AckStatus, BufferOptions, Config, Message, PushItem, PushStatus, Queen, SubscriptionMode};
 use serde_json::{Value, json};
+use testkit::unique;
 
 use super::{Client, ids, number, numbered};
-use crate::common::unique;
 
 /// A client of the shared daemon with these forms.
 fn client(binary: bool, compressed: bool, framed: bool) -> Client {

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use queen_mq::{Config, PushItem, Queen, QueueBuilder, SubscriptionMode};
 use serde_json::json;
+use testkit::unique;
 
 use super::{Client, number, numbered};
-use crate::common::unique;
 
 fn newest(client: &Client, queue: &str) -> QueueBuilder {
     client.queue(queue).group("g").subscription_mode(SubscriptionMode::All).conflation(true)

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use queen_mq::consumer::Cancel;
 use queen_mq::{QueueOptions, StopReason, SubscriptionMode, SupervisionConfig};
+use testkit::unique;
 
 use super::{Client, number, numbered};
-use crate::common::unique;
 
 type Seen = Arc<Mutex<Vec<u64>>>;
 

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use queen_mq::SubscriptionMode;
+use testkit::unique;
 
 use super::{Client, ids};
-use crate::common::unique;
 
 #[tokio::test]
 async fn every_group_gets_every_message() {

@@ -2,9 +2,9 @@
 
 use queen_mq::{AckStatus, DlqParams};
 use serde_json::json;
+use testkit::unique;
 
 use super::Client;
-use crate::common::unique;
 
 #[tokio::test]
 async fn messages_are_listed_and_inspected() {

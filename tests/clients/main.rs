@@ -1,12 +1,9 @@
 //! The published Rust client, `queen-mq`, unmodified, against the real daemon.
 //!
 //! What is tested here is what a user of that client sees: its typed results, its consumers with handlers, its
-//! errors. The rules behind them are tested on the wire in `tests/reference`.
+//! errors. The rules behind them are tested on the wire in `tests/api/reference`.
 
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests fail by panicking")]
-
-#[path = "../common/mod.rs"]
-mod common;
 
 mod acks;
 mod admin;
@@ -33,8 +30,7 @@ use std::time::Duration;
 
 use queen_mq::{Config, Message, PushItem, Queen, QueueOptions, SubscriptionMode};
 use serde_json::{Value, json};
-
-use common::{Daemon, unique};
+use testkit::{Daemon, unique};
 
 /// A bit longer than the shortest lease.
 const LEASE_OVER: Duration = Duration::from_millis(1250);

@@ -7,9 +7,9 @@ use queen_mq::{
     Error, Expiry, KvOperation, LockOperation, LockOptions, TimerOperation, TransactionBuilder, ephemeral,
 };
 use serde_json::json;
+use testkit::unique;
 
 use super::Client;
-use crate::common::unique;
 
 const TTL: Duration = Duration::from_secs(5);
 

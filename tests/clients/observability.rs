@@ -1,9 +1,9 @@
 //! What the client's `admin()` shows of the daemon over time.
 
 use serde_json::Value;
+use testkit::unique;
 
 use super::Client;
-use crate::common::unique;
 
 #[tokio::test]
 async fn admin_shows_activity_and_series() {

@@ -95,7 +95,7 @@ async fn options_are_echoed() {
         priority: Some(9),
         ..Default::default()
     };
-    let answer = client.queue(crate::common::unique("echo")).configure(options).await.unwrap();
+    let answer = client.queue(testkit::unique("echo")).configure(options).await.unwrap();
     let echoed = &answer["options"];
     assert_eq!(echoed["leaseTime"], 11);
     assert_eq!(echoed["retryLimit"], 7);

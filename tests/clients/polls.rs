@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use queen_mq::QueueOptions;
+use testkit::unique;
 
 use super::{Client, ids};
-use crate::common::unique;
 
 /// Starts a long poll of this many seconds and gives it time to park.
 async fn parked(

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use queen_mq::{BufferOptions, PushItem, PushStatus, Queen, QueueOptions};
 use serde_json::{Value, json};
+use testkit::api::Api;
+use testkit::{Daemon, unique};
 
 use super::{Client, ids, number, numbered};
-use crate::common::api::Api;
-use crate::common::{Daemon, unique};
 
 #[tokio::test]
 async fn a_push_is_queued_and_popped() {

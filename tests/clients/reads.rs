@@ -2,9 +2,9 @@
 
 use queen_mq::{FetchOptions, PushItem, Since};
 use serde_json::json;
+use testkit::unique;
 
 use super::Client;
-use crate::common::unique;
 
 /// Messages of one call, one for each partition.
 async fn one_each(client: &Client, queue: &str, partitions: &[String], round: usize) {

@@ -2,9 +2,9 @@
 
 use queen_mq::TraceRequest;
 use serde_json::json;
+use testkit::unique;
 
 use super::Client;
-use crate::common::unique;
 
 #[tokio::test]
 async fn a_trace_is_found_by_its_message_and_by_its_name() {

@@ -2,9 +2,9 @@
 
 use queen_mq::{AckStatus, QueueOptions, TxnPushItem};
 use serde_json::json;
+use testkit::unique;
 
 use super::{Client, LEASE_OVER, ids, number, numbered};
-use crate::common::unique;
 
 #[tokio::test]
 async fn an_ack_and_a_push_commit_together() {

@@ -9,15 +9,10 @@
 
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests fail by panicking")]
 
-#[path = "../common/mod.rs"]
-mod common;
-
 mod books;
-mod desk;
 mod matrix;
 mod numbers;
 mod policies;
-mod provider;
 mod repeats;
 mod rules;
 mod storm;

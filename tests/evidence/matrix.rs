@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use testkit::desk::{ATTEMPT_MAX, Desk, contract, text};
+use testkit::provider::{Lost, Provider};
+use testkit::{Daemon, SHARED, unique};
 
 use crate::books::Books;
-use crate::common::{Daemon, SHARED, unique};
-use crate::desk::{ATTEMPT_MAX, Desk, contract, text};
-use crate::provider::{Lost, Provider};
 use crate::worker::{Until, publish_event, run_and_kill};
 
 /// A lease that a worker process has time to use, and a test to outlive.

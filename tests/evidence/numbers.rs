@@ -3,9 +3,8 @@
 use std::sync::Arc;
 
 use serde_json::json;
-
-use crate::common::{Daemon, SHARED};
-use crate::desk::Desk;
+use testkit::desk::Desk;
+use testkit::{Daemon, SHARED};
 
 /// A sample of the Prometheus page.
 pub(crate) async fn sample(desk: &Desk, name: &str) -> f64 {

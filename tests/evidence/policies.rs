@@ -3,9 +3,8 @@
 use std::sync::Arc;
 
 use serde_json::json;
-
-use crate::common::Daemon;
-use crate::desk::Desk;
+use testkit::Daemon;
+use testkit::desk::Desk;
 
 #[tokio::test]
 async fn backoff_and_retry_after_apply_under_a_contract_and_max_deliveries_does_not() {

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use testkit::desk::{Desk, Job, text};
+use testkit::{Daemon, SHARED};
 
-use crate::common::{Daemon, SHARED};
-use crate::desk::{Desk, Job, text};
 use crate::matrix::{rewind, until_nobody_calls_any_more};
 use crate::numbers::sample;
 

@@ -5,11 +5,10 @@ use std::time::Duration;
 
 use comb::broker::evidence::steps::{Standing, StepKind, rule};
 use serde_json::{Value, json};
-
-use crate::common::lane::LEASE_OVER;
-use crate::common::{Daemon, SHARED, unique};
-use crate::desk::{ATTEMPT_MAX, Desk, Job, contract, text};
-use crate::provider::{Lost, Provider};
+use testkit::desk::{ATTEMPT_MAX, Desk, Job, contract, text};
+use testkit::lane::LEASE_OVER;
+use testkit::provider::{Lost, Provider};
+use testkit::{Daemon, SHARED, unique};
 
 /// Longer than any test.
 const FOR_EVER: Duration = Duration::from_secs(3600);
@@ -671,7 +670,7 @@ async fn a_batch_may_be_larger_than_a_group_commit() {
         })
     };
     let verdicts = desk.lane.ack_raw(Value::from_iter(jobs.iter().map(item))).await;
-    assert!(crate::common::lane::all_succeed(&verdicts), "{:?}", verdicts.first());
+    assert!(testkit::lane::all_succeed(&verdicts), "{:?}", verdicts.first());
     assert_eq!(desk.state(jobs[MESSAGES - 1].id()).await, "acknowledged");
     assert!(desk.is_drained().await);
 }

@@ -13,13 +13,12 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use serde_json::{Value, json};
+use testkit::api::{Answer, Popped};
+use testkit::chance::Chance;
+use testkit::desk::{ATTEMPT_MAX, Desk, Job, contract, text};
+use testkit::provider::Provider;
+use testkit::{Daemon, SMALL_FILES};
 use tokio::time::sleep;
-
-use crate::common::api::{Answer, Popped};
-use crate::common::chance::Chance;
-use crate::common::{Daemon, SMALL_FILES};
-use crate::desk::{ATTEMPT_MAX, Desk, Job, contract, text};
-use crate::provider::Provider;
 
 const WORKERS: usize = 6;
 

@@ -10,10 +10,10 @@ use std::process::{Child, Command, Stdio};
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use testkit::api::Api;
+use testkit::desk::Desk;
 
 use crate::books::Books;
-use crate::common::api::Api;
-use crate::desk::Desk;
 
 /// Where a worker finds what it is to do.
 const ORDER: &str = "EVIDENCE_TEST_WORKER";

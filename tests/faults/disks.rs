@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use testkit::api::Api;
+use testkit::chance::Chance;
+use testkit::history::check::Check;
+use testkit::history::load::Load;
+use testkit::lane::{Lane, all_succeed};
+use testkit::{Daemon, SMALL_FILES};
 
-use crate::common::api::Api;
-use crate::common::chance::Chance;
-use crate::common::lane::{Lane, all_succeed};
-use crate::common::{Daemon, SMALL_FILES};
-use crate::history::check::Check;
-use crate::history::load::Load;
 use crate::machine::{Injected, SmallDisk};
 
 /// Calls that write files, or make what was written durable.

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use crate::common::lane::{Lane, all_succeed};
-use crate::common::{Daemon, SMALL_FILES};
+use testkit::lane::{Lane, all_succeed};
+use testkit::{Daemon, SMALL_FILES};
+
 use crate::machine::{SmallDisk, run};
 
 #[tokio::test]

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use seccompiler::{BpfProgram, SeccompAction, SeccompFilter, apply_filter};
 use serde_json::{Value, json};
+use testkit::api::Api;
+use testkit::lane::{LEASE_OVER, Lane, all_succeed};
+use testkit::{Daemon, SMALL_FILES, run};
 
-use crate::common::api::Api;
-use crate::common::lane::{LEASE_OVER, Lane, all_succeed};
-use crate::common::{Daemon, SMALL_FILES, run};
 use crate::disks::WRITES;
 use crate::machine::{Injected, SmallMemory};
 

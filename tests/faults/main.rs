@@ -6,11 +6,7 @@
 
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests fail by panicking")]
 
-#[path = "../common/mod.rs"]
-mod common;
 mod disks;
 mod filesystems;
-#[path = "../history/mod.rs"]
-mod history;
 mod limits;
 mod machine;

@@ -104,7 +104,7 @@ fn every_statement_names_tests_that_exist() {
 fn every_test_of_the_reference_stands_for_a_statement() {
     let named: BTreeSet<String> = statements().into_iter().flat_map(|(_, _, tests)| tests).collect();
     let mut faults = Vec::new();
-    for source in rust().iter().filter(|source| source.path.starts_with("tests/reference/")) {
+    for source in rust().iter().filter(|source| source.path.starts_with("tests/api/reference/")) {
         let mut is_test = false;
         for line in source.text.lines() {
             is_test |= line.starts_with("#[tokio::test");

@@ -1,7 +1,7 @@
 """Write two data directory fixtures with a released combd: one stopped cleanly, one killed.
 
 Each has sealed segments, a checkpoint, leases, dead letters and open operations. Files are compressed with the
-zstd command. expected.json records the responses of the release; tests/crash/upgrade.rs checks them.
+zstd command. expected.json records the responses of the release; tests/process/crash/upgrade.rs checks them.
 """
 
 import argparse

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use testkit::desk::Desk;
+use testkit::lane::Lane;
+use testkit::{Daemon, SHARED, SMALL_FILES};
 
-use crate::common::lane::Lane;
-use crate::common::{Daemon, SHARED, SMALL_FILES};
 use crate::ctl::{Said, copy, ctl, ctl_still};
-use crate::desk::Desk;
 use crate::setups::{
     FIRST_SEGMENT, SECOND_CURSORS, SECOND_PAYLOAD, SECOND_SEGMENT, consumed, fill_until, filled, hundred,
     lane_on, last_group_in, small, target, write,

@@ -38,7 +38,7 @@ async fn without_a_superblock_the_advice_is_to_salvage() {
     daemon.kill();
     let (data, (home, saved)) = (daemon.data(), target());
     fs::remove_file(data.join("SUPERBLOCK")).unwrap();
-    let started = crate::common::run(&["--port=0", "--data", data.to_str().unwrap()], home.path());
+    let started = testkit::run(&["--port=0", "--data", data.to_str().unwrap()], home.path());
     for error in [String::from_utf8(started.stderr).unwrap(), ctl(&data, &["verify"]).error] {
         assert!(error.contains("salvage") && !error.contains("empty directory"), "{error}");
     }

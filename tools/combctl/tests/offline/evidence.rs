@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use testkit::desk::{Desk, Job};
+use testkit::provider::Provider;
+use testkit::{Daemon, SHARED, SMALL_FILES};
 
-use crate::common::{Daemon, SHARED, SMALL_FILES};
 use crate::ctl::{Said, ctl, ctl_still};
-use crate::desk::{Desk, Job};
-use crate::provider::Provider;
 
 const FOR_EVER: Duration = Duration::from_secs(3600);
 

@@ -11,8 +11,8 @@ use comb::engine::recovery::recover;
 use comb::format::record::Record;
 use comb::io::OsFs;
 use comb::types::LogId;
+use testkit::fixtures::{children, decompress};
 
-use crate::common::fixtures::{children, decompress};
 use crate::ctl::{copy, ctl, ctl_still};
 use crate::setups::target;
 

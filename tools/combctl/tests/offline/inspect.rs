@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use testkit::lane::Lane;
+use testkit::{Daemon, SHARED, SMALL_FILES};
 
-use crate::common::lane::Lane;
-use crate::common::{Daemon, SHARED, SMALL_FILES};
 use crate::ctl::{copy, ctl, ctl_still};
 
 /// The row of a table with these values.

@@ -4,10 +4,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use testkit::desk::Desk;
+use testkit::{Daemon, SMALL_FILES};
 
-use crate::common::{Daemon, SMALL_FILES};
 use crate::ctl::ctl;
-use crate::desk::Desk;
 use crate::setups::{lane_on, small, target, write};
 
 async fn charge(desk: &Desk) {

@@ -4,15 +4,6 @@
 
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests fail by panicking")]
 
-#[path = "../../../../tests/common/mod.rs"]
-mod common;
-#[allow(dead_code, reason = "the daemon's own tests use the rest")]
-#[path = "../../../../tests/evidence/desk.rs"]
-mod desk;
-#[allow(dead_code, reason = "the daemon's own tests use the rest")]
-#[path = "../../../../tests/evidence/provider.rs"]
-mod provider;
-
 mod copies;
 mod ctl;
 mod diagnosis;
@@ -27,10 +18,3 @@ mod salvage;
 mod setups;
 mod transfer;
 mod verify;
-
-/// Not a test: the daemon that `common` starts.
-#[test]
-#[ignore = "the other tests start this as a process of its own"]
-fn is_the_daemon() {
-    common::be_the_daemon();
-}

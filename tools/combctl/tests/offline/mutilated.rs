@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tempfile::TempDir;
+use testkit::{Daemon, SMALL_FILES};
 
-use crate::common::{Daemon, SMALL_FILES};
 use crate::ctl::{copy, ctl, ctl_still};
 
 /// What a daemon left that was killed (`tests/fixtures/data` of the daemon).

@@ -9,9 +9,9 @@ use comb::http::wire_time;
 use comb::io::Clock;
 use comb::types::WallTime;
 use serde_json::{Value, json};
+use testkit::lane::Lane;
+use testkit::{Daemon, SMALL_FILES};
 
-use crate::common::lane::Lane;
-use crate::common::{Daemon, SMALL_FILES};
 use crate::ctl::ctl;
 use crate::setups::{FIRST_SEGMENT, fill, fill_until, small, target};
 
@@ -115,7 +115,7 @@ fn format_version_1_is_dated_by_its_pushes_and_pops() {
     let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures/upgrade/v1/stopped");
     let expected: Value = serde_json::from_slice(&fs::read(data.join("expected.json")).unwrap()).unwrap();
     let (_home, path) = target();
-    crate::common::fixtures::decompress(&data.join("files"), &path);
+    testkit::fixtures::decompress(&data.join("files"), &path);
     // The newer of the two dead letters was pushed a few commits before it failed.
     let pushed = expected["deadLetters"][0]["createdAt"].as_str().unwrap();
     for (time, dead_letters) in [(pushed, 1), ("2100-01-01", 2)] {

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use testkit::lane::Lane;
+use testkit::{Daemon, SHARED, SMALL_FILES};
 
-use crate::common::lane::Lane;
-use crate::common::{Daemon, SHARED, SMALL_FILES};
 use crate::ctl::{Said, copy, ctl, ctl_beside, ctl_still};
 use crate::setups::{
     FIRST_SEGMENT, SECOND_CURSORS, SECOND_PAYLOAD, SECOND_SEGMENT, consumed, fill, fill_until, filled,

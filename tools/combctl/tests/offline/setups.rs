@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use testkit::lane::Lane;
+use testkit::{Daemon, SMALL_FILES};
 
-use crate::common::lane::Lane;
-use crate::common::{Daemon, SMALL_FILES};
 use crate::ctl::Said;
 
 /// Within the payload of the second message of the first frame that `fill_until` makes.

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use testkit::lane::Lane;
+use testkit::{Daemon, SHARED};
 
-use crate::common::lane::Lane;
-use crate::common::{Daemon, SHARED};
 use crate::ctl::{Said, copy, ctl, ctl_beside, ctl_still};
 use crate::setups::{FIRST_SEGMENT, SECOND_PAYLOAD, fill_until, filled, lane_on, small, target, write};
 

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use testkit::Daemon;
+use testkit::lane::Lane;
 
-use crate::common::Daemon;
-use crate::common::lane::Lane;
 use crate::ctl::{copy, ctl, ctl_still};
 use crate::setups::{FIRST_SEGMENT, SECOND_PAYLOAD, fill, fill_until, filled, small, write};
 

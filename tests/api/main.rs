@@ -1,0 +1,13 @@
+//! The routes of the real daemon, with one module per feature.
+
+#![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests fail by panicking")]
+
+mod admin;
+mod binary;
+mod conflation;
+mod messages;
+mod observability;
+mod reads;
+mod reference;
+mod sealed;
+mod traces;

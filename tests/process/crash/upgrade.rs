@@ -1,0 +1,160 @@
+//! Data directories written by released daemons open completely, and the work in them can be finished.
+//!
+//! `tools/compat/write_data.py` writes the fixtures. They are never regenerated; each format version adds its own.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use testkit::api::{Api, Popped};
+use testkit::fixtures::{children, decompress};
+use testkit::{Daemon, SMALL_FILES};
+
+fn fixtures() -> Vec<PathBuf> {
+    let versions = children(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/upgrade"));
+    assert!(!versions.is_empty());
+    versions.iter().flat_map(|version| [version.join("stopped"), version.join("killed")]).collect()
+}
+
+/// Asserts that every field of a released response is unchanged. New fields are allowed.
+fn assert_contains(actual: &Value, released: &Value, path: &str) {
+    match released {
+        // Deadlines are extended by the downtime, so they depend on when the test runs.
+        _ if path.ends_with("/ownedUntil") || path.ends_with("/callBefore") => {
+            assert!(actual.is_string(), "{path}")
+        }
+        Value::Object(fields) => {
+            fields
+                .iter()
+                .for_each(|(key, value)| assert_contains(&actual[key], value, &format!("{path}/{key}")));
+        }
+        Value::Array(items) => {
+            assert_eq!(actual.as_array().map(Vec::len), Some(items.len()), "{path}");
+            items.iter().enumerate().for_each(|(n, item)| assert_contains(&actual[n], item, path));
+        }
+        _ => assert_eq!(actual, released, "{path}"),
+    }
+}
+
+async fn pop(api: &Api, queue: &str, partition: &str) -> Popped {
+    let query = [("consumerGroup", "workers"), ("subscriptionMode", "all"), ("wait", "false")];
+    api.pop(&format!("/queue/{queue}/partition/{partition}"), &query).await
+}
+
+async fn ack(api: &Api, body: &Value) {
+    let verdicts = api.ack("/api/v1/ack", body).await;
+    assert!(verdicts[0].success && !verdicts[0].noop, "{body}: {verdicts:?}");
+}
+
+async fn check_backlog(api: &Api, expected: &Value) {
+    let configured = api.post("/api/v1/configure", &json!({"queue": "backlog", "options": {}})).await.json();
+    assert_contains(&configured["options"], &expected["options"], "options");
+    let ids = expected["backlog"].as_array().unwrap();
+    for (first, partition) in ["p0", "p1", "p2"].into_iter().enumerate() {
+        let item =
+            |id: &str| json!({"queue": "backlog", "partition": partition, "transactionId": id, "payload": 1});
+        let pushed = api.push_items(json!([item(&format!("m{first}")), item("new")])).await;
+        assert_eq!([&pushed[0].status, &pushed[1].status], ["duplicate", "queued"]);
+        let mut messages = pop(api, "backlog", partition).await.messages;
+        assert_eq!(messages.pop().unwrap().transaction_id, "new");
+        assert_eq!(messages.len(), ids.len() / 3);
+        for (n, message) in (first..).step_by(3).zip(messages) {
+            assert_eq!(ids[n], message.id);
+            assert!(message.data == json!({"n": n, "padding": "x".repeat(20_000)}), "payload of m{n}");
+        }
+    }
+}
+
+/// Checks the state that format version 2 added.
+async fn check_attributes(api: &Api, queue: &str, options: &Value) {
+    let configured = api.post("/api/v1/configure", &json!({"queue": queue, "options": {}})).await.json();
+    assert_contains(&configured["options"], options, "options");
+    assert_eq!(pop(api, queue, "replayed").await.messages[0].offset, 1);
+    let other_group = [("consumerGroup", "others"), ("subscriptionMode", "all"), ("autoAck", "true")];
+    for ids in [&["replayed"][..], &[]] {
+        assert_eq!(api.pop(&format!("/queue/{queue}/partition/replayed"), &other_group).await.ids(), ids);
+    }
+}
+
+async fn finish_operation(api: &Api, operation: &Value) {
+    let path = operation["path"].as_str().unwrap();
+    assert_contains(&api.get(path).await.json(), &operation["record"], path);
+    let steps: &[&str] = match operation["record"]["state"].as_str().unwrap() {
+        "reserved" => &["attempt", "confirm"],
+        "effect_confirmed" => &[],
+        _ => &["confirm"],
+    };
+    for &step in steps {
+        let mut body = operation["owner"].clone();
+        body[if step == "attempt" { "attemptId" } else { "resultId" }] = json!("1");
+        let response = api.post(&format!("{path}/{step}"), &body).await;
+        assert_eq!(response.status, 200, "{response:?}");
+    }
+    ack(api, &operation["ack"]).await;
+}
+
+/// Checks the state, finishes the work in progress, and checks the result after a crash.
+async fn check_and_continue(daemon: Daemon, fixture: &Path) {
+    eprintln!("checking {}", fixture.display());
+    let expected: Value = serde_json::from_slice(&fs::read(fixture.join("expected.json")).unwrap()).unwrap();
+    let api = Api::of(Arc::new(daemon));
+    check_backlog(&api, &expected).await;
+    for work in expected["work"].as_array().unwrap() {
+        if let Some(queue) = work["attributes"]["queue"].as_str() {
+            check_attributes(&api, queue, &work["attributes"]["options"]).await;
+        }
+        let while_leased = pop(&api, "jobs", work["partition"].as_str().unwrap()).await;
+        assert_eq!(while_leased.ids(), [""; 0]);
+        ack(&api, &work["ack"]).await;
+        for operation in work["operations"].as_array().unwrap() {
+            finish_operation(&api, operation).await;
+        }
+    }
+    api.daemon.kill();
+    api.daemon.restart();
+    assert_contains(
+        &api.get("/api/v1/dlq?queue=jobs").await.json()["messages"],
+        &expected["deadLetters"],
+        "dlq",
+    );
+    for work in expected["work"].as_array().unwrap() {
+        assert_eq!(pop(&api, "jobs", work["partition"].as_str().unwrap()).await.ids(), ["waiting"]);
+        for operation in work["operations"].as_array().unwrap() {
+            let statement =
+                api.get(&format!("{}/statement", operation["path"].as_str().unwrap())).await.json();
+            assert_eq!(statement["complete"], true, "{statement}");
+        }
+    }
+}
+
+fn start(fixture: &Path) -> Daemon {
+    let scratch = TempDir::new().unwrap();
+    decompress(&fixture.join("files"), &scratch.path().join("data"));
+    Daemon::start_on(&scratch.path().join("data"), SMALL_FILES)
+}
+
+#[tokio::test]
+async fn released_directories_open_and_their_work_continues() {
+    for fixture in fixtures() {
+        check_and_continue(start(&fixture), &fixture).await;
+    }
+}
+
+#[tokio::test]
+async fn released_directories_survive_kills_during_the_first_start() {
+    const KILLS: u32 = 16;
+    for fixture in fixtures() {
+        let begun = Instant::now();
+        let daemon = start(&fixture);
+        let startup = begun.elapsed().min(Duration::from_millis(300));
+        daemon.kill();
+        fs::remove_dir_all(daemon.data()).unwrap();
+        decompress(&fixture.join("files"), &daemon.data());
+        (1..=KILLS).for_each(|n| daemon.start_and_kill(startup * n / KILLS));
+        daemon.restart();
+        check_and_continue(daemon, &fixture).await;
+    }
+}

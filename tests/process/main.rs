@@ -1,0 +1,9 @@
+//! The daemon as a process: startup, signals, crashes, upgrades, and memory and disk usage.
+
+#![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests fail by panicking")]
+
+mod churn;
+mod crash;
+mod daemon;
+mod memory;
+mod space;

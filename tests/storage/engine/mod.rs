@@ -1,0 +1,4 @@
+//! Commit and recovery on real files.
+
+mod poison;
+mod recovery;

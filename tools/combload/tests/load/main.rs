@@ -1,0 +1,6 @@
+//! `combload` against a mock server and the real daemon.
+
+#![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests fail by panicking")]
+
+mod abuse;
+mod against_a_server;

@@ -1,0 +1,145 @@
+//! The daemon's core over a simulated disk, in situations of which each needs a history of its own.
+
+mod backlog;
+mod padding;
+mod time;
+mod upgrade;
+
+use std::sync::Arc;
+
+use comb::broker::command::{
+    BrokerError, Command, Open, Pop, PopReply, PopTarget, PopTicket, Presence, PushGroup, PushItem, Reply,
+    StartRequest,
+};
+use comb::broker::handle::{Answer, Request};
+use comb::broker::start::BrokerSettings;
+use comb::format::entry::Entry;
+use comb::format::id_hash;
+use comb::io::sim::{Crash, Faults, SimDisk};
+use comb::io::{Clock, ManualClock};
+use combsim::process::Process;
+use combsim::profile::Profile;
+use tokio::sync::oneshot;
+
+/// A daemon, its disk and its clock.
+struct Bench {
+    process: Process,
+    clock: Clock,
+    hands: ManualClock,
+    disk: SimDisk,
+    settings: BrokerSettings,
+}
+
+impl Bench {
+    fn new(faults: Faults, reserve_bytes: u64) -> Bench {
+        let mut settings = Profile::new(1).settings;
+        settings.engine.segment_bytes = 256 << 10;
+        settings.engine.group_bytes = 64 << 10;
+        settings.engine.checkpoint_message_bytes = 256 << 10;
+        settings.engine.reserve_bytes = reserve_bytes;
+        let (clock, hands) = Clock::manual(1_000_000, 1_700_000_000_000_000);
+        let disk = SimDisk::new(1, faults);
+        let process = Process::start(&disk, &clock, &hands, 1, &settings).unwrap();
+        Bench { process, clock, hands, disk, settings }
+    }
+
+    /// Ends the process, after a clean stop or not, and starts the next one.
+    fn restart(&mut self, cleanly: bool) {
+        if cleanly {
+            self.process.stop();
+            while self.process.step_awake().is_none() {
+                while self.process.maintain() {}
+                self.process.take_answers(|| {});
+                self.hands.advance_us(100);
+            }
+        }
+        self.disk.settle(Crash::Kill);
+        self.process = Process::start(&self.disk, &self.clock, &self.hands, 2, &self.settings).unwrap();
+    }
+
+    fn call(&mut self, command: Command) -> Reply {
+        self.receive(self.send(command))
+    }
+
+    fn send(&self, command: Command) -> oneshot::Receiver<Answer> {
+        let (sender, receiver) = oneshot::channel();
+        assert!(self.process.handle.send(Request { command, reply: Some(sender) }).is_ok());
+        receiver
+    }
+
+    fn receive(&mut self, mut receiver: oneshot::Receiver<Answer>) -> Reply {
+        for _ in 0..1000 {
+            self.turn();
+            if let Ok(answer) = receiver.try_recv() {
+                let (reply, guard) = answer.split();
+                guard.delivered();
+                return reply;
+            }
+        }
+        panic!("no answer")
+    }
+
+    fn turn(&mut self) {
+        while self.process.maintain() {}
+        assert!(self.process.step_awake().is_none());
+        self.process.take_answers(|| {});
+        self.hands.advance_us(1_000);
+    }
+
+    /// One message whose number is padded to `digits`.
+    fn message(&self, queue: &str, partition: &str, number: u64, digits: usize) -> PushGroup {
+        let ids = self.process.handle.ids().clone();
+        let (id, text) = (ids.message_id(), format!("t{number}"));
+        let hash = id_hash(self.process.handle.log(), &text);
+        let payload = format!("{{\"number\":{number:0digits$}}}");
+        let mut group =
+            PushGroup { queue: queue.to_owned(), partition: partition.to_owned(), ..PushGroup::default() };
+        let payload = payload.as_bytes();
+        Entry { id, hash, transaction_id: text.into(), trace: None, producer: None, payload }
+            .encode(&mut group.entries);
+        let end = u32::try_from(group.entries.len()).unwrap();
+        group.items.push(PushItem { id, hash, minted: false, repeat_of: None, end });
+        group
+    }
+
+    /// False: there was no space.
+    fn push(&mut self, queue: &str, number: u64) -> bool {
+        match self.call(Command::Push(vec![self.message(queue, "p", number, 1200)])) {
+            Reply::Push(_) => true,
+            Reply::Failed(BrokerError::StorageFull { .. }) => false,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// The next thousand messages, under a lease or acknowledged at once.
+    fn take(&mut self, lease_seconds: Option<u32>) -> PopReply {
+        let reply = self.call(Command::Pop(pop_request(lease_seconds)));
+        let Reply::Pop(reply) = reply else { panic!("{reply:?}") };
+        reply
+    }
+
+    /// How many they were.
+    fn pop(&mut self) -> u64 {
+        let reply = self.take(None);
+        let pieces = reply.claims.iter().flat_map(|claim| &claim.pieces);
+        pieces.map(|piece| piece.last.0 + 1 - piece.first.0).sum()
+    }
+}
+
+fn pop_request(lease_seconds: Option<u32>) -> Pop {
+    Pop {
+        ticket: PopTicket(u64::MAX),
+        target: PopTarget::Queue("q".to_owned()),
+        group: "g".to_owned(),
+        batch: 1000,
+        partitions: 1,
+        open: Open::default(),
+        conflation: false,
+        auto_ack: lease_seconds.is_none(),
+        wait_us: 0,
+        lease_seconds,
+        start: StartRequest::All,
+        presence: Arc::new(Presence::default()),
+        looks: 0,
+    }
+}

@@ -1,0 +1,10 @@
+//! The broker and the engine on the simulated disk.
+
+#![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests fail by panicking")]
+
+mod audit;
+mod daemon;
+mod mutilation;
+mod power;
+mod short;
+mod spares;

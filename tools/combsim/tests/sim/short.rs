@@ -1,0 +1,117 @@
+//! Known bugs, then histories by the thousand: which decisions of recovery they reach, and what they write.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use comb::engine::recovery::marks::{self, Mark};
+use comb::format::delta;
+use comb::format::frame::FrameKind;
+use comb::format::run::RunForm;
+use combsim::audit::Kinds;
+use combsim::damage::Hurt;
+use combsim::failure::{Failure, Invariant};
+use combsim::history::{Broken, History};
+use combsim::world::Finished;
+
+/// Decisions that one history in some thousands reaches.
+const RARE: [Mark; 3] = [Mark::SegmentSealed, Mark::SegmentUnsealed, Mark::DroppedEnd];
+
+/// With so many histories all decisions are reached.
+const MANY: u64 = 10_000;
+
+/// Histories of the short run; `COMBSIM_SEEDS` asks for another number.
+fn seeds() -> u64 {
+    std::env::var("COMBSIM_SEEDS").map_or(1_000, |text| text.parse().unwrap())
+}
+
+/// Runs histories in two threads; what kinds of things they left on their disks, and the marks.
+fn run(histories: &[History]) -> (Kinds, BTreeMap<Mark, u64>) {
+    let next = AtomicUsize::new(0);
+    let work = || {
+        let (mut kinds, mut failures) = (Kinds::new(), Vec::new());
+        while let Some(history) = histories.get(next.fetch_add(1, Ordering::Relaxed)) {
+            match history.run() {
+                Ok(finished) => kinds.extend(finished.kinds),
+                Err(broken) => failures.push(format!("{history}: {}", broken.failure)),
+            }
+        }
+        (kinds, failures, marks::take())
+    };
+    let (mut kinds, mut failures, mut hits) = (Kinds::new(), Vec::new(), BTreeMap::new());
+    std::thread::scope(|scope| {
+        for half in [scope.spawn(work), scope.spawn(work)] {
+            let (seen, failed, marks) = half.join().unwrap();
+            kinds.extend(seen);
+            failures.extend(failed);
+            marks.into_iter().for_each(|(mark, count)| *hits.entry(mark).or_default() += count);
+        }
+    });
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+    (kinds, hits)
+}
+
+/// The histories of `bugs.txt`.
+fn known_bugs() -> Vec<History> {
+    let lines = include_str!("../../bugs.txt").lines().filter(|line| !line.starts_with('#'));
+    let words = lines.map(|line| line.split(' ').next().unwrap());
+    let each = words.flat_map(|word| match word.strip_suffix("+*") {
+        Some(seed) => Hurt::ALL.iter().map(|hurt| format!("{seed}+{hurt:?}")).collect(),
+        None => vec![word.to_owned()],
+    });
+    each.map(|word| word.parse().unwrap()).collect()
+}
+
+#[test]
+fn histories_keep_every_rule_and_reach_every_decision_and_kind_of_record() {
+    run(&known_bugs());
+    let (kinds, hits) = run(&(0..seeds()).flat_map(History::of).collect::<Vec<_>>());
+    println!("{hits:?}");
+    let missed: BTreeSet<Mark> = Mark::ALL.into_iter().filter(|mark| !hits.contains_key(mark)).collect();
+    let excused: BTreeSet<Mark> = if seeds() < MANY { RARE.into_iter().collect() } else { BTreeSet::new() };
+    assert!(missed.is_subset(&excused), "missed: {missed:?}, reached: {hits:?}");
+    let records = (0..=u8::MAX).filter(|kind| delta::is_known(*kind)).map(|kind| ("record", kind));
+    let runs = [RunForm::Pushed, RunForm::Moved, RunForm::Bare].map(|form| ("run", form as u8));
+    let frames = [FrameKind::Commit, FrameKind::Seal, FrameKind::Noop].map(|kind| ("frame", kind as u8));
+    let all = records.chain(runs).chain(frames).chain([("packed run", 1)]);
+    let missed: Vec<_> = all.filter(|kind| !kinds.contains(kind)).collect();
+    assert!(missed.is_empty(), "no history wrote any of {missed:?}; docs/FORMAT.md names the kinds");
+}
+
+/// Plays a history under a rule that does not hold: nobody gets a message once a process has died.
+fn under_a_false_rule(history: &History) -> Result<Finished, Box<Broken>> {
+    let finished = history.run()?;
+    // Each history ends with one more start.
+    if finished.stats.starts < 3 || finished.stats.delivered == 0 {
+        return Ok(finished);
+    }
+    let failure = Failure::new(Invariant::Progress, format!("{:?}", finished.stats));
+    Err(Box::new(Broken { history: History { steps: Some(finished.steps), ..history.clone() }, failure }))
+}
+
+#[test]
+fn a_failure_is_made_short_and_stays_the_same() {
+    for seed in [3, 5, 8] {
+        let long = under_a_false_rule(&seed.to_string().parse().unwrap()).unwrap_err();
+        assert!(long.len() >= 100, "{}", long.len());
+        let place = long.failure.place;
+        let short = long.shrunk(under_a_false_rule);
+        println!("{} steps: {}", short.len(), short.history);
+        assert!(short.len() <= 15, "{} steps of seed {seed} are left", short.len());
+        let again = under_a_false_rule(&short.history.to_string().parse().unwrap()).unwrap_err();
+        assert_eq!((again.failure.place, again.history), (place, short.history));
+    }
+}
+
+#[test]
+fn the_same_seed_makes_the_same_history_and_the_same_bytes() {
+    for seed in 0..50 {
+        assert_eq!(combsim::run(seed).unwrap(), combsim::run(seed).unwrap(), "seed {seed}");
+    }
+}
+
+#[test]
+fn queue_policies_hold_across_crashes() {
+    for seed in 0..seeds().div_ceil(20) {
+        combsim::policies::run(seed).unwrap_or_else(|failure| panic!("policy history {seed}: {failure}"));
+    }
+}
