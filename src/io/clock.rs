@@ -12,6 +12,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
 use rustix::time::{ClockId, clock_gettime};
 use uuid::{Builder, Uuid};
 
@@ -194,11 +196,10 @@ impl IdSource {
 
     /// The next number of the generator: splitmix64, whose state is a counter and so needs no lock.
     fn draw(&self) -> u64 {
-        let drawn = self.0.drawn.fetch_add(1, Ordering::Relaxed).wrapping_add(1);
-        let mut x = self.0.seed.wrapping_add(drawn.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-        x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        x ^ (x >> 31)
+        /// What `SplitMix64` adds to its state for each number.
+        const INCREMENT: u64 = 0x9e37_79b9_7f4a_7c15;
+        let drawn = self.0.drawn.fetch_add(1, Ordering::Relaxed);
+        SplitMix64::seed_from_u64(self.0.seed.wrapping_add(drawn.wrapping_mul(INCREMENT))).next_u64()
     }
 }
 

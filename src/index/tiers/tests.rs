@@ -8,6 +8,7 @@ use proptest::prelude::*;
 
 use super::{Builder, Due, Keys, Leaf};
 use crate::format::index::Filter;
+use crate::io::sim::Chance;
 use crate::types::{FileNumber, LogTime};
 
 /// Segments as their index files would say: the key of each message.
@@ -50,9 +51,7 @@ impl Files {
 
 /// Well mixed numbers, each one once.
 fn key(number: u64) -> u64 {
-    let mixed = (number ^ (number >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-    let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-    mixed ^ (mixed >> 31)
+    Chance(number).draw()
 }
 
 const SEGMENTS: u64 = 1000;

@@ -1,6 +1,9 @@
 //! Decisions of a simulation: the same seed makes the same ones.
 
-/// A sequence of numbers (splitmix64).
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
+
+/// A `SplitMix64` generator whose state is public, so that a simulation can record and restore it.
 #[derive(Clone, Debug)]
 pub struct Chance(pub u64);
 
@@ -13,11 +16,10 @@ impl Chance {
 
     /// The next number.
     pub fn draw(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        mixed ^ (mixed >> 31)
+        let mut generator = SplitMix64::seed_from_u64(self.0);
+        let number = generator.next_u64();
+        self.0 = u64::from_le_bytes(generator.state());
+        number
     }
 
     /// A number below `limit`; 0 if there is none.

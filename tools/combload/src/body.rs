@@ -3,6 +3,8 @@
 //! Every field that changes has a fixed width, so a request costs a copy of the template and a few digits.
 
 use bytes::Bytes;
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
 use crate::LoadError;
 
@@ -206,21 +208,18 @@ impl Template {
     }
 }
 
-/// Deterministic letters that do not compress well: xorshift.
-struct Noise(u64);
+/// Deterministic letters that do not compress well.
+struct Noise(SplitMix64);
 
 impl Noise {
     fn seeded(producer: Producer) -> Noise {
         // The run is left out, so that equal options give equal payloads.
-        Noise(0x9e37_79b9_7f4a_7c15 ^ (u64::from(producer.number) + 1))
+        Noise(SplitMix64::seed_from_u64(u64::from(producer.number)))
     }
 
     fn letter(&mut self) -> u8 {
         const LETTERS: &[u8; 64] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-_";
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        LETTERS.get((self.0 >> 58) as usize).copied().unwrap_or(b'-')
+        LETTERS.get((self.0.next_u64() >> 58) as usize).copied().unwrap_or(b'-')
     }
 }
 

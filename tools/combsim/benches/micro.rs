@@ -33,8 +33,8 @@ const BATCH: usize = 100;
 
 /// A number whose bits look random.
 fn mixed(number: u64) -> u128 {
-    let mixed = (number + 1).wrapping_mul(0x9E37_79B9_7F4A_7C15);
-    u128::from(mixed) << 64 | u128::from(mixed.rotate_left(31).wrapping_mul(0xFF51_AFD7_ED55_8CCD))
+    let mut chance = comb::io::sim::Chance(number);
+    u128::from(chance.draw()) << 64 | u128::from(chance.draw())
 }
 
 /// A push of a hundred messages with 256 bytes of payload.

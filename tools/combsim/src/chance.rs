@@ -17,11 +17,10 @@ impl Chance {
 
     /// 64 bits.
     pub fn bits(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut x = self.0;
-        x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        x ^ (x >> 31)
+        let mut generator = comb::io::sim::Chance(self.0);
+        let bits = generator.draw();
+        self.0 = generator.0;
+        bits
     }
 
     /// A number below `end`; 0 when `end` is 0.
@@ -51,5 +50,29 @@ impl Chance {
     pub fn pick<T: Copy>(&mut self, from: &[T]) -> T {
         let index = self.index(from.len());
         *from.get(index).expect("something to pick from")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use comb::io::{Clock, IdSource, sim};
+
+    use super::Chance;
+
+    /// `bugs.txt` holds seeds and generator states. Other sequences would replay other histories, and still pass.
+    #[test]
+    fn saved_seeds_and_states_produce_the_same_sequences() {
+        let mut clients = Chance::new(44, 1);
+        assert_eq!(
+            [clients.bits(), clients.bits(), clients.0],
+            [0x81d2_3057_8d7e_a881, 0x5578_1b84_39a8_e810, 0xdaa6_6d2d_7ddf_746b]
+        );
+        let mut disk = sim::Chance::new(44, 1);
+        assert_eq!(
+            [disk.draw(), disk.draw(), disk.0],
+            [0xb0ee_e84a_9eff_47a0, 0xdf61_d2dd_5950_3746, 0x0e24_3da5_d027_e559]
+        );
+        let ids = IdSource::seeded(Clock::manual(0, 0).0, 44);
+        assert_eq!([ids.random_u64(), ids.random_u64()], [0xfb45_2912_299a_5453, 0x90f8_3af9_167b_6122]);
     }
 }
