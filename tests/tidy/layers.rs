@@ -17,11 +17,12 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("broker", &["types", "format", "io", "meters", "index", "engine"]),
     ("config", &["types"]),
     ("telemetry", &["config"]),
-    ("http", &["types", "format", "io", "meters", "config", "broker"]),
+    ("service", &["types", "format", "io", "meters", "config", "broker"]),
+    ("http", &["types", "format", "io", "meters", "config", "broker", "service"]),
 ];
 
 /// Files that put the layers together and may use all of them.
-const TOPS: &[&str] = &["main", "lib", "daemon", "wiring"];
+const TOPS: &[&str] = &["main", "lib", "daemon", "embedded", "wiring"];
 
 /// `src/log/walk.rs` and `src/types.rs` belong to `log` and `types`.
 fn layer_of(path: &str) -> &str {

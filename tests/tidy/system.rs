@@ -18,6 +18,8 @@ const HARMLESS: &[&str] = &["std::thread::JoinHandle", "std::thread::available_p
 /// Where tokio may be used: HTTP, what starts it, and the channel between it and the storage thread.
 const TOKIO: &[&str] = &[
     "src/http",
+    "src/service",
+    "src/embedded",
     "src/broker/handle.rs",
     "src/broker/start.rs",
     "src/broker/storage.rs",
