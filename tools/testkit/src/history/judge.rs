@@ -43,7 +43,7 @@ pub enum Kind {
 #[derive(Clone, Debug)]
 pub struct Fault {
     pub kind: Kind,
-    text: String,
+    pub text: String,
 }
 
 /// A message that somebody pushed.

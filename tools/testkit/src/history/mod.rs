@@ -107,6 +107,12 @@ pub struct History {
     calls: Arc<Mutex<Vec<Call>>>,
 }
 
+impl Default for History {
+    fn default() -> History {
+        History::new()
+    }
+}
+
 impl History {
     pub fn new() -> History {
         History { begun: Instant::now(), calls: Arc::default() }
