@@ -1,6 +1,6 @@
 //! Comb: a durable queue daemon on its own log-structured storage engine.
 //!
-//! Calls go down only: `http` → `broker` → `engine` → `log`, `index`, `cursor` → `format`, `io`.
+//! Calls go down only: `http` → `service` → `broker` → `engine` → `log`, `index`, `cursor` → `format`, `io`.
 
 pub mod broker;
 pub mod config;
@@ -13,6 +13,9 @@ pub mod index;
 pub mod io;
 pub mod log;
 pub mod meters;
+mod service;
 pub mod telemetry;
 pub mod types;
 pub mod wiring;
+
+pub use service::{Error, ErrorKind};

@@ -64,13 +64,11 @@ pub fn broker_settings(config: &Config) -> BrokerSettings {
 /// A setting is invalid in a way that only the layers above `config` can detect.
 pub fn broker_options(settings: &Settings) -> Result<BrokerOptions, ConfigError> {
     let defaults = settings.queue_defaults();
-    let queue_defaults =
-        crate::http::queue_defaults(&defaults, &settings.config.limits).map_err(|reason| {
-            ConfigError::Value {
-                key: "queues.defaults".to_owned(),
-                value: defaults.to_string(),
-                allowed: format!("valid queue options ({reason})"),
-            }
+    let queue_defaults = crate::service::configure::queue_defaults(&defaults, &settings.config.limits)
+        .map_err(|reason| ConfigError::Value {
+            key: "queues.defaults".to_owned(),
+            value: defaults.to_string(),
+            allowed: format!("valid queue options ({reason})"),
         })?;
     Ok(BrokerOptions {
         queue_defaults,
@@ -138,7 +136,7 @@ pub fn start_storage_with(
     options: BrokerOptions,
     status: Arc<Status>,
 ) -> Result<Running, StartFailure> {
-    crate::http::warn_about_defaults(&options.queue_defaults);
+    crate::service::configure::warn_about_defaults(&options.queue_defaults);
     let running = start_with(broker_settings(config), options, Arc::clone(&status))
         .map_err(|error| StartFailure(Box::new(error)))?;
     let nudge = running.nudge();

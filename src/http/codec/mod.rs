@@ -1,0 +1,7 @@
+//! Wire forms that several routes share.
+
+pub(crate) mod binary;
+pub(crate) mod message;
+pub(crate) mod page;
+pub(crate) mod query;
+pub(crate) mod response;

@@ -1,0 +1,86 @@
+//! Pages of stored messages: their parameters, the memory they take, their rows.
+//!
+//! A message that cannot be read does not take its page with it: its row says so, and the daemon's log says why.
+
+use hyper::{Response, StatusCode};
+use serde_json::Value;
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::query::Query;
+use super::response::json_response;
+use crate::broker::command::Piece;
+use crate::format::entry::Entry;
+use crate::http::App;
+use crate::http::routing::ApiError;
+use crate::http::server::body::Answer;
+use crate::service::json::{put_payload, put_text};
+use crate::service::read;
+use crate::service::read::Loaded;
+use crate::service::time::{bad_time, instant};
+use crate::types::WallTime;
+
+/// Most rows of a page.
+pub(crate) const ROWS_MAX: u32 = 1000;
+
+/// What a row takes beside its payload, about.
+const ROW_BYTES: u64 = 1024;
+
+/// A time of a query.
+pub(crate) fn time(query: &Query<'_>, key: &str) -> Result<Option<WallTime>, ApiError> {
+    query.text(key).map(|text| instant(text).ok_or_else(|| bad_time(key, text).into())).transpose()
+}
+
+/// A number of a query that must not be negative.
+pub(crate) fn whole(query: &Query<'_>, key: &str, default: u64) -> Result<u64, ApiError> {
+    let Some(number) = query.number(key).map_err(ApiError::bad_request)? else { return Ok(default) };
+    u64::try_from(number)
+        .map_err(|_| ApiError::bad_request(format!("{key} is {number}, it must not be negative")))
+}
+
+/// Loads the messages of a page. The permit covers them and an answer that shows each payload `copies` times; it must
+/// live until that has left.
+pub(crate) async fn load(
+    app: &App,
+    pieces: Vec<Piece>,
+    copies: u64,
+) -> Result<(Vec<Loaded>, OwnedSemaphorePermit), ApiError> {
+    let rows: u64 = pieces.iter().map(|piece| piece.last.0 - piece.first.0 + 1).sum();
+    let bytes = read::bytes(pieces.iter()).saturating_mul(1 + copies) + rows * ROW_BYTES;
+    let room = app.room(bytes).await?;
+    Ok((read::load(pieces).await?, room))
+}
+
+/// Calls `each` with every offset of a piece, and its entry if that can be read.
+pub(crate) fn rows((piece, loaded): &Loaded, mut each: impl FnMut(u64, Option<&Entry<'_>>)) {
+    let mut next = piece.first.0;
+    if let Ok(bytes) = loaded {
+        // What is wrong with an entry was logged where it was found.
+        let _ = read::entries(piece, bytes, |offset, entry| {
+            each(offset, Some(entry));
+            next = offset + 1;
+        });
+    }
+    for offset in next..=piece.last.0 {
+        each(offset, None);
+    }
+}
+
+/// Appends an object with these fields, and the payload under each of these keys; null if it cannot be read.
+pub(crate) fn put_row(out: &mut Vec<u8>, fields: &Value, keys: &[&str], payload: Option<&[u8]>) {
+    let fields = fields.to_string();
+    out.extend_from_slice(fields.strip_suffix('}').unwrap_or(&fields).as_bytes());
+    for key in keys {
+        out.push(b',');
+        put_text(out, key);
+        out.push(b':');
+        put_payload(out, payload.unwrap_or_default());
+    }
+    out.push(b'}');
+}
+
+/// The answer with a page.
+pub(crate) fn respond(body: Vec<u8>, room: OwnedSemaphorePermit) -> Response<Answer> {
+    let mut response = json_response(StatusCode::OK, Vec::new());
+    *response.body_mut() = Answer::in_room(body.into(), room);
+    response
+}

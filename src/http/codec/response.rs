@@ -1,0 +1,37 @@
+//! Builds responses.
+
+use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::{Response, StatusCode};
+use serde::Serialize;
+
+use crate::http::routing::ApiError;
+use crate::http::server::body::Answer;
+
+/// What a handler returns.
+pub(crate) type Reply = Result<Response<Answer>, ApiError>;
+
+/// A JSON answer.
+pub(crate) fn json_response(status: StatusCode, body: Vec<u8>) -> Response<Answer> {
+    let mut response = Response::new(Answer::new(body.into()));
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
+}
+
+/// A JSON answer with 200.
+pub(crate) fn json_value(value: &impl Serialize) -> Response<Answer> {
+    match serde_json::to_vec(value) {
+        Ok(mut body) => {
+            body.shrink_to_fit(); // what a client does not read is in memory for long
+            json_response(StatusCode::OK, body)
+        }
+        Err(error) => ApiError::internal(error.to_string()).into_response(),
+    }
+}
+
+/// An answer without a body.
+pub(crate) fn no_content() -> Response<Answer> {
+    let mut response = Response::new(Answer::default());
+    *response.status_mut() = StatusCode::NO_CONTENT;
+    response
+}

@@ -1,0 +1,301 @@
+//! Dead letters: listed, removed, moved back.
+
+mod bulk;
+
+use std::time::Duration;
+
+use hyper::{Response, StatusCode};
+use serde_json::{Value, json};
+
+use crate::broker::command::{PushVerdict, Reference};
+use crate::broker::dead_letters::{DeadLetterQuery, DeadLetterRow, LetterFilter, ReplayScope, Replayed};
+use crate::format::entry::Entry;
+use crate::format::id_hash;
+use crate::http::App;
+use crate::http::codec::page;
+use crate::http::codec::query::Query;
+use crate::http::codec::response::{Reply, json_response, json_value};
+use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
+use crate::http::server::body::{Answer, Received};
+use crate::service::error::clip;
+use crate::service::json::{Text, envelope, parse, wire_time};
+use crate::service::names::{partition_reference, uuid};
+use crate::service::replay::{Destination, Prepared, prepare};
+use crate::types::{DeadLetterId, MessageId};
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::delete("/api/v1/messages/{partition}/{transaction}", Level::ReadWrite, delete)
+            .summary("Remove the dead letters of a message"),
+        Route::post("/api/v1/messages/{partition}/{transaction}/retry", Level::ReadWrite, retry)
+            .summary("Move the newest dead letter of a message back to a queue")
+            .example_body(MOVE_EXAMPLE)
+            .strictness(Strictness::Replay),
+        Route::get("/api/v1/dlq", Level::ReadOnly, list)
+            .summary("List dead letters")
+            .example_query(LIST_EXAMPLE),
+        Route::delete("/api/v1/dlq", Level::Admin, purge)
+            .summary("Remove the dead letters of a queue")
+            .example_query(PURGE_EXAMPLE),
+        Route::post("/api/v1/dlq/{id}/replay", Level::ReadWrite, replay)
+            .summary("Move a dead letter back to a queue")
+            .example_body(MOVE_EXAMPLE)
+            .strictness(Strictness::Replay),
+        Route::post("/api/v1/dlq/replay", Level::Admin, bulk::replay_matching)
+            .summary("Move the dead letters that match a filter back to a queue")
+            .example_query(REPLAY_MATCHING_EXAMPLE)
+            .example_body(MOVE_EXAMPLE),
+    ]
+}
+
+const MOVE_EXAMPLE: &str = r#"{"queue":"orders","partition":"eu","scope":"group"}"#;
+
+const LIST_EXAMPLE: &str = "queue=orders&partition=eu&consumerGroup=billing&transactionId=order-4711&error=customer\
+    &from=2026-11-30T12:00:00Z&to=2026-11-30T13:00:00Z&limit=100&offset=0";
+
+const PURGE_EXAMPLE: &str = "queue=orders&partition=eu&consumerGroup=billing&transactionId=order-4711&error=customer\
+    &from=2026-11-30T12:00:00Z&to=2026-11-30T13:00:00Z";
+
+const REPLAY_MATCHING_EXAMPLE: &str = "queue=orders&partition=eu&consumerGroup=billing&transactionId=order-4711&error=customer\
+    &from=2026-11-30T12:00:00Z&to=2026-11-30T13:00:00Z&limit=10000&dryRun=false";
+
+/// Rows of a page that does not say.
+const LIMIT_DEFAULT: u64 = 100;
+
+/// Characters of the id of a dead letter. One that is longer is none, and is not repeated in whole.
+const ID_CHARACTERS: usize = 36;
+
+/// The error of whatever names a dead letter that is not there.
+const NOT_FOUND: &str = "Message not found";
+
+/// Which dead letters a query means.
+fn filter(app: &App, query: &Query<'_>) -> Result<LetterFilter, ApiError> {
+    let log = app.handle()?.log();
+    let text = |key: &str| query.text(key).map(str::to_owned);
+    Ok(LetterFilter {
+        queue: text("queue"),
+        group: text("consumerGroup"),
+        partition: text("partition"),
+        from: page::time(query, "from")?,
+        to: page::time(query, "to")?,
+        error: text("error"),
+        transaction: query.text("transactionId").map(|id| id_hash(log, id)),
+        ..LetterFilter::default()
+    })
+}
+
+/// `GET /api/v1/dlq`, newest first.
+async fn list(request: &mut Request) -> Reply {
+    let (app, query) = (&*request.app, &request.query()?);
+    let limit = page::whole(query, "limit", LIMIT_DEFAULT)?.min(u64::from(page::ROWS_MAX));
+    let offset = page::whole(query, "offset", 0)?;
+    let asked = DeadLetterQuery {
+        filter: filter(app, query)?,
+        limit: u32::try_from(limit).unwrap_or(page::ROWS_MAX),
+        offset,
+    };
+    let found = app.within(Duration::ZERO, app.handle()?.dead_letters(asked)).await?;
+    let pieces = found.rows.iter().map(|row| row.copy.clone()).collect();
+    let (loaded, room) = page::load(app, pieces, 1).await?;
+    let mut out = b"{\"messages\":[".to_vec();
+    for (index, (row, loaded)) in found.rows.iter().zip(&loaded).enumerate() {
+        if index > 0 {
+            out.push(b',');
+        }
+        page::rows(loaded, |_, entry| {
+            page::put_row(&mut out, &fields(row, entry), &["data"], entry.map(|entry| entry.payload));
+        });
+    }
+    // A page that ended early for its size says so: what it holds is the limit that was in effect.
+    let rows = found.rows.len() as u64;
+    let limit = if offset.saturating_add(rows) < found.total { rows } else { limit };
+    let envelope = json!({"pagination": {"limit": limit, "offset": offset}, "total": found.total});
+    out.extend_from_slice(b"],");
+    out.extend_from_slice(envelope.to_string().strip_prefix('{').unwrap_or_default().as_bytes());
+    Ok(page::respond(out, room))
+}
+
+fn fields(row: &DeadLetterRow, entry: Option<&Entry<'_>>) -> Value {
+    json!({
+        "id": row.id.text(),
+        "messageId": entry.map(|entry| entry.id.text()),
+        "transactionId": entry.map(|entry| &*entry.transaction_id),
+        "producerSub": entry.and_then(|entry| entry.producer),
+        "payloadAvailable": entry.is_some(),
+        "partitionId": row.partition.to_string(),
+        "queue": &*row.queue,
+        "partition": &*row.partition_name,
+        "consumerGroup": &*row.group,
+        "errorMessage": &*row.error,
+        "retryCount": row.retries_used,
+        "offset": row.offset.0,
+        "createdAt": wire_time(row.created),
+        "failedAt": wire_time(row.failed),
+    })
+}
+
+/// `DELETE /api/v1/dlq`: removes all that match. It takes the filters of the list, so that none is passed over.
+async fn purge(request: &mut Request) -> Reply {
+    let (app, query) = (&*request.app, &request.query()?);
+    let filter = filter(app, query)?;
+    if filter.queue.is_none() {
+        return Err(ApiError::bad_request("queue is required"));
+    }
+    if let Some(key) = ["limit", "offset"].into_iter().find(|key| query.get(key).is_some()) {
+        return Err(ApiError::bad_request(format!(
+            "{key} is not supported here: every matching dead letter is removed"
+        )));
+    }
+    let (queue, group) = (filter.queue.clone(), filter.group.clone());
+    let deleted = app.within(Duration::ZERO, app.handle()?.remove_letters(filter)).await?;
+    Ok(json_value(&json!({"success": true, "deleted": deleted, "queue": queue, "consumerGroup": group})))
+}
+
+/// The dead letters of a message; nothing if the address can be none.
+fn at(app: &App, partition: &str, transaction: &str) -> Result<Option<LetterFilter>, ApiError> {
+    let hash = id_hash(app.handle()?.log(), transaction);
+    let Reference::Id(place) = partition_reference(Some(partition)) else { return Ok(None) };
+    Ok(Some(LetterFilter { transaction: Some(hash), place: Some(place), ..LetterFilter::default() }))
+}
+
+fn not_found(partition: &str, transaction: &str, message: &str) -> Response<Answer> {
+    let body = json!({
+        "success": false,
+        "partitionId": partition,
+        "transactionId": transaction,
+        "error": NOT_FOUND,
+        "message": message,
+    });
+    json_response(StatusCode::NOT_FOUND, body.to_string().into_bytes())
+}
+
+/// `DELETE /api/v1/messages/{partition}/{transaction}`: removes the dead letters of a message, never the message.
+async fn delete(request: &mut Request) -> Reply {
+    let app = &*request.app;
+    let (partition, transaction) = (&request.param("partition")?, &request.param("transaction")?);
+    let deleted = match at(app, partition, transaction)? {
+        Some(filter) => app.within(Duration::ZERO, app.handle()?.remove_letters(filter)).await?,
+        None => 0,
+    };
+    if deleted == 0 {
+        let message = "it has no dead letter; ordinary messages are removed only by retention or by deleting their queue";
+        return Ok(not_found(partition, transaction, message));
+    }
+    Ok(json_value(&json!({
+        "success": true,
+        "partitionId": partition,
+        "transactionId": transaction,
+        "message": format!("dead letters removed: {deleted}"),
+    })))
+}
+
+envelope!(
+    /// Where a dead letter is to go.
+    Target { "queue" queue: Option<Text<'a>>, "partition" partition: Option<Text<'a>>, "scope" scope: Option<Text<'a>> }
+);
+
+/// The destination in a body, which may be empty.
+fn target(app: &App, received: &Received) -> Result<Destination, ApiError> {
+    if received.bytes.trim_ascii().is_empty() {
+        return Ok(Destination::default());
+    }
+    let target: Target<'_> = parse(&received.bytes, app.config.limits.json_depth, "replay")?;
+    let name = |key: &str, field: Option<Option<Text<'_>>>| {
+        let text = field.flatten().map(|text| text.as_str().trim().to_owned());
+        match text {
+            Some(text) if text.is_empty() => Err(ApiError::bad_request(format!("{key} is blank"))),
+            text => Ok(text),
+        }
+    };
+    let scope = match name("scope", target.scope)?.as_deref() {
+        None | Some("queue") => ReplayScope::Queue,
+        Some("group") => ReplayScope::Group,
+        Some(other) => {
+            let text = format!("scope is {:?}, it must be \"queue\" or \"group\"", clip(other, 100));
+            return Err(ApiError::bad_option("scope", text));
+        }
+    };
+    Ok(Destination {
+        queue: name("queue", target.queue)?,
+        partition: name("partition", target.partition)?,
+        scope,
+    })
+}
+
+/// `POST /api/v1/messages/{partition}/{transaction}/retry`: moves the newest dead letter of a message.
+async fn retry(request: &mut Request) -> Reply {
+    let received = request.receive().await?;
+    let app = &*request.app;
+    let (partition, transaction) = (&request.param("partition")?, &request.param("transaction")?);
+    let target = target(app, &received)?;
+    let moved = match at(app, partition, transaction)? {
+        Some(filter) => move_one(app, filter, target).await?,
+        None => None,
+    };
+    let message = "it has no dead letter, and only dead letters can be moved";
+    Ok(moved.unwrap_or_else(|| not_found(partition, transaction, message)))
+}
+
+/// `POST /api/v1/dlq/{id}/replay`
+async fn replay(request: &mut Request) -> Reply {
+    let received = request.receive().await?;
+    let app = &*request.app;
+    let id = &request.param("id")?;
+    let target = target(app, &received)?;
+    let moved = match uuid(id) {
+        Some(uuid) => {
+            let filter = LetterFilter { id: Some(DeadLetterId(uuid)), ..LetterFilter::default() };
+            move_one(app, filter, target).await?
+        }
+        None => None,
+    };
+    Ok(moved.unwrap_or_else(|| {
+        let body = json!({
+            "success": false,
+            "result": "gone",
+            "dlqId": clip(id, ID_CHARACTERS),
+            "error": NOT_FOUND,
+            "message": "there is no such dead letter; it may have been moved or removed before",
+        });
+        json_response(StatusCode::NOT_FOUND, body.to_string().into_bytes())
+    }))
+}
+
+/// Moves the newest dead letter that matches; nothing if there is none.
+async fn move_one(
+    app: &App,
+    filter: LetterFilter,
+    destination: Destination,
+) -> Result<Option<Response<Answer>>, ApiError> {
+    let handle = app.handle()?;
+    let asked = DeadLetterQuery { filter, limit: 1, offset: 0 };
+    let found = app.within(Duration::ZERO, handle.dead_letters(asked)).await?;
+    let Some(row) = found.rows.into_iter().next() else { return Ok(None) };
+    let Prepared { replay, original, transaction } = prepare(app, &row, &destination).await?;
+    let (queue, partition) = (replay.group.queue.clone(), replay.group.partition.clone());
+    let replayed = app.within(Duration::ZERO, handle.replay_checked(replay, destination.scope)).await??;
+    let (verdict, moved) = match replayed {
+        Replayed::Moved(verdict) => (verdict, true),
+        // Whose message it is does not matter here, only that nothing was stored.
+        Replayed::Duplicate(verdict) => (PushVerdict { id: MessageId(0), ..verdict }, false),
+        Replayed::Gone => return Ok(None),
+    };
+    Ok(Some(json_value(&json!({
+        "success": true,
+        "result": if moved { "moved" } else { "duplicate" },
+        "queue": queue,
+        "partition": partition,
+        "consumerGroup": &*row.group,
+        "dlqId": row.id.text(),
+        "originalTransactionId": original,
+        "replayedAs": {
+            "index": 0,
+            "message_id": verdict.id.text(),
+            "transaction_id": transaction,
+            "queueName": queue,
+            "status": if moved { "queued" } else { "duplicate" },
+            "offset": verdict.offset.0,
+        },
+        "dlqRowRemoved": moved,
+    }))))
+}

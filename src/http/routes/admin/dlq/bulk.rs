@@ -1,0 +1,57 @@
+//! `POST /api/v1/dlq/replay`: moves the dead letters that match a filter back to a queue, oldest first.
+
+use std::time::Duration;
+
+use serde_json::json;
+use tokio::time::Instant;
+
+use super::{filter, target};
+use crate::broker::dead_letters::ReplayScope;
+use crate::broker::dead_letters::bulk::SelectLetters;
+use crate::http::codec::page;
+use crate::http::codec::response::{Reply, json_value};
+use crate::http::routing::{ApiError, Request};
+use crate::service::replay::{Progress, replay_batch};
+
+/// Default and maximum number of dead letters per request.
+const MAX_LETTERS: u64 = 10_000;
+
+/// No batch starts after this time, so that the response arrives before clients time out and resend.
+const TIME_BUDGET: Duration = Duration::from_secs(10);
+
+pub(super) async fn replay_matching(request: &mut Request) -> Reply {
+    let received = request.receive().await?;
+    let (app, query) = (&*request.app, &request.query()?);
+    let deadline = Instant::now() + TIME_BUDGET;
+    let (filter, destination) = (filter(app, query)?, target(app, &received)?);
+    let Some(queue) = filter.queue.clone() else {
+        return Err(ApiError::bad_request(
+            "queue is required in the query: the query selects dead letters as in GET /api/v1/dlq, and the body says where they go",
+        ));
+    };
+    let limit = page::whole(query, "limit", MAX_LETTERS)?.min(MAX_LETTERS);
+    let dry_run = query.flag("dryRun").map_err(ApiError::bad_request)?;
+    let select = SelectLetters::new(filter, if dry_run { 0 } else { limit as usize });
+    let (mut keys, matched) = app.within(Duration::ZERO, app.handle()?.run(select)).await?;
+    let (mut progress, mut stopped) = (Progress::default(), None);
+    while !keys.is_empty() && stopped.is_none() {
+        match replay_batch(app, &mut keys, &destination, &mut progress).await {
+            Ok(()) if Instant::now() >= deadline => break,
+            Ok(()) => {}
+            // An error status would claim that nothing changed.
+            Err(error) if progress.replayed > 0 => stopped = Some(error.into_text()),
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(json_value(&json!({
+        "success": stopped.is_none(),
+        "error": stopped,
+        "queue": queue,
+        "scope": if destination.scope == ReplayScope::Group { "group" } else { "queue" },
+        "dryRun": dry_run,
+        "matched": matched,
+        "replayed": progress.replayed,
+        "duplicates": progress.duplicates,
+        "remaining": matched - progress.replayed - progress.duplicates - progress.gone,
+    })))
+}

@@ -1,0 +1,82 @@
+//! `GET /health` (readiness) and `GET /health/live` (liveness).
+
+use hyper::StatusCode;
+use hyper::header::{HeaderValue, RETRY_AFTER};
+use serde_json::{Value, json};
+
+use crate::broker::status::Phase;
+use crate::http::App;
+use crate::http::codec::response::{Reply, json_response};
+use crate::http::routing::{Level, Request, Route};
+use crate::io::Clock;
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::get("/health", Level::Public, readiness).summary("Whether requests are served"),
+        Route::get("/health/live", Level::Public, liveness).summary("Whether the process is alive"),
+    ]
+}
+
+/// Where the daemon is in its life, as requests see it.
+pub(crate) fn phase(app: &App) -> Phase {
+    // Ready only with a handle: the phase may be set an instant before requests can be served.
+    match app.status.phase() {
+        phase if phase.serves() && app.handle().is_err() => Phase::Recovering,
+        phase if phase.serves() && app.status.is_stalled(Clock::system().boot_us()) => Phase::Stalled,
+        phase => phase,
+    }
+}
+
+/// The log in the words of the protocol, which knows clusters: one node that leads as long as it serves.
+pub(crate) fn raft(app: &App) -> Value {
+    let phase = phase(app);
+    let role = if phase.serves() { "leader" } else { "stopped" };
+    let (epoch, watermark, staged) = app.status.positions();
+    json!({
+        "role": role,
+        "leader": role == "leader",
+        "term": epoch,
+        "applied": watermark,
+        "commit": staged,
+        "lag": staged.saturating_sub(watermark),
+        "storageReady": phase == Phase::Ready,
+        "clusterVersion": 1,
+        "kinds": 0,
+    })
+}
+
+/// Whether pushes work now: 200, or 503 with what is in the way.
+async fn readiness(request: &mut Request) -> Reply {
+    let app = &*request.app;
+    let (status, phase) = (&app.status, phase(app));
+    let (word, name) = match phase {
+        Phase::Recovering => ("settling", "recovering"),
+        Phase::Ready => ("healthy", "ready"),
+        Phase::Poisoned => ("poisoned", "poisoned"),
+        Phase::Stopping => ("stopping", "stopping"),
+        Phase::Full => ("full", "full"),
+        Phase::Stalled => ("stalled", "stalled"),
+    };
+    let (done, all) = status.progress();
+    let body = json!({
+        "status": word,
+        "engine": "comb",
+        "version": env!("CARGO_PKG_VERSION"),
+        "phase": name,
+        "backend": status.backend(),
+        "cause": status.cause(),
+        "progress": {"doneBytes": done, "totalBytes": all},
+        "raft": raft(app),
+    });
+    let code = if phase == Phase::Ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    let mut response = json_response(code, body.to_string().into_bytes());
+    if phase != Phase::Ready {
+        response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));
+    }
+    Ok(response)
+}
+
+/// The process runs.
+async fn liveness(_: &mut Request) -> Reply {
+    Ok(json_response(StatusCode::OK, b"{\"status\":\"alive\"}".to_vec()))
+}

@@ -1,0 +1,425 @@
+//! `GET /metrics/prometheus`: the families, which docs/OPERATIONS.md lists with what to alert on.
+//!
+//! Invariants:
+//! - Names that dashboards of this protocol know keep their meaning. A family that could never move is not there.
+//! - The number of queues by name in a family is bounded. What storage cannot count in time is left out.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use hashbrown::HashSet;
+use hyper::StatusCode;
+use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue};
+use tokio::time::timeout;
+
+use super::page::{Page, by};
+use crate::broker::evidence::steps::Standing;
+use crate::broker::status::Phase;
+use crate::broker::survey::{Counts, QueueRow, Survey, SurveyQuery};
+use crate::http::App;
+use crate::http::codec::query::Query;
+use crate::http::codec::response::{Reply, json_response};
+use crate::http::routes::observe::health::phase;
+use crate::http::routing::{ApiError, Request};
+use crate::io::{Fs as _, OsFs, Usage, disk_usage};
+use crate::meters::history::{History, QueuePoint, Window};
+use crate::meters::{Event, Meters, QueueMeter};
+use crate::types::WallTime;
+
+/// Time that storage gets to count; a scraper has little more.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+/// What is shown of single queues on request: family, help, events.
+const BY_QUEUE: &[(&str, &str, &[Event])] = &[
+    ("queen_queue_push_messages", "Messages stored.", &[Event::PushMessages]),
+    ("queen_queue_pop_messages", "Messages handed out.", &[Event::PopMessages]),
+    ("queen_queue_processed_messages", "Messages that groups are through with.", &[Event::Processed]),
+    ("queen_queue_failed_messages", "Messages that consumers failed.", &[Event::AckFailed]),
+    ("queen_queue_dead_letters", "Messages that became dead letters.", &[Event::DeadLetters]),
+    (
+        "queen_queue_expired_messages",
+        "Messages that expired.",
+        &[Event::ExpiredRetention, Event::ExpiredCompleted, Event::ExpiredWait],
+    ),
+];
+
+/// Which queues are shown with all their numbers.
+struct Chosen {
+    by_queue: bool,
+    queue: Option<String>,
+    namespace: Option<String>,
+    task: Option<String>,
+}
+
+impl Chosen {
+    fn parse(query: &Query<'_>) -> Result<Chosen, ApiError> {
+        let text = |key: &str| query.text(key).map(str::to_owned);
+        let by_queue = match query.text("by") {
+            None => false,
+            Some("queue") => true,
+            Some(_) => return Err(ApiError::bad_request("by must be queue, or left out")),
+        };
+        Ok(Chosen { by_queue, queue: text("queue"), namespace: text("namespace"), task: text("task") })
+    }
+
+    fn has(&self, row: &QueueRow) -> bool {
+        let fits = |asked: &Option<String>, known: &str| asked.as_deref().is_none_or(|asked| asked == known);
+        self.by_queue
+            && fits(&self.queue, &row.name)
+            && fits(&self.namespace, &row.namespace)
+            && fits(&self.task, &row.task)
+    }
+}
+
+/// `GET /metrics/prometheus`
+pub(super) async fn prometheus(request: &mut Request) -> Reply {
+    let (app, query) = (Arc::clone(&request.app), &request.query()?);
+    let chosen = Chosen::parse(query)?;
+    // Before storage is asked: it answers with the next group commit, when little is left unanswered.
+    let unanswered = app.meters().unanswered.get();
+    let counting = async {
+        // One at a time has everything that was counted in memory. It stays with the work, which does not end with its request.
+        let turn = Arc::clone(&app.scrapes).acquire_owned().await.ok()?;
+        let query = SurveyQuery { groups: true, ..SurveyQuery::default() };
+        Some((app.handle().ok()?.survey(query).await.ok()?, turn))
+    };
+    let survey = timeout(PATIENCE, counting).await.ok().flatten();
+    let text = tokio::task::spawn_blocking(move || {
+        let mut page = Page::default();
+        process(&mut page, &app);
+        counted(&mut page, app.meters());
+        log(&mut page, &app, unanswered);
+        let most = app.config.metrics.queues as usize;
+        let history = || app.history.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        recent(&mut page, &mut history(), most);
+        if let Some((survey, _turn)) = &survey {
+            state(&mut page, survey, most);
+            let rows: Vec<&QueueRow> =
+                survey.queues.iter().filter(|row| chosen.has(row)).take(most).collect();
+            queues(&mut page, &rows, &mut history());
+        }
+        page.text()
+    });
+    let text = text.await.map_err(|error| ApiError::internal(error.to_string()))?;
+    let text = text.map_err(|error| ApiError::internal(error.to_string()))?;
+    let mut response = json_response(StatusCode::OK, text.into_bytes());
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8"));
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+    Ok(response)
+}
+
+/// The process and its requests.
+fn process(page: &mut Page, app: &App) {
+    let (usage, requests) = (Usage::now(), &app.meters().requests);
+    page.gauge(
+        "queen_process_resident_memory_bytes",
+        "Memory that the process has, cached files included.",
+        usage.resident_bytes as f64,
+    );
+    page.gauge(
+        "queen_process_anonymous_memory_bytes",
+        "Memory that counts against a limit.",
+        usage.anonymous_bytes as f64,
+    );
+    let seconds = |us: u64| us as f64 / 1e6;
+    page.counters(
+        "queen_process_cpu_seconds",
+        "CPU time.",
+        by("mode", [("user", seconds(usage.user_us)), ("system", seconds(usage.system_us))]),
+    );
+    let answers = [
+        ("ok", &requests.ok),
+        ("invalid", &requests.invalid),
+        ("overloaded", &requests.overloaded),
+        ("storage_full", &requests.storage_full),
+        ("failed", &requests.failed),
+    ];
+    page.counters(
+        "queen_http_responses",
+        "Answers to requests.",
+        by("outcome", answers.map(|(outcome, number)| (outcome, number.get() as f64))),
+    );
+    page.counters(
+        "queen_raft_admit",
+        "Requests that were refused with 429 because too much was under way.",
+        by("outcome", [("refused", requests.overloaded.get() as f64)]),
+    );
+    let limit = u64::from(app.config.limits.inflight_bytes);
+    page.gauge(
+        "queen_raft_admit_bytes",
+        "Bytes of bodies and answers in memory, of limits.inflight_bytes.",
+        limit.saturating_sub(app.inflight.available_permits() as u64) as f64,
+    );
+    page.counter(
+        "queen_raft_slow_commands",
+        "Pushes, pops, acks and transactions that took longer than metrics.slow_ms.",
+        requests.slow.get(),
+    );
+    for (name, help, times) in [
+        ("queen_raft_push_h_total_seconds", "Time that pushes took.", &requests.push_us),
+        (
+            "queen_raft_pop_h_total_seconds",
+            "Time that pops took which did not wait for messages.",
+            &requests.pop_us,
+        ),
+        ("queen_raft_ack_h_total_seconds", "Time that acks and transactions took.", &requests.ack_us),
+    ] {
+        page.histogram(name, help, times, 1e6);
+    }
+}
+
+/// What was counted since the start, over all queues.
+fn counted(page: &mut Page, meters: &Meters) {
+    let count = |event: Event| meters.flow.get(event);
+    for (name, help, value) in [
+        ("queen_process_push_requests", "Pushes.", count(Event::PushRequests)),
+        ("queen_process_push_messages", "Messages stored.", count(Event::PushMessages)),
+        ("queen_process_pop_requests", "Pops that were answered.", count(Event::PopRequests)),
+        ("queen_process_pop_messages", "Messages handed out.", count(Event::PopMessages)),
+        ("queen_process_ack_requests", "Ack calls.", count(Event::AckRequests)),
+        (
+            "queen_process_ack_messages",
+            "Acknowledgements that counted.",
+            count(Event::AckCompleted) + count(Event::AckFailed),
+        ),
+        ("queen_push_duplicates", "Pushed messages that were there already.", count(Event::PushDuplicates)),
+        ("queen_pop_empty", "Pops that were answered with nothing.", count(Event::PopEmpty)),
+        ("queen_processed_messages", "Messages that groups are through with.", count(Event::Processed)),
+        ("queen_dead_letters", "Messages that became dead letters.", count(Event::DeadLetters)),
+        (
+            "queen_conflated_messages",
+            "Messages that were passed over for a newer one.",
+            count(Event::Conflated),
+        ),
+        ("queen_consume_cold_claims", "Claims that were served from files.", count(Event::PopCold)),
+        (
+            "queen_expired_unread_messages",
+            "Messages that expired before a group had read them, counted for each such group.",
+            count(Event::ExpiredUnread),
+        ),
+    ] {
+        page.counter(name, help, value);
+    }
+    let steps = &meters.steps;
+    page.counter("queen_index_lookups", "Lookups in index files.", steps.lookups.get());
+    page.counter("queen_index_pages_read", "Index pages read and verified.", steps.index_pages.get());
+    let help = "Duration of storage thread steps; other requests wait meanwhile.";
+    page.histogram("queen_storage_step_seconds", help, &steps.duration_us, 1e6);
+    let counts = |events: &[(&'static str, Event)]| -> Vec<(&'static str, f64)> {
+        events.iter().map(|(text, event)| (*text, count(*event) as f64)).collect()
+    };
+    let results =
+        [("completed", Event::AckCompleted), ("failed", Event::AckFailed), ("refused", Event::AckRefused)];
+    page.counters("queen_ack_results", "Acknowledgements.", by("outcome", counts(&results)));
+    let rules = [
+        ("retention", Event::ExpiredRetention),
+        ("completed", Event::ExpiredCompleted),
+        ("max_wait", Event::ExpiredWait),
+    ];
+    page.counters("queen_expired_messages", "Messages that expired.", by("rule", counts(&rules)));
+    let changes = [("created", Event::PartitionsCreated), ("deleted", Event::PartitionsDeleted)];
+    page.counters(
+        "queen_partition_changes",
+        "Partitions that came and went.",
+        by("change", counts(&changes)),
+    );
+    page.counters(
+        "queen_operation_events",
+        "Ledger events that need attention.",
+        by("event", meters.evidence.counts()),
+    );
+    page.counter(
+        "queen_corrupt_reads",
+        "Times that a pop or fetch met an unreadable message.",
+        meters.corrupt_reads.get(),
+    );
+    let transactions = [("committed", count(Event::Transactions)), ("rolled_back", meters.rolled_back.get())];
+    page.counters(
+        "queen_transactions",
+        "Transactions.",
+        by("outcome", transactions.map(|(outcome, number)| (outcome, number as f64))),
+    );
+    for (name, help, count) in meters.policies.counters() {
+        page.counter(name, help, count.get());
+    }
+    page.gauge("queen_long_polls", "Polls that wait now.", meters.parked.get() as f64);
+}
+
+/// The log and its disk.
+fn log(page: &mut Page, app: &App, unanswered: u64) {
+    let (meters, phase) = (app.meters(), phase(app));
+    let flag = |is: bool| f64::from(u8::from(is));
+    page.gauge("queen_ready", "Whether pushes work.", flag(phase == Phase::Ready));
+    page.gauge(
+        "queen_raft_storage_full",
+        "Whether pushes are refused because the disk is full.",
+        flag(phase == Phase::Full),
+    );
+    let (_, watermark, staged) = app.status.positions();
+    page.gauges(
+        "queen_raft_index",
+        "Number of the last group commit that was begun (log) and that is durable (committed).",
+        by("kind", [("log", staged as f64), ("committed", watermark as f64)]),
+    );
+    page.gauge(
+        "queen_raft_inflight",
+        "Commands that storage took and did not answer, waiting polls excepted.",
+        unanswered as f64,
+    );
+    page.counter(
+        "queen_raft_proposals",
+        "Records and runs of messages written by group commits.",
+        meters.commits.entries.sum(),
+    );
+    let commits = &meters.commits;
+    page.histogram("queen_raft_group_entries", "Records and runs of a group commit.", &commits.entries, 1.0);
+    page.histogram("queen_raft_group_bytes", "Bytes written for a group commit.", &commits.bytes, 1.0);
+    page.histogram(
+        "queen_raft_log_fsync_seconds",
+        "Time that a group commit took to be written and synced.",
+        &commits.sync_us,
+        1e6,
+    );
+    let (files, bytes) = disk_usage(&app.config.data);
+    page.gauges(
+        "queen_raft_log_storage",
+        "Files in the data directory, and the bytes that they take.",
+        by("kind", [("files", files as f64), ("bytes", bytes as f64)]),
+    );
+    if let Ok(free) = OsFs::buffered().free_bytes(&app.config.data) {
+        page.gauge("queen_disk_free_bytes", "Bytes free where the data directory is.", free as f64);
+    }
+}
+
+/// What the last minute or two saw.
+fn recent(page: &mut Page, history: &mut History, most: usize) {
+    page.gauge("queen_uptime_seconds", "Time since the process started.", history.uptime_seconds() as f64);
+    let now = history.now();
+    let window =
+        Window { from: WallTime(now.0.saturating_sub(60_000_000)), to: now, bucket_minutes: u64::MAX };
+    let (mut timers, mut late_us, mut peak_us) = (0, 0, 0);
+    for minute in history.process(window).iter().flat_map(|(_, minutes)| minutes) {
+        timers += minute.timers.0;
+        late_us += minute.timers.1;
+        peak_us = peak_us.max(minute.timers.2);
+    }
+    if timers > 0 {
+        let mean_us = late_us as f64 / timers as f64;
+        page.gauge(
+            "queen_event_loop_lag_avg_milliseconds",
+            "How late timers fire in the HTTP threads.",
+            mean_us / 1e3,
+        );
+        page.gauge("queen_event_loop_lag_max_milliseconds", "The latest of them.", peak_us as f64 / 1e3);
+    }
+    let queues = history.queues(window, |_| true);
+    let lag = |point: &QueuePoint, peak: bool| {
+        point.sums.lag_ms().map_or(0, |(mean, longest)| if peak { longest } else { mean })
+    };
+    let lags = largest(&queues, most, |point| lag(point, true)).into_iter().flat_map(|point| {
+        let sample = |stat: &str, peak: bool| {
+            let labels = [("queue", point.queue.to_string()), ("stat", stat.to_owned())];
+            (labels, lag(point, peak) as f64)
+        };
+        [sample("avg", false), sample("max", true)]
+    });
+    page.gauges("queen_queue_pop_lag_milliseconds", "Age of messages when they were handed out.", lags);
+    let conflated = largest(&queues, most, |point| point.sums.get(Event::Conflated));
+    let conflated = conflated.into_iter().map(|point| {
+        let minutes = point.measured_us as f64 / 60e6;
+        (&*point.queue, point.sums.get(Event::Conflated) as f64 / minutes)
+    });
+    page.gauges(
+        "queen_queue_conflated_per_minute",
+        "Messages of a queue that were passed over for a newer one.",
+        by("queue", conflated),
+    );
+    let meters: Vec<&QueueMeter> = history.meters().collect();
+    let parked = largest(&meters, most, |meter| meter.parked.get());
+    let parked = parked.into_iter().map(|meter| (&*meter.name, meter.parked.get() as f64));
+    page.gauges("queen_parked_long_polls", "Polls that wait for a queue.", by("queue", parked));
+}
+
+/// The things for which a number is above 0, at most so many, those with the largest first.
+fn largest<T>(all: &[T], most: usize, number: impl Fn(&T) -> u64) -> Vec<&T> {
+    let mut some: Vec<&T> = all.iter().filter(|thing| number(thing) > 0).collect();
+    some.sort_by_key(|thing| std::cmp::Reverse(number(thing)));
+    some.truncate(most);
+    some
+}
+
+/// What there is.
+fn state(page: &mut Page, survey: &Survey, most: usize) {
+    let (mut counts, mut partitions) = (Counts::default(), 0);
+    for row in &survey.queues {
+        counts.add(&row.counts);
+        partitions += row.partitions;
+    }
+    page.gauge("queen_queues", "Queues.", survey.queues.len() as f64);
+    page.gauge("queen_partitions", "Partitions.", partitions as f64);
+    page.gauges("queen_messages", "Messages by what became of them.", by("state", states(&counts)));
+    let oldest = survey.groups.iter().filter_map(|row| row.unread_since).min();
+    let age_us = oldest.map_or(0, |oldest| survey.now.0.saturating_sub(oldest.0));
+    page.gauge(
+        "queen_unread_age_max_seconds",
+        "Age of the oldest message that a group has not read.",
+        age_us as f64 / 1e6,
+    );
+    let cursors: u64 = survey.groups.iter().map(|row| row.cursors).sum();
+    page.gauges(
+        "queen_consume_engine",
+        "Consumer groups, and their cursors in partitions.",
+        by("kind", [("groups", survey.groups.len() as f64), ("parts", cursors as f64)]),
+    );
+    page.gauge("queen_raft_traces_stored", "Traces that are kept.", survey.traces.0 as f64);
+    page.gauge("queen_traces_bytes", "Memory that they take.", survey.traces.1 as f64);
+    ledger(page, survey);
+    let letters = largest(&survey.queues, most, |row| row.counts.dead_letters);
+    let letters = letters.into_iter().map(|row| (&*row.name, row.counts.dead_letters as f64));
+    page.gauges("queen_dlq_depth_by_queue", "Dead letters of a queue.", by("queue", letters));
+}
+
+/// Contracts and operations.
+fn ledger(page: &mut Page, survey: &Survey) {
+    let ledger = &survey.ledger;
+    page.gauge("queen_contracts", "Consumer groups with a contract.", ledger.contracts as f64);
+    let operations = Standing::ALL.iter().zip(ledger.operations);
+    let operations = operations.map(|(standing, count)| (standing.name(), count as f64));
+    page.gauges("queen_operations", "Operations in memory by state.", by("state", operations));
+    let age_us = ledger.oldest_unknown.map_or(0, |since| survey.now.0.saturating_sub(since.0));
+    page.gauge(
+        "queen_operation_unknown_age_max_seconds",
+        "For how long nobody has known whether an effect happened.",
+        age_us as f64 / 1e6,
+    );
+    page.gauge(
+        "queen_operations_overdue",
+        "Operations that have been unknown for longer than their contract allows.",
+        ledger.overdue as f64,
+    );
+}
+
+fn states(counts: &Counts) -> [(&'static str, f64); 4] {
+    [
+        ("pending", counts.pending as f64),
+        ("processing", counts.processing as f64),
+        ("completed", counts.completed() as f64),
+        ("dead_letter", counts.dead_letters as f64),
+    ]
+}
+
+/// Everything about single queues.
+fn queues(page: &mut Page, rows: &[&QueueRow], history: &mut History) {
+    let states = rows.iter().flat_map(|row| {
+        let labels = |state: &str| [("queue", row.name.to_string()), ("state", state.to_owned())];
+        states(&row.counts).map(|(state, value)| (labels(state), value))
+    });
+    page.gauges("queen_queue_messages", "Messages of a queue by what became of them.", states);
+    let names: HashSet<&str> = rows.iter().map(|row| &*row.name).collect();
+    let meters: Vec<&QueueMeter> = history.meters().filter(|meter| names.contains(&*meter.name)).collect();
+    for (name, help, events) in BY_QUEUE {
+        let sum = |meter: &QueueMeter| events.iter().map(|event| meter.flow.get(*event)).sum::<u64>() as f64;
+        page.counters(name, help, by("queue", meters.iter().map(|meter| (&*meter.name, sum(meter)))));
+    }
+}

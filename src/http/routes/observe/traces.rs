@@ -1,0 +1,238 @@
+//! Traces: `POST /api/v1/traces` and the reads of them.
+
+use std::time::Duration;
+
+use hyper::StatusCode;
+use serde_json::value::RawValue;
+use serde_json::{Value, json};
+
+use crate::broker::command::Reference;
+use crate::broker::traces::{NamesWork, NewTrace, TraceQuery, TraceRow, TracesOf};
+use crate::http::App;
+use crate::http::codec::page::respond;
+use crate::http::codec::query::Query;
+use crate::http::codec::response::{Reply, json_response, json_value};
+use crate::http::routes::admin::resources::whole;
+use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
+use crate::service::json::{
+    Items, Text, envelope, given, parse, put_number, put_optional, put_text, wire_time,
+};
+use crate::service::names::{check_names, partition_reference};
+use crate::types::{PartitionId, QUEUE_MODE_GROUP, TraceId};
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::post("/api/v1/traces", Level::ReadWrite, record)
+            .summary("Say something about a message")
+            .example_body(RECORD_EXAMPLE)
+            .strictness(Strictness::Lenient),
+        Route::get("/api/v1/traces/names", Level::ReadOnly, names_list)
+            .summary("Names of traces, newest first")
+            .example_query("limit=50&offset=0")
+            .listing(),
+        Route::get("/api/v1/traces/by-name/{name}", Level::ReadOnly, by_name)
+            .summary("Traces with a name, oldest first")
+            .example_query("limit=100&offset=0"),
+        Route::get("/api/v1/traces/{partition}/{transaction}", Level::ReadOnly, of_message)
+            .summary("Traces of a message, oldest first")
+            .example_query("limit=100&offset=0"),
+    ]
+}
+
+const RECORD_EXAMPLE: &str = r#"{"transactionId":"order-4711","partitionId":"17","consumerGroup":"billing","eventType":"info",
+    "traceNames":["customer-42"],"data":{"text":"invoice sent"}}"#;
+
+/// Longest name and longest transaction id of a trace in bytes.
+const KEY_BYTES: usize = 511;
+/// Most names of a trace.
+const NAMES_MAX: usize = 64;
+/// What happened, where nobody says.
+const EVENT_DEFAULT: &str = "info";
+/// Most rows of a page.
+const LIMIT_MAX: u32 = 1000;
+/// Rows of a page of traces with a name where the request does not say.
+const TRACES_DEFAULT: u32 = 100;
+/// Rows of a page of names where the request does not say.
+const NAMES_DEFAULT: u32 = 50;
+
+envelope!(
+    /// The body.
+    Body {
+        "transactionId" transaction_id: Option<Text<'a>>,
+        "partitionId" partition_id: Option<Text<'a>>,
+        "consumerGroup" group: Option<Text<'a>>,
+        "eventType" event: Option<Text<'a>>,
+        "traceNames" names: &'a RawValue,
+        "data" data: &'a RawValue,
+    }
+);
+
+/// Keeps a trace: 201 with its id.
+async fn record(request: &mut Request) -> Reply {
+    let received = request.json_body().await?;
+    let app = &*request.app;
+    let handle = app.handle()?;
+    let limits = &app.config.limits;
+    let body: Body<'_> = parse(&received.bytes, limits.json_depth, "trace")?;
+    let required = |field: &str| ApiError::bad_request(format!("{field} is required"));
+    let transaction_id = given(&body.transaction_id).ok_or_else(|| required("transactionId"))?;
+    let partition = given(&body.partition_id).ok_or_else(|| required("partitionId"))?;
+    let data = body.data.ok_or_else(|| required("data"))?;
+    let group = given(&body.group).unwrap_or(QUEUE_MODE_GROUP);
+    check_key("transactionId", transaction_id)?;
+    check_names("", "", group, limits.name_bytes)?;
+    let trace = NewTrace {
+        id: TraceId(handle.ids().message_id().0),
+        partition: partition_id(partition)?,
+        transaction_id: transaction_id.to_owned(),
+        group: group.to_owned(),
+        event: given(&body.event).unwrap_or(EVENT_DEFAULT).to_owned(),
+        names: body.names.map(names).transpose()?.unwrap_or_default(),
+        data: data.get().to_owned(),
+    };
+    let bytes = trace.bytes();
+    if bytes > u64::from(limits.trace_bytes) {
+        return Err(ApiError::trace_too_large(bytes, limits.trace_bytes));
+    }
+    let id = trace.id;
+    app.within(Duration::ZERO, handle.trace(trace)).await?;
+    let answer = json!({"success": true, "traceId": id.text()}).to_string();
+    Ok(json_response(StatusCode::CREATED, answer.into_bytes()))
+}
+
+fn check_key(field: &str, text: &str) -> Result<(), ApiError> {
+    if text.len() > KEY_BYTES {
+        return Err(ApiError::trace_key_too_long(field, text.len(), KEY_BYTES));
+    }
+    Ok(())
+}
+
+fn partition_id(text: &str) -> Result<PartitionId, ApiError> {
+    match partition_reference(Some(text)) {
+        Reference::Id(partition) => Ok(partition),
+        _ => Err(ApiError::bad_request(
+            "partitionId is invalid: it must be the decimal number returned by a pop",
+        )),
+    }
+}
+
+/// The names of a trace: one string, or a list of them, or null. Ascending, each once.
+fn names(raw: &RawValue) -> Result<Vec<String>, ApiError> {
+    let text = raw.get();
+    let refused = |error: String| ApiError::bad_body(format!("bad trace body: traceNames: {error}"));
+    let mut names: Vec<String> = match text.as_bytes().first() {
+        Some(b'[') => {
+            let Items(names) =
+                serde_json::from_str::<Items<Text<'_>>>(text).map_err(|error| refused(error.to_string()))?;
+            names.into_iter().map(|name| name.0.into_owned()).collect()
+        }
+        _ => {
+            let name = serde_json::from_str::<Option<Text<'_>>>(text)
+                .map_err(|_| refused("it must be a string, a list of strings or null".to_owned()))?;
+            name.into_iter().map(|name| name.0.into_owned()).filter(|name| !name.is_empty()).collect()
+        }
+    };
+    if names.len() > NAMES_MAX {
+        return Err(refused(format!("there are {}, the limit is {NAMES_MAX}", names.len())));
+    }
+    for (index, name) in names.iter().enumerate() {
+        if name.is_empty() {
+            return Err(refused(format!("[{index}] is empty")));
+        }
+        check_key(&format!("traceNames[{index}]"), name)?;
+    }
+    names.sort_unstable();
+    names.dedup();
+    Ok(names)
+}
+
+/// `GET /api/v1/traces/{partition}/{transaction}`
+async fn of_message(request: &mut Request) -> Reply {
+    let (app, query) = (&*request.app, &request.query()?);
+    let (partition, transaction_id) = (&request.param("partition")?, request.param("transaction")?);
+    list(app, TracesOf::Message(partition_id(partition)?, transaction_id), query, LIMIT_MAX).await
+}
+
+/// `GET /api/v1/traces/by-name/{name}`
+async fn by_name(request: &mut Request) -> Reply {
+    let (app, query) = (&*request.app, &request.query()?);
+    let name = request.param("name")?;
+    list(app, TracesOf::Name(name), query, TRACES_DEFAULT).await
+}
+
+/// Limit and offset of a page.
+fn page(query: &Query<'_>, default: u32) -> Result<(usize, usize), ApiError> {
+    Ok((whole(query, "limit", default)?.min(LIMIT_MAX as usize), whole(query, "offset", 0)?))
+}
+
+async fn list(app: &App, of: TracesOf, query: &Query<'_>, default: u32) -> Reply {
+    let (limit, offset) = page(query, default)?;
+    let page = app.within(Duration::ZERO, app.handle()?.traces(TraceQuery { of, limit, offset })).await?;
+    let room = app.room(page.rows.iter().map(|row| row.trace.bytes()).sum()).await?;
+    let mut out = b"{\"traces\":[".to_vec();
+    for (index, row) in page.rows.iter().enumerate() {
+        if index > 0 {
+            out.push(b',');
+        }
+        put_row(&mut out, row);
+    }
+    // A page that ended early for its size says so: what it holds is the limit that was in effect.
+    let rows = page.rows.len();
+    let limit = if offset.saturating_add(rows) < page.total { rows } else { limit };
+    out.extend_from_slice(b"],\"total\":");
+    put_number(&mut out, page.total as u64);
+    out.extend_from_slice(b",\"pagination\":{\"limit\":");
+    put_number(&mut out, limit as u64);
+    out.extend_from_slice(b",\"offset\":");
+    put_number(&mut out, offset as u64);
+    out.extend_from_slice(b"}}");
+    Ok(respond(out, room))
+}
+
+fn put_row(out: &mut Vec<u8>, row: &TraceRow) {
+    let trace = row.trace.def();
+    out.extend_from_slice(b"{\"id\":");
+    put_text(out, &trace.id.text());
+    for (key, text) in [
+        ("event_type", Some(trace.event)),
+        ("consumer_group", Some(trace.group)),
+        ("worker_id", None), // nobody says who it is
+        ("created_at", Some(&*wire_time(trace.created))),
+        ("transaction_id", Some(trace.transaction_id)),
+        ("partition_id", Some(&*trace.partition.to_string())),
+        ("queue_name", row.queue.as_deref()),
+        ("partition_name", row.partition.as_deref()),
+        ("message_payload", None), // a trace is no copy of its message
+    ] {
+        out.push(b',');
+        put_text(out, key);
+        out.push(b':');
+        put_optional(out, text);
+    }
+    out.extend_from_slice(b",\"trace_names\":");
+    out.extend_from_slice(Value::from(trace.names).to_string().as_bytes());
+    out.extend_from_slice(b",\"data\":");
+    out.extend_from_slice(trace.data.as_bytes());
+    out.push(b'}');
+}
+
+/// `GET /api/v1/traces/names`
+async fn names_list(request: &mut Request) -> Reply {
+    let (app, query) = (&*request.app, &request.query()?);
+    let (limit, offset) = page(query, NAMES_DEFAULT)?;
+    let page = app.within(Duration::ZERO, app.handle()?.trace_names(NamesWork::new(limit, offset))).await?;
+    let rows: Vec<Value> = page
+        .rows
+        .iter()
+        .map(|row| {
+            json!({
+                "trace_name": &*row.name,
+                "trace_count": row.traces,
+                "message_count": row.messages,
+                "last_seen": wire_time(row.last),
+            })
+        })
+        .collect();
+    let pagination = json!({"limit": limit, "offset": offset});
+    Ok(json_value(&json!({"trace_names": rows, "total": page.total, "pagination": pagination})))
+}

@@ -1,0 +1,244 @@
+//! `POST /api/v1/ack` and `POST /api/v1/ack/batch`: both take both shapes.
+
+use hyper::StatusCode;
+use serde_json::value::RawValue;
+
+use crate::broker::ack::UNKNOWN_STATUS_NOTE;
+use crate::broker::command::{AckItem, AckStatus, AckVerdict};
+use crate::broker::handle::Handle;
+use crate::config::Limits;
+use crate::format::id_hash;
+use crate::http::App;
+use crate::http::codec::response::{Reply, json_response};
+use crate::http::routing::{Level, Request, Route, Strictness};
+use crate::service::Error;
+use crate::service::ack::AckSource;
+use crate::service::configure::delay_ms;
+use crate::service::error::clip;
+use crate::service::evidence::proof::Proof;
+use crate::service::json::{Items, Text, envelope, given, lossy_text, parse, put_flag, put_number, put_text};
+use crate::service::names::{lease_reference, partition_reference};
+use crate::types::QUEUE_MODE_GROUP;
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::post("/api/v1/ack", Level::ReadWrite, ack)
+            .summary("Acknowledge messages")
+            .example_body(ACK_EXAMPLE)
+            .strictness(Strictness::Lenient),
+        Route::post("/api/v1/ack/batch", Level::ReadWrite, ack)
+            .summary("Acknowledge messages")
+            .example_body(ACK_EXAMPLE)
+            .strictness(Strictness::Lenient),
+    ]
+}
+
+const ACK_EXAMPLE: &str = r#"{"consumerGroup":"billing","acknowledgments":[{"transactionId":"order-4711","partitionId":"17",
+    "leaseId":"0193aaaa-0000-7000-8000-000000000001","retryAfterMs":null,"status":"failed","error":"no such customer"}]}"#;
+
+envelope!(
+    /// One acknowledgement.
+    Acknowledgement {
+        "transactionId" transaction_id: Option<Text<'a>>,
+        "partitionId" partition_id: Option<Text<'a>>,
+        "status" status: Option<Text<'a>>,
+        "leaseId" lease_id: Option<Text<'a>>,
+        "error" error: &'a RawValue,
+        "retryAfterMs" retry_after_ms: Option<&'a RawValue>,
+        "evidence" evidence: Option<Box<Proof<'a>>>,
+    }
+);
+
+envelope!(
+    /// The body: a single acknowledgement, a batch, or both; a batch with items wins.
+    Body {
+        "acknowledgments" acknowledgments: Option<Items<Acknowledgement<'a>>>,
+        "consumerGroup" group: Option<Text<'a>>,
+        "transactionId" transaction_id: Option<Text<'a>>,
+        "partitionId" partition_id: Option<Text<'a>>,
+        "status" status: Option<Text<'a>>,
+        "leaseId" lease_id: Option<Text<'a>>,
+        "error" error: &'a RawValue,
+        "retryAfterMs" retry_after_ms: Option<&'a RawValue>,
+        "evidence" evidence: Option<Box<Proof<'a>>>,
+    }
+);
+
+impl Acknowledgement<'_> {
+    fn word(&self) -> Option<&str> {
+        self.status.as_ref().and_then(Option::as_ref).map(Text::as_str)
+    }
+
+    /// The start of a status word that counts as a failure only because it is unknown.
+    fn unknown_word(&self) -> Option<&str> {
+        let word = self.word().filter(|word| status(Some(word)) == AckStatus::Failed && *word != "failed")?;
+        Some(clip(word, 40))
+    }
+
+    /// The reason for a dead letter: the client's text, and a note if the status is unknown.
+    fn reason(&self, handle: &Handle, limits: &Limits) -> Option<String> {
+        let max_bytes = usize::try_from(limits.error_bytes).unwrap_or(usize::MAX);
+        let text = self.error.and_then(lossy_text);
+        let Some(word) = self.unknown_word() else {
+            return text.map(|text| clip(&text, max_bytes).to_owned());
+        };
+        handle.status().meters().policies.unknown_statuses.add_shared(1);
+        let note = format!("{UNKNOWN_STATUS_NOTE}{word:?})");
+        Some(
+            clip(text.as_deref().unwrap_or("failed"), max_bytes.saturating_sub(note.len())).to_owned()
+                + &note,
+        )
+    }
+
+    /// Appends `,"warning":` and a text if the ack probably does not do what the client intended.
+    pub(crate) fn put_warning(&self, out: &mut Vec<u8>) {
+        let is_final = || matches!(status(self.word()), AckStatus::Completed | AckStatus::DeadLetter);
+        let warning = match self.unknown_word() {
+            Some(word) => format!(
+                "unknown status {word:?} counts as failed; use completed, failed, retry or dlq, in lower case"
+            ),
+            None if self.retry_after_ms.flatten().is_some() && is_final() => {
+                "retryAfterMs applies only to the statuses failed and retry".to_owned()
+            }
+            None => return,
+        };
+        out.extend_from_slice(b",\"warning\":");
+        put_text(out, &warning);
+    }
+}
+
+impl AckSource for Acknowledgement<'_> {
+    fn transaction_id(&self) -> &str {
+        given(&self.transaction_id).unwrap_or_default()
+    }
+
+    fn has_evidence(&self) -> bool {
+        self.evidence.as_ref().is_some_and(Option::is_some)
+    }
+
+    fn retry_after(&self) -> Result<Option<u32>, Error> {
+        let Some(raw) = self.retry_after_ms.flatten() else { return Ok(None) };
+        if self.word().is_none() {
+            // The default status would complete a message that the client wants to see again.
+            return Err(Error::bad_option("retryAfterMs", "retryAfterMs needs the status failed or retry"));
+        }
+        let text = clip(raw.get(), 100);
+        delay_ms("retryAfterMs", &serde_json::from_str(text).unwrap_or_else(|_| text.into()), 0).map(Some)
+    }
+
+    fn item(&self, handle: &Handle, limits: &Limits, at: std::fmt::Arguments<'_>) -> Result<AckItem, Error> {
+        let evidence = self.evidence.as_ref().and_then(Option::as_ref);
+        Ok(AckItem {
+            hash: given(&self.transaction_id).map(|text| id_hash(handle.log(), text)),
+            partition: partition_reference(given(&self.partition_id)),
+            status: status(self.word()),
+            lease: lease_reference(given(&self.lease_id)),
+            error: self.reason(handle, limits),
+            evidence: evidence.map(|proof| proof.evidence(at).map(Box::new)).transpose()?,
+            delivered: None,
+        })
+    }
+}
+
+/// Status words are exact. A word that nobody knows is a failure, so that a typing error never loses a message.
+fn status(word: Option<&str>) -> AckStatus {
+    match word {
+        None | Some("completed" | "success" | "acked" | "ok") => AckStatus::Completed,
+        Some("retry") => AckStatus::Retry,
+        Some("dlq") => AckStatus::DeadLetter,
+        Some(_) => AckStatus::Failed,
+    }
+}
+
+/// Acknowledges: 200 with one element per acknowledgement.
+async fn ack(request: &mut Request) -> Reply {
+    let received = request.json_body().await?;
+    let app = &*request.app;
+    let body = parse(&received.bytes, app.config.limits.json_depth, "ack")?;
+    Ok(json_response(StatusCode::OK, acknowledge(app, body).await?))
+}
+
+/// Applies the acks of a body, and renders their results as a JSON array.
+pub(super) async fn acknowledge(app: &App, body: Body<'_>) -> Result<Vec<u8>, Error> {
+    let group = given(&body.group).unwrap_or(QUEUE_MODE_GROUP);
+    let single = Acknowledgement {
+        transaction_id: body.transaction_id,
+        partition_id: body.partition_id,
+        status: body.status,
+        lease_id: body.lease_id,
+        error: body.error,
+        retry_after_ms: body.retry_after_ms,
+        evidence: body.evidence,
+    };
+    // In a batch, a top-level delay applies to every nack that has none.
+    let shared_delay = single.retry_after_ms.flatten();
+    let mut list = match body.acknowledgments.flatten() {
+        Some(Items(list)) if !list.is_empty() || single.transaction_id.is_none() => list,
+        _ => vec![single],
+    };
+    if shared_delay.is_some() {
+        for item in &mut list {
+            if matches!(status(item.word()), AckStatus::Failed | AckStatus::Retry) {
+                item.retry_after_ms = Some(item.retry_after_ms.flatten().or(shared_delay));
+            }
+        }
+    }
+    let verdicts = app.ack(group, &list).await?;
+    let mut out = Vec::with_capacity(2 + list.len() * 160);
+    out.push(b'[');
+    for (index, (item, verdict)) in list.iter().zip(&verdicts).enumerate() {
+        if index > 0 {
+            out.push(b',');
+        }
+        element(&mut out, index, item, verdict);
+    }
+    out.push(b']');
+    Ok(out)
+}
+
+fn element(out: &mut Vec<u8>, index: usize, item: &Acknowledgement<'_>, verdict: &AckVerdict) {
+    out.extend_from_slice(b"{\"index\":");
+    put_number(out, index as u64);
+    out.extend_from_slice(b",\"transactionId\":");
+    put_text(out, item.transaction_id());
+    put_flag(out, "success", verdict.success());
+    put_error(out, verdict);
+    put_flag(out, "leaseReleased", verdict.lease_released);
+    put_flag(out, "dlq", verdict.dead_lettered);
+    put_flag(out, "noop", verdict.noop);
+    if verdict.pending {
+        put_flag(out, "pending", true);
+    }
+    if let Some(older) = verdict.conflated {
+        out.extend_from_slice(b",\"conflated\":");
+        put_number(out, older);
+    }
+    item.put_warning(out);
+    out.push(b'}');
+}
+
+/// Appends `,"error":` and the refusal's text or null.
+pub(crate) fn put_error(out: &mut Vec<u8>, verdict: &AckVerdict) {
+    out.extend_from_slice(b",\"error\":");
+    match verdict.refusal {
+        None => out.extend_from_slice(b"null"),
+        Some(refusal) => put_text(out, &refusal.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn status_words_are_exact() {
+        for word in [None, Some("completed"), Some("success"), Some("acked"), Some("ok")] {
+            assert_eq!(status(word), AckStatus::Completed, "{word:?}");
+        }
+        for word in ["failed", "", "nope", "COMPLETED", "Ok", " completed", "dead"] {
+            assert_eq!(status(Some(word)), AckStatus::Failed, "{word:?}");
+        }
+        assert_eq!(status(Some("retry")), AckStatus::Retry);
+        assert_eq!(status(Some("dlq")), AckStatus::DeadLetter);
+    }
+}

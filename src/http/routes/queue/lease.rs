@@ -1,0 +1,83 @@
+//! `POST /api/v1/lease/{id}/extend`
+
+use hyper::StatusCode;
+use serde_json::json;
+
+use crate::http::codec::response::{Reply, json_response};
+use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
+use crate::service::json::{Object, wire_time};
+use crate::service::lease::extension_seconds;
+use crate::service::names::lease_reference;
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::post("/api/v1/lease/{id}/extend", Level::ReadWrite, extend)
+            .summary("Extend a lease")
+            .example_body(r#"{"seconds":60}"#)
+            .strictness(Strictness::Lenient),
+    ]
+}
+
+/// Seconds of an extension that does not say.
+const SECONDS_DEFAULT: u32 = 60;
+
+/// Extends a lease: 200 whether or not there was one to extend.
+async fn extend(request: &mut Request) -> Reply {
+    let received = request.receive().await?;
+    let app = &*request.app;
+    let id = &request.param("id")?;
+    app.handle()?;
+    let seconds = seconds(&received.bytes, app.config.limits.lease_seconds_max)?;
+    let reply = app.extend(lease_reference(Some(id)), seconds).await?;
+    let expires = reply.expires.filter(|_| reply.renewed > 0).map(wire_time);
+    let mut body = json!({
+        "leaseId": id,
+        "success": reply.renewed > 0,
+        "renewed": reply.renewed,
+        "newExpiresAt": expires,
+        "expiresAt": expires,
+        "lease_expires_at": expires,
+    });
+    if let Some(body) = body.as_object_mut() {
+        let mut put = |key: &str, value: Option<serde_json::Value>| {
+            body.extend(value.map(|value| (key.to_owned(), value)));
+        };
+        put("code", reply.refusal.map(|refusal| refusal.code().into()));
+        put("error", reply.refusal.map(|refusal| refusal.to_string().into()));
+        put("extensionsLeft", reply.left.and_then(|left| left.extensions).map(Into::into));
+        put("secondsLeft", reply.left.and_then(|left| left.seconds).map(Into::into));
+    }
+    Ok(json_response(StatusCode::OK, body.to_string().into_bytes()))
+}
+
+/// The contract wants 60 for a body that is absent, unreadable or silent about it, and 1 at least: an extension never
+/// shortens, so less than that asks for nothing. Whatever else is there is checked.
+fn seconds(body: &[u8], limit: u32) -> Result<u32, ApiError> {
+    let Ok(object) = serde_json::from_slice::<Object>(body) else { return Ok(SECONDS_DEFAULT) };
+    match object.get("seconds") {
+        None | Some(serde_json::Value::Null) => Ok(SECONDS_DEFAULT),
+        Some(value) => Ok(extension_seconds(value, limit)?),
+    }
+}
+
+#[cfg(test)]
+#[expect(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn seconds_default_to_sixty_and_are_checked_when_given() {
+        for body in ["", "{}", "nonsense", "[]", r#"{"seconds":null}"#, r#"{"other":1}"#] {
+            assert_eq!(seconds(body.as_bytes(), 100).unwrap(), 60, "{body}");
+        }
+        assert_eq!(seconds(br#"{"seconds":1}"#, 100).unwrap(), 1);
+        assert_eq!(seconds(br#"{"seconds":100}"#, 100).unwrap(), 100);
+        assert_eq!(seconds(br#"{"seconds":"1m30s"}"#, 100).unwrap(), 90);
+        for value in ["0", "-1"] {
+            assert_eq!(seconds(format!("{{\"seconds\":{value}}}").as_bytes(), 100).unwrap(), 1, "{value}");
+        }
+        for value in ["1.5", "101", "\"60\"", "4294967297", "1e9", "[]"] {
+            assert!(seconds(format!("{{\"seconds\":{value}}}").as_bytes(), 100).is_err(), "{value}");
+        }
+    }
+}

@@ -1,0 +1,27 @@
+//! Producing and consuming messages.
+
+mod ack;
+mod import;
+mod lease;
+pub(crate) mod pop;
+pub(crate) mod push;
+mod reads;
+mod subscription;
+mod transaction;
+
+use crate::http::routing::Route;
+
+pub(super) fn routes() -> Vec<Route> {
+    [
+        push::routes(),
+        import::routes(),
+        pop::routes(),
+        ack::routes(),
+        lease::routes(),
+        transaction::routes(),
+        reads::routes(),
+    ]
+    .into_iter()
+    .flatten()
+    .collect()
+}

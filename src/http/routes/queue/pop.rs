@@ -1,0 +1,410 @@
+//! `GET /api/v1/pop…`: three routes, one answer.
+//!
+//! An answer that has to say something about newest messages has a body always, also when it is empty: clients that asked for
+//! conflation and are told nothing take the broker for one that does not know it.
+
+use std::pin::{Pin, pin};
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::{Response, StatusCode};
+
+use super::subscription::start;
+use crate::broker::command::{Autopilot, BrokerError, Piece, PopReply, PopTarget};
+use crate::broker::deliveries::Delivered;
+use crate::config::Config;
+use crate::http::App;
+use crate::http::codec::binary;
+use crate::http::codec::query::Query;
+use crate::http::codec::response::{Reply, json_response, no_content};
+use crate::http::routing::{ApiError, Level, Request, Route};
+use crate::http::server::body::Answer;
+use crate::service::evidence::admission::Operations;
+use crate::service::json::{put_flag, put_number, put_optional, put_payload, put_text, put_uuid, wire_time};
+use crate::service::pop::{Claimed, PopParams, PopRequest, Popped, clamp};
+use crate::service::{Error, read};
+use crate::types::{Offset, QUEUE_MODE_GROUP};
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::get("/api/v1/pop", Level::ReadWrite, pop)
+            .summary("Deliver messages of a namespace or task")
+            .example_query(DISCOVER_EXAMPLE)
+            .claims(),
+        Route::get("/api/v1/pop/queue/{queue}", Level::ReadWrite, pop)
+            .summary("Deliver messages of a queue")
+            .example_query(POP_EXAMPLE)
+            .claims(),
+        Route::get("/api/v1/pop/queue/{queue}/partition/{partition}", Level::ReadWrite, pop)
+            .summary("Deliver messages of a partition")
+            .example_query(POP_EXAMPLE)
+            .claims(),
+    ]
+}
+
+const DISCOVER_EXAMPLE: &str = "namespace=shop&task=billing&batch=10&partitions=2&wait=true&timeout=100&consumerGroup=billing\
+                        &leaseSeconds=30&autoAck=false&commitOnDelivery=false&subscriptionMode=all&subscriptionFrom=now\
+                        &frames=false&autopilot=true&conflation=false&reserve=false";
+
+const POP_EXAMPLE: &str = "batch=10&partitions=2&wait=true&timeout=100&consumerGroup=billing&leaseSeconds=30&autoAck=false\
+                   &commitOnDelivery=false&subscriptionMode=all&subscriptionFrom=now&frames=false&autopilot=true\
+                   &conflation=false&reserve=false";
+
+/// The default poll timeout of the published clients.
+const CLIENT_TIMEOUT_MS: u32 = 30_000;
+
+/// A pop as its query describes it. It borrows nothing from the request.
+pub(super) struct Asked {
+    pop: PopRequest,
+    /// The poll timeout that the client bases its own deadline on, with or without `wait`.
+    client_timeout_ms: u32,
+    /// Respond in the binary form.
+    frames: bool,
+}
+
+impl Asked {
+    /// Validates the parameters without claiming anything.
+    pub(super) fn read(app: &App, target: PopTarget, query: &Query<'_>) -> Result<Asked, ApiError> {
+        app.handle()?;
+        Asked::parse(target, query, &app.config).map_err(ApiError::of_pop)
+    }
+
+    fn parse(target: PopTarget, query: &Query<'_>, config: &Config) -> Result<Asked, Error> {
+        let (params, limits) = (params(query, config).map_err(Error::bad_request)?, &config.limits);
+        Ok(Asked {
+            client_timeout_ms: clamp(
+                params.timeout_ms,
+                limits.poll_ms_default.max(CLIENT_TIMEOUT_MS),
+                u32::MAX,
+            ),
+            pop: PopRequest::new(target, params, limits)?,
+            frames: query.flag("frames").map_err(Error::bad_request)?,
+        })
+    }
+
+    /// The response body and its content type.
+    fn render(&self, claimed: Claimed<'_>) -> Result<(Vec<u8>, &'static str), Error> {
+        let Claimed { reply, loaded, operations, delivered } = claimed;
+        let (queue, group) = (self.pop.queue(), &self.pop.group);
+        // Frames have no fields for conflation or operations.
+        let is_plain =
+            !reply.conflation.is_said() && reply.claims.iter().all(|claim| claim.contract.is_none());
+        if self.frames && is_plain {
+            let body = binary::pop::answer(queue, group, reply, loaded, head(reply).as_deref(), delivered)?;
+            return Ok((body, binary::POP_CONTENT_TYPE));
+        }
+        Ok((answer(queue, group, reply, loaded, operations, delivered)?, "application/json"))
+    }
+}
+
+fn params<'a>(query: &'a Query<'_>, config: &Config) -> Result<PopParams<'a>, String> {
+    let group = query.text("consumerGroup").unwrap_or(QUEUE_MODE_GROUP);
+    Ok(PopParams {
+        group,
+        conflation: query.flag("conflation")?,
+        auto_ack: query.flag("autoAck")? || query.flag("commitOnDelivery")?,
+        batch: query.number("batch")?,
+        partitions: query.number("partitions")?,
+        autopilot: query.flag("autopilot")?,
+        timeout_ms: query.duration("timeout", Duration::from_millis(1))?,
+        start: start(group, query, config.groups.default_subscription),
+        wait: query.flag("wait")?,
+        lease_seconds: query.duration("leaseSeconds", Duration::from_secs(1))?,
+        reserve: query.flag("reserve")?,
+    })
+}
+
+/// The queue or partition in the path, or else the namespace and task in the query.
+pub(super) fn target(request: &Request, query: &Query<'_>) -> Result<PopTarget, ApiError> {
+    let text = |key| query.text(key).map(str::to_owned);
+    Ok(match (request.optional_param("queue")?, request.optional_param("partition")?) {
+        (Some(queue), Some(partition)) => PopTarget::Partition { queue, partition },
+        (Some(queue), None) => PopTarget::Queue(queue),
+        (None, _) => PopTarget::Discovery { namespace: text("namespace"), task: text("task") },
+    })
+}
+
+async fn pop(request: &mut Request) -> Reply {
+    let asked = {
+        let query = request.query()?;
+        Asked::read(&request.app, target(request, &query)?, &query)?
+    };
+    request.forget_head();
+    respond(&request.app, &asked).await
+}
+
+/// Delivers messages: 200 with a body, or 204 if there is nothing to report.
+pub(super) async fn respond(app: &App, asked: &Asked) -> Reply {
+    let poll = pin!(app.pop(&asked.pop, |claimed| asked.render(claimed)));
+    let popped = if asked.pop.auto_ack {
+        // Its messages cannot be handed back, so a late response is better than none.
+        poll.await
+    } else {
+        before_client_gives_up(Duration::from_millis(asked.client_timeout_ms.into()), poll).await
+    };
+    match popped.map_err(ApiError::of_pop)? {
+        Popped::Messages { rendered: (body, content_type), guard, permit } => {
+            let mut response = Response::new(Answer::with_claims(body.into(), guard, Some(permit)));
+            response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+            Ok(response)
+        }
+        Popped::Empty(reply) if reply.conflation.is_said() => {
+            let (queue, group) = (asked.pop.queue(), &asked.pop.group);
+            let body = answer(queue, group, &reply, &[], Operations::default(), &mut Vec::new())?;
+            Ok(json_response(StatusCode::OK, body))
+        }
+        Popped::Empty(_) => Ok(no_content()),
+    }
+}
+
+/// The body of an answer with messages, and with the operations of those that are under a contract. `delivered` gets what stands where.
+fn answer(
+    queue: &str,
+    group: &str,
+    reply: &PopReply,
+    loaded: &[(Piece, Bytes)],
+    mut operations: Operations,
+    delivered: &mut Vec<Delivered>,
+) -> Result<Vec<u8>, Error> {
+    let lease = reply.lease.map(|lease| lease.text()).unwrap_or_default();
+    let payloads: usize = loaded.iter().map(|(_, bytes)| bytes.len()).sum();
+    let messages: u64 = loaded.iter().map(|(piece, _)| piece.last.0 - piece.first.0 + 1).sum();
+    let head = if reply.claims.iter().any(|claim| claim.contract.is_some()) { 700 } else { 400 };
+    let heads = usize::try_from(messages).unwrap_or(usize::MAX).saturating_mul(head);
+    let mut out = Vec::with_capacity(payloads.saturating_add(heads).min(1 << 26));
+    let (name, id) = reply
+        .claims
+        .first()
+        .map_or(("", String::new()), |claim| (&*claim.partition_name, claim.partition.to_string()));
+    out.extend_from_slice(b"{\"success\":true,\"queue\":");
+    put_text(&mut out, queue);
+    out.extend_from_slice(b",\"partition\":");
+    put_text(&mut out, name);
+    out.extend_from_slice(b",\"partitionId\":");
+    put_text(&mut out, &id);
+    out.extend_from_slice(b",\"leaseId\":");
+    put_text(&mut out, &lease);
+    out.extend_from_slice(b",\"consumerGroup\":");
+    put_text(&mut out, group);
+    out.extend_from_slice(b",\"messages\":[");
+    let mut loaded = loaded.iter();
+    let mut first = true;
+    for claim in &reply.claims {
+        // What every message of the claim ends with.
+        let mut tail = b",\"partitionId\":".to_vec();
+        put_text(&mut tail, &claim.partition.to_string());
+        tail.extend_from_slice(b",\"partition\":");
+        put_text(&mut tail, &claim.partition_name);
+        tail.extend_from_slice(b",\"leaseId\":");
+        put_text(&mut tail, &lease);
+        tail.extend_from_slice(b",\"consumerGroup\":");
+        put_text(&mut tail, group);
+        tail.extend_from_slice(b",\"deliveryAttempt\":");
+        put_number(&mut tail, u64::from(claim.attempt));
+        tail.extend_from_slice(b",\"offset\":");
+        for (piece, bytes) in loaded.by_ref().take(claim.pieces.len()) {
+            let created = wire_time(piece.run.created);
+            read::entries(piece, bytes, |offset, entry| {
+                delivered.push((claim.partition, entry.hash, Offset(offset)));
+                let operation = match &claim.contract {
+                    None => None,
+                    Some(_) => match operations.next() {
+                        None => return, // it waits elsewhere
+                        operation => operation,
+                    },
+                };
+                if !std::mem::take(&mut first) {
+                    out.push(b',');
+                }
+                out.extend_from_slice(b"{\"id\":");
+                put_uuid(&mut out, entry.id.0);
+                out.extend_from_slice(b",\"transactionId\":");
+                put_text(&mut out, &entry.transaction_id);
+                out.extend_from_slice(b",\"traceId\":");
+                match entry.trace {
+                    Some(trace) => put_uuid(&mut out, trace),
+                    None => out.extend_from_slice(b"null"),
+                }
+                out.extend_from_slice(b",\"data\":");
+                put_payload(&mut out, entry.payload);
+                out.extend_from_slice(b",\"producerSub\":");
+                put_optional(&mut out, entry.producer);
+                out.extend_from_slice(b",\"createdAt\":");
+                put_text(&mut out, &created);
+                out.extend_from_slice(&tail);
+                put_number(&mut out, offset);
+                if let Some(operation) = operation {
+                    out.extend_from_slice(b",\"operation\":");
+                    operation.put(&mut out);
+                }
+                out.push(b'}');
+            })?;
+        }
+    }
+    out.extend_from_slice(b"],\"partitionsClaimed\":");
+    put_number(&mut out, reply.claims.len() as u64);
+    if reply.conflation.applied {
+        put_flag(&mut out, "conflation", true);
+    }
+    if reply.conflation.conflict {
+        put_flag(&mut out, "conflationConflict", true);
+    }
+    if let Some(autopilot) = &reply.autopilot {
+        out.push(b',');
+        put_autopilot(&mut out, autopilot);
+    }
+    out.push(b'}');
+    Ok(out)
+}
+
+/// Reads the messages of an answer and renders it as JSON, for benchmarks. Nothing where they cannot be read.
+#[cfg(feature = "sim")]
+#[must_use]
+pub fn render(reply: &PopReply) -> Vec<u8> {
+    let pieces = reply.claims.iter().flat_map(|claim| claim.pieces.iter().cloned()).collect();
+    let loaded: Result<Vec<_>, Error> =
+        read::load_now(pieces).into_iter().map(|(piece, bytes)| Ok((piece, bytes?))).collect();
+    loaded
+        .and_then(|loaded| answer("q", "", reply, &loaded, Operations::default(), &mut Vec::new()))
+        .unwrap_or_default()
+}
+
+/// What goes before the frames, if anything does.
+fn head(reply: &PopReply) -> Option<Vec<u8>> {
+    let mut out = b"{".to_vec();
+    put_autopilot(&mut out, reply.autopilot.as_ref()?);
+    out.push(b'}');
+    Some(out)
+}
+
+fn put_autopilot(out: &mut Vec<u8>, autopilot: &Autopilot) {
+    let Autopilot { partitions, batch, wait_ms } = *autopilot;
+    let text =
+        format!("\"autopilot\":{{\"partitions\":{partitions},\"batch\":{batch},\"waitMs\":{wait_ms}}}");
+    out.extend_from_slice(text.as_bytes());
+}
+
+/// The published clients abandon a poll 5 s after its timeout, and the Python consumer then stops. They retry after a 503.
+const POLL_GRACE: Duration = Duration::from_secs(4);
+
+/// Fails a poll with 503 before a client that asked for this timeout abandons it.
+pub(crate) async fn before_client_gives_up<T>(
+    timeout: Duration,
+    poll: Pin<&mut impl Future<Output = Result<T, Error>>>,
+) -> Result<T, Error> {
+    let limit = timeout + POLL_GRACE;
+    tokio::time::timeout(limit, poll).await.unwrap_or_else(|_| {
+        Err(BrokerError::Timeout { seconds: u32::try_from(limit.as_secs()).unwrap_or(u32::MAX) }.into())
+    })
+}
+
+#[cfg(test)]
+#[expect(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+    use crate::broker::command::{Open, StartRequest};
+    use crate::types::WallTime;
+
+    fn asked(query: &str) -> Result<Asked, String> {
+        let query = Query::parse(Some(query)).unwrap();
+        Asked::parse(PopTarget::Queue("q".to_owned()), &query, &Config::defaults()).map_err(Error::into_text)
+    }
+
+    fn wanted(query: &str) -> Result<PopRequest, String> {
+        asked(query).map(|asked| asked.pop)
+    }
+
+    #[test]
+    fn defaults() {
+        let wanted = wanted("wait=true").unwrap();
+        assert_eq!(wanted.group, QUEUE_MODE_GROUP);
+        assert_eq!((wanted.batch, wanted.partitions, wanted.wait_us), (200, 1, 30_000_000));
+        assert_eq!((wanted.auto_ack, wanted.lease_seconds, wanted.start), (false, None, StartRequest::All));
+        assert_eq!(wanted.open, Open { batch: true, partitions: true, autopilot: false });
+    }
+
+    #[test]
+    fn ranges() {
+        for (query, batch, partitions, wait_us) in [
+            ("batch=0&partitions=0&wait=true&timeout=0", 1, 1, 1000),
+            ("batch=-5&partitions=-1&wait=true&timeout=-1", 1, 1, 1000),
+            ("batch=10000&partitions=64&wait=true&timeout=60000", 10_000, 64, 60_000_000),
+            ("batch=10001&partitions=65&wait=true&timeout=60001", 10_000, 64, 60_000_000),
+            ("batch=9223372036854775807&wait=false&timeout=5", 10_000, 1, 0),
+        ] {
+            let wanted = wanted(query).unwrap();
+            assert_eq!(
+                (wanted.batch, wanted.partitions, wanted.wait_us),
+                (batch, partitions, wait_us),
+                "{query}"
+            );
+        }
+        for (query, seconds) in [("leaseSeconds=0", None), ("leaseSeconds=604800", Some(604_800))] {
+            assert_eq!(wanted(query).unwrap().lease_seconds, seconds, "{query}");
+        }
+        for query in [
+            "batch=abc",
+            "batch=1.5",
+            "batch=",
+            "batch=9223372036854775808",
+            "wait=maybe",
+            "autoAck=yes",
+            "timeout=NaN",
+            "leaseSeconds=-1",
+            "leaseSeconds=604801",
+            "leaseSeconds=1.5",
+            "partitions=x",
+            "conflation=x",
+            "autopilot=x",
+            "frames=x",
+        ] {
+            let key = query.split('=').next().unwrap();
+            assert!(wanted(query).unwrap_err().contains(key), "{query}");
+        }
+        assert!(wanted("autopilot=true&frames=true&conflation=false").is_ok());
+        let open = wanted("autopilot=true&batch=0").unwrap().open;
+        assert_eq!(
+            open,
+            Open { batch: false, partitions: true, autopilot: true },
+            "0 is a value that was sent"
+        );
+        assert!(!asked("wait=true").unwrap().frames && asked("frames=true").unwrap().frames);
+        assert!(wanted("commitOnDelivery=true").unwrap().auto_ack);
+    }
+
+    #[test]
+    fn conflation_needs_a_group_and_a_lease() {
+        assert!(wanted("conflation=true&consumerGroup=g").unwrap().conflation);
+        for group in ["", "&consumerGroup=", "&consumerGroup=__QUEUE_MODE__", "&autoAck=true"] {
+            let text = wanted(&format!("conflation=true{group}")).unwrap_err();
+            assert!(text.starts_with("conflation requires consumerGroup"), "{group}: {text}");
+        }
+        for key in ["autoAck", "commitOnDelivery"] {
+            let text = wanted(&format!("conflation=true&consumerGroup=g&{key}=true")).unwrap_err();
+            assert!(text.starts_with("conflation cannot be combined with autoAck"), "{key}: {text}");
+        }
+    }
+
+    #[test]
+    fn subscriptions() {
+        let time = StartRequest::From(WallTime(1_796_040_000_000_000));
+        for (query, start) in [
+            ("", StartRequest::New),
+            ("subscriptionMode=%20NEW-only%20", StartRequest::New),
+            ("subscriptionMode=from_beginning", StartRequest::All),
+            ("subscriptionMode=all&subscriptionFrom=NOW", StartRequest::New),
+            ("subscriptionFrom=2026-11-30T12:00:00Z", time),
+            ("subscriptionFrom=2026-11-30T12:00:00.000000", time),
+            ("subscriptionFrom=2026-11-30T13:00:00%2B01:00", time),
+            ("subscriptionFrom=2026-11-30T13:00:00+01:00", time),
+            ("subscriptionFrom=2026-11-30%2012:00:00", time),
+            ("subscriptionFrom=2026/11/30+12:00", time),
+            ("subscriptionMode=timestamp&subscriptionFrom=1796040000", time),
+            ("subscriptionMode=all&subscriptionFrom=", StartRequest::All),
+        ] {
+            assert_eq!(wanted(&format!("consumerGroup=g&{query}")).unwrap().start, start, "{query}");
+        }
+        assert_eq!(wanted("subscriptionMode=new").unwrap().start, StartRequest::All, "queue mode has no say");
+    }
+}

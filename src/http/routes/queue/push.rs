@@ -1,0 +1,173 @@
+//! `POST /api/v1/push`
+
+use hyper::StatusCode;
+use serde_json::json;
+use serde_json::value::RawValue;
+
+use crate::broker::command::{PushGroup, PushVerdict};
+use crate::broker::handle::Handle;
+use crate::config::Limits;
+use crate::http::App;
+use crate::http::codec::binary::push::Push;
+use crate::http::codec::binary::{Kind, Room};
+use crate::http::codec::message::Message;
+use crate::http::codec::response::{Reply, json_response};
+use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
+use crate::http::server::body::Received;
+use crate::service::batch::{Part, Place, PushBatch};
+use crate::service::json::{Items, envelope, parse, put_flag, put_number, put_text, put_uuid};
+use crate::service::push::{Stored, verdict};
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::post("/api/v1/push", Level::WriteOnly, push)
+            .summary("Store messages")
+            .example_body(PUSH_EXAMPLE)
+            .strictness(Strictness::Lenient),
+    ]
+}
+
+const PUSH_EXAMPLE: &str = r#"{"items":[{"queue":"orders","partition":"eu","payload":{"total":19.99},"transactionId":"order-4711",
+    "traceId":"0193aaaa-0000-4000-8000-000000000001"}]}"#;
+
+envelope!(
+    /// The body.
+    Body { "items" items: Items<Message<'a>> }
+);
+
+/// A body that is at least so long goes once its messages are encoded: they may wait for the disk for long.
+const LONG_BYTES: usize = 256 << 10;
+
+/// Stores messages: 201 with one element per item or with counts, or an error and nothing is stored.
+async fn push(request: &mut Request) -> Reply {
+    let (binary, received) = request.body(Some(Kind::Push)).await?;
+    let app = &*request.app;
+    let handle = app.handle()?;
+    let limits = &app.config.limits;
+    if binary {
+        return Box::pin(push_binary(app, &received)).await;
+    }
+    let body: Body<'_> = parse(&received.bytes, limits.json_depth, "push")?;
+    let Some(Items(items)) = body.items else {
+        return Err(ApiError::bad_body("bad push body: items is required"));
+    };
+    let (groups, places) = encoded(&items, handle, limits)?;
+    // Under a contract a repeated message is compared with the stored one, so its body stays.
+    if received.bytes.len() < LONG_BYTES || app.meters().contracts.get() > 0 {
+        let payloads = || Ok(items.iter().map(|message| message.payload.map_or("", RawValue::get)).collect());
+        return created(&places, &app.push(groups, &places, payloads).await?, false);
+    }
+    let places: Vec<Place<'static>> = places.into_iter().map(Place::detached).collect();
+    drop(items);
+    let _room = received.into_room(groups.iter().map(|group| group.entries.len()).sum());
+    created(&places, &app.push(groups, &places, || Ok(Vec::new())).await?, false)
+}
+
+async fn push_binary(app: &App, received: &Received) -> Reply {
+    let (handle, limits) = (app.handle()?, &app.config.limits);
+    let room = Room::new(limits, &app.inflight, received.bytes.len());
+    let push = Push::read(&received.bytes, room)?;
+    let mut groups = PushBatch::new(handle, limits);
+    push.section.each(|part, at| groups.take(part, at))?;
+    let payloads = || {
+        let mut payloads = Vec::new();
+        push.section.each(|part, _| {
+            if let Part::Message(item) = part {
+                payloads.push(item.payload);
+            }
+            Ok(())
+        })?;
+        Ok(payloads)
+    };
+    let (groups, places) = groups.finish();
+    created(&places, &app.push(groups, &places, payloads).await?, push.short)
+}
+
+/// The groups that items of a JSON body make.
+fn encoded<'a>(
+    items: &'a [Message<'a>],
+    handle: &'a Handle,
+    limits: &'a Limits,
+) -> Result<(Vec<PushGroup>, Vec<Place<'a>>), ApiError> {
+    let mut groups = PushBatch::new(handle, limits);
+    for (index, message) in items.iter().enumerate() {
+        message.add_to(&mut groups, format_args!("items[{index}]"), false)?;
+    }
+    Ok(groups.finish())
+}
+
+/// A JSON push as it comes and the verdicts on it as they are answered, for benchmarks.
+#[cfg(feature = "sim")]
+pub struct JsonPush;
+
+#[cfg(feature = "sim")]
+impl JsonPush {
+    /// Reads a body and encodes its messages; what is to be stored. Nothing where it is refused.
+    #[must_use]
+    pub fn read(handle: &Handle, limits: &Limits, body: &[u8]) -> Vec<PushGroup> {
+        let body = parse::<Body<'_>>(body, limits.json_depth, "push").ok();
+        let items = body.and_then(|body| body.items).map(|Items(items)| items).unwrap_or_default();
+        encoded(&items, handle, limits).map(|(groups, _)| groups).unwrap_or_default()
+    }
+
+    /// Renders the answer to one partition's messages.
+    #[must_use]
+    pub fn render(queue: &str, verdicts: &[PushVerdict]) -> Vec<u8> {
+        let place = |item| Place { group: 0, item, queue: queue.into(), transaction_id: queue.into() };
+        let places: Vec<Place<'_>> = (0..verdicts.len()).map(place).collect();
+        answer(&places, &[verdicts.to_vec()], &[]).unwrap_or_default()
+    }
+}
+
+/// The 201 response: one element per message, or only counts if `short`.
+fn created(places: &[Place<'_>], stored: &Stored, short: bool) -> Reply {
+    let Stored { verdicts, differing } = stored;
+    let body = if short { counts(places, verdicts)? } else { answer(places, verdicts, differing)? };
+    Ok(json_response(StatusCode::CREATED, body))
+}
+
+/// `{"count","queued","duplicate","error"}`. No item ever fails alone, so `error` is 0.
+fn counts(places: &[Place<'_>], verdicts: &[Vec<PushVerdict>]) -> Result<Vec<u8>, ApiError> {
+    let mut duplicates = 0_usize;
+    for place in places {
+        duplicates += usize::from(verdict(verdicts, place)?.duplicate);
+    }
+    let count = places.len();
+    let body = json!({"count": count, "queued": count - duplicates, "duplicate": duplicates, "error": 0});
+    Ok(body.to_string().into_bytes())
+}
+
+/// `differ`: duplicates whose payload is another than the stored one's.
+fn answer(
+    places: &[Place<'_>],
+    verdicts: &[Vec<PushVerdict>],
+    differ: &[usize],
+) -> Result<Vec<u8>, ApiError> {
+    let mut out = Vec::with_capacity(2 + places.len() * 200);
+    out.push(b'[');
+    for (index, place) in places.iter().enumerate() {
+        let verdict = verdict(verdicts, place)?;
+        if index > 0 {
+            out.push(b',');
+        }
+        out.extend_from_slice(b"{\"index\":");
+        put_number(&mut out, index as u64);
+        out.extend_from_slice(b",\"message_id\":");
+        put_uuid(&mut out, verdict.id.0);
+        out.extend_from_slice(b",\"transaction_id\":");
+        put_text(&mut out, &place.transaction_id);
+        out.extend_from_slice(b",\"queueName\":");
+        put_text(&mut out, &place.queue);
+        let status: &[u8] = if verdict.duplicate { b"duplicate" } else { b"queued" };
+        out.extend_from_slice(b",\"status\":\"");
+        out.extend_from_slice(status);
+        out.extend_from_slice(b"\",\"offset\":");
+        put_number(&mut out, verdict.offset.0);
+        if differ.contains(&index) {
+            put_flag(&mut out, "payloadDiffers", true);
+        }
+        out.push(b'}');
+    }
+    out.push(b']');
+    Ok(out)
+}

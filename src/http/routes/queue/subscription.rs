@@ -1,0 +1,45 @@
+//! Reads `subscriptionMode` and `subscriptionFrom`, which choose where a new consumer group starts.
+//!
+//! The choice is permanent, so a value that is not understood is rejected before the group is registered.
+
+use crate::broker::command::StartRequest;
+use crate::config::Subscription;
+use crate::http::codec::query::Query;
+use crate::service::error::clip;
+use crate::service::time::instant;
+use crate::types::QUEUE_MODE_GROUP;
+
+/// Where the group starts if this pop registers it. Queue mode always starts at the oldest retained message.
+pub(super) fn start(group: &str, query: &Query<'_>, default: Subscription) -> Result<StartRequest, String> {
+    if group == QUEUE_MODE_GROUP {
+        return Ok(StartRequest::All);
+    }
+    let from = query.get("subscriptionFrom").map(str::trim).filter(|text| !text.is_empty());
+    let from = from.map(position).transpose()?;
+    let mode = match (query.get("subscriptionMode").map(str::trim), from) {
+        (None, _) if default == Subscription::New => StartRequest::New,
+        (None | Some(""), _) => StartRequest::All,
+        (Some("timestamp" | "from"), Some(from)) => from,
+        (Some(text), _) => keyword(text)
+            .ok_or_else(|| format!("subscriptionMode is {:?}, it must be new or all", clip(text, 100)))?,
+    };
+    Ok(from.unwrap_or(mode))
+}
+
+fn position(text: &str) -> Result<StartRequest, String> {
+    keyword(text).or_else(|| instant(text).map(StartRequest::From)).ok_or_else(|| {
+        format!(
+            "subscriptionFrom is {:?}, it must be now or a time such as 2026-12-24 or 2026-12-24T23:07:50Z",
+            clip(text, 100)
+        )
+    })
+}
+
+fn keyword(text: &str) -> Option<StartRequest> {
+    match text.to_ascii_lowercase().as_str() {
+        "new" | "new-only" | "new_only" | "newonly" | "now" => Some(StartRequest::New),
+        "all" | "from_beginning" | "from-beginning" | "frombeginning" | "beginning" | "earliest"
+        | "oldest" => Some(StartRequest::All),
+        _ => None,
+    }
+}

@@ -1,0 +1,277 @@
+//! Errors as the wire shows them, and the one place that gives each its status.
+//!
+//! Invariant: every error body is made by serde_json and is short, whatever the client sent.
+
+use bytes::Bytes;
+use hyper::StatusCode;
+use hyper::header::{ALLOW, CONNECTION, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
+use serde_json::{Map, Value};
+
+use crate::http::server::body::Answer;
+use crate::service::error::clip;
+use crate::service::{Error, ErrorKind};
+
+/// Longest error text in bytes; what a client sent may be part of it.
+const TEXT_BYTES: usize = 1024;
+
+/// The shape of an error body.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Shape {
+    /// `{"error","code"}`
+    Plain,
+    /// `{"success":false,"error","messages":[]}`: how a pop refuses its parameters.
+    Pop,
+}
+
+/// An error response: a service error and how HTTP presents it.
+#[derive(Debug)]
+pub(crate) struct ApiError {
+    error: Error,
+    status: StatusCode,
+    shape: Shape,
+    allow: Option<Box<str>>,
+    close: bool,
+}
+
+impl ApiError {
+    /// A rejection that only HTTP can cause.
+    fn new(status: StatusCode, code: &'static str, text: impl Into<String>) -> ApiError {
+        ApiError { status, ..Error::new(ErrorKind::InvalidInput, code, text).into() }
+    }
+
+    /// The same, and the body says this, too.
+    pub(crate) fn with(mut self, key: &'static str, value: impl Into<Value>) -> ApiError {
+        self.error = self.error.with(key, value);
+        self
+    }
+
+    /// See [`Error::bad_body`].
+    pub(crate) fn bad_body(text: impl Into<String>) -> ApiError {
+        Error::bad_body(text).into()
+    }
+
+    /// See [`Error::bad_request`].
+    pub(crate) fn bad_request(text: impl Into<String>) -> ApiError {
+        Error::bad_request(text).into()
+    }
+
+    /// The request is not sound HTTP; nothing more is read from the connection.
+    pub(crate) fn bad_http(text: impl Into<String>) -> ApiError {
+        ApiError::bad_request(text).closing()
+    }
+
+    /// The error of a pop, which reports invalid parameters in a shape of its own.
+    pub(crate) fn of_pop(error: Error) -> ApiError {
+        let shape = if error.kind() == ErrorKind::InvalidInput { Shape::Pop } else { Shape::Plain };
+        ApiError { shape, ..error.into() }
+    }
+
+    /// See [`Error::bad_option`].
+    pub(crate) fn bad_option(option: &'static str, text: impl Into<String>) -> ApiError {
+        Error::bad_option(option, text).into()
+    }
+
+    /// See [`Error::forbidden`].
+    pub(crate) fn forbidden(code: &'static str, text: String) -> ApiError {
+        Error::forbidden(code, text).into()
+    }
+
+    /// No such path.
+    pub(crate) fn no_such_route() -> ApiError {
+        ApiError::new(StatusCode::NOT_FOUND, "no_such_route", "Not Found")
+    }
+
+    /// See [`Error::not_found`].
+    pub(crate) fn not_found(text: &str) -> ApiError {
+        Error::not_found(text).into()
+    }
+
+    /// The path does not take this method.
+    pub(crate) fn method_not_allowed(allow: &str) -> ApiError {
+        let text = format!("this path allows {allow}");
+        ApiError {
+            allow: Some(allow.into()),
+            ..ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", text)
+        }
+    }
+
+    /// The body is longer than allowed.
+    pub(crate) fn body_too_large(limit: u64) -> ApiError {
+        let text = format!("the body is longer than {limit} bytes (limits.body_bytes)");
+        ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "body_too_large", text)
+    }
+
+    /// The body inflates to more than allowed.
+    pub(crate) fn inflates_too_large(bytes: u64, limit: u32) -> ApiError {
+        let text = format!(
+            "the body decompresses to {bytes} bytes or more, the limit is {limit} (limits.inflate_bytes)"
+        );
+        ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "body_too_large", text)
+    }
+
+    /// The messages of the body take more memory than there is for all requests together.
+    pub(crate) fn takes_too_much(bytes: u64, limit: u32) -> ApiError {
+        let text = format!(
+            "the body and its messages take {bytes} bytes of memory or more, the limit is {limit} \
+             (limits.inflight_bytes); send it in parts"
+        );
+        ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "body_too_large", text)
+    }
+
+    /// A name or an id of a trace is longer than allowed.
+    pub(crate) fn trace_key_too_long(field: &str, bytes: usize, limit: usize) -> ApiError {
+        let text = format!("{field} of a trace takes {bytes} bytes, the limit is {limit}");
+        ApiError::new(StatusCode::BAD_REQUEST, "name_too_long", text)
+    }
+
+    /// A trace is longer than allowed.
+    pub(crate) fn trace_too_large(bytes: u64, limit: u32) -> ApiError {
+        let text = format!("the trace takes {bytes} bytes, the limit is {limit} (limits.trace_bytes)");
+        ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "trace_too_large", text)
+    }
+
+    /// Line and headers are longer or more than allowed.
+    pub(crate) fn headers_too_large(text: String) -> ApiError {
+        ApiError::new(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, "headers_too_large", text).closing()
+    }
+
+    /// The body stopped coming.
+    pub(crate) fn body_timeout(milliseconds: u32) -> ApiError {
+        let text = format!("the body made no progress for {milliseconds} ms (limits.body_timeout_ms)");
+        ApiError::new(StatusCode::REQUEST_TIMEOUT, "body_timeout", text).closing()
+    }
+
+    /// An expectation that nobody here can meet.
+    pub(crate) fn expectation() -> ApiError {
+        ApiError::new(
+            StatusCode::EXPECTATION_FAILED,
+            "bad_request",
+            "the only supported Expect value is 100-continue",
+        )
+    }
+
+    /// A content encoding that is not supported.
+    pub(crate) fn encoding() -> ApiError {
+        let text = "encoded request bodies are not supported; send the body without Content-Encoding";
+        ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "bad_request", text)
+    }
+
+    /// See [`Error::too_many_bytes`].
+    pub(crate) fn too_many_bytes(limit: u32) -> ApiError {
+        Error::too_many_bytes(limit).into()
+    }
+
+    /// Others have their lists made.
+    pub(crate) fn too_many_lists(at_once: usize) -> ApiError {
+        let text =
+            format!("timed out waiting for a list-query slot; at most {at_once} list queries run at a time");
+        Error::overloaded(text).into()
+    }
+
+    /// See [`Error::internal`].
+    pub(crate) fn internal(text: impl Into<String>) -> ApiError {
+        Error::internal(text).into()
+    }
+
+    /// The same, and the connection ends with it.
+    pub(crate) fn closing(self) -> ApiError {
+        ApiError { close: true, ..self }
+    }
+
+    /// What hyper refuses by itself, given the beginning of the answer that it would send.
+    pub(crate) fn of_head(answer: &[u8]) -> ApiError {
+        match answer.get(9..12) {
+            Some(b"431") => {
+                ApiError::headers_too_large("the request headers are too many or too large".to_owned())
+            }
+            Some(b"414") => {
+                ApiError::headers_too_large("the request's path and query are too long".to_owned())
+            }
+            _ => ApiError::bad_http(
+                "malformed HTTP/1.1 request: invalid method, path, header or content length",
+            ),
+        }
+    }
+
+    fn body(&self) -> String {
+        let mut text = clip(&self.error.to_string(), TEXT_BYTES).to_owned();
+        if let Some(seconds) = self.error.retry_after().map(|delay| delay.as_secs()) {
+            // Consumers of the published clients go on where they find the word "connection", and end where they do not.
+            text += &format!("; try the connection again in {seconds} s");
+        }
+        let mut body = Map::new();
+        if self.shape == Shape::Pop {
+            body.insert("success".to_owned(), Value::Bool(false));
+            body.insert("messages".to_owned(), Value::Array(Vec::new()));
+        } else {
+            body.insert("code".to_owned(), Value::from(self.error.code()));
+        }
+        body.insert("error".to_owned(), Value::from(text));
+        for (key, value) in self.error.details() {
+            body.insert(key.to_owned(), value.clone());
+        }
+        Value::Object(body).to_string()
+    }
+
+    /// The answer as it goes over the wire, where there is no request to answer.
+    pub(crate) fn into_bytes(self) -> Bytes {
+        let (status, body) = (self.status, self.body());
+        let head = format!(
+            "HTTP/1.1 {status}\r\ncontent-type: application/json\r\ncontent-length: {}\r\nconnection: close\r\n\r\n",
+            body.len()
+        );
+        (head + &body).into()
+    }
+
+    /// The answer.
+    pub(crate) fn into_response(self) -> hyper::Response<Answer> {
+        let mut response = hyper::Response::new(Answer::new(self.body().into()));
+        *response.status_mut() = self.status;
+        let headers = response.headers_mut();
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        if let Some(seconds) = self.error.retry_after().map(|delay| delay.as_secs()) {
+            headers.insert(RETRY_AFTER, HeaderValue::from(seconds));
+        }
+        if let Some(allow) = self.allow.and_then(|allow| HeaderValue::from_str(&allow).ok()) {
+            headers.insert(ALLOW, allow);
+        }
+        if self.close {
+            headers.insert(CONNECTION, HeaderValue::from_static("close"));
+        }
+        response
+    }
+}
+
+impl<E: Into<Error>> From<E> for ApiError {
+    fn from(error: E) -> ApiError {
+        let error = error.into();
+        let status = match error.kind() {
+            ErrorKind::InvalidInput => StatusCode::BAD_REQUEST,
+            ErrorKind::Unprocessable => StatusCode::UNPROCESSABLE_ENTITY,
+            ErrorKind::Forbidden => StatusCode::FORBIDDEN,
+            ErrorKind::NotFound => StatusCode::NOT_FOUND,
+            ErrorKind::Conflict => StatusCode::CONFLICT,
+            ErrorKind::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+            ErrorKind::Overloaded => StatusCode::TOO_MANY_REQUESTS,
+            ErrorKind::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+            ErrorKind::StorageFull => StatusCode::INSUFFICIENT_STORAGE,
+            ErrorKind::Internal => StatusCode::INTERNAL_SERVER_ERROR,
+        };
+        ApiError { error, status, shape: Shape::Plain, allow: None, close: false }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::broker::command::BrokerError;
+
+    #[test]
+    fn overload_says_when_to_come_back() {
+        let response = ApiError::from(BrokerError::Overloaded { retry_seconds: 90 }).into_response();
+        assert_eq!(response.status(), StatusCode::TOO_MANY_REQUESTS);
+        assert_eq!(response.headers().get(RETRY_AFTER).map(HeaderValue::as_bytes), Some(&b"5"[..]));
+        let body = ApiError::from(BrokerError::Stopping).body();
+        assert!(body.contains("the broker is shutting down; try the connection again in 1 s"), "{body}");
+    }
+}

@@ -1,0 +1,14 @@
+//! How a request reaches its handler. Nothing here knows a particular feature.
+
+mod error;
+pub(crate) mod lists;
+pub(crate) mod openapi;
+mod request;
+mod route;
+pub(crate) mod router;
+mod strict;
+
+pub(crate) use self::error::ApiError;
+pub(crate) use self::request::Request;
+pub(crate) use self::route::{Level, Route};
+pub(crate) use self::strict::Strictness;

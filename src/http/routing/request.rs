@@ -1,0 +1,143 @@
+//! The value that a handler receives.
+
+use std::sync::Arc;
+
+use hyper::body::{Body as _, Incoming};
+use hyper::header::HeaderValue;
+use hyper::http::request::Parts;
+use hyper::{HeaderMap, Uri};
+
+use super::{ApiError, Route};
+use crate::http::App;
+use crate::http::codec::binary::{Kind, is_binary};
+use crate::http::codec::query::{Query, decode};
+use crate::http::server::body::{Received, receive};
+
+/// A request in progress.
+pub(crate) struct Request {
+    pub(crate) app: Arc<App>,
+    pub(crate) parts: Parts,
+    /// Set by the router before it calls the handler.
+    pub(crate) route: Option<&'static Route>,
+    body: Option<Incoming>,
+    peeked: Option<Received>,
+}
+
+impl Request {
+    pub(crate) fn new(app: Arc<App>, request: hyper::Request<Incoming>) -> Request {
+        let (parts, body) = request.into_parts();
+        Request { app, parts, route: None, body: Some(body), peeked: None }
+    }
+
+    /// A copy for a handler that runs on another thread, with the body if it has been read.
+    pub(super) fn detach(&self, body: Option<Received>) -> Request {
+        Request {
+            app: Arc::clone(&self.app),
+            parts: self.parts.clone(),
+            route: self.route,
+            body: None,
+            peeked: body,
+        }
+    }
+
+    /// Parses the query string.
+    pub(crate) fn query(&self) -> Result<Query<'_>, ApiError> {
+        Query::parse(self.parts.uri.query())
+    }
+
+    /// A decoded path parameter.
+    pub(crate) fn param(&self, name: &str) -> Result<String, ApiError> {
+        self.optional_param(name)?
+            .ok_or_else(|| ApiError::internal(format!("the route has no parameter {name}")))
+    }
+
+    /// Like `param`, for a handler that serves paths with and without the parameter.
+    pub(crate) fn optional_param(&self, name: &str) -> Result<Option<String>, ApiError> {
+        let raw = self.route.and_then(|route| raw_param(route.path, self.parts.uri.path(), name));
+        raw.map(|raw| Ok(decode(raw)?.into_owned())).transpose()
+    }
+
+    /// Reads a body that must be JSON.
+    pub(crate) async fn json_body(&mut self) -> Result<Received, ApiError> {
+        Ok(self.body(None).await?.1)
+    }
+
+    /// A body, and whether it is the binary form that the route takes.
+    pub(crate) async fn body(&mut self, kind: Option<Kind>) -> Result<(bool, Received), ApiError> {
+        // Refused before the body is asked for when there is no broker yet.
+        self.app.handle()?;
+        let received = self.receive().await?;
+        let content_type = self
+            .parts
+            .headers
+            .get(hyper::header::CONTENT_TYPE)
+            .map(HeaderValue::as_bytes)
+            .unwrap_or_default();
+        let binary = is_binary(content_type, &received.bytes, kind)?;
+        Ok((binary, received))
+    }
+
+    /// Takes the part of the body that the handler did not read.
+    pub(crate) fn take_unread(&mut self) -> Option<Incoming> {
+        self.body.take().filter(|body| !body.is_end_stream())
+    }
+
+    /// Frees the request line and the headers before a long wait. Parameters cannot be read afterwards.
+    pub(crate) fn forget_head(&mut self) {
+        self.parts.uri = Uri::default();
+        self.parts.headers = HeaderMap::new();
+    }
+
+    /// Reads the body and keeps it for `receive`.
+    pub(crate) async fn peek_body(&mut self) -> Result<&[u8], ApiError> {
+        let received = self.receive().await?;
+        Ok(&self.peeked.insert(received).bytes)
+    }
+
+    /// The request's body, without a UTF-8 byte order mark. On an error the rest of it stays here and is discarded later.
+    ///
+    /// # Errors
+    /// See `body::receive`.
+    pub(crate) async fn receive(&mut self) -> Result<Received, ApiError> {
+        if let Some(received) = self.peeked.take() {
+            return Ok(received);
+        }
+        let Some(incoming) = self.body.as_mut() else {
+            return Err(ApiError::internal("the body was read twice"));
+        };
+        let mut received =
+            receive(incoming, &self.parts.headers, &self.app.config.limits, &self.app.inflight).await?;
+        self.body = None;
+        if let Some(rest) = received.bytes.strip_prefix("\u{feff}".as_bytes()) {
+            received.bytes = received.bytes.slice_ref(rest);
+        }
+        Ok(received)
+    }
+}
+
+/// The part of a matching `path` at the position where `pattern` has the parameter `name`.
+fn raw_param<'a>(pattern: &str, path: &'a str, name: &str) -> Option<&'a str> {
+    // The text before the first parameter is the same in both.
+    let start = pattern.find('{')?;
+    let mut rest = path.get(start..)?;
+    for part in pattern.get(start..)?.split('/') {
+        let (segment, after) = rest.split_once('/').unwrap_or((rest, ""));
+        match part.strip_prefix('{').and_then(|part| part.strip_suffix('}')) {
+            Some(found) if found == name => return Some(segment),
+            Some(found) if found.strip_prefix('*') == Some(name) => return Some(rest),
+            _ => rest = after,
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parameters_are_found_by_position() {
+        let find = |name| raw_param("/queue/{queue}/files/{*rest}", "/queue/a%2Fb/files/c/d", name);
+        assert_eq!(["queue", "rest", "files"].map(find), [Some("a%2Fb"), Some("c/d"), None]);
+    }
+}

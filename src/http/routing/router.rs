@@ -1,0 +1,147 @@
+//! Finds the route for a method and a path, and calls it.
+//!
+//! A path is split and matched raw; each matched segment is decoded afterwards, once.
+
+use std::collections::BTreeSet;
+
+use hyper::Method;
+use hyper::header::{ALLOW, HeaderValue};
+
+use super::{ApiError, Request, Route, Strictness, lists, strict};
+use crate::http::codec::query::decode;
+use crate::http::codec::response::{Reply, no_content};
+use crate::http::server::conn::Conn;
+
+/// The routes of one path.
+struct Methods {
+    /// Indexes into `Router::routes`.
+    routes: Vec<usize>,
+    /// The value of the `Allow` header.
+    allow: String,
+    allows_head_and_options: bool,
+}
+
+/// All routes, indexed by path.
+pub(crate) struct Router {
+    routes: Vec<Route>,
+    paths: matchit::Router<Methods>,
+}
+
+impl Router {
+    pub(crate) fn new(routes: Vec<Route>) -> Router {
+        let mut paths = matchit::Router::new();
+        for path in routes.iter().map(|route| route.path).collect::<BTreeSet<_>>() {
+            let (indexes, same_path): (Vec<_>, Vec<_>) =
+                routes.iter().enumerate().filter(|(_, route)| route.path == path).unzip();
+            let mut allow: Vec<&str> = same_path.iter().map(|route| route.method).collect();
+            let allows_head_and_options = !same_path.iter().any(|route| route.claims);
+            if allows_head_and_options {
+                if allow.contains(&"GET") {
+                    allow.push("HEAD");
+                }
+                allow.push("OPTIONS");
+            }
+            let methods = Methods { routes: indexes, allow: allow.join(", "), allows_head_and_options };
+            paths.insert(path, methods).expect("the paths of the routes do not conflict");
+        }
+        Router { routes, paths }
+    }
+
+    pub(crate) fn routes(&self) -> &[Route] {
+        &self.routes
+    }
+
+    fn find(&self, method: &Method, path: &str) -> Result<Found<'_>, ApiError> {
+        let methods = self.paths.at(path).map_err(|_| ApiError::no_such_route())?.value;
+        let wanted = match *method {
+            Method::OPTIONS if methods.allows_head_and_options => return Ok(Found::Options(&methods.allow)),
+            Method::HEAD if methods.allows_head_and_options => "GET",
+            _ => method.as_str(),
+        };
+        let mut routes = methods.routes.iter().filter_map(|index| self.routes.get(*index));
+        routes
+            .find(|route| route.method == wanted)
+            .map(Found::Route)
+            .ok_or_else(|| ApiError::method_not_allowed(&methods.allow))
+    }
+}
+
+enum Found<'a> {
+    Route(&'a Route),
+    /// An OPTIONS request, with the allowed methods.
+    Options(&'a str),
+}
+
+/// Finds the route of a request, checks the request against it and calls its handler.
+///
+/// Every connection holds this future, so whatever it awaits is boxed.
+pub(crate) async fn dispatch(request: &mut Request, conn: &Conn) -> Reply {
+    let route = match request.app.router.find(&request.parts.method, request.parts.uri.path())? {
+        Found::Route(route) => route,
+        Found::Options(allow) => return options(allow),
+    };
+    request.route = Some(route);
+    conn.when_closed(route.when_closed);
+    // A broken escape is rejected even if the handler does not read that part of the URL.
+    if request.parts.uri.path_and_query().is_some_and(|target| target.as_str().contains('%')) {
+        request.query()?;
+        decode(request.parts.uri.path())?;
+    }
+    if route.strictness != Strictness::Lenient {
+        Box::pin(strict::check(request, route)).await?;
+    }
+    if route.is_listing {
+        return Box::pin(lists::run(request, route)).await;
+    }
+    (route.handler)(request).await
+}
+
+fn options(allow: &str) -> Reply {
+    let allow = HeaderValue::from_str(allow).map_err(|error| ApiError::internal(error.to_string()))?;
+    let mut response = no_content();
+    response.headers_mut().insert(ALLOW, allow);
+    Ok(response)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::http::ROUTER;
+
+    fn pattern(method: &Method, path: &str) -> Option<&'static str> {
+        match ROUTER.find(method, path) {
+            Ok(Found::Route(route)) => Some(route.path),
+            _ => None,
+        }
+    }
+
+    #[test]
+    fn every_route_is_declared_once_and_has_a_summary() {
+        let mut seen = BTreeSet::new();
+        for Route { method, path, summary, .. } in ROUTER.routes() {
+            assert!(seen.insert((method, path)) && !summary.is_empty(), "{method} {path}");
+        }
+    }
+
+    #[test]
+    fn a_slash_in_a_name_stays_in_its_segment() {
+        assert_eq!(
+            pattern(&Method::GET, "/api/v1/pop/queue/a%2Fb/partition/c%20d"),
+            Some("/api/v1/pop/queue/{queue}/partition/{partition}")
+        );
+        for path in [
+            "/api/v1/pop/queue/",
+            "/api/v1/pop/queue/a/",
+            "/api/v1/pop/queue//partition/p",
+            "/api/v1/push/",
+            "/",
+        ] {
+            assert!(ROUTER.paths.at(path).is_err(), "{path}");
+        }
+        for (method, path) in
+            [(Method::POST, "/api/v1/ack/batch"), (Method::GET, "/api/v1/consumer-groups/lagging")]
+        {
+            assert_eq!(pattern(&method, path), Some(path), "a literal segment wins over a parameter");
+        }
+    }
+}

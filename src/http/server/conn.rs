@@ -1,0 +1,312 @@
+//! One connection: its timeouts, what is ambiguous in its requests, and whether an answer went out.
+//!
+//! hyper tells nobody when an idle time begins, when a header begins to arrive, or when an answer has left. All of
+//! that shows in the reads and writes of the socket, so it is watched there.
+//!
+//! Invariants:
+//! - An idle connection, a slow header and an answer that nobody reads end the connection; a request in work does not.
+//! - A guard is disarmed only when every byte of its answer has been taken by the kernel.
+//! - What hyper refuses by itself, before there is a request, is answered with a reason as every refusal is.
+//! - Who has sent a request and closes that direction still gets the answer, within the bounds of `Closed`.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::{Buf as _, Bytes};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::{Instant, Sleep, sleep_until};
+
+use super::head::Scan;
+use crate::broker::handle::DeliveryGuard;
+use crate::config::Limits;
+use crate::http::routing::ApiError;
+
+const IDLE: u8 = 0;
+const HEAD: u8 = 1;
+const BUSY: u8 = 2;
+
+/// How long something is looked up for a client that closed behind its request.
+const READ_TIME: Duration = Duration::from_secs(1);
+
+/// What becomes of a request whose client closes behind it. That may wait for the answer or have left: nothing tells before the
+/// answer is written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Closed {
+    /// It is answered.
+    Answered,
+    /// It is answered within `READ_TIME` or not at all: nothing is lost, and others wait for its place.
+    Soon,
+    /// It ends: messages might go to nobody.
+    Ended,
+}
+
+/// What the socket, the service and the answer of one connection share.
+#[derive(Default)]
+pub(crate) struct Conn {
+    phase: AtomicU8,
+    /// The last frame of an answer was taken and waits for its flush.
+    leaving: AtomicBool,
+    carried: Mutex<Option<Carried>>,
+    /// Heads that arrived and can be read in one way only, up to the first that cannot.
+    clear: AtomicU64,
+    /// Requests that began.
+    begun: AtomicU64,
+    /// What becomes of the request in work when nothing more can come: a `Closed`.
+    closed: AtomicU8,
+    /// No further request is taken.
+    ending: AtomicBool,
+}
+
+struct Carried {
+    guard: Option<DeliveryGuard>,
+    _permit: Option<OwnedSemaphorePermit>,
+}
+
+impl Conn {
+    /// A request's head is complete; the service works on it. False when the head can be read in two ways.
+    pub(crate) fn begin(&self) -> bool {
+        self.when_closed(Closed::Answered);
+        self.phase.store(BUSY, Ordering::Release);
+        self.begun.fetch_add(1, Ordering::AcqRel) < self.clear.load(Ordering::Acquire)
+    }
+
+    /// What the present request asks for is known. Must be said before anything is waited for.
+    pub(crate) fn when_closed(&self, closed: Closed) {
+        self.closed.store(closed as u8, Ordering::Release);
+    }
+
+    /// The answer is there. Whoever still reads gets all of it.
+    pub(crate) fn answered(&self) {
+        let (soon, answered) = (Closed::Soon as u8, Closed::Answered as u8);
+        let _ = self.closed.compare_exchange(soon, answered, Ordering::AcqRel, Ordering::Acquire);
+    }
+
+    /// The present request is the last; the time after its answer is not idle time, but for what is still unread.
+    pub(crate) fn end(&self) {
+        self.ending.store(true, Ordering::Release);
+    }
+
+    /// Nothing was received since the last answer.
+    pub(crate) fn idle(&self) -> bool {
+        self.phase.load(Ordering::Acquire) == IDLE
+    }
+
+    /// An answer's last frame was taken, or it has none.
+    pub(crate) fn last_frame(&self, guard: Option<DeliveryGuard>, permit: Option<OwnedSemaphorePermit>) {
+        if guard.is_some() || permit.is_some() {
+            let carried = Some(Carried { guard, _permit: permit });
+            *self.carried.lock().unwrap_or_else(PoisonError::into_inner) = carried;
+        }
+        self.leaving.store(true, Ordering::Release);
+    }
+
+    /// Everything written so far was taken by the kernel. True when that includes a whole answer. `in_head`: the next
+    /// request has begun to arrive.
+    fn flushed(&self, in_head: bool) -> bool {
+        if !self.leaving.swap(false, Ordering::AcqRel) {
+            return false;
+        }
+        let carried = self.carried.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if let Some(Carried { guard: Some(guard), .. }) = carried {
+            guard.delivered();
+        }
+        if !self.ending.load(Ordering::Acquire) {
+            self.phase.store(if in_head { HEAD } else { IDLE }, Ordering::Release);
+        }
+        true
+    }
+}
+
+/// A socket under watch.
+pub(crate) struct Watched<S> {
+    socket: S,
+    conn: Arc<Conn>,
+    limits: Limits,
+    /// When the present phase of reading began.
+    since: Instant,
+    reading: Alarm,
+    /// When writing began to stall.
+    stalled: Option<Instant>,
+    writing: Alarm,
+    scan: Scan,
+    /// When the other side was found to send nothing more.
+    closed: Option<Instant>,
+    /// A head arrived that can be read in two ways: nothing behind it counts.
+    ambiguous: bool,
+    /// What goes out in place of hyper's own refusal.
+    refusal: Option<Bytes>,
+}
+
+impl<S> Watched<S> {
+    pub(crate) fn new(socket: S, conn: Arc<Conn>, limits: Limits) -> Watched<S> {
+        Watched {
+            socket,
+            conn,
+            limits,
+            since: Instant::now(),
+            reading: Alarm::default(),
+            stalled: None,
+            writing: Alarm::default(),
+            scan: Scan::default(),
+            closed: None,
+            ambiguous: false,
+            refusal: None,
+        }
+    }
+
+    fn received(&mut self, bytes: &[u8]) {
+        if self.conn.phase.load(Ordering::Acquire) == IDLE {
+            self.conn.phase.store(HEAD, Ordering::Release);
+            self.since = Instant::now();
+        }
+        let (conn, ambiguous) = (&self.conn, &mut self.ambiguous);
+        self.scan.feed(bytes, |head| {
+            *ambiguous |= head;
+            if !*ambiguous {
+                conn.clear.fetch_add(1, Ordering::AcqRel);
+            }
+        });
+    }
+
+    /// The other side sends nothing more. Whether hyper has to wait for that news: it would drop the request in work.
+    fn keeps_end(&mut self, cx: &mut Context<'_>) -> bool {
+        let since = *self.closed.get_or_insert_with(Instant::now);
+        if !self.scan.is_between() {
+            return false; // a body that broke off
+        }
+        if self.conn.begun.load(Ordering::Acquire) < self.conn.clear.load(Ordering::Acquire) {
+            // The service is about to begin, in this same task.
+            cx.waker().wake_by_ref();
+            return true;
+        }
+        let closed = self.conn.closed.load(Ordering::Acquire);
+        self.conn.phase.load(Ordering::Acquire) == BUSY
+            && closed != Closed::Ended as u8
+            && !(closed == Closed::Soon as u8 && self.reading.passed(cx, since + READ_TIME))
+    }
+
+    /// Whether hyper answers by itself: there is no request.
+    fn refuses(&mut self, written: &[u8]) -> bool {
+        if self.refusal.is_none() && self.conn.phase.load(Ordering::Acquire) != BUSY {
+            self.refusal = Some(ApiError::of_head(written).into_bytes());
+        }
+        self.refusal.is_some()
+    }
+
+    fn written(&mut self, cx: &mut Context<'_>, result: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        if result.is_ready() {
+            self.stalled = None;
+            return result;
+        }
+        let since = *self.stalled.get_or_insert_with(Instant::now);
+        if self.writing.passed(cx, since + self.limits.body_timeout()) {
+            return Poll::Ready(Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                "timed out waiting for the client to read the response",
+            )));
+        }
+        Poll::Pending
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        let before = buf.filled().len();
+        match Pin::new(&mut this.socket).poll_read(cx, buf) {
+            Poll::Ready(result) => {
+                let (_, new) = buf.filled().split_at(before);
+                if !new.is_empty() {
+                    this.received(new);
+                } else if result.is_ok() && buf.remaining() > 0 && this.keeps_end(cx) {
+                    return Poll::Pending; // hyper asks again when the answer is out
+                }
+                Poll::Ready(result)
+            }
+            Poll::Pending => {
+                let (limit, what) = match this.conn.phase.load(Ordering::Acquire) {
+                    IDLE => (this.limits.idle_timeout(), "the idle connection timed out"),
+                    HEAD => (this.limits.header_timeout(), "timed out reading the request headers"),
+                    _ => return Poll::Pending,
+                };
+                if this.reading.passed(cx, this.since + limit) {
+                    return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, what)));
+                }
+                Poll::Pending
+            }
+        }
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        let this = self.get_mut();
+        if this.refuses(buf) {
+            return Poll::Ready(Ok(buf.len()));
+        }
+        let result = Pin::new(&mut this.socket).poll_write(cx, buf);
+        this.written(cx, result)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let this = self.get_mut();
+        if this.refuses(bufs.first().map_or(&[], |buf| buf)) {
+            return Poll::Ready(Ok(bufs.iter().map(|buf| buf.len()).sum()));
+        }
+        let result = Pin::new(&mut this.socket).poll_write_vectored(cx, bufs);
+        this.written(cx, result)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.socket.is_write_vectored()
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        while let Some(refusal) = this.refusal.as_mut().filter(|refusal| !refusal.is_empty()) {
+            let taken = ready!(Pin::new(&mut this.socket).poll_write(cx, refusal))?;
+            refusal.advance(taken);
+        }
+        let result = Pin::new(&mut this.socket).poll_flush(cx);
+        // hyper flushes the socket only when its own buffer has been written in full.
+        if matches!(result, Poll::Ready(Ok(()))) && this.conn.flushed(this.scan.in_head()) {
+            this.since = Instant::now();
+        }
+        result
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.get_mut().socket).poll_shutdown(cx)
+    }
+}
+
+/// A timer that is set lazily: while its time only moves away it is left alone and set anew when it fires, so that a
+/// busy connection does not touch the timer wheel for every request.
+#[derive(Default)]
+struct Alarm(Option<Pin<Box<Sleep>>>);
+
+impl Alarm {
+    /// Whether the deadline has passed; if not, the task is woken when it has.
+    fn passed(&mut self, cx: &mut Context<'_>, deadline: Instant) -> bool {
+        let sleep = self.0.get_or_insert_with(|| Box::pin(sleep_until(deadline)));
+        if sleep.deadline() > deadline {
+            sleep.as_mut().reset(deadline);
+        }
+        while sleep.as_mut().poll(cx).is_ready() {
+            if sleep.deadline() >= deadline {
+                return true;
+            }
+            sleep.as_mut().reset(deadline);
+        }
+        false
+    }
+}

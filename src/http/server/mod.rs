@@ -1,0 +1,251 @@
+//! Accepting connections and answering the requests on them.
+//!
+//! Invariants:
+//! - At most `limits.connections` connections; more wait in the kernel's backlog.
+//! - The accept loop survives every error: it waits a little and goes on.
+//! - A request whose framing can be read in two ways is refused and its connection closed.
+
+pub(super) mod body;
+pub(super) mod browser;
+pub(super) mod conn;
+mod head;
+
+use std::convert::Infallible;
+use std::future::Future;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::body::{Body as _, Incoming};
+use hyper::header::{
+    CACHE_CONTROL, CONNECTION, CONTENT_ENCODING, EXPECT, HOST, HeaderValue, TRANSFER_ENCODING,
+};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Method, Response, Version};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpListener;
+use tokio::sync::{Semaphore, watch};
+use tracing::{debug, warn};
+
+use self::body::{Answer, discard};
+use self::browser::Cors;
+use self::conn::{Conn, Watched};
+use super::App;
+use super::routes::observe::metrics::sample;
+use super::routing::router::dispatch;
+use super::routing::{ApiError, Request};
+use crate::io::Clock;
+
+/// Minimum buffer limit of a connection. It grows with `limits.header_bytes`, so that the error can name that setting.
+const BUFFER_BYTES: usize = 128 * 1024;
+/// Headers that hyper parses at least, for the same reason. For more than a hundred it takes memory from the heap, for each
+/// request twice.
+const HEADERS_MIN: usize = 100;
+/// And beyond the limit.
+const HEADERS_BEYOND: usize = 32;
+/// Pauses after a failed accept: the first and the longest.
+const PAUSE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
+/// Of a refused body: read before the answer, so that the connection lives on.
+const DISCARD_FIRST: (usize, Duration) = (64 * 1024, Duration::from_millis(500));
+/// Of a refused body: read beside the answer, so that it reaches a client that is still sending. A connection that is
+/// closed with unread bytes is reset, and the reset can overtake the answer.
+const DISCARD_BESIDE: (usize, Duration) = (256 * 1024 * 1024, Duration::from_secs(30));
+/// Time that connections get to finish at shutdown.
+const DRAIN: Duration = Duration::from_secs(4);
+
+/// Serves until `shutdown` ends; then takes no more connections, lets every request in work be answered, and returns
+/// when all connections are closed or four seconds have passed.
+pub async fn serve(listener: TcpListener, app: Arc<App>, shutdown: impl Future<Output = ()>) {
+    let connections = usize::try_from(app.config.limits.connections).unwrap_or(usize::MAX);
+    let permits = Arc::new(Semaphore::new(connections.min(Semaphore::MAX_PERMITS)));
+    let (stop, stopping) = watch::channel(false);
+    let mut shutdown = pin!(shutdown);
+    let mut pause = PAUSE.0;
+    let sampling = tokio::spawn(sample(Arc::clone(&app), Clock::system()));
+    loop {
+        let accepted = async {
+            // Never closed, so this cannot fail; if it did, accepting without a permit is the lesser evil.
+            let permit = Arc::clone(&permits).acquire_owned().await.ok();
+            (listener.accept().await, permit)
+        };
+        let (accepted, permit) = tokio::select! {
+            biased;
+            () = shutdown.as_mut() => break,
+            accepted = accepted => accepted,
+        };
+        match accepted {
+            Ok((socket, _)) => {
+                pause = PAUSE.0;
+                // Answers are small and complete; waiting to fill a packet only delays them.
+                let _ = socket.set_nodelay(true);
+                let connection = connection(socket, Arc::clone(&app), stopping.clone());
+                tokio::spawn(async move {
+                    connection.await;
+                    drop(permit);
+                });
+            }
+            Err(error) => {
+                // Out of descriptors, most likely; connections that end will give some back.
+                warn!(%error, pause_ms = pause.as_millis(), "cannot accept a connection");
+                tokio::select! {
+                    () = shutdown.as_mut() => break,
+                    () = tokio::time::sleep(pause) => {}
+                }
+                pause = (pause * 2).min(PAUSE.1);
+            }
+        }
+    }
+    drop(listener);
+    sampling.abort();
+    let _ = stop.send(true);
+    let all = app.config.limits.connections;
+    if tokio::time::timeout(DRAIN, permits.acquire_many(all)).await.is_err() {
+        warn!("connections were still open after {} s and are dropped", DRAIN.as_secs());
+    }
+}
+
+/// Answers the requests of one connection, which need not come over a network, until it is closed.
+pub async fn serve_one<S>(stream: S, app: Arc<App>)
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let (_stop, stopping) = watch::channel(false);
+    connection(stream, app, stopping).await;
+}
+
+async fn connection<S>(socket: S, app: Arc<App>, mut stopping: watch::Receiver<bool>)
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let conn = Arc::new(Conn::default());
+    let limits = app.config.limits;
+    let service = service_fn(|request| answer(Request::new(Arc::clone(&app), request), Arc::clone(&conn)));
+    let connection = http1::Builder::new()
+        .timer(TokioTimer::new())
+        // The watched socket keeps the times, idle ones apart from slow heads.
+        .header_read_timeout(None)
+        .max_buf_size(BUFFER_BYTES.max(2 * limits.header_bytes as usize))
+        .max_headers(HEADERS_MIN.max(limits.headers as usize + HEADERS_BEYOND))
+        .serve_connection(TokioIo::new(Watched::new(socket, Arc::clone(&conn), limits)), service);
+    let mut connection = pin!(connection);
+    let ended = tokio::select! {
+        ended = connection.as_mut() => ended,
+        _ = stopping.changed() => {
+            if conn.idle() {
+                return;
+            }
+            connection.as_mut().graceful_shutdown();
+            connection.await
+        }
+    };
+    if let Err(error) = ended {
+        debug!(%error, "a connection ended early");
+    }
+}
+
+async fn answer(mut request: Request, conn: Arc<Conn>) -> Result<Response<Answer>, Infallible> {
+    let is_clear = conn.begin();
+    let expects = request.parts.headers.contains_key(EXPECT);
+    let is_probe = request.parts.uri.path().starts_with("/health");
+    let cors = request.app.browsers.cors(&request.parts);
+    let preflight = || cors.as_ref().and_then(|_| Cors::preflight(&request.parts));
+    let mut response = match check(&request, is_clear, is_probe).map(|()| preflight()) {
+        Ok(Some(response)) => response,
+        Err(error) => error.into_response(),
+        Ok(None) => dispatch(&mut request, &conn).await.unwrap_or_else(ApiError::into_response),
+    };
+    if let Some(cors) = cors {
+        cors.apply(response.headers_mut());
+    }
+    if matches!(request.parts.method, Method::GET | Method::HEAD) {
+        // A cached pop would deliver its messages again, and every other GET reports live state.
+        response.headers_mut().entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
+    }
+    if !is_probe {
+        request.app.meters().requests.answered(response.status().as_u16()); // a probe that hears "not yet" is no failure
+    }
+    if let Some(body) = request.take_unread() {
+        Box::pin(refuse_body(body, expects, &mut response)).await;
+    }
+    if response.headers().contains_key(CONNECTION) {
+        conn.end();
+    }
+    conn.answered();
+    response.body_mut().attach(conn);
+    Ok(response)
+}
+
+/// Does away with a body that nobody wants, without losing the answer on the way.
+async fn refuse_body(mut body: Incoming, expected: bool, response: &mut Response<Answer>) {
+    if response.headers().contains_key(CONNECTION) {
+        return;
+    }
+    if expected {
+        // The client waits for leave to send the body and does not get it.
+        close(response);
+        return;
+    }
+    let small = body.size_hint().exact().is_some_and(|bytes| bytes <= DISCARD_FIRST.0 as u64);
+    if !(small && discard(&mut body, DISCARD_FIRST.0, DISCARD_FIRST.1).await) {
+        close(response);
+        tokio::spawn(async move { discard(&mut body, DISCARD_BESIDE.0, DISCARD_BESIDE.1).await });
+    }
+}
+
+fn close(response: &mut Response<Answer>) {
+    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+}
+
+/// What is refused whatever the path.
+fn check(request: &Request, is_clear: bool, is_probe: bool) -> Result<(), ApiError> {
+    let (parts, limits) = (&request.parts, &request.app.config.limits);
+    if !is_clear {
+        return Err(ApiError::bad_http(
+            "the request headers are ambiguous: send one Content-Length or one Transfer-Encoding, and end lines with CR LF",
+        ));
+    }
+    // hyper removes the chunking and would pass on a body that is still compressed.
+    if parts
+        .headers
+        .get(TRANSFER_ENCODING)
+        .is_some_and(|coding| !coding.as_bytes().eq_ignore_ascii_case(b"chunked"))
+    {
+        return Err(ApiError::bad_http(
+            "the only supported Transfer-Encoding is chunked; send the body uncompressed",
+        ));
+    }
+    let mut hosts = parts.headers.get_all(HOST).iter();
+    let host = hosts.next();
+    if hosts.next().is_some() || (host.is_none() && parts.version == Version::HTTP_11) {
+        return Err(ApiError::bad_http("a request needs exactly one Host header"));
+    }
+    if parts.headers.len() > limits.headers as usize {
+        return Err(ApiError::headers_too_large(format!(
+            "the request has {} headers, the limit is {} (limits.headers)",
+            parts.headers.len(),
+            limits.headers
+        )));
+    }
+    // Name, colon, space, value, line end; and the request line.
+    let lines: usize = parts.headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 4).sum();
+    let uri = parts.uri.path_and_query().map_or(0, |path| path.as_str().len());
+    let bytes = lines + uri + parts.method.as_str().len() + 12;
+    if bytes > limits.header_bytes as usize {
+        return Err(ApiError::headers_too_large(format!(
+            "line and headers have {bytes} bytes, the limit is {} (limits.header_bytes)",
+            limits.header_bytes
+        )));
+    }
+    if let Some(expectation) = parts.headers.get(EXPECT)
+        && !expectation.as_bytes().eq_ignore_ascii_case(b"100-continue")
+    {
+        return Err(ApiError::expectation());
+    }
+    let mut encodings = parts.headers.get_all(CONTENT_ENCODING).iter();
+    if encodings.any(|encoding| !encoding.as_bytes().eq_ignore_ascii_case(b"identity")) {
+        return Err(ApiError::encoding());
+    }
+    if is_probe { Ok(()) } else { request.app.browsers.check(parts) }
+}

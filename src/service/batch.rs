@@ -1,0 +1,243 @@
+//! Turns pushed items into groups per partition: ids minted, transaction ids hashed, entries encoded, repeats found.
+
+use std::borrow::Cow;
+
+use bytes::Bytes;
+use hashbrown::HashMap;
+
+use super::Error;
+use super::names::check_names;
+use crate::broker::command::{BrokerError, PackedMessages, PushGroup, PushItem};
+use crate::broker::handle::Handle;
+use crate::broker::push::spare;
+use crate::config::Limits;
+use crate::format::entry::{Entry, TransactionId};
+use crate::format::zstd_frame::is_common;
+use crate::format::{id_hash, packed};
+use crate::types::{DEFAULT_PARTITION, IdHash, MessageId};
+
+/// Messages are stored as their client packed them when entries would take more by one part in so many.
+const PACKED_GAIN: u64 = 8;
+
+/// One message, whatever form it came in.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Item<'a> {
+    pub(crate) queue: &'a str,
+    /// Empty: the default partition.
+    pub(crate) partition: &'a str,
+    /// Empty: the text of the message id.
+    pub(crate) transaction_id: &'a str,
+    /// The client's message id; none: one is minted.
+    pub(crate) id: Option<MessageId>,
+    pub(crate) trace: Option<u128>,
+    /// One JSON document, checked.
+    pub(crate) payload: &'a str,
+}
+
+/// A zstd frame that holds the messages in front of it, all of one partition, and says nothing else than they do.
+#[derive(Clone, Debug)]
+pub(crate) struct Frame {
+    pub(crate) messages: u32,
+    pub(crate) bytes: Bytes,
+    pub(crate) inflated_bytes: usize,
+}
+
+/// What a binary body is made of.
+#[derive(Clone, Debug)]
+pub(crate) enum Part<'a> {
+    Message(Item<'a>),
+    Frame(Frame),
+}
+
+/// Where an item of the request went.
+#[derive(Clone, Debug)]
+pub(crate) struct Place<'a> {
+    /// Index of its group.
+    pub(crate) group: usize,
+    /// Index in the group.
+    pub(crate) item: usize,
+    /// Queue name as it was sent.
+    pub(crate) queue: Cow<'a, str>,
+    /// The transaction id that counts.
+    pub(crate) transaction_id: TransactionId<'a>,
+}
+
+impl Place<'_> {
+    /// The same without the body that it points into.
+    pub(crate) fn detached(self) -> Place<'static> {
+        Place {
+            group: self.group,
+            item: self.item,
+            queue: Cow::Owned(self.queue.into_owned()),
+            transaction_id: self.transaction_id.into_owned(),
+        }
+    }
+}
+
+/// Collects the items of one request.
+pub(crate) struct PushBatch<'a> {
+    handle: &'a Handle,
+    limits: &'a Limits,
+    /// The time that minted ids carry.
+    now_us: u64,
+    groups: Vec<PushGroup>,
+    /// Empty groups whose buffers an earlier request allocated.
+    spare: Vec<PushGroup>,
+    /// The transaction ids that were sent for each group, and their items. An id that is alone in its group is not there: most
+    /// requests bring one message, and need no table.
+    seen: HashMap<(usize, IdHash), u32>,
+    /// Groups by queue and partition, but for the last one.
+    by_name: HashMap<(&'a str, &'a str), usize>,
+    last: Option<(&'a str, &'a str, usize)>,
+    /// Where every item went, in request order.
+    places: Vec<Place<'a>>,
+}
+
+impl<'a> PushBatch<'a> {
+    pub(crate) fn new(handle: &'a Handle, limits: &'a Limits) -> PushBatch<'a> {
+        PushBatch {
+            handle,
+            limits,
+            now_us: handle.ids().wall_us(),
+            groups: Vec::new(),
+            spare: Vec::new(),
+            seen: HashMap::new(),
+            by_name: HashMap::new(),
+            last: None,
+            places: Vec::new(),
+        }
+    }
+
+    /// Adds a part of a binary body; `at` names it in errors.
+    ///
+    /// # Errors
+    /// The item is invalid or too large; the whole batch must be rejected.
+    pub(crate) fn take(&mut self, part: Part<'a>, at: std::fmt::Arguments<'_>) -> Result<(), Error> {
+        match part {
+            Part::Message(item) => self.put(item, at),
+            Part::Frame(frame) => {
+                self.pack(frame);
+                Ok(())
+            }
+        }
+    }
+
+    /// Adds an item; `at` names it in errors.
+    ///
+    /// # Errors
+    /// The item is invalid or too large; the whole batch must be rejected.
+    pub(crate) fn put(&mut self, item: Item<'a>, at: std::fmt::Arguments<'_>) -> Result<(), Error> {
+        let Item { queue, partition, transaction_id: sent, .. } = item;
+        if queue.is_empty() {
+            return Err(Error::bad_request(format!("{at}: queue is empty")));
+        }
+        let partition = if partition.is_empty() { DEFAULT_PARTITION } else { partition };
+        let (bytes, limit) = (sent.len(), self.limits.transaction_id_bytes);
+        if bytes as u64 > u64::from(limit) {
+            return Err(Error::bad_request(format!(
+                "{at}: transactionId has {bytes} bytes, the limit is {limit} (limits.transaction_id_bytes)"
+            )));
+        }
+        let index = self.group(queue, partition)?;
+        let Some(group) = self.groups.get_mut(index) else { unreachable!("`group` returns an index of it") };
+        let id = item.id.unwrap_or_else(|| self.handle.ids().message_id_at(self.now_us));
+        let transaction_id = if sent.is_empty() { TransactionId::of_uuid(id.0) } else { sent.into() };
+        let hash = id_hash(self.handle.log(), &transaction_id);
+        let number = u32::try_from(group.items.len()).unwrap_or(u32::MAX);
+        // A client's message id may be there already: clients repeat their requests.
+        let minted = sent.is_empty() && item.id.is_none();
+        if let [first] = group.items.as_slice()
+            && !first.minted
+        {
+            self.seen.insert((index, first.hash), 0);
+        }
+        let repeat_of = match minted || group.items.is_empty() {
+            true => None,
+            false => match self.seen.entry((index, hash)) {
+                hashbrown::hash_map::Entry::Occupied(first) => Some(*first.get()),
+                hashbrown::hash_map::Entry::Vacant(vacant) => {
+                    vacant.insert(number);
+                    None
+                }
+            },
+        };
+        if repeat_of.is_none() {
+            let entry = Entry {
+                id,
+                hash,
+                transaction_id: (&*transaction_id).into(),
+                trace: item.trace,
+                producer: None,
+                payload: item.payload.as_bytes(),
+            };
+            let bytes = (group.entries.len() + entry.encoded_bytes()) as u64;
+            let limit = u64::from(self.limits.atomic_group_bytes);
+            if bytes > limit {
+                return Err(BrokerError::GroupTooLarge { bytes, limit }.into());
+            }
+            append_entry(group, &entry);
+        }
+        let end =
+            u32::try_from(group.entries.len()).expect("bounded by the 32-bit limits.atomic_group_bytes");
+        let place =
+            Place { group: index, item: group.items.len(), queue: Cow::Borrowed(queue), transaction_id };
+        self.places.push(place);
+        group.packed = None; // it would hold one message less than the group
+        group.items.push(PushItem { id, hash, minted, repeat_of, end });
+        Ok(())
+    }
+
+    /// Lets the last group be stored as its client packed it, if that is all of it, every other client can read it, and it
+    /// is smaller enough to be worth inflating it later.
+    fn pack(&mut self, frame: Frame) {
+        let Some(group) = self.last.and_then(|(.., index)| self.groups.get_mut(index)) else { return };
+        let is_whole = group.items.len() == frame.messages as usize
+            && group.items.iter().all(|item| item.repeat_of.is_none());
+        let bytes = packed::head_bytes(frame.messages) + frame.bytes.len() as u64;
+        if is_whole && is_common(&frame.bytes) && bytes + bytes / PACKED_GAIN <= group.entries.len() as u64 {
+            group.packed = PackedMessages::new(&group.items, frame.bytes, frame.inflated_bytes as u64);
+        }
+    }
+
+    /// Index of the group of a partition; a new one in order of first appearance.
+    fn group(&mut self, queue: &'a str, partition: &'a str) -> Result<usize, Error> {
+        if let Some((last_queue, last_partition, index)) = self.last
+            && last_queue == queue
+            && last_partition == partition
+        {
+            return Ok(index);
+        }
+        if let Some((queue, partition, index)) = self.last {
+            self.by_name.insert((queue, partition), index);
+        }
+        let index = match self.by_name.get(&(queue, partition)) {
+            Some(index) => *index,
+            None => {
+                check_names(queue, partition, "", self.limits.name_bytes)?;
+                let index = self.groups.len();
+                if index + 1 == spare::WIDE {
+                    self.spare = spare::take();
+                    self.by_name.reserve(self.spare.len());
+                    self.groups.reserve(self.spare.len());
+                }
+                let mut group = self.spare.pop().unwrap_or_default();
+                group.queue.push_str(queue);
+                group.partition.push_str(partition);
+                self.groups.push(group);
+                index
+            }
+        };
+        self.last = Some((queue, partition, index));
+        Ok(index)
+    }
+
+    /// The groups and where every item went.
+    pub(crate) fn finish(self) -> (Vec<PushGroup>, Vec<Place<'a>>) {
+        (self.groups, self.places)
+    }
+}
+
+/// Encodes a message for storage. Pushes, transactions, imports and replays all pass through here.
+pub(super) fn append_entry(group: &mut PushGroup, entry: &Entry<'_>) {
+    entry.encode(&mut group.entries);
+}

@@ -1,0 +1,298 @@
+//! Queue options: their JSON form, validation and warnings.
+
+mod policy;
+mod warnings;
+
+use std::time::Duration;
+
+pub(crate) use policy::delay_ms;
+pub use policy::options_with_policy;
+use serde_json::{Value, json};
+use tracing::warn;
+
+use self::warnings::warnings;
+use super::error::clip;
+use super::json::{Object, Text, envelope, parse};
+use super::names::check_names;
+use super::{Error, Service};
+use crate::broker::command::{Configure, ConfigureReply, OptionsPatch, Patch};
+use crate::broker::policy::{PolicyPatch, QueueDefaults, QueuePolicy};
+use crate::config::Limits;
+use crate::config::parse::duration_in;
+use crate::types::QueueOptions;
+
+envelope!(
+    /// The parts of the body that are not options by themselves.
+    Parts { "queue" queue: Text<'a>, "options" options: Option<Object> }
+);
+
+/// A queue after a change of its options.
+pub(crate) struct Configured {
+    pub(crate) queue: String,
+    pub(crate) reply: ConfigureReply,
+    pub(crate) policy: QueuePolicy,
+    pub(crate) warnings: Vec<String>,
+}
+
+impl Service {
+    /// Creates or changes the queue that a JSON document describes.
+    pub(crate) async fn configure(&self, document: &[u8]) -> Result<Configured, Error> {
+        let handle = self.handle()?;
+        let (configure, policy) = read(document, &self.config.limits)?;
+        let queue = configure.queue.clone();
+        let (reply, policy) =
+            self.within(Duration::ZERO, handle.configure_with_policy(configure, policy)).await?;
+        let warnings = warnings(&reply.options, &policy);
+        if !warnings.is_empty() {
+            // The published clients do not show the response to their users.
+            warn!(queue, "{}", warnings.join(". "));
+        }
+        Ok(Configured { queue, reply, policy, warnings })
+    }
+}
+
+fn read(document: &[u8], limits: &Limits) -> Result<(Configure, PolicyPatch), Error> {
+    policy::check_nested(document, limits.json_depth)?;
+    // Read twice, so that a key that is there twice is refused and a wrong value is named in the options, too. Values are
+    // parsed recursively, which serde_json bounds by itself at 128.
+    let parts: Parts<'_> = parse(document, limits.json_depth, "configure")?;
+    let body: Object = parse(document, limits.json_depth, "configure")?;
+    let Some(queue) = parts.queue else {
+        return Err(Error::bad_body("bad configure body: queue is required"));
+    };
+    let queue = queue.as_str().to_owned();
+    if queue.is_empty() {
+        return Err(Error::bad_request("queue is empty"));
+    }
+    check_names(&queue, "", "", limits.name_bytes)?;
+    let replace = match body.get("mode") {
+        None | Some(Value::Null) => false,
+        Some(Value::String(mode)) if mode == "merge" => false,
+        Some(Value::String(mode)) if mode == "replace" => true,
+        Some(other) => {
+            let got = other.to_string();
+            return Err(Error::bad_request(format!(
+                "mode must be \"merge\" or \"replace\", got {}",
+                clip(&got, 100)
+            )));
+        }
+    };
+    let fields = Fields { options: parts.options.flatten().unwrap_or_default(), top: body };
+    fields.check_known()?;
+    let configure = Configure {
+        queue,
+        namespace: fields.label("namespace")?,
+        task: fields.label("task")?,
+        options: fields.options(limits.lease_seconds_max)?,
+        replace,
+    };
+    for (name, label) in [("namespace", &configure.namespace), ("task", &configure.task)] {
+        if let Patch::Set(text) = label
+            && text.len() as u64 > u64::from(limits.name_bytes)
+        {
+            return Err(Error::bad_option(
+                name,
+                format!(
+                    "{name} has {} bytes, the limit is {} (limits.name_bytes)",
+                    text.len(),
+                    limits.name_bytes
+                ),
+            ));
+        }
+    }
+    Ok((configure, fields.policy()?))
+}
+
+/// Parses the daemon's `queues.defaults`.
+pub(crate) fn queue_defaults(value: &Value, limits: &Limits) -> Result<QueueDefaults, String> {
+    let options = Object(value.as_object().cloned().unwrap_or_default().into_iter().collect());
+    let fields = Fields { options, top: Object::default() };
+    if fields.get("namespace").or(fields.get("task")).is_some() {
+        return Err("namespace and task can only be set per queue".to_owned());
+    }
+    let parsed =
+        fields.check_known().and_then(|()| Ok((fields.options(limits.lease_seconds_max)?, fields.policy()?)));
+    let (options, policy) = parsed.map_err(Error::into_text)?;
+    Ok(QueueDefaults { options, policy: policy.apply(QueuePolicy::default(), QueuePolicy::default(), false) })
+}
+
+/// Logs the warnings that a configure request with these options would get.
+pub(crate) fn warn_about_defaults(defaults: &QueueDefaults) {
+    for warning in warnings(&defaults.over(QueueOptions::configured()), &defaults.policy) {
+        warn!("queues.defaults: {warning}");
+    }
+}
+
+/// The unit of an option that is a duration, and its name.
+fn time_unit(key: &str) -> Option<(Duration, &'static str)> {
+    if matches!(key, "minPopWaitTime" | "retryDelay") {
+        return Some((Duration::from_millis(1), "milliseconds"));
+    }
+    (key.ends_with("Seconds") || matches!(key, "leaseTime" | "delayedProcessing" | "windowBuffer" | "ttl"))
+        .then_some((Duration::from_secs(1), "seconds"))
+}
+
+/// A JSON integer, or a duration with units converted to `unit`.
+fn whole_units(value: &Value, unit: Duration) -> Option<i64> {
+    match value.as_str().filter(|text| text.contains(char::is_alphabetic)) {
+        Some(text) => duration_in(text, unit).ok()?.try_into().ok(),
+        None => value.as_i64(),
+    }
+}
+
+/// The fields of a body: those in `options` win over those at the top.
+struct Fields {
+    options: Object,
+    top: Object,
+}
+
+impl Fields {
+    /// An option that nobody here knows would silently not be in effect. Null is the default, which is what it has.
+    fn check_known(&self) -> Result<(), Error> {
+        let known = options_value("", "", &QueueOptions::configured());
+        let top = self.top.0.iter().filter(|(key, _)| !["queue", "options", "mode"].contains(&key.as_str()));
+        let known = known.as_object().into_iter().flat_map(|known| known.keys().map(String::as_str));
+        let known: Vec<&str> = known.chain(policy::NAMES).collect();
+        match top
+            .chain(&self.options.0)
+            .find(|(key, value)| !known.contains(&key.as_str()) && !value.is_null())
+        {
+            None => Ok(()),
+            Some((key, _)) => Err(Error::bad_request(format!(
+                "{} is not an option of a queue; the options are {}",
+                clip(key, 100),
+                known.join(", ")
+            ))),
+        }
+    }
+
+    fn get(&self, key: &str) -> Option<&Value> {
+        self.options.get(key).or_else(|| self.top.get(key))
+    }
+
+    /// Namespace or task. At the top only a text that is not empty counts, because a client sends null there always.
+    fn label(&self, key: &'static str) -> Result<Patch<String>, Error> {
+        match (self.top.get(key), self.options.get(key)) {
+            (Some(Value::String(text)), _) if !text.is_empty() => Ok(Patch::Set(text.clone())),
+            (Some(other), _) if !other.is_null() && !other.is_string() => Err(wrong(key, other, "a string")),
+            (_, None) => Ok(Patch::Keep),
+            (_, Some(Value::Null)) => Ok(Patch::Reset),
+            (_, Some(Value::String(text))) => Ok(Patch::Set(text.clone())),
+            (_, Some(other)) => Err(wrong(key, other, "a string")),
+        }
+    }
+
+    fn flag(&self, key: &'static str) -> Result<Patch<bool>, Error> {
+        self.patch(key, |value| value.as_bool().ok_or_else(|| wrong(key, value, "true or false")))
+    }
+
+    fn number(&self, key: &'static str) -> Result<Patch<i64>, Error> {
+        self.patch(key, |value| match time_unit(key) {
+            None => value.as_i64().ok_or_else(|| wrong(key, value, "a whole number of 64 bits")),
+            Some((unit, name)) => whole_units(value, unit).ok_or_else(|| {
+                wrong(
+                    key,
+                    value,
+                    &format!("a whole number of {name}, as a number or a duration such as \"30s\""),
+                )
+            }),
+        })
+    }
+
+    fn range(&self, key: &'static str, min: u32, max: u32) -> Result<Patch<u32>, Error> {
+        match self.number(key)? {
+            Patch::Keep => Ok(Patch::Keep),
+            Patch::Reset => Ok(Patch::Reset),
+            Patch::Set(number) => u32::try_from(number)
+                .ok()
+                .filter(|number| (min..=max).contains(number))
+                .map(Patch::Set)
+                .ok_or_else(|| {
+                    wrong(key, &Value::from(number), &format!("a whole number from {min} to {max}"))
+                }),
+        }
+    }
+
+    /// A number that is moved into its range instead of being refused; the answer shows what became of it.
+    fn clamped(&self, key: &'static str, max: u32) -> Result<Patch<u32>, Error> {
+        Ok(match self.number(key)? {
+            Patch::Keep => Patch::Keep,
+            Patch::Reset => Patch::Reset,
+            Patch::Set(number) => Patch::Set(u32::try_from(number.clamp(0, i64::from(max))).unwrap_or(max)),
+        })
+    }
+
+    fn hold(&self) -> Result<Patch<String>, Error> {
+        const KEY: &str = "retentionSinkHold";
+        match self.get(KEY) {
+            None => Ok(Patch::Keep),
+            Some(Value::Null) => Ok(Patch::Reset),
+            Some(Value::String(text))
+                if text.len() <= 64
+                    && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b)) =>
+            {
+                Ok(Patch::Set(text.clone()))
+            }
+            Some(other) => Err(wrong(KEY, other, "at most 64 characters of A-Z a-z 0-9 . _ -")),
+        }
+    }
+
+    fn options(&self, lease_max: u32) -> Result<OptionsPatch, Error> {
+        // Signed 32 bits, which is what the published clients can read back.
+        const SECONDS: u32 = i32::MAX as u32;
+        Ok(OptionsPatch {
+            lease_seconds: self.range("leaseTime", 1, lease_max)?,
+            retry_limit: self.range("retryLimit", 0, SECONDS)?,
+            dead_letter_queue: self.flag("deadLetterQueue")?,
+            dlq_after_max_retries: self.flag("dlqAfterMaxRetries")?,
+            delayed_processing_seconds: self.range("delayedProcessing", 0, SECONDS)?,
+            window_buffer_seconds: self.range("windowBuffer", 0, SECONDS)?,
+            dedup_window_seconds: self.clamped("dedupWindowSeconds", SECONDS)?,
+            retention_enabled: self.flag("retentionEnabled")?,
+            retention_seconds: self.range("retentionSeconds", 0, SECONDS)?,
+            completed_retention_seconds: self.range("completedRetentionSeconds", 0, SECONDS)?,
+            max_wait_seconds: self.range("maxWaitTimeSeconds", 0, SECONDS)?,
+            encryption_enabled: self.flag("encryptionEnabled")?,
+            min_pop_wait_ms: self.clamped("minPopWaitTime", 60_000)?,
+            priority: self.number("priority")?,
+            retry_delay_ms: self.number("retryDelay")?,
+            ttl_seconds: self.number("ttl")?,
+            max_size: self.number("maxSize")?,
+            retention_sink_hold: self.hold()?,
+            retention_sink_hold_max_seconds: self.range("retentionSinkHoldMaxSeconds", 60, 31_536_000)?,
+        })
+    }
+}
+
+fn wrong(key: &'static str, value: &Value, allowed: &str) -> Error {
+    let value = value.to_string();
+    Error::bad_option(key, format!("{key} is {}, it must be {allowed}", clip(&value, 100)))
+}
+
+/// All options of a queue as the wire shows them.
+#[must_use]
+pub fn options_value(namespace: &str, task: &str, options: &QueueOptions) -> Value {
+    json!({
+        "namespace": namespace,
+        "task": task,
+        "leaseTime": options.lease_seconds,
+        "retryLimit": options.retry_limit,
+        "deadLetterQueue": options.dead_letter_queue,
+        "dlqAfterMaxRetries": options.dlq_after_max_retries,
+        "delayedProcessing": options.delayed_processing_seconds,
+        "windowBuffer": options.window_buffer_seconds,
+        "dedupWindowSeconds": options.dedup_window_seconds,
+        "retentionEnabled": options.retention_enabled,
+        "retentionSeconds": options.retention_seconds,
+        "completedRetentionSeconds": options.completed_retention_seconds,
+        "maxWaitTimeSeconds": options.max_wait_seconds,
+        "encryptionEnabled": options.encryption_enabled,
+        "minPopWaitTime": options.min_pop_wait_ms,
+        "priority": options.priority,
+        "retryDelay": options.retry_delay_ms,
+        "ttl": options.ttl_seconds,
+        "maxSize": options.max_size,
+        "retentionSinkHold": options.retention_sink_hold,
+        "retentionSinkHoldMaxSeconds": options.retention_sink_hold_max_seconds,
+    })
+}

@@ -1,0 +1,188 @@
+//! The JSON form of `retryBackoff`, `retryScope`, `maxDeliveries` and `maxBacklog`.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use serde_json::value::RawValue;
+use serde_json::{Value, json};
+
+use super::{Fields, options_value, whole_units, wrong};
+use crate::broker::command::Patch;
+use crate::broker::policy::{BacklogLimit, Backoff, PolicyPatch, QueuePolicy, RetryScope};
+use crate::config::parse;
+use crate::service::Error;
+use crate::service::json::{Object, envelope, parse as parse_json};
+use crate::types::QueueOptions;
+
+pub(super) const NAMES: [&str; 4] = ["retryBackoff", "retryScope", "maxDeliveries", "maxBacklog"];
+
+/// Maximum delay of a redelivery: seven days.
+const MAX_DELAY_MS: u32 = 604_800_000;
+
+envelope!(
+    /// The options that are objects, at the top level of a body or in its `options`.
+    Nested {
+        "options" options: Option<Box<Nested<'a>>>,
+        "retryBackoff" backoff: &'a RawValue,
+        "maxBacklog" backlog: &'a RawValue,
+    }
+);
+
+/// Rejects a repeated or unreadable field inside such an option by name, which parsing it as a `Value` would not.
+pub(super) fn check_nested(body: &[u8], depth: u32) -> Result<(), Error> {
+    let top: Nested<'_> = parse_json(body, depth, "configure")?;
+    let inner = top.options.flatten().unwrap_or_default();
+    for raw in [top.backoff, top.backlog, inner.backoff, inner.backlog].into_iter().flatten() {
+        if raw.get().starts_with('{') {
+            parse_json::<Object>(raw.get().as_bytes(), depth, "configure")?;
+        }
+    }
+    Ok(())
+}
+
+/// A redelivery delay of at least `min` milliseconds.
+pub(crate) fn delay_ms(name: &'static str, value: &Value, min: u32) -> Result<u32, Error> {
+    let ms = whole_units(value, Duration::from_millis(1)).and_then(|ms| u32::try_from(ms).ok());
+    ms.filter(|ms| (min..=MAX_DELAY_MS).contains(ms)).ok_or_else(|| {
+        wrong(
+            name,
+            value,
+            &format!("{min} to {MAX_DELAY_MS} whole milliseconds, as a number or a duration such as \"30s\""),
+        )
+    })
+}
+
+fn permille(name: &'static str, value: &Value, range: RangeInclusive<f64>) -> Result<u32, Error> {
+    let number = value.as_f64().filter(|number| range.contains(number));
+    number
+        .map(|number| (number * 1000.0).round() as u32)
+        .ok_or_else(|| wrong(name, value, &format!("a number from {} to {}", range.start(), range.end())))
+}
+
+/// The non-null values of an object that has only the given keys.
+fn members<'a, const N: usize>(
+    name: &'static str,
+    value: &'a Value,
+    keys: [&str; N],
+) -> Result<[Option<&'a Value>; N], Error> {
+    match value.as_object().filter(|object| object.keys().all(|key| keys.contains(&key.as_str()))) {
+        Some(object) => Ok(keys.map(|key| object.get(key).filter(|value| !value.is_null()))),
+        None => Err(wrong(
+            name,
+            value,
+            &format!("false, or an object with only these fields: {}", keys.join(", ")),
+        )),
+    }
+}
+
+fn backoff(value: &Value) -> Result<Option<Backoff>, Error> {
+    if *value == false {
+        return Ok(None);
+    }
+    let [initial, max, multiplier, jitter] =
+        members("retryBackoff", value, ["initialMs", "maxMs", "multiplier", "jitter"])?;
+    let default = Backoff::default();
+    let initial = initial.map(|ms| delay_ms("retryBackoff.initialMs", ms, 1)).transpose()?;
+    let max_ms = match max {
+        Some(ms) => delay_ms("retryBackoff.maxMs", ms, initial.unwrap_or(1))?,
+        None => default.max_ms.max(initial.unwrap_or(0)),
+    };
+    Ok(Some(Backoff {
+        initial_ms: initial.unwrap_or(default.initial_ms.min(max_ms)),
+        max_ms,
+        multiplier_permille: match multiplier {
+            Some(factor) => permille("retryBackoff.multiplier", factor, 1.0..=1000.0)?,
+            None => default.multiplier_permille,
+        },
+        jitter_permille: match jitter {
+            Some(fraction) => permille("retryBackoff.jitter", fraction, 0.0..=1.0)?,
+            None => default.jitter_permille,
+        },
+    }))
+}
+
+fn retry_scope(value: &Value) -> Result<RetryScope, Error> {
+    match value.as_str() {
+        Some("batch") => Ok(RetryScope::Batch),
+        Some("message") => Ok(RetryScope::Message),
+        _ => Err(wrong("retryScope", value, "\"batch\" or \"message\"")),
+    }
+}
+
+fn max_backlog(value: &Value) -> Result<BacklogLimit, Error> {
+    let mut limit = BacklogLimit::default();
+    if *value == false {
+        return Ok(limit);
+    }
+    let [messages, bytes] = members("maxBacklog", value, ["messages", "bytes"])?;
+    if let Some(count) = messages {
+        limit.messages = count
+            .as_u64()
+            .ok_or_else(|| wrong("maxBacklog.messages", count, "a whole number, 0 for no limit"))?;
+    }
+    if let Some(size) = bytes {
+        let parsed = size.as_u64().or_else(|| parse::size(size.as_str()?).ok());
+        limit.bytes = parsed.ok_or_else(|| {
+            wrong("maxBacklog.bytes", size, "a whole number or a size such as \"64MiB\", 0 for no limit")
+        })?;
+    }
+    Ok(limit)
+}
+
+impl Fields {
+    pub(super) fn policy(&self) -> Result<PolicyPatch, Error> {
+        Ok(PolicyPatch {
+            backoff: self.patch("retryBackoff", backoff)?,
+            retry_scope: self.patch("retryScope", retry_scope)?,
+            max_deliveries: self.range("maxDeliveries", 0, i32::MAX as u32)?,
+            max_backlog: self.patch("maxBacklog", max_backlog)?,
+        })
+    }
+
+    pub(super) fn patch<T>(
+        &self,
+        key: &str,
+        parse: impl FnOnce(&Value) -> Result<T, Error>,
+    ) -> Result<Patch<T>, Error> {
+        match self.get(key) {
+            None => Ok(Patch::Keep),
+            Some(Value::Null) => Ok(Patch::Reset),
+            Some(value) => parse(value).map(Patch::Set),
+        }
+    }
+}
+
+/// A queue's options as responses show them. Policy options appear only when they are in use.
+#[must_use]
+pub fn options_with_policy(
+    namespace: &str,
+    task: &str,
+    options: &QueueOptions,
+    policy: &QueuePolicy,
+) -> Value {
+    let decimal = |permille: u32| match permille % 1000 {
+        0 => json!(permille / 1000),
+        _ => json!(f64::from(permille) / 1000.0),
+    };
+    let backoff = policy.backoff.map(|backoff| {
+        json!({
+            "initialMs": backoff.initial_ms,
+            "maxMs": backoff.max_ms,
+            "multiplier": decimal(backoff.multiplier_permille),
+            "jitter": decimal(backoff.jitter_permille),
+        })
+    });
+    let limits = [("messages", policy.max_backlog.messages), ("bytes", policy.max_backlog.bytes)];
+    let values = [
+        backoff,
+        (policy.retry_scope == RetryScope::Message).then(|| json!("message")),
+        (policy.max_deliveries > 0).then(|| json!(policy.max_deliveries)),
+        (policy.max_backlog != BacklogLimit::default())
+            .then(|| limits.into_iter().filter(|(_, limit)| *limit > 0).collect()),
+    ];
+    let mut all = options_value(namespace, task, options);
+    if let Some(all) = all.as_object_mut() {
+        all.extend(NAMES.into_iter().zip(values).filter_map(|(name, value)| Some((name.to_owned(), value?))));
+    }
+    all
+}

@@ -1,0 +1,121 @@
+//! What is left of an answer where stored messages cannot be read.
+//!
+//! Invariants:
+//! - Damage in one partition keeps nobody from the others.
+//! - Under a lease nothing is delivered behind damage: its acknowledgement would pass what nobody has seen.
+//! - A lease ends before the damage, so the pop after its acknowledgement reports the damage immediately.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::read::Loaded;
+use super::{Error, Service, read};
+use crate::broker::command::{Claim, Piece, PopReply};
+use crate::broker::unreadable::ShortenLease;
+use crate::types::Offset;
+
+/// How closely stored messages are looked at.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Depth {
+    /// Whether the bytes of each run are there.
+    Runs,
+    /// Each message.
+    Messages,
+}
+
+/// Leaves out of a pop what cannot be read, and hands claims back of which nothing is left.
+///
+/// # Errors
+/// Nothing is left at all; the first thing that cannot be read.
+pub(super) async fn leave_out(
+    service: &Service,
+    reply: &mut PopReply,
+    loaded: Vec<Loaded>,
+    depth: Depth,
+) -> Result<Vec<(Piece, Bytes)>, Error> {
+    let mut sound = Sound { parts: Vec::with_capacity(loaded.len()), first_error: None };
+    let (mut back, mut loaded) = (Vec::new(), loaded.into_iter());
+    let mut shortened = Vec::new();
+    // What was committed at delivery nobody would get again.
+    let goes_on = reply.lease.is_none();
+    reply.claims.retain_mut(|claim| {
+        let (before, mut is_damaged) = (sound.parts.len(), false);
+        for (piece, bytes) in loaded.by_ref().take(claim.pieces.len()) {
+            if !is_damaged || goes_on {
+                is_damaged |= sound.take(claim, piece, bytes, depth);
+            }
+        }
+        if is_damaged {
+            claim.pieces = sound.parts.iter().skip(before).map(|(piece, _)| piece.clone()).collect();
+            shortened.extend(claim.pieces.last().map(|piece| (claim.partition, piece.last)));
+            service.meters().corrupt_reads.add_shared(1);
+        }
+        if claim.pieces.is_empty() {
+            back.push(claim.partition);
+        }
+        !claim.pieces.is_empty()
+    });
+    match sound.first_error {
+        Some(error) if sound.parts.is_empty() => return Err(error),
+        _ => {}
+    }
+    if let Some(lease) = reply.lease.filter(|_| !back.is_empty()) {
+        service.handle()?.return_some(lease, back);
+    }
+    if let Some(lease) = reply.lease.filter(|_| !shortened.is_empty()) {
+        let shorten = service.handle()?.run(ShortenLease { lease, last: shortened });
+        // If this fails, the lease expires instead. The box keeps the future of an ordinary pop small.
+        let _ = Box::pin(service.within(Duration::ZERO, shorten)).await;
+    }
+    Ok(sound.parts)
+}
+
+/// Logs an unreadable message, and adds its position and the remedy to the error.
+fn locate(error: Error, claim: &Claim, offset: Offset) -> Error {
+    let (partition, next) = (claim.partition_name.as_str(), offset.next());
+    tracing::error!(partition, partition_id = %claim.partition, %offset, "a pop cannot deliver an unreadable message");
+    error
+        .followed_by(&format!(
+            ". The message is offset {offset} of partition {partition:?}. If `combctl verify` confirms the loss, skip it: \
+             POST {{\"offset\":{next}}} to /api/v1/consumer-groups/GROUP/queues/QUEUE/partitions/PARTITION/seek"
+        ))
+        .with("reason", "corrupt_message")
+        .with("partition", partition)
+        .with("partitionId", claim.partition.to_string())
+        .with("offset", offset.0)
+}
+
+/// What can be read.
+struct Sound {
+    parts: Vec<(Piece, Bytes)>,
+    first_error: Option<Error>,
+}
+
+impl Sound {
+    /// Takes what can be read of a piece; whether that is not all. Behind a damaged message its run is not read: the length that
+    /// leads to the next one may be what is damaged, and that one would pass for another.
+    fn take(&mut self, claim: &Claim, piece: Piece, bytes: Result<Bytes, Error>, depth: Depth) -> bool {
+        let mut end = piece.first;
+        let read = bytes.and_then(|bytes| {
+            let read = match depth {
+                Depth::Runs => Ok(()),
+                Depth::Messages => read::entries(&piece, &bytes, |at, _| end = Offset(at).next()),
+            };
+            match (&read, end.0.checked_sub(1)) {
+                (Ok(()), _) => self.parts.push((piece, bytes)),
+                (Err(_), Some(last)) if end > piece.first => {
+                    self.parts.push((Piece { last: Offset(last), ..piece }, bytes));
+                }
+                (Err(_), _) => {}
+            }
+            read
+        });
+        read.map_err(|error| self.first_error.get_or_insert(locate(error, claim, end))).is_err()
+    }
+}
+
+/// How many messages there are in these pieces.
+pub(super) fn messages(loaded: &[(Piece, Bytes)]) -> u64 {
+    loaded.iter().map(|(piece, _)| piece.last.0 + 1 - piece.first.0).sum()
+}

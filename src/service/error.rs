@@ -1,0 +1,242 @@
+//! The error type of the service layer and the embedded API.
+
+use std::time::Duration;
+
+use serde_json::Value;
+
+use crate::broker::command::BrokerError;
+use crate::broker::dead_letters::bulk::ReplayError;
+use crate::broker::policy::backlog::BacklogFull;
+
+/// The category of an [`Error`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum ErrorKind {
+    /// An argument is malformed or out of range.
+    InvalidInput,
+    /// A contract or an evidence value is well formed but not allowed.
+    Unprocessable,
+    /// The caller lacks permission.
+    Forbidden,
+    /// The named object does not exist.
+    NotFound,
+    /// The current state does not allow the change.
+    Conflict,
+    /// A name, message or batch exceeds a size limit.
+    TooLarge,
+    /// Backpressure: a memory, queue or backlog limit is reached. Retry later.
+    Overloaded,
+    /// Storage is not running or did not respond. With the codes `timeout` and `outcome_unknown`, the change may be durable.
+    Unavailable,
+    /// The disk has no space for new messages.
+    StorageFull,
+    /// Stored data is unreadable, or Comb has a bug.
+    Internal,
+}
+
+/// Why a call failed. Codes and messages are those of the HTTP API.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{}", .0.message)]
+pub struct Error(Box<Cause>);
+
+/// Boxed, so that results and futures stay small.
+#[derive(Clone, Debug)]
+struct Cause {
+    kind: ErrorKind,
+    code: &'static str,
+    message: String,
+    retry_after: Option<Duration>,
+    details: Vec<(&'static str, Value)>,
+}
+
+impl Error {
+    /// The category.
+    #[must_use]
+    pub fn kind(&self) -> ErrorKind {
+        self.0.kind
+    }
+
+    /// A stable identifier, such as `backlog_full`.
+    #[must_use]
+    pub fn code(&self) -> &'static str {
+        self.0.code
+    }
+
+    /// How long to wait before a retry, if the condition may be temporary.
+    #[must_use]
+    pub fn retry_after(&self) -> Option<Duration> {
+        self.0.retry_after
+    }
+
+    /// Structured context, such as `invalid` for the name of a rejected field.
+    pub fn details(&self) -> impl Iterator<Item = (&'static str, &Value)> {
+        self.0.details.iter().map(|(key, value)| (*key, value))
+    }
+
+    pub(crate) fn new(kind: ErrorKind, code: &'static str, message: impl Into<String>) -> Error {
+        Error(Box::new(Cause { kind, code, message: message.into(), retry_after: None, details: Vec::new() }))
+    }
+
+    /// Adds a detail.
+    pub(crate) fn with(mut self, key: &'static str, value: impl Into<Value>) -> Error {
+        self.0.details.push((key, value.into()));
+        self
+    }
+
+    /// Appends to the message.
+    pub(crate) fn followed_by(mut self, text: &str) -> Error {
+        self.0.message.push_str(text);
+        self
+    }
+
+    fn retry_in(mut self, seconds: Option<u32>) -> Error {
+        self.0.retry_after = seconds.map(|seconds| Duration::from_secs(seconds.into()));
+        self
+    }
+
+    /// The body does not parse.
+    pub(crate) fn bad_body(text: impl Into<String>) -> Error {
+        Error::new(ErrorKind::InvalidInput, "bad_body", text)
+    }
+
+    /// The request parses and cannot be done.
+    pub(crate) fn bad_request(text: impl Into<String>) -> Error {
+        Error::new(ErrorKind::InvalidInput, "bad_request", text)
+    }
+
+    /// A queue option is refused; the answer names it.
+    pub(crate) fn bad_option(option: &'static str, text: impl Into<String>) -> Error {
+        Error::bad_request(text).with("invalid", option)
+    }
+
+    /// A field of a contract holds what means nothing; the answer names it.
+    pub(crate) fn invalid_contract(field: &'static str, text: impl Into<String>) -> Error {
+        Error::unprocessable("invalid_contract", text).with("invalid", field)
+    }
+
+    /// The request can be read, and what it says may not be.
+    pub(crate) fn unprocessable(code: &'static str, text: impl Into<String>) -> Error {
+        Error::new(ErrorKind::Unprocessable, code, text)
+    }
+
+    /// What is there does not allow it.
+    pub(crate) fn conflict(code: &'static str, text: impl Into<String>) -> Error {
+        Error::new(ErrorKind::Conflict, code, text)
+    }
+
+    /// The caller may not make this request.
+    pub(crate) fn forbidden(code: &'static str, text: String) -> Error {
+        Error::new(ErrorKind::Forbidden, code, text)
+    }
+
+    /// The named object does not exist.
+    pub(crate) fn not_found(text: &str) -> Error {
+        Error::missing("not_found", text)
+    }
+
+    /// The same, by a code of its own.
+    pub(crate) fn missing(code: &'static str, text: &str) -> Error {
+        Error::new(ErrorKind::NotFound, code, text)
+    }
+
+    /// The broker has a fault, or its storage does.
+    pub(crate) fn internal(text: impl Into<String>) -> Error {
+        Error::new(ErrorKind::Internal, "internal", text)
+    }
+
+    /// A limit on concurrent work is reached.
+    pub(crate) fn overloaded(text: String) -> Error {
+        Error::new(ErrorKind::Overloaded, "overloaded", text).retry_in(Some(1))
+    }
+
+    /// The memory for requests in flight is used up.
+    pub(crate) fn too_many_bytes(limit: u32) -> Error {
+        Error::overloaded(format!(
+            "request and response bodies have reached the memory limit of {limit} bytes (limits.inflight_bytes)"
+        ))
+    }
+
+    pub(crate) fn is_internal(&self) -> bool {
+        self.kind() == ErrorKind::Internal
+    }
+
+    /// Whether storage did not respond in time.
+    pub(crate) fn is_timeout(&self) -> bool {
+        self.code() == "timeout"
+    }
+
+    pub(crate) fn into_text(self) -> String {
+        self.0.message
+    }
+}
+
+impl From<BacklogFull> for Error {
+    fn from(BacklogFull { queue, unit, backlog, incoming, limit }: BacklogFull) -> Error {
+        let remedy =
+            if incoming > limit { "send smaller requests" } else { "wait for its slowest consumer group" };
+        let text = format!(
+            "queue {queue:?} has a backlog of {backlog} {unit}, and {incoming} more would exceed its limit of {limit}; \
+             they were not stored: {remedy}, or raise maxBacklog.{unit}"
+        );
+        let error = Error::new(ErrorKind::Overloaded, "backlog_full", text);
+        error.with("queue", queue).retry_in(Some(1))
+    }
+}
+
+impl From<ReplayError> for Error {
+    fn from(error: ReplayError) -> Error {
+        match error {
+            ReplayError::Broker(error) => error.into(),
+            ReplayError::Backlog(full) => full.into(),
+        }
+    }
+}
+
+impl From<BrokerError> for Error {
+    fn from(error: BrokerError) -> Error {
+        let (kind, code, retry_seconds) = match &error {
+            BrokerError::Starting(_) | BrokerError::Stopping => (ErrorKind::Unavailable, "retry", Some(1)),
+            BrokerError::OutcomeUnknown(_) => (ErrorKind::Unavailable, "outcome_unknown", Some(1)),
+            BrokerError::PageTooCostly { .. } => (ErrorKind::InvalidInput, "bad_request", None),
+            BrokerError::IndexUnreadable(_) => (ErrorKind::Internal, "unreadable", None),
+            BrokerError::Timeout { .. } => (ErrorKind::Unavailable, "timeout", Some(1)),
+            BrokerError::Overloaded { retry_seconds } => {
+                (ErrorKind::Overloaded, "overloaded", Some((*retry_seconds).clamp(1, 5)))
+            }
+            BrokerError::ContractedCommit { .. } => (ErrorKind::Conflict, "contracted_group", None),
+            BrokerError::OperationsOpen { .. } => (ErrorKind::Conflict, "operations_open", None),
+            BrokerError::SkipsMessages { .. } | BrokerError::BeginsLater { .. } => {
+                (ErrorKind::Conflict, "skips_messages", None)
+            }
+            BrokerError::ConflatingCommit { .. } => (ErrorKind::InvalidInput, "bad_request", None),
+            BrokerError::TooManyPolls { .. } => (ErrorKind::Overloaded, "overloaded", Some(1)),
+            BrokerError::StorageFull { .. } => (ErrorKind::StorageFull, "storage_full", None),
+            BrokerError::GroupTooLarge { .. } | BrokerError::OperationTooLarge { .. } => {
+                (ErrorKind::TooLarge, "group_too_large", None)
+            }
+            BrokerError::NameTooLong { .. } => (ErrorKind::TooLarge, "name_too_long", None),
+        };
+        Error::new(kind, code, error.to_string()).retry_in(retry_seconds)
+    }
+}
+
+/// The beginning of a text, at most so many bytes, cut between characters.
+pub(crate) fn clip(text: &str, bytes: usize) -> &str {
+    let mut end = text.len().min(bytes);
+    while !text.is_char_boundary(end) {
+        end -= 1;
+    }
+    text.split_at(end).0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clip_cuts_between_characters() {
+        assert_eq!(clip("aé", 2), "a");
+        assert_eq!(clip("aé", 3), "aé");
+        assert_eq!(clip("", 3), "");
+    }
+}

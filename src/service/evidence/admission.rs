@@ -1,0 +1,127 @@
+//! Between a claim and its answer: the messages of contracted groups are entered into the ledger.
+//!
+//! Method: what a message asks for is found out here, where its payload is read anyway, and told in one command. Its answer
+//! is durable when it comes. A daemon that dies in between leaves a lease, and nobody was handed anything.
+//!
+//! Invariant: no message of a contracted group is written into an answer without its operation.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::identity::{Asker, Asking};
+use super::record::put_delivered;
+use crate::broker::command::{Admission, Admit, Admitted, Claim, ContractQuery, Piece, PopReply};
+use crate::broker::dead_letters::{AskedAgain, DeadLetterRow};
+use crate::service::{Error, Service, read};
+use crate::types::Offset;
+
+/// Payload bytes that are hashed on the spot. More are hashed where they hold up no other request.
+const AT_ONCE_BYTES: usize = 1 << 18;
+
+/// What the ledger said about the messages of a pop, in the order of its answer.
+#[derive(Debug, Default)]
+pub(crate) struct Operations(std::vec::IntoIter<Admitted>);
+
+impl Operations {
+    /// The next message's operation; nothing where the message is not to be delivered.
+    pub(crate) fn next(&mut self) -> Option<Told> {
+        self.0.next().filter(|admitted| !admitted.aside).map(Told)
+    }
+}
+
+/// What a worker is told of the operation that its message asks for.
+pub(crate) struct Told(pub(crate) Admitted);
+
+impl Told {
+    /// Appends it as JSON.
+    pub(crate) fn put(&self, out: &mut Vec<u8>) {
+        put_delivered(out, &self.0);
+    }
+}
+
+/// Enters what was claimed into the ledger. `None`: there is nothing left to deliver.
+///
+/// # Errors
+/// Nothing may be delivered; what was claimed goes back.
+pub(crate) async fn admit(
+    service: &Service,
+    group: &str,
+    reply: &PopReply,
+    loaded: &[(Piece, Bytes)],
+    reserve: bool,
+) -> Result<Option<Operations>, Error> {
+    let contracted = reply.claims.iter().filter(|claim| claim.contract.is_some()).count();
+    if reserve && contracted < reply.claims.len() {
+        let text = format!(
+            "reserve=true requires a contract, and group {group:?} has no contract for some of the matching messages; nothing was delivered"
+        );
+        return Err(Error::conflict("no_contract", text));
+    }
+    let Some(lease) = reply.lease.filter(|_| contracted > 0) else { return Ok(Some(Operations::default())) };
+    let bytes: usize = loaded.iter().map(|(_, bytes)| bytes.len()).sum();
+    let messages = if bytes <= AT_ONCE_BYTES {
+        admissions(group, &reply.claims, loaded)?
+    } else {
+        // Clones of names and of handles to bytes.
+        let (group, claims, loaded) = (group.to_owned(), reply.claims.clone(), loaded.to_vec());
+        let work = tokio::task::spawn_blocking(move || admissions(&group, &claims, &loaded));
+        work.await.map_err(|error| Error::internal(format!("hashing messages was cut short: {error}")))??
+    };
+    let asked = messages.len();
+    let admit = Admit { lease, contracted: reply.contracted(), reserve, messages };
+    let admitted = service.within(Duration::ZERO, Box::pin(service.handle()?.admit(admit))).await?;
+    let Some(admitted) = admitted else { return Ok(None) };
+    if admitted.len() != asked {
+        return Err(Error::internal("the broker did not return a result for every message"));
+    }
+    let is_empty = contracted == reply.claims.len() && admitted.iter().all(|admitted| admitted.aside);
+    Ok((!is_empty).then(|| Operations(admitted.into_iter())))
+}
+
+/// What a dead letter's message asks for in each contracted group of its queue: the same as before it failed, although its
+/// transaction id was one thing `before` and is another one `now`.
+///
+/// # Errors
+/// Nobody knows which groups have a contract; the letter stays.
+pub(crate) async fn asked_before(
+    service: &Service,
+    row: &DeadLetterRow,
+    (before, now): (&str, &str),
+    payload: &[u8],
+) -> Result<Vec<AskedAgain>, Error> {
+    let query = ContractQuery { queue: Some(row.queue.to_string()), group: None };
+    let contracts = service.within(Duration::ZERO, service.handle()?.contracts(query)).await?;
+    let asked = contracts.iter().map(|view| {
+        let mut asker = Asker::new(view.ids.0, &view.group, &view.contract);
+        let (partition, offset) = (row.partition, row.offset);
+        let mut identify =
+            |transaction_id| asker.identify(&Asking { partition, offset, transaction_id, payload });
+        let before = Admission { partition, offset, intent: identify(before) };
+        AskedAgain { group: view.ids.1, before, seems: identify(now).keyed() }
+    });
+    Ok(asked.collect())
+}
+
+/// What the messages of contracted claims ask for.
+fn admissions(group: &str, claims: &[Claim], loaded: &[(Piece, Bytes)]) -> Result<Vec<Admission>, Error> {
+    let mut admissions = Vec::new();
+    let mut loaded = loaded.iter();
+    for claim in claims {
+        let pieces = loaded.by_ref().take(claim.pieces.len());
+        let Some(contracted) = &claim.contract else {
+            pieces.for_each(drop);
+            continue;
+        };
+        let mut asker = Asker::new(contracted.queue, group, &contracted.contract);
+        for (piece, bytes) in pieces {
+            read::entries(piece, bytes, |offset, entry| {
+                let (partition, offset) = (claim.partition, Offset(offset));
+                let (transaction_id, payload) = (&*entry.transaction_id, entry.payload);
+                let intent = asker.identify(&Asking { partition, offset, transaction_id, payload });
+                admissions.push(Admission { partition, offset, intent });
+            })?;
+        }
+    }
+    Ok(admissions)
+}

@@ -1,0 +1,362 @@
+//! JSON in one spelling, and the places that pointers name.
+//!
+//! Purpose: two values that mean the same have the same canonical text, however they were written:
+//!
+//! - no white space; keys in the order of their UTF-8 bytes, none of them twice;
+//! - texts with as few escapes as possible; one that is no Unicode keeps those that it came with;
+//! - numbers by their value: the digits without zeros at either end, `e`, and a power of ten. `1`, `1.0` and `10e-1` are all
+//!   `1e0`, no digit of a long one is lost, and zero is `0`.
+//!
+//! Invariant: linear in the payload, however deep it is. A parser that keeps numbers as text reads every level again.
+//!
+//! Must not: judge JSON. A payload was checked when it was pushed.
+
+use std::borrow::Cow;
+use std::ops::Range;
+
+use smallvec::SmallVec;
+
+/// Nobody can say what is meant: a key is there twice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Unclear;
+
+/// Appends the canonical text of a value.
+///
+/// # Errors
+/// What was appended by then is of no use.
+pub(super) fn put(value: &str, out: &mut Vec<u8>) -> Result<(), Unclear> {
+    let mut reader = Reader { text: value, at: 0 };
+    let token = reader.token();
+    reader.put(token, out)
+}
+
+/// What a JSON pointer names: nothing where it leads nowhere.
+pub(super) type Place<'a> = Result<Option<&'a str>, Unclear>;
+
+/// What each of these pointers names, in one pass over the document.
+pub(super) fn find<'a, 'p>(document: &'a str, pointers: impl Iterator<Item = &'p str>) -> Vec<Place<'a>> {
+    let mut paths: Vec<Path<'a>> = pointers.map(Path::new).collect();
+    if paths.is_empty() {
+        return Vec::new();
+    }
+    let mut reader = Reader { text: document, at: 0 };
+    let token = reader.token();
+    let active: Vec<usize> = (0..paths.len()).collect();
+    reader.follow(token, 0, &active, &mut paths);
+    paths.into_iter().map(|path| path.place).collect()
+}
+
+/// A pointer on its way through a document.
+struct Path<'a> {
+    parts: Vec<String>,
+    /// How many of its parts were met. They stay met when the way leads up again, so a second one of the same name shows.
+    met: usize,
+    place: Place<'a>,
+}
+
+impl Path<'_> {
+    fn new(pointer: &str) -> Self {
+        let parts = pointer.split('/').skip(1).map(|part| part.replace("~1", "/").replace("~0", "~"));
+        Path { parts: parts.collect(), met: 0, place: Ok(None) }
+    }
+
+    fn meet(&mut self, depth: usize) {
+        if self.met > depth {
+            self.place = Err(Unclear);
+        }
+        self.met = depth + 1;
+    }
+}
+
+struct Reader<'a> {
+    text: &'a str,
+    /// Behind the last token.
+    at: usize,
+}
+
+impl<'a> Reader<'a> {
+    /// The next mark, text with its quotes, or word; nothing at the end.
+    fn token(&mut self) -> &'a str {
+        let rest = self.text.get(self.at..).unwrap_or_default();
+        let white = rest.bytes().take_while(|byte| matches!(byte, b' ' | b'\t' | b'\n' | b'\r')).count();
+        let token = rest.get(white..).unwrap_or_default();
+        let end = match token.as_bytes().first() {
+            Some(b'"') => text_end(token),
+            Some(b'{' | b'}' | b'[' | b']' | b',' | b':') => 1,
+            _ => token.find([',', '}', ']', ' ', '\t', '\n', '\r']).unwrap_or(token.len()),
+        };
+        self.at += rest.len() - token.len() + end;
+        token.get(..end).unwrap_or_default()
+    }
+
+    /// The next key of an object, and the first token of its value.
+    fn entry(&mut self) -> Option<(&'a str, &'a str)> {
+        let key = self.item()?;
+        self.token(); // the colon
+        Some((key, self.token()))
+    }
+
+    /// The first token of what comes next in an array or an object.
+    fn item(&mut self) -> Option<&'a str> {
+        let mut token = self.token();
+        if token == "," {
+            token = self.token();
+        }
+        (!matches!(token, "]" | "}" | "")).then_some(token)
+    }
+
+    /// Passes the rest of a value that begins with this token.
+    fn skip(&mut self, token: &str) {
+        let mut depth = usize::from(matches!(token, "{" | "["));
+        while depth > 0 {
+            match self.token() {
+                "{" | "[" => depth += 1,
+                "}" | "]" => depth -= 1,
+                "" => return,
+                _ => {}
+            }
+        }
+    }
+
+    /// Appends the value that begins with this token.
+    fn put(&mut self, token: &str, out: &mut Vec<u8>) -> Result<(), Unclear> {
+        match token.as_bytes().first() {
+            Some(b'{') => self.put_object(out)?,
+            Some(b'[') => {
+                out.push(b'[');
+                let begin = out.len();
+                while let Some(token) = self.item() {
+                    if out.len() > begin {
+                        out.push(b',');
+                    }
+                    self.put(token, out)?;
+                }
+                out.push(b']');
+            }
+            Some(b'"') => put_text(token, out),
+            Some(b'-' | b'0'..=b'9') => put_number(token, out),
+            _ => out.extend_from_slice(token.as_bytes()),
+        }
+        Ok(())
+    }
+
+    fn put_object(&mut self, out: &mut Vec<u8>) -> Result<(), Unclear> {
+        out.push(b'{');
+        let begin = out.len();
+        let mut entries: SmallVec<[(&'a str, Range<usize>); 8]> = SmallVec::new();
+        while let Some((key, token)) = self.entry() {
+            let start = out.len() - begin;
+            put_text(key, out);
+            out.push(b':');
+            self.put(token, out)?;
+            out.push(b',');
+            entries.push((key, start..out.len() - begin));
+        }
+        if !entries.is_sorted_by(|one, other| plain(one.0) < plain(other.0)) {
+            entries.sort_unstable_by(|one, other| plain(one.0).cmp(&plain(other.0)));
+            if entries.windows(2).any(|pair| matches!(pair, [one, other] if plain(one.0) == plain(other.0))) {
+                return Err(Unclear);
+            }
+            let written = out.split_off(begin);
+            for (_, range) in entries.iter().cloned() {
+                out.extend_from_slice(written.get(range).unwrap_or_default());
+            }
+        }
+        if !entries.is_empty() {
+            out.pop(); // the last comma
+        }
+        out.push(b'}');
+        Ok(())
+    }
+
+    /// Leads paths of which `depth` parts are met through the value that begins with this token.
+    fn follow(&mut self, token: &str, depth: usize, active: &[usize], paths: &mut [Path<'a>]) {
+        let begin = self.at - token.len();
+        let next = |paths: &[Path<'a>], is_next: &dyn Fn(&str) -> bool| -> Vec<usize> {
+            let part = |index: &usize| paths.get(*index).and_then(|path| path.parts.get(depth));
+            active.iter().copied().filter(|index| part(index).is_some_and(|part| is_next(part))).collect()
+        };
+        let onward = next(paths, &|_| true);
+        let mut index = 0_usize;
+        match token {
+            _ if onward.is_empty() => self.skip(token),
+            "{" => {
+                while let Some((key, token)) = self.entry() {
+                    let onward = next(paths, &|part| plain(key) == part);
+                    for path in &onward {
+                        paths.get_mut(*path).into_iter().for_each(|path| path.meet(depth));
+                    }
+                    self.follow(token, depth + 1, &onward, paths);
+                }
+            }
+            "[" => {
+                while let Some(token) = self.item() {
+                    // As the standard has it: no sign, no leading zero.
+                    let onward = next(paths, &|part| part.parse() == Ok(index) && part == index.to_string());
+                    self.follow(token, depth + 1, &onward, paths);
+                    index += 1;
+                }
+            }
+            _ => {}
+        }
+        for index in active {
+            if let Some(path) = paths.get_mut(*index)
+                && path.parts.len() == depth
+                && path.place.is_ok()
+            {
+                path.place = Ok(self.text.get(begin..self.at));
+            }
+        }
+    }
+}
+
+/// Where the text ends that begins here.
+fn text_end(text: &str) -> usize {
+    let (bytes, mut at) = (text.as_bytes(), 1);
+    while let Some(found) = memchr::memchr2(b'"', b'\\', bytes.get(at..).unwrap_or_default()) {
+        at += found + 1;
+        if bytes.get(at - 1) == Some(&b'"') {
+            return at;
+        }
+        at += 1; // what is escaped
+    }
+    text.len()
+}
+
+/// What a text says, without quotes and escapes; with its escapes if it is no Unicode.
+fn plain(token: &str) -> Cow<'_, str> {
+    let inner = token.get(1..token.len().saturating_sub(1)).unwrap_or_default();
+    match inner.contains('\\') {
+        true => serde_json::from_str(token).map_or(Cow::Borrowed(inner), Cow::Owned),
+        false => Cow::Borrowed(inner),
+    }
+}
+
+fn put_text(token: &str, out: &mut Vec<u8>) {
+    let text = if token.contains('\\') { serde_json::from_str::<String>(token).ok() } else { None };
+    match text {
+        Some(text) => crate::service::json::put_text(out, &text),
+        None => out.extend_from_slice(token.as_bytes()),
+    }
+}
+
+fn put_number(token: &str, out: &mut Vec<u8>) {
+    let (sign, unsigned) = token.strip_prefix('-').map_or(("", token), |rest| ("-", rest));
+    let (mantissa, exponent) = unsigned.split_once(['e', 'E']).unwrap_or((unsigned, "0"));
+    let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+    let digits = if fraction.is_empty() { Cow::Borrowed(whole) } else { format!("{whole}{fraction}").into() };
+    let significant = digits.trim_end_matches('0');
+    let zeros = digits.len() - significant.len();
+    let significant = significant.trim_start_matches('0');
+    if significant.is_empty() {
+        return out.push(b'0');
+    }
+    // A power that no 64 bits hold is beyond every use. It is still told from its neighbours.
+    let power = exponent.parse::<i64>().map_or_else(
+        |_| format!("{}+{zeros}-{}", exponent.trim_start_matches('+'), fraction.len()),
+        |exponent| (i128::from(exponent) + zeros as i128 - fraction.len() as i128).to_string(),
+    );
+    for part in [sign, significant, "e", &power] {
+        out.extend_from_slice(part.as_bytes());
+    }
+}
+
+#[cfg(test)]
+#[expect(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    fn canonical(value: &str) -> Result<String, Unclear> {
+        let mut out = Vec::new();
+        put(value, &mut out).map(|()| String::from_utf8(out).unwrap())
+    }
+
+    #[test]
+    fn numbers_are_written_by_their_value() {
+        for (number, text) in [
+            ("1", "1e0"),
+            ("1.0", "1e0"),
+            ("10e-1", "1e0"),
+            ("100", "1e2"),
+            ("1E+2", "1e2"),
+            ("-0", "0"),
+            ("0e5", "0"),
+            ("0.00", "0"),
+            ("-0.10", "-1e-1"),
+            ("1200.3400", "120034e-2"),
+            ("18446744073709551617", "18446744073709551617e0"),
+            ("0.10000000000000000001", "10000000000000000001e-20"),
+        ] {
+            assert_eq!(canonical(number).unwrap(), text, "{number}");
+        }
+        let far = canonical("1e99999999999999999999");
+        assert!(
+            ["2e99999999999999999999", "1e99999999999999999998"].iter().all(|other| canonical(other) != far)
+        );
+    }
+
+    #[test]
+    fn spelling_is_undone_and_meaning_is_kept() {
+        let text = r#"{"":[],"a":1e0,"b":["x",null,true,{}],"é\n":"/"}"#;
+        for spelled in [
+            text,
+            " { \"b\" : [ \"\\u0078\" , null ,true, { } ] , \"a\" : 1.00 ,\n\"\\u00e9\\u000a\":\"\\/\", \"\":[ ]} ",
+        ] {
+            assert_eq!(canonical(spelled).unwrap(), text, "{spelled}");
+        }
+        assert_eq!(canonical(r#""\ud800""#).unwrap(), r#""\ud800""#, "no Unicode, and not lost");
+        assert_ne!(canonical(r#""\\ud800""#), canonical(r#""\ud800""#));
+    }
+
+    #[test]
+    fn keys_are_in_order_and_there_once() {
+        let keys = r#"{"b":{"z":1,"y":2},"a\"":3,"a":4,"a!":5}"#;
+        assert_eq!(canonical(keys).unwrap(), r#"{"a":4e0,"a!":5e0,"a\"":3e0,"b":{"y":2e0,"z":1e0}}"#);
+        for twice in [r#"{"a":1,"a":1}"#, r#"[{"a":1,"b":2,"\u0061":1}]"#] {
+            assert_eq!(canonical(twice), Err(Unclear), "{twice}");
+        }
+    }
+
+    #[test]
+    fn pointers_lead_to_values_as_they_are_written() {
+        let document = r#" {"a/b":{"~":[ 10, [1 ,2] ]},"n":null,"d":{"x":1},"d":{"x":2},"":{"":5}} "#;
+        let pointers =
+            ["/a~1b/~0/1", "/a~1b/~0/01", "/n", "/n/x", "/d/x", "/d", "//", "/", "/z", "/a~1b/~0/2"];
+        let found = find(document, pointers.into_iter());
+        let expected = [
+            Ok(Some("[1 ,2]")),
+            Ok(None),
+            Ok(Some("null")),
+            Ok(None),
+            Err(Unclear),
+            Err(Unclear),
+            Ok(Some("5")),
+            Ok(Some(r#"{"":5}"#)),
+            Ok(None),
+            Ok(None),
+        ];
+        assert_eq!(found, expected);
+        assert_eq!(find(" 5 ", [""].into_iter()), [Ok(Some("5"))]);
+    }
+
+    /// A library that reads each level anew would take minutes.
+    #[test]
+    fn depth_costs_nothing_extra() {
+        let deep = format!("{}\"{}\"{}", "[".repeat(900), "x".repeat(4 << 20), "]".repeat(900));
+        assert_eq!(canonical(&deep).unwrap(), deep);
+        let pointer = "/0".repeat(900);
+        assert_eq!(
+            find(&deep, [pointer.as_str()].into_iter()).first().unwrap().unwrap().unwrap().len(),
+            (4 << 20) + 2
+        );
+    }
+
+    #[test]
+    fn what_is_cut_off_ends() {
+        let whole = r#"{"a":[1,{"b":"c\"d"}],"e":-1.5e3}"#;
+        for end in 0..whole.len() {
+            let part = whole.get(..end).unwrap();
+            let _ = (canonical(part), find(part, ["/a/1/b", "/e"].into_iter()));
+        }
+    }
+}

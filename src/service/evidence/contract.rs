@@ -1,0 +1,359 @@
+//! A contract as JSON, in both directions.
+//!
+//! Invariants:
+//! - What is answered can be sent back and means the same.
+//! - Nothing is passed over: a key that is not known is refused by name, and so is a value that would mean nothing.
+//!
+//! Must not: judge what needs the queue; the broker does.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use serde_json::value::RawValue;
+use serde_json::{Value, json};
+
+use crate::config::parse::duration_in;
+use crate::format::contract::{Attempts, Boundary, Contract, Order, Route};
+use crate::service::Error;
+use crate::service::error::clip;
+use crate::service::json::{Items, Text, envelope, given, parse};
+
+/// Longest name, source, scope or pointer in bytes.
+const NAME_BYTES: usize = 255;
+/// Longest text for people in bytes.
+const PROSE_BYTES: usize = 1024;
+/// Most elements of a list.
+const LIST_MAX: usize = 32;
+/// Longest value that any contract lets into the ledger, in bytes.
+pub(super) const VALUE_BYTES_MAX: u32 = 4096;
+/// Ten years.
+const SECONDS_MAX: u32 = 315_360_000;
+/// The word for a key that is no field of the payload.
+const TRANSACTION_ID: &str = "transactionId";
+
+envelope!(
+    /// The body of a contract.
+    strict Body {
+        "operationScope" scope: Option<Text<'a>>,
+        "operationKey" key: Option<Text<'a>>,
+        "fingerprint" fingerprint: Option<Fingerprint<'a>>,
+        "requiredEffect" effect: Option<Text<'a>>,
+        "evidence" evidence: Option<Authority<'a>>,
+        "attempt" attempt: Option<Text<'a>>,
+        "attemptMaxSeconds" attempt_seconds: &'a RawValue,
+        "commitBoundary" boundary: Option<Text<'a>>,
+        "lease" lease: Option<Lease<'a>>,
+        "negativeAck" negative: Option<Negative<'a>>,
+        "terminal" terminal: Option<Terminal<'a>>,
+        "indeterminate" unknown: Option<Indeterminate<'a>>,
+        "providerDedupSeconds" dedup_seconds: &'a RawValue,
+        "retentionHorizonSeconds" horizon_seconds: &'a RawValue,
+        "retentionOverridesEvidence" retention_overrides: &'a RawValue,
+        "privacy" privacy: Option<Privacy<'a>>,
+    }
+);
+envelope!(strict Fingerprint { "version" version: &'a RawValue, "fields" fields: Option<Items<Text<'a>>> });
+envelope!(strict Authority { "source" source: Option<Text<'a>>, "requireResultId" require_result: &'a RawValue });
+envelope!(strict Lease {
+    "maxExtensions" extensions: &'a RawValue,
+    "maxTotalSeconds" seconds: &'a RawValue,
+    "requireProgress" progress: &'a RawValue,
+});
+envelope!(strict Negative { "retryableReasons" reasons: Option<Items<Text<'a>>> });
+envelope!(strict Terminal { "afterAttempts" after: &'a RawValue, "route" route: Option<Text<'a>> });
+envelope!(strict Indeterminate {
+    "owner" owner: Option<Text<'a>>,
+    "lookup" lookup: Option<Text<'a>>,
+    "order" order: Option<Text<'a>>,
+    "maxAgeSeconds" seconds: &'a RawValue,
+});
+envelope!(strict Privacy { "forbid" forbid: Option<Items<Text<'a>>>, "maxValueBytes" bytes: &'a RawValue });
+
+/// Reads a contract. What is not there has its default.
+///
+/// # Errors
+/// `bad_body` for malformed JSON, or `invalid_contract` with the name of an invalid field.
+pub(super) fn read(body: &[u8], depth: u32) -> Result<Contract, Error> {
+    let body: Body<'_> = parse(body, depth, "contract")?;
+    let fingerprint = body.fingerprint.flatten().unwrap_or_default();
+    let evidence = body.evidence.flatten().unwrap_or_default();
+    let lease = body.lease.flatten().unwrap_or_default();
+    let terminal = body.terminal.flatten().unwrap_or_default();
+    let unknown = body.unknown.flatten().unwrap_or_default();
+    let privacy = body.privacy.flatten().unwrap_or_default();
+    let seconds = 1..=SECONDS_MAX;
+    let contract = Contract {
+        scope: text("operationScope", &body.scope, NAME_BYTES)?,
+        key: given(&body.key)
+            .filter(|key| *key != TRANSACTION_ID)
+            .map(|key| pointer("operationKey", key))
+            .transpose()?,
+        fingerprint_version: number("fingerprint.version", fingerprint.version, 0..=u32::MAX)?.unwrap_or(1),
+        fingerprint_fields: fields(fingerprint.fields.flatten())?,
+        required_effect: text("requiredEffect", &body.effect, PROSE_BYTES)?,
+        evidence_source: text("evidence.source", &evidence.source, NAME_BYTES)?,
+        require_result: flag("evidence.requireResultId", evidence.require_result)?,
+        attempts: word("attempt", &body.attempt, &ATTEMPTS)?,
+        attempt_max_seconds: number("attemptMaxSeconds", body.attempt_seconds, seconds.clone())?
+            .unwrap_or(60),
+        boundary: word("commitBoundary", &body.boundary, &BOUNDARIES)?,
+        lease_extensions_max: number("lease.maxExtensions", lease.extensions, 0..=u32::MAX)?,
+        lease_total_seconds_max: number("lease.maxTotalSeconds", lease.seconds, seconds.clone())?,
+        require_progress: flag("lease.requireProgress", lease.progress)?,
+        retryable_reasons: match body.negative.flatten().and_then(|negative| negative.reasons.flatten()) {
+            None => None,
+            Some(reasons) => Some(list("negativeAck.retryableReasons", reasons)?),
+        },
+        // As many as a queue's own budget gives.
+        terminal_after: number("terminal.afterAttempts", terminal.after, 1..=u32::MAX)?.unwrap_or(4),
+        terminal_route: word("terminal.route", &terminal.route, &ROUTES)?,
+        reconciler: text("indeterminate.owner", &unknown.owner, NAME_BYTES)?,
+        lookup: text("indeterminate.lookup", &unknown.lookup, PROSE_BYTES)?,
+        unknown_order: word("indeterminate.order", &unknown.order, &ORDERS)?,
+        unknown_max_seconds: number("indeterminate.maxAgeSeconds", unknown.seconds, seconds.clone())?
+            .unwrap_or(3600),
+        provider_dedup_seconds: number("providerDedupSeconds", body.dedup_seconds, 0..=SECONDS_MAX)?
+            .unwrap_or(0),
+        horizon_seconds: number("retentionHorizonSeconds", body.horizon_seconds, seconds)?.unwrap_or(604_800),
+        retention_overrides: flag("retentionOverridesEvidence", body.retention_overrides)?,
+        forbidden: forbidden(privacy.forbid.flatten())?,
+        value_bytes_max: number("privacy.maxValueBytes", privacy.bytes, 1..=VALUE_BYTES_MAX)?.unwrap_or(256),
+    };
+    check_privacy(&contract)?;
+    Ok(contract)
+}
+
+/// Writes a contract, every field of it.
+#[must_use]
+pub fn show(contract: &Contract) -> Value {
+    json!({
+        "operationScope": contract.scope,
+        "operationKey": contract.key.as_deref().unwrap_or(TRANSACTION_ID),
+        "fingerprint": {"version": contract.fingerprint_version, "fields": contract.fingerprint_fields},
+        "requiredEffect": contract.required_effect,
+        "evidence": {"source": contract.evidence_source, "requireResultId": contract.require_result},
+        "attempt": word_of(&ATTEMPTS, contract.attempts),
+        "attemptMaxSeconds": contract.attempt_max_seconds,
+        "commitBoundary": word_of(&BOUNDARIES, contract.boundary),
+        "lease": {
+            "maxExtensions": contract.lease_extensions_max,
+            "maxTotalSeconds": contract.lease_total_seconds_max,
+            "requireProgress": contract.require_progress,
+        },
+        "negativeAck": {"retryableReasons": contract.retryable_reasons},
+        "terminal": {"afterAttempts": contract.terminal_after, "route": word_of(&ROUTES, contract.terminal_route)},
+        "indeterminate": {
+            "owner": contract.reconciler,
+            "lookup": contract.lookup,
+            "order": word_of(&ORDERS, contract.unknown_order),
+            "maxAgeSeconds": contract.unknown_max_seconds,
+        },
+        "providerDedupSeconds": contract.provider_dedup_seconds,
+        "retentionHorizonSeconds": contract.horizon_seconds,
+        "retentionOverridesEvidence": contract.retention_overrides,
+        "privacy": {"forbid": contract.forbidden, "maxValueBytes": contract.value_bytes_max},
+    })
+}
+
+/// Words and what they mean, the default first.
+type Words<T> = [(&'static str, T); 2];
+
+const ATTEMPTS: Words<Attempts> = [("required", Attempts::Required), ("optional", Attempts::Optional)];
+const BOUNDARIES: Words<Boundary> =
+    [("effect_confirmed", Boundary::Confirmed), ("pending_effect", Boundary::Handoff)];
+const ROUTES: Words<Route> = [("dlq", Route::DeadLetter), ("park", Route::Park)];
+const ORDERS: Words<Order> = [("block", Order::Block), ("park", Order::Park)];
+
+fn word<T: Copy + Default>(
+    field: &'static str,
+    text: &Option<Option<Text<'_>>>,
+    words: &Words<T>,
+) -> Result<T, Error> {
+    let Some(text) = given(text) else { return Ok(T::default()) };
+    let known = words.iter().find(|(word, _)| *word == text);
+    known.map(|(_, meaning)| *meaning).ok_or_else(|| {
+        let [(one, _), (other, _)] = words;
+        invalid(field, format!("is {:?}, it must be {one} or {other}", clip(text, 100)))
+    })
+}
+
+fn word_of<T: PartialEq>(words: &Words<T>, meaning: T) -> &'static str {
+    words.iter().find(|(_, known)| *known == meaning).map_or("", |(word, _)| word)
+}
+
+fn invalid(field: &'static str, fault: impl std::fmt::Display) -> Error {
+    Error::invalid_contract(field, format!("{field} {fault}"))
+}
+
+/// A whole number; nothing where none is given.
+fn number(
+    field: &'static str,
+    raw: Option<&RawValue>,
+    range: RangeInclusive<u32>,
+) -> Result<Option<u32>, Error> {
+    let Some(raw) = raw.map(RawValue::get).filter(|raw| *raw != "null") else { return Ok(None) };
+    // Durations may have a unit, as in "30s" or "7d".
+    let duration = || {
+        let text = raw.trim_matches('"');
+        let has_unit = field.ends_with("Seconds") && text.ends_with(char::is_alphabetic);
+        u32::try_from(duration_in(text, Duration::from_secs(1)).ok().filter(|_| has_unit)?).ok()
+    };
+    raw.parse().ok().or_else(duration).filter(|number| range.contains(number)).map(Some).ok_or_else(|| {
+        let (first, last) = range.into_inner();
+        invalid(field, format!("is {}, it must be a whole number from {first} to {last}", clip(raw, 100)))
+    })
+}
+
+fn flag(field: &'static str, raw: Option<&RawValue>) -> Result<bool, Error> {
+    match raw.map(RawValue::get) {
+        None | Some("null" | "false") => Ok(false),
+        Some("true") => Ok(true),
+        Some(other) => Err(invalid(field, format!("is {}, it must be true or false", clip(other, 100)))),
+    }
+}
+
+fn text(field: &'static str, text: &Option<Option<Text<'_>>>, limit: usize) -> Result<String, Error> {
+    bounded(field, given(text).unwrap_or_default(), limit)
+}
+
+fn bounded(field: &'static str, text: &str, limit: usize) -> Result<String, Error> {
+    if text.len() > limit {
+        return Err(invalid(field, format!("takes {} bytes, the limit is {limit}", text.len())));
+    }
+    Ok(text.to_owned())
+}
+
+/// Texts that are not empty, in order, each once.
+fn list(field: &'static str, Items(texts): Items<Text<'_>>) -> Result<Vec<String>, Error> {
+    if texts.len() > LIST_MAX {
+        return Err(invalid(field, format!("has {} elements, the limit is {LIST_MAX}", texts.len())));
+    }
+    if texts.iter().any(|text| text.as_str().is_empty()) {
+        return Err(invalid(field, "has an element that is empty"));
+    }
+    let texts = texts.iter().map(|text| bounded(field, text.as_str(), NAME_BYTES));
+    let mut texts: Vec<String> = texts.collect::<Result<_, _>>()?;
+    texts.sort_unstable();
+    texts.dedup();
+    Ok(texts)
+}
+
+/// A JSON pointer to a part of the payload.
+fn pointer(field: &'static str, text: &str) -> Result<String, Error> {
+    let escapes_are_whole = text.split('~').skip(1).all(|rest| rest.starts_with(['0', '1']));
+    if !text.starts_with('/') || !escapes_are_whole {
+        let text = clip(text, 100);
+        return Err(invalid(field, format!("has {text:?}, which is not a JSON pointer such as /order/id")));
+    }
+    bounded(field, text, NAME_BYTES)
+}
+
+/// Whether a pointer leads to a place inside of what the other names, or to the same.
+fn is_within(pointer: &str, outer: &str) -> bool {
+    pointer.strip_prefix(outer).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+fn fields(fields: Option<Items<Text<'_>>>) -> Result<Vec<String>, Error> {
+    const FIELD: &str = "fingerprint.fields";
+    let fields = list(FIELD, fields.unwrap_or_default())?;
+    for field in &fields {
+        pointer(FIELD, field)?;
+        if let Some(outer) = fields.iter().find(|outer| *outer != field && is_within(field, outer)) {
+            return Err(invalid(FIELD, format!("has {field:?}, which is a part of {outer:?}")));
+        }
+    }
+    Ok(fields)
+}
+
+fn forbidden(places: Option<Items<Text<'_>>>) -> Result<Vec<String>, Error> {
+    const FIELD: &str = "privacy.forbid";
+    let places = list(FIELD, places.unwrap_or_default())?;
+    for place in places.iter().filter(|place| place.starts_with('/')) {
+        pointer(FIELD, place)?;
+    }
+    Ok(places)
+}
+
+/// What is forbidden may not be hashed either: of a card number or a birthday the hash gives away the value.
+fn check_privacy(contract: &Contract) -> Result<(), Error> {
+    let key = contract.key.iter().map(|key| ("operationKey", key));
+    let fields = contract.fingerprint_fields.iter().map(|field| ("fingerprint.fields", field));
+    for (name, field) in key.chain(fields) {
+        let is_part = |place: &&String| match place.starts_with('/') {
+            true => is_within(field, place) || is_within(place, field),
+            false => field.split('/').any(|part| part == *place),
+        };
+        if let Some(place) = contract.forbidden.iter().find(is_part) {
+            return Err(invalid(name, format!("has {field:?}, and privacy.forbid has {place:?}")));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+#[expect(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    fn fault(body: &str) -> String {
+        format!("{:?}", read(body.as_bytes(), 120).expect_err(body))
+    }
+
+    #[test]
+    fn what_is_shown_can_be_sent_back() {
+        let whole = r#"{"operationScope":"shop/billing","operationKey":"/order/id","fingerprint":{"version":3,"fields":["/total","/order"]},
+            "requiredEffect":"the card is charged once","evidence":{"source":"payments","requireResultId":true},
+            "attempt":"optional","attemptMaxSeconds":30,"commitBoundary":"pending_effect",
+            "lease":{"maxExtensions":0,"maxTotalSeconds":900,"requireProgress":true},
+            "negativeAck":{"retryableReasons":[]},"terminal":{"afterAttempts":7,"route":"park"},
+            "indeterminate":{"owner":"ops","lookup":"GET /charges?key=","order":"park","maxAgeSeconds":60},
+            "providerDedupSeconds":86400,"retentionHorizonSeconds":1209600,"retentionOverridesEvidence":true,
+            "privacy":{"forbid":["/card","password"],"maxValueBytes":64}}"#;
+        for body in ["{}", whole] {
+            let contract = read(body.as_bytes(), 120).unwrap();
+            let shown = show(&contract);
+            assert_eq!(read(shown.to_string().as_bytes(), 120).unwrap(), contract);
+            if body == whole {
+                let mut sent: Value = serde_json::from_str(whole).unwrap();
+                *sent.pointer_mut("/fingerprint/fields").unwrap() = json!(["/order", "/total"]);
+                assert_eq!(shown, sent);
+            }
+        }
+    }
+
+    #[test]
+    fn what_is_wrong_is_named() {
+        for (body, words) in [
+            (r#"{"scope":"x"}"#, "scope is not supported"),
+            (r#"{"lease":{"max":1}}"#, "lease: max is not supported"),
+            (r#"{"lease":5}"#, "lease: "),
+            (r#"{"operationKey":"order.id"}"#, "operationKey has"),
+            (r#"{"operationKey":"/a~2"}"#, "operationKey has"),
+            (r#"{"fingerprint":{"fields":["/a","/a/b"]}}"#, "which is a part of"),
+            (r#"{"fingerprint":{"fields":["a"]}}"#, "fingerprint.fields has"),
+            (r#"{"attempt":"never"}"#, "required or optional"),
+            (r#"{"attemptMaxSeconds":0}"#, "from 1 to"),
+            (r#"{"attemptMaxSeconds":"5"}"#, "attemptMaxSeconds is"),
+            (r#"{"terminal":{"afterAttempts":1.5}}"#, "terminal.afterAttempts is 1.5"),
+            (r#"{"lease":{"requireProgress":1}}"#, "true or false"),
+            (r#"{"privacy":{"maxValueBytes":4097}}"#, "4096"),
+            (
+                r#"{"privacy":{"forbid":["/card/number"]},"fingerprint":{"fields":["/card"]}}"#,
+                "privacy.forbid has",
+            ),
+            (r#"{"privacy":{"forbid":["email"]},"operationKey":"/customer/email"}"#, "operationKey has"),
+            (r#"{"negativeAck":{"retryableReasons":[""]}}"#, "empty"),
+        ] {
+            let fault = fault(body);
+            assert!(fault.contains(words), "{body}: {fault}");
+        }
+        let long = format!(r#"{{"operationScope":"{}"}}"#, "x".repeat(256));
+        assert!(fault(&long).contains("256 bytes"));
+    }
+
+    #[test]
+    fn pointers_are_compared_by_their_parts() {
+        assert!(is_within("/a/b", "/a") && is_within("/a", "/a"));
+        assert!(!is_within("/ab", "/a") && !is_within("/a", "/a/b"));
+    }
+}

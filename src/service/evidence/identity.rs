@@ -1,0 +1,231 @@
+//! What a message asks for: the key and the fingerprint of its operation.
+//!
+//! Method: SHA-256. A key binds deliveries to one operation; the fingerprint is of the canonical text of the fields that a
+//! contract names, so that a key that comes back with another intent is seen.
+//!
+//! Invariants:
+//! - A field that is missing differs from one that is null.
+//! - Where nobody can say which of two values is meant, there is no operation, and never somebody else's.
+//! - Nothing of a payload leaves this module but hashes.
+
+use serde_json::json;
+use sha2::{Digest, Sha256};
+
+use super::canonical;
+use super::canonical::{Place, Unclear};
+use crate::broker::command::Intent;
+use crate::format::contract::Contract;
+use crate::service::json::{put_number, put_text};
+use crate::types::{Offset, OperationId, PartitionId, QueueId};
+
+/// Whose operations they are. Their identity has the group's name in it, not its number: a group that is made anew finds
+/// its evidence.
+pub(super) struct Asker<'a> {
+    contract: &'a Contract,
+    /// What the hash of every id begins with.
+    head: Sha256,
+    /// Memory for the canonical texts of a key and of fields, one message after the other.
+    scratch: (Vec<u8>, Vec<u8>),
+}
+
+/// A message.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Asking<'a> {
+    pub(super) partition: PartitionId,
+    pub(super) offset: Offset,
+    pub(super) transaction_id: &'a str,
+    pub(super) payload: &'a [u8],
+}
+
+impl<'a> Asker<'a> {
+    /// Whoever carries out what this group is handed.
+    pub(super) fn new(queue: QueueId, group: &str, contract: &'a Contract) -> Asker<'a> {
+        let mut head = Sha256::new();
+        head.update(queue.0.to_le_bytes());
+        [group.as_bytes(), contract.scope.as_bytes()].iter().for_each(|part| put_part(&mut head, part));
+        Asker { contract, head, scratch: Default::default() }
+    }
+
+    /// What a message asks for.
+    pub(super) fn identify(&mut self, message: &Asking<'_>) -> Intent {
+        let (mut key, mut text) = std::mem::take(&mut self.scratch);
+        key.clear();
+        text.clear();
+        let payload = std::str::from_utf8(message.payload).unwrap_or_default();
+        let payload = if payload.is_empty() { "null" } else { payload }; // as it is delivered
+        let (has_key, fields) = self.look(payload, message.transaction_id, &mut key);
+        text.push(b'[');
+        put_number(&mut text, u64::from(self.contract.fingerprint_version));
+        let clear = self.fields_into(&mut text, payload, &fields);
+        text.push(b']');
+        let fingerprint: [u8; 32] = Sha256::digest(&text).into();
+        let is_keyed = has_key && clear.is_ok();
+        let operation = match is_keyed {
+            true => self.hash(&[b"operation", &key]),
+            false => {
+                let (partition, offset) = (message.partition.0.to_le_bytes(), message.offset.0.to_le_bytes());
+                self.hash(&[b"message", &partition, &offset])
+            }
+        };
+        self.scratch = (key, text);
+        Intent { operation, is_keyed, fingerprint }
+    }
+
+    /// Appends the key in canonical form, if there is one; the values of the fingerprint's fields.
+    fn look<'p>(&self, payload: &'p str, transaction_id: &str, key: &mut Vec<u8>) -> (bool, Vec<Place<'p>>) {
+        let fields = self.contract.fingerprint_fields.iter().chain(&self.contract.key);
+        let mut places = canonical::find(payload, fields.map(String::as_str));
+        let has_key = match self.contract.key {
+            None => {
+                put_text(key, transaction_id);
+                true
+            }
+            Some(_) => places.pop().and_then(Result::ok).flatten().is_some_and(|value| put_key(value, key)),
+        };
+        (has_key, places)
+    }
+
+    /// Appends what counts of a payload: an object of the fields that are there, by their pointers, or all of it.
+    fn fields_into(&self, out: &mut Vec<u8>, payload: &str, fields: &[Place<'_>]) -> Result<(), Unclear> {
+        out.push(b',');
+        if self.contract.fingerprint_fields.is_empty() {
+            return canonical::put(payload, out);
+        }
+        out.push(b'{');
+        let mut separator = "";
+        for (pointer, field) in self.contract.fingerprint_fields.iter().zip(fields) {
+            if let Some(value) = (*field)? {
+                out.extend_from_slice(format!("{separator}{}:", json!(pointer)).as_bytes());
+                canonical::put(value, out)?;
+                separator = ",";
+            }
+        }
+        out.push(b'}');
+        Ok(())
+    }
+
+    /// An id that follows from these parts, for this asker only.
+    fn hash(&self, parts: &[&[u8]]) -> OperationId {
+        let mut hash = self.head.clone();
+        parts.iter().for_each(|part| put_part(&mut hash, part));
+        let hash: [u8; 32] = hash.finalize().into();
+        OperationId(hash.first_chunk().map_or(0, |half| u128::from_be_bytes(*half)))
+    }
+}
+
+fn put_part(hash: &mut Sha256, part: &[u8]) {
+    hash.update((part.len() as u64).to_le_bytes());
+    hash.update(part);
+}
+
+/// Appends a key, if this is one: a text that is not empty, or a number.
+fn put_key(value: &str, out: &mut Vec<u8>) -> bool {
+    let is_key = match value.as_bytes().first() {
+        // What is no Unicode may be told from its like by some and not by others.
+        Some(b'"') => serde_json::from_str::<String>(value).is_ok_and(|text| !text.is_empty()),
+        Some(b'-' | b'0'..=b'9') => true,
+        _ => false,
+    };
+    is_key && canonical::put(value, out).is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn contract(key: Option<&str>, fields: &[&str]) -> Contract {
+        Contract {
+            key: key.map(str::to_owned),
+            fingerprint_version: 1,
+            fingerprint_fields: fields.iter().map(|field| (*field).to_owned()).collect(),
+            ..Contract::default()
+        }
+    }
+
+    fn ask(contract: &Contract, offset: u64, transaction_id: &str, payload: &str) -> Intent {
+        let mut asker = Asker::new(QueueId(1), "g", contract);
+        let (partition, offset) = (PartitionId(1), Offset(offset));
+        let asking = Asking { partition, offset, transaction_id, payload: payload.as_bytes() };
+        asker.identify(&asking)
+    }
+
+    #[test]
+    fn a_fingerprint_can_be_computed_by_anybody() {
+        let hex =
+            |intent: Intent| intent.fingerprint.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+        let payload = r#"{"total":19.90,"order":{"id":7},"note":null}"#;
+        // sha256 of [1,{"/order/id":7e0,"/total":199e-1}]
+        let some = ask(&contract(None, &["/order/id", "/total", "/gone"]), 0, "t", payload);
+        assert_eq!(hex(some), "6462842371d61e3109b4d3c71109ccf3a1994c21a8d419906620df5310014aa2");
+        // sha256 of [1,{"note":null,"order":{"id":7e0},"total":199e-1}]
+        assert_eq!(
+            hex(ask(&contract(None, &[]), 0, "t", payload)),
+            "e69602e473d3d336359fd3fef1d3df962a229bde8bfdda94e8064596bc7ba0cf"
+        );
+    }
+
+    #[test]
+    fn only_named_fields_count_and_missing_is_not_null() {
+        let contract = contract(None, &["/order/id", "/lines/0"]);
+        let base = ask(&contract, 0, "t", r#"{"order":{"id":7},"lines":["a"],"at":1}"#);
+        assert_eq!(base, ask(&contract, 0, "t", r#"{"at":2,"lines":["a","b"],"order":{"id":7.0,"x":1}}"#));
+        let null = ask(&contract, 0, "t", r#"{"order":{"id":null},"lines":["a"]}"#);
+        let missing = ask(&contract, 0, "t", r#"{"order":{},"lines":["a"]}"#);
+        assert_ne!(null.fingerprint, missing.fingerprint);
+        assert_eq!(null.operation, missing.operation);
+    }
+
+    #[test]
+    fn an_unclear_message_asks_for_an_operation_of_its_own() {
+        let contract = contract(None, &["/a"]);
+        for unclear in [r#"{"a":1,"a":2}"#, r#"{"a":{"b":1,"b":1}}"#] {
+            let (one, other) = (ask(&contract, 0, "t", unclear), ask(&contract, 1, "t", unclear));
+            assert!(!one.is_keyed && !other.is_keyed, "{unclear}");
+            assert_ne!(one.operation, other.operation);
+        }
+        assert!(ask(&contract, 0, "t", r#"{"a":1,"c":{"b":1,"b":1}}"#).is_keyed, "of no concern");
+    }
+
+    #[test]
+    fn the_key_may_come_out_of_the_payload() {
+        let contract = contract(Some("/id"), &["/id"]);
+        let of = |payload: &str| ask(&contract, 0, "t", payload).keyed();
+        assert!(of(r#"{"id":"k"}"#).is_some());
+        assert_eq!(of(r#"{"id":"k"}"#), ask(&contract, 5, "other", r#"{"id":"\u006b","x":1}"#).keyed());
+        assert_eq!(of(r#"{"id":10}"#), of(r#"{"id":1e1}"#));
+        assert_ne!(of(r#"{"id":10}"#), of(r#"{"id":"1e1"}"#));
+        for payload in [
+            r#"{"id":null}"#,
+            r#"{"id":{}}"#,
+            r#"{"id":true}"#,
+            r#"{"id":""}"#,
+            r#"{"id":"\ud800"}"#,
+            r#"{"id":1,"id":1}"#,
+            "{}",
+            "5",
+        ] {
+            assert_eq!(of(payload), None, "{payload}");
+        }
+    }
+
+    #[test]
+    fn queue_group_and_scope_tell_operations_apart() {
+        let of = |scope: &str, queue: u64, group: &str| {
+            let contract = Contract { scope: scope.to_owned(), ..contract(None, &[]) };
+            let message =
+                Asking { partition: PartitionId(1), offset: Offset(0), transaction_id: "t", payload: b"1" };
+            Asker::new(QueueId(queue), group, &contract).identify(&message).operation
+        };
+        let all = [
+            of("s", 1, "g"),
+            of("z", 1, "g"),
+            of("s", 2, "g"),
+            of("s", 1, "h"),
+            of("gs", 1, ""),
+            of("", 1, "gs"),
+        ];
+        for (index, one) in all.iter().enumerate() {
+            assert!(all.iter().skip(index + 1).all(|other| other != one));
+        }
+    }
+}

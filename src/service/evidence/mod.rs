@@ -1,0 +1,21 @@
+//! Contracts and operations: their identity, their admission to the ledger, and their JSON forms.
+//!
+//! Purpose: find out what a message asks for, and let nothing into the ledger that does not belong there.
+//!
+//! Invariants:
+//! - Of a payload nothing but hashes leaves this module downwards, and nothing at all upwards.
+//! - A message of a contracted group is delivered only after the ledger knows that it was.
+//!
+//! Must not: judge a step; that is the broker's.
+
+pub(crate) mod admission;
+mod canonical;
+pub(crate) mod contract;
+pub(crate) mod contracts;
+pub(super) mod differing;
+mod identity;
+pub(super) mod late;
+pub(crate) mod proof;
+pub(crate) mod record;
+pub(crate) mod statement;
+pub(crate) mod steps;

@@ -1,0 +1,360 @@
+//! Steps of operations: one at a time, many in one group commit, and inside of a transaction.
+//!
+//! Invariants:
+//! - A field that a step does not take is refused by name, not passed over.
+//! - No value is longer than any contract may allow, and none is a document: whoever sends what a provider answered sends
+//!   whatever is in it. What one contract forbids beyond that is the broker's to refuse.
+
+use std::fmt::Display;
+use std::time::Duration;
+
+use serde::de::IgnoredAny;
+use serde_json::{Map, Value, json};
+
+use super::contract::VALUE_BYTES_MAX;
+use super::record::record;
+use crate::broker::command::{OperationView, OwnerProof, StepRequest, StepVerdict};
+use crate::broker::evidence::decisions::{Subject, explain, is_decision};
+use crate::broker::evidence::steps::{Refusal, Step, StepKind};
+use crate::config::Limits;
+use crate::format::ledger::Evidence;
+use crate::service::error::clip;
+use crate::service::json::{Count, Items, Text, envelope, given, wire_time};
+use crate::service::names::uuid;
+use crate::service::time::{bad_time, instant};
+use crate::service::{Error, Service};
+use crate::types::{LeaseId, OperationId, OwnerToken, WallTime};
+
+/// Seconds of a claim that does not say.
+const CLAIM_SECONDS: u32 = 60;
+
+envelope!(
+    /// Whatever a step may carry. The first two are for those that no path names.
+    strict Asked {
+        "operationId" operation: Option<Text<'a>>,
+        "step" step: Option<Text<'a>>,
+        "ownerToken" token: Option<Text<'a>>,
+        "fence" fence: Option<Count>,
+        "leaseId" lease: Option<Text<'a>>,
+        "seconds" seconds: Option<Count>,
+        "reference" reference: Option<Text<'a>>,
+        "attemptId" attempt: Option<Text<'a>>,
+        "resultId" result: Option<Text<'a>>,
+        "source" source: Option<Text<'a>>,
+        "observedAt" observed: Option<Text<'a>>,
+        "outcome" outcome: Option<Text<'a>>,
+        "reconciler" reconciler: Option<Text<'a>>,
+        "reason" reason: Option<Text<'a>>,
+        "by" by: Option<Text<'a>>,
+    }
+);
+
+/// Steps that somebody can ask for, and the fields that each takes.
+const STEPS: [(&str, StepKind, &[&str]); 10] = [
+    ("reserve", StepKind::Reserve, &["leaseId"]),
+    ("claim", StepKind::Claim, &["seconds"]),
+    ("handoff", StepKind::Handoff, &["ownerToken", "fence", "reference"]),
+    ("attempt", StepKind::Attempt, &["ownerToken", "fence", "attemptId"]),
+    ("confirm", StepKind::Confirm, &["ownerToken", "fence", "resultId", "source", "observedAt"]),
+    ("deny", StepKind::Deny, &["ownerToken", "fence", "attemptId", "reason"]),
+    ("unknown", StepKind::Unknown, &["ownerToken", "fence", "attemptId", "reason"]),
+    (
+        "reconcile",
+        StepKind::Reconcile,
+        &["outcome", "reconciler", "reason", "resultId", "source", "observedAt", "attemptId", "fence"],
+    ),
+    ("terminate", StepKind::Terminate, &["reason", "by", "attemptId", "fence"]),
+    ("reopen", StepKind::Reopen, &["reason", "by", "attemptId", "fence"]),
+];
+
+/// A field that may be there.
+type Field<'a> = Option<Option<Text<'a>>>;
+
+/// Reads the fields of one step. Its errors begin with where it stands.
+struct Reader<'f, 'a> {
+    asked: &'f Asked<'a>,
+    at: String,
+}
+
+impl Reader<'_, '_> {
+    fn refuse(&self, fault: impl std::fmt::Display) -> Error {
+        Error::bad_request(format!("{}{fault}", self.at))
+    }
+
+    /// A text for the ledger, which may be empty.
+    fn text(&self, name: &'static str, field: &Field<'_>) -> Result<String, Error> {
+        value(&self.at, name, given(field).unwrap_or_default()).map(str::to_owned)
+    }
+
+    fn required(&self, name: &'static str, field: &Field<'_>) -> Result<String, Error> {
+        let text = self.text(name, field)?;
+        if text.is_empty() { Err(self.refuse(format_args!("{name} is required"))) } else { Ok(text) }
+    }
+
+    fn evidence(&self) -> Result<Evidence, Error> {
+        evidence(&self.at, &self.asked.result, &self.asked.source, &self.asked.observed)
+    }
+
+    /// What the owner shows, where an owner acts.
+    fn owner(&self) -> Result<Option<OwnerProof>, Error> {
+        let missing = |name: &str| {
+            self.refuse(format_args!(
+                "{name} is required: it is returned by reserve, claim and pops with reserve=true"
+            ))
+        };
+        let token = given(&self.asked.token).ok_or_else(|| missing("ownerToken"))?;
+        let Count(fence) = self.asked.fence.flatten().ok_or_else(|| missing("fence"))?;
+        Ok(proof(token, fence))
+    }
+
+    fn step(&self, kind: StepKind, limits: &Limits) -> Result<Step, Error> {
+        let asked = self.asked;
+        Ok(match kind {
+            StepKind::Reserve => {
+                let lease = self.required("leaseId", &asked.lease)?;
+                // What is no id is as unknown as the lease that nobody has.
+                Step::Reserve { lease: LeaseId(uuid(&lease).unwrap_or_default()) }
+            }
+            StepKind::Claim => {
+                let limit = limits.lease_seconds_max;
+                let seconds = match asked.seconds.flatten() {
+                    None => Some(CLAIM_SECONDS),
+                    Some(Count(seconds)) => {
+                        u32::try_from(seconds).ok().filter(|seconds| (1..=limit).contains(seconds))
+                    }
+                };
+                let seconds = seconds.ok_or_else(|| {
+                    self.refuse(format_args!("seconds must be from 1 to {limit} (limits.lease_seconds_max)"))
+                })?;
+                Step::Claim { seconds }
+            }
+            StepKind::Handoff => Step::Handoff { reference: self.required("reference", &asked.reference)? },
+            StepKind::Attempt => Step::Attempt { id: self.required("attemptId", &asked.attempt)? },
+            StepKind::Confirm => Step::Confirm { evidence: self.evidence()? },
+            StepKind::Deny => Step::Deny {
+                id: self.required("attemptId", &asked.attempt)?,
+                reason: self.text("reason", &asked.reason)?,
+            },
+            StepKind::Unknown => Step::Unknown {
+                id: self.required("attemptId", &asked.attempt)?,
+                reason: self.text("reason", &asked.reason)?,
+            },
+            StepKind::Reconcile => {
+                let happened = match given(&asked.outcome) {
+                    Some("happened") => Some(self.evidence()?),
+                    Some("did_not_happen") => None,
+                    _ => return Err(self.refuse("outcome must be happened or did_not_happen")),
+                };
+                Step::Reconcile {
+                    happened,
+                    by: self.required("reconciler", &asked.reconciler)?,
+                    reason: self.text("reason", &asked.reason)?,
+                }
+            }
+            StepKind::Terminate => Step::Terminate {
+                reason: self.required("reason", &asked.reason)?,
+                by: self.required("by", &asked.by)?,
+            },
+            StepKind::Reopen => Step::Reopen {
+                reason: self.required("reason", &asked.reason)?,
+                by: self.required("by", &asked.by)?,
+            },
+            StepKind::LeaseEnd => {
+                return Err(self.refuse("this step cannot be requested"));
+            }
+        })
+    }
+}
+
+/// A value that may enter the ledger, as far as that can be said without a contract.
+pub(crate) fn value<'t>(at: &dyn Display, name: &'static str, text: &'t str) -> Result<&'t str, Error> {
+    if text.len() > VALUE_BYTES_MAX as usize {
+        let fault = format!("{at}{name} takes {} bytes, the limit is {VALUE_BYTES_MAX}", text.len());
+        return Err(Error::unprocessable("value_too_long", fault).with("invalid", name));
+    }
+    if text.trim_start().starts_with(['{', '[']) && serde_json::from_str::<IgnoredAny>(text).is_ok() {
+        let fault = format!(
+            "{at}{name} is a JSON document, which may contain sensitive data; send a reference or a sentence"
+        );
+        return Err(Error::unprocessable("value_forbidden", fault).with("invalid", name));
+    }
+    Ok(text)
+}
+
+/// Evidence as a step or an acknowledgement carries it.
+pub(super) fn evidence(
+    at: &dyn Display,
+    result: &Field<'_>,
+    source: &Field<'_>,
+    observed: &Field<'_>,
+) -> Result<Evidence, Error> {
+    let observed = match given(observed) {
+        None => WallTime(0),
+        Some(text) => instant(text).ok_or_else(|| bad_time(&format!("{at}observedAt"), text))?,
+    };
+    Ok(Evidence {
+        result: value(at, "resultId", given(result).unwrap_or_default())?.into(),
+        source: value(at, "source", given(source).unwrap_or_default())?.into(),
+        observed,
+        recorded: WallTime(0),
+    })
+}
+
+/// What an owner shows; nothing where the token cannot be one of ours.
+pub(super) fn proof(token: &str, fence: u64) -> Option<OwnerProof> {
+    Some(OwnerProof { fence, token: OwnerToken(uuid(token)?) })
+}
+
+impl Asked<'_> {
+    /// Every field that is there.
+    fn names(&self) -> impl Iterator<Item = &'static str> {
+        let texts = [
+            ("operationId", &self.operation),
+            ("step", &self.step),
+            ("ownerToken", &self.token),
+            ("leaseId", &self.lease),
+            ("reference", &self.reference),
+            ("attemptId", &self.attempt),
+            ("resultId", &self.result),
+            ("source", &self.source),
+            ("observedAt", &self.observed),
+            ("outcome", &self.outcome),
+            ("reconciler", &self.reconciler),
+            ("reason", &self.reason),
+            ("by", &self.by),
+        ];
+        let numbers = [("fence", self.fence), ("seconds", self.seconds)];
+        let texts = texts.into_iter().filter(|(_, field)| field.as_ref().is_some_and(Option::is_some));
+        let numbers = numbers.into_iter().filter(|(_, field)| field.flatten().is_some());
+        texts.map(|(name, _)| name).chain(numbers.map(|(name, _)| name)).collect::<Vec<_>>().into_iter()
+    }
+
+    /// The request for a step that a path names.
+    fn request(
+        &self,
+        id: &str,
+        name: &str,
+        at: String,
+        own: &[&str],
+        limits: &Limits,
+    ) -> Result<StepRequest, Error> {
+        let reader = Reader { asked: self, at };
+        let known = STEPS.iter().find(|(known, ..)| *known == name);
+        let Some((_, kind, takes)) = known else {
+            let known: Vec<&str> = STEPS.iter().map(|(name, ..)| *name).collect();
+            return Err(reader.refuse(format_args!(
+                "step is {:?}, it must be one of {}",
+                clip(name, 100),
+                known.join(", ")
+            )));
+        };
+        if let Some(field) = self.names().find(|field| !takes.contains(field) && !own.contains(field)) {
+            return Err(reader.refuse(format_args!("{field} is not a field of {name}")));
+        }
+        let owner = if takes.contains(&"ownerToken") {
+            reader.owner()?
+        } else if is_decision(*kind) {
+            Subject::new(given(&self.attempt), self.fence.flatten().map(|Count(fence)| fence)).encode()
+        } else {
+            None
+        };
+        // What is no id is as unknown as the id that no operation has.
+        Ok(StepRequest { operation: operation_id(id), step: reader.step(*kind, limits)?, owner })
+    }
+}
+
+/// An operation's id. A text that is none becomes zero, which no operation has.
+pub(super) fn operation_id(text: &str) -> OperationId {
+    OperationId(uuid(text).unwrap_or_default())
+}
+
+/// The requests of a list of steps that name their operations.
+pub(crate) fn requests(Items(steps): &Items<Asked<'_>>, limits: &Limits) -> Result<Vec<StepRequest>, Error> {
+    let limit = limits.pop_batch_max as usize;
+    if steps.len() > limit {
+        return Err(Error::bad_request(format!(
+            "there are {} steps, the limit is {limit} (limits.pop_batch_max)",
+            steps.len()
+        )));
+    }
+    let request = |(index, asked): (usize, &Asked<'_>)| {
+        let at = format!("steps[{index}]: ");
+        let missing = |name: &str| Error::bad_request(format!("{at}{name} is required"));
+        let id = given(&asked.operation).ok_or_else(|| missing("operationId"))?;
+        let name = given(&asked.step).ok_or_else(|| missing("step"))?;
+        asked.request(id, name, at.clone(), &["operationId", "step"], limits)
+    };
+    steps.iter().enumerate().map(request).collect()
+}
+
+impl Service {
+    /// Takes the step called `name`, and returns the operation's record with the step's results.
+    pub(crate) async fn step(
+        &self,
+        id: &str,
+        name: &str,
+        asked: &Asked<'_>,
+    ) -> Result<Map<String, Value>, Error> {
+        let request = asked.request(id, name, String::new(), &[], &self.config.limits)?;
+        let kind = request.step.kind();
+        let verdicts = self.within(Duration::ZERO, self.handle()?.take_steps(vec![request])).await?;
+        let verdict =
+            verdicts.first().ok_or_else(|| Error::internal("the broker did not return a result"))?;
+        match (told(verdict), verdict.refusal) {
+            (None, _) => Err(no_such_operation()),
+            (Some(operation), None) => Ok(operation),
+            (Some(operation), Some(refusal)) => Err(refused(refusal, kind).with("operation", operation)),
+        }
+    }
+
+    /// Looks up an operation.
+    pub(crate) async fn operation(&self, id: &str) -> Result<OperationView, Error> {
+        let found = self.within(Duration::ZERO, self.handle()?.operation(operation_id(id))).await?;
+        found.ok_or_else(no_such_operation)
+    }
+}
+
+/// The verdict on one of many steps, unless it was rejected.
+pub(crate) fn result(verdict: &StepVerdict) -> Value {
+    let Some(operation) = told(verdict) else {
+        let (code, text) = NO_SUCH_OPERATION;
+        return json!({"success": false, "code": code, "error": text});
+    };
+    json!({"success": true, "operation": operation})
+}
+
+/// Code and text for an operation that is not there.
+const NO_SUCH_OPERATION: (&str, &str) = (
+    "no_such_operation",
+    "no such operation: it never existed, or its evidence is beyond its retention horizon",
+);
+
+/// An operation that is not there.
+pub(super) fn no_such_operation() -> Error {
+    let (code, text) = NO_SUCH_OPERATION;
+    Error::missing(code, text)
+}
+
+/// The record of a step's operation, with what only this answer says.
+pub(crate) fn told(verdict: &StepVerdict) -> Option<Map<String, Value>> {
+    let view = verdict.view.as_deref()?;
+    let mut record = record(view);
+    if let Some(token) = verdict.token {
+        record.insert("ownerToken".to_owned(), token.text().into());
+    }
+    if let Some(time) = view.call_before {
+        record.insert("callBefore".to_owned(), wire_time(time).into());
+    }
+    Some(record)
+}
+
+pub(crate) fn refused(refusal: Refusal, kind: StepKind) -> Error {
+    let (code, text) = explain(refusal, kind);
+    match refusal {
+        // What a contract keeps out of the ledger is wrong in every state.
+        Refusal::ValueForbidden { field } | Refusal::ValueTooLong { field, .. } => {
+            Error::unprocessable(code, text).with("invalid", field)
+        }
+        _ => Error::conflict(code, text),
+    }
+}

@@ -1,0 +1,151 @@
+//! Work that runs off the storage thread, shared by the HTTP server and the embedded API.
+//!
+//! Purpose: validate input, encode and read messages, and run the workflows that take several broker commands.
+//!
+//! Invariants:
+//! - Payloads are encoded by `batch::append_entry` and decoded by `read::entries`. Only runs that a client compressed are
+//!   stored and delivered as they are (`PushBatch::pack`, `read::frame`).
+//! - Claims that do not reach the caller are returned: every early exit from a pop drops an armed guard.
+//! - Every wait for storage has a timeout, and message reads count against `limits.inflight_bytes`.
+//!
+//! Must not: know HTTP, or decide anything that depends on queue state.
+
+pub(crate) mod ack;
+pub(crate) mod batch;
+pub(crate) mod configure;
+mod corruption;
+pub(crate) mod error;
+pub(crate) mod evidence;
+pub(crate) mod json;
+pub(crate) mod lease;
+pub(crate) mod names;
+pub(crate) mod pop;
+pub(crate) mod push;
+pub(crate) mod read;
+pub(crate) mod replay;
+mod resend;
+pub(crate) mod time;
+pub(crate) mod transaction;
+
+use std::future::Future;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
+
+pub use self::error::{Error, ErrorKind};
+use crate::broker::command::BrokerError;
+use crate::broker::handle::Handle;
+use crate::broker::status::{Phase, Status};
+use crate::config::Config;
+use crate::meters::{Histogram, Meters};
+
+/// The broker's handle, and the limits that apply to every caller.
+pub struct Service {
+    pub(crate) config: Config,
+    pub(crate) status: Arc<Status>,
+    /// One permit per byte of `limits.inflight_bytes`.
+    pub(crate) inflight: Arc<Semaphore>,
+    handle: OnceLock<Handle>,
+    timed_out: resend::TimedOutTransactions,
+}
+
+impl Service {
+    /// A service that is unavailable until [`Service::attach`].
+    pub(crate) fn new(config: Config, status: Arc<Status>) -> Service {
+        let bytes = usize::try_from(config.limits.inflight_bytes).unwrap_or(usize::MAX);
+        let inflight = Arc::new(Semaphore::new(bytes.min(Semaphore::MAX_PERMITS)));
+        Service {
+            config,
+            status,
+            inflight,
+            handle: OnceLock::new(),
+            timed_out: resend::TimedOutTransactions::default(),
+        }
+    }
+
+    /// Connects the recovered broker. A second call does nothing.
+    pub(crate) fn attach(&self, handle: Handle) {
+        let _ = self.handle.set(handle);
+    }
+
+    /// What is counted.
+    pub(crate) fn meters(&self) -> &Meters {
+        self.status.meters()
+    }
+
+    /// The broker, once there is one.
+    pub(crate) fn handle(&self) -> Result<&Handle, Error> {
+        self.handle.get().ok_or_else(|| {
+            Error::from(match self.status.phase() {
+                Phase::Stopping => BrokerError::Stopping,
+                Phase::Poisoned => BrokerError::OutcomeUnknown(self.status.cause().unwrap_or_default()),
+                _ => {
+                    let (done, all) = self.status.progress();
+                    BrokerError::Starting(format!("recovering, {done} of {all} bytes"))
+                }
+            })
+        })
+    }
+
+    /// How long a request may wait for one thing: `limits.request_seconds`.
+    pub(crate) fn patience(&self) -> Duration {
+        Duration::from_secs(u64::from(self.config.limits.request_seconds))
+    }
+
+    /// Waits for the broker, at most `limits.request_seconds` and `beyond`.
+    pub(crate) async fn within<T>(
+        &self,
+        beyond: Duration,
+        call: impl Future<Output = Result<T, BrokerError>>,
+    ) -> Result<T, Error> {
+        match tokio::time::timeout(self.patience() + beyond, call).await {
+            Ok(answer) => Ok(answer?),
+            Err(_) => Err(BrokerError::Timeout { seconds: self.config.limits.request_seconds }.into()),
+        }
+    }
+
+    /// As `within`, and records the latency. The caller pins the call, so that it is not copied into each nested future.
+    pub(crate) async fn timed<T>(
+        &self,
+        times: &Histogram,
+        call: impl Future<Output = Result<T, BrokerError>> + Unpin,
+    ) -> Result<T, Error> {
+        let began = Instant::now();
+        let answer = self.within(Duration::ZERO, call).await;
+        self.took(times, began);
+        answer
+    }
+
+    /// Notes how long something took that began then.
+    pub(crate) fn took(&self, times: &Histogram, began: Instant) {
+        let took = began.elapsed();
+        times.note(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
+        if took > Duration::from_millis(u64::from(self.config.metrics.slow_ms)) {
+            self.meters().requests.slow.add_shared(1);
+        }
+    }
+
+    /// Waits for room for so many bytes of a request that has done something already, as consumed messages that nobody would get
+    /// again: it is never too late for it.
+    pub(crate) async fn room_for_done(&self, bytes: u64) -> Result<OwnedSemaphorePermit, Error> {
+        let limit = self.config.limits.inflight_bytes;
+        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(limit);
+        let acquire = Arc::clone(&self.inflight).acquire_many_owned(bytes);
+        acquire.await.map_err(|_| Error::too_many_bytes(limit))
+    }
+
+    /// Waits for room for an answer of so many bytes.
+    ///
+    /// Waits rather than refusing, because what is to be read was claimed already.
+    pub(crate) async fn room(&self, bytes: u64) -> Result<OwnedSemaphorePermit, Error> {
+        let limit = self.config.limits.inflight_bytes;
+        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(limit);
+        let acquire = Arc::clone(&self.inflight).acquire_many_owned(bytes);
+        match tokio::time::timeout(self.patience(), acquire).await {
+            Ok(Ok(permit)) => Ok(permit),
+            _ => Err(Error::too_many_bytes(limit)),
+        }
+    }
+}

@@ -1,0 +1,244 @@
+//! Claims messages, reads them, admits them to the ledger and passes them to the caller's renderer.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::Instant;
+
+use super::corruption::{Depth, leave_out, messages};
+use super::evidence::admission::{Operations, admit};
+use super::names::check_names;
+use super::{Error, Service, read};
+use crate::broker::command::{Open, Piece, Pop, PopReply, PopTarget, StartRequest};
+use crate::broker::deliveries::Delivered;
+use crate::broker::handle::{DeliveryGuard, Handle};
+use crate::broker::registration::IsRegistered;
+use crate::config::Limits;
+use crate::types::QUEUE_MODE_GROUP;
+
+/// The parameters of a pop before validation. `None` selects the default.
+pub(crate) struct PopParams<'a> {
+    pub(crate) group: &'a str,
+    pub(crate) batch: Option<i64>,
+    pub(crate) partitions: Option<i64>,
+    pub(crate) autopilot: bool,
+    pub(crate) conflation: bool,
+    pub(crate) auto_ack: bool,
+    pub(crate) wait: bool,
+    pub(crate) timeout_ms: Option<i64>,
+    pub(crate) lease_seconds: Option<i64>,
+    /// Where a new group starts, or why the requested start is invalid.
+    pub(crate) start: Result<StartRequest, String>,
+    pub(crate) reserve: bool,
+}
+
+/// A validated pop.
+#[derive(Debug)]
+pub(crate) struct PopRequest {
+    pub(crate) target: PopTarget,
+    pub(crate) group: String,
+    pub(crate) batch: u32,
+    pub(crate) partitions: u32,
+    pub(crate) open: Open,
+    pub(crate) conflation: bool,
+    pub(crate) auto_ack: bool,
+    pub(crate) wait_us: u64,
+    pub(crate) lease_seconds: Option<u32>,
+    pub(crate) start: StartRequest,
+    /// Why the requested start is invalid. That matters only if this pop could register the group.
+    start_error: Option<String>,
+    /// Take ownership of the messages' operations.
+    reserve: bool,
+}
+
+impl PopRequest {
+    pub(crate) fn new(
+        target: PopTarget,
+        params: PopParams<'_>,
+        limits: &Limits,
+    ) -> Result<PopRequest, Error> {
+        let PopParams { group, batch, partitions, autopilot, conflation, auto_ack, reserve, .. } = params;
+        let (queue, partition) = match &target {
+            PopTarget::Queue(queue) => (queue.as_str(), ""),
+            PopTarget::Partition { queue, partition } => (queue.as_str(), partition.as_str()),
+            PopTarget::Discovery { namespace: None, task: None } => {
+                return Err(Error::bad_request("namespace or task is required"));
+            }
+            PopTarget::Discovery { .. } => ("", ""),
+        };
+        check_names(queue, partition, group, limits.name_bytes)?;
+        if conflation && group == QUEUE_MODE_GROUP {
+            let text = "conflation requires consumerGroup: the policy belongs to a group";
+            return Err(Error::bad_request(text));
+        }
+        if conflation && auto_ack {
+            let text = "conflation cannot be combined with autoAck: the newest message would be lost with its client";
+            return Err(Error::bad_request(text));
+        }
+        let (start, start_error) = match params.start {
+            Ok(start) => (start, None),
+            Err(error) if matches!(target, PopTarget::Discovery { .. }) => {
+                return Err(Error::bad_request(error));
+            }
+            // If the group is deleted during this pop, it starts again without skipping a message.
+            Err(error) => (StartRequest::All, Some(error)),
+        };
+        let max_partitions =
+            if matches!(target, PopTarget::Partition { .. }) { 1 } else { limits.pop_partitions_max };
+        let timeout_ms = clamp(params.timeout_ms, limits.poll_ms_default, limits.poll_ms_max);
+        Ok(PopRequest {
+            target,
+            group: group.to_owned(),
+            batch: clamp(batch, limits.pop_batch_default, limits.pop_batch_max),
+            partitions: clamp(partitions, 1, max_partitions),
+            open: Open { batch: batch.is_none(), partitions: partitions.is_none(), autopilot },
+            conflation,
+            auto_ack,
+            wait_us: if params.wait { u64::from(timeout_ms) * 1000 } else { 0 },
+            lease_seconds: lease_seconds(params.lease_seconds, limits.lease_seconds_max)
+                .map_err(Error::bad_request)?,
+            start,
+            start_error,
+            reserve,
+        })
+    }
+
+    /// The queue's name; empty for a pop by namespace or task.
+    pub(crate) fn queue(&self) -> &str {
+        match &self.target {
+            PopTarget::Queue(queue) | PopTarget::Partition { queue, .. } => queue,
+            PopTarget::Discovery { .. } => "",
+        }
+    }
+
+    fn command(&self, handle: &Handle) -> Pop {
+        let (ticket, presence) = handle.pop_identity();
+        let PopRequest {
+            batch, partitions, open, conflation, auto_ack, wait_us, lease_seconds, start, ..
+        } = *self;
+        Pop {
+            ticket,
+            target: self.target.clone(),
+            group: self.group.clone(),
+            batch,
+            partitions,
+            open,
+            conflation,
+            auto_ack,
+            wait_us,
+            lease_seconds,
+            start,
+            presence,
+            looks: 0,
+        }
+    }
+}
+
+/// Clamps a requested number to the range from 1 to `limit`.
+pub(crate) fn clamp(requested: Option<i64>, default: u32, limit: u32) -> u32 {
+    requested.map_or(default, |number| u32::try_from(number.max(1)).unwrap_or(u32::MAX)).min(limit)
+}
+
+fn lease_seconds(wish: Option<i64>, limit: u32) -> Result<Option<u32>, String> {
+    match wish {
+        None | Some(0) => Ok(None),
+        Some(seconds) => u32::try_from(seconds).ok().filter(|seconds| *seconds <= limit).map(Some).ok_or_else(|| {
+            format!("leaseSeconds is {seconds}, it must be from 1 to {limit} (limits.lease_seconds_max), or 0 for the queue's own")
+        }),
+    }
+}
+
+/// What a renderer gets.
+pub(crate) struct Claimed<'a> {
+    pub(crate) reply: &'a PopReply,
+    /// The pieces of all claims, in order. Decode them with `read::entries`.
+    pub(crate) loaded: &'a [(Piece, Bytes)],
+    /// One element per message of a contracted claim.
+    pub(crate) operations: Operations,
+    /// The renderer adds each message that it decodes, so that acks need no index lookup.
+    pub(crate) delivered: &'a mut Vec<Delivered>,
+}
+
+/// The result of a pop.
+pub(crate) enum Popped<T> {
+    /// Nothing is delivered. The reply may still report the group's conflation policy.
+    Empty(PopReply),
+    Messages {
+        rendered: T,
+        /// Returns the claims unless the caller confirms the delivery.
+        guard: DeliveryGuard,
+        /// The messages' share of `limits.inflight_bytes`.
+        permit: OwnedSemaphorePermit,
+    },
+}
+
+impl Service {
+    /// Delivers messages. If `render` meets a corrupt message, it is called again with the readable ones.
+    ///
+    /// Rare branches are boxed, because thousands of long polls wait in this future.
+    pub(crate) async fn pop<T>(
+        &self,
+        request: &PopRequest,
+        render: impl Fn(Claimed<'_>) -> Result<T, Error>,
+    ) -> Result<Popped<T>, Error> {
+        let handle = self.handle()?;
+        if let Some(error) = &request.start_error {
+            let task = IsRegistered { queue: request.queue().to_owned(), group: request.group.clone() };
+            if !Box::pin(self.within(Duration::ZERO, handle.run(task))).await? {
+                return Err(Error::bad_request(error));
+            }
+        }
+        let (began, wait) = (Instant::now(), Duration::from_micros(request.wait_us));
+        // From here on, every early exit drops the guard and so returns the claims.
+        let (mut reply, guard) = self.within(wait, pin!(handle.pop(request.command(handle)))).await?.split();
+        if !reply.waited {
+            self.took(&self.meters().requests.pop_us, began);
+        }
+        if reply.claims.is_empty() {
+            return Ok(Popped::Empty(reply));
+        }
+        let bytes = read::bytes(reply.claims.iter().flat_map(|claim| &claim.pieces));
+        let permit =
+            if request.auto_ack { self.room_for_done(bytes).await? } else { self.room(bytes).await? };
+        let pieces = reply.claims.iter().flat_map(|claim| claim.pieces.iter().cloned()).collect();
+        let mut loaded = leave_out(self, &mut reply, read::load(pieces).await?, Depth::Runs).await?;
+        let rendered = match self.deliver(request, &reply, &loaded, &render).await {
+            Ok(rendered) => rendered,
+            Err(error) => {
+                // Some corruption shows only when each message is decoded.
+                let before = messages(&loaded);
+                let again = loaded.into_iter().map(|(piece, bytes)| (piece, Ok(bytes))).collect();
+                loaded = leave_out(self, &mut reply, again, Depth::Messages).await?;
+                if messages(&loaded) == before {
+                    return Err(error);
+                }
+                self.deliver(request, &reply, &loaded, &render).await?
+            }
+        };
+        Ok(match rendered {
+            Some(rendered) => Popped::Messages { rendered, guard, permit },
+            None => Popped::Empty(PopReply::default()),
+        })
+    }
+
+    /// Admits and renders the messages. Returns `None` if admission leaves nothing to deliver.
+    async fn deliver<T>(
+        &self,
+        request: &PopRequest,
+        reply: &PopReply,
+        loaded: &[(Piece, Bytes)],
+        render: &impl Fn(Claimed<'_>) -> Result<T, Error>,
+    ) -> Result<Option<T>, Error> {
+        let Some(operations) = admit(self, &request.group, reply, loaded, request.reserve).await? else {
+            return Ok(None);
+        };
+        let mut delivered = Vec::new();
+        let rendered = render(Claimed { reply, loaded, operations, delivered: &mut delivered })?;
+        if let Some(lease) = reply.lease {
+            self.handle()?.deliveries().remember(lease, &delivered);
+        }
+        Ok(Some(rendered))
+    }
+}

@@ -1,0 +1,80 @@
+//! Stores a push batch, and compares duplicates on contracted queues with the stored messages.
+
+use std::pin::pin;
+
+use super::batch::{Item, Place, PushBatch};
+use super::evidence::differing::{Repeated, differing};
+use super::{Error, Service};
+use crate::broker::command::{PushGroup, PushVerdict};
+use crate::broker::import::{Import, Imported};
+
+/// The result of a push.
+#[derive(Default)]
+pub(crate) struct Stored {
+    /// By group and item; see [`verdict`].
+    pub(crate) verdicts: Vec<Vec<PushVerdict>>,
+    /// Request indexes of the duplicates whose payload differs from the stored one.
+    pub(crate) differing: Vec<usize>,
+}
+
+impl Service {
+    /// Stores a finished `PushBatch`. `payloads` lists all payloads in request order, and is called only to compare duplicates.
+    pub(crate) async fn push<'a>(
+        &self,
+        groups: Vec<PushGroup>,
+        places: &[Place<'_>],
+        payloads: impl FnOnce() -> Result<Vec<&'a str>, Error>,
+    ) -> Result<Stored, Error> {
+        if groups.is_empty() {
+            return Ok(Stored::default());
+        }
+        let handle = self.handle()?;
+        let verdicts =
+            self.timed(&self.meters().requests.push_us, pin!(handle.push_checked(groups))).await??;
+        if verdicts.iter().flatten().all(|verdict| verdict.contracted.is_none()) {
+            return Ok(Stored { verdicts, differing: Vec::new() });
+        }
+        let repeated = repeated(places, &verdicts, &payloads()?)?;
+        // Boxed, so that this rare case does not enlarge the future of every push.
+        let differing = Box::pin(differing(self, &repeated)).await?;
+        Ok(Stored { verdicts, differing })
+    }
+
+    /// Stores one exported message under its own message id, even if another message has its transaction id.
+    pub(crate) async fn import(&self, item: Item<'_>) -> Result<Imported, Error> {
+        let (handle, limits) = (self.handle()?, &self.config.limits);
+        let mut groups = PushBatch::new(handle, limits);
+        groups.put(item, format_args!("message"))?;
+        let task = groups.finish().0.pop().and_then(Import::new).expect("one item makes one group");
+        self.timed(&self.meters().requests.push_us, pin!(handle.run(task))).await
+    }
+}
+
+/// Duplicates on contracted queues.
+fn repeated<'a>(
+    places: &'a [Place<'_>],
+    verdicts: &[Vec<PushVerdict>],
+    payloads: &[&'a str],
+) -> Result<Vec<Repeated<'a>>, Error> {
+    let mut repeated = Vec::new();
+    for (index, (place, payload)) in places.iter().zip(payloads).enumerate() {
+        let verdict = verdict(verdicts, place)?;
+        if let Some(partition) = verdict.contracted {
+            let (queue, transaction_id) = (&*place.queue, &*place.transaction_id);
+            repeated.push(Repeated { index, queue, transaction_id, payload, partition, verdict });
+        }
+    }
+    Ok(repeated)
+}
+
+/// The verdict of one item.
+///
+/// # Errors
+/// An internal error when the broker answered fewer verdicts than there are items, which is a fault of the daemon.
+pub(crate) fn verdict(verdicts: &[Vec<PushVerdict>], place: &Place<'_>) -> Result<PushVerdict, Error> {
+    verdicts
+        .get(place.group)
+        .and_then(|group| group.get(place.item))
+        .copied()
+        .ok_or_else(|| Error::internal("the broker did not return a result for every item"))
+}

@@ -1,0 +1,185 @@
+//! Reads the messages of pieces: from memory, or from a segment on a blocking thread.
+
+mod batch;
+
+use bytes::{Buf as _, Bytes, BytesMut};
+
+use self::batch::Batch;
+use super::{Error, Service};
+use crate::broker::command::{BrokerError, Piece, Source};
+use crate::format::entry::Entry;
+use crate::format::packed::Packed;
+use crate::format::run::RUN_HEADER_BYTES;
+use crate::format::{DecodeError, entry};
+use crate::types::Offset;
+
+/// Read at once of a run of which only a part is wanted.
+const WINDOW_BYTES: u32 = 1 << 20;
+
+/// Bytes that reading the pieces may take, for admission.
+pub(crate) fn bytes<'a>(pieces: impl Iterator<Item = &'a Piece>) -> u64 {
+    pieces.map(|piece| piece.run.read_bytes()).sum()
+}
+
+/// What `each` makes of the message of a piece that has one. Whoever asks has done something already, so where there is no room in time
+/// the outcome is called unknown: `Overloaded` would deny it.
+///
+/// # Errors
+/// An internal error that names file and position (`Error::is_internal`), or a timeout.
+pub(crate) async fn one<T>(
+    service: &Service,
+    piece: Piece,
+    mut each: impl FnMut(&Entry<'_>) -> T,
+) -> Result<T, Error> {
+    let seconds = service.config.limits.request_seconds;
+    let room = service.room(bytes([&piece].into_iter())).await;
+    let _room = room.map_err(|_| BrokerError::Timeout { seconds })?;
+    let mut made = None;
+    for (piece, bytes) in load(vec![piece]).await? {
+        entries(&piece, &bytes?, |_, entry| made = Some(each(entry)))?;
+    }
+    made.ok_or_else(|| Error::internal("a message was looked for where none is"))
+}
+
+/// A piece, and its bytes or why they cannot be read.
+pub(crate) type Loaded = (Piece, Result<Bytes, Error>);
+
+/// The bytes of every piece, each from the beginning of its run at least to its last wanted entry; of packed runs all. One that cannot
+/// be read leaves the others alone.
+///
+/// # Errors
+/// An internal error when it was cut short.
+pub(crate) async fn load(pieces: Vec<Piece>) -> Result<Vec<Loaded>, Error> {
+    if pieces.iter().all(|piece| is_inflated(piece) || matches!(piece.source, Source::Memory(_))) {
+        return Ok(load_now(pieces));
+    }
+    match tokio::task::spawn_blocking(move || load_now(pieces)).await {
+        Ok(loaded) => Ok(loaded),
+        Err(error) => Err(Error::internal(format!("reading messages was cut short: {error}"))),
+    }
+}
+
+/// As `load`, on the spot.
+pub(crate) fn load_now(pieces: Vec<Piece>) -> Vec<Loaded> {
+    let batch = Batch::read(&pieces);
+    let load = |(index, piece): (usize, Piece)| {
+        let bytes = match (&piece.source, batch.run(index)) {
+            _ if is_inflated(&piece) => Ok(Bytes::new()),
+            (Source::Memory(bytes), _) => Ok(bytes.clone()),
+            (Source::File { .. }, Some(run)) => without_header(&piece, run),
+            (Source::File { .. }, None) => read_file(&piece),
+        };
+        (piece, bytes)
+    };
+    pieces.into_iter().enumerate().map(load).collect()
+}
+
+/// Checks that the bytes start with the header of the piece's run, and removes it.
+fn without_header(piece: &Piece, mut run: Bytes) -> Result<Bytes, Error> {
+    piece.run.check_place(&run).map_err(|error| damaged(piece, 0, &error))?;
+    run.advance(RUN_HEADER_BYTES);
+    Ok(run)
+}
+
+/// Whether somebody inflated the piece's run before: nothing has to be read.
+fn is_inflated(piece: &Piece) -> bool {
+    piece.inflated.as_ref().is_some_and(|place| place.get().is_some())
+}
+
+/// Reads a run, or its beginning when the wanted entries end early.
+fn read_file(piece: &Piece) -> Result<Bytes, Error> {
+    let Source::File { file, position, bytes } = &piece.source else { return Ok(Bytes::new()) };
+    let wanted = piece.last.0.saturating_sub(piece.run.base.0).saturating_add(1);
+    let whole = wanted >= u64::from(piece.run.count) || piece.run.packing.is_packed();
+    let mut read = BytesMut::new();
+    let (mut entries, mut walked) = (0_u64, 0_usize);
+    loop {
+        let done = u32::try_from(read.len()).unwrap_or(u32::MAX);
+        let rest = bytes.saturating_sub(done);
+        let window = if whole { rest } else { rest.min(WINDOW_BYTES) };
+        // The header comes with the first bytes.
+        let header = if done == 0 { RUN_HEADER_BYTES } else { 0 };
+        let at = position + u64::from(done) - header as u64;
+        let length = window as usize + header;
+        let mut got = file
+            .read_at(at, length)
+            .map_err(|error| unreadable(piece, u64::from(done), &format!("cannot be read: {error}")))?;
+        if header > 0 {
+            got = without_header(piece, got)?;
+        }
+        if whole {
+            return Ok(got);
+        }
+        read.extend_from_slice(&got);
+        while entries < wanted
+            && let Some(rest) = read.get(walked..)
+            && let Ok(bytes) = entry::skip(rest)
+        {
+            walked += bytes;
+            entries += 1;
+        }
+        if entries == wanted || read.len() >= *bytes as usize {
+            return Ok(read.freeze());
+        }
+        if got.is_empty() {
+            return Err(unreadable(piece, u64::from(done), "ends early"));
+        }
+    }
+}
+
+/// Calls `each` with the offset and the entry of every wanted message, whatever the form of its run.
+///
+/// # Errors
+/// An internal error that names file and position of an entry that is damaged or missing.
+pub(crate) fn entries(
+    piece: &Piece,
+    bytes: &[u8],
+    mut each: impl FnMut(u64, &Entry<'_>),
+) -> Result<(), Error> {
+    let (first, last) = (piece.first, piece.last);
+    let each = |offset: Offset, entry: &Entry<'_>| each(offset.0, entry);
+    let Some(place) = &piece.inflated else {
+        let read = piece.run.messages(bytes, first, last, each);
+        return read.map_err(|damage| damaged(piece, damage.at, &damage.error));
+    };
+    let inflated = match place.get() {
+        Some(inflated) => Ok(inflated),
+        None => Packed::open(&piece.run, bytes)
+            .and_then(|packed| packed.inflate())
+            .map(|inflated| place.get_or_init(|| inflated)),
+    };
+    inflated
+        .and_then(|inflated| inflated.messages(piece.run.base, first, last, each))
+        .map_err(|error| damaged(piece, 0, &error))
+}
+
+/// The zstd frame of a packed run, to be handed out as it is; nothing for a run of entries, and where so little of the run
+/// is wanted that a client would inflate most of it in vain.
+///
+/// # Errors
+/// An internal error that names file and position when it is damaged.
+pub(crate) fn frame<'a>(piece: &Piece, bytes: &'a [u8]) -> Result<Option<&'a [u8]>, Error> {
+    if !piece.run.packing.is_packed() || piece.inflated.is_some() {
+        return Ok(None);
+    }
+    let packed = Packed::open(&piece.run, bytes);
+    packed.map(|packed| Some(packed.frame())).map_err(|error| damaged(piece, 0, &error))
+}
+
+fn damaged(piece: &Piece, at: u64, error: &DecodeError) -> Error {
+    unreadable(piece, at, &format!("is damaged: {error}"))
+}
+
+fn unreadable(piece: &Piece, at: u64, what: &str) -> Error {
+    let place = match &piece.source {
+        Source::Memory(_) => format!("byte {at} of a run in memory"),
+        Source::File { file, position, .. } => {
+            format!("{} at position {}", file.path().display(), position + at)
+        }
+    };
+    let (partition, base) = (piece.run.partition, piece.run.base);
+    tracing::error!(%partition, %base, "stored messages are unreadable: {place} {what}");
+    Error::internal(format!(
+        "a stored message of partition {partition} {what} ({place}); see the daemon's log"
+    ))
+}

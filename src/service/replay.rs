@@ -1,0 +1,108 @@
+//! Moves dead letters back to a queue.
+//!
+//! A move takes two commands: one says where the copy is, which is read and encoded anew here, the other stores it and
+//! removes the dead letter as one. Whoever was quicker with the same one wins.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use super::batch::append_entry;
+use super::evidence::admission::asked_before;
+use super::names::check_names;
+use super::{Error, Service, read};
+use crate::broker::command::{PushGroup, PushItem};
+use crate::broker::dead_letters::bulk::{LocateLetters, ReplayLetters};
+use crate::broker::dead_letters::{DeadLetterRow, Replay, ReplayScope, Replayed};
+use crate::broker::state::LetterKey;
+use crate::format::entry::Entry;
+use crate::format::id_hash;
+
+/// Where replayed messages go. The default is the partition that they came from.
+#[derive(Default)]
+pub(crate) struct Destination {
+    pub(crate) queue: Option<String>,
+    pub(crate) partition: Option<String>,
+    pub(crate) scope: ReplayScope,
+}
+
+/// A replay, with the message's old and new transaction id.
+pub(crate) struct Prepared {
+    pub(crate) replay: Replay,
+    pub(crate) original: String,
+    pub(crate) transaction: String,
+}
+
+/// Reads a dead letter's payload and encodes it as a new message.
+pub(crate) async fn prepare(
+    service: &Service,
+    row: &DeadLetterRow,
+    destination: &Destination,
+) -> Result<Prepared, Error> {
+    let handle = service.handle()?;
+    let queue = destination.queue.clone().unwrap_or_else(|| row.queue.to_string());
+    let partition = destination.partition.clone().unwrap_or_else(|| row.partition_name.to_string());
+    check_names(&queue, &partition, "", service.config.limits.name_bytes)?;
+    let (id, transaction) = (handle.ids().message_id(), format!("dlq:{}", row.id.text()));
+    let hash = id_hash(handle.log(), &transaction);
+    let mut group = PushGroup { queue: queue.clone(), partition, ..PushGroup::default() };
+    let copied = read::one(service, row.copy.clone(), |entry| {
+        append_entry(
+            &mut group,
+            &Entry { id, hash, transaction_id: (&*transaction).into(), ..entry.clone() },
+        );
+        (entry.transaction_id.to_string(), entry.payload.to_vec())
+    });
+    let (original, payload) = copied.await?;
+    let end = u32::try_from(group.entries.len())
+        .map_err(|_| Error::internal("a stored message exceeds the maximum message size"))?;
+    group.items.push(PushItem { id, hash, minted: false, repeat_of: None, end });
+    let asked = if *row.queue == *queue {
+        asked_before(service, row, (&original, &transaction), &payload).await?
+    } else {
+        Vec::new()
+    };
+    Ok(Prepared { replay: Replay { letter: row.id, group, asked }, original, transaction })
+}
+
+/// Counts of a bulk replay.
+#[derive(Default)]
+pub(crate) struct Progress {
+    pub(crate) replayed: u64,
+    pub(crate) duplicates: u64,
+    /// Moved or removed by another request.
+    pub(crate) gone: u64,
+}
+
+/// Moves a batch from the front of `keys`.
+pub(crate) async fn replay_batch(
+    service: &Service,
+    keys: &mut VecDeque<LetterKey>,
+    destination: &Destination,
+    progress: &mut Progress,
+) -> Result<(), Error> {
+    let (handle, selected) = (service.handle()?, keys.len());
+    let (rows, rest) =
+        service.within(Duration::ZERO, handle.run(LocateLetters::new(std::mem::take(keys)))).await?;
+    progress.gone += (selected - rest.len() - rows.len()) as u64;
+    *keys = rest;
+    let (mut replays, mut outcome) = (Vec::with_capacity(rows.len()), Ok(()));
+    for row in &rows {
+        match prepare(service, row, destination).await {
+            Ok(prepared) => replays.push(prepared.replay),
+            Err(error) => {
+                outcome = Err(error.with("dlqId", row.id.text()));
+                break;
+            }
+        }
+    }
+    for result in
+        service.within(Duration::ZERO, handle.run(ReplayLetters::new(replays, destination.scope))).await?
+    {
+        match result? {
+            Replayed::Moved(_) => progress.replayed += 1,
+            Replayed::Duplicate(_) => progress.duplicates += 1,
+            Replayed::Gone => progress.gone += 1,
+        }
+    }
+    outcome
+}

@@ -1,0 +1,110 @@
+//! Recognizes the resend of a transaction whose first attempt timed out and then committed.
+//!
+//! Clients resend a transaction after a timeout. The resend conflicts with the first attempt and rolls back, although the caller's
+//! work is done. The pending result of a timed-out attempt is therefore kept, and replaces one such rollback.
+//!
+//! This changes only the response, never what is stored. The list is bounded and in memory; when an attempt is not in it,
+//! the rollback's text says that an earlier attempt may have committed.
+
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use sha2::{Digest as _, Sha256};
+use tokio::time::{Instant, timeout_at};
+
+use crate::broker::command::{BrokerError, TransactionReply};
+use crate::broker::policy::backlog::BacklogFull;
+
+/// Maximum estimated memory of all kept attempts. The oldest are dropped first.
+const MAX_BYTES: usize = 8 << 20;
+/// Estimated memory of an attempt without its results, and of one result.
+const ATTEMPT_BYTES: usize = 1024;
+const RESULT_BYTES: usize = 128;
+/// After this time, an identical request is no longer taken for a resend.
+const MAX_AGE: Duration = Duration::from_secs(600);
+/// A commit is published no later than the rollback that it causes, so this covers only the hand-over between tasks.
+const HAND_OVER: Duration = Duration::from_millis(500);
+
+/// The result of a transaction that was submitted to storage.
+pub(super) type Outcome =
+    Pin<Box<dyn Future<Output = Result<Result<TransactionReply, BacklogFull>, BrokerError>> + Send>>;
+
+struct Attempt {
+    digest: [u8; 32],
+    timed_out: Instant,
+    bytes: usize,
+    outcome: Outcome,
+    push_ids: Vec<String>,
+}
+
+/// Transactions that were answered with a timeout, oldest first.
+#[derive(Default)]
+pub(super) struct TimedOutTransactions(Mutex<VecDeque<Attempt>>);
+
+impl TimedOutTransactions {
+    /// Keeps an attempt with this many results. `push_ids` are the transaction ids of its pushes: generated ones differ
+    /// between attempts.
+    pub(super) fn keep(&self, body: &[u8], outcome: Outcome, results: usize, push_ids: Vec<String>) {
+        let bytes = ATTEMPT_BYTES + results * RESULT_BYTES + push_ids.iter().map(String::len).sum::<usize>();
+        if bytes > MAX_BYTES {
+            return;
+        }
+        let digest = Sha256::digest(body).into();
+        let mut attempts = self.recent();
+        attempts.push_back(Attempt { digest, timed_out: Instant::now(), bytes, outcome, push_ids });
+        let mut total: usize = attempts.iter().map(|attempt| attempt.bytes).sum();
+        while total > MAX_BYTES
+            && let Some(oldest) = attempts.pop_front()
+        {
+            total -= oldest.bytes;
+        }
+    }
+
+    /// Takes the result and the push ids of an attempt with the same body that committed.
+    pub(super) async fn take_committed(&self, body: &[u8]) -> Option<(TransactionReply, Vec<String>)> {
+        if self.recent().is_empty() {
+            return None;
+        }
+        let (digest, deadline) = (Sha256::digest(body).into(), Instant::now() + HAND_OVER);
+        loop {
+            let attempt = self.take(digest)?;
+            if let Ok(Ok(Ok(reply @ TransactionReply::Committed { .. }))) =
+                timeout_at(deadline, attempt.outcome).await
+            {
+                return Some((reply, attempt.push_ids));
+            }
+        }
+    }
+
+    fn take(&self, digest: [u8; 32]) -> Option<Attempt> {
+        let mut attempts = self.recent();
+        let index = attempts.iter().position(|attempt| attempt.digest == digest)?;
+        attempts.remove(index)
+    }
+
+    fn recent(&self) -> MutexGuard<'_, VecDeque<Attempt>> {
+        let mut attempts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        while attempts.front().is_some_and(|attempt| attempt.timed_out.elapsed() > MAX_AGE) {
+            attempts.pop_front();
+        }
+        attempts
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_oldest_attempt_is_dropped_at_the_memory_limit() {
+        let kept = TimedOutTransactions::default();
+        for body in [b"old", b"new"] {
+            let reply = TransactionReply::Committed { acks: vec![], pushes: vec![], steps: vec![] };
+            kept.keep(body, Box::pin(async { Ok(Ok(reply)) }), MAX_BYTES / RESULT_BYTES / 2, vec![]);
+        }
+        assert!(kept.take_committed(b"old").await.is_none());
+        assert!(kept.take_committed(b"new").await.is_some());
+    }
+}

@@ -1,0 +1,98 @@
+//! Commits pushes, acks and evidence steps atomically.
+
+use super::ack::AckSource;
+use super::batch::{Place, PushBatch};
+use super::names::check_names;
+use super::resend::Outcome;
+use super::{Error, Service};
+use crate::broker::command::{
+    Reference, RollbackReason, StepRequest, Transaction, TransactionAck, TransactionReply,
+};
+use crate::types::LeaseId;
+
+/// Collects and validates the parts of a transaction.
+pub(crate) struct TransactionBatch<'a> {
+    service: &'a Service,
+    pub(crate) pushes: PushBatch<'a>,
+    pub(crate) steps: Vec<StepRequest>,
+    /// Leases that must be live at the commit.
+    pub(crate) required: Vec<Reference<LeaseId>>,
+    acks: Vec<TransactionAck>,
+    delays: Vec<Option<u32>>,
+}
+
+impl<'a> TransactionBatch<'a> {
+    pub(crate) fn new(service: &'a Service) -> Result<TransactionBatch<'a>, Error> {
+        let pushes = PushBatch::new(service.handle()?, &service.config.limits);
+        Ok(TransactionBatch {
+            service,
+            pushes,
+            steps: Vec::new(),
+            required: Vec::new(),
+            acks: Vec::new(),
+            delays: Vec::new(),
+        })
+    }
+
+    /// Adds an ack. `at` is the prefix of error messages.
+    pub(crate) fn ack(
+        &mut self,
+        group: &str,
+        ack: &impl AckSource,
+        at: std::fmt::Arguments<'_>,
+    ) -> Result<(), Error> {
+        let limits = &self.service.config.limits;
+        check_names("", "", group, limits.name_bytes)?;
+        let (delay, item) = (ack.retry_after()?, ack.item(self.service.handle()?, limits, at)?);
+        self.delays.push(delay);
+        self.acks.push(TransactionAck { group: group.to_owned(), item });
+        Ok(())
+    }
+
+    /// Runs the transaction, and returns its result and the places of its pushes.
+    ///
+    /// `identity` is equal for a transaction and its resend. If this one rolls back because an identical one timed out and then
+    /// committed, the result and the ids are those of the earlier one.
+    pub(crate) async fn commit<I: AsRef<[u8]>>(
+        self,
+        identity: impl FnOnce() -> I,
+    ) -> Result<(TransactionReply, Vec<Place<'a>>), Error> {
+        let TransactionBatch { service, pushes, steps, required, acks, delays } = self;
+        let (pushes, mut places) = pushes.finish();
+        let results = acks.len() + places.len() + steps.len();
+        if results == 0 {
+            return Err(Error::bad_request("the transaction is empty: it needs a push, an ack or a step"));
+        }
+        let (handle, transaction) =
+            (service.handle()?.clone(), Transaction { acks, pushes, required, steps });
+        let mut outcome: Outcome =
+            Box::pin(async move { handle.transaction_checked(transaction, &delays).await });
+        let reply = match service.timed(&service.meters().requests.ack_us, &mut outcome).await {
+            Err(error) if error.is_timeout() => {
+                let push_ids = places.iter().map(|place| place.transaction_id.to_string()).collect();
+                service.timed_out.keep(identity().as_ref(), outcome, results, push_ids);
+                return Err(error);
+            }
+            reply => reply??,
+        };
+        if matches!(reply, TransactionReply::RolledBack { .. })
+            && let Some((committed, push_ids)) = service.timed_out.take_committed(identity().as_ref()).await
+        {
+            for (place, id) in places.iter_mut().zip(push_ids) {
+                place.transaction_id = id.into();
+            }
+            return Ok((committed, places));
+        }
+        Ok((reply, places))
+    }
+}
+
+/// The code that callers see for a rollback.
+pub(crate) fn rollback_code(reason: RollbackReason) -> &'static str {
+    match reason {
+        RollbackReason::Duplicate => "duplicate",
+        RollbackReason::RejectedAck => "rejected_ack",
+        RollbackReason::RejectedStep => "rejected_step",
+        RollbackReason::TooLarge => "too_large",
+    }
+}
