@@ -1,0 +1,184 @@
+//! Connection settings and individual requests.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use reqwest::{Certificate, Identity, Method};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use crate::error::{BoxError, Error};
+use crate::message::{Push, PushResult};
+use crate::transport::{Token, Transport, root_cause, segment};
+
+/// Configures a [`Client`].
+#[derive(Default)]
+#[must_use]
+pub struct ClientBuilder {
+    urls: Vec<String>,
+    token: Option<Token>,
+    ca_file: Option<PathBuf>,
+    identity: Option<(PathBuf, PathBuf)>,
+    retry_for: Option<Duration>,
+}
+
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+fn invalid_pem(path: &Path, cause: impl std::fmt::Display) -> Error {
+    Error::Configuration(format!("cannot load {}: {cause}; pass readable PEM files", path.display()))
+}
+
+fn read(path: &Path) -> Result<Vec<u8>, Error> {
+    std::fs::read(path).map_err(|error| invalid_pem(path, error))
+}
+
+impl ClientBuilder {
+    /// Adds an address of the daemon; several are tried in turn. The default is `COMB_URL`, or the local daemon.
+    pub fn url(mut self, url: impl Into<String>) -> Self {
+        self.urls.push(url.into());
+        self
+    }
+
+    /// Sets the bearer token. The default is `COMB_TOKEN`, or the current content of `COMB_TOKEN_FILE`.
+    pub fn token(self, token: impl Into<String>) -> Self {
+        Self { token: Some(Token::Fixed(token.into())), ..self }
+    }
+
+    /// Calls `function` for the token of each request, and resends requests that get 401.
+    pub fn token_with<F>(self, function: impl Fn() -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<String, BoxError>> + Send + 'static,
+    {
+        Self { token: Some(Token::Function(Box::new(move || Box::pin(function())))), ..self }
+    }
+
+    /// Trusts the certificates in a PEM file instead of the system's. The default is `COMB_CA_CERT`.
+    pub fn ca_file(self, path: impl Into<PathBuf>) -> Self {
+        Self { ca_file: Some(path.into()), ..self }
+    }
+
+    /// Presents a client certificate. Both files are PEM. The defaults are `COMB_CLIENT_CERT` and `COMB_CLIENT_KEY`.
+    pub fn identity(self, cert_file: impl Into<PathBuf>, key_file: impl Into<PathBuf>) -> Self {
+        Self { identity: Some((cert_file.into(), key_file.into())), ..self }
+    }
+
+    /// Sets how long a request that fails temporarily is resent; 30 seconds by default. A worker has no such limit.
+    pub fn retry_for(self, duration: Duration) -> Self {
+        Self { retry_for: Some(duration), ..self }
+    }
+
+    /// Validates the settings. The first request connects.
+    pub fn build(mut self) -> Result<Client, Error> {
+        self.token = self.token.or_else(|| variable("COMB_TOKEN").map(Token::Fixed));
+        if let Some(path) = variable("COMB_TOKEN_FILE").filter(|_| self.token.is_none()) {
+            let read = move || std::fs::read_to_string(&path);
+            read().map_err(|error| {
+                Error::Configuration(format!(
+                    "cannot read COMB_TOKEN_FILE: {error}; name a readable UTF-8 file"
+                ))
+            })?;
+            self = self.token_with(move || std::future::ready(read().map_err(Into::into)));
+        }
+        if let Some(cert) = variable("COMB_CLIENT_CERT").filter(|_| self.identity.is_none()) {
+            self = self.identity(cert.clone(), variable("COMB_CLIENT_KEY").unwrap_or(cert));
+        }
+        let urls = match self.urls.is_empty() {
+            true => variable("COMB_URL").unwrap_or_else(|| "http://127.0.0.1:6632".to_owned()),
+            false => self.urls.join(","),
+        };
+        let mut http = reqwest::Client::builder().use_rustls_tls();
+        if let Some(path) = self.ca_file.or_else(|| variable("COMB_CA_CERT").map(PathBuf::from)) {
+            let roots = Certificate::from_pem_bundle(&read(&path)?).unwrap_or_default();
+            if roots.is_empty() {
+                return Err(invalid_pem(&path, "it has no valid certificate"));
+            }
+            http = roots
+                .into_iter()
+                .fold(http.tls_built_in_root_certs(false), |http, root| http.add_root_certificate(root));
+        }
+        if let Some((cert, key)) = self.identity {
+            let identity = Identity::from_pem(&[read(&cert)?, read(&key)?].join(&b'\n'));
+            http = http.identity(identity.map_err(|error| invalid_pem(&cert, root_cause(&error)))?);
+        }
+        Ok(Client {
+            transport: Arc::new(Transport::new(http, &urls, self.token)?),
+            retry_for: self.retry_for.unwrap_or(Duration::from_secs(30)),
+        })
+    }
+}
+
+/// A connection pool for one daemon. Clones share it.
+#[derive(Clone)]
+pub struct Client {
+    pub(crate) transport: Arc<Transport>,
+    retry_for: Duration,
+}
+
+impl std::fmt::Debug for Client {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Client").finish_non_exhaustive()
+    }
+}
+
+impl Client {
+    /// A client for one URL, or several separated by commas.
+    pub fn new(url: impl Into<String>) -> Result<Client, Error> {
+        Client::builder().url(url).build()
+    }
+
+    /// A client configured by `COMB_URL` and the other variables that [`ClientBuilder`] lists.
+    pub fn from_env() -> Result<Client, Error> {
+        Client::builder().build()
+    }
+
+    /// Starts with the settings of [`Client::from_env`].
+    pub fn builder() -> ClientBuilder {
+        ClientBuilder::default()
+    }
+
+    /// Calls any route. `path` is URL-encoded, `()` sends no body, and the request must be safe to resend.
+    pub async fn request<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: impl Serialize,
+    ) -> Result<T, Error> {
+        if !path.starts_with('/') {
+            return Err(Error::Configuration(format!("the path {path:?} must start with a slash")));
+        }
+        self.transport.request(method, path, body, self.retry_for).await
+    }
+
+    /// Stores a message durably.
+    pub async fn push<T: Serialize>(&self, message: Push<T>) -> Result<PushResult, Error> {
+        let [result] = self.store(&[message]).await?;
+        Ok(result)
+    }
+
+    /// Stores messages with one request. Those for the same partition are stored atomically and in order.
+    pub async fn push_many<T: Serialize>(&self, messages: &[Push<T>]) -> Result<Vec<PushResult>, Error> {
+        if messages.is_empty() { Ok(Vec::new()) } else { self.store(messages).await }
+    }
+
+    async fn store<T: Serialize, R: DeserializeOwned>(&self, items: &[Push<T>]) -> Result<R, Error> {
+        #[derive(Serialize)]
+        struct Body<'a, T> {
+            items: &'a [Push<T>],
+        }
+        if items.iter().any(|item| item.transaction_id.is_empty()) {
+            return Err(Error::Configuration(
+                "a transaction id is empty; omit it to have one generated".to_owned(),
+            ));
+        }
+        self.request(Method::POST, "/api/v1/push", Body { items }).await
+    }
+
+    /// The proof that the operation with this provider key is complete, or what is missing.
+    pub async fn statement(&self, key: &str) -> Result<Value, Error> {
+        self.request(Method::GET, &format!("/api/v1/operations/{}/statement", segment(key)?), ()).await
+    }
+}

@@ -1,0 +1,99 @@
+//! At-least-once consumption without a contract.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use reqwest::Method;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::json;
+
+use crate::error::{Error, Failure};
+use crate::message::{Ack, Delivery, Message};
+use crate::subscription::{Batch, Flow, Handler, Options, Session, Subscription, call};
+
+/// Decodes a message, and returns the call to its handler without starting it.
+type Prepare = dyn Fn(&Delivery) -> Result<BoxFuture<'static, Result<(), Failure>>, Ack> + Send + Sync;
+
+/// A handler that receives each message at least once.
+#[must_use]
+pub struct Consumer {
+    pub(crate) subscription: Subscription,
+    timeout: Duration,
+    prepare: Box<Prepare>,
+}
+
+impl Consumer {
+    /// `Ok` completes a message, and an error or a panic fails it. A payload that is not a `T` is dead-lettered.
+    /// An empty `group` selects queue mode.
+    pub fn new<T, F>(
+        queue: impl Into<String>,
+        group: impl Into<String>,
+        handler: impl Fn(Message<T>) -> F + Send + Sync + 'static,
+    ) -> Consumer
+    where
+        T: DeserializeOwned + Send + 'static,
+        F: Future<Output = Result<(), Failure>> + Send + 'static,
+    {
+        let handler = Arc::new(handler);
+        Consumer {
+            subscription: Subscription::new(queue.into(), group.into()),
+            timeout: Duration::MAX,
+            prepare: Box::new(move |delivery| {
+                let (handler, message) = (Arc::clone(&handler), delivery.decode()?);
+                Ok(Box::pin(async move { handler(message).await }))
+            }),
+        }
+    }
+
+    /// Cancels the handler and fails its message after this time; unlimited by default.
+    pub fn timeout(self, timeout: Duration) -> Consumer {
+        Consumer { timeout, ..self }
+    }
+
+    /// Makes a new group skip the messages that already exist.
+    pub fn start_at_new(mut self) -> Consumer {
+        self.subscription.new_only = true;
+        self
+    }
+
+    /// Sets concurrency, batch size, lease and backoff.
+    pub fn options(mut self, options: Options) -> Consumer {
+        self.subscription.options = options;
+        self
+    }
+}
+
+impl Handler for Consumer {
+    const RESERVES: bool = false;
+
+    fn subscription(&self) -> &Subscription {
+        &self.subscription
+    }
+
+    async fn handle(&self, session: &Session, batch: &mut Batch, message: &Delivery) -> Result<Flow, Error> {
+        let Subscription { queue, group, options, .. } = &self.subscription;
+        if message.operation.is_some() {
+            let body = json!({"releaseLease": message.lease_id, "pop": false});
+            session.request::<IgnoredAny>(Method::POST, &self.subscription.path()?, body).await?;
+            return Err(Error::Configuration(format!(
+                "the group {group:?} has a contract; use an Effect for it"
+            )));
+        }
+        let failure = match (self.prepare)(message) {
+            Ok(work) => match call(self.timeout, work).await {
+                Ok(Ok(())) => return Ok(Flow::Completed),
+                Ok(Err(failure)) => failure,
+                Err(cause) => Failure::new(cause),
+            },
+            Err(ack) => return Ok(batch.end_with(ack)),
+        };
+        tracing::warn!(
+            queue,
+            transaction_id = message.transaction_id,
+            reason = failure.reason,
+            "a handler failed"
+        );
+        Ok(batch.end_with(options.nack(message, &failure)))
+    }
+}

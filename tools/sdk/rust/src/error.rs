@@ -1,0 +1,123 @@
+//! Errors of the library, and the failures that a handler reports.
+
+use std::time::Duration;
+
+/// Any error of the application.
+pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// An error of a client or a worker.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// An option is invalid, or does not match the contract, the token or the daemon's certificate.
+    #[error("{0}")]
+    Configuration(String),
+    /// The daemon did not respond in time. The request may have been committed.
+    #[error("{0}")]
+    Unavailable(String),
+    /// The daemon responded with an error.
+    #[error("{message} (HTTP {status} {code})")]
+    Rejected {
+        /// The HTTP status.
+        status: u16,
+        /// A stable name for the cause.
+        code: String,
+        /// A description, which may change between versions.
+        message: String,
+    },
+    /// A payload cannot be serialized.
+    #[error("cannot serialize the request as JSON: {0}")]
+    Serialize(#[source] serde_json::Error),
+    /// The worker stopped with work in progress.
+    #[error("the worker stopped before all work was reported; it is recovered when its leases end")]
+    Interrupted,
+}
+
+impl Error {
+    pub(crate) fn status(&self) -> Option<u16> {
+        match self {
+            Error::Rejected { status, .. } => Some(*status),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn is_transient(&self) -> bool {
+        matches!(self, Error::Unavailable(_) | Error::Rejected { status: 408 | 429 | 500.., .. })
+    }
+}
+
+/// Fails a consumer's message. `?` converts any error into a failure that is retried.
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct Failure {
+    pub(crate) reason: String,
+    pub(crate) retry_after: Option<Duration>,
+    pub(crate) permanent: bool,
+}
+
+impl Failure {
+    /// A failure that is retried with backoff. A dead letter shows `reason`.
+    pub fn new(reason: impl Into<String>) -> Failure {
+        Failure { reason: reason.into(), retry_after: None, permanent: false }
+    }
+
+    /// Sets the delay before the next delivery.
+    pub fn retry_after(self, delay: Duration) -> Failure {
+        Failure { retry_after: Some(delay), ..self }
+    }
+
+    /// Dead-letters the message without a retry.
+    pub fn permanent(self) -> Failure {
+        Failure { permanent: true, ..self }
+    }
+}
+
+impl<E: Into<BoxError>> From<E> for Failure {
+    fn from(error: E) -> Failure {
+        Failure::new(error.into().to_string())
+    }
+}
+
+/// Reports that the provider certainly did nothing, which allows another attempt.
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct NoEffect(pub(crate) Failure);
+
+impl NoEffect {
+    /// `reason` is stored in the ledger, so keep payload data out of it.
+    pub fn new(reason: impl Into<String>) -> NoEffect {
+        NoEffect(Failure::new(reason))
+    }
+
+    /// Sets the delay before the next attempt.
+    pub fn retry_after(self, delay: Duration) -> NoEffect {
+        NoEffect(self.0.retry_after(delay))
+    }
+
+    /// Terminates the operation without another attempt.
+    pub fn permanent(self) -> NoEffect {
+        NoEffect(self.0.permanent())
+    }
+}
+
+/// Why an effect returned no result id. `?` converts every error except [`NoEffect`] into `Unknown`.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum EffectError {
+    /// The effect did not happen.
+    NoEffect(NoEffect),
+    /// The effect may have happened.
+    Unknown(BoxError),
+}
+
+impl From<NoEffect> for EffectError {
+    fn from(no_effect: NoEffect) -> EffectError {
+        EffectError::NoEffect(no_effect)
+    }
+}
+
+impl<E: Into<BoxError>> From<E> for EffectError {
+    fn from(error: E) -> EffectError {
+        EffectError::Unknown(error.into())
+    }
+}

@@ -1,0 +1,277 @@
+//! Messages, operations, acks and steps as they are sent and received.
+
+use std::time::Duration;
+
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+/// The daemon's maximum for delays and leases.
+pub(crate) const MAX_DURATION: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// A message to store. Pushing it again within the queue's deduplication window stores nothing.
+#[derive(Clone, Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+#[must_use]
+pub struct Push<T> {
+    queue: String,
+    partition: String,
+    pub(crate) transaction_id: String,
+    payload: T,
+}
+
+impl<T> Push<T> {
+    /// A message for the partition `Default`, with a random transaction id.
+    pub fn new(queue: impl Into<String>, data: T) -> Push<T> {
+        let transaction_id = uuid::Uuid::new_v4().to_string();
+        Push { queue: queue.into(), partition: "Default".to_owned(), transaction_id, payload: data }
+    }
+
+    /// Sets the partition. Its messages are processed one at a time.
+    pub fn partition(self, partition: impl Into<String>) -> Push<T> {
+        Push { partition: partition.into(), ..self }
+    }
+
+    /// Identifies the message for deduplication and as an operation.
+    pub fn transaction_id(self, id: impl Into<String>) -> Push<T> {
+        Push { transaction_id: id.into(), ..self }
+    }
+}
+
+/// A stored message.
+#[derive(Clone, Debug, Deserialize)]
+#[non_exhaustive]
+pub struct PushResult {
+    /// The id that the daemon assigned.
+    pub message_id: String,
+    /// The id given to the push, or generated for it.
+    pub transaction_id: String,
+    /// The position in its partition.
+    pub offset: u64,
+    /// It is a duplicate with different data. Reported only for queues with a contract.
+    #[serde(default, rename = "payloadDiffers")]
+    pub payload_differs: bool,
+    status: String,
+}
+
+impl PushResult {
+    /// Whether the partition already had this transaction id, so that nothing was stored.
+    #[must_use]
+    pub fn is_duplicate(&self) -> bool {
+        self.status == "duplicate"
+    }
+}
+
+/// A delivered message.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Message<T> {
+    /// The payload.
+    pub data: T,
+    /// The id that the daemon assigned.
+    pub id: String,
+    /// The id that the producer assigned.
+    pub transaction_id: String,
+    /// The name of its partition.
+    pub partition: String,
+    /// The position in its partition.
+    pub offset: u64,
+    /// The number of deliveries that started at the first message of this batch.
+    pub delivery_attempt: u32,
+}
+
+/// A message whose payload is not decoded yet, so that an invalid one affects no other.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Delivery {
+    data: Box<RawValue>,
+    id: String,
+    pub(crate) transaction_id: String,
+    partition: String,
+    partition_id: String,
+    offset: u64,
+    pub(crate) lease_id: String,
+    pub(crate) delivery_attempt: u32,
+    pub(crate) operation: Option<Operation>,
+}
+
+impl Delivery {
+    /// The message, or the ack that dead-letters it.
+    pub(crate) fn decode<T: DeserializeOwned>(&self) -> Result<Message<T>, Ack> {
+        let data = serde_json::from_str(self.data.get()).map_err(|error| {
+            tracing::error!(transaction_id = ?self.transaction_id, ?error, "cannot decode a payload");
+            // The error quotes payload values, which must stay out of the ledger.
+            let reason = format!("invalid payload (line {}, column {})", error.line(), error.column());
+            self.ack(Status::Dlq).reason(&reason)
+        })?;
+        Ok(Message {
+            data,
+            id: self.id.clone(),
+            transaction_id: self.transaction_id.clone(),
+            partition: self.partition.clone(),
+            offset: self.offset,
+            delivery_attempt: self.delivery_attempt,
+        })
+    }
+
+    pub(crate) fn ack(&self, status: Status) -> Ack {
+        Ack {
+            transaction_id: self.transaction_id.clone(),
+            partition_id: self.partition_id.clone(),
+            lease_id: self.lease_id.clone(),
+            status,
+            error: None,
+            retry_after_ms: None,
+        }
+    }
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Status {
+    Completed,
+    Failed,
+    Retry,
+    Dlq,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Ack {
+    transaction_id: String,
+    partition_id: String,
+    lease_id: String,
+    status: Status,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    retry_after_ms: Option<u32>,
+}
+
+impl Ack {
+    pub(crate) fn reason(self, text: &str) -> Ack {
+        Ack { error: Some(text.chars().take(4096).collect()), ..self }
+    }
+
+    pub(crate) fn delay(self, delay: Option<Duration>) -> Ack {
+        Ack {
+            retry_after_ms: delay.and_then(|delay| delay.min(MAX_DURATION).as_millis().try_into().ok()),
+            ..self
+        }
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Operation {
+    pub(crate) id: String,
+    pub(crate) state: String,
+    pub(crate) fence: u64,
+    pub(crate) provider_key: String,
+    pub(crate) owner_token: Option<String>,
+    pub(crate) attempt: Option<Attempt>,
+    #[serde(default)]
+    pub(crate) reason: String,
+    #[serde(default)]
+    pub(crate) anomalies: Vec<IgnoredAny>,
+}
+
+impl Operation {
+    pub(crate) fn step(&self, action: Action) -> Step {
+        Step {
+            operation_id: self.id.clone(),
+            owner_token: self.owner_token.clone(),
+            fence: self.fence,
+            action,
+        }
+    }
+
+    /// An owner makes one attempt, and every owner has a new fence.
+    pub(crate) fn own_attempt_id(&self) -> String {
+        format!("fence-{}", self.fence)
+    }
+
+    /// Whether `callBefore` was still ahead when the daemon returned this record.
+    pub(crate) fn may_be_running(&self) -> bool {
+        self.attempt.as_ref().is_some_and(|attempt| attempt.call_before.is_some())
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Attempt {
+    pub(crate) id: String,
+    opened_at: String,
+    call_before: Option<String>,
+}
+
+impl Attempt {
+    pub(crate) fn age_at(&self, time: jiff::Timestamp) -> Option<Duration> {
+        time.duration_since(self.opened_at.parse().ok()?).try_into().ok()
+    }
+
+    /// The time from its start to `callBefore`, unless that has passed.
+    pub(crate) fn window(&self) -> Option<Duration> {
+        self.age_at(self.call_before.as_ref()?.parse().ok()?)
+    }
+}
+
+#[derive(Clone, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Step {
+    pub(crate) operation_id: String,
+    owner_token: Option<String>,
+    fence: u64,
+    #[serde(flatten)]
+    pub(crate) action: Action,
+}
+
+#[derive(Clone, Serialize)]
+#[serde(tag = "step", rename_all = "lowercase", rename_all_fields = "camelCase")]
+pub(crate) enum Action {
+    Attempt {
+        attempt_id: String,
+    },
+    Heartbeat,
+    Confirm(Evidence),
+    Deny {
+        attempt_id: String,
+        reason: String,
+    },
+    Unknown {
+        attempt_id: String,
+        reason: String,
+    },
+    Reconcile {
+        attempt_id: Option<String>,
+        reconciler: String,
+        #[serde(flatten)]
+        outcome: Outcome,
+    },
+}
+
+#[derive(Clone, Serialize)]
+#[serde(tag = "outcome", rename_all = "snake_case")]
+pub(crate) enum Outcome {
+    Happened(Evidence),
+    DidNotHappen { reason: String },
+}
+
+#[derive(Clone, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Evidence {
+    pub(crate) result_id: String,
+    pub(crate) source: Option<String>,
+}
+
+/// The result of a step, an ack or a lease extension.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Verdict {
+    pub(crate) success: bool,
+    #[serde(default)]
+    pub(crate) code: String,
+    pub(crate) error: Option<String>,
+    pub(crate) transaction_id: Option<String>,
+    pub(crate) operation: Option<Operation>,
+}

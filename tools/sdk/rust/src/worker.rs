@@ -1,0 +1,146 @@
+//! Starts and stops consumers and effects.
+
+use std::collections::HashSet;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use tokio::sync::watch;
+
+use crate::client::Client;
+use crate::consumer::Consumer;
+use crate::effect::{Effect, EffectRunner};
+use crate::error::Error;
+use crate::subscription::{self, Session, Subscription, Tasks};
+
+/// Runs consumers and effects. It waits out daemon outages, and returns errors that a retry cannot fix.
+#[must_use]
+pub struct Worker {
+    client: Client,
+    consumers: Vec<Consumer>,
+    effects: Vec<Effect>,
+    shutdown_timeout: Duration,
+}
+
+impl Worker {
+    /// A worker without handlers.
+    pub fn new(client: Client) -> Worker {
+        Worker {
+            client,
+            consumers: Vec::new(),
+            effects: Vec::new(),
+            shutdown_timeout: Duration::from_secs(60),
+        }
+    }
+
+    /// Adds a consumer.
+    pub fn consume(mut self, consumer: Consumer) -> Worker {
+        self.consumers.push(consumer);
+        self
+    }
+
+    /// Adds an effect.
+    pub fn effect(mut self, effect: Effect) -> Worker {
+        self.effects.push(effect);
+        self
+    }
+
+    /// Sets the time that running handlers have to finish and report after a stop; a minute by default.
+    pub fn shutdown_timeout(self, shutdown_timeout: Duration) -> Worker {
+        Worker { shutdown_timeout, ..self }
+    }
+
+    /// Runs until SIGINT or SIGTERM, then shuts down gracefully. A second signal cancels the running handlers.
+    pub async fn run(self) -> Result<(), Error> {
+        let (stop, stopped) = tokio::sync::oneshot::channel();
+        let signals = async {
+            signal().await?;
+            tracing::info!("stopping; send the signal again to exit immediately");
+            let _ = stop.send(());
+            signal().await
+        };
+        tokio::select! {
+            biased;
+            result = signals => Err(match result {
+                Ok(()) => Error::Interrupted,
+                Err(error) => Error::Configuration(format!("cannot handle signals: {error}; use run_until")),
+            }),
+            result = self.run_until(stopped) => result,
+        }
+    }
+
+    /// Runs until `stop` completes, then shuts down gracefully. Dropping the future cancels the running handlers.
+    pub async fn run_until(self, stop: impl Future) -> Result<(), Error> {
+        self.validate()?;
+        let (stopping, mut stop) = (watch::Sender::new(false), pin!(stop));
+        let session = Session { transport: self.client.transport, stopping: stopping.subscribe() };
+        let prepared =
+            try_join_all(self.effects.into_iter().map(|effect| EffectRunner::prepare(effect, &session)));
+        let runners = tokio::select! {
+            runners = prepared => runners?,
+            _ = &mut stop => return Ok(()),
+        };
+        let mut tasks = Tasks::new();
+        for runner in runners {
+            runner.spawn(session.clone(), &mut tasks);
+        }
+        for consumer in self.consumers {
+            subscription::spawn(&Arc::new(consumer), &session, &mut tasks);
+        }
+        let mut failure = tokio::select! {
+            error = next_error(&mut tasks) => error,
+            _ = stop => None,
+        };
+        // If one task failed, the others still finish and report their calls.
+        stopping.send_replace(true);
+        let drained = tokio::time::timeout(self.shutdown_timeout, async {
+            while let Some(error) = next_error(&mut tasks).await {
+                failure.get_or_insert(error);
+            }
+        });
+        let drained = drained.await.map_err(|_| Error::Interrupted);
+        failure.map_or(drained, Err)
+    }
+
+    fn validate(&self) -> Result<(), Error> {
+        let mut seen = HashSet::new();
+        let consumers = self.consumers.iter().map(|consumer| &consumer.subscription);
+        for subscription in self.effects.iter().map(|effect| &effect.subscription).chain(consumers) {
+            subscription.path()?;
+            let Subscription { queue, group, .. } = subscription;
+            if !seen.insert((queue, group)) {
+                let text =
+                    format!("the group {group:?} of {queue:?} already has a handler; use another group");
+                return Err(Error::Configuration(text));
+            }
+        }
+        if seen.is_empty() {
+            return Err(Error::Configuration(
+                "the worker has no handlers; add an effect or a consumer".to_owned(),
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// Waits until a task fails, or all have ended.
+async fn next_error(tasks: &mut Tasks) -> Option<Error> {
+    loop {
+        if let Err(error) = tasks.join_next().await?.unwrap_or(Err(Error::Interrupted)) {
+            return Some(error);
+        }
+    }
+}
+
+#[cfg(unix)]
+async fn signal() -> std::io::Result<()> {
+    let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
+    tokio::select! {
+        result = tokio::signal::ctrl_c() => result,
+        _ = terminate.recv() => Ok(()),
+    }
+}
+
+#[cfg(not(unix))]
+use tokio::signal::ctrl_c as signal;
