@@ -8,8 +8,9 @@ pub(crate) mod resources;
 
 use crate::http::routing::Route;
 
+/// `Allow` lists the methods of a path in this order, so reads come before deletions.
 pub(super) fn routes() -> Vec<Route> {
-    [configure::routes(), resources::routes(), consumer_groups::routes(), messages::routes(), dlq::routes()]
+    [resources::routes(), configure::routes(), consumer_groups::routes(), messages::routes(), dlq::routes()]
         .into_iter()
         .flatten()
         .collect()
