@@ -9,6 +9,7 @@
 //!
 //! Must not: know how storage starts or works; that comes in as one function.
 
+use std::io::IsTerminal as _;
 use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -24,9 +25,12 @@ use crate::broker::handle::{Answers, Handle, dispatch};
 use crate::broker::status::{Phase, Status};
 use crate::broker::storage::Ended;
 use crate::config::{Config, Settings};
+use crate::http::server::security::Security;
 use crate::http::{App, server};
 use crate::io::{keep_large_blocks_apart, trim_heap};
 
+/// A key or certificate is invalid.
+const EXIT_CONFIGURATION: u8 = 2;
 /// Storage failed while serving (`EX_IOERR`).
 const EXIT_POISONED: u8 = 74;
 /// Connections that the kernel keeps for us until they are accepted.
@@ -90,6 +94,13 @@ where
     S: FnOnce(&Config, Arc<Status>) -> Result<Running, StartFailure> + Send + 'static,
 {
     keep_large_blocks_apart();
+    let security = match Security::load(&settings) {
+        Ok(security) => security,
+        Err(error) => {
+            error!(%error, "invalid key material");
+            return ExitCode::from(EXIT_CONFIGURATION);
+        }
+    };
     let mut runtime = match settings.config.http.workers as usize {
         // One thread needs no queue that others take work from.
         1 => tokio::runtime::Builder::new_current_thread(),
@@ -103,7 +114,7 @@ where
     let ended = match runtime {
         Err(error) => Err(DaemonError::Runtime(error)),
         Ok(runtime) => {
-            let ended = runtime.block_on(live(settings, start));
+            let ended = runtime.block_on(live(settings, security, start));
             // Whatever still runs was given its time.
             runtime.shutdown_background();
             ended
@@ -125,19 +136,20 @@ where
     }
 }
 
-async fn live<S>(settings: Settings, start: S) -> Result<Ended, DaemonError>
+async fn live<S>(settings: Settings, security: Security, start: S) -> Result<Ended, DaemonError>
 where
     S: FnOnce(&Config, Arc<Status>) -> Result<Running, StartFailure> + Send + 'static,
 {
     let config = settings.config.clone();
     let mut signals = Signals::new().map_err(DaemonError::Signals)?;
+    reload_on_hangup(security.clone()).map_err(DaemonError::Signals)?;
     let listener = listen(SocketAddr::new(config.bind, config.port))?;
     info!(configuration = settings.one_line(), "effective configuration");
     if let Ok(address) = listener.local_addr() {
         info!(%address, version = env!("CARGO_PKG_VERSION"), "listening");
     }
     let status = Arc::new(Status::default());
-    let app = App::with_settings(settings, Arc::clone(&status));
+    let app = App::with_security(security, settings, Arc::clone(&status));
     let (stop_http, http_stops) = oneshot::channel::<()>();
     let mut serving = tokio::spawn(server::serve(listener, Arc::clone(&app), async move {
         let _ = http_stops.await;
@@ -197,6 +209,19 @@ where
             () = signals.next() => warn!("already stopping"),
         }
     }
+}
+
+/// Reloads keys and certificates on SIGHUP. A daemon that has none and runs in a terminal ends with that terminal.
+fn reload_on_hangup(security: Security) -> std::io::Result<()> {
+    if security.is_configured() || !std::io::stdin().is_terminal() {
+        let mut hangups = signal(SignalKind::hangup())?;
+        tokio::spawn(async move {
+            while hangups.recv().await.is_some() {
+                security.reload().await;
+            }
+        });
+    }
+    Ok(())
 }
 
 /// Gives freed memory back for as long as the daemon lives.

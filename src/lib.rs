@@ -2,6 +2,7 @@
 //!
 //! Calls go down only: `http` → `service` → `broker` → `engine` → `log`, `index`, `cursor` → `format`, `io`.
 
+pub mod auth;
 pub mod broker;
 pub mod config;
 pub mod cursor;

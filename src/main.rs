@@ -38,7 +38,7 @@ fn main() -> ExitCode {
         tracing::warn!("{warning}");
     }
     for variable in without_effect {
-        tracing::warn!(variable, "this variable has no effect: combd has no TLS, encryption or tenants");
+        tracing::warn!(variable, "this variable has no effect: combd does not support the feature");
     }
     settings.config = fit_connections(fit_memory(settings.config));
     run_with(settings, |config, status| start_storage_with(config, options, status))

@@ -11,6 +11,7 @@ const HEADINGS: &[(&str, &[&str])] = &[
         "Queues and delivery",
         &["queues.", "groups.", "limits.pop_", "limits.poll_", "limits.parked_", "limits.lease_"],
     ),
+    ("Authentication and TLS", &["auth.", "tls."]),
     ("Storage", &["log.", "io."]),
     ("Request and memory limits", &["limits."]),
     ("Admin queries", &["limits.page_", "limits.list_"]),
@@ -21,7 +22,7 @@ const SHORT_FOOTER: &str = "\
 Example:
   combd --data /var/lib/comb --bind 127.0.0.1:7000
 
-Run combd --help for the HTTP, queue, storage, limit and metrics settings.";
+Run combd --help for the HTTP, security, queue, storage and other settings.";
 
 const LONG_FOOTER: &str = "\
 Each setting can be given in three ways, from highest to lowest precedence:
@@ -96,6 +97,8 @@ fn flag(setting: &Setting) -> Arg {
             flag.value_name(words.join("|")).help(format!("{help}\n[default: {default}]"))
         }
         Kind::Text(default) => flag.value_name("TEXT").help(format!("{help} [default: {default}]")),
+        Kind::Optional if setting.key.ends_with("_file") => flag.value_name("FILE").help(help),
+        Kind::Optional | Kind::Secret => flag.value_name("TEXT").help(help),
         Kind::Table => flag.value_name("JSON").help(help),
         Kind::List { .. } => flag.value_name("A,B").help(help),
     }

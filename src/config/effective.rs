@@ -16,7 +16,7 @@ use super::{Config, ConfigError};
 pub struct Settings {
     /// The settings that are plain fields. The others have accessors.
     pub config: Config,
-    values: Values,
+    pub(super) values: Values,
 }
 
 /// What the command line, the environment and the configuration file request.

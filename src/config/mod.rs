@@ -18,6 +18,7 @@ mod memory;
 mod network;
 pub mod parse;
 mod raw;
+pub(crate) mod security;
 mod settings;
 
 use std::ffi::OsString;
@@ -66,9 +67,9 @@ pub enum ConfigError {
         /// What it may be.
         allowed: String,
     },
-    /// Requests should be authenticated, and nobody here does that.
+    /// Authentication is requested from a program that uses [`load`] instead of [`Startup::load`].
     #[error(
-        "{name} is set, but combd has no authentication: any client that can reach its port can read and write. Use an authenticating reverse proxy and unset {name}"
+        "{name} is set, but this program does not load the authentication settings: any client that can reach its port can read and write. Use an authenticating reverse proxy and unset {name}"
     )]
     NoAuthentication {
         /// The environment variable that asks for it.
@@ -309,7 +310,17 @@ pub fn load(
     arguments: impl Iterator<Item = OsString>,
     environment: impl Iterator<Item = (OsString, OsString)>,
 ) -> Result<Invocation, ConfigError> {
-    let Startup { settings, print, without_effect, .. } = Startup::load(arguments, environment)?;
+    // A `Config` cannot hold the security settings, so their protocol variables are reported instead of read.
+    let (aliases, environment): (Vec<_>, Vec<_>) =
+        environment.partition(|(name, _)| security::ALIASES.iter().any(|(_, alias)| name == alias));
+    let is_on = |wanted: &str| aliases.iter().any(|(name, value)| name == wanted && raw::is_on(value));
+    let Startup { settings, print, mut without_effect, .. } =
+        Startup::load(arguments, environment.into_iter())?;
+    if is_on("JWT_ENABLED") {
+        return Err(ConfigError::NoAuthentication { name: "JWT_ENABLED".to_owned() });
+    }
+    let aliases = security::ALIASES.iter().map(|(_, alias)| *alias);
+    without_effect.extend(aliases.filter(|alias| alias.starts_with("QUEEN_") && is_on(alias)));
     Ok(Invocation { config: settings.into_config()?, print, without_effect })
 }
 

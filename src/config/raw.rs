@@ -10,6 +10,7 @@ use super::command_line::grammar;
 use super::environment::{known_variables, near_miss};
 use super::network::bind_address;
 use super::parse::{boolean, duration, expand_home, size};
+use super::security::{self, ALIASES, REDACTED, Secret};
 use super::settings::{Kind, SETTINGS, Setting};
 
 /// A value with the type of its setting.
@@ -18,6 +19,7 @@ pub(super) enum Value {
     Number(u64),
     Flag(bool),
     Text(String),
+    Secret(Secret),
     Table(toml::Table),
     List(Vec<String>),
 }
@@ -37,6 +39,7 @@ impl Values {
             Some(Value::Number(number)) => number.to_string(),
             Some(Value::Flag(flag)) => flag.to_string(),
             Some(Value::Text(text)) => toml::Value::from(text.as_str()).to_string(),
+            Some(Value::Secret(secret)) => format!("{secret:?}"),
             Some(Value::Table(table)) => toml::Value::Table(table.clone()).to_string(),
             Some(Value::List(list)) => toml::Value::from(list.clone()).to_string(),
             None => unreachable!("setting {key} is not in the table"),
@@ -76,17 +79,22 @@ impl Values {
         }
     }
 
+    /// The text of a `Kind::Optional` or `Kind::Secret`, if it is set.
+    pub(super) fn optional(&self, key: &str) -> Option<&str> {
+        Some(self.text(key)).filter(|text| !text.is_empty())
+    }
+
     pub(super) fn text(&self, key: &str) -> &str {
         match self.0.get(key) {
             Some(Value::Text(text)) => text,
+            Some(Value::Secret(secret)) => &secret.0,
             other => unreachable!("setting {key} is text in the table, not {other:?}"),
         }
     }
 }
 
 /// Settings of the first-generation broker that protect it, and that Comb has nothing for. Who moves here with them must hear it.
-const PROTECTION: &[&str] =
-    &["QUEEN_TLS_CERT", "QUEEN_ENCRYPTION_KEY", "QUEEN_TENANCY_HEADER", "QUEEN_PROXY_EMBEDDED"];
+const PROTECTION: &[&str] = &["QUEEN_ENCRYPTION_KEY", "QUEEN_TENANCY_HEADER", "QUEEN_PROXY_EMBEDDED"];
 
 /// What the command line says beside the settings.
 pub(super) struct Raw {
@@ -109,21 +117,39 @@ pub(super) fn read(
         None => HashMap::new(),
     };
     let (mut values, mut sources) = (Values::defaults(), HashMap::new());
+    let is_given = |setting: &Setting| {
+        matches.get_one::<String>(setting.key).is_some()
+            || environment.contains_key(&setting.variable())
+            || file.get(setting.key).is_some_and(|value| *value != default(setting))
+    };
+    let has_key = SETTINGS.iter().any(|setting| security::KEYS.contains(&setting.key) && is_given(setting));
+    values.0.insert("auth.enabled", Value::Flag(has_key));
     for setting in SETTINGS {
+        let alias = security::alias(setting.key, values.flag("auth.enabled"));
         let (source, value) = if let Some(text) = matches.get_one::<String>(setting.key) {
             (Source::Flag, parse(setting, text, &format!("--{}", setting.flag()))?)
         } else if let Some(text) = environment.get(&setting.variable()) {
             (Source::Variable, parse(setting, text, &setting.variable())?)
         } else if let Some(text) = environment.get("PORT").filter(|_| setting.key == "port") {
             (Source::PortVariable, parse(setting, text, "PORT")?)
+        } else if let Some((name, text)) = alias.and_then(|name| environment.get_key_value(name)) {
+            (Source::Variable, parse(setting, text, name)?)
         } else if let Some(value) = file.remove(setting.key) {
             (Source::File, value)
         } else {
             continue;
         };
+        let value = match value {
+            Value::Text(path) if setting.key.ends_with("_file") && !path.is_empty() => {
+                Value::Text(full_path(setting.key, &path, home.as_deref())?)
+            }
+            other => other,
+        };
         values.0.insert(setting.key, value);
         sources.insert(setting.key, source);
     }
+    security::validate(&values)?;
+    warnings.extend(security::unused_variable(&values, &environment));
     split_bind(&mut values, sources.get("bind").cmp(&sources.get("port")))?;
     let data = data_path(values.text("data"), home.as_deref(), &mut warnings)?;
     values.0.insert("data", Value::Text(data));
@@ -199,16 +225,12 @@ fn variables(environment: impl Iterator<Item = (OsString, OsString)>) -> Result<
         if name == "HOME" && !value.is_empty() {
             found.home = Some(PathBuf::from(&value));
         }
-        let is_on = !value.is_empty() && value.to_str().and_then(boolean) != Some(false);
-        if name == "JWT_ENABLED" && is_on {
-            return Err(ConfigError::NoAuthentication { name });
-        }
-        found.without_effect.extend(PROTECTION.iter().filter(|known| **known == name && is_on));
-        if (name != "PORT" && !name.starts_with("COMB_")) || is_service_link(&name, &value.to_string_lossy())
-        {
+        found.without_effect.extend(PROTECTION.iter().filter(|known| **known == name && is_on(&value)));
+        let is_alias = name == "PORT" || ALIASES.iter().any(|(_, alias)| *alias == name);
+        if (!is_alias && !name.starts_with("COMB_")) || is_service_link(&name, &value.to_string_lossy()) {
             continue;
         }
-        if name != "PORT" && !known_variables().any(|known| known == name) {
+        if !is_alias && !known_variables().any(|known| known == name) {
             if let Some(meant) = near_miss(&name) {
                 let allowed = format!("{meant} (probably intended) and the others that --help lists");
                 return Err(ConfigError::Unknown { what: "environment variable", name, allowed });
@@ -218,9 +240,9 @@ fn variables(environment: impl Iterator<Item = (OsString, OsString)>) -> Result<
                 .push(format!("ignoring the environment variable {name:?}: it is not a setting of combd"));
             continue;
         }
-        let value = value.into_string().map_err(|value| ConfigError::Value {
+        let value = value.into_string().map_err(|_| ConfigError::Value {
             key: name.clone(),
-            value: format!("{value:?}"),
+            value: "in another encoding".to_owned(),
             allowed: "UTF-8 text".to_owned(),
         })?;
         // A variable that is there and empty is how compose files and units say that it is not set.
@@ -229,6 +251,11 @@ fn variables(environment: impl Iterator<Item = (OsString, OsString)>) -> Result<
         }
     }
     Ok(found)
+}
+
+/// Whether a variable is neither empty nor false.
+pub(super) fn is_on(value: &OsString) -> bool {
+    !value.is_empty() && value.to_str().and_then(boolean) != Some(false)
 }
 
 /// Whether Kubernetes put this variable into the container, as it does for each service whose name begins with `comb`.
@@ -246,6 +273,11 @@ fn from_file(path: &Path) -> Result<HashMap<&'static str, Value>, ConfigError> {
     let text = String::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
     let text = text.ok_or_else(|| failed("it is not UTF-8; save it with that encoding".to_owned()))?;
     let table: toml::Table = toml::from_str(&text).map_err(|error| {
+        // The usual message quotes the line.
+        if security::may_hold_secret(&text) {
+            let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
+            return failed(format!("line {}: {}", before.matches('\n').count() + 1, error.message()));
+        }
         let is_unquoted = error
             .span()
             .and_then(|span| text.get(span))
@@ -283,6 +315,7 @@ fn from_toml(setting: &Setting, value: toml::Value, path: &Path) -> Result<Value
             parse(setting, &entries.join(","), &name)
         }
         (_, toml::Value::String(text)) => parse(setting, &text, &name),
+        (Kind::Secret, _) => Err(security::invalid(&name, "not a string", "in quotes")),
         (kind, other) => {
             Err(ConfigError::Value { key: name, value: other.to_string(), allowed: typed(kind) })
         }
@@ -294,7 +327,9 @@ fn typed(kind: Kind) -> String {
     match kind {
         Kind::Number { .. } | Kind::Table | Kind::List { .. } => kind.allowed(),
         Kind::Flag => "true or false".to_owned(),
-        Kind::Word(_) | Kind::Text(_) => format!("a string: {}", kind.allowed()),
+        Kind::Word(_) | Kind::Text(_) | Kind::Optional | Kind::Secret => {
+            format!("a string: {}", kind.allowed())
+        }
     }
 }
 
@@ -302,6 +337,8 @@ fn default(setting: &Setting) -> Value {
     match setting.kind {
         Kind::Number { default, .. } => Value::Number(default),
         Kind::Flag => Value::Flag(false),
+        Kind::Optional => Value::Text(String::new()),
+        Kind::Secret => Value::Secret(Secret::default()),
         Kind::Table => Value::Table(toml::Table::new()),
         Kind::List { .. } => Value::List(Vec::new()),
         Kind::Word(words) => Value::Text(words.first().copied().unwrap_or_default().to_owned()),
@@ -325,6 +362,19 @@ fn parse(setting: &Setting, text: &str, name: &str) -> Result<Value, ConfigError
             let entries = text.split(',').map(str::trim).filter(|entry| !entry.is_empty());
             entries.map(normalize).collect::<Option<_>>().map(Value::List)
         }
+        // `--auth-secret-file="$UNSET"` must not turn authentication off.
+        Kind::Optional | Kind::Secret if text.is_empty() && name.starts_with("--") => {
+            return Err(security::invalid(name, "empty", "given a value or left out"));
+        }
+        Kind::Optional if text.contains("PRIVATE KEY-----") => {
+            let wanted = if setting.key.ends_with("_file") { "the path of a file" } else { "public" };
+            return Err(security::invalid(name, "the text of a private key", wanted));
+        }
+        Kind::Optional => Some(Value::Text(text.to_owned())),
+        Kind::Secret if text == REDACTED => {
+            return Err(security::invalid(name, "the placeholder of --print-config", "the secret itself"));
+        }
+        Kind::Secret => Some(Value::Secret(Secret(text.to_owned().into()))),
         Kind::Text(_) => (!text.is_empty()).then(|| Value::Text(text.to_owned())),
     };
     value.ok_or_else(|| ConfigError::Value {

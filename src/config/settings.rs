@@ -24,6 +24,10 @@ pub(super) enum Kind {
     Word(&'static [&'static str]),
     /// Any text that is not empty, and its default.
     Text(&'static str),
+    /// Text that is unset if empty. If the key ends in `_file`, a leading `~` is expanded.
+    Optional,
+    /// Like `Optional`, but never printed.
+    Secret,
     /// A table, empty by default. A flag or variable gives it as a JSON object.
     Table,
     /// A list, empty by default. A flag or variable separates the entries with commas.
@@ -38,6 +42,7 @@ impl Kind {
             Kind::Flag => "true, false, 1, 0, yes, no, on or off".to_owned(),
             Kind::Word(words) => format!("one of {}", words.join(", ")),
             Kind::Text(_) => "text that is not empty".to_owned(),
+            Kind::Optional | Kind::Secret => "text".to_owned(),
             Kind::List { entries, .. } => format!("a list of {entries}"),
             Kind::Table => "a TOML table or a JSON object without null values".to_owned(),
         }
@@ -105,6 +110,14 @@ impl Setting {
 
 const fn number(key: &'static str, min: u64, max: u64, default: u64, help: &'static str) -> Setting {
     Setting { key, kind: Kind::Number { min, max, default }, help }
+}
+
+const fn optional(key: &'static str, help: &'static str) -> Setting {
+    Setting { key, kind: Kind::Optional, help }
+}
+
+const fn text(key: &'static str, default: &'static str, help: &'static str) -> Setting {
+    Setting { key, kind: Kind::Text(default), help }
 }
 
 /// Every setting. Keys at the top come first, then table by table: TOML needs it so, and printing follows it.
@@ -316,6 +329,53 @@ pub(super) const SETTINGS: &[Setting] = &[
         kind: Kind::List { normalize: network::host, entries: "host names such as comb.example.com, or *" },
         help: "Host names that requests may use; if empty, only browsers and loopback deletions are checked",
     },
+    Setting {
+        key: "auth.enabled",
+        kind: Kind::Flag,
+        help: "Require tokens; implied by a secret, a public key or a JWKS URL",
+    },
+    optional("auth.secret_file", "File with the shared secret for HS256, HS384 and HS512"),
+    Setting {
+        key: "auth.secret",
+        kind: Kind::Secret,
+        help: "The shared secret itself; other local users can read a command line, so prefer the file",
+    },
+    optional("auth.public_key_file", "PEM file with one or more RSA, P-256 or Ed25519 public keys"),
+    optional("auth.public_key", "The public keys as PEM text"),
+    optional(
+        "auth.algorithm",
+        "HS256, HS384, HS512, RS256, RS384, RS512, ES256, EdDSA or auto [default: HS256 with a secret, else auto]",
+    ),
+    optional("auth.jwks_url", "URL of a JSON Web Key Set; used if no public key is set"),
+    number("auth.jwks_refresh_seconds", 1, 31_536_000, 3600, "Interval between fetches of the key set"),
+    number("auth.jwks_timeout_ms", 10, 60_000, 5000, "Timeout for fetching the key set"),
+    optional("auth.issuer", "Required value of the iss claim"),
+    optional("auth.audience", "Required value of the aud claim"),
+    number("auth.clock_skew_seconds", 0, 86_400, 30, "Tolerance for the exp, nbf and iat claims"),
+    Setting {
+        key: "auth.skip_paths",
+        kind: Kind::List {
+            normalize: |path| path.starts_with('/').then(|| path.to_owned()),
+            entries: "paths such as /metrics/prometheus",
+        },
+        help: "Paths that need no token; a trailing slash makes a prefix",
+    },
+    text("auth.roles_claim", "role", "Claim that holds one role"),
+    text("auth.roles_array_claim", "roles", "Claim that holds a list of roles"),
+    text("auth.role_admin", "admin", "Name of the admin role in tokens"),
+    text("auth.role_read_write", "read-write", "Name of the read-write role in tokens"),
+    text("auth.role_read_only", "read-only", "Name of the read-only role in tokens"),
+    text("auth.role_write_only", "write-only", "Name of the write-only role in tokens"),
+    optional("tls.cert_file", "PEM certificate chain, server certificate first; enables HTTPS"),
+    optional("tls.key_file", "PEM private key of the server certificate"),
+    optional("tls.client_ca_file", "PEM certificates of the authorities that sign client certificates"),
+    Setting {
+        key: "tls.client_auth",
+        kind: Kind::Word(&["required", "optional"]),
+        help: "Whether clients need a certificate when tls.client_ca_file is set",
+    },
+    number("tls.handshake_timeout_ms", 10, 600_000, 5000, "Timeout for a TLS handshake"),
+    number("tls.handshakes", 1, 1_000_000, 1024, "Maximum concurrent TLS handshakes; further ones wait"),
 ];
 
 #[cfg(test)]

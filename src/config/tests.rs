@@ -221,3 +221,32 @@ fn origins_are_normalized_and_read_back() {
     let settings = startup(&["--config", &path], &[]).settings;
     assert_eq!(settings.allowed_origins(), ["https://app.example", "http://localhost:3000"]);
 }
+
+#[test]
+fn a_key_enables_authentication_but_a_stray_jwt_variable_does_not() {
+    assert!(startup(&["--auth-secret-file=s"], &[]).settings.auth().is_some());
+    let stray = startup(&[], &[("JWT_SECRET", "s"), ("JWT_CLOCK_SKEW", "for another program")]);
+    assert!(stray.settings.auth().is_none() && stray.warnings.concat().contains("JWT_ENABLED"));
+    let variables =
+        [("JWT_ENABLED", "1"), ("JWT_SECRET", "s"), ("JWT_ISSUER", "a"), ("COMB_AUTH_ISSUER", "b")];
+    assert_eq!(startup(&[], &variables).settings.auth().unwrap().issuer.as_deref(), Some("b"));
+}
+
+#[test]
+fn secrets_are_not_printed_and_the_placeholder_is_not_accepted() {
+    let settings = startup(&[], &[("COMB_AUTH_SECRET", "471147")]).settings;
+    assert!(!format!("{settings:?}{}{}", settings.to_toml(), settings.one_line()).contains("471147"));
+    for (text, cause) in [
+        (settings.to_toml().as_str(), "placeholder"),
+        ("[auth]\nsecret = 471147", "in quotes"),
+        ("[auth]\nsecret = \"471147", "line 2"),
+        ("[auth]\nsecret = '471147'\nenabled = false", "auth.enabled is false"),
+        ("[auth]\njwks_url = 'http://me:471147@127.0.0.1/'", "password"),
+        ("[tls]\nkey_file = '-----BEGIN PRIVATE KEY----- 471147'", "path of a file"),
+        ("[tls]\nclient_ca_file = 'ca.pem'", "tls.cert_file is not set"),
+    ] {
+        let (_dir, path) = file(text);
+        let error = read(&["--config", &path], &[]).unwrap_err().to_string();
+        assert!(error.contains(cause) && !error.contains("471147"), "{error}");
+    }
+}

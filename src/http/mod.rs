@@ -27,6 +27,8 @@ pub use self::routes::queue::{pop::render as render_pop, push::JsonPush};
 use self::routing::router::Router;
 use self::routing::{ApiError, lists};
 use self::server::browser;
+use self::server::security::Security;
+use crate::auth::Identity;
 use crate::broker::handle::Handle;
 use crate::broker::status::Status;
 use crate::config::{Config, Settings};
@@ -45,7 +47,8 @@ pub mod evidence {
 
 static ROUTER: LazyLock<Router> = LazyLock::new(|| Router::new(routes::all()));
 
-/// What every request shares.
+/// What every request shares. An authenticated request works on a clone, so mutable state belongs in an `Arc`.
+#[derive(Clone)]
 pub struct App {
     service: Service,
     router: &'static Router,
@@ -54,7 +57,8 @@ pub struct App {
     /// Lets one metrics scrape at a time query storage.
     scrapes: Arc<Semaphore>,
     history: Arc<Mutex<History>>,
-    browsers: browser::BrowserPolicy,
+    browsers: Arc<browser::BrowserPolicy>,
+    security: Security,
 }
 
 impl App {
@@ -67,7 +71,18 @@ impl App {
     /// Like [`App::new`], with the settings that `Config` does not hold.
     #[must_use]
     pub fn with_settings(settings: Settings, status: Arc<Status>) -> Arc<App> {
-        let browsers = browser::BrowserPolicy::new(&settings);
+        App::with_security(Security::load_or_deny(&settings), settings, status)
+    }
+
+    /// The same application with the permissions of `caller`.
+    fn acting_as(&self, caller: Arc<Identity>) -> Arc<App> {
+        let mut app = self.clone();
+        app.service.act_as(caller);
+        Arc::new(app)
+    }
+
+    pub(crate) fn with_security(security: Security, settings: Settings, status: Arc<Status>) -> Arc<App> {
+        let browsers = Arc::new(browser::BrowserPolicy::new(&settings));
         let config = settings.config;
         let (minutes, bytes) = (config.metrics.history_minutes, config.metrics.history_bytes);
         let history = History::new(Arc::clone(status.meters()), Clock::system(), minutes, bytes);
@@ -80,6 +95,7 @@ impl App {
             lists,
             scrapes,
             browsers,
+            security,
             history,
         })
     }

@@ -19,6 +19,7 @@ pub(crate) mod evidence;
 pub(crate) mod json;
 pub(crate) mod lease;
 pub(crate) mod names;
+pub(crate) mod permissions;
 pub(crate) mod pop;
 pub(crate) mod push;
 pub(crate) mod read;
@@ -35,6 +36,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 pub use self::error::{Error, ErrorKind};
+use crate::auth::Identity;
 use crate::broker::command::BrokerError;
 use crate::broker::handle::Handle;
 use crate::broker::status::{Phase, Status};
@@ -42,13 +44,15 @@ use crate::config::Config;
 use crate::meters::{Histogram, Meters};
 
 /// The broker's handle, and the limits that apply to every caller.
+#[derive(Clone)]
 pub struct Service {
-    pub(crate) config: Config,
+    pub(crate) config: Arc<Config>,
+    caller: Option<Arc<Identity>>,
     pub(crate) status: Arc<Status>,
     /// One permit per byte of `limits.inflight_bytes`.
     pub(crate) inflight: Arc<Semaphore>,
     handle: OnceLock<Handle>,
-    timed_out: resend::TimedOutTransactions,
+    timed_out: Arc<resend::TimedOutTransactions>,
 }
 
 impl Service {
@@ -57,17 +61,28 @@ impl Service {
         let bytes = usize::try_from(config.limits.inflight_bytes).unwrap_or(usize::MAX);
         let inflight = Arc::new(Semaphore::new(bytes.min(Semaphore::MAX_PERMITS)));
         Service {
-            config,
+            config: Arc::new(config),
+            caller: None,
             status,
             inflight,
             handle: OnceLock::new(),
-            timed_out: resend::TimedOutTransactions::default(),
+            timed_out: Arc::default(),
         }
     }
 
     /// Connects the recovered broker. A second call does nothing.
     pub(crate) fn attach(&self, handle: Handle) {
         let _ = self.handle.set(handle);
+    }
+
+    /// Restricts this service and its handle to the permissions of `caller`.
+    pub(crate) fn act_as(&mut self, caller: Arc<Identity>) {
+        self.caller = Some(caller);
+    }
+
+    /// The authenticated caller, if any.
+    pub(crate) fn caller(&self) -> Option<&Arc<Identity>> {
+        self.caller.as_ref()
     }
 
     /// What is counted.

@@ -10,4 +10,5 @@ mod observability;
 mod reads;
 mod reference;
 mod sealed;
+mod security;
 mod traces;

@@ -14,11 +14,12 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("cursor", &["types", "format", "io"]),
     ("log", &["types", "format", "io"]),
     ("engine", &["types", "format", "io", "meters", "log", "index", "cursor"]),
-    ("broker", &["types", "format", "io", "meters", "index", "engine"]),
+    ("broker", &["types", "format", "io", "meters", "index", "engine", "auth"]),
     ("config", &["types"]),
+    ("auth", &["types", "io", "config"]),
     ("telemetry", &["config"]),
-    ("service", &["types", "format", "io", "meters", "config", "broker"]),
-    ("http", &["types", "format", "io", "meters", "config", "broker", "service"]),
+    ("service", &["types", "format", "io", "meters", "config", "auth", "broker"]),
+    ("http", &["types", "format", "io", "meters", "config", "auth", "broker", "service"]),
 ];
 
 /// Files that put the layers together and may use all of them.

@@ -4,7 +4,7 @@ use crate::workspace::{daemon, report, rust};
 
 /// Who may touch what the operating system offers: text to look for, and where it may stand.
 const SYSTEM: &[(&str, &[&str])] = &[
-    ("std::fs", &["src/io", "src/config"]),
+    ("std::fs", &["src/io", "src/config", "src/auth/files.rs"]),
     ("std::thread", &["src/io"]),
     ("SystemTime", &["src/io", "src/telemetry.rs"]),
     ("rand::", &["src/io"]),
@@ -17,6 +17,7 @@ const HARMLESS: &[&str] = &["std::thread::JoinHandle", "std::thread::available_p
 
 /// Where tokio may be used: HTTP, what starts it, and the channel between it and the storage thread.
 const TOKIO: &[&str] = &[
+    "src/auth/authenticator.rs",
     "src/http",
     "src/service",
     "src/embedded",
@@ -24,6 +25,8 @@ const TOKIO: &[&str] = &[
     "src/broker/start.rs",
     "src/broker/storage.rs",
     "src/broker/task.rs",
+    "src/broker/runtime",
+    "src/broker/staging/task.rs",
     "src/daemon.rs",
     "src/main.rs",
     "src/wiring.rs",

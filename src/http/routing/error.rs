@@ -4,9 +4,10 @@
 
 use bytes::Bytes;
 use hyper::StatusCode;
-use hyper::header::{ALLOW, CONNECTION, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
+use hyper::header::{ALLOW, CONNECTION, CONTENT_TYPE, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
 use serde_json::{Map, Value};
 
+use crate::auth::Rejection;
 use crate::http::server::body::Answer;
 use crate::service::error::clip;
 use crate::service::{Error, ErrorKind};
@@ -43,6 +44,14 @@ impl ApiError {
     pub(crate) fn with(mut self, key: &'static str, value: impl Into<Value>) -> ApiError {
         self.error = self.error.with(key, value);
         self
+    }
+
+    /// The request has no valid token.
+    pub(crate) fn unauthorized(code: &'static str, why: &Rejection) -> ApiError {
+        match why {
+            Rejection::KeysUnavailable => ApiError::internal(why.to_string()),
+            _ => ApiError::new(StatusCode::UNAUTHORIZED, code, why.to_string()),
+        }
     }
 
     /// See [`Error::bad_body`].
@@ -234,6 +243,9 @@ impl ApiError {
         }
         if let Some(allow) = self.allow.and_then(|allow| HeaderValue::from_str(&allow).ok()) {
             headers.insert(ALLOW, allow);
+        }
+        if self.status == StatusCode::UNAUTHORIZED {
+            headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }
         if self.close {
             headers.insert(CONNECTION, HeaderValue::from_static("close"));

@@ -1,11 +1,13 @@
 //! How a request reaches its handler. Nothing here knows a particular feature.
 
+mod access;
 mod error;
 pub(crate) mod lists;
 pub(crate) mod openapi;
 mod request;
 mod route;
 pub(crate) mod router;
+mod scope_rules;
 mod strict;
 
 pub(crate) use self::error::ApiError;

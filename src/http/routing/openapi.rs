@@ -48,6 +48,8 @@ fn document(routes: &[Route]) -> Value {
             "summary": summary,
             "parameters": parameters,
             "x-comb-level": level.name(),
+            "x-comb-scope": if level == Level::Public { json!("public") } else { json!(route.scope) },
+            "security": if level == Level::Public { json!([]) } else { json!([{"bearer": []}, {}]) },
             "responses": {
                 "2XX": {"description": "done; see docs/PROTOCOL.md for the shape"},
                 "409": {"description": CONFLICT},
@@ -69,6 +71,7 @@ fn document(routes: &[Route]) -> Value {
         "openapi": "3.1.0",
         "info": {"title": "Comb", "version": env!("CARGO_PKG_VERSION")},
         "paths": paths,
+        "components": {"securitySchemes": {"bearer": {"type": "http", "scheme": "bearer", "bearerFormat": "JWT"}}},
     })
 }
 

@@ -2,6 +2,7 @@
 
 use std::pin::Pin;
 
+use super::scope_rules::ScopeRule;
 use super::{Request, Strictness};
 use crate::http::codec::response::Reply;
 use crate::http::server::conn::Closed;
@@ -50,6 +51,7 @@ pub(crate) struct Route {
     /// `{name}` matches one segment, and a final `{*name}` matches the rest of the path.
     pub(crate) path: &'static str,
     pub(crate) level: Level,
+    pub(super) scope: ScopeRule,
     pub(super) handler: Box<dyn Fn(&mut Request) -> BoxedReply<'_> + Send + Sync>,
     pub(super) summary: &'static str,
     pub(super) example_query: &'static str,
@@ -71,6 +73,7 @@ impl Route {
             method,
             path,
             level,
+            scope: ScopeRule::of(method, path),
             handler: Box::new(move |request| Box::pin(handler(request))),
             summary: "",
             example_query: "",

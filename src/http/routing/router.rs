@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use hyper::Method;
 use hyper::header::{ALLOW, HeaderValue};
 
-use super::{ApiError, Request, Route, Strictness, lists, strict};
+use super::{ApiError, Request, Route, Strictness, access, lists, strict};
 use crate::http::codec::query::decode;
 use crate::http::codec::response::{Reply, no_content};
 use crate::http::server::conn::Conn;
@@ -76,12 +76,18 @@ enum Found<'a> {
 ///
 /// Every connection holds this future, so whatever it awaits is boxed.
 pub(crate) async fn dispatch(request: &mut Request, conn: &Conn) -> Reply {
-    let route = match request.app.router.find(&request.parts.method, request.parts.uri.path())? {
+    let found = request.app.router.find(&request.parts.method, request.parts.uri.path());
+    if let Ok(Found::Route(route)) = found {
+        request.route = Some(route);
+        conn.when_closed(route.when_closed);
+    }
+    if request.app.security.authenticator.is_some() {
+        Box::pin(access::check(request)).await?;
+    }
+    let route = match found? {
         Found::Route(route) => route,
         Found::Options(allow) => return options(allow),
     };
-    request.route = Some(route);
-    conn.when_closed(route.when_closed);
     // A broken escape is rejected even if the handler does not read that part of the URL.
     if request.parts.uri.path_and_query().is_some_and(|target| target.as_str().contains('%')) {
         request.query()?;

@@ -198,7 +198,7 @@ impl<S> Watched<S> {
         self.refusal.is_some()
     }
 
-    fn written(&mut self, cx: &mut Context<'_>, result: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+    fn written<T>(&mut self, cx: &mut Context<'_>, result: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if result.is_ready() {
             self.stalled = None;
             return result;
@@ -273,19 +273,23 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         while let Some(refusal) = this.refusal.as_mut().filter(|refusal| !refusal.is_empty()) {
-            let taken = ready!(Pin::new(&mut this.socket).poll_write(cx, refusal))?;
-            refusal.advance(taken);
+            let result =
+                Pin::new(&mut this.socket).poll_write(cx, refusal).map_ok(|taken| refusal.advance(taken));
+            ready!(this.written(cx, result))?;
         }
         let result = Pin::new(&mut this.socket).poll_flush(cx);
         // hyper flushes the socket only when its own buffer has been written in full.
         if matches!(result, Poll::Ready(Ok(()))) && this.conn.flushed(this.scan.in_head()) {
             this.since = Instant::now();
         }
-        result
+        // With TLS, flush and shutdown write buffered records, so they can stall too.
+        this.written(cx, result)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().socket).poll_shutdown(cx)
+        let this = self.get_mut();
+        let result = Pin::new(&mut this.socket).poll_shutdown(cx);
+        this.written(cx, result)
     }
 }
 

@@ -9,6 +9,8 @@ pub(super) mod body;
 pub(super) mod browser;
 pub(super) mod conn;
 mod head;
+pub(crate) mod security;
+mod tls;
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -25,13 +27,14 @@ use hyper::service::service_fn;
 use hyper::{Method, Response, Version};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tracing::{debug, warn};
 
 use self::body::{Answer, discard};
 use self::browser::Cors;
 use self::conn::{Conn, Watched};
+use self::tls::Tls;
 use super::App;
 use super::routes::observe::metrics::sample;
 use super::routing::router::dispatch;
@@ -64,6 +67,7 @@ pub async fn serve(listener: TcpListener, app: Arc<App>, shutdown: impl Future<O
     let mut shutdown = pin!(shutdown);
     let mut pause = PAUSE.0;
     let sampling = tokio::spawn(sample(Arc::clone(&app), Clock::system()));
+    let refreshing = app.security.authenticator.clone().map(|keys| tokio::spawn(keys.refresh_periodically()));
     loop {
         let accepted = async {
             // Never closed, so this cannot fail; if it did, accepting without a permit is the lesser evil.
@@ -80,11 +84,18 @@ pub async fn serve(listener: TcpListener, app: Arc<App>, shutdown: impl Future<O
                 pause = PAUSE.0;
                 // Answers are small and complete; waiting to fill a packet only delays them.
                 let _ = socket.set_nodelay(true);
-                let connection = connection(socket, Arc::clone(&app), stopping.clone());
-                tokio::spawn(async move {
-                    connection.await;
-                    drop(permit);
-                });
+                let (app, stopping) = (Arc::clone(&app), stopping.clone());
+                // Separate tasks, so that a plain connection does not allocate the TLS state.
+                match app.security.tls.clone() {
+                    None => tokio::spawn(async move {
+                        connection(socket, app, stopping).await;
+                        drop(permit);
+                    }),
+                    Some(tls) => tokio::spawn(async move {
+                        tls_connection(&tls, socket, app, stopping).await;
+                        drop(permit);
+                    }),
+                };
             }
             Err(error) => {
                 // Out of descriptors, most likely; connections that end will give some back.
@@ -99,6 +110,7 @@ pub async fn serve(listener: TcpListener, app: Arc<App>, shutdown: impl Future<O
     }
     drop(listener);
     sampling.abort();
+    refreshing.inspect(|task| task.abort());
     let _ = stop.send(true);
     let all = app.config.limits.connections;
     if tokio::time::timeout(DRAIN, permits.acquire_many(all)).await.is_err() {
@@ -113,6 +125,18 @@ where
 {
     let (_stop, stopping) = watch::channel(false);
     connection(stream, app, stopping).await;
+}
+
+async fn tls_connection(tls: &Tls, socket: TcpStream, app: Arc<App>, mut stopping: watch::Receiver<bool>) {
+    let peer = socket.peer_addr().ok();
+    let stream = tokio::select! {
+        stream = tls.accept(socket) => stream.map(Box::new),
+        _ = stopping.changed() => return,
+    };
+    match stream {
+        Ok(stream) => connection(stream, app, stopping).await,
+        Err(error) => debug!(%error, ?peer, "a TLS handshake failed"),
+    }
 }
 
 async fn connection<S>(socket: S, app: Arc<App>, mut stopping: watch::Receiver<bool>)

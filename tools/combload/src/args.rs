@@ -17,6 +17,8 @@ pub(crate) struct Args {
     /// Threads of the load generator.
     #[arg(long, global = true, default_value_t = 1, value_parser = one_to(256))]
     pub(crate) threads: usize,
+    #[command(flatten)]
+    pub(crate) security: crate::security::Options,
     /// What to do.
     #[command(subcommand)]
     pub(crate) command: Command,

@@ -13,6 +13,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::LoadError;
+use crate::security::{self, Stream};
 
 /// Largest answer that is taken.
 const ANSWER_BYTES: usize = 256 << 20;
@@ -44,7 +45,7 @@ pub(crate) enum SendError {
 /// A connection.
 pub(crate) struct Client {
     address: String,
-    stream: TcpStream,
+    stream: Box<dyn Stream>,
     /// Room for what is read, used again as soon as nobody holds the last answer.
     answer: BytesMut,
 }
@@ -116,11 +117,13 @@ impl Client {
         path: &str,
         body: Bytes,
     ) -> Result<(StatusCode, Bytes), SendError> {
-        let (host, length) = (&self.address, body.len());
+        let (host, length, token) = (&self.address, body.len(), security::authorization());
         let kind = if body.is_empty() { "" } else { "content-type: application/json\r\n" };
-        let head =
-            format!("{method} {path} HTTP/1.1\r\nhost: {host}\r\n{kind}content-length: {length}\r\n\r\n");
+        let head = format!(
+            "{method} {path} HTTP/1.1\r\nhost: {host}\r\n{token}{kind}content-length: {length}\r\n\r\n"
+        );
         self.stream.write_all_buf(&mut Buf::chain(head.as_bytes(), body)).await?;
+        self.stream.flush().await?;
         let head = loop {
             self.read(READ_BYTES).await?;
             if let Some(head) = head_of(&self.answer).map_err(SendError::Answer)? {
@@ -184,11 +187,11 @@ pub(crate) fn allow_connections(connections: usize) -> Result<(), LoadError> {
     Ok(())
 }
 
-async fn open(address: &str) -> Result<TcpStream, LoadError> {
+async fn open(address: &str) -> Result<Box<dyn Stream>, LoadError> {
     let connect = |source| LoadError::Connect { address: address.to_owned(), source };
     let stream = TcpStream::connect(address).await.map_err(connect)?;
     stream.set_nodelay(true).map_err(connect)?;
-    Ok(stream)
+    security::secure(stream, address).await.map_err(connect)
 }
 
 #[cfg(test)]

@@ -24,6 +24,7 @@ mod pipeline;
 mod plot;
 mod push;
 mod samples;
+mod security;
 mod stats;
 mod verify;
 mod wire;
@@ -47,6 +48,9 @@ pub(crate) enum LoadError {
         /// What the system said.
         source: std::io::Error,
     },
+    /// A certificate, key or token cannot be used.
+    #[error("{0}")]
+    Security(Box<dyn std::error::Error + Send + Sync>),
     /// The ledger cannot be read or written.
     #[error("ledger {path}: {source}")]
     Ledger {
@@ -139,6 +143,7 @@ pub(crate) enum LoadError {
 
 /// Runs the subcommand and prints its line; whether everything went well.
 async fn run(args: &Args) -> Result<bool, LoadError> {
+    args.security.install().map_err(LoadError::Security)?;
     let report: Report = match &args.command {
         Command::Push(options) => push::run(args, options).await?,
         Command::Drain(options) => consume::drain(args, options).await?,

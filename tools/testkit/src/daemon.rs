@@ -151,7 +151,9 @@ impl Daemon {
                 return false;
             }
             let answer = health(address).unwrap_or_default();
-            if answer.starts_with("HTTP/1.1 200") || answer.contains("\"phase\":\"full\"") {
+            let is_tls_ready = answer.contains("requires TLS")
+                && self.log_tail().rsplit("---- start").next().unwrap().contains(" ready ");
+            if answer.starts_with("HTTP/1.1 200") || is_tls_ready || answer.contains("\"phase\":\"full\"") {
                 return true;
             }
             thread::sleep(Duration::from_millis(5));

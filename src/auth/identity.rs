@@ -1,0 +1,51 @@
+//! The caller of a request, and its permissions.
+
+use super::QueueScope;
+use crate::types::WallTime;
+
+/// A role. Roles are not ordered: each route lists those that it accepts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Role {
+    Admin,
+    ReadWrite,
+    ReadOnly,
+    WriteOnly,
+}
+
+impl Role {
+    pub(crate) const ALL: [Role; 4] = [Role::Admin, Role::ReadWrite, Role::ReadOnly, Role::WriteOnly];
+
+    /// The standard name, whatever the tokens call it.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Role::Admin => "admin",
+            Role::ReadWrite => "read-write",
+            Role::ReadOnly => "read-only",
+            Role::WriteOnly => "write-only",
+        }
+    }
+}
+
+/// The verified claims of a token.
+#[derive(Debug, Default)]
+pub(crate) struct Identity {
+    pub(crate) subject: Option<String>,
+    pub(crate) roles: Vec<Role>,
+    /// `None` allows all queues.
+    pub(crate) scope: Option<QueueScope>,
+    /// Whether it may decide the outcome of operations. Implies a subject.
+    pub(crate) reconcile: bool,
+    /// The values of `indeterminate.owner` that it acts for, besides its subject.
+    pub(crate) owners: Vec<String>,
+    pub(crate) expires: Option<WallTime>,
+}
+
+impl Identity {
+    pub(crate) fn subject(&self) -> Option<&str> {
+        self.subject.as_deref()
+    }
+
+    pub(crate) fn scope(&self) -> Option<&QueueScope> {
+        self.scope.as_ref()
+    }
+}

@@ -1,0 +1,135 @@
+//! Tokens, roles, queue scopes, the reconcile permission and TLS. Keys are generated with the `openssl` command.
+
+mod jwks;
+mod keys;
+mod tls;
+mod tokens;
+
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use comb::auth::Signer;
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
+use testkit::{Daemon, SMALL_FILES};
+
+const SECRET: &str = "a secret that exists only in these tests";
+
+/// A daemon and a client.
+struct Server {
+    daemon: Daemon,
+    client: reqwest::blocking::Client,
+}
+
+impl Server {
+    /// Starts with flags and `NAME=value` environment variables.
+    fn start(settings: &[&str]) -> Server {
+        let (flags, variables): (Vec<&str>, Vec<&str>) =
+            settings.iter().partition(|text| text.starts_with("--"));
+        let daemon = Daemon::start_through(
+            &[&["env"], &variables[..]].concat(),
+            None,
+            &[SMALL_FILES, &flags].concat(),
+        );
+        Server { daemon, client: client().build().unwrap() }
+    }
+
+    fn with_secret(settings: &[&str]) -> Server {
+        Server::start(&[&["JWT_ENABLED=true", &format!("JWT_SECRET={SECRET}")], settings].concat())
+    }
+
+    /// Sends `METHOD path`. A relative path is under `/api/v1/`, and an empty token is left out.
+    fn send(&self, token: &str, request: &str, body: Vec<u8>) -> (u16, Value) {
+        let (method, path) = request.split_once(' ').unwrap();
+        let prefix = if path.starts_with('/') { "" } else { "/api/v1/" };
+        let request =
+            self.client.request(method.parse().unwrap(), format!("{}{prefix}{path}", self.daemon.url()));
+        let request = if token.is_empty() { request } else { request.bearer_auth(token) };
+        let response = request.body(body).send().unwrap();
+        let (status, text) = (response.status().as_u16(), response.text().unwrap());
+        (status, serde_json::from_str(&text).unwrap_or(json!(text)))
+    }
+
+    fn call(&self, token: &str, request: &str, body: &Value) -> (u16, Value) {
+        self.send(token, request, if body.is_null() { Vec::new() } else { body.to_string().into_bytes() })
+    }
+
+    #[track_caller]
+    fn ok(&self, token: &str, request: &str, body: &Value) -> Value {
+        let (status, response) = self.call(token, request, body);
+        assert!(status < 300, "{request}: {status} {response}");
+        response
+    }
+
+    #[track_caller]
+    fn get(&self, token: &str, path: &str) -> Value {
+        self.ok(token, &format!("GET {path}"), &Value::Null)
+    }
+
+    /// The error for a token, or `accepted`.
+    fn verdict(&self, token: &str) -> String {
+        self.call(token, "GET /status", &Value::Null).1["error"].as_str().unwrap_or("accepted").to_owned()
+    }
+
+    /// Sends SIGHUP and waits for a new log line.
+    fn reload(&self, expected: &str) {
+        let count = || self.daemon.log_tail().matches(expected).count();
+        let before = count();
+        kill_process(Pid::from_raw(self.daemon.pid() as i32).unwrap(), Signal::HUP).unwrap();
+        eventually(|| count() > before);
+    }
+}
+
+fn client() -> reqwest::blocking::ClientBuilder {
+    reqwest::blocking::Client::builder().no_proxy().tls_built_in_root_certs(false)
+}
+
+fn token(claims: Value) -> String {
+    Signer::from_secret(SECRET).unwrap().sign(&claims).unwrap()
+}
+
+fn admin_claims() -> Value {
+    json!({"sub": "root", "role": "admin", "reconcile": true})
+}
+
+#[track_caller]
+fn eventually(mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while !condition() {
+        assert!(Instant::now() < deadline, "timed out");
+        std::thread::sleep(Duration::from_millis(25));
+    }
+}
+
+/// A temporary directory for keys.
+struct Files(tempfile::TempDir);
+
+impl Files {
+    fn new() -> Files {
+        Files(tempfile::tempdir().unwrap())
+    }
+
+    /// Returns the file's path.
+    fn write(&self, name: &str, content: impl AsRef<[u8]>) -> String {
+        let path = self.0.path().join(name);
+        std::fs::write(&path, content).unwrap();
+        path.display().to_string()
+    }
+
+    /// Runs `openssl`, and saves and returns its output.
+    fn openssl(&self, name: &str, arguments: &str) -> String {
+        let output = Command::new("openssl")
+            .args(arguments.split(' '))
+            .current_dir(&self.0)
+            .output()
+            .expect("openssl is installed");
+        assert!(output.status.success(), "{arguments}: {}", String::from_utf8_lossy(&output.stderr));
+        self.write(name, &output.stdout);
+        String::from_utf8(output.stdout).unwrap()
+    }
+}
+
+/// A text as Notepad saves it.
+fn windows(text: &str) -> String {
+    format!("\u{feff}{}\r\n", text.replace('\n', "\r\n"))
+}

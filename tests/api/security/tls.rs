@@ -1,0 +1,103 @@
+//! HTTPS, client certificates, reloading and timeouts.
+
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+
+use reqwest::blocking::Client;
+
+use super::*;
+
+const SEC1: &str = "ecparam -name prime256v1 -genkey";
+
+/// Writes a new key and its self-signed certificate to one file, and returns the content.
+fn identity(files: &Files, name: &str, generate: &str) -> String {
+    let key = files.openssl("key", generate);
+    let extensions = "-addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE";
+    let both = files.openssl("cert", &format!("req -x509 -key key -subj /CN={name} {extensions}")) + &key;
+    files.write(name, windows(&both));
+    both
+}
+
+fn start(files: &Files, flags: &[&str]) -> Server {
+    let [cert, key] =
+        ["CERT", "KEY"].map(|name| format!("QUEEN_TLS_{name}={}/server", files.0.path().display()));
+    Server::start(&[&[&*cert, &*key], flags].concat())
+}
+
+fn trusting(server: &str, own: Option<&str>) -> Client {
+    let mut builder = client()
+        .use_rustls_tls()
+        .add_root_certificate(reqwest::Certificate::from_pem(server.as_bytes()).unwrap());
+    if let Some(own) = own {
+        builder = builder.identity(reqwest::Identity::from_pem(own.as_bytes()).unwrap());
+    }
+    builder.build().unwrap()
+}
+
+fn get(server: &Server, client: &Client, path: &str) -> reqwest::Result<Value> {
+    client.get(format!("https://{}{path}", server.daemon.address())).send()?.json()
+}
+
+#[test]
+fn a_reload_keeps_connections_open() {
+    let files = Files::new();
+    let old = identity(&files, "server", SEC1);
+    let (server, connected) = (start(&files, &[]), trusting(&old, None));
+    files.write("server", "half written");
+    server.reload("cannot reload the TLS");
+    get(&server, &connected, "/health").unwrap();
+
+    let new = identity(&files, "server", "genrsa -traditional 2048");
+    server.reload("reloaded the TLS");
+    assert!(get(&server, &trusting(&old, None), "/health").is_err());
+    let payload = "x".repeat(300_000);
+    let push = trusting(&new, None).post(format!("https://{}/api/v1/push", server.daemon.address()));
+    assert_eq!(
+        push.json(&json!({"items": [{"queue": "q", "payload": payload}]})).send().unwrap().status(),
+        201
+    );
+    // This client could not connect again, because it does not trust the new certificate.
+    assert_eq!(get(&server, &connected, "/api/v1/pop/queue/q").unwrap()["messages"][0]["data"], payload);
+    assert!(server.daemon.terminate(Duration::from_secs(60)).0.success());
+}
+
+#[test]
+fn client_certificates_are_required_or_optional() {
+    let files = Files::new();
+    let [own, known, stranger] = ["server", "client", "client"].map(|name| identity(&files, name, SEC1));
+    let authorities = format!("--tls-client-ca-file={}", files.write("ca", &known));
+    for (mode, admits_anonymous) in
+        [("--tls-client-auth=required", false), ("--tls-client-auth=optional", true)]
+    {
+        let server = start(&files, &[&authorities, mode]);
+        let admitted = [Some(&*known), Some(&*stranger), None]
+            .map(|cert| get(&server, &trusting(&own, cert), "/health").is_ok());
+        assert_eq!(admitted, [true, false, admits_anonymous], "{mode}");
+    }
+}
+
+#[test]
+fn unfinished_handshakes_time_out_and_plain_http_gets_a_hint() {
+    let files = Files::new();
+    let client = trusting(&identity(&files, "server", "genpkey -algorithm ED25519"), None);
+    let server = start(&files, &["--tls-handshake-timeout-ms=500", "--tls-handshakes=1"]);
+    for sent in [&b""[..], b"\x16\x03\x01\x02"] {
+        let mut stream = TcpStream::connect(server.daemon.address()).unwrap();
+        stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+        stream.write_all(sent).unwrap();
+        assert!(
+            stream
+                .read(&mut [0])
+                .map_or_else(|error| error.kind() == std::io::ErrorKind::ConnectionReset, |bytes| bytes == 0)
+        );
+    }
+    eventually(|| get(&server, &client, "/health").is_ok());
+    eventually(|| {
+        server
+            .client
+            .get(server.daemon.url())
+            .send()
+            .and_then(|response| response.text())
+            .is_ok_and(|text| text.contains("use https://"))
+    });
+}
