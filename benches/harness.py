@@ -10,6 +10,7 @@ import platform
 import re
 import signal
 import socket
+import ssl
 import statistics
 import subprocess
 import sys
@@ -65,6 +66,7 @@ class Daemon:
         self.options = options
         self.home = home
         self.port = free_port()
+        self.tls: ssl.SSLContext | None = None
         self.peaks = {"VmHWM": 0, "RssAnon": 0}
         self.children: list[subprocess.Popen[bytes]] = []
 
@@ -134,11 +136,16 @@ class Daemon:
                 os.fdatasync(file)
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
+    def _connect(self) -> http.client.HTTPConnection:
+        if self.tls:
+            return http.client.HTTPSConnection("127.0.0.1", self.port, timeout=120, context=self.tls)
+        return http.client.HTTPConnection("127.0.0.1", self.port, timeout=120)
+
     def call(self, method: str, path: str, body: object = None, repeat: int = 1) -> Any:
         """Sends a request `repeat` times on one connection and returns the last response's JSON, if any."""
         encoded = None if body is None else json.dumps(body).encode()
         try:
-            with closing(http.client.HTTPConnection("127.0.0.1", self.port, timeout=120)) as connection:
+            with closing(self._connect()) as connection:
                 for _ in range(repeat):
                     connection.request(method, path, encoded)
                     response = connection.getresponse()

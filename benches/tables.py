@@ -7,6 +7,7 @@ import backlog
 import catchup
 import comparison
 import growth
+import security
 import stalls
 
 if __name__ == "__main__":
@@ -14,5 +15,5 @@ if __name__ == "__main__":
     parser.add_argument("--check", action="store_true", help="fail if a table is out of date; write nothing")
     check = parser.parse_args().check
     comparison.publish(check)
-    for benchmark in (backlog.BENCHMARK, stalls.BENCHMARK, catchup.BENCHMARK, growth.BENCHMARK):
+    for benchmark in (backlog.BENCHMARK, stalls.BENCHMARK, catchup.BENCHMARK, growth.BENCHMARK, security.BENCHMARK):
         benchmark.publish(check)
