@@ -1,0 +1,155 @@
+"""Individual requests to the daemon."""
+
+import os
+import ssl
+from collections.abc import Iterable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any, Self, cast
+from urllib.parse import urlencode
+
+from ._errors import ConfigurationError, check_seconds
+from ._messages import AckResult, AckStatus, Json, Message, Push, PushResult, ack_item
+from ._transport import Token, Transport, segment
+
+File = str | os.PathLike[str]
+
+
+def _tls_context(ca_file: File | None, cert_file: File | None, key_file: File | None) -> ssl.SSLContext | None:
+    if key_file and not cert_file:
+        raise ConfigurationError("key_file is set without cert_file; pass both")
+    if not (ca_file or cert_file):
+        return None
+    try:
+        context = ssl.create_default_context(cafile=ca_file)
+        if cert_file:
+            context.load_cert_chain(cert_file, key_file)
+    except OSError as error:
+        files = ", ".join(str(file) for file in (ca_file, cert_file, key_file) if file)
+        raise ConfigurationError(f"cannot load {files}: {error}; pass readable PEM files") from error
+    return context
+
+
+def _token_from_environment() -> Token | None:
+    token, path = os.environ.get("COMB_TOKEN"), os.environ.get("COMB_TOKEN_FILE")
+    if token or not path:
+        return token or None
+    read = partial(Path(path).read_text, "utf-8")
+    try:
+        read()
+    except (OSError, UnicodeError) as error:
+        raise ConfigurationError(f"cannot read COMB_TOKEN_FILE: {error}; name a readable UTF-8 file") from None
+    return read
+
+
+class Client:
+    """A connection pool for one daemon. Use it with `async with`, or call `close`.
+
+    `url` (default: COMB_URL, or the local daemon) is one address or several, tried in turn. `token` (default:
+    COMB_TOKEN) is a string, or a function that is called for each request. `ca_file` (default: COMB_CA_CERT) replaces
+    the system's certificate authorities. A request that fails temporarily is resent for `retry_for` seconds.
+    """
+
+    def __init__(
+        self,
+        url: str | Sequence[str] | None = None,
+        *,
+        token: Token | None = None,
+        ca_file: File | None = None,
+        cert_file: File | None = None,
+        key_file: File | None = None,
+        retry_for: float = 30,
+    ) -> None:
+        check_seconds("retry_for", retry_for, 0)
+        if url is None:
+            url = os.environ.get("COMB_URL") or "http://127.0.0.1:6632"
+        self._transport = Transport(
+            url.split(",") if isinstance(url, str) else url,
+            token or _token_from_environment(),
+            _tls_context(
+                ca_file or os.environ.get("COMB_CA_CERT") or None,
+                cert_file or os.environ.get("COMB_CLIENT_CERT") or None,
+                key_file or os.environ.get("COMB_CLIENT_KEY") or None,
+            ),
+        )
+        self._retry_for = retry_for
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Closes the connections. A later request opens new ones."""
+        await self._transport.close()
+
+    async def request(self, method: str, path: str, body: object = None) -> Any:
+        """Calls any route and returns its JSON. `path` is URL-encoded, and the request must be safe to resend."""
+        if not path.startswith("/"):
+            raise ConfigurationError(f"the path {path!r} must start with a slash")
+        return await self._transport.request(method, path, body, retry_for=self._retry_for)
+
+    async def push(
+        self, queue: str, data: Any, *, partition: str = "Default", transaction_id: str | None = None
+    ) -> PushResult:
+        """Stores a message durably. `transaction_id` identifies it for deduplication and as an operation."""
+        named = {} if transaction_id is None else {"transaction_id": transaction_id}
+        return (await self.push_many([Push(queue, data, partition=partition, **named)]))[0]
+
+    async def push_many(self, messages: Iterable[Push]) -> list[PushResult]:
+        """Stores messages with one request. Those for the same partition are stored atomically and in order."""
+        items = [
+            {"queue": m.queue, "partition": m.partition, "transactionId": m.transaction_id, "payload": m.data}
+            for m in messages
+        ]
+        if not all(item["transactionId"] for item in items):
+            raise ConfigurationError("a transaction id is empty; omit it to have one generated")
+        return [
+            PushResult(
+                message_id=result["message_id"],
+                transaction_id=result["transaction_id"],
+                offset=result["offset"],
+                duplicate=result["status"] == "duplicate",
+                payload_differs=result.get("payloadDiffers", False),
+            )
+            for result in (await self.request("POST", "/api/v1/push", {"items": items}) if items else [])
+        ]
+
+    async def pop(
+        self, queue: str, *, group: str = "", batch: int = 1, wait: float = 0, lease: int = 0, reserve: bool = False
+    ) -> list[Message]:
+        """Leases messages, waiting up to `wait` seconds. Unlike a worker, it does not renew the lease."""
+        path = f"/api/v1/pop/queue/{segment(queue)}?{pop_query(group, batch, wait, lease, reserve)}"
+        return Message.parse_all(await self._transport.request("GET", path, None, retry_for=self._retry_for, wait=wait))
+
+    async def ack(self, message: Message, status: AckStatus = "completed", *, error: str | None = None) -> AckResult:
+        """Acknowledges a message from `pop`. Check the result's `success`."""
+        body = {"consumerGroup": message.group, **ack_item(message, status, error)}
+        (result,) = await self.request("POST", "/api/v1/ack", body)
+        return AckResult(result["success"], result["error"])
+
+    async def step(self, key: str, step: str, **fields: object) -> Json:
+        """Applies a step such as `reconcile` to the operation with this provider key, and returns the operation."""
+        return cast(Json, await self.request("POST", f"/api/v1/operations/{segment(key)}/{segment(step)}", fields))
+
+    async def operation(self, key: str) -> Json:
+        """The record of the operation with this provider key."""
+        return cast(Json, await self.request("GET", f"/api/v1/operations/{segment(key)}"))
+
+    async def statement(self, key: str) -> Json:
+        """The proof that an operation is complete, or what is missing."""
+        return cast(Json, await self.request("GET", f"/api/v1/operations/{segment(key)}/statement"))
+
+
+def pop_query(group: str, batch: int, wait: float, lease: int, reserve: bool, start: str = "all") -> str:
+    return urlencode(
+        {
+            "consumerGroup": group,
+            "batch": batch,
+            "leaseSeconds": lease,
+            "reserve": reserve,
+            "subscriptionMode": start,
+            **({"wait": True, "timeout": round(wait * 1000)} if wait else {}),
+        }
+    )

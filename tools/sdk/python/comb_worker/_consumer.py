@@ -1,0 +1,34 @@
+"""At-least-once consumption without a contract."""
+
+from collections.abc import Awaitable, Callable
+
+from ._errors import ConfigurationError, Failure, check_seconds
+from ._messages import Message
+from ._subscription import Batch, Options, Session, Subscription, call, require_async
+from ._transport import log, segment
+
+Handler = Callable[[Message], Awaitable[object]]
+
+
+class Consumer(Subscription):
+    def __init__(self, options: Options, handler: Handler, timeout: float | None) -> None:
+        super().__init__(options)
+        require_async(handler, "message")
+        if timeout is not None:
+            check_seconds("timeout", timeout, 0.001)
+        self._handler, self._timeout = handler, timeout
+
+    async def handle(self, session: Session, batch: Batch, message: Message) -> bool:
+        if message.operation:
+            path = f"/api/v1/ack-and-pop/queue/{segment(self.options.queue)}?consumerGroup={segment(message.group)}"
+            await session.request("POST", path, {"releaseLease": message.lease_id, "pop": False})
+            raise ConfigurationError(f"the group {message.group!r} has a contract; use worker.effect for it")
+        try:
+            await call(self._timeout, self._handler, message)
+            return True
+        except Failure as failure:
+            batch.acks.append(self.nack(message, failure))
+        except Exception as error:
+            log.exception("the handler of %r failed for %r", self.options.queue, message.transaction_id)
+            batch.acks.append(self.nack(message, Failure(f"{type(error).__name__}: {error}")))
+        return False

@@ -1,0 +1,72 @@
+"""Errors that the library raises, and exceptions with which a handler reports an outcome."""
+
+import math
+from datetime import timedelta
+
+MAX_SECONDS = 7 * 24 * 3600
+
+
+class CombError(Exception):
+    """Base class of the errors that the library raises."""
+
+
+class ConfigurationError(CombError, ValueError):
+    """An option is invalid, or does not match the contract, the token or the daemon's certificate."""
+
+
+class Unavailable(CombError):
+    """The daemon did not respond in time. The request may have been committed."""
+
+
+class Rejected(CombError):
+    """The daemon responded with an error. `code` is stable; the text is not."""
+
+    def __init__(self, status: int, code: str, message: str) -> None:
+        super().__init__(status, code, message)
+        self.status, self.code, self.message = status, code, message
+
+    def __str__(self) -> str:
+        return f"{self.message} (HTTP {self.status} {self.code})"
+
+
+class Failure(Exception):
+    """A failure that ends in a negative ack."""
+
+    def __init__(self, reason: str, retry_after: float | timedelta | None = None, permanent: bool = False) -> None:
+        super().__init__(reason)
+        if isinstance(retry_after, timedelta):
+            retry_after = retry_after.total_seconds()
+        self.retry_after = None if retry_after is None else min(max(0.0, float(retry_after)), MAX_SECONDS)
+        self.permanent = permanent
+
+
+class NoEffect(Failure):
+    """Raised by an effect when it is certain that the provider did nothing.
+
+    The effect is attempted again after `retry_after` seconds, or dead-lettered if the failure is `permanent`.
+    `reason` is stored in the ledger, so keep payload data out of it.
+    """
+
+    def __init__(
+        self, reason: str = "no effect", *, retry_after: float | timedelta | None = None, permanent: bool = False
+    ) -> None:
+        super().__init__(reason, retry_after, permanent)
+
+
+class Retry(Failure):
+    """Raised by a consumer to fail its message and choose the delay before the next delivery."""
+
+    def __init__(self, reason: str = "failed", *, retry_after: float | timedelta | None = None) -> None:
+        super().__init__(reason, retry_after)
+
+
+class DeadLetter(Failure):
+    """Raised by a consumer to dead-letter its message without a retry."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(reason, permanent=True)
+
+
+def check_seconds(name: str, value: object, minimum: float) -> None:
+    if not isinstance(value, int | float) or math.isnan(value) or not minimum <= value <= MAX_SECONDS:
+        raise ConfigurationError(f"{name} is {value!r}; use a number of seconds from {minimum} to {MAX_SECONDS}")

@@ -1,0 +1,85 @@
+"""Messages and the results of requests."""
+
+import uuid
+from dataclasses import KW_ONLY, dataclass, field
+from typing import Any, Literal, Self
+
+Json = dict[str, Any]
+AckStatus = Literal["completed", "failed", "retry", "dlq"]
+
+
+@dataclass(frozen=True)
+class Push:
+    """A message to store. Pushing it again within the queue's deduplication window stores nothing."""
+
+    queue: str
+    data: Any
+    _: KW_ONLY
+    partition: str = "Default"
+    transaction_id: str = field(default_factory=lambda: str(uuid.uuid4()))
+
+
+@dataclass(frozen=True)
+class PushResult:
+    message_id: str
+    transaction_id: str
+    offset: int
+    duplicate: bool
+    """The partition already had this transaction id, so nothing was stored."""
+    payload_differs: bool
+    """The original has different data. Reported only for queues with a contract."""
+
+
+@dataclass(frozen=True)
+class AckResult:
+    success: bool
+    error: str | None
+
+
+@dataclass(frozen=True)
+class Message:
+    """A delivered message. `operation` is set if the consumer group has a contract."""
+
+    data: Any = field(repr=False)
+    id: str
+    transaction_id: str
+    partition: str
+    partition_id: str
+    offset: int
+    group: str
+    lease_id: str
+    delivery_attempt: int
+    operation: Json = field(repr=False)
+
+    @classmethod
+    def parse_all(cls, pop: Json | None) -> list[Self]:
+        """The messages in the response to a pop."""
+        return [
+            cls(
+                data=item["data"],
+                id=item["id"],
+                transaction_id=item["transactionId"],
+                partition=item["partition"],
+                partition_id=item["partitionId"],
+                offset=item["offset"],
+                group=item["consumerGroup"],
+                lease_id=item["leaseId"],
+                delivery_attempt=item["deliveryAttempt"],
+                operation=item.get("operation", {}),
+            )
+            for item in (pop["messages"] if pop else [])
+        ]
+
+
+def ack_item(message: Message, status: AckStatus, error: str | None = None, delay: float | None = None) -> Json:
+    item: Json = {
+        "transactionId": message.transaction_id,
+        "partitionId": message.partition_id,
+        "leaseId": message.lease_id,
+        "status": status,
+    }
+    if error is not None:
+        item["error"] = error[:4096]
+    if delay is not None:
+        item["retryAfterMs"] = round(delay * 1000)
+    return item

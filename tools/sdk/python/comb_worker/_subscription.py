@@ -1,0 +1,193 @@
+"""The loop that consumers and effects share: pop a batch, renew its lease, and report it with the next pop."""
+
+import asyncio
+import contextlib
+import inspect
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import dataclass, field
+from typing import Any, TypeVar
+
+from ._client import pop_query
+from ._errors import ConfigurationError, Failure, Rejected, check_seconds
+from ._messages import Json, Message, ack_item
+from ._transport import Transport, is_transient, log, segment
+
+T = TypeVar("T")
+
+POLL_SECONDS = 20
+MAX_BACKOFF_SECONDS = 60
+
+
+@dataclass(frozen=True)
+class Session:
+    """One run of a worker."""
+
+    transport: Transport
+    stopping: asyncio.Event
+
+    async def request(self, method: str, path: str, body: object = None, wait: float = 0) -> Any:
+        return await self.transport.request(method, path, body, retry_for=math.inf, wait=wait)
+
+    async def steps(self, steps: list[Json]) -> list[Json]:
+        return list((await self.request("POST", "/api/v1/operations/batch", {"steps": steps}))["results"])
+
+    async def until_stopped(self, work: Coroutine[Any, Any, T]) -> T | None:
+        """Runs `work`, but cancels it and returns None when the worker stops."""
+        task, stop = asyncio.create_task(work), asyncio.create_task(self.stopping.wait())
+        try:
+            await asyncio.wait([task, stop], return_when=asyncio.FIRST_COMPLETED)
+            return task.result() if task.done() else None
+        finally:
+            task.cancel()
+            stop.cancel()
+
+
+@dataclass(frozen=True)
+class Options:
+    queue: str
+    group: str
+    concurrency: int
+    batch: int
+    lease: int
+    backoff: float | None
+    start: str = "all"
+
+    def __post_init__(self) -> None:
+        segment(self.queue)
+        for name, value in (("concurrency", self.concurrency), ("batch", self.batch), ("lease", self.lease)):
+            if not isinstance(value, int) or value < 1:
+                raise ConfigurationError(f"{name} is {value!r}; use a whole number of at least 1")
+        if self.backoff is not None:
+            check_seconds("backoff", self.backoff, 0)
+
+
+@dataclass
+class Batch:
+    """Messages of one partition under one lease, and what has not been reported about them yet."""
+
+    messages: list[Message]
+    steps: list[Json] = field(default_factory=list)
+    acks: list[Json] = field(default_factory=list)
+    confirmed: set[str] = field(default_factory=set)
+    heartbeat: Json | None = None
+    lease_ending: bool = False
+
+
+def require_async(function: Callable[..., object], *parameters: str) -> None:
+    """Rejects a function whose every call would fail, or that a timeout could not cancel."""
+    expected = f"define {getattr(function, '__name__', 'it')} with `async def` and ({', '.join(parameters)})"
+    if not any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function), type(function).__call__))):
+        raise ConfigurationError(f"the function is not asynchronous; {expected}")
+    try:
+        inspect.signature(function, follow_wrapped=False).bind(*parameters)
+    except TypeError as error:
+        raise ConfigurationError(f"{error}; {expected}") from None
+
+
+async def call(timeout: float | None, function: Callable[..., Awaitable[T]], *arguments: object) -> T:
+    """Calls user code. A cancellation that comes from inside it is an ordinary failure."""
+    try:
+        async with asyncio.timeout(timeout):
+            return await function(*arguments)
+    except asyncio.CancelledError as error:
+        task = asyncio.current_task()
+        if task and task.cancelling():
+            raise
+        raise RuntimeError("the function awaited a cancelled task") from error
+
+
+def log_rejected_steps(steps: list[Json], results: list[Json]) -> None:
+    for step, result in zip(steps, results, strict=True):
+        if not result["success"]:
+            log.warning("operation %s: %s was rejected: %s", step["operationId"], step["step"], result["error"])
+
+
+class Subscription(ABC):
+    """A handler for one queue and consumer group."""
+
+    reserves = False
+
+    def __init__(self, options: Options) -> None:
+        self.options = options
+
+    @abstractmethod
+    async def handle(self, session: Session, batch: Batch, message: Message) -> bool:
+        """Processes a message and adds its outcome to the batch. Returns whether the next message may follow."""
+
+    async def prepare(self, session: Session) -> None:  # noqa: B027
+        """Runs before the first pop."""
+
+    def reported(self, batch: Batch) -> None:  # noqa: B027
+        """Runs when the outcomes of a batch are durable."""
+
+    def tasks(self, session: Session) -> list[Coroutine[Any, Any, None]]:
+        return [self._serve(session) for _ in range(self.options.concurrency)]
+
+    def nack(self, message: Message, failure: Failure) -> Json:
+        if failure.permanent:
+            return ack_item(message, "dlq", str(failure))
+        delay, backoff = failure.retry_after, self.options.backoff
+        if delay is None and backoff is not None:
+            delay = min(backoff * 2 ** min(message.delivery_attempt - 1, 16), max(backoff, MAX_BACKOFF_SECONDS))
+        return ack_item(message, "failed", str(failure), delay)
+
+    async def _serve(self, session: Session) -> None:
+        options = self.options
+        query = pop_query(options.group, options.batch, POLL_SECONDS, options.lease, self.reserves, options.start)
+        path = f"/api/v1/ack-and-pop/queue/{segment(options.queue)}?{query}"
+        while not session.stopping.is_set():
+            response = await session.until_stopped(session.request("POST", path, {}, POLL_SECONDS))
+            while response and (messages := Message.parse_all(response["pop"])):
+                response = await self._process(session, path, Batch(messages))
+            if response and (error := response.get("popError")):
+                rejection = Rejected(error["status"], error["code"], error["error"])
+                if not is_transient(rejection.status):
+                    raise rejection
+                log.warning("cannot pop from %r: %s", options.queue, rejection)
+                await session.until_stopped(asyncio.sleep(1))
+
+    async def _process(self, session: Session, path: str, batch: Batch) -> Any:
+        renewal = asyncio.create_task(self._renew(session, batch))
+        try:
+            for message in batch.messages:
+                if session.stopping.is_set() or batch.lease_ending:
+                    batch.acks.append(ack_item(message, "retry"))
+                    break
+                if not await self.handle(session, batch, message):
+                    break
+                batch.acks.append(ack_item(message, "completed"))
+                await asyncio.sleep(0)  # lets the renewal run between handlers that never wait
+            body: Json = {"steps": batch.steps, "acknowledgments": batch.acks, "pop": not session.stopping.is_set()}
+            if self.reserves:
+                body["releaseLease"] = batch.messages[0].lease_id
+            response = await session.request("POST", path, body)
+        except BaseException:
+            for step in batch.steps:
+                if step["step"] == "confirm":
+                    log.error("operation %s: result %r may be unrecorded", step["operationId"], step["resultId"])
+            raise
+        finally:
+            renewal.cancel()
+        log_rejected_steps(batch.steps, response["steps"])
+        self.reported(batch)
+        if rejected := next((ack for ack in response["acks"] if not ack["success"]), None):
+            log.warning("the ack of %r was rejected: %s", rejected["transactionId"], rejected["error"])
+            await asyncio.sleep(0.1)  # the same batch may be rejected again
+        return response
+
+    async def _renew(self, session: Session, batch: Batch) -> None:
+        path, seconds = f"/api/v1/lease/{batch.messages[0].lease_id}/extend", self.options.lease
+        # The report of the batch meets the same rejection, and raises it.
+        with contextlib.suppress(Rejected):
+            while True:
+                await asyncio.sleep(seconds / 3)
+                if batch.heartbeat:
+                    await session.steps([batch.heartbeat])
+                result = await session.request("POST", path, {"seconds": seconds})
+                if not result["success"]:
+                    cause = result.get("error", "it has ended")
+                    log.warning("cannot renew a lease in %r: %s", self.options.queue, cause)
+                    break
+        batch.lease_ending = True
