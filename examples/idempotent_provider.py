@@ -1,66 +1,49 @@
-"""A provider with an idempotency key: it charges a card, and its response is lost.
+"""A provider with an idempotency key charges a card, and its response is lost.
 
-The key is there before the call and stays the same for every attempt. What came of a lost call is asked for, never guessed.
+The lookup finds the charge by its key, so the provider is not called again.
 """
 
 import asyncio
-import sys
 
-from ledger import Ledger, Refused, acknowledge, must, must_be_complete, next_message
-from queen import Queen
-
-QUEUE, GROUP = "payments", "cashier"
+from checks import check, wait_for
+from comb_worker import Worker
 
 
 class Provider:
-    """Somebody else's system, which loses the first response."""
-
-    def __init__(self):
-        self.charges = {}
+    def __init__(self) -> None:
+        self.charges: dict[str, str] = {}
         self.calls = 0
 
-    def charge(self, key, amount):
+    async def charge(self, amount: int, idempotency_key: str) -> str:
         self.calls += 1
-        self.charges.setdefault(key, (f"ch_{len(self.charges) + 1}", amount))
+        charge_id = self.charges.setdefault(idempotency_key, f"ch_{self.calls}")
         if self.calls == 1:
-            raise TimeoutError("no response")
-        return self.charges[key][0]
+            raise TimeoutError("the response was lost, as this example intends")
+        return charge_id
 
-    def find(self, key):
-        return self.charges.get(key, (None,))[0]
-
-
-async def main(url):
-    ledger, client, provider = Ledger(url), Queen(url), Provider()
-    contract = ledger.contract(
-        QUEUE, GROUP, requiredEffect="the card is charged once", attemptMaxSeconds=30,
-        evidence={"source": "provider", "requireResultId": True}, providerDedupSeconds=86400,
-        indeterminate={"owner": "cashier", "lookup": "the charge by its key"})
-    print("What this contract cannot promise: " + ", ".join(gap["name"] for gap in contract["gaps"]))
-    await client.queue(QUEUE).push([{"data": {"amount": 5}}])
-
-    message = await next_message(client, QUEUE, GROUP)
-    operation, key = message["operation"]["id"], message["operation"]["providerKey"]
-    owner = ledger.reserve(message)
-    ledger.take(operation, "attempt", attemptId="1", **owner)
-    try:
-        provider.charge(key, message["data"]["amount"])
-    except TimeoutError as error:
-        ledger.take(operation, "unknown", attemptId="1", reason=str(error), **owner)
-
-    must(not await acknowledge(client, message, GROUP), "a lost response is no success")
-    must(not await acknowledge(client, message, GROUP, "failed"), "and no failure")
-    try:
-        ledger.take(operation, "attempt", attemptId="2", **owner)
-        must(False, "nobody tries again before somebody knows")
-    except Refused as refused:
-        must(refused.code == "effect_unknown", "nobody tries again before somebody knows")
-
-    ledger.take(operation, "reconcile", outcome="happened", reconciler="cashier", resultId=provider.find(key))
-    must(await acknowledge(client, message, GROUP), "the provider knows the charge, and so the message is done")
-    must(len(provider.charges) == 1, "the card was charged once")
-    must_be_complete(ledger, operation)
-    await client.close()
+    async def find(self, key: str) -> str | None:
+        return self.charges.get(key)
 
 
-asyncio.run(main(sys.argv[1]))
+worker, provider = Worker(), Provider()
+
+
+@worker.effect("payments", group="cashier", timeout=10, source="provider", contract={"providerDedupSeconds": 86400})
+async def charge(order: dict[str, int], key: str) -> str:
+    return await provider.charge(order["amount"], idempotency_key=key)
+
+
+@charge.lookup
+async def find(key: str) -> str | None:
+    return await provider.find(key)
+
+
+async def main() -> None:
+    async with worker.running():
+        await worker.client.push("payments", {"amount": 5})
+        operation = await wait_for(worker.client, "payments", "acknowledged")
+    check(provider.calls == 1, "the provider was called once")
+    check(operation["evidence"]["resultId"] == "ch_1", "the ledger names the charge")
+
+
+asyncio.run(main())

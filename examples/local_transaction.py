@@ -1,56 +1,37 @@
-"""One local transaction: the effect and its evidence are rows of one database.
+"""The effect and its key are committed in one local transaction, which makes the handler safe to repeat.
 
-A worker books an order and dies before it can tell anybody. The next one finds the booking and repeats nothing.
+The first run fails after its commit. The second finds the key and only reports the result.
 """
 
 import asyncio
 import sqlite3
-import sys
 
-from ledger import Ledger, acknowledge, must, must_be_complete, next_message, set_lease
-from queen import Queen
+from checks import check, wait_for
+from comb_worker import Worker
 
-QUEUE, GROUP = "bookings", "accounting"
+worker = Worker()
+books = sqlite3.connect(":memory:")
+books.executescript("CREATE TABLE booked (key PRIMARY KEY); CREATE TABLE balance AS SELECT 0 AS total;")
+runs: list[str] = []
 
 
-def book(books, operation, order):
-    """Books an order and remembers under which operation, in one transaction. Once is as good as twice."""
+@worker.effect("bookings", group="accounting", source="books", repeatable=True)
+async def book(order: dict[str, int], key: str) -> str:
     with books:
-        done = books.execute("INSERT OR IGNORE INTO booked VALUES (?)", (operation,)).rowcount
-        if done:
+        if books.execute("INSERT OR IGNORE INTO booked VALUES (?)", (key,)).rowcount:
             books.execute("UPDATE balance SET total = total + ?", (order["total"],))
-    return f"booked/{operation}"
+    runs.append(key)
+    if len(runs) == 1:
+        raise RuntimeError("failed after the commit, as this example intends")
+    return f"booked/{key}"
 
 
-async def main(url):
-    ledger, client = Ledger(url), Queen(url)
-    books = sqlite3.connect(":memory:")
-    books.executescript("CREATE TABLE booked (operation PRIMARY KEY); CREATE TABLE balance (total); INSERT INTO balance VALUES (0);")
-
-    # With a transaction there is nothing between "attempted" and "done", so no attempt is announced.
-    ledger.contract(QUEUE, GROUP, requiredEffect="the order is booked once", attempt="optional",
-                    evidence={"source": "books", "requireResultId": True})
-    await set_lease(client, QUEUE, 2)
-    await client.queue(QUEUE).push([{"data": {"total": 5}}])
-
-    first = await next_message(client, QUEUE, GROUP)
-    operation = first["operation"]["id"]
-    ledger.reserve(first)
-    book(books, operation, first["data"])
-    print("The first worker committed and died. Its lease ends.")
-    await set_lease(client, QUEUE, 60)
-
-    second = await next_message(client, QUEUE, GROUP)
-    must(second["operation"]["id"] == operation, "the message comes back and asks for the same operation")
-    owner = ledger.reserve(second)
-    must(not await acknowledge(client, second, GROUP), "without evidence it cannot be acknowledged")
-    result = book(books, operation, second["data"])
-    ledger.take(operation, "confirm", resultId=result, **owner)
-    must(await acknowledge(client, second, GROUP), "with evidence it can")
-
-    must(books.execute("SELECT total FROM balance").fetchone() == (5,), "the order was booked once")
-    must_be_complete(ledger, operation)
-    await client.close()
+async def main() -> None:
+    async with worker.running():
+        await worker.client.push("bookings", {"total": 5})
+        operation = await wait_for(worker.client, "bookings", "acknowledged")
+    check(runs == [operation["providerKey"]] * 2, "the handler ran twice with the same key")
+    check(books.execute("SELECT total FROM balance").fetchone() == (5,), "the order was booked once")
 
 
-asyncio.run(main(sys.argv[1]))
+asyncio.run(main())

@@ -1,64 +1,53 @@
-"""A local transaction plus a publication: an outbox, and a relay that dies between publishing and saying so.
+"""An order and its outbox row are committed together, and a relay dies after publishing the event.
 
-The order and its outbox row are committed together. The event has the operation's own key as transaction id, for ever, so that the
-next relay can ask whether it is there before it publishes anything.
+Ownership passes between processes here, so the example takes the steps itself with `Client`. The event's transaction
+id is the operation's key, which lets the next relay look for it before it publishes again.
 """
 
 import asyncio
 import sqlite3
-import sys
+from typing import Any
 
-from ledger import Ledger, acknowledge, must, must_be_complete, next_message
-from queen import Queen
+from checks import check, wait_for
+from comb_worker import Client
 
 QUEUE, GROUP, EVENTS = "orders-to-publish", "shop", "order-events"
 
-
-async def publish(client, key, order):
-    await client.queue(EVENTS).push([{"transactionId": key, "data": order}])
-
-
-def find(ledger, key):
-    """The id of the event of that name, if it was published."""
-    events = ledger.call("GET", f"/api/v1/messages?queue={EVENTS}")["messages"]
-    return next((event["id"] for event in events if event["transactionId"] == key), None)
+database = sqlite3.connect(":memory:")
+database.executescript("CREATE TABLE orders (total); CREATE TABLE outbox (key PRIMARY KEY, total);")
 
 
-async def main(url):
-    ledger, client = Ledger(url), Queen(url)
-    database = sqlite3.connect(":memory:")
-    database.executescript("CREATE TABLE orders (total); CREATE TABLE outbox (key PRIMARY KEY, total);")
-
-    # The message is done when the event is out. Where the outbox alone is the promise, say commitBoundary="pending_effect".
-    ledger.contract(QUEUE, GROUP, requiredEffect="the order is stored and announced once", attemptMaxSeconds=1,
-                    evidence={"source": EVENTS, "requireResultId": True}, indeterminate={"owner": "relay"})
-    await client.queue(QUEUE).push([{"data": {"total": 5}}])
-
-    message = await next_message(client, QUEUE, GROUP)
-    operation, key = message["operation"]["id"], message["operation"]["providerKey"]
-    owner = ledger.reserve(message)
-    with database:
-        database.execute("INSERT INTO orders VALUES (?)", (message["data"]["total"],))
-        database.execute("INSERT INTO outbox VALUES (?, ?)", (key, message["data"]["total"]))
-    ledger.take(operation, "handoff", reference=f"outbox/{key}", **owner)
-    must(not await acknowledge(client, message, GROUP), "a committed outbox row is no published event")
-
-    claimed = ledger.take(operation, "claim", seconds=1)
-    relay = {"ownerToken": claimed["ownerToken"], "fence": claimed["fence"]}
-    ledger.take(operation, "attempt", attemptId="first relay", **relay)
-    await publish(client, key, message["data"])
-    print("The first relay published and died. Its claim ends.")
-    ledger.wait_for(operation, "effect_indeterminate")
-
-    event = find(ledger, key)
-    must(event is not None, "the second relay asks first, and finds the event")
-    ledger.take(operation, "reconcile", outcome="happened", reconciler="relay", resultId=event)
-    must(await acknowledge(client, message, GROUP), "the message can be acknowledged now")
-
-    events = ledger.call("GET", f"/api/v1/messages?queue={EVENTS}")["messages"]
-    must(len(events) == 1, "one event was published")
-    must_be_complete(ledger, operation)
-    await client.close()
+def owner(operation: dict[str, Any]) -> dict[str, Any]:
+    return {"ownerToken": operation["ownerToken"], "fence": operation["fence"]}
 
 
-asyncio.run(main(sys.argv[1]))
+async def main() -> None:
+    async with Client() as client:
+        # If the outbox row alone is enough for an ack, add "commitBoundary": "pending_effect".
+        contract = {"requiredEffect": "the order is stored and announced once", "evidence": {"source": EVENTS}}
+        await client.request("PUT", f"/api/v1/contracts/{QUEUE}/{GROUP}", contract)
+        await client.push(QUEUE, {"total": 5})
+
+        (message,) = await client.pop(QUEUE, group=GROUP, reserve=True)
+        key = message.operation["providerKey"]
+        with database:
+            database.execute("INSERT INTO orders VALUES (?)", (message.data["total"],))
+            database.execute("INSERT INTO outbox VALUES (?, ?)", (key, message.data["total"]))
+        await client.step(key, "handoff", reference=f"outbox/{key}", **owner(message.operation))
+        check(not (await client.ack(message)).success, "the outbox row alone does not complete the message")
+
+        claimed = await client.step(key, "claim", seconds=2)
+        await client.step(key, "attempt", attemptId="first relay", **owner(claimed))
+        await client.push(EVENTS, message.data, transaction_id=key)
+        print("The first relay published the event and died.")
+
+        await wait_for(client, QUEUE, "effect_indeterminate")
+        events = (await client.request("GET", f"/api/v1/messages?queue={EVENTS}"))["messages"]
+        check([event["transactionId"] for event in events] == [key], "the second relay finds the one event")
+        evidence = {"resultId": events[0]["id"], "source": EVENTS}
+        await client.step(key, "reconcile", outcome="happened", reconciler="relay", **evidence)
+        check((await client.ack(message)).success, "the ack is accepted")
+        await wait_for(client, QUEUE, "acknowledged")
+
+
+asyncio.run(main())

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs every example against a fresh daemon, with the published Python client. Ends with 0 when all that they claim held.
+# Runs every example against a fresh daemon, and exits with 0 if all their checks pass.
 # Arguments: names of examples, like outbox; all without them.
 . "$(dirname "${BASH_SOURCE[0]}")/../tools/python-client/common.sh"
 
@@ -7,7 +7,8 @@
 tree="${EXAMPLES_FROM:-$root}"
 examples="$tree/examples"
 [ "$#" -gt 0 ] || set -- curl local_transaction outbox idempotent_provider blind_provider reproducible_work
-with_python "queen-mq==2.6.0"
+# The examples of the first release use the published client, and take the URL as an argument.
+if [ -d "$tree/tools/sdk/python" ]; then with_python "$tree/tools/sdk/python"; else with_python "queen-mq==2.6.0"; fi
 with_daemon
 export PYTHONDONTWRITEBYTECODE=1
 for example in "$@"; do
@@ -19,7 +20,7 @@ for example in "$@"; do
         echo
         grep --quiet '"complete":true' "$scratch/curl.out"
     else
-        "$python" "$examples/$example.py" "$url"
+        COMB_URL="$url" "$python" "$examples/$example.py" "$url"
     fi
 done
 printf '\n%s examples held what they claim\n' "$#"
