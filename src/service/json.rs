@@ -10,8 +10,10 @@ use std::fmt;
 
 use serde::de;
 use serde::de::{Deserialize, Deserializer, SeqAccess, Visitor};
+use serde_json::value::RawValue;
 
 use super::Error;
+use crate::config::Limits;
 use crate::types::WallTime;
 
 /// A JSON string, borrowed from the body where it holds no escapes.
@@ -255,6 +257,29 @@ fn syntax_hint(text: &str) -> Option<&'static str> {
         .find_map(|(starts, hint)| starts.iter().any(|start| rest.starts_with(start)).then_some(hint))
 }
 
+/// A payload as it is stored: one JSON document without the white space around it.
+pub(crate) fn document(payload: &[u8], depth: u32) -> Result<&str, String> {
+    if payload.is_empty() {
+        return Err("payload is empty; it must be one JSON document".to_owned());
+    }
+    let text = std::str::from_utf8(payload)
+        .map_err(|error| format!("payload is not UTF-8 after byte {}", error.valid_up_to()))?;
+    if deeper(payload, depth) {
+        return Err(format!(
+            "payload is nested deeper than {depth} (limits.json_depth, less the three levels around a payload in the \
+             JSON form)"
+        ));
+    }
+    serde_json::from_str::<&RawValue>(text)
+        .map(RawValue::get)
+        .map_err(|error| format!("payload is not one JSON document: {error}"))
+}
+
+/// Maximum nesting of a payload. In a JSON push it is inside three levels, which count against `limits.json_depth`.
+pub(crate) fn payload_depth(limits: &Limits) -> u32 {
+    limits.json_depth.saturating_sub(3)
+}
+
 /// Bounds the nesting of a body.
 fn check_depth(bytes: &[u8], limit: u32, what: &str) -> Result<(), Error> {
     if deeper(bytes, limit) {
@@ -304,7 +329,7 @@ fn behind_string(mut rest: &[u8]) -> &[u8] {
 
 /// The text of a JSON value that should be a string but must never be the reason for a refusal: lone surrogates
 /// become U+FFFD, anything that is no string becomes its JSON text, null and the empty string become nothing.
-pub(crate) fn lossy_text(raw: &serde_json::value::RawValue) -> Option<String> {
+pub(crate) fn lossy_text(raw: &RawValue) -> Option<String> {
     let raw = raw.get();
     if raw == "null" || raw == "\"\"" {
         return None;
@@ -408,8 +433,6 @@ pub(crate) fn put_optional(out: &mut Vec<u8>, text: Option<&str>) {
 #[cfg(test)]
 #[expect(clippy::unwrap_used, reason = "tests")]
 mod tests {
-    use serde_json::value::RawValue;
-
     /// A search per key would take minutes for these; a look-up takes well under a second.
     #[test]
     fn many_keys_cost_a_look_up_each_and_a_duplicate_is_still_found() {

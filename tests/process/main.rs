@@ -5,5 +5,6 @@
 mod churn;
 mod crash;
 mod daemon;
+mod embedded;
 mod memory;
 mod space;

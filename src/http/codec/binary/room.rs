@@ -7,6 +7,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::config::Limits;
 use crate::http::routing::ApiError;
 use crate::http::server::body::take;
+use crate::service::json::payload_depth;
 
 /// What one message costs beside its bytes until it is answered: its places in the lists of the request and of the
 /// storage thread, its hash, its entry's head and its element of the answer.
@@ -32,10 +33,8 @@ impl<'a> Room<'a> {
         Room { limits, inflight, held: body as u64, inflated: 0, permit: None }
     }
 
-    /// Deepest nesting of a payload: what `limits.json_depth` leaves inside the JSON form, whose payloads stand in an
-    /// item in a list in an object.
     pub(super) fn payload_depth(&self) -> u32 {
-        self.limits.json_depth.saturating_sub(3)
+        payload_depth(self.limits)
     }
 
     /// Room to inflate so many bytes.

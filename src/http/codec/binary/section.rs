@@ -13,7 +13,6 @@
 use std::fmt;
 
 use bytes::Bytes;
-use serde_json::value::RawValue;
 
 use super::reader::Reader;
 use super::room::Room;
@@ -22,7 +21,7 @@ use crate::format::zstd_frame::{Inflater, declared};
 use crate::http::routing::ApiError;
 use crate::service::Error;
 use crate::service::batch::{Frame, Item, Part};
-use crate::service::json::deeper;
+use crate::service::json::document;
 use crate::types::MessageId;
 
 /// Bytes of the smallest frame: length, flags, id, an empty transaction id and one byte of payload.
@@ -226,22 +225,4 @@ fn framed<'a>(frames: &mut &'a [u8]) -> Result<Parts<'a>, String> {
     *frames = frames.get(bytes..).unwrap_or_default();
     let Framed { id, transaction_id, payload } = message;
     Ok(Parts { id: Some(id), transaction_id, payload })
-}
-
-/// A payload as it is stored: one JSON document without the white space around it.
-fn document(payload: &[u8], depth: u32) -> Result<&str, String> {
-    if payload.is_empty() {
-        return Err("payload is empty; it must be one JSON document".to_owned());
-    }
-    let text = std::str::from_utf8(payload)
-        .map_err(|error| format!("payload is not UTF-8 after byte {}", error.valid_up_to()))?;
-    if deeper(payload, depth) {
-        return Err(format!(
-            "payload is nested deeper than {depth} (limits.json_depth, less the three levels around a payload in the \
-             JSON form)"
-        ));
-    }
-    serde_json::from_str::<&RawValue>(text)
-        .map(RawValue::get)
-        .map_err(|error| format!("payload is not one JSON document: {error}"))
 }

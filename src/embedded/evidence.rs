@@ -1,0 +1,282 @@
+//! Contracts, operations and evidence steps.
+//!
+//! Steps are built in their JSON form and validated by the parser that the HTTP routes use.
+
+use std::time::Duration;
+
+use serde_json::{Map, Value};
+
+use super::{Comb, Message, seconds};
+use crate::broker::command::ContractView;
+use crate::service::Error;
+use crate::service::evidence::admission::Told;
+use crate::service::evidence::contract::show;
+use crate::service::evidence::record::record;
+use crate::service::evidence::statement::statement;
+use crate::service::json::parse;
+
+/// What a consumer group must prove before its acks are accepted.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Contract {
+    /// Increases with each change.
+    pub version: u32,
+    /// Every field, in the form that [`Comb::put_contract`] accepts.
+    pub terms: Value,
+    /// One sentence for each risk that the contract leaves open.
+    pub gaps: Vec<String>,
+    /// The number of operations that are not settled.
+    pub open_operations: u64,
+}
+
+impl Contract {
+    fn new(view: ContractView) -> Contract {
+        let gaps = view.gaps.iter().map(ToString::to_string).collect();
+        Contract { version: view.version, terms: show(&view.contract), gaps, open_operations: view.open }
+    }
+}
+
+/// A snapshot of one intended effect, such as a charge, however often its message is delivered.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Operation {
+    /// The operation's UUID.
+    pub id: String,
+    /// One of the states in `docs/EVIDENCE.md`, such as `reserved` or `effect_confirmed`.
+    pub state: String,
+    /// The idempotency key to send to the provider.
+    pub provider_key: String,
+    /// Increases with each new owner.
+    pub fence: u64,
+    /// Present if the caller took ownership.
+    pub owner_token: Option<String>,
+    /// After [`Step::attempt`], the deadline for calling the provider, in RFC 3339 format.
+    pub call_before: Option<String>,
+    /// The operation as a JSON object, with the field names of the HTTP API.
+    pub record: Value,
+}
+
+impl Operation {
+    fn new(record: Map<String, Value>) -> Operation {
+        let text = |key| record.get(key).and_then(Value::as_str).map(str::to_owned);
+        Operation {
+            id: text("id").unwrap_or_default(),
+            state: text("state").unwrap_or_default(),
+            provider_key: text("providerKey").unwrap_or_default(),
+            fence: record.get("fence").and_then(Value::as_u64).unwrap_or_default(),
+            owner_token: text("ownerToken"),
+            call_before: text("callBefore"),
+            record: record.into(),
+        }
+    }
+
+    pub(super) fn delivered(told: &Told) -> Operation {
+        let mut json = Vec::new();
+        told.put(&mut json);
+        Operation::new(serde_json::from_slice(&json).expect("an operation is rendered as a JSON object"))
+    }
+
+    pub(super) fn ownership(&self) -> [(String, Value); 2] {
+        [("ownerToken".to_owned(), self.owner_token.clone().into()), ("fence".to_owned(), self.fence.into())]
+    }
+}
+
+/// Proof that an effect happened.
+#[derive(Clone, Debug, Default)]
+#[must_use]
+pub struct Evidence(pub(super) Map<String, Value>);
+
+impl Evidence {
+    /// Evidence with the provider's id of the result, such as a charge id.
+    pub fn new(result_id: &str) -> Evidence {
+        Evidence::default().with("resultId", result_id)
+    }
+
+    /// Names the system that reported the result.
+    pub fn source(self, source: &str) -> Evidence {
+        self.with("source", source)
+    }
+
+    /// Sets the time at which the result was observed, in RFC 3339 format.
+    pub fn observed_at(self, time: &str) -> Evidence {
+        self.with("observedAt", time)
+    }
+
+    fn with(mut self, key: &str, text: &str) -> Evidence {
+        self.0.insert(key.to_owned(), text.into());
+        self
+    }
+}
+
+/// A change to an [`Operation`], for [`Comb::step`] or a transaction.
+///
+/// Steps carry the fence of the snapshot that they are built from, so the ledger can detect a former owner or an outdated decision.
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct Step {
+    name: String,
+    operation: String,
+    fields: Map<String, Value>,
+}
+
+impl Step {
+    /// Takes ownership of a leased message's operation.
+    pub fn reserve(message: &Message) -> Step {
+        let id = message.operation.as_ref().map_or("", |operation| &operation.id);
+        Step::named("reserve", id).field("leaseId", message.receipt.lease.text())
+    }
+
+    /// Takes ownership of work that was handed off, without its message.
+    pub fn claim(operation_id: &str, duration: Duration) -> Step {
+        Step::named("claim", operation_id).field("seconds", seconds(duration))
+    }
+
+    /// Records that the data needed to resume is durable elsewhere.
+    pub fn handoff(operation: &Operation, reference: &str) -> Step {
+        Step::as_owner("handoff", operation).field("reference", reference)
+    }
+
+    /// Announces a provider call. Make the call only after this step succeeds.
+    pub fn attempt(operation: &Operation, attempt_id: &str) -> Step {
+        Step::as_owner("attempt", operation).field("attemptId", attempt_id)
+    }
+
+    /// Records that the effect happened.
+    pub fn confirm(operation: &Operation, evidence: Evidence) -> Step {
+        Step::as_owner("confirm", operation).fields(evidence.0)
+    }
+
+    /// Records that the attempt had no effect.
+    pub fn deny(operation: &Operation, attempt_id: &str, reason: &str) -> Step {
+        Step::as_owner("deny", operation).field("attemptId", attempt_id).field("reason", reason)
+    }
+
+    /// Records that the attempt's outcome is unknown. No further attempt is allowed until it is reconciled.
+    pub fn unknown(operation: &Operation, attempt_id: &str, reason: &str) -> Step {
+        Step::as_owner("unknown", operation).field("attemptId", attempt_id).field("reason", reason)
+    }
+
+    /// Resolves an unknown outcome: the effect happened.
+    pub fn reconcile_happened(operation: &Operation, by: &str, evidence: Evidence) -> Step {
+        Step::decision("reconcile", operation)
+            .field("outcome", "happened")
+            .field("reconciler", by)
+            .fields(evidence.0)
+    }
+
+    /// Resolves an unknown outcome: the effect did not happen, so it may be attempted again.
+    pub fn reconcile_did_not_happen(operation: &Operation, by: &str, reason: &str) -> Step {
+        Step::decision("reconcile", operation)
+            .field("outcome", "did_not_happen")
+            .field("reconciler", by)
+            .field("reason", reason)
+    }
+
+    /// Abandons the operation.
+    pub fn terminate(operation: &Operation, by: &str, reason: &str) -> Step {
+        Step::decision("terminate", operation).field("by", by).field("reason", reason)
+    }
+
+    /// Allows another attempt at a terminated operation.
+    pub fn reopen(operation: &Operation, by: &str, reason: &str) -> Step {
+        Step::decision("reopen", operation).field("by", by).field("reason", reason)
+    }
+
+    /// Any step in `docs/EVIDENCE.md`, without fields.
+    pub fn named(name: &str, operation_id: &str) -> Step {
+        Step { name: name.to_owned(), operation: operation_id.to_owned(), fields: Map::new() }
+    }
+
+    /// Sets a field by its name in the HTTP API.
+    pub fn field(self, name: &str, value: impl Into<Value>) -> Step {
+        self.fields([(name.to_owned(), value.into())])
+    }
+
+    fn fields(mut self, fields: impl IntoIterator<Item = (String, Value)>) -> Step {
+        self.fields.extend(fields);
+        self
+    }
+
+    fn as_owner(name: &str, operation: &Operation) -> Step {
+        Step::named(name, &operation.id).fields(operation.ownership())
+    }
+
+    /// A step that applies only to the attempt and the fence that the caller has seen.
+    fn decision(name: &str, operation: &Operation) -> Step {
+        let attempt = operation.record.pointer("/attempt/id").cloned();
+        Step::named(name, &operation.id).field("fence", operation.fence).field("attemptId", attempt)
+    }
+
+    pub(super) fn to_list_item(&self) -> Value {
+        self.clone().field("operationId", &*self.operation).field("step", &*self.name).fields.into()
+    }
+
+    /// The operation after this step. It keeps the caller's token while the fence is unchanged, so that steps can be chained.
+    pub(super) fn result(&self, mut record: Map<String, Value>) -> Operation {
+        if let Some(token) = self.fields.get("ownerToken")
+            && record.get("fence") == self.fields.get("fence")
+        {
+            record.entry("ownerToken").or_insert_with(|| token.clone());
+        }
+        Operation::new(record)
+    }
+}
+
+impl Comb {
+    /// Creates or replaces a consumer group's contract. `docs/EVIDENCE.md` lists the fields of `terms`.
+    ///
+    /// # Errors
+    /// A field is unknown or invalid, or the contract conflicts with the queue's options or with open operations.
+    pub fn put_contract(&self, queue: &str, group: &str, terms: Value) -> Result<Contract, Error> {
+        if queue.is_empty() || group.is_empty() {
+            return Err(Error::bad_request("the name of the queue or consumer group is empty"));
+        }
+        let terms = terms.to_string();
+        self.executor
+            .run(self.service.put_contract(queue.to_owned(), group.to_owned(), terms.as_bytes()))
+            .map(Contract::new)
+    }
+
+    /// Reads a consumer group's contract.
+    ///
+    /// # Errors
+    /// `not_found` if it has none.
+    pub fn contract(&self, queue: &str, group: &str) -> Result<Contract, Error> {
+        self.executor.run(self.service.contract(queue.to_owned(), group.to_owned())).map(Contract::new)
+    }
+
+    /// Ends a contract, and returns whether it existed.
+    ///
+    /// # Errors
+    /// It has open operations.
+    pub fn delete_contract(&self, queue: &str, group: &str) -> Result<bool, Error> {
+        self.executor.run(self.service.delete_contract(queue.to_owned(), group.to_owned()))
+    }
+
+    /// Takes an evidence step, and returns the updated operation.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if the operation's state or owner does not allow the step. A reported
+    /// result may still have been recorded; the error's `operation` detail has the current record.
+    pub fn step(&self, step: Step) -> Result<Operation, Error> {
+        let fields = Value::Object(step.fields.clone()).to_string();
+        let asked = parse(fields.as_bytes(), self.service.config.limits.json_depth, &step.name)?;
+        Ok(step.result(self.executor.run(self.service.step(&step.operation, &step.name, &asked))?))
+    }
+
+    /// Reads an operation.
+    ///
+    /// # Errors
+    /// `no_such_operation` if it never existed or has expired.
+    pub fn operation(&self, id: &str) -> Result<Operation, Error> {
+        Ok(Operation::new(record(&self.executor.run(self.service.operation(id))?)))
+    }
+
+    /// An operation's completion statement: a JSON object with `complete`, `statement`, `missing` and `fields`.
+    ///
+    /// # Errors
+    /// See [`Comb::operation`].
+    pub fn statement(&self, id: &str) -> Result<Value, Error> {
+        Ok(statement(&self.executor.run(self.service.operation(id))?))
+    }
+}
