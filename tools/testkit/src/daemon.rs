@@ -122,6 +122,14 @@ impl Daemon {
         panic!("combd does not start\n{}", self.log_tail());
     }
 
+    /// Kills the daemon and starts it at the same address, for clients that reconnect.
+    pub fn kill_and_restart_in_place(&self) {
+        self.kill();
+        let mut child = self.spawn(self.address());
+        assert!(self.wait_ready(&mut child, self.address()), "combd does not start\n{}", self.log_tail());
+        *self.child.lock().unwrap() = Some(child);
+    }
+
     fn spawn(&self, address: SocketAddr) -> Child {
         let mut log = self.open_log();
         writeln!(log, "---- start on {address}").unwrap();
