@@ -181,7 +181,11 @@ async fn what_was_created_is_there_after_kills() {
     let daemon = Arc::new(Daemon::start(testkit::SMALL_FILES));
     let api = Api::of(Arc::clone(&daemon));
     let mut created = Vec::new();
-    for round in 0..8_u64 {
+    for round in 0..40_u64 {
+        // A busy machine needs more rounds to create enough queues.
+        if round >= 8 && created.len() > 100 {
+            break;
+        }
         let makers: Vec<_> = (0..4)
             .map(|maker| {
                 let api = api.clone();

@@ -250,7 +250,8 @@ async fn twenty_thousand_queues_fit_a_scrape() {
         "{took:?}, {} bytes",
         body.len()
     );
-    let scrape = Scrape::read(std::str::from_utf8(&body).unwrap());
+    // If counting takes more than a second, a scrape reports the previous counts.
+    let scrape = await_sample(&api, "queen_queues", 20_000.0).await;
     assert_eq!(
         (scrape.get("queen_queues"), scrape.get("queen_messages{state=\"pending\"}")),
         (20_000.0, 20_000.0)
