@@ -66,3 +66,20 @@ fn an_ignored_test_says_why() {
         .collect();
     report("tests ignored without a reason", &faults);
 }
+
+#[test]
+fn shared_code_is_a_crate_and_not_a_path_include() {
+    let includes = |text: &str| text.lines().any(|line| line.trim().starts_with("#[path"));
+    let faults: Vec<String> =
+        rust().into_iter().filter(|source| includes(&source.text)).map(|source| source.path).collect();
+    report("use an ordinary module, or move shared test code to tools/testkit", &faults);
+}
+
+#[test]
+fn targets_without_a_test_harness_contain_no_tests() {
+    let targets = ["src/main.rs", "tools/combsim/src/main.rs", "tools/fuzz/targets", "tools/testkit/src"];
+    let has_tests = |text: &str| text.contains("#[test]") || text.contains("#[tokio::test");
+    let sources = rust().into_iter().filter(|source| source.is_below(&targets) && has_tests(&source.text));
+    let faults: Vec<String> = sources.map(|source| source.path).collect();
+    report("these tests never run, because Cargo.toml sets `test = false`", &faults);
+}
