@@ -13,6 +13,9 @@
 //! Must not: know files, leases, cursors or dedup; decide anything that depends on state.
 
 mod codec;
+#[cfg(feature = "sim")]
+#[doc(hidden)]
+pub mod fuzzing;
 mod routes;
 mod routing;
 pub mod server;

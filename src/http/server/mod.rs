@@ -8,7 +8,7 @@
 pub(super) mod body;
 pub(super) mod browser;
 pub(super) mod conn;
-mod head;
+pub(super) mod head;
 pub(crate) mod security;
 mod tls;
 

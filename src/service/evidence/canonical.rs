@@ -18,23 +18,23 @@ use smallvec::SmallVec;
 
 /// Nobody can say what is meant: a key is there twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Unclear;
+pub(crate) struct Unclear;
 
 /// Appends the canonical text of a value.
 ///
 /// # Errors
 /// What was appended by then is of no use.
-pub(super) fn put(value: &str, out: &mut Vec<u8>) -> Result<(), Unclear> {
+pub(crate) fn put(value: &str, out: &mut Vec<u8>) -> Result<(), Unclear> {
     let mut reader = Reader { text: value, at: 0 };
     let token = reader.token();
     reader.put(token, out)
 }
 
 /// What a JSON pointer names: nothing where it leads nowhere.
-pub(super) type Place<'a> = Result<Option<&'a str>, Unclear>;
+pub(crate) type Place<'a> = Result<Option<&'a str>, Unclear>;
 
 /// What each of these pointers names, in one pass over the document.
-pub(super) fn find<'a, 'p>(document: &'a str, pointers: impl Iterator<Item = &'p str>) -> Vec<Place<'a>> {
+pub(crate) fn find<'a, 'p>(document: &'a str, pointers: impl Iterator<Item = &'p str>) -> Vec<Place<'a>> {
     let mut paths: Vec<Path<'a>> = pointers.map(Path::new).collect();
     if paths.is_empty() {
         return Vec::new();

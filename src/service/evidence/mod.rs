@@ -9,7 +9,7 @@
 //! Must not: judge a step; that is the broker's.
 
 pub(crate) mod admission;
-mod canonical;
+pub(crate) mod canonical;
 pub(crate) mod contract;
 pub(crate) mod contracts;
 pub(super) mod differing;

@@ -1,4 +1,4 @@
-//! Unpacks the data directories in `tests/fixtures/upgrade`.
+//! Reads the compressed data directories and the hex files in `tests/fixtures`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,4 +17,20 @@ pub fn decompress(from: &Path, to: &Path) {
             fs::write(target, zstd::decode_all(fs::File::open(path).unwrap()).unwrap()).unwrap();
         }
     }
+}
+
+/// Reads the fixtures' notation: hex with free spacing, `zeros N`, `# comment`.
+pub fn parse_hex(text: &str) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for line in text.lines().map(|line| line.split('#').next().unwrap().trim()) {
+        if let Some(count) = line.strip_prefix("zeros ") {
+            bytes.resize(bytes.len() + count.parse::<usize>().unwrap(), 0);
+            continue;
+        }
+        let digits: Vec<u8> = line.bytes().filter(|byte| !byte.is_ascii_whitespace()).collect();
+        for pair in digits.chunks(2) {
+            bytes.push(u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap());
+        }
+    }
+    bytes
 }

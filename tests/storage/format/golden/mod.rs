@@ -29,6 +29,7 @@ use comb::types::{
     DeadLetterId, Epoch, FileNumber, GroupId, IdHash, LeaseId, LogId, LogTime, MessageId, Offset,
     PartitionId, QueueId, QueueOptions, Seq, TraceId, WallTime,
 };
+use testkit::fixtures::parse_hex;
 
 mod ledger;
 
@@ -41,22 +42,6 @@ const LOGGED: LogTime = LogTime(86_400_000_000);
 
 fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/format/v1")
-}
-
-/// Reads the fixtures' notation: hex with free spacing, `zeros N`, `# comment`.
-fn parse(text: &str) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    for line in text.lines().map(|line| line.split('#').next().unwrap().trim()) {
-        if let Some(count) = line.strip_prefix("zeros ") {
-            bytes.resize(bytes.len() + count.parse::<usize>().unwrap(), 0);
-            continue;
-        }
-        let digits: Vec<u8> = line.bytes().filter(|byte| !byte.is_ascii_whitespace()).collect();
-        for pair in digits.chunks(2) {
-            bytes.push(u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap());
-        }
-    }
-    bytes
 }
 
 /// Writes it: 16 bytes a line, long zeros counted.
@@ -80,7 +65,7 @@ fn print(bytes: &[u8]) -> String {
 /// The fixture's bytes, once they are known to be what the encoder produced.
 fn golden(name: &str, encoded: &[u8]) -> Vec<u8> {
     let path = folder().join(format!("{name}.hex"));
-    let stored = std::fs::read_to_string(&path).map(|text| parse(&text)).unwrap_or_default();
+    let stored = std::fs::read_to_string(&path).map(|text| parse_hex(&text)).unwrap_or_default();
     if stored != encoded {
         let left = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{name}.hex"));
         std::fs::write(&left, print(encoded)).unwrap();
@@ -536,13 +521,13 @@ fn superblock_slots() {
         previous_checkpoint: Seq(3_000),
         clean_seq: Seq(4_711),
     };
-    let version_2 = parse(include_str!("../../../fixtures/format/v2/superblock_slot.hex"));
+    let version_2 = parse_hex(include_str!("../../../fixtures/format/v2/superblock_slot.hex"));
     assert_eq!(Superblock::decode(&version_2), Ok(superblock));
-    let bytes = parse(include_str!("../../../fixtures/format/v3/superblock_slot.hex"));
+    let bytes = parse_hex(include_str!("../../../fixtures/format/v3/superblock_slot.hex"));
     assert_eq!(bytes, superblock.encode());
     assert_eq!(Superblock::decode(&bytes), Ok(superblock));
     let version_1 =
-        parse(&std::fs::read_to_string(folder().join("superblock_slot").with_extension("hex")).unwrap());
+        parse_hex(&std::fs::read_to_string(folder().join("superblock_slot").with_extension("hex")).unwrap());
     assert_eq!(Superblock::decode(&version_1), Ok(superblock));
 }
 

@@ -1,0 +1,84 @@
+//! Gives the fuzz targets in `tools/fuzz` access to private parsers. This is not a stable API.
+
+use std::sync::{Arc, LazyLock};
+
+use bytes::Bytes;
+use tokio::sync::Semaphore;
+
+use super::codec::binary::Room;
+use super::codec::binary::push::Push;
+use super::codec::binary::transaction::Transaction;
+use super::routing::ApiError;
+use super::server::head::Scan;
+use crate::config::{Config, Limits};
+use crate::service::batch::Part;
+use crate::service::evidence::canonical;
+
+/// Scans a connection in reads of `read_size` bytes. For each head, returns the bytes read so far and whether it is ambiguous.
+pub fn scan_heads(connection: &[u8], read_size: usize) -> Vec<(usize, bool)> {
+    let (mut scan, mut heads, mut position) = (Scan::default(), Vec::new(), 0);
+    for read in connection.chunks(read_size) {
+        position += read.len();
+        scan.feed(read, |ambiguous| heads.push((position, ambiguous)));
+    }
+    heads
+}
+
+/// A message of a binary request body.
+#[derive(Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BinaryMessage {
+    pub queue: String,
+    pub partition: String,
+    pub id: Option<u128>,
+    pub transaction_id: String,
+    pub payload: String,
+}
+
+/// Decodes a binary push or transaction under small memory limits.
+///
+/// # Errors
+/// The HTTP status of the rejection.
+pub fn read_binary(body: &[u8]) -> Result<Vec<BinaryMessage>, u16> {
+    static LIMITS: LazyLock<Limits> = LazyLock::new(|| Limits {
+        inflate_bytes: 1 << 16,
+        inflight_bytes: 1 << 18,
+        ..Config::defaults().limits
+    });
+    let inflight = Arc::new(Semaphore::new(LIMITS.inflight_bytes as usize));
+    let room = Room::new(&LIMITS, &inflight, body.len());
+    messages(&Bytes::copy_from_slice(body), room).map_err(|error| error.into_response().status().as_u16())
+}
+
+fn messages(body: &Bytes, room: Room<'_>) -> Result<Vec<BinaryMessage>, ApiError> {
+    let section = match body.starts_with(b"QTB1") {
+        true => Transaction::read(body, room)?.section,
+        false => Push::read(body, room)?.section,
+    };
+    let mut messages = Vec::new();
+    section.each(|part, _| {
+        if let Part::Message(item) = part {
+            messages.push(BinaryMessage {
+                queue: item.queue.to_owned(),
+                partition: item.partition.to_owned(),
+                id: item.id.map(|id| id.0),
+                transaction_id: item.transaction_id.to_owned(),
+                payload: item.payload.to_owned(),
+            });
+        }
+        Ok(())
+    })?;
+    Ok(messages)
+}
+
+/// The canonical form of valid JSON, or `None` if it has a duplicate key.
+pub fn canonical_json(document: &str) -> Option<String> {
+    let mut text = Vec::new();
+    canonical::put(document, &mut text).ok()?;
+    Some(String::from_utf8(text).expect("canonical JSON is UTF-8"))
+}
+
+/// The value at a JSON pointer, or `None` if it is missing or ambiguous.
+pub fn find_pointer<'a>(document: &'a str, pointer: &str) -> Option<&'a str> {
+    canonical::find(document, std::iter::once(pointer)).pop()?.ok()?
+}
