@@ -6,62 +6,26 @@
 //! - State changes in one place, `state::State::apply`, by the live path and by recovery alike.
 //! - Every answer waits for the last group commit that was staged when it was decided.
 //!
+//! The folders form no import cycle; `docs/ARCHITECTURE.md` lists them in order.
+//!
 //! Must not: touch files, sockets, clocks; know HTTP or JSON.
 
-pub mod ack;
-mod age;
-mod autopilot;
-pub mod browse;
-mod claim;
-pub mod command;
-pub mod core;
-pub mod cursors;
-pub mod dead_letters;
-pub mod deliveries;
+pub(crate) mod delivery;
 pub mod evidence;
-mod graveyard;
-mod groups;
-pub mod handle;
-mod id_search;
-pub(crate) mod import;
-mod inflated;
-pub mod journal;
-mod lease;
-mod matching;
-mod metering;
-pub mod names;
-mod parked;
-pub mod policy;
-mod pop;
-pub mod push;
-mod queues;
-mod read_ahead;
-pub mod reads;
-mod ready;
-pub(crate) mod registration;
-pub mod retention;
-mod settled;
-mod slack;
-mod snapshot;
-mod space;
-mod span;
-pub mod start;
+pub(crate) mod operation;
+pub(crate) mod protocol;
+pub(crate) mod query;
+pub(crate) mod queue;
+pub(crate) mod reclaim;
+mod released;
+pub(crate) mod rules;
+pub(crate) mod runtime;
+pub(crate) mod staging;
 pub mod state;
-pub mod status;
-pub mod storage;
-mod subscriptions;
-pub mod survey;
-pub(crate) mod task;
-mod timeline;
 pub mod traces;
-pub mod transaction;
-pub(crate) mod unreadable;
+
+#[doc(hidden)]
+pub use released::*;
 
 #[cfg(test)]
-mod command_tests;
-#[cfg(test)]
-mod delivery_tests;
-#[cfg(test)]
-mod evidence_tests;
-#[cfg(test)]
-mod snapshot_tests;
+mod tests;

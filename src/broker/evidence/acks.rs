@@ -12,18 +12,24 @@
 
 use std::sync::Arc;
 
+use super::EvidenceKeeper;
 use super::gate::{self, Passage};
 use super::lane::put_aside;
-use super::notes::Note;
-use super::steps::{self, Refusal, Standing, Step as Taking};
-use super::{budget, unproven};
-use crate::broker::ack::{CursorKey, Decision, Fate, Found, Item, client_reason, live_lease};
-use crate::broker::command::{
-    AckEvidence, AckItem, AckRefusal, AckStatus, AckVerdict, Reference, StepRequest,
-};
-use crate::broker::core::{Block, Core, minted_at};
-use crate::broker::journal::Journal;
-use crate::broker::state::Table;
+use super::perform::{held_up_by, owner_lives};
+use crate::broker::operation::notes::Note;
+use crate::broker::operation::refusal::Refusal;
+use crate::broker::operation::steps::{self, Standing, Step as Taking};
+use crate::broker::operation::{budget, unproven};
+use crate::broker::protocol::evidence::{AckEvidence, StepRequest};
+use crate::broker::protocol::step::Block;
+use crate::broker::protocol::{AckItem, AckRefusal, AckStatus, AckVerdict, Reference};
+use crate::broker::rules::dead_letter::client_reason;
+use crate::broker::rules::decide::{Decision, Fate, Found, Item};
+use crate::broker::staging::stamps::minted_at;
+use crate::broker::staging::{Staging, View};
+use crate::broker::state::cursors::{CursorKey, live_lease};
+use crate::broker::state::journal::Journal;
+use crate::broker::state::{State, Table};
 use crate::format::contract::{Contract, Route};
 use crate::format::delta::{Cause, CursorState};
 use crate::format::ledger::{Operation, Place, Settlement};
@@ -64,7 +70,8 @@ impl<'a> Judged<'a> {
 
 /// The operations of a partition and group, over what is known of them.
 struct Changes<'a, J: Journal> {
-    core: &'a Core<J>,
+    cx: &'a Staging<'a, J>,
+    keeper: &'a EvidenceKeeper,
     key: CursorKey,
     ahead: &'a Ahead,
     changed: Ahead,
@@ -77,12 +84,12 @@ impl<J: Journal> Changes<'_, J> {
 
     fn at(&self, offset: Offset) -> Option<&Arc<Operation>> {
         let (partition, group) = self.key;
-        let known = self.core.state.ledger.at(group, partition, offset)?;
+        let known = self.cx.state.ledger.at(group, partition, offset)?;
         Some(self.newest(known.id).unwrap_or(known))
     }
 
     fn passage(&self, offset: Offset) -> Passage {
-        let ledger = &self.core.state.ledger;
+        let ledger = &self.cx.state.ledger;
         self.at(offset).map_or(Passage::Unproven, |operation| {
             Passage::of(
                 operation,
@@ -94,7 +101,7 @@ impl<J: Journal> Changes<'_, J> {
 
     /// What the gate is told about a span, from its first message to its last: each is asked for several times.
     fn passages(&self, first: Offset, last: Offset) -> Vec<Passage> {
-        let ((partition, group), ledger) = (self.key, &self.core.state.ledger);
+        let ((partition, group), ledger) = (self.key, &self.cx.state.ledger);
         let messages = usize::try_from((last.0 + 1).saturating_sub(first.0)).unwrap_or(0);
         let mut passages = vec![Passage::Unproven; messages];
         for (offset, known) in ledger.within(group, partition, first..last.next()) {
@@ -117,16 +124,17 @@ impl<J: Journal> Changes<'_, J> {
     /// Takes evidence in that came with an item; why not, if it was not taken.
     fn confirm(&mut self, found: Found, sent: &AckEvidence) -> Result<Option<AckRefusal>, Block> {
         let known = match (sent.operation, found) {
-            (Some(id), _) => {
-                self.newest(id).cloned().map_or_else(|| self.core.recall(id), |known| Ok(Some(known)))?
-            }
+            (Some(id), _) => self
+                .newest(id)
+                .cloned()
+                .map_or_else(|| self.keeper.recall(self.cx, id), |known| Ok(Some(known)))?,
             (None, Found::In(offset)) => self.at(offset).cloned(),
             (None, Found::Below | Found::Nowhere) => None,
         };
         let Some(known) = known else { return Ok(Some(AckRefusal::Evidence(Refusal::NotReserved))) };
         let step = Taking::Confirm { evidence: sent.evidence.clone() };
         let request = StepRequest { operation: known.id, step, owner: sent.owner };
-        let taken = self.core.take_step(&known, &request);
+        let taken = self.keeper.take_step(self.cx, &known, &request);
         if let Some(operation) = taken.operation {
             self.changed.insert(operation.id, operation);
         }
@@ -134,29 +142,18 @@ impl<J: Journal> Changes<'_, J> {
     }
 }
 
-impl<J: Journal> Core<J> {
-    /// The contract that acknowledgements of a cursor are judged by. A lease that was taken before there was one is not.
-    pub(in crate::broker) fn contract_over(
-        &self,
-        (_, group): CursorKey,
-        cursor: &CursorState,
-    ) -> Option<&Arc<Contract>> {
-        let def = self.state.ledger.contract(group)?.current()?;
-        let is_older =
-            live_lease(cursor, self.now).is_some_and(|lease| minted_at(lease.id) < minted_at(def.since));
-        (!is_older).then_some(&def.contract)
-    }
-
+impl EvidenceKeeper {
     /// Decides a group of acknowledgements under a contract, and what it does to operations.
     pub(in crate::broker) fn judge_acks<'a>(
         &self,
+        cx: &Staging<'_, impl Journal>,
         &Addressed { key, ref cursor, lease }: &Addressed,
         contract: &Contract,
         items: &[Item<'a>],
         calls: &[&'a AckItem],
         ahead: &Ahead,
     ) -> Result<Judged<'a>, Block> {
-        let mut changes = Changes { core: self, key, ahead, changed: Ahead::default() };
+        let mut changes = Changes { cx, keeper: self, key, ahead, changed: Ahead::default() };
         let mut judged = Vec::with_capacity(items.len());
         for (item, call) in items.iter().zip(calls) {
             let refusal = match &call.evidence {
@@ -165,14 +162,14 @@ impl<J: Journal> Core<J> {
             };
             judged.push(gate::Item { status: item.status, found: item.found, refusal });
         }
-        let live = live_lease(cursor, self.now).filter(|live| lease == Reference::Id(live.id));
+        let live = live_lease(cursor, cx.now).filter(|live| lease == Reference::Id(live.id));
         changes.record_unproven(cursor, lease, items);
         let Some(live) = live else {
             let (decision, operations) = (refuse(cursor, lease, items), changes.changed);
-            let held_up = self.held_up_by(operations.values());
+            let held_up = held_up_by(cx.state, operations.values());
             return Ok(Judged { decision, operations, parked: None, held_up });
         };
-        let waiting = self.state.ledger.last_intended(key.1, key.0);
+        let waiting = cx.state.ledger.last_intended(key.1, key.0);
         let named = judged.iter().filter_map(|item| match item.found {
             Found::In(offset) => Some(offset),
             Found::Below | Found::Nowhere => None,
@@ -190,8 +187,7 @@ impl<J: Journal> Core<J> {
             state.lease = None;
             let reason = reason(items, offset);
             if let Some(retries_used) = changes.charge(offset, status, contract, reason) {
-                let is_lane =
-                    self.state.partitions.get(&key.0).is_some_and(|known| known.lane_of().is_some());
+                let is_lane = cx.state.partitions.get(&key.0).is_some_and(|known| known.lane_of().is_some());
                 if contract.terminal_route == Route::DeadLetter || !is_lane {
                     fate = Fate::Filed { offset, retries_used, reason };
                     changes.change(offset, |operation| put_aside(operation, key.0, offset));
@@ -223,24 +219,35 @@ impl<J: Journal> Core<J> {
             conflated: None,
         });
         let decision = Decision { state, cause, fate, verdicts: verdicts.collect() };
-        let held_up = self.held_up_by(changes.changed.values());
+        let held_up = held_up_by(cx.state, changes.changed.values());
         Ok(Judged { decision, operations: changes.changed, parked, held_up })
     }
+}
 
-    /// Operations were decided on for a unit, and part of that unit is staged by now. What cursors and lanes did to their
-    /// messages meanwhile stays as it is. `partition`: where the messages are that were decided on.
-    pub(in crate::broker) fn follow_unit(&self, partition: PartitionId, operations: &mut Ahead) {
-        for operation in operations.values_mut() {
-            let Some(known) = self.state.ledger.operations.get(&operation.id) else { continue };
-            let operation = Arc::make_mut(operation);
-            let decided = std::mem::replace(&mut operation.deliveries, known.deliveries.clone());
-            let aside = decided.iter().filter(|own| own.partition == partition && own.place == Place::Aside);
-            aside.for_each(|own| put_aside(operation, partition, own.offset));
-            operation.lane = known.lane;
-            if !Standing::of(operation).is_settled() {
-                operation.settlement = known.settlement;
-                operation.times.settled = known.times.settled;
-            }
+/// The contract that acknowledgements of a cursor are judged by. A lease that was taken before there was one is not.
+pub(in crate::broker) fn contract_over<'a>(
+    cx: View<'a>,
+    (_, group): CursorKey,
+    cursor: &CursorState,
+) -> Option<&'a Arc<Contract>> {
+    let def = cx.state.ledger.contract(group)?.current()?;
+    let is_older = live_lease(cursor, cx.now).is_some_and(|lease| minted_at(lease.id) < minted_at(def.since));
+    (!is_older).then_some(&def.contract)
+}
+
+/// Operations were decided on for a unit, and part of that unit is staged by now. What cursors and lanes did to their
+/// messages meanwhile stays as it is. `partition`: where the messages are that were decided on.
+pub(in crate::broker) fn follow_unit(state: &State, partition: PartitionId, operations: &mut Ahead) {
+    for operation in operations.values_mut() {
+        let Some(known) = state.ledger.operations.get(&operation.id) else { continue };
+        let operation = Arc::make_mut(operation);
+        let decided = std::mem::replace(&mut operation.deliveries, known.deliveries.clone());
+        let aside = decided.iter().filter(|own| own.partition == partition && own.place == Place::Aside);
+        aside.for_each(|own| put_aside(operation, partition, own.offset));
+        operation.lane = known.lane;
+        if !Standing::of(operation).is_settled() {
+            operation.settlement = known.settlement;
+            operation.times.settled = known.times.settled;
         }
     }
 }
@@ -260,19 +267,19 @@ impl<J: Journal> Changes<'_, J> {
         let Some(last) = offsets.iter().max().copied() else { return };
         // An ack also reports the earlier messages as completed, up to the first that it reports as failed.
         let implied = cursor.next..named(false).fold(last, Offset::min);
-        let implied = self.core.state.ledger.within(self.key.1, self.key.0, implied);
+        let implied = self.cx.state.ledger.within(self.key.1, self.key.0, implied);
         offsets.extend(implied.map(|(offset, _)| offset));
-        let (live, time) = (live_lease(cursor, self.core.now).map(|live| live.id), self.core.moment());
+        let (live, time) = (live_lease(cursor, self.cx.now).map(|live| live.id), self.cx.moment());
         for offset in offsets {
             let is_news = |known: &&Arc<Operation>| {
                 unproven::contradicts_completion(known)
                     && unproven::lease(known).is_none()
-                    && !unproven::was_denied_under(known, lease)
+                    && !was_denied_under(known, lease)
             };
             let Some(known) = self.at(offset).filter(is_news) else { continue };
             // A worker whose lease has ended cannot add evidence, but it does not interrupt the current owner either.
             let until = live.filter(|live| {
-                [Reference::Id(*live), Reference::Absent].contains(&lease) || self.core.owner_lives(known)
+                [Reference::Id(*live), Reference::Absent].contains(&lease) || owner_lives(self.cx, known)
             });
             self.change(offset, |operation| unproven::record(operation, until, time));
         }
@@ -280,19 +287,16 @@ impl<J: Journal> Changes<'_, J> {
 
     /// Records which message settles an operation that has several.
     fn credit_deliveries(&mut self, passed: std::ops::Range<Offset>) {
-        let (core, (partition, group)) = (self.core, self.key);
-        let shared = core
-            .state
-            .ledger
-            .within(group, partition, passed)
-            .filter(|(_, known)| known.deliveries.len() > 1);
+        let (cx, (partition, group)) = (self.cx, self.key);
+        let shared =
+            cx.state.ledger.within(group, partition, passed).filter(|(_, known)| known.deliveries.len() > 1);
         for (offset, known) in shared {
             let known = self.newest(known.id).unwrap_or(known);
             let is_first = !Standing::of(known).is_settled() && !Note::Acknowledged.is_on(known);
-            let delivery = core.state.ledger.delivery(known, partition, offset).copied();
+            let delivery = cx.state.ledger.delivery(known, partition, offset).copied();
             if let Some(delivery) = delivery.filter(|delivery| is_first && delivery.place == Place::Waiting) {
                 self.change(offset, |operation| {
-                    Note::Acknowledged.set_delivery(operation, delivery, core.moment())
+                    Note::Acknowledged.set_delivery(operation, delivery, cx.moment())
                 });
             }
         }
@@ -307,7 +311,7 @@ impl<J: Journal> Changes<'_, J> {
         reason: &str,
     ) -> Option<u32> {
         let operation = self.at(offset)?;
-        let delivery = self.core.state.ledger.delivery(operation, self.key.0, offset);
+        let delivery = self.cx.state.ledger.delivery(operation, self.key.0, offset);
         if status == AckStatus::Retry {
             // The worker withdraws its earlier `completed`. `failed` does not: it may only be reporting the rejected ack.
             if delivery.is_some_and(|delivery| unproven::lease(operation) == Some(delivery.lease)) {
@@ -323,7 +327,7 @@ impl<J: Journal> Changes<'_, J> {
             || reasons.is_some_and(|reasons| !reasons.iter().any(|known| known == client_reason(reason)))
             || failures.saturating_add(1) >= contract.terminal_after;
         let reason = within(reason, contract.value_bytes_max);
-        let time = self.core.moment();
+        let time = self.cx.moment();
         self.change(offset, |operation| {
             operation.failures = failures.saturating_add(1);
             match gives_up {
@@ -371,4 +375,10 @@ fn refuse<'a>(before: &CursorState, lease: Reference<LeaseId>, items: &[Item<'a>
         fate: Fate::Kept,
         verdicts: items.iter().map(verdict).collect(),
     }
+}
+
+/// Whether the holder of this lease already reported that its attempt had no effect.
+fn was_denied_under(operation: &Operation, lease: Reference<LeaseId>) -> bool {
+    operation.owner.and_then(|owner| owner.lease).map(Reference::Id) == Some(lease)
+        && operation.attempt.as_ref().is_some_and(|attempt| attempt.fence == operation.fence)
 }

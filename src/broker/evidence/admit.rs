@@ -21,17 +21,21 @@ use hashbrown::{DefaultHashBuilder, HashMap};
 use indexmap::map::Entry;
 use sha2::{Digest, Sha256};
 
+use super::EvidenceKeeper;
 use super::acks::Ahead;
-use super::archive::Archived;
-use super::archive::UNREADABLE;
-use super::notes::{self, Note};
-use super::places::{self, PassedMessages};
-use super::steps::{Standing, Step as Taking};
-use super::view::record_bytes;
-use crate::broker::command::{Admission, Admit, Admitted, DifferingPush, Intent};
-use crate::broker::core::{Block, Core};
-use crate::broker::dead_letters::AskedAgain;
-use crate::broker::journal::{DELTA_BYTES, Fit, Journal};
+use super::archive::{Archived, UNREADABLE, encode_archived, may_be_archived, stage_archived};
+use super::overflow::{can_list, end_batch_before};
+use super::perform::{holds, ledger_room, owner_token, stage_operation, stage_operations};
+use super::restore::doubt_if_restored;
+use super::view::{record_bytes, view_of};
+use crate::broker::operation::notes::{self, Note};
+use crate::broker::operation::steps::{Standing, Step as Taking, give_up};
+use crate::broker::protocol::evidence::{Admission, Admit, Admitted, DifferingPush, Intent};
+use crate::broker::protocol::step::Block;
+use crate::broker::staging::Staging;
+use crate::broker::state::State;
+use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::ledger::places::{self, PassedMessages};
 use crate::format::ledger::{Delivery, Effect, Operation, Place, Times};
 use crate::types::{GroupId, LeaseId, Offset, OperationId, OwnerToken, PartitionId, QueueId};
 
@@ -86,26 +90,31 @@ impl Again {
     }
 }
 
-impl<J: Journal> Core<J> {
+impl EvidenceKeeper {
     /// Carries an admission on; whether lease and contracts were the same all the time.
-    pub(super) fn admit(&mut self, admit: &Admit, done: &mut Vec<Admitted>) -> Result<bool, Block> {
+    pub(in crate::broker) fn admit(
+        &self,
+        cx: &mut Staging<'_, impl Journal>,
+        admit: &Admit,
+        done: &mut Vec<Admitted>,
+    ) -> Result<bool, Block> {
         done.reserve(admit.messages.len() - done.len());
         let step = (admit.messages.len() - done.len()).min(ADMITTED_PER_STEP);
         let mut entering = Ahead::with_capacity_and_hasher(step, DefaultHashBuilder::default());
         let first = done.len();
-        let outcome = self.enter(admit, done, &mut entering);
+        let outcome = self.enter(cx, admit, done, &mut entering);
         // A view shares the operation, so taking it earlier would copy the list for every further message.
         for admitted in done.iter_mut().skip(first).filter(|admitted| !admitted.aside) {
             let known = entering.get(&admitted.operation).filter(|known| has_past(known));
-            admitted.past = known.map(|known| Box::new(self.view(known)));
+            admitted.past = known.map(|known| Box::new(view_of(cx, known)));
         }
         // Staged together, they share what they have in common.
-        self.stage_operations(&entering.into_values().collect::<Vec<_>>());
+        stage_operations(cx, &entering.into_values().collect::<Vec<_>>());
         match outcome? {
             Entered::All => Ok(true),
             Entered::Lost => Ok(false),
             Entered::Full(operation, partition, offset) => {
-                self.end_batch_before((partition, operation.group), offset)?;
+                end_batch_before(cx, (partition, operation.group), offset)?;
                 let rest =
                     admit.messages.iter().skip(done.len()).take_while(|next| next.partition == partition);
                 done.extend(rest.map(|_| admitted(&operation, None, true)));
@@ -115,18 +124,24 @@ impl<J: Journal> Core<J> {
     }
 
     /// Decides as many messages as can be staged together. `entering`: what becomes of their operations.
-    fn enter(&self, admit: &Admit, done: &mut Vec<Admitted>, entering: &mut Ahead) -> Result<Entered, Block> {
+    fn enter(
+        &self,
+        cx: &Staging<'_, impl Journal>,
+        admit: &Admit,
+        done: &mut Vec<Admitted>,
+        entering: &mut Ahead,
+    ) -> Result<Entered, Block> {
         let first = done.len();
         let step = admit.messages.iter().skip(first).take(ADMITTED_PER_STEP);
-        let archived = self.may_be_archived(step.map(|message| message.intent.operation));
+        let archived = may_be_archived(cx.state, step.map(|message| message.intent.operation));
         let (mut held, mut bytes, mut copied) = (None, 0, 0);
         let mut seen: HashMap<OperationId, Seen> = HashMap::new();
         while let Some(message) = admit.messages.get(done.len()) {
             let partition = message.partition;
             if held.is_none_or(|(known, _)| known != partition) {
-                let group = self.holder(admit.lease, partition);
+                let group = holder(cx, admit.lease, partition);
                 let group = group.filter(|group| {
-                    let contract = self.state.ledger.contract(*group).and_then(|bound| bound.current());
+                    let contract = cx.state.ledger.contract(*group).and_then(|bound| bound.current());
                     contract.is_some_and(|def| def.changed <= admit.contracted)
                 });
                 held = group.map(|group| (partition, group));
@@ -135,7 +150,7 @@ impl<J: Journal> Core<J> {
             let Some(is_archived) = archived.get(done.len() - first).copied() else {
                 return Err(Block::Yield);
             };
-            let mut operation = self.operation_for(group, message, is_archived, entering)?;
+            let mut operation = self.operation_for(cx, group, message, is_archived, entering)?;
             let mut new = Seen::default();
             let seen = match operation.deliveries.len() {
                 0 => &mut new,
@@ -147,16 +162,15 @@ impl<J: Journal> Core<J> {
                     Seen { passed: PassedMessages::of(&operation), is_owner: None }
                 }),
             };
-            let at =
-                seen.passed.position(self.state.ledger.places(), &operation, (partition, message.offset));
+            let at = seen.passed.position(cx.state.ledger.places(), &operation, (partition, message.offset));
             let place = at.and_then(|at| operation.deliveries.get(at)).map(|known| known.place);
             if place == Some(Place::Aside) {
                 done.push(admitted(&operation, None, true));
                 continue;
             }
             if at.is_none()
-                && (self.check_unlisted(&mut operation, message)
-                    || self.doubt_if_restored(&mut operation, message)?)
+                && (check_unlisted(cx, &mut operation, message)
+                    || doubt_if_restored(cx, &mut operation, message)?)
             {
                 seen.is_owner = None;
             }
@@ -168,12 +182,12 @@ impl<J: Journal> Core<J> {
             };
             if at.is_none()
                 && !seen.passed.has_spare()
-                && !self.can_list(&operation, (partition, group), message.offset)
+                && !can_list(cx, &operation, (partition, group), message.offset)
             {
                 return Ok(Entered::Full(operation, partition, message.offset));
             }
             // Together they may be more than any group commit holds: those that were decided go first.
-            if matches!(self.journal.fits(0, bytes), Fit::Later | Fit::TooLarge { .. }) {
+            if matches!(cx.journal.fits(0, bytes), Fit::Later | Fit::TooLarge { .. }) {
                 return Err(Block::Room);
             }
             let operation = match entering.entry(operation.id) {
@@ -185,71 +199,36 @@ impl<J: Journal> Core<J> {
                 Entry::Vacant(new) => new.insert(operation),
             };
             if is_acknowledged {
-                self.note_delivery_after_ack(Arc::make_mut(operation), at, message);
+                note_delivery_after_ack(cx, Arc::make_mut(operation), at, message);
             }
             seen.passed.deliver(Arc::make_mut(operation), at, (partition, message.offset), admit.lease);
             let is_owner = admit.reserve
                 && *seen.is_owner.get_or_insert_with(|| {
-                    self.judge_step(operation, &Taking::Reserve { lease: admit.lease }, None).is_ok()
+                    self.judge_step(cx, operation, &Taking::Reserve { lease: admit.lease }, None).is_ok()
                 });
-            let token = is_owner.then(|| self.token(operation.id, operation.fence));
+            let token = is_owner.then(|| owner_token(cx.state, operation.id, operation.fence));
             done.push(admitted(operation, token, false));
         }
         Ok(Entered::All)
-    }
-
-    /// Keeps the statement of an acknowledged operation as it is, and records an anomaly if the group had passed this message.
-    fn note_delivery_after_ack(&self, operation: &mut Operation, at: Option<usize>, message: &Admission) {
-        let time = self.moment();
-        if !Note::Acknowledged.is_on(operation)
-            && let Some(credited) = notes::acknowledged_delivery(operation)
-        {
-            Note::Acknowledged.set_delivery(operation, credited, time);
-        }
-        let known = at.and_then(|at| operation.deliveries.get(at));
-        if known.is_some_and(|known| known.place == Place::Passed)
-            || self.was_passed(operation.group, message)
-        {
-            let Admission { partition, offset, .. } = *message;
-            let count = known.map_or(1, |known| known.count).saturating_add(1);
-            let delivery = Delivery { partition, offset, count, lease: LeaseId(0), place: Place::Waiting };
-            Note::Redelivered.set_delivery(operation, delivery, time);
-        }
-    }
-
-    /// Handles a message that its operation does not list. If the group passed it before, its evidence has expired and the
-    /// effect is unknown. Returns whether the operation changed.
-    fn check_unlisted(&self, operation: &mut Arc<Operation>, message: &Admission) -> bool {
-        let is_lost = may_be_attempted(operation) && self.was_passed(operation.group, message);
-        if is_lost {
-            self.lose_evidence(Arc::make_mut(operation));
-        }
-        is_lost
-    }
-
-    /// The group that holds a partition under a live lease.
-    fn holder(&self, lease: LeaseId, partition: PartitionId) -> Option<GroupId> {
-        let holders = self.state.leases.get(&lease)?;
-        let (_, group) = *holders.iter().find(|(held, _)| *held == partition)?;
-        self.holds(lease, (partition, group)).then_some(group)
     }
 
     /// The operation that a message asks for: as it is known, or a new one. `may_be_archived`: not if that is `false`.
     /// `ahead`: operations as they will be in a moment.
     fn operation_for(
         &self,
+        cx: &Staging<'_, impl Journal>,
         group: GroupId,
         message: &Admission,
         may_be_archived: bool,
         ahead: &Ahead,
     ) -> Result<Arc<Operation>, Block> {
-        if let Some(bound) = self.state.ledger.at(group, message.partition, message.offset) {
+        if let Some(bound) = cx.state.ledger.at(group, message.partition, message.offset) {
             return Ok(Arc::clone(ahead.get(&bound.id).unwrap_or(bound)));
         }
         let known = |id: OperationId, may_be_archived: bool| match ahead.get(&id) {
             Some(known) => Ok(Some(Arc::clone(known))),
-            None if may_be_archived => self.recall(id),
-            None => Ok(self.state.ledger.operations.get(&id).cloned()),
+            None if may_be_archived => self.recall(cx, id),
+            None => Ok(cx.state.ledger.operations.get(&id).cloned()),
         };
         let Intent { operation: asked, is_keyed, fingerprint } = message.intent;
         let (id, conflicting) = match is_keyed {
@@ -257,12 +236,12 @@ impl<J: Journal> Core<J> {
             true => match known(asked, may_be_archived)? {
                 Some(known) if known.fingerprint == fingerprint => return Ok(taken_over(known, group)),
                 Some(known) if known.fingerprint == UNREADABLE => {
-                    let queue = self.state.partitions.get(&message.partition).map(|known| known.queue);
+                    let queue = cx.state.partitions.get(&message.partition).map(|known| known.queue);
                     let queue = queue.unwrap_or_default();
                     let asked = Asked { id: asked, queue, group, fingerprint, conflicting: false };
                     let (effect, times) = (known.effect, known.times);
                     let reason = known.reason.clone();
-                    return Ok(Arc::new(Operation { effect, times, reason, ..self.new_operation(&asked) }));
+                    return Ok(Arc::new(Operation { effect, times, reason, ..new_operation(cx, &asked) }));
                 }
                 Some(_) => (another(&message.intent), true),
                 None => (asked, false),
@@ -271,69 +250,33 @@ impl<J: Journal> Core<J> {
         if conflicting && let Some(known) = known(id, true)? {
             return Ok(taken_over(known, group));
         }
-        let queue = self.state.partitions.get(&message.partition).map_or(QueueId(0), |known| known.queue);
-        let mut operation = self.new_operation(&Asked { id, queue, group, fingerprint, conflicting });
+        let queue = cx.state.partitions.get(&message.partition).map_or(QueueId(0), |known| known.queue);
+        let mut operation = new_operation(cx, &Asked { id, queue, group, fingerprint, conflicting });
         if !is_keyed {
             operation.reason = "the message has no operation key, or says one of its fields twice".into();
         }
         Ok(Arc::new(operation))
     }
 
-    /// Whether a group had passed a message before it was moved back.
-    fn was_passed(&self, group: GroupId, message: &Admission) -> bool {
-        let key = (message.partition, group);
-        let floor = self.state.ledger.floors.get(&key).copied();
-        let floor = floor.max(self.state.cursors.get(&key).map(|cursor| cursor.next));
-        floor.is_some_and(|floor| message.offset < floor)
-    }
-
-    /// One of its messages was passed once, and nobody knows any more what was done for it.
-    fn lose_evidence(&self, operation: &mut Operation) {
-        operation.effect = Effect::Unknown;
-        operation.times.effect = self.moment();
-        operation.reason =
-            "evidence_expired: the message was passed once, and what was known of it is beyond its horizon"
-                .into();
-    }
-
-    /// An operation that nobody has begun.
-    pub(super) fn new_operation(&self, asked: &Asked) -> Operation {
-        let Asked { id, queue, group, fingerprint, conflicting } = *asked;
-        let contract = self.state.ledger.contract(group).and_then(|bound| bound.current());
-        let reason =
-            if conflicting { "the operation's key was used before with another fingerprint" } else { "" };
-        Operation {
-            id,
-            queue,
-            group,
-            version: contract.map_or(0, |def| def.version),
-            fingerprint,
-            conflicting,
-            horizon_seconds: contract.map_or(0, |def| def.contract.horizon_seconds),
-            reason: reason.into(),
-            times: Times { received: self.moment(), ..Times::default() },
-            ..Operation::default()
-        }
-    }
-
     /// The operations that a message asks for which comes back out of the dead letters.
     pub(in crate::broker) fn operations_of(
-        &mut self,
+        &self,
+        cx: &Staging<'_, impl Journal>,
         asked: &[AskedAgain],
         audience: Option<&str>,
     ) -> Result<Vec<Again>, Block> {
         let mut all = Vec::new();
         for AskedAgain { group, before, seems } in asked {
-            if self.state.ledger.contract(*group).is_some() {
-                let mut operation = self.operation_of_letter(*group, before)?;
+            if cx.state.ledger.contract(*group).is_some() {
+                let mut operation = self.operation_of_letter(cx, *group, before)?;
                 if places::search(&operation, before.partition, before.offset).is_none() {
-                    self.check_unlisted(&mut operation, before);
-                    self.doubt_if_restored(&mut operation, before)?;
+                    check_unlisted(cx, &mut operation, before);
+                    doubt_if_restored(cx, &mut operation, before)?;
                 }
                 let alias = seems
                     .filter(|seems| *seems != operation.id)
-                    .map(|seems| self.archived(&[(seems, &operation)]));
-                let name = self.state.groups.get(group).map(|group| &*group.name);
+                    .map(|seems| encode_archived(cx, &[(seems, &operation)]));
+                let name = cx.state.groups.get(group).map(|group| &*group.name);
                 all.push(Again { operation, alias, is_addressed: audience.is_none() || audience == name });
             }
         }
@@ -341,67 +284,158 @@ impl<J: Journal> Core<J> {
     }
 
     /// The operation of a dead letter's message, which may itself be a replay that this group skipped.
-    fn operation_of_letter(&self, group: GroupId, message: &Admission) -> Result<Arc<Operation>, Block> {
-        let mut operation = self.operation_for(group, message, true, &Ahead::default())?;
-        if self.recall(operation.id)?.is_none()
-            && let Some(target) = self.archive_entry(operation.id)?
+    fn operation_of_letter(
+        &self,
+        cx: &Staging<'_, impl Journal>,
+        group: GroupId,
+        message: &Admission,
+    ) -> Result<Arc<Operation>, Block> {
+        let mut operation = self.operation_for(cx, group, message, true, &Ahead::default())?;
+        if self.recall(cx, operation.id)?.is_none()
+            && let Some(target) = self.archive_entry(cx, operation.id)?
         {
             // The alias leads nowhere: the group has not received the original yet, or its evidence has expired.
             let operation = Arc::make_mut(&mut operation);
             (operation.id, operation.conflicting) = (target.id, target.conflicting);
             if !target.deliveries.is_empty() || !may_be_attempted(&target) {
-                self.lose_evidence(operation);
+                lose_evidence(cx, operation);
             }
         }
         Ok(operation)
     }
 
-    /// Binds those operations to the message's new place: its new transaction id must not make a new effect of it.
-    pub(in crate::broker) fn stage_replayed(
-        &mut self,
-        queue: &str,
-        partition: &str,
-        offset: Offset,
-        operations: Vec<Again>,
-    ) {
-        let queue = self.state.queue_named(queue).filter(|_| !operations.is_empty());
-        let Some(partition) = queue.and_then(|queue| queue.partitions.get(&self.state.partitions, partition))
-        else {
-            return;
-        };
-        for Again { mut operation, alias, is_addressed } in operations {
-            if let Some(alias) = alias {
-                self.stage_archived(operation.horizon_seconds, &alias);
-            }
-            if !is_addressed {
-                continue;
-            }
-            let delivery = Delivery { partition, offset, count: 0, lease: LeaseId(0), place: Place::Waiting };
-            Arc::make_mut(&mut operation).deliveries.push(delivery);
-            self.stage_operation(operation);
-        }
-    }
-
     /// Records pushes that were taken for repeats of a message and say something else: intents that nobody will see.
-    pub(super) fn note_differing(&mut self, pushes: &[DifferingPush]) -> Result<(), Block> {
+    pub(in crate::broker) fn note_differing(
+        &self,
+        cx: &mut Staging<'_, impl Journal>,
+        pushes: &[DifferingPush],
+    ) -> Result<(), Block> {
         for push in pushes {
             let Intent { operation, is_keyed, fingerprint } = push.intent;
             let id = if is_keyed { another(&push.intent) } else { operation };
-            let Some(group) = self.state.groups.get(&push.group).map(|group| (group.queue, group.id)) else {
+            let Some(group) = cx.state.groups.get(&push.group).map(|group| (group.queue, group.id)) else {
                 continue;
             };
-            if self.recall(id)?.is_some() {
+            if self.recall(cx, id)?.is_some() {
                 continue;
             }
             let (queue, group) = group;
             let mut operation =
-                self.new_operation(&Asked { id, queue, group, fingerprint, conflicting: true });
+                new_operation(cx, &Asked { id, queue, group, fingerprint, conflicting: true });
             let reason = "a push repeated a transaction id with another payload; nothing of it was stored";
-            super::steps::give_up(&mut operation, reason, "", self.moment());
-            self.ledger_room(record_bytes(&operation))?;
-            self.stage_operation(Arc::new(operation));
+            give_up(&mut operation, reason, "", cx.moment());
+            ledger_room(cx, record_bytes(&operation))?;
+            stage_operation(cx, Arc::new(operation));
         }
         Ok(())
+    }
+}
+
+/// Keeps the statement of an acknowledged operation as it is, and records an anomaly if the group had passed this message.
+fn note_delivery_after_ack(
+    cx: &Staging<'_, impl Journal>,
+    operation: &mut Operation,
+    at: Option<usize>,
+    message: &Admission,
+) {
+    let time = cx.moment();
+    if !Note::Acknowledged.is_on(operation)
+        && let Some(credited) = notes::acknowledged_delivery(operation)
+    {
+        Note::Acknowledged.set_delivery(operation, credited, time);
+    }
+    let known = at.and_then(|at| operation.deliveries.get(at));
+    if known.is_some_and(|known| known.place == Place::Passed)
+        || was_passed(cx.state, operation.group, message)
+    {
+        let Admission { partition, offset, .. } = *message;
+        let count = known.map_or(1, |known| known.count).saturating_add(1);
+        let delivery = Delivery { partition, offset, count, lease: LeaseId(0), place: Place::Waiting };
+        Note::Redelivered.set_delivery(operation, delivery, time);
+    }
+}
+
+/// Handles a message that its operation does not list. If the group passed it before, its evidence has expired and the
+/// effect is unknown. Returns whether the operation changed.
+fn check_unlisted(
+    cx: &Staging<'_, impl Journal>,
+    operation: &mut Arc<Operation>,
+    message: &Admission,
+) -> bool {
+    let is_lost = may_be_attempted(operation) && was_passed(cx.state, operation.group, message);
+    if is_lost {
+        lose_evidence(cx, Arc::make_mut(operation));
+    }
+    is_lost
+}
+
+/// The group that holds a partition under a live lease.
+fn holder(cx: &Staging<'_, impl Journal>, lease: LeaseId, partition: PartitionId) -> Option<GroupId> {
+    let holders = cx.state.leases.get(&lease)?;
+    let (_, group) = *holders.iter().find(|(held, _)| *held == partition)?;
+    holds(cx, lease, (partition, group)).then_some(group)
+}
+
+/// Whether a group had passed a message before it was moved back.
+fn was_passed(state: &State, group: GroupId, message: &Admission) -> bool {
+    let key = (message.partition, group);
+    let floor = state.ledger.floors.get(&key).copied();
+    let floor = floor.max(state.cursors.get(&key).map(|cursor| cursor.next));
+    floor.is_some_and(|floor| message.offset < floor)
+}
+
+/// One of its messages was passed once, and nobody knows any more what was done for it.
+fn lose_evidence(cx: &Staging<'_, impl Journal>, operation: &mut Operation) {
+    operation.effect = Effect::Unknown;
+    operation.times.effect = cx.moment();
+    operation.reason =
+        "evidence_expired: the message was passed once, and what was known of it is beyond its horizon"
+            .into();
+}
+
+/// An operation that nobody has begun.
+pub(super) fn new_operation(cx: &Staging<'_, impl Journal>, asked: &Asked) -> Operation {
+    let Asked { id, queue, group, fingerprint, conflicting } = *asked;
+    let contract = cx.state.ledger.contract(group).and_then(|bound| bound.current());
+    let reason =
+        if conflicting { "the operation's key was used before with another fingerprint" } else { "" };
+    Operation {
+        id,
+        queue,
+        group,
+        version: contract.map_or(0, |def| def.version),
+        fingerprint,
+        conflicting,
+        horizon_seconds: contract.map_or(0, |def| def.contract.horizon_seconds),
+        reason: reason.into(),
+        times: Times { received: cx.moment(), ..Times::default() },
+        ..Operation::default()
+    }
+}
+
+/// Binds those operations to the message's new place: its new transaction id must not make a new effect of it.
+pub(in crate::broker) fn stage_replayed(
+    cx: &mut Staging<'_, impl Journal>,
+    queue: &str,
+    partition: &str,
+    offset: Offset,
+    operations: Vec<Again>,
+) {
+    let queue = cx.state.queue_named(queue).filter(|_| !operations.is_empty());
+    let Some(partition) = queue.and_then(|queue| queue.partitions.get(&cx.state.partitions, partition))
+    else {
+        return;
+    };
+    for Again { mut operation, alias, is_addressed } in operations {
+        if let Some(alias) = alias {
+            stage_archived(cx, operation.horizon_seconds, &alias);
+        }
+        if !is_addressed {
+            continue;
+        }
+        let delivery = Delivery { partition, offset, count: 0, lease: LeaseId(0), place: Place::Waiting };
+        Arc::make_mut(&mut operation).deliveries.push(delivery);
+        stage_operation(cx, operation);
     }
 }
 
@@ -441,4 +475,15 @@ fn taken_over(mut operation: Arc<Operation>, group: GroupId) -> Arc<Operation> {
         operation.deliveries.iter_mut().for_each(|delivery| delivery.place = Place::Passed);
     }
     operation
+}
+
+/// What a dead letter's message asks for in a contracted group.
+#[derive(Clone, Copy, Debug)]
+pub struct AskedAgain {
+    /// The group.
+    pub group: GroupId,
+    /// What it asked for at its old place.
+    pub before: Admission,
+    /// What would be taken for its operation by its new transaction id.
+    pub seems: Option<OperationId>,
 }

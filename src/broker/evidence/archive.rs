@@ -14,12 +14,16 @@
 
 use std::sync::Arc;
 
-use super::admit::Asked;
-use crate::broker::ack::Fetched;
-use crate::broker::core::{Block, Core};
-use crate::broker::journal::{DELTA_BYTES, Fit, Journal};
-use crate::broker::retention::NoRoom;
-use crate::broker::state::Partition;
+use super::EvidenceKeeper;
+use super::admit::{Asked, new_operation};
+use super::lane::is_lane_of;
+use super::perform::holds;
+use crate::broker::protocol::step::{Block, NoRoom};
+use crate::broker::staging::messages::Fetched;
+use crate::broker::staging::{Staging, View};
+use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::ledger::unresolved::is_parked;
+use crate::broker::state::{Partition, State};
 use crate::format::delta::{Delta, PartitionDef, QueueDef};
 use crate::format::entry::{Entry, TransactionId};
 use crate::format::ledger::{Delivery, Effect, LedgerDelta, Operation, Place};
@@ -54,7 +58,7 @@ pub(super) struct Archived {
 
 impl Archived {
     /// Bytes of their run.
-    pub(super) fn run_bytes(&self) -> u64 {
+    pub(in crate::broker) fn run_bytes(&self) -> u64 {
         (RUN_HEADER_BYTES + self.entries.len()) as u64
     }
 }
@@ -63,24 +67,32 @@ fn horizon_us(operation: &Operation) -> u64 {
     u64::from(operation.horizon_seconds) * 1_000_000
 }
 
-impl<J: Journal> Core<J> {
+impl EvidenceKeeper {
     /// An operation, from memory or the archive.
-    pub(in crate::broker) fn recall(&self, id: OperationId) -> Result<Option<Arc<Operation>>, Block> {
-        if let Some(known) = self.state.ledger.operations.get(&id) {
+    pub(in crate::broker) fn recall(
+        &self,
+        cx: &Staging<'_, impl Journal>,
+        id: OperationId,
+    ) -> Result<Option<Arc<Operation>>, Block> {
+        if let Some(known) = cx.state.ledger.operations.get(&id) {
             return Ok(Some(Arc::clone(known)));
         }
-        match self.archive_entry(id)? {
-            Some(alias) if alias.id != id => self.recall(alias.id),
+        match self.archive_entry(cx, id)? {
+            Some(alias) if alias.id != id => self.recall(cx, alias.id),
             found => Ok(found),
         }
     }
 
     /// The newest archive entry under an id. For an alias, that is its target as it was when the alias was written.
-    pub(super) fn archive_entry(&self, id: OperationId) -> Result<Option<Arc<Operation>>, Block> {
+    pub(super) fn archive_entry(
+        &self,
+        cx: &Staging<'_, impl Journal>,
+        id: OperationId,
+    ) -> Result<Option<Arc<Operation>>, Block> {
         let mut asked = Vec::new();
         let mut found = None;
-        for archive in self.archives() {
-            let hits = self.find_ids(archive, IdHash(id.0), LogTime(0), |hits| !hits.is_empty(), &mut asked);
+        for archive in archive_partitions(cx.state) {
+            let hits = cx.find_ids(archive, IdHash(id.0), LogTime(0), |hits| !hits.is_empty(), &mut asked);
             // An older one may be what led to another operation once.
             found = found.max(hits.first().map(|hit| (hit.logged, archive, hit.offset)));
         }
@@ -88,237 +100,242 @@ impl<J: Journal> Core<J> {
             return Err(Block::Index(asked));
         }
         let Some((_, archive, offset)) = found else { return Ok(None) };
-        let Some(partition) = self.state.partitions.get(&archive) else { return Ok(None) };
-        match self.fetch(partition, offset) {
+        let Some(partition) = cx.state.partitions.get(&archive) else { return Ok(None) };
+        match cx.fetch(partition, offset) {
             Fetched::Load(block) => Err(block),
             Fetched::Expired => Ok(None),
             Fetched::Unreadable(cause) => {
                 tracing::error!(operation = %id, cause, "an operation's evidence could not be read");
-                Ok(Some(Arc::new(self.unreadable(id))))
+                Ok(Some(Arc::new(unreadable(cx, id))))
             }
             Fetched::Copy(copy) => {
                 let operation =
                     Entry::decode(&copy.entry).and_then(|(entry, _)| Operation::decode(entry.payload));
                 match operation {
-                    Ok(known) if self.has_expired(partition, offset, &known) => Ok(None),
+                    Ok(known) if self.has_expired(cx, partition, offset, &known) => Ok(None),
                     Ok(known) => Ok(Some(Arc::new(known))),
                     Err(error) => {
                         tracing::error!(operation = %id, %error, "an operation's evidence is damaged");
-                        Ok(Some(Arc::new(self.unreadable(id))))
+                        Ok(Some(Arc::new(unreadable(cx, id))))
                     }
                 }
             }
         }
     }
 
-    /// The partition of each archive.
-    fn archives(&self) -> impl Iterator<Item = PartitionId> {
-        self.state.ledger.archives.iter().filter_map(|queue| self.archive_of(*queue))
-    }
-
     /// Whether an archive entry is beyond its horizon and no waiting message may need it. The sweep removes it later.
-    fn has_expired(&self, archive: &Partition, offset: Offset, operation: &Operation) -> bool {
-        let Some(Ok(run)) = self.state.runs(archive, offset).next() else { return false };
-        run.logged.plus_us(horizon_us(operation)) < self.now
+    fn has_expired(
+        &self,
+        cx: &Staging<'_, impl Journal>,
+        archive: &Partition,
+        offset: Offset,
+        operation: &Operation,
+    ) -> bool {
+        let Some(Ok(run)) = cx.state.runs(archive, offset).next() else { return false };
+        run.logged.plus_us(horizon_us(operation)) < cx.now
             && !self.backlog_needs(operation.queue, run.created, operation.horizon_seconds)
     }
 
-    /// Which of these operations an archive may have: `false` is certain.
-    pub(super) fn may_be_archived(&self, ids: impl Iterator<Item = OperationId> + Clone) -> Vec<bool> {
-        let hashes = ids.map(|id| IdHash(id.0));
-        let mut may = vec![false; hashes.clone().count()];
-        for archive in self.archives() {
-            let has_like = self.state.index.may_know(archive, hashes.clone(), LogTime(0));
-            may.iter_mut().zip(has_like).for_each(|(may, has_like)| *may |= has_like);
-        }
-        may
-    }
-
-    /// The partition of an archive.
-    fn archive_of(&self, queue: QueueId) -> Option<PartitionId> {
-        self.state.queues.get(&queue)?.partitions.values().next()
-    }
-
     /// When `archive_some` has work to do.
-    pub(in crate::broker) fn archive_due(&self) -> Option<LogTime> {
-        self.leaving_due().into_iter().chain(self.backlog_scan_due()).min()
+    pub(super) fn archive_due(&self, cx: View<'_>) -> Option<LogTime> {
+        self.leaving_due(cx).into_iter().chain(self.backlog_scan_due(cx)).min()
     }
 
     /// When something leaves memory.
-    fn leaving_due(&self) -> Option<LogTime> {
-        let (settled, operation) = self.state.ledger.settled_after((WallTime(0), OperationId(0))).next()?;
-        let left_us = (settled.0 + self.rests_us(operation)).saturating_sub(self.moment().0);
-        Some(self.now.plus_us(left_us).max(self.evidence.archive_again))
-    }
-
-    fn rests_us(&self, operation: &Operation) -> u64 {
-        if self.state.ledger.settled_len() > RESTING_MAX { 0 } else { RESTS_US.min(horizon_us(operation)) }
-    }
-
-    /// Whether a cursor is yet to pass a message of an operation. In the lane one only waits while somebody has it.
-    pub(super) fn is_awaited(&self, operation: &Operation) -> bool {
-        let mut waiting = operation.deliveries.iter().filter(|delivery| delivery.place == Place::Waiting);
-        waiting.any(|delivery| match Some(delivery.partition) == operation.lane {
-            true => self.holds(delivery.lease, (delivery.partition, operation.group)),
-            false => self.is_ahead(operation.group, delivery),
-        })
-    }
-
-    /// Whether a message can still come up to its group.
-    pub(super) fn is_ahead(&self, group: GroupId, delivery: &Delivery) -> bool {
-        let known = self.state.partitions.get(&delivery.partition);
-        known.is_some_and(|known| delivery.offset >= known.start) && self.state.groups.contains_key(&group)
-    }
-
-    /// Whether the contract gave an operation up, and its message waits in the lane for somebody to say what is to become of it.
-    fn waits_for_a_word(&self, operation: &Operation) -> bool {
-        operation.lane.is_some_and(|lane| self.is_lane_of(lane, operation.group))
-            && super::unresolved::is_parked(operation)
-    }
-
-    /// Whether a cursor is yet to pass a message that went elsewhere: only what is in memory is passed like that.
-    fn is_to_be_passed(&self, operation: &Operation) -> bool {
-        let mut aside = operation.deliveries.iter().filter(|delivery| delivery.place == Place::Aside);
-        aside.any(|known| Some(known.partition) != operation.lane && self.is_ahead(operation.group, known))
+    fn leaving_due(&self, cx: View<'_>) -> Option<LogTime> {
+        let (settled, operation) = cx.state.ledger.settled_after((WallTime(0), OperationId(0))).next()?;
+        let left_us = (settled.0 + rests_us(cx.state, operation)).saturating_sub(cx.moment().0);
+        Some(cx.now.plus_us(left_us).max(self.archive_again))
     }
 
     /// Lets settled operations out of memory. One whose message is yet to be passed is looked at again with the next walk.
-    pub(in crate::broker) fn archive_some(&mut self) -> Result<(), NoRoom> {
-        self.scan_backlogs();
-        if self.evidence.archive_again > self.now {
+    pub(super) fn archive_some(&mut self, cx: &mut Staging<'_, impl Journal>) -> Result<(), NoRoom> {
+        self.scan_backlogs(cx);
+        if self.archive_again > cx.now {
             return Ok(());
         }
-        let now = self.moment();
+        let now = cx.moment();
         let mut leaving: Vec<Arc<Operation>> = Vec::new();
-        let (mut last, mut looked_at) = (self.evidence.archived, 0);
-        for (settled, operation) in self.state.ledger.settled_after(last).take(LOOKED_AT_PER_STEP) {
-            if settled.0 + self.rests_us(operation) > now.0
+        let (mut last, mut looked_at) = (self.archived, 0);
+        for (settled, operation) in cx.state.ledger.settled_after(last).take(LOOKED_AT_PER_STEP) {
+            if settled.0 + rests_us(cx.state, operation) > now.0
                 || leaving.len() == LEAVING_PER_STEP
                 || looked_at >= LOOKED_AT_PER_STEP
             {
                 break;
             }
             (last, looked_at) = ((settled, operation.id), looked_at + operation.deliveries.len().max(1));
-            let is_needed = self.is_awaited(operation) || self.is_to_be_passed(operation);
-            if !is_needed && !self.waits_for_a_word(operation) {
+            let is_needed = is_awaited(cx, operation) || is_to_be_passed(cx.state, operation);
+            if !is_needed && !waits_for_a_word(cx.state, operation) {
                 leaving.push(Arc::clone(operation));
             }
         }
         for operations in leaving.chunk_by(|one, other| one.horizon_seconds == other.horizon_seconds) {
-            self.let_go(operations)?;
+            self.let_go(cx, operations)?;
         }
-        self.evidence.archived = last;
+        self.archived = last;
         if looked_at < LOOKED_AT_PER_STEP && leaving.len() < LEAVING_PER_STEP {
-            self.evidence.archived = (WallTime(0), OperationId(0));
-            self.evidence.archive_again = self.now.plus_us(WALK_US);
+            self.archived = (WallTime(0), OperationId(0));
+            self.archive_again = cx.now.plus_us(WALK_US);
         }
         Ok(())
     }
 
     /// Stages that operations with one horizon leave memory, and their place in the archive. There it is log time that ends
     /// them: a wall clock that was set ahead takes no evidence away.
-    fn let_go(&mut self, operations: &[Arc<Operation>]) -> Result<(), NoRoom> {
+    fn let_go(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        operations: &[Arc<Operation>],
+    ) -> Result<(), NoRoom> {
         let kept: Vec<_> = operations.iter().map(|operation| (operation.id, operation)).collect();
-        let archived = self.archived(&kept);
-        match self.journal.fits(archived.run_bytes(), 2 * DELTA_BYTES + 64 * operations.len() as u64) {
+        let archived = encode_archived(cx, &kept);
+        match cx.journal.fits(archived.run_bytes(), 2 * DELTA_BYTES + 64 * operations.len() as u64) {
             Fit::Now => {}
             Fit::Later => return Err(NoRoom),
             // Evidence has no limit of its own: what is too much for one group goes in two.
             Fit::TooLarge { .. } if operations.len() > 1 => {
                 let (some, others) = operations.split_at(operations.len() / 2);
-                return self.let_go(some).and_then(|()| self.let_go(others));
+                return self.let_go(cx, some).and_then(|()| self.let_go(cx, others));
             }
             // They stay in memory until the next walk. Retention must not wait for that: it is what makes space.
             Fit::Full { .. } | Fit::TooLarge { .. } => return Ok(()),
         }
         if let Some(first) = operations.first() {
-            self.stage_archived(first.horizon_seconds, &archived);
+            stage_archived(cx, first.horizon_seconds, &archived);
         }
         for operation in operations {
-            self.stage_one(&Delta::Ledger(LedgerDelta::Forgotten(operation.id)));
-            self.evidence.fence_left = self.evidence.fence_left.max(operation.fence);
+            cx.stage_one(&Delta::Ledger(LedgerDelta::Forgotten(operation.id)));
+            self.fence_left = self.fence_left.max(operation.fence);
             // With its group a lane is gone at once, and its partition a little later.
-            let lane = operation.lane.filter(|lane| self.is_lane_of(*lane, operation.group));
-            let lane = lane.and_then(|lane| self.state.partitions.get(&lane));
-            let lane = lane.filter(|known| !self.state.letters_from.contains_key(&known.id));
+            let lane = operation.lane.filter(|lane| is_lane_of(cx.state, *lane, operation.group));
+            let lane = lane.and_then(|lane| cx.state.partitions.get(&lane));
+            let lane = lane.filter(|known| !cx.state.letters_from.contains_key(&known.id));
             if let Some((lane, next)) = lane.map(|known| (known.id, known.next)) {
-                self.stage_one(&Delta::PartitionStart { partition: lane, start: next });
-                self.stage_one(&Delta::PartitionDeleted(lane));
+                cx.stage_one(&Delta::PartitionStart { partition: lane, start: next });
+                cx.stage_one(&Delta::PartitionDeleted(lane));
             }
         }
         Ok(())
     }
+}
 
-    /// Operations as an archive has them, each under an id: its own, or one that is to lead to it.
-    pub(super) fn archived(&mut self, operations: &[(OperationId, &Arc<Operation>)]) -> Archived {
-        let mut archived = Archived { entries: Vec::new(), ids: Vec::with_capacity(operations.len()) };
-        for (known_as, operation) in operations {
-            let mut payload = Vec::new();
-            operation.encode(&mut payload);
-            let (id, hash) = (MessageId(self.ids.message_id().0), IdHash(known_as.0));
-            let (transaction_id, trace, producer) = (TransactionId::of_uuid(id.0), None, None);
-            let entry = Entry { id, hash, transaction_id, trace, producer, payload: &payload };
-            entry.encode(&mut archived.entries);
-            archived.ids.push((hash, id));
-        }
-        archived
-    }
+/// The partition of each archive.
+fn archive_partitions(state: &State) -> impl Iterator<Item = PartitionId> {
+    state.ledger.archives.iter().filter_map(|queue| archive_of(state, *queue))
+}
 
-    /// Stages operations into the archive that keeps them for so long.
-    pub(super) fn stage_archived(&mut self, horizon_seconds: u32, archived: &Archived) {
-        let archive = self.archive_for(horizon_seconds);
-        self.stage_run(archive, Packing::NONE, &[&archived.entries], &archived.ids);
+/// Which of these operations an archive may have: `false` is certain.
+pub(super) fn may_be_archived(state: &State, ids: impl Iterator<Item = OperationId> + Clone) -> Vec<bool> {
+    let hashes = ids.map(|id| IdHash(id.0));
+    let mut may = vec![false; hashes.clone().count()];
+    for archive in archive_partitions(state) {
+        let has_like = state.index.may_know(archive, hashes.clone(), LogTime(0));
+        may.iter_mut().zip(has_like).for_each(|(may, has_like)| *may |= has_like);
     }
+    may
+}
 
-    /// What stands for an operation of which only its id can be read: nobody knows what happened, so nobody may try again.
-    fn unreadable(&self, id: OperationId) -> Operation {
-        let (queue, group) = (QueueId(0), GroupId(0));
-        let asked = Asked { id, queue, group, fingerprint: UNREADABLE, conflicting: false };
-        let mut operation = self.new_operation(&asked);
-        operation.effect = Effect::Unknown;
-        operation.times.effect = operation.times.received;
-        operation.reason =
-            "what was known of this operation cannot be read; the daemon's log names the file".into();
-        operation
-    }
+/// The partition of an archive.
+fn archive_of(state: &State, queue: QueueId) -> Option<PartitionId> {
+    state.queues.get(&queue)?.partitions.values().next()
+}
 
-    /// The archive that keeps operations for so long, made if there is none.
-    fn archive_for(&mut self, horizon_seconds: u32) -> PartitionId {
-        let known = self.state.ledger.archives.iter().copied().find(|queue| {
-            let known = self.state.queues.get(queue);
-            known.is_some_and(|known| known.options.retention_seconds == horizon_seconds)
-        });
-        if let Some(partition) = known.and_then(|queue| self.archive_of(queue)) {
-            return partition;
-        }
-        let (queue, created) = (self.state.next_queue, self.stamp());
-        let options = QueueOptions {
-            retention_enabled: true,
-            retention_seconds: horizon_seconds,
-            dedup_window_seconds: 0,
-            ..QueueOptions::configured()
-        };
-        self.stage_one(&Delta::Queue(QueueDef {
-            queue,
-            name: "",
-            namespace: "",
-            task: "",
-            created,
-            options,
-        }));
-        let (partition, created) = (self.state.next_partition, self.stamp());
-        self.stage_one(&Delta::Partition(PartitionDef {
-            partition,
-            queue,
-            name: "",
-            dead_letters_of: None,
-            lane_of: None,
-            next: Offset(0),
-            start: Offset(0),
-            last_created: WallTime(0),
-            last_logged: LogTime(0),
-            created,
-        }));
-        partition
+fn rests_us(state: &State, operation: &Operation) -> u64 {
+    if state.ledger.settled_len() > RESTING_MAX { 0 } else { RESTS_US.min(horizon_us(operation)) }
+}
+
+/// Whether a cursor is yet to pass a message of an operation. In the lane one only waits while somebody has it.
+pub(super) fn is_awaited(cx: &Staging<'_, impl Journal>, operation: &Operation) -> bool {
+    let mut waiting = operation.deliveries.iter().filter(|delivery| delivery.place == Place::Waiting);
+    waiting.any(|delivery| match Some(delivery.partition) == operation.lane {
+        true => holds(cx, delivery.lease, (delivery.partition, operation.group)),
+        false => is_ahead(cx.state, operation.group, delivery),
+    })
+}
+
+/// Whether a message can still come up to its group.
+pub(super) fn is_ahead(state: &State, group: GroupId, delivery: &Delivery) -> bool {
+    let known = state.partitions.get(&delivery.partition);
+    known.is_some_and(|known| delivery.offset >= known.start) && state.groups.contains_key(&group)
+}
+
+/// Whether the contract gave an operation up, and its message waits in the lane for somebody to say what is to become of it.
+fn waits_for_a_word(state: &State, operation: &Operation) -> bool {
+    operation.lane.is_some_and(|lane| is_lane_of(state, lane, operation.group)) && is_parked(operation)
+}
+
+/// Whether a cursor is yet to pass a message that went elsewhere: only what is in memory is passed like that.
+fn is_to_be_passed(state: &State, operation: &Operation) -> bool {
+    let mut aside = operation.deliveries.iter().filter(|delivery| delivery.place == Place::Aside);
+    aside.any(|known| Some(known.partition) != operation.lane && is_ahead(state, operation.group, known))
+}
+
+/// Operations as an archive has them, each under an id: its own, or one that is to lead to it.
+pub(super) fn encode_archived(
+    cx: &Staging<'_, impl Journal>,
+    operations: &[(OperationId, &Arc<Operation>)],
+) -> Archived {
+    let mut archived = Archived { entries: Vec::new(), ids: Vec::with_capacity(operations.len()) };
+    for (known_as, operation) in operations {
+        let mut payload = Vec::new();
+        operation.encode(&mut payload);
+        let (id, hash) = (MessageId(cx.ids.message_id().0), IdHash(known_as.0));
+        let (transaction_id, trace, producer) = (TransactionId::of_uuid(id.0), None, None);
+        let entry = Entry { id, hash, transaction_id, trace, producer, payload: &payload };
+        entry.encode(&mut archived.entries);
+        archived.ids.push((hash, id));
     }
+    archived
+}
+
+/// Stages operations into the archive that keeps them for so long.
+pub(super) fn stage_archived(cx: &mut Staging<'_, impl Journal>, horizon_seconds: u32, archived: &Archived) {
+    let archive = archive_for(cx, horizon_seconds);
+    cx.stage_run(archive, Packing::NONE, &[&archived.entries], &archived.ids);
+}
+
+/// What stands for an operation of which only its id can be read: nobody knows what happened, so nobody may try again.
+fn unreadable(cx: &Staging<'_, impl Journal>, id: OperationId) -> Operation {
+    let (queue, group) = (QueueId(0), GroupId(0));
+    let asked = Asked { id, queue, group, fingerprint: UNREADABLE, conflicting: false };
+    let mut operation = new_operation(cx, &asked);
+    operation.effect = Effect::Unknown;
+    operation.times.effect = operation.times.received;
+    operation.reason =
+        "what was known of this operation cannot be read; the daemon's log names the file".into();
+    operation
+}
+
+/// The archive that keeps operations for so long, made if there is none.
+fn archive_for(cx: &mut Staging<'_, impl Journal>, horizon_seconds: u32) -> PartitionId {
+    let known = cx.state.ledger.archives.iter().copied().find(|queue| {
+        let known = cx.state.queues.get(queue);
+        known.is_some_and(|known| known.options.retention_seconds == horizon_seconds)
+    });
+    if let Some(partition) = known.and_then(|queue| archive_of(cx.state, queue)) {
+        return partition;
+    }
+    let (queue, created) = (cx.state.next_queue, cx.stamp());
+    let options = QueueOptions {
+        retention_enabled: true,
+        retention_seconds: horizon_seconds,
+        dedup_window_seconds: 0,
+        ..QueueOptions::configured()
+    };
+    cx.stage_one(&Delta::Queue(QueueDef { queue, name: "", namespace: "", task: "", created, options }));
+    let (partition, created) = (cx.state.next_partition, cx.stamp());
+    cx.stage_one(&Delta::Partition(PartitionDef {
+        partition,
+        queue,
+        name: "",
+        dead_letters_of: None,
+        lane_of: None,
+        next: Offset(0),
+        start: Offset(0),
+        last_created: WallTime(0),
+        last_logged: LogTime(0),
+        created,
+    }));
+    partition
 }

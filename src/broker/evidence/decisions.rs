@@ -5,9 +5,10 @@
 
 use sha2::{Digest, Sha256};
 
-use super::notes::Note;
-use super::steps::{Refusal, Step, StepKind};
-use crate::broker::command::{OwnerProof, StepRequest};
+use crate::broker::operation::notes::Note;
+use crate::broker::operation::refusal::Refusal;
+use crate::broker::operation::steps::{Step, StepKind};
+use crate::broker::protocol::evidence::{OwnerProof, StepRequest};
 use crate::format::ledger::Operation;
 use crate::types::{OwnerToken, WallTime};
 

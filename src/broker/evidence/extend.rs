@@ -2,11 +2,11 @@
 //!
 //! Must not: know what an extension does to cursors.
 
-use super::steps::Standing;
-use crate::broker::ack::CursorKey;
-use crate::broker::command::{ExtendRefusal, LeaseLeft};
-use crate::broker::core::Core;
-use crate::broker::journal::Journal;
+use crate::broker::operation::steps::Standing;
+use crate::broker::protocol::evidence::{ExtendRefusal, LeaseLeft};
+use crate::broker::staging::Staging;
+use crate::broker::state::cursors::CursorKey;
+use crate::broker::state::journal::Journal;
 use crate::format::contract::Contract;
 use crate::format::ledger::{LeaseUse, Operation};
 use crate::types::{LeaseId, Offset, WallTime};
@@ -27,58 +27,52 @@ fn least<T: Ord>(one: Option<T>, other: Option<T>) -> Option<T> {
     one.into_iter().chain(other).min()
 }
 
-impl<J: Journal> Core<J> {
-    /// What an extension of a lease leaves and records, if it holds something of contracted groups.
-    ///
-    /// # Errors
-    /// What speaks against it.
-    pub(in crate::broker) fn judge_extension(
-        &self,
-        lease: LeaseId,
-        held: impl Iterator<Item = CursorKey>,
-        seconds: u32,
-    ) -> Result<Option<(LeaseUse, LeaseLeft)>, ExtendRefusal> {
-        let known = self.state.ledger.uses.get(&lease).copied();
-        let used = known.unwrap_or(LeaseUse { lease, extensions: 0, extended: taken_at(lease) });
-        let now = self.moment();
-        let lasted_seconds = now.0.saturating_sub(taken_at(lease).0) / 1_000_000;
-        let mut left = None;
-        let (mut wants_progress, mut progressed) = (false, false);
-        for (partition, group) in held {
-            let Some(def) = self.state.ledger.contract(group).and_then(|bound| bound.current()) else {
-                continue;
-            };
-            let Contract { lease_extensions_max, lease_total_seconds_max, require_progress, .. } =
-                *def.contract;
-            if let Some(limit) = lease_extensions_max.filter(|limit| used.extensions >= *limit) {
-                return Err(ExtendRefusal::Extensions { limit });
-            }
-            let until_seconds = lasted_seconds + u64::from(seconds);
-            if let Some(limit) = lease_total_seconds_max.filter(|limit| until_seconds > u64::from(*limit)) {
-                return Err(ExtendRefusal::TotalSeconds { limit });
-            }
-            wants_progress |= require_progress;
-            let mut operations = self.state.ledger.within(group, partition, Offset(0)..Offset(u64::MAX));
-            progressed |= require_progress
-                && operations.any(|(_, operation)| {
-                    Standing::of(operation) != Standing::Received && last_step(operation) > used.extended
-                });
-            let before: LeaseLeft = left.unwrap_or_default();
-            left = Some(LeaseLeft {
-                extensions: least(
-                    before.extensions,
-                    lease_extensions_max.map(|most| most - used.extensions - 1),
-                ),
-                seconds: least(
-                    before.seconds,
-                    lease_total_seconds_max.map(|most| u64::from(most) - until_seconds),
-                ),
+/// What an extension of a lease leaves and records, if it holds something of contracted groups.
+///
+/// # Errors
+/// What speaks against it.
+pub(in crate::broker) fn judge_extension(
+    cx: &Staging<'_, impl Journal>,
+    lease: LeaseId,
+    held: impl Iterator<Item = CursorKey>,
+    seconds: u32,
+) -> Result<Option<(LeaseUse, LeaseLeft)>, ExtendRefusal> {
+    let known = cx.state.ledger.uses.get(&lease).copied();
+    let used = known.unwrap_or(LeaseUse { lease, extensions: 0, extended: taken_at(lease) });
+    let now = cx.moment();
+    let lasted_seconds = now.0.saturating_sub(taken_at(lease).0) / 1_000_000;
+    let mut left = None;
+    let (mut wants_progress, mut progressed) = (false, false);
+    for (partition, group) in held {
+        let Some(def) = cx.state.ledger.contract(group).and_then(|bound| bound.current()) else {
+            continue;
+        };
+        let Contract { lease_extensions_max, lease_total_seconds_max, require_progress, .. } = *def.contract;
+        if let Some(limit) = lease_extensions_max.filter(|limit| used.extensions >= *limit) {
+            return Err(ExtendRefusal::Extensions { limit });
+        }
+        let until_seconds = lasted_seconds + u64::from(seconds);
+        if let Some(limit) = lease_total_seconds_max.filter(|limit| until_seconds > u64::from(*limit)) {
+            return Err(ExtendRefusal::TotalSeconds { limit });
+        }
+        wants_progress |= require_progress;
+        let mut operations = cx.state.ledger.within(group, partition, Offset(0)..Offset(u64::MAX));
+        progressed |= require_progress
+            && operations.any(|(_, operation)| {
+                Standing::of(operation) != Standing::Received && last_step(operation) > used.extended
             });
-        }
-        if wants_progress && !progressed {
-            return Err(ExtendRefusal::NoProgress);
-        }
-        let next = LeaseUse { extensions: used.extensions + 1, extended: now, ..used };
-        Ok(left.map(|left| (next, left)))
+        let before: LeaseLeft = left.unwrap_or_default();
+        left = Some(LeaseLeft {
+            extensions: least(before.extensions, lease_extensions_max.map(|most| most - used.extensions - 1)),
+            seconds: least(
+                before.seconds,
+                lease_total_seconds_max.map(|most| u64::from(most) - until_seconds),
+            ),
+        });
     }
+    if wants_progress && !progressed {
+        return Err(ExtendRefusal::NoProgress);
+    }
+    let next = LeaseUse { extensions: used.extensions + 1, extended: now, ..used };
+    Ok(left.map(|left| (next, left)))
 }

@@ -9,262 +9,255 @@
 //!
 //! Must not: decide where a cursor goes.
 
-use std::cell::Cell;
-use std::collections::VecDeque;
 use std::sync::Arc;
 
-use hashbrown::HashSet;
-
-use super::budget;
-use super::steps::{self, Standing};
+use super::contracts::give_up_open;
+use super::extend::taken_at;
+use super::fanout::fan_out_some;
+use super::gate::Passage;
+use super::lane::is_bound_for_dead_letters;
+use super::perform::{contract_for, ledger_room, owner_lives, stage_operation, stage_operations};
 use super::view::record_bytes;
-use crate::broker::ack::{CursorKey, live_lease};
-use crate::broker::core::{Block, Caller, Core, Work};
-use crate::broker::journal::{DELTA_BYTES, Journal};
-use crate::broker::pop::NoRoom;
-use crate::broker::state::Partition;
+use super::{EvidenceKeeper, MESSAGES_PER_TURN};
+use crate::broker::operation::budget::{self, charge};
+use crate::broker::operation::notes::Note;
+use crate::broker::operation::steps::{self, Standing};
+use crate::broker::protocol::step::{Block, NoRoom};
+use crate::broker::staging::{Signal, Staging, View};
+use crate::broker::state::cursors::{CursorKey, live_lease};
+use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::{Partition, State};
 use crate::format::contract::{Boundary, Order};
-use crate::format::delta::{Cause, CursorDelta, CursorState, Delta};
-use crate::format::ledger::{LedgerDelta, Place};
-use crate::types::{GroupId, LeaseId, LogTime, Offset, OperationId, WallTime};
+use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, Lease};
+use crate::format::ledger::{Effect, Operation, Place};
+use crate::types::{GroupId, LogTime, Offset};
 
-/// What follows from the state and is yet to be done.
-#[derive(Debug, Default)]
-pub(in crate::broker) struct Pending {
-    /// Cursors whose lease ran out while something hung on it.
-    lapsed: VecDeque<CursorKey>,
-    /// Messages on their way to a lane.
-    pub(super) parking: HashSet<(CursorKey, Offset)>,
-    /// The hold of a relay could not be ended for want of room.
-    claims_wait: bool,
-    pub(super) backlogs: super::horizon::Backlogs,
-    /// The settled operation that was looked at last for the archive.
-    pub(super) archived: (WallTime, OperationId),
-    /// When the next walk over them begins.
-    pub(super) archive_again: LogTime,
-    /// The highest fence of those that left memory since the start. Their operations may begin anew, beyond their horizon.
-    pub(in crate::broker) fence_left: u64,
-    /// The wall clock as it was read last, and when that was.
-    pub(super) wall: Cell<(LogTime, WallTime)>,
-}
-
-impl Pending {
-    /// Whether something waits for room.
-    pub(in crate::broker) fn wants_room(&self) -> bool {
-        !self.lapsed.is_empty() || self.claims_wait
-    }
-}
-
-impl<J: Journal> Core<J> {
-    /// Stages a cursor of a contracted group, and what it means. All of it fits `DELTA_BYTES`.
-    pub(in crate::broker) fn stage_contracted(&mut self, delta: &CursorDelta) {
-        let key = (delta.partition, delta.group);
-        let (partition, group) = key;
-        let before = self.state.cursors.get(&key).unwrap_or_default();
-        let next = delta.state.next;
-        self.stage_one(&Delta::Cursor(*delta));
-        let passes = self.state.ledger.within(group, partition, Offset(0)..next).next().is_some();
-        if next > before.next && passes {
-            let time = self.moment();
-            self.stage_one(&Delta::Ledger(LedgerDelta::Passed { partition, group, next, time }));
-        }
-        let kept = delta.state.lease.map(|lease| lease.id);
-        if let Some(lease) = before.lease.map(|lease| lease.id)
-            && kept != Some(lease)
-            && self.state.ledger.ends_with(key, lease)
-        {
-            self.stage_lease_end(key, lease);
-        }
-        if next < before.next {
-            // It may have been moved back before, from further on.
-            let offset =
-                self.state.ledger.floors.get(&key).map_or(before.next, |floor| before.next.max(*floor));
-            self.stage_one(&Delta::Ledger(LedgerDelta::Floor { partition, group, offset }));
-        }
-    }
-
+impl EvidenceKeeper {
     /// A pair of partition and group was looked at: is there something that ends, or is to go out of the way?
-    pub(in crate::broker) fn watch(&mut self, key: CursorKey) {
+    pub(in crate::broker) fn watch(&mut self, cx: &mut Staging<'_, impl Journal>, key: CursorKey) {
         let (partition, group) = key;
-        let Some(contract) = self.state.ledger.contract(group).and_then(|bound| bound.current()) else {
+        let Some(contract) = cx.state.ledger.contract(group).and_then(|bound| bound.current()) else {
             return;
         };
-        let cursor = self.state.cursors.get(&key).unwrap_or_default();
-        if live_lease(&cursor, self.now).is_some() {
+        let cursor = cx.state.cursors.get(&key).unwrap_or_default();
+        if live_lease(&cursor, cx.now).is_some() {
             return;
         }
-        let ledger = &self.state.ledger;
+        let ledger = &cx.state.ledger;
         if cursor.lease.is_some()
             && ledger.within(group, partition, Offset(0)..Offset(u64::MAX)).next().is_some()
         {
-            return self.evidence.lapsed.push_back(key);
+            return self.lapsed.push_back(key);
         }
-        let start = self.state.partitions.get(&partition).map_or(Offset(0), |known| known.start);
+        let start = cx.state.partitions.get(&partition).map_or(Offset(0), |known| known.start);
         let next = cursor.next.max(start);
         let Some(operation) = ledger.at(group, partition, next) else { return };
-        if self.is_bound_for_dead_letters(operation, partition, next) {
-            self.move_soon(key, next);
+        if is_bound_for_dead_letters(cx.state, operation, partition, next) {
+            self.move_soon(cx, key, next);
         } else if ledger.awaits_routing(operation, partition, next)
             || (contract.contract.unknown_order == Order::Park
                 && Standing::of(operation) == Standing::Indeterminate)
         {
-            self.park_soon(key, next);
+            self.park_soon(cx, key, next);
         }
     }
 
     /// Has a message go to a lane, if it is not there or on its way.
-    pub(in crate::broker) fn park_soon(&mut self, key: CursorKey, offset: Offset) {
-        let is_lane = self.state.partitions.get(&key.0).is_none_or(|known| known.lane_of().is_some());
-        if !is_lane {
-            self.move_soon(key, offset);
-        }
-    }
-
-    fn move_soon(&mut self, key: CursorKey, offset: Offset) {
-        if self.evidence.parking.insert((key, offset)) {
-            self.resumed.push_back((Caller(0), Work::Park(key, offset)));
-        }
-    }
-
-    /// Moves a cursor over messages that went elsewhere.
-    pub(in crate::broker) fn pass_aside(&mut self, key: CursorKey) -> Result<(), NoRoom> {
-        let (partition, group) = key;
-        let ledger = &self.state.ledger;
-        if ledger.contract(group).is_none() {
-            return Ok(());
-        }
-        let Some(cursor) = self.state.cursors.get(&key) else { return Ok(()) };
-        if live_lease(&cursor, self.now).is_some() {
-            return Ok(());
-        }
-        let start = self.state.partitions.get(&partition).map_or(Offset(0), |known| known.start);
-        let from = cursor.next.max(start);
-        let aside = ledger.within(group, partition, from..Offset(u64::MAX));
-        let next = aside.fold(from, |next, (offset, operation)| {
-            let is_next = offset == next && ledger.place_of(operation, partition, offset) == Place::Aside;
-            if is_next { next.next() } else { next }
-        });
-        if next > from {
-            self.room(DELTA_BYTES)?;
-            let state = CursorState { next, ..CursorState::default() };
-            self.stage(&Delta::Cursor(CursorDelta { partition, group, cause: Cause::Ack, state }));
-        }
-        Ok(())
-    }
-
-    /// How far a cursor is moved that somebody wants at `next`. Under a contract what nobody proved is only passed where they
-    /// said so (`skip`), and its operations are given up.
-    pub(in crate::broker) fn skip_to(
+    pub(in crate::broker) fn park_soon(
         &mut self,
+        cx: &mut Staging<'_, impl Journal>,
         key: CursorKey,
-        next: Offset,
-        skip: bool,
-    ) -> Result<Offset, Block> {
-        let (partition, group) = key;
-        if self.state.ledger.contract(group).is_none() {
-            return Ok(next);
+        offset: Offset,
+    ) {
+        let is_lane = cx.state.partitions.get(&key.0).is_none_or(|known| known.lane_of().is_some());
+        if !is_lane {
+            self.move_soon(cx, key, offset);
         }
-        let at = self.state.cursors.get(&key).map(|cursor| cursor.next);
-        if !skip {
-            // It was no way forward when that was decided. Others may have moved the cursor back since.
-            return Ok(at.map_or(next, |at| next.min(at)));
-        }
-        let span = at.unwrap_or(Offset(0))..next;
-        self.give_up_open(group, Some((partition, span)), "passed by a seek")?;
-        Ok(next)
     }
 
-    /// How many messages from a cursor on can be handed out at most: none behind one that holds the group up.
-    pub(in crate::broker) fn most_under_contract(
-        &self,
-        partition: &Partition,
-        group: GroupId,
-        next: Offset,
-    ) -> u32 {
-        let ledger = &self.state.ledger;
-        let mut known = ledger.within(group, partition.id, next..partition.next);
-        let held_up = known.find(|(offset, _)| ledger.holds_up(group, partition, *offset));
-        held_up.map_or(u32::MAX, |(offset, _)| u32::try_from(offset.0 - next.0).unwrap_or(u32::MAX))
+    fn move_soon(&mut self, cx: &mut Staging<'_, impl Journal>, key: CursorKey, offset: Offset) {
+        if self.parking.insert((key, offset)) {
+            cx.signal(Signal::Park(key, offset));
+        }
     }
 
     /// Records the ends of leases that ran out.
-    pub(in crate::broker) fn end_lapsed(&mut self) -> Result<(), NoRoom> {
-        while let Some(key) = self.evidence.lapsed.front().copied() {
-            self.release_expired(key)?;
-            self.evidence.lapsed.pop_front();
+    pub(in crate::broker) fn end_lapsed(&mut self, cx: &mut Staging<'_, impl Journal>) -> Result<(), NoRoom> {
+        while let Some(key) = self.lapsed.front().copied() {
+            release_expired(cx, key)?;
+            self.lapsed.pop_front();
         }
         Ok(())
-    }
-
-    /// Counts an expired lease as a failure and removes it from its cursor, so that it counts once.
-    fn release_expired(&mut self, key @ (partition, group): CursorKey) -> Result<(), NoRoom> {
-        let cursor = self
-            .state
-            .cursors
-            .get(&key)
-            .filter(|_| self.state.ledger.contract(group).is_some())
-            .unwrap_or_default();
-        let Some(lease) = cursor.lease.filter(|lease| lease.expires < self.now) else { return Ok(()) };
-        let charged = self.charged_for_expiry(key, &lease);
-        self.ledger_room(DELTA_BYTES + charged.as_deref().map_or(0, record_bytes)).map_err(|_| NoRoom)?;
-        self.stage_operations(charged.as_slice());
-        let state = CursorState { lease: None, ..cursor };
-        self.stage(&Delta::Cursor(CursorDelta { partition, group, cause: Cause::Return, state }));
-        Ok(())
-    }
-
-    /// Records the end of a cursor's lease, if it ran out and something hung on it. Takes `DELTA_BYTES`.
-    pub(super) fn end_lease(&mut self, key: CursorKey) {
-        let lease = self.state.cursors.get(&key).and_then(|cursor| cursor.lease);
-        let Some(lease) = lease.filter(|lease| lease.expires < self.now) else { return };
-        if self.state.ledger.ends_with(key, lease.id) {
-            self.stage_lease_end(key, lease.id);
-        }
-    }
-
-    fn stage_lease_end(&mut self, (partition, group): CursorKey, lease: LeaseId) {
-        let time = self.moment();
-        let mut ending = self.state.ledger.ending_with((partition, group), lease);
-        ending.iter_mut().for_each(|operation| steps::lease_end(Arc::make_mut(operation), time));
-        self.alert_on_changes(&ending);
-        self.stage_one(&Delta::Ledger(LedgerDelta::LeaseEnded { partition, group, lease, time }));
     }
 
     /// Ends the holds of relays that ran out before they finished, and continues the fan-out of wide operations.
-    pub(in crate::broker) fn end_claims(&mut self) {
-        self.evidence.claims_wait = self.try_to_end_claims().and_then(|()| self.fan_out_some()).is_err();
-    }
-
-    fn try_to_end_claims(&mut self) -> Result<(), NoRoom> {
-        let mut messages = 0;
-        while let Some((ends, id)) = self.state.ledger.next_claim()
-            && messages < super::MESSAGES_PER_TURN
-            && ends < self.now
-        {
-            let Some(known) = self.state.ledger.operations.get(&id) else { return Ok(()) };
-            messages += 1 + known.deliveries.len();
-            let mut ended = Arc::clone(known);
-            let (contract, time) = (self.contract_for(known), self.moment());
-            let next = Arc::make_mut(&mut ended);
-            if steps::ends_with(next, None) {
-                steps::lease_end(next, time);
-            } else if contract.boundary == Boundary::Handoff && next.handoff.is_some() {
-                next.owner = None; // the contract is already satisfied
-            } else {
-                budget::charge(next, &contract, "the claim expired", time);
-            }
-            self.room(record_bytes(&ended))?;
-            self.stage_operation(ended);
-        }
-        Ok(())
+    pub(in crate::broker) fn end_claims(&mut self, cx: &mut Staging<'_, impl Journal>) {
+        self.claims_wait = try_to_end_claims(cx).and_then(|()| fan_out_some(cx)).is_err();
     }
 
     /// When the first hold of a relay runs out; now if a fan-out is in progress.
-    pub(in crate::broker) fn claims_due(&self) -> Option<LogTime> {
-        if !self.state.ledger.fanout.is_empty() && !self.evidence.claims_wait {
-            return Some(self.now);
+    pub(in crate::broker) fn claims_due(&self, cx: View<'_>) -> Option<LogTime> {
+        if !cx.state.ledger.fanout.is_empty() && !self.claims_wait {
+            return Some(cx.now);
         }
-        let first = self.state.ledger.next_claim().filter(|_| !self.evidence.claims_wait);
+        let first = cx.state.ledger.next_claim().filter(|_| !self.claims_wait);
         first.map(|(ends, _)| ends.plus_us(1))
     }
+}
+
+/// Moves a cursor over messages that went elsewhere.
+pub(in crate::broker) fn pass_aside(
+    cx: &mut Staging<'_, impl Journal>,
+    key: CursorKey,
+) -> Result<(), NoRoom> {
+    let (partition, group) = key;
+    let ledger = &cx.state.ledger;
+    if ledger.contract(group).is_none() {
+        return Ok(());
+    }
+    let Some(cursor) = cx.state.cursors.get(&key) else { return Ok(()) };
+    if live_lease(&cursor, cx.now).is_some() {
+        return Ok(());
+    }
+    let start = cx.state.partitions.get(&partition).map_or(Offset(0), |known| known.start);
+    let from = cursor.next.max(start);
+    let aside = ledger.within(group, partition, from..Offset(u64::MAX));
+    let next = aside.fold(from, |next, (offset, operation)| {
+        let is_next = offset == next && ledger.place_of(operation, partition, offset) == Place::Aside;
+        if is_next { next.next() } else { next }
+    });
+    if next > from {
+        cx.room(DELTA_BYTES)?;
+        let state = CursorState { next, ..CursorState::default() };
+        cx.stage(&Delta::Cursor(CursorDelta { partition, group, cause: Cause::Ack, state }));
+    }
+    Ok(())
+}
+
+/// How far a cursor is moved that somebody wants at `next`. Under a contract what nobody proved is only passed where they
+/// said so (`skip`), and its operations are given up.
+pub(in crate::broker) fn skip_to(
+    cx: &mut Staging<'_, impl Journal>,
+    key: CursorKey,
+    next: Offset,
+    skip: bool,
+) -> Result<Offset, Block> {
+    let (partition, group) = key;
+    if cx.state.ledger.contract(group).is_none() {
+        return Ok(next);
+    }
+    let at = cx.state.cursors.get(&key).map(|cursor| cursor.next);
+    if !skip {
+        // It was no way forward when that was decided. Others may have moved the cursor back since.
+        return Ok(at.map_or(next, |at| next.min(at)));
+    }
+    let span = at.unwrap_or(Offset(0))..next;
+    give_up_open(cx, group, Some((partition, span)), "passed by a seek")?;
+    Ok(next)
+}
+
+/// How many messages from a cursor on can be handed out at most: none behind one that holds the group up.
+pub(in crate::broker) fn most_under_contract(
+    state: &State,
+    partition: &Partition,
+    group: GroupId,
+    next: Offset,
+) -> u32 {
+    let ledger = &state.ledger;
+    let mut known = ledger.within(group, partition.id, next..partition.next);
+    let held_up = known.find(|(offset, _)| ledger.holds_up(group, partition, *offset));
+    held_up.map_or(u32::MAX, |(offset, _)| u32::try_from(offset.0 - next.0).unwrap_or(u32::MAX))
+}
+
+/// Counts an expired lease as a failure and removes it from its cursor, so that it counts once.
+fn release_expired(
+    cx: &mut Staging<'_, impl Journal>,
+    key @ (partition, group): CursorKey,
+) -> Result<(), NoRoom> {
+    let cursor =
+        cx.state.cursors.get(&key).filter(|_| cx.state.ledger.contract(group).is_some()).unwrap_or_default();
+    let Some(lease) = cursor.lease.filter(|lease| lease.expires < cx.now) else { return Ok(()) };
+    let charged = charged_for_expiry(cx, key, &lease);
+    ledger_room(cx, DELTA_BYTES + charged.as_deref().map_or(0, record_bytes)).map_err(|_| NoRoom)?;
+    stage_operations(cx, charged.as_slice());
+    let state = CursorState { lease: None, ..cursor };
+    cx.stage(&Delta::Cursor(CursorDelta { partition, group, cause: Cause::Return, state }));
+    Ok(())
+}
+
+/// Records the end of a cursor's lease, if it ran out and something hung on it. Takes `DELTA_BYTES`.
+pub(super) fn end_lease(cx: &mut Staging<'_, impl Journal>, key: CursorKey) {
+    let lease = cx.state.cursors.get(&key).and_then(|cursor| cursor.lease);
+    let Some(lease) = lease.filter(|lease| lease.expires < cx.now) else { return };
+    if cx.state.ledger.ends_with(key, lease.id) {
+        cx.stage_lease_end(key, lease.id);
+    }
+}
+
+fn try_to_end_claims(cx: &mut Staging<'_, impl Journal>) -> Result<(), NoRoom> {
+    let mut messages = 0;
+    while let Some((ends, id)) = cx.state.ledger.next_claim()
+        && messages < MESSAGES_PER_TURN
+        && ends < cx.now
+    {
+        let Some(known) = cx.state.ledger.operations.get(&id) else { return Ok(()) };
+        messages += 1 + known.deliveries.len();
+        let mut ended = Arc::clone(known);
+        let (contract, time) = (contract_for(cx.state, known), cx.moment());
+        let next = Arc::make_mut(&mut ended);
+        if steps::ends_with(next, None) {
+            steps::lease_end(next, time);
+        } else if contract.boundary == Boundary::Handoff && next.handoff.is_some() {
+            next.owner = None; // the contract is already satisfied
+        } else {
+            budget::charge(next, &contract, "the claim expired", time);
+        }
+        cx.room(record_bytes(&ended))?;
+        stage_operation(cx, ended);
+    }
+    Ok(())
+}
+
+/// The operation that an expired lease counts against, with the failure applied.
+fn charged_for_expiry(
+    cx: &Staging<'_, impl Journal>,
+    (partition, group): CursorKey,
+    lease: &Lease,
+) -> Option<Arc<Operation>> {
+    if lease.expires == LogTime(0) {
+        return None; // ended by a restore, not by its worker
+    }
+    let ledger = &cx.state.ledger;
+    let mut leased = ledger.within(group, partition, Offset(0)..lease.end.next());
+    let (known, delivery) = leased.find_map(|(offset, known)| {
+        let delivery = ledger.delivery(known, partition, offset)?;
+        let is_finished = Passage::of(known, delivery.place, ledger.contract_of(known)).is_open();
+        (!is_finished).then_some((known, delivery))
+    })?;
+    if delivery.lease != lease.id || Note::UnprovenAck.is_on(known) || owner_lives(cx, known) {
+        return None;
+    }
+    // Reopened, reconciled or released during the lease: its worker was not allowed to act.
+    if known.effect == Effect::Pending && known.owner.is_none() && known.times.effect > taken_at(lease.id) {
+        return None;
+    }
+    // Duplicates that expire together are one failure.
+    let is_new_failure =
+        known.owner.is_some_and(|owner| owner.lease == Some(lease.id)) || delivery.count > known.failures;
+    let (contract, time, mut next) = (contract_for(cx.state, known), cx.moment(), Arc::clone(known));
+    match Standing::of(known) {
+        Standing::Received | Standing::Reserved | Standing::PendingEffect if is_new_failure => {
+            charge(Arc::make_mut(&mut next), &contract, "the lease expired", time);
+        }
+        Standing::Conflicting if is_new_failure => {
+            charge(Arc::make_mut(&mut next), &contract, &known.reason, time)
+        }
+        Standing::Terminal
+            if (1..=delivery.count).contains(&contract.terminal_after) && !Note::Exhausted.is_on(known) =>
+        {
+            Note::Exhausted.set(Arc::make_mut(&mut next), "", time);
+        }
+        _ => return None,
+    }
+    Some(next)
 }

@@ -14,15 +14,15 @@
 
 use std::sync::Arc;
 
-use crate::broker::ack::Found;
-use crate::broker::command::{AckRefusal, AckStatus};
+use crate::broker::protocol::{AckRefusal, AckStatus};
+use crate::broker::rules::decide::Found;
 use crate::format::contract::{Boundary, Contract};
 use crate::format::ledger::{Effect, Operation, Place, Settlement};
 use crate::types::Offset;
 
 /// What the ledger says about a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::broker) enum Passage {
+pub(super) enum Passage {
     /// Its effect is proven, as far as the contract asks.
     Proven,
     /// It went elsewhere: to the dead letters, or to the lane.
@@ -37,11 +37,7 @@ pub(in crate::broker) enum Passage {
 
 impl Passage {
     /// What an operation says about a message at this place.
-    pub(in crate::broker) fn of(
-        operation: &Operation,
-        place: Place,
-        contract: Option<&Arc<Contract>>,
-    ) -> Passage {
+    pub(super) fn of(operation: &Operation, place: Place, contract: Option<&Arc<Contract>>) -> Passage {
         let by_handoff = contract.is_some_and(|contract| contract.boundary == Boundary::Handoff);
         match (operation.settlement, operation.effect) {
             _ if place != Place::Waiting => Passage::Aside,
@@ -57,7 +53,7 @@ impl Passage {
     }
 
     /// Whether a cursor may pass the message.
-    pub(in crate::broker) fn is_open(self) -> bool {
+    pub(super) fn is_open(self) -> bool {
         matches!(self, Passage::Proven | Passage::Aside)
     }
 
@@ -85,41 +81,41 @@ impl Passage {
 
 /// One item of a call.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::broker) struct Item {
+pub(super) struct Item {
     /// What the client says.
-    pub(in crate::broker) status: AckStatus,
+    pub(super) status: AckStatus,
     /// Where its message is.
-    pub(in crate::broker) found: Found,
+    pub(super) found: Found,
     /// Why its own evidence was not taken; a completed item falls with it.
-    pub(in crate::broker) refusal: Option<AckRefusal>,
+    pub(super) refusal: Option<AckRefusal>,
 }
 
 /// What an item is answered.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in crate::broker) struct Verdict {
+pub(super) struct Verdict {
     /// Why not.
-    pub(in crate::broker) refusal: Option<AckRefusal>,
+    pub(super) refusal: Option<AckRefusal>,
     /// Proven, and held up by a message below it.
-    pub(in crate::broker) pending: bool,
+    pub(super) pending: bool,
     /// Completed before.
-    pub(in crate::broker) noop: bool,
+    pub(super) noop: bool,
 }
 
 /// What happens.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::broker) struct Decision {
+pub(super) struct Decision {
     /// Next offset that the group wants.
-    pub(in crate::broker) next: Offset,
+    pub(super) next: Offset,
     /// The message that fails, and how.
-    pub(in crate::broker) head: Option<(Offset, AckStatus)>,
+    pub(super) head: Option<(Offset, AckStatus)>,
     /// Messages whose acknowledgement is remembered until the hole below them closes.
-    pub(in crate::broker) intended: Vec<Offset>,
+    pub(super) intended: Vec<Offset>,
     /// One per item.
-    pub(in crate::broker) verdicts: Vec<Verdict>,
+    pub(super) verdicts: Vec<Verdict>,
 }
 
 /// Goes from `next` over every message that may be passed, up to `end` inclusive.
-pub(in crate::broker) fn advance(next: Offset, end: Offset, passage: impl Fn(Offset) -> Passage) -> Offset {
+pub(super) fn advance(next: Offset, end: Offset, passage: impl Fn(Offset) -> Passage) -> Offset {
     let mut next = next;
     while next <= end && passage(next).is_open() {
         next = next.next();
@@ -138,7 +134,7 @@ fn signal_order(status: AckStatus) -> u8 {
 
 /// Decides the items of one call under the lease that they name, which is live. `waiting`: the last message whose
 /// acknowledgement was asked for before and waits for one below it.
-pub(in crate::broker) fn decide(
+pub(super) fn decide(
     next: Offset,
     items: &[Item],
     waiting: Option<Offset>,

@@ -6,9 +6,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::broker::core::Core;
-use crate::broker::journal::Journal;
-use crate::broker::state::{Group, Partition, Queue};
+use super::EvidenceKeeper;
+use super::expiry::first_unpassed;
+use crate::broker::staging::{Staging, View};
+use crate::broker::state::journal::Journal;
+use crate::broker::state::{Group, Partition, Queue, State};
 use crate::index::Lookup;
 use crate::types::{GroupId, LogTime, Offset, PartitionId, QueueId, WallTime};
 
@@ -56,106 +58,101 @@ fn horizon_before(time: WallTime, horizon_seconds: u32) -> WallTime {
     WallTime(time.0.saturating_sub(u64::from(horizon_seconds) * 1_000_000))
 }
 
-impl<J: Journal> Core<J> {
+impl EvidenceKeeper {
     /// Whether a waiting message of this queue may need evidence that was archived at this time.
     pub(super) fn backlog_needs(&self, queue: QueueId, archived: WallTime, horizon_seconds: u32) -> bool {
-        let oldest = &self.evidence.backlogs.oldest;
+        let oldest = &self.backlogs.oldest;
         archived
             >= horizon_before(oldest.by_queue.get(&queue).copied().unwrap_or(oldest.scanned), horizon_seconds)
     }
 
     /// The first offset of an archive that a waiting message may need.
-    pub(super) fn archive_needed_from(&self, archive: &Partition, queue: &Queue) -> Offset {
-        let (oldest, horizon) = (&self.evidence.backlogs.oldest, queue.options.retention_seconds);
+    pub(super) fn archive_needed_from(&self, state: &State, archive: &Partition, queue: &Queue) -> Offset {
+        let (oldest, horizon) = (&self.backlogs.oldest, queue.options.retention_seconds);
         let time =
             horizon_before(oldest.by_horizon.get(&horizon).copied().unwrap_or(oldest.scanned), horizon);
         if time > archive.last_created {
             return archive.next;
         }
-        match self.state.index.first_created_from(archive.id, &archive.spans, time, archive.next) {
+        match state.index.first_created_from(archive.id, &archive.spans, time, archive.next) {
             Ok(offset) | Err(Lookup::Created { base: offset, .. }) => offset,
             Err(_) => archive.start,
         }
     }
 
-    /// The shortest horizon among the archives that are not empty.
-    fn shortest_horizon(&self) -> Option<u32> {
-        let archives = self.state.ledger.archives.iter().filter_map(|queue| self.state.queues.get(queue));
-        let has_entries =
-            |id| self.state.partitions.get(&id).is_some_and(|archive| archive.start < archive.next);
-        archives
-            .filter(|queue| queue.partitions.values().any(has_entries))
-            .map(|queue| queue.options.retention_seconds)
-            .min()
-    }
-
-    pub(super) fn backlog_scan_due(&self) -> Option<LogTime> {
-        self.shortest_horizon().map(|_| self.evidence.backlogs.next_scan.max(self.now))
+    pub(super) fn backlog_scan_due(&self, cx: View<'_>) -> Option<LogTime> {
+        shortest_horizon(cx.state).map(|_| self.backlogs.next_scan.max(cx.now))
     }
 
     /// Runs one slice of the scan if it is due.
-    pub(super) fn scan_backlogs(&mut self) {
-        if self.evidence.backlogs.next_scan > self.now {
+    pub(super) fn scan_backlogs(&mut self, cx: &mut Staging<'_, impl Journal>) {
+        if self.backlogs.next_scan > cx.now {
             return;
         }
-        let Some(horizon) = self.shortest_horizon() else { return };
-        let mut scan = self.evidence.backlogs.scan.take().unwrap_or_else(|| Scan {
-            found: Oldest { scanned: self.stamp(), ..Oldest::default() },
-            groups: self.state.ledger.contracts.keys().copied().collect(),
+        let Some(horizon) = shortest_horizon(cx.state) else { return };
+        let mut scan = self.backlogs.scan.take().unwrap_or_else(|| Scan {
+            found: Oldest { scanned: cx.stamp(), ..Oldest::default() },
+            groups: cx.state.ledger.contracts.keys().copied().collect(),
             ..Scan::default()
         });
-        self.scan_slice(&mut scan);
-        let backlogs = &mut self.evidence.backlogs;
+        scan_slice(cx.state, &mut scan);
+        let backlogs = &mut self.backlogs;
         if !scan.groups.is_empty() {
             backlogs.scan = Some(scan);
             return;
         }
-        let period_us = self.settings.retention_sweep_us.min(u64::from(horizon.max(1)) * 500_000);
-        backlogs.next_scan = self.now.plus_us(period_us.max(scan.examined * PAUSE_PER_PARTITION_US));
+        let period_us = cx.settings.retention_sweep_us.min(u64::from(horizon.max(1)) * 500_000);
+        backlogs.next_scan = cx.now.plus_us(period_us.max(scan.examined * PAUSE_PER_PARTITION_US));
         backlogs.oldest = scan.found;
     }
+}
 
-    fn scan_slice(&self, scan: &mut Scan) {
-        let until = scan.examined + PARTITIONS_PER_STEP as u64;
-        while scan.examined < until
-            && let Some(id) = scan.groups.last()
-        {
-            scan.examined += 1;
-            let group = self.state.groups.get(id);
-            let queue = group.and_then(|group| self.state.queues.get(&group.queue));
-            scan.is_collected =
-                scan.is_collected || queue.is_none_or(|queue| queue.partitions.collect(&mut scan.partitions));
-            if !scan.is_collected {
-                return;
-            }
-            if let Some(partition) = scan.partitions.pop() {
-                let since = group.and_then(|group| self.waiting_since(partition, group));
-                scan.oldest_of_group = scan.oldest_of_group.into_iter().chain(since).min();
-                continue;
-            }
-            if let Some((group, since)) = group.zip(scan.oldest_of_group.take()) {
-                let since = since.min(scan.found.scanned);
-                lower(&mut scan.found.by_queue, group.queue, since);
-                for def in
-                    self.state.ledger.contract(*id).into_iter().flat_map(|bound| bound.versions.values())
-                {
-                    lower(&mut scan.found.by_horizon, def.contract.horizon_seconds, since);
-                }
-            }
-            scan.groups.pop();
-            scan.is_collected = false;
+/// The shortest horizon among the archives that are not empty.
+fn shortest_horizon(state: &State) -> Option<u32> {
+    let archives = state.ledger.archives.iter().filter_map(|queue| state.queues.get(queue));
+    let has_entries = |id| state.partitions.get(&id).is_some_and(|archive| archive.start < archive.next);
+    archives
+        .filter(|queue| queue.partitions.values().any(has_entries))
+        .map(|queue| queue.options.retention_seconds)
+        .min()
+}
+
+fn scan_slice(state: &State, scan: &mut Scan) {
+    let until = scan.examined + PARTITIONS_PER_STEP as u64;
+    while scan.examined < until
+        && let Some(id) = scan.groups.last()
+    {
+        scan.examined += 1;
+        let group = state.groups.get(id);
+        let queue = group.and_then(|group| state.queues.get(&group.queue));
+        scan.is_collected =
+            scan.is_collected || queue.is_none_or(|queue| queue.partitions.collect(&mut scan.partitions));
+        if !scan.is_collected {
+            return;
         }
+        if let Some(partition) = scan.partitions.pop() {
+            let since = group.and_then(|group| waiting_since(state, partition, group));
+            scan.oldest_of_group = scan.oldest_of_group.into_iter().chain(since).min();
+            continue;
+        }
+        if let Some((group, since)) = group.zip(scan.oldest_of_group.take()) {
+            let since = since.min(scan.found.scanned);
+            lower(&mut scan.found.by_queue, group.queue, since);
+            for def in state.ledger.contract(*id).into_iter().flat_map(|bound| bound.versions.values()) {
+                lower(&mut scan.found.by_horizon, def.contract.horizon_seconds, since);
+            }
+        }
+        scan.groups.pop();
+        scan.is_collected = false;
     }
+}
 
-    /// A lower bound on the push time of the first message that the group has never passed. It needs no index lookup.
-    fn waiting_since(&self, partition: PartitionId, group: &Group) -> Option<WallTime> {
-        let partition = self.state.partitions.get(&partition)?;
-        let next = Some(self.first_unpassed(partition, group)).filter(|next| *next < partition.next)?;
-        match self.state.runs(partition, next).next()? {
-            Ok(run) => Some(run.created),
-            Err(_) => {
-                Some(partition.spans.holding(next).map_or(partition.created, |span| span.first_created))
-            }
-        }
+/// A lower bound on the push time of the first message that the group has never passed. It needs no index lookup.
+fn waiting_since(state: &State, partition: PartitionId, group: &Group) -> Option<WallTime> {
+    let partition = state.partitions.get(&partition)?;
+    let next = Some(first_unpassed(state, partition, group)).filter(|next| *next < partition.next)?;
+    match state.runs(partition, next).next()? {
+        Ok(run) => Some(run.created),
+        Err(_) => Some(partition.spans.holding(next).map_or(partition.created, |span| span.first_created)),
     }
 }

@@ -11,189 +11,186 @@
 
 use std::sync::Arc;
 
-use super::fanout::is_wide;
-use super::steps::Standing;
+use super::follow::end_lease;
+use super::perform::{contract_for, holds, stage_operation};
 use super::view::record_bytes;
-use crate::broker::ack::{Copy, CursorKey, Fetched, live_lease};
-use crate::broker::core::{Block, Core, Step};
-use crate::broker::journal::{DELTA_BYTES, Fit, Journal};
+use super::{EvidenceKeeper, MESSAGES_PER_TURN};
+use crate::broker::operation::steps::Standing;
+use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::rules::dead_letter::stage_dead_letter;
+use crate::broker::staging::Staging;
+use crate::broker::staging::messages::{Copy, Fetched};
+use crate::broker::state::State;
+use crate::broker::state::cursors::{CursorKey, live_lease};
+use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::ledger::fanout::is_wide;
 use crate::format::contract::Route;
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, PartitionDef};
 use crate::format::ledger::{Delivery, Operation, Place};
 use crate::format::run::Packing;
 use crate::types::{GroupId, LeaseId, LogTime, Offset, PartitionId, WallTime};
 
-impl<J: Journal> Core<J> {
+impl EvidenceKeeper {
     /// Moves an unleased message to a lane, or to the dead letters if that is the route of its exhausted operation.
-    pub(in crate::broker) fn park_message(&mut self, key: CursorKey, offset: Offset) -> Step {
-        match self.try_to_park(key, offset) {
-            Err(block) => return Step::Blocked(block),
+    pub(in crate::broker) fn park_message(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        key: CursorKey,
+        offset: Offset,
+    ) -> Result<(), Interrupt> {
+        match try_to_park(cx, key, offset) {
+            Err(block) => return Err(block.into()),
             Ok(Ok(())) => {}
             Ok(Err(cause)) => tracing::error!(
                 partition = %key.0, group = %key.1, %offset, cause,
                 "a message could not be moved to the lane or the dead letters; its partition waits for it"
             ),
         }
-        self.evidence.parking.remove(&(key, offset));
-        Step::Silent
+        self.parking.remove(&(key, offset));
+        Ok(())
     }
+}
 
-    fn try_to_park(&mut self, key: CursorKey, offset: Offset) -> Result<Result<(), String>, Block> {
-        let (partition, group) = key;
-        // Of a lease that ran out the end comes first: nobody could tell later that an attempt was open under it.
-        self.room(DELTA_BYTES).map_err(|_| Block::Room)?;
-        self.end_lease(key);
-        if self.state.ledger.contract(group).is_none() {
-            return Ok(Ok(()));
-        }
-        let stored = self.state.cursors.get(&key);
-        let cursor = stored.unwrap_or_default();
-        let operation = self.state.ledger.at(group, partition, offset).cloned();
-        let operation = operation.filter(|operation| {
-            self.state.ledger.place_of(operation, partition, offset) == Place::Waiting
-                && match Standing::of(operation).is_settled() {
-                    true => self.state.ledger.awaits_routing(operation, partition, offset),
-                    false => stored.is_some(),
-                }
-        });
-        let Some(operation) = operation.filter(|_| live_lease(&cursor, self.now).is_none()) else {
-            return Ok(Ok(()));
-        };
-        let Some(known) = self.state.partitions.get(&partition) else { return Ok(Ok(())) };
-        let is_dead_letter = self.is_bound_for_dead_letters(&operation, partition, offset);
-        if known.lane_of().is_some() && !is_dead_letter {
-            return Ok(Ok(()));
-        }
-        let next = cursor.next.max(known.start); // retention may have taken what is below
-        let copy = match self.fetch(known, offset) {
-            Fetched::Copy(copy) => copy,
-            Fetched::Load(block) => return Err(block),
-            Fetched::Expired => return Ok(Err("the message expired".to_owned())),
-            Fetched::Unreadable(cause) => return Ok(Err(cause)),
-        };
-        match self.journal.fits(
-            copy.run_bytes(),
-            record_bytes(&operation) + 4 * DELTA_BYTES + (known.name.len() + operation.reason.len()) as u64,
-        ) {
-            Fit::Now | Fit::Full { copies: true, .. } => {}
-            Fit::Later => return Err(Block::Room),
-            Fit::Full { free_bytes, .. } => return Ok(Err(format!("{free_bytes} bytes of disk are free"))),
-            Fit::TooLarge { limit } => return Ok(Err(format!("it does not fit {limit} bytes"))),
-        }
-        let mut operation = self.with_idle_messages_aside(operation);
-        if is_dead_letter {
-            self.stage_dead_letter(
-                key,
-                offset,
-                &copy,
-                operation.failures.saturating_sub(1),
-                &operation.reason,
-            );
-            put_aside(Arc::make_mut(&mut operation), partition, offset);
-            self.stage_operation(operation);
-        } else {
-            self.stage_lane(&operation, key, offset, &copy);
-        }
-        if next == offset {
-            let state = CursorState { next: offset.next(), ..CursorState::default() };
-            self.stage(&Delta::Cursor(CursorDelta { partition, group, cause: Cause::Nack, state }));
-        }
-        Ok(Ok(()))
+fn try_to_park(
+    cx: &mut Staging<'_, impl Journal>,
+    key: CursorKey,
+    offset: Offset,
+) -> Result<Result<(), String>, Block> {
+    let (partition, group) = key;
+    // Of a lease that ran out the end comes first: nobody could tell later that an attempt was open under it.
+    cx.room(DELTA_BYTES).map_err(|_| Block::Room)?;
+    end_lease(cx, key);
+    if cx.state.ledger.contract(group).is_none() {
+        return Ok(Ok(()));
     }
-
-    pub(super) fn is_bound_for_dead_letters(
-        &self,
-        operation: &Operation,
-        partition: PartitionId,
-        offset: Offset,
-    ) -> bool {
-        self.state.ledger.awaits_routing(operation, partition, offset)
-            && self.contract_for(operation).terminal_route == Route::DeadLetter
+    let stored = cx.state.cursors.get(&key);
+    let cursor = stored.unwrap_or_default();
+    let operation = cx.state.ledger.at(group, partition, offset).cloned();
+    let operation = operation.filter(|operation| {
+        cx.state.ledger.place_of(operation, partition, offset) == Place::Waiting
+            && match Standing::of(operation).is_settled() {
+                true => cx.state.ledger.awaits_routing(operation, partition, offset),
+                false => stored.is_some(),
+            }
+    });
+    let Some(operation) = operation.filter(|_| live_lease(&cursor, cx.now).is_none()) else {
+        return Ok(Ok(()));
+    };
+    let Some(known) = cx.state.partitions.get(&partition) else { return Ok(Ok(())) };
+    let is_dead_letter = is_bound_for_dead_letters(cx.state, &operation, partition, offset);
+    if known.lane_of().is_some() && !is_dead_letter {
+        return Ok(Ok(()));
     }
-
-    /// Sets aside, in one record, the other messages of a wide operation whose lease has ended. The lane holds one copy for
-    /// all of them, and a record for each would repeat the whole list.
-    fn with_idle_messages_aside(&self, mut operation: Arc<Operation>) -> Arc<Operation> {
-        if is_wide(&operation) {
-            let Operation { deliveries, lane, group, .. } = Arc::make_mut(&mut operation);
-            let idle = deliveries.iter_mut().filter(|known| {
-                known.place == Place::Waiting
-                    && Some(known.partition) != *lane
-                    && !self.holds(known.lease, (known.partition, *group))
-            });
-            idle.take(super::MESSAGES_PER_TURN).for_each(|known| known.place = Place::Aside);
-        }
-        operation
-    }
-
-    /// Stages the lane of an operation with the copy of its message, and the operation.
-    pub(in crate::broker) fn stage_lane(
-        &mut self,
-        operation: &Operation,
-        (partition, group): CursorKey,
-        offset: Offset,
-        copy: &Copy,
+    let next = cursor.next.max(known.start); // retention may have taken what is below
+    let copy = match cx.fetch(known, offset) {
+        Fetched::Copy(copy) => copy,
+        Fetched::Load(block) => return Err(block),
+        Fetched::Expired => return Ok(Err("the message expired".to_owned())),
+        Fetched::Unreadable(cause) => return Ok(Err(cause)),
+    };
+    match cx.journal.fits(
+        copy.run_bytes(),
+        record_bytes(&operation) + 4 * DELTA_BYTES + (known.name.len() + operation.reason.len()) as u64,
     ) {
-        let known = self.state.partitions.get(&partition).map(|known| (known.queue, known.name.clone()));
-        let Some((queue, name)) = known else { return };
-        let mut operation = operation.clone();
-        put_aside(&mut operation, partition, offset);
-        let lane = operation.lane.filter(|lane| self.is_lane_of(*lane, group));
-        let is_there = |known: &Delivery| Some(known.partition) == lane && known.place == Place::Waiting;
-        if operation.deliveries.iter().any(is_there) {
-            // Another message asked for the same, and waits there already.
-            return self.stage_operation(Arc::new(operation));
-        }
-        let original = |known: &Delivery| (known.partition, known.offset) == (partition, offset);
-        if let Some(at) = operation.deliveries.iter().position(original) {
-            operation.deliveries.swap(0, at); // the first one says where the copy came from
-        }
-        let lane = lane.unwrap_or_else(|| {
-            let (lane, created) = (self.state.next_partition, self.stamp());
-            self.stage_one(&Delta::Partition(PartitionDef {
-                partition: lane,
-                queue,
-                name: &name,
-                dead_letters_of: None,
-                lane_of: Some(group),
-                next: Offset(0),
-                start: Offset(0),
-                last_created: WallTime(0),
-                last_logged: LogTime(0),
-                created,
-            }));
-            lane
+        Fit::Now | Fit::Full { copies: true, .. } => {}
+        Fit::Later => return Err(Block::Room),
+        Fit::Full { free_bytes, .. } => return Ok(Err(format!("{free_bytes} bytes of disk are free"))),
+        Fit::TooLarge { limit } => return Ok(Err(format!("it does not fit {limit} bytes"))),
+    }
+    let mut operation = with_idle_messages_aside(cx, operation);
+    if is_dead_letter {
+        stage_dead_letter(cx, key, offset, &copy, operation.failures.saturating_sub(1), &operation.reason);
+        put_aside(Arc::make_mut(&mut operation), partition, offset);
+        stage_operation(cx, operation);
+    } else {
+        stage_lane(cx, &operation, key, offset, &copy);
+    }
+    if next == offset {
+        let state = CursorState { next: offset.next(), ..CursorState::default() };
+        cx.stage(&Delta::Cursor(CursorDelta { partition, group, cause: Cause::Nack, state }));
+    }
+    Ok(Ok(()))
+}
+
+pub(super) fn is_bound_for_dead_letters(
+    state: &State,
+    operation: &Operation,
+    partition: PartitionId,
+    offset: Offset,
+) -> bool {
+    state.ledger.awaits_routing(operation, partition, offset)
+        && contract_for(state, operation).terminal_route == Route::DeadLetter
+}
+
+/// Sets aside, in one record, the other messages of a wide operation whose lease has ended. The lane holds one copy for
+/// all of them, and a record for each would repeat the whole list.
+fn with_idle_messages_aside(cx: &Staging<'_, impl Journal>, mut operation: Arc<Operation>) -> Arc<Operation> {
+    if is_wide(&operation) {
+        let Operation { deliveries, lane, group, .. } = Arc::make_mut(&mut operation);
+        let idle = deliveries.iter_mut().filter(|known| {
+            known.place == Place::Waiting
+                && Some(known.partition) != *lane
+                && !holds(cx, known.lease, (known.partition, *group))
         });
-        let offset_there = self.stage_run(lane, Packing::NONE, &[&copy.entry], &[(copy.hash, copy.id)]);
-        operation.deliveries.push(Delivery {
+        idle.take(MESSAGES_PER_TURN).for_each(|known| known.place = Place::Aside);
+    }
+    operation
+}
+
+/// Stages the lane of an operation with the copy of its message, and the operation.
+pub(in crate::broker) fn stage_lane(
+    cx: &mut Staging<'_, impl Journal>,
+    operation: &Operation,
+    (partition, group): CursorKey,
+    offset: Offset,
+    copy: &Copy,
+) {
+    let known = cx.state.partitions.get(&partition).map(|known| (known.queue, known.name.clone()));
+    let Some((queue, name)) = known else { return };
+    let mut operation = operation.clone();
+    put_aside(&mut operation, partition, offset);
+    let lane = operation.lane.filter(|lane| is_lane_of(cx.state, *lane, group));
+    let is_there = |known: &Delivery| Some(known.partition) == lane && known.place == Place::Waiting;
+    if operation.deliveries.iter().any(is_there) {
+        // Another message asked for the same, and waits there already.
+        return stage_operation(cx, Arc::new(operation));
+    }
+    let original = |known: &Delivery| (known.partition, known.offset) == (partition, offset);
+    if let Some(at) = operation.deliveries.iter().position(original) {
+        operation.deliveries.swap(0, at); // the first one says where the copy came from
+    }
+    let lane = lane.unwrap_or_else(|| {
+        let (lane, created) = (cx.state.next_partition, cx.stamp());
+        cx.stage_one(&Delta::Partition(PartitionDef {
             partition: lane,
-            offset: offset_there,
-            count: 0,
-            lease: LeaseId(0),
-            place: Place::Waiting,
-        });
-        operation.lane = Some(lane);
-        self.stage_operation(Arc::new(operation));
-    }
+            queue,
+            name: &name,
+            dead_letters_of: None,
+            lane_of: Some(group),
+            next: Offset(0),
+            start: Offset(0),
+            last_created: WallTime(0),
+            last_logged: LogTime(0),
+            created,
+        }));
+        lane
+    });
+    let offset_there = cx.stage_run(lane, Packing::NONE, &[&copy.entry], &[(copy.hash, copy.id)]);
+    operation.deliveries.push(Delivery {
+        partition: lane,
+        offset: offset_there,
+        count: 0,
+        lease: LeaseId(0),
+        place: Place::Waiting,
+    });
+    operation.lane = Some(lane);
+    stage_operation(cx, Arc::new(operation));
+}
 
-    /// Whether this is still a lane of that group. One that went with its group may be in the table for a while.
-    pub(super) fn is_lane_of(&self, lane: PartitionId, group: GroupId) -> bool {
-        let known = self.state.partitions.get(&lane).map(|known| known.name.clone());
-        known.is_some_and(|name| self.state.ledger.lanes.contains(&(group, name, lane)))
-    }
-
-    /// Where a message was pushed to: not the lane that it is in.
-    pub(in crate::broker) fn home_of(
-        &self,
-        (partition, group): CursorKey,
-        offset: Offset,
-    ) -> (PartitionId, Offset) {
-        let operation =
-            self.state.ledger.at(group, partition, offset).filter(|known| known.lane == Some(partition));
-        let first = operation.and_then(|known| known.deliveries.first());
-        let first = first.filter(|first| self.state.partitions.contains_key(&first.partition));
-        first.map_or((partition, offset), |first| (first.partition, first.offset))
-    }
+/// Whether this is still a lane of that group. One that went with its group may be in the table for a while.
+pub(super) fn is_lane_of(state: &State, lane: PartitionId, group: GroupId) -> bool {
+    let known = state.partitions.get(&lane).map(|known| known.name.clone());
+    known.is_some_and(|name| state.ledger.lanes.contains(&(group, name, lane)))
 }
 
 /// A message of an operation went elsewhere: cursors pass it as not completed.

@@ -4,12 +4,13 @@
 //! others of the operation have been passed.
 
 use super::admit::DELIVERY_BYTES;
-use super::perform::PASSING_BYTES;
+use super::perform::{PASSING_BYTES, ledger_room};
 use super::view::record_bytes;
-use crate::broker::ack::CursorKey;
-use crate::broker::core::{Block, Core};
-use crate::broker::journal::{DELTA_BYTES, Fit, Journal};
-use crate::broker::policy::retry::Nack;
+use crate::broker::protocol::step::Block;
+use crate::broker::rules::retry::{Nack, stage_nack};
+use crate::broker::staging::Staging;
+use crate::broker::state::cursors::CursorKey;
+use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::format::delta::{Cause, CursorDelta, Delta, Lease};
 use crate::format::ledger::Operation;
 use crate::types::Offset;
@@ -17,29 +18,36 @@ use crate::types::Offset;
 /// How long a partition is withheld if its first message cannot be listed, so that pops reach other partitions.
 const RETRY_MS: u32 = 1000;
 
-impl<J: Journal> Core<J> {
-    /// Whether the list of an operation may grow by this message.
-    pub(super) fn can_list(&self, operation: &Operation, key: CursorKey, offset: Offset) -> bool {
-        let fits = |bytes| !matches!(self.journal.fits(0, bytes), Fit::TooLarge { .. });
-        let (record, messages) = (record_bytes(operation), operation.deliveries.len() as u64 + 1);
-        // The first message of a batch has a higher limit: after a seek, all listed messages may be waiting for it.
-        let is_first = || self.state.cursors.get(&key).is_some_and(|cursor| cursor.next == offset);
-        fits(record + messages * (DELIVERY_BYTES + PASSING_BYTES)) || (is_first() && fits(8 * record))
-    }
+/// Whether the list of an operation may grow by this message.
+pub(super) fn can_list(
+    cx: &Staging<'_, impl Journal>,
+    operation: &Operation,
+    key: CursorKey,
+    offset: Offset,
+) -> bool {
+    let fits = |bytes| !matches!(cx.journal.fits(0, bytes), Fit::TooLarge { .. });
+    let (record, messages) = (record_bytes(operation), operation.deliveries.len() as u64 + 1);
+    // The first message of a batch has a higher limit: after a seek, all listed messages may be waiting for it.
+    let is_first = || cx.state.cursors.get(&key).is_some_and(|cursor| cursor.next == offset);
+    fits(record + messages * (DELIVERY_BYTES + PASSING_BYTES)) || (is_first() && fits(8 * record))
+}
 
-    /// Removes the messages from `offset` on from a cursor's lease. They count as not delivered.
-    pub(super) fn end_batch_before(&mut self, key: CursorKey, offset: Offset) -> Result<(), Block> {
-        self.ledger_room(2 * DELTA_BYTES)?;
-        let (partition, group) = key;
-        let Some(mut state) = self.state.cursors.get(&key) else { return Ok(()) };
-        if offset > state.next {
-            state.lease = state.lease.map(|lease| Lease { end: Offset(offset.0 - 1), ..lease });
-            self.stage(&Delta::Cursor(CursorDelta { partition, group, cause: Cause::Extend, state }));
-        } else {
-            (state.lease, state.attempts) = (None, state.attempts.saturating_sub(1));
-            self.stage(&Delta::Cursor(CursorDelta { partition, group, cause: Cause::Return, state }));
-            self.stage_nack(key, Nack::delay(offset, RETRY_MS));
-        }
-        Ok(())
+/// Removes the messages from `offset` on from a cursor's lease. They count as not delivered.
+pub(super) fn end_batch_before(
+    cx: &mut Staging<'_, impl Journal>,
+    key: CursorKey,
+    offset: Offset,
+) -> Result<(), Block> {
+    ledger_room(cx, 2 * DELTA_BYTES)?;
+    let (partition, group) = key;
+    let Some(mut state) = cx.state.cursors.get(&key) else { return Ok(()) };
+    if offset > state.next {
+        state.lease = state.lease.map(|lease| Lease { end: Offset(offset.0 - 1), ..lease });
+        cx.stage(&Delta::Cursor(CursorDelta { partition, group, cause: Cause::Extend, state }));
+    } else {
+        (state.lease, state.attempts) = (None, state.attempts.saturating_sub(1));
+        cx.stage(&Delta::Cursor(CursorDelta { partition, group, cause: Cause::Return, state }));
+        stage_nack(cx, key, Nack::delay(offset, RETRY_MS));
     }
+    Ok(())
 }

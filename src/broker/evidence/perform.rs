@@ -14,20 +14,27 @@ use sha2::{Digest, Sha256};
 use smallvec::SmallVec;
 
 use super::acks::Ahead;
-use super::fanout::is_wide;
+use super::archive::{is_ahead, is_awaited};
+use super::fanout::await_fanout;
+use super::follow::end_lease;
 use super::gate::{self, Passage};
-use super::steps::{self, Refusal, Standing, Step as Taking};
-use super::view::record_bytes;
-use super::{decisions, privacy};
-use crate::broker::ack::{CursorKey, live_lease};
-use crate::broker::command::{OwnerProof, StepRequest, StepVerdict};
-use crate::broker::core::{Block, Core};
-use crate::broker::journal::{DELTA_BYTES, Fit, Journal};
+use super::restore::doubt_reopened;
+use super::view::{record_bytes, view_of};
+use super::{EvidenceKeeper, MESSAGES_PER_TURN, decisions, privacy};
+use crate::broker::operation::refusal::Refusal;
+use crate::broker::operation::steps::{self, Standing, Step as Taking};
+use crate::broker::protocol::evidence::{OwnerProof, StepRequest, StepVerdict};
+use crate::broker::protocol::step::Block;
+use crate::broker::staging::Staging;
+use crate::broker::state::State;
+use crate::broker::state::cursors::{CursorKey, live_lease};
+use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::ledger::fanout::is_wide;
 use crate::format::alike;
 use crate::format::contract::{Contract, Order};
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta};
 use crate::format::ledger::{Effect, LedgerDelta, Operation, Place, Settlement};
-use crate::types::{LeaseId, Offset, OperationId, OwnerToken, WallTime};
+use crate::types::{LeaseId, Offset, OperationId, OwnerToken};
 
 /// What comes of a step that somebody asks for.
 pub(in crate::broker) struct Taken {
@@ -37,143 +44,109 @@ pub(in crate::broker) struct Taken {
     pub(in crate::broker) verdict: Result<(), Refusal>,
 }
 
-impl<J: Journal> Core<J> {
+impl EvidenceKeeper {
     /// Takes a step that somebody asks for.
-    pub(super) fn perform(&mut self, request: &StepRequest) -> Result<StepVerdict, Block> {
-        let Some(known) = self.recall(request.operation)? else {
+    fn perform(
+        &self,
+        cx: &mut Staging<'_, impl Journal>,
+        request: &StepRequest,
+    ) -> Result<StepVerdict, Block> {
+        let Some(known) = self.recall(cx, request.operation)? else {
             return Ok(StepVerdict { view: None, token: None, refusal: None });
         };
-        for key in self.leases_to_check(&known) {
-            self.ledger_room(DELTA_BYTES)?;
-            self.end_lease(key);
+        for key in leases_to_check(cx.state, &known) {
+            ledger_room(cx, DELTA_BYTES)?;
+            end_lease(cx, key);
         }
         // The end of a lease may have changed it.
-        let known = self.state.ledger.operations.get(&known.id).cloned().unwrap_or(known);
-        let taken = self.take_step(&known, request);
+        let known = cx.state.ledger.operations.get(&known.id).cloned().unwrap_or(known);
+        let taken = self.take_step(cx, &known, request);
         if let Some(changed) = taken.operation {
-            self.ledger_room(step_bytes(&changed))?;
+            ledger_room(cx, step_bytes(&changed))?;
             let changed = [changed];
-            self.stage_operations(&changed);
-            self.close_holes(&changed);
+            stage_operations(cx, &changed);
+            close_holes(cx, &changed);
         }
         // Its acknowledgement may have been committed with it.
-        let now = self.state.ledger.operations.get(&known.id).cloned().unwrap_or(known);
-        let verdict = self.step_verdict(&now, request);
+        let now = cx.state.ledger.operations.get(&known.id).cloned().unwrap_or(known);
+        let verdict = step_verdict(cx, &now, request);
         Ok(match taken.verdict {
             Ok(()) => verdict,
             Err(refusal) => StepVerdict { token: None, refusal: Some(refusal), ..verdict },
         })
     }
 
-    /// The cursors whose lease expiry is recorded before a step. For a wide operation these are the owner's only; timers
-    /// handle the rest.
-    fn leases_to_check(&self, operation: &Operation) -> SmallVec<[CursorKey; 2]> {
-        if !is_wide(operation) {
-            return keys(operation);
-        }
-        let held = operation.owner.and_then(|owner| self.state.leases.get(&owner.lease?));
-        held.into_iter().flatten().copied().filter(|(_, group)| *group == operation.group).collect()
-    }
-
-    /// What is answered to a step that was taken.
-    pub(in crate::broker) fn step_verdict(
+    /// Judges a request: what it says must be allowed into the ledger, and what its owner shows must be true.
+    pub(in crate::broker) fn take_step(
         &self,
+        cx: &Staging<'_, impl Journal>,
         operation: &Arc<Operation>,
         request: &StepRequest,
-    ) -> StepVerdict {
-        let is_owner = matches!(request.step, Taking::Claim { .. } | Taking::Reserve { .. });
-        StepVerdict {
-            view: Some(Box::new(self.view(operation))),
-            token: is_owner.then(|| self.token(operation.id, operation.fence)),
-            refusal: None,
-        }
-    }
-
-    /// Stages the acknowledgements that waited for changes of these operations, which were staged before. They change operations,
-    /// too, and cursors, so nothing may be staged behind it that was decided on those.
-    pub(in crate::broker) fn close_holes(&mut self, operations: &[Arc<Operation>]) {
-        for operation in operations {
-            for key in keys(operation) {
-                self.close_hole(key);
-                self.hand_unknown_back(key);
-            }
-        }
-    }
-
-    /// Cursors with an acknowledgement that waits, and that one of these operations may have held up.
-    pub(super) fn held_up_by<'a>(
-        &self,
-        operations: impl IntoIterator<Item = &'a Arc<Operation>>,
-    ) -> Vec<CursorKey> {
-        let ledger = &self.state.ledger;
-        let mut all: Vec<CursorKey> = operations.into_iter().flat_map(|operation| keys(operation)).collect();
-        all.sort_unstable();
-        all.dedup();
-        all.retain(|(partition, group)| ledger.last_intended(*group, *partition).is_some());
-        all
-    }
-
-    /// Judges a request: what it says must be allowed into the ledger, and what its owner shows must be true.
-    pub(in crate::broker) fn take_step(&self, operation: &Arc<Operation>, request: &StepRequest) -> Taken {
-        let contract = self.contract_for(operation);
+    ) -> Taken {
+        let contract = contract_for(cx.state, operation);
         if let Err(refusal) = privacy::check(&contract, &request.step) {
             return Taken { operation: None, verdict: Err(refusal) };
         }
         if let Taking::Reserve { lease } = request.step
-            && !self.is_delivered_under(operation, lease)
+            && !is_delivered_under(cx, operation, lease)
         {
             return Taken { operation: None, verdict: Err(Refusal::NotDelivered) };
         }
         if matches!(request.step, Taking::Reopen { .. })
             && Standing::of(operation) == Standing::Terminal
-            && !self.state.groups.contains_key(&operation.group)
+            && !cx.state.groups.contains_key(&operation.group)
         {
             return Taken { operation: None, verdict: Err(Refusal::GroupDeleted) };
         }
-        let proved = request.owner.and_then(|owner| self.proved(operation.id, &owner));
+        let proved = request.owner.and_then(|owner| proved_fence(cx.state, operation.id, &owner));
         let mut next = Arc::clone(operation);
         let verdict = match decisions::is_decision(request.step.kind()) {
-            true => self.judge_decision(&mut next, request),
-            false => self.judge_step(&mut next, &request.step, proved),
+            true => self.judge_decision(cx, &mut next, request),
+            false => self.judge_step(cx, &mut next, &request.step, proved),
         };
         if Arc::ptr_eq(&next, operation) {
             return Taken { operation: None, verdict };
         }
         if let Taking::Reopen { .. } = request.step {
-            self.doubt_reopened(Arc::make_mut(&mut next), operation.times.settled);
+            doubt_reopened(cx, Arc::make_mut(&mut next), operation.times.settled);
             // A message may have expired meanwhile. The cursor that comes to its place completes nothing by that.
             let operation = Arc::make_mut(&mut next);
             let group = operation.group;
             let waiting = operation.deliveries.iter_mut().filter(|known| known.place == Place::Waiting);
-            let gone = waiting.filter(|known| !self.is_ahead(group, known));
+            let gone = waiting.filter(|known| !is_ahead(cx.state, group, known));
             gone.for_each(|known| known.place = Place::Aside);
         }
         // Nobody has to acknowledge a message that went to the lane, or was passed, once its effect is known.
-        if (next.effect, next.settlement) == (Effect::Confirmed, Settlement::Open) && !self.is_awaited(&next)
-        {
+        if (next.effect, next.settlement) == (Effect::Confirmed, Settlement::Open) && !is_awaited(cx, &next) {
             let settled = Arc::make_mut(&mut next);
             settled.settlement = Settlement::ByLane;
-            settled.times.settled = self.moment();
+            settled.times.settled = cx.moment();
         }
         Taken { operation: Some(next), verdict }
     }
 
     /// Takes a step of an operation in the present state.
-    pub(in crate::broker) fn judge_step(
+    pub(super) fn judge_step(
         &self,
+        cx: &Staging<'_, impl Journal>,
         operation: &mut Arc<Operation>,
         step: &Taking,
         proved: Option<u64>,
     ) -> Result<(), Refusal> {
-        let contract = self.contract_for(operation);
-        let context = self.step_context(&contract, operation, proved);
+        let contract = contract_for(cx.state, operation);
+        let context = self.step_context(cx, &contract, operation, proved);
         steps::take(operation, step, &context)
     }
 
     /// Takes a `reconcile`, `reopen` or `terminate` step unless it is stale.
-    fn judge_decision(&self, operation: &mut Arc<Operation>, request: &StepRequest) -> Result<(), Refusal> {
-        let contract = self.contract_for(operation);
-        let context = self.step_context(&contract, operation, None);
+    fn judge_decision(
+        &self,
+        cx: &Staging<'_, impl Journal>,
+        operation: &mut Arc<Operation>,
+        request: &StepRequest,
+    ) -> Result<(), Refusal> {
+        let contract = contract_for(cx.state, operation);
+        let context = self.step_context(cx, &contract, operation, None);
         let mut next = Arc::clone(operation);
         let verdict = steps::take(&mut next, &request.step, &context);
         if matches!(verdict, Ok(()) | Err(Refusal::TooEarly))
@@ -191,180 +164,238 @@ impl<J: Journal> Core<J> {
 
     fn step_context<'a>(
         &self,
+        cx: &Staging<'_, impl Journal>,
         contract: &'a Contract,
         operation: &Operation,
         proved: Option<u64>,
     ) -> steps::Context<'a> {
         steps::Context {
             contract,
-            now: self.now,
-            stamp: self.moment(),
-            fence_min: self.fence_min(),
-            owner_lives: self.owner_lives(operation),
+            now: cx.now,
+            stamp: cx.moment(),
+            fence_min: self.fence_min(cx),
+            owner_lives: owner_lives(cx, operation),
             proved,
         }
     }
 
-    /// The contract that an operation runs under. Where that is gone, so is whatever it asked for.
-    pub(super) fn contract_for(&self, operation: &Operation) -> Arc<Contract> {
-        self.state.ledger.contract_of(operation).cloned().unwrap_or_default()
+    /// The lowest fence that an owner gets: above all that were given out before for operations that memory does not have.
+    fn fence_min(&self, cx: &Staging<'_, impl Journal>) -> u64 {
+        (cx.epoch().0 << 32).max(self.fence_left + 1)
     }
 
-    /// Whether the owner's hold is live: its lease may go on over other messages.
-    pub(super) fn owner_lives(&self, operation: &Operation) -> bool {
-        let Some(owner) = operation.owner else { return false };
-        let Some(lease) = owner.lease else { return owner.expires >= self.now };
-        self.is_delivered_under(operation, lease)
-    }
-
-    /// Whether a message of an operation is under this lease, and the lease is live.
-    fn is_delivered_under(&self, operation: &Operation, lease: LeaseId) -> bool {
-        if is_wide(operation) {
-            // The lease covers fewer messages than the operation lists.
-            let (ledger, mut held) =
-                (&self.state.ledger, self.state.leases.get(&lease).into_iter().flatten());
-            return held.any(|&(partition, group)| {
-                self.holds(lease, (partition, group))
-                    && ledger.within(group, partition, Offset(0)..Offset(u64::MAX)).any(|(offset, known)| {
-                        known.id == operation.id
-                            && ledger
-                                .delivery(operation, partition, offset)
-                                .is_some_and(|own| (own.lease, own.place) == (lease, Place::Waiting))
-                    })
-            });
-        }
-        let mut waiting = operation.deliveries.iter().filter(|delivery| delivery.place == Place::Waiting);
-        waiting.any(|delivery| {
-            delivery.lease == lease && self.holds(lease, (delivery.partition, operation.group))
-        })
-    }
-
-    /// Whether a cursor is held under this lease, and the lease is live.
-    pub(super) fn holds(&self, lease: LeaseId, key: CursorKey) -> bool {
-        let cursor = self.state.cursors.get(&key);
-        let live = cursor.and_then(|cursor| live_lease(&cursor, self.now));
-        live.is_some_and(|live| live.id == lease) && self.state.groups.contains_key(&key.1)
-    }
-
-    /// What the gate is told about a message.
-    fn passage(&self, (partition, group): CursorKey, offset: Offset) -> Passage {
-        let ledger = &self.state.ledger;
-        ledger.at(group, partition, offset).map_or(Passage::Unproven, |operation| {
-            Passage::of(
-                operation,
-                ledger.place_of(operation, partition, offset),
-                ledger.contract_of(operation),
-            )
-        })
-    }
-
-    /// Commits acknowledgements that waited for a message below them, as far as they can be now.
-    pub(in crate::broker) fn close_hole(&mut self, key: CursorKey) {
-        let (partition, group) = key;
-        let Some(target) = self.state.ledger.last_intended(group, partition) else { return };
-        let Some(cursor) = self.state.cursors.get(&key) else { return };
-        let Some(lease) = live_lease(&cursor, self.now) else { return };
-        let next = gate::advance(cursor.next, target, |offset| self.passage(key, offset));
-        if next == cursor.next {
-            return;
-        }
-        let state = if next > lease.end {
-            CursorState { next, settled: Some(lease.id), ..CursorState::default() }
-        } else {
-            CursorState { next, ..cursor }
-        };
-        self.stage(&Delta::Cursor(CursorDelta { partition, group, cause: Cause::Ack, state }));
-    }
-
-    /// Ends a lease that is left with nothing but a message for the lane: its worker can do no more, and others wait.
-    pub(in crate::broker) fn hand_unknown_back(&mut self, key: CursorKey) {
-        let (partition, group) = key;
-        if self.state.ledger.contract(group).is_none() {
-            return;
-        }
-        let Some(cursor) = self.state.cursors.get(&key) else { return };
-        let is_last = live_lease(&cursor, self.now).is_some_and(|lease| lease.end == cursor.next);
-        let last = self.state.ledger.at(group, partition, cursor.next).filter(|_| is_last);
-        let goes_aside = last.is_some_and(|operation| {
-            Standing::of(operation) == Standing::Indeterminate
-                && self.contract_for(operation).unknown_order == Order::Park
-        });
-        if goes_aside {
-            let state = CursorState { lease: None, ..cursor };
-            self.stage(&Delta::Cursor(CursorDelta { partition, group, cause: Cause::Return, state }));
-        }
-    }
-
-    /// Whether records of so many bytes fit the open group. What may take more than any group has gets one of its own: that is
-    /// a bound for it, and an operation that was let in by an older version is below the limit all the same.
-    pub(super) fn ledger_room(&self, bytes: u64) -> Result<(), Block> {
-        let fit = match self.journal.fits(0, bytes) {
-            Fit::TooLarge { limit } => self.journal.fits(0, limit),
-            fit => fit,
-        };
-        if fit == Fit::Later { Err(Block::Room) } else { Ok(()) }
-    }
-
-    /// Stages an operation as it is from now on; its room was made sure of.
-    pub(in crate::broker) fn stage_operation(&mut self, operation: Arc<Operation>) {
-        self.alert_on_changes(std::slice::from_ref(&operation));
-        self.stage_one(&Delta::Ledger(LedgerDelta::Operation(operation)));
-    }
-
-    /// Stages many, in their order.
-    pub(in crate::broker) fn stage_operations(&mut self, operations: &[Arc<Operation>]) {
-        self.alert_on_changes(operations);
-        alike::records(operations).for_each(|record| self.stage_one(&Delta::Ledger(record)));
-    }
-
-    /// Stages some of the evidence that came with acknowledgements, more than a group commit holds, ahead of their cursor;
-    /// whether the rest is to be decided again. Nothing else may go ahead: a failure would count twice.
-    pub(in crate::broker) fn stage_evidence(&mut self, operations: &Ahead) -> bool {
-        let known = &self.state.ledger.operations;
-        let is_evidence = |operation: &&Arc<Operation>| {
-            let failures = known.get(&operation.id).map_or(0, |known| known.failures);
-            operation.settlement != Settlement::Terminal && operation.failures == failures
-        };
-        let (mut ahead, mut bytes, mut is_later) = (Vec::new(), 0, false);
-        for operation in operations.values().filter(is_evidence) {
-            bytes += record_bytes(operation) + self.held_up_by([operation]).len() as u64 * DELTA_BYTES;
-            let fit = self.journal.fits(0, bytes);
-            if fit != Fit::Now {
-                is_later = fit == Fit::Later;
-                break;
+    /// Takes the steps that have no verdict yet, in order.
+    pub(in crate::broker) fn take_steps(
+        &self,
+        cx: &mut Staging<'_, impl Journal>,
+        requests: &[StepRequest],
+        verdicts: &mut Vec<StepVerdict>,
+        is_fanning_out: &mut bool,
+    ) -> Result<Vec<StepVerdict>, Block> {
+        let mut messages = 0;
+        loop {
+            finish_step(cx, verdicts.last_mut(), is_fanning_out)?;
+            let Some(request) = requests.get(verdicts.len()) else { return Ok(std::mem::take(verdicts)) };
+            if messages >= MESSAGES_PER_TURN {
+                return Err(Block::Yield);
             }
-            ahead.push(Arc::clone(operation));
+            let known = cx.state.ledger.operations.get(&request.operation);
+            messages += 1 + known.map_or(0, |operation| operation.deliveries.len());
+            verdicts.push(self.perform(cx, request)?);
         }
-        let held_up = self.held_up_by(&ahead);
-        self.stage_operations(&ahead);
-        held_up.into_iter().for_each(|key| self.close_hole(key));
-        is_later || !ahead.is_empty()
     }
+}
 
-    /// What proves that somebody owns an operation under a fence. Whoever does not know the log's id cannot make one.
-    pub(super) fn token(&self, operation: OperationId, fence: u64) -> OwnerToken {
-        let mut hash = Sha256::new();
-        hash.update(self.state.log().0.to_le_bytes());
-        hash.update(operation.0.to_le_bytes());
-        hash.update(fence.to_le_bytes());
-        let hash: [u8; 32] = hash.finalize().into();
-        OwnerToken(hash.first_chunk().map_or(0, |half| u128::from_be_bytes(*half)))
+/// The cursors whose lease expiry is recorded before a step. For a wide operation these are the owner's only; timers
+/// handle the rest.
+fn leases_to_check(state: &State, operation: &Operation) -> SmallVec<[CursorKey; 2]> {
+    if !is_wide(operation) {
+        return keys(operation);
     }
+    let held = operation.owner.and_then(|owner| state.leases.get(&owner.lease?));
+    held.into_iter().flatten().copied().filter(|(_, group)| *group == operation.group).collect()
+}
 
-    /// The fence that somebody proves to have been given.
-    pub(super) fn proved(&self, operation: OperationId, owner: &OwnerProof) -> Option<u64> {
-        (owner.token == self.token(operation, owner.fence)).then_some(owner.fence)
+/// What is answered to a step that was taken.
+pub(in crate::broker) fn step_verdict(
+    cx: &Staging<'_, impl Journal>,
+    operation: &Arc<Operation>,
+    request: &StepRequest,
+) -> StepVerdict {
+    let is_owner = matches!(request.step, Taking::Claim { .. } | Taking::Reserve { .. });
+    StepVerdict {
+        view: Some(Box::new(view_of(cx, operation))),
+        token: is_owner.then(|| owner_token(cx.state, operation.id, operation.fence)),
+        refusal: None,
     }
+}
 
-    /// Wall time for records that need none of their own. The same for all that is decided together.
-    pub(in crate::broker) fn moment(&self) -> WallTime {
-        let wall = match self.evidence.wall.get() {
-            (now, wall) if now == self.now => wall,
-            _ => self.wall_of(self.now),
-        };
-        self.evidence.wall.set((self.now, wall));
-        wall.max(WallTime(self.state.last_stamp.0 + 1))
+/// Stages the acknowledgements that waited for changes of these operations, which were staged before. They change operations,
+/// too, and cursors, so nothing may be staged behind it that was decided on those.
+pub(in crate::broker) fn close_holes(cx: &mut Staging<'_, impl Journal>, operations: &[Arc<Operation>]) {
+    for operation in operations {
+        for key in keys(operation) {
+            close_hole(cx, key);
+            hand_unknown_back(cx, key);
+        }
     }
+}
+
+/// Cursors with an acknowledgement that waits, and that one of these operations may have held up.
+pub(super) fn held_up_by<'a>(
+    state: &State,
+    operations: impl IntoIterator<Item = &'a Arc<Operation>>,
+) -> Vec<CursorKey> {
+    let ledger = &state.ledger;
+    let mut all: Vec<CursorKey> = operations.into_iter().flat_map(|operation| keys(operation)).collect();
+    all.sort_unstable();
+    all.dedup();
+    all.retain(|(partition, group)| ledger.last_intended(*group, *partition).is_some());
+    all
+}
+
+/// The contract that an operation runs under. Where that is gone, so is whatever it asked for.
+pub(super) fn contract_for(state: &State, operation: &Operation) -> Arc<Contract> {
+    state.ledger.contract_of(operation).cloned().unwrap_or_default()
+}
+
+/// Whether the owner's hold is live: its lease may go on over other messages.
+pub(super) fn owner_lives(cx: &Staging<'_, impl Journal>, operation: &Operation) -> bool {
+    let Some(owner) = operation.owner else { return false };
+    let Some(lease) = owner.lease else { return owner.expires >= cx.now };
+    is_delivered_under(cx, operation, lease)
+}
+
+/// Whether a message of an operation is under this lease, and the lease is live.
+fn is_delivered_under(cx: &Staging<'_, impl Journal>, operation: &Operation, lease: LeaseId) -> bool {
+    if is_wide(operation) {
+        // The lease covers fewer messages than the operation lists.
+        let (ledger, mut held) = (&cx.state.ledger, cx.state.leases.get(&lease).into_iter().flatten());
+        return held.any(|&(partition, group)| {
+            holds(cx, lease, (partition, group))
+                && ledger.within(group, partition, Offset(0)..Offset(u64::MAX)).any(|(offset, known)| {
+                    known.id == operation.id
+                        && ledger
+                            .delivery(operation, partition, offset)
+                            .is_some_and(|own| (own.lease, own.place) == (lease, Place::Waiting))
+                })
+        });
+    }
+    let mut waiting = operation.deliveries.iter().filter(|delivery| delivery.place == Place::Waiting);
+    waiting.any(|delivery| delivery.lease == lease && holds(cx, lease, (delivery.partition, operation.group)))
+}
+
+/// Whether a cursor is held under this lease, and the lease is live.
+pub(super) fn holds(cx: &Staging<'_, impl Journal>, lease: LeaseId, key: CursorKey) -> bool {
+    let cursor = cx.state.cursors.get(&key);
+    let live = cursor.and_then(|cursor| live_lease(&cursor, cx.now));
+    live.is_some_and(|live| live.id == lease) && cx.state.groups.contains_key(&key.1)
+}
+
+/// What the gate is told about a message.
+fn passage(state: &State, (partition, group): CursorKey, offset: Offset) -> Passage {
+    let ledger = &state.ledger;
+    ledger.at(group, partition, offset).map_or(Passage::Unproven, |operation| {
+        Passage::of(operation, ledger.place_of(operation, partition, offset), ledger.contract_of(operation))
+    })
+}
+
+/// Commits acknowledgements that waited for a message below them, as far as they can be now.
+pub(in crate::broker) fn close_hole(cx: &mut Staging<'_, impl Journal>, key: CursorKey) {
+    let (partition, group) = key;
+    let Some(target) = cx.state.ledger.last_intended(group, partition) else { return };
+    let Some(cursor) = cx.state.cursors.get(&key) else { return };
+    let Some(lease) = live_lease(&cursor, cx.now) else { return };
+    let next = gate::advance(cursor.next, target, |offset| passage(cx.state, key, offset));
+    if next == cursor.next {
+        return;
+    }
+    let state = if next > lease.end {
+        CursorState { next, settled: Some(lease.id), ..CursorState::default() }
+    } else {
+        CursorState { next, ..cursor }
+    };
+    cx.stage(&Delta::Cursor(CursorDelta { partition, group, cause: Cause::Ack, state }));
+}
+
+/// Ends a lease that is left with nothing but a message for the lane: its worker can do no more, and others wait.
+pub(in crate::broker) fn hand_unknown_back(cx: &mut Staging<'_, impl Journal>, key: CursorKey) {
+    let (partition, group) = key;
+    if cx.state.ledger.contract(group).is_none() {
+        return;
+    }
+    let Some(cursor) = cx.state.cursors.get(&key) else { return };
+    let is_last = live_lease(&cursor, cx.now).is_some_and(|lease| lease.end == cursor.next);
+    let last = cx.state.ledger.at(group, partition, cursor.next).filter(|_| is_last);
+    let goes_aside = last.is_some_and(|operation| {
+        Standing::of(operation) == Standing::Indeterminate
+            && contract_for(cx.state, operation).unknown_order == Order::Park
+    });
+    if goes_aside {
+        let state = CursorState { lease: None, ..cursor };
+        cx.stage(&Delta::Cursor(CursorDelta { partition, group, cause: Cause::Return, state }));
+    }
+}
+
+/// Whether records of so many bytes fit the open group. What may take more than any group has gets one of its own: that is
+/// a bound for it, and an operation that was let in by an older version is below the limit all the same.
+pub(in crate::broker) fn ledger_room(cx: &Staging<'_, impl Journal>, bytes: u64) -> Result<(), Block> {
+    let fit = match cx.journal.fits(0, bytes) {
+        Fit::TooLarge { limit } => cx.journal.fits(0, limit),
+        fit => fit,
+    };
+    if fit == Fit::Later { Err(Block::Room) } else { Ok(()) }
+}
+
+/// Stages an operation as it is from now on; its room was made sure of.
+pub(in crate::broker) fn stage_operation(cx: &mut Staging<'_, impl Journal>, operation: Arc<Operation>) {
+    cx.alert_on_changes(std::slice::from_ref(&operation));
+    cx.stage_one(&Delta::Ledger(LedgerDelta::Operation(operation)));
+}
+
+/// Stages many, in their order.
+pub(in crate::broker) fn stage_operations(cx: &mut Staging<'_, impl Journal>, operations: &[Arc<Operation>]) {
+    cx.alert_on_changes(operations);
+    alike::records(operations).for_each(|record| cx.stage_one(&Delta::Ledger(record)));
+}
+
+/// Stages some of the evidence that came with acknowledgements, more than a group commit holds, ahead of their cursor;
+/// whether the rest is to be decided again. Nothing else may go ahead: a failure would count twice.
+pub(in crate::broker) fn stage_evidence(cx: &mut Staging<'_, impl Journal>, operations: &Ahead) -> bool {
+    let known = &cx.state.ledger.operations;
+    let is_evidence = |operation: &&Arc<Operation>| {
+        let failures = known.get(&operation.id).map_or(0, |known| known.failures);
+        operation.settlement != Settlement::Terminal && operation.failures == failures
+    };
+    let (mut ahead, mut bytes, mut is_later) = (Vec::new(), 0, false);
+    for operation in operations.values().filter(is_evidence) {
+        bytes += record_bytes(operation) + held_up_by(cx.state, [operation]).len() as u64 * DELTA_BYTES;
+        let fit = cx.journal.fits(0, bytes);
+        if fit != Fit::Now {
+            is_later = fit == Fit::Later;
+            break;
+        }
+        ahead.push(Arc::clone(operation));
+    }
+    let held_up = held_up_by(cx.state, &ahead);
+    stage_operations(cx, &ahead);
+    held_up.into_iter().for_each(|key| close_hole(cx, key));
+    is_later || !ahead.is_empty()
+}
+
+/// What proves that somebody owns an operation under a fence. Whoever does not know the log's id cannot make one.
+pub(super) fn owner_token(state: &State, operation: OperationId, fence: u64) -> OwnerToken {
+    let mut hash = Sha256::new();
+    hash.update(state.log().0.to_le_bytes());
+    hash.update(operation.0.to_le_bytes());
+    hash.update(fence.to_le_bytes());
+    let hash: [u8; 32] = hash.finalize().into();
+    OwnerToken(hash.first_chunk().map_or(0, |half| u128::from_be_bytes(*half)))
+}
+
+/// The fence that somebody proves to have been given.
+fn proved_fence(state: &State, operation: OperationId, owner: &OwnerProof) -> Option<u64> {
+    (owner.token == owner_token(state, operation, owner.fence)).then_some(owner.fence)
 }
 
 /// Bytes that a step may stage for one partition: a cursor that passes a message, and one that hands the rest back.
@@ -386,4 +417,21 @@ fn keys(operation: &Operation) -> SmallVec<[CursorKey; 2]> {
     keys.sort_unstable();
     keys.dedup();
     keys
+}
+
+/// Waits for the fan-out of a step, then refreshes its verdict: the fan-out may have acknowledged the operation.
+fn finish_step(
+    cx: &mut Staging<'_, impl Journal>,
+    verdict: Option<&mut StepVerdict>,
+    is_fanning_out: &mut bool,
+) -> Result<(), Block> {
+    let Some(view) = verdict.and_then(|verdict| verdict.view.as_deref_mut()) else { return Ok(()) };
+    await_fanout(cx, view.operation.id).inspect_err(|_| *is_fanning_out = true)?;
+    if std::mem::take(is_fanning_out)
+        && let Some(known) = cx.state.ledger.operations.get(&view.operation.id)
+        && (known.fence, known.effect) == (view.operation.fence, view.operation.effect)
+    {
+        *view = view_of(cx, known);
+    }
+    Ok(())
 }

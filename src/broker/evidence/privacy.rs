@@ -2,7 +2,8 @@
 //!
 //! Invariant: of what is refused nothing is stored. Must not: know payloads; whole documents were refused before.
 
-use super::steps::{Refusal, Step};
+use crate::broker::operation::refusal::Refusal;
+use crate::broker::operation::steps::Step;
 use crate::format::contract::Contract;
 
 /// Looks at every text that a step brings.

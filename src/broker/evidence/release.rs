@@ -2,13 +2,17 @@
 
 use std::sync::Arc;
 
-use super::notes::Note;
-use super::privacy;
-use super::steps::{Refusal, Standing, Step};
+use super::perform::{ledger_room, stage_operation};
+use super::restore::lost_since;
 use super::view::record_bytes;
-use crate::broker::core::{Block, Core};
-use crate::broker::journal::{DELTA_BYTES, Journal};
-use crate::broker::task::{Interrupt, Task};
+use super::{MESSAGES_PER_TURN, privacy};
+use crate::broker::operation::notes::Note;
+use crate::broker::operation::refusal::Refusal;
+use crate::broker::operation::steps::{Standing, Step};
+use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::staging::Staging;
+use crate::broker::staging::task::Task;
+use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::format::attribute::lost_interval::LostInterval;
 use crate::format::ledger::Effect;
 use crate::types::{GroupId, WallTime};
@@ -18,10 +22,11 @@ pub(crate) struct LostIntervals(pub(crate) Vec<GroupId>);
 
 impl Task for LostIntervals {
     type Output = Vec<Option<WallTime>>;
+    type Uses<'a> = ();
     const READ_ONLY: bool = true;
 
-    fn step<J: Journal>(&mut self, core: &mut Core<J>) -> Result<Self::Output, Interrupt> {
-        Ok(self.0.iter().map(|group| core.lost_since(*group)).collect())
+    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
+        Ok(self.0.iter().map(|group| lost_since(cx.state, *group)).collect())
     }
 }
 
@@ -39,10 +44,10 @@ impl Release {
         Release { group, by, reason, next_row: 0, released: 0 }
     }
 
-    fn release_some<J: Journal>(&mut self, core: &mut Core<J>) -> Result<(), Block> {
+    fn release_some(&mut self, cx: &mut Staging<'_, impl Journal>) -> Result<(), Block> {
         let mut messages = 0;
-        while messages < super::MESSAGES_PER_TURN {
-            let Some((next_row, known)) = core.state.ledger.operations.from(self.next_row).next() else {
+        while messages < MESSAGES_PER_TURN {
+            let Some((next_row, known)) = cx.state.ledger.operations.from(self.next_row).next() else {
                 return Ok(());
             };
             messages += 1 + known.deliveries.len();
@@ -53,10 +58,10 @@ impl Release {
                 let mut released = Arc::clone(known);
                 let next = Arc::make_mut(&mut released);
                 Note::Restored.remove(next);
-                (next.effect, next.times.effect) = (Effect::Pending, core.moment());
+                (next.effect, next.times.effect) = (Effect::Pending, cx.moment());
                 (next.decided_by, next.reason) = (self.by.as_str().into(), self.reason.as_str().into());
-                core.ledger_room(record_bytes(&released))?;
-                core.stage_operation(released);
+                ledger_room(cx, record_bytes(&released))?;
+                stage_operation(cx, released);
                 self.released += 1;
             }
             self.next_row = next_row;
@@ -68,10 +73,11 @@ impl Release {
 impl Task for Release {
     /// The number of operations that were released.
     type Output = Result<u64, Refusal>;
+    type Uses<'a> = ();
 
-    fn step<J: Journal>(&mut self, core: &mut Core<J>) -> Result<Self::Output, Interrupt> {
-        let contract = core.state.ledger.contract(self.group).and_then(|bound| bound.current());
-        let Some((def, group)) = contract.zip(core.state.groups.get(&self.group)) else {
+    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
+        let contract = cx.state.ledger.contract(self.group).and_then(|bound| bound.current());
+        let Some((def, group)) = contract.zip(cx.state.groups.get(&self.group)) else {
             return Ok(Err(Refusal::GroupDeleted));
         };
         if let Err(refusal) =
@@ -80,9 +86,9 @@ impl Task for Release {
             return Ok(Err(refusal));
         }
         // The mark goes first, so that no admission adds an operation behind the scan.
-        core.ledger_room(DELTA_BYTES)?;
-        core.remove_attribute::<LostInterval>(LostInterval::key(group.queue, &group.name));
-        self.release_some(core)?;
+        ledger_room(cx, DELTA_BYTES)?;
+        cx.remove_attribute::<LostInterval>(LostInterval::key(group.queue, &group.name));
+        self.release_some(cx)?;
         Ok(Ok(self.released))
     }
 }

@@ -7,12 +7,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::gate::Passage;
-use super::notes::Note;
-use super::steps::{self, Standing};
-use super::unproven;
-use crate::broker::command::Admission;
-use crate::broker::core::{Block, Core};
-use crate::broker::journal::Journal;
+use crate::broker::operation::notes::Note;
+use crate::broker::operation::steps::{self, Standing};
+use crate::broker::operation::unproven;
+use crate::broker::protocol::evidence::Admission;
+use crate::broker::protocol::step::Block;
+use crate::broker::staging::Staging;
+use crate::broker::state::journal::Journal;
 use crate::broker::state::{Group, State};
 use crate::engine::machine::Machine;
 use crate::format::attribute::AttributeRecord;
@@ -188,52 +189,46 @@ fn waiting_messages_of(state: &State, operation: &Operation) -> u64 {
         .count() as u64
 }
 
-impl<J: Journal> Core<J> {
-    /// When the unreleased lost interval of a group began.
-    pub(super) fn lost_since(&self, group: GroupId) -> Option<WallTime> {
-        if self.state.attributes.count::<LostInterval>() == 0 {
-            return None;
-        }
-        let group = self.state.groups.get(&group)?;
-        self.state
-            .attributes
-            .get::<LostInterval>(LostInterval::key(group.queue, &group.name))
-            .map(|lost| lost.0)
+/// When the unreleased lost interval of a group began.
+pub(super) fn lost_since(state: &State, group: GroupId) -> Option<WallTime> {
+    if state.attributes.count::<LostInterval>() == 0 {
+        return None;
     }
+    let group = state.groups.get(&group)?;
+    state.attributes.get::<LostInterval>(LostInterval::key(group.queue, &group.name)).map(|lost| lost.0)
+}
 
-    /// Makes an operation indeterminate if this message was waiting during a lost interval. Returns whether it did.
-    pub(super) fn doubt_if_restored(
-        &self,
-        operation: &mut Arc<Operation>,
-        message: &Admission,
-    ) -> Result<bool, Block> {
-        let Some(since) = self.lost_since(operation.group) else { return Ok(false) };
-        let is_reconciled = Note::Decisions.get(operation).is_some_and(|(_, decided)| decided > since);
-        let is_open = unproven::contradicts_completion(operation)
-            && unproven::lease(operation).is_none()
-            && !is_reconciled;
-        let Some(partition) = self.state.partitions.get(&message.partition).filter(|_| is_open) else {
-            return Ok(false);
+/// Makes an operation indeterminate if this message was waiting during a lost interval. Returns whether it did.
+pub(super) fn doubt_if_restored(
+    cx: &Staging<'_, impl Journal>,
+    operation: &mut Arc<Operation>,
+    message: &Admission,
+) -> Result<bool, Block> {
+    let Some(since) = lost_since(cx.state, operation.group) else { return Ok(false) };
+    let is_reconciled = Note::Decisions.get(operation).is_some_and(|(_, decided)| decided > since);
+    let is_open =
+        unproven::contradicts_completion(operation) && unproven::lease(operation).is_none() && !is_reconciled;
+    let Some(partition) = cx.state.partitions.get(&message.partition).filter(|_| is_open) else {
+        return Ok(false);
+    };
+    let is_new = partition.spans.holding(message.offset).is_some_and(|span| span.first_created > since);
+    let was_waiting = partition.last_created <= since
+        || message.offset < partition.start
+        || !is_new && {
+            let run = cx.state.runs(partition, message.offset).next().transpose();
+            run.map_err(|lookup| Block::Index(vec![lookup]))?.is_none_or(|run| run.created <= since)
         };
-        let is_new = partition.spans.holding(message.offset).is_some_and(|span| span.first_created > since);
-        let was_waiting = partition.last_created <= since
-            || message.offset < partition.start
-            || !is_new && {
-                let run = self.state.runs(partition, message.offset).next().transpose();
-                run.map_err(|lookup| Block::Index(vec![lookup]))?.is_none_or(|run| run.created <= since)
-            };
-        if was_waiting {
-            put_in_doubt(Arc::make_mut(operation), self.moment());
-        }
-        Ok(was_waiting)
+    if was_waiting {
+        put_in_doubt(Arc::make_mut(operation), cx.moment());
     }
+    Ok(was_waiting)
+}
 
-    /// An operation that was given up before a lost interval may have been reopened and run during it.
-    pub(super) fn doubt_reopened(&self, operation: &mut Operation, given_up: WallTime) {
-        if operation.effect == Effect::Pending
-            && self.lost_since(operation.group).is_some_and(|since| given_up <= since)
-        {
-            put_in_doubt(operation, self.moment());
-        }
+/// An operation that was given up before a lost interval may have been reopened and run during it.
+pub(super) fn doubt_reopened(cx: &Staging<'_, impl Journal>, operation: &mut Operation, given_up: WallTime) {
+    if operation.effect == Effect::Pending
+        && lost_since(cx.state, operation.group).is_some_and(|since| given_up <= since)
+    {
+        put_in_doubt(operation, cx.moment());
     }
 }

@@ -1,9 +1,10 @@
 //! The table of states and steps, pair by pair, and the gate over small spans.
 
 use super::gate::{self, Passage};
-use super::steps::{Refusal, Standing, StepKind, rule};
-use crate::broker::ack::Found;
-use crate::broker::command::{AckRefusal, AckStatus};
+use crate::broker::operation::refusal::Refusal;
+use crate::broker::operation::steps::{Standing, StepKind, rule};
+use crate::broker::protocol::{AckRefusal, AckStatus};
+use crate::broker::rules::decide::Found;
 use crate::types::Offset;
 
 /// One line for each state, one word for each step in the order of `StepKind::ALL`: `ok`, or the code of the refusal.

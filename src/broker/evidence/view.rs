@@ -4,11 +4,12 @@
 
 use std::sync::Arc;
 
-use super::steps::Standing;
-use crate::broker::command::{OperationPage, OperationQuery, OperationView, PageEnd};
-use crate::broker::core::{Block, Core};
-use crate::broker::journal::Journal;
-use crate::broker::state::State;
+use super::perform::{contract_for, holds};
+use crate::broker::operation::steps::Standing;
+use crate::broker::protocol::evidence::{OperationPage, OperationQuery, OperationView, PageEnd};
+use crate::broker::protocol::step::Block;
+use crate::broker::staging::Staging;
+use crate::broker::state::journal::Journal;
 use crate::format::ledger::{Evidence, Operation};
 use crate::types::{GroupId, QueueId, WallTime};
 
@@ -42,106 +43,80 @@ pub struct LedgerCounts {
     pub overdue: u64,
 }
 
-impl State {
-    /// An operation with the names, the contract and the dates around it. What depends on the present moment is left
-    /// open: files do not know it.
-    #[must_use]
-    pub fn operation_view(&self, operation: &Arc<Operation>) -> OperationView {
-        let queue = self.queues.get(&operation.queue).map(|queue| Arc::clone(&queue.name));
-        let group = self.group_of_letters(operation.group).map(|group| Arc::clone(&group.name));
-        let lease = operation.owner.and_then(|owner| owner.lease);
-        let is_settled = Standing::of(operation).is_settled();
-        let horizon_us = u64::from(operation.horizon_seconds) * 1_000_000;
-        OperationView {
-            queue: queue.unwrap_or_else(|| "".into()),
-            group: group.unwrap_or_else(|| "".into()),
-            contract: self.ledger.contract_of(operation).cloned().unwrap_or_default(),
-            call_before: None,
-            owned_until: None,
-            extensions: lease.and_then(|id| self.ledger.uses.get(&id)).map_or(0, |used| used.extensions),
-            kept_until: is_settled.then(|| WallTime(operation.times.settled.0 + horizon_us)),
-            operation: Arc::clone(operation),
-        }
+/// Counts what the ledger has in memory.
+pub(in crate::broker) fn count_ledger(cx: &Staging<'_, impl Journal>) -> LedgerCounts {
+    let (ledger, now) = (&cx.state.ledger, cx.moment());
+    let is_overdue = |(since, operation): &(WallTime, &Arc<Operation>)| {
+        let limit_us = u64::from(contract_for(cx.state, operation).unknown_max_seconds) * 1_000_000;
+        since.0 + limit_us < now.0
+    };
+    LedgerCounts {
+        contracts: ledger.contracts.len() as u64,
+        operations: Standing::ALL.map(|standing| ledger.count(standing)),
+        oldest_unknown: ledger.unknown().next().map(|(since, _)| since),
+        overdue: ledger.unknown().take(OVERDUE_MAX).filter(is_overdue).count() as u64,
     }
 }
 
-impl<J: Journal> Core<J> {
-    /// Counts what the ledger has in memory.
-    pub(in crate::broker) fn count_ledger(&self) -> LedgerCounts {
-        let (ledger, now) = (&self.state.ledger, self.moment());
-        let is_overdue = |(since, operation): &(WallTime, &Arc<Operation>)| {
-            let limit_us = u64::from(self.contract_for(operation).unknown_max_seconds) * 1_000_000;
-            since.0 + limit_us < now.0
-        };
-        LedgerCounts {
-            contracts: ledger.contracts.len() as u64,
-            operations: Standing::ALL.map(|standing| ledger.count(standing)),
-            oldest_unknown: ledger.unknown().next().map(|(since, _)| since),
-            overdue: ledger.unknown().take(OVERDUE_MAX).filter(is_overdue).count() as u64,
-        }
+/// An operation with what is known around it.
+pub(in crate::broker) fn view_of(
+    cx: &Staging<'_, impl Journal>,
+    operation: &Arc<Operation>,
+) -> OperationView {
+    let owner = operation.owner;
+    let lease = owner.and_then(|owner| owner.lease);
+    let lease_ends = lease.and_then(|id| {
+        let holders = cx.state.leases.get(&id)?;
+        let held = holders.iter().filter(|key| key.1 == operation.group && holds(cx, id, **key));
+        held.filter_map(|key| Some(cx.state.cursors.get(key)?.lease?.expires)).max()
+    });
+    let claim_ends = owner.filter(|owner| owner.lease.is_none()).map(|owner| owner.expires);
+    OperationView {
+        call_before: operation
+            .attempt
+            .as_ref()
+            .filter(|attempt| attempt.call_before >= cx.now)
+            .map(|attempt| cx.wall_of(attempt.call_before)),
+        owned_until: lease_ends.or(claim_ends).filter(|ends| *ends >= cx.now).map(|ends| cx.wall_of(ends)),
+        ..cx.state.operation_view(operation)
     }
+}
 
-    /// An operation with what is known around it.
-    pub(super) fn view(&self, operation: &Arc<Operation>) -> OperationView {
-        let owner = operation.owner;
-        let lease = owner.and_then(|owner| owner.lease);
-        let lease_ends = lease.and_then(|id| {
-            let holders = self.state.leases.get(&id)?;
-            let held = holders.iter().filter(|key| key.1 == operation.group && self.holds(id, **key));
-            held.filter_map(|key| Some(self.state.cursors.get(key)?.lease?.expires)).max()
-        });
-        let claim_ends = owner.filter(|owner| owner.lease.is_none()).map(|owner| owner.expires);
-        OperationView {
-            call_before: operation
-                .attempt
-                .as_ref()
-                .filter(|attempt| attempt.call_before >= self.now)
-                .map(|attempt| self.wall_of(attempt.call_before)),
-            owned_until: lease_ends
-                .or(claim_ends)
-                .filter(|ends| *ends >= self.now)
-                .map(|ends| self.wall_of(ends)),
-            ..self.state.operation_view(operation)
+/// Goes on with a page: operations in memory.
+pub(in crate::broker) fn list_operations(
+    cx: &Staging<'_, impl Journal>,
+    query: &mut OperationQuery,
+    page: &mut OperationPage,
+) -> Result<(), Block> {
+    let queue = match &query.queue {
+        None => None,
+        Some(name) => match cx.state.queue_named(name) {
+            None => return Ok(()),
+            Some(queue) => Some(queue.id),
+        },
+    };
+    let is_meant = |queue_id: QueueId, group: GroupId| {
+        let known = |name: &String| cx.state.groups.get(&group).is_some_and(|known| *known.name == **name);
+        queue.is_none_or(|queue| queue == queue_id) && query.group.as_ref().is_none_or(known)
+    };
+    let mut left = LOOKED_AT_PER_STEP;
+    let epoch = cx.epoch();
+    let mut row = query.after.filter(|after| after.epoch == epoch).map_or(0, |after| after.row);
+    for (next, operation) in cx.state.ledger.operations.from(row) {
+        if page.operations.len() >= query.limit as usize {
+            page.next = Some(PageEnd { epoch, row });
+            return Ok(());
+        }
+        if left == 0 {
+            query.after = Some(PageEnd { epoch, row });
+            return Err(Block::Yield);
+        }
+        left -= 1;
+        row = next;
+        let standing = query.standing.is_none_or(|standing| Standing::of(operation) == standing);
+        if standing && is_meant(operation.queue, operation.group) {
+            page.operations.push(view_of(cx, operation));
         }
     }
-
-    /// Goes on with a page: operations in memory.
-    pub(super) fn list_operations(
-        &self,
-        query: &mut OperationQuery,
-        page: &mut OperationPage,
-    ) -> Result<(), Block> {
-        let queue = match &query.queue {
-            None => None,
-            Some(name) => match self.state.queue_named(name) {
-                None => return Ok(()),
-                Some(queue) => Some(queue.id),
-            },
-        };
-        let is_meant = |queue_id: QueueId, group: GroupId| {
-            let known =
-                |name: &String| self.state.groups.get(&group).is_some_and(|known| *known.name == **name);
-            queue.is_none_or(|queue| queue == queue_id) && query.group.as_ref().is_none_or(known)
-        };
-        let mut left = LOOKED_AT_PER_STEP;
-        let epoch = self.epoch;
-        let mut row = query.after.filter(|after| after.epoch == epoch).map_or(0, |after| after.row);
-        for (next, operation) in self.state.ledger.operations.from(row) {
-            if page.operations.len() >= query.limit as usize {
-                page.next = Some(PageEnd { epoch, row });
-                return Ok(());
-            }
-            if left == 0 {
-                query.after = Some(PageEnd { epoch, row });
-                return Err(Block::Yield);
-            }
-            left -= 1;
-            row = next;
-            let standing = query.standing.is_none_or(|standing| Standing::of(operation) == standing);
-            if standing && is_meant(operation.queue, operation.group) {
-                page.operations.push(self.view(operation));
-            }
-        }
-        Ok(())
-    }
+    Ok(())
 }

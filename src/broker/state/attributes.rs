@@ -9,8 +9,6 @@ use std::ops::{Bound, RangeBounds, RangeInclusive};
 use std::sync::Arc;
 
 use super::{State, Touched, impossible};
-use crate::broker::core::Core;
-use crate::broker::journal::Journal;
 use crate::engine::machine::Impossible;
 use crate::format::attribute::{Attribute, AttributeRecord, Key, Owner, Value};
 use crate::types::{GroupId, PartitionId};
@@ -58,7 +56,7 @@ impl Attributes {
     }
 
     /// The attribute that follows `previous`, ordered by kind and key.
-    pub(super) fn after(&self, previous: Option<&AttributeRecord>) -> Option<AttributeRecord> {
+    pub(in crate::broker) fn after(&self, previous: Option<&AttributeRecord>) -> Option<AttributeRecord> {
         self.tables.range(previous.map_or(0, |record| record.kind)..).find_map(|(kind, table)| {
             let previous = previous.filter(|record| record.kind == *kind);
             let from = previous.map_or(Bound::Unbounded, |record| Bound::Excluded(record.key));
@@ -73,20 +71,20 @@ impl Attributes {
     }
 
     /// Frees the attributes of a deleted partition and of its cursors.
-    pub(in crate::broker) fn release_partition(&mut self, id: PartitionId) {
+    pub(super) fn release_partition(&mut self, id: PartitionId) {
         self.release(Owner::Partition(id));
         self.free(keys(Owner::Cursor(id, GroupId(0)), Owner::Cursor(id, GroupId(u64::MAX))));
     }
 
     /// Continues freeing, up to about `budget` attributes.
-    pub(in crate::broker) fn free_orphans(&mut self, budget: usize) {
+    pub(super) fn free_orphans(&mut self, budget: usize) {
         for _ in 0..budget.div_ceil(FREE_BATCH) {
             let Some(keys) = self.orphans.pop() else { return };
             self.free(keys);
         }
     }
 
-    pub(in crate::broker) fn has_orphans(&self) -> bool {
+    pub(super) fn has_orphans(&self) -> bool {
         !self.orphans.is_empty()
     }
 
@@ -117,7 +115,7 @@ impl State {
         }
     }
 
-    pub(super) fn store_attribute(&mut self, record: &AttributeRecord) -> Result<(), Impossible> {
+    pub(in crate::broker) fn store_attribute(&mut self, record: &AttributeRecord) -> Result<(), Impossible> {
         let (key, has_owner) = (record.key, self.has_owner(record.key.owner));
         let table = self.attributes.tables.entry(record.kind).or_default();
         match &record.value {
@@ -130,27 +128,5 @@ impl State {
             self.touched.push(Touched::Cursor(partition, group));
         }
         Ok(())
-    }
-}
-
-impl<J: Journal> Core<J> {
-    /// Stages and applies an attribute. Its owner must exist, and the caller has checked `Journal::fits`.
-    pub(crate) fn set_attribute<A: Attribute>(&mut self, key: impl Into<Key>, value: A) {
-        self.stage_attribute(&AttributeRecord::set(key, value));
-    }
-
-    /// Stages and applies the removal of an attribute, if it exists.
-    pub(crate) fn remove_attribute<A: Attribute>(&mut self, key: impl Into<Key>) {
-        let key = key.into();
-        if self.state.attributes.get::<A>(key).is_some() {
-            self.stage_attribute(&AttributeRecord::remove::<A>(key));
-        }
-    }
-
-    fn stage_attribute(&mut self, record: &AttributeRecord) {
-        self.journal.stage_attribute(record);
-        if let Err(error) = self.state.store_attribute(record) {
-            unreachable!("a staged record must apply: {error}");
-        }
     }
 }

@@ -41,7 +41,7 @@ impl State {
     }
 
     /// Those of them that are not registered in it yet.
-    pub(in crate::broker) fn subscribers(&self, queue: &Queue) -> Vec<Consumer> {
+    pub(super) fn subscribers(&self, queue: &Queue) -> Vec<Consumer> {
         if self.attributes.count::<Subscriber>() == 0 || queue.name.is_empty() {
             return Vec::new();
         }

@@ -4,14 +4,15 @@
 
 use std::sync::Arc;
 
-use super::{Grave, Group, State, Touched, impossible};
+use super::graveyard::Grave;
+use super::{Group, State, Touched, impossible};
 use crate::engine::machine::Impossible;
 use crate::format::attribute::Owner;
 use crate::format::delta::{GroupDef, StartPolicy};
 use crate::types::GroupId;
 
 impl State {
-    pub(super) fn apply_group(&mut self, def: &GroupDef<'_>) -> Result<(), Impossible> {
+    pub(in crate::broker) fn apply_group(&mut self, def: &GroupDef<'_>) -> Result<(), Impossible> {
         self.note_stamp(def.created);
         if let StartPolicy::From(time) = def.start
             && time <= def.created

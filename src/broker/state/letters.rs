@@ -73,7 +73,7 @@ impl State {
     }
 
     /// Takes a dead letter out of every table that it is in for itself.
-    pub(in crate::broker) fn take_letter(&mut self, key: LetterKey) -> Option<DeadLetter> {
+    pub(super) fn take_letter(&mut self, key: LetterKey) -> Option<DeadLetter> {
         self.dead_letter_times.remove(&key.1);
         let letter = self.dead_letters.remove(&key)?;
         self.copies.remove(&(letter.copy_partition, letter.copy_offset));

@@ -1,7 +1,6 @@
 //! The state as the engine sees it: applying records and runs, verification and snapshots.
 
-use super::{State, Touched, impossible};
-use crate::broker::snapshot;
+use super::{State, Touched, impossible, snapshot};
 use crate::engine::machine::{Impossible, Machine, SnapshotCursor};
 use crate::format::attribute::AttributeRecord;
 use crate::format::delta::Delta;
@@ -22,8 +21,11 @@ impl Machine for State {
             Delta::Cursor(delta) => self.apply_cursor(delta)?,
             Delta::DeadLetter(def) => self.apply_dead_letter(def)?,
             Delta::DeadLetterRemoved(id) => self.remove_dead_letter(*id),
-            Delta::Trace(def) => self.apply_trace(def)?,
-            Delta::TracesGone(until) => self.apply_traces_gone(*until),
+            Delta::Trace(def) => {
+                self.note_stamp(def.created);
+                self.traces.apply(def, self.catching_up)?;
+            }
+            Delta::TracesGone(until) => self.traces.remove_until(*until),
             Delta::Subscribed { subscription, since } => self.apply_subscribed(*subscription, *since),
             Delta::Unsubscribed { group, until } => self.apply_unsubscribed(*group, *until),
             Delta::SegmentsDropped { first, last } => self.apply_dropped(*first, *last),

@@ -1,0 +1,568 @@
+//! Acknowledgements: resolve ids, decide per group, file dead letters, move cursors.
+//!
+//! Purpose: carry out an ack call group by group; a group is the items of one partition and one lease.
+//!
+//! Invariants:
+//! - One cursor record per group, however many items it has, and none when nothing changes.
+//! - A dead letter's copy, its row and the cursor that passes it are one unit.
+//! - Acks are never refused for want of space.
+//!
+//! Must not: keep anything per message.
+
+use std::sync::Arc;
+
+use hashbrown::HashMap;
+
+use super::Dispatcher;
+use super::metering::count_acks;
+use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::evidence::acks::{Addressed, Ahead, Judged, contract_over};
+use crate::broker::evidence::lane::stage_lane;
+use crate::broker::evidence::perform::{close_hole, hand_unknown_back, stage_evidence, stage_operations};
+use crate::broker::evidence::view::record_bytes;
+use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::{AckCall, AckItem, AckRefusal, AckVerdict, DeliveredAt, Reference};
+use crate::broker::rules::dead_letter::stage_dead_letter;
+use crate::broker::rules::decide::{self, Decision, Fate, Found, Item, Meant, Rules, Span};
+use crate::broker::rules::retry::{Nack, earlier_failures, stage_nack};
+use crate::broker::staging::Staging;
+use crate::broker::staging::messages::{Copy, Fetched};
+use crate::broker::staging::task::Task;
+use crate::broker::state::Partition;
+use crate::broker::state::cursors::{CursorKey, live_lease};
+use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::format::attribute::policy::RetryScope;
+use crate::format::delta::{CursorDelta, CursorState, Delta};
+use crate::format::ledger::Settlement;
+use crate::index::id_query::IdQuery;
+use crate::index::{Ids, Lookup};
+use crate::meters::Event;
+use crate::types::{IdHash, LeaseId, Offset, OperationId, PartitionId, QueueId};
+
+/// Items of one call that are decided together.
+#[derive(Debug)]
+pub(in crate::broker) struct AckGroup {
+    /// The partition.
+    pub(in crate::broker) partition: PartitionId,
+    /// The lease that its items name.
+    pub(in crate::broker) lease: Reference<LeaseId>,
+    /// Indexes of its items in the call, ascending.
+    pub(in crate::broker) items: Vec<usize>,
+    /// The `retryAfterMs` of every item in the call, if any item has one.
+    pub(in crate::broker) retry_after_ms: Option<Arc<[Option<u32>]>>,
+}
+
+impl AckGroup {
+    pub(in crate::broker) fn share_delays(groups: &mut [AckGroup], retry_after_ms: &[Option<u32>]) {
+        let shared = Some(Arc::from(retry_after_ms));
+        groups.iter_mut().for_each(|group| group.retry_after_ms.clone_from(&shared));
+    }
+
+    /// The `retryAfterMs` of the group's n-th item.
+    fn delay_of(&self, item: usize) -> Option<u32> {
+        *self.retry_after_ms.as_ref()?.get(*self.items.get(item)?)?
+    }
+}
+
+/// Partition and transaction id of an item, if both were sent and can be ours.
+///
+/// # Errors
+/// What is missing.
+pub(in crate::broker) fn address(item: &AckItem) -> Result<(PartitionId, IdHash), AckRefusal> {
+    let hash = item.hash.ok_or(AckRefusal::NoTransactionId)?;
+    match item.partition {
+        Reference::Absent => Err(AckRefusal::NoPartitionId),
+        Reference::Malformed => Err(AckRefusal::MalformedPartitionId),
+        Reference::Id(partition) => Ok((partition, hash)),
+    }
+}
+
+/// An ack call being carried out.
+#[derive(Debug)]
+pub struct AckWork {
+    call: AckCall,
+    groups: Vec<AckGroup>,
+    /// Groups that are done.
+    done: usize,
+    verdicts: Vec<AckVerdict>,
+}
+
+impl AckWork {
+    /// Groups the items of a call in order of first appearance.
+    #[must_use]
+    pub fn new(call: AckCall) -> AckWork {
+        let mut verdicts = vec![AckVerdict::default(); call.items.len()];
+        let mut groups: Vec<AckGroup> = Vec::new();
+        let mut known: HashMap<(PartitionId, Reference<LeaseId>), usize> = HashMap::new();
+        for (index, (item, verdict)) in call.items.iter().zip(&mut verdicts).enumerate() {
+            match address(item) {
+                Err(refusal) => verdict.refusal = Some(refusal),
+                Ok((partition, _)) => {
+                    let at = *known.entry((partition, item.lease)).or_insert(groups.len());
+                    match groups.get_mut(at) {
+                        Some(group) => group.items.push(index),
+                        None => groups.push(AckGroup {
+                            partition,
+                            lease: item.lease,
+                            items: vec![index],
+                            retry_after_ms: None,
+                        }),
+                    }
+                }
+            }
+        }
+        AckWork { call, groups, done: 0, verdicts }
+    }
+
+    /// Adds the `retryAfterMs` of each ack.
+    pub(in crate::broker) fn with_delays(mut self, retry_after_ms: &[Option<u32>]) -> Self {
+        AckGroup::share_delays(&mut self.groups, retry_after_ms);
+        self
+    }
+
+    /// How many items it has.
+    pub(in crate::broker) fn items(&self) -> usize {
+        self.call.items.len()
+    }
+}
+
+/// What acknowledgements are planned on: cursors and operations as earlier groups of the same unit leave them.
+#[derive(Debug, Default)]
+pub(in crate::broker) struct Unit {
+    pub(in crate::broker) cursors: HashMap<CursorKey, CursorState>,
+    pub(in crate::broker) operations: Ahead,
+}
+
+/// A group of acknowledgements, decided, with everything at hand to carry it out.
+#[derive(Debug)]
+pub(in crate::broker) struct AckPlan<'a> {
+    key: CursorKey,
+    queue: QueueId,
+    before: CursorState,
+    span: Span,
+    is_remembered: bool,
+    decision: Decision<'a>,
+    copy: Option<Copy>,
+    nack: Option<Nack>,
+    /// Under a contract: operations that change with it.
+    operations: Ahead,
+    /// The one of them whose message goes to the lane, not to the dead letters.
+    parked: Option<OperationId>,
+    /// Cursors with an acknowledgement that may have waited for this.
+    held_up: Vec<CursorKey>,
+}
+
+impl AckPlan<'_> {
+    /// The cursor.
+    pub(in crate::broker) fn key(&self) -> CursorKey {
+        self.key
+    }
+
+    /// What the cursor becomes.
+    pub(in crate::broker) fn state(&self) -> CursorState {
+        self.decision.state
+    }
+
+    /// One verdict per item.
+    pub(in crate::broker) fn verdicts(&self) -> &[AckVerdict] {
+        &self.decision.verdicts
+    }
+
+    /// Operations that change with it.
+    pub(in crate::broker) fn operations(&self) -> &Ahead {
+        &self.operations
+    }
+
+    /// The same, to be changed.
+    pub(in crate::broker) fn operations_mut(&mut self) -> &mut Ahead {
+        &mut self.operations
+    }
+
+    /// Whether the cursor stays as it is.
+    fn idle(&self) -> bool {
+        self.decision.state == self.before
+    }
+
+    /// Bytes of runs and of records that staging it takes, with the end of the lease behind it.
+    pub(in crate::broker) fn cost(&self) -> (u64, u64) {
+        let operations: u64 = self.operations.values().map(|operation| record_bytes(operation)).sum();
+        let operations =
+            operations + self.held_up.len() as u64 * DELTA_BYTES + self.nack.map_or(0, |_| DELTA_BYTES);
+        match (&self.copy, self.decision.fate) {
+            (Some(copy), Fate::Filed { reason, .. }) => {
+                // The copies' partition and the dead letter as well.
+                (copy.run_bytes(), operations + 4 * DELTA_BYTES + reason.len() as u64)
+            }
+            _ if self.idle() && self.operations.is_empty() && self.nack.is_none() => (0, 0),
+            _ => (0, operations + 2 * DELTA_BYTES),
+        }
+    }
+
+    /// Takes everything back but the evidence, because the head could not be filed.
+    fn unfile(&mut self, items: &[Item<'_>], why: AckRefusal) {
+        self.decision.unfiled(&self.before, items, why);
+        self.operations.retain(|_, operation| operation.settlement != Settlement::Terminal);
+        (self.copy, self.parked, self.nack) = (None, None, None);
+    }
+}
+
+/// What planning a group comes to.
+pub(in crate::broker) enum AckOutcome<'a> {
+    /// Every item is refused.
+    Refused(AckRefusal),
+    /// It can be carried out.
+    Plan(Box<AckPlan<'a>>),
+    /// The head's bytes are needed first.
+    Load(Block),
+}
+
+impl Dispatcher {
+    pub(in crate::broker) fn ack(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &EvidenceKeeper,
+        work: &mut AckWork,
+    ) -> Result<Vec<AckVerdict>, Interrupt> {
+        let AckWork { call, groups, done, verdicts } = work;
+        if *done == 0 {
+            join_unnamed(cx, groups, |_| &call.group);
+        }
+        while let Some(group) = groups.get(*done) {
+            let items: Vec<&AckItem> =
+                group.items.iter().filter_map(|index| call.items.get(*index)).collect();
+            match plan_ack(cx, keeper, &call.group, group, &items, &Unit::default(), true) {
+                AckOutcome::Load(block) => return Err(block.into()),
+                AckOutcome::Refused(refusal) => {
+                    for index in &group.items {
+                        if let Some(verdict) = verdicts.get_mut(*index) {
+                            verdict.refusal = Some(refusal);
+                        }
+                    }
+                }
+                AckOutcome::Plan(mut plan) => {
+                    let (run_bytes, delta_bytes) = plan.cost();
+                    if delta_bytes > 0 {
+                        match cx.journal.fits(run_bytes, delta_bytes) {
+                            // What an ack takes is held in reserve.
+                            Fit::Now | Fit::Full { copies: true, .. } => {
+                                self.stage_ack(cx, &mut plan);
+                                follow_ack(cx, &plan);
+                            }
+                            Fit::Full { copies: false, free_bytes } => {
+                                tracing::error!(
+                                    free_bytes,
+                                    run_bytes,
+                                    "no space for the copy of a dead letter; the message stays with its lease"
+                                );
+                                take_back(cx, &mut plan, &items, AckRefusal::CopyWithoutSpace);
+                            }
+                            Fit::Later => return Err(Block::Room.into()),
+                            Fit::TooLarge { .. } if stage_evidence(cx, plan.operations()) => {
+                                return Err(Block::Room.into());
+                            }
+                            Fit::TooLarge { limit } => {
+                                let (partition, consumer) = plan.key;
+                                tracing::error!(
+                                    %partition, group = %consumer, run_bytes, limit,
+                                    "a dead letter does not fit a group commit; raise limits.atomic_group_bytes"
+                                );
+                                take_back(cx, &mut plan, &items, AckRefusal::CopyTooLarge);
+                            }
+                        }
+                    }
+                    for (index, verdict) in group.items.iter().zip(plan.verdicts()) {
+                        if let Some(slot) = verdicts.get_mut(*index) {
+                            *slot = *verdict;
+                        }
+                    }
+                }
+            }
+            *done += 1;
+        }
+        count_acks(cx, groups, verdicts, |item| call.items.get(item).map(|item| item.status));
+        Ok(std::mem::take(verdicts))
+    }
+
+    /// Stages what a plan changes; it must have been made in this step.
+    pub(in crate::broker) fn stage_ack(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        plan: &mut AckPlan<'_>,
+    ) {
+        let (partition, group) = plan.key;
+        let mut changed = std::mem::take(&mut plan.operations);
+        let parked = plan.parked.and_then(|id| changed.shift_remove(&id));
+        // Nothing holds them when the cursor passes their messages: they are changed where they are.
+        stage_operations(cx, &changed.into_values().collect::<Vec<_>>());
+        match (plan.decision.fate, &plan.copy, parked) {
+            (Fate::Filed { offset, .. }, Some(copy), Some(operation)) => {
+                stage_lane(cx, &operation, plan.key, offset, copy);
+            }
+            (Fate::Filed { offset, retries_used, reason }, Some(copy), None) => {
+                stage_dead_letter(cx, plan.key, offset, copy, retries_used, reason);
+            }
+            (Fate::Dropped { offset, retries_used }, ..) => tracing::warn!(
+                %partition, %group, %offset, retries_used,
+                "a message was dropped: its retries are exhausted, and it expired or the queue keeps no dead letters"
+            ),
+            _ => {}
+        }
+        if !plan.idle() {
+            let delta =
+                CursorDelta { partition, group, cause: plan.decision.cause, state: plan.decision.state };
+            cx.stage(&Delta::Cursor(delta));
+            // What expired meanwhile was counted as that.
+            let kept = cx.state.partitions.get(&partition).map_or(Offset(0), |partition| partition.start);
+            let passed = plan.decision.state.next.0.saturating_sub(plan.before.next.max(kept).0);
+            self.drains.note(group, passed, cx.now);
+            let conflated = plan.verdicts().iter().find_map(|verdict| verdict.conflated).unwrap_or_default();
+            let events = [(Event::Processed, passed), (Event::Conflated, conflated)];
+            cx.meters.count(cx.state, plan.queue, &events);
+        }
+        if let Some(nack) = plan.nack {
+            stage_nack(cx, plan.key, nack);
+        }
+    }
+}
+
+/// Who names no lease speaks about the batch of those in the same call that name the live one, if there are any: decided
+/// apart, what the one completes would pass what the other says has failed. Contracts take nothing without its lease.
+pub(in crate::broker) fn join_unnamed<'a>(
+    cx: &Staging<'_, impl Journal>,
+    groups: &mut Vec<AckGroup>,
+    consumer: impl Fn(&AckGroup) -> &'a str,
+) {
+    let is_unnamed = |group: &AckGroup| group.lease == Reference::Absent;
+    if !groups.iter().any(is_unnamed) || groups.iter().all(is_unnamed) {
+        return;
+    }
+    let unnamed = groups.iter().enumerate().filter(|(_, group)| is_unnamed(group));
+    let unnamed: HashMap<(PartitionId, &str), usize> =
+        unnamed.map(|(at, group)| ((group.partition, consumer(group)), at)).collect();
+    for at in 0..groups.len() {
+        let other = groups.get(at).filter(|group| !is_unnamed(group)).and_then(|group| {
+            let other = unnamed.get(&(group.partition, consumer(group)))?;
+            let live = plain_lease(cx, group.partition, consumer(group))?;
+            (group.lease == Reference::Id(live)).then_some(*other)
+        });
+        let items =
+            other.and_then(|other| groups.get_mut(other)).map(|other| std::mem::take(&mut other.items));
+        if let Some((items, group)) = items.zip(groups.get_mut(at)) {
+            group.items.extend(items);
+            group.items.sort_unstable();
+        }
+    }
+    groups.retain(|group| !group.items.is_empty());
+}
+
+/// The live lease over a partition, unless its group is under a contract, or gets newest messages only: under its lease every
+/// id means the newest one.
+fn plain_lease(cx: &Staging<'_, impl Journal>, partition: PartitionId, consumer: &str) -> Option<LeaseId> {
+    let queue = cx.state.partitions.get(&partition)?.queue;
+    let key = (partition, *cx.state.queues.get(&queue)?.groups.get(consumer)?);
+    let cursor = cx.state.cursors.get(&key)?;
+    let lease = live_lease(&cursor, cx.now)?;
+    let is_plain =
+        contract_over(cx.view(), key, &cursor).is_none() && !cx.state.groups.get(&key.1)?.conflating;
+    is_plain.then_some(lease.id)
+}
+
+/// Decides a group. `repeats`: the repeat of a completing ack is a success.
+pub(in crate::broker) fn plan_ack<'a>(
+    cx: &Staging<'_, impl Journal>,
+    keeper: &EvidenceKeeper,
+    consumer: &str,
+    group: &AckGroup,
+    items: &[&'a AckItem],
+    unit: &Unit,
+    repeats: bool,
+) -> AckOutcome<'a> {
+    let no_partition = AckOutcome::Refused(AckRefusal::NoPartition(group.partition));
+    // Copies of dead letters are no messages that anyone popped.
+    let Some(partition) =
+        cx.state.partitions.get(&group.partition).filter(|partition| partition.dead_letters_of().is_none())
+    else {
+        return no_partition;
+    };
+    let Some(queue) = cx.state.queues.get(&partition.queue) else {
+        return no_partition;
+    };
+    let Some(consumer) = queue.groups.get(consumer) else {
+        return AckOutcome::Refused(AckRefusal::NoCursor);
+    };
+    let key = (partition.id, *consumer);
+    let Some(before) = unit.cursors.get(&key).copied().or_else(|| cx.state.cursors.get(&key)) else {
+        return AckOutcome::Refused(AckRefusal::NoCursor);
+    };
+    let policy = cx.state.policy(queue.id);
+    let limited = (policy.max_deliveries > 0).then(|| cx.state.groups.get(consumer)).flatten();
+    let is_last_delivery =
+        limited.is_some_and(|group| cx.state.exhausted_message(partition.id, group, &before).is_some());
+    let rules = Rules {
+        retry_limit: if is_last_delivery { 0 } else { queue.options.retry_limit },
+        dead_letters: queue.options.dead_letters(),
+        conflating: cx.state.groups.get(consumer).is_some_and(|consumer| consumer.conflating),
+        repeats,
+    };
+    let span = match rules.conflating {
+        true => Span::of_newest(&before, group.lease, cx.now),
+        false => Span::of(&before, cx.now),
+    };
+    let mut asked = Vec::new();
+    let calls = items;
+    let holds = live_lease(&before, cx.now).is_some_and(|lease| group.lease == Reference::Id(lease.id));
+    let is_remembered = holds && !rules.conflating;
+    let items = resolve(cx, partition, &span, calls, is_remembered, &mut asked);
+    if !asked.is_empty() {
+        return AckOutcome::Load(Block::Index(asked));
+    }
+    let judged = match contract_over(cx.view(), key, &before) {
+        None if policy.retry_scope == RetryScope::Message => {
+            let cursor = CursorState { retries_used: earlier_failures(cx.state, key, &items), ..before };
+            let decision = decide::decide(&cursor, group.lease, &items, rules, cx.now);
+            let state = if decision.state == cursor { before } else { decision.state };
+            Ok(Judged::plain(Decision { state, ..decision }))
+        }
+        None => Ok(Judged::plain(decide::decide(&before, group.lease, &items, rules, cx.now))),
+        Some(contract) => {
+            let addressed = Addressed { key, cursor: before, lease: group.lease };
+            keeper.judge_acks(cx, &addressed, contract, &items, calls, &unit.operations)
+        }
+    };
+    let Judged { decision, operations, parked, held_up } = match judged {
+        Ok(judged) => judged,
+        Err(block) => return AckOutcome::Load(block),
+    };
+    let fate = decision.fate;
+    let nack = Nack::find(&policy, &items, &decision, |item| group.delay_of(item));
+    let mut plan = Box::new(AckPlan {
+        key,
+        queue: queue.id,
+        before,
+        span,
+        is_remembered,
+        decision,
+        copy: None,
+        nack,
+        operations,
+        parked,
+        held_up,
+    });
+    if let Fate::Filed { offset, .. } = fate {
+        match cx.fetch(partition, offset) {
+            Fetched::Copy(fetched) => plan.copy = Some(fetched),
+            Fetched::Load(block) => return AckOutcome::Load(block),
+            Fetched::Expired => {
+                plan.decision.head_expired(&items);
+                plan.parked = None;
+            }
+            Fetched::Unreadable(cause) => {
+                tracing::error!(
+                    queue = %queue.name, partition = %partition.id, %offset, cause,
+                    "a message could not be read, so it was not dead-lettered; check the log with the offline tool"
+                );
+                plan.unfile(&items, AckRefusal::PayloadUnreadable);
+            }
+        }
+    }
+    AckOutcome::Plan(plan)
+}
+
+/// Where the items' messages are. Appends to `asked` what has to be looked up before that can be said. `is_remembered`: the
+/// span is that of the lease under which they were delivered, so nothing has to be looked up that the handle remembers.
+fn resolve<'a>(
+    cx: &Staging<'_, impl Journal>,
+    partition: &Partition,
+    span: &Span,
+    items: &[&'a AckItem],
+    is_remembered: bool,
+    asked: &mut Vec<Lookup>,
+) -> Vec<Item<'a>> {
+    let (from, to) = span.ends();
+    let in_span = |offset: Offset| offset >= from && to.is_some_and(|to| offset <= to);
+    // Then whatever is found in memory is all that there is in the span.
+    let is_resident = cx.state.index.is_resident(&partition.spans, from, to);
+    // Ids are pushed more than once where deduplication is off or its window is over. Each is looked for once.
+    let mut known: HashMap<IdHash, Meant> = HashMap::new();
+    let mut find = |item: &AckItem| {
+        let delivered = item.delivered.as_ref().filter(|_| is_remembered);
+        if let Some(DeliveredAt::One(offset)) = delivered
+            && in_span(*offset)
+        {
+            return Found::In(*offset);
+        }
+        let Some(hash) = item.hash else { return Found::Nowhere };
+        let meant = known.entry(hash).or_insert_with(|| match delivered {
+            Some(DeliveredAt::Several(offsets)) if offsets.iter().any(|offset| in_span(*offset)) => {
+                span.locate(offsets.iter().copied())
+            }
+            _ => look_for(cx, partition, span, (hash, items.len()), is_resident, asked),
+        });
+        meant.next()
+    };
+    let item =
+        |item: &&'a AckItem| Item { status: item.status, found: find(item), error: item.error.as_deref() };
+    items.iter().map(item).collect()
+}
+
+/// What an id means if up to `mentions` items name it. `is_resident`: all of the span is in memory.
+fn look_for(
+    cx: &Staging<'_, impl Journal>,
+    partition: &Partition,
+    span: &Span,
+    (hash, mentions): (IdHash, usize),
+    is_resident: bool,
+    asked: &mut Vec<Lookup>,
+) -> Meant {
+    let (next, end) = span.ends();
+    let newest = IdQuery {
+        offsets: next..end.map_or(Offset(u64::MAX), Offset::next),
+        ..IdQuery::newest(partition.id, hash)
+    };
+    let locate = |hits: &Ids| span.locate(hits.iter().map(|hit| hit.offset));
+    let is_certain = |hits: &Ids| locate(hits).is_certain(is_resident);
+    let asked_before = asked.len();
+    if span.is_conflated() {
+        let meant = locate(&cx.query_ids(&newest, is_certain, asked));
+        if meant.is_certain(false) || asked.len() > asked_before {
+            return meant;
+        }
+    }
+    // Without a lease, all mentions mean the oldest message.
+    let oldest = IdQuery { newest_first: false, limit: end.map_or(1, |_| mentions), ..newest };
+    let mut hits = cx.query_ids(&oldest, is_certain, asked);
+    if hits.is_empty() && asked.len() == asked_before {
+        // If the newest message below the cursor is forgotten, all are.
+        let below = IdQuery { offsets: Offset(0)..next, ..IdQuery::newest(partition.id, hash) };
+        hits = cx.query_ids(&below, |_| false, asked);
+        hits.retain(|hit| cx.state.knows_id(partition, hit.offset, hit.logged, cx.now));
+    }
+    locate(&hits)
+}
+
+fn take_back(cx: &Staging<'_, impl Journal>, plan: &mut AckPlan<'_>, items: &[&AckItem], why: AckRefusal) {
+    if let Some(partition) = cx.state.partitions.get(&plan.key.0) {
+        // As when the plan was made: whatever had to be looked up was then.
+        let items = resolve(cx, partition, &plan.span, items, plan.is_remembered, &mut Vec::new());
+        plan.unfile(&items, why);
+    }
+}
+
+/// Stages what becomes possible by a plan that was staged.
+pub(in crate::broker) fn follow_ack(cx: &mut Staging<'_, impl Journal>, plan: &AckPlan<'_>) {
+    plan.held_up.iter().for_each(|key| close_hole(cx, *key));
+    hand_unknown_back(cx, plan.key);
+}
+
+impl Task for AckWork {
+    type Output = Vec<AckVerdict>;
+    type Uses<'a> = (&'a mut Dispatcher, &'a mut EvidenceKeeper);
+
+    fn step(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        (dispatcher, keeper): Self::Uses<'_>,
+    ) -> Result<Self::Output, Interrupt> {
+        dispatcher.ack(cx, keeper, self)
+    }
+}

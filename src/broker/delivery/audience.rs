@@ -1,0 +1,83 @@
+//! Messages that were replayed to one consumer group.
+//!
+//! Such a message is appended to its partition like any other, so order, leases and retention work as usual. An
+//! `Audience` attribute marks it. The claims of other groups end before it, and their cursors skip it.
+
+use super::Dispatcher;
+use crate::broker::protocol::step::{Block, Interrupt, NoRoom};
+use crate::broker::staging::Staging;
+use crate::broker::staging::task::Task;
+use crate::broker::state::audiences::audience_key;
+use crate::broker::state::cursors::{CursorKey, live_lease};
+use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::format::attribute::Owner;
+use crate::format::attribute::policy::Audience;
+use crate::format::delta::{Cause, CursorDelta, CursorState, Delta};
+use crate::types::{Offset, PartitionId};
+
+impl Dispatcher {
+    /// Does the same in the background, so that those messages do not count as the lag of an idle group.
+    pub(super) fn watch_foreign(&mut self, cx: &mut Staging<'_, impl Journal>, key: CursorKey) {
+        if after_foreign(cx, key).is_some() && self.skipping.insert(key) {
+            cx.spawn(SkipForeign(key));
+        }
+    }
+}
+
+/// Marks the message that was just appended. Takes `DELTA_BYTES` and the group's name.
+pub(in crate::broker) fn restrict_message(
+    cx: &mut Staging<'_, impl Journal>,
+    partition: PartitionId,
+    offset: Offset,
+    group: &str,
+) {
+    let previous = cx.state.audiences(partition, Offset(0)..offset).next_back();
+    let adjacent = previous.filter(|(range, name)| range.end == offset && *name == group);
+    let first = adjacent.map_or(offset, |(range, _)| range.start);
+    cx.set_attribute(audience_key(partition, first), Audience { end: offset.next(), group: group.into() });
+}
+
+/// The cursor after the next range of messages, if that range is for another group and there is no live lease.
+fn after_foreign(cx: &Staging<'_, impl Journal>, (partition, group): CursorKey) -> Option<CursorState> {
+    cx.state.attributes.of::<Audience>(Owner::Partition(partition)).next()?;
+    let group = cx.state.groups.get(&group)?;
+    let cursor = cx.state.cursor_or_seed(cx.state.partitions.get(&partition)?, group).ok()?;
+    let (range, name) = cx.state.audience_at(partition, cursor.next)?;
+    (*name != *group.name && live_lease(&cursor, cx.now).is_none()).then(|| CursorState {
+        next: range.end,
+        settled: cursor.settled,
+        ..CursorState::default()
+    })
+}
+
+/// Moves a cursor past messages for other groups, and returns whether there were any.
+pub(super) fn skip_foreign(
+    cx: &mut Staging<'_, impl Journal>,
+    (partition, group): CursorKey,
+) -> Result<bool, NoRoom> {
+    let mut skipped = false;
+    // The size of a group commit bounds this loop.
+    while let Some(state) = after_foreign(cx, (partition, group)) {
+        cx.room(DELTA_BYTES)?;
+        cx.stage(&Delta::Cursor(CursorDelta { partition, group, cause: Cause::Ack, state }));
+        skipped = true;
+    }
+    Ok(skipped)
+}
+
+pub(crate) struct SkipForeign(CursorKey);
+
+impl Task for SkipForeign {
+    type Output = ();
+    type Uses<'a> = &'a mut Dispatcher;
+
+    fn step(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        dispatcher: Self::Uses<'_>,
+    ) -> Result<(), Interrupt> {
+        skip_foreign(cx, self.0).map_err(|_| Block::Room)?;
+        dispatcher.skipping.remove(&self.0);
+        Ok(())
+    }
+}

@@ -1,0 +1,506 @@
+//! Claims: what a pop takes of the partitions that are ready for its groups.
+//!
+//! Invariants:
+//! - One live lease per partition and group. All claims of one pop share one lease id.
+//! - A claim is one contiguous span from the cursor on. Committed at delivery, the cursor passes exactly the span.
+//! - A conflating group gets the last message of a span alone, and the span is everything up to it that it can see.
+//!   It is never committed at delivery: nothing would be left of the newest message if its client is.
+//! - Nothing is staged that does not fit the open group.
+//!
+//! Must not: look for claimable partitions anywhere but in the ready lists.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+use std::sync::Arc;
+
+use smallvec::SmallVec;
+
+use super::Dispatcher;
+use super::audience::skip_foreign;
+use super::poison::note_single_delivery;
+use super::pop::Groups;
+use super::read_ahead::Pass;
+use super::ready::deferred::SLICE;
+use super::ready::{Visibility, evaluate};
+use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::evidence::follow::{most_under_contract, pass_aside};
+use crate::broker::protocol::BrokerError;
+use crate::broker::protocol::evidence::Contracted;
+use crate::broker::protocol::pop::{Claim, Conflation, Pop, PopReply, PopTarget};
+use crate::broker::protocol::step::{Block, NoRoom};
+use crate::broker::reclaim::retention::Retention;
+use crate::broker::staging::Staging;
+use crate::broker::staging::span::Span;
+use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::{Group, Partition, State};
+use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, Lease};
+use crate::index::Lookup;
+use crate::index::runs::Run;
+use crate::types::{GroupId, LeaseId, LogTime, Offset, PartitionId, QueueId, WallTime};
+
+/// Length of a lease where neither the pop nor the queue says one, in seconds.
+const LEASE_SECONDS: u32 = 60;
+
+/// A pop's claims so far, and what it may still take.
+struct Taking<'a> {
+    pop: &'a Pop,
+    lease: Option<LeaseId>,
+    claims: Vec<Claim>,
+    /// Messages that may still be taken.
+    batch: u32,
+    /// Bytes that may still be taken.
+    bytes: u64,
+    /// Partitions that may still be taken.
+    partitions: u32,
+    /// What has to be looked up before more can be taken.
+    asked: Vec<Lookup>,
+}
+
+/// Why nothing is claimed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Stop {
+    /// The open group has no room for a record.
+    NoRoom,
+    /// The pop has done one slice of work and continues in a later step.
+    Yield,
+    /// The pop asks for what its group must not have.
+    Refused(BrokerError),
+}
+
+impl From<NoRoom> for Stop {
+    fn from(_: NoRoom) -> Stop {
+        Stop::NoRoom
+    }
+}
+
+/// Units of work charged for expiring messages, in addition to one per group of the queue.
+const EXPIRY_UNITS: usize = 4;
+
+/// Partitions about which a pop asks at once when it knows of none to claim.
+const UNKNOWN_MAX: usize = 256;
+
+/// How often a pop waits for rows before it takes what is at hand: others may push out of memory what it waits for. The largest
+/// batch of messages that were pushed one by one needs so many.
+pub(super) const LOOKS_MAX: u32 = 64;
+
+/// Whether a partition was claimed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Taken {
+    Claimed,
+    /// The answer is as large as it may be.
+    Enough,
+    /// Stale list entries or expired messages were skipped, and there may be more to claim.
+    Yield,
+    NoRoom,
+}
+
+impl Dispatcher {
+    /// Claims for a pop, of `most` partitions at most. Nothing to be had is an empty answer. Also gives what has to be
+    /// looked up before more could be claimed.
+    pub(super) fn claim(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        retention: &mut Retention,
+        pop: &Pop,
+        most: u32,
+    ) -> Result<(PopReply, Vec<Lookup>), Stop> {
+        let groups = self.groups_of(cx, keeper, pop)?;
+        let conflation = conflation_of(cx.state, pop, &groups);
+        if pop.auto_ack
+            && let Some(refusal) = refuse_commit(cx.state, &groups)
+        {
+            return Err(Stop::Refused(refusal));
+        }
+        let size = self.size(cx, pop, &groups, conflation.applied);
+        let mut reply = PopReply { conflation, autopilot: size.said, ..PopReply::default() };
+        let partitions = size.partitions.min(most).max(1);
+        let asked = self.rows_missing(cx, pop, &groups, partitions, size.batch);
+        if !matches!(pop.target, PopTarget::Partition { .. }) {
+            self.prefetch_runs(cx, &groups, (partitions, size.batch), !asked.is_empty());
+        }
+        if !asked.is_empty() && pop.looks < LOOKS_MAX {
+            return Ok((reply, asked));
+        }
+        let mut taking = Taking {
+            pop,
+            lease: None,
+            claims: Vec::new(),
+            batch: size.batch,
+            bytes: cx.settings.pop_bytes,
+            partitions,
+            asked,
+        };
+        let taken = match (&pop.target, groups.first()) {
+            (_, None) => Taken::Enough,
+            (PopTarget::Partition { partition, .. }, Some((queue, group))) => {
+                self.take_named(cx, keeper, retention, &mut taking, (*queue, partition), *group)
+            }
+            _ => self.take_ready(cx, keeper, retention, &mut taking, &groups),
+        };
+        if taken == Taken::NoRoom && taking.claims.is_empty() {
+            return Err(Stop::NoRoom);
+        }
+        self.ready.views.count_delivered(pop, size.batch - taking.batch, cx.now);
+        if taken == Taken::Yield && taking.claims.is_empty() {
+            return Err(Stop::Yield);
+        }
+        if taking.claims.is_empty() && !matches!(pop.target, PopTarget::Partition { .. }) {
+            // An empty answer must be true: nothing is there, not nothing is known.
+            let unknown = groups.iter().flat_map(|(_, group)| self.ready.unknown(*group));
+            taking.asked.extend(unknown.take(UNKNOWN_MAX));
+        }
+        note_single_delivery(cx, taking.lease, &taking.claims);
+        (reply.lease, reply.claims) = (taking.lease, taking.claims);
+        Ok((reply, taking.asked))
+    }
+
+    /// What has to be looked up before a pop can be served in turn: rows of the messages that it would get, and no others, because
+    /// what is looked up pushes older rows out of memory.
+    fn rows_missing(
+        &self,
+        cx: &Staging<'_, impl Journal>,
+        pop: &Pop,
+        groups: &Groups,
+        partitions: u32,
+        mut batch: u32,
+    ) -> Vec<Lookup> {
+        let mut asked = Vec::new();
+        let mut look = |partition: PartitionId, group: GroupId| {
+            batch -= missing_of(cx, (partition, group), batch, &mut asked);
+            batch > 0
+        };
+        if let (PopTarget::Partition { partition, .. }, Some((queue, group))) = (&pop.target, groups.first())
+        {
+            let queue = cx.state.queues.get(queue);
+            if let Some(partition) =
+                queue.and_then(|queue| queue.partitions.get(&cx.state.partitions, partition))
+                && self.ready.is_listed(partition, *group)
+            {
+                look(partition, *group);
+            }
+        } else {
+            let turns = self.ready.in_turn(groups.iter().map(|(_, group)| *group));
+            for (partition, group) in turns.take(partitions as usize) {
+                if !look(partition, group) {
+                    break;
+                }
+            }
+        }
+        asked
+    }
+
+    /// Requests the runs that the next pops of this size will need, when a pass is due.
+    fn prefetch_runs(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        groups: &Groups,
+        size @ (_, batch): (u32, u32),
+        missed: bool,
+    ) {
+        let Some(&(_, first)) = groups.first() else { return };
+        if self.read_ahead.is_due(first, missed, cx.wanted.len()) {
+            let ready = self.ready.in_turn(groups.iter().map(|(_, group)| *group));
+            let mut pass = Pass::over(ready, size, |pair, asked| missing_of(cx, pair, batch, asked));
+            self.read_ahead.finish(first, &pass);
+            cx.wanted.append(&mut pass.lookups);
+        }
+    }
+
+    fn take_named(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        retention: &mut Retention,
+        taking: &mut Taking<'_>,
+        (queue, name): (QueueId, &str),
+        group: GroupId,
+    ) -> Taken {
+        for partition in partitions_named(cx.state, queue, name, group) {
+            // The list says so too, unless something changed in this very step.
+            if pass_undeliverable(cx, (partition, group)).is_err() {
+                return Taken::NoRoom;
+            }
+            match evaluate(cx.state, cx.now, partition, group) {
+                Visibility::Now => return self.take(cx, keeper, retention, taking, partition, group),
+                other => {
+                    if let Visibility::Unknown(lookup) = other {
+                        taking.asked.push(lookup);
+                    }
+                    self.ready.set(partition, group, other);
+                }
+            }
+        }
+        Taken::Enough
+    }
+
+    /// Takes from the lists of the groups whatever has been ready for longest, until nothing is left or allowed.
+    fn take_ready(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        retention: &mut Retention,
+        taking: &mut Taking<'_>,
+        groups: &Groups,
+    ) -> Taken {
+        let fronts =
+            groups.iter().filter_map(|(_, group)| Some(Reverse((self.ready.front(*group)?.0, *group))));
+        let mut fronts: BinaryHeap<Reverse<(u64, GroupId)>> = fronts.collect();
+        let mut skipped = 0;
+        while let Some(Reverse((_, group))) = fronts.pop() {
+            if skipped >= SLICE {
+                break;
+            }
+            if taking.partitions == 0 || taking.batch == 0 {
+                return Taken::Enough;
+            }
+            let Some((_, partition)) = self.ready.front(group) else { continue };
+            if pass_undeliverable(cx, (partition, group)).is_err() {
+                return Taken::NoRoom;
+            }
+            match evaluate(cx.state, cx.now, partition, group) {
+                Visibility::Now => match self.take(cx, keeper, retention, taking, partition, group) {
+                    Taken::Claimed => {}
+                    Taken::Yield => skipped += EXPIRY_UNITS + groups_in_queue(cx.state, group),
+                    end => return end,
+                },
+                other => {
+                    skipped += 1;
+                    self.ready.set(partition, group, other);
+                }
+            }
+            if let Some((place, _)) = self.ready.front(group) {
+                fronts.push(Reverse((place, group)));
+            }
+        }
+        // A view supplies only some of its groups, so others may still have claimable partitions.
+        let view_has_more =
+            || self.ready.views.load(taking.pop, cx.now).is_some_and(|load| load.claimable > 0);
+        if skipped >= SLICE || (skipped > 0 && view_has_more()) { Taken::Yield } else { Taken::Enough }
+    }
+
+    /// Claims a partition that is visible to the group.
+    fn take(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        retention: &mut Retention,
+        taking: &mut Taking<'_>,
+        partition: PartitionId,
+        group: GroupId,
+    ) -> Taken {
+        match retention.expire_before_claim(cx, keeper, partition, group) {
+            Ok(false) => {}
+            Ok(true) => return Taken::Yield,
+            Err(Block::Index(lookups)) => {
+                taking.asked.extend(lookups);
+                return Taken::Enough;
+            }
+            Err(_) => return Taken::NoRoom,
+        }
+        if cx.room(DELTA_BYTES).is_err() {
+            return Taken::NoRoom;
+        }
+        let (Some(known), Some(consumer)) =
+            (cx.state.partitions.get(&partition), cx.state.groups.get(&group))
+        else {
+            unreachable!("partition {partition} is visible to group {group}, so both exist");
+        };
+        let Some(queue) = cx.state.queues.get(&known.queue) else {
+            unreachable!("queue {} of partition {partition} exists", known.queue);
+        };
+        let Ok(cursor) = cx.state.cursor_or_seed(known, consumer) else {
+            unreachable!("partition {partition} is visible to group {group}, so its cursor is known");
+        };
+        let visible = |run: &Run| is_over(cx, known, run.logged, run.created);
+        let must = taking.claims.is_empty();
+        let wanted = wanted_range(cx, known, consumer, cursor.next, taking.batch);
+        let contract = cx.state.ledger.contract(group).and_then(|bound| bound.current());
+        let contract = contract.map(|def| Contracted {
+            queue: queue.id,
+            contract: Arc::clone(&def.contract),
+            changed: def.changed,
+        });
+        let most =
+            contract.as_ref().map_or(u32::MAX, |_| most_under_contract(cx.state, known, group, cursor.next));
+        let head = wanted.ok().filter(|_| !taking.pop.auto_ack);
+        let isolation = head.and_then(|(head, _)| cx.state.isolation(partition, consumer, &cursor, head));
+        if isolation.is_some() && !taking.claims.is_empty() {
+            return Taken::Enough; // it stays at the front of the list for the next pop
+        }
+        let most = if isolation.is_some() { 1 } else { most };
+        let span = wanted.and_then(|(from, batch)| {
+            let batch = batch.min(most);
+            Span::gather(cx.state.runs(known, from), from, visible, (batch, taking.bytes), must)
+        });
+        let span = match span {
+            Ok(span) => span,
+            Err(lookup) => {
+                // What was at hand a moment ago was pushed out of memory: the next try asks again.
+                taking.asked.push(lookup);
+                return Taken::Enough;
+            }
+        };
+        let Some(last) = span.last() else { return Taken::Enough };
+        let first = cursor.next;
+        let pieces = cx.pieces(partition, &span);
+        let partition_name = known.name.clone();
+        let own = taking.pop.lease_seconds.unwrap_or(queue.options.lease_seconds);
+        let seconds = u64::from(if own == 0 { LEASE_SECONDS } else { own });
+        let queue = queue.id;
+
+        let (attempt, cause, state) = if taking.pop.auto_ack {
+            self.drains.note(group, u64::from(span.messages), cx.now);
+            let state =
+                CursorState { next: last.next(), retries_used: 0, attempts: 0, lease: None, ..cursor };
+            (1, Cause::AutoAck, state)
+        } else {
+            let again = cursor.attempts > 0 && cursor.attempt_first == first;
+            let attempt = if again { cursor.attempts.saturating_add(1) } else { 1 };
+            let id = match taking.lease {
+                Some(id) => id,
+                None => cx.mint_lease(),
+            };
+            taking.lease = Some(id);
+            let lease = Some(Lease { id, end: last, expires: cx.now.plus_seconds(seconds) });
+            let state = CursorState { next: first, attempt_first: first, attempts: attempt, lease, ..cursor };
+            (attempt, Cause::Claim, state)
+        };
+        // Out of the list: where more is visible it comes back at the end.
+        self.ready.set(partition, group, Visibility::Never);
+        cx.stage(&Delta::Cursor(CursorDelta { partition, group, cause, state }));
+        self.note_delivery(cx, (partition, group), &state, isolation);
+        let now = cx.wall_of(cx.now);
+        cx.meters.count_claim(cx.state, queue, &pieces, now, taking.pop.auto_ack);
+        taking.batch -= span.messages;
+        taking.bytes = taking.bytes.saturating_sub(span.bytes);
+        taking.partitions = if isolation.is_some() { 0 } else { taking.partitions - 1 };
+        taking.claims.push(Claim { partition, partition_name, attempt, pieces, contract });
+        Taken::Claimed
+    }
+}
+
+/// What the stored policies of these groups make of a pop. Where there is none, the pop would have its way.
+fn conflation_of(state: &State, pop: &Pop, groups: &Groups) -> Conflation {
+    let mut stored = groups.iter().filter_map(|(_, group)| Some(state.groups.get(group)?.conflating));
+    let Some(first) = stored.next() else {
+        return Conflation { applied: pop.conflation, conflict: false };
+    };
+    let all_alike = stored.all(|other| other == first);
+    Conflation { applied: first && all_alike, conflict: !all_alike || first != pop.conflation }
+}
+
+fn refuse_commit(state: &State, groups: &Groups) -> Option<BrokerError> {
+    groups.iter().find_map(|(queue, id)| {
+        let group = state.groups.get(id)?;
+        let names = || Some((state.queues.get(queue)?.name.to_string(), group.name.to_string()));
+        if group.conflating {
+            return names().map(|(queue, group)| BrokerError::ConflatingCommit { queue, group });
+        }
+        state.ledger.contract(*id)?;
+        names().map(|(queue, group)| BrokerError::ContractedCommit { queue, group })
+    })
+}
+
+/// Appends the lookups for up to `batch` messages of a partition. Returns the number of these messages.
+fn missing_of(
+    cx: &Staging<'_, impl Journal>,
+    (partition, group): (PartitionId, GroupId),
+    batch: u32,
+    asked: &mut Vec<Lookup>,
+) -> u32 {
+    let known = cx.state.partitions.get(&partition).zip(cx.state.groups.get(&group));
+    let Some((partition, group)) = known else { return 0 };
+    let Ok(cursor) = cx.state.cursor_or_seed(partition, group) else { return 0 };
+    match wanted_range(cx, partition, group, cursor.next, batch) {
+        Ok((from, messages)) => {
+            let there = u32::try_from(partition.next.0.saturating_sub(from.0)).unwrap_or(u32::MAX);
+            let messages = messages.min(there).min(batch);
+            cx.state.index.missing(partition.id, &partition.spans, from, u64::from(messages), asked);
+            messages
+        }
+        Err(lookup) => {
+            asked.push(lookup);
+            0
+        }
+    }
+}
+
+/// Whether messages of a partition that were stored then are old enough to be delivered.
+fn is_over(
+    cx: &Staging<'_, impl Journal>,
+    partition: &Partition,
+    logged: LogTime,
+    created: WallTime,
+) -> bool {
+    let queue = cx.state.queues.get(&partition.queue);
+    let delay = queue.map_or(0, |queue| u64::from(queue.options.delayed_processing_seconds));
+    delay == 0 || cx.state.age.deadline(logged, created, delay * 1_000_000) <= cx.now
+}
+
+/// Where the messages begin that a group whose cursor is at `next` gets, and how many they are at most: a conflating
+/// group gets the newest alone.
+fn wanted_range(
+    cx: &Staging<'_, impl Journal>,
+    partition: &Partition,
+    group: &Group,
+    next: Offset,
+    batch: u32,
+) -> Result<(Offset, u32), Lookup> {
+    if !group.conflating {
+        return Ok((next, cx.state.addressed_to(partition.id, group, next, batch)));
+    }
+    let newest = newest_visible(cx, partition, next)?.unwrap_or(next);
+    Ok((cx.state.newest_unmarked(partition.id, next, newest), 1))
+}
+
+/// The newest message from `from` on that is old enough to be delivered. Looks at a number of runs that grows with
+/// the logarithm of what is there.
+fn newest_visible(
+    cx: &Staging<'_, impl Journal>,
+    partition: &Partition,
+    from: Offset,
+) -> Result<Option<Offset>, Lookup> {
+    // What is below `low` is old enough, what is at `high` or behind it is not.
+    let (mut low, mut high) = (from, partition.next);
+    if is_over(cx, partition, partition.last_logged, partition.last_created) {
+        low = high;
+    }
+    while low < high {
+        let middle = Offset(low.0.midpoint(high.0));
+        match cx.state.runs(partition, middle).next().transpose()? {
+            Some(run) if is_over(cx, partition, run.logged, run.created) => low = run.end(),
+            run => high = run.map_or(middle, |run| run.base.min(middle)),
+        }
+    }
+    Ok((low > from).then(|| Offset(low.0 - 1)))
+}
+
+/// The partitions that a pop of one partition name addresses.
+pub(super) fn partitions_named(
+    state: &State,
+    queue: QueueId,
+    name: &str,
+    group: GroupId,
+) -> SmallVec<[PartitionId; 4]> {
+    let queue = state.queues.get(&queue);
+    let own = queue.and_then(|queue| queue.partitions.get(&state.partitions, name));
+    // What came back out of the lane is older than whatever is there.
+    let ledger = &state.ledger;
+    let lanes = (!ledger.lanes.is_empty()).then(|| ledger.lanes_named(group, name));
+    lanes.into_iter().flatten().chain(own).collect()
+}
+
+/// Moves a cursor past messages that were set aside or are for another group. The two kinds can alternate.
+fn pass_undeliverable(cx: &mut Staging<'_, impl Journal>, key: (PartitionId, GroupId)) -> Result<(), NoRoom> {
+    pass_aside(cx, key)?;
+    while skip_foreign(cx, key)? {
+        pass_aside(cx, key)?;
+    }
+    Ok(())
+}
+
+fn groups_in_queue(state: &State, group: GroupId) -> usize {
+    let queue = state.groups.get(&group).and_then(|group| state.queues.get(&group.queue));
+    queue.map_or(0, |queue| queue.groups.len())
+}

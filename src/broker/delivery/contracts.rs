@@ -1,0 +1,115 @@
+//! Puts a consumer group under a contract, registering the group if necessary.
+
+use std::sync::Arc;
+
+use super::Dispatcher;
+use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::evidence::contracts::{contract_view, redelivery_seconds};
+use crate::broker::evidence::perform::ledger_room;
+use crate::broker::protocol::BrokerError;
+use crate::broker::protocol::evidence::{ContractRefusal, ContractView};
+use crate::broker::protocol::step::Block;
+use crate::broker::rules::create::queue_on_use;
+use crate::broker::staging::Staging;
+use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::ledger::Bound;
+use crate::format::contract::Contract;
+use crate::format::delta::Delta;
+use crate::format::ledger::{ContractDef, LedgerDelta};
+use crate::types::{QueueOptions, name_bytes};
+
+/// Bytes that a contract's record takes at most, apart from its texts.
+fn contract_bytes(contract: &Contract) -> u64 {
+    let lists = contract.fingerprint_fields.iter().chain(&contract.forbidden);
+    let lists = lists.chain(contract.retryable_reasons.iter().flatten());
+    let texts = [
+        &contract.scope,
+        &contract.required_effect,
+        &contract.evidence_source,
+        &contract.reconciler,
+        &contract.lookup,
+    ];
+    let texts = texts.into_iter().chain(&contract.key).chain(lists);
+    DELTA_BYTES + texts.map(|text| text.len() as u64 + 5).sum::<u64>()
+}
+
+/// Whether two contracts recognise the same operations.
+fn recognise_alike(one: &Contract, other: &Contract) -> bool {
+    let identity = |contract: &Contract| {
+        (
+            contract.scope.clone(),
+            contract.key.clone(),
+            contract.fingerprint_version,
+            contract.fingerprint_fields.clone(),
+        )
+    };
+    identity(one) == identity(other)
+}
+
+impl Dispatcher {
+    /// Gives a group a contract, or another version of it.
+    pub(in crate::broker) fn put_contract(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        queue: &str,
+        group: &str,
+        contract: &Contract,
+    ) -> Result<Result<Result<Box<ContractView>, ContractRefusal>, BrokerError>, Block> {
+        let (bytes, limit) = (name_bytes(queue, "", group), cx.settings.name_bytes);
+        if bytes > limit {
+            return Ok(Err(BrokerError::NameTooLong { bytes, limit }));
+        }
+        let known = cx.state.queue_named(queue);
+        let options = known.map_or_else(QueueOptions::created_on_use, |known| known.options.clone());
+        let horizon_seconds = u64::from(contract.horizon_seconds);
+        if let Some(redelivery_seconds) =
+            redelivery_seconds(&options).filter(|longest| *longest > horizon_seconds)
+        {
+            return Ok(Ok(Err(ContractRefusal::HorizonTooShort { horizon_seconds, redelivery_seconds })));
+        }
+        let id = known.and_then(|known| known.groups.get(group).copied());
+        let registered = id.and_then(|id| cx.state.groups.get(&id));
+        if registered.is_some_and(|group| group.conflating) {
+            return Ok(Ok(Err(ContractRefusal::Conflating)));
+        }
+        let before = id.and_then(|id| cx.state.ledger.contract(id)).and_then(Bound::current).cloned();
+        if let (Some(before), Some(id)) = (&before, id) {
+            let open = cx.state.ledger.open(id);
+            if *before.contract == *contract {
+                return Ok(Ok(Ok(Box::new(contract_view(cx.state, id, before)))));
+            }
+            if open > 0 && !recognise_alike(&before.contract, contract) {
+                return Ok(Ok(Err(ContractRefusal::OperationsOpen { open })));
+            }
+        }
+        let limit = cx.settings.contracts;
+        if before.is_none() && cx.state.ledger.contracts.len() as u64 >= u64::from(limit) {
+            return Ok(Ok(Err(ContractRefusal::TooMany { limit })));
+        }
+        let names = 3 * queue.len() as u64 + group.len() as u64;
+        ledger_room(cx, contract_bytes(contract) + 2 * DELTA_BYTES + names)?;
+        let queue = queue_on_use(cx, queue);
+        let id = match id {
+            Some(id) => id,
+            None => self.register_at_first(cx, keeper, queue, group)?,
+        };
+        let def = ContractDef {
+            group: id,
+            version: before.as_ref().map_or(1, |before| before.version + 1),
+            changed: cx.stamp(),
+            since: match &before {
+                Some(before) => before.since,
+                None => cx.mint_lease(),
+            },
+            contract: Arc::new(contract.clone()),
+        };
+        cx.stage_one(&Delta::Ledger(LedgerDelta::Contract(def.clone())));
+        // Deletions read this gauge, so it has to be current before the response is sent.
+        cx.meters.all.contracts.set(cx.state.ledger.contracts.len() as u64);
+        if before.is_some() {
+            self.look_at_group(cx, keeper, queue, id); // what holds a partition up may go to the lane from now on
+        }
+        Ok(Ok(Ok(Box::new(contract_view(cx.state, id, &def)))))
+    }
+}

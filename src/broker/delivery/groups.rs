@@ -1,0 +1,453 @@
+//! Consumer groups as an operator handles them: where they begin, moved, deleted.
+//!
+//! Purpose: change a group over all its queues and partitions, a record at a time, going on where room ran out.
+//!
+//! Invariants:
+//! - A moved cursor forgets its lease, attempts and spent retries: what was delivered before does not count for it.
+//! - Deleting forgets every cursor in one record per queue. A group with dead letters is retired: nobody pops with it,
+//!   and it is forgotten with its last dead letter.
+//! - Nothing is staged before everything was looked at: a change that is refused did nothing. Once it is decided it goes
+//!   through, whatever happens while it waits.
+//! - The answer comes when all of it is durable.
+//!
+//! Must not: touch dead letters or messages.
+
+use super::Dispatcher;
+use super::subscriptions::{subscribe_anew, unsubscribe};
+use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::evidence::contracts::{end_operations, hand_contract_on};
+use crate::broker::evidence::follow::skip_to;
+use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::{BrokerError, GroupChange, GroupReply, SeekTo};
+use crate::broker::query::reads::times::first_from;
+use crate::broker::staging::Staging;
+use crate::broker::state::cursors::CursorKey;
+use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::{Group, State};
+use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, GroupDef, StartPolicy};
+use crate::types::{GroupId, Offset, PartitionId, QueueId, WallTime};
+
+/// Cursors counted before others have their turn: about 100 ns each.
+const CURSORS_PER_STEP: usize = 1024;
+
+/// A queue with more partitions has a step of its own for that.
+const FEW: usize = 16;
+
+/// Records staged before others have their turn.
+const TARGETS_PER_STEP: usize = 128;
+
+/// Groups compared by name, or partitions turned into targets, in one step.
+const GATHERED_PER_STEP: usize = 4096;
+
+/// A change being carried out.
+#[derive(Debug)]
+pub struct GroupWork {
+    change: GroupChange,
+    /// What is left to do; made at the first step.
+    left: Option<Vec<Target>>,
+    /// Targets found so far, until they are complete and become `left`.
+    gathered: Vec<Target>,
+    /// Positions in the group table below this remain to be searched.
+    unsearched: usize,
+    /// How much of it was looked at.
+    looked_at: usize,
+    /// Nothing speaks against it.
+    is_decided: bool,
+    reply: GroupReply,
+    /// Where the search for a time goes on in the partition that is next.
+    walked: Offset,
+    /// Partitions of the queue that is being looked at.
+    partitions: Vec<PartitionId>,
+    /// All of them are there.
+    collected: bool,
+}
+
+/// Something that is to be changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Target {
+    Group(GroupId),
+    /// It goes to this offset, once it was looked at.
+    Cursor(PartitionId, GroupId, Offset),
+}
+
+impl GroupWork {
+    /// Work for this change.
+    #[must_use]
+    pub fn new(change: GroupChange) -> GroupWork {
+        GroupWork {
+            change,
+            left: None,
+            gathered: Vec::new(),
+            unsearched: usize::MAX,
+            looked_at: 0,
+            is_decided: false,
+            reply: GroupReply::default(),
+            walked: Offset(0),
+            partitions: Vec::new(),
+            collected: false,
+        }
+    }
+}
+
+impl Dispatcher {
+    /// Carries a change on.
+    pub(in crate::broker) fn change_groups(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        work: &mut GroupWork,
+    ) -> Result<GroupReply, Interrupt> {
+        if work.left.is_none() {
+            work.left = Some(self.group_targets(cx, keeper, work)?);
+        }
+        for _ in 0..TARGETS_PER_STEP {
+            match self.go_on_with_groups(cx, keeper, work) {
+                Ok(true) => {}
+                Ok(false) => return Ok(work.reply),
+                Err(stop) => return Err(stop),
+            }
+        }
+        Err(Block::Yield.into())
+    }
+
+    /// Looks at one target, or changes one if all were looked at; whether there was any.
+    fn go_on_with_groups(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        work: &mut GroupWork,
+    ) -> Result<bool, Interrupt> {
+        let left = work.left.as_deref().unwrap_or_default();
+        if let Some(target) = left.get(work.looked_at).copied() {
+            let target = look_at_target(cx.state, work, target)?;
+            if let Some(known) = work.left.as_mut().and_then(|left| left.get_mut(work.looked_at)) {
+                *known = target;
+            }
+            (work.looked_at, work.walked) = (work.looked_at + 1, Offset(0));
+            return Ok(true);
+        }
+        if !work.is_decided {
+            refuse_unproven(cx, &work.change, left)?;
+            if let GroupChange::Delete { group, queue: None, forget: true, .. } = &work.change {
+                group_room(cx, 1, "")?;
+                unsubscribe(cx, group);
+            }
+            if let GroupChange::Delete { group, queue: Some(queue), forget: true, .. } = &work.change {
+                self.unsubscribe_from(cx, keeper, group, queue)
+                    .map_err(|_| Interrupt::Blocked(Block::Room))?;
+            }
+            work.is_decided = true;
+        }
+        let Some(target) = left.last().copied() else { return Ok(false) };
+        self.change_target(cx, keeper, work, target)?;
+        work.left.as_mut().map(Vec::pop);
+        Ok(true)
+    }
+
+    /// What a change is about. A group that is to be moved in a queue where it is not known is registered.
+    fn group_targets(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        work: &mut GroupWork,
+    ) -> Result<Vec<Target>, Block> {
+        let reply = &mut work.reply;
+        let (name, queue) = match &work.change {
+            GroupChange::Subscribe { group, .. } => (group, None),
+            GroupChange::Delete { group, queue, .. } => (group, queue.as_deref()),
+            GroupChange::Seek { group, queue, partition, .. } => {
+                reply.queue_known = cx.state.queue_named(queue).is_some();
+                let partitions = (&mut work.partitions, &mut work.collected);
+                self.seek_targets(
+                    cx,
+                    keeper,
+                    group,
+                    (queue, partition.as_deref()),
+                    partitions,
+                    &mut work.gathered,
+                )?;
+                return Ok(std::mem::take(&mut work.gathered));
+            }
+        };
+        if let Some(queue) = queue {
+            let known = cx.state.queue_named(queue);
+            reply.queue_known = known.is_some();
+            let group = known.and_then(|queue| queue.groups.get(name.as_str()).copied());
+            return Ok(group.map(Target::Group).into_iter().collect());
+        }
+        // A downward walk meets every group at least once while the table changes (`state::Table`).
+        let end = work.unsearched.min(cx.state.groups.len());
+        work.unsearched = end.saturating_sub(GATHERED_PER_STEP);
+        let slice = (work.unsearched..end).rev().filter_map(|position| cx.state.groups.get_index(position));
+        work.gathered
+            .extend(slice.filter(|(_, known)| *known.name == **name).map(|(id, _)| Target::Group(*id)));
+        if work.unsearched > 0 {
+            return Err(Block::Yield);
+        }
+        work.gathered.sort_unstable();
+        work.gathered.dedup();
+        Ok(std::mem::take(&mut work.gathered))
+    }
+
+    /// Gathers the cursors of a seek in descending order. They are moved last to first, so partitions become
+    /// claimable in partition-id order.
+    fn seek_targets(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        name: &str,
+        (queue, partition): (&str, Option<&str>),
+        (all, collected): (&mut Vec<PartitionId>, &mut bool),
+        targets: &mut Vec<Target>,
+    ) -> Result<(), Block> {
+        let Some(known) = cx.state.queue_named(queue) else { return Ok(()) };
+        let (id, group) = (known.id, known.groups.get(name).copied());
+        match partition {
+            _ if *collected => {}
+            Some(partition) => all.extend(known.partitions.get(&cx.state.partitions, partition)),
+            None if known.partitions.collect(all) => {}
+            None => return Err(Block::Yield),
+        }
+        *collected = true;
+        if all.is_empty() {
+            return Ok(());
+        }
+        let group = match group {
+            Some(group) => group,
+            None => self.register_at_first(cx, keeper, id, name)?,
+        };
+        targets.reserve_exact(all.len());
+        let slice = all.drain(all.len().saturating_sub(GATHERED_PER_STEP)..).rev();
+        targets.extend(slice.map(|partition| Target::Cursor(partition, group, Offset(0))));
+        if all.is_empty() { Ok(()) } else { Err(Block::Yield) }
+    }
+
+    /// Registers a group that begins at the first message: nobody asked to skip anything.
+    pub(super) fn register_at_first(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        queue: QueueId,
+        name: &str,
+    ) -> Result<GroupId, Block> {
+        group_room(cx, 1, name)?;
+        let created = cx.stamp();
+        let group = cx.state.next_group;
+        cx.stage(&Delta::Group(GroupDef {
+            group,
+            queue,
+            name,
+            start: StartPolicy::All,
+            conflating: false,
+            retired: false,
+            created,
+        }));
+        self.look_at_group(cx, keeper, queue, group);
+        Ok(group)
+    }
+
+    fn change_target(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        work: &mut GroupWork,
+        target: Target,
+    ) -> Result<(), Interrupt> {
+        let (change, reply) = (&work.change, &mut work.reply);
+        match (change, target) {
+            (GroupChange::Subscribe { start, .. }, Target::Group(id)) => {
+                subscribe(cx, id, *start, reply).map_err(Interrupt::Blocked)
+            }
+            (GroupChange::Delete { forget, .. }, Target::Group(id)) => {
+                end_operations(cx, &[id], true)?; // those that were opened since it was decided
+                self.delete_group(cx, keeper, id, *forget).map_err(Interrupt::Blocked)
+            }
+            (GroupChange::Seek { to, skip, .. }, Target::Cursor(partition, group, next)) => {
+                // The end may have moved on since it was looked at, and consumers with it.
+                let end = cx.state.partitions.get(&partition).map(|known| known.next);
+                let next = end.filter(|_| *to == SeekTo::End).unwrap_or(next);
+                seek(cx, (partition, group), next, *skip, reply).map_err(Interrupt::Blocked)
+            }
+            (change, target) => unreachable!("{target:?} is no target of {change:?}"),
+        }
+    }
+
+    /// All cursors of a group go with one record.
+    fn delete_group(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        id: GroupId,
+        forget: bool,
+    ) -> Result<(), Block> {
+        let Some(group) = cx.state.groups.get(&id).cloned() else { return Ok(()) };
+        group_room(cx, 3, &group.name)?;
+        let contract = cx.state.ledger.contract(id).cloned();
+        if group.letters > 0 {
+            cx.stage(&Delta::Group(def(&group, id, group.start, true, group.created)));
+        } else {
+            cx.stage(&Delta::GroupDeleted(id));
+        }
+        if forget {
+            subscribe_anew(cx, &group.name, group.queue);
+        } else {
+            let (fresh, created) = (cx.state.next_group, cx.stamp());
+            cx.stage(&Delta::Group(def(&group, fresh, group.start, false, created)));
+            if let Some(contract) = contract {
+                hand_contract_on(cx, &contract, fresh);
+            }
+            self.look_at_group(cx, keeper, group.queue, fresh);
+        }
+        Ok(())
+    }
+}
+
+fn group_room(cx: &Staging<'_, impl Journal>, records: u64, name: &str) -> Result<(), Block> {
+    match cx.journal.fits(0, records * (DELTA_BYTES + name.len() as u64)) {
+        Fit::Later => Err(Block::Room),
+        Fit::Now | Fit::Full { .. } | Fit::TooLarge { .. } => Ok(()),
+    }
+}
+
+/// Finds out about a target what takes long.
+fn look_at_target(state: &State, work: &mut GroupWork, target: Target) -> Result<Target, Interrupt> {
+    match (&work.change, target) {
+        (GroupChange::Seek { to, skip, .. }, Target::Cursor(partition, group, _)) => {
+            let next = seek_offset(state, (partition, group), *to, *skip, &mut work.walked)?;
+            Ok(Target::Cursor(partition, group, next))
+        }
+        (GroupChange::Delete { .. }, Target::Group(id)) => {
+            count_cursors(state, id, work)?;
+            Ok(target)
+        }
+        _ => Ok(target),
+    }
+}
+
+/// Refuses what a contract does not allow for one of these groups. Cursors were looked at one by one.
+fn refuse_unproven(
+    cx: &mut Staging<'_, impl Journal>,
+    change: &GroupChange,
+    left: &[Target],
+) -> Result<(), Interrupt> {
+    let groups = left.iter().filter_map(|target| match target {
+        Target::Group(id) => Some(*id),
+        Target::Cursor(..) => None,
+    });
+    match change {
+        GroupChange::Subscribe { start, .. } => {
+            let mut contracted = groups.filter(|id| cx.state.ledger.contract(*id).is_some());
+            let later = contracted.find_map(|id| {
+                let group = cx.state.groups.get(&id)?;
+                let begins_later = match group.start {
+                    StartPolicy::All => *start > WallTime(0),
+                    StartPolicy::From(time) => *start > time,
+                };
+                begins_later.then_some(group.queue)
+            });
+            let Some(queue) = later.and_then(|queue| cx.state.queues.get(&queue)) else {
+                return Ok(());
+            };
+            let error = BrokerError::BeginsLater { queue: queue.name.to_string() };
+            Err(error.into())
+        }
+        GroupChange::Delete { force, .. } => end_operations(cx, &groups.collect::<Vec<_>>(), *force),
+        GroupChange::Seek { .. } => Ok(()),
+    }
+}
+
+/// A group begins elsewhere in partitions that it has not met.
+fn subscribe(
+    cx: &mut Staging<'_, impl Journal>,
+    id: GroupId,
+    time: WallTime,
+    reply: &mut GroupReply,
+) -> Result<(), Block> {
+    let Some(group) = cx.state.groups.get(&id).cloned() else { return Ok(()) };
+    group_room(cx, 1, &group.name)?;
+    cx.stage(&Delta::Group(def(&group, id, StartPolicy::From(time), false, group.created)));
+    reply.changed += 1;
+    Ok(())
+}
+
+/// Counts the cursors of a group that is to go, step by step.
+fn count_cursors(state: &State, id: GroupId, work: &mut GroupWork) -> Result<(), Block> {
+    let Some(group) = state.groups.get(&id) else { return Ok(()) };
+    if !work.collected {
+        let queue = state.queues.get(&group.queue);
+        work.collected = queue.is_none_or(|queue| queue.partitions.collect(&mut work.partitions));
+        if !work.collected || work.partitions.len() > FEW {
+            return Err(Block::Yield);
+        }
+    }
+    for _ in 0..CURSORS_PER_STEP {
+        let Some(partition) = work.partitions.pop() else { break };
+        work.reply.changed += u32::from(state.cursors.contains_key(&(partition, id)));
+    }
+    if !work.partitions.is_empty() {
+        return Err(Block::Yield);
+    }
+    (work.partitions, work.collected) = (Vec::new(), false);
+    Ok(())
+}
+
+/// Where a cursor is to go. Under a contract it passes nothing unproven, unless somebody says so.
+fn seek_offset(
+    state: &State,
+    (partition, group): CursorKey,
+    to: SeekTo,
+    skip: bool,
+    walked: &mut Offset,
+) -> Result<Offset, Interrupt> {
+    let Some(known) = state.partitions.get(&partition) else { return Ok(Offset(0)) };
+    let asked = |lookup| Interrupt::Blocked(Block::Index(vec![lookup]));
+    let next = match to {
+        SeekTo::End => known.next,
+        SeekTo::Time(time) => first_from(state, known, time, walked).map_err(asked)?.max(known.start),
+    };
+    if !skip
+        && state.ledger.contract(group).is_some()
+        && let Some(group) = state.groups.get(&group)
+    {
+        let at = state.cursor_or_seed(known, group).map_err(asked)?.next;
+        if next > at {
+            let messages = next.0 - at.0;
+            return Err(BrokerError::SkipsMessages { messages }.into());
+        }
+    }
+    Ok(next)
+}
+
+pub(super) fn seek(
+    cx: &mut Staging<'_, impl Journal>,
+    (partition, group): CursorKey,
+    next: Offset,
+    skip: bool,
+    reply: &mut GroupReply,
+) -> Result<(), Block> {
+    let Some((queue, start)) = cx.state.partitions.get(&partition).map(|known| (known.queue, known.start))
+    else {
+        return Ok(());
+    };
+    if cx.state.groups.get(&group).is_none_or(|group| group.queue != queue) {
+        return Ok(()); // deleted while this waited
+    }
+    let next = skip_to(cx, (partition, group), next, skip)?.max(start);
+    group_room(cx, 1, "")?;
+    let state = CursorState { next, ..CursorState::default() };
+    cx.stage(&Delta::Cursor(CursorDelta { partition, group, cause: Cause::Seek, state }));
+    reply.changed += 1;
+    Ok(())
+}
+
+fn def(group: &Group, id: GroupId, start: StartPolicy, retired: bool, created: WallTime) -> GroupDef<'_> {
+    GroupDef {
+        group: id,
+        queue: group.queue,
+        name: &group.name,
+        start,
+        conflating: group.conflating,
+        retired,
+        created,
+    }
+}

@@ -1,0 +1,115 @@
+//! Leases after they were taken: extended, handed back.
+//!
+//! Purpose: what a holder, or the lack of one, does to every claim of one pop.
+//!
+//! Invariants:
+//! - Only a live lease changes anything; one that ended or was settled is as good as unknown.
+//! - An extension never shortens. A lease that was handed back costs no attempt and no retry.
+//!
+//! Must not: move cursors.
+
+use smallvec::SmallVec;
+
+use crate::broker::evidence::extend::judge_extension;
+use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::{ExtendReply, Reference};
+use crate::broker::staging::Staging;
+use crate::broker::state::cursors::live_lease;
+use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, Lease};
+use crate::format::ledger::LedgerDelta;
+use crate::types::{GroupId, LeaseId, PartitionId};
+
+/// A cursor that holds a live lease.
+type Held = ((PartitionId, GroupId), CursorState, Lease);
+
+/// The cursors that hold this lease, while it is live.
+fn held_by(cx: &Staging<'_, impl Journal>, lease: LeaseId) -> SmallVec<[Held; 4]> {
+    let Some(holders) = cx.state.leases.get(&lease) else { return SmallVec::new() };
+    let held = holders.iter().filter_map(|key| {
+        cx.state.groups.get(&key.1)?; // gone with its queue, where the cursor may still be
+        let cursor = cx.state.cursors.get(key)?;
+        let live = live_lease(&cursor, cx.now).filter(|live| live.id == lease)?;
+        Some((*key, cursor, live))
+    });
+    held.collect()
+}
+
+fn stage_cursor(
+    cx: &mut Staging<'_, impl Journal>,
+    (partition, group): (PartitionId, GroupId),
+    cause: Cause,
+    state: CursorState,
+) {
+    cx.stage(&Delta::Cursor(CursorDelta { partition, group, cause, state }));
+}
+
+/// Extends a lease over all its partitions to `seconds` from now, never to less than it has.
+pub(in crate::broker) fn extend(
+    cx: &mut Staging<'_, impl Journal>,
+    lease: Reference<LeaseId>,
+    seconds: u32,
+) -> Result<ExtendReply, Interrupt> {
+    let held = match lease {
+        Reference::Id(lease) => held_by(cx, lease),
+        Reference::Absent | Reference::Malformed => SmallVec::new(),
+    };
+    let judged = match held.first() {
+        Some((.., live)) => judge_extension(cx, live.id, held.iter().map(|(key, ..)| *key), seconds),
+        None => Ok(None),
+    };
+    let contracted = match judged {
+        Ok(contracted) => contracted,
+        Err(refusal) => {
+            let reply = ExtendReply { refusal: Some(refusal), ..ExtendReply::default() };
+            return Ok(reply);
+        }
+    };
+    let until = cx.now.plus_seconds(u64::from(seconds));
+    let mut earliest = None;
+    for (key, mut cursor, mut live) in held.iter().copied() {
+        if live.expires < until {
+            // One by one, so that any number fits. What was extended before a wait is found extended after it.
+            if cx.journal.fits(0, DELTA_BYTES) == Fit::Later {
+                return Err(Block::Room.into());
+            }
+            live.expires = until;
+            cursor.lease = Some(live);
+            stage_cursor(cx, key, Cause::Extend, cursor);
+        }
+        earliest = Some(earliest.map_or(live.expires, |time| live.expires.min(time)));
+    }
+    if let Some((lease_use, _)) = contracted {
+        if cx.journal.fits(0, DELTA_BYTES) == Fit::Later {
+            return Err(Block::Room.into());
+        }
+        cx.stage(&Delta::Ledger(LedgerDelta::LeaseUse(lease_use)));
+    }
+    Ok(ExtendReply {
+        renewed: u32::try_from(held.len()).unwrap_or(u32::MAX),
+        expires: earliest.map(|time| cx.wall_of(time)),
+        left: contracted.map(|(_, left)| left),
+        refusal: None,
+    })
+}
+
+/// Hands the claims of a lease back that nobody received, all or those of some partitions. A claim of which something was
+/// acknowledged was received, and stays.
+pub(in crate::broker) fn return_lease(
+    cx: &mut Staging<'_, impl Journal>,
+    lease: LeaseId,
+    only: Option<&[PartitionId]>,
+) -> Result<(), Interrupt> {
+    let mut held = held_by(cx, lease);
+    held.retain(|((partition, _), ..)| only.is_none_or(|only| only.contains(partition)));
+    held.retain(|(_, cursor, _)| cursor.attempts > 0 && cursor.attempt_first == cursor.next);
+    for (key, mut cursor, _) in held {
+        if cx.journal.fits(0, DELTA_BYTES) == Fit::Later {
+            return Err(Block::Room.into());
+        }
+        cursor.lease = None;
+        cursor.attempts -= 1;
+        stage_cursor(cx, key, Cause::Return, cursor);
+    }
+    Ok(())
+}

@@ -1,0 +1,133 @@
+//! Which queues a discovery pop addresses: queues by namespace and by task.
+//!
+//! Invariant: follows `Touched::Queue`; holds exactly the queues that exist once those were followed.
+//!
+//! Must not: know who asks.
+
+use std::collections::BTreeSet;
+
+use hashbrown::HashMap;
+use smol_str::SmolStr;
+
+use crate::broker::protocol::pop::{Pop, PopTarget};
+use crate::broker::state::Queue;
+use crate::broker::state::slack::Slack;
+use crate::types::QueueId;
+
+/// A pop that has to consider more queues than this uses a view (`ready::views`) instead of visiting each.
+const VISITED_MAX: usize = 32;
+
+/// The namespace and task of a queue, or those that a pop filters by.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Labels {
+    namespace: Option<SmolStr>,
+    task: Option<SmolStr>,
+}
+
+impl Labels {
+    fn new(namespace: Option<&str>, task: Option<&str>) -> Labels {
+        Labels { namespace: namespace.map(SmolStr::new), task: task.map(SmolStr::new) }
+    }
+
+    pub(super) fn of_queue(queue: &Queue) -> Labels {
+        Labels::new(Some(&queue.namespace), Some(&queue.task))
+    }
+
+    pub(super) fn of_pop(pop: &Pop) -> Option<Labels> {
+        let PopTarget::Discovery { namespace, task } = &pop.target else { return None };
+        Some(Labels::new(namespace.as_deref(), task.as_deref()))
+    }
+
+    /// The filters that match a queue with these labels.
+    pub(in crate::broker) fn filters(&self) -> [Labels; 3] {
+        [Labels { task: None, ..self.clone() }, Labels { namespace: None, ..self.clone() }, self.clone()]
+    }
+
+    /// Whether this filter matches a queue. Internal queues have no name and never match.
+    pub(in crate::broker) fn matches(&self, queue: &Queue) -> bool {
+        !queue.name.is_empty()
+            && self.namespace.as_ref().is_none_or(|namespace| *namespace == queue.namespace)
+            && self.task.as_ref().is_none_or(|task| *task == queue.task)
+    }
+}
+
+/// Queues by namespace and by task.
+#[derive(Debug, Default)]
+pub(in crate::broker) struct Matching {
+    namespaces: HashMap<String, BTreeSet<QueueId>>,
+    tasks: HashMap<String, BTreeSet<QueueId>>,
+    /// Namespace and task under which a queue is filed.
+    filed: HashMap<QueueId, (String, String)>,
+}
+
+impl Slack for Matching {
+    fn give_back(&mut self) -> bool {
+        self.namespaces.give_back() || self.tasks.give_back() || self.filed.give_back()
+    }
+}
+
+impl Matching {
+    /// Files a queue anew, or forgets it. Returns its former labels if they no longer apply.
+    pub(in crate::broker) fn note(&mut self, id: QueueId, queue: Option<&Queue>) -> Option<Labels> {
+        if let (Some((namespace, task)), Some(queue)) = (self.filed.get(&id), queue)
+            && *namespace == queue.namespace
+            && *task == queue.task
+        {
+            return None;
+        }
+        let former = self.filed.remove(&id).map(|(namespace, task)| {
+            remove(&mut self.namespaces, &namespace, id);
+            remove(&mut self.tasks, &task, id);
+            Labels::new(Some(&namespace), Some(&task))
+        });
+        if let Some(queue) = queue.filter(|queue| !queue.name.is_empty()) {
+            self.namespaces.entry_ref(queue.namespace.as_str()).or_default().insert(id);
+            self.tasks.entry_ref(queue.task.as_str()).or_default().insert(id);
+            self.filed.insert(id, (queue.namespace.clone(), queue.task.clone()));
+        }
+        former
+    }
+
+    /// The smallest indexed set that contains every queue matching the filter.
+    fn candidates(&self, filter: &Labels) -> Option<&BTreeSet<QueueId>> {
+        let by_namespace = filter.namespace.as_deref().map(|name| self.namespaces.get(name));
+        let by_task = filter.task.as_deref().map(|name| self.tasks.get(name));
+        by_namespace.into_iter().chain(by_task).min_by_key(|queues| queues.map(BTreeSet::len))?
+    }
+
+    /// Whether the filter has too many candidates to visit on every pop.
+    pub(super) fn is_wide(&self, filter: &Labels) -> bool {
+        self.candidates(filter).is_some_and(|queues| queues.len() > VISITED_MAX)
+    }
+
+    /// The next queue after `last` that may match the filter.
+    pub(super) fn candidate_after(&self, filter: &Labels, last: QueueId) -> Option<QueueId> {
+        self.candidates(filter)?.range(QueueId(last.0 + 1)..).next().copied()
+    }
+
+    /// The queues that match every given value, oldest first. Costs a look at each candidate.
+    pub(in crate::broker) fn queues(&self, namespace: Option<&str>, task: Option<&str>) -> Vec<QueueId> {
+        let by_namespace = namespace.map(|name| self.namespaces.get(name));
+        let by_task = task.map(|name| self.tasks.get(name));
+        match (by_namespace, by_task) {
+            (Some(Some(queues)), None) | (None, Some(Some(queues))) => queues.iter().copied().collect(),
+            (Some(Some(some)), Some(Some(others))) => some.intersection(others).copied().collect(),
+            _ => Vec::new(),
+        }
+    }
+
+    /// Queues filed.
+    #[cfg(test)]
+    pub(in crate::broker) fn len(&self) -> usize {
+        self.filed.len()
+    }
+}
+
+fn remove(map: &mut HashMap<String, BTreeSet<QueueId>>, name: &str, id: QueueId) {
+    if let Some(queues) = map.get_mut(name) {
+        queues.remove(&id);
+        if queues.is_empty() {
+            map.remove(name);
+        }
+    }
+}

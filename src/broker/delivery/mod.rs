@@ -1,0 +1,75 @@
+//! Delivery to consumer groups: ready lists, pops, long polls, leases and acks.
+
+pub(crate) mod ack;
+pub(crate) mod audience;
+mod autopilot;
+mod claim;
+mod contracts;
+pub(crate) mod deliveries;
+pub(crate) mod groups;
+pub(super) mod lease;
+mod matching;
+pub(super) mod metering;
+mod parked;
+pub(crate) mod poison;
+mod pop;
+mod read_ahead;
+pub(super) mod ready;
+pub(crate) mod registration;
+pub(super) mod subscriptions;
+pub(crate) mod unreadable;
+
+use hashbrown::HashSet;
+
+use self::autopilot::Drains;
+use self::parked::Parked;
+use self::poison::Watch;
+use self::read_ahead::ReadAhead;
+use self::ready::Ready;
+use crate::broker::staging::View;
+use crate::broker::staging::feature::Feature;
+use crate::broker::state::cursors::CursorKey;
+use crate::broker::state::slack::Slack;
+
+/// The in-memory state of delivery. It is rebuilt from the durable state at startup.
+#[derive(Default)]
+pub(crate) struct Dispatcher {
+    ready: Ready,
+    read_ahead: ReadAhead,
+    parked: Parked,
+    drains: Drains,
+    poison: Watch,
+    /// Cursors with a pending `SkipForeign` task.
+    skipping: HashSet<CursorKey>,
+}
+
+impl Feature for Dispatcher {
+    type Uses<'a> = ();
+
+    fn open(_: View<'_>) -> Dispatcher {
+        Dispatcher::default()
+    }
+
+    fn give_back(&mut self) -> bool {
+        self.ready.give_back() || self.parked.give_back()
+    }
+}
+
+impl Dispatcher {
+    /// The number of pops that are long-polling.
+    pub(super) fn parked_pops(&self) -> usize {
+        self.parked.len()
+    }
+
+    pub(super) fn has_parked(&self) -> bool {
+        !self.parked.is_empty()
+    }
+
+    #[cfg(test)]
+    pub(super) fn ready(&self) -> &Ready {
+        &self.ready
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests;

@@ -1,0 +1,191 @@
+//! `maxDeliveries`: finds and dead-letters a message that no worker can process.
+//!
+//! An expired lease does not say which message of the pop was at fault, so its messages are redelivered one per pop. A
+//! message is dead-lettered only if its last delivery contained nothing else. Groups with a contract are exempt, because
+//! the contract's terminal policy decides for them.
+
+use hashbrown::HashMap;
+
+use super::Dispatcher;
+use crate::broker::protocol::pop::Claim;
+use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::rules::dead_letter::stage_dead_letter;
+use crate::broker::staging::Staging;
+use crate::broker::staging::messages::Fetched;
+use crate::broker::staging::task::Task;
+use crate::broker::state::cursors::{CursorKey, live_lease};
+use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::policies::{RETRY_SECONDS, cursor_owner};
+use crate::format::attribute::policy::Isolation;
+use crate::format::delta::{Cause, CursorDelta, CursorState, Delta};
+use crate::meters::Event;
+use crate::types::{LeaseId, LogTime, Offset};
+
+/// Without `maxDeliveries`, this many deliveries with neither an ack nor a failure are reported.
+const REPORTED_DELIVERIES: u32 = 5;
+
+#[derive(Debug, Default)]
+pub(super) struct Watch {
+    /// When each running `RetirePoison` task started.
+    retiring: HashMap<CursorKey, LogTime>,
+    /// Limits warnings to one per second.
+    next_warning: LogTime,
+}
+
+impl Dispatcher {
+    /// Records whether the claim that was just staged is isolated. This fits the `DELTA_BYTES` of the claim.
+    pub(super) fn note_delivery(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        key: CursorKey,
+        cursor: &CursorState,
+        isolation: Option<Isolation>,
+    ) {
+        let owner = cursor_owner(key);
+        let Some(isolation) = isolation else {
+            cx.remove_attribute::<Isolation>(owner);
+            return self.report_redelivery(cx, key, cursor);
+        };
+        cx.meters.all.policies.isolated_deliveries.add(1);
+        if cx.state.attributes.get(owner) != Some(&isolation) {
+            cx.set_attribute(owner, isolation);
+        }
+    }
+
+    fn report_redelivery(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        (partition, group): CursorKey,
+        cursor: &CursorState,
+    ) {
+        let unanswered = cursor.attempts.saturating_sub(cursor.retries_used);
+        if unanswered < REPORTED_DELIVERIES {
+            return;
+        }
+        let state = &*cx.state;
+        let Some((partition, group)) = state.partitions.get(&partition).zip(state.groups.get(&group)) else {
+            return;
+        };
+        if state.max_deliveries(group).is_some() || state.ledger.contract(group.id).is_some() {
+            return;
+        }
+        cx.meters.all.policies.repeated_deliveries.add(1);
+        if unanswered.is_multiple_of(REPORTED_DELIVERIES) && cx.now >= self.poison.next_warning {
+            self.poison.next_warning = cx.now.plus_seconds(1);
+            tracing::warn!(
+                queue = state.queues.get(&group.queue).map(|queue| &*queue.name),
+                partition = &*partition.name,
+                group = &*group.name,
+                offset = cursor.next.0,
+                deliveries = cursor.attempts,
+                "a message is redelivered repeatedly and blocks its partition; set maxDeliveries to dead-letter it"
+            );
+        }
+    }
+
+    /// Starts to dead-letter the cursor's next message if its deliveries are exhausted.
+    pub(super) fn watch_poison(&mut self, cx: &mut Staging<'_, impl Journal>, key: CursorKey) {
+        let is_running = |started: &LogTime| cx.now < started.plus_seconds(RETRY_SECONDS);
+        if poison_at(cx, key).is_some() && !self.poison.retiring.get(&key).is_some_and(is_running) {
+            self.poison.retiring.insert(key, cx.now);
+            cx.spawn(RetirePoison(key));
+        }
+    }
+}
+
+/// With `maxDeliveries: 1`, a first delivery that happens to be alone is also the last one.
+pub(super) fn note_single_delivery(
+    cx: &mut Staging<'_, impl Journal>,
+    lease: Option<LeaseId>,
+    claims: &[Claim],
+) -> Option<()> {
+    let [Claim { pieces, attempt: 1, .. }] = claims else { return None };
+    let [piece] = pieces.as_slice() else { return None };
+    if piece.first != piece.last || cx.meters.all.policies.any_policy.get() == 0 {
+        return None;
+    }
+    let key = *cx.state.leases.get(&lease?)?.first()?;
+    let is_isolated = cx.state.attributes.get::<Isolation>(cursor_owner(key)).is_some();
+    if cx.state.max_deliveries(cx.state.groups.get(&key.1)?)? == 1 && !is_isolated {
+        let head = piece.first;
+        cx.set_attribute(
+            cursor_owner(key),
+            Isolation { head, end: head, earlier_deliveries: 0, attempts_before: 0 },
+        );
+    }
+    Some(())
+}
+
+/// The exhausted message of a cursor whose lease is over.
+fn poison_at(cx: &Staging<'_, impl Journal>, key: CursorKey) -> Option<(CursorState, Offset, u32)> {
+    cx.state.attributes.get::<Isolation>(cursor_owner(key))?;
+    let cursor = cx.state.cursors.get(&key).filter(|cursor| live_lease(cursor, cx.now).is_none())?;
+    let (offset, deliveries) = cx.state.exhausted_message(key.0, cx.state.groups.get(&key.1)?, &cursor)?;
+    Some((cursor, offset, deliveries))
+}
+
+/// Dead-letters or drops an exhausted message. The inner error says why that is not possible now.
+fn retire_poison(cx: &mut Staging<'_, impl Journal>, key: CursorKey) -> Result<Result<(), String>, Block> {
+    let (Some((cursor, offset, deliveries)), Some(partition)) =
+        (poison_at(cx, key), cx.state.partitions.get(&key.0))
+    else {
+        return Ok(Ok(()));
+    };
+    let Some(queue) = cx.state.queues.get(&partition.queue) else { return Ok(Ok(())) };
+    let copy = match queue.options.dead_letters().then(|| cx.fetch(partition, offset)) {
+        Some(Fetched::Copy(copy)) => Some(copy),
+        Some(Fetched::Load(block)) => return Err(block),
+        Some(Fetched::Unreadable(cause)) => return Ok(Err(cause)),
+        Some(Fetched::Expired) | None => None,
+    };
+    match cx.journal.fits(copy.as_ref().map_or(0, |copy| copy.run_bytes()), 4 * DELTA_BYTES) {
+        Fit::Now | Fit::Full { copies: true, .. } => {}
+        Fit::Later => return Err(Block::Room),
+        Fit::Full { .. } => return Ok(Err("the disk is full".to_owned())),
+        Fit::TooLarge { .. } => return Ok(Err("it exceeds limits.atomic_group_bytes".to_owned())),
+    }
+    tracing::warn!(
+        queue = &*queue.name,
+        partition = &*partition.name,
+        group = cx.state.groups.get(&key.1).map(|group| &*group.name),
+        offset = offset.0,
+        deliveries,
+        "a message reached maxDeliveries and was {}",
+        if copy.is_some() { "dead-lettered" } else { "dropped" }
+    );
+    let queue = queue.id;
+    if let Some(copy) = copy {
+        let reason = format!("maxDeliveries reached: delivery {deliveries} was not acknowledged");
+        stage_dead_letter(cx, key, offset, &copy, cursor.retries_used, &reason);
+    }
+    let state = CursorState { next: offset.next(), settled: cursor.settled, ..CursorState::default() };
+    cx.stage(&Delta::Cursor(CursorDelta { partition: key.0, group: key.1, cause: Cause::Nack, state }));
+    cx.meters.count(cx.state, queue, &[(Event::Processed, state.next.0 - cursor.next.0)]);
+    cx.meters.all.policies.poison_messages.add(1);
+    Ok(Ok(()))
+}
+
+/// Takes an exhausted message out of its cursor's way.
+pub(crate) struct RetirePoison(CursorKey);
+
+impl Task for RetirePoison {
+    type Output = ();
+    type Uses<'a> = &'a mut Dispatcher;
+
+    fn step(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        dispatcher: Self::Uses<'_>,
+    ) -> Result<(), Interrupt> {
+        let (partition, group) = self.0;
+        match retire_poison(cx, self.0)? {
+            Ok(()) => drop(dispatcher.poison.retiring.remove(&self.0)),
+            // The entry in `retiring` delays the next attempt.
+            Err(cause) => tracing::error!(
+                %partition, %group, cause,
+                "a message reached maxDeliveries and cannot be dead-lettered; its partition is blocked until it can"
+            ),
+        }
+        Ok(())
+    }
+}

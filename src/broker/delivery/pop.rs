@@ -1,0 +1,476 @@
+//! Pops: register the group, claim what is ready, park for the rest.
+//!
+//! Purpose: hand spans of messages to clients, at once or when there are some.
+//!
+//! Invariants:
+//! - A group is registered durably before anything is claimed for it. One that begins at new messages begins at the
+//!   instant at which its pop arrived, however long the pop waits for its queue, or at that of an earlier one
+//!   (`subscriptions`).
+//! - Nothing is claimed for a client that is known to be gone.
+//! - Who waits for room loses nothing and keeps its turn.
+//! - A pop returns nothing, or parks, only if the ready lists of its groups are up to date. Until then it yields.
+//!
+//! Must not: decide what is claimed; `claim` does.
+
+use std::collections::BTreeSet;
+
+use smallvec::{SmallVec, smallvec};
+
+use super::Dispatcher;
+use super::autopilot::partitions_wanted;
+use super::claim::{LOOKS_MAX, Stop, partitions_named};
+use super::metering::count_pop;
+use super::ready::deferred::{Freshness, SLICE};
+use super::subscriptions::{start_in, subscribe_to_wanted};
+use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::protocol::BrokerError;
+use crate::broker::protocol::pop::{Pop, PopReply, PopTarget, StartRequest};
+use crate::broker::protocol::step::{Block, Caller, Interrupt, NoRoom};
+use crate::broker::query::reads::waiting::Waiting;
+use crate::broker::reclaim::retention::Retention;
+use crate::broker::rules::create::queue_on_use;
+use crate::broker::staging::{Signal, Staging, View};
+use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::format::delta::{Delta, GroupDef};
+use crate::index::Lookup;
+use crate::types::{GroupId, LogTime, PartitionId, QUEUE_MODE_GROUP, QueueId, name_bytes};
+
+/// Units of deferred work that a pop does on arrival. Many pops can arrive in one step, so this is less than a slice.
+const ARRIVAL_UNITS: usize = SLICE / 2;
+
+/// Timers of any group that an arriving pop fires.
+const ARRIVAL_TIMERS: usize = 16;
+
+/// Maximum number of changes since its last turn that a yielded pop evaluates in addition to its slice.
+const EXTRA_UNITS_MAX: u64 = 4096;
+
+/// The groups that a pop claims for, one per queue.
+pub(super) type Groups = SmallVec<[(QueueId, GroupId); 1]>;
+
+/// What came of looking for a waiter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Served {
+    /// Look again: a waiter was served or turned out to be none.
+    Again,
+    /// Nobody waits for this pair.
+    Nobody,
+    /// The next poll of the group needs index rows; their arrival wakes it.
+    AwaitsRows,
+    NoRoom,
+}
+
+/// Name limit of a pop: bytes that it takes.
+fn pop_name_bytes(pop: &Pop) -> u64 {
+    match &pop.target {
+        PopTarget::Queue(queue) => name_bytes(queue, "", &pop.group),
+        PopTarget::Partition { queue, partition } => name_bytes(queue, partition, &pop.group),
+        PopTarget::Discovery { .. } => name_bytes("", "", &pop.group),
+    }
+}
+
+impl Dispatcher {
+    /// Runs a pop. `None` means that it is long-polling, and its result comes as `Signal::Popped`.
+    pub(in crate::broker) fn pop(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        retention: &mut Retention,
+        fetches: &mut Waiting,
+        caller: Caller,
+        pop: &mut Pop,
+    ) -> Result<Option<PopReply>, Interrupt> {
+        self.catch_up(cx, keeper, retention, fetches); // whoever waits already comes first
+        let last_turn = self.ready.yielded.remove(&caller);
+        // A registration in many queues is completed even if its client has left.
+        if pop.presence.left() && !self.ready.views.is_building(pop) {
+            return Ok(Some(PopReply::default()));
+        }
+        let (bytes, limit) = (pop_name_bytes(pop), cx.settings.name_bytes);
+        if bytes > limit {
+            return Err(BrokerError::NameTooLong { bytes, limit }.into());
+        }
+        // Settled once: what waits for room or for its queue keeps the instant at which it arrived.
+        if pop.group == QUEUE_MODE_GROUP {
+            pop.start = StartRequest::All;
+        } else if pop.start == StartRequest::New {
+            pop.start = StartRequest::Arrived(cx.stamp());
+        }
+        // The extra units let the pop catch up with producers that keep pushing.
+        let changes = self.ready.changes();
+        let units =
+            last_turn.map_or(ARRIVAL_UNITS, |seen| SLICE + (changes - seen).min(EXTRA_UNITS_MAX) as usize);
+        match self.refresh_and_claim(cx, keeper, retention, fetches, pop, units) {
+            Err(Stop::Yield) => {
+                self.ready.yielded.insert(caller, changes);
+                Err(Block::Yield.into())
+            }
+            Err(Stop::NoRoom) => Err(Block::Room.into()),
+            Err(Stop::Refused(error)) => Err(error.into()),
+            Ok((reply, asked)) if reply.claims.is_empty() && !asked.is_empty() => {
+                pop.looks += 1;
+                Err(Block::Index(asked).into())
+            }
+            Ok((reply, asked)) if pop.wait_us == 0 || !reply.claims.is_empty() => {
+                cx.wanted.extend(asked);
+                count_pop(cx, pop, &reply);
+                Ok(Some(reply))
+            }
+            Ok((reply, _)) => {
+                let limit = cx.settings.parked_polls;
+                if self.parked_polls(fetches) as u64 >= u64::from(limit) {
+                    return Err(BrokerError::TooManyPolls { limit }.into());
+                }
+                // Rows wake it one partition at a time, so it takes what is at hand.
+                self.park(cx, caller, Pop { looks: LOOKS_MAX, ..pop.clone() }, reply.conflation);
+                Ok(None)
+            }
+        }
+    }
+
+    /// Updates the lists that a pop reads, then claims if they are current or hold as much as it wants.
+    fn refresh_and_claim(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        retention: &mut Retention,
+        fetches: &mut Waiting,
+        pop: &Pop,
+        mut units: usize,
+    ) -> Result<(PopReply, Vec<Lookup>), Stop> {
+        let (mut freshness, mut claimable) = (Freshness::Current, 0);
+        if self.prepare_view(cx, keeper, pop, &mut units)? {
+            freshness = self.refresh_view(cx, keeper, pop, &mut units);
+            claimable = self.ready.views.load(pop, cx.now).map_or(0, |load| load.claimable);
+        } else {
+            for (queue, group) in self.groups_of(cx, keeper, pop)? {
+                freshness = freshness.max(self.refresh(cx, keeper, queue, group, &mut units));
+                claimable += self.ready.claimable(group);
+                if freshness != Freshness::Current
+                    && let PopTarget::Partition { partition, .. } = &pop.target
+                {
+                    for partition in partitions_named(cx.state, queue, partition, group) {
+                        self.look_at(cx, keeper, partition, group);
+                    }
+                    freshness = Freshness::Current;
+                }
+            }
+        }
+        if pop.presence.left() || (freshness == Freshness::Behind && claimable < partitions_wanted(cx, pop)) {
+            return Err(Stop::Yield);
+        }
+        if self.wants_room(keeper) {
+            self.settle(cx, keeper, retention, fetches); // long polls that arrived earlier come first
+        }
+        let (reply, asked) = self.claim(cx, keeper, retention, pop, u32::MAX)?;
+        if reply.claims.is_empty() && asked.is_empty() && freshness != Freshness::Current {
+            return Err(Stop::Yield);
+        }
+        Ok((reply, asked))
+    }
+
+    /// Completes the view of a pop over many queues; returns whether the pop uses one.
+    fn prepare_view(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        pop: &Pop,
+        units: &mut usize,
+    ) -> Result<bool, Stop> {
+        let Some(filter) = self.view_filter(pop) else { return Ok(false) };
+        subscribe_to_wanted(cx, pop)?;
+        if self.build_view(cx, keeper, &filter, pop, units)? { Ok(true) } else { Err(Stop::Yield) }
+    }
+
+    /// Follows what commands changed: ready lists, timers, waiters. Answers go to `answers`.
+    pub(in crate::broker) fn settle(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        retention: &mut Retention,
+        fetches: &mut Waiting,
+    ) {
+        loop {
+            self.follow_touched(cx, keeper, retention, fetches);
+            if keeper.end_lapsed(cx).is_err() || self.register_parked(cx, keeper).is_err() {
+                return;
+            }
+            self.serve(cx, keeper, retention);
+            if cx.state.touched.is_empty() {
+                return;
+            }
+        }
+    }
+
+    /// Does what is due at `now`, then settles.
+    pub(in crate::broker) fn tick(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        retention: &mut Retention,
+        fetches: &mut Waiting,
+    ) {
+        let mut postponed = std::mem::take(&mut self.ready.postponed);
+        postponed.sort_unstable();
+        postponed.dedup();
+        self.ready.fresh.extend(postponed);
+        self.advance_deferred(cx, keeper);
+        self.handle_deadlines(cx, keeper, retention, fetches, SLICE);
+    }
+
+    fn handle_deadlines(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        retention: &mut Retention,
+        fetches: &mut Waiting,
+        timers: usize,
+    ) {
+        self.end_polls(cx);
+        fetches.end_fetches(cx);
+        self.fire_timers(cx, keeper, timers);
+        keeper.end_claims(cx);
+        self.settle(cx, keeper, retention, fetches);
+    }
+
+    /// Whether a lease, a delay or a claim ended since the last step.
+    pub(in crate::broker) fn time_passed(&self, cx: View<'_>, keeper: &EvidenceKeeper) -> bool {
+        self.ready.next_due().into_iter().chain(keeper.claims_due(cx)).min().is_some_and(|due| due <= cx.now)
+    }
+
+    /// When `tick` has something to do next, if nothing happens before.
+    pub(in crate::broker) fn tick_due(
+        &self,
+        cx: View<'_>,
+        keeper: &EvidenceKeeper,
+        fetches: &Waiting,
+    ) -> Option<LogTime> {
+        if self.has_deferred(cx) || !self.ready.postponed.is_empty() {
+            Some(cx.now)
+        } else {
+            self.next_deadline(cx, keeper, fetches)
+        }
+    }
+
+    fn next_deadline(&self, cx: View<'_>, keeper: &EvidenceKeeper, fetches: &Waiting) -> Option<LogTime> {
+        let waiting = self.parked.next_due().into_iter().chain(fetches.next_due());
+        self.ready.next_due().into_iter().chain(waiting).chain(keeper.claims_due(cx)).min()
+    }
+
+    /// Whether waiters were left unserved for want of room in the open group; `settle` goes on with them.
+    pub(in crate::broker) fn wants_room(&self, keeper: &EvidenceKeeper) -> bool {
+        !self.ready.fresh.is_empty() || !self.parked.unregistered.is_empty() || keeper.wants_room()
+    }
+
+    fn catch_up(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        retention: &mut Retention,
+        fetches: &mut Waiting,
+    ) {
+        if self.wants_room(keeper)
+            || !cx.state.touched.is_empty()
+            || self.next_deadline(cx.view(), keeper, fetches).is_some_and(|due| due <= cx.now)
+        {
+            self.handle_deadlines(cx, keeper, retention, fetches, ARRIVAL_TIMERS);
+        }
+    }
+
+    /// The groups that a pop claims for, registered where they are not yet.
+    pub(in crate::broker) fn groups_of(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        pop: &Pop,
+    ) -> Result<Groups, NoRoom> {
+        let queues = match &pop.target {
+            PopTarget::Queue(name) => match cx.state.queue_named(name) {
+                Some(queue) => smallvec![queue.id],
+                None => {
+                    // Both records at once, so that no queue is created for a pop that then waits.
+                    cx.room(2 * DELTA_BYTES + 3 * name.len() as u64 + pop.group.len() as u64)?;
+                    smallvec![queue_on_use(cx, name)]
+                }
+            },
+            PopTarget::Partition { queue, .. } => match cx.state.queue_named(queue) {
+                Some(queue) => smallvec![queue.id],
+                None => {
+                    subscribe_to_wanted(cx, pop)?;
+                    SmallVec::<[QueueId; 1]>::new()
+                }
+            },
+            PopTarget::Discovery { .. } if self.view_filter(pop).is_some() => {
+                return Ok(self.view_groups(cx, pop));
+            }
+            PopTarget::Discovery { namespace, task } => {
+                subscribe_to_wanted(cx, pop)?;
+                let matching = &self.ready.matching;
+                SmallVec::from_vec(matching.queues(namespace.as_deref(), task.as_deref()))
+            }
+        };
+        let mut groups = Groups::new();
+        for queue in queues {
+            if let Some(group) = self.register(cx, keeper, queue, pop)? {
+                groups.push((queue, group));
+            }
+        }
+        Ok(groups)
+    }
+
+    /// The pop's group in a queue; registered with the pop's start if it is new there. `None` where its name and the
+    /// queue's are too long together, which only a discovery pop can meet: it goes without that queue.
+    pub(super) fn register(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        queue: QueueId,
+        pop: &Pop,
+    ) -> Result<Option<GroupId>, NoRoom> {
+        let Some(known) = cx.state.queues.get(&queue) else { return Ok(None) };
+        if let Some(group) = known.groups.get(pop.group.as_str()) {
+            return Ok(Some(*group));
+        }
+        if name_bytes(&known.name, "", &pop.group) > cx.settings.name_bytes {
+            return Ok(None);
+        }
+        cx.room(DELTA_BYTES + pop.group.len() as u64)?;
+        let start = start_in(cx, queue, pop);
+        let (group, created) = (cx.state.next_group, cx.stamp());
+        cx.stage(&Delta::Group(GroupDef {
+            group,
+            queue,
+            name: &pop.group,
+            start,
+            conflating: pop.conflation,
+            retired: false,
+            created,
+        }));
+        self.look_at_group(cx, keeper, queue, group);
+        Ok(Some(group))
+    }
+
+    /// Registers the groups of parked polls in queues that appeared.
+    fn register_parked(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+    ) -> Result<(), NoRoom> {
+        while let Some(queue) = self.parked.unregistered.front().copied() {
+            let pops = cx.state.queues.get(&queue).map(|queue| self.parked.first_by_group(queue));
+            for pop in pops.into_iter().flatten() {
+                self.register(cx, keeper, queue, &pop)?;
+            }
+            self.parked.unregistered.pop_front();
+        }
+        Ok(())
+    }
+
+    /// Gives what became claimable to those who wait for it.
+    fn serve(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        retention: &mut Retention,
+    ) {
+        if self.parked.is_empty() {
+            self.ready.fresh.clear();
+        }
+        let mut index = 0;
+        while self.parked.any_pinned()
+            && let Some((partition, group)) = self.ready.fresh.get(index).copied()
+        {
+            match self.serve_one(cx, keeper, retention, partition, group, true) {
+                Served::Again => {}
+                Served::Nobody | Served::AwaitsRows => index += 1,
+                Served::NoRoom => return,
+            }
+        }
+        // Another attempt for one of these groups would request the same rows again.
+        let mut awaiting_rows = BTreeSet::new();
+        while let Some((partition, group)) = self.ready.fresh.front().copied() {
+            let is_awaiting = awaiting_rows.contains(&group);
+            match if is_awaiting {
+                Served::Nobody
+            } else {
+                self.serve_one(cx, keeper, retention, partition, group, false)
+            } {
+                Served::AwaitsRows => _ = awaiting_rows.insert(group),
+                Served::Again => {}
+                Served::Nobody => {
+                    self.ready.fresh.pop_front();
+                }
+                Served::NoRoom => return,
+            }
+        }
+    }
+
+    fn serve_one(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        retention: &mut Retention,
+        partition: PartitionId,
+        group: GroupId,
+        pinned: bool,
+    ) -> Served {
+        let pair = (partition, group);
+        if !self.ready.is_listed(partition, group) {
+            return Served::Nobody;
+        }
+        let (Some(partition), Some(known)) =
+            (cx.state.partitions.get(&partition), cx.state.groups.get(&group))
+        else {
+            return Served::Nobody;
+        };
+        let Some(queue) = cx.state.queues.get(&partition.queue) else { return Served::Nobody };
+        let arrival = if pinned {
+            self.parked.first_pinned(queue, partition, &known.name)
+        } else {
+            self.parked.first_other(queue, &known.name)
+        };
+        let Some(arrival) = arrival else { return Served::Nobody };
+        // Several waiters share what is there, so that as many as possible are served.
+        let most = match self.parked.others(queue, &known.name) {
+            0 | 1 => u32::MAX,
+            others => u32::try_from(self.ready.claimable(group).div_ceil(others)).unwrap_or(u32::MAX),
+        };
+        let Some(pop) = self.parked.open_pop(arrival, cx.now) else { return Served::Again };
+        if pop.presence.left() {
+            self.answer_empty(cx, arrival);
+            return Served::Again;
+        }
+        // Once a long poll has used up a slice, the rest of its group waits for the next step as well.
+        let claimed = match self.ready.postponed.last() {
+            Some((_, postponed)) if *postponed == group => Err(Stop::Yield),
+            _ => self
+                .prepare_view(cx, keeper, &pop, &mut { SLICE })
+                .and_then(|_| self.claim(cx, keeper, retention, &pop, most)),
+        };
+        match claimed {
+            Err(Stop::Yield) => {
+                self.ready.postponed.push(pair);
+                Served::Nobody
+            }
+            Err(Stop::NoRoom) => Served::NoRoom,
+            Err(Stop::Refused(error)) => {
+                if let Some(poll) = self.unpark(cx, arrival) {
+                    cx.signal(Signal::Popped(poll.caller, Err(error)));
+                }
+                Served::Again
+            }
+            Ok((reply, asked)) if reply.claims.is_empty() => {
+                let served = if asked.is_empty() { Served::Nobody } else { Served::AwaitsRows };
+                cx.wanted.extend(asked);
+                served
+            }
+            Ok((reply, asked)) => {
+                cx.wanted.extend(asked);
+                if let Some(poll) = self.unpark(cx, arrival) {
+                    count_pop(cx, &poll.pop, &reply);
+                    cx.signal(Signal::Popped(poll.caller, Ok(PopReply { waited: true, ..reply })));
+                }
+                Served::Again
+            }
+        }
+    }
+}

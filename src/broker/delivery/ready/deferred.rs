@@ -1,0 +1,318 @@
+//! Ready-list updates that are too large for one storage step.
+//!
+//! - A *scan* evaluates every partition of a queue for one group, in partition-id order.
+//! - A *fan-out* evaluates the recently changed partitions of a queue for each of its many groups.
+//!
+//! Both advance by one slice per step. A pop also advances the work of its own group, so it never waits for other
+//! groups, and it reports "empty" only if `Dispatcher::refresh` returns `Freshness::Current`.
+//!
+//! Memory: one scan per group, and at most two fan-out entries per partition regardless of the number of groups.
+
+use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Unbounded};
+
+use smallvec::SmallVec;
+
+use super::INLINE_PARTITIONS;
+use super::list::List;
+use crate::broker::delivery::Dispatcher;
+use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::staging::{Staging, View};
+use crate::broker::state::State;
+use crate::broker::state::journal::Journal;
+use crate::types::{GroupId, PartitionId, QueueId};
+
+/// Units of work in one slice. A unit is the evaluation of one partition for one group.
+pub(in crate::broker::delivery) const SLICE: usize = 256;
+
+/// Scans pause while this many lookups or wake-ups are queued, so that those queues stay bounded.
+const QUEUED_MAX: usize = 4096;
+
+/// A pop stops scanning and reads the index once this many of its partitions need a lookup.
+const UNKNOWN_MAX: usize = 256;
+
+/// Whether a ready list reflects the state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::broker::delivery) enum Freshness {
+    Current,
+    /// Updates remain, and index lookups have to come first.
+    NeedsLookups,
+    /// Updates remain.
+    Behind,
+}
+
+#[derive(Debug)]
+struct Scan {
+    queue: QueueId,
+    /// The last partition that was evaluated.
+    after: PartitionId,
+    /// Partitions from this id on are newer than the scan; the push that creates them evaluates them.
+    end: PartitionId,
+    /// The group's review partitions, which are evaluated last.
+    lanes: std::vec::IntoIter<PartitionId>,
+    /// Another scan was requested meanwhile. Restarting instead could starve the last partitions.
+    repeat: bool,
+}
+
+/// The change log of one queue. A round brings every group up to `round_end` and then discards those entries.
+#[derive(Debug, Default)]
+struct FanOut {
+    changes: BTreeMap<u64, PartitionId>,
+    /// The newest entry of each partition.
+    newest: BTreeMap<PartitionId, u64>,
+    /// The last entry that each group has evaluated.
+    seen: BTreeMap<GroupId, u64>,
+    round_end: u64,
+    /// Groups that remain in this round, the next one last.
+    round: Vec<GroupId>,
+}
+
+impl FanOut {
+    fn append(&mut self, number: u64, partition: PartitionId) {
+        // Entries of the current round stay, or a partition that changes constantly would never be reached.
+        if let Some(previous) = self.newest.insert(partition, number)
+            && previous > self.round_end
+        {
+            self.changes.remove(&previous);
+        }
+        self.changes.insert(number, partition);
+    }
+
+    /// Discards entries of the finished round; returns whether all are gone.
+    fn trim(&mut self, units: &mut usize) -> bool {
+        while let Some(entry) = self.changes.first_entry().filter(|entry| *entry.key() <= self.round_end) {
+            if !spend(units) {
+                return false;
+            }
+            let (number, partition) = entry.remove_entry();
+            if self.newest.get(&partition) == Some(&number) {
+                self.newest.remove(&partition);
+            }
+        }
+        true
+    }
+}
+
+/// All deferred work.
+#[derive(Debug, Default)]
+pub(super) struct Deferred {
+    scans: BTreeMap<GroupId, Scan>,
+    fan_outs: BTreeMap<QueueId, FanOut>,
+    /// Lists of deleted groups that are being freed.
+    discarded: Vec<List>,
+    /// Round-robin positions.
+    last_scan: GroupId,
+    last_fan_out: QueueId,
+    /// Number of the newest fan-out entry.
+    changes: u64,
+}
+
+impl Deferred {
+    pub(super) fn is_fanning_out(&self, queue: QueueId) -> bool {
+        self.fan_outs.contains_key(&queue)
+    }
+
+    /// Records that every group of the queue has to evaluate the partition.
+    pub(super) fn fan_out(&mut self, queue: QueueId, partition: PartitionId) {
+        self.changes += 1;
+        self.fan_outs.entry(queue).or_default().append(self.changes, partition);
+    }
+
+    /// Number of changes recorded since the start.
+    pub(super) fn changes(&self) -> u64 {
+        self.changes
+    }
+
+    /// Cancels the scan of a deleted group and frees its list, in slices unless it is tiny.
+    pub(super) fn discard(&mut self, group: GroupId, list: Option<List>) {
+        self.scans.remove(&group);
+        self.discarded.extend(list.filter(|list| list.len() > INLINE_PARTITIONS));
+    }
+}
+
+/// Takes one unit; returns `false` if none is left.
+pub(super) fn spend(units: &mut usize) -> bool {
+    units.checked_sub(1).map(|left| *units = left).is_some()
+}
+
+/// The key after `last`, wrapping around.
+fn rotate<K: Ord + Copy, V>(map: &BTreeMap<K, V>, last: &mut K) -> Option<K> {
+    *last = *map.range((Excluded(*last), Unbounded)).next().or_else(|| map.first_key_value())?.0;
+    Some(*last)
+}
+
+impl Dispatcher {
+    /// Schedules the evaluation of every partition of the queue for a group.
+    pub(super) fn start_scan(&mut self, state: &State, queue: QueueId, group: GroupId) {
+        if let Some(scan) = self.ready.deferred.scans.get_mut(&group) {
+            scan.repeat = true;
+            return;
+        }
+        let lanes = state.ledger.lanes_of(group).collect::<Vec<_>>().into_iter();
+        let scan = Scan { queue, after: PartitionId(0), end: state.next_partition, lanes, repeat: false };
+        self.ready.deferred.scans.insert(group, scan);
+        self.ready.views.mark_behind(group);
+    }
+
+    /// Advances the scan of a group; returns whether none remains.
+    pub(super) fn advance_scan(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        group: GroupId,
+        units: &mut usize,
+    ) -> bool {
+        let Some(scan) = self.ready.deferred.scans.get_mut(&group) else { return true };
+        let rest = cx.state.queues.get(&scan.queue).map(|queue| queue.partitions.behind(scan.after));
+        let mut slice: SmallVec<[PartitionId; 32]> =
+            rest.into_iter().flatten().take_while(|id| *id < scan.end).take(*units).collect();
+        scan.after = slice.last().copied().unwrap_or(scan.after);
+        slice.extend(scan.lanes.by_ref().take(*units - slice.len()));
+        *units -= slice.len();
+        let (queue, repeat, is_finished) = (scan.queue, scan.repeat, *units > 0);
+        for partition in slice {
+            self.look_at(cx, keeper, partition, group);
+        }
+        if is_finished {
+            self.ready.deferred.scans.remove(&group);
+            if repeat {
+                self.start_scan(cx.state, queue, group);
+            }
+        }
+        is_finished && !repeat
+    }
+
+    /// Evaluates the queue's changes up to entry `end` for a group; returns whether none remains.
+    fn apply_changes(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        queue: QueueId,
+        group: GroupId,
+        end: u64,
+        units: &mut usize,
+    ) -> bool {
+        let Some(fan_out) = self.ready.deferred.fan_outs.get_mut(&queue) else { return true };
+        if !cx.state.groups.contains_key(&group) {
+            fan_out.seen.remove(&group);
+            return true;
+        }
+        let seen = fan_out.seen.entry(group).or_default();
+        let mut rest = fan_out.changes.range(*seen + 1..).take_while(|(number, _)| **number <= end);
+        let mut slice = SmallVec::<[PartitionId; 32]>::new();
+        for (number, partition) in rest.by_ref().take(*units) {
+            *seen = *number;
+            slice.push(*partition);
+        }
+        let is_finished = rest.next().is_none();
+        *units -= slice.len();
+        for partition in slice {
+            self.look_at_change(cx, keeper, partition, group);
+        }
+        is_finished
+    }
+
+    fn advance_fan_out(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        queue: QueueId,
+        units: &mut usize,
+    ) {
+        let deferred = &mut self.ready.deferred;
+        let Some(fan_out) = deferred.fan_outs.get_mut(&queue) else { return };
+        if let Some(group) = fan_out.round.last().copied() {
+            let end = fan_out.round_end;
+            if self.apply_changes(cx, keeper, queue, group, end, units)
+                && let Some(fan_out) = self.ready.deferred.fan_outs.get_mut(&queue)
+            {
+                fan_out.round.pop();
+            }
+            return;
+        }
+        if !fan_out.trim(units) {
+            return;
+        }
+        if fan_out.changes.is_empty() {
+            deferred.fan_outs.remove(&queue);
+            return;
+        }
+        fan_out.round_end = deferred.changes;
+        let Some(queue) = cx.state.queues.get(&queue) else { return };
+        fan_out.round.extend(queue.groups.values());
+        fan_out.round.sort_unstable_by(|one, other| other.cmp(one));
+        // Groups with a waiting long poll go first.
+        let polls = self.parked.first_by_group(queue);
+        fan_out.round.extend(polls.iter().rev().filter_map(|pop| queue.groups.get(pop.group.as_str())));
+        *units = units.saturating_sub(fan_out.round.len() / 8);
+    }
+
+    /// Brings the list of one group up to date, as far as `units` allow.
+    pub(in crate::broker::delivery) fn refresh(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        queue: QueueId,
+        group: GroupId,
+        units: &mut usize,
+    ) -> Freshness {
+        while let Some(partition) = self.ready.due_timer(group, cx.now) {
+            if !spend(units) {
+                return Freshness::Behind;
+            }
+            self.fire_timer(cx, keeper, partition, group);
+        }
+        if !self.apply_changes(cx, keeper, queue, group, u64::MAX, units) {
+            return Freshness::Behind;
+        }
+        if !self.ready.deferred.scans.contains_key(&group) {
+            return Freshness::Current;
+        }
+        if self.ready.lists.get(&group).is_some_and(|list| list.unknown().len() >= UNKNOWN_MAX) {
+            return Freshness::NeedsLookups;
+        }
+        if self.advance_scan(cx, keeper, group, units) { Freshness::Current } else { Freshness::Behind }
+    }
+
+    fn may_scan(&self, cx: View<'_>) -> bool {
+        cx.wanted.len() + self.ready.fresh.len() + self.ready.postponed.len() < QUEUED_MAX
+    }
+
+    /// Whether `advance_deferred` can make progress.
+    pub(in crate::broker) fn has_deferred(&self, cx: View<'_>) -> bool {
+        let deferred = &self.ready.deferred;
+        !deferred.discarded.is_empty()
+            || !deferred.fan_outs.is_empty()
+            || (!deferred.scans.is_empty() && self.may_scan(cx))
+    }
+
+    /// Runs one slice of each kind of deferred work.
+    pub(in crate::broker::delivery) fn advance_deferred(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+    ) {
+        let mut units = if self.may_scan(cx.view()) { SLICE } else { 0 };
+        while units > 0
+            && let Some(group) = rotate(&self.ready.deferred.scans, &mut self.ready.deferred.last_scan)
+        {
+            self.advance_scan(cx, keeper, group, &mut units);
+            spend(&mut units);
+        }
+        let mut units = SLICE;
+        while units > 0
+            && let Some(queue) = rotate(&self.ready.deferred.fan_outs, &mut self.ready.deferred.last_fan_out)
+        {
+            self.advance_fan_out(cx, keeper, queue, &mut units);
+            spend(&mut units);
+        }
+        let mut units = SLICE;
+        while spend(&mut units)
+            && let Some(list) = self.ready.deferred.discarded.last_mut()
+        {
+            if !list.remove_one() {
+                self.ready.deferred.discarded.pop();
+            }
+        }
+    }
+}

@@ -1,0 +1,459 @@
+//! What can be claimed now, and when the rest can: one list per group, one timer per (partition, group) at most.
+//!
+//! Purpose: a pop takes the front of a list and never scans; nothing is looked at again before it can have changed.
+//!
+//! Invariants:
+//! - A pair of partition and group is in its group's list, or has one timer, or waits for a lookup, or is nowhere. Memory is bounded by the
+//!   pairs that exist, and goes when the group goes.
+//! - Lists are first in, first out; what was claimed comes back at the end, so no partition starves another.
+//! - A timer is never later than the moment at which its pair becomes visible. It may be earlier: then it is set
+//!   anew when it fires, which spares moving it at every push.
+//! - A list may lag behind the state while `deferred` has work for its group or one of its timers is overdue.
+//! - All of it follows from the state and the time; it is rebuilt at start and never stored.
+//!
+//! Must not: change the state, know who waits.
+
+pub(super) mod deferred;
+mod list;
+mod views;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeSet, BinaryHeap, VecDeque};
+
+use hashbrown::HashMap;
+use smallvec::SmallVec;
+
+use self::deferred::{Deferred, SLICE};
+use self::list::List;
+use self::views::Views;
+use super::Dispatcher;
+use super::matching::Matching;
+use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::protocol::step::Caller;
+use crate::broker::query::reads::waiting::Waiting;
+use crate::broker::reclaim::retention::Retention;
+use crate::broker::staging::Staging;
+use crate::broker::state::cursors::live_lease;
+use crate::broker::state::journal::Journal;
+use crate::broker::state::slack::Slack;
+use crate::broker::state::{State, Touched};
+use crate::index::Lookup;
+use crate::types::{GroupId, LogTime, PartitionId, QueueId};
+
+/// When a group can claim a partition, as things stand.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::broker) enum Visibility {
+    /// Now.
+    Now,
+    /// Not before this.
+    At(LogTime),
+    /// Not before something is pushed or changed.
+    Never,
+    /// Something has to be looked up first. The partition is touched again when the answer is there.
+    Unknown(Lookup),
+}
+
+/// A scan evaluates this many partitions immediately, so small queues need no deferred work.
+const INLINE_PARTITIONS: usize = 16;
+
+/// In a queue with at most this many groups, a changed partition is always evaluated immediately.
+const INLINE_GROUPS: usize = 4;
+
+/// When a group can claim a partition.
+#[must_use]
+pub(in crate::broker) fn evaluate(
+    state: &State,
+    now: LogTime,
+    partition: PartitionId,
+    group: GroupId,
+) -> Visibility {
+    let (Some(partition), Some(group)) = (state.partitions.get(&partition), state.groups.get(&group)) else {
+        return Visibility::Never;
+    };
+    let is_anothers = partition.lane_of().is_some_and(|owner| owner != group.id);
+    if partition.dead_letters_of().is_some() || partition.queue != group.queue || is_anothers {
+        return Visibility::Never;
+    }
+    let Some(queue) = state.queues.get(&partition.queue) else { return Visibility::Never };
+    let cursor = match state.cursor_or_seed(partition, group) {
+        Ok(cursor) => cursor,
+        Err(lookup) => return Visibility::Unknown(lookup),
+    };
+    if let Some(lease) = live_lease(&cursor, now) {
+        return Visibility::At(lease.expires.plus_us(1));
+    }
+    if cursor.next >= partition.next {
+        return Visibility::Never;
+    }
+    if let Some(until) = state.withheld_until(partition.id, group, &cursor, now) {
+        return Visibility::At(until);
+    }
+    // What was given up stays in its lane, also when its contract is gone.
+    let is_held = partition.lane_of().is_some() || state.ledger.contract(group.id).is_some();
+    if is_held && state.ledger.holds_up(group.id, partition, cursor.next) {
+        return Visibility::Never;
+    }
+    let (delay, window) = (queue.options.delayed_processing_seconds, queue.options.window_buffer_seconds);
+    let mut from = LogTime(0);
+    if delay > 0 {
+        match state.runs(partition, cursor.next).next() {
+            Some(Ok(run)) => from = state.age.deadline(run.logged, run.created, u64::from(delay) * 1_000_000),
+            Some(Err(lookup)) => return Visibility::Unknown(lookup),
+            None => return Visibility::Never,
+        }
+    }
+    if window > 0 {
+        from = from.max(state.age.deadline(
+            partition.last_logged,
+            partition.last_created,
+            u64::from(window) * 1_000_000,
+        ));
+    }
+    if from <= now { Visibility::Now } else { Visibility::At(from) }
+}
+
+/// Ready lists and timers.
+#[derive(Debug, Default)]
+pub(in crate::broker) struct Ready {
+    lists: HashMap<GroupId, List>,
+    /// The first timer of each list.
+    timers: BTreeSet<(LogTime, GroupId)>,
+    deferred: Deferred,
+    last_place: u64,
+    /// Pairs that became claimable while polls were parked and that no waiter was looked for yet.
+    pub(super) fresh: VecDeque<(PartitionId, GroupId)>,
+    /// Queues by namespace and task.
+    pub(super) matching: Matching,
+    pub(super) views: Views,
+    /// Entries of `fresh` whose long poll used up its slice; the next tick retries them.
+    pub(super) postponed: Vec<(PartitionId, GroupId)>,
+    /// Pops that yielded, with the value of `Ready::changes` at that moment.
+    pub(super) yielded: HashMap<Caller, u64>,
+    /// Evaluations recorded so far, for tests that bound the work per step.
+    #[cfg(test)]
+    pub(super) evaluations: usize,
+}
+
+impl Slack for Ready {
+    fn give_back(&mut self) -> bool {
+        self.lists.give_back()
+            || self.fresh.give_back()
+            || self.matching.give_back()
+            || self.yielded.give_back()
+    }
+}
+
+impl Ready {
+    /// Records what `evaluate` said; whether the pair became claimable by this.
+    pub(in crate::broker) fn set(
+        &mut self,
+        partition: PartitionId,
+        group: GroupId,
+        visibility: Visibility,
+    ) -> bool {
+        #[cfg(test)]
+        {
+            self.evaluations += 1;
+        }
+        if visibility == Visibility::Never && !self.lists.contains_key(&group) {
+            return false;
+        }
+        let list = self.lists.entry(group).or_default();
+        let first_timer = |list: &List| list.first_timer().map(|(time, _)| (time, group));
+        let before = first_timer(list);
+        if !list.set(partition, visibility, self.last_place + 1) {
+            return false;
+        }
+        self.last_place += 1;
+        views::replace(&mut self.timers, before, first_timer(list));
+        self.views.list_changed(group, list);
+        visibility == Visibility::Now
+    }
+
+    /// Number of partition changes that were deferred since the start.
+    pub(in crate::broker) fn changes(&self) -> u64 {
+        self.deferred.changes()
+    }
+
+    /// The partition that has been claimable for longest, with its place; places are ordered over all groups.
+    pub(in crate::broker) fn front(&self, group: GroupId) -> Option<(u64, PartitionId)> {
+        let (place, partition) = self.lists.get(&group)?.order().first_key_value()?;
+        Some((*place, *partition))
+    }
+
+    /// What these groups can claim, whatever has been claimable for longest first.
+    pub(super) fn in_turn(
+        &self,
+        groups: impl Iterator<Item = GroupId>,
+    ) -> impl Iterator<Item = (PartitionId, GroupId)> {
+        let fronts = groups.filter_map(|group| Some(Reverse((self.front(group)?.0, group))));
+        let mut fronts: BinaryHeap<Reverse<(u64, GroupId)>> = fronts.collect();
+        std::iter::from_fn(move || {
+            let Reverse((place, group)) = fronts.pop()?;
+            let mut rest = self.lists.get(&group)?.order().range(place..);
+            let (_, partition) = rest.next()?;
+            if let Some((next, _)) = rest.next() {
+                fronts.push(Reverse((*next, group)));
+            }
+            Some((*partition, group))
+        })
+    }
+
+    /// What has to be looked up before all of a group's partitions can be judged.
+    pub(in crate::broker) fn unknown(&self, group: GroupId) -> impl Iterator<Item = Lookup> {
+        self.lists.get(&group).into_iter().flat_map(|list| list.unknown().values().copied())
+    }
+
+    /// Partitions that can be claimed.
+    pub(in crate::broker) fn claimable(&self, group: GroupId) -> usize {
+        self.lists.get(&group).map_or(0, |list| list.order().len())
+    }
+
+    /// Whether a pair is in its group's list.
+    pub(in crate::broker) fn is_listed(&self, partition: PartitionId, group: GroupId) -> bool {
+        self.lists.get(&group).is_some_and(|list| list.is_listed(partition))
+    }
+
+    /// Forgets a group.
+    fn drop_group(&mut self, group: GroupId) {
+        let list = self.lists.remove(&group);
+        if let Some((time, _)) = list.as_ref().and_then(List::first_timer) {
+            self.timers.remove(&(time, group));
+        }
+        self.views.remove_member(group);
+        self.deferred.discard(group, list);
+    }
+
+    /// The partition of the group's first timer, if it is due.
+    fn due_timer(&self, group: GroupId, now: LogTime) -> Option<PartitionId> {
+        let (time, partition) = self.lists.get(&group)?.first_timer()?;
+        (time <= now).then_some(partition)
+    }
+
+    /// When the first timer fires.
+    pub(in crate::broker) fn next_due(&self) -> Option<LogTime> {
+        self.timers.first().map(|(time, ..)| *time)
+    }
+
+    /// Pairs in lists or under timers, groups with a list, timers: for tests of what is kept.
+    #[cfg(test)]
+    pub(in crate::broker) fn kept(&self) -> (usize, usize, usize) {
+        let timers = self.lists.values().map(|list| list.len() - list.order().len() - list.unknown().len());
+        (self.lists.values().map(List::len).sum(), self.lists.len(), timers.sum())
+    }
+}
+
+impl Dispatcher {
+    /// Starts building every list and timer from the state; large queues are scanned while requests are served.
+    pub(in crate::broker) fn rebuild_ready(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+    ) {
+        self.ready = Ready::default();
+        let mut queues: Vec<QueueId> = cx.state.queues.keys().copied().collect();
+        queues.sort_unstable(); // one order of partitions at every start from the same log
+        for queue in queues {
+            self.ready.matching.note(queue, cx.state.queues.get(&queue));
+            self.scan_queue(cx, keeper, queue, &mut { SLICE });
+        }
+    }
+
+    /// Looks at one pair again.
+    pub(super) fn look_at(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        partition: PartitionId,
+        group: GroupId,
+    ) {
+        let visibility = evaluate(cx.state, cx.now, partition, group);
+        keeper.watch(cx, (partition, group));
+        self.watch_poison(cx, (partition, group));
+        self.watch_foreign(cx, (partition, group));
+        if let Visibility::Unknown(lookup) = visibility {
+            cx.wanted.push(lookup);
+        }
+        if self.ready.set(partition, group, visibility) && !self.parked.is_empty() {
+            self.ready.fresh.push_back((partition, group));
+        }
+    }
+
+    /// Rows of a partition arrived: whoever waits for it may be served now.
+    pub(in crate::broker) fn rows_arrived(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        retention: &mut Retention,
+        partition: PartitionId,
+    ) {
+        if !self.parked.is_empty()
+            && let Some(queue) = cx.state.partitions.get(&partition).map(|partition| partition.queue)
+            && let Some(queue) = cx.state.queues.get(&queue)
+            // With more groups, `look_at_change` wakes the polls.
+            && queue.groups.len() <= INLINE_GROUPS
+        {
+            let listed = queue.groups.values().filter(|group| self.ready.is_listed(partition, **group));
+            let listed: SmallVec<[GroupId; 8]> = listed.copied().collect();
+            self.ready.fresh.extend(listed.into_iter().map(|group| (partition, group)));
+        }
+        cx.state.touched.push(Touched::Partition(partition));
+        retention.look_at_expiry(partition);
+    }
+
+    /// Evaluates a changed partition of a queue with many groups. The change may be the arrival of index rows that a
+    /// long poll needs, so polls are woken even if the partition was already claimable.
+    fn look_at_change(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        partition: PartitionId,
+        group: GroupId,
+    ) {
+        if !self.parked.is_empty() && self.ready.is_listed(partition, group) {
+            self.ready.fresh.push_back((partition, group));
+        }
+        self.look_at(cx, keeper, partition, group);
+    }
+
+    /// Evaluates every partition of a queue for a group: the first few now, the rest in slices.
+    pub(super) fn look_at_group(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        queue: QueueId,
+        group: GroupId,
+    ) {
+        self.start_scan(cx.state, queue, group);
+        self.advance_scan(cx, keeper, group, &mut { INLINE_PARTITIONS });
+    }
+
+    /// Starts a scan for every group of a queue and runs them as far as `units` allow.
+    fn scan_queue(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        queue: QueueId,
+        units: &mut usize,
+    ) {
+        let Some(known) = cx.state.queues.get(&queue) else { return };
+        let mut groups: Vec<GroupId> = known.groups.values().copied().collect();
+        groups.sort_unstable();
+        for group in groups {
+            self.start_scan(cx.state, queue, group);
+            if *units > 0 {
+                self.advance_scan(cx, keeper, group, units);
+            }
+        }
+    }
+
+    /// Looks again at whatever the state says was touched.
+    pub(super) fn follow_touched(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        retention: &mut Retention,
+        fetches: &mut Waiting,
+    ) {
+        let mut touched = std::mem::take(&mut cx.state.touched);
+        let mut units = SLICE;
+        let mut fanned_out = BTreeSet::new();
+        for touched in touched.drain(..) {
+            match touched {
+                Touched::Cursor(partition, group) => {
+                    self.look_at(cx, keeper, partition, group);
+                    let holders = || cx.state.groups.get(&group).map_or(0, |group| group.holders as usize);
+                    self.ready.views.holders_changed(group, holders);
+                }
+                Touched::Partition(partition) => {
+                    fetches.wake_readers(cx, partition);
+                    self.look_at_partition(cx, keeper, partition, &mut units, &mut fanned_out);
+                }
+                Touched::Start(partition) => fetches.wake_readers(cx, partition),
+                Touched::Queue(queue) => {
+                    fetches.wake_readers_of(cx, queue);
+                    retention.note_limits(cx, queue);
+                    let known = cx.state.queues.get(&queue);
+                    let former = self.ready.matching.note(queue, known);
+                    self.ready.views.queue_changed(queue, former.as_ref(), known);
+                    if cx.state.queues.contains_key(&queue) && !self.parked.is_empty() {
+                        self.parked.unregistered.push_back(queue);
+                    }
+                }
+                Touched::Delays(queue) => self.scan_queue(cx, keeper, queue, &mut units),
+                Touched::Group(queue, group) => self.look_at_group(cx, keeper, queue, group),
+                Touched::GroupGone(group) => {
+                    self.ready.drop_group(group);
+                    self.drains.forget(group);
+                }
+            }
+        }
+        cx.state.touched = touched; // empty; keeps its buffer
+        for queue in fanned_out.iter().filter_map(|queue| cx.state.queues.get(queue)) {
+            self.ready.views.mark_queue_behind(queue);
+        }
+    }
+
+    /// Messages were appended: each group of the queue may see them. If that is deferred, the queue is added to
+    /// `fanned_out`.
+    fn look_at_partition(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        partition: PartitionId,
+        units: &mut usize,
+        fanned_out: &mut BTreeSet<QueueId>,
+    ) {
+        let Some(known) = cx.state.partitions.get(&partition) else { return };
+        if known.dead_letters_of().is_some() {
+            return;
+        }
+        if let Some(group) = known.lane_of() {
+            return self.look_at(cx, keeper, partition, group);
+        }
+        let Some(queue) = cx.state.queues.get(&known.queue) else { return };
+        let has_many = queue.groups.len() > INLINE_GROUPS;
+        if has_many {
+            if queue.groups.len() > *units || self.ready.deferred.is_fanning_out(queue.id) {
+                fanned_out.insert(queue.id);
+                return self.ready.deferred.fan_out(queue.id, partition);
+            }
+            *units -= queue.groups.len();
+        }
+        let window = queue.options.window_buffer_seconds > 0;
+        let mut groups: SmallVec<[GroupId; 8]> = queue.groups.values().copied().collect();
+        groups.sort_unstable();
+        for group in groups {
+            if has_many {
+                self.look_at_change(cx, keeper, partition, group);
+            } else if window || !self.ready.is_listed(partition, group) {
+                // A push takes visibility away from nobody, except where the partition must be quiet.
+                self.look_at(cx, keeper, partition, group);
+            }
+        }
+    }
+
+    fn fire_timer(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        partition: PartitionId,
+        group: GroupId,
+    ) {
+        self.ready.set(partition, group, Visibility::Never);
+        self.look_at(cx, keeper, partition, group);
+    }
+
+    /// Fires up to `limit` due timers, the earliest first.
+    pub(super) fn fire_timers(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        limit: usize,
+    ) {
+        for _ in 0..limit {
+            let Some((_, group)) = self.ready.timers.first().copied() else { return };
+            let Some(partition) = self.ready.due_timer(group, cx.now) else { return };
+            self.fire_timer(cx, keeper, partition, group);
+        }
+    }
+}

@@ -1,0 +1,348 @@
+//! Indexes for pops by namespace or task that match many queues.
+//!
+//! A *view* belongs to one filter and one group name. Its members are the groups of that name in the matching queues.
+//! It mirrors the head of each member's ready list, so a pop costs as much as the partitions it claims, regardless of
+//! the number of queues.
+//!
+//! Views are derived state. The first pop builds one in slices, and it is dropped with its last member.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use smallvec::SmallVec;
+
+use super::INLINE_PARTITIONS;
+use super::deferred::{Freshness, spend};
+use super::list::List;
+use crate::broker::delivery::Dispatcher;
+use crate::broker::delivery::autopilot::{Drain, Load, partitions_wanted};
+use crate::broker::delivery::matching::Labels;
+use crate::broker::delivery::pop::Groups;
+use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::protocol::pop::Pop;
+use crate::broker::protocol::step::NoRoom;
+use crate::broker::staging::Staging;
+use crate::broker::state::journal::Journal;
+use crate::broker::state::{Group, Queue};
+use crate::types::{GroupId, LogTime, QueueId};
+
+/// Units of work charged for adding a queue to a view, which may register a group and scan a few partitions.
+const JOIN_UNITS: usize = 6;
+
+/// Maximum number of members whose index lookups one pop requests.
+const UNKNOWN_MEMBERS_MAX: usize = 64;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct ViewId(u64);
+
+/// What a view mirrors of a member.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Summary {
+    front: Option<u64>,
+    timer: Option<LogTime>,
+    has_unknown: bool,
+    claimable: usize,
+    holders: usize,
+}
+
+impl Summary {
+    fn with_list(self, list: &List) -> Summary {
+        Summary {
+            front: list.order().keys().next().copied(),
+            timer: list.first_timer().map(|(time, _)| time),
+            has_unknown: !list.unknown().is_empty(),
+            claimable: list.order().len(),
+            ..self
+        }
+    }
+}
+
+#[derive(Debug)]
+struct Member {
+    summary: Summary,
+    /// By namespace, by task and by both: three at most.
+    views: SmallVec<[ViewId; 2]>,
+}
+
+#[derive(Debug, Default)]
+struct View {
+    key: (Labels, Arc<str>),
+    /// While the view is being built: the pop that started it and the last queue visited. That pop's start position
+    /// applies to every queue, even if a later pop continues the work.
+    building: Option<(Arc<Pop>, QueueId)>,
+    /// Matching queues that were created or changed since the last pop.
+    changed: BTreeSet<QueueId>,
+    /// Members, the conflating ones last.
+    members: BTreeSet<(bool, GroupId)>,
+    /// Members that may have deferred updates.
+    behind: BTreeSet<GroupId>,
+    fronts: BTreeSet<(u64, GroupId)>,
+    timers: BTreeSet<(LogTime, GroupId)>,
+    unknown: BTreeSet<GroupId>,
+    claimable: usize,
+    holders: usize,
+    delivered: Drain,
+}
+
+/// Replaces one optional element of a set with another.
+pub(super) fn replace<T: Ord>(set: &mut BTreeSet<T>, old: Option<T>, new: Option<T>) {
+    if old != new {
+        if let Some(old) = old {
+            set.remove(&old);
+        }
+        set.extend(new);
+    }
+}
+
+impl View {
+    fn update(&mut self, group: GroupId, old: Summary, new: Summary) {
+        replace(&mut self.fronts, old.front.zip(Some(group)), new.front.zip(Some(group)));
+        replace(&mut self.timers, old.timer.zip(Some(group)), new.timer.zip(Some(group)));
+        replace(&mut self.unknown, old.has_unknown.then_some(group), new.has_unknown.then_some(group));
+        self.claimable = self.claimable + new.claimable - old.claimable;
+        self.holders = self.holders + new.holders - old.holders;
+    }
+}
+
+/// All views.
+#[derive(Debug, Default)]
+pub(in crate::broker) struct Views {
+    by_id: BTreeMap<ViewId, View>,
+    by_filter: BTreeMap<Labels, BTreeMap<Arc<str>, ViewId>>,
+    members: BTreeMap<GroupId, Member>,
+    last_id: ViewId,
+}
+
+impl Views {
+    fn id_of(&self, pop: &Pop) -> Option<ViewId> {
+        self.by_filter.get(&Labels::of_pop(pop)?)?.get(pop.group.as_str()).copied()
+    }
+
+    /// The views that match a queue with these labels.
+    fn matching(&self, labels: &Labels) -> Vec<ViewId> {
+        let views = labels.filters().into_iter().filter_map(|filter| self.by_filter.get(&filter));
+        views.flat_map(BTreeMap::values).copied().collect()
+    }
+
+    fn create(&mut self, filter: Labels, pop: &Pop) -> ViewId {
+        self.last_id.0 += 1;
+        let name: Arc<str> = pop.group.as_str().into();
+        self.by_filter.entry(filter.clone()).or_default().insert(Arc::clone(&name), self.last_id);
+        let building = Some((Arc::new(pop.clone()), QueueId(0)));
+        self.by_id.insert(self.last_id, View { key: (filter, name), building, ..View::default() });
+        self.last_id
+    }
+
+    fn drop_if_empty(&mut self, id: ViewId) {
+        if self.by_id.get(&id).is_some_and(|view| view.members.is_empty() && view.building.is_none())
+            && let Some(View { key: (filter, name), .. }) = self.by_id.remove(&id)
+            && let Some(views) = self.by_filter.get_mut(&filter)
+        {
+            views.remove(&name);
+            if views.is_empty() {
+                self.by_filter.remove(&filter);
+            }
+        }
+    }
+
+    fn join(&mut self, id: ViewId, group: &Group, list: Option<&List>) {
+        let Some(view) = self.by_id.get_mut(&id) else { return };
+        if view.members.insert((group.conflating, group.id)) {
+            let summary = Summary { holders: group.holders as usize, ..Summary::default() };
+            let summary = list.map_or(summary, |list| summary.with_list(list));
+            let member = self.members.entry(group.id).or_insert(Member { summary, views: SmallVec::new() });
+            member.views.push(id);
+            view.update(group.id, Summary::default(), member.summary);
+            view.behind.insert(group.id);
+        }
+    }
+
+    /// Removes a group from all its views.
+    pub(super) fn remove_member(&mut self, group: GroupId) {
+        let Some(member) = self.members.remove(&group) else { return };
+        for id in member.views {
+            let Some(view) = self.by_id.get_mut(&id) else { continue };
+            view.update(group, member.summary, Summary::default());
+            view.behind.remove(&group);
+            view.members.remove(&(false, group));
+            view.members.remove(&(true, group));
+            self.drop_if_empty(id);
+        }
+    }
+
+    fn update(&mut self, group: GroupId, change: impl FnOnce(Summary) -> Summary) {
+        let Some(member) = self.members.get_mut(&group) else { return };
+        let new = change(member.summary);
+        let old = std::mem::replace(&mut member.summary, new);
+        for id in &member.views {
+            if let Some(view) = self.by_id.get_mut(id) {
+                view.update(group, old, new);
+            }
+        }
+    }
+
+    pub(super) fn list_changed(&mut self, group: GroupId, list: &List) {
+        self.update(group, |summary| summary.with_list(list));
+    }
+
+    pub(super) fn holders_changed(&mut self, group: GroupId, holders: impl FnOnce() -> usize) {
+        self.update(group, |summary| Summary { holders: holders(), ..summary });
+    }
+
+    /// Records that a group has deferred updates.
+    pub(super) fn mark_behind(&mut self, group: GroupId) {
+        for id in self.members.get(&group).into_iter().flat_map(|member| &member.views) {
+            if let Some(view) = self.by_id.get_mut(id) {
+                view.behind.insert(group);
+            }
+        }
+    }
+
+    /// Records that every group of a queue has deferred updates.
+    pub(super) fn mark_queue_behind(&mut self, queue: &Queue) {
+        for id in self.matching(&Labels::of_queue(queue)) {
+            if let Some(group) = self.by_id.get(&id).and_then(|view| queue.groups.get(&view.key.1)) {
+                self.mark_behind(*group);
+            }
+        }
+    }
+
+    /// A queue was created, changed or deleted. `former` are the labels that it no longer has.
+    pub(super) fn queue_changed(&mut self, id: QueueId, former: Option<&Labels>, queue: Option<&Queue>) {
+        for view in former.map(|labels| self.matching(labels)).unwrap_or_default() {
+            let Some(view) = self.by_id.get_mut(&view) else { continue };
+            view.changed.remove(&id);
+            if let Some(group) = queue.and_then(|queue| queue.groups.get(&view.key.1)) {
+                self.remove_member(*group);
+            }
+        }
+        for view in queue.map(|queue| self.matching(&Labels::of_queue(queue))).unwrap_or_default() {
+            if let Some(view) = self.by_id.get_mut(&view) {
+                view.changed.insert(id);
+            }
+        }
+    }
+
+    /// Whether the view of a pop is partly built.
+    pub(in crate::broker::delivery) fn is_building(&self, pop: &Pop) -> bool {
+        self.id_of(pop).and_then(|id| self.by_id.get(&id)).is_some_and(|view| view.building.is_some())
+    }
+
+    /// Totals over all members, if the pop has a view.
+    pub(in crate::broker) fn load(&self, pop: &Pop, now: LogTime) -> Option<Load> {
+        let view = self.by_id.get(&self.id_of(pop)?)?;
+        Some(Load { claimable: view.claimable, holders: view.holders, rate: view.delivered.per_second(now) })
+    }
+
+    /// Counts delivered messages towards the rate of the pop's view.
+    pub(in crate::broker::delivery) fn count_delivered(&mut self, pop: &Pop, messages: u32, now: LogTime) {
+        if let Some(view) = self.id_of(pop).and_then(|id| self.by_id.get_mut(&id)) {
+            view.delivered.add(u64::from(messages), now);
+        }
+    }
+
+    #[cfg(test)]
+    pub(in crate::broker) fn is_empty(&self) -> bool {
+        self.by_id.is_empty() && self.by_filter.is_empty() && self.members.is_empty()
+    }
+}
+
+impl Dispatcher {
+    /// The filter of a pop, if it is served through a view.
+    pub(in crate::broker::delivery) fn view_filter(&self, pop: &Pop) -> Option<Labels> {
+        let ready = &self.ready;
+        Labels::of_pop(pop)
+            .filter(|filter| ready.matching.is_wide(filter) || ready.views.id_of(pop).is_some())
+    }
+
+    /// Registers the pop's group in the matching queues and adds them to its view; returns whether that is complete.
+    pub(in crate::broker::delivery) fn build_view(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        filter: &Labels,
+        pop: &Pop,
+        units: &mut usize,
+    ) -> Result<bool, NoRoom> {
+        let views = &mut self.ready.views;
+        let id = views.id_of(pop).unwrap_or_else(|| views.create(filter.clone(), pop));
+        while let Some(view) = self.ready.views.by_id.get_mut(&id) {
+            let first_pop = view.building.as_ref().map(|(pop, _)| Arc::clone(pop));
+            let unvisited = view
+                .building
+                .as_ref()
+                .and_then(|(_, last)| self.ready.matching.candidate_after(filter, *last));
+            if unvisited.is_none() {
+                view.building = None;
+            }
+            let Some(queue) = unvisited.or(view.changed.first().copied()) else { break };
+            if *units == 0 {
+                return Ok(false);
+            }
+            let known = cx.state.queues.get(&queue).filter(|queue| filter.matches(queue));
+            let scanned = known.map(|queue| queue.partitions.len().min(INLINE_PARTITIONS));
+            *units = units.saturating_sub(scanned.map_or(1, |scanned| JOIN_UNITS + scanned));
+            if scanned.is_some()
+                && let Some(group) = self.register(cx, keeper, queue, first_pop.as_deref().unwrap_or(pop))?
+                && let Some(group) = cx.state.groups.get(&group)
+            {
+                self.ready.views.join(id, group, self.ready.lists.get(&group.id));
+            }
+            if let Some(view) = self.ready.views.by_id.get_mut(&id) {
+                view.changed.remove(&queue);
+                if let Some((_, last)) = &mut view.building {
+                    *last = queue;
+                }
+            }
+        }
+        self.ready.views.drop_if_empty(id);
+        Ok(true)
+    }
+
+    /// Brings the lists of all members up to date, as far as `units` allow.
+    pub(in crate::broker::delivery) fn refresh_view(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        pop: &Pop,
+        units: &mut usize,
+    ) -> Freshness {
+        let Some(id) = self.ready.views.id_of(pop) else { return Freshness::Current };
+        while let Some(view) = self.ready.views.by_id.get_mut(&id) {
+            let due = view.timers.first().filter(|(time, _)| *time <= cx.now).map(|(_, group)| *group);
+            let Some(group) = due.or_else(|| view.behind.pop_first()) else { break };
+            let freshness = match cx.state.groups.get(&group) {
+                Some(known) if spend(units) => self.refresh(cx, keeper, known.queue, group, units),
+                _ => Freshness::Behind,
+            };
+            if freshness != Freshness::Current {
+                self.ready.views.mark_behind(group);
+                return freshness;
+            }
+        }
+        Freshness::Current
+    }
+
+    /// The members that determine the response to a pop: those with the oldest claimable partitions, those that wait
+    /// for lookups, and one example of each policy (conflating or not, under a contract).
+    pub(in crate::broker::delivery) fn view_groups(
+        &self,
+        cx: &Staging<'_, impl Journal>,
+        pop: &Pop,
+    ) -> Groups {
+        let views = &self.ready.views;
+        let Some(view) = views.id_of(pop).and_then(|id| views.by_id.get(&id)) else { return Groups::new() };
+        let oldest = view.fronts.iter().take(partitions_wanted(cx, pop)).map(|(_, group)| group);
+        let unknown = view.unknown.iter().take(UNKNOWN_MEMBERS_MAX);
+        let policies = view.members.first().into_iter().chain(view.members.last()).map(|(_, group)| group);
+        let mut contracts = cx.state.ledger.contracts.keys();
+        let contracted =
+            pop.auto_ack.then(|| contracts.find(|group| view.members.contains(&(false, **group))));
+        let selected = oldest.chain(unknown).chain(policies).chain(contracted.flatten());
+        let mut groups: Groups =
+            selected.filter_map(|group| Some((cx.state.groups.get(group)?.queue, *group))).collect();
+        groups.sort_unstable();
+        groups.dedup();
+        groups
+    }
+}

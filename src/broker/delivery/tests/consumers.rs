@@ -1,0 +1,147 @@
+//! Retention, lag and message status agree with delivery about who still needs a message.
+
+use super::subscriptions::{forget, new, requests};
+use crate::broker::protocol::Patch;
+use crate::broker::protocol::pop::{Pop, StartRequest};
+use crate::broker::query::survey::{Survey, SurveyQuery};
+use crate::broker::runtime::command::{Command, Reply};
+use crate::broker::tests::bench::{Bench, GROUP, SWEEP_US, discovery, named, pinned, pop, span};
+use crate::format::attribute::delivery::Subscriber;
+use crate::format::delta::Delta;
+use crate::format::subscription::{Subscription, Wanted};
+use crate::types::{Offset, QUEUE_MODE_GROUP, WallTime};
+
+const QUEUE: &str = "n.t";
+
+pub(in crate::broker) fn full_survey(bench: &mut Bench) -> Survey {
+    let query = SurveyQuery { groups: true, pairs: 100, unread_us: Some(0), ..SurveyQuery::default() };
+    let Reply::Survey(survey) = bench.done(Command::Survey(query)) else { panic!("the survey failed") };
+    *survey
+}
+
+/// Creates the queue with a short completed retention, and one message that another group consumes.
+fn consumed_by_another_group(bench: &mut Bench) {
+    bench.push(QUEUE, "p", 1);
+    bench.options(QUEUE, |change| {
+        change.options.retention_enabled = Patch::Set(true);
+        change.options.completed_retention_seconds = Patch::Set(1);
+    });
+    bench.pop(Pop { auto_ack: true, ..named("billing", pop(QUEUE)) });
+}
+
+fn kept_after_sweep(bench: &mut Bench) -> u64 {
+    bench.pass_us(2 * SWEEP_US);
+    full_survey(bench).queues[0].counts.total
+}
+
+#[test]
+fn completed_retention_waits_for_a_subscribed_group() {
+    let starts = [StartRequest::New, StartRequest::All, StartRequest::From(WallTime(5))];
+    for request in requests() {
+        let variants = starts.map(|start| Pop { start, ..request.clone() });
+        for request in variants.into_iter().chain([named(QUEUE_MODE_GROUP, request)]) {
+            let mut bench = Bench::new();
+            bench.pop(request.clone());
+            consumed_by_another_group(&mut bench);
+            let mut bench = bench.recover();
+            assert_eq!(kept_after_sweep(&mut bench), 1, "{request:?}");
+            assert_eq!(bench.spans(Pop { auto_ack: true, ..request }), span("p", 0, 0));
+            assert_eq!(kept_after_sweep(&mut bench), 0);
+        }
+    }
+}
+
+#[test]
+fn a_subscription_from_format_version_1_holds_messages_too() {
+    let mut bench = Bench::new();
+    let wanted = Wanted::Labels { namespace: Some("n"), task: None };
+    let (subscription, since) =
+        (Subscription::new(bench.core.state.log(), GROUP, wanted), bench.core.stamp());
+    bench.core.with(|cx, _| cx.room(100)).unwrap();
+    bench.core.stage(&Delta::Subscribed { subscription, since });
+    consumed_by_another_group(&mut bench);
+    assert_eq!(kept_after_sweep(&mut bench), 1);
+    assert_eq!(bench.spans(Pop { auto_ack: true, ..new(pop(QUEUE)) }), span("p", 0, 0));
+    assert_eq!(kept_after_sweep(&mut bench), 0);
+}
+
+#[test]
+fn deleting_a_subscribed_group_releases_its_messages() {
+    for request in requests().into_iter().chain([new(pop(QUEUE))]) {
+        for queue in [None, Some(QUEUE)] {
+            let mut bench = Bench::new();
+            bench.pop(request.clone());
+            bench.done(Command::DeleteQueue { queue: QUEUE.to_owned(), force: false });
+            consumed_by_another_group(&mut bench);
+            assert_eq!(kept_after_sweep(&mut bench), 1);
+            forget(&mut bench, queue);
+            let mut bench = bench.recover();
+            assert_eq!(kept_after_sweep(&mut bench), 0, "{request:?} {queue:?}");
+            assert_eq!(full_survey(&mut bench).groups.len(), 1);
+        }
+    }
+}
+
+#[test]
+fn every_view_counts_messages_that_a_group_has_not_reached() {
+    for first_pops in [vec![new(pop(QUEUE))], requests().to_vec()] {
+        let mut bench = Bench::new();
+        first_pops.into_iter().for_each(|request| _ = bench.pop(request));
+        bench.push(QUEUE, "p", 3);
+        bench.pop(Pop { auto_ack: true, ..named("billing", pop(QUEUE)) });
+        bench.pass_ms(10_000_000);
+        let survey = full_survey(&mut bench);
+        let groups: Vec<_> =
+            survey.groups.iter().filter(|row| row.lag > 0).map(|row| (&*row.name, row.lag)).collect();
+        let pairs: Vec<_> = survey.pairs.iter().map(|row| (&*row.group, row.lag)).collect();
+        assert_eq!((groups, pairs, survey.queues[0].counts.pending), (vec![(GROUP, 3)], vec![(GROUP, 3)], 3));
+
+        let (id, state) = (bench.partition(QUEUE, "p"), &bench.core.state);
+        let partition = &state.partitions[&id];
+        assert!(state.knows_id(partition, Offset(0), partition.last_logged, bench.core.now));
+    }
+}
+
+#[test]
+fn a_recreated_queue_is_read_from_its_first_message() {
+    for request in [pop(QUEUE), pinned(QUEUE, "p"), discovery(Some("n"), None)].map(new) {
+        let mut bench = Bench::new();
+        bench.push(QUEUE, "p", 5);
+        assert_eq!(bench.spans(request.clone()), []);
+        for _ in 0..2 {
+            bench.delete(QUEUE);
+            bench.hands.set_wall_us(5);
+            bench = bench.recover();
+            bench.push(QUEUE, "p", 2);
+        }
+        assert_eq!(bench.spans(named("other", request.clone())), []);
+        assert_eq!(bench.spans(request), span("p", 0, 1));
+    }
+}
+
+#[test]
+fn a_group_can_be_deleted_after_its_queue() {
+    for queue in [None, Some(QUEUE)] {
+        let mut bench = Bench::new();
+        bench.pop(new(pop(QUEUE)));
+        bench.delete(QUEUE);
+        forget(&mut bench, queue);
+        bench.push(QUEUE, "p", 1);
+        assert_eq!(bench.spans(new(pop(QUEUE))), []);
+    }
+}
+
+#[test]
+fn groups_of_deleted_queues_are_bounded_and_evict_no_other_subscription() {
+    let mut bench = Bench::new();
+    bench.pop(new(discovery(Some("n"), None)));
+    for queue in (0..87).map(|number| format!("temporary{number}")) {
+        (0..600).for_each(|group| _ = bench.pop(named(&group.to_string(), pop(&queue))));
+        bench.delete(&queue);
+    }
+    assert!(bench.core.state.attributes.count::<Subscriber>() <= 50_600);
+    for (queue, group, claims) in [("temporary0", "0", 0), ("temporary86", "599", 1), (QUEUE, GROUP, 1)] {
+        bench.push(queue, "p", 1);
+        assert_eq!(bench.spans(new(named(group, pop(queue)))).len(), claims, "{queue}");
+    }
+}

@@ -1,0 +1,18 @@
+//! Tests of pops, long polls and leases, through the core's commands.
+
+#![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
+
+pub(in crate::broker) mod ack;
+mod autopilot;
+mod claims;
+mod conflation;
+pub(in crate::broker) mod consumers;
+mod groups;
+mod leases;
+mod policies;
+mod polls;
+mod repeated_ids;
+mod slices;
+mod subscriptions;
+mod visibility;
+mod wakes;

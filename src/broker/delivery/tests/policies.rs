@@ -1,0 +1,376 @@
+//! Queue policies and scoped replay, with a manual clock.
+
+use crate::broker::delivery::ack::AckWork;
+use crate::broker::protocol::AckStatus::{Completed, DeadLetter, Failed, Retry};
+use crate::broker::protocol::pop::{Pop, PopReply};
+use crate::broker::protocol::settings::PolicyPatch;
+use crate::broker::protocol::step::{Block, Caller};
+use crate::broker::protocol::{
+    AckCall, BrokerError, Configure, GroupChange, Patch, SeekTo, Transaction, TransactionAck,
+};
+use crate::broker::queue::dead_letters::bulk::{ReplayLetters, ReplayScope};
+use crate::broker::queue::dead_letters::removal::{Replay, Replayed};
+use crate::broker::queue::tasks::ConfigurePolicy;
+use crate::broker::runtime::command::{Command, Reply};
+use crate::broker::runtime::work::{Step, Work};
+use crate::broker::state::journal::Fit;
+use crate::broker::tests::bench::{Bench, GROUP, ack_item, named, pop, span, spans, waiting};
+use crate::format::attribute::policy::{Audience, BacklogLimit, Backoff, Isolation, Retries, RetryScope};
+use crate::types::WallTime;
+
+const BACKOFF: Backoff =
+    Backoff { initial_ms: 100, max_ms: 300, multiplier_permille: 2000, jitter_permille: 0 };
+
+/// Queue `q` with this policy, and these messages in partition `p`.
+fn queue(ids: &[&str], change: impl FnOnce(&mut PolicyPatch)) -> Bench {
+    let (mut bench, mut policy) = (Bench::new(), PolicyPatch::default());
+    change(&mut policy);
+    bench.run_task(ConfigurePolicy(Configure { queue: "q".to_owned(), ..Configure::default() }, policy));
+    bench.push_named("q", "p", ids);
+    bench
+}
+
+fn limited(ids: &[&str], messages: u64, bytes: u64) -> Bench {
+    queue(ids, |policy| policy.max_backlog = Patch::Set(BacklogLimit { messages, bytes }))
+}
+
+impl Bench {
+    fn expire_leases(&mut self) {
+        self.pass_ms(300_001);
+        self.run_spawned();
+    }
+
+    fn dead_offsets(&self) -> Vec<u64> {
+        self.core.state.dead_letters.values().map(|letter| letter.offset.0).collect()
+    }
+
+    /// Pops after exactly this delay, and checks that nothing was available before.
+    fn pop_after_ms(&mut self, ms: u64) -> PopReply {
+        self.park(waiting(pop("q")));
+        self.pass_us(ms * 1000 - 1);
+        assert!(self.served().is_empty());
+        self.pass_us(1);
+        self.answers().remove(0).1
+    }
+
+    fn accepts(&mut self, command: Command) -> bool {
+        !matches!(self.done(command), Reply::Failed(BrokerError::Overloaded { .. }))
+    }
+
+    fn accepts_sizes(&mut self, partition: &str, sizes: &[usize]) -> bool {
+        let (group, _) = self.group_of("q", partition, sizes);
+        self.accepts(Command::Push(vec![group]))
+    }
+
+    fn seek_to_start(&mut self) {
+        let (group, queue, to) = (GROUP.to_owned(), "q".to_owned(), SeekTo::Time(WallTime(0)));
+        self.done(Command::Group(GroupChange::Seek { group, queue, partition: None, to, skip: false }));
+    }
+
+    fn drain(&mut self, request: &Pop) -> Vec<u64> {
+        let mut offsets = Vec::new();
+        loop {
+            let reply = self.pop(request.clone());
+            let Some((_, first, last)) = spans(&reply).pop() else { return offsets };
+            offsets.extend(first..=last);
+            self.complete(&request.group, &reply);
+        }
+    }
+
+    fn replay_to_group(&mut self) {
+        let letter = self.core.state.dead_letters.values().next().unwrap().id;
+        let replay = Replay { letter, group: self.group_of("q", "p", &[1]).0, asked: Vec::new() };
+        let results = self.run_task(ReplayLetters::new(vec![replay], ReplayScope::Group));
+        assert!(matches!(results[..], [Ok(Replayed::Moved(_))]));
+    }
+}
+
+#[test]
+fn backoff_grows_survives_recovery_and_starts_over_for_the_next_message() {
+    let mut bench = queue(&["a", "b"], |policy| policy.backoff = Patch::Set(Some(BACKOFF)));
+    let mut reply = bench.pop(pop("q"));
+    for ms in [100, 200, 300] {
+        bench.ack(&reply, "a", Failed);
+        bench = bench.recover();
+        reply = bench.pop_after_ms(ms);
+        assert_eq!(spans(&reply), span("p", 0, 1));
+    }
+    assert!(bench.ack(&reply, "a", Failed).dead_lettered);
+    let reply = bench.pop(pop("q"));
+    bench.ack(&reply, "b", Failed);
+    let reply = bench.pop_after_ms(100);
+    bench.complete(GROUP, &reply);
+    assert_eq!(bench.core.state.attributes.count::<Retries>(), 0);
+}
+
+#[test]
+fn downtime_counts_towards_a_backoff() {
+    let mut bench = queue(&["a"], |policy| policy.backoff = Patch::Set(Some(BACKOFF)));
+    let reply = bench.pop(pop("q"));
+    bench.ack(&reply, "a", Failed);
+    bench.hands.advance_us(70_000);
+    assert_eq!(spans(&bench.recover().pop_after_ms(30)), span("p", 0, 0));
+}
+
+#[test]
+fn a_backoff_affects_one_cursor_and_a_seek_ends_it() {
+    let mut bench = queue(&["a"], |policy| policy.backoff = Patch::Set(Some(BACKOFF)));
+    let reply = bench.pop(pop("q"));
+    bench.ack(&reply, "a", Failed);
+    assert_eq!(bench.drain(&named("other", pop("q"))), [0]);
+    bench.push("q", "second", 2);
+    assert_eq!(bench.drain(&pop("q")), [0, 1]);
+    bench.seek_to_start();
+    assert_eq!(bench.drain(&pop("q")).len(), 3);
+}
+
+#[test]
+fn retry_after_overrides_the_backoff_unless_the_nack_is_rejected() {
+    let mut bench = queue(&["a"], |policy| policy.backoff = Patch::Set(Some(BACKOFF)));
+    let mut reply = bench.pop(pop("q"));
+    for (status, ms) in [(Failed, 7), (Retry, 5000)] {
+        let items = vec![ack_item(reply.claims[0].partition, "a", status, reply.lease)];
+        let nack = |ms| {
+            AckWork::new(AckCall { group: GROUP.to_owned(), items: items.clone() }).with_delays(&[Some(ms)])
+        };
+        assert!(bench.run_task(nack(ms))[0].success());
+        assert!(!bench.run_task(nack(9999))[0].success(), "the lease is gone");
+        reply = bench.pop_after_ms(ms.into());
+    }
+}
+
+#[test]
+fn message_scope_gives_each_message_its_own_budget() {
+    for (scope, dead) in [(RetryScope::Batch, vec![3]), (RetryScope::Message, vec![])] {
+        let ids = ["a", "b", "c", "d"];
+        let mut bench = queue(&ids, |policy| policy.retry_scope = Patch::Set(scope));
+        for (index, id) in ids.iter().enumerate() {
+            let reply = bench.pop(pop("q"));
+            if index > 0 {
+                bench.ack(&reply, ids[index - 1], Completed);
+            }
+            bench.ack(&reply, id, Failed);
+        }
+        assert_eq!(bench.dead_offsets(), dead);
+    }
+}
+
+#[test]
+fn message_scope_counts_alternating_failures_separately() {
+    let mut bench = queue(&["a", "b"], |policy| policy.retry_scope = Patch::Set(RetryScope::Message));
+    for (round, id) in ["a", "b"].iter().cycle().take(8).enumerate() {
+        let reply = bench.pop(pop("q"));
+        assert_eq!(bench.ack(&reply, id, Failed).dead_lettered, round >= 6);
+        bench = bench.recover();
+    }
+}
+
+#[test]
+fn only_the_message_that_kills_its_worker_is_dead_lettered() {
+    for (limit, poison) in [1, 2, 5].into_iter().flat_map(|limit| [0, 2, 3].map(|poison| (limit, poison))) {
+        let mut bench = queue(&["a", "b", "c", "d"], |policy| policy.max_deliveries = Patch::Set(limit));
+        bench.push("q", "innocent", 3);
+        let (mut crashes, mut completed) = (0, 0);
+        for _ in 0..20 {
+            let reply = bench.pop(Pop { partitions: 8, ..pop("q") });
+            let spans = spans(&reply);
+            if spans.iter().any(|(name, first, last)| name == "p" && (first..=last).contains(&&poison)) {
+                crashes += 1;
+                bench = bench.recover();
+                bench.expire_leases();
+            } else {
+                completed += spans.iter().map(|(_, first, last)| last + 1 - first).sum::<u64>();
+                bench.complete(GROUP, &reply);
+            }
+        }
+        assert_eq!((bench.dead_offsets(), crashes, completed), (vec![poison], limit.max(2), 6));
+        assert_eq!(bench.core.state.attributes.count::<Isolation>(), 0);
+        bench.push("q", "p", 3);
+        assert_eq!(bench.spans(pop("q")), span("p", 4, 6), "batches resume");
+    }
+}
+
+#[test]
+fn max_deliveries_counts_nacks_but_not_undelivered_claims() {
+    for (limit, status) in [(1, Retry), (1, Failed), (3, Retry), (3, Failed)] {
+        let mut bench = queue(&["a"], |policy| policy.max_deliveries = Patch::Set(limit));
+        for _ in 0..limit {
+            let lease = bench.pop(pop("q")).lease.unwrap();
+            bench.silent(Command::Return { lease, only: None });
+            let reply = bench.pop(pop("q"));
+            bench.ack(&reply, "a", status);
+            bench.run_spawned();
+        }
+        assert_eq!(bench.dead_offsets(), [0]);
+    }
+}
+
+#[test]
+fn a_conflating_group_counts_the_deliveries_of_each_value() {
+    let mut bench = queue(&["a", "b"], |policy| policy.max_deliveries = Patch::Set(2));
+    for offset in [1, 2, 2] {
+        assert_eq!(bench.spans(Pop { conflation: true, ..pop("q") }), span("p", offset, offset));
+        bench.push_named("q", "p", &["c"]);
+        bench.expire_leases();
+    }
+    assert_eq!(bench.dead_offsets(), [2]);
+}
+
+#[test]
+fn an_exhausted_message_waits_for_disk_space() {
+    let mut bench = queue(&["a"], |policy| policy.max_deliveries = Patch::Set(1));
+    bench.pop(pop("q"));
+    bench.core.journal.inner.fit = Some(Fit::Full { free_bytes: 0, copies: false });
+    bench.expire_leases();
+    assert!(bench.dead_offsets().is_empty() && bench.spans(pop("q")).is_empty());
+    bench.core.journal.inner.fit = None;
+    bench.expire_leases();
+    assert_eq!(bench.dead_offsets(), [0]);
+}
+
+#[test]
+fn repeated_deliveries_are_counted_without_max_deliveries() {
+    let mut bench = queue(&["a", "b"], |_| {});
+    for _ in 0..6 {
+        assert_eq!(bench.spans(pop("q")), span("p", 0, 1));
+        bench.expire_leases();
+    }
+    assert_eq!(bench.core.shared.meters.all.policies.repeated_deliveries.get(), 2);
+}
+
+#[test]
+fn the_backlog_follows_the_slowest_group_seeks_and_expiry() {
+    let mut bench = limited(&["a", "b", "c"], 4, 0);
+    assert!(!bench.accepts_sizes("other", &[1, 1]));
+    bench.push_named("q", "p", &["a", "b", "d"]); // two duplicates need no capacity
+    let slow = bench.pop(named("slow", pop("q")));
+    bench.drain(&pop("q"));
+    assert!(!bench.accepts_sizes("other", &[1]));
+    bench.complete("slow", &slow);
+    assert!(bench.accepts_sizes("other", &[1]));
+    bench.seek_to_start();
+    assert!(!bench.accepts_sizes("other", &[1]));
+    bench.options("q", |change| change.options.max_wait_seconds = Patch::Set(1));
+    bench.expire_leases();
+    assert!(bench.accepts_sizes("other", &[1; 4]));
+}
+
+#[test]
+fn backlog_bytes_are_measured_again_after_recovery() {
+    let mut bench = limited(&["a"], 0, 20_000);
+    assert!([9000, 10, 10, 10, 9000].iter().all(|size| bench.accepts_sizes("p", &[*size])));
+    bench = bench.recover();
+    assert!(!bench.accepts_sizes("other", &[2000]));
+    let reply = bench.pop(Pop { batch: 2, ..pop("q") });
+    bench.complete(GROUP, &reply);
+    assert!(!bench.accepts_sizes("other", &[11_000]));
+    assert!(bench.accepts_sizes("other", &[10_000]));
+}
+
+#[test]
+fn a_waiting_push_keeps_its_share_of_the_backlog() {
+    let mut bench = limited(&["a"], 3, 0);
+    let mut first = Work::new(Command::Push(vec![bench.group_of("q", "other", &[1, 1]).0]));
+    bench.core.journal.room = Some(0);
+    assert!(matches!(bench.core.execute(Caller(1), &mut first), Step::Blocked(Block::Room)));
+    bench.core.journal.room = None;
+    assert!(!bench.accepts_sizes("p", &[1]));
+    drop(first);
+    assert!(bench.accepts_sizes("p", &[1, 1]));
+}
+
+#[test]
+fn a_transaction_may_use_the_capacity_that_its_acks_free() {
+    let mut bench = limited(&["a", "b"], 2, 0);
+    let reply = bench.pop(pop("q"));
+    for (sizes, accepted) in [(&[1, 1][..], false), (&[1], true)] {
+        let item = ack_item(reply.claims[0].partition, "a", Completed, reply.lease);
+        let (acks, pushes) =
+            (vec![TransactionAck { group: GROUP.to_owned(), item }], vec![bench.group_of("q", "p", sizes).0]);
+        assert_eq!(
+            bench.accepts(Command::Transaction(Transaction { acks, pushes, ..Transaction::default() })),
+            accepted
+        );
+        assert_eq!(bench.cursor("q", "p", GROUP).next.0, u64::from(accepted));
+    }
+}
+
+#[test]
+fn a_replay_to_one_group_is_invisible_to_all_others() {
+    let mut bench = queue(&["old", "new"], |_| {});
+    assert_eq!(bench.drain(&named("done", pop("q"))), [0, 1]);
+    let reply = bench.pop(pop("q"));
+    bench.ack(&reply, "old", DeadLetter);
+    bench.replay_to_group();
+    bench = bench.recover();
+    bench.run_spawned();
+    assert_eq!(bench.cursor("q", "p", "done").next.0, 3, "an idle group has no lag");
+    assert_eq!(bench.drain(&Pop { conflation: true, ..named("latest", pop("q")) }), [1]);
+    bench.push("q", "p", 1);
+    assert_eq!(bench.drain(&named("late", pop("q"))), [0, 1, 3]);
+    assert_eq!(bench.drain(&pop("q")), [1, 2, 3]);
+
+    bench.options("q", |change| change.options.max_wait_seconds = Patch::Set(1));
+    bench.expire_leases();
+    assert_eq!(bench.core.state.attributes.count::<Audience>(), 0);
+}
+
+#[test]
+fn a_replay_does_not_supersede_an_unread_value_of_its_own_group() {
+    let (mut bench, newest) = (queue(&["old"], |_| {}), Pop { conflation: true, ..pop("q") });
+    let reply = bench.pop(newest.clone());
+    bench.ack(&reply, "old", DeadLetter);
+    bench.push("q", "p", 2);
+    bench.replay_to_group();
+    assert_eq!(bench.drain(&newest), [2, 3]);
+}
+
+#[test]
+fn max_deliveries_counts_the_nacks_of_a_conflating_group() {
+    let mut bench = queue(&["a", "b"], |policy| policy.max_deliveries = Patch::Set(3));
+    for _ in 0..3 {
+        let reply = bench.pop(Pop { conflation: true, ..pop("q") });
+        bench.ack(&reply, "b", Retry);
+        bench.run_spawned();
+    }
+    assert_eq!(bench.dead_offsets(), [1]);
+}
+
+/// Limits the age of messages to two seconds, and lets the first sweep pass.
+fn limit_age(bench: &mut Bench) {
+    bench.options("q", |change| change.options.max_wait_seconds = Patch::Set(2));
+    bench.pass_ms(1500);
+}
+
+#[test]
+fn expired_messages_free_the_backlog_before_the_sweep() {
+    let mut bench = limited(&["a", "b"], 2, 0);
+    limit_age(&mut bench);
+    assert!(!bench.accepts_sizes("other", &[1]));
+    bench.pass_ms(501);
+    assert!(bench.accepts_sizes("other", &[1, 1]));
+}
+
+#[test]
+fn a_backoff_ends_when_its_message_expires() {
+    let backoff = Backoff { initial_ms: 30_000, max_ms: 30_000, ..BACKOFF };
+    let mut bench = queue(&["a"], |policy| policy.backoff = Patch::Set(Some(backoff)));
+    limit_age(&mut bench);
+    let reply = bench.pop(pop("q"));
+    bench.push("q", "p", 1);
+    bench.ack(&reply, "a", Failed);
+    assert!(bench.drain(&pop("q")).is_empty());
+    bench.pass_ms(501);
+    assert_eq!(bench.drain(&pop("q")), [1]);
+}
+
+#[test]
+fn a_scoped_replay_does_not_keep_an_expired_value_deliverable() {
+    let mut bench = queue(&["a"], |_| {});
+    limit_age(&mut bench);
+    let reply = bench.pop(pop("q"));
+    bench.ack(&reply, "a", DeadLetter);
+    bench.replay_to_group();
+    bench.pass_ms(501);
+    assert!(bench.drain(&Pop { conflation: true, ..named("latest", pop("q")) }).is_empty());
+}

@@ -1,0 +1,164 @@
+//! Queues that are born between two pops of a group that asks for them.
+
+use crate::broker::protocol::pop::{Pop, PopTarget, StartRequest};
+use crate::broker::protocol::{GroupChange, Patch};
+use crate::broker::runtime::command::Command;
+use crate::broker::tests::bench::{Bench, GROUP, Spans, discovery, named, pinned, pop, span, waiting};
+use crate::types::{QUEUE_MODE_GROUP, WallTime};
+
+pub(super) fn new(pop: Pop) -> Pop {
+    Pop { start: StartRequest::New, ..pop }
+}
+
+/// Everything that asks for the queue `n.t` before it is there, and does not create it.
+pub(super) fn requests() -> [Pop; 4] {
+    [
+        discovery(Some("n"), None),
+        discovery(None, Some("t")),
+        discovery(Some("n"), Some("t")),
+        pinned("n.t", "p"),
+    ]
+    .map(new)
+}
+
+pub(super) fn forget(bench: &mut Bench, queue: Option<&str>) {
+    let queue = queue.map(str::to_owned);
+    let change = GroupChange::Delete { group: GROUP.to_owned(), queue, forget: true, force: false };
+    bench.done(Command::Group(change));
+}
+
+fn nothing() -> Spans {
+    Spans::new()
+}
+
+#[test]
+fn a_group_gets_what_is_pushed_to_queues_that_are_born_between_two_of_its_pops() {
+    for request in requests() {
+        let mut bench = Bench::new();
+        assert_eq!(bench.spans(request.clone()), nothing());
+        assert!(bench.core.state.queues.is_empty(), "such a pop creates nothing");
+        bench.pass_ms(5_000);
+        bench.push("n.t", "p", 2);
+        bench.pass_ms(5_000);
+        assert_eq!(bench.spans(request.clone()), span("p", 0, 1), "{request:?}");
+    }
+}
+
+#[test]
+fn a_restart_between_the_pops_changes_nothing() {
+    for request in requests() {
+        let mut bench = Bench::new();
+        bench.pop(request.clone());
+        let mut bench = bench.recover();
+        bench.push("n.t", "p", 2);
+        let mut bench = bench.recover();
+        assert_eq!(bench.spans(request.clone()), span("p", 0, 1), "{request:?}");
+    }
+}
+
+#[test]
+fn a_poll_that_ended_empty_counts_as_well() {
+    for request in requests() {
+        let mut bench = Bench::new();
+        let caller = bench.park(waiting(request.clone()));
+        bench.pass_ms(20_000);
+        assert_eq!(bench.served(), [(caller, nothing())]);
+        bench.push("n.t", "p", 2);
+        assert_eq!(bench.spans(request), span("p", 0, 1));
+    }
+}
+
+#[test]
+fn whoever_comes_to_the_new_queue_by_its_name_gets_it_from_the_same_place() {
+    let mut bench = Bench::new();
+    bench.pop(new(discovery(Some("n"), None)));
+    bench.push("n.t", "p", 2);
+    assert_eq!(bench.spans(new(named("other", pop("n.t")))), nothing(), "it asked for nothing before");
+    assert_eq!(bench.spans(new(pop("n.t"))), span("p", 0, 1));
+}
+
+#[test]
+fn what_is_asked_for_is_written_once_and_fulfilled_once() {
+    for request in requests() {
+        let mut bench = Bench::new();
+        for _ in 0..3 {
+            bench.pop(request.clone());
+        }
+        assert_eq!(
+            (bench.records(), bench.records_of("Subscribed")),
+            (2, 1),
+            "the subscription and its name"
+        );
+        bench.push("n.t", "p", 1);
+        bench.pop(request.clone());
+        let stays = !matches!(request.target, PopTarget::Partition { .. });
+        assert_eq!(bench.core.state.subscriptions.len(), usize::from(stays), "{request:?}");
+    }
+}
+
+#[test]
+fn every_start_position_leaves_a_subscription() {
+    for request in requests() {
+        let mut bench = Bench::new();
+        bench.pop(named(QUEUE_MODE_GROUP, request.clone()));
+        bench.pop(Pop { start: StartRequest::All, ..request.clone() });
+        bench.pop(Pop { start: StartRequest::From(WallTime(5)), ..request });
+        assert_eq!(bench.records_of("Subscribed"), 2, "one per group");
+    }
+}
+
+#[test]
+fn a_queue_that_is_older_than_the_first_pop_begins_with_the_pop_that_meets_it() {
+    let mut bench = Bench::new();
+    bench.push("old", "p", 2);
+    let request = new(discovery(Some("n"), None));
+    bench.pop(request.clone());
+    bench.push("old", "p", 2);
+    bench.options("old", |change| change.namespace = Patch::Set("n".to_owned()));
+    assert_eq!(bench.spans(request.clone()), nothing());
+    bench.push("old", "p", 1);
+    assert_eq!(bench.spans(request), span("p", 4, 4));
+}
+
+#[test]
+fn a_group_that_is_deleted_asked_for_nothing() {
+    for request in requests() {
+        let mut bench = Bench::new();
+        bench.pop(request.clone());
+        bench.pop(named("other", request.clone()));
+        forget(&mut bench, None);
+        bench.push("n.t", "p", 1);
+        assert_eq!(bench.spans(request.clone()), nothing());
+        assert_eq!(bench.spans(named("other", request)), span("p", 0, 0));
+    }
+}
+
+#[test]
+fn a_group_that_is_deleted_in_one_queue_begins_anew_there_and_nowhere_else() {
+    let mut bench = Bench::new();
+    let request = new(discovery(Some("n"), None));
+    bench.pop(request.clone());
+    bench.push("n.t", "p", 2);
+    assert_eq!(bench.spans(request.clone()), span("p", 0, 1));
+    forget(&mut bench, Some("n.t"));
+    bench.push("n.t", "p", 1);
+    bench.push("n.u", "q", 1);
+    let mut seen = [bench.spans(request.clone()), bench.spans(request)].concat();
+    seen.sort();
+    assert_eq!(seen, [span("p", 2, 2), span("q", 0, 0)].concat());
+}
+
+#[test]
+fn names_that_never_become_queues_do_not_fill_the_memory() {
+    let mut bench = Bench::new();
+    let most = 100_000;
+    for number in 0..=most {
+        bench.pop(new(pinned(&format!("q{number}"), "p")));
+    }
+    assert_eq!(bench.records_of("Unsubscribed"), 1);
+    assert_eq!(bench.core.state.subscriptions.len(), most - most / 10);
+    for (queue, seen) in [("q0", nothing()), ("q99999", span("p", 0, 0))] {
+        bench.push(queue, "p", 1);
+        assert_eq!(bench.spans(new(pinned(queue, "p"))), seen, "the oldest ones are gone");
+    }
+}

@@ -1,0 +1,96 @@
+//! Tasks that let a consumer group advance to an unreadable message, and an operator move it past that message.
+
+use std::ops::RangeInclusive;
+
+use super::Dispatcher;
+use super::groups::seek;
+use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::{BrokerError, GroupReply};
+use crate::broker::staging::Staging;
+use crate::broker::staging::task::Task;
+use crate::broker::state::cursors::live_lease;
+use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::format::delta::{Cause, CursorDelta, Delta, Lease};
+use crate::types::{LeaseId, Offset, PartitionId};
+
+/// Limits a lease to the messages that can be delivered, so that acknowledging them releases it.
+pub(crate) struct ShortenLease {
+    pub(crate) lease: LeaseId,
+    /// The last deliverable offset of each affected partition.
+    pub(crate) last: Vec<(PartitionId, Offset)>,
+}
+
+impl Task for ShortenLease {
+    type Output = ();
+    type Uses<'a> = ();
+
+    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<(), Interrupt> {
+        while let Some(&(partition, end)) = self.last.last() {
+            if cx.journal.fits(0, DELTA_BYTES) == Fit::Later {
+                return Err(Block::Room.into());
+            }
+            let mut holders = cx.state.leases.get(&self.lease).into_iter().flatten();
+            if let Some(&(_, group)) =
+                holders.find(|key| key.0 == partition && cx.state.groups.contains_key(&key.1))
+                && let Some(mut state) = cx.state.cursors.get(&(partition, group))
+                && let Some(lease) = live_lease(&state, cx.now)
+                && (state.next..lease.end).contains(&end)
+            {
+                state.lease = Some(Lease { end, ..lease });
+                cx.stage(&Delta::Cursor(CursorDelta { partition, group, cause: Cause::Extend, state }));
+            }
+            self.last.pop();
+        }
+        Ok(())
+    }
+}
+
+/// Moves a consumer group's cursor in one partition to an offset.
+pub(crate) struct SeekOffset {
+    pub(crate) group: String,
+    pub(crate) queue: String,
+    pub(crate) partition: String,
+    /// The next message to deliver.
+    pub(crate) offset: Offset,
+    /// Allows a group with a contract to pass unproven messages.
+    pub(crate) skip: bool,
+}
+
+impl Task for SeekOffset {
+    /// The error lists the valid offsets.
+    type Output = Result<GroupReply, RangeInclusive<Offset>>;
+    type Uses<'a> = (&'a mut Dispatcher, &'a mut EvidenceKeeper);
+
+    fn step(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        (dispatcher, keeper): Self::Uses<'_>,
+    ) -> Result<Self::Output, Interrupt> {
+        let state = &*cx.state;
+        let Some(queue) = state.queue_named(&self.queue) else { return Ok(Ok(GroupReply::default())) };
+        let mut reply = GroupReply { queue_known: true, ..GroupReply::default() };
+        let partition = queue.partitions.get(&state.partitions, &self.partition);
+        let Some(partition) = partition.and_then(|id| state.partitions.get(&id)) else {
+            return Ok(Ok(reply));
+        };
+        let valid = partition.start..=partition.next;
+        if !valid.contains(&self.offset) {
+            return Ok(Err(valid));
+        }
+        let group = queue.groups.get(self.group.as_str()).and_then(|id| state.groups.get(id));
+        if let Some(group) = group.filter(|group| !self.skip && state.ledger.contract(group.id).is_some()) {
+            let messages = self.offset.0.saturating_sub(state.cursor_or_seed(partition, group)?.next.0);
+            if messages > 0 {
+                return Err(BrokerError::SkipsMessages { messages }.into());
+            }
+        }
+        let (queue, partition) = (queue.id, partition.id);
+        let group = match group {
+            Some(group) => group.id,
+            None => dispatcher.register_at_first(cx, keeper, queue, &self.group)?,
+        };
+        seek(cx, (partition, group), self.offset, self.skip, &mut reply)?;
+        Ok(Ok(reply))
+    }
+}

@@ -1,0 +1,111 @@
+//! After a restore, work that may have run in the lost interval does not run again without a decision.
+
+use std::sync::Arc;
+
+use super::{GROUP, world};
+use crate::broker::evidence::release::Release;
+use crate::broker::evidence::restore::mark_lost_interval;
+use crate::broker::evidence::tests::operators::RECONCILER;
+use crate::broker::evidence::tests::world::{QUEUE, World};
+use crate::broker::operation::steps::Standing;
+use crate::broker::protocol::AckStatus;
+use crate::broker::tests::bench::{named, pop};
+use crate::format::ledger::Operation;
+
+fn backup() -> World {
+    let mut world = world(|_| {});
+    ["t1", "t2", "t3"].iter().for_each(|name| world.push_one("a", name));
+    world
+}
+
+/// Marks the lost interval. Returns the reported numbers of messages, indeterminate and confirmed operations.
+fn restore(world: &mut World, later: Vec<Arc<Operation>>) -> (u64, u64, u64) {
+    let core = &mut world.bench.core;
+    let group = mark_lost_interval(&mut core.state, core.now, later).groups.remove(0);
+    (group.messages, group.operations, group.confirmed)
+}
+
+fn release(world: &mut World) -> u64 {
+    let group = world.bench.registered(QUEUE, GROUP).unwrap();
+    world
+        .bench
+        .core
+        .run_step(&mut Release::new(group, RECONCILER.to_owned(), "checked".to_owned()))
+        .unwrap()
+        .unwrap()
+}
+
+fn delivered_states(world: &mut World, batch: u32) -> Vec<Standing> {
+    world.take_messages(batch).iter().map(|held| world.standing(held.operation)).collect()
+}
+
+#[test]
+fn waiting_messages_are_in_doubt_and_later_pushes_are_not() {
+    let mut world = backup();
+    assert_eq!(restore(&mut world, Vec::new()), (3, 0, 0));
+    world.push_one("a", "new");
+    world.delete_group_with(false);
+    let states = delivered_states(&mut world, 4);
+    assert_eq!((&states[..3], states[3]), (&[Standing::Indeterminate; 3][..], Standing::Reserved));
+    let first = world.held[0].operation;
+    world.reconcile_one(first);
+    assert_eq!(world.standing(first), Standing::PendingEffect, "doubt does not use up the budget");
+}
+
+#[test]
+fn a_release_covers_delivered_and_undelivered_messages() {
+    let mut world = backup();
+    restore(&mut world, Vec::new());
+    world.take_messages(1);
+    assert_eq!([release(&mut world), release(&mut world)], [1, 0]);
+    world.pass(31);
+    let held = world.take_messages(3);
+    assert!(held.len() == 3 && held.iter().all(|held| held.proof.is_some()));
+}
+
+#[test]
+fn evidence_in_the_source_is_used_and_its_open_attempts_are_not_released() {
+    let mut source = backup();
+    source.push_one("a", "lost");
+    let held = source.take_messages(4);
+    source.confirm(&held[0]);
+    source.attempt(held[1].operation, held[1].proof);
+    source.confirm(&held[3]);
+    for was_delivered in [false, true] {
+        let mut world = backup();
+        if was_delivered {
+            world.take_messages(3);
+        }
+        let later = source.bench.core.state.ledger.operations.values().cloned().collect();
+        assert_eq!(restore(&mut world, later), (2, 2, 2));
+        assert_eq!(release(&mut world), 1);
+        assert_eq!(world.standing(held[1].operation), Standing::Indeterminate);
+        world.pass(31);
+        let first = world.take_messages(1).remove(0);
+        assert!(first.proof.is_none() && world.say(&first, AckStatus::Completed).success());
+        world.push_one("b", "lost");
+        let again = world.take_messages(9).into_iter().find(|held| held.transaction == "lost").unwrap();
+        assert_eq!(world.standing(again.operation), Standing::Acknowledged);
+    }
+}
+
+#[test]
+fn a_dead_letter_may_have_been_reopened_in_the_lost_interval() {
+    let mut world = backup();
+    let held = world.take_messages(1).remove(0);
+    assert!(world.say(&held, AckStatus::Failed).dead_lettered);
+    restore(&mut world, Vec::new());
+    world.reopen(held.operation);
+    assert_eq!(world.standing(held.operation), Standing::Indeterminate);
+}
+
+#[test]
+fn a_replay_of_another_groups_dead_letter_is_in_doubt_like_its_original() {
+    let mut world = world(|_| {});
+    world.push_one("original", "t1");
+    let reply = world.bench.pop(named("plain", pop(QUEUE)));
+    world.bench.ack_as("plain", reply.claims[0].partition, "t1", AckStatus::DeadLetter, reply.lease);
+    restore(&mut world, Vec::new());
+    world.replay_letter();
+    assert_eq!(world.bench.core.state.ledger.count(Standing::Indeterminate), 1);
+}

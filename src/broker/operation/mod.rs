@@ -1,0 +1,7 @@
+//! The state machine of an operation. It is pure: it reads no broker state and stages nothing.
+
+pub(super) mod budget;
+pub(crate) mod notes;
+pub(crate) mod refusal;
+pub(crate) mod steps;
+pub(super) mod unproven;

@@ -1,0 +1,705 @@
+//! The steps of an operation, as a pure function over a table.
+//!
+//! Purpose: from an operation and what somebody says or does, what the operation becomes, or why not.
+//!
+//! Invariants:
+//! - Every pair of state and step stands in `rule`: allowed, or refused with a code that says which of the two is wrong.
+//! - Who acts under an old fence changes no state. What such a worker knows of the effect is recorded all the same, and
+//!   where it contradicts a row that says "nothing happened", the row says "unknown" from then on.
+//! - A step that is repeated with the same attempt or result is the same step.
+//! - Nothing leads from "unknown" to another attempt but somebody's word that it did not happen, given after the last
+//!   moment at which the provider may have been called.
+//!
+//! Must not: read the state, stage, know what messages are.
+
+use std::sync::Arc;
+
+use super::notes::{self, Note};
+use super::refusal::Refusal;
+use super::{budget, unproven};
+use crate::format::contract::{Attempts, Contract};
+use crate::format::ledger::{Attempt, Effect, Evidence, Operation, Owner, Settlement};
+use crate::types::{LeaseId, LogTime, WallTime};
+
+/// Contradicting results kept per operation. More of them is a flood, of which the first ones stay and the newest.
+const ANOMALIES_MAX: usize = 32;
+
+/// Why the effect is unknown of what was said not to have happened, or was not even attempted.
+const CONTESTED: &str = "a result arrived where no effect was to be expected";
+
+/// The state of an operation, as people name it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum Standing {
+    /// Delivered, and nobody owns it.
+    Received,
+    /// Its key was used for another intent.
+    Conflicting,
+    /// Owned.
+    Reserved,
+    /// It can be resumed.
+    PendingEffect,
+    /// The provider may have been called.
+    AttemptOpen,
+    /// Nobody knows whether it happened.
+    Indeterminate,
+    /// It happened.
+    Confirmed,
+    /// It happened, and its acknowledgement waits for a message below it.
+    AckPending,
+    /// Done.
+    Acknowledged,
+    /// Given up.
+    Terminal,
+}
+
+impl Standing {
+    /// All of them.
+    pub const ALL: [Standing; 10] = [
+        Standing::Received,
+        Standing::Conflicting,
+        Standing::Reserved,
+        Standing::PendingEffect,
+        Standing::AttemptOpen,
+        Standing::Indeterminate,
+        Standing::Confirmed,
+        Standing::AckPending,
+        Standing::Acknowledged,
+        Standing::Terminal,
+    ];
+
+    /// The state of an operation.
+    #[must_use]
+    pub fn of(operation: &Operation) -> Standing {
+        match (operation.settlement, operation.effect) {
+            (Settlement::Terminal, _) => Standing::Terminal,
+            (Settlement::Acknowledged | Settlement::ByLane, _) => Standing::Acknowledged,
+            (Settlement::Intended, _) => Standing::AckPending,
+            (Settlement::Open, _) if operation.conflicting => Standing::Conflicting,
+            (Settlement::Open, Effect::None) => Standing::Received,
+            (Settlement::Open, Effect::Owned) => Standing::Reserved,
+            (Settlement::Open, Effect::Pending) => Standing::PendingEffect,
+            (Settlement::Open, Effect::Attempted) => Standing::AttemptOpen,
+            (Settlement::Open, Effect::Unknown) => Standing::Indeterminate,
+            (Settlement::Open, Effect::Confirmed) => Standing::Confirmed,
+        }
+    }
+
+    /// Its name on the wire.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Standing::Received => "received",
+            Standing::Conflicting => "conflicting",
+            Standing::Reserved => "reserved",
+            Standing::PendingEffect => "pending_effect",
+            Standing::AttemptOpen => "attempt_open",
+            Standing::Indeterminate => "effect_indeterminate",
+            Standing::Confirmed => "effect_confirmed",
+            Standing::AckPending => "ack_pending",
+            Standing::Acknowledged => "acknowledged",
+            Standing::Terminal => "terminal_failure",
+        }
+    }
+
+    /// Whether nothing is to be done about it any more.
+    #[must_use]
+    pub fn is_settled(self) -> bool {
+        matches!(self, Standing::Acknowledged | Standing::Terminal)
+    }
+}
+
+/// What somebody says or does about an operation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// A worker takes it with the live lease of its message.
+    Reserve {
+        /// The lease.
+        lease: LeaseId,
+    },
+    /// A relay or reconciler takes it without a message.
+    Claim {
+        /// For how long.
+        seconds: u32,
+    },
+    /// What is needed to go on is durable elsewhere.
+    Handoff {
+        /// Where.
+        reference: String,
+    },
+    /// The provider is about to be called.
+    Attempt {
+        /// The client's name for the attempt.
+        id: String,
+    },
+    /// An authoritative system shows the result.
+    Confirm {
+        /// The evidence; `recorded` is set here.
+        evidence: Evidence,
+    },
+    /// An authoritative system says that the attempt had no effect.
+    Deny {
+        /// The attempt.
+        id: String,
+        /// What it said.
+        reason: String,
+    },
+    /// The response was lost.
+    Unknown {
+        /// The attempt.
+        id: String,
+        /// How.
+        reason: String,
+    },
+    /// A hold ended, for whatever reason.
+    LeaseEnd {
+        /// The message lease; none for the claim of somebody without a message.
+        lease: Option<LeaseId>,
+    },
+    /// Somebody found out whether it happened.
+    Reconcile {
+        /// The evidence if it happened.
+        happened: Option<Evidence>,
+        /// Who says so, and on whose word.
+        by: String,
+        /// Why, if it did not happen.
+        reason: String,
+    },
+    /// It will not be attempted again.
+    Terminate {
+        /// Why.
+        reason: String,
+        /// Who says so; empty for the contract's own policy.
+        by: String,
+    },
+    /// A terminal one may be attempted again.
+    Reopen {
+        /// Why.
+        reason: String,
+        /// Who says so.
+        by: String,
+    },
+}
+
+/// A step without what it carries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[expect(missing_docs, reason = "the names are those of Step")]
+pub enum StepKind {
+    Reserve,
+    Claim,
+    Handoff,
+    Attempt,
+    Confirm,
+    Deny,
+    Unknown,
+    LeaseEnd,
+    Reconcile,
+    Terminate,
+    Reopen,
+}
+
+impl StepKind {
+    /// All of them.
+    pub const ALL: [StepKind; 11] = [
+        StepKind::Reserve,
+        StepKind::Claim,
+        StepKind::Handoff,
+        StepKind::Attempt,
+        StepKind::Confirm,
+        StepKind::Deny,
+        StepKind::Unknown,
+        StepKind::LeaseEnd,
+        StepKind::Reconcile,
+        StepKind::Terminate,
+        StepKind::Reopen,
+    ];
+}
+
+impl Step {
+    /// Which step it is.
+    #[must_use]
+    pub fn kind(&self) -> StepKind {
+        match self {
+            Step::Reserve { .. } => StepKind::Reserve,
+            Step::Claim { .. } => StepKind::Claim,
+            Step::Handoff { .. } => StepKind::Handoff,
+            Step::Attempt { .. } => StepKind::Attempt,
+            Step::Confirm { .. } => StepKind::Confirm,
+            Step::Deny { .. } => StepKind::Deny,
+            Step::Unknown { .. } => StepKind::Unknown,
+            Step::LeaseEnd { .. } => StepKind::LeaseEnd,
+            Step::Reconcile { .. } => StepKind::Reconcile,
+            Step::Terminate { .. } => StepKind::Terminate,
+            Step::Reopen { .. } => StepKind::Reopen,
+        }
+    }
+}
+
+/// The table: whether a step can be taken in a state. What else it needs (a fence, a lease, time) is asked afterwards.
+///
+/// # Errors
+/// The code of the pair.
+pub fn rule(standing: Standing, step: StepKind) -> Result<(), Refusal> {
+    use Refusal as No;
+    use Standing as In;
+    use StepKind as Do;
+    match (standing, step) {
+        // The end of a lease is no request: it is true in every state.
+        (_, Do::LeaseEnd) => Ok(()),
+
+        (In::Received | In::Reserved | In::PendingEffect, Do::Reserve) => Ok(()),
+        (In::PendingEffect, Do::Claim) => Ok(()),
+        (In::Received, Do::Claim) => Err(No::NothingPending),
+        (In::Reserved, Do::Claim) => Err(No::Reserved),
+
+        (In::Reserved | In::PendingEffect, Do::Handoff | Do::Attempt) => Ok(()),
+        (In::AttemptOpen, Do::Attempt) => Ok(()), // the same one again, or refused for being another
+
+        // With or without an open attempt evidence is looked at, because it is never dropped.
+        (
+            In::Reserved
+            | In::PendingEffect
+            | In::AttemptOpen
+            | In::Indeterminate
+            | In::Confirmed
+            | In::AckPending
+            | In::Acknowledged
+            | In::Terminal,
+            Do::Confirm,
+        ) => Ok(()),
+        (In::AttemptOpen | In::PendingEffect, Do::Deny) => Ok(()), // pending: the same one again
+        (In::AttemptOpen | In::Indeterminate, Do::Unknown) => Ok(()), // indeterminate: the same one again
+        // Before an attempt: a word against the record. Settled: the same word again, or one against it.
+        (
+            In::Received
+            | In::Reserved
+            | In::PendingEffect
+            | In::Indeterminate
+            | In::Confirmed
+            | In::AckPending
+            | In::Acknowledged,
+            Do::Reconcile,
+        ) => Ok(()),
+
+        (In::Confirmed | In::AckPending | In::Acknowledged, Do::Terminate) => Err(No::EffectExists),
+        (_, Do::Terminate) => Ok(()),
+        (In::Terminal, Do::Reopen) => Ok(()),
+        (_, Do::Reopen) => Err(No::NotTerminal),
+
+        (In::Received, Do::Handoff | Do::Attempt | Do::Confirm) => Err(No::NotReserved),
+        (In::Conflicting, _) => Err(No::Conflicting),
+        (In::AttemptOpen, Do::Reserve | Do::Claim | Do::Handoff | Do::Reconcile) => Err(No::AttemptOpen),
+        (In::Indeterminate, Do::Reserve | Do::Claim | Do::Handoff | Do::Attempt | Do::Deny) => {
+            Err(No::EffectUnknown)
+        }
+        (In::Confirmed | In::AckPending | In::Acknowledged, _) => Err(No::EffectExists),
+        (In::Terminal, _) => Err(No::Terminal),
+        (_, Do::Deny | Do::Unknown) => Err(No::NoAttempt),
+    }
+}
+
+/// What a step is judged by, besides the operation.
+#[derive(Clone, Copy, Debug)]
+pub struct Context<'a> {
+    /// The contract that the operation runs under.
+    pub contract: &'a Contract,
+    /// Log time.
+    pub now: LogTime,
+    /// Wall time of the record.
+    pub stamp: WallTime,
+    /// The lowest fence that may be handed out.
+    pub fence_min: u64,
+    /// Whether the owner's lease is live.
+    pub owner_lives: bool,
+    /// The fence that the caller proved with its token; none if it sent none, or another's.
+    pub proved: Option<u64>,
+}
+
+/// Takes a step, or says why not. An operation that others hold is copied when something of it changes, and not before: a
+/// refusal changes it where the step brings evidence that contradicts it, and a step that was taken before changes nothing.
+///
+/// # Errors
+/// Why the step was not taken.
+pub fn take(operation: &mut Arc<Operation>, step: &Step, context: &Context<'_>) -> Result<(), Refusal> {
+    let standing = Standing::of(operation);
+    let ruled = rule(standing, step.kind()).map_err(|refusal| match (refusal, operation.effect) {
+        // What is acknowledged for its handoff has no effect yet that anybody knows of.
+        (Refusal::EffectExists, Effect::Pending) => Refusal::HandedOff,
+        _ => refusal,
+    });
+    if let (Err(_), Step::Reconcile { happened: Some(evidence), .. }) = (ruled, step) {
+        contest(operation, attested(evidence, context)?, context);
+    }
+    ruled?;
+    match step {
+        // A worker reported completion, and its evidence may still arrive.
+        Step::Reserve { lease } if unproven::lease(operation).is_some_and(|other| other != *lease) => {
+            return Err(Refusal::Reserved);
+        }
+        Step::Claim { .. } if unproven::lease(operation).is_some() => return Err(Refusal::Reserved),
+        Step::Reserve { lease } => {
+            if context.owner_lives {
+                // One pop may deliver an operation twice: it has one owner.
+                let same = operation.owner.is_some_and(|owner| owner.lease == Some(*lease));
+                return if same { Ok(()) } else { Err(Refusal::Reserved) };
+            }
+            own(Arc::make_mut(operation), Owner { lease: Some(*lease), expires: LogTime(0) }, context);
+        }
+        Step::Claim { seconds } => {
+            // Who handed off waits for whoever takes over.
+            let is_offered =
+                operation.handoff.is_some() && operation.owner.is_some_and(|owner| owner.lease.is_some());
+            if context.owner_lives && !is_offered {
+                return Err(Refusal::Reserved);
+            }
+            let expires = context.now.plus_seconds(u64::from(*seconds));
+            own(Arc::make_mut(operation), Owner { lease: None, expires }, context);
+        }
+        Step::Handoff { reference } => {
+            active(operation, context)?;
+            match &operation.handoff {
+                Some(known) if *known == **reference => return Ok(()),
+                Some(_) => return Err(Refusal::HandoffExists),
+                None => {
+                    let next = Arc::make_mut(operation);
+                    next.handoff = Some(reference.into());
+                    set_effect(next, Effect::Pending, context);
+                }
+            }
+        }
+        Step::Attempt { id } => {
+            fenced(operation, context)?;
+            let last = operation.attempt.as_ref().is_some_and(|attempt| attempt.id == *id);
+            match (standing, last) {
+                (Standing::AttemptOpen, true) => return Ok(()),
+                (Standing::AttemptOpen, false) => return Err(Refusal::AttemptOpen),
+                (_, true) => return Err(Refusal::AttemptOver),
+                (_, false) => active(operation, context)?,
+            }
+            let next = Arc::make_mut(operation);
+            next.attempts = next.attempts.saturating_add(1);
+            next.attempt = Some(Attempt {
+                id: id.into(),
+                fence: next.fence,
+                opened: context.stamp,
+                call_before: context.now.plus_seconds(u64::from(context.contract.attempt_max_seconds)),
+            });
+            set_effect(next, Effect::Attempted, context);
+        }
+        Step::Confirm { evidence } => return confirm(operation, standing, evidence, context),
+        Step::Deny { id, reason } => {
+            fenced(operation, context)?;
+            let same = operation.attempt.as_ref().is_some_and(|attempt| attempt.id == *id);
+            match (standing, same) {
+                (Standing::AttemptOpen, true) => {}
+                (Standing::PendingEffect, true) => return Ok(()),
+                _ => return Err(Refusal::NoAttempt),
+            }
+            let next = Arc::make_mut(operation);
+            next.reason = reason.into();
+            let opened = next.attempt.as_ref().map_or(WallTime(0), |attempt| attempt.opened);
+            rest(next, opened, context);
+        }
+        Step::Unknown { id, reason } => {
+            fenced(operation, context)?;
+            let same = operation.attempt.as_ref().is_some_and(|attempt| attempt.id == *id);
+            match (standing, same) {
+                (Standing::AttemptOpen, true) => {}
+                (Standing::Indeterminate, true) => return Ok(()),
+                _ => return Err(Refusal::NoAttempt),
+            }
+            let next = Arc::make_mut(operation);
+            next.reason = reason.into();
+            set_effect(next, Effect::Unknown, context);
+        }
+        Step::LeaseEnd { lease } => {
+            if ends_with(operation, *lease) {
+                lease_end(Arc::make_mut(operation), context.stamp);
+            }
+        }
+        Step::Reconcile { happened, by, reason } => {
+            return reconcile(operation, standing, happened.as_ref(), by, reason, context);
+        }
+        Step::Terminate { reason, by } => {
+            let unknown = matches!(standing, Standing::Indeterminate | Standing::AttemptOpen)
+                || unproven::lease(operation).is_some();
+            let reconciler = &context.contract.reconciler;
+            if unknown && (by.is_empty() || (!reconciler.is_empty() && by != reconciler)) {
+                return Err(Refusal::OwnerOnly);
+            }
+            if standing != Standing::Terminal {
+                give_up(Arc::make_mut(operation), reason, by, context.stamp);
+            }
+        }
+        Step::Reopen { .. } if operation.conflicting => return Err(Refusal::Conflicting),
+        Step::Reopen { reason, by } => {
+            let next = Arc::make_mut(operation);
+            let given_up = next.times.settled;
+            next.reason = reason.into();
+            next.decided_by = by.into();
+            next.failures = 0;
+            Note::Exhausted.remove(next);
+            settle(next, Settlement::Open, context);
+            if next.effect != Effect::Unknown {
+                rest(next, given_up, context);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// An operation will not be attempted again. What was being attempted is unknown, and so it stays. What happened is no
+/// failure: only its acknowledgement will never come.
+pub(in crate::broker) fn give_up(operation: &mut Operation, reason: &str, by: &str, time: WallTime) {
+    if operation.effect == Effect::Attempted || unproven::lease(operation).is_some() {
+        Note::UnprovenAck.remove(operation);
+        operation.effect = Effect::Unknown;
+        operation.times.effect = time;
+    }
+    operation.reason = reason.into();
+    operation.decided_by = by.into();
+    operation.owner = None;
+    operation.settlement = match operation.effect {
+        Effect::Confirmed => Settlement::ByLane,
+        _ => Settlement::Terminal,
+    };
+    operation.times.settled = time;
+}
+
+/// The caller is the present owner.
+fn fenced(operation: &Operation, context: &Context<'_>) -> Result<(), Refusal> {
+    if context.proved == Some(operation.fence) { Ok(()) } else { Err(Refusal::StaleFence) }
+}
+
+/// The caller is the present owner, and its lease is live.
+fn active(operation: &Operation, context: &Context<'_>) -> Result<(), Refusal> {
+    fenced(operation, context)?;
+    if context.owner_lives { Ok(()) } else { Err(Refusal::LeaseEnded) }
+}
+
+fn own(operation: &mut Operation, owner: Owner, context: &Context<'_>) {
+    operation.fence = (operation.fence + 1).max(context.fence_min);
+    operation.owner = Some(owner);
+    operation.times.reserved = context.stamp;
+    if operation.effect == Effect::None {
+        set_effect(operation, Effect::Owned, context);
+    }
+}
+
+fn set_effect(operation: &mut Operation, effect: Effect, context: &Context<'_>) {
+    if effect != Effect::Owned {
+        Note::UnprovenAck.remove(operation);
+        Note::Restored.remove(operation);
+    }
+    operation.effect = effect;
+    operation.times.effect = context.stamp;
+}
+
+/// Nothing is being attempted, and it can be. Unless a result was recorded since then: somebody is wrong.
+fn rest(operation: &mut Operation, since: WallTime, context: &Context<'_>) {
+    let is_contested = notes::contrary_results(operation).any(|evidence| evidence.recorded >= since);
+    if is_contested {
+        operation.reason = CONTESTED.into();
+    }
+    set_effect(operation, if is_contested { Effect::Unknown } else { Effect::Pending }, context);
+}
+
+fn settle(operation: &mut Operation, settlement: Settlement, context: &Context<'_>) {
+    operation.settlement = settlement;
+    operation.times.settled = context.stamp;
+}
+
+/// Evidence as it is recorded, if it is what the contract asks for. Without a source it comes from the contract's.
+fn attested(evidence: &Evidence, context: &Context<'_>) -> Result<Evidence, Refusal> {
+    let contract = context.contract;
+    if contract.require_result && evidence.result.is_empty() {
+        return Err(Refusal::ResultRequired);
+    }
+    let authority = &contract.evidence_source;
+    let source = if evidence.source.is_empty() { authority.into() } else { evidence.source.clone() };
+    if notes::is_reserved(&source) || (!authority.is_empty() && source != *authority) {
+        return Err(Refusal::NotAuthoritative);
+    }
+    let (result, observed) = (evidence.result.clone(), evidence.observed);
+    Ok(Evidence { result, source, observed, recorded: context.stamp })
+}
+
+/// Takes evidence in. Whoever brings it, it is kept; whether it decides anything depends on the fence and on what the
+/// row says.
+fn confirm(
+    operation: &mut Arc<Operation>,
+    standing: Standing,
+    evidence: &Evidence,
+    context: &Context<'_>,
+) -> Result<(), Refusal> {
+    // Without a token of this operation anybody could write anything.
+    let fence = context.proved.ok_or(Refusal::StaleFence)?;
+    let contract = context.contract;
+    let evidence = attested(evidence, context)?;
+    if is_settled_by(operation, &evidence) {
+        return Ok(());
+    }
+    let is_current = fence == operation.fence;
+    let decides = match standing {
+        Standing::AttemptOpen => is_current,
+        // Where a result is what made it unknown, its repeat is no proof: somebody has to look.
+        Standing::Indeterminate => is_current && &*operation.reason != CONTESTED,
+        // Acknowledged for its handoff: the relay that took it over completes the record.
+        Standing::AckPending | Standing::Acknowledged => is_current && operation.effect == Effect::Pending,
+        Standing::Reserved | Standing::PendingEffect => {
+            // What the present owner attempted, it said to have had no effect.
+            let is_denied = operation.attempt.as_ref().is_some_and(|attempt| attempt.fence == fence);
+            is_current && contract.attempts == Attempts::Optional && !is_denied
+        }
+        _ => false,
+    };
+    if decides {
+        let next = Arc::make_mut(operation);
+        next.evidence = Some(evidence);
+        set_effect(next, Effect::Confirmed, context);
+        return Ok(());
+    }
+    let refusal = match standing {
+        _ if !is_current => Refusal::StaleFence,
+        Standing::Confirmed | Standing::AckPending | Standing::Acknowledged => Refusal::EffectExists,
+        Standing::Terminal => Refusal::Terminal,
+        // It was said that nothing happened, or nothing was said at all, and here is a result.
+        _ if operation.attempts > 0 => Refusal::EffectUnknown,
+        _ => Refusal::AttemptRequired,
+    };
+    contest(operation, evidence, context);
+    Err(refusal)
+}
+
+/// Keeps the evidence of a step that is rejected as stale.
+pub(in crate::broker) fn keep_evidence(operation: &mut Arc<Operation>, step: &Step, context: &Context<'_>) {
+    if let Step::Reconcile { happened: Some(evidence), .. } = step
+        && let Ok(evidence) = attested(evidence, context)
+        && !is_settled_by(operation, &evidence)
+    {
+        contest(operation, evidence, context);
+    }
+}
+
+fn is_same(one: &Evidence, other: &Evidence) -> bool {
+    (&one.result, &one.source) == (&other.result, &other.source)
+}
+
+/// Whether it is what confirmed the effect.
+fn is_settled_by(operation: &Operation, evidence: &Evidence) -> bool {
+    operation.effect == Effect::Confirmed
+        && operation.evidence.as_ref().is_some_and(|known| is_same(known, evidence))
+}
+
+/// Keeps evidence against what the row says. Where that is "nothing happened", nobody knows from then on.
+fn contest(operation: &mut Arc<Operation>, evidence: Evidence, context: &Context<'_>) {
+    let known = operation.anomalies.iter().position(|known| is_same(known, &evidence));
+    let is_denied =
+        matches!(Standing::of(operation), Standing::Received | Standing::Reserved | Standing::PendingEffect);
+    // What says nothing new must change nothing: evidence that takes several group commits is decided again after each.
+    let times = &operation.times;
+    let is_told = known.and_then(|at| operation.anomalies.get(at)).is_some_and(|known| {
+        matches!(operation.effect, Effect::Unknown | Effect::Confirmed)
+            || (!is_denied && known.recorded >= times.effect.max(times.settled))
+    });
+    if is_told {
+        return;
+    }
+    let next = Arc::make_mut(operation);
+    // What was found before, and said to be wrong, was found again: `rest` asks when.
+    Note::Restored.remove(next);
+    let is_full = notes::contrary_results(next).count() >= ANOMALIES_MAX;
+    let known = next.anomalies.iter().position(|known| is_same(known, &evidence));
+    let place = known.unwrap_or(next.anomalies.len() - usize::from(is_full));
+    match next.anomalies.get_mut(place) {
+        Some(place) => *place = evidence,
+        None => next.anomalies.push(evidence),
+    }
+    if is_denied {
+        next.reason = CONTESTED.into();
+        set_effect(next, Effect::Unknown, context);
+    }
+}
+
+/// Whether the end of a hold changes the operation: of a lease, or without one of the claim of somebody without a message.
+/// An attempt is unknown when its owner's hold ends; an acknowledgement waits for as long as its lease lives.
+pub(in crate::broker) fn ends_with(operation: &Operation, lease: Option<LeaseId>) -> bool {
+    match (operation.settlement, operation.effect) {
+        (Settlement::Open, Effect::Attempted) => operation.owner.is_some_and(|owner| owner.lease == lease),
+        (Settlement::Open, _) => lease.is_some() && unproven::lease(operation) == lease,
+        (Settlement::Intended, _) => {
+            lease.is_some() && operation.deliveries.iter().any(|delivery| Some(delivery.lease) == lease)
+        }
+        _ => false,
+    }
+}
+
+/// What the end of a hold makes of an operation that `ends_with` it.
+pub(in crate::broker) fn lease_end(operation: &mut Operation, time: WallTime) {
+    if operation.settlement == Settlement::Intended {
+        operation.settlement = Settlement::Open;
+        operation.times.settled = WallTime(0);
+    } else if unproven::lease(operation).is_some() {
+        unproven::make_indeterminate(operation, time);
+    } else {
+        operation.reason = "the lease ended while the attempt was open".into();
+        operation.effect = Effect::Unknown;
+        operation.times.effect = time;
+    }
+}
+
+fn reconcile(
+    operation: &mut Arc<Operation>,
+    standing: Standing,
+    happened: Option<&Evidence>,
+    by: &str,
+    reason: &str,
+    context: &Context<'_>,
+) -> Result<(), Refusal> {
+    let is_settled = matches!(standing, Standing::Confirmed | Standing::AckPending | Standing::Acknowledged);
+    match (standing, happened) {
+        (_, Some(evidence)) if is_settled && operation.effect == Effect::Confirmed => {
+            let evidence = attested(evidence, context)?;
+            return match is_settled_by(operation, &evidence) {
+                true => Ok(()),
+                false => {
+                    contest(operation, evidence, context);
+                    Err(Refusal::EffectExists)
+                }
+            };
+        }
+        (_, None) if is_settled => return Err(Refusal::EffectExists),
+        // Unknown, or acknowledged for its handoff.
+        (_, Some(evidence)) if is_settled || standing == Standing::Indeterminate => {
+            let evidence = attested(evidence, context)?;
+            let next = Arc::make_mut(operation);
+            next.evidence = Some(evidence);
+            set_effect(next, Effect::Confirmed, context);
+        }
+        (Standing::Indeterminate, None) => {
+            let open_until = operation.attempt.as_ref().map_or(LogTime(0), |attempt| attempt.call_before);
+            if context.now <= open_until {
+                return Err(Refusal::TooEarly);
+            }
+            let next = Arc::make_mut(operation);
+            // Doubt that came from a restore or a stray result is not a failed attempt.
+            let was_attempted = (next.attempts > 0 || next.reason == unproven::REASON)
+                && next.reason != CONTESTED
+                && !Note::Restored.is_on(next);
+            (next.reason, next.decided_by, next.owner) = (reason.into(), by.into(), None);
+            set_effect(next, Effect::Pending, context);
+            if was_attempted {
+                budget::charge(
+                    next,
+                    context.contract,
+                    &format!("{by} reconciled it as did_not_happen"),
+                    context.stamp,
+                );
+            }
+            return Ok(());
+        }
+        (_, Some(evidence)) => contest(operation, attested(evidence, context)?, context),
+        (_, None) => return Err(Refusal::NotUnknown),
+    }
+    Arc::make_mut(operation).decided_by = by.into();
+    Ok(())
+}

@@ -1,0 +1,405 @@
+//! What contracted groups and their workers ask of the ledger, and what they are told.
+//!
+//! Texts arrive bounded, and without what the contract forbids. Keys and fingerprints arrive as hashes: nothing here holds
+//! anything of a payload. Owners prove themselves with a fence and its token, which the broker alone can make and check.
+
+use std::sync::Arc;
+
+use thiserror::Error;
+
+use crate::broker::operation::refusal::Refusal;
+use crate::broker::operation::steps::{Standing, Step};
+use crate::format::contract::Contract;
+use crate::format::ledger::{Evidence, Operation};
+use crate::types::{
+    Epoch, GroupId, LeaseId, Offset, OperationId, OwnerToken, PartitionId, QueueId, WallTime,
+};
+
+/// A call that is about the ledger alone.
+#[derive(Clone, Debug)]
+pub enum LedgerCall {
+    /// Give a group a contract, or another version of it. Answer: `LedgerReply::Contract`.
+    PutContract {
+        /// The queue; created if need be.
+        queue: String,
+        /// The group; registered at the first message if need be.
+        group: String,
+        /// What it is to say.
+        contract: Box<Contract>,
+    },
+    /// List contracts. Answer: `LedgerReply::Contracts`.
+    Contracts(ContractQuery),
+    /// End a contract. Answer: `LedgerReply::ContractDeleted`.
+    DeleteContract {
+        /// The queue.
+        queue: String,
+        /// The group.
+        group: String,
+    },
+    /// Enter what was claimed into the ledger, before its worker sees it. Answer: `LedgerReply::Admitted`.
+    Admit(Admit),
+    /// Take steps, all in one group commit, each with a verdict of its own. Answer: `LedgerReply::Steps`.
+    Steps(Vec<StepRequest>),
+    /// Find an operation. Answer: `LedgerReply::Operation`.
+    Operation(OperationId),
+    /// List operations. Answer: `LedgerReply::Operations`.
+    Operations(OperationQuery),
+    /// Record pushes that repeated a transaction id with another payload. Answer: `LedgerReply::Noted`.
+    Differing(Vec<DifferingPush>),
+}
+
+/// Answers, in the order of `LedgerCall`.
+#[derive(Clone, Debug)]
+pub enum LedgerReply {
+    /// The contract as it is now, or why it was not taken.
+    Contract(Result<Box<ContractView>, ContractRefusal>),
+    /// The contracts, by queue and group.
+    Contracts(Vec<ContractView>),
+    /// Whether there was one, or why it stays.
+    ContractDeleted(Result<bool, ContractRefusal>),
+    /// One element per message. `None`: the lease is over or a contract changed, and nothing may be delivered.
+    Admitted(Option<Vec<Admitted>>),
+    /// One verdict per step.
+    Steps(Vec<StepVerdict>),
+    /// The operation, if it is known.
+    Operation(Option<Box<OperationView>>),
+    /// The page.
+    Operations(OperationPage),
+    /// They are recorded.
+    Noted,
+}
+
+/// Which contracts are meant: all that match whatever is set.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ContractQuery {
+    /// Of this queue.
+    pub queue: Option<String>,
+    /// Of groups of this name.
+    pub group: Option<String>,
+}
+
+/// A contract as it is now.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ContractView {
+    /// Name of the queue.
+    pub queue: Arc<str>,
+    /// Name of the group.
+    pub group: Arc<str>,
+    /// Their ids, which are part of the identity of operations.
+    pub ids: (QueueId, GroupId),
+    /// The version that new operations run under, from 1.
+    pub version: u32,
+    /// What it says.
+    pub contract: Arc<Contract>,
+    /// When it was changed last.
+    pub changed: WallTime,
+    /// What it cannot promise as things stand.
+    pub gaps: Vec<Gap>,
+    /// Operations that are not settled.
+    pub open: u64,
+}
+
+/// Something that a contract cannot promise. The text says why, with the numbers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+pub enum Gap {
+    /// A message can come back at any time, by a rewind.
+    #[error(
+        "the queue keeps messages for ever, so a rewind can deliver one again after its evidence is gone ({horizon_seconds} s after it was settled); the message then comes back as effect_indeterminate"
+    )]
+    UnboundedRedelivery {
+        /// How long settled operations are kept.
+        horizon_seconds: u64,
+    },
+    /// The queue was changed, and keeps messages for longer than the ledger keeps evidence.
+    #[error(
+        "a message can be delivered again {redelivery_seconds} s after it was settled, and its evidence is kept for {horizon_seconds} s"
+    )]
+    HorizonTooShort {
+        /// How long settled operations are kept.
+        horizon_seconds: u64,
+        /// The longest time after which a message can come back.
+        redelivery_seconds: u64,
+    },
+    /// The provider forgets a call before the message can come back for the last time.
+    #[error(
+        "the provider suppresses duplicates for {window_seconds} s only: later than that, a repeated attempt is a second effect"
+    )]
+    ProviderWindow {
+        /// What the contract says of the provider.
+        window_seconds: u64,
+    },
+}
+
+impl Gap {
+    /// What clients compare.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Gap::UnboundedRedelivery { .. } => "unbounded_redelivery",
+            Gap::HorizonTooShort { .. } => "horizon_too_short",
+            Gap::ProviderWindow { .. } => "provider_window_too_short",
+        }
+    }
+}
+
+/// Why a contract is not taken, changed or ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+pub enum ContractRefusal {
+    /// Operations run under what would change.
+    #[error(
+        "{open} operations of this contract are open; settle them before its scope, key or fingerprint changes, or before it is deleted"
+    )]
+    OperationsOpen {
+        /// How many.
+        open: u64,
+    },
+    /// Evidence would be gone before the last delivery.
+    #[error(
+        "retentionHorizonSeconds is {horizon_seconds}, and a message of this queue can be delivered again {redelivery_seconds} s after it was settled; keep evidence for at least that long"
+    )]
+    HorizonTooShort {
+        /// What the contract says.
+        horizon_seconds: u64,
+        /// What the queue and the lease come to.
+        redelivery_seconds: u64,
+    },
+    /// The group gets newest messages only: most of its messages are passed unseen.
+    #[error("this group was registered to get newest messages only, and a contract is about every message")]
+    Conflating,
+    /// There are too many.
+    #[error("{limit} groups have contracts, which is the limit (limits.contracts)")]
+    TooMany {
+        /// The limit.
+        limit: u32,
+    },
+}
+
+impl ContractRefusal {
+    /// What clients compare.
+    #[must_use]
+    pub fn code(self) -> &'static str {
+        match self {
+            ContractRefusal::OperationsOpen { .. } => "operations_open",
+            ContractRefusal::HorizonTooShort { .. } => "horizon_too_short",
+            ContractRefusal::Conflating => "conflating_group",
+            ContractRefusal::TooMany { .. } => "too_many_contracts",
+        }
+    }
+}
+
+/// What a claim says about the contract of its group, for whoever finds out what its messages ask for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Contracted {
+    /// The queue: part of the identity of every operation.
+    pub queue: QueueId,
+    /// The contract.
+    pub contract: Arc<Contract>,
+    /// When it was given. No other contract or version of one was given at that time.
+    pub changed: WallTime,
+}
+
+/// Enters claimed messages into the ledger. The answer of their pop waits for this one's.
+#[derive(Clone, Debug)]
+pub struct Admit {
+    /// The lease of the pop.
+    pub lease: LeaseId,
+    /// When the newest of the contracts was given by which its messages were read.
+    pub contracted: WallTime,
+    /// The worker wants to own what can be owned.
+    pub reserve: bool,
+    /// All messages of contracted groups, in the order of the claims.
+    pub messages: Vec<Admission>,
+}
+
+/// What a message asks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Intent {
+    /// The operation: its key's, or one of its own where it has no key or says it twice.
+    pub operation: OperationId,
+    /// The operation is its key's. Another one is never carried out.
+    pub is_keyed: bool,
+    /// What is meant by it.
+    pub fingerprint: [u8; 32],
+}
+
+impl Intent {
+    /// The operation of its key, if it has one.
+    #[must_use]
+    pub fn keyed(&self) -> Option<OperationId> {
+        self.is_keyed.then_some(self.operation)
+    }
+}
+
+/// A claimed message, and what it asks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Admission {
+    /// Its partition.
+    pub partition: PartitionId,
+    /// Its offset.
+    pub offset: Offset,
+    /// What it asks for.
+    pub intent: Intent,
+}
+
+/// What became of a claimed message. Nearly all are new, so the operation itself stays with the thread that changes it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Admitted {
+    /// Its operation.
+    pub operation: OperationId,
+    /// The state that it is in.
+    pub standing: Standing,
+    /// Its fence.
+    pub fence: u64,
+    /// The worker owns it under that fence, and this proves it.
+    pub token: Option<OwnerToken>,
+    /// The message waits elsewhere for somebody who knows: it is not to be delivered.
+    pub aside: bool,
+    /// All of the operation, if something happened to it already.
+    pub past: Option<Box<OperationView>>,
+}
+
+/// What an owner shows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct OwnerProof {
+    /// The fence that it was given.
+    pub fence: u64,
+    /// The token that came with it.
+    pub token: OwnerToken,
+}
+
+/// A step that somebody asks for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StepRequest {
+    /// The operation.
+    pub operation: OperationId,
+    /// The step.
+    pub step: Step,
+    /// What its owner shows.
+    pub owner: Option<OwnerProof>,
+}
+
+/// What a step is answered.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StepVerdict {
+    /// The operation as it is now; none if there is no such operation.
+    pub view: Option<Box<OperationView>>,
+    /// A new owner's token, after `claim`.
+    pub token: Option<OwnerToken>,
+    /// Why the step was not taken.
+    pub refusal: Option<Refusal>,
+}
+
+/// An operation, with what is known around it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OperationView {
+    /// The operation.
+    pub operation: Arc<Operation>,
+    /// Name of its queue, which may be deleted.
+    pub queue: Arc<str>,
+    /// Name of its group, which may be deleted.
+    pub group: Arc<str>,
+    /// The contract that it runs under.
+    pub contract: Arc<Contract>,
+    /// Until when the provider may be called, while an attempt is open or was lost.
+    pub call_before: Option<WallTime>,
+    /// Until when its owner may act, while that is so.
+    pub owned_until: Option<WallTime>,
+    /// How often the lease of its owner was extended.
+    pub extensions: u32,
+    /// When it is forgotten, once it is settled.
+    pub kept_until: Option<WallTime>,
+}
+
+/// Which operations are meant: all that match whatever is set.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OperationQuery {
+    /// Of this queue.
+    pub queue: Option<String>,
+    /// Of groups of this name.
+    pub group: Option<String>,
+    /// In this state.
+    pub standing: Option<Standing>,
+    /// Behind the page that ended here.
+    pub after: Option<PageEnd>,
+    /// At most so many, at least 1.
+    pub limit: u32,
+}
+
+/// Where a page of operations ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PageEnd {
+    /// Between which two starts of the daemon. In another one the first page follows.
+    pub epoch: Epoch,
+    /// The next row.
+    pub row: u32,
+}
+
+/// Some operations, in the order in which they are in memory.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OperationPage {
+    /// The operations.
+    pub operations: Vec<OperationView>,
+    /// Where it ended, if there is another one.
+    pub next: Option<PageEnd>,
+}
+
+/// A push that repeated a transaction id with another payload: nothing was stored, and the ledger says so.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DifferingPush {
+    /// The contracted group that will never see it.
+    pub group: GroupId,
+    /// What the push would have asked for.
+    pub intent: Intent,
+}
+
+/// Evidence that comes with an acknowledgement.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AckEvidence {
+    /// The operation that it is about; none is the one that the message asks for, as long as its cursor has not passed it.
+    pub operation: Option<OperationId>,
+    /// The evidence; `recorded` is set by the broker.
+    pub evidence: Evidence,
+    /// What the owner of the message's operation shows.
+    pub owner: Option<OwnerProof>,
+}
+
+/// What is left of a lease under a contract.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LeaseLeft {
+    /// Extensions; none is no limit.
+    pub extensions: Option<u32>,
+    /// Seconds that it may last from now on; none is no limit.
+    pub seconds: Option<u64>,
+}
+
+/// Why a lease under a contract is not extended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+pub enum ExtendRefusal {
+    /// Too often.
+    #[error("the lease was extended {limit} times, which the contract allows at most; finish, or hand off")]
+    Extensions {
+        /// The limit.
+        limit: u32,
+    },
+    /// For too long.
+    #[error("the lease would last longer than the {limit} s that the contract allows; finish, or hand off")]
+    TotalSeconds {
+        /// The limit.
+        limit: u32,
+    },
+    /// Nothing was recorded since the last extension.
+    #[error("no step was recorded under this lease since its last extension; the contract wants progress")]
+    NoProgress,
+}
+
+impl ExtendRefusal {
+    /// What clients compare.
+    #[must_use]
+    pub fn code(self) -> &'static str {
+        match self {
+            ExtendRefusal::Extensions { .. } => "too_many_extensions",
+            ExtendRefusal::TotalSeconds { .. } => "lease_too_long",
+            ExtendRefusal::NoProgress => "no_progress",
+        }
+    }
+}

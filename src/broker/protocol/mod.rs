@@ -1,0 +1,585 @@
+//! The typed commands that the broker executes, and their answers.
+//!
+//! Commands arrive validated in form (lengths, JSON, encodings) and with everything expensive done: ids hashed,
+//! entries encoded, repeats inside one request found. What is left is what needs the state.
+//!
+//! Must not: know HTTP or JSON.
+
+pub(crate) mod evidence;
+pub(crate) mod pop;
+pub(crate) mod settings;
+pub(crate) mod step;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use thiserror::Error;
+
+use self::evidence::{AckEvidence, ExtendRefusal, LeaseLeft, StepRequest, StepVerdict};
+use crate::broker::operation::refusal::Refusal;
+use crate::format::packed;
+use crate::format::run::Packing;
+use crate::types::{IdHash, LeaseId, MessageId, Offset, PartitionId, QueueId, QueueOptions, WallTime};
+
+/// Messages for one partition, to be stored together or not at all.
+#[derive(Debug, Default)]
+pub struct PushGroup {
+    /// Queue name, not empty.
+    pub queue: String,
+    /// Partition name, not empty.
+    pub partition: String,
+    /// Messages in request order.
+    pub items: Vec<PushItem>,
+    /// The encoded entries (`format::entry`) of all items that are not repeats, one after the other.
+    pub entries: Vec<u8>,
+    /// The same messages as their client packed them, if they are worth storing so. Stored in place of the entries when
+    /// all of them are new.
+    pub packed: Option<PackedMessages>,
+}
+
+/// Messages as a packed run holds them.
+#[derive(Clone, Debug)]
+pub struct PackedMessages {
+    packing: Packing,
+    head: Vec<u8>,
+    frame: Bytes,
+}
+
+impl PackedMessages {
+    /// The messages of a client's zstd frame that inflates to so many bytes, with the items made from them. `None`: they
+    /// are too many bytes for one packed run.
+    #[must_use]
+    pub fn new(items: &[PushItem], frame: Bytes, inflated_bytes: u64) -> Option<PackedMessages> {
+        let packing = Packing::of(inflated_bytes)?;
+        let head = packed::head(items.iter().map(|item| (item.hash, item.id)), &frame);
+        Some(PackedMessages { packing, head, frame })
+    }
+
+    /// How a run of them is packed.
+    #[must_use]
+    pub fn packing(&self) -> Packing {
+        self.packing
+    }
+
+    /// What stands behind the run's header, in parts.
+    #[must_use]
+    pub fn parts(&self) -> [&[u8]; 2] {
+        [&self.head, &self.frame]
+    }
+
+    /// Bytes of it.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        (self.head.len() + self.frame.len()) as u64
+    }
+}
+
+/// One message of a push.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PushItem {
+    /// Its id.
+    pub id: MessageId,
+    /// Hash of its transaction id.
+    pub hash: IdHash,
+    /// The broker minted the transaction id, so no stored message can have it and no probe is needed.
+    pub minted: bool,
+    /// Index in `items` of the first item with the same transaction id, if this one repeats it.
+    pub repeat_of: Option<u32>,
+    /// End of its entry in `entries`; it begins where the previous item's ends. A repeat has no bytes.
+    pub end: u32,
+}
+
+/// What became of one pushed message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PushVerdict {
+    /// Its id, or the original's for a duplicate.
+    pub id: MessageId,
+    /// Its offset, or the original's.
+    pub offset: Offset,
+    /// An equal transaction id was there before.
+    pub duplicate: bool,
+    /// It is a duplicate in this partition, and a group of its queue has a contract: a payload that differs from the stored
+    /// one's is another intent, which somebody should hear of.
+    pub contracted: Option<PartitionId>,
+}
+
+/// Normalised status of an acknowledgement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AckStatus {
+    /// Done.
+    Completed,
+    /// An explicit failure; charges the retry budget.
+    Failed,
+    /// Give it back without a charge.
+    Retry,
+    /// Dead-letter it now.
+    DeadLetter,
+}
+
+/// An identifier that a client sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum Reference<T> {
+    /// None was sent.
+    Absent,
+    /// Something was sent that cannot be one of ours.
+    Malformed,
+    /// This one.
+    Id(T),
+}
+
+/// One acknowledgement.
+#[derive(Clone, Debug)]
+pub struct AckItem {
+    /// Hash of the transaction id; `None` when the client sent none.
+    pub hash: Option<IdHash>,
+    /// The partition.
+    pub partition: Reference<PartitionId>,
+    /// What the client says.
+    pub status: AckStatus,
+    /// The lease it claims to hold. A malformed one is a foreign lease, never an absent one.
+    pub lease: Reference<LeaseId>,
+    /// Reason for a dead letter, at most 8 KiB, not empty.
+    pub error: Option<String>,
+    /// What proves its effect, under a contract.
+    pub evidence: Option<Box<AckEvidence>>,
+    /// Where the messages with its id were when its lease was given out, if the handle remembers that.
+    pub delivered: Option<DeliveredAt>,
+}
+
+/// Where a delivery had the messages of one id.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DeliveredAt {
+    /// There was one.
+    One(Offset),
+    /// There were several: an id can come again where deduplication is off or its window is over.
+    Several(Arc<[Offset]>),
+}
+
+/// A call with any number of acknowledgements of one group.
+#[derive(Clone, Debug)]
+pub struct AckCall {
+    /// Consumer group; the queue-mode group when the client named none.
+    pub group: String,
+    /// The acknowledgements in request order.
+    pub items: Vec<AckItem>,
+}
+
+/// Why an acknowledgement cannot act. The texts hold the words that the published clients' tests look for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+pub enum AckRefusal {
+    /// No transaction id was sent.
+    #[error("transactionId is required")]
+    NoTransactionId,
+    /// No partition id was sent.
+    #[error("partitionId is required: transaction ids are unique only inside a partition")]
+    NoPartitionId,
+    /// The partition id is not a decimal number.
+    #[error("partitionId is not a partition id")]
+    MalformedPartitionId,
+    /// No such partition.
+    #[error("no partition {0}: it was deleted or never existed")]
+    NoPartition(PartitionId),
+    /// This group has no cursor there.
+    #[error(
+        "unresolvable: this consumer group never popped this partition; check that the ack names the group of the pop"
+    )]
+    NoCursor,
+    /// The lease id is not the live holder.
+    #[error(
+        "invalid or expired lease: it ended, was released or belongs to another consumer; nothing was acknowledged"
+    )]
+    Lease,
+    /// The cursor is past it, so a failure can no longer be honoured.
+    #[error("already committed: the cursor moved past this message before this signal arrived")]
+    AlreadyCommitted,
+    /// Not in the span that can be acknowledged.
+    #[error(
+        "unresolvable: no such transaction id in the span that can be acknowledged (never pushed, its hash expired, or outside the lease)"
+    )]
+    Unresolvable,
+    /// A dead letter without a lease would not be filed.
+    #[error("no lease: a dead letter needs the live lease of its message; pop it again and send its leaseId")]
+    DeadLetterWithoutLease,
+    /// The payload could not be read, so no dead letter can be filed.
+    #[error(
+        "dlq rejected: the message's payload could not be read; see the daemon's log for file and position"
+    )]
+    PayloadUnreadable,
+    /// The message expired while it was leased, so nothing is left to file.
+    #[error("dlq rejected: the message expired by the retention of its queue; nothing is left to keep")]
+    PayloadExpired,
+    /// The reserve for copies is used up.
+    #[error("dlq rejected: no disk space is left for the message's copy; free some and send this again")]
+    CopyWithoutSpace,
+    /// Under a contract: no lease was sent.
+    #[error(
+        "no lease: under a contract an acknowledgement needs the live lease of its message; send its leaseId"
+    )]
+    LeaseRequired,
+    /// Under a contract: the evidence that came with it was refused.
+    #[error("the evidence was not taken: {0}")]
+    Evidence(Refusal),
+    /// Under a contract: nothing proves the effect.
+    #[error(
+        "no durable effect evidence for this message: record it, or send it with the acknowledgement; fail the message if its operation was given up or is conflicting"
+    )]
+    NoEvidence,
+    /// Under a contract: the provider may be at work.
+    #[error("effect_unknown: an attempt is open for this message; send confirm, deny or unknown first")]
+    AttemptOpen,
+    /// Under a contract: nobody knows.
+    #[error("effect_unknown: it is unknown whether the effect of this message happened; reconcile it first")]
+    EffectUnknown,
+    /// Under a contract: a failure of what happened.
+    #[error("effect_exists: the effect of this message is proven; acknowledge it")]
+    EffectExists,
+    /// Under a contract: a message below it holds the cursor.
+    #[error("not committed: a message below this one has no durable effect evidence or failed")]
+    HeldUp,
+    /// The copy is larger than one group commit may be.
+    #[error("dlq rejected: the message's copy does not fit a group commit; raise limits.atomic_group_bytes")]
+    CopyTooLarge,
+}
+
+/// What became of one acknowledgement.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct AckVerdict {
+    /// Why not, if it could not act.
+    pub refusal: Option<AckRefusal>,
+    /// After this call the lease is gone.
+    pub lease_released: bool,
+    /// A dead letter was filed for this item.
+    pub dead_lettered: bool,
+    /// Completed, and the cursor was past it before.
+    pub noop: bool,
+    /// Its effect is proven, and it waits for a message below it: it is committed by itself if that is settled while the
+    /// lease lives. It is refused until then.
+    pub pending: bool,
+    /// It closed a lease under which only the newest message was delivered: how many older ones it retired.
+    pub conflated: Option<u64>,
+}
+
+impl AckVerdict {
+    /// Whether the broker took the item into account.
+    #[must_use]
+    pub fn success(&self) -> bool {
+        self.refusal.is_none()
+    }
+}
+
+/// Answer to a lease extension.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ExtendReply {
+    /// Partitions renewed.
+    pub renewed: u32,
+    /// The earliest new end, as wall time for display; `None` when nothing was renewed.
+    pub expires: Option<WallTime>,
+    /// What is left of it, under a contract.
+    pub left: Option<LeaseLeft>,
+    /// Why a contract does not allow it; nothing was renewed then.
+    pub refusal: Option<ExtendRefusal>,
+}
+
+/// An acknowledgement inside a transaction.
+#[derive(Clone, Debug)]
+pub struct TransactionAck {
+    /// Consumer group.
+    pub group: String,
+    /// The acknowledgement.
+    pub item: AckItem,
+}
+
+/// Acks and pushes that stand or fall together.
+#[derive(Debug, Default)]
+pub struct Transaction {
+    /// Acknowledgements in operation order.
+    pub acks: Vec<TransactionAck>,
+    /// Pushes, one group per (queue, partition).
+    pub pushes: Vec<PushGroup>,
+    /// Leases that must be live.
+    pub required: Vec<Reference<LeaseId>>,
+    /// Steps of operations, taken before the acks are judged.
+    pub steps: Vec<StepRequest>,
+}
+
+/// Why a transaction rolled back; the words of the wire contract.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RollbackReason {
+    /// A push repeats a stored message.
+    Duplicate,
+    /// An ack was refused, or a required lease is not live.
+    RejectedAck,
+    /// A step was refused.
+    RejectedStep,
+    /// Larger than one group commit may be.
+    TooLarge,
+}
+
+/// Answer to a transaction.
+#[derive(Clone, Debug)]
+pub enum TransactionReply {
+    /// All of it is durable.
+    Committed {
+        /// Verdicts per ack, in operation order.
+        acks: Vec<AckVerdict>,
+        /// Verdicts per push group and item. `duplicate` marks a repeat inside the bundle.
+        pushes: Vec<Vec<PushVerdict>>,
+        /// Verdicts per step; none of them is a refusal.
+        steps: Vec<StepVerdict>,
+    },
+    /// Nothing of it happened.
+    RolledBack {
+        /// The word.
+        reason: RollbackReason,
+        /// The sentence; holds `rolled back`, and `lease` where a lease is the reason.
+        error: String,
+    },
+}
+
+/// One field of a merge.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Patch<T> {
+    /// Absent: keep what is there (with `replace`: the default).
+    #[default]
+    Keep,
+    /// Null: the default.
+    Reset,
+    /// This value.
+    Set(T),
+}
+
+/// Changes of a queue's options. Field meanings: `QueueOptions`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the fields are those of QueueOptions")]
+pub struct OptionsPatch {
+    pub lease_seconds: Patch<u32>,
+    pub retry_limit: Patch<u32>,
+    pub dead_letter_queue: Patch<bool>,
+    pub dlq_after_max_retries: Patch<bool>,
+    pub delayed_processing_seconds: Patch<u32>,
+    pub window_buffer_seconds: Patch<u32>,
+    pub dedup_window_seconds: Patch<u32>,
+    pub retention_enabled: Patch<bool>,
+    pub retention_seconds: Patch<u32>,
+    pub completed_retention_seconds: Patch<u32>,
+    pub max_wait_seconds: Patch<u32>,
+    pub encryption_enabled: Patch<bool>,
+    pub min_pop_wait_ms: Patch<u32>,
+    pub priority: Patch<i64>,
+    pub retry_delay_ms: Patch<i64>,
+    pub ttl_seconds: Patch<i64>,
+    pub max_size: Patch<i64>,
+    pub retention_sink_hold: Patch<String>,
+    pub retention_sink_hold_max_seconds: Patch<u32>,
+}
+
+/// Creates or changes a queue.
+#[derive(Clone, Debug, Default)]
+pub struct Configure {
+    /// Queue name; may be empty.
+    pub queue: String,
+    /// Namespace.
+    pub namespace: Patch<String>,
+    /// Task.
+    pub task: Patch<String>,
+    /// Options.
+    pub options: OptionsPatch,
+    /// Absent fields reset instead of keeping.
+    pub replace: bool,
+}
+
+/// A queue as it is after `Configure`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConfigureReply {
+    /// Identity.
+    pub queue: QueueId,
+    /// Namespace.
+    pub namespace: String,
+    /// Task.
+    pub task: String,
+    /// Every option.
+    pub options: QueueOptions,
+}
+
+/// Where a group is moved.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SeekTo {
+    /// Behind the last message.
+    End,
+    /// Before the first message stored at or after this.
+    Time(WallTime),
+}
+
+/// What an operator does to a consumer group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum GroupChange {
+    /// It begins at this time in partitions that it has not met, in every queue.
+    Subscribe {
+        /// The group.
+        group: String,
+        /// The time.
+        start: WallTime,
+    },
+    /// Its cursors go.
+    Delete {
+        /// The group.
+        group: String,
+        /// In this queue; in all of them if none is named.
+        queue: Option<String>,
+        /// Its registration goes, too.
+        forget: bool,
+        /// Operations of its contract that are open are given up. Otherwise they keep it from going.
+        force: bool,
+    },
+    /// Its cursors are moved; it is registered where it is not yet.
+    Seek {
+        /// The group.
+        group: String,
+        /// The queue.
+        queue: String,
+        /// The partition; all of the queue if none is named.
+        partition: Option<String>,
+        /// Where to.
+        to: SeekTo,
+        /// Messages of a contract's open operations may be passed, as not completed.
+        skip: bool,
+    },
+}
+
+/// Answer to a change of a group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct GroupReply {
+    /// Whether the queue that was named is there; `false` when none was.
+    pub queue_known: bool,
+    /// Registrations changed, or cursors moved or removed.
+    pub changed: u32,
+}
+
+/// Why a command was not executed, or why nobody knows whether it was.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum BrokerError {
+    /// Not ready yet.
+    #[error("the broker is starting: {0}")]
+    Starting(String),
+    /// Shutting down.
+    #[error("the broker is shutting down")]
+    Stopping,
+    /// A write or sync failed. What was in flight may or may not be durable.
+    #[error(
+        "the outcome is unknown: storage failed ({0}); the broker stops, and repeating the request is safe when it carries transaction ids"
+    )]
+    OutcomeUnknown(String),
+    /// The bounded queue in front of the storage thread is full.
+    #[error("too many requests are waiting for storage")]
+    Overloaded {
+        /// When to try again.
+        retry_seconds: u32,
+    },
+    /// Too many parked polls.
+    #[error("{limit} long polls are waiting, which is the limit (limits.parked_polls)")]
+    TooManyPolls {
+        /// The limit.
+        limit: u32,
+    },
+    /// Committed at delivery, the newest message would be lost with its client, and no older one is left to show for it.
+    #[error(
+        "conflation cannot be combined with autoAck: group {group:?} of queue {queue:?} was registered to get newest messages only; pop with leases, or with another group"
+    )]
+    ConflatingCommit {
+        /// The queue.
+        queue: String,
+        /// The group.
+        group: String,
+    },
+    /// Under a contract every message is completed with evidence, which takes a lease.
+    #[error(
+        "group {group:?} of queue {queue:?} has a contract: its messages are acknowledged with evidence, under a lease; pop without autoAck and without conflation"
+    )]
+    ContractedCommit {
+        /// The queue.
+        queue: String,
+        /// The group.
+        group: String,
+    },
+    /// What is to go has operations that are open.
+    #[error("{open} operations are open: settle them, or give them up with force=true")]
+    OperationsOpen {
+        /// How many.
+        open: u64,
+    },
+    /// Under a contract a cursor passes nothing without evidence, unless somebody says so.
+    #[error(
+        "the group has a contract, and this would pass {messages} messages without evidence; say \"skip\": true to give them up"
+    )]
+    SkipsMessages {
+        /// How many.
+        messages: u64,
+    },
+    /// Under a contract a group gets every message, so it cannot begin later.
+    #[error(
+        "the group has a contract in queue {queue:?}, and would never get messages from before this time; seek there with \"skip\": true to give them up"
+    )]
+    BeginsLater {
+        /// The queue.
+        queue: String,
+    },
+    /// No room for messages.
+    #[error("no space for messages in {dir}: {free_bytes} bytes are free; acks, pops and deletes still work")]
+    StorageFull {
+        /// The data directory.
+        dir: String,
+        /// Bytes free there.
+        free_bytes: u64,
+    },
+    /// Larger than one group commit may be.
+    #[error(
+        "one partition's messages take {bytes} bytes, more than the {limit} of one atomic group (limits.atomic_group_bytes)"
+    )]
+    GroupTooLarge {
+        /// Bytes needed.
+        bytes: u64,
+        /// The limit.
+        limit: u64,
+    },
+    /// So many messages ask for one operation that its record fits no group commit.
+    #[error(
+        "{messages} messages ask for one operation, whose record then takes up to {bytes} bytes, more than the {limit} of one group commit; nothing was delivered: take fewer at once and acknowledge those, or raise log.cursor_file_bytes"
+    )]
+    OperationTooLarge {
+        /// Messages that wait for it.
+        messages: u64,
+        /// Bytes that all that hangs on it may take.
+        bytes: u64,
+        /// The limit.
+        limit: u64,
+    },
+    /// A name is too long.
+    #[error(
+        "tenant, queue and the longer of partition and group take {bytes} bytes together, the limit is {limit}"
+    )]
+    NameTooLong {
+        /// Bytes they take.
+        bytes: u64,
+        /// The limit.
+        limit: u64,
+    },
+    /// A page of messages would take too many look-ups.
+    #[error(
+        "this page needs more than {limit} look-ups into sealed segments (limits.page_lookups): name a queue or a partition, or use a smaller offset or a later end time"
+    )]
+    PageTooCostly {
+        /// The limit.
+        limit: u64,
+    },
+    /// An index file is damaged and could not be built anew from its segment.
+    #[error(
+        "an index cannot be read: {0}; the rest of this request was not applied, and other data is still available; see the daemon's log"
+    )]
+    IndexUnreadable(String),
+    /// A request deadline passed.
+    #[error("timeout: no answer from storage within {seconds} s; the outcome is unknown")]
+    Timeout {
+        /// The deadline.
+        seconds: u32,
+    },
+}

@@ -1,0 +1,62 @@
+//! Why a step ends without a result.
+
+use super::BrokerError;
+use crate::index::Lookup;
+use crate::types::{Offset, PartitionId};
+
+/// Names who waits for an answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct Caller(pub u64);
+
+/// What a command waits for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Block {
+    /// Room in the next group.
+    Room,
+    /// Nothing: it did a bounded part of its work and lets others go first.
+    Yield,
+    /// What the index files say; the answers go to `Core::answer_lookup`.
+    Index(Vec<Lookup>),
+    /// The bytes of the run that holds this message; they are to be found in `Core::loaded` afterwards.
+    Load {
+        /// The partition.
+        partition: PartitionId,
+        /// The message.
+        offset: Offset,
+    },
+}
+
+/// The open group has no room for a record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct NoRoom;
+
+/// Why a step returned no result.
+#[derive(Debug)]
+pub(crate) enum Interrupt {
+    Blocked(Block),
+    Failed(BrokerError),
+}
+
+impl From<Block> for Interrupt {
+    fn from(block: Block) -> Interrupt {
+        Interrupt::Blocked(block)
+    }
+}
+
+impl From<Lookup> for Interrupt {
+    fn from(lookup: Lookup) -> Interrupt {
+        Interrupt::Blocked(Block::Index(vec![lookup]))
+    }
+}
+
+impl From<BrokerError> for Interrupt {
+    fn from(error: BrokerError) -> Interrupt {
+        Interrupt::Failed(error)
+    }
+}
+
+impl From<NoRoom> for Interrupt {
+    fn from(_: NoRoom) -> Interrupt {
+        Interrupt::Blocked(Block::Room)
+    }
+}

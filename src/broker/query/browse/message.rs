@@ -1,0 +1,140 @@
+//! One message by its address: live, or the copy of a dead letter.
+
+use std::sync::Arc;
+
+use smol_str::SmolStr;
+
+use super::standing::{Standing, Status, standing_of};
+use crate::broker::protocol::pop::Piece;
+use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::query::dead_letters::list::copy_of;
+use crate::broker::query::dead_letters::{LetterFilter, Walk, walk_letters};
+use crate::broker::rules::create::dotted;
+use crate::broker::staging::Staging;
+use crate::broker::state::journal::Journal;
+use crate::broker::state::letters::LetterKey;
+use crate::broker::state::{Partition, Queue};
+use crate::types::{DeadLetterId, IdHash, LogTime, Offset, PartitionId, QueueOptions, WallTime};
+
+/// A message with everything that is known about it.
+#[derive(Clone, Debug)]
+pub struct Message {
+    /// Queue name.
+    pub queue: Arc<str>,
+    /// Namespace; from the queue's name if it has none.
+    pub namespace: String,
+    /// Task; likewise.
+    pub task: String,
+    /// Options of the queue.
+    pub options: QueueOptions,
+    /// Partition name.
+    pub partition: SmolStr,
+    /// Its offset there.
+    pub offset: Offset,
+    /// When it was created.
+    pub created: WallTime,
+    /// What became of it.
+    pub status: Status,
+    /// How far groups got in the partition.
+    pub standing: Standing,
+    /// The reason and the retries used of its newest dead letter.
+    pub letter: Option<(Arc<str>, u32)>,
+    /// It, or its copy.
+    pub piece: Piece,
+}
+
+/// A message being looked for.
+#[derive(Debug)]
+pub struct MessageWork {
+    partition: PartitionId,
+    hash: IdHash,
+    /// For its dead letters, where the message itself is gone.
+    walk: Walk,
+    /// The newest of them.
+    found: Option<LetterKey>,
+}
+
+impl MessageWork {
+    /// Looks for the message with this transaction id, the newest if there are several.
+    #[must_use]
+    pub fn new(partition: PartitionId, hash: IdHash) -> MessageWork {
+        let filter =
+            LetterFilter { transaction: Some(hash), place: Some(partition), ..LetterFilter::default() };
+        MessageWork { partition, hash, walk: Walk::new(filter), found: None }
+    }
+}
+
+/// Carries the search for a message on.
+pub(in crate::broker) fn read_message(
+    cx: &Staging<'_, impl Journal>,
+    work: &mut MessageWork,
+) -> Result<Option<Box<Message>>, Interrupt> {
+    let none = || Ok(None);
+    let partition = cx.state.partitions.get(&work.partition);
+    let Some(partition) = partition.filter(|partition| partition.dead_letters_of().is_none()) else {
+        return none();
+    };
+    let Some(queue) = cx.state.queues.get(&partition.queue) else { return none() };
+    match find_message(cx, work, queue, partition) {
+        Ok(message) => Ok(message.map(Box::new)),
+        Err(block) => Err(block.into()),
+    }
+}
+
+fn find_message(
+    cx: &Staging<'_, impl Journal>,
+    work: &mut MessageWork,
+    queue: &Queue,
+    partition: &Partition,
+) -> Result<Option<Message>, Block> {
+    let index = |lookup| Block::Index(vec![lookup]);
+    let mut asked = Vec::new();
+    let is_resident = cx.state.index.is_resident(&partition.spans, partition.start, None);
+    let hits = cx.find_ids(partition.id, work.hash, LogTime(0), |_| is_resident, &mut asked);
+    if !asked.is_empty() {
+        return Err(Block::Index(asked));
+    }
+    let kept = hits.iter().map(|hit| hit.offset).find(|offset| *offset >= partition.start);
+    let (offset, created, piece, letter) = match kept {
+        Some(offset) => {
+            let run = cx.state.runs(partition, offset).next().transpose().map_err(index)?;
+            let Some(run) = run.filter(|run| run.base <= offset) else { return Ok(None) };
+            let letters =
+                (partition.id, offset, DeadLetterId(0))..(partition.id, offset.next(), DeadLetterId(0));
+            let times = &cx.state.dead_letter_times;
+            let letters =
+                cx.state.letters_at.range(letters).filter_map(|(_, _, id)| Some((*times.get(id)?, *id)));
+            let letter = letters.max().and_then(|key| cx.state.dead_letters.get(&key));
+            (offset, run.created, cx.piece(partition.id, &run, offset, offset), letter)
+        }
+        None => {
+            if work.found.is_none() {
+                work.found = walk_letters(cx, &mut work.walk)?.first().copied();
+            }
+            if work.found.is_none() && !work.walk.is_over() {
+                return Err(Block::Yield);
+            }
+            let letter = work.found.and_then(|key| cx.state.dead_letters.get(&key));
+            let Some(letter) = letter else { return Ok(None) };
+            let Some(copy) = copy_of(cx, letter).map_err(index)? else { return Ok(None) };
+            (letter.offset, letter.created, copy, Some(letter))
+        }
+    };
+    let standing = standing_of(cx, queue, partition).map_err(index)?;
+    let (namespace, task) = dotted(&queue.name);
+    let given =
+        |label: &String, derived: &str| if label.is_empty() { derived.to_owned() } else { label.clone() };
+    Ok(Some(Message {
+        queue: Arc::clone(&queue.name),
+        namespace: given(&queue.namespace, namespace),
+        task: given(&queue.task, task),
+        options: queue.options.clone(),
+        partition: partition.name.clone(),
+        offset,
+        created,
+        status: if letter.is_some() { Status::DeadLetter } else { standing.status(offset) },
+        standing,
+        letter: letter.map(|letter| (Arc::clone(&letter.error), letter.retries_used)),
+        piece,
+    }))
+}

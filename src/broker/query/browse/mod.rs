@@ -1,0 +1,483 @@
+//! Messages looked at without being consumed: a page of the newest ones, or a single one.
+//!
+//! Purpose: a page is a merge of partitions by the time of their messages. Every run has a time that no other run of the
+//! log has, so whole runs are taken or passed over. Where a window ends in a partition is found through the index.
+//!
+//! Invariants:
+//! - Looking changes nothing, and payloads are not read here: a page says where its messages are.
+//! - One step looks at a bounded number of partitions and runs. A page looks up no more than `PageLimits` allows.
+//! - The messages of one partition in a page have a status of one instant, the page as a whole has not.
+//!
+//! Must not: know how a page is shown.
+
+mod heads;
+pub(crate) mod message;
+pub(crate) mod standing;
+
+use std::collections::{BTreeSet, BinaryHeap};
+use std::sync::Arc;
+
+use hashbrown::HashMap;
+use smol_str::SmolStr;
+
+use self::heads::{Head, Heads};
+use self::standing::{Standing, Status, standing_of};
+use super::survey::queues_with;
+use crate::broker::protocol::BrokerError;
+use crate::broker::protocol::pop::Piece;
+use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::staging::Staging;
+use crate::broker::state::journal::Journal;
+use crate::broker::state::{Partition, Queue, State};
+use crate::index::runs::Run;
+use crate::index::{Found, Lookup};
+use crate::types::{DeadLetterId, GroupId, Offset, PartitionId, QUEUE_MODE_GROUP, QueueId, WallTime};
+
+/// What one step looks at: partitions, groups of them, runs. Some 100 ns each.
+const UNITS_PER_STEP: usize = 1024;
+
+/// Stretches of another status, and dead letters, that are passed over at once.
+const STRETCHES_AT_ONCE: usize = 64;
+
+/// Questions that are asked at once, so that the answers are still in memory when their turn comes.
+const LOOKED_UP_AT_ONCE: usize = 64;
+
+/// Partitions whose standing is remembered for their next run.
+const STANDINGS_MAX: usize = 1024;
+
+/// A window that does not say when it begins, in microseconds.
+const WINDOW_US: u64 = 3_600_000_000;
+
+/// Microseconds of a minute.
+const MINUTE_US: u64 = 60_000_000;
+
+/// A question for messages, newest first.
+#[derive(Clone, Debug, Default)]
+pub struct BrowseQuery {
+    /// Of this queue only.
+    pub queue: Option<String>,
+    /// Of partitions of this name only.
+    pub partition: Option<String>,
+    /// Of queues of this namespace only.
+    pub namespace: Option<String>,
+    /// Of queues of this task only.
+    pub task: Option<String>,
+    /// With this status only.
+    pub status: Option<Status>,
+    /// Created at this time or later; an hour ago if it is not said.
+    pub from: Option<WallTime>,
+    /// Created before the minute of this time is over; now if it is not said.
+    pub to: Option<WallTime>,
+    /// Most messages.
+    pub limit: u32,
+    /// Messages to pass over.
+    pub offset: u64,
+}
+
+/// Consecutive messages of one run that belong to a page.
+#[derive(Clone, Debug)]
+pub struct Slice {
+    /// Queue name.
+    pub queue: Arc<str>,
+    /// Its namespace.
+    pub namespace: String,
+    /// Its task.
+    pub task: String,
+    /// Partition name.
+    pub partition: SmolStr,
+    /// The messages.
+    pub piece: Piece,
+    /// How far groups got in the partition.
+    pub standing: Arc<Standing>,
+    /// Those of the messages that are dead letters.
+    pub dead: BTreeSet<Offset>,
+}
+
+impl Slice {
+    /// What became of one of the messages.
+    #[must_use]
+    pub fn status(&self, offset: Offset) -> Status {
+        if self.dead.contains(&offset) { Status::DeadLetter } else { self.standing.status(offset) }
+    }
+}
+
+/// How the partitions are read that a question is about.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Mode {
+    /// Callers that name no group read there.
+    pub queue_mode: bool,
+    /// Names of groups that read there.
+    pub groups: u64,
+}
+
+/// A page of messages.
+#[derive(Clone, Debug, Default)]
+pub struct MessagePage {
+    /// Newest first; inside a slice they are in the order of offsets, which is the other way round.
+    pub slices: Vec<Slice>,
+    /// How they are read.
+    pub mode: Mode,
+    /// It ended early for its size.
+    pub truncated: bool,
+}
+
+/// A page being made.
+#[derive(Debug)]
+pub struct BrowseWork {
+    query: BrowseQuery,
+    /// The first and the last time of the window.
+    window: (WallTime, WallTime),
+    /// Queues whose partitions were not looked at yet; made at the first step.
+    queues: Option<Vec<QueueId>>,
+    open: Option<Open>,
+    heads: Heads,
+    /// The same, once all partitions were looked at.
+    merge: BinaryHeap<Head>,
+    is_merging: bool,
+    /// Messages that are still to be passed over, and to be taken.
+    left: (u64, u64),
+    /// Names of groups that were seen to read.
+    groups: BTreeSet<Arc<str>>,
+    standings: HashMap<PartitionId, Arc<Standing>>,
+    lookups: u64,
+    bytes: u64,
+    page: MessagePage,
+}
+
+/// A queue whose partitions are being looked at.
+#[derive(Debug)]
+struct Open {
+    queue: QueueId,
+    partitions: Vec<PartitionId>,
+    /// Groups that were not seen to read anything yet.
+    unseen: Vec<GroupId>,
+}
+
+/// The next messages of a partition that belong to a page.
+struct Next {
+    low: Offset,
+    high: Offset,
+    /// The run that they are in. Nothing: there are none down to `low`, and there may be more below.
+    run: Option<Run>,
+}
+
+impl BrowseWork {
+    /// Work for this query.
+    #[must_use]
+    pub fn new(query: BrowseQuery) -> BrowseWork {
+        BrowseWork {
+            left: (query.offset, u64::from(query.limit)),
+            query,
+            window: (WallTime(0), WallTime(0)),
+            queues: None,
+            open: None,
+            heads: Heads::default(),
+            merge: BinaryHeap::new(),
+            is_merging: false,
+            groups: BTreeSet::new(),
+            standings: HashMap::new(),
+            lookups: 0,
+            bytes: 0,
+            page: MessagePage::default(),
+        }
+    }
+
+    fn wanted(&self) -> u64 {
+        self.left.0.saturating_add(self.left.1)
+    }
+}
+
+/// Carries a page on.
+pub(in crate::broker) fn browse(
+    cx: &Staging<'_, impl Journal>,
+    work: &mut BrowseWork,
+) -> Result<MessagePage, Interrupt> {
+    if work.queues.is_none() {
+        // A clock that was set back does not hide what was pushed before.
+        let now = cx.wall_of(cx.now).max(cx.state.last_stamp);
+        let from = work.query.from.unwrap_or(WallTime(now.0.saturating_sub(WINDOW_US)));
+        let to = work.query.to.unwrap_or(now).0 / MINUTE_US * MINUTE_US;
+        work.window = (from, WallTime(to.saturating_add(MINUTE_US - 1)));
+        let BrowseQuery { queue, namespace, task, .. } = &work.query;
+        work.queues = Some(queues_with(cx.state, queue.as_deref(), namespace.as_deref(), task.as_deref()));
+    }
+    let mut left = UNITS_PER_STEP;
+    while left > 0 {
+        if work.is_merging {
+            match merge_one(cx, work) {
+                Ok(true) => return Ok(finish_page(work)),
+                Ok(false) => left -= 1,
+                Err(asked) => {
+                    work.lookups += asked.len() as u64;
+                    check_cost(cx, work.lookups)?;
+                    return Err(Block::Index(asked).into());
+                }
+            }
+            continue;
+        }
+        left = left.saturating_sub(collect_one(cx, work));
+        check_cost(cx, work.heads.unsure())?;
+    }
+    Err(Block::Yield.into())
+}
+
+fn check_cost(cx: &Staging<'_, impl Journal>, lookups: u64) -> Result<(), BrokerError> {
+    let limit = cx.settings.pages.lookups;
+    if lookups > limit { Err(BrokerError::PageTooCostly { limit }) } else { Ok(()) }
+}
+
+fn finish_page(work: &mut BrowseWork) -> MessagePage {
+    let mut page = std::mem::take(&mut work.page);
+    let queue_mode = work.groups.contains(QUEUE_MODE_GROUP);
+    page.mode = Mode { queue_mode, groups: work.groups.len() as u64 - u64::from(queue_mode) };
+    page
+}
+
+/// Looks at one partition, or opens a queue; what it cost.
+fn collect_one(cx: &Staging<'_, impl Journal>, work: &mut BrowseWork) -> usize {
+    let Some(open) = &mut work.open else {
+        match work.queues.as_mut().and_then(Vec::pop) {
+            Some(queue) => work.open = open_queue(cx.state, queue, work.query.partition.as_deref()),
+            None => {
+                work.merge = std::mem::take(&mut work.heads).into_merge();
+                work.is_merging = true;
+            }
+        }
+        return 4;
+    };
+    let queue = cx.state.queues.get(&open.queue);
+    let Some((queue, id)) = queue.and_then(|queue| Some((queue, open.partitions.pop()?))) else {
+        work.open = None;
+        return 1;
+    };
+    let Some(partition) = cx.state.partitions.get(&id) else { return 1 };
+    let mut cost = 1 + open.unseen.len();
+    let groups = &mut work.groups;
+    open.unseen.retain(|group| {
+        let reads = cx.state.cursors.contains_key(&(id, *group));
+        let name = cx.state.groups.get(group).filter(|_| reads).map(|group| Arc::clone(&group.name));
+        groups.extend(name);
+        !reads
+    });
+    let (from, to) = work.window;
+    if partition.start >= partition.next || partition.last_created < from || partition.created > to {
+        return cost;
+    }
+    let newest = partition.last_created.min(to);
+    let is_last = partition.last_created <= to;
+    let below = is_last.then_some(partition.next);
+    let mut head = Head { newest, is_sure: is_last && work.query.status.is_none(), partition: id, below };
+    if !head.is_sure {
+        cost += queue.groups.len();
+        match next_messages(cx, work, queue, partition, &head) {
+            Ok(None) => return cost,
+            Ok(Some(Next { high, run: Some(run), .. })) => {
+                head = Head { newest: run.created, is_sure: true, below: Some(high), ..head };
+            }
+            Ok(Some(Next { run: None, .. })) | Err(_) => {}
+        }
+    }
+    if head.newest >= from {
+        work.heads.add(head, work.wanted());
+    }
+    cost
+}
+
+fn open_queue(state: &State, id: QueueId, partition: Option<&str>) -> Option<Open> {
+    let queue = state.queues.get(&id)?;
+    let partitions = match partition {
+        Some(name) => queue.partitions.get(&state.partitions, name).into_iter().collect(),
+        None => queue.partitions.values().collect(),
+    };
+    Some(Open { queue: id, partitions, unseen: queue.groups.values().copied().collect() })
+}
+
+/// Takes or passes over the newest messages that are left. Whether the page is whole.
+///
+/// # Errors
+/// What has to be looked up first.
+fn merge_one(cx: &Staging<'_, impl Journal>, work: &mut BrowseWork) -> Result<bool, Vec<Lookup>> {
+    let Some(head) = work.merge.pop() else { return Ok(true) };
+    let after = match merge_head(cx, work, &head) {
+        Ok(after) => after,
+        Err(lookup) => {
+            let asked = others_asked(cx, work, lookup);
+            work.merge.push(head);
+            return Err(asked);
+        }
+    };
+    if let Some(after) = after.filter(|after| after.newest >= work.window.0) {
+        work.merge.push(after);
+    }
+    Ok(work.left.1 == 0 || work.page.truncated)
+}
+
+/// Goes on with one partition, whose head is the newest; its next head, if there may be more.
+fn merge_head(
+    cx: &Staging<'_, impl Journal>,
+    work: &mut BrowseWork,
+    head: &Head,
+) -> Result<Option<Head>, Lookup> {
+    let Some(partition) = cx.state.partitions.get(&head.partition) else { return Ok(None) };
+    let Some(queue) = cx.state.queues.get(&partition.queue) else { return Ok(None) };
+    let Some(next) = next_messages(cx, work, queue, partition, head)? else { return Ok(None) };
+    let Some(run) = next.run else {
+        return Ok(Some(Head { below: Some(next.low), is_sure: false, ..*head }));
+    };
+    if run.created < work.window.0 {
+        return Ok(None);
+    }
+    let others = work.merge.peek().map_or(WallTime(0), |head| head.newest);
+    if run.created < others {
+        return Ok(Some(Head { newest: run.created, is_sure: true, below: Some(next.high), ..*head }));
+    }
+    let low = next.low.max(run.base);
+    take_slice(cx, work, queue, partition, &run, (low, next.high))?;
+    let newest = if low > run.base { run.created } else { WallTime(run.created.0.saturating_sub(1)) };
+    Ok(Some(Head { newest, is_sure: false, below: Some(low), ..*head }))
+}
+
+/// Takes messages of a run into the page, or passes over them.
+fn take_slice(
+    cx: &Staging<'_, impl Journal>,
+    work: &mut BrowseWork,
+    queue: &Queue,
+    partition: &Partition,
+    run: &Run,
+    (low, high): (Offset, Offset),
+) -> Result<(), Lookup> {
+    let count = high.0 - low.0;
+    if work.left.0 >= count {
+        work.left.0 -= count;
+        return Ok(());
+    }
+    let standing = standing_in(cx, work, queue, partition)?;
+    if work.standings.len() >= STANDINGS_MAX {
+        work.standings.clear();
+    }
+    work.standings.insert(partition.id, Arc::clone(&standing));
+    // A page ends early where its messages grow too large, and shows some of one run at least.
+    work.bytes += run.read_bytes();
+    if !work.page.slices.is_empty() && work.bytes > cx.settings.pages.bytes {
+        work.page.truncated = true;
+        return Ok(());
+    }
+    let end = Offset(high.0 - std::mem::take(&mut work.left.0));
+    let first = low.max(Offset(end.0.saturating_sub(work.left.1)));
+    work.left.1 -= end.0 - first.0;
+    let dead = (partition.id, first, DeadLetterId(0))..(partition.id, end, DeadLetterId(0));
+    work.page.slices.push(Slice {
+        queue: Arc::clone(&queue.name),
+        namespace: queue.namespace.clone(),
+        task: queue.task.clone(),
+        partition: partition.name.clone(),
+        piece: cx.piece(partition.id, run, first, Offset(end.0 - 1)),
+        standing,
+        dead: cx.state.letters_at.range(dead).map(|(_, offset, _)| *offset).collect(),
+    });
+    Ok(())
+}
+
+/// The newest messages of a partition that are left and have the wanted status; nothing if there are none.
+fn next_messages(
+    cx: &Staging<'_, impl Journal>,
+    work: &BrowseWork,
+    queue: &Queue,
+    partition: &Partition,
+    head: &Head,
+) -> Result<Option<Next>, Lookup> {
+    let below = match head.below {
+        Some(below) => below,
+        None => first_created_after(cx, partition, work.window.1)?,
+    };
+    let below = below.min(partition.next);
+    let (low, high) = match work.query.status {
+        _ if below <= partition.start => return Ok(None),
+        None => (partition.start, below),
+        Some(Status::DeadLetter) => match cx.state.last_dead(partition.id, partition.start, below) {
+            Some(dead) => (dead, dead.next()),
+            None => return Ok(None),
+        },
+        Some(status) => {
+            let standing = standing_in(cx, work, queue, partition)?;
+            match stretch_with(cx.state, partition, &standing, status, below) {
+                Some(stretch) => stretch,
+                None => return Ok(None),
+            }
+        }
+    };
+    if low == high {
+        return Ok(Some(Next { low, high, run: None }));
+    }
+    let run = cx.run_before(partition, Offset(high.0 - 1))?;
+    Ok(run.map(|run| Next { low, high, run: Some(run) }))
+}
+
+/// The newest messages below an offset that have a status. An empty stretch says how far was looked.
+fn stretch_with(
+    state: &State,
+    partition: &Partition,
+    standing: &Standing,
+    status: Status,
+    below: Offset,
+) -> Option<(Offset, Offset)> {
+    let mut high = below;
+    for _ in 0..STRETCHES_AT_ONCE {
+        if high <= partition.start {
+            return None;
+        }
+        let last = Offset(high.0 - 1);
+        let low = standing.same_down_to(last).max(partition.start);
+        if standing.status(last) != status {
+            high = low;
+            continue;
+        }
+        match state.last_dead(partition.id, low, high) {
+            None => return Some((low, high)),
+            Some(dead) if dead == last => high = dead,
+            Some(dead) => return Some((dead.next(), high)),
+        }
+    }
+    Some((high, high))
+}
+
+fn standing_in(
+    cx: &Staging<'_, impl Journal>,
+    work: &BrowseWork,
+    queue: &Queue,
+    partition: &Partition,
+) -> Result<Arc<Standing>, Lookup> {
+    match work.standings.get(&partition.id) {
+        Some(standing) => Ok(Arc::clone(standing)),
+        None => standing_of(cx, queue, partition).map(Arc::new),
+    }
+}
+
+/// The offset behind the last message that was created at this time or before.
+fn first_created_after(
+    cx: &Staging<'_, impl Journal>,
+    partition: &Partition,
+    time: WallTime,
+) -> Result<Offset, Lookup> {
+    let (index, time) = (&cx.state.index, WallTime(time.0 + 1));
+    index.first_created_from(partition.id, &partition.spans, time, partition.next).or_else(|lookup| match cx
+        .finds
+        .get(&lookup)
+    {
+        Some(Found::Created(offset)) => Ok(*offset),
+        _ => Err(lookup),
+    })
+}
+
+/// What the next partitions need to have looked up as well, so that not each of them waits for itself.
+fn others_asked(cx: &Staging<'_, impl Journal>, work: &BrowseWork, lookup: Lookup) -> Vec<Lookup> {
+    let most = usize::try_from(work.wanted()).unwrap_or(usize::MAX).min(LOOKED_UP_AT_ONCE);
+    let others = work.merge.iter().take(most).filter_map(|head| {
+        let partition = cx.state.partitions.get(&head.partition)?;
+        let queue = cx.state.queues.get(&partition.queue)?;
+        next_messages(cx, work, queue, partition, head).err()
+    });
+    let mut asked = vec![lookup];
+    asked.extend(others.filter(|other| *other != lookup));
+    asked
+}

@@ -1,0 +1,188 @@
+//! Dead letters: the list.
+//!
+//! Must not: read payloads; a row says where its copy is.
+
+use std::sync::Arc;
+
+use smol_str::SmolStr;
+
+use super::{LetterFilter, Walk, letters_counted, origin, walk_letters};
+use crate::broker::protocol::pop::Piece;
+use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::staging::Staging;
+use crate::broker::state::DeadLetter;
+use crate::broker::state::journal::Journal;
+use crate::broker::state::letters::LetterKey;
+use crate::index::Lookup;
+use crate::types::{DeadLetterId, Offset, PartitionId, WallTime};
+
+/// Copies that are looked up at once, so that the answers are still in memory when their turn comes.
+const LOOKED_UP_AT_ONCE: usize = 64;
+
+/// A question for dead letters.
+#[derive(Clone, Debug, Default)]
+pub struct DeadLetterQuery {
+    /// Which.
+    pub filter: LetterFilter,
+    /// Most rows.
+    pub limit: u32,
+    /// Rows to pass over.
+    pub offset: u64,
+}
+
+/// One dead letter.
+#[derive(Clone, Debug)]
+pub struct DeadLetterRow {
+    /// Identity.
+    pub id: DeadLetterId,
+    /// Queue name.
+    pub queue: Arc<str>,
+    /// Partition name.
+    pub partition_name: SmolStr,
+    /// Partition it was in.
+    pub partition: PartitionId,
+    /// Group that gave it up.
+    pub group: Arc<str>,
+    /// Offset it had.
+    pub offset: Offset,
+    /// Why.
+    pub error: Arc<str>,
+    /// Retry budget used at that moment.
+    pub retries_used: u32,
+    /// When the message was created.
+    pub created: WallTime,
+    /// When it was dead-lettered.
+    pub failed: WallTime,
+    /// The copy: a piece of exactly one message.
+    pub copy: Piece,
+}
+
+/// Answer to `DeadLetterQuery`, newest failure first.
+#[derive(Clone, Debug, Default)]
+pub struct DeadLetterPage {
+    /// The rows of the page.
+    pub rows: Vec<DeadLetterRow>,
+    /// All that match.
+    pub total: u64,
+}
+
+/// A list being made.
+#[derive(Debug)]
+pub struct ListWork {
+    limit: u64,
+    offset: u64,
+    walk: Walk,
+    /// Letters that matched so far.
+    matched: u64,
+    /// Those of the page; nothing is added once `page.total` is known.
+    picked: Vec<LetterKey>,
+    /// How many of them are in the page, or gone.
+    done: usize,
+    bytes: u64,
+    page: Option<DeadLetterPage>,
+}
+
+impl ListWork {
+    /// Work for this query.
+    #[must_use]
+    pub fn new(query: DeadLetterQuery) -> ListWork {
+        ListWork {
+            limit: u64::from(query.limit),
+            offset: query.offset,
+            walk: Walk::new(query.filter),
+            matched: 0,
+            picked: Vec::new(),
+            done: 0,
+            bytes: 0,
+            page: None,
+        }
+    }
+}
+
+/// Carries a list on.
+pub(in crate::broker) fn dead_letters(
+    cx: &Staging<'_, impl Journal>,
+    work: &mut ListWork,
+) -> Result<DeadLetterPage, Interrupt> {
+    let end = work.offset.saturating_add(work.limit);
+    let mut walked = false;
+    while work.page.is_none() {
+        let counted = letters_counted(cx.state, &work.walk.filter);
+        if work.walk.is_over() || counted.is_some_and(|total| work.matched >= end.min(total)) {
+            let total = counted.unwrap_or(work.matched);
+            work.page = Some(DeadLetterPage { rows: Vec::new(), total });
+            break;
+        }
+        if walked {
+            return Err(Block::Yield.into());
+        }
+        walked = work.walk.is_begun();
+        match walk_letters(cx, &mut work.walk) {
+            Err(block) => return Err(block.into()),
+            Ok(keys) => {
+                for key in keys {
+                    if (work.offset..end).contains(&work.matched) {
+                        work.picked.push(key);
+                    }
+                    work.matched += 1;
+                }
+            }
+        }
+    }
+    let Some(page) = &mut work.page else { unreachable!("the loop ends with it") };
+    while let Some(key) = work.picked.get(work.done) {
+        // A page ends early where its copies grow too large, and shows one row at least.
+        if !page.rows.is_empty() && work.bytes >= cx.settings.pages.bytes {
+            break;
+        }
+        match letter_row(cx, *key) {
+            Ok(row) => {
+                work.bytes += row.as_ref().map_or(0, |row| row.copy.run.read_bytes());
+                page.rows.extend(row);
+                work.done += 1;
+            }
+            Err(_) => {
+                let next = work.picked.iter().skip(work.done).take(LOOKED_UP_AT_ONCE);
+                let mut asked: Vec<Lookup> = next.filter_map(|key| letter_row(cx, *key).err()).collect();
+                // Of one place the first answer reaches to the next ones.
+                asked.dedup_by_key(|lookup| (lookup.segment(), lookup.partition()));
+                return Err(Block::Index(asked).into());
+            }
+        }
+    }
+    Ok(std::mem::take(page))
+}
+
+/// A row; nothing if the letter is gone by now.
+pub(in crate::broker) fn letter_row(
+    cx: &Staging<'_, impl Journal>,
+    key: LetterKey,
+) -> Result<Option<DeadLetterRow>, Lookup> {
+    let Some(letter) = cx.state.dead_letters.get(&key) else { return Ok(None) };
+    let Some((queue, partition, group)) = origin(cx.state, letter) else { return Ok(None) };
+    let copy = copy_of(cx, letter)?;
+    Ok(copy.map(|copy| DeadLetterRow {
+        id: letter.id,
+        queue: queue.name.clone(),
+        partition_name: partition.name.clone(),
+        partition: letter.partition,
+        group: group.name.clone(),
+        offset: letter.offset,
+        error: letter.error.clone(),
+        retries_used: letter.retries_used,
+        created: letter.created,
+        failed: letter.failed,
+        copy,
+    }))
+}
+
+/// Where the copy of a letter is.
+pub(in crate::broker::query) fn copy_of(
+    cx: &Staging<'_, impl Journal>,
+    letter: &DeadLetter,
+) -> Result<Option<Piece>, Lookup> {
+    let Some(copies) = cx.state.partitions.get(&letter.copy_partition) else { return Ok(None) };
+    let at = letter.copy_offset;
+    let run = cx.run_before(copies, at)?;
+    Ok(run.map(|run| cx.piece(copies.id, &run, at, at)))
+}

@@ -1,0 +1,224 @@
+//! Finds and lists dead letters.
+//!
+//! Purpose: one way to say which dead letters are meant, and one walk that finds them, for whatever is done to them.
+//!
+//! Invariants:
+//! - Reading changes nothing.
+//! - A walk goes from the newest failure down in bounded steps. What fails after it began is not met.
+//!
+//! Must not: read payloads; a row says where its copy is.
+
+pub(crate) mod list;
+
+use std::collections::BTreeSet;
+
+use crate::broker::protocol::step::Block;
+use crate::broker::staging::Staging;
+use crate::broker::state::journal::Journal;
+use crate::broker::state::letters::LetterKey;
+use crate::broker::state::{DeadLetter, Group, Partition, Queue, State};
+use crate::index::id_query::IdQuery;
+use crate::types::{DeadLetterId, IdHash, Offset, PartitionId, WallTime};
+
+/// What one step looks at: a letter is one unit, and so are some bytes of its error text where that is searched.
+const UNITS_PER_STEP: usize = 1024;
+
+/// Bytes of text that are searched in one unit.
+const TEXT_PER_UNIT: usize = 512;
+
+/// Groups whose copies are searched for a transaction id in one step.
+const SEARCHED_PER_STEP: usize = 64;
+
+/// Which dead letters are meant: all that match whatever is set.
+#[derive(Clone, Debug, Default)]
+pub struct LetterFilter {
+    /// This one.
+    pub id: Option<DeadLetterId>,
+    /// Of this queue.
+    pub queue: Option<String>,
+    /// Of this group, deleted or not.
+    pub group: Option<String>,
+    /// Of partitions of this name.
+    pub partition: Option<String>,
+    /// Failed at this time or later.
+    pub from: Option<WallTime>,
+    /// Failed before this time.
+    pub to: Option<WallTime>,
+    /// With this text in their error text.
+    pub error: Option<String>,
+    /// Of messages with this transaction id.
+    pub transaction: Option<IdHash>,
+    /// Of messages that were in this partition.
+    pub place: Option<PartitionId>,
+}
+
+/// A walk over the dead letters that match.
+#[derive(Debug)]
+pub(in crate::broker) struct Walk {
+    filter: LetterFilter,
+    /// It goes on below this key; nothing before the first step.
+    below: Option<LetterKey>,
+    /// Partitions of copies that are still to be searched for the transaction id, each below an offset.
+    unsearched: Vec<(PartitionId, Offset)>,
+    /// The letters that were looked up by an id, in ascending order. Nothing: any letter may match.
+    named: Option<BTreeSet<LetterKey>>,
+    /// There are no more.
+    over: bool,
+}
+
+impl Walk {
+    pub(in crate::broker) fn new(filter: LetterFilter) -> Walk {
+        Walk { filter, below: None, unsearched: Vec::new(), named: None, over: false }
+    }
+
+    /// Whether it took its first step.
+    pub(super) fn is_begun(&self) -> bool {
+        self.below.is_some()
+    }
+
+    pub(in crate::broker) fn is_over(&self) -> bool {
+        self.over
+    }
+}
+
+/// The next dead letters that match, newest first. There may be more even if there are none in this step.
+pub(in crate::broker) fn walk_letters(
+    cx: &Staging<'_, impl Journal>,
+    walk: &mut Walk,
+) -> Result<Vec<LetterKey>, Block> {
+    let Some(below) = walk.below else {
+        begin_walk(cx.state, walk);
+        return Ok(Vec::new());
+    };
+    if !walk.unsearched.is_empty() {
+        search_copies(cx, walk)?;
+        return Ok(Vec::new());
+    }
+    let above = (walk.filter.from.unwrap_or(WallTime(0)), DeadLetterId(0));
+    if above >= below {
+        walk.over = true;
+        return Ok(Vec::new());
+    }
+    let keys: Vec<LetterKey> = match (&walk.named, &walk.filter.queue) {
+        (Some(named), _) => named.range(above..below).rev().take(UNITS_PER_STEP).copied().collect(),
+        (None, Some(queue)) => {
+            let letters = cx.state.queue_named(queue).map(|queue| queue.letters.range(above..below));
+            letters.into_iter().flat_map(Iterator::rev).take(UNITS_PER_STEP).copied().collect()
+        }
+        (None, None) => {
+            let letters = cx.state.dead_letters.range(above..below).rev();
+            letters.take(UNITS_PER_STEP).map(|(key, _)| *key).collect()
+        }
+    };
+    let mut left = UNITS_PER_STEP;
+    let mut matching = Vec::new();
+    for key in &keys {
+        walk.below = Some(*key);
+        let letter = cx.state.dead_letters.get(key);
+        if letter.is_some_and(|letter| is_meant(cx.state, letter, &walk.filter)) {
+            matching.push(*key);
+        }
+        let searched = letter.filter(|_| walk.filter.error.is_some()).map_or(0, |letter| letter.error.len());
+        left = left.saturating_sub(1 + searched / TEXT_PER_UNIT);
+        if left == 0 {
+            return Ok(matching);
+        }
+    }
+    walk.over = true;
+    Ok(matching)
+}
+
+fn begin_walk(state: &State, walk: &mut Walk) {
+    let filter = &walk.filter;
+    let now = WallTime(state.last_stamp.0 + 1);
+    walk.below = Some((filter.to.map_or(now, |to| to.min(now)), DeadLetterId(0)));
+    if let Some(id) = filter.id {
+        let time = state.dead_letter_times.get(&id);
+        walk.named = Some(time.map(|time| (*time, id)).into_iter().collect());
+    } else if filter.transaction.is_some() {
+        let queue = match (filter.place, &filter.queue) {
+            (Some(place), _) => state.partitions.get(&place).map(|partition| partition.queue),
+            (None, Some(queue)) => state.queue_named(queue).map(|queue| queue.id),
+            (None, None) => None,
+        };
+        walk.named = Some(BTreeSet::new());
+        if queue.is_some() || (filter.place.is_none() && filter.queue.is_none()) {
+            let groups = state.groups_with_letters(queue);
+            walk.unsearched =
+                groups.filter_map(|group| Some((group.dead_letter_partition?, Offset(u64::MAX)))).collect();
+        }
+    }
+}
+
+/// Looks for copies with the transaction id: they carry it for as long as they are there, the messages that they
+/// are copies of may be gone.
+fn search_copies(cx: &Staging<'_, impl Journal>, walk: &mut Walk) -> Result<(), Block> {
+    let Some(hash) = walk.filter.transaction else { return Ok(()) };
+    let (mut left, named) = (UNITS_PER_STEP, walk.named.get_or_insert_default());
+    for _ in 0..SEARCHED_PER_STEP {
+        let Some((id, end)) = walk.unsearched.last_mut() else { break };
+        let is_resident = cx
+            .state
+            .partitions
+            .get(id)
+            .is_none_or(|copies| cx.state.index.is_resident(&copies.spans, Offset(0), None));
+        let query = IdQuery { offsets: Offset(0)..*end, limit: left, ..IdQuery::newest(*id, hash) };
+        let mut asked = Vec::new();
+        let hits = cx.query_ids(&query, |_| is_resident, &mut asked);
+        if !asked.is_empty() {
+            return Err(Block::Index(asked));
+        }
+        named.extend(hits.iter().filter_map(|hit| cx.state.copies.get(&(*id, hit.offset))));
+        left -= hits.len();
+        if let Some(oldest) = hits.last().filter(|_| left == 0) {
+            *end = oldest.offset;
+            break;
+        }
+        walk.unsearched.pop();
+    }
+    Ok(())
+}
+
+fn is_meant(state: &State, letter: &DeadLetter, filter: &LetterFilter) -> bool {
+    let Some((queue, partition, group)) = origin(state, letter) else { return false };
+    let fits = |asked: &Option<String>, known: &str| asked.as_deref().is_none_or(|asked| asked == known);
+    fits(&filter.queue, &queue.name)
+        && fits(&filter.group, &group.name)
+        && fits(&filter.partition, &partition.name)
+        && filter.place.is_none_or(|place| place == letter.partition)
+        && filter.error.as_deref().is_none_or(|text| letter.error.contains(text))
+}
+
+/// Where a letter comes from; nothing once its queue is deleted.
+pub(in crate::broker) fn origin<'a>(
+    state: &'a State,
+    letter: &DeadLetter,
+) -> Option<(&'a Queue, &'a Partition, &'a Group)> {
+    let partition = state.partitions.get(&letter.partition)?;
+    let group = state.group_of_letters(letter.group)?;
+    Some((state.queues.get(&partition.queue)?, partition, group))
+}
+
+/// How many letters match, where that is counted already.
+fn letters_counted(state: &State, filter: &LetterFilter) -> Option<u64> {
+    let LetterFilter { id, queue, group, partition, from, to, error, transaction, place } = filter;
+    if (id, from, to, error, transaction, place) != (&None, &None, &None, &None, &None, &None) {
+        return None;
+    }
+    let known = queue.as_deref().map(|name| state.queue_named(name));
+    Some(match (known, group, partition) {
+        (Some(None), ..) => 0,
+        (None, None, None) => state.dead_letters.len().saturating_sub(state.buried_letters()) as u64,
+        (Some(Some(queue)), None, None) => queue.letters.len() as u64,
+        (known, Some(group), None) => {
+            let groups = state.groups_with_letters(known.flatten().map(|queue| queue.id));
+            groups.filter(|known| *known.name == **group).map(|known| u64::from(known.letters)).sum()
+        }
+        (Some(Some(queue)), None, Some(partition)) => {
+            let partition = queue.partitions.get(&state.partitions, partition);
+            let letters = partition.and_then(|partition| state.letters_from.get(&partition));
+            letters.copied().unwrap_or(0).into()
+        }
+        (_, _, Some(_)) => return None,
+    })
+}

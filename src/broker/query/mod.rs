@@ -1,0 +1,9 @@
+//! Reads that take no lease: browsing, fetching by offset, dead-letter lists and counts.
+
+pub(crate) mod browse;
+pub(crate) mod dead_letters;
+pub(crate) mod reads;
+pub(crate) mod survey;
+
+#[cfg(test)]
+mod tests;

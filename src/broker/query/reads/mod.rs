@@ -1,0 +1,103 @@
+//! Reads for those who keep their own position: messages by offset, offsets by time, partitions that changed.
+//!
+//! Purpose: say what is in the log without taking part in its consumption.
+//!
+//! Invariants:
+//! - Reading changes nothing: no lease, no cursor, no group, no queue, no record.
+//! - What is answered is durable, as every answer is: it waits for what was staged when it was decided.
+//! - Steps are bounded, whatever is asked. What is not in memory is looked up while the command waits.
+//!
+//! Must not: read payloads; look at delays, which are about delivery.
+
+pub(crate) mod changed;
+pub(crate) mod fetch;
+pub(crate) mod times;
+pub(crate) mod waiting;
+
+use self::changed::{Changed, ChangedQuery, ChangedWork};
+use self::fetch::{Fetch, FetchWork, Fetched};
+use self::times::{TimeFound, TimeQuery, TimesWork};
+use crate::broker::state::{Partition, Queue, State};
+use crate::types::Offset;
+
+/// A question.
+#[derive(Debug)]
+pub enum Read {
+    /// Messages by offset. Answer: `ReadReply::Fetch`.
+    Fetch(Fetch),
+    /// The first messages from a time on. Answer: `ReadReply::Times`.
+    Times(Vec<TimeQuery>),
+    /// Partitions that were written to. Answer: `ReadReply::Changed`.
+    Changed(ChangedQuery),
+}
+
+/// Answers, in the order of `Read`.
+#[derive(Clone, Debug)]
+pub enum ReadReply {
+    /// One element per entry.
+    Fetch(Vec<Fetched>),
+    /// One element per query.
+    Times(Vec<TimeFound>),
+    /// One element per queue.
+    Changed(Changed),
+}
+
+/// A question being answered.
+#[derive(Debug)]
+pub enum ReadWork {
+    /// Messages by offset.
+    Fetch(FetchWork),
+    /// The first messages from a time on.
+    Times(TimesWork),
+    /// Partitions that were written to.
+    Changed(ChangedWork),
+}
+
+impl ReadWork {
+    /// Work for this question.
+    #[must_use]
+    pub fn new(read: Read) -> ReadWork {
+        match read {
+            Read::Fetch(fetch) => ReadWork::Fetch(FetchWork::new(fetch)),
+            Read::Times(queries) => ReadWork::Times(TimesWork::new(queries)),
+            Read::Changed(query) => ReadWork::Changed(ChangedWork::new(query)),
+        }
+    }
+}
+
+/// Why one element of an answer is empty.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReadFault {
+    /// No such queue.
+    UnknownQueue,
+    /// Below the first kept message, or above the end.
+    OffsetOutOfRange,
+    /// The place to go on from is none.
+    BadCursor,
+}
+
+/// Where a partition begins and ends; both 0 for one that was never written to.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Bounds {
+    /// First kept offset.
+    pub start: Offset,
+    /// Offset of the next message.
+    pub next: Offset,
+}
+
+impl Bounds {
+    fn of(partition: Option<&Partition>) -> Bounds {
+        partition.map_or_else(Bounds::default, |known| Bounds { start: known.start, next: known.next })
+    }
+}
+
+/// A queue, and its partition of that name if there is one.
+fn find_partition<'a>(
+    state: &'a State,
+    queue: &str,
+    partition: &str,
+) -> Option<(&'a Queue, Option<&'a Partition>)> {
+    let queue = state.queue_named(queue)?;
+    let partition = queue.partitions.get(&state.partitions, partition);
+    Some((queue, partition.and_then(|id| state.partitions.get(&id))))
+}

@@ -1,0 +1,628 @@
+//! Counts what there is: queues, partitions, groups, how far each got.
+//!
+//! Purpose: one walk over the state that answers every list of the admin plane, from offsets alone.
+//!
+//! Counting. Of a partition, `total` messages are kept. The slowest of its queue's groups has read up to some offset;
+//! what is above and in no live lease is `pending`, what is in one is `processing`, the rest is completed. A group that
+//! has not met a partition counts with the place where its policy makes it begin. Without any group everything that is
+//! kept is pending. So the three are disjoint and their sum is `total`.
+//!
+//! Invariants:
+//! - A walk takes bounded steps and lets other commands go between them: a survey is no snapshot, each partition's
+//!   numbers are of one instant.
+//! - Payloads are never read. Times come from the index.
+//!
+//! Must not: change anything.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use smol_str::SmolStr;
+
+use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::evidence::view::{LedgerCounts, count_ledger};
+use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::reclaim::retention::Retention;
+use crate::broker::reclaim::retention::on_demand::first_kept;
+use crate::broker::staging::Staging;
+use crate::broker::state::consumers::Consumer;
+use crate::broker::state::cursors::live_lease;
+use crate::broker::state::journal::Journal;
+use crate::broker::state::{Partition, Queue, State};
+use crate::format::delta::StartPolicy;
+use crate::index::Lookup;
+use crate::types::{LeaseId, Offset, PartitionId, QueueId, QueueOptions, WallTime};
+
+/// Pairs of partition and group looked at in one step: about 100 ns each.
+const PAIRS_PER_STEP: usize = 1024;
+
+/// Most looks into index files for the ages of groups: a scrape has a second for everything.
+const LOOKUPS_MAX: usize = 256;
+
+/// What to count.
+#[derive(Clone, Debug, Default)]
+pub struct SurveyQuery {
+    /// This queue only.
+    pub queue: Option<String>,
+    /// Queues of this namespace only.
+    pub namespace: Option<String>,
+    /// Queues of this task only.
+    pub task: Option<String>,
+    /// Count pending messages of this group instead of the slowest, and list no other group.
+    pub group: Option<String>,
+    /// Most rows of partitions, those with most pending messages first; 0 for none.
+    pub partitions: usize,
+    /// List groups.
+    pub groups: bool,
+    /// Most rows of pairs of partition and group, those that are furthest behind first; 0 for none.
+    pub pairs: usize,
+    /// Of those pairs only such whose first unread message is that many microseconds old. Where an index file has to be
+    /// asked for its age, the oldest message of the partition in the same segment counts.
+    pub unread_us: Option<u64>,
+}
+
+/// What was counted.
+#[derive(Clone, Debug, Default)]
+pub struct Survey {
+    /// Queues, in the order of their creation.
+    pub queues: Vec<QueueRow>,
+    /// Partitions, most pending first.
+    pub partitions: Vec<PartitionRow>,
+    /// Groups by queue.
+    pub groups: Vec<GroupRow>,
+    /// Pairs with a cursor or unread messages, furthest behind first.
+    pub pairs: Vec<PairRow>,
+    /// Rows of partitions or pairs were left out for the limit.
+    pub truncated: bool,
+    /// Traces of all queues, and the bytes that they take.
+    pub traces: (u64, u64),
+    /// Contracts and operations.
+    pub ledger: LedgerCounts,
+    /// Wall time at the end.
+    pub now: WallTime,
+}
+
+/// Numbers of messages.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Counts {
+    /// Kept.
+    pub total: u64,
+    /// Unread by the slowest group, and in no live lease.
+    pub pending: u64,
+    /// In a live lease of any group.
+    pub processing: u64,
+    /// Dead letters.
+    pub dead_letters: u64,
+}
+
+impl Counts {
+    /// Read by every group.
+    #[must_use]
+    pub fn completed(&self) -> u64 {
+        self.total - self.pending - self.processing
+    }
+
+    /// Adds another's.
+    pub fn add(&mut self, other: &Counts) {
+        self.total += other.total;
+        self.pending += other.pending;
+        self.processing += other.processing;
+        self.dead_letters += other.dead_letters;
+    }
+}
+
+/// A queue.
+#[derive(Clone, Debug)]
+pub struct QueueRow {
+    /// Identity.
+    pub id: QueueId,
+    /// Name.
+    pub name: Arc<str>,
+    /// Namespace.
+    pub namespace: String,
+    /// Task.
+    pub task: String,
+    /// When it was created.
+    pub created: WallTime,
+    /// Options.
+    pub options: QueueOptions,
+    /// Partitions.
+    pub partitions: u64,
+    /// Partitions with pending messages.
+    pub partitions_pending: u64,
+    /// Messages.
+    pub counts: Counts,
+    /// Live leases of its partitions.
+    pub leases: u64,
+    /// Parts of segments that hold its messages.
+    pub spans: u64,
+    /// Bytes of its messages, from the mean size of a message in each segment.
+    pub bytes: u64,
+    /// Whether the group of the query is registered and gets newest messages only.
+    pub conflating: bool,
+}
+
+/// A partition.
+#[derive(Clone, Debug)]
+pub struct PartitionRow {
+    /// Identity.
+    pub id: PartitionId,
+    /// Its queue.
+    pub queue: Arc<str>,
+    /// Name.
+    pub name: SmolStr,
+    /// When it was created.
+    pub created: WallTime,
+    /// Messages.
+    pub counts: Counts,
+    /// When the oldest kept message was pushed.
+    pub oldest: Option<WallTime>,
+    /// When the newest was.
+    pub newest: Option<WallTime>,
+    /// When the oldest was that the slowest group has not read.
+    pub unread_since: Option<WallTime>,
+    /// The first offset that the slowest group has not read.
+    unread_from: Offset,
+}
+
+/// A group of a queue.
+#[derive(Clone, Debug)]
+pub struct GroupRow {
+    /// Name.
+    pub name: Arc<str>,
+    /// Its queue.
+    pub queue: Arc<str>,
+    /// Partitions in which it has a cursor.
+    pub cursors: u64,
+    /// Partitions in which it has unread messages.
+    pub lagging: u64,
+    /// Unread messages.
+    pub lag: u64,
+    /// When its oldest unread message was pushed. Where more partitions than `LOOKUPS_MAX` need an index file for that, it can
+    /// be the time of an older message in the same segment.
+    pub unread_since: Option<WallTime>,
+    /// Whether it ever read anything.
+    pub consumed: bool,
+    /// Where it begins.
+    pub start: StartPolicy,
+    /// When it was registered.
+    pub created: WallTime,
+    /// Newest messages only.
+    pub conflating: bool,
+}
+
+/// A group's cursor in a partition.
+#[derive(Clone, Debug)]
+pub struct PairRow {
+    /// The group.
+    pub group: Arc<str>,
+    /// The queue.
+    pub queue: Arc<str>,
+    /// The partition's name.
+    pub partition: SmolStr,
+    /// The partition.
+    pub id: PartitionId,
+    /// The first unread offset, which is also how many positions were retired.
+    pub next: Offset,
+    /// Unread messages.
+    pub lag: u64,
+    /// When the first of them was pushed.
+    pub unread_since: Option<WallTime>,
+    /// The live lease.
+    pub lease: Option<LeaseId>,
+}
+
+/// A survey being taken.
+#[derive(Debug)]
+pub struct SurveyWork {
+    query: SurveyQuery,
+    survey: Survey,
+    /// Queues that are not counted yet; made at the first step.
+    queues: Option<std::vec::IntoIter<QueueId>>,
+    open: Option<Open>,
+    /// What may be the oldest unread message of a group; an index file knows.
+    unsure: Vec<Unsure>,
+    /// Rows of partitions and pairs whose times are known.
+    timed: (usize, usize),
+    /// Rows of unregistered groups without unread messages, which are left out at the end.
+    idle_subscribers: BTreeSet<usize>,
+}
+
+/// The first unread message of a group in a partition.
+#[derive(Debug)]
+struct Unsure {
+    /// Its group's row in the survey.
+    row: usize,
+    partition: PartitionId,
+    offset: Offset,
+    /// It was pushed then or later.
+    not_before: WallTime,
+}
+
+/// The queue that is being counted.
+#[derive(Debug)]
+struct Open {
+    row: QueueRow,
+    /// Partitions that are not counted yet.
+    partitions: Vec<PartitionId>,
+    /// All of them are there.
+    collected: bool,
+    groups: BTreeMap<Consumer, GroupRow>,
+}
+
+impl SurveyWork {
+    /// Work for this query.
+    #[must_use]
+    pub fn new(query: SurveyQuery) -> SurveyWork {
+        SurveyWork {
+            query,
+            survey: Survey::default(),
+            queues: None,
+            open: None,
+            unsure: Vec::new(),
+            timed: (0, 0),
+            idle_subscribers: BTreeSet::new(),
+        }
+    }
+}
+
+/// Carries a survey on.
+pub(in crate::broker) fn survey(
+    cx: &Staging<'_, impl Journal>,
+    keeper: &EvidenceKeeper,
+    retention: &Retention,
+    work: &mut SurveyWork,
+) -> Result<Box<Survey>, Interrupt> {
+    if work.queues.is_none() {
+        let SurveyQuery { queue, namespace, task, .. } = &work.query;
+        let queues = queues_with(cx.state, queue.as_deref(), namespace.as_deref(), task.as_deref());
+        work.queues = Some(queues.into_iter());
+    }
+    let mut left = PAIRS_PER_STEP;
+    while left > 0 {
+        if let Some(open) = &mut work.open {
+            if !open.collected {
+                let queue = cx.state.queues.get(&open.row.id);
+                open.collected = queue.is_none_or(|queue| queue.partitions.collect(&mut open.partitions));
+                open.row.partitions = open.partitions.len() as u64;
+                left = left.saturating_sub(1 + open.partitions.len().min(PAIRS_PER_STEP / 4));
+            } else if let Some(partition) = open.partitions.last() {
+                let known = cx.state.partitions.get(partition);
+                let count = |known| {
+                    count_partition(
+                        cx,
+                        keeper,
+                        retention,
+                        known,
+                        &work.query,
+                        open,
+                        (&mut work.survey, &mut work.unsure),
+                    )
+                };
+                let looks = match known.map(count) {
+                    None => 0,
+                    Some(Ok(looks)) => looks,
+                    Some(Err(lookup)) => return Err(Block::Index(vec![lookup]).into()),
+                };
+                left = left.saturating_sub(1 + looks);
+                open.partitions.pop();
+                trim(&mut work.survey, &work.query, 2);
+            } else if let Some(Open { row, groups, .. }) = work.open.take() {
+                work.survey.queues.push(row);
+                if work.query.groups {
+                    for (consumer, row) in groups {
+                        if consumer.id().is_none() && row.lag == 0 {
+                            work.idle_subscribers.insert(work.survey.groups.len());
+                        }
+                        work.survey.groups.push(row);
+                    }
+                }
+            }
+            continue;
+        }
+        let Some(queue) = work.queues.as_mut().and_then(Iterator::next) else {
+            trim(&mut work.survey, &work.query, 1);
+            return finish_survey(cx, work);
+        };
+        left = left.saturating_sub(4);
+        work.open = cx.state.queues.get(&queue).map(|queue| open_queue(cx.state, queue, &work.query));
+    }
+    Err(Block::Yield.into())
+}
+
+/// The queues that match whatever is given, in the order of their creation.
+pub(super) fn queues_with(
+    state: &State,
+    queue: Option<&str>,
+    namespace: Option<&str>,
+    task: Option<&str>,
+) -> Vec<QueueId> {
+    let fits = |asked: Option<&str>, known: &str| asked.is_none_or(|asked| asked == known);
+    let mut queues: Vec<QueueId> = match queue {
+        Some(name) => state.queue_named(name).map(|queue| queue.id).into_iter().collect(),
+        None => state.queues.keys().copied().collect(),
+    };
+    queues.retain(|id| {
+        let known = state.queues.get(id);
+        // One without a name is the broker's own.
+        known.is_some_and(|queue| {
+            !queue.name.is_empty() && fits(namespace, &queue.namespace) && fits(task, &queue.task)
+        })
+    });
+    queues.sort_unstable();
+    queues
+}
+
+fn open_queue(state: &State, queue: &Queue, query: &SurveyQuery) -> Open {
+    let asked = |name: &str| query.group.as_deref().is_none_or(|group| group == name);
+    let groups: BTreeMap<Consumer, GroupRow> = state
+        .consumers(queue)
+        .filter_map(|consumer| {
+            let (name, start) = state.describe(consumer).filter(|(name, _)| asked(name))?;
+            let group = consumer.id().and_then(|id| state.groups.get(&id));
+            let row = GroupRow {
+                name,
+                queue: Arc::clone(&queue.name),
+                cursors: 0,
+                lagging: 0,
+                lag: 0,
+                unread_since: None,
+                consumed: false,
+                start,
+                created: group.map_or(queue.created, |group| group.created),
+                conflating: group.is_some_and(|group| group.conflating),
+            };
+            Some((consumer, row))
+        })
+        .collect();
+    Open {
+        row: QueueRow {
+            id: queue.id,
+            name: Arc::clone(&queue.name),
+            namespace: queue.namespace.clone(),
+            task: queue.task.clone(),
+            created: queue.created,
+            options: queue.options.clone(),
+            partitions: 0,
+            partitions_pending: 0,
+            counts: Counts { dead_letters: queue.letters.len() as u64, ..Counts::default() },
+            leases: 0,
+            spans: 0,
+            bytes: 0,
+            conflating: query.group.is_some() && groups.values().any(|group| group.conflating),
+        },
+        partitions: Vec::new(),
+        collected: false,
+        groups,
+    }
+}
+
+/// When the first message from an offset on was pushed; nothing if there is none.
+fn pushed_at(state: &State, partition: &Partition, offset: Offset) -> Result<Option<WallTime>, Lookup> {
+    state.runs(partition, offset).next().map(|run| run.map(|run| run.created)).transpose()
+}
+
+/// Counts one partition; how much there was to look at. Nothing is counted if something has to be looked up first.
+fn count_partition(
+    cx: &Staging<'_, impl Journal>,
+    keeper: &EvidenceKeeper,
+    retention: &Retention,
+    partition: &Partition,
+    query: &SurveyQuery,
+    open: &mut Open,
+    (survey, unsure): (&mut Survey, &mut Vec<Unsure>),
+) -> Result<usize, Lookup> {
+    let mut cursors = Vec::with_capacity(open.groups.len());
+    // Expired messages that the sweep has not removed yet are not delivered, so they are not counted.
+    let unexpired = retention.first_unexpired(cx, partition);
+    let queue = cx.state.queues.get(&partition.queue);
+    let start = queue.map_or(partition.start, |queue| first_kept(cx, keeper, queue, partition, unexpired));
+    for (at, consumer) in open.groups.keys().enumerate() {
+        let mut cursor = cx.state.position(partition, *consumer)?;
+        let has_contract = consumer.id().is_some_and(|id| cx.state.ledger.contract(id).is_some());
+        cursor.next = cursor.next.max(if has_contract { start } else { unexpired });
+        cursors.push((survey.groups.len() + at, *consumer, cursor));
+    }
+    let mut looks = cursors.len() + (unexpired.0 - partition.start.0).min(PAIRS_PER_STEP as u64) as usize / 8;
+    let total = partition.next.0.saturating_sub(start.0);
+    let is_read = query.group.is_some() || queue.is_some_and(|queue| !queue.groups.is_empty());
+    let slowest = cursors.iter().map(|(_, _, cursor)| cursor.next).min().filter(|_| is_read).unwrap_or(start);
+    let mut unread = partition.next.0.saturating_sub(slowest.0);
+    let mut leased: Vec<(u64, u64)> = Vec::new();
+    let mut parked_offsets = BTreeSet::new();
+    for (at, consumer, cursor) in &cursors {
+        let lease = live_lease(cursor, cx.now);
+        let end = lease.map_or(cursor.next, |lease| lease.end.next().min(partition.next));
+        leased.push((cursor.next.0, end.0));
+        open.row.leases += u64::from(lease.is_some());
+        // The cursor has passed parked messages, but they are outstanding until their operation is resolved.
+        let parked: Vec<_> = consumer
+            .id()
+            .into_iter()
+            .flat_map(|id| cx.state.unresolved(partition.id, id, cursor.next))
+            .collect();
+        let parked_since = parked.iter().map(|message| message.since).min();
+        parked_offsets.extend(parked.iter().map(|message| message.offset));
+        looks += parked.len();
+        let stored = consumer.id().is_some_and(|id| cx.state.cursors.contains_key(&(partition.id, id)));
+        let Some(row) = open.groups.get_mut(consumer) else { continue };
+        let (foreign, marks) = cx.state.count_foreign(partition.id, &row.name, cursor.next);
+        looks += marks / 8;
+        if cursors.len() == 1 && is_read {
+            unread -= foreign;
+        }
+        let lag = partition.next.0.saturating_sub(cursor.next.0 + foreign) + parked.len() as u64;
+        row.cursors += u64::from(stored);
+        row.consumed |= stored && cursor.next > Offset(0);
+        if lag > 0 {
+            row.lagging += 1;
+            row.lag += lag;
+            row.unread_since = row.unread_since.into_iter().chain(parked_since).min();
+        }
+        // No unread message is older than the first one of its segment: most need no closer look.
+        let span = partition.spans.holding(cursor.next).filter(|_| lag > 0);
+        let not_before = span.map(|span| span.first_created);
+        if query.groups
+            && let Some(not_before) = not_before
+            && row.unread_since.is_none_or(|since| not_before < since)
+        {
+            looks += 1;
+            match pushed_at(cx.state, partition, cursor.next) {
+                Ok(since) => row.unread_since = row.unread_since.into_iter().chain(since).min(),
+                Err(_) if unsure.len() < LOOKUPS_MAX => {
+                    unsure.push(Unsure {
+                        row: *at,
+                        partition: partition.id,
+                        offset: cursor.next,
+                        not_before,
+                    });
+                }
+                Err(_) => row.unread_since = Some(not_before),
+            }
+        }
+        let mut is_old = |least: u64| {
+            looks += 1;
+            let since = pushed_at(cx.state, partition, cursor.next)
+                .unwrap_or(not_before)
+                .into_iter()
+                .chain(parked_since)
+                .min();
+            since.is_some_and(|since| cx.wall_of(cx.now).0.saturating_sub(since.0) >= least)
+        };
+        if query.pairs > 0
+            && (stored || lag > 0)
+            && query.unread_us.is_none_or(|least| lag > 0 && is_old(least))
+        {
+            survey.pairs.push(PairRow {
+                group: Arc::clone(&row.name),
+                queue: Arc::clone(&row.queue),
+                partition: partition.name.clone(),
+                id: partition.id,
+                next: cursor.next,
+                lag,
+                unread_since: parked_since,
+                lease: lease.map(|lease| lease.id),
+            });
+        }
+    }
+    let unread = unread + parked_offsets.range(start..slowest.max(start)).count() as u64;
+    let processing = union(leased);
+    let dead_letters = cx.state.letters_from.get(&partition.id).copied().unwrap_or_default();
+    let counts =
+        Counts { total, pending: unread - processing, processing, dead_letters: u64::from(dead_letters) };
+    open.row.counts.add(&Counts { dead_letters: 0, ..counts });
+    open.row.partitions_pending += u64::from(counts.pending > 0);
+    for span in partition.spans.iter() {
+        open.row.spans += 1;
+        open.row.bytes += cx.state.index.mean_bytes(span.segment()).saturating_mul(span.messages());
+    }
+    if query.partitions > 0 {
+        survey.partitions.push(PartitionRow {
+            id: partition.id,
+            queue: Arc::clone(&open.row.name),
+            name: partition.name.clone(),
+            created: partition.created,
+            counts,
+            oldest: None,
+            newest: (total > 0).then_some(partition.last_created),
+            unread_since: None,
+            unread_from: slowest,
+        });
+    }
+    Ok(looks)
+}
+
+/// Looks up the times of the rows that are shown, and those that nothing in memory told.
+fn finish_survey(cx: &Staging<'_, impl Journal>, work: &mut SurveyWork) -> Result<Box<Survey>, Interrupt> {
+    let mut left = PAIRS_PER_STEP;
+    let created = |id: PartitionId, offset: Offset| -> Result<Option<WallTime>, Lookup> {
+        let Some(partition) = cx.state.partitions.get(&id) else { return Ok(None) };
+        if offset >= partition.next {
+            return Ok(None);
+        }
+        pushed_at(cx.state, partition, offset)
+    };
+    // The oldest first: it may settle the others.
+    work.unsure.sort_by_key(|unsure| std::cmp::Reverse(unsure.not_before));
+    while let Some(Unsure { row, partition, offset, not_before }) = work.unsure.last() {
+        if let Some(row) = work.survey.groups.get_mut(*row)
+            && row.unread_since.is_none_or(|since| *not_before < since)
+        {
+            match created(*partition, *offset) {
+                Ok(since) => row.unread_since = row.unread_since.into_iter().chain(since).min(),
+                Err(lookup) => return Err(Block::Index(vec![lookup]).into()),
+            }
+        }
+        work.unsure.pop();
+    }
+    while let Some(row) = work.survey.partitions.get_mut(work.timed.0) {
+        let times =
+            created(row.id, Offset(0)).and_then(|oldest| Ok((oldest, created(row.id, row.unread_from)?)));
+        match times {
+            Ok((oldest, unread)) => (row.oldest, row.unread_since) = (oldest, unread),
+            Err(lookup) => return Err(Block::Index(vec![lookup]).into()),
+        }
+        work.timed.0 += 1;
+        left -= 1;
+        if left == 0 {
+            return Err(Block::Yield.into());
+        }
+    }
+    while let Some(row) = work.survey.pairs.get_mut(work.timed.1) {
+        match created(row.id, row.next) {
+            Ok(since) => row.unread_since = row.unread_since.into_iter().chain(since).min(),
+            Err(lookup) => return Err(Block::Index(vec![lookup]).into()),
+        }
+        work.timed.1 += 1;
+        left -= 1;
+        if left == 0 {
+            return Err(Block::Yield.into());
+        }
+    }
+    let mut rows = 0..;
+    work.survey.groups.retain(|_| rows.next().is_some_and(|row| !work.idle_subscribers.contains(&row)));
+    work.survey.traces = (cx.state.traces.len() as u64, cx.state.traces.bytes());
+    work.survey.ledger = count_ledger(cx);
+    work.survey.now = cx.wall_of(cx.now);
+    Ok(Box::new(std::mem::take(&mut work.survey)))
+}
+
+/// Offsets covered by any of the spans.
+fn union(mut spans: Vec<(u64, u64)>) -> u64 {
+    spans.sort_unstable();
+    let (mut covered, mut upto) = (0, 0);
+    for (from, to) in spans {
+        let from = from.max(upto);
+        if to > from {
+            covered += to - from;
+            upto = to;
+        }
+    }
+    covered
+}
+
+/// Sorts rows and leaves out what is beyond the limits, once there are `slack` times as many.
+fn trim(survey: &mut Survey, query: &SurveyQuery, slack: usize) {
+    if slack == 1 || survey.partitions.len() >= query.partitions.saturating_mul(slack).max(1) {
+        survey.partitions.sort_by_key(|row| (std::cmp::Reverse(row.counts.pending), row.id));
+        survey.truncated |= survey.partitions.len() > query.partitions;
+        survey.partitions.truncate(query.partitions);
+    }
+    if slack == 1 || survey.pairs.len() >= query.pairs.saturating_mul(slack).max(1) {
+        survey.pairs.sort_by_key(|row| (std::cmp::Reverse(row.lag), row.id));
+        survey.truncated |= survey.pairs.len() > query.pairs;
+        survey.pairs.truncate(query.pairs);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn overlapping_leases_count_once() {
+        assert_eq!(union(vec![(5, 8), (0, 3), (2, 6), (9, 9)]), 8);
+        assert_eq!(union(vec![(0, 10), (2, 4), (20, 21)]), 11);
+        assert_eq!(union(Vec::new()), 0);
+    }
+}

@@ -1,0 +1,105 @@
+//! Rejects pushes that would exceed the backlog limit of a queue.
+
+use std::collections::BTreeMap;
+use std::ops::Add;
+
+use super::push::plan_push;
+use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::{BrokerError, PushGroup};
+use crate::broker::reclaim::retention::Retention;
+use crate::broker::staging::Staging;
+use crate::broker::staging::backlog::{BacklogFull, Reservation, Size};
+use crate::broker::state::cursors::CursorKey;
+use crate::broker::state::journal::Journal;
+use crate::format::attribute::policy::BacklogLimit;
+use crate::types::{Offset, QueueId};
+
+/// Cursors and runs that one step examines.
+const STEP_BUDGET: usize = 4096;
+
+fn exceeded(queue: &str, limit: BacklogLimit, backlog: Size, incoming: Size) -> Option<BacklogFull> {
+    [
+        ("messages", limit.messages, backlog.messages, incoming.messages),
+        ("bytes", limit.bytes, backlog.bytes, incoming.bytes),
+    ]
+    .into_iter()
+    .find(|(_, limit, backlog, incoming)| *limit > 0 && *incoming > 0 && backlog + incoming > *limit)
+    .map(|(unit, limit, backlog, incoming)| BacklogFull {
+        queue: queue.to_owned(),
+        unit,
+        backlog,
+        incoming,
+        limit,
+    })
+}
+
+/// Checks all pushes of a request against `maxBacklog`. `moved` are the cursors that the same commit advances.
+pub(super) fn admit_pushes(
+    cx: &mut Staging<'_, impl Journal>,
+    keeper: &mut EvidenceKeeper,
+    retention: &mut Retention,
+    pushes: &[PushGroup],
+    moved: impl IntoIterator<Item = (CursorKey, Offset)>,
+) -> Result<Option<Reservation>, Interrupt> {
+    if cx.meters.all.policies.any_backlog_limit.get() == 0 {
+        return Ok(None);
+    }
+    let mut by_queue: BTreeMap<&str, Vec<&PushGroup>> = BTreeMap::new();
+    pushes.iter().for_each(|push| by_queue.entry(&push.queue).or_default().push(push));
+    let (moved, mut budget) = (moved.into_iter().collect(), STEP_BUDGET);
+    let mut admitted = BTreeMap::new();
+    for (name, pushes) in by_queue {
+        let queue = cx.state.queue_named(name);
+        let limit = queue.map_or(cx.defaults.policy, |queue| cx.state.policy(queue.id)).max_backlog;
+        if limit == BacklogLimit::default() {
+            continue;
+        }
+        let mut used = cx.backlogs.reserved(name);
+        if let Some(queue) = queue {
+            let (total, freed) = cx.backlogs.measure(cx.state, queue, &moved, &mut budget)?;
+            used = used + total - freed;
+        }
+        let sizes = pushes
+            .iter()
+            .map(|push| Size { messages: push.items.len() as u64, bytes: push.entries.len() as u64 });
+        let mut incoming = sizes.fold(Size::default(), Size::add);
+        if exceeded(name, limit, used, incoming).is_some() {
+            incoming = without_duplicates(cx, &pushes)?;
+        }
+        if let Some(full) = exceeded(name, limit, used, incoming) {
+            if let Some(queue) = queue {
+                expire_backlog(cx, keeper, retention, queue.id)?;
+            }
+            cx.backlogs.reject(full);
+            cx.meters.all.policies.backlog_rejections.add(1);
+            return Err(BrokerError::Overloaded { retry_seconds: 1 }.into());
+        }
+        admitted.insert(name.to_owned(), incoming);
+    }
+    Ok(cx.backlogs.reserve(admitted))
+}
+
+/// Removes expired messages from some partitions of a full backlog, and yields if there were any.
+fn expire_backlog(
+    cx: &mut Staging<'_, impl Journal>,
+    keeper: &mut EvidenceKeeper,
+    retention: &mut Retention,
+    queue: QueueId,
+) -> Result<(), Block> {
+    for id in cx.backlogs.expiry_candidates(queue) {
+        retention.expire_before_read(cx, keeper, id, Offset(0))?;
+    }
+    if cx.backlogs.is_stale(queue) { Err(Block::Yield) } else { Ok(()) }
+}
+
+/// The size of the new messages. The resend of a stored push must succeed even if the backlog is full.
+fn without_duplicates(cx: &Staging<'_, impl Journal>, pushes: &[&PushGroup]) -> Result<Size, Block> {
+    let (mut size, mut lookups) = (Size::default(), Vec::new());
+    for push in pushes {
+        let mut plan = plan_push(cx, push);
+        size = size + plan.size();
+        lookups.append(&mut plan.asked);
+    }
+    if lookups.is_empty() { Ok(size) } else { Err(Block::Index(lookups)) }
+}

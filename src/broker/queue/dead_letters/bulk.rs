@@ -1,0 +1,144 @@
+//! The tasks of a replay: select dead letters, locate their payloads, and move them in order.
+//!
+//! Payloads are read and re-encoded between the last two tasks, outside the storage thread.
+
+use std::collections::VecDeque;
+
+use super::removal::{Replay, Replayed, replay_letter};
+use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::protocol::BrokerError;
+use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::query::dead_letters::list::{DeadLetterRow, letter_row};
+use crate::broker::query::dead_letters::{LetterFilter, Walk, walk_letters};
+use crate::broker::reclaim::retention::Retention;
+use crate::broker::staging::Staging;
+use crate::broker::staging::backlog::BacklogFull;
+use crate::broker::staging::task::Task;
+use crate::broker::state::journal::Journal;
+use crate::broker::state::letters::LetterKey;
+
+/// Maximum dead letters, and approximate maximum payload bytes, that are moved at a time.
+const BATCH_LETTERS: usize = 128;
+
+const BATCH_BYTES: u64 = 1 << 20;
+
+/// Which consumer groups receive a replayed message.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ReplayScope {
+    /// All groups of the queue.
+    #[default]
+    Queue,
+    /// Only the group that dead-lettered it.
+    Group,
+}
+
+/// Finds the oldest dead letters that match a filter, and counts all matches.
+pub(crate) struct SelectLetters {
+    walk: Walk,
+    limit: usize,
+    oldest: VecDeque<LetterKey>,
+    matched: u64,
+}
+
+impl SelectLetters {
+    pub(crate) fn new(filter: LetterFilter, limit: usize) -> SelectLetters {
+        SelectLetters { walk: Walk::new(filter), limit, oldest: VecDeque::new(), matched: 0 }
+    }
+}
+
+impl Task for SelectLetters {
+    type Output = (VecDeque<LetterKey>, u64);
+    type Uses<'a> = ();
+    const READ_ONLY: bool = true;
+
+    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
+        for key in walk_letters(cx, &mut self.walk)? {
+            self.matched += 1;
+            self.oldest.push_front(key);
+        }
+        self.oldest.truncate(self.limit);
+        if self.walk.is_over() {
+            Ok((std::mem::take(&mut self.oldest), self.matched))
+        } else {
+            Err(Block::Yield.into())
+        }
+    }
+}
+
+/// Describes the next batch of selected dead letters, and returns the keys that are left. Letters that are gone are skipped.
+#[derive(Default)]
+pub(crate) struct LocateLetters {
+    keys: VecDeque<LetterKey>,
+    rows: Vec<DeadLetterRow>,
+    bytes: u64,
+}
+
+impl LocateLetters {
+    pub(crate) fn new(keys: VecDeque<LetterKey>) -> LocateLetters {
+        LocateLetters { keys, ..LocateLetters::default() }
+    }
+}
+
+impl Task for LocateLetters {
+    type Output = (Vec<DeadLetterRow>, VecDeque<LetterKey>);
+    type Uses<'a> = ();
+    const READ_ONLY: bool = true;
+
+    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
+        for _ in self.rows.len()..BATCH_LETTERS {
+            let Some(key) = self.keys.front().filter(|_| self.bytes < BATCH_BYTES) else { break };
+            if let Some(row) = letter_row(cx, *key)? {
+                self.bytes += row.copy.run.read_bytes();
+                self.rows.push(row);
+            }
+            self.keys.pop_front();
+        }
+        let LocateLetters { keys, rows, .. } = std::mem::take(self);
+        Ok((rows, keys))
+    }
+}
+
+/// Why a dead letter was not moved.
+#[derive(Debug)]
+pub(crate) enum ReplayError {
+    Broker(BrokerError),
+    Backlog(BacklogFull),
+}
+
+/// Moves dead letters in order. Each move is atomic, and the first error ends the task.
+pub(crate) struct ReplayLetters {
+    replays: Vec<Replay>,
+    scope: ReplayScope,
+    results: Vec<Result<Replayed, ReplayError>>,
+}
+
+impl ReplayLetters {
+    pub(crate) fn new(replays: Vec<Replay>, scope: ReplayScope) -> ReplayLetters {
+        ReplayLetters { replays, scope, results: Vec::new() }
+    }
+}
+
+impl Task for ReplayLetters {
+    type Output = Vec<Result<Replayed, ReplayError>>;
+    type Uses<'a> = (&'a mut EvidenceKeeper, &'a mut Retention);
+
+    fn step(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        (keeper, retention): Self::Uses<'_>,
+    ) -> Result<Self::Output, Interrupt> {
+        while self.results.last().is_none_or(Result::is_ok)
+            && let Some(replay) = self.replays.get(self.results.len())
+        {
+            let result = replay_letter(cx, keeper, retention, replay, self.scope);
+            self.results.push(match cx.backlogs.explain(result) {
+                Ok(Err(full)) => Err(ReplayError::Backlog(full)),
+                Ok(Ok(replayed)) => Ok(replayed),
+                Err(Interrupt::Failed(error)) if !self.results.is_empty() => Err(ReplayError::Broker(error)),
+                Err(interrupt) => return Err(interrupt),
+            });
+        }
+        Ok(std::mem::take(&mut self.results))
+    }
+}

@@ -1,0 +1,86 @@
+//! Stores a message whose transaction id an earlier message of its partition also has.
+//!
+//! It is a duplicate only if both its transaction id and its message id match, so an import can be retried.
+
+use super::push::{PushWork, push};
+use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::{PushGroup, PushVerdict};
+use crate::broker::reclaim::retention::Retention;
+use crate::broker::staging::Staging;
+use crate::broker::staging::task::Task;
+use crate::broker::state::journal::Journal;
+use crate::index::Ids;
+use crate::index::id_query::IdQuery;
+use crate::types::{IdHash, MessageId, Offset};
+
+/// Maximum messages with the same transaction id that one step compares.
+const HITS_PER_STEP: usize = 256;
+
+/// Imports one message.
+pub(crate) struct Import {
+    queue: String,
+    partition: String,
+    id: MessageId,
+    hash: IdHash,
+    /// Where the search continues. It goes forward, so it also finds a concurrent import of this message.
+    searched: Offset,
+    push: PushWork,
+}
+
+/// Where the message is.
+pub(crate) struct Imported {
+    pub(crate) offset: Offset,
+    pub(crate) duplicate: bool,
+}
+
+impl Import {
+    /// `None` unless the group has exactly one message.
+    pub(crate) fn new(mut group: PushGroup) -> Option<Import> {
+        let [item] = group.items.as_mut_slice() else { return None };
+        // A push does not deduplicate an item that is marked like this.
+        item.minted = true;
+        let (id, hash, queue, partition) = (item.id, item.hash, group.queue.clone(), group.partition.clone());
+        Some(Import { queue, partition, id, hash, searched: Offset(0), push: PushWork::new(vec![group]) })
+    }
+
+    fn stored_at(&mut self, cx: &Staging<'_, impl Journal>) -> Result<Option<Offset>, Block> {
+        let Some(queue) = cx.state.queue_named(&self.queue) else { return Ok(None) };
+        let window = u64::from(queue.options.dedup_window_seconds);
+        let partition = queue.partitions.get(&cx.state.partitions, &self.partition);
+        let Some(partition) = partition.filter(|_| window > 0) else { return Ok(None) };
+        let offset = |hits: &Ids| hits.iter().find(|hit| hit.id == self.id).map(|hit| hit.offset);
+        let (since, mut lookups) = (cx.now.minus_seconds(window), Vec::new());
+        let offsets = self.searched..Offset(u64::MAX);
+        let query =
+            IdQuery { partition, hash: self.hash, since, offsets, newest_first: false, limit: HITS_PER_STEP };
+        let hits = cx.query_ids(&query, |hits| offset(hits).is_some(), &mut lookups);
+        match (offset(&hits), hits.get(HITS_PER_STEP - 1)) {
+            (None, _) if !lookups.is_empty() => Err(Block::Index(lookups)),
+            (None, Some(last)) => {
+                self.searched = last.offset.next();
+                Err(Block::Yield)
+            }
+            (found, _) => Ok(found),
+        }
+    }
+}
+
+impl Task for Import {
+    type Output = Imported;
+    type Uses<'a> = (&'a mut EvidenceKeeper, &'a mut Retention);
+
+    fn step(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        (keeper, retention): Self::Uses<'_>,
+    ) -> Result<Imported, Interrupt> {
+        if let Some(offset) = self.stored_at(cx)? {
+            return Ok(Imported { offset, duplicate: true });
+        }
+        let verdicts = push(cx, keeper, retention, &mut self.push)?;
+        let verdict = verdicts.into_iter().flatten().next();
+        let PushVerdict { offset, duplicate, .. } = verdict.expect("a push has one verdict per message");
+        Ok(Imported { offset, duplicate })
+    }
+}

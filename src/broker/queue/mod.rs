@@ -1,0 +1,13 @@
+//! Writes to queues: configuration, pushes, transactions, and the removal and replay of dead letters.
+
+mod backpressure;
+pub(crate) mod dead_letters;
+pub(crate) mod import;
+mod metering;
+pub(crate) mod push;
+pub(super) mod queues;
+pub(crate) mod tasks;
+pub(crate) mod transaction;
+
+#[cfg(test)]
+mod tests;

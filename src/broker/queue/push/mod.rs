@@ -1,0 +1,333 @@
+//! Pushes: deduplicate, create what is missing, store.
+//!
+//! Purpose: carry out a push group by group; a group is the messages of one partition.
+//!
+//! Invariants:
+//! - A group is stored as one run or not at all; a group without a new message creates nothing.
+//! - Sizes and names of all groups are checked before the first one is stored.
+//! - A duplicate answers the id and the offset of the message that was first.
+//! - Packed messages are stored as they came, all of a group, or as entries.
+//!
+//! Must not: look at entries beyond their lengths.
+
+mod probe;
+pub(crate) mod spare;
+
+use smallvec::SmallVec;
+
+use self::probe::Unseen;
+use super::backpressure::admit_pushes;
+use super::metering::count_push;
+use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::{BrokerError, PackedMessages, PushGroup, PushVerdict};
+use crate::broker::reclaim::retention::Retention;
+use crate::broker::rules::create::partition_on_use;
+use crate::broker::staging::Staging;
+use crate::broker::staging::backlog::{Reservation, Size};
+use crate::broker::state::State;
+use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::format::run::{Packing, RUN_HEADER_BYTES};
+use crate::index::{Ids, Lookup};
+use crate::types::{IdHash, MessageId, Offset, PartitionId, name_bytes};
+
+/// Partitions that a push appends to before it lets other requests run.
+const PARTITIONS_PER_STEP: usize = 1024;
+
+/// A push being carried out.
+#[derive(Debug)]
+pub struct PushWork {
+    groups: Vec<PushGroup>,
+    checked: bool,
+    reservation: Option<Reservation>,
+    /// Of the groups that are done.
+    verdicts: Vec<Vec<PushVerdict>>,
+}
+
+impl PushWork {
+    /// Work for these groups.
+    #[must_use]
+    pub fn new(groups: Vec<PushGroup>) -> PushWork {
+        PushWork { verdicts: Vec::with_capacity(groups.len()), groups, checked: false, reservation: None }
+    }
+
+    /// Keeps its buffers for later pushes.
+    pub(in crate::broker) fn recycle(self) {
+        spare::give(self.groups);
+    }
+
+    /// Bytes of its messages.
+    pub(in crate::broker) fn bytes(&self) -> usize {
+        self.groups.iter().map(|group| group.entries.len()).sum()
+    }
+}
+
+/// A group, deduplicated. Offsets hold for the state it was made from.
+#[derive(Debug)]
+pub(in crate::broker) struct PushPlan {
+    /// One per item; new messages are those that are no duplicates.
+    verdicts: Vec<PushVerdict>,
+    /// The partition, if it exists.
+    partition: Option<PartitionId>,
+    /// Offset of the first new message.
+    base: Offset,
+    /// New messages.
+    fresh: usize,
+    /// Bytes of their entries.
+    bytes: u64,
+    /// First duplicate of a message that was stored before, as an index of the items.
+    pub(super) stored: Option<usize>,
+    /// What has to be looked up before the verdicts hold.
+    pub(super) asked: Vec<Lookup>,
+}
+
+impl PushPlan {
+    /// Whether nothing is to be stored.
+    pub(super) fn idle(&self) -> bool {
+        self.fresh == 0
+    }
+
+    /// The size of its new messages.
+    pub(in crate::broker) fn size(&self) -> Size {
+        Size { messages: self.fresh as u64, bytes: self.bytes }
+    }
+
+    /// Verdict of one item.
+    pub(in crate::broker) fn verdict(&self, item: usize) -> Option<PushVerdict> {
+        self.verdicts.get(item).copied()
+    }
+
+    /// Bytes of runs and of records that staging it takes.
+    pub(super) fn cost(&self, group: &PushGroup) -> (u64, u64) {
+        let bytes = self.packed(group).map_or(self.bytes, PackedMessages::bytes);
+        if self.idle() { (0, 0) } else { cost(group, bytes) }
+    }
+
+    /// The group's messages as their client packed them: only where all of them are stored.
+    fn packed<'g>(&self, group: &'g PushGroup) -> Option<&'g PackedMessages> {
+        group.packed.as_ref().filter(|_| self.fresh == group.items.len())
+    }
+}
+
+/// Bytes of runs and of records for a group, its queue and partition included.
+fn cost(group: &PushGroup, entries: u64) -> (u64, u64) {
+    let names = 3 * group.queue.len() + group.partition.len(); // namespace and task are parts of the queue's name
+    (RUN_HEADER_BYTES as u64 + entries, 2 * DELTA_BYTES + names as u64)
+}
+
+pub(in crate::broker) fn push(
+    cx: &mut Staging<'_, impl Journal>,
+    keeper: &mut EvidenceKeeper,
+    retention: &mut Retention,
+    work: &mut PushWork,
+) -> Result<Vec<Vec<PushVerdict>>, Interrupt> {
+    if !work.checked {
+        if let Some(error) = refuse_push(cx, &work.groups) {
+            return Err(error.into());
+        }
+        if let Some(free_bytes) = no_space_for(cx, &work.groups) {
+            return Err(cx.storage_full(free_bytes).into());
+        }
+        work.reservation = admit_pushes(cx, keeper, retention, &work.groups, [])?;
+        work.checked = true;
+    }
+    let step_end = work.verdicts.len() + PARTITIONS_PER_STEP;
+    let mut probes = Vec::new().into_iter();
+    while let Some(rest @ [group, later @ ..]) = work.groups.get(work.verdicts.len()..) {
+        if work.verdicts.len() == step_end {
+            return Err(Block::Yield.into());
+        }
+        if probes.len() == 0 {
+            probes = probe::probe(cx.state, cx.now, rest).into_iter();
+        }
+        let unseen = probes.next().flatten().and_then(|unseen| plan_unseen(cx.state, group, unseen));
+        let mut plan = unseen.unwrap_or_else(|| plan_push(cx, group));
+        if !plan.asked.is_empty() {
+            // One wait serves the following partitions too.
+            for (group, _) in later.iter().zip(probes).filter(|(_, unseen)| unseen.is_none()) {
+                plan.asked.append(&mut plan_push(cx, group).asked);
+            }
+            return Err(Block::Index(plan.asked).into());
+        }
+        let (run_bytes, delta_bytes) = plan.cost(group);
+        if !plan.idle() {
+            let refusal = match cx.journal.fits(run_bytes, delta_bytes) {
+                Fit::Now => None,
+                Fit::Later => return Err(Block::Room.into()),
+                Fit::Full { free_bytes, .. } => Some(cx.storage_full(free_bytes)),
+                Fit::TooLarge { limit } => Some(BrokerError::GroupTooLarge { bytes: run_bytes, limit }),
+            };
+            if let Some(refusal) = refusal {
+                count_push(cx, &work.groups, &work.verdicts); // what was stored stays
+                work.reservation = None;
+                return Err(refusal.into());
+            }
+        }
+        let verdicts = stage_push(cx, group, plan);
+        work.verdicts.push(verdicts);
+    }
+    count_push(cx, &work.groups, &work.verdicts);
+    work.reservation = None;
+    Ok(std::mem::take(&mut work.verdicts))
+}
+
+/// Bytes free, if there is no space for all the groups together: then none is stored, so that the answer is true of
+/// the whole request. Room that is lost while the push waits between two groups can still split it.
+fn no_space_for(cx: &Staging<'_, impl Journal>, groups: &[PushGroup]) -> Option<u64> {
+    let full = |run_bytes: u64| {
+        let asked = match cx.journal.fits(run_bytes, 0) {
+            Fit::TooLarge { limit } => cx.journal.fits(limit, 0),
+            other => other,
+        };
+        match asked {
+            Fit::Full { free_bytes, .. } => Some(free_bytes),
+            _ => None,
+        }
+    };
+    let at_most: u64 = groups.iter().map(|group| cost(group, group.entries.len() as u64).0).sum();
+    full(at_most)?;
+    // Duplicates need no space: look closer only when it is short.
+    let run_bytes: u64 = groups.iter().map(|group| plan_push(cx, group).cost(group).0).sum();
+    if run_bytes == 0 { None } else { full(run_bytes) }
+}
+
+/// What speaks against a push whatever the state of its partitions.
+fn refuse_push(cx: &Staging<'_, impl Journal>, groups: &[PushGroup]) -> Option<BrokerError> {
+    refuse_names(cx, groups).or_else(|| {
+        groups.iter().find_map(|group| {
+            let (bytes, delta_bytes) = cost(group, group.entries.len() as u64);
+            match cx.journal.fits(bytes, delta_bytes) {
+                Fit::TooLarge { limit } => Some(BrokerError::GroupTooLarge { bytes, limit }),
+                _ => None,
+            }
+        })
+    })
+}
+
+/// The error for the first group whose names are too long.
+pub(super) fn refuse_names(cx: &Staging<'_, impl Journal>, groups: &[PushGroup]) -> Option<BrokerError> {
+    let limit = cx.settings.name_bytes;
+    groups.iter().find_map(|group| {
+        let bytes = name_bytes(&group.queue, &group.partition, "");
+        (bytes > limit).then_some(BrokerError::NameTooLong { bytes, limit })
+    })
+}
+
+/// The plan that stores a whole group, unless the probe is out of date or the group repeats an id.
+fn plan_unseen(state: &State, group: &PushGroup, Unseen { partition, next }: Unseen) -> Option<PushPlan> {
+    let has_repeats = group.items.iter().any(|item| item.repeat_of.is_some());
+    state.partitions.get(&partition).filter(|known| known.next == next && !has_repeats)?;
+    let verdicts = group.items.iter().zip(next.0..).map(|(item, offset)| PushVerdict {
+        id: item.id,
+        offset: Offset(offset),
+        duplicate: false,
+        contracted: None,
+    });
+    Some(PushPlan {
+        verdicts: verdicts.collect(),
+        partition: Some(partition),
+        base: next,
+        fresh: group.items.len(),
+        bytes: group.items.last().map_or(0, |item| u64::from(item.end)),
+        stored: None,
+        asked: Vec::new(),
+    })
+}
+
+/// Tells new messages from duplicates.
+pub(super) fn plan_push(cx: &Staging<'_, impl Journal>, group: &PushGroup) -> PushPlan {
+    let queue = cx.state.queue_named(&group.queue);
+    let partition = queue
+        .and_then(|queue| queue.partitions.get(&cx.state.partitions, &group.partition))
+        .and_then(|id| cx.state.partitions.get(&id));
+    let window = queue.map_or(0, |queue| u64::from(queue.options.dedup_window_seconds));
+    let since = cx.now.minus_seconds(window);
+    let base = partition.map_or(Offset(0), |partition| partition.next);
+    let ledger = &cx.state.ledger;
+    let is_contracted = || {
+        !ledger.contracts.is_empty()
+            && queue.is_some_and(|queue| queue.groups.values().any(|group| ledger.contract(*group).is_some()))
+    };
+    // Only duplicates need this walk over the consumer groups.
+    let contracted =
+        std::cell::LazyCell::new(|| partition.map(|partition| partition.id).filter(|_| is_contracted()));
+    let mut plan = PushPlan {
+        verdicts: Vec::with_capacity(group.items.len()),
+        partition: partition.map(|partition| partition.id),
+        base,
+        fresh: 0,
+        bytes: 0,
+        stored: None,
+        asked: Vec::new(),
+    };
+    let hashes = group.items.iter().map(|item| item.hash);
+    let is_looked_for = window > 0 && group.items.iter().any(|item| !item.minted);
+    let known = match partition.filter(|_| is_looked_for) {
+        Some(partition) => cx.state.index.may_know(partition.id, hashes, since),
+        None => Vec::new(),
+    };
+    let mut start = 0;
+    for (index, item) in group.items.iter().enumerate() {
+        let bytes = u64::from(item.end - start);
+        start = item.end;
+        let first =
+            item.repeat_of.and_then(|first| plan.verdicts.get(usize::try_from(first).unwrap_or(usize::MAX)));
+        let original = match (first, partition) {
+            (Some(first), _) => Some((first.id, first.offset)),
+            (None, Some(partition)) if !item.minted && known.get(index) == Some(&true) => {
+                // With the window kept there is one at most; it decides.
+                let one = |hits: &Ids| !hits.is_empty();
+                let hits = cx.find_ids(partition.id, item.hash, since, one, &mut plan.asked);
+                let original = hits.first().map(|hit| (hit.id, hit.offset));
+                if original.is_some() && plan.stored.is_none() {
+                    plan.stored = Some(index);
+                }
+                original
+            }
+            _ => None,
+        };
+        plan.verdicts.push(match original {
+            Some((id, offset)) => PushVerdict { id, offset, duplicate: true, contracted: *contracted },
+            None => {
+                let offset = Offset(base.0 + plan.fresh as u64);
+                plan.fresh += 1;
+                plan.bytes += bytes;
+                PushVerdict { id: item.id, offset, duplicate: false, contracted: None }
+            }
+        });
+    }
+    plan
+}
+
+/// Stages the new messages of a plan and answers the verdicts.
+pub(super) fn stage_push(
+    cx: &mut Staging<'_, impl Journal>,
+    group: &PushGroup,
+    plan: PushPlan,
+) -> Vec<PushVerdict> {
+    let packed = plan.packed(group);
+    let verdicts = plan.verdicts;
+    if plan.fresh == 0 {
+        return verdicts;
+    }
+    let mut entries: SmallVec<[&[u8]; 4]> = SmallVec::with_capacity(plan.fresh);
+    let mut ids: SmallVec<[(IdHash, MessageId); 4]> = SmallVec::with_capacity(plan.fresh);
+    let mut rest = group.entries.as_slice();
+    let mut start = 0;
+    for (item, verdict) in group.items.iter().zip(&verdicts) {
+        let bytes = usize::try_from(item.end - start).expect("a group is in memory");
+        let (entry, behind) = rest.split_at_checked(bytes).expect("ends lie within the entries");
+        (rest, start) = (behind, item.end);
+        if !verdict.duplicate {
+            entries.push(entry);
+            ids.push((item.hash, item.id));
+        }
+    }
+    let partition = plan.partition.unwrap_or_else(|| partition_on_use(cx, &group.queue, &group.partition));
+    let base = match packed {
+        Some(packed) => cx.stage_run(partition, packed.packing(), &packed.parts(), &ids),
+        None => cx.stage_run(partition, Packing::NONE, &entries, &ids),
+    };
+    debug_assert_eq!(base, plan.base, "a plan is staged in the step that made it, once per partition");
+    verdicts
+}

@@ -1,0 +1,56 @@
+//! Resolves the partitions of a push, and rules out duplicates, for many partitions at once.
+//!
+//! With many partitions nearly every table access misses the processor's cache. Each loop here does one kind of access
+//! for all partitions, so that the misses overlap instead of following each other.
+
+use crate::broker::protocol::PushGroup;
+use crate::broker::state::State;
+use crate::types::{LogTime, Offset, PartitionId};
+
+/// Maximum partitions that are probed together: their table entries must stay in the cache until they are used.
+const PARTITIONS_MAX: usize = 128;
+
+/// An existing partition that holds none of a batch's ids. It is valid until the partition is appended to.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Unseen {
+    pub(super) partition: PartitionId,
+    /// The partition's next offset at the time of the probe.
+    pub(super) next: Offset,
+}
+
+/// Probes the first batches, as far as they belong to one queue. `None` means that a batch needs the full check. The
+/// result is empty if there is nothing to gain.
+pub(super) fn probe(state: &State, now: LogTime, batches: &[PushGroup]) -> Vec<Option<Unseen>> {
+    let batches = batches.get(..PARTITIONS_MAX).unwrap_or(batches);
+    let Some(batches @ [first, _, ..]) = batches.chunk_by(|one, other| one.queue == other.queue).next()
+    else {
+        return Vec::new();
+    };
+    let Some(queue) = state.queue_named(&first.queue) else { return Vec::new() };
+    let candidates = queue.partitions.candidates(batches.iter().map(|batch| batch.partition.as_str()));
+    let partitions: Vec<_> = candidates.into_iter().map(|id| state.partitions.get(&id?)).collect();
+    let verified = partitions.iter().zip(batches).map(|(partition, batch)| {
+        let partition = partition.filter(|partition| partition.name == batch.partition)?;
+        Some(Unseen { partition: partition.id, next: partition.next })
+    });
+    let mut probes: Vec<Option<Unseen>> = verified.collect();
+    for partition in partitions.iter().flatten() {
+        // The append reads the last span.
+        std::hint::black_box(partition.spans.end());
+    }
+    let window = u64::from(queue.options.dedup_window_seconds);
+    let mut ids = Vec::with_capacity(batches.len());
+    for (index, (probe, batch)) in probes.iter().zip(batches).enumerate() {
+        if let Some(probe) = probe.filter(|_| window > 0) {
+            let sent = batch.items.iter().filter(|item| !item.minted);
+            ids.extend(sent.map(|item| (index, (probe.partition, item.hash))));
+        }
+    }
+    let known = state.index.may_know_each(ids.iter().map(|(_, id)| *id), now.minus_seconds(window));
+    for ((index, _), is_known) in ids.iter().zip(known) {
+        if is_known && let Some(probe) = probes.get_mut(*index) {
+            *probe = None;
+        }
+    }
+    probes
+}

@@ -1,0 +1,52 @@
+//! Reuses the buffers of pushes that spread over many partitions.
+//!
+//! Such a push needs four allocations per partition, all live at once, which is more than the allocator caches per thread.
+//! Like the allocator's caches, this one belongs to the process, is bounded, and is emptied when the heap is trimmed.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use crate::broker::protocol::PushGroup;
+
+/// Partitions of a push from which on reuse pays.
+pub(crate) const WIDE: usize = 4;
+
+const REQUESTS_MAX: usize = 32;
+
+const PARTITIONS_MAX: usize = 256;
+
+const ENTRY_BYTES_MAX: usize = 1024;
+
+static SPARE: Mutex<Vec<Vec<PushGroup>>> = Mutex::new(Vec::new());
+
+fn spare() -> MutexGuard<'static, Vec<Vec<PushGroup>>> {
+    SPARE.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Empty batches with allocated buffers; possibly none.
+pub(crate) fn take() -> Vec<PushGroup> {
+    spare().pop().unwrap_or_default()
+}
+
+/// Keeps the buffers of a finished push.
+pub(super) fn give(mut batches: Vec<PushGroup>) {
+    if !(WIDE..=PARTITIONS_MAX).contains(&batches.len()) {
+        return;
+    }
+    batches.retain_mut(|PushGroup { queue, partition, entries, items, packed }| {
+        queue.clear();
+        partition.clear();
+        entries.clear();
+        items.clear();
+        *packed = None;
+        entries.capacity() <= ENTRY_BYTES_MAX && items.capacity() <= WIDE
+    });
+    let mut spare = spare();
+    if spare.len() < REQUESTS_MAX {
+        spare.push(batches);
+    }
+}
+
+/// Frees all buffers.
+pub(crate) fn clear() {
+    *spare() = Vec::new();
+}

@@ -1,0 +1,109 @@
+//! Configures and deletes queues.
+//!
+//! Purpose: the records that define a queue, and what its name says where nobody configured it.
+//!
+//! Invariants:
+//! - Ids are taken in ascending order and never again.
+//! - A queue that a push or a pop creates differs from a configured one in its lease length, namespace and task only.
+//!
+//! Must not: touch messages or cursors.
+
+use crate::broker::delivery::subscriptions::remember_groups;
+use crate::broker::evidence::contracts::end_operations;
+use crate::broker::protocol::settings::{PolicyPatch, merged, merged_options};
+use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::{BrokerError, Configure, ConfigureReply};
+use crate::broker::rules::policy::stage_policy;
+use crate::broker::staging::Staging;
+use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::format::delta::{Delta, QueueDef};
+use crate::meters::Event;
+use crate::types::{GroupId, QueueOptions, name_bytes};
+
+/// Creates a queue or changes one.
+pub(in crate::broker) fn configure(
+    cx: &mut Staging<'_, impl Journal>,
+    change: &Configure,
+    policy: &PolicyPatch,
+) -> Result<ConfigureReply, Interrupt> {
+    let limit = cx.settings.name_bytes;
+    let bytes = name_bytes(&change.queue, "", "");
+    if bytes > limit {
+        return Err(BrokerError::NameTooLong { bytes, limit }.into());
+    }
+    let known = cx.state.queue_named(&change.queue);
+    let before = known.map(|queue| ConfigureReply {
+        queue: queue.id,
+        namespace: queue.namespace.clone(),
+        task: queue.task.clone(),
+        options: queue.options.clone(),
+    });
+    let created = known.map(|queue| queue.created);
+    let fresh = || ConfigureReply {
+        queue: cx.state.next_queue,
+        namespace: String::new(),
+        task: String::new(),
+        options: cx.defaults.over(QueueOptions::configured()),
+    };
+    let defaults = fresh();
+    let current = before.clone().unwrap_or_else(fresh);
+    let after = ConfigureReply {
+        queue: current.queue,
+        namespace: merged(&change.namespace, current.namespace, defaults.namespace, change.replace),
+        task: merged(&change.task, current.task, defaults.task, change.replace),
+        options: merged_options(&change.options, current.options, defaults.options, change.replace),
+    };
+    let default_policy = cx.defaults.policy;
+    let current_policy = known.map_or(default_policy, |queue| cx.state.policy(queue.id));
+    let policy = policy.apply(current_policy, default_policy, change.replace);
+    if before.as_ref() == Some(&after) && policy == current_policy {
+        return Ok(after);
+    }
+    let texts = [&change.queue, &after.namespace, &after.task, &after.options.retention_sink_hold];
+    let bytes = DELTA_BYTES + texts.iter().map(|text| text.len() as u64).sum::<u64>();
+    match cx.journal.fits(0, bytes) {
+        Fit::Now | Fit::Full { .. } => {}
+        Fit::Later => return Err(Block::Room.into()),
+        Fit::TooLarge { limit } => {
+            return Err(BrokerError::GroupTooLarge { bytes, limit }.into());
+        }
+    }
+    let created = created.unwrap_or_else(|| cx.stamp());
+    cx.stage(&Delta::Queue(QueueDef {
+        queue: after.queue,
+        name: &change.queue,
+        namespace: &after.namespace,
+        task: &after.task,
+        created,
+        options: after.options.clone(),
+    }));
+    stage_policy(cx, after.queue, policy);
+    Ok(after)
+}
+
+/// Deletes a queue with everything in it. `force`: open operations of its groups are given up.
+pub(in crate::broker) fn delete_queue(
+    cx: &mut Staging<'_, impl Journal>,
+    name: &str,
+    force: bool,
+) -> Result<bool, Interrupt> {
+    let known = cx.state.queue_named(name);
+    let mut groups: Vec<GroupId> = match known {
+        Some(queue) if !cx.state.ledger.contracts.is_empty() => queue.groups.values().copied().collect(),
+        _ => Vec::new(),
+    };
+    groups.sort_unstable(); // a log does not depend on chance
+    end_operations(cx, &groups, force)?;
+    let known = cx.state.queue_named(name);
+    let Some((queue, partitions)) = known.map(|queue| (queue.id, queue.partitions.len() as u64)) else {
+        return Ok(false);
+    };
+    remember_groups(cx, queue)?;
+    if cx.journal.fits(0, DELTA_BYTES) == Fit::Later {
+        return Err(Block::Room.into());
+    }
+    cx.stage(&Delta::QueueDeleted(queue));
+    cx.meters.all.flow.add(Event::PartitionsDeleted, partitions);
+    cx.meters.follow_queue(cx.state, queue);
+    Ok(true)
+}

@@ -1,0 +1,398 @@
+//! Transactions: acknowledgements and pushes that stand or fall together.
+//!
+//! Purpose: decide all of a bundle against the state, then stage all of it as one unit.
+//!
+//! Invariants:
+//! - Nothing is staged before everything is decided and room for all of it is certain.
+//! - Every refusal says that the transaction rolled back, and nothing of it happened. The ledger still notes an ack without evidence.
+//! - The repeat of a committed bundle rolls back: its acks do not pass as repeats, so its pushes cannot happen twice.
+//!
+//! Must not: keep what was decided while a bundle waits; it is decided again.
+
+use std::sync::Arc;
+
+use hashbrown::HashMap;
+
+use super::backpressure::admit_pushes;
+use super::metering::count_transaction;
+use super::push::{PushPlan, plan_push, refuse_names, stage_push};
+use crate::broker::delivery::Dispatcher;
+use crate::broker::delivery::ack::{
+    self, AckGroup, AckOutcome, AckPlan, Unit, follow_ack, join_unnamed, plan_ack,
+};
+use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::evidence::acks::{Ahead, follow_unit};
+use crate::broker::evidence::decisions::explain;
+use crate::broker::evidence::perform::{
+    close_holes, ledger_room, stage_operation, stage_operations, step_bytes, step_verdict,
+};
+use crate::broker::evidence::view::record_bytes;
+use crate::broker::operation::unproven::lease;
+use crate::broker::protocol::evidence::StepVerdict;
+use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::{
+    AckItem, AckRefusal, AckStatus, AckVerdict, PushVerdict, Reference, RollbackReason, Transaction,
+    TransactionReply,
+};
+use crate::broker::reclaim::retention::Retention;
+use crate::broker::staging::Staging;
+use crate::broker::state::cursors;
+use crate::broker::state::journal::{Fit, Journal};
+use crate::format::ledger::{Effect, Operation};
+use crate::types::{LeaseId, PartitionId};
+
+/// A transaction being carried out.
+#[derive(Debug)]
+pub struct TransactionWork {
+    transaction: Transaction,
+    /// The acks by (partition, group, lease), in order of first appearance.
+    groups: Vec<AckGroup>,
+    /// First ack that cannot be addressed.
+    malformed: Option<(usize, AckRefusal)>,
+}
+
+impl TransactionWork {
+    /// Groups the acks and finds the lease that each is held to.
+    #[must_use]
+    pub fn new(transaction: Transaction) -> TransactionWork {
+        let common = common_lease(&transaction);
+        let mut groups: Vec<AckGroup> = Vec::new();
+        let mut malformed = None;
+        let mut known: HashMap<(PartitionId, &str, Reference<LeaseId>), usize> = HashMap::new();
+        for (index, ack) in transaction.acks.iter().enumerate() {
+            let lease = match ack.item.lease {
+                Reference::Absent => common,
+                own => own,
+            };
+            match ack::address(&ack.item) {
+                Err(refusal) => malformed = malformed.or(Some((index, refusal))),
+                Ok((partition, _)) => {
+                    let at = *known.entry((partition, &ack.group, lease)).or_insert(groups.len());
+                    match groups.get_mut(at) {
+                        Some(group) => group.items.push(index),
+                        None => groups.push(AckGroup {
+                            partition,
+                            lease,
+                            items: vec![index],
+                            retry_after_ms: None,
+                        }),
+                    }
+                }
+            }
+        }
+        drop(known);
+        TransactionWork { transaction, groups, malformed }
+    }
+
+    /// Adds the `retryAfterMs` of each ack.
+    pub(in crate::broker) fn with_delays(mut self, retry_after_ms: &[Option<u32>]) -> Self {
+        AckGroup::share_delays(&mut self.groups, retry_after_ms);
+        self
+    }
+}
+
+/// The one lease that required leases and acks name; absent if they name none or several.
+fn common_lease(transaction: &Transaction) -> Reference<LeaseId> {
+    let own = transaction.acks.iter().map(|ack| ack.item.lease);
+    let mut named =
+        transaction.required.iter().copied().chain(own).filter(|lease| *lease != Reference::Absent);
+    match named.next() {
+        Some(first) if named.all(|other| other == first) => first,
+        _ => Reference::Absent,
+    }
+}
+
+fn rolled_back(reason: RollbackReason, why: &str) -> Abort {
+    // The resend of a committed transaction fails on its own effects: stored ids, a released lease, a step already taken.
+    let caveat = match reason {
+        RollbackReason::TooLarge => "",
+        _ => " (if this request was sent before, an earlier attempt may have committed)",
+    };
+    let error = format!("{why}{caveat}; the transaction rolled back");
+    Abort::RolledBack { reason, error }
+}
+
+fn rejected(index: usize, refusal: AckRefusal) -> Abort {
+    rolled_back(RollbackReason::RejectedAck, &format!("ack {index} was refused: {refusal}"))
+}
+
+/// A bundle, decided.
+struct Planned<'a> {
+    /// Operations as its steps leave them.
+    steps: Ahead,
+    acks: Vec<AckPlan<'a>>,
+    pushes: Vec<PushPlan>,
+}
+
+pub(in crate::broker) fn transaction(
+    cx: &mut Staging<'_, impl Journal>,
+    dispatcher: &mut Dispatcher,
+    keeper: &mut EvidenceKeeper,
+    retention: &mut Retention,
+    work: &mut TransactionWork,
+) -> Result<TransactionReply, Interrupt> {
+    let TransactionWork { transaction, groups, malformed } = work;
+    let ack_of = |group: &AckGroup| transaction.acks.get(*group.items.first()?);
+    join_unnamed(cx, groups, |group| ack_of(group).map_or("", |ack| &ack.group));
+    let planned = match *malformed {
+        Some((index, refusal)) => Err(rejected(index, refusal)),
+        None => plan_transaction(cx, keeper, transaction, groups),
+    };
+    let planned = planned.and_then(|planned| {
+        let moved = planned.acks.iter().map(|plan| (plan.key(), plan.state().next));
+        admit_pushes(cx, keeper, retention, &transaction.pushes, moved)?;
+        Ok(planned)
+    });
+    let Planned { steps, mut acks, pushes } = match planned {
+        Ok(plans) => plans,
+        Err(Abort::Interrupted(blocked @ Interrupt::Blocked(_))) => return Err(blocked),
+        Err(abort) => {
+            record_rolled_back_acks(cx, keeper, transaction, groups)?;
+            cx.meters.all.rolled_back.add(1);
+            return match abort {
+                Abort::RolledBack { reason, error } => Ok(TransactionReply::RolledBack { reason, error }),
+                Abort::Interrupted(interrupt) => Err(interrupt),
+            };
+        }
+    };
+    let (steps, changed) = stage_steps(cx, transaction, steps);
+    let moved: Vec<bool> = acks.iter().map(|plan| plan.cost().1 > 0).collect();
+    let mut ack_verdicts = vec![AckVerdict::default(); transaction.acks.len()];
+    for (group, plan) in groups.iter().zip(&mut acks) {
+        let partition = plan.key().0;
+        follow_unit(cx.state, partition, plan.operations_mut());
+        dispatcher.stage_ack(cx, plan);
+        for (index, verdict) in group.items.iter().zip(plan.verdicts()) {
+            if let Some(slot) = ack_verdicts.get_mut(*index) {
+                *slot = *verdict;
+            }
+        }
+    }
+    // Not before: they move cursors on which the acknowledgements were decided.
+    close_holes(cx, &changed);
+    acks.iter().zip(moved).filter(|(_, moved)| *moved).for_each(|(plan, _)| follow_ack(cx, plan));
+    let push_verdicts: Vec<Vec<PushVerdict>> =
+        transaction.pushes.iter().zip(pushes).map(|(group, plan)| stage_push(cx, group, plan)).collect();
+    count_transaction(
+        cx,
+        (groups, &ack_verdicts),
+        |item| transaction.acks.get(item).map(|ack| ack.item.status),
+        (&transaction.pushes, &push_verdicts),
+    );
+    Ok(TransactionReply::Committed { acks: ack_verdicts, pushes: push_verdicts, steps })
+}
+
+fn plan_transaction<'a>(
+    cx: &Staging<'_, impl Journal>,
+    keeper: &EvidenceKeeper,
+    transaction: &'a Transaction,
+    groups: &[AckGroup],
+) -> Result<Planned<'a>, Abort> {
+    if let Some(error) = refuse_names(cx, &transaction.pushes) {
+        return Err(error.into());
+    }
+    check_required(cx, &transaction.required)?;
+    let steps = plan_steps(cx, keeper, transaction)?;
+    let acks = plan_acks(cx, keeper, transaction, groups, &steps)?;
+    let mut pushes = Vec::with_capacity(transaction.pushes.len());
+    let (mut run_bytes, mut delta_bytes, mut stores) = (0, 0, false);
+    let mut asked = Vec::new();
+    for group in &transaction.pushes {
+        let mut plan = plan_push(cx, group);
+        if !plan.asked.is_empty() {
+            asked.append(&mut plan.asked);
+            continue;
+        }
+        if let Some(original) = plan.stored.and_then(|index| plan.verdict(index)) {
+            let why = format!(
+                "a transaction id is already stored in queue {:?}, partition {:?}, as message {} at offset {}",
+                group.queue, group.partition, original.id, original.offset
+            );
+            return Err(rolled_back(RollbackReason::Duplicate, &why));
+        }
+        stores |= !plan.idle();
+        pushes.push((plan, group));
+    }
+    if !asked.is_empty() {
+        return Err(Block::Index(asked).into());
+    }
+    let costs =
+        acks.iter().map(|plan| plan.cost()).chain(pushes.iter().map(|(plan, group)| plan.cost(group)));
+    for (run, delta) in costs {
+        run_bytes += run;
+        delta_bytes += delta;
+    }
+    delta_bytes += steps.values().map(|operation| step_bytes(operation)).sum::<u64>();
+    if delta_bytes > 0 {
+        match cx.journal.fits(run_bytes, delta_bytes) {
+            Fit::Now => {}
+            Fit::Later => return Err(Block::Room.into()),
+            Fit::Full { free_bytes, copies } if stores || !copies => {
+                return Err(cx.storage_full(free_bytes).into());
+            }
+            Fit::Full { .. } => {} // what acks take is held in reserve
+            Fit::TooLarge { limit } => {
+                let why = format!(
+                    "it takes {} bytes, more than the {limit} of one atomic group (limits.atomic_group_bytes)",
+                    run_bytes + delta_bytes
+                );
+                return Err(rolled_back(RollbackReason::TooLarge, &why));
+            }
+        }
+    }
+    Ok(Planned { steps, acks, pushes: pushes.into_iter().map(|(plan, _)| plan).collect() })
+}
+
+/// Takes steps one on the other; operations as they leave them.
+fn plan_steps(
+    cx: &Staging<'_, impl Journal>,
+    keeper: &EvidenceKeeper,
+    transaction: &Transaction,
+) -> Result<Ahead, Abort> {
+    let mut ahead = Ahead::default();
+    for (index, request) in transaction.steps.iter().enumerate() {
+        let refused = |why: String| {
+            rolled_back(RollbackReason::RejectedStep, &format!("step {index} was refused: {why}"))
+        };
+        let known = match ahead.get(&request.operation) {
+            Some(known) => Some(Arc::clone(known)),
+            None => keeper.recall(cx, request.operation)?,
+        };
+        let known = known.ok_or_else(|| refused("no such operation".to_owned()))?;
+        let taken = keeper.take_step(cx, &known, request);
+        taken.verdict.map_err(|refusal| refused(explain(refusal, request.step.kind()).1))?;
+        ahead.insert(known.id, taken.operation.unwrap_or(known));
+    }
+    Ok(ahead)
+}
+
+/// Stages what steps made of operations; one verdict per step, and the operations.
+fn stage_steps(
+    cx: &mut Staging<'_, impl Journal>,
+    transaction: &Transaction,
+    steps: Ahead,
+) -> (Vec<StepVerdict>, Vec<Arc<Operation>>) {
+    let verdicts = transaction.steps.iter().filter_map(|request| {
+        let operation = steps.get(&request.operation)?;
+        Some(step_verdict(cx, operation, request))
+    });
+    let verdicts = verdicts.collect();
+    let changed: Vec<Arc<Operation>> = steps.into_values().collect();
+    stage_operations(cx, &changed);
+    (verdicts, changed)
+}
+
+fn check_required(cx: &Staging<'_, impl Journal>, required: &[Reference<LeaseId>]) -> Result<(), Abort> {
+    for lease in required {
+        let live = match lease {
+            Reference::Absent => true,
+            Reference::Malformed => false,
+            Reference::Id(id) => lease_is_live(cx, *id),
+        };
+        if !live {
+            let name = match lease {
+                Reference::Id(id) => id.text(),
+                _ => "(not a lease id)".to_owned(),
+            };
+            let why = format!("required lease {name} is not live: it ended, was released or never existed");
+            return Err(rolled_back(RollbackReason::RejectedAck, &why));
+        }
+    }
+    Ok(())
+}
+
+/// Whether a lease holds any partition now.
+fn lease_is_live(cx: &Staging<'_, impl Journal>, lease: LeaseId) -> bool {
+    cx.state.leases.get(&lease).is_some_and(|holders| {
+        holders.iter().any(|holder| {
+            if !cx.state.groups.contains_key(&holder.1) {
+                return false; // gone with its queue, where the cursor may still be
+            }
+            let cursor = cx.state.cursors.get(holder);
+            cursor.and_then(|cursor| cursors::live_lease(&cursor, cx.now)).is_some()
+        })
+    })
+}
+
+fn plan_acks<'a>(
+    cx: &Staging<'_, impl Journal>,
+    keeper: &EvidenceKeeper,
+    transaction: &'a Transaction,
+    groups: &[AckGroup],
+    steps: &Ahead,
+) -> Result<Vec<AckPlan<'a>>, Abort> {
+    let mut unit = Unit { operations: steps.clone(), ..Unit::default() };
+    let (mut plans, mut ledger_bytes) = (Vec::with_capacity(groups.len()), 0);
+    for group in groups {
+        let acks: Vec<_> = group.items.iter().filter_map(|index| transaction.acks.get(*index)).collect();
+        let items: Vec<&AckItem> = acks.iter().map(|ack| &ack.item).collect();
+        let first = group.items.first().copied().unwrap_or_default();
+        let consumer = acks.first().map_or("", |ack| ack.group.as_str());
+        let plan = match plan_ack(cx, keeper, consumer, group, &items, &unit, false) {
+            AckOutcome::Plan(plan) => *plan,
+            AckOutcome::Refused(refusal) => return Err(rejected(first, refusal)),
+            AckOutcome::Load(block) => return Err(block.into()),
+        };
+        let refused = group
+            .items
+            .iter()
+            .zip(plan.verdicts())
+            .find_map(|(index, verdict)| verdict.refusal.map(|refusal| (*index, refusal)));
+        if let Some((index, refusal)) = refused {
+            return Err(rejected(index, refusal));
+        }
+        unit.cursors.insert(plan.key(), plan.state());
+        let operations = plan.operations().iter();
+        unit.operations.extend(operations.map(|(id, operation)| (*id, Arc::clone(operation))));
+        // Each plan may hold its own copy of an operation with thousands of messages. Stop once the caller must reject it.
+        ledger_bytes += if plan.operations().is_empty() { 0 } else { plan.cost().1 };
+        plans.push(plan);
+        if ledger_bytes > 0 && matches!(cx.journal.fits(0, ledger_bytes), Fit::TooLarge { .. }) {
+            break;
+        }
+    }
+    Ok(plans)
+}
+
+/// Why a transaction is not staged.
+enum Abort {
+    RolledBack { reason: RollbackReason, error: String },
+    Interrupted(Interrupt),
+}
+
+impl<T: Into<Interrupt>> From<T> for Abort {
+    fn from(cause: T) -> Abort {
+        Abort::Interrupted(cause.into())
+    }
+}
+
+/// Records the `completed` acks of a rolled-back transaction that carried no evidence at all: its handler ran regardless.
+/// Call again after a block.
+fn record_rolled_back_acks(
+    cx: &mut Staging<'_, impl Journal>,
+    keeper: &EvidenceKeeper,
+    transaction: &Transaction,
+    groups: &[AckGroup],
+) -> Result<(), Block> {
+    let has_evidence = || transaction.acks.iter().any(|ack| ack.item.evidence.is_some());
+    if cx.state.ledger.contracts.is_empty() || !transaction.steps.is_empty() || has_evidence() {
+        return Ok(());
+    }
+    for group in groups {
+        let acks = || group.items.iter().filter_map(|index| transaction.acks.get(*index));
+        let items = acks().map(|ack| &ack.item).filter(|item| item.status == AckStatus::Completed);
+        let items: Vec<&AckItem> = items.collect();
+        let consumer = acks().next().map_or("", |ack| ack.group.as_str());
+        let plan = match plan_ack(cx, keeper, consumer, group, &items, &Unit::default(), false) {
+            AckOutcome::Plan(plan) => plan,
+            AckOutcome::Load(block) => return Err(block),
+            AckOutcome::Refused(_) => continue,
+        };
+        let changed = plan.operations().values();
+        for operation in changed.filter(|known| lease(known).is_some() || known.effect == Effect::Unknown) {
+            ledger_room(cx, record_bytes(operation))?;
+            stage_operation(cx, Arc::clone(operation));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,568 @@
+//! Retention: raises the first kept offset of partitions whose messages are too old, and deletes partitions that have
+//! been empty for long.
+//!
+//! Purpose: a sweep walks over all partitions about once in `retention_sweep_us`, a little in each step of storage.
+//! What it decides is one record per partition; the space is freed by whoever removes segments.
+//!
+//! Invariants:
+//! - Whole runs go, in the order of offsets, by their age (`age`); at an age limit exactly a message is still there.
+//! - A limit holds for what is there when the sweep comes by, and for what a pop or fetch is about to read (`on_demand`).
+//! - Nothing is decided by rows that are not in memory: they are asked for, and the partition is looked at again
+//!   when they come.
+//! - One step looks at a bounded number of partitions, runs and lookups. One partition's groups are one step.
+//! - Where no queue has a limit and nothing is empty, there is no sweep.
+//!
+//! Must not: free space, touch dead letters or their copies.
+
+pub(in crate::broker) mod on_demand;
+mod settled;
+
+use std::collections::{BTreeMap, VecDeque};
+
+use hashbrown::{HashMap, HashSet};
+
+use self::settled::Settled;
+use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::evidence::expiry::record_expiry;
+use crate::broker::protocol::step::NoRoom;
+use crate::broker::staging::feature::Feature;
+use crate::broker::staging::{Staging, View};
+use crate::broker::state::cursors::live_lease;
+use crate::broker::state::expiry::{Cutoffs, depends_on_age, is_limited, is_swept};
+use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::slack::Slack;
+use crate::broker::state::{Partition, Queue, State};
+use crate::format::attribute::Owner;
+use crate::format::delta::Delta;
+use crate::index::Lookup;
+use crate::meters::Event;
+use crate::types::{GroupId, LogTime, Offset, PartitionId, QueueId};
+
+/// What one step does, in units: a partition is one, each of its groups another, and so are some runs. About 100 µs.
+const UNITS_PER_STEP: usize = 512;
+
+/// Units charged for staging a record and following it.
+const UNITS_PER_RECORD: usize = 3;
+
+/// Runs that are walked over in one unit.
+const RUNS_PER_UNIT: usize = 8;
+
+/// Runs of one partition that are walked over in one look; the rest follows.
+const RUNS_PER_LOOK: usize = 2048;
+
+/// Partitions whose rows are being looked up at once.
+const WAITING_MAX: usize = 256;
+
+/// New partitions that are noted in one step.
+const NOTED_PER_STEP: u64 = 1024;
+
+/// Partitions of which the age of the first message is remembered, because it took a lookup. 32 bytes each.
+const FIRSTS_MAX: usize = 100_000;
+
+/// An empty partition is deleted when nothing was pushed to it for so long.
+const EMPTY_SECONDS: u64 = 30 * 86_400;
+
+/// An empty partition that something refers to is looked at again after this.
+const HELD_SECONDS: u64 = 86_400;
+
+/// Queues that a sweep logs by name.
+const LOGGED_QUEUES: usize = 10;
+
+/// What retention took.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Expired {
+    messages: u64,
+    /// Messages that a group had not passed, counted for each such group.
+    skipped: u64,
+}
+
+impl Expired {
+    fn add(&mut self, other: Expired) {
+        self.messages += other.messages;
+        self.skipped += other.skipped;
+    }
+}
+
+/// A sweep on its way over the list of partitions, which it compacts.
+#[derive(Clone, Copy, Debug, Default)]
+struct Walk {
+    read: usize,
+    write: usize,
+}
+
+/// Where the sweep is, and what it knows.
+#[derive(Debug, Default)]
+pub(crate) struct Retention {
+    /// Partitions that are swept, ascending. Deleted ones leave with the next sweep.
+    partitions: Vec<PartitionId>,
+    /// The first partition that may be missing in the list.
+    unnoted: PartitionId,
+    walk: Option<Walk>,
+    /// When the next sweep begins.
+    due: Option<LogTime>,
+    /// Queues with a limit.
+    limited: HashSet<QueueId>,
+    /// Partitions to be looked at again, with the lookup that was answered.
+    again: VecDeque<(PartitionId, Option<Lookup>)>,
+    /// Partitions whose rows are being looked up.
+    waiting: HashMap<PartitionId, Lookup>,
+    /// First kept offset and the log time of its run, where that had to be looked up.
+    firsts: HashMap<PartitionId, (Offset, LogTime)>,
+    /// When an empty partition has to be looked at, as far as this sweep came.
+    next_empty: Option<LogTime>,
+    /// What this sweep took, by queue.
+    taken: BTreeMap<QueueId, Expired>,
+    settled: Settled,
+}
+
+impl Feature for Retention {
+    type Uses<'a> = &'a mut EvidenceKeeper;
+
+    fn open(cx: View<'_>) -> Retention {
+        let first = cx.now.plus_us(cx.settings.retention_sweep_us);
+        Retention { settled: Settled::new(cx.now), ..Retention::new(cx.state, first) }
+    }
+
+    fn due(&self, cx: View<'_>) -> Option<LogTime> {
+        self.sweep_due(cx)
+    }
+
+    fn maintain(&mut self, cx: &mut Staging<'_, impl Journal>, keeper: Self::Uses<'_>) -> Result<(), NoRoom> {
+        self.sweep(cx, keeper)
+    }
+
+    fn give_back(&mut self) -> bool {
+        self.partitions.give_back()
+            || self.again.give_back()
+            || self.waiting.give_back()
+            || self.firsts.give_back()
+    }
+}
+
+impl Retention {
+    /// Retention over a recovered state; its first sweep begins at `first`, if there is anything to be done at all.
+    pub(in crate::broker) fn new(state: &State, first: LogTime) -> Retention {
+        let is_empty = |partition: &Partition| partition.start == partition.next;
+        let swept = state.partitions.values().filter(|partition| is_swept(partition));
+        let mut partitions: Vec<PartitionId> = swept.map(|partition| partition.id).collect();
+        partitions.sort_unstable();
+        let limited = state.queues.values().filter(|queue| is_limited(&queue.options));
+        let limited: HashSet<QueueId> = limited.map(|queue| queue.id).collect();
+        let is_due = !limited.is_empty() || state.partitions.values().any(is_empty);
+        Retention {
+            partitions,
+            unnoted: state.next_partition,
+            due: is_due.then_some(first),
+            limited,
+            ..Retention::default()
+        }
+    }
+
+    fn note_new_partitions(&mut self, state: &State) {
+        let end = state.next_partition.0.min(self.unnoted.0 + NOTED_PER_STEP);
+        let new = (self.unnoted.0..end).map(PartitionId);
+        self.partitions.extend(new.filter(|id| state.partitions.get(id).is_some_and(is_swept)));
+        self.unnoted = PartitionId(end);
+    }
+
+    fn schedule_empty_check(&mut self, time: LogTime) {
+        self.next_empty = Some(self.next_empty.map_or(time, |next| next.min(time)));
+    }
+}
+
+/// Why a walk over the oldest messages ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stop {
+    /// At a run that is kept, of this log time.
+    Kept(LogTime),
+    /// At the bound, or behind the last message.
+    Bound,
+    /// This has to be looked up first.
+    Ask(Lookup),
+    /// It was long enough.
+    More,
+}
+
+/// The end of the runs from `from` on that are older than `cutoff` and end at or before `bound`.
+fn walk(
+    state: &State,
+    partition: &Partition,
+    from: Offset,
+    cutoff: LogTime,
+    bound: Offset,
+    runs: &mut usize,
+) -> (Offset, Stop) {
+    let mut start = from;
+    for span in partition.spans.iter().filter(|span| span.end() > from) {
+        if start >= bound {
+            return (start, Stop::Bound);
+        }
+        if span.last_logged < cutoff && span.end() <= bound {
+            start = span.end(); // as a whole, whatever its rows are
+            continue;
+        }
+        if span.last_logged >= cutoff && span.end().0 - span.base.max(start).0 == 1 {
+            return (start, Stop::Kept(span.last_logged));
+        }
+        for run in state.runs(partition, start) {
+            let run = match run {
+                Ok(run) => run,
+                Err(lookup) => return (start, Stop::Ask(lookup)),
+            };
+            if run.logged >= cutoff {
+                return (start, Stop::Kept(run.logged));
+            }
+            if run.end() > bound {
+                return (start, Stop::Bound);
+            }
+            if *runs == 0 {
+                return (start, Stop::More);
+            }
+            *runs -= 1;
+            start = run.end();
+            if start >= span.end() {
+                break;
+            }
+        }
+    }
+    (start, Stop::Bound)
+}
+
+/// What a look at a partition found.
+#[derive(Clone, Copy, Debug)]
+struct Found {
+    /// The first offset that is kept.
+    start: Offset,
+    /// The first that is kept whatever groups have read.
+    by_age: Offset,
+    /// The log time of its run, where the look came to it.
+    first: Option<LogTime>,
+    /// What has to be looked up before more can be said.
+    ask: Option<Lookup>,
+    /// There is more to walk over.
+    more: bool,
+    /// What it cost.
+    units: usize,
+}
+
+/// Which messages of a partition go. If a read found those below `expired` too old, exactly those.
+fn find(state: &State, partition: &Partition, queue: &Queue, expired: Offset, now: LogTime) -> Found {
+    let cutoffs = Cutoffs::of(state, queue, now);
+    let start = partition.start.max(expired);
+    let mut found = Found { start, by_age: start, first: None, ask: None, more: false, units: 0 };
+    if start > partition.start {
+        return found;
+    }
+    let mut runs = RUNS_PER_LOOK;
+    let mut go_on = |found: &mut Found, cutoff: LogTime, bound: Offset| {
+        let (start, stop) = walk(state, partition, found.start, cutoff, bound, &mut runs);
+        found.start = start;
+        match stop {
+            Stop::Kept(logged) => found.first = Some(logged),
+            Stop::Bound => {}
+            Stop::Ask(lookup) => found.ask = Some(lookup),
+            Stop::More => found.more = true,
+        }
+        found.units += (RUNS_PER_LOOK - runs) / RUNS_PER_UNIT;
+        found.ask.is_none() && !found.more
+    };
+    if let Some(cutoff) = cutoffs.all {
+        let through = go_on(&mut found, cutoff, partition.next);
+        found.by_age = found.start;
+        if !through {
+            return found;
+        }
+    }
+    if let Some(cutoff) = cutoffs.completed
+        && found.start < partition.next
+        && found.first.is_none_or(|first| first < cutoff)
+    {
+        found.units += queue.groups.len();
+        match state.first_needed(queue, partition) {
+            Ok(bound) if bound <= partition.start => {}
+            Ok(bound) => {
+                found.first = None;
+                go_on(&mut found, cutoff, bound);
+            }
+            Err(lookup) => found.ask = Some(lookup),
+        }
+    }
+    found
+}
+
+impl Retention {
+    /// Goes on with the sweep of retention, if it is on its way or due. Call `settle` afterwards.
+    fn sweep(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+    ) -> Result<(), NoRoom> {
+        save_downtime(cx);
+        if self.due.is_some_and(|due| due <= cx.now) && self.walk.is_none() {
+            self.walk = Some(Walk::default());
+            self.next_empty = None;
+            self.due = Some(cx.now.plus_us(cx.settings.retention_sweep_us));
+        }
+        let mut units = UNITS_PER_STEP;
+        self.sweep_step(cx, keeper, &mut units)?;
+        self.forget_settled(cx, &mut units)
+    }
+
+    /// When `sweep` has something to do next, if nothing happens before.
+    fn sweep_due(&self, cx: View<'_>) -> Option<LogTime> {
+        let swept = match self.walk {
+            _ if !self.again.is_empty() => Some(cx.now),
+            Some(_) => (self.waiting.len() < WAITING_MAX).then_some(cx.now),
+            None => self.due,
+        };
+        swept.into_iter().chain(self.forget_due(cx)).min()
+    }
+
+    /// Has the next sweep begin after so many microseconds.
+    #[cfg(test)]
+    pub(in crate::broker) fn sweep_in(&mut self, cx: &Staging<'_, impl Journal>, us: u64) {
+        self.due = Some(cx.now.plus_us(us));
+    }
+
+    /// A queue was created, deleted or changed: it may have limits now, or none.
+    pub(in crate::broker) fn note_limits(&mut self, cx: &mut Staging<'_, impl Journal>, queue: QueueId) {
+        cx.state.age.is_used |= cx.state.queues.get(&queue).is_some_and(depends_on_age);
+        match cx.state.queues.get(&queue) {
+            Some(known) if is_limited(&known.options) => {
+                self.limited.insert(queue);
+                let latest = cx.now.plus_us(cx.settings.retention_sweep_us);
+                self.due = Some(self.due.map_or(latest, |due| due.min(latest)));
+            }
+            Some(_) => {
+                self.limited.remove(&queue);
+            }
+            None => {
+                self.limited.remove(&queue);
+            }
+        }
+    }
+
+    /// Rows of a partition arrived: if the sweep waits for them, it can decide now.
+    pub(in crate::broker) fn look_at_expiry(&mut self, partition: PartitionId) {
+        if let Some(lookup) = self.waiting.remove(&partition) {
+            self.again.push_back((partition, Some(lookup)));
+        }
+    }
+
+    /// A lookup about a partition failed: the next sweep tries again.
+    pub(in crate::broker) fn expiry_unknown(&mut self, partition: PartitionId) {
+        self.waiting.remove(&partition);
+    }
+
+    fn sweep_step(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        units: &mut usize,
+    ) -> Result<(), NoRoom> {
+        while *units > 0
+            && let Some((partition, answered)) = self.again.front().copied()
+        {
+            self.look_for_expired(cx, keeper, partition, Offset(0), answered, units)?;
+            self.again.pop_front();
+        }
+        let Some(mut walk) = self.walk else { return Ok(()) };
+        self.note_new_partitions(cx.state);
+        while *units > 0 && self.waiting.len() < WAITING_MAX {
+            let Some(partition) = self.partitions.get(walk.read).copied() else {
+                if self.unnoted >= cx.state.next_partition {
+                    self.end_sweep(cx.state, walk);
+                }
+                return Ok(());
+            };
+            if cx.state.partitions.contains_key(&partition) {
+                self.look_for_expired(cx, keeper, partition, Offset(0), None, units)?;
+                if let Some(cell) = self.partitions.get_mut(walk.write) {
+                    *cell = partition;
+                    walk.write += 1;
+                }
+            } else {
+                *units -= 1;
+            }
+            walk.read += 1;
+            self.walk = Some(walk);
+        }
+        Ok(())
+    }
+
+    fn end_sweep(&mut self, state: &State, walk: Walk) {
+        self.partitions.truncate(walk.write);
+        self.walk = None;
+        if self.limited.is_empty() {
+            self.firsts = HashMap::new();
+            let next = self.due; // no earlier than this
+            self.due = self.next_empty.max(next).filter(|_| self.next_empty.is_some());
+        }
+        let taken = std::mem::take(&mut self.taken);
+        if taken.len() > LOGGED_QUEUES {
+            let mut sum = Expired::default();
+            taken.values().for_each(|expired| sum.add(*expired));
+            tracing::info!(
+                queues = taken.len(),
+                messages = sum.messages,
+                skipped = sum.skipped,
+                "messages expired"
+            );
+            return;
+        }
+        for (queue, expired) in taken {
+            let name = state.queues.get(&queue).map(|queue| &*queue.name);
+            tracing::info!(
+                queue = name.unwrap_or("(deleted)"),
+                messages = expired.messages,
+                skipped = expired.skipped,
+                "messages expired"
+            );
+        }
+    }
+
+    /// Looks at one partition, and takes what is too old. `answered`: what was looked up for this.
+    /// Messages below `expired` are known to be too old.
+    fn look_for_expired(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        id: PartitionId,
+        expired: Offset,
+        answered: Option<Lookup>,
+        units: &mut usize,
+    ) -> Result<(), NoRoom> {
+        *units = units.saturating_sub(1);
+        let Some(partition) = cx.state.partitions.get(&id) else { return Ok(()) };
+        let Some(queue) = cx.state.queues.get(&partition.queue) else { return Ok(()) };
+        if partition.start >= partition.next {
+            return self.look_at_empty(cx, id, units);
+        }
+        let cutoffs = Cutoffs::of(cx.state, queue, cx.now);
+        let Some(latest) = cutoffs.latest() else { return Ok(()) };
+        let first = self.firsts.get(&id);
+        if first.is_some_and(|(start, logged)| *start == partition.start && *logged >= latest) {
+            return Ok(());
+        }
+        let mut found = find(cx.state, partition, queue, expired, cx.now);
+        let parks = keep_evidence(cx, keeper, partition, queue, &mut found);
+        *units = units.saturating_sub(found.units);
+        if found.start > partition.start {
+            record_expiry(cx, id, found.start).map_err(|_| NoRoom)?;
+            let Some(partition) = cx.state.partitions.get(&id) else { return Ok(()) };
+            let Some(queue) = cx.state.queues.get(&partition.queue) else { return Ok(()) };
+            let skipped_by = |consumer| {
+                let cursor = cx.state.position(partition, consumer).ok()?;
+                Some(found.start.0.saturating_sub(cursor.next.0))
+            };
+            let expired = Expired {
+                messages: found.start.0 - partition.start.0,
+                skipped: cx.state.consumers(queue).filter_map(skipped_by).sum(),
+            };
+            *units = units.saturating_sub(UNITS_PER_RECORD + queue.groups.len());
+            let is_ours = queue.name.is_empty(); // nobody counts the broker's own messages
+            if !is_ours {
+                self.taken.entry(queue.id).or_default().add(expired);
+            }
+            let by_age = found.by_age.0 - partition.start.0;
+            let events = [
+                (if cutoffs.waits { Event::ExpiredWait } else { Event::ExpiredRetention }, by_age),
+                (Event::ExpiredCompleted, expired.messages - by_age),
+                (Event::ExpiredUnread, expired.skipped),
+                (Event::Expirations, 1),
+            ];
+            if !is_ours {
+                cx.meters.count(cx.state, queue.id, &events);
+            }
+            cx.stage(&Delta::PartitionStart { partition: id, start: found.start });
+        }
+        for (group, offset) in parks {
+            keeper.park_soon(cx, (id, group), offset);
+        }
+        match (found.ask, found.first) {
+            // Asked and answered, and not there any more: it was pushed out of memory, so the next sweep asks again.
+            (Some(lookup), _) if answered == Some(lookup) => {}
+            (Some(lookup), _) => {
+                if self.waiting.insert(id, lookup).is_none() {
+                    cx.wanted.push(lookup);
+                }
+            }
+            (None, Some(logged)) if answered.is_some() => {
+                if self.firsts.len() >= FIRSTS_MAX {
+                    self.firsts.clear();
+                }
+                self.firsts.insert(id, (found.start, logged));
+            }
+            (None, _) => {}
+        }
+        if found.more {
+            self.again.push_back((id, None));
+        }
+        self.look_at_empty(cx, id, units)
+    }
+
+    /// Deletes a partition without messages to which nothing was pushed for long. Not one that somebody holds a lease
+    /// of, that dead letters came from, or whose ids are still to be known.
+    fn look_at_empty(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        id: PartitionId,
+        units: &mut usize,
+    ) -> Result<(), NoRoom> {
+        let Some(partition) = cx.state.partitions.get(&id) else { return Ok(()) };
+        let Some(queue) = cx.state.queues.get(&partition.queue) else { return Ok(()) };
+        if partition.start < partition.next || partition.next == Offset(0) {
+            return Ok(());
+        }
+        let until = partition.last_logged.plus_seconds(EMPTY_SECONDS.max(queue.options.id_horizon_seconds()));
+        if until >= cx.now {
+            self.schedule_empty_check(until.plus_us(1));
+            return Ok(());
+        }
+        *units = units.saturating_sub(UNITS_PER_RECORD + queue.groups.len());
+        let is_leased = |group: &GroupId| {
+            let cursor = cx.state.cursors.get(&(id, *group));
+            cursor.is_some_and(|cursor| live_lease(&cursor, cx.now).is_some())
+        };
+        if cx.state.letters_from.contains_key(&id) || queue.groups.values().any(is_leased) {
+            self.schedule_empty_check(cx.now.plus_seconds(HELD_SECONDS));
+            return Ok(());
+        }
+        if cx.journal.fits(0, DELTA_BYTES) == Fit::Later {
+            return Err(NoRoom);
+        }
+        let queue = queue.id;
+        cx.stage(&Delta::PartitionDeleted(id));
+        cx.meters.count(cx.state, queue, &[(Event::PartitionsDeleted, 1)]);
+        cx.meters.follow_queue(cx.state, queue);
+        Ok(())
+    }
+}
+
+/// Messages that a contract still needs stay. Those that may not, by the word of their contract, go to the lane first: they are
+/// returned, and what is behind them goes with a later sweep.
+fn keep_evidence(
+    cx: &Staging<'_, impl Journal>,
+    keeper: &EvidenceKeeper,
+    partition: &Partition,
+    queue: &Queue,
+    found: &mut Found,
+) -> Vec<(GroupId, Offset)> {
+    if found.start <= partition.start {
+        return Vec::new();
+    }
+    let (limit, parks) = keeper.expiry_limit(cx, partition, queue, found.start);
+    if limit < found.start {
+        (found.start, found.by_age) = (limit, found.by_age.min(limit));
+        (found.first, found.more) = (None, false);
+    }
+    parks
+}
+
+/// Writes this start's clock readings once they matter. Without capacity, a later step tries again.
+fn save_downtime(cx: &mut Staging<'_, impl Journal>) {
+    if cx.state.age.unsaved_bytes().is_some_and(|bytes| cx.journal.fits(0, bytes) == Fit::Now) {
+        let downtime = cx.state.age.save();
+        cx.set_attribute(Owner::Log, downtime);
+    }
+}

@@ -1,0 +1,130 @@
+//! Expiry at the moment of a read, so that results do not depend on when the sweep last ran.
+
+use super::{RUNS_PER_LOOK, Retention, Stop, walk};
+use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::protocol::step::{Block, NoRoom};
+use crate::broker::staging::Staging;
+use crate::broker::state::expiry::{Cutoffs, is_swept};
+use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::{Partition, Queue, State};
+use crate::format::delta::{Cause, CursorDelta, CursorState, Delta};
+use crate::index::Lookup;
+use crate::meters::Event;
+use crate::types::{GroupId, LogTime, Offset, PartitionId};
+
+impl Retention {
+    /// Messages of the partition that were logged before this time have expired, whether consumed or not.
+    fn expiry_cutoff(&self, cx: &Staging<'_, impl Journal>, partition: &Partition) -> Option<LogTime> {
+        let is_limited = self.limited.contains(&partition.queue) && is_swept(partition);
+        let queue = is_limited.then(|| cx.state.queues.get(&partition.queue))??;
+        Cutoffs::of(cx.state, queue, cx.now).all
+    }
+
+    /// The first offset that has not expired, as far as the index in memory shows.
+    pub(in crate::broker) fn first_unexpired(
+        &self,
+        cx: &Staging<'_, impl Journal>,
+        partition: &Partition,
+    ) -> Offset {
+        let end = self
+            .expiry_cutoff(cx, partition)
+            .map(|cutoff| expired_from(cx.state, partition, partition.start, cutoff));
+        end.and_then(Result::ok).unwrap_or(partition.start)
+    }
+
+    /// Removes the expired messages of a partition before a read from `offset`.
+    pub(in crate::broker) fn expire_before_read(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        id: PartitionId,
+        offset: Offset,
+    ) -> Result<(), Block> {
+        let Some(partition) = cx.state.partitions.get(&id) else { return Ok(()) };
+        let Some(cutoff) = self.expiry_cutoff(cx, partition) else { return Ok(()) };
+        let from = offset.max(partition.start);
+        // If rows are missing, the read itself requests them and comes back here.
+        match expired_from(cx.state, partition, from, cutoff) {
+            Ok(end) if end > from => {
+                self.look_for_expired(cx, keeper, id, end, None, &mut 0).map_err(|NoRoom| Block::Room)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Disposes of expired messages at a group's cursor. Returns whether the partition has to be evaluated again.
+    pub(in crate::broker) fn expire_before_claim(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        id: PartitionId,
+        group: GroupId,
+    ) -> Result<bool, Block> {
+        if self.limited.is_empty() {
+            return Ok(false);
+        }
+        let known = cx.state.partitions.get(&id).zip(cx.state.groups.get(&group));
+        let Some((partition, consumer)) = known else { return Ok(false) };
+        let Some(cutoff) = self.expiry_cutoff(cx, partition) else { return Ok(false) };
+        let queue = partition.queue;
+        let is_undelayed = |queue: &Queue| queue.options.delayed_processing_seconds == 0;
+        if consumer.conflating
+            && partition.last_logged >= cutoff
+            && cx.state.audience_at(id, Offset(partition.next.0.saturating_sub(1))).is_none()
+            && cx.state.queues.get(&queue).is_some_and(is_undelayed)
+        {
+            return Ok(false); // it receives only the last message
+        }
+        let lookup = |lookup| Block::Index(vec![lookup]);
+        let from = cx.state.cursor_or_seed(partition, consumer).map_err(lookup)?.next;
+        let end = expired_from(cx.state, partition, from, cutoff).map_err(lookup)?;
+        if end == from {
+            return Ok(false);
+        }
+        self.look_for_expired(cx, keeper, id, end, None, &mut 0).map_err(|NoRoom| Block::Room)?;
+        let start = cx.state.partitions.get(&id).map_or(end, |partition| partition.start);
+        if start >= end || cx.state.ledger.contract(group).is_some() {
+            return Ok(start > from);
+        }
+        // Another group's contract holds the messages, so this group skips them.
+        cx.room(DELTA_BYTES).map_err(|_| Block::Room)?;
+        let state = CursorState { next: end, ..CursorState::default() };
+        cx.stage(&Delta::Cursor(CursorDelta { partition: id, group, cause: Cause::Seek, state }));
+        cx.meters.count(cx.state, queue, &[(Event::ExpiredUnread, end.0 - start.max(from).0)]);
+        Ok(true)
+    }
+}
+
+/// The end of the expired messages that start at `from`. More may follow, unless the result is `from`.
+fn expired_from(
+    state: &State,
+    partition: &Partition,
+    from: Offset,
+    cutoff: LogTime,
+) -> Result<Offset, Lookup> {
+    if partition.last_logged < cutoff {
+        return Ok(partition.next.max(from));
+    }
+    if matches!(state.runs(partition, from).next(), Some(Ok(run)) if run.logged >= cutoff) {
+        return Ok(from);
+    }
+    match walk(state, partition, from, cutoff, partition.next, &mut { RUNS_PER_LOOK }) {
+        (end, Stop::Ask(lookup)) if end == from => Err(lookup),
+        (end, _) => Ok(end),
+    }
+}
+
+/// The first offset that a sweep would keep now, given `first_unexpired`: contracts can hold expired messages.
+pub(in crate::broker) fn first_kept(
+    cx: &Staging<'_, impl Journal>,
+    keeper: &EvidenceKeeper,
+    queue: &Queue,
+    partition: &Partition,
+    unexpired: Offset,
+) -> Offset {
+    if unexpired > partition.start {
+        keeper.expiry_limit(cx, partition, queue, unexpired).0
+    } else {
+        partition.start
+    }
+}

@@ -1,0 +1,519 @@
+//! Space: segments that hold nothing that counts are dropped, and what counts in those that hold little moves on.
+//!
+//! Purpose: one segment at a time, in steps that no command notices.
+//!
+//! Invariants:
+//! - What is dropped was looked at run by run, or stretch by stretch: counters only say where to look.
+//! - Every message that counts is staged again before the record that drops its segment, so a crash in between finds
+//!   both copies and takes the later one.
+//! - An id that deduplication or an acknowledgement may still ask for is kept without its message.
+//!
+//! Must not: decide what expires (`retention`), remove files (`engine`).
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use hashbrown::HashMap;
+
+use crate::broker::staging::Staging;
+use crate::broker::state::cursors::live_lease;
+use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::engine::commit::Engine;
+use crate::engine::machine::Machine;
+use crate::engine::space::{SegmentNews, Stretch};
+use crate::format::delta::Delta;
+use crate::format::run::{
+    BARE_BYTES, Packing, RUN_HEADER_BYTES, RunForm, RunHeader, RunItem, Runs, put_bare,
+};
+use crate::index::Weighed;
+use crate::index::runs::Place;
+use crate::io::Ring;
+use crate::types::{FileNumber, LogTime, Offset, PartitionId};
+
+/// Time between two looks for something to do when the last one found nothing, in microseconds.
+const LOOK_US: u64 = 1_000_000;
+
+/// A segment that could not be read is left alone for so long, in microseconds.
+const AGAIN_US: u64 = 600_000_000;
+
+/// The messages of a segment are weighed again after so long, in microseconds, unless the mean size of those that went says that
+/// few bytes are left: once in a sweep of retention, which takes some of them each time.
+const WEIGH_US: u64 = 60_000_000;
+
+/// On a full disk they are weighed again after so long.
+const FULL_WEIGH_US: u64 = 5_000_000;
+
+/// A segment that is being written is left when nothing in it counts and nothing was appended for so long.
+const QUIET_US: u64 = 5_000_000;
+
+/// So it is when hardly anything in it counts and so many messages do not: their rows take a megabyte of memory and more.
+const DEAD_MANY: u64 = 10_000;
+
+/// Bytes that one step moves, about: a fraction of a group commit.
+const MOVED_PER_STEP: u64 = 256 << 10;
+
+/// Stretches that one step checks: about 50 µs.
+const CHECKED_PER_STEP: usize = 512;
+
+/// A segment is rewritten when what counts in it takes less than one part in so many of its file.
+const SPARSE: u64 = 4;
+
+/// A segment is rewritten as well when more than so much of its file is padding: one part in so many is packed. Groups
+/// of one small message each fill a block with it.
+const PADDED: u64 = 2;
+
+/// That can wait until what is consumed soon is gone: so long after the last append, in microseconds.
+const PADDED_US: u64 = 600_000_000;
+
+/// What is being done.
+#[derive(Debug, Default)]
+enum Task {
+    #[default]
+    Idle,
+    /// Its stretches are being listed.
+    Listing(Weighing),
+    /// Its stretches are being checked.
+    Checking(Weighing, std::vec::IntoIter<Stretch>),
+    /// What counts in it moves on.
+    Rewriting(Box<Rewriting>),
+}
+
+/// What counts in a segment, as far as it was looked at.
+#[derive(Debug)]
+struct Weighing {
+    segment: FileNumber,
+    /// Messages that counted before, by the index. Without any, the segment is dropped if that is right.
+    known: u64,
+    live: u64,
+    bytes: u64,
+}
+
+#[derive(Debug)]
+struct Rewriting {
+    segment: FileNumber,
+    /// Where each body begins in the segment, and the body.
+    frames: VecDeque<(u64, Bytes)>,
+    /// Bytes of the first frame that are done.
+    done: usize,
+    /// Frames are on their way.
+    asked: bool,
+    /// There was no room for the next run: the next group commit, or the next segment, makes some.
+    waits: bool,
+    more: bool,
+    /// Runs that were seen.
+    runs: u64,
+    moved: u64,
+    bare: u64,
+}
+
+/// What becomes of a run whose segment goes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fate {
+    Gone,
+    Moved,
+    /// Its ids stay.
+    Bare,
+}
+
+/// A segment that is left alone.
+#[derive(Debug)]
+struct Left {
+    until: LogTime,
+    /// Messages that counted in it. Once none does, nothing has to be read or moved, and it is looked at again.
+    live: u64,
+}
+
+/// Why a run does not move now.
+enum Stuck {
+    /// The next group commit, or the next segment, makes room.
+    Later,
+    /// The disk is full, and what is left of the last segment is too small.
+    Full,
+    /// It cannot be moved.
+    Broken(String),
+}
+
+/// The state of all this.
+#[derive(Debug, Default)]
+pub(in crate::broker) struct Space {
+    task: Task,
+    /// Segments that could not be read, or that found no room.
+    left: HashMap<FileNumber, Left>,
+    looked: LogTime,
+    /// `Index::changes` when it was looked last.
+    changes: u64,
+    /// When something is known to become free.
+    due: Option<LogTime>,
+}
+
+impl Space {
+    /// When there is something to do, if nothing else happens before.
+    pub(in crate::broker) fn next_due(&self, changes: u64) -> Option<LogTime> {
+        match &self.task {
+            Task::Checking(_, stretches) if stretches.len() > 0 => Some(LogTime(0)),
+            Task::Rewriting(rewriting) if !rewriting.frames.is_empty() && !rewriting.waits => {
+                Some(LogTime(0))
+            }
+            Task::Idle if changes != self.changes => Some(self.looked.plus_us(LOOK_US)),
+            Task::Idle => self.due,
+            // Answers, or a group commit that makes room, come by themselves.
+            Task::Listing(_) | Task::Checking(..) | Task::Rewriting(_) => None,
+        }
+    }
+}
+
+impl Space {
+    /// One step.
+    pub(in crate::broker) fn tend_space(&mut self, cx: &mut Staging<'_, Engine<impl Ring>>) {
+        for news in cx.journal.take_segment_news() {
+            self.take_news(cx, news);
+        }
+        match std::mem::take(&mut self.task) {
+            Task::Idle => self.look_for_work(cx),
+            Task::Checking(weighing, stretches) => self.check(cx, weighing, stretches),
+            Task::Rewriting(rewriting) => self.rewrite(cx, rewriting),
+            task @ Task::Listing(_) => self.task = task,
+        }
+        if cx.journal.hurry_removal() && cx.journal.fits(0, DELTA_BYTES) == Fit::Now {
+            // Two checkpoints have to be taken at two groups; nobody else brings one now.
+            let state = &*cx.state;
+            let (queue, partition, group) = (state.next_queue, state.next_partition, state.next_group);
+            cx.stage(&Delta::NextIds { queue, partition, group });
+        }
+    }
+
+    fn take_news(&mut self, cx: &mut Staging<'_, Engine<impl Ring>>, news: SegmentNews) {
+        match (news, &mut self.task) {
+            (SegmentNews::Listed { segment, stretches }, Task::Listing(asked))
+                if asked.segment == segment =>
+            {
+                let weighing = Weighing { segment, known: asked.known, live: 0, bytes: 0 };
+                self.task = match stretches {
+                    Ok(stretches) => Task::Checking(weighing, stretches.into_iter()),
+                    Err(error) => self.give_up(cx, segment, &error),
+                };
+            }
+            (SegmentNews::Collected { segment, frames, more }, Task::Rewriting(rewriting))
+                if rewriting.segment == segment =>
+            {
+                rewriting.asked = false;
+                rewriting.more = more;
+                match frames {
+                    Ok(frames) => rewriting.frames.extend(frames),
+                    Err(error) => self.task = self.give_up(cx, segment, &error),
+                }
+            }
+            _ => {} // of a task that was given up
+        }
+    }
+
+    fn give_up(&mut self, cx: &Staging<'_, Engine<impl Ring>>, segment: FileNumber, error: &str) -> Task {
+        tracing::error!("segment {segment} cannot be freed, it is tried again in ten minutes: {error}");
+        self.leave(cx, segment, AGAIN_US)
+    }
+
+    fn leave(&mut self, cx: &Staging<'_, Engine<impl Ring>>, segment: FileNumber, pause_us: u64) -> Task {
+        let left = Left { until: cx.now.plus_us(pause_us), live: cx.state.index.live(segment) };
+        self.left.insert(segment, left);
+        Task::Idle
+    }
+
+    fn look_for_work(&mut self, cx: &mut Staging<'_, Engine<impl Ring>>) {
+        let now = cx.now;
+        let changes = cx.state.index.changes();
+        let is_due = self.due.is_some_and(|due| due <= now)
+            || (changes != self.changes && self.looked.plus_us(LOOK_US) <= now);
+        if !is_due {
+            return;
+        }
+        self.left.retain(|_, left| left.until > now);
+        let engine = &mut cx.journal;
+        let horizons = cx.state.queues.values().map(|queue| queue.options.id_horizon_seconds());
+        let horizon = horizons.max().unwrap_or(0);
+        let mut due: Option<LogTime> = None;
+        let mut wait = |time: LogTime| due = Some(due.map_or(time, |due| due.min(time)));
+        // Weighing comes last: it gives nothing back by itself.
+        let mut unknown = None;
+        for (number, segment) in cx.state.index.segments() {
+            if number == engine.active_segment() {
+                let (live, messages) = (segment.live(), segment.messages());
+                let is_empty = live == 0 && messages > 0;
+                let is_waste = live * SPARSE < messages && messages - live >= DEAD_MANY;
+                let quiet = segment.last_logged().plus_us(QUIET_US);
+                match is_empty || is_waste {
+                    true if quiet <= now => engine.roll_soon(),
+                    true => wait(quiet),
+                    false => {}
+                }
+                continue;
+            }
+            if !segment.is_indexed() {
+                continue;
+            }
+            let live = segment.live();
+            if let Some(left) = self.left.get(&number)
+                && (live > 0 || left.live == 0)
+            {
+                wait(left.until);
+                continue;
+            }
+            // Then nobody asks for an id in it any more.
+            let free = segment.last_logged().plus_seconds(horizon).plus_us(1);
+            let is_free = live == 0 && free <= now;
+            if live == 0 && !is_free {
+                wait(free);
+            }
+            let file_bytes = engine.file_bytes(number);
+            let is_sparse = |bytes: u64| bytes * SPARSE < file_bytes;
+            let is_padded = segment.packed_bytes() * PADDED < file_bytes;
+            let settles = segment.last_logged().plus_us(PADDED_US);
+            if is_padded && settles > now {
+                wait(settles);
+            }
+            let is_light = is_sparse(segment.useful_bytes_max()) || (is_padded && settles <= now);
+            let mut is_unknown = live > 0 && segment.is_lighter() && !is_light;
+            if is_unknown {
+                let pause_us = if engine.is_full() { FULL_WEIGH_US } else { WEIGH_US };
+                let again = segment.weighed().map_or(now, |at| at.plus_us(pause_us));
+                is_unknown = again <= now || is_sparse(segment.useful_bytes());
+                wait(again);
+            }
+            if is_free {
+                engine.list(number);
+                self.task = Task::Listing(Weighing { segment: number, known: 0, live: 0, bytes: 0 });
+                return;
+            }
+            if is_unknown {
+                unknown.get_or_insert((number, live));
+            }
+            if is_light {
+                let ids_bytes = if free > now { segment.ids_bytes_max() } else { 0 };
+                if !engine.can_move(segment.useful_bytes_max() + ids_bytes) {
+                    wait(now.plus_us(LOOK_US));
+                    continue;
+                }
+                engine.collect(number, true);
+                self.task = Task::Rewriting(Box::new(Rewriting {
+                    segment: number,
+                    frames: VecDeque::new(),
+                    done: 0,
+                    asked: true,
+                    waits: false,
+                    more: true,
+                    runs: 0,
+                    moved: 0,
+                    bare: 0,
+                }));
+                return;
+            }
+        }
+        if let Some((segment, known)) = unknown {
+            engine.list(segment);
+            self.task = Task::Listing(Weighing { segment, known, live: 0, bytes: 0 });
+            return;
+        }
+        self.looked = now;
+        self.changes = changes;
+        self.due = due;
+    }
+
+    /// How many messages of a stretch count. A lease over offsets that are gone counts as one: the ids are asked for.
+    fn counts(&self, cx: &Staging<'_, Engine<impl Ring>>, segment: FileNumber, stretch: &Stretch) -> u64 {
+        let state = &*cx.state;
+        let Stretch { partition, base, end, .. } = *stretch;
+        let Some(partition) = state.partitions.get(&partition) else { return 0 };
+        if !state.queues.contains_key(&partition.queue) {
+            return 0;
+        }
+        let here = partition.spans.overlap(segment, base.max(partition.start), end);
+        if partition.dead_letters_of().is_some() {
+            let copies = state.copies.range((partition.id, base)..(partition.id, end));
+            return if here == 0 { 0 } else { copies.count() as u64 };
+        }
+        if here > 0 { here } else { u64::from(self.is_leased(cx, partition.id, base, end)) }
+    }
+
+    /// Whether a live lease is over offsets that are gone.
+    fn is_leased(
+        &self,
+        cx: &Staging<'_, Engine<impl Ring>>,
+        partition: PartitionId,
+        base: Offset,
+        end: Offset,
+    ) -> bool {
+        let state = &*cx.state;
+        let Some(known) = state.partitions.get(&partition) else { return false };
+        let Some(queue) = state.queues.get(&known.queue) else { return false };
+        queue.groups.values().any(|group| {
+            let cursor = state.cursors.get(&(partition, *group));
+            let lease = cursor.and_then(|cursor| live_lease(&cursor, cx.now).map(|lease| (cursor, lease)));
+            lease.is_some_and(|(cursor, lease)| cursor.next < end && lease.end >= base)
+        })
+    }
+
+    fn check(
+        &mut self,
+        cx: &mut Staging<'_, Engine<impl Ring>>,
+        mut weighing: Weighing,
+        mut stretches: std::vec::IntoIter<Stretch>,
+    ) {
+        let segment = weighing.segment;
+        for stretch in stretches.by_ref().take(CHECKED_PER_STEP) {
+            let live = self.counts(cx, segment, &stretch);
+            weighing.live += live;
+            weighing.bytes += stretch.bytes * live / (stretch.end.0 - stretch.base.0).max(1);
+        }
+        self.looked = LogTime(0); // there may be more to do right away
+        let is_to_go = weighing.known == 0 && weighing.live == 0;
+        if stretches.len() > 0 || (is_to_go && !self.drop_segment(cx, segment)) {
+            self.task = Task::Checking(weighing, stretches);
+        } else if !is_to_go {
+            let index = &mut cx.state.index;
+            if weighing.known == 0 {
+                index.set_live(segment, weighing.live);
+            }
+            // If messages ceased to count meanwhile, it is lighter than that.
+            let live = if weighing.known == 0 { weighing.live } else { weighing.known };
+            index.set_weighed(segment, Weighed { live, bytes: weighing.bytes, at: cx.now });
+        }
+    }
+
+    /// Drops a segment in which nothing counts. `false`: there is no room for the record now.
+    fn drop_segment(&mut self, cx: &mut Staging<'_, Engine<impl Ring>>, segment: FileNumber) -> bool {
+        if cx.journal.fits(0, DELTA_BYTES) == Fit::Later {
+            return false;
+        }
+        cx.stage(&Delta::SegmentsDropped { first: segment, last: segment });
+        cx.journal.drop_segment(segment);
+        true
+    }
+
+    fn rewrite(&mut self, cx: &mut Staging<'_, Engine<impl Ring>>, mut rewriting: Box<Rewriting>) {
+        rewriting.waits = false;
+        let mut moved = 0;
+        while moved < MOVED_PER_STEP
+            && let Some((_, body)) = rewriting.frames.front()
+        {
+            let rest = body.slice(rewriting.done..);
+            let Some(item) = Runs::new(&rest).next() else {
+                rewriting.frames.pop_front();
+                rewriting.done = 0;
+                continue;
+            };
+            let item = match item {
+                Ok(item) => item,
+                Err(error) => {
+                    self.task = self.give_up(cx, rewriting.segment, &error.to_string());
+                    return;
+                }
+            };
+            match self.move_run(cx, rewriting.segment, &item) {
+                Ok((fate, bytes)) => {
+                    moved += bytes;
+                    rewriting.moved += if fate == Fate::Moved { bytes } else { 0 };
+                    rewriting.bare += if fate == Fate::Bare { bytes } else { 0 };
+                }
+                // Others may be free to go meanwhile. An answer that is under way must not be taken for one of the next try.
+                Err(Stuck::Full) if !rewriting.asked => {
+                    cx.journal.want_relief();
+                    self.task = self.leave(cx, rewriting.segment, LOOK_US);
+                    return;
+                }
+                Err(Stuck::Later | Stuck::Full) => {
+                    rewriting.waits = true;
+                    break;
+                }
+                Err(Stuck::Broken(error)) => {
+                    self.task = self.give_up(cx, rewriting.segment, &error);
+                    return;
+                }
+            }
+            rewriting.done += RUN_HEADER_BYTES + item.entries.len();
+            rewriting.runs += 1;
+        }
+        let segment = rewriting.segment;
+        if rewriting.more && !rewriting.asked && rewriting.frames.len() < 2 {
+            rewriting.asked = true;
+            cx.journal.collect(segment, false);
+        }
+        let is_done = rewriting.frames.is_empty() && !rewriting.more && !rewriting.asked;
+        let known = cx.state.index.runs_of(segment);
+        if is_done && rewriting.runs < known {
+            // Its end was lost, which looks like the end of a file that was left without a seal.
+            let error =
+                format!("it ends behind {} runs of messages, and its index knows of {known}", rewriting.runs);
+            self.task = self.give_up(cx, segment, &error);
+            return;
+        }
+        if is_done && self.drop_segment(cx, segment) {
+            self.looked = LogTime(0); // there may be more to do right away
+            let Rewriting { moved, bare, .. } = *rewriting;
+            tracing::info!(%segment, moved, bare, "what counts in a segment moved on");
+            return;
+        }
+        self.task = Task::Rewriting(rewriting);
+    }
+
+    fn fate(&self, cx: &Staging<'_, Engine<impl Ring>>, segment: FileNumber, run: &RunHeader) -> Fate {
+        let state = &*cx.state;
+        let Some(partition) = state.partitions.get(&run.partition) else { return Fate::Gone };
+        let Some(queue) = state.queues.get(&partition.queue) else { return Fate::Gone };
+        // Elsewhere is a later copy.
+        let is_here = partition.spans.overlap(segment, run.base, run.end()) > 0;
+        if partition.dead_letters_of().is_some() {
+            let mut copies = state.copies.range((run.partition, run.base)..(run.partition, run.end()));
+            return if is_here && copies.next().is_some() { Fate::Moved } else { Fate::Gone };
+        }
+        if run.form != RunForm::Bare && run.end() > partition.start {
+            return if is_here { Fate::Moved } else { Fate::Gone };
+        }
+        let horizon = queue.options.id_horizon_seconds();
+        let is_known = run.logged >= cx.now.minus_seconds(horizon)
+            || self.is_leased(cx, run.partition, run.base, run.end());
+        if is_known { Fate::Bare } else { Fate::Gone }
+    }
+
+    /// Stages a run again, or its ids, if they count. What became of it, and the bytes that it took.
+    fn move_run(
+        &mut self,
+        cx: &mut Staging<'_, Engine<impl Ring>>,
+        segment: FileNumber,
+        item: &RunItem<'_>,
+    ) -> Result<(Fate, u64), Stuck> {
+        let fate = self.fate(cx, segment, &item.header);
+        let mut ids = Vec::new();
+        item.ids(&mut ids).map_err(|error| Stuck::Broken(error.to_string()))?;
+        let bare = bare_entries(&ids);
+        let (form, packing, entries) = match fate {
+            Fate::Gone => return Ok((fate, 0)),
+            Fate::Moved => (RunForm::Moved, item.header.packing, item.entries),
+            Fate::Bare => (RunForm::Bare, Packing::NONE, bare.as_slice()),
+        };
+        let bytes = (RUN_HEADER_BYTES + entries.len()) as u64;
+        match cx.journal.fits(bytes, 0) {
+            // On a full disk it goes where dead letters may go, because it gives back more than it takes.
+            Fit::Now | Fit::Full { copies: true, .. } => {}
+            Fit::Later => return Err(Stuck::Later),
+            Fit::Full { .. } => return Err(Stuck::Full),
+            Fit::TooLarge { limit } => {
+                let error = format!("a run of {bytes} bytes is larger than any group may be ({limit})");
+                return Err(Stuck::Broken(error));
+            }
+        }
+        let length = u32::try_from(entries.len()).expect("a run in memory is below 4 GiB");
+        let run = RunHeader { form, packing, bytes: length, ..item.header };
+        let place: Place = Engine::stage_run(cx.journal, &run, &[entries]);
+        if let Err(error) = cx.state.apply_run(&run, &ids, place) {
+            unreachable!("a run that was there must apply again: {error}: {run:?}");
+        }
+        Ok((fate, bytes))
+    }
+}
+
+fn bare_entries(ids: &[(crate::types::IdHash, crate::types::MessageId)]) -> Vec<u8> {
+    let mut entries = Vec::with_capacity(ids.len() * BARE_BYTES);
+    for (hash, id) in ids {
+        put_bare(*hash, *id, &mut entries);
+    }
+    entries
+}

@@ -1,0 +1,7 @@
+//! Tests of retention.
+
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
+
+mod age;
+mod retention;
+mod settled;

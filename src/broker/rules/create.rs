@@ -1,0 +1,58 @@
+//! Creates queues and partitions on first use.
+
+use super::policy::stage_policy;
+use crate::broker::staging::Staging;
+use crate::broker::state::journal::Journal;
+use crate::format::delta::{Delta, PartitionDef, QueueDef};
+use crate::meters::Event;
+use crate::types::{LogTime, Offset, PartitionId, QueueId, QueueOptions, WallTime};
+
+/// Namespace and task of a queue that nobody configured: the first two parts of its dotted name.
+#[must_use]
+pub(in crate::broker) fn dotted(name: &str) -> (&str, &str) {
+    let mut parts = name.split('.');
+    (parts.next().unwrap_or_default(), parts.next().unwrap_or_default())
+}
+
+/// A queue by name, created if there is none. At most `DELTA_BYTES` and three times the name in records.
+pub(in crate::broker) fn queue_on_use(cx: &mut Staging<'_, impl Journal>, name: &str) -> QueueId {
+    if let Some(queue) = cx.state.queue_named(name) {
+        return queue.id;
+    }
+    let (namespace, task) = dotted(name);
+    let (queue, created) = (cx.state.next_queue, cx.stamp());
+    let options = cx.defaults.over(QueueOptions::created_on_use());
+    cx.stage(&Delta::Queue(QueueDef { queue, name, namespace, task, created, options }));
+    stage_policy(cx, queue, cx.defaults.policy);
+    queue
+}
+
+/// A partition by name, created with its queue if there is none.
+pub(in crate::broker) fn partition_on_use(
+    cx: &mut Staging<'_, impl Journal>,
+    queue: &str,
+    name: &str,
+) -> PartitionId {
+    let queue = queue_on_use(cx, queue);
+    let known =
+        cx.state.queues.get(&queue).and_then(|queue| queue.partitions.get(&cx.state.partitions, name));
+    if let Some(partition) = known {
+        return partition;
+    }
+    let (partition, created) = (cx.state.next_partition, cx.stamp());
+    cx.stage(&Delta::Partition(PartitionDef {
+        partition,
+        queue,
+        name,
+        dead_letters_of: None,
+        lane_of: None,
+        next: Offset(0),
+        start: Offset(0),
+        last_created: WallTime(0),
+        last_logged: LogTime(0),
+        created,
+    }));
+    cx.meters.count(cx.state, queue, &[(Event::PartitionsCreated, 1)]);
+    cx.meters.follow_queue(cx.state, queue);
+    partition
+}

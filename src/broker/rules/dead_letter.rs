@@ -1,0 +1,81 @@
+//! Stores a failed message as a dead letter.
+
+use crate::broker::staging::Staging;
+use crate::broker::staging::messages::Copy;
+use crate::broker::state::State;
+use crate::broker::state::cursors::CursorKey;
+use crate::broker::state::journal::Journal;
+use crate::format::delta::{DeadLetterDef, Delta, PartitionDef};
+use crate::format::run::Packing;
+use crate::meters::Event;
+use crate::types::{DeadLetterId, LogTime, Offset, PartitionId, WallTime};
+
+/// Introduces the note that a failure's reason gets when its status word is unknown.
+pub(crate) const UNKNOWN_STATUS_NOTE: &str = " (unknown ack status ";
+
+/// A failure's reason without that note.
+pub(in crate::broker) fn client_reason(reason: &str) -> &str {
+    reason.split_once(UNKNOWN_STATUS_NOTE).map_or(reason, |(own, _)| own)
+}
+
+/// Stages a dead letter and the copy of its message. The caller moves the cursor.
+pub(in crate::broker) fn stage_dead_letter(
+    cx: &mut Staging<'_, impl Journal>,
+    key @ (_, group): CursorKey,
+    offset: Offset,
+    copy: &Copy,
+    retries_used: u32,
+    reason: &str,
+) {
+    let (partition, offset) = home_of(cx.state, key, offset);
+    let copy_partition = dead_letter_partition(cx, key);
+    let copy_offset = cx.stage_run(copy_partition, Packing::NONE, &[&copy.entry], &[(copy.hash, copy.id)]);
+    let failed = cx.stamp();
+    let id = DeadLetterId(cx.ids.message_id().0);
+    cx.stage(&Delta::DeadLetter(DeadLetterDef {
+        id,
+        partition,
+        group,
+        offset,
+        copy_partition,
+        copy_offset,
+        retries_used,
+        error: reason,
+        created: copy.created,
+        failed,
+    }));
+    if let Some(known) = cx.state.groups.get(&group) {
+        cx.meters.count(cx.state, known.queue, &[(Event::DeadLetters, 1)]);
+    }
+}
+
+/// The internal partition of a group's dead letters, created on first use.
+fn dead_letter_partition(cx: &mut Staging<'_, impl Journal>, (partition, group): CursorKey) -> PartitionId {
+    if let Some(known) = cx.state.groups.get(&group).and_then(|group| group.dead_letter_partition) {
+        return known;
+    }
+    let queue = cx.state.partitions.get(&partition).expect("a planned partition exists").queue;
+    let created = cx.stamp();
+    let partition = cx.state.next_partition;
+    cx.stage(&Delta::Partition(PartitionDef {
+        partition,
+        queue,
+        name: "",
+        dead_letters_of: Some(group),
+        lane_of: None,
+        next: Offset(0),
+        start: Offset(0),
+        last_created: WallTime(0),
+        last_logged: LogTime(0),
+        created,
+    }));
+    partition
+}
+
+/// Where a message was pushed to: not the lane that it is in.
+fn home_of(state: &State, (partition, group): CursorKey, offset: Offset) -> (PartitionId, Offset) {
+    let operation = state.ledger.at(group, partition, offset).filter(|known| known.lane == Some(partition));
+    let first = operation.and_then(|known| known.deliveries.first());
+    let first = first.filter(|first| state.partitions.contains_key(&first.partition));
+    first.map_or((partition, offset), |first| (first.partition, first.offset))
+}

@@ -1,0 +1,7 @@
+//! Stateless rules that several features share: ack decisions, retries, dead letters and queue creation.
+
+pub(super) mod create;
+pub(crate) mod dead_letter;
+pub(crate) mod decide;
+pub(super) mod policy;
+pub(super) mod retry;

@@ -1,0 +1,148 @@
+//! What follows a nack: the failure count of its message and the delay before the next delivery.
+//!
+//! A delay withholds the whole partition from the consumer group, which preserves order.
+
+use super::decide::{Decision, Fate, Found, Item};
+use crate::broker::protocol::AckStatus;
+use crate::broker::staging::Staging;
+use crate::broker::state::State;
+use crate::broker::state::cursors::CursorKey;
+use crate::broker::state::expiry::{Cutoffs, is_swept};
+use crate::broker::state::journal::Journal;
+use crate::broker::state::policies::cursor_owner;
+use crate::format::attribute::policy::{Backoff, QueuePolicy, Retries, RetryScope};
+use crate::format::delta::Cause;
+use crate::types::{LogTime, Offset, PartitionId};
+
+impl Backoff {
+    /// The delay in microseconds after a message's n-th failure, for a uniformly distributed `random`.
+    pub(crate) fn delay_us(&self, failures: u32, random: u32) -> u64 {
+        let exponent = i32::try_from(failures.saturating_sub(1)).unwrap_or(i32::MAX);
+        let growth = (f64::from(self.multiplier_permille) / 1000.0).powi(exponent);
+        let delay_ms = (f64::from(self.initial_ms) * growth).min(f64::from(self.max_ms));
+        let reduction = f64::from(self.jitter_permille) / 1000.0 * f64::from(random) / f64::from(u32::MAX);
+        (delay_ms * 1000.0 * (1.0 - reduction)) as u64
+    }
+}
+
+fn nacked_offset(item: &Item<'_>) -> Option<Offset> {
+    match item.found {
+        Found::In(offset) if item.status != AckStatus::Completed => Some(offset),
+        _ => None,
+    }
+}
+
+/// The accepted nack of a message that will be delivered again.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::broker) struct Nack {
+    offset: Offset,
+    /// Whether it counts as a failure of the message.
+    failed: bool,
+    retry_after_ms: Option<u32>,
+}
+
+impl Nack {
+    /// A delay that is not a failure.
+    pub(in crate::broker) fn delay(offset: Offset, ms: u32) -> Nack {
+        Nack { offset, failed: false, retry_after_ms: Some(ms) }
+    }
+
+    /// The lowest such nack in a decision, if it has to be recorded. `retry_after_ms` gives the delay that an item
+    /// requested; the longest one applies.
+    pub(in crate::broker) fn find(
+        policy: &QueuePolicy,
+        items: &[Item<'_>],
+        decision: &Decision<'_>,
+        retry_after_ms: impl Fn(usize) -> Option<u32>,
+    ) -> Option<Nack> {
+        let mut nacks =
+            items.iter().zip(&decision.verdicts).enumerate().filter_map(|(index, (item, verdict))| {
+                let offset = nacked_offset(item)
+                    .filter(|offset| verdict.success() && *offset >= decision.state.next)?;
+                Some((offset, item.status, index))
+            });
+        let offset = nacks.clone().map(|(offset, ..)| offset).min()?;
+        let retry_after_ms = nacks.clone().filter_map(|(.., index)| retry_after_ms(index)).max();
+        let failed = (policy.backoff.is_some() || policy.retry_scope == RetryScope::Message)
+            && (decision.cause, decision.fate) == (Cause::Nack, Fate::Kept)
+            && nacks.any(|(nacked, status, _)| (nacked, status) == (offset, AckStatus::Failed));
+        (failed || retry_after_ms.is_some() || policy.max_deliveries > 0).then_some(Nack {
+            offset,
+            failed,
+            retry_after_ms,
+        })
+    }
+}
+
+/// How often the lowest message that these items nack has failed before.
+pub(in crate::broker) fn earlier_failures(state: &State, key: CursorKey, items: &[Item<'_>]) -> u32 {
+    let Some(retries) = state.attributes.get::<Retries>(cursor_owner(key)) else { return 0 };
+    items.iter().filter_map(nacked_offset).min().map_or(0, |offset| retries.failures_of(offset))
+}
+
+/// Records a nack after its cursor record was staged. Takes `DELTA_BYTES`.
+pub(in crate::broker) fn stage_nack(cx: &mut Staging<'_, impl Journal>, key: CursorKey, nack: Nack) {
+    let Some((cursor, group)) = cx.state.cursors.get(&key).zip(cx.state.groups.get(&key.1)) else {
+        return;
+    };
+    let mut retries: Retries = cx.state.attributes.get(cursor_owner(key)).cloned().unwrap_or_default();
+    // A conflating group is never offered an older message again.
+    let lowest = if group.conflating { nack.offset } else { cursor.next };
+    retries.failures.retain(|(offset, _)| *offset >= lowest);
+    let mut delay_us = 0;
+    if nack.failed {
+        // Its backoff keeps growing when a newer message replaces the one that failed.
+        let at_least = if group.conflating { cursor.retries_used } else { 0 };
+        let failures = retries.count_failure(nack.offset).max(at_least);
+        if let Some(backoff) = cx.state.policy(group.queue).backoff {
+            delay_us = backoff.delay_us(failures, cx.ids.random_u64() as u32);
+        }
+    }
+    let mut delay_us = nack.retry_after_ms.map_or(delay_us, |ms| u64::from(ms) * 1000);
+    // Otherwise an expired message would withhold newer ones until the next sweep. A contract keeps its messages.
+    if cx.state.ledger.contract(key.1).is_none()
+        && let Some(expired) = expired_by(cx, key.0, nack.offset)
+    {
+        delay_us = delay_us.min(expired.0.saturating_sub(cx.now.0));
+    }
+    let (epoch, logged, wall) = (cx.epoch(), cx.now, cx.wall_of(cx.now));
+    cx.meters.all.policies.delayed_retries.add((delay_us > 0).into());
+    cx.set_attribute(
+        cursor_owner(key),
+        Retries { offset: nack.offset, epoch, logged, wall, delay_us, ..retries },
+    );
+}
+
+/// A time by which a message will have expired, if its queue limits the age of messages.
+fn expired_by(cx: &Staging<'_, impl Journal>, id: PartitionId, offset: Offset) -> Option<LogTime> {
+    let partition = cx.state.partitions.get(&id).filter(|partition| is_swept(partition))?;
+    let max_age = Cutoffs::of(cx.state, cx.state.queues.get(&partition.queue)?, cx.now).max_age?;
+    let run = cx.state.runs(partition, offset.max(partition.start)).next().and_then(Result::ok);
+    Some(run.map_or(partition.last_logged, |run| run.logged).plus_seconds(max_age.into()).plus_us(1))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn delays_grow_to_the_maximum_and_jitter_only_shortens_them() {
+        let backoff =
+            Backoff { initial_ms: 100, max_ms: 300, multiplier_permille: 1500, jitter_permille: 500 };
+        let delays = |random| [1, 2, 3, 4, u32::MAX].map(|failures| backoff.delay_us(failures, random));
+        assert_eq!(delays(0), [100_000, 150_000, 225_000, 300_000, 300_000]);
+        assert_eq!(delays(u32::MAX), [50_000, 75_000, 112_500, 150_000, 150_000]);
+    }
+
+    #[test]
+    fn failure_counts_are_bounded_and_keep_the_lowest_offsets() {
+        let mut retries = Retries::default();
+        for offset in (0..100).chain(0..100) {
+            retries.count_failure(Offset(offset));
+        }
+        assert_eq!(
+            (retries.failures.len(), retries.failures_of(Offset(0))),
+            (crate::broker::state::policies::COUNTED_MESSAGES, 2)
+        );
+    }
+}

@@ -1,0 +1,267 @@
+//! The core owns the state, the journal and the features, and lends them out for one step at a time.
+
+use std::any::Any;
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use hashbrown::HashMap;
+
+use super::command::Reply;
+use super::dispatch;
+use super::features::Features;
+use super::pairs::{self, Paired};
+use super::work::{Step, Work};
+use crate::broker::delivery::ack::AckWork;
+use crate::broker::protocol::settings::{CoreSettings, QueueDefaults};
+use crate::broker::protocol::step::{Block, Caller, Interrupt};
+use crate::broker::query::reads::ReadWork;
+use crate::broker::queue::push::PushWork;
+use crate::broker::queue::transaction::TransactionWork;
+use crate::broker::rules::policy::set_queue_defaults;
+use crate::broker::staging::metering::Metering;
+use crate::broker::staging::stamps::Stamps;
+use crate::broker::staging::task::{AnyTask, Call, Completion, ErasedJournal, Task};
+use crate::broker::staging::{DiskReads, Shared, Signal, Staging, View};
+use crate::broker::state::State;
+use crate::broker::state::age::AgeClock;
+use crate::broker::state::journal::Journal;
+use crate::broker::state::slack::Slack;
+use crate::index::{Found, Lookup};
+use crate::io::{Clock, IdSource};
+use crate::meters::Meters;
+use crate::types::{Epoch, LogTime, Offset, PartitionId};
+
+/// The deterministic part of the broker.
+pub struct Core<J> {
+    /// The state.
+    pub state: State,
+    /// The engine.
+    pub journal: J,
+    /// Limits.
+    pub settings: CoreSettings,
+    /// Log time of this step; the storage thread sets it before each command and tick.
+    pub now: LogTime,
+    /// Responses to long polls.
+    pub answers: Vec<(Caller, Reply)>,
+    /// Commands that are ready to continue.
+    pub resumed: VecDeque<(Caller, Work)>,
+    /// Entries of runs that were loaded for a blocked command, by partition and run base. Of a packed run it is one entry,
+    /// by its own offset. `Err`: unreadable.
+    pub loaded: HashMap<(PartitionId, Offset), Result<bytes::Bytes, String>>,
+    /// Results of lookups for blocked commands.
+    pub finds: HashMap<Lookup, Found>,
+    /// Lookups that long polls need, at most one per partition and consumer group.
+    pub wanted: Vec<Lookup>,
+    pub(in crate::broker) shared: Shared,
+    pub(in crate::broker) features: Features,
+    /// Timed work is waiting for the next commit.
+    sweep_stalled: bool,
+}
+
+impl<J: Journal> Core<J> {
+    /// A core over a recovered state.
+    #[must_use]
+    pub fn new(
+        mut state: State,
+        journal: J,
+        settings: CoreSettings,
+        clock: Clock,
+        ids: IdSource,
+        epoch: Epoch,
+        now: LogTime,
+    ) -> Core<J> {
+        state.age = AgeClock::start(&state, &clock, epoch, now);
+        state.touched.clear();
+        let stamps = Stamps::new(clock, epoch);
+        let features =
+            Features::open(View { state: &state, settings: &settings, now, wanted: &[], stamps: &stamps });
+        let mut core = Core {
+            state,
+            journal,
+            settings,
+            now,
+            answers: Vec::new(),
+            resumed: VecDeque::new(),
+            loaded: HashMap::new(),
+            finds: HashMap::new(),
+            wanted: Vec::new(),
+            shared: Shared::new(stamps, ids),
+            features,
+            sweep_stalled: false,
+        };
+        core.with(|cx, Features { dispatcher, keeper, .. }| dispatcher.rebuild_ready(cx, keeper));
+        core
+    }
+
+    /// Runs one step of a command. Call `settle` afterwards.
+    pub fn execute(&mut self, caller: Caller, work: &mut Work) -> Step {
+        match self.with(|cx, features| dispatch::execute(cx, features, caller, work)) {
+            Ok(step) => step,
+            Err(Interrupt::Blocked(block)) => Step::Blocked(block),
+            Err(Interrupt::Failed(error)) => Step::Done(Reply::Failed(error)),
+        }
+    }
+
+    /// Updates the ready lists after a change and serves long polls.
+    pub fn settle(&mut self) {
+        self.with(|cx, Features { dispatcher, keeper, retention, fetches, .. }| {
+            dispatcher.settle(cx, keeper, retention, fetches)
+        });
+    }
+
+    /// Handles the deadlines of leases, delays and long polls.
+    pub fn tick(&mut self) {
+        self.with(|cx, Features { dispatcher, keeper, retention, fetches, .. }| {
+            dispatcher.tick(cx, keeper, retention, fetches)
+        });
+    }
+
+    /// Runs one slice of each feature's timed work, such as retention.
+    pub fn sweep(&mut self) {
+        self.sweep_stalled = self.with(|cx, features| features.maintain(cx)).is_err();
+    }
+
+    /// Ends all long polls, for shutdown.
+    pub fn release_all_parked(&mut self) {
+        self.with(|cx, Features { dispatcher, fetches, .. }| dispatcher.release_all_parked(cx, fetches));
+    }
+
+    /// Whether a lease, delay or claim has expired and `tick` has not handled it yet.
+    #[must_use]
+    pub fn time_passed(&self) -> bool {
+        self.features.dispatcher.time_passed(self.view(), &self.features.keeper)
+    }
+
+    /// When `tick` has work next.
+    #[must_use]
+    pub fn tick_due(&self) -> Option<LogTime> {
+        self.features.dispatcher.tick_due(self.view(), &self.features.keeper, &self.features.fetches)
+    }
+
+    /// When `tick` or `sweep` has work next.
+    #[must_use]
+    pub fn next_due(&self) -> Option<LogTime> {
+        self.tick_due().into_iter().chain(self.sweep_due()).min()
+    }
+
+    /// Whether `settle` is waiting for capacity in the next commit.
+    #[must_use]
+    pub fn wants_room(&self) -> bool {
+        self.features.dispatcher.wants_room(&self.features.keeper)
+    }
+
+    /// Whether `sweep` is waiting for capacity in the next commit.
+    #[must_use]
+    pub fn sweep_wants_room(&self) -> bool {
+        self.sweep_stalled
+    }
+
+    /// Counts events in these meters from now on.
+    pub fn count_in(&mut self, meters: &Arc<Meters>) {
+        self.shared.meters = Metering::new(Arc::clone(meters));
+    }
+
+    /// Stores the result of a lookup for the commands that wait for it.
+    pub fn answer_lookup(&mut self, lookup: Lookup, found: Found) {
+        let partition = lookup.partition();
+        match (lookup, found) {
+            (Lookup::Find { .. }, found @ Found::Ids(_)) => {
+                self.finds.insert(lookup, found);
+            }
+            (Lookup::Runs { segment, .. }, Found::Runs(runs)) => {
+                self.state.index.cold.insert(segment, partition, runs);
+                self.rows_arrived(partition);
+            }
+            (Lookup::Created { time, .. }, Found::Created(offset)) => {
+                self.state.seed(partition, time, offset);
+                self.finds.insert(lookup, Found::Created(offset));
+                self.rows_arrived(partition);
+            }
+            (lookup, found) => unreachable!("{found:?} is no answer to {lookup:?}"),
+        }
+    }
+
+    pub(super) fn rows_arrived(&mut self, partition: PartitionId) {
+        self.with(|cx, Features { dispatcher, retention, .. }| {
+            dispatcher.rows_arrived(cx, retention, partition)
+        });
+    }
+
+    pub(in crate::broker) fn set_queue_defaults(&mut self, defaults: QueueDefaults) {
+        self.with(|cx, _| set_queue_defaults(cx, defaults));
+    }
+
+    pub(in crate::broker) fn sweep_due(&self) -> Option<LogTime> {
+        if self.sweep_stalled { None } else { self.features.due(self.view()) }
+    }
+
+    pub(super) fn give_back(&mut self) -> bool {
+        self.state.give_back() || self.features.give_back() || self.shared.give_back()
+    }
+
+    pub(super) fn has_spawned(&self) -> bool {
+        !self.shared.spawned.is_empty()
+    }
+
+    pub(in crate::broker) fn take_spawned(&mut self) -> Option<AnyTask> {
+        self.shared.spawned.pop_front()
+    }
+
+    /// Runs one step of a task. The tasks on the hot path call the journal without dynamic dispatch.
+    pub(in crate::broker) fn step_task(&mut self, task: &mut AnyTask) -> Result<Option<Completion>, Block> {
+        self.step_as::<PushWork>(task)
+            .or_else(|| self.step_as::<AckWork>(task))
+            .or_else(|| self.step_as::<TransactionWork>(task))
+            .unwrap_or_else(|| self.step_erased(task))
+    }
+
+    fn step_as<T: Task>(&mut self, task: &mut AnyTask) -> Option<Result<Option<Completion>, Block>> {
+        let call: &mut Call<T> = (&mut **task as &mut dyn Any).downcast_mut()?;
+        Some(self.with(|cx, features| call.run(cx, &mut features.slots())))
+    }
+
+    fn step_erased(&mut self, task: &mut AnyTask) -> Result<Option<Completion>, Block> {
+        let Core { state, journal, settings, now, loaded, finds, wanted, shared, features, .. } = self;
+        let (mut journal, reads) = (ErasedJournal(journal), DiskReads { loaded, finds, wanted });
+        let mut cx = Staging::new(state, &mut journal, settings, *now, reads, shared);
+        let result = task.step(&mut cx, &mut features.slots());
+        self.handle_signals();
+        result
+    }
+
+    pub(in crate::broker) fn view(&self) -> View<'_> {
+        let Core { state, settings, now, wanted, shared, .. } = self;
+        View { state, settings, now: *now, wanted, stamps: &shared.stamps }
+    }
+
+    /// Lends the staging context and the features to one step.
+    pub(in crate::broker) fn with<T>(
+        &mut self,
+        step: impl FnOnce(&mut Staging<'_, J>, &mut Features) -> T,
+    ) -> T {
+        let Core { state, journal, settings, now, loaded, finds, wanted, shared, features, .. } = self;
+        let reads = DiskReads { loaded, finds, wanted };
+        let result = step(&mut Staging::new(state, journal, settings, *now, reads, shared), features);
+        self.handle_signals();
+        result
+    }
+
+    fn handle_signals(&mut self) {
+        for signal in self.shared.signals.drain(..) {
+            match signal {
+                Signal::Popped(caller, result) => {
+                    self.answers.push((caller, result.map_or_else(Reply::Failed, pairs::PopRequest::reply)));
+                }
+                Signal::FetchCancelled(caller) => {
+                    self.answers.push((caller, pairs::FetchRequest::reply(Vec::new())));
+                }
+                Signal::FetchResumed => {
+                    if let Some((caller, fetch)) = self.features.fetches.take_resumed() {
+                        self.resumed.push_back((caller, Work::Read(Box::new(ReadWork::Fetch(fetch)))));
+                    }
+                }
+                Signal::Park(key, offset) => self.resumed.push_back((Caller(0), Work::Park(key, offset))),
+            }
+        }
+    }
+}

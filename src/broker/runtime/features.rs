@@ -1,0 +1,68 @@
+//! The list of features that have in-memory state or timed work.
+
+use std::any::Any;
+
+use super::traces::TraceExpiry;
+use crate::broker::delivery::Dispatcher;
+use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::protocol::step::NoRoom;
+use crate::broker::query::reads::waiting::Waiting;
+use crate::broker::reclaim::retention::Retention;
+use crate::broker::staging::feature::{Feature, Registered, Uses};
+use crate::broker::staging::{Staging, View};
+use crate::broker::state::journal::Journal;
+use crate::types::LogTime;
+
+macro_rules! features {
+    ($($name:ident: $feature:ty,)*) => {
+        /// Every feature. Only the runtime sees them all.
+        pub(in crate::broker) struct Features {
+            $(pub(in crate::broker) $name: $feature,)*
+        }
+
+        #[expect(non_camel_case_types, reason = "numbers the fields of `Features`")]
+        enum Slot {
+            $($name,)*
+            Count,
+        }
+
+        $(impl Registered for $feature {
+            const SLOT: usize = Slot::$name as usize;
+        })*
+
+        impl Features {
+            pub(super) fn open(cx: View<'_>) -> Features {
+                Features { $($name: Feature::open(cx),)* }
+            }
+
+            pub(super) fn slots(&mut self) -> [Option<&mut dyn Any>; Slot::Count as usize] {
+                [$(Some(&mut self.$name),)*]
+            }
+
+            pub(super) fn due(&self, cx: View<'_>) -> Option<LogTime> {
+                [$(Feature::due(&self.$name, cx),)*].into_iter().flatten().min()
+            }
+
+            pub(super) fn maintain(&mut self, cx: &mut Staging<'_, impl Journal>) -> Result<(), NoRoom> {
+                $(
+                    let (feature, uses) = Uses::take(&mut self.slots());
+                    <$feature as Feature>::maintain(feature, cx, uses)?;
+                )*
+                Ok(())
+            }
+
+            pub(super) fn give_back(&mut self) -> bool {
+                $(Feature::give_back(&mut self.$name))||*
+            }
+        }
+    };
+}
+
+// Timed work runs in this order.
+features! {
+    dispatcher: Dispatcher,
+    fetches: Waiting,
+    retention: Retention,
+    traces: TraceExpiry,
+    keeper: EvidenceKeeper,
+}

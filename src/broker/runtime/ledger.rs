@@ -1,0 +1,82 @@
+//! Routes the calls about contracts and operations.
+
+use super::command::Reply;
+use super::pairs::{self, Paired};
+use crate::broker::delivery::Dispatcher;
+use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::evidence::contracts::{contracts, delete_contract};
+use crate::broker::evidence::view::{list_operations, view_of};
+use crate::broker::protocol::evidence::{Admitted, LedgerCall, OperationPage, StepVerdict};
+use crate::broker::protocol::step::Interrupt;
+use crate::broker::staging::Staging;
+use crate::broker::state::journal::Journal;
+
+/// A call about the ledger being carried out, and what is done of it.
+#[derive(Debug)]
+pub struct LedgerWork {
+    call: LedgerCall,
+    admitted: Vec<Admitted>,
+    verdicts: Vec<StepVerdict>,
+    page: OperationPage,
+    /// The last step is waiting for its fan-out.
+    is_fanning_out: bool,
+}
+
+impl LedgerWork {
+    /// Work for a call.
+    #[must_use]
+    pub fn new(call: LedgerCall) -> LedgerWork {
+        LedgerWork {
+            call,
+            admitted: Vec::new(),
+            verdicts: Vec::new(),
+            page: OperationPage::default(),
+            is_fanning_out: false,
+        }
+    }
+
+    /// How many messages or operations it names.
+    pub(super) fn items(&self) -> usize {
+        match &self.call {
+            LedgerCall::Admit(admit) => admit.messages.len(),
+            LedgerCall::Steps(requests) => requests.len(),
+            _ => 0,
+        }
+    }
+}
+
+/// Runs one step of a call about contracts or operations.
+pub(super) fn call_ledger(
+    cx: &mut Staging<'_, impl Journal>,
+    dispatcher: &mut Dispatcher,
+    keeper: &mut EvidenceKeeper,
+    work: &mut LedgerWork,
+) -> Result<Reply, Interrupt> {
+    let LedgerWork { call, admitted, verdicts, page, is_fanning_out } = work;
+    Ok(match call {
+        LedgerCall::PutContract { queue, group, contract } => {
+            let outcome = dispatcher.put_contract(cx, keeper, queue, group, contract)??;
+            pairs::PutContractRequest::reply(outcome)
+        }
+        LedgerCall::Contracts(query) => pairs::ContractsRequest::reply(contracts(cx.state, query)),
+        LedgerCall::DeleteContract { queue, group } => {
+            pairs::DeleteContractRequest::reply(delete_contract(cx, queue, group)?)
+        }
+        LedgerCall::Admit(admit) => {
+            pairs::AdmitRequest::reply(keeper.admit(cx, admit, admitted)?.then(|| std::mem::take(admitted)))
+        }
+        LedgerCall::Steps(requests) => {
+            pairs::StepsRequest::reply(keeper.take_steps(cx, requests, verdicts, is_fanning_out)?)
+        }
+        LedgerCall::Operation(id) => pairs::OperationRequest::reply(
+            keeper.recall(cx, *id)?.map(|operation| Box::new(view_of(cx, &operation))),
+        ),
+        LedgerCall::Operations(query) => {
+            list_operations(cx, query, page)?;
+            pairs::OperationsRequest::reply(std::mem::take(page))
+        }
+        LedgerCall::Differing(pushes) => {
+            keeper.note_differing(cx, pushes).map(pairs::DifferingRequest::reply)?
+        }
+    })
+}

@@ -1,0 +1,20 @@
+//! The storage thread, its handle, and the dispatch of commands to features.
+
+pub(crate) mod command;
+pub(crate) mod core;
+mod dispatch;
+mod features;
+pub(crate) mod handle;
+pub(crate) mod ledger;
+mod pairs;
+mod shrink;
+pub(crate) mod start;
+pub(crate) mod status;
+pub(crate) mod storage;
+mod task_queue;
+mod timeline;
+mod traces;
+pub(crate) mod work;
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,51 @@
+//! Returns unused memory, one table per step.
+
+use super::storage::Storage;
+use crate::broker::state::slack::Slack;
+use crate::io::{Ring, free_kept_blocks};
+use crate::types::LogTime;
+
+/// Time between two looks, in microseconds.
+const LOOK_US: u64 = 5_000_000;
+
+/// When tables are looked at.
+#[derive(Debug, Default)]
+pub(super) struct Looks {
+    due: Option<LogTime>,
+    /// Tables became smaller since the last look that found nothing.
+    shrunk: bool,
+}
+
+impl Looks {
+    /// Something happens: tables may be larger than they need to be, a few seconds from now.
+    pub(super) fn note(&mut self, now: LogTime) {
+        self.due.get_or_insert(now.plus_us(LOOK_US));
+    }
+
+    /// When the next look is due.
+    pub(super) fn due(&self) -> Option<LogTime> {
+        self.due
+    }
+}
+
+impl<R: Ring> Storage<R> {
+    /// Gives memory back if it is time to, one table in a step.
+    pub(super) fn give_back(&mut self) {
+        let core = &mut self.core;
+        if self.looks.due.is_none_or(|due| due > core.now) {
+            return;
+        }
+        let gave = core.give_back() || self.slots.give_back() || self.waiting.give_back();
+        if !gave && std::mem::take(&mut self.looks.shrunk) {
+            free_kept_blocks();
+        }
+        self.looks.shrunk |= gave;
+        // These shrink without a command.
+        let moves = core.state.has_remains() || core.features.dispatcher.has_parked();
+        self.looks.due = match (gave, moves) {
+            (true, _) => Some(core.now),
+            (false, true) => Some(core.now.plus_us(LOOK_US)),
+            (false, false) => None,
+        };
+    }
+}

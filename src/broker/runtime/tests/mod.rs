@@ -1,0 +1,4 @@
+//! Tests of dispatch and of the extension points.
+
+mod access;
+mod dispatch;

@@ -1,0 +1,70 @@
+//! Connects traces to the staging context. `State` contains the traces, so their folder cannot import it.
+
+use std::sync::Arc;
+
+use smol_str::SmolStr;
+
+use crate::broker::protocol::settings::CoreSettings;
+use crate::broker::protocol::step::{Interrupt, NoRoom};
+use crate::broker::staging::feature::Feature;
+use crate::broker::staging::{Staging, View};
+use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::traces::Host;
+use crate::broker::traces::commands::{expire_traces, traces_due};
+use crate::broker::traces::store::Traces;
+use crate::format::delta::Delta;
+use crate::types::{LogTime, PartitionId, WallTime};
+
+impl<J: Journal> Host for Staging<'_, J> {
+    fn traces(&self) -> &Traces {
+        &self.state.traces
+    }
+
+    fn settings(&self) -> &CoreSettings {
+        self.settings
+    }
+
+    fn now(&self) -> LogTime {
+        self.now
+    }
+
+    fn names_of(&self, partition: PartitionId) -> Option<(Arc<str>, SmolStr)> {
+        let partition = self.state.partitions.get(&partition)?;
+        Some((Arc::clone(&self.state.queues.get(&partition.queue)?.name), partition.name.clone()))
+    }
+
+    fn reserve(&self, bytes: u64) -> Result<(), Interrupt> {
+        Staging::reserve(self, bytes)
+    }
+
+    fn reserve_removal(&self) -> Result<(), NoRoom> {
+        self.room(DELTA_BYTES)
+    }
+
+    fn stamp(&mut self) -> WallTime {
+        Staging::stamp(self)
+    }
+
+    fn stage(&mut self, record: &Delta<'_>) {
+        Staging::stage(self, record);
+    }
+}
+
+/// Removes old traces.
+pub(in crate::broker) struct TraceExpiry;
+
+impl Feature for TraceExpiry {
+    type Uses<'a> = ();
+
+    fn open(_: View<'_>) -> TraceExpiry {
+        TraceExpiry
+    }
+
+    fn due(&self, cx: View<'_>) -> Option<LogTime> {
+        traces_due(&cx.state.traces, cx.settings, cx.now)
+    }
+
+    fn maintain(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<(), NoRoom> {
+        expire_traces(cx)
+    }
+}

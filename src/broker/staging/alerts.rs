@@ -1,0 +1,66 @@
+//! Log lines and counters for ledger changes that need an operator's attention. One line covers all operations of a batch.
+
+use std::sync::Arc;
+
+use super::Staging;
+use crate::broker::operation::notes::Note;
+use crate::broker::operation::steps::Standing;
+use crate::broker::operation::unproven;
+use crate::broker::state::journal::Journal;
+use crate::format::ledger::{Effect, Operation};
+use crate::meters::evidence::EvidenceEvent;
+
+/// The event that a change of an operation amounts to.
+fn event(before: Option<&Operation>, after: &Operation) -> Option<EvidenceEvent> {
+    let is_new =
+        |note: Note| note.is_on(after) && note.get(after) != before.and_then(|before| note.get(before));
+    let is_indeterminate = |operation: &Operation| Standing::of(operation) == Standing::Indeterminate;
+    if is_indeterminate(after) && !before.is_some_and(is_indeterminate) {
+        let is_unproven = after.reason == unproven::REASON;
+        Some(if is_unproven { EvidenceEvent::AckWithoutEvidence } else { EvidenceEvent::OutcomeUnknown })
+    } else if before.is_some() && is_new(Note::Exhausted) {
+        Some(EvidenceEvent::AttemptsExhausted)
+    } else {
+        is_new(Note::Redelivered).then_some(EvidenceEvent::Redelivered)
+    }
+}
+
+fn message(event: EvidenceEvent) -> &'static str {
+    match event {
+        EvidenceEvent::AckWithoutEvidence => {
+            "a worker acknowledged without evidence, so the operation is effect_indeterminate; reconcile it, and make the worker confirm before it acknowledges"
+        }
+        EvidenceEvent::OutcomeUnknown => "an operation is effect_indeterminate; reconcile it",
+        EvidenceEvent::AttemptsExhausted => "an operation reached terminal.afterAttempts and was given up",
+        EvidenceEvent::Redelivered => "an acknowledged message was delivered again",
+        EvidenceEvent::ExpiredUndelivered => {
+            "messages expired before delivery and were given up, as retentionOverridesEvidence allows"
+        }
+    }
+}
+
+impl<J: Journal> Staging<'_, J> {
+    /// Reports what changes when these operations replace their stored versions.
+    pub(in crate::broker) fn alert_on_changes(&self, operations: &[Arc<Operation>]) {
+        let unusual =
+            operations.iter().filter(|after| after.effect == Effect::Unknown || !after.anomalies.is_empty());
+        let stored = |after: &Operation| self.state.ledger.operations.get(&after.id).map(|before| &**before);
+        let mut events: Vec<_> =
+            unusual.filter_map(|after| Some((event(stored(after), after)?, after))).collect();
+        events.sort_by_key(|(event, after)| (*event, after.group));
+        for alike in events.chunk_by(|one, other| (one.0, one.1.group) == (other.0, other.1.group)) {
+            if let Some((event, first)) = alike.first() {
+                self.alert(*event, first, alike.len() as u64);
+            }
+        }
+    }
+
+    pub(in crate::broker) fn alert(&self, event: EvidenceEvent, first: &Arc<Operation>, count: u64) {
+        self.meters.all.evidence.add(event, count);
+        let view = self.state.operation_view(first);
+        tracing::warn!(
+            queue = ?view.queue, group = ?view.group, operation = first.id.text(), count, reason = ?first.reason,
+            "{}", message(event)
+        );
+    }
+}

@@ -1,0 +1,276 @@
+//! `maxBacklog`: rejects pushes while a queue holds too many messages that its slowest consumer group still needs.
+//!
+//! The size is derived state. Records mark partitions as stale, and a push measures those in bounded steps before it is
+//! admitted. An admitted push reserves its size until it is stored, so concurrent pushes cannot overshoot the limit.
+
+mod window;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Add, Sub};
+use std::sync::{Arc, Weak};
+
+use self::window::Window;
+use crate::broker::protocol::BrokerError;
+use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::state::cursors::CursorKey;
+use crate::broker::state::{Partition, Queue, State};
+use crate::format::delta::{Cause, Delta};
+use crate::index::Lookup;
+use crate::types::{Offset, PartitionId, QueueId};
+
+/// Index lookups that one step requests.
+const STEP_LOOKUPS: usize = 64;
+
+/// Partitions that are checked for expired messages before a push is rejected.
+const EXPIRY_CHECKS: usize = 32;
+
+/// Small runs are merged into chunks of up to this fraction of the byte limit.
+const CHUNKS_PER_LIMIT: u64 = 1 << 16;
+
+/// An amount of messages.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(in crate::broker) struct Size {
+    pub(in crate::broker) messages: u64,
+    pub(in crate::broker) bytes: u64,
+}
+
+impl Size {
+    /// The share of up to `messages` messages of mean size.
+    fn part(self, messages: u64) -> Size {
+        let messages = messages.min(self.messages);
+        let bytes = u128::from(self.bytes) * u128::from(messages) / u128::from(self.messages.max(1));
+        Size { messages, bytes: bytes as u64 }
+    }
+}
+
+impl Add for Size {
+    type Output = Size;
+
+    fn add(self, other: Size) -> Size {
+        Size { messages: self.messages + other.messages, bytes: self.bytes + other.bytes }
+    }
+}
+
+impl Sub for Size {
+    type Output = Size;
+
+    fn sub(self, other: Size) -> Size {
+        Size {
+            messages: self.messages.saturating_sub(other.messages),
+            bytes: self.bytes.saturating_sub(other.bytes),
+        }
+    }
+}
+
+/// Why a push was rejected.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct BacklogFull {
+    pub(crate) queue: String,
+    /// `messages` or `bytes`.
+    pub(crate) unit: &'static str,
+    pub(crate) backlog: u64,
+    pub(crate) incoming: u64,
+    pub(crate) limit: u64,
+}
+
+/// The capacity, by queue name, that an admitted push holds until this is dropped.
+pub(in crate::broker) type Reservation = Arc<BTreeMap<String, Size>>;
+
+/// The backlog of one queue.
+#[derive(Debug, Default)]
+struct Backlog {
+    total: Size,
+    /// Partitions with a backlog.
+    windows: BTreeMap<PartitionId, Window>,
+    stale: BTreeSet<PartitionId>,
+    /// All partitions with a higher id are stale too. A new backlog starts at 0.
+    scanned: PartitionId,
+    /// Where the next check for expired messages starts.
+    next_expiry_check: PartitionId,
+}
+
+/// Updates a partition's window, and returns whether the budget was enough.
+fn measure(
+    window: &mut Window,
+    state: &State,
+    queue: &Queue,
+    id: PartitionId,
+    budget: &mut usize,
+) -> Result<bool, Lookup> {
+    let is_shared = |partition: &&Partition| partition.dead_letters_of().or(partition.lane_of()).is_none();
+    let Some(partition) = state.partitions.get(&id).filter(is_shared) else {
+        *window = Window::default();
+        return Ok(true);
+    };
+    window.start_at(state.first_needed(queue, partition)?);
+    let byte_limit = state.policy(queue.id).max_backlog.bytes;
+    if byte_limit == 0 {
+        window.extend(Size { messages: partition.next.0 - window.end().0, bytes: 0 }, 0);
+        return Ok(true);
+    }
+    for run in state.runs(partition, window.end()) {
+        let run = run?;
+        let whole = Size { messages: run.count.into(), bytes: run.read_bytes() };
+        let messages = run.end().0.saturating_sub(window.end().0);
+        window.extend(Size { messages, ..whole.part(messages) }, byte_limit / CHUNKS_PER_LIMIT);
+        *budget = budget.saturating_sub(1);
+        if *budget == 0 {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+impl Backlog {
+    fn next_stale(&mut self, queue: &Queue) -> Option<PartitionId> {
+        self.stale
+            .pop_first()
+            .or_else(|| queue.partitions.behind(self.scanned).next().inspect(|id| self.scanned = *id))
+    }
+
+    /// Measures stale partitions until `total` is exact.
+    fn refresh(&mut self, state: &State, queue: &Queue, budget: &mut usize) -> Result<(), Block> {
+        let mut lookups: Vec<Lookup> = Vec::new();
+        while *budget > 0
+            && lookups.len() < STEP_LOOKUPS
+            && let Some(id) = self.next_stale(queue)
+        {
+            let mut window = self.windows.remove(&id).unwrap_or_default();
+            let before = window.size();
+            match measure(&mut window, state, queue, id, budget) {
+                Ok(true) => {}
+                Ok(false) => drop(self.stale.insert(id)),
+                Err(lookup) => lookups.push(lookup),
+            }
+            *budget = budget.saturating_sub(1 + queue.groups.len());
+            self.total = self.total - before + window.size();
+            if window.size().messages > 0 {
+                self.windows.insert(id, window);
+            }
+        }
+        self.stale.extend(lookups.iter().map(Lookup::partition));
+        match (lookups.is_empty(), *budget) {
+            (false, _) => Err(Block::Index(lookups)),
+            (true, 0) => Err(Block::Yield),
+            (true, _) => Ok(()),
+        }
+    }
+
+    /// How much the backlog shrinks if these cursors move.
+    fn freed_by(&self, state: &State, queue: &Queue, moved: &BTreeMap<CursorKey, Offset>) -> Size {
+        let partitions: BTreeSet<PartitionId> = moved.keys().map(|(partition, _)| *partition).collect();
+        let freed = partitions.iter().filter_map(|id| {
+            let (window, partition) = (self.windows.get(id)?, state.partitions.get(id)?);
+            let positions = state.consumers(queue).map(|consumer| {
+                let moved = consumer.id().and_then(|group| moved.get(&(*id, group)).copied());
+                moved.unwrap_or_else(|| state.position(partition, consumer).unwrap_or_default().next)
+            });
+            Some(window.size_before(positions.min()?))
+        });
+        freed.fold(Size::default(), Size::add)
+    }
+}
+
+/// The backlogs of queues that have a limit and were pushed to since the start.
+#[derive(Debug, Default)]
+pub(in crate::broker) struct Backlogs {
+    queues: BTreeMap<QueueId, Backlog>,
+    reservations: Vec<Weak<BTreeMap<String, Size>>>,
+    /// The details of the last rejection, which `BrokerError::Overloaded` cannot carry.
+    rejection: Option<BacklogFull>,
+}
+
+impl Backlogs {
+    /// The backlog of a queue, and the part of it that moving these cursors would free.
+    pub(in crate::broker) fn measure(
+        &mut self,
+        state: &State,
+        queue: &Queue,
+        moved: &BTreeMap<CursorKey, Offset>,
+        budget: &mut usize,
+    ) -> Result<(Size, Size), Block> {
+        let backlog = self.queues.entry(queue.id).or_default();
+        backlog.refresh(state, queue, budget)?;
+        Ok((backlog.total, backlog.freed_by(state, queue, moved)))
+    }
+
+    /// Counts admitted messages until the reservation is dropped.
+    pub(in crate::broker) fn reserve(&mut self, admitted: BTreeMap<String, Size>) -> Option<Reservation> {
+        let reservation = (!admitted.is_empty()).then(|| Arc::new(admitted));
+        self.reservations.extend(reservation.as_ref().map(Arc::downgrade));
+        reservation
+    }
+
+    /// The next partitions to check for expired messages, in round-robin order.
+    pub(in crate::broker) fn expiry_candidates(&mut self, queue: QueueId) -> Vec<PartitionId> {
+        let Some(backlog) = self.queues.get_mut(&queue) else { return Vec::new() };
+        let from = backlog.next_expiry_check;
+        let in_turn = backlog.windows.range(from..).chain(backlog.windows.range(..from));
+        let partitions: Vec<PartitionId> = in_turn.take(EXPIRY_CHECKS).map(|(id, _)| *id).collect();
+        backlog.next_expiry_check = partitions.last().copied().unwrap_or(from);
+        partitions
+    }
+
+    /// Whether a partition has changed since the queue was measured.
+    pub(in crate::broker) fn is_stale(&self, queue: QueueId) -> bool {
+        self.queues.get(&queue).is_some_and(|backlog| !backlog.stale.is_empty())
+    }
+
+    /// Keeps the details of a rejection, for which `BrokerError` has no variant.
+    pub(in crate::broker) fn reject(&mut self, full: BacklogFull) {
+        self.rejection = Some(full);
+    }
+
+    /// Replaces the error of a command that a backlog limit has just rejected with the details.
+    pub(in crate::broker) fn explain<T>(
+        &mut self,
+        result: Result<T, Interrupt>,
+    ) -> Result<Result<T, BacklogFull>, Interrupt> {
+        match (result, self.rejection.take()) {
+            (Err(Interrupt::Failed(BrokerError::Overloaded { .. })), Some(full)) => Ok(Err(full)),
+            (result, _) => result.map(Ok),
+        }
+    }
+
+    pub(in crate::broker) fn forget(&mut self, queue: QueueId) {
+        self.queues.remove(&queue);
+    }
+
+    /// Notes that a partition's messages or cursors change.
+    pub(super) fn touch(&mut self, state: &State, id: PartitionId) {
+        if !self.queues.is_empty()
+            && let Some(partition) = state.partitions.get(&id)
+            && let Some(backlog) = self.queues.get_mut(&partition.queue)
+        {
+            backlog.stale.insert(id);
+        }
+    }
+
+    pub(super) fn observe(&mut self, state: &State, delta: &Delta<'_>) {
+        let regrouped = match delta {
+            Delta::Cursor(cursor) if cursor.cause != Cause::Extend => {
+                return self.touch(state, cursor.partition);
+            }
+            Delta::PartitionStart { partition, .. } => return self.touch(state, *partition),
+            Delta::QueueDeleted(queue) => return self.forget(*queue),
+            Delta::Unsubscribed { .. } => {
+                return self.queues.values_mut().for_each(|backlog| backlog.scanned = PartitionId(0));
+            }
+            // Its namespace and task decide which subscriptions cover it.
+            Delta::Queue(queue) => Some(queue.queue),
+            Delta::Group(group) => Some(group.queue),
+            Delta::GroupDeleted(group) => state.groups.get(group).map(|group| group.queue),
+            _ => None,
+        };
+        if let Some(backlog) = regrouped.and_then(|queue| self.queues.get_mut(&queue)) {
+            backlog.scanned = PartitionId(0);
+        }
+    }
+
+    pub(in crate::broker) fn reserved(&mut self, queue: &str) -> Size {
+        self.reservations.retain(|reservation| reservation.strong_count() > 0);
+        let sizes =
+            self.reservations.iter().filter_map(|reservation| reservation.upgrade()?.get(queue).copied());
+        sizes.fold(Size::default(), Size::add)
+    }
+}

@@ -1,0 +1,82 @@
+//! Finds messages by transaction id, in memory and through index lookups.
+//!
+//! The cost on the storage thread depends on the number of results, not on how often an id was pushed.
+
+use std::collections::VecDeque;
+
+use super::Staging;
+use crate::broker::state::journal::Journal;
+use crate::broker::state::slack::Slack;
+use crate::index::id_query::IdQuery;
+use crate::index::{Found, Ids, Lookup};
+use crate::types::{IdHash, LogTime, PartitionId};
+
+/// A lookup result with at least this many hits is cached.
+const CACHED_FROM_HITS: usize = 1024;
+
+/// Maximum hits in the cache, at 32 bytes each.
+const CACHE_HITS: usize = 1 << 20;
+
+/// Large lookup results, kept for a few seconds so that a series of requests does not occupy the lookup thread. Index
+/// files are immutable, so an entry is never stale.
+#[derive(Debug, Default)]
+pub(in crate::broker) struct RepeatedIds(VecDeque<(Lookup, Ids)>);
+
+impl Slack for RepeatedIds {
+    fn give_back(&mut self) -> bool {
+        self.0.pop_front().is_some()
+    }
+}
+
+impl<J: Journal> Staging<'_, J> {
+    /// Runs a query. `enough` says whether the hits in memory already answer it. If this adds lookups to `asked`, the
+    /// result is incomplete.
+    pub(in crate::broker) fn query_ids(
+        &self,
+        query: &IdQuery,
+        enough: impl FnOnce(&Ids) -> bool,
+        asked: &mut Vec<Lookup>,
+    ) -> Ids {
+        let mut hits = self.state.index.query_resident(query);
+        if enough(&hits) {
+            return hits;
+        }
+        let IdQuery { partition, hash, since, .. } = *query;
+        for segment in self.state.index.elsewhere(partition, hash, since) {
+            let lookup = Lookup::Find { segment, partition, hash };
+            let found = match self.finds.get(&lookup) {
+                Some(Found::Ids(ids)) => Some(ids),
+                _ => self.repeated_ids.0.iter().find(|(cached, _)| *cached == lookup).map(|(_, ids)| ids),
+            };
+            match found {
+                Some(found) => query.merge_found(&mut hits, found),
+                None => asked.push(lookup),
+            }
+        }
+        hits
+    }
+
+    /// Like `query_ids`, for the newest message that was appended at or after `since`.
+    pub(in crate::broker) fn find_ids(
+        &self,
+        partition: PartitionId,
+        hash: IdHash,
+        since: LogTime,
+        enough: impl FnOnce(&Ids) -> bool,
+        asked: &mut Vec<Lookup>,
+    ) -> Ids {
+        self.query_ids(&IdQuery { since, ..IdQuery::newest(partition, hash) }, enough, asked)
+    }
+
+    /// Releases a lookup result when its command is done.
+    pub(in crate::broker) fn release_lookup(&mut self, lookup: Lookup) {
+        let Some(Found::Ids(ids)) = self.finds.remove(&lookup) else { return };
+        let cache = &mut self.repeated_ids.0;
+        if ids.len() >= CACHED_FROM_HITS
+            && cache.iter().all(|(cached, _)| *cached != lookup)
+            && cache.iter().map(|(_, ids)| ids.len()).sum::<usize>() + ids.len() <= CACHE_HITS
+        {
+            cache.push_back((lookup, ids));
+        }
+    }
+}

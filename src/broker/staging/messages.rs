@@ -1,0 +1,121 @@
+//! Locates and reads stored messages.
+
+use bytes::Bytes;
+
+use super::Staging;
+use crate::broker::protocol::pop::{Piece, Source};
+use crate::broker::protocol::step::Block;
+use crate::broker::state::Partition;
+use crate::broker::state::journal::Journal;
+use crate::format::entry::{self, Entry};
+use crate::format::run::RUN_HEADER_BYTES;
+use crate::index::runs::Run;
+use crate::index::{Lookup, RUNS_PER_LOOKUP};
+use crate::types::{IdHash, MessageId, Offset, PartitionId, WallTime};
+
+/// A message on its way to the dead letters, or to the lane.
+#[derive(Debug)]
+pub(in crate::broker) struct Copy {
+    pub(in crate::broker) entry: Bytes,
+    pub(in crate::broker) id: MessageId,
+    pub(in crate::broker) hash: IdHash,
+    pub(in crate::broker) created: WallTime,
+}
+
+impl Copy {
+    /// Bytes of its run.
+    pub(in crate::broker) fn run_bytes(&self) -> u64 {
+        (RUN_HEADER_BYTES + self.entry.len()) as u64
+    }
+}
+
+/// What came of the search for a message's bytes.
+pub(in crate::broker) enum Fetched {
+    Copy(Copy),
+    Load(Block),
+    Expired,
+    Unreadable(String),
+}
+
+impl<J: Journal> Staging<'_, J> {
+    /// The stored bytes of one message.
+    pub(in crate::broker) fn fetch(&self, partition: &Partition, offset: Offset) -> Fetched {
+        if offset < partition.start {
+            return Fetched::Expired;
+        }
+        let run = match self.state.runs(partition, offset).next() {
+            Some(Ok(run)) if run.base <= offset => run,
+            Some(Err(lookup)) => return Fetched::Load(Block::Index(vec![lookup])),
+            _ => return Fetched::Unreadable("it is not in the index".to_owned()),
+        };
+        // Out of a packed run comes the entry alone, and never at once: nothing is inflated here.
+        let (first, source) = match run.packing.is_packed() {
+            true => (offset, None),
+            false => (run.base, Some(self.journal.source(partition.id, &run))),
+        };
+        let entries = match source {
+            Some(Source::Memory(entries)) => entries,
+            _ => match self.loaded.get(&(partition.id, first)) {
+                None => return Fetched::Load(Block::Load { partition: partition.id, offset }),
+                Some(Ok(entries)) => entries.clone(),
+                Some(Err(cause)) => return Fetched::Unreadable(cause.clone()),
+            },
+        };
+        let mut start = 0;
+        for _ in first.0..offset.0 {
+            match entry::skip(entries.get(start..).unwrap_or_default()) {
+                Ok(bytes) => start += bytes,
+                Err(error) => return Fetched::Unreadable(error.to_string()),
+            }
+        }
+        match Entry::decode_at(entries.get(start..).unwrap_or_default(), partition.id, offset) {
+            Err(error) => Fetched::Unreadable(error.to_string()),
+            Ok((entry, bytes)) => {
+                let mut copy = Vec::with_capacity(bytes);
+                entry.encode(&mut copy); // what is stored is bound to its place
+                Fetched::Copy(Copy {
+                    id: entry.id,
+                    hash: entry.hash,
+                    created: run.created,
+                    entry: copy.into(),
+                })
+            }
+        }
+    }
+
+    /// The run that holds a message, for whoever goes on with older ones: a look-up begins below it.
+    pub(in crate::broker) fn run_before(
+        &self,
+        partition: &Partition,
+        offset: Offset,
+    ) -> Result<Option<Run>, Lookup> {
+        match self.state.runs(partition, offset).next().transpose() {
+            Ok(run) => Ok(run.filter(|run| run.base <= offset)),
+            Err(Lookup::Runs { segment, partition: id, from }) => {
+                let begin = partition.spans.holding(from).map_or(from, |span| span.base);
+                let below = begin.max(Offset((from.0 + 1).saturating_sub(RUNS_PER_LOOKUP.into())));
+                // If that was answered already and did not reach so far, it is asked exactly.
+                let is_known = self.state.index.cold.get(segment, id, below).is_some();
+                Err(Lookup::Runs { segment, partition: id, from: if is_known { from } else { below } })
+            }
+            Err(lookup) => Err(lookup),
+        }
+    }
+
+    /// Some messages of a run, and where their bytes are.
+    pub(in crate::broker) fn piece(
+        &self,
+        partition: PartitionId,
+        run: &Run,
+        first: Offset,
+        last: Offset,
+    ) -> Piece {
+        Piece {
+            run: run.header(partition),
+            source: self.journal.source(partition, run),
+            first,
+            last,
+            inflated: self.inflated.place(partition, run, first, last),
+        }
+    }
+}

@@ -1,0 +1,202 @@
+//! The context in which features read the state and stage records.
+//!
+//! [`Staging`] gives no access to any feature. It enforces the rules that hold for every record, whichever feature
+//! stages it: see `records`.
+
+mod alerts;
+pub(crate) mod audiences;
+pub(crate) mod backlog;
+pub(crate) mod feature;
+mod id_search;
+mod inflated;
+pub(super) mod messages;
+pub(super) mod metering;
+mod records;
+pub(super) mod span;
+pub(super) mod stamps;
+pub(crate) mod task;
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use hashbrown::HashMap;
+
+use self::backlog::Backlogs;
+use self::id_search::RepeatedIds;
+use self::inflated::InflatedRuns;
+use self::metering::Metering;
+use self::stamps::Stamps;
+use self::task::{AnyTask, Call, Task};
+use crate::broker::protocol::BrokerError;
+use crate::broker::protocol::pop::PopReply;
+use crate::broker::protocol::settings::{CoreSettings, QueueDefaults};
+use crate::broker::protocol::step::{Block, Caller, Interrupt};
+use crate::broker::state::State;
+use crate::broker::state::cursors::CursorKey;
+use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::slack::Slack;
+use crate::index::{Found, Lookup};
+use crate::io::IdSource;
+use crate::types::{LogTime, Offset, PartitionId, WallTime};
+
+/// Read-only access to the state and the time.
+#[derive(Clone, Copy)]
+pub(crate) struct View<'a> {
+    pub(super) state: &'a State,
+    pub(super) settings: &'a CoreSettings,
+    /// Log time of this step.
+    pub(super) now: LogTime,
+    /// Background lookups that have not been submitted yet.
+    pub(super) wanted: &'a [Lookup],
+    pub(super) stamps: &'a Stamps,
+}
+
+impl View<'_> {
+    /// The wall time of this step, after that of every record.
+    pub(super) fn moment(self) -> WallTime {
+        self.stamps.moment(self.state, self.now)
+    }
+}
+
+/// The results of the disk reads that suspended commands asked for, and the requests for more.
+pub(super) struct DiskReads<'a> {
+    pub(super) loaded: &'a HashMap<(PartitionId, Offset), Result<Bytes, String>>,
+    pub(super) finds: &'a mut HashMap<Lookup, Found>,
+    pub(super) wanted: &'a mut Vec<Lookup>,
+}
+
+/// A request to the runtime about a command other than the current one. Signals are handled in order.
+pub(super) enum Signal {
+    /// A long poll has its result.
+    Popped(Caller, Result<PopReply, BrokerError>),
+    /// The client of a waiting fetch has disconnected.
+    FetchCancelled(Caller),
+    /// A waiting fetch can continue.
+    FetchResumed,
+    /// A message must move to the review queue.
+    Park(CursorKey, Offset),
+}
+
+/// The part of the context that is kept between steps.
+pub(super) struct Shared {
+    pub(super) meters: Metering,
+    pub(super) stamps: Stamps,
+    pub(super) signals: Vec<Signal>,
+    /// Background tasks that the storage thread has not started yet.
+    pub(super) spawned: VecDeque<AnyTask>,
+    ids: IdSource,
+    defaults: QueueDefaults,
+    backlogs: Backlogs,
+    repeated_ids: RepeatedIds,
+    inflated: InflatedRuns,
+}
+
+impl Shared {
+    pub(super) fn new(stamps: Stamps, ids: IdSource) -> Shared {
+        Shared {
+            meters: Metering::default(),
+            stamps,
+            signals: Vec::new(),
+            spawned: VecDeque::new(),
+            ids,
+            defaults: QueueDefaults::default(),
+            backlogs: Backlogs::default(),
+            repeated_ids: RepeatedIds::default(),
+            inflated: InflatedRuns::default(),
+        }
+    }
+}
+
+impl Slack for Shared {
+    fn give_back(&mut self) -> bool {
+        self.meters.give_back() || self.repeated_ids.give_back() || self.signals.give_back()
+    }
+}
+
+/// What a feature receives for one step.
+pub(crate) struct Staging<'a, J> {
+    /// Durable state changes only through `stage`, `stage_run` and the attribute methods.
+    pub(super) state: &'a mut State,
+    pub(super) journal: &'a mut J,
+    pub(super) settings: &'a CoreSettings,
+    /// Log time of this step.
+    pub(super) now: LogTime,
+    pub(super) meters: &'a mut Metering,
+    pub(super) ids: &'a IdSource,
+    pub(super) defaults: &'a mut QueueDefaults,
+    pub(super) backlogs: &'a mut Backlogs,
+    /// Index lookups to run in the background.
+    pub(super) wanted: &'a mut Vec<Lookup>,
+    /// Results of the lookups of suspended commands.
+    pub(super) finds: &'a mut HashMap<Lookup, Found>,
+    loaded: &'a HashMap<(PartitionId, Offset), Result<Bytes, String>>,
+    stamps: &'a mut Stamps,
+    signals: &'a mut Vec<Signal>,
+    spawned: &'a mut VecDeque<AnyTask>,
+    repeated_ids: &'a mut RepeatedIds,
+    inflated: &'a InflatedRuns,
+}
+
+impl<'a, J: Journal> Staging<'a, J> {
+    pub(super) fn new(
+        state: &'a mut State,
+        journal: &'a mut J,
+        settings: &'a CoreSettings,
+        now: LogTime,
+        DiskReads { loaded, finds, wanted }: DiskReads<'a>,
+        shared: &'a mut Shared,
+    ) -> Staging<'a, J> {
+        let Shared { meters, stamps, signals, spawned, ids, defaults, backlogs, repeated_ids, inflated } =
+            shared;
+        Staging {
+            state,
+            journal,
+            settings,
+            now,
+            meters,
+            ids,
+            defaults,
+            backlogs,
+            wanted,
+            finds,
+            loaded,
+            stamps,
+            signals,
+            spawned,
+            repeated_ids,
+            inflated,
+        }
+    }
+
+    pub(super) fn view(&self) -> View<'_> {
+        View {
+            state: self.state,
+            settings: self.settings,
+            now: self.now,
+            wanted: self.wanted,
+            stamps: self.stamps,
+        }
+    }
+
+    /// Checks that records of this size, which add data, can be staged now. Like a push, it fails on a full disk. Use
+    /// `room` for records that remove data.
+    pub(super) fn reserve(&self, bytes: u64) -> Result<(), Interrupt> {
+        if let Fit::Full { free_bytes, .. } = self.journal.fits(1, 0) {
+            return Err(self.storage_full(free_bytes).into());
+        }
+        match self.journal.fits(0, bytes + DELTA_BYTES) {
+            Fit::Now | Fit::Full { .. } => Ok(()),
+            Fit::Later => Err(Block::Room.into()),
+            Fit::TooLarge { limit } => Err(BrokerError::GroupTooLarge { bytes, limit }.into()),
+        }
+    }
+
+    /// Schedules a task that has no caller.
+    pub(super) fn spawn(&mut self, task: impl Task) {
+        self.spawned.push_back(Box::new(Call::new(task, None)));
+    }
+
+    pub(super) fn signal(&mut self, signal: Signal) {
+        self.signals.push(signal);
+    }
+}

@@ -1,0 +1,159 @@
+//! Stages records and runs, together with the records that they imply.
+
+use std::sync::Arc;
+
+use super::Staging;
+use crate::broker::operation::steps;
+use crate::broker::protocol::BrokerError;
+use crate::broker::protocol::step::NoRoom;
+use crate::broker::state::cursors::CursorKey;
+use crate::broker::state::journal::{Fit, Journal};
+use crate::engine::machine::Machine;
+use crate::format::attribute::policy::{Isolation, Retries};
+use crate::format::attribute::{Attribute, AttributeRecord, Key, Owner};
+use crate::format::delta::{Cause, CursorDelta, Delta};
+use crate::format::ledger::LedgerDelta;
+use crate::format::run::{Packing, RunForm, RunHeader};
+use crate::types::{IdHash, LeaseId, MessageId, Offset, PartitionId};
+
+impl<J: Journal> Staging<'_, J> {
+    /// Stages a record and applies it. Under a contract a cursor does not move alone.
+    pub(in crate::broker) fn stage(&mut self, delta: &Delta<'_>) {
+        match delta {
+            Delta::Cursor(cursor) if self.state.ledger.contract(cursor.group).is_some() => {
+                self.stage_contracted(cursor);
+            }
+            _ => self.stage_one(delta),
+        }
+    }
+
+    /// Stages a record and applies it, and nothing else.
+    pub(in crate::broker) fn stage_one(&mut self, delta: &Delta<'_>) {
+        self.follow_policies(delta);
+        self.journal.stage(delta);
+        if let Err(error) = self.state.apply(delta) {
+            unreachable!("a staged record must apply: {error}: {delta:?}");
+        }
+    }
+
+    /// Stages messages at the end of a partition and applies them; the offset of the first. `parts` are their entries,
+    /// or what a packed run has in their place; `ids` has one element per message, at least one.
+    pub(in crate::broker) fn stage_run(
+        &mut self,
+        partition: PartitionId,
+        packing: Packing,
+        parts: &[&[u8]],
+        ids: &[(IdHash, MessageId)],
+    ) -> Offset {
+        let created = self.stamp();
+        let base = match self.state.partitions.get(&partition) {
+            Some(partition) => partition.next,
+            None => unreachable!("messages are staged for partitions that exist"),
+        };
+        let bytes: usize = parts.iter().map(|part| part.len()).sum();
+        let run = RunHeader {
+            form: RunForm::Pushed,
+            packing,
+            partition,
+            base,
+            count: u32::try_from(ids.len()).expect("a group's messages are counted in 32 bits"),
+            bytes: u32::try_from(bytes).expect("a group's bytes are counted in 32 bits"),
+            created,
+            logged: self.now,
+        };
+        self.backlogs.touch(self.state, partition);
+        let place = self.journal.stage_run(&run, parts);
+        if let Err(error) = self.state.apply_run(&run, ids, place) {
+            unreachable!("a staged run must apply: {error}: {run:?}");
+        }
+        base
+    }
+
+    /// The error for a full disk.
+    pub(in crate::broker) fn storage_full(&self, free_bytes: u64) -> BrokerError {
+        BrokerError::StorageFull { dir: self.settings.data_dir.clone(), free_bytes }
+    }
+
+    /// Stages a cursor of a contracted group, and what it means. All of it fits `DELTA_BYTES`.
+    fn stage_contracted(&mut self, delta: &CursorDelta) {
+        let key = (delta.partition, delta.group);
+        let (partition, group) = key;
+        let before = self.state.cursors.get(&key).unwrap_or_default();
+        let next = delta.state.next;
+        self.stage_one(&Delta::Cursor(*delta));
+        let passes = self.state.ledger.within(group, partition, Offset(0)..next).next().is_some();
+        if next > before.next && passes {
+            let time = self.moment();
+            self.stage_one(&Delta::Ledger(LedgerDelta::Passed { partition, group, next, time }));
+        }
+        let kept = delta.state.lease.map(|lease| lease.id);
+        if let Some(lease) = before.lease.map(|lease| lease.id)
+            && kept != Some(lease)
+            && self.state.ledger.ends_with(key, lease)
+        {
+            self.stage_lease_end(key, lease);
+        }
+        if next < before.next {
+            // It may have been moved back before, from further on.
+            let offset =
+                self.state.ledger.floors.get(&key).map_or(before.next, |floor| before.next.max(*floor));
+            self.stage_one(&Delta::Ledger(LedgerDelta::Floor { partition, group, offset }));
+        }
+    }
+
+    pub(in crate::broker) fn stage_lease_end(&mut self, (partition, group): CursorKey, lease: LeaseId) {
+        let time = self.moment();
+        let mut ending = self.state.ledger.ending_with((partition, group), lease);
+        ending.iter_mut().for_each(|operation| steps::lease_end(Arc::make_mut(operation), time));
+        self.alert_on_changes(&ending);
+        self.stage_one(&Delta::Ledger(LedgerDelta::LeaseEnded { partition, group, lease, time }));
+    }
+
+    /// Keeps policy state consistent with a record that is about to be applied.
+    fn follow_policies(&mut self, delta: &Delta<'_>) {
+        self.backlogs.observe(self.state, delta);
+        match delta {
+            Delta::Cursor(cursor) => self.clear_passed(cursor),
+            Delta::PartitionStart { partition, start } => self.watch_expired_audiences(*partition, *start),
+            _ => {}
+        }
+    }
+
+    /// Removes the state of messages that a cursor passes. The removals fit the `DELTA_BYTES` of the cursor record.
+    fn clear_passed(&mut self, delta: &CursorDelta) {
+        let owner = Owner::Cursor(delta.partition, delta.group);
+        let is_passed = |offset| delta.cause == Cause::Seek || offset < delta.state.next;
+        if self.state.attributes.get(owner).is_some_and(|retries: &Retries| is_passed(retries.last_offset()))
+        {
+            self.remove_attribute::<Retries>(owner);
+        }
+        if self.state.attributes.get(owner).is_some_and(|isolation: &Isolation| is_passed(isolation.end)) {
+            self.remove_attribute::<Isolation>(owner);
+        }
+    }
+
+    /// Whether records of so many bytes fit. Space for messages is not asked for: pops work on a full disk.
+    pub(in crate::broker) fn room(&self, bytes: u64) -> Result<(), NoRoom> {
+        if self.journal.fits(0, bytes) == Fit::Later { Err(NoRoom) } else { Ok(()) }
+    }
+
+    /// Stages and applies an attribute. Its owner must exist, and the caller has checked `Journal::fits`.
+    pub(in crate::broker) fn set_attribute<A: Attribute>(&mut self, key: impl Into<Key>, value: A) {
+        self.stage_attribute(&AttributeRecord::set(key, value));
+    }
+
+    /// Stages and applies the removal of an attribute, if it exists.
+    pub(in crate::broker) fn remove_attribute<A: Attribute>(&mut self, key: impl Into<Key>) {
+        let key = key.into();
+        if self.state.attributes.get::<A>(key).is_some() {
+            self.stage_attribute(&AttributeRecord::remove::<A>(key));
+        }
+    }
+
+    fn stage_attribute(&mut self, record: &AttributeRecord) {
+        self.journal.stage_attribute(record);
+        if let Err(error) = self.state.store_attribute(record) {
+            unreachable!("a staged record must apply: {error}");
+        }
+    }
+}

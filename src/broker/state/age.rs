@@ -1,0 +1,134 @@
+//! The age of messages across restarts.
+//!
+//! Log time stops while the daemon is down, and a crash can lose some idle time. Each start measures that gap.
+//!
+//! - Expiry deletes data, so it counts only the part of a gap that both the boot clock and the wall clock confirm.
+//! - A delay deletes nothing, so it also accepts the wall clock alone, as read at the start. That covers time during
+//!   which the machine was off.
+//!
+//! Leases and deduplication windows use plain log time: a restart never shortens them.
+
+use super::State;
+use super::expiry::depends_on_age;
+use super::journal::DELTA_BYTES;
+use crate::format::attribute::Owner;
+use crate::format::attribute::delivery::Downtime;
+use crate::io::Clock;
+use crate::types::{Epoch, LogTime, WallTime};
+
+/// Maximum number of gaps that are kept separately.
+const GAPS_MAX: usize = 32;
+
+/// Maximum encoded size of a gap.
+const GAP_BYTES: u64 = 20;
+
+/// Converts between log times and ages.
+#[derive(Debug, Default)]
+pub(in crate::broker) struct AgeClock {
+    downtime: Downtime,
+    /// Messages created up to this stamp were stored before this process started.
+    recovered_stamp: WallTime,
+    /// Whether `downtime` is in the log.
+    is_saved: bool,
+    /// Whether a queue has a delay or an age limit. Until then nothing is written.
+    pub(in crate::broker) is_used: bool,
+}
+
+/// A lower bound on the time between two consecutive starts that log time did not count.
+fn confirmed_gap(previous: &Downtime, start: &Downtime) -> u64 {
+    let counted = start.log_time.0.saturating_sub(previous.log_time.0);
+    // A boot clock that went backwards means a reboot, and all time since the boot was downtime.
+    let since_previous = start.boot_us.checked_sub(previous.boot_us);
+    let by_boot = since_previous.map_or(start.boot_us, |elapsed| elapsed.saturating_sub(counted));
+    by_boot.min(start.wall.0.saturating_sub(previous.wall.0).saturating_sub(counted))
+}
+
+/// Merges two gaps at the earlier position, so no message becomes older. The messages between them lose the later
+/// gap; the pair is chosen for which that is the smallest fraction of their age.
+fn merge_gaps(gaps: &mut Vec<(LogTime, u64)>, now: LogTime) {
+    let mut later = 0;
+    let candidates = gaps.iter().enumerate().skip(1).rev().map(|(index, (at, us))| {
+        later += u128::from(*us);
+        ((u128::from(*us) << 32) / (1 + later + u128::from(now.0.saturating_sub(at.0))), index)
+    });
+    let Some((_, index)) = candidates.min() else { return };
+    let (_, us) = gaps.remove(index);
+    if let Some((_, earlier)) = gaps.get_mut(index - 1) {
+        *earlier = earlier.saturating_add(us);
+    }
+}
+
+impl AgeClock {
+    /// The size of the downtime record, if it is needed and not yet staged.
+    pub(in crate::broker) fn unsaved_bytes(&self) -> Option<u64> {
+        (self.is_used && !self.is_saved).then(|| DELTA_BYTES + GAP_BYTES * self.downtime.gaps.len() as u64)
+    }
+
+    /// The downtime record, which the caller must stage.
+    pub(in crate::broker) fn save(&mut self) -> Downtime {
+        self.is_saved = true;
+        self.downtime.clone()
+    }
+
+    /// Measures the gap before this process start.
+    pub(in crate::broker) fn start(state: &State, clock: &Clock, epoch: Epoch, now: LogTime) -> AgeClock {
+        let (boot_us, wall) = (clock.boot_us(), WallTime(clock.wall_us()));
+        let mut downtime = Downtime { epoch, log_time: now, boot_us, wall, gaps: Vec::new() };
+        if let Some(previous) = state.attributes.get::<Downtime>(Owner::Log) {
+            downtime.gaps.clone_from(&previous.gaps);
+            // If a start in between left no readings, messages may have been stored in the middle of the gap.
+            let gap = confirmed_gap(previous, &downtime);
+            if gap > 0 && previous.epoch.0 + 1 == epoch.0 {
+                downtime.gaps.push((now, gap));
+            }
+            if downtime.gaps.len() > GAPS_MAX {
+                merge_gaps(&mut downtime.gaps, now);
+            }
+        }
+        let is_used = state.queues.values().any(depends_on_age);
+        AgeClock { downtime, recovered_stamp: state.last_stamp, is_saved: false, is_used }
+    }
+
+    /// Messages logged before the returned time are certainly older than `seconds`.
+    pub(in crate::broker) fn cutoff(&self, now: LogTime, seconds: u32) -> LogTime {
+        let mut cutoff = i128::from(now.0) - i128::from(seconds) * 1_000_000;
+        for (at, us) in self.downtime.gaps.iter().rev() {
+            if cutoff >= i128::from(at.0) {
+                break;
+            }
+            cutoff = (cutoff + i128::from(*us)).min(i128::from(at.0));
+        }
+        LogTime(u64::try_from(cutoff).unwrap_or(0))
+    }
+
+    /// The log time at which a delay ends that began at log time `logged` and wall time `created`.
+    pub(in crate::broker) fn deadline(&self, logged: LogTime, created: WallTime, delay_us: u64) -> LogTime {
+        if created > self.recovered_stamp {
+            return logged.plus_us(delay_us);
+        }
+        self.recovered_deadline(logged, created, delay_us)
+    }
+
+    /// The same for a delay that began during the process start `epoch`.
+    pub(super) fn deadline_in(
+        &self,
+        epoch: Epoch,
+        logged: LogTime,
+        wall: WallTime,
+        delay_us: u64,
+    ) -> LogTime {
+        if epoch == self.downtime.epoch {
+            logged.plus_us(delay_us)
+        } else {
+            self.recovered_deadline(logged, wall, delay_us)
+        }
+    }
+
+    fn recovered_deadline(&self, logged: LogTime, created: WallTime, delay_us: u64) -> LogTime {
+        let start = &self.downtime;
+        let gaps = start.gaps.iter().rev().take_while(|(at, _)| logged < *at);
+        let confirmed = gaps.fold(delay_us, |left, (_, us)| left.saturating_sub(*us));
+        let by_wall = delay_us.saturating_sub(start.wall.0.saturating_sub(created.0));
+        logged.plus_us(confirmed).min(start.log_time.plus_us(by_wall))
+    }
+}

@@ -1,0 +1,86 @@
+//! Which consumer group a replayed message is addressed to.
+
+use std::ops::Range;
+
+use super::{Group, State};
+use crate::format::attribute::policy::Audience;
+use crate::format::attribute::{Key, Owner};
+use crate::types::{Offset, PartitionId};
+
+/// Marks that one measurement of lag examines. Messages under later marks count as lag.
+const COUNTED_MARKS: usize = 1024;
+
+pub(in crate::broker) fn audience_key(partition: PartitionId, first: Offset) -> Key {
+    Key::new(Owner::Partition(partition), first.0.into())
+}
+
+impl State {
+    /// The marked ranges that begin within `firsts`, each with the name of its group.
+    pub(in crate::broker) fn audiences(
+        &self,
+        partition: PartitionId,
+        firsts: Range<Offset>,
+    ) -> impl DoubleEndedIterator<Item = (Range<Offset>, &str)> {
+        let marks = self
+            .attributes
+            .range::<Audience>(audience_key(partition, firsts.start)..audience_key(partition, firsts.end));
+        marks.map(|(key, audience)| (Offset(key.id as u64)..audience.end, &*audience.group))
+    }
+
+    /// The marked range that contains an offset.
+    pub(in crate::broker) fn audience_at(
+        &self,
+        partition: PartitionId,
+        offset: Offset,
+    ) -> Option<(Range<Offset>, &str)> {
+        self.audiences(partition, Offset(0)..offset.next())
+            .next_back()
+            .filter(|(range, _)| offset < range.end)
+    }
+
+    /// How many of `batch` messages from `next` on come before the first one for another group.
+    pub(in crate::broker) fn addressed_to(
+        &self,
+        partition: PartitionId,
+        group: &Group,
+        next: Offset,
+        batch: u32,
+    ) -> u32 {
+        let mut marks = self.audiences(partition, next..Offset(next.0 + u64::from(batch)));
+        let foreign = marks.find(|(_, name)| **name != *group.name);
+        foreign.map_or(batch, |(range, _)| (range.start.0 - next.0) as u32)
+    }
+
+    /// How many messages from `next` on are for other groups, and how many marks were examined.
+    pub(in crate::broker) fn count_foreign(
+        &self,
+        partition: PartitionId,
+        group: &str,
+        next: Offset,
+    ) -> (u64, usize) {
+        let first = self.audience_at(partition, next).map_or(next, |(range, _)| range.start);
+        let marks = self.audiences(partition, first..Offset(u64::MAX)).take(COUNTED_MARKS);
+        marks.fold((0, 0), |(messages, marks), (range, name)| {
+            let foreign = if name == group { 0 } else { range.end.0 - range.start.max(next).0 };
+            (messages + foreign, marks + 1)
+        })
+    }
+
+    /// The newest unmarked message from `next` to `newest`, or else `next`. A replay never supersedes a value that a
+    /// conflating group has not read.
+    pub(in crate::broker) fn newest_unmarked(
+        &self,
+        partition: PartitionId,
+        next: Offset,
+        newest: Offset,
+    ) -> Offset {
+        let mut end = newest.next();
+        for (range, _) in self.audiences(partition, Offset(0)..end).rev() {
+            if range.end < end || end <= next {
+                break;
+            }
+            end = range.start;
+        }
+        Offset(end.0.saturating_sub(1)).max(next)
+    }
+}

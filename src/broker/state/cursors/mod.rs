@@ -1,0 +1,253 @@
+//! Cursors of every partition and group, most of which are a number.
+//!
+//! A cursor that only says where its group goes on takes 20 bytes and its share of a table; whatever else it knows (a
+//! lease, a charge, an attempt, the lease that was settled last) makes it a full one for as long as it knows that.
+//!
+//! Invariants:
+//! - A pair is in one of the two tables, or in none.
+//! - Both have positions as `state::Table` has: a walk downwards over first one, then the other meets every cursor
+//!   that did not change meanwhile.
+
+pub(in crate::broker) mod sharded;
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use self::sharded::ShardedTable;
+use super::slack::Slack;
+use crate::format::delta::{CursorState, Lease};
+use crate::types::{GroupId, LogTime, Offset, PartitionId};
+
+/// A cursor's name.
+pub type CursorKey = (PartitionId, GroupId);
+
+/// Partition and offset in halves, group. No padding.
+type Idle = [u32; 5];
+
+/// The cursors.
+#[derive(Debug, Default)]
+pub struct Cursors {
+    idle: Rows<Idle>,
+    full: Rows<(CursorKey, CursorState)>,
+}
+
+trait Row {
+    fn key(&self) -> CursorKey;
+}
+
+impl Row for Idle {
+    fn key(&self) -> CursorKey {
+        key_of(self)
+    }
+}
+
+impl Row for (CursorKey, CursorState) {
+    fn key(&self) -> CursorKey {
+        self.0
+    }
+}
+
+/// Rows by position and by key. The index is sharded, so growth never rehashes all of it at once.
+#[derive(Debug, Default)]
+struct Rows<R> {
+    rows: Vec<R>,
+    index: ShardedTable<u32>,
+}
+
+fn key_at<R: Row>(rows: &[R], position: u32) -> Option<CursorKey> {
+    rows.get(position as usize).map(Row::key)
+}
+
+impl<R: Row> Rows<R> {
+    fn position(&self, key: CursorKey) -> Option<usize> {
+        self.index.find(hash_of(key), |at| key_at(&self.rows, *at) == Some(key)).map(|at| *at as usize)
+    }
+
+    fn get(&self, key: CursorKey) -> Option<&R> {
+        self.rows.get(self.position(key)?)
+    }
+
+    fn insert(&mut self, row: R) -> Option<R> {
+        if let Some(position) = self.position(row.key()) {
+            return self.rows.get_mut(position).map(|old| std::mem::replace(old, row));
+        }
+        let at = u32::try_from(self.rows.len()).expect("cursors are counted in 32 bits");
+        self.index.insert_unique(hash_of(row.key()), at, |at| key_at(&self.rows, *at).map_or(0, hash_of));
+        self.rows.push(row);
+        None
+    }
+
+    fn swap_remove(&mut self, key: CursorKey) -> Option<R> {
+        let stored = |at: &u32| key_at(&self.rows, *at);
+        let at = self.index.remove(
+            hash_of(key),
+            |at| stored(at) == Some(key),
+            |at| stored(at).map_or(0, hash_of),
+        )?;
+        let row = self.rows.swap_remove(at as usize);
+        // The last row has taken its position.
+        if let Some(moved) = key_at(&self.rows, at)
+            && let Some(position) =
+                self.index.find_mut(hash_of(moved), |last| *last as usize == self.rows.len())
+        {
+            *position = at;
+        }
+        Some(row)
+    }
+}
+
+fn halves(number: u64) -> (u32, u32) {
+    ((number & u64::from(u32::MAX)) as u32, (number >> 32) as u32)
+}
+
+fn whole(low: u32, high: u32) -> u64 {
+    u64::from(high) << 32 | u64::from(low)
+}
+
+fn pack((partition, group): CursorKey, next: Offset) -> Option<Idle> {
+    let group = u32::try_from(group.0).ok()?;
+    let ((a, b), (c, d)) = (halves(partition.0), halves(next.0));
+    Some([a, b, group, c, d])
+}
+
+fn key_of(&[a, b, group, ..]: &Idle) -> CursorKey {
+    (PartitionId(whole(a, b)), GroupId(u64::from(group)))
+}
+
+fn state_of(&[.., c, d]: &Idle) -> CursorState {
+    CursorState { next: Offset(whole(c, d)), ..CursorState::default() }
+}
+
+fn hash_of((partition, group): CursorKey) -> u64 {
+    let mut bytes = [0; 16];
+    let (left, right) = bytes.split_at_mut(8);
+    left.copy_from_slice(&partition.0.to_le_bytes());
+    right.copy_from_slice(&group.0.to_le_bytes());
+    xxh3_64(&bytes)
+}
+
+impl Cursors {
+    /// A cursor.
+    #[must_use]
+    pub fn get(&self, key: &CursorKey) -> Option<CursorState> {
+        self.full.get(*key).map(|(_, state)| *state).or_else(|| self.idle.get(*key).map(state_of))
+    }
+
+    /// Whether there is one.
+    #[must_use]
+    pub fn contains_key(&self, key: &CursorKey) -> bool {
+        self.full.get(*key).is_some() || self.idle.get(*key).is_some()
+    }
+
+    /// Sets a cursor; the one before.
+    pub fn insert(&mut self, key: CursorKey, state: CursorState) -> Option<CursorState> {
+        let is_idle = state == CursorState { next: state.next, ..CursorState::default() };
+        match pack(key, state.next).filter(|_| is_idle) {
+            Some(row) => self.idle.insert(row).as_ref().map(state_of).or_else(|| self.remove_full(key)),
+            None => self.full.insert((key, state)).map(|(_, old)| old).or_else(|| self.remove_idle(key)),
+        }
+    }
+
+    /// Removes a cursor; the one that was there.
+    pub fn swap_remove(&mut self, key: &CursorKey) -> Option<CursorState> {
+        self.remove_full(*key).or_else(|| self.remove_idle(*key))
+    }
+
+    fn remove_idle(&mut self, key: CursorKey) -> Option<CursorState> {
+        self.idle.swap_remove(key).as_ref().map(state_of)
+    }
+
+    fn remove_full(&mut self, key: CursorKey) -> Option<CursorState> {
+        self.full.swap_remove(key).map(|(_, state)| state)
+    }
+
+    /// Cursors that are numbers.
+    #[must_use]
+    pub fn idle_len(&self) -> usize {
+        self.idle.rows.len()
+    }
+
+    /// Cursors that know more.
+    #[must_use]
+    pub fn full_len(&self) -> usize {
+        self.full.rows.len()
+    }
+
+    /// All of them.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.idle.rows.len() + self.full.rows.len()
+    }
+
+    /// Whether there are none.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// The cursor at a position among those that are numbers.
+    #[must_use]
+    pub fn idle_at(&self, position: usize) -> Option<(CursorKey, CursorState)> {
+        self.idle.rows.get(position).map(|row| (key_of(row), state_of(row)))
+    }
+
+    /// The cursor at a position among those that know more.
+    #[must_use]
+    pub fn full_at(&self, position: usize) -> Option<(CursorKey, CursorState)> {
+        self.full.rows.get(position).copied()
+    }
+}
+
+impl Slack for Cursors {
+    fn give_back(&mut self) -> bool {
+        self.idle.rows.give_back() || self.full.rows.give_back()
+    }
+}
+
+/// The lease of a cursor, unless it has ended. It lives through the microsecond named in it.
+pub(crate) fn live_lease(cursor: &CursorState, now: LogTime) -> Option<Lease> {
+    cursor.lease.filter(|lease| lease.expires >= now)
+}
+
+#[cfg(test)]
+#[expect(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::format::delta::Lease;
+    use crate::types::{LeaseId, LogTime};
+
+    fn state(next: u64, leased: bool) -> CursorState {
+        let lease = leased.then_some(Lease { id: LeaseId(7), end: Offset(next), expires: LogTime(9) });
+        CursorState { next: Offset(next), lease, ..CursorState::default() }
+    }
+
+    proptest! {
+        /// The two tables together behave as one map would.
+        #[test]
+        fn both_tables_are_one_map(
+            steps in proptest::collection::vec((0..6_u64, 0..4_u64, 0..50_u64, any::<bool>(), 0..4_u8), 1..300),
+        ) {
+            let mut cursors = Cursors::default();
+            let mut model = hashbrown::HashMap::new();
+            for (partition, group, next, leased, what) in steps {
+                // One group whose number does not fit the small form.
+                let group = if group == 3 { u64::MAX - 1 } else { group };
+                let key = (PartitionId(partition << 40), GroupId(group));
+                if what == 0 {
+                    prop_assert_eq!(cursors.swap_remove(&key), model.remove(&key));
+                } else {
+                    prop_assert_eq!(cursors.insert(key, state(next, leased)), model.insert(key, state(next, leased)));
+                }
+                prop_assert_eq!(cursors.len(), model.len());
+                for (key, state) in &model {
+                    prop_assert_eq!(cursors.get(key), Some(*state));
+                    prop_assert!(cursors.contains_key(key));
+                }
+                let walked = (0..cursors.idle_len()).map(|at| cursors.idle_at(at).unwrap());
+                let walked = walked.chain((0..cursors.full_len()).map(|at| cursors.full_at(at).unwrap()));
+                prop_assert_eq!(walked.filter(|(key, state)| model.get(key) == Some(state)).count(), model.len());
+            }
+        }
+    }
+}

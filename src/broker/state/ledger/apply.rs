@@ -1,0 +1,70 @@
+//! Contracts and operations in the state.
+//!
+//! Must not: decide anything.
+
+use std::sync::Arc;
+
+use crate::broker::state::{State, Touched, impossible};
+use crate::engine::machine::Impossible;
+use crate::format::ledger::{LedgerDelta, Operation};
+
+impl State {
+    /// Applies a record of the ledger. Operations may outlive their groups and queues, so nothing is asked of those.
+    pub(in crate::broker::state) fn apply_ledger(&mut self, delta: &LedgerDelta) -> Result<(), Impossible> {
+        match delta {
+            LedgerDelta::Operation(_) | LedgerDelta::Alike(_) => {
+                delta.operations().iter().for_each(|operation| self.apply_operation(operation));
+            }
+            LedgerDelta::Forgotten(id) => {
+                if !self.ledger.forget(*id) && !self.catching_up {
+                    return Err(impossible(format!("operation {id} is forgotten, and it is not known")));
+                }
+            }
+            LedgerDelta::Passed { partition, group, next, time } => {
+                self.note_stamp(*time);
+                self.ledger.passed((*partition, *group), *next, *time);
+            }
+            LedgerDelta::LeaseEnded { partition, group, lease, time } => {
+                self.note_stamp(*time);
+                self.ledger.touch_for_lease_end((*partition, *group), *lease, &mut self.touched);
+                self.ledger.lease_ended((*partition, *group), *lease, *time);
+                self.touched.push(Touched::Cursor(*partition, *group));
+            }
+            LedgerDelta::Contract(def) => {
+                self.note_stamp(def.changed);
+                if !self.groups.contains_key(&def.group) {
+                    if self.catching_up {
+                        return Ok(());
+                    }
+                    return Err(impossible(format!("contract of unknown group {}", def.group)));
+                }
+                self.ledger.apply_contract(def);
+            }
+            LedgerDelta::ContractDeleted(group) => {
+                self.ledger.end_contract(*group);
+            }
+            LedgerDelta::LeaseUse(lease_use) if self.leases.contains_key(&lease_use.lease) => {
+                self.ledger.uses.insert(lease_use.lease, *lease_use);
+            }
+            LedgerDelta::LeaseUse(_) => {} // of a lease that is over
+            LedgerDelta::Floor { partition, group, offset } => {
+                let key = (*partition, *group);
+                // A checkpoint may have missed the cursor, which is in the log then.
+                let is_due = self.catching_up && self.partitions.contains_key(partition);
+                if self.cursors.contains_key(&key) || (is_due && self.groups.contains_key(group)) {
+                    self.ledger.floors.insert(key, *offset);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn apply_operation(&mut self, operation: &Arc<Operation>) {
+        let times = operation.times;
+        for time in [times.received, times.reserved, times.effect, times.settled] {
+            self.note_stamp(time);
+        }
+        self.ledger.touch_for_change(operation, &mut self.touched);
+        self.ledger.apply(Arc::clone(operation));
+    }
+}

@@ -1,0 +1,560 @@
+//! The ledger in the state: contracts, open operations, and which message asks for which.
+//!
+//! Invariants:
+//! - Changed by records alone.
+//! - Whatever waits for a cursor is found by its place; what a cursor passed is not, so that passing costs what is passed.
+//! - What is settled leaves memory for the archive; what is not settled never does.
+//!
+//! Must not: decide anything.
+
+mod apply;
+pub(in crate::broker) mod fanout;
+pub(in crate::broker) mod places;
+pub(crate) mod rows;
+pub(crate) mod unresolved;
+mod view;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Range, RangeInclusive};
+use std::sync::Arc;
+
+use hashbrown::HashMap;
+use smol_str::SmolStr;
+
+use self::fanout::{Fanout, is_wide};
+use self::places::{MessageKey, Places};
+use self::rows::{Row, Rows};
+use self::unresolved::Originals;
+use super::{Partition, Table, Touched};
+use crate::broker::operation::budget;
+use crate::broker::operation::steps::{self, Standing};
+use crate::format::contract::Contract;
+use crate::format::ledger::{ContractDef, Delivery, Effect, LeaseUse, Operation, Place, Settlement};
+use crate::types::{GroupId, LeaseId, LogTime, Offset, OperationId, PartitionId, QueueId, WallTime};
+
+/// Versions of one contract that are remembered. Operations that run under an older one are judged by the oldest of them.
+const VERSIONS_MAX: usize = 64;
+
+/// The contract of a group.
+#[derive(Clone, Debug)]
+pub struct Bound {
+    /// The version that new operations run under.
+    pub version: u32,
+    /// Versions by number, the newest at least.
+    pub versions: BTreeMap<u32, ContractDef>,
+}
+
+impl Bound {
+    /// The contract that new operations run under.
+    #[must_use]
+    pub fn current(&self) -> Option<&ContractDef> {
+        self.versions.get(&self.version)
+    }
+}
+
+/// Contracts and operations.
+#[derive(Debug, Default)]
+pub struct Ledger {
+    /// Contracts by group.
+    pub contracts: Table<GroupId, Bound>,
+    /// Operations in memory.
+    pub operations: Rows,
+    tables: Tables,
+    pub(in crate::broker) fanout: Fanout,
+    pub(super) originals: Originals,
+    /// How leases were extended, for as long as they live.
+    pub uses: BTreeMap<LeaseId, LeaseUse>,
+    /// Cursors that were moved back, and how far they had come: below, a message without an operation had one once.
+    pub floors: BTreeMap<(PartitionId, GroupId), Offset>,
+    /// Partitions that only one group gets, each with the message of one operation.
+    pub lanes: BTreeSet<(GroupId, SmolStr, PartitionId)>,
+    /// The broker's own queues, which keep settled operations.
+    pub archives: BTreeSet<QueueId>,
+}
+
+/// What follows from the operations.
+#[derive(Debug, Default)]
+struct Tables {
+    /// The operations of messages that a cursor has to pass yet. Whoever walks a span finds them side by side.
+    places: Places,
+    /// Attempts of those who hold their operation without a message, by the end of that.
+    claimed: BTreeSet<(LogTime, OperationId)>,
+    /// Settled operations by the time from which on memory need not have them, the first in front.
+    settled: BTreeSet<(WallTime, OperationId)>,
+    /// Operations whose effect nobody knows, the one that has been so for longest in front.
+    unknown: BTreeSet<(WallTime, OperationId)>,
+    /// Operations that are not settled, and how many they are by group.
+    open: BTreeSet<(GroupId, Row)>,
+    open_by_group: HashMap<GroupId, u64>,
+    /// Operations by state, in the order of `Standing::ALL`.
+    standing: [u64; Standing::ALL.len()],
+}
+
+/// Where an operation is in the tables that do not go by its messages; nowhere, if there is none.
+#[derive(Clone, Copy, Default)]
+struct Marks {
+    standing: Option<Standing>,
+    claimed: Option<(LogTime, OperationId)>,
+    settled: Option<(WallTime, OperationId)>,
+    unknown: Option<(WallTime, OperationId)>,
+    open: Option<(GroupId, Row)>,
+}
+
+impl Marks {
+    fn of(operation: &Operation, row: Row) -> Marks {
+        let (standing, id) = (Standing::of(operation), operation.id);
+        let is_settled = standing.is_settled();
+        Marks {
+            standing: Some(standing),
+            claimed: claim_end(operation).map(|ends| (ends, id)),
+            settled: is_settled.then(|| (rests_from(operation), id)),
+            unknown: (standing == Standing::Indeterminate).then_some((operation.times.effect, id)),
+            open: (!is_settled).then_some((operation.group, row)),
+        }
+    }
+}
+
+/// Moves an entry of a table, if it moves.
+fn follow<K: Ord>(table: &mut BTreeSet<K>, before: Option<K>, after: Option<K>) -> bool {
+    if before == after {
+        return false;
+    }
+    before.inspect(|key| _ = table.remove(key));
+    after.map(|key| table.insert(key));
+    true
+}
+
+impl Tables {
+    /// A cursor passed the message at this list position. Returns whether it was passed as completed.
+    fn pass(&mut self, operation: &mut Operation, at: usize) -> bool {
+        let Some(delivery) = operation.deliveries.get_mut(at) else { return false };
+        self.places.remove(&(operation.group, delivery.partition, delivery.offset));
+        std::mem::replace(&mut delivery.place, Place::Passed) == Place::Waiting
+    }
+
+    /// An operation changed, came or went.
+    fn follow(&mut self, before: Marks, after: Marks) {
+        follow(&mut self.claimed, before.claimed, after.claimed);
+        follow(&mut self.settled, before.settled, after.settled);
+        follow(&mut self.unknown, before.unknown, after.unknown);
+        if follow(&mut self.open, before.open, after.open) {
+            if let Some((group, _)) = after.open {
+                *self.open_by_group.entry(group).or_default() += 1;
+            }
+            if let Some((group, _)) = before.open
+                && let Some(open) = self.open_by_group.get_mut(&group)
+            {
+                *open -= 1;
+                if *open == 0 {
+                    self.open_by_group.remove(&group);
+                }
+            }
+        }
+        let mut count = |marks: Marks, change: fn(&mut u64)| {
+            marks.standing.and_then(|standing| self.standing.get_mut(standing as usize)).map(change)
+        };
+        count(after, |count| *count += 1);
+        count(before, |count| *count -= 1);
+    }
+}
+
+/// Notes the cursors that have yet to pass these messages.
+fn touch<'a>(group: GroupId, deliveries: impl Iterator<Item = &'a Delivery>, touched: &mut Vec<Touched>) {
+    for delivery in deliveries.filter(|delivery| delivery.place != Place::Passed) {
+        let cursor = Touched::Cursor(delivery.partition, group);
+        // Many operations of one partition may change in a row.
+        if touched.last() != Some(&cursor) {
+            touched.push(cursor);
+        }
+    }
+}
+
+/// From when on memory need not have a settled operation. One that was given up keeps its message in the lane from being
+/// delivered, for as long as somebody may open it again.
+fn rests_from(operation: &Operation) -> WallTime {
+    let settled = operation.times.settled;
+    match operation.settlement == Settlement::Terminal && operation.lane.is_some() {
+        true => WallTime(settled.0 + u64::from(operation.horizon_seconds) * 1_000_000),
+        false => settled,
+    }
+}
+
+/// When the claim ends of a relay that has not finished.
+fn claim_end(operation: &Operation) -> Option<LogTime> {
+    let owner = operation.owner.filter(|owner| owner.lease.is_none())?;
+    let is_open = matches!(operation.effect, Effect::Attempted | Effect::Pending)
+        && operation.settlement == Settlement::Open;
+    is_open.then_some(owner.expires)
+}
+
+/// What became of a message of this operation.
+#[must_use]
+pub fn place_of(operation: &Operation, partition: PartitionId, offset: Offset) -> Place {
+    let found = places::search(operation, partition, offset).and_then(|at| operation.deliveries.get(at));
+    found.map_or(Place::Waiting, |delivery| delivery.place)
+}
+
+impl Ledger {
+    /// The contract of a group.
+    #[must_use]
+    pub fn contract(&self, group: GroupId) -> Option<&Bound> {
+        // The usual case is that there is none anywhere.
+        if self.contracts.is_empty() { None } else { self.contracts.get(&group) }
+    }
+
+    /// The contract that an operation runs under.
+    #[must_use]
+    pub fn contract_of(&self, operation: &Operation) -> Option<&Arc<Contract>> {
+        let versions = &self.contracts.get(&operation.group)?.versions;
+        // Versions begin anew with a contract that was deleted, and with a group.
+        let known = versions.range(operation.version..).next().or_else(|| versions.last_key_value());
+        known.map(|(_, def)| &def.contract)
+    }
+
+    /// Operations of a group that are not settled.
+    #[must_use]
+    pub fn open(&self, group: GroupId) -> u64 {
+        self.tables.open_by_group.get(&group).copied().unwrap_or(0)
+    }
+
+    /// Those operations.
+    pub fn all_open(&self, group: GroupId) -> impl Iterator<Item = &Arc<Operation>> {
+        let all = self.tables.open.range((group, Row::FIRST)..=(group, Row::LAST));
+        all.filter_map(|(_, row)| self.operations.at(*row))
+    }
+
+    /// Operations in memory that are in this state.
+    #[must_use]
+    pub fn count(&self, standing: Standing) -> u64 {
+        self.tables.standing.get(standing as usize).copied().unwrap_or(0)
+    }
+
+    /// Operations whose effect nobody knows, and since when; the one of which that is true for longest in front.
+    pub fn unknown(&self) -> impl Iterator<Item = (WallTime, &Arc<Operation>)> {
+        self.tables.unknown.iter().filter_map(|(since, id)| Some((*since, self.operations.get(id)?)))
+    }
+
+    /// The operation that a message asks for which a cursor has to pass yet.
+    #[must_use]
+    pub fn at(&self, group: GroupId, partition: PartitionId, offset: Offset) -> Option<&Arc<Operation>> {
+        self.operations.at(self.tables.places.row(&(group, partition, offset))?)
+    }
+
+    pub(in crate::broker) fn places(&self) -> &Places {
+        &self.tables.places
+    }
+
+    /// The list entry of a message, found through the index.
+    pub(in crate::broker) fn delivery<'a>(
+        &self,
+        operation: &'a Operation,
+        partition: PartitionId,
+        offset: Offset,
+    ) -> Option<&'a Delivery> {
+        operation.deliveries.get(self.tables.places.position(operation, partition, offset)?)
+    }
+
+    /// `place_of`, through the index.
+    pub(in crate::broker) fn place_of(
+        &self,
+        operation: &Operation,
+        partition: PartitionId,
+        offset: Offset,
+    ) -> Place {
+        self.delivery(operation, partition, offset).map_or(Place::Waiting, |delivery| delivery.place)
+    }
+
+    /// The operations that messages of a span ask for, in the order of offsets.
+    pub fn within(
+        &self,
+        group: GroupId,
+        partition: PartitionId,
+        span: Range<Offset>,
+    ) -> impl Iterator<Item = (Offset, &Arc<Operation>)> {
+        let end = span.end.max(span.start);
+        let places = self.tables.places.range((group, partition, span.start)..(group, partition, end));
+        places.filter_map(|((.., offset), row, _)| Some((offset, self.operations.at(row)?)))
+    }
+
+    /// The last message of a partition whose acknowledgement waits for one below it.
+    #[must_use]
+    pub fn last_intended(&self, group: GroupId, partition: PartitionId) -> Option<Offset> {
+        let all = (group, partition, Offset(0))..=(group, partition, Offset(u64::MAX));
+        self.tables.places.intended().range(all).next_back().map(|(.., offset)| *offset)
+    }
+
+    /// The lanes of a group's operations.
+    pub fn lanes_of(&self, group: GroupId) -> impl Iterator<Item = PartitionId> {
+        let all = (group, SmolStr::default(), PartitionId(0))
+            ..(GroupId(group.0 + 1), SmolStr::default(), PartitionId(0));
+        self.lanes.range(all).map(|(.., lane)| *lane)
+    }
+
+    /// Those that hold messages of partitions of this name.
+    pub fn lanes_named(&self, group: GroupId, name: &str) -> impl Iterator<Item = PartitionId> {
+        let name = SmolStr::new(name);
+        let all = (group, name.clone(), PartitionId(0))..=(group, name, PartitionId(u64::MAX));
+        self.lanes.range(all).map(|(.., lane)| *lane)
+    }
+
+    /// Whether the message that a group wants next waits for a person's word, or for whoever works on its operation without
+    /// it. In a lane also where it was given up, or needs nobody any more.
+    #[must_use]
+    pub fn holds_up(&self, group: GroupId, partition: &Partition, next: Offset) -> bool {
+        self.at(group, partition.id, next).is_some_and(|operation| {
+            let standing = Standing::of(operation);
+            (matches!(standing, Standing::AttemptOpen | Standing::Indeterminate)
+                || (partition.lane_of().is_some() && standing.is_settled())
+                || self.awaits_routing(operation, partition.id, next))
+                && self.place_of(operation, partition.id, next) == Place::Waiting
+        })
+    }
+
+    /// Whether the broker has yet to send this message along the terminal route.
+    pub(in crate::broker) fn awaits_routing(
+        &self,
+        operation: &Operation,
+        partition: PartitionId,
+        offset: Offset,
+    ) -> bool {
+        self.delivery(operation, partition, offset)
+            .is_some_and(|delivery| budget::awaits_routing(operation, delivery))
+    }
+
+    /// The first message of a partition whose operation is not settled.
+    #[must_use]
+    pub fn first_open(&self, group: GroupId, partition: PartitionId) -> Option<Offset> {
+        let mut all = self.within(group, partition, Offset(0)..Offset(u64::MAX));
+        all.find(|(_, operation)| !Standing::of(operation).is_settled()).map(|(offset, _)| offset)
+    }
+
+    /// The unfinished claim that ends first.
+    #[must_use]
+    pub fn next_claim(&self) -> Option<(LogTime, OperationId)> {
+        self.tables.claimed.first().copied()
+    }
+
+    /// Settled operations behind this one, the one that was settled first in front.
+    pub fn settled_after(
+        &self,
+        key: (WallTime, OperationId),
+    ) -> impl Iterator<Item = (WallTime, &Arc<Operation>)> {
+        let behind = self.tables.settled.range((std::ops::Bound::Excluded(key), std::ops::Bound::Unbounded));
+        behind.filter_map(|(time, id)| Some((*time, self.operations.get(id)?)))
+    }
+
+    /// How many settled operations are in memory.
+    #[must_use]
+    pub fn settled_len(&self) -> usize {
+        self.tables.settled.len()
+    }
+
+    /// Whether the end of a lease over a partition changes something here.
+    #[must_use]
+    pub fn ends_with(&self, (partition, group): (PartitionId, GroupId), lease: LeaseId) -> bool {
+        let mut all = self.within(group, partition, Offset(0)..Offset(u64::MAX));
+        all.any(|(offset, operation)| {
+            // The usual case of a waiting acknowledgement needs no search of the list.
+            let is_under_lease =
+                || self.delivery(operation, partition, offset).is_some_and(|known| known.lease == lease);
+            (operation.settlement == Settlement::Intended && is_under_lease())
+                || steps::ends_with(operation, Some(lease))
+        })
+    }
+
+    /// Notes the cursors that are affected when `operation` replaces its stored version. Call before `apply`.
+    pub(super) fn touch_for_change(&mut self, operation: &Operation, touched: &mut Vec<Touched>) {
+        if !is_wide(operation) {
+            return touch(operation.group, operation.deliveries.iter(), touched);
+        }
+        let state = |known: &Operation| {
+            (known.effect, known.settlement, known.handoff.is_some(), known.anomalies.len())
+        };
+        match self.operations.get(&operation.id).filter(|before| state(before) == state(operation)) {
+            Some(before) => {
+                let changed = places::differing(operation, Some(before));
+                touch(operation.group, changed.map(|(_, delivery)| delivery), touched);
+            }
+            None => self.fanout.start(operation.id),
+        }
+    }
+
+    /// The operations that the end of a lease over a partition changes.
+    pub(in crate::broker) fn ending_with(
+        &self,
+        (partition, group): (PartitionId, GroupId),
+        lease: LeaseId,
+    ) -> Vec<Arc<Operation>> {
+        let all = self.within(group, partition, Offset(0)..Offset(u64::MAX));
+        let mut all: Vec<&Arc<Operation>> = all.map(|(_, operation)| operation).collect();
+        all.sort_unstable_by_key(|operation| operation.id);
+        all.dedup_by_key(|operation| operation.id);
+        all.into_iter().filter(|operation| steps::ends_with(operation, Some(lease))).cloned().collect()
+    }
+
+    /// Notes the cursors of those operations, which may be in other partitions. Call before `lease_ended`.
+    pub(super) fn touch_for_lease_end(
+        &mut self,
+        key: (PartitionId, GroupId),
+        lease: LeaseId,
+        touched: &mut Vec<Touched>,
+    ) {
+        for operation in self.ending_with(key, lease) {
+            match is_wide(&operation) {
+                true => self.fanout.start(operation.id),
+                false => touch(operation.group, operation.deliveries.iter(), touched),
+            }
+        }
+    }
+
+    /// An operation is as it says from now on.
+    pub fn apply(&mut self, operation: Arc<Operation>) {
+        let known = self.row_of(&operation);
+        let Some((row, known)) = known.and_then(|row| Some((row, self.operations.at_mut(row)?))) else {
+            let row = self.operations.insert(Arc::clone(&operation));
+            self.tables.places.update(row, None, Some(&operation));
+            self.originals.update(row, None, Some(&operation));
+            return self.tables.follow(Marks::default(), Marks::of(&operation, row));
+        };
+        let before = std::mem::replace(known, Arc::clone(&operation));
+        self.tables.places.update(row, Some(&before), Some(&operation));
+        self.originals.update(row, Some(&before), Some(&operation));
+        self.tables.follow(Marks::of(&before, row), Marks::of(&operation, row));
+    }
+
+    /// Where an operation is, if it is in memory.
+    fn row_of(&self, operation: &Operation) -> Option<Row> {
+        // It is nearly always the one that its last message asks for, and that is close to those of its neighbours.
+        let last = operation.deliveries.last();
+        let asked =
+            last.and_then(|last| self.tables.places.row(&(operation.group, last.partition, last.offset)));
+        let is_it = |row: &Row| self.operations.at(*row).is_some_and(|known| known.id == operation.id);
+        asked.filter(is_it).or_else(|| self.operations.row(operation.id))
+    }
+
+    /// An operation leaves memory; whether it was there.
+    pub fn forget(&mut self, id: OperationId) -> bool {
+        let Some((row, known)) = self.operations.remove(id) else { return false };
+        self.tables.places.update(row, Some(&known), None);
+        self.originals.update(row, Some(&known), None);
+        self.tables.follow(Marks::of(&known, row), Marks::default());
+        true
+    }
+
+    /// Changes operations that messages of some places ask for. Thousands of messages may ask for one, each in a partition of
+    /// its own, so a change costs what it changes.
+    fn change(
+        &mut self,
+        places: RangeInclusive<MessageKey>,
+        is_meant: impl Fn(&Operation) -> bool,
+        change: impl Fn(&mut Tables, &mut Operation, usize),
+    ) {
+        let entries: Vec<(Row, usize)> =
+            self.tables.places.range(places).map(|(_, row, at)| (row, at)).collect();
+        for (row, at) in entries {
+            let Some(operation) = self.operations.at_mut(row).filter(|known| is_meant(known)) else {
+                continue;
+            };
+            let (before, settlement) = (Marks::of(operation, row), operation.settlement);
+            change(&mut self.tables, Arc::make_mut(operation), at);
+            if settlement == Settlement::Intended && operation.settlement != settlement {
+                self.tables.places.clear_intended(operation);
+            }
+            self.tables.follow(before, Marks::of(operation, row));
+        }
+    }
+
+    /// A cursor passed messages: their operations are acknowledged, but for those that it passed as not completed.
+    pub fn passed(&mut self, (partition, group): (PartitionId, GroupId), next: Offset, time: WallTime) {
+        let Some(last) = next.0.checked_sub(1).map(Offset) else { return };
+        self.change(
+            (group, partition, Offset(0))..=(group, partition, last),
+            |_| true,
+            |tables, operation, at| {
+                let completes = tables.pass(operation, at);
+                if completes && matches!(operation.settlement, Settlement::Open | Settlement::Intended) {
+                    let by_lane = operation.lane.is_some();
+                    operation.settlement =
+                        if by_lane { Settlement::ByLane } else { Settlement::Acknowledged };
+                    operation.times.settled = time;
+                }
+            },
+        );
+    }
+
+    /// A lease over a partition ended: what was being attempted under it is unknown, and no acknowledgement waits any more.
+    pub fn lease_ended(
+        &mut self,
+        (partition, group): (PartitionId, GroupId),
+        lease: LeaseId,
+        time: WallTime,
+    ) {
+        let all = (group, partition, Offset(0))..=(group, partition, Offset(u64::MAX));
+        let ends = |operation: &Operation| steps::ends_with(operation, Some(lease));
+        self.change(all, ends, |_, operation, _| steps::lease_end(operation, time));
+    }
+
+    /// A cursor is there now, or gone. What it has come to again needs no floor.
+    pub(super) fn note_cursor(&mut self, key: (PartitionId, GroupId), next: Option<Offset>) {
+        if !self.floors.is_empty()
+            && self.floors.get(&key).is_some_and(|floor| next.is_none_or(|next| next >= *floor))
+        {
+            self.floors.remove(&key);
+        }
+    }
+
+    /// A group has no contract any more. Its operations are settled, and nobody will say which messages its cursors pass from
+    /// now on. What is in a lane stays there.
+    pub(super) fn end_contract(&mut self, group: GroupId) {
+        self.contracts.swap_remove(&group);
+        let all = (group, PartitionId(0), Offset(0))..=(group, PartitionId(u64::MAX), Offset(u64::MAX));
+        self.change(
+            all,
+            |_| true,
+            |tables, operation, at| {
+                if operation.deliveries.get(at).is_some_and(|known| Some(known.partition) != operation.lane) {
+                    tables.pass(operation, at);
+                }
+            },
+        );
+    }
+
+    /// A group is gone, and its contract. Its lanes are to go with their messages; its operations stay until their horizon.
+    pub(super) fn forget_group(&mut self, group: GroupId) -> Vec<PartitionId> {
+        self.contracts.swap_remove(&group);
+        let lanes: Vec<PartitionId> = self.lanes_of(group).collect();
+        self.lanes.retain(|(known, ..)| *known != group);
+        lanes
+    }
+
+    /// What follows from the records and is in none, free of order.
+    #[cfg(test)]
+    pub(super) fn picture(&self) -> Vec<String> {
+        let Tables { places, claimed, settled, unknown, open, open_by_group, standing } = &self.tables;
+        let id = |row: &Row| self.operations.at(*row).map(|known| known.id);
+        let intended = places.intended();
+        let places: Vec<_> = places.range(..).map(|(place, row, at)| (place, id(&row), at)).collect();
+        let open: BTreeSet<_> = open.iter().map(|(group, row)| (group, id(row))).collect();
+        let open_by_group: BTreeMap<_, _> = open_by_group.iter().collect();
+        vec![
+            format!("places {places:?}"),
+            format!("intended {intended:?} claimed {claimed:?}"),
+            format!("settled {settled:?} unknown {unknown:?}"),
+            format!("open {open:?} {open_by_group:?} {standing:?}"),
+            format!("lanes {:?} archives {:?}", self.lanes, self.archives),
+        ]
+    }
+
+    /// A group has a contract, or another version of it.
+    pub(super) fn apply_contract(&mut self, def: &ContractDef) {
+        let bound = self
+            .contracts
+            .entry(def.group)
+            .or_insert_with(|| Bound { version: 0, versions: BTreeMap::new() });
+        bound.versions.insert(def.version, def.clone());
+        bound.version = bound.version.max(def.version);
+        while bound.versions.len() > VERSIONS_MAX {
+            bound.versions.pop_first();
+        }
+    }
+}

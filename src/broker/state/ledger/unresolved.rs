@@ -1,0 +1,91 @@
+//! Messages that a cursor has passed although their operation is parked and unresolved. Status, lag and queue counts report
+//! them as outstanding.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::places::{MessageKey, differing};
+use super::rows::Row;
+use crate::broker::operation::steps::Standing;
+use crate::broker::state::State;
+use crate::format::ledger::{Operation, Place, Settlement};
+use crate::types::{GroupId, Offset, OperationId, PartitionId, WallTime};
+
+/// Whether an operation is in the lane and neither completed nor terminated by an operator.
+pub(in crate::broker) fn is_parked(operation: &Operation) -> bool {
+    let Some(lane) = operation.lane else { return false };
+    match operation.settlement {
+        Settlement::Open | Settlement::Intended => true,
+        Settlement::Acknowledged | Settlement::ByLane => false,
+        Settlement::Terminal => {
+            operation.decided_by.is_empty()
+                && operation
+                    .deliveries
+                    .iter()
+                    .rev()
+                    .any(|known| (known.partition, known.place) == (lane, Place::Waiting))
+        }
+    }
+}
+
+/// The original messages of operations that have a lane.
+#[derive(Debug, Default)]
+pub(in crate::broker) struct Originals(BTreeMap<MessageKey, Row>);
+
+impl Originals {
+    /// Reindexes the entries that differ between two versions of an operation.
+    pub(in crate::broker) fn update(
+        &mut self,
+        row: Row,
+        before: Option<&Operation>,
+        after: Option<&Operation>,
+    ) {
+        let [before, after] = [before, after].map(|version| version.filter(|known| known.lane.is_some()));
+        if let Some(before) = before {
+            for (_, known) in differing(before, after) {
+                self.0.remove(&(before.group, known.partition, known.offset));
+            }
+        }
+        if let Some(after) = after {
+            self.0.extend(
+                differing(after, before)
+                    .map(|(_, known)| ((after.group, known.partition, known.offset), row)),
+            );
+        }
+    }
+}
+
+/// A passed message whose operation is unresolved.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Unresolved {
+    pub(crate) offset: Offset,
+    pub(crate) group: Arc<str>,
+    pub(crate) operation: OperationId,
+    pub(crate) state: Standing,
+    /// When the operation was first delivered.
+    pub(crate) since: WallTime,
+}
+
+impl State {
+    /// The unresolved messages below a group's cursor, by offset.
+    pub(in crate::broker) fn unresolved(
+        &self,
+        partition: PartitionId,
+        group: GroupId,
+        next: Offset,
+    ) -> impl Iterator<Item = Unresolved> {
+        let originals =
+            self.ledger.originals.0.range((group, partition, Offset(0))..(group, partition, next));
+        originals.filter_map(move |((.., offset), row)| {
+            let known = self.ledger.operations.at(*row).filter(|known| is_parked(known))?;
+            let group = Arc::clone(&self.groups.get(&group)?.name);
+            Some(Unresolved {
+                offset: *offset,
+                group,
+                operation: known.id,
+                state: Standing::of(known),
+                since: known.times.received,
+            })
+        })
+    }
+}

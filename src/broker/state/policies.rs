@@ -1,0 +1,119 @@
+//! Reads queue policies and the failure history of cursors.
+
+use super::cursors::CursorKey;
+use super::{Group, State};
+use crate::format::attribute::Owner;
+use crate::format::attribute::policy::{Isolation, QueuePolicy, Retries};
+use crate::format::delta::CursorState;
+use crate::types::{LogTime, Offset, PartitionId, QueueId};
+
+/// Time between attempts to dead-letter a message, for example while the disk is full.
+pub(in crate::broker) const RETRY_SECONDS: u64 = 5;
+
+/// Maximum messages with a failure count per cursor. There is more than one only if a worker nacks a message without
+/// acknowledging those before it. This keeps the record within `DELTA_BYTES`.
+pub(in crate::broker) const COUNTED_MESSAGES: usize = 8;
+
+pub(in crate::broker) fn cursor_owner((partition, group): CursorKey) -> Owner {
+    Owner::Cursor(partition, group)
+}
+
+impl State {
+    /// The policy of a queue.
+    #[must_use]
+    pub fn policy(&self, queue: QueueId) -> QueuePolicy {
+        self.attributes.get(Owner::Queue(queue)).copied().unwrap_or_default()
+    }
+
+    /// The time until which a policy withholds a partition that has no live lease.
+    pub(in crate::broker) fn withheld_until(
+        &self,
+        partition: PartitionId,
+        group: &Group,
+        cursor: &CursorState,
+        now: LogTime,
+    ) -> Option<LogTime> {
+        if self.exhausted_message(partition, group, cursor).is_some() {
+            return Some(now.plus_seconds(RETRY_SECONDS));
+        }
+        let retries = self.attributes.get::<Retries>(Owner::Cursor(partition, group.id))?;
+        let until = self.age.deadline_in(retries.epoch, retries.logged, retries.wall, retries.delay_us);
+        (cursor.next <= retries.offset && now < until).then_some(until)
+    }
+}
+
+/// Deliveries that began at the cursor's current position.
+fn attempts(cursor: &CursorState) -> u32 {
+    if cursor.attempt_first == cursor.next { cursor.attempts } else { 0 }
+}
+
+impl State {
+    pub(in crate::broker) fn max_deliveries(&self, group: &Group) -> Option<u32> {
+        let limit = self.policy(group.queue).max_deliveries;
+        (limit > 0 && self.ledger.contract(group.id).is_none()).then_some(limit)
+    }
+
+    /// The message whose last permitted delivery has been made, and its number of deliveries.
+    pub(in crate::broker) fn exhausted_message(
+        &self,
+        partition: PartitionId,
+        group: &Group,
+        cursor: &CursorState,
+    ) -> Option<(Offset, u32)> {
+        let isolation = self.attributes.get::<Isolation>(Owner::Cursor(partition, group.id))?;
+        let alone = attempts(cursor).saturating_sub(isolation.attempts_before);
+        let deliveries = isolation.earlier_deliveries.saturating_add(alone);
+        (cursor.next <= isolation.head && alone > 0 && deliveries >= self.max_deliveries(group)?)
+            .then_some((isolation.head, deliveries))
+    }
+
+    /// The isolation state to record if `head`, the next message to deliver, must be the only message of its pop.
+    pub(in crate::broker) fn isolation(
+        &self,
+        partition: PartitionId,
+        group: &Group,
+        cursor: &CursorState,
+        head: Offset,
+    ) -> Option<Isolation> {
+        let limit = self.max_deliveries(group)?;
+        let current = self.attributes.get::<Isolation>(Owner::Cursor(partition, group.id)).copied();
+        if current.is_some_and(|current| current.head == head) {
+            return current;
+        }
+        // The cursor of a conflating group does not say which value was delivered, so counting starts at its first nack.
+        let nacked =
+            self.attributes.get::<Retries>(Owner::Cursor(partition, group.id)).filter(|_| group.conflating);
+        let unfinished_end = cursor.lease.map(|lease| lease.end).max(nacked.map(|retries| retries.offset));
+        let suspects_end = unfinished_end.max(current.map(|current| current.end)).filter(|end| *end >= head);
+        let attempts_before = attempts(cursor);
+        // The earlier attempts of a conflating group may have delivered other messages.
+        let own_attempts = if group.conflating && head != cursor.next { 0 } else { attempts_before };
+        let is_last_delivery = attempts_before > 0 && attempts_before >= limit - 1;
+        (suspects_end.is_some() || is_last_delivery).then(|| Isolation {
+            head,
+            end: suspects_end.unwrap_or(head),
+            earlier_deliveries: own_attempts.max(suspects_end.is_some().into()),
+            attempts_before,
+        })
+    }
+}
+
+impl Retries {
+    pub(in crate::broker) fn last_offset(&self) -> Offset {
+        self.failures.last().map_or(self.offset, |(last, _)| self.offset.max(*last))
+    }
+
+    pub(in crate::broker) fn failures_of(&self, offset: Offset) -> u32 {
+        self.failures.iter().find(|(failed, _)| *failed == offset).map_or(0, |(_, count)| *count)
+    }
+
+    /// Counts a failure and returns the message's total. The lowest offsets keep their counts, so retries always end.
+    pub(in crate::broker) fn count_failure(&mut self, offset: Offset) -> u32 {
+        let count = self.failures_of(offset).saturating_add(1);
+        self.failures.retain(|(failed, _)| *failed != offset);
+        self.failures.truncate(COUNTED_MESSAGES - 1);
+        self.failures.push((offset, count));
+        self.failures.sort_unstable();
+        count
+    }
+}
