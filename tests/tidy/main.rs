@@ -2,8 +2,10 @@
 
 #![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
+mod broker;
 mod documents;
 mod layers;
+mod paths;
 mod released_api;
 mod sources;
 mod system;

@@ -1,0 +1,143 @@
+//! The folders of `src/broker` form no import cycle, and each implements only its own types.
+//!
+//! The graph is read from the sources, so a new folder needs no entry here.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::paths::{Path, outline};
+use crate::workspace::{Source, daemon, report};
+
+/// Released paths that are re-exported inside a real folder.
+const RELEASED: &[(&str, &[&str])] =
+    &[("evidence", &["LedgerWork", "ledger", "notes", "steps", "*"]), ("state", &["traces", "*"])];
+
+/// For each folder, the folders that it uses, with one example.
+type Graph<'a> = BTreeMap<&'a str, BTreeMap<String, String>>;
+
+fn segments(path: &Path) -> Vec<&str> {
+    path.iter().map(String::as_str).collect()
+}
+
+/// The imports that lead from one folder to another.
+fn route<'a>(graph: &'a Graph<'_>, from: &str, to: &str, seen: &mut BTreeSet<&'a str>) -> Option<String> {
+    let uses = graph.get(from)?;
+    uses.get(to).cloned().or_else(|| {
+        uses.iter().find_map(|(next, example)| {
+            let rest = seen.insert(next).then(|| route(graph, next, to, seen))??;
+            Some(format!("{example}; {rest}"))
+        })
+    })
+}
+
+fn violations(sources: &[Source]) -> Vec<String> {
+    let (mut faults, mut files) = (Vec::new(), Vec::new());
+    for source in sources.iter().filter(|source| !source.is_test()) {
+        let Some(inside) = source.path.strip_prefix("src/broker/") else { continue };
+        let outline = outline(&source.path, &source.text);
+        match inside.split_once('/') {
+            Some((folder, _)) => files.push((folder, &source.path, outline)),
+            None if matches!(inside, "mod.rs" | "released.rs") && outline.impls.is_empty() => {}
+            None => faults.push(format!("{}: code outside a folder", source.path)),
+        }
+    }
+    let folders: BTreeSet<&str> = files.iter().map(|(folder, ..)| *folder).collect();
+    let is_released =
+        |folder, item| RELEASED.iter().any(|(of, items)| *of == folder && items.contains(&item));
+    let mut graph = Graph::new();
+    for (folder, file, outline) in &files {
+        for path in &outline.paths {
+            let example = format!("{file} uses {}", path.join("::"));
+            match *segments(path) {
+                [_, "broker", "released", own, "*"] if own == format!("{folder}_paths") => {}
+                [_, "broker", used, item, ..] if is_released(used, item) => {
+                    faults.push(format!("re-export: {example}"))
+                }
+                [_, "broker", used, ..] if used == *folder => {}
+                [_, "broker", used, ..] if folders.contains(used) => {
+                    graph.entry(folder).or_default().insert(used.to_owned(), example);
+                }
+                [_, layer, ..] if layer != "broker" && layer.starts_with(char::is_lowercase) => {}
+                _ => faults.push(format!("re-export: {example}")),
+            }
+        }
+        for path in &outline.impls {
+            let is_own = match *segments(path) {
+                ["crate", "broker", owner, ..] if owner != *folder => false,
+                ["crate", layer, ..] if layer != "broker" => true,
+                _ => files
+                    .iter()
+                    .any(|(of, _, other)| of == folder && other.types.contains(path.last().unwrap())),
+            };
+            if !is_own {
+                faults.push(format!("impl of another folder's type: {} in {file}", path.join("::")));
+            }
+        }
+    }
+    let cycles = folders.iter().filter_map(|folder| route(&graph, folder, folder, &mut BTreeSet::new()));
+    faults.extend(cycles.min_by_key(String::len).map(|cycle| format!("cycle: {cycle}")));
+    faults
+}
+
+#[test]
+fn broker_folders_form_no_cycle_and_own_their_types() {
+    report("src/broker breaks the rules of docs/ARCHITECTURE.md", &violations(&daemon().collect::<Vec<_>>()));
+}
+
+/// The violations in a small broker after adding a file to its lowest folder.
+fn violations_with(text: &str) -> String {
+    let files = [
+        ("runtime/mod.rs", "use super::queue::push; pub struct Core; impl Core {}"),
+        ("queue/push.rs", "use crate::broker::state::State;"),
+        ("evidence/mod.rs", "pub use super::released::evidence_paths::*; pub struct Keeper;"),
+        ("state/mod.rs", "pub struct State;"),
+        ("state/new.rs", text),
+    ];
+    violations(
+        &files.map(|(path, text)| Source { path: format!("src/broker/{path}"), text: text.to_owned() }),
+    )
+    .join("\n")
+}
+
+#[test]
+fn every_form_of_a_violation_is_found() {
+    for (text, expected) in [
+        ("use crate::broker::runtime::Core;", "cycle"),
+        ("use super::super::queue;", "cycle"),
+        ("use crate::{types::A, broker::{\nstate::{self, B},\nqueue::{self as q},\n}};", "cycle"),
+        ("fn f() { g('\"', \"//\", r#\"\"\"#); crate::broker::queue::push::<u8>() }", "cycle"),
+        ("fn f() { <a::B as crate::broker::queue::T>::f() }", "cycle"),
+        ("mod inner { use super::super::super::queue::*; }", "cycle"),
+        ("#[cfg(test)] fn t() {} use crate::broker::queue;", "cycle"),
+        ("use crate::broker::core::Core;", "re-export"),
+        ("use crate::broker::released::core::Core;", "re-export"),
+        ("use crate::broker::*;", "re-export"),
+        ("use crate::Handle;", "re-export"),
+        ("use crate::broker::evidence as e; fn f(_: e::LedgerWork) {}", "re-export"),
+        ("use crate::broker::evidence::Keeper as State; impl<F: Fn() -> u8> State<F> {}", "impl of"),
+        ("impl super::super::evidence::Keeper {}", "impl of"),
+        ("type Alias = crate::broker::evidence::Keeper; impl Alias {}", "impl of"),
+    ] {
+        let found = violations_with(text);
+        assert!(found.contains(expected), "{text}: {found}");
+    }
+}
+
+#[test]
+fn comments_tests_and_trait_impls_are_allowed() {
+    for text in [
+        "// crate::broker::queue\nconst A: &str = \"crate::broker::queue\";",
+        "#[cfg(test)] mod tests { use crate::broker::queue; }",
+        "use super::State; impl State { pub(in crate::broker) fn f(_: impl Copy) {} }",
+        "impl Own for crate::broker::evidence::Keeper {}",
+    ] {
+        assert_eq!(violations_with(text), "", "{text}");
+    }
+}
+
+#[test]
+fn a_cycle_in_the_real_sources_is_found() {
+    let text = "use crate::broker::runtime::core::Core;".to_owned();
+    let added = Source { path: "src/broker/traces/new.rs".to_owned(), text };
+    let found = violations(&daemon().chain([added]).collect::<Vec<_>>());
+    assert!(found.iter().any(|fault| fault.starts_with("cycle")), "{found:?}");
+}
