@@ -580,12 +580,12 @@ impl Index {
         if self.unknown.iter().any(is_recent) {
             return hashes.map(|_| true).collect();
         }
-        let in_files =
-            |(partition, hash)| !self.tiers.candidates(Keys::of(partition, hash), not_before).is_empty();
-        let mut may: Vec<bool> = hashes.clone().map(in_files).collect();
+        let keys: SmallVec<[Keys; 4]> =
+            hashes.clone().map(|(partition, hash)| Keys::of(partition, hash)).collect();
+        let mut may = self.tiers.may_hold_each(&keys, not_before);
         // Of a sealed segment the filter has told already.
         for (_, rows) in self.resident_since(not_before).filter(|(number, _)| !self.tiers.knows(**number)) {
-            let like: Vec<bool> =
+            let like: SmallVec<[bool; 16]> =
                 hashes.clone().map(|(partition, hash)| rows.may_have(partition, hash)).collect();
             for ((may, (partition, hash)), _) in
                 may.iter_mut().zip(hashes.clone()).zip(like).filter(|(_, like)| *like)

@@ -15,6 +15,7 @@
 //!
 //! Must not: do I/O.
 
+mod batch;
 mod build;
 #[cfg(test)]
 mod tests;

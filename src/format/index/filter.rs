@@ -10,36 +10,89 @@ use super::{FILTER_BLOCK_BYTES, filter_blocks, place_of};
 const BITS: u32 = 6;
 
 /// One filter.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct Filter {
+    /// Padding up to the first cache line boundary, then the blocks.
     bits: Vec<u8>,
+    padding: usize,
     blocks: u32,
+}
+
+/// A key with its bits computed, for checking it against many filters.
+pub(crate) struct Probe {
+    key: u64,
+    mask: [u64; FILTER_BLOCK_BYTES / 8],
+}
+
+impl Probe {
+    pub(crate) fn new(key: u64) -> Probe {
+        let mut mask = [0; FILTER_BLOCK_BYTES / 8];
+        for bit in bits(key) {
+            if let Some(word) = mask.get_mut(bit / 64) {
+                *word |= 1 << (bit % 64);
+            }
+        }
+        Probe { key, mask }
+    }
+}
+
+impl Clone for Filter {
+    fn clone(&self) -> Filter {
+        Filter::aligned(self.blocks, self.bytes())
+    }
 }
 
 impl Filter {
     /// An empty filter with room for so many messages.
     #[must_use]
     pub fn for_messages(messages: u32) -> Filter {
-        let blocks = filter_blocks(messages);
-        Filter { bits: vec![0; blocks as usize * FILTER_BLOCK_BYTES], blocks }
+        Filter::aligned(filter_blocks(messages), &[])
     }
 
     /// A filter from its bytes: whole blocks, at least one.
     #[must_use]
     pub fn from_bytes(bits: Vec<u8>) -> Option<Filter> {
         let blocks = u32::try_from(bits.len() / FILTER_BLOCK_BYTES).ok()?;
-        (blocks > 0 && bits.len().is_multiple_of(FILTER_BLOCK_BYTES)).then_some(Filter { bits, blocks })
+        (blocks > 0 && bits.len().is_multiple_of(FILTER_BLOCK_BYTES)).then(|| Filter::aligned(blocks, &bits))
+    }
+
+    /// A filter that starts with `content`, placed so that no block spans two cache lines.
+    fn aligned(blocks: u32, content: &[u8]) -> Filter {
+        let bytes = blocks as usize * FILTER_BLOCK_BYTES;
+        let mut bits: Vec<u8> = Vec::with_capacity(bytes + FILTER_BLOCK_BYTES);
+        let padding = bits.as_ptr().addr().wrapping_neg() % FILTER_BLOCK_BYTES;
+        bits.resize(padding, 0);
+        bits.extend_from_slice(content);
+        bits.resize(padding + bytes, 0);
+        Filter { bits, padding, blocks }
     }
 
     /// Its bytes.
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
-        &self.bits
+        self.bits.get(self.padding..).unwrap_or_default()
+    }
+
+    /// Loads the blocks of these probes into the processor's cache.
+    pub(crate) fn prefetch(&self, probes: &[Probe]) {
+        let bytes = probes.iter().filter_map(|probe| self.bits.get(self.block(probe.key)));
+        std::hint::black_box(bytes.fold(0, |sum, byte| sum | byte));
+    }
+
+    /// Like `may_hold`, for a prepared key.
+    #[inline]
+    pub(crate) fn matches(&self, probe: &Probe) -> bool {
+        let block =
+            self.bits.get(self.block(probe.key)..).and_then(<[u8]>::first_chunk::<FILTER_BLOCK_BYTES>);
+        block.is_some_and(|block| {
+            let words = block.as_chunks().0.iter().map(|word| u64::from_le_bytes(*word));
+            words.zip(&probe.mask).fold(0, |missing, (word, mask)| missing | mask & !word) == 0
+        })
     }
 
     /// The byte at which a key's block begins.
     fn block(&self, key: u64) -> usize {
-        place_of(key, self.blocks) as usize * FILTER_BLOCK_BYTES
+        self.padding + place_of(key, self.blocks) as usize * FILTER_BLOCK_BYTES
     }
 
     /// Adds a key.

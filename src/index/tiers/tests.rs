@@ -94,6 +94,15 @@ fn a_thousand_segments_are_asked_at_once() {
         assert!(mean < 0.02, "{mean} index files for each id that is nowhere");
         assert!(all > 0, "filters that never err are no filters: the test asks too little");
 
+        let mixed: Vec<Keys> = (0..20_001).map(|number| Keys::from_leaf(key(number * 53))).collect();
+        for not_before in [0, 5_000, 9_950, 20_000].map(LogTime) {
+            let one_by_one = mixed.iter().map(|keys| !tiers.candidates(*keys, not_before).is_empty());
+            assert!(
+                one_by_one.eq(tiers.may_hold_each(&mixed, not_before)),
+                "a batch differs at {not_before:?}"
+            );
+        }
+
         for (segment, keys) in files.0.iter().step_by(7) {
             for key in keys.iter().step_by(11) {
                 let found = tiers.candidates(Keys::from_leaf(*key), LogTime(0));
