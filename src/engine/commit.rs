@@ -20,6 +20,7 @@ use crate::engine::checkpoint::Checkpointing;
 use crate::engine::lane::Lane;
 use crate::engine::lookup::{Answer, Lookups};
 use crate::engine::maintenance::{Job, Outcome};
+use crate::engine::preparation::FrameSizes;
 use crate::engine::readers::Readers;
 use crate::engine::space::{Relief, SegmentNews};
 use crate::format::file_header::FileKind;
@@ -189,6 +190,7 @@ pub struct Engine<R: Ring> {
     poison: Option<Poison>,
     /// Where group commits are counted.
     pub meters: Arc<Meters>,
+    pub(crate) frame_sizes: FrameSizes,
     /// Bytes of runs that did not fit the active segment; the next `submit` rolls for them.
     pub(super) wanted: std::cell::Cell<u64>,
 }
@@ -250,6 +252,7 @@ impl<R: Ring> Engine<R> {
             completions: Vec::new(),
             poison: None,
             meters: Arc::default(),
+            frame_sizes: FrameSizes::default(),
             wanted: std::cell::Cell::new(0),
         }
     }
@@ -418,6 +421,7 @@ impl<R: Ring> Engine<R> {
         let messages = group.messages.take().map(|data| {
             let frame = self.segments.active.frame(FrameKind::Commit, seq, group.runs, stamp, data);
             self.checkpointing.message_bytes += frame.data.len() as u64;
+            self.frame_sizes.note(frame.data.len() as u64);
             let segment = self.segments.active.number();
             self.tail.insert(segment, frame.position, &frame.data, self.active_at_us);
             let file = Arc::clone(self.segments.active.slot(slot));

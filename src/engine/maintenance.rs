@@ -11,6 +11,7 @@ use crate::engine::checkpoint::Writing;
 use crate::engine::history::EXPIRY_INTERVAL;
 use crate::engine::index_file::{self, IndexFileError, remove_if_there};
 use crate::engine::lane::Prepared;
+use crate::engine::preparation::FrameSizes;
 use crate::engine::removal::{Dropped, Frames, Removal};
 use crate::engine::space::Stretch;
 use crate::engine::superblock;
@@ -20,7 +21,7 @@ use crate::format::superblock::Superblock;
 use crate::index::rows::SegmentRows;
 use crate::index::tiers::{self, Tiers};
 use crate::io::{Fs, Waker};
-use crate::log::files::{Layout, prepare};
+use crate::log::files::{Blank, Layout, prepare_as};
 use crate::log::sealed::IndexError;
 use crate::types::{Epoch, FileNumber, LogId, Seq};
 
@@ -187,6 +188,11 @@ pub struct Maintenance<F: Fs> {
 }
 
 impl<F: Fs> Maintenance<F> {
+    /// Where the engine reports the frame sizes that segments are prepared for.
+    pub(crate) fn frame_sizes(&self) -> FrameSizes {
+        self.removal.frame_sizes.clone()
+    }
+
     /// Works until the other end is gone or `Close` was done.
     pub fn run(
         mut self,
@@ -312,7 +318,11 @@ impl<F: Fs> Maintenance<F> {
         let header = self.settings.header(kind, self.log, number, self.epoch, after);
         // What an earlier try left under this name was never handed to the storage thread, so it holds no frame.
         remove_if_there(&self.fs, &self.layout.path(kind, number))?;
-        if self.recycle(&header)? {
+        let blank = match kind {
+            FileKind::Segment => self.removal.frame_sizes.blank(header.file_bytes),
+            FileKind::Cursor | FileKind::Checkpoint => Blank::Filled,
+        };
+        if self.recycle(&header, blank)? {
             return Prepared::open(&self.fs, &self.layout, &header, None);
         }
         self.removal.history.make_space(&self.fs, header.file_bytes + keep_free);
@@ -327,7 +337,7 @@ impl<F: Fs> Maintenance<F> {
                 ),
             ));
         }
-        prepare(&self.fs, &self.layout, &header)?;
+        prepare_as(&self.fs, &self.layout, &header, blank)?;
         Prepared::open(&self.fs, &self.layout, &header, None)
     }
 

@@ -18,6 +18,7 @@ pub mod lookup;
 pub mod machine;
 pub mod maintenance;
 mod options;
+mod preparation;
 pub mod readers;
 pub mod recovery;
 pub mod removal;

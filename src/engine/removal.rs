@@ -14,13 +14,14 @@ use std::sync::Arc;
 use crate::engine::history::History;
 use crate::engine::index_file::remove_if_there;
 use crate::engine::maintenance::Maintenance;
+use crate::engine::preparation::FrameSizes;
 use crate::engine::readers::Reader;
 use crate::engine::space::Stretch;
 use crate::format::file_header::{FileHeader, FileKind};
 use crate::format::frame::FRAME_HEADER_BYTES;
 use crate::format::run::RUN_HEADER_BYTES;
 use crate::io::{Fs, FsFile, OpenMode};
-use crate::log::files::fill;
+use crate::log::files::Blank;
 use crate::log::sealed::{IndexError, Sealed};
 use crate::log::walk::Walk;
 use crate::types::{FileNumber, Offset, Seq};
@@ -60,6 +61,7 @@ pub struct Removal<File> {
     pub(super) owes: bool,
     pub(super) collecting: Option<(FileNumber, Walk<File>)>,
     pub(super) history: History,
+    pub(super) frame_sizes: FrameSizes,
 }
 
 impl<File> Default for Removal<File> {
@@ -70,7 +72,14 @@ impl<File> Default for Removal<File> {
 
 impl<File> Removal<File> {
     pub(crate) fn with_history(history: History) -> Removal<File> {
-        Removal { history, dropped: Vec::new(), recyclable: Vec::new(), owes: false, collecting: None }
+        Removal {
+            history,
+            dropped: Vec::new(),
+            recyclable: Vec::new(),
+            owes: false,
+            collecting: None,
+            frame_sizes: FrameSizes::default(),
+        }
     }
 }
 
@@ -129,13 +138,13 @@ impl<F: Fs> Maintenance<F> {
     }
 
     /// Makes the next segment out of a dead one, if there is one: zeros over its whole size, which takes no space.
-    pub(super) fn recycle(&mut self, header: &FileHeader) -> io::Result<bool> {
+    pub(super) fn recycle(&mut self, header: &FileHeader, blank: Blank) -> io::Result<bool> {
         if header.kind != FileKind::Segment || header.file_bytes != self.settings.segment_bytes {
             return Ok(false);
         }
         let Some(dead) = self.removal.recyclable.pop() else { return Ok(false) };
         let file = self.fs.open(&dead, OpenMode::Write)?;
-        fill(&file, header)?;
+        blank.initialize(&file, header)?;
         self.fs.rename(&dead, &self.layout.path(header.kind, header.number))?;
         self.fs.sync_dir(&self.layout.dir(header.kind))?;
         self.fs.sync_dir(&self.layout.spare_dir())?;

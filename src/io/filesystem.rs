@@ -4,7 +4,8 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
 use std::sync::Once;
 
-use rustix::fs::{IFlags, StatFs, fstatfs, ioctl_getflags, ioctl_setflags};
+use rustix::fs::{FallocateFlags, IFlags, StatFs, fallocate, fstatfs, ioctl_getflags, ioctl_setflags};
+use rustix::io::{Errno, retry_on_intr};
 
 use super::SyncMode;
 
@@ -61,6 +62,18 @@ impl FileSystem {
             ),
             FileSystem::InPlace | FileSystem::Btrfs | FileSystem::Other => {}
         }
+    }
+}
+
+/// See `FsFile::allocate_zeroed`. Only file systems that write in place guarantee that allocated space can be written
+/// when the disk is full.
+pub(super) fn allocate_zeroed(file: BorrowedFd<'_>, bytes: u64) -> rustix::io::Result<bool> {
+    if FileSystem::of(&fstatfs(file)?) != FileSystem::InPlace {
+        return Ok(false);
+    }
+    match retry_on_intr(|| fallocate(file, FallocateFlags::ZERO_RANGE, 0, bytes)) {
+        Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::PERM) => Ok(false),
+        result => result.map(|()| true),
     }
 }
 

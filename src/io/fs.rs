@@ -25,7 +25,7 @@ use bytes::Bytes;
 use rustix::fs::{Advice, CWD, Mode, OFlags, RenameFlags};
 use rustix::io::{Errno, ReadWriteFlags, retry_on_intr};
 
-use super::filesystem::{FileSystem, disable_copy_on_write};
+use super::filesystem::{FileSystem, allocate_zeroed, disable_copy_on_write};
 use super::progress::{Progress, Step, Sync};
 use super::{
     AlignedBuf, BLOCK_BYTES, Entry, Fs, FsFile, OpenMode, ReadAt, SyncMode, shared_bytes, with_path,
@@ -277,6 +277,11 @@ impl FsFile for DirectFile {
 
     fn write_at(&self, position: u64, data: &AlignedBuf) -> io::Result<()> {
         self.write(position, data, Durable::Not)
+    }
+
+    fn allocate_zeroed(&self, bytes: u64) -> io::Result<bool> {
+        allocate_zeroed(self.as_fd(), bytes)
+            .map_err(|errno| with_path(&errno.into(), "allocating", &self.path))
     }
 
     fn sync_data(&self) -> io::Result<()> {
@@ -543,6 +548,20 @@ mod tests {
                 assert_eq!(error.kind(), io::ErrorKind::InvalidInput);
             }
             assert_eq!(file.bytes().unwrap(), 0);
+        }
+    }
+
+    #[test]
+    fn allocation_reserves_space_and_erases_old_content_or_changes_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        for fs in both(dir.path()) {
+            let path = dir.path().join(fs.is_direct().to_string());
+            let (file, old) = (fs.open(&path, OpenMode::Create).unwrap(), pattern(2 * BLOCK_BYTES));
+            file.write_at(0, &AlignedBuf::from(&old[..])).unwrap();
+            let expected = if file.allocate_zeroed(1 << 20).unwrap() { vec![0; 1 << 20] } else { old };
+            file.sync_data().unwrap();
+            assert!(std::fs::read(&path).unwrap() == expected);
+            assert!(rustix::fs::stat(&path).unwrap().st_blocks as usize * 512 >= expected.len());
         }
     }
 

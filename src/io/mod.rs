@@ -121,6 +121,15 @@ pub trait FsFile: ReadAt {
     /// What the operating system said. Never retry: earlier writes may be gone.
     fn sync_data(&self) -> io::Result<()>;
 
+    /// Reserves space for the first `bytes` bytes and makes them read as zeros, without writing them. `sync_data` makes
+    /// that durable. Returns `false`, and changes nothing, if the file system cannot do it.
+    ///
+    /// # Errors
+    /// The error of the operating system; the content is then unspecified.
+    fn allocate_zeroed(&self, _bytes: u64) -> io::Result<bool> {
+        Ok(false)
+    }
+
     /// The descriptor, if this is a file of the operating system that is read through the page cache.
     fn descriptor(&self) -> Option<BorrowedFd<'_>> {
         None

@@ -137,12 +137,42 @@ fn numbered(name: &str, extension: &str) -> Option<FileNumber> {
     digits.parse().ok().map(FileNumber)
 }
 
+/// How the unused part of a new file becomes zeros.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Blank {
+    /// Zeros are written.
+    Filled,
+    /// The file system reserves the space, if it can; otherwise zeros are written.
+    Allocated,
+}
+
+impl Blank {
+    /// Gives a file its header and zeros over the rest of its size, and syncs.
+    pub(crate) fn initialize<F: FsFile>(self, file: &F, header: &FileHeader) -> io::Result<()> {
+        if self == Blank::Filled || !file.allocate_zeroed(header.file_bytes)? {
+            return fill(file, header);
+        }
+        file.write_at(0, &AlignedBuf::from(&header.encode()[..]))?;
+        file.sync_data()
+    }
+}
+
 /// Makes a new segment or cursor file: header and zeros over its whole size, synced, renamed in, directory synced.
 /// Overwriting blocks that were written before costs no metadata at commit time (`docs/adr/0003`).
 ///
 /// # Errors
 /// What the operating system said; nothing of the file is visible under its name then.
 pub fn prepare<F: Fs>(fs: &F, layout: &Layout, header: &FileHeader) -> io::Result<()> {
+    prepare_as(fs, layout, header, Blank::Filled)
+}
+
+/// Like [`prepare`], with a choice of method.
+pub(crate) fn prepare_as<F: Fs>(
+    fs: &F,
+    layout: &Layout,
+    header: &FileHeader,
+    blank: Blank,
+) -> io::Result<()> {
     let path = layout.path(header.kind, header.number);
     let temporary =
         layout.spare_dir().join(format!("{:016}.{}.tmp", header.number.0, extension(header.kind)));
@@ -150,7 +180,7 @@ pub fn prepare<F: Fs>(fs: &F, layout: &Layout, header: &FileHeader) -> io::Resul
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    let filled = fs.open(&temporary, OpenMode::Create).and_then(|file| fill(&file, header));
+    let filled = fs.open(&temporary, OpenMode::Create).and_then(|file| blank.initialize(&file, header));
     if let Err(error) = filled.and_then(|()| fs.rename(&temporary, &path)) {
         // A file that could not be filled must not keep its space: the disk is probably full.
         if let Err(error) = fs.remove(&temporary) {

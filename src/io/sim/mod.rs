@@ -284,6 +284,11 @@ impl FsFile for SimFile {
         lock(&self.machine).write(self.life, &self.inode, position, data.as_slice())
     }
 
+    /// Like a write of zeros, it can fail part of the way, needs space, and is lost in any part until it is synced.
+    fn allocate_zeroed(&self, bytes: u64) -> io::Result<bool> {
+        self.write_at(0, &AlignedBuf::zeroed(content::index(bytes))).map(|()| true)
+    }
+
     fn sync_data(&self) -> io::Result<()> {
         lock(&self.machine).sync(self.life, &self.inode)
     }

@@ -1,0 +1,54 @@
+//! Chooses how the next segment gets its space (`docs/adr/0003`).
+//!
+//! A commit into allocated space costs a metadata write that a commit into zero-filled space avoids. Filling writes the
+//! whole file a second time. Filling therefore pays only while a segment takes many small frames.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use crate::log::files::Blank;
+
+/// Mean frame size from which on segments are allocated instead of filled.
+const BULK_BYTES: u64 = 24 << 10;
+
+/// Number of frames that the mean follows.
+const FRAMES: u64 = 16;
+
+/// A moving mean of the size of message frames. The storage thread updates it and the maintenance thread reads it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct FrameSizes(Arc<AtomicU64>);
+
+impl FrameSizes {
+    pub(super) fn note(&self, frame_bytes: u64) {
+        let mean = self.0.load(Ordering::Relaxed);
+        self.0.store(mean - mean / FRAMES + frame_bytes / FRAMES, Ordering::Relaxed);
+    }
+
+    /// A buffer size that most frames fit. It stays below the size at which the allocator maps fresh pages.
+    pub(super) fn capacity(&self) -> usize {
+        (self.0.load(Ordering::Relaxed) * 3 / 2).min(512 << 10) as usize
+    }
+
+    /// The method for the next segment. One that holds only a few dozen frames is not worth filling either.
+    pub(super) fn blank(&self, segment_bytes: u64) -> Blank {
+        let is_bulk = self.0.load(Ordering::Relaxed) >= BULK_BYTES.min(segment_bytes / 32);
+        if is_bulk { Blank::Allocated } else { Blank::Filled }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_method_follows_the_load() {
+        let sizes = FrameSizes::default();
+        assert_eq!(sizes.blank(64 << 20), Blank::Filled);
+        for (bytes, expected) in
+            [(32 << 10, Blank::Allocated), (4096, Blank::Filled), (1 << 20, Blank::Allocated)]
+        {
+            (0..100).for_each(|_| sizes.note(bytes));
+            assert_eq!(sizes.blank(64 << 20), expected, "frames of {bytes} bytes");
+        }
+    }
+}
