@@ -185,8 +185,10 @@ impl<'a> IdForm<'a> {
 ///
 /// Stricter than a UUID parser, because what is stored as 16 bytes must come back as exactly the same text.
 fn parse_canonical(text: &str) -> Option<u128> {
-    let is_canonical = text.len() == 36 && !text.bytes().any(|byte| byte.is_ascii_uppercase());
-    uuid::Uuid::try_parse(text).ok().filter(|_| is_canonical).map(|uuid| uuid.as_u128())
+    let text: &[u8; 36] = text.as_bytes().try_into().ok()?;
+    // Without an early exit the loop is vectorized.
+    let has_uppercase = text.iter().fold(false, |found, byte| found | byte.is_ascii_uppercase());
+    uuid::Uuid::try_parse_ascii(text).ok().filter(|_| !has_uppercase).map(|uuid| uuid.as_u128())
 }
 
 impl Entry<'_> {

@@ -19,6 +19,9 @@ use crate::types::{DEFAULT_PARTITION, IdHash, MessageId};
 /// Messages are stored as their client packed them when entries would take more by one part in so many.
 const PACKED_GAIN: u64 = 8;
 
+/// Maximum space that is reserved for entries on the basis of the first one.
+const RESERVED_BYTES_MAX: usize = 64 << 10;
+
 /// One message, whatever form it came in.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Item<'a> {
@@ -108,6 +111,11 @@ impl<'a> PushBatch<'a> {
         }
     }
 
+    /// Announces the number of items, so that buffers need not grow.
+    pub(crate) fn reserve(&mut self, items: usize) {
+        self.places.reserve_exact(items);
+    }
+
     /// Adds a part of a binary body; `at` names it in errors.
     ///
     /// # Errors
@@ -146,6 +154,13 @@ impl<'a> PushBatch<'a> {
         let number = u32::try_from(group.items.len()).unwrap_or(u32::MAX);
         // A client's message id may be there already: clients repeat their requests.
         let minted = sent.is_empty() && item.id.is_none();
+        if number == 1 && self.places.len() == 1 {
+            // The first two items share a partition, so the others probably do.
+            let others = self.places.capacity() - 1;
+            group.items.reserve_exact(others);
+            group.entries.reserve_exact(others.saturating_mul(group.entries.len()).min(RESERVED_BYTES_MAX));
+            self.seen.reserve(if minted { 0 } else { others + 1 });
+        }
         if let [first] = group.items.as_slice()
             && !first.minted
         {

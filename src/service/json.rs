@@ -5,6 +5,8 @@
 //! - An error names the item and the field it is about.
 //! - Nothing here recurses with the input: nesting is bounded by `check_depth` before anything is parsed.
 
+pub(crate) mod scan;
+
 use std::borrow::Cow;
 use std::fmt;
 
@@ -264,6 +266,9 @@ pub(crate) fn document(payload: &[u8], depth: u32) -> Result<&str, String> {
     }
     let text = std::str::from_utf8(payload)
         .map_err(|error| format!("payload is not UTF-8 after byte {}", error.valid_up_to()))?;
+    if let Some(document) = scan::document(text, depth) {
+        return Ok(document);
+    }
     if deeper(payload, depth) {
         return Err(format!(
             "payload is nested deeper than {depth} (limits.json_depth, less the three levels around a payload in the \
@@ -378,6 +383,12 @@ fn unescape(text: &str) -> String {
 
 /// Appends a JSON string.
 pub(crate) fn put_text(out: &mut Vec<u8>, text: &str) {
+    if scan::plain_bytes(text.as_bytes()) == text.len() {
+        out.push(b'"');
+        out.extend_from_slice(text.as_bytes());
+        out.push(b'"');
+        return;
+    }
     serde_json::to_writer(out, text).expect("a Vec takes every byte and a str is always valid");
 }
 

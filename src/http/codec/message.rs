@@ -4,7 +4,8 @@ use serde_json::value::RawValue;
 
 use crate::service::Error;
 use crate::service::batch::{Item, PushBatch};
-use crate::service::json::{Text, envelope, given};
+use crate::service::json::scan::Scanner;
+use crate::service::json::{Items, Text, envelope, given};
 use crate::service::names::uuid;
 
 envelope!(
@@ -26,25 +27,113 @@ impl Message<'_> {
         at: std::fmt::Arguments<'_>,
         traces: bool,
     ) -> Result<(), Error> {
+        batch.put(self.to_item(at, traces)?, at)
+    }
+
+    fn to_item(&self, at: std::fmt::Arguments<'_>, traces: bool) -> Result<Item<'_>, Error> {
         let Some(queue) = self.queue.as_ref().map(Text::as_str) else {
             return Err(Error::bad_body(format!("{at}: queue is required")));
         };
         let Some(payload) = self.payload else {
             return Err(Error::bad_body(format!("{at}: payload is required")));
         };
-        let item = Item {
+        Ok(Item {
             queue,
             partition: given(&self.partition).unwrap_or_default(),
             transaction_id: given(&self.transaction_id).unwrap_or_default(),
             id: None,
             trace: self.trace.filter(|_| traces).and_then(trace_id),
             payload: payload.get(),
-        };
-        batch.put(item, at)
+        })
     }
+}
+
+envelope!(
+    /// The body of a push.
+    PushBody { "items" items: Items<Message<'a>> }
+);
+
+impl PushBody<'_> {
+    pub(crate) fn to_items(&self) -> Result<Vec<Item<'_>>, Error> {
+        let Items(messages) =
+            self.items.as_ref().ok_or_else(|| Error::bad_body("bad push body: items is required"))?;
+        messages
+            .iter()
+            .enumerate()
+            .map(|(index, message)| message.to_item(format_args!("items[{index}]"), false))
+            .collect()
+    }
+}
+
+/// The items of a valid push that has no unknown fields and no escapes outside its payloads. Any other body has to be
+/// parsed as a [`PushBody`].
+pub(crate) fn scan_push(body: &[u8], depth: u32) -> Option<Vec<Item<'_>>> {
+    // A payload is inside the body, the array and the item.
+    let depth = depth.checked_sub(3)?;
+    let mut scanner = Scanner::new(std::str::from_utf8(body).ok()?);
+    let mut items = None;
+    scanner.object(|scanner, key| {
+        if key != "items" || items.is_some() {
+            return None;
+        }
+        let items = items.insert(Vec::with_capacity(body.len().div_ceil(256).min(128)));
+        scanner.array(|scanner| scan_item(scanner, depth).map(|item| items.push(item)))
+    })?;
+    items.filter(|_| scanner.is_at_end())
+}
+
+fn scan_item<'a>(scanner: &mut Scanner<'a>, depth: u32) -> Option<Item<'a>> {
+    let [mut queue, mut partition, mut transaction_id, mut payload, mut trace] = [None; 5];
+    scanner.object(|scanner, key| {
+        let earlier = match key {
+            "queue" => queue.replace(scanner.string()?),
+            "partition" => partition.replace(scanner.nullable_string()?),
+            "transactionId" => transaction_id.replace(scanner.nullable_string()?),
+            "payload" => payload.replace(scanner.value(depth)?),
+            "traceId" => trace.replace(scanner.value(depth)?),
+            _ => return None,
+        };
+        earlier.is_none().then_some(())
+    })?;
+    Some(Item {
+        queue: queue?,
+        partition: partition.unwrap_or_default(),
+        transaction_id: transaction_id.unwrap_or_default(),
+        id: None,
+        trace: None,
+        payload: payload?,
+    })
 }
 
 /// A trace id that is a UUID; anything else is dropped.
 fn trace_id(raw: &RawValue) -> Option<u128> {
     serde_json::from_str::<Text<'_>>(raw.get()).ok().and_then(|text| uuid(text.as_str()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::service::json::parse;
+    use crate::service::json::scan::tests::edits;
+
+    const PUSHES: [&str; 2] = [
+        r#"{"items":[{"queue":"q","partition":"p","transactionId":"t","payload":{"a":[1]},"traceId":null}]}"#,
+        r#"{ "items": [ {"payload": null, "queue": "é", "partition": null}, {"queue": "", "payload": "\n"} ] }"#,
+    ];
+
+    #[test]
+    fn a_scanned_push_has_the_items_of_the_parsed_one() {
+        assert!(PUSHES.iter().all(|text| scan_push(text.as_bytes(), 5).is_some()));
+        for text in PUSHES.into_iter().flat_map(edits) {
+            for depth in [2, 4, 5] {
+                let Some(scanned) = scan_push(text.as_bytes(), depth) else { continue };
+                let parsed = parse::<PushBody<'_>>(text.as_bytes(), depth, "push").expect(&text);
+                assert_eq!(
+                    format!("{scanned:?}"),
+                    format!("{:?}", parsed.to_items().expect(&text)),
+                    "{text:?}"
+                );
+            }
+        }
+    }
 }

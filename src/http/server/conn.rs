@@ -17,6 +17,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
+use smallvec::SmallVec;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, Sleep, sleep_until};
@@ -29,6 +30,9 @@ use crate::http::routing::ApiError;
 const IDLE: u8 = 0;
 const HEAD: u8 = 1;
 const BUSY: u8 = 2;
+
+/// A response up to this size is copied into one buffer, because `send` is cheaper than `writev`.
+const JOINED_BYTES: usize = 2048;
 
 /// How long something is looked up for a client that closed behind its request.
 const READ_TIME: Duration = Duration::from_secs(1);
@@ -262,7 +266,16 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
         if this.refuses(bufs.first().map_or(&[], |buf| buf)) {
             return Poll::Ready(Ok(bufs.iter().map(|buf| buf.len()).sum()));
         }
-        let result = Pin::new(&mut this.socket).poll_write_vectored(cx, bufs);
+        let socket = Pin::new(&mut this.socket);
+        let result = match bufs {
+            [head, body] if head.len() + body.len() <= JOINED_BYTES => {
+                let mut joined = SmallVec::<[u8; JOINED_BYTES]>::new();
+                joined.extend_from_slice(head);
+                joined.extend_from_slice(body);
+                socket.poll_write(cx, &joined)
+            }
+            _ => socket.poll_write_vectored(cx, bufs),
+        };
         this.written(cx, result)
     }
 

@@ -44,6 +44,7 @@ pub(crate) struct Section<'l> {
     bytes: Bytes,
     /// What the groups inflated to, one after the other.
     inflated: Vec<u8>,
+    messages: u64,
     payload_depth: u32,
     _room: Room<'l>,
 }
@@ -91,7 +92,20 @@ impl<'l> Section<'l> {
         if form == Form::Framed {
             inflate(&bytes, &mut inflated).map_err(|text| bad(what, &text))?;
         }
-        Ok(Section { what, form, bytes, inflated, payload_depth: room.payload_depth(), _room: room })
+        Ok(Section {
+            what,
+            form,
+            messages: totals.messages,
+            bytes,
+            inflated,
+            payload_depth: room.payload_depth(),
+            _room: room,
+        })
+    }
+
+    /// The number of messages.
+    pub(crate) fn messages(&self) -> usize {
+        usize::try_from(self.messages).unwrap_or(usize::MAX)
     }
 
     /// Hands out every message in wire order, with a text that says which it is, and behind the messages of a group the

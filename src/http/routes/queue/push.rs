@@ -2,7 +2,6 @@
 
 use hyper::StatusCode;
 use serde_json::json;
-use serde_json::value::RawValue;
 
 use crate::broker::command::{PushGroup, PushVerdict};
 use crate::broker::handle::Handle;
@@ -10,12 +9,12 @@ use crate::config::Limits;
 use crate::http::App;
 use crate::http::codec::binary::push::Push;
 use crate::http::codec::binary::{Kind, Room};
-use crate::http::codec::message::Message;
+use crate::http::codec::message::{PushBody, scan_push};
 use crate::http::codec::response::{Reply, json_response};
 use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
 use crate::http::server::body::Received;
-use crate::service::batch::{Part, Place, PushBatch};
-use crate::service::json::{Items, envelope, parse, put_flag, put_number, put_text, put_uuid};
+use crate::service::batch::{Item, Part, Place, PushBatch};
+use crate::service::json::{parse, put_flag, put_number, put_text, put_uuid};
 use crate::service::push::{Stored, verdict};
 
 pub(super) fn routes() -> Vec<Route> {
@@ -30,11 +29,6 @@ pub(super) fn routes() -> Vec<Route> {
 const PUSH_EXAMPLE: &str = r#"{"items":[{"queue":"orders","partition":"eu","payload":{"total":19.99},"transactionId":"order-4711",
     "traceId":"0193aaaa-0000-4000-8000-000000000001"}]}"#;
 
-envelope!(
-    /// The body.
-    Body { "items" items: Items<Message<'a>> }
-);
-
 /// A body that is at least so long goes once its messages are encoded: they may wait for the disk for long.
 const LONG_BYTES: usize = 256 << 10;
 
@@ -47,18 +41,17 @@ async fn push(request: &mut Request) -> Reply {
     if binary {
         return Box::pin(push_binary(app, &received)).await;
     }
-    let body: Body<'_> = parse(&received.bytes, limits.json_depth, "push")?;
-    let Some(Items(items)) = body.items else {
-        return Err(ApiError::bad_body("bad push body: items is required"));
-    };
+    let mut parsed = None;
+    let items = items(&received.bytes, limits, &mut parsed)?;
     let (groups, places) = encoded(&items, handle, limits)?;
     // Under a contract a repeated message is compared with the stored one, so its body stays.
     if received.bytes.len() < LONG_BYTES || app.meters().contracts.get() > 0 {
-        let payloads = || Ok(items.iter().map(|message| message.payload.map_or("", RawValue::get)).collect());
+        let payloads = || Ok(items.iter().map(|item| item.payload).collect());
         return created(&places, &app.push(groups, &places, payloads).await?, false);
     }
     let places: Vec<Place<'static>> = places.into_iter().map(Place::detached).collect();
     drop(items);
+    drop(parsed);
     let _room = received.into_room(groups.iter().map(|group| group.entries.len()).sum());
     created(&places, &app.push(groups, &places, || Ok(Vec::new())).await?, false)
 }
@@ -68,6 +61,7 @@ async fn push_binary(app: &App, received: &Received) -> Reply {
     let room = Room::new(limits, &app.inflight, received.bytes.len());
     let push = Push::read(&received.bytes, room)?;
     let mut groups = PushBatch::new(handle, limits);
+    groups.reserve(push.section.messages());
     push.section.each(|part, at| groups.take(part, at))?;
     let payloads = || {
         let mut payloads = Vec::new();
@@ -83,15 +77,28 @@ async fn push_binary(app: &App, received: &Received) -> Reply {
     created(&places, &app.push(groups, &places, payloads).await?, push.short)
 }
 
+/// The items of a JSON body. If the body needs the full parser, `parsed` holds their unescaped names.
+fn items<'a, 'b>(
+    body: &'b [u8],
+    limits: &Limits,
+    parsed: &'a mut Option<PushBody<'b>>,
+) -> Result<Vec<Item<'a>>, ApiError> {
+    match scan_push(body, limits.json_depth) {
+        Some(items) => Ok(items),
+        None => Ok(parsed.insert(parse(body, limits.json_depth, "push")?).to_items()?),
+    }
+}
+
 /// The groups that items of a JSON body make.
 fn encoded<'a>(
-    items: &'a [Message<'a>],
+    items: &[Item<'a>],
     handle: &'a Handle,
     limits: &'a Limits,
 ) -> Result<(Vec<PushGroup>, Vec<Place<'a>>), ApiError> {
     let mut groups = PushBatch::new(handle, limits);
-    for (index, message) in items.iter().enumerate() {
-        message.add_to(&mut groups, format_args!("items[{index}]"), false)?;
+    groups.reserve(items.len());
+    for (index, item) in items.iter().enumerate() {
+        groups.put(*item, format_args!("items[{index}]"))?;
     }
     Ok(groups.finish())
 }
@@ -105,8 +112,8 @@ impl JsonPush {
     /// Reads a body and encodes its messages; what is to be stored. Nothing where it is refused.
     #[must_use]
     pub fn read(handle: &Handle, limits: &Limits, body: &[u8]) -> Vec<PushGroup> {
-        let body = parse::<Body<'_>>(body, limits.json_depth, "push").ok();
-        let items = body.and_then(|body| body.items).map(|Items(items)| items).unwrap_or_default();
+        let mut parsed = None;
+        let items = items(body, limits, &mut parsed).unwrap_or_default();
         encoded(&items, handle, limits).map(|(groups, _)| groups).unwrap_or_default()
     }
 
