@@ -1,8 +1,7 @@
 //! Tables for people: columns as wide as what is in them.
 
-use std::fmt::Write as _;
-
 use comb::telemetry::escape;
+use comfy_table::{CellAlignment, presets};
 use serde_json::Value;
 
 /// Rows under a head.
@@ -37,32 +36,20 @@ impl Table {
     }
 
     /// Adds a row.
-    pub(crate) fn row<const N: usize>(&mut self, cells: [String; N]) {
+    pub(crate) fn row(&mut self, cells: impl Into<Vec<String>>) {
         self.rows.push(cells.into());
     }
 
     /// The table as lines.
     #[must_use]
     pub(crate) fn text(&self) -> String {
-        let width = |column: usize| {
-            let cells = self.rows.iter().filter_map(|row| row.get(column));
-            cells.map(|cell| cell.chars().count()).max().unwrap_or(0)
-        };
-        let widths: Vec<usize> = (0..self.right.len()).map(width).collect();
-        let mut text = String::new();
-        for row in &self.rows {
-            let mut line = String::new();
-            for ((cell, width), is_right) in row.iter().zip(&widths).zip(&self.right) {
-                // Writing to a string does not fail.
-                let _ = match is_right {
-                    true => write!(line, "{cell:>width$}  "),
-                    false => write!(line, "{cell:<width$}  "),
-                };
-            }
-            text.push_str(line.trim_end());
-            text.push('\n');
+        let mut table = comfy_table::Table::new();
+        table.load_style(presets::NOTHING).add_rows(&self.rows);
+        for (column, is_right) in table.column_iter_mut().zip(&self.right) {
+            let alignment = if *is_right { CellAlignment::Right } else { CellAlignment::Left };
+            column.set_padding((0, 2)).set_cell_alignment(alignment);
         }
-        text
+        table.lines().map(|line| line.trim_end().to_owned() + "\n").collect()
     }
 }
 
@@ -93,9 +80,13 @@ pub(crate) fn shown(field: &str, value: Option<&Value>) -> String {
 
 /// Fields of a JSON object, one a line.
 pub(crate) fn lines(fields: &[&str], object: &Value) -> String {
-    let width = fields.iter().map(|field| title(field).len()).max().unwrap_or(0);
-    let line = |field: &&str| format!("{:<width$}  {}\n", title(field), shown(field, object.get(*field)));
-    fields.iter().map(line).collect()
+    pairs(fields.iter().map(|field| (title(field), shown(field, object.get(*field)))))
+}
+
+/// Two columns without a header.
+pub(crate) fn pairs(rows: impl IntoIterator<Item = (String, String)>) -> String {
+    let rows = rows.into_iter().map(|(name, value)| vec![name, value]).collect();
+    Table { right: vec![false; 2], rows }.text()
 }
 
 /// Bytes in the largest unit that leaves a number of at least 1.
