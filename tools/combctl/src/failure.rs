@@ -8,7 +8,7 @@ use comb::format::DecodeError;
 use comb::types::Seq;
 use thiserror::Error;
 
-/// The command ends with status 2.
+/// An error that ends the command.
 #[derive(Debug, Error)]
 pub(crate) enum Failure {
     /// The operating system said no; what it said names the file.
@@ -44,9 +44,39 @@ pub(crate) enum Failure {
     /// What the text says.
     #[error("{0}")]
     Plain(String),
+    /// The daemon does not have the named item.
+    #[error("{0}")]
+    NotFound(String),
+    /// The daemon rejected the credentials.
+    #[error("{0}")]
+    Denied(String),
+    /// The daemon is unreachable, or cannot serve the request now.
+    #[error("{0}")]
+    Unavailable(String),
 }
 
 impl Failure {
+    pub(crate) fn exit_status(&self) -> u8 {
+        match self {
+            Failure::NotFound(_) => 3,
+            Failure::Denied(_) => 4,
+            Failure::Unavailable(_) => 5,
+            _ => 2,
+        }
+    }
+
+    /// Appends a remark to the message, and keeps the exit status.
+    pub(crate) fn note(mut self, remark: impl Display) -> Failure {
+        if let Failure::Plain(text)
+        | Failure::NotFound(text)
+        | Failure::Denied(text)
+        | Failure::Unavailable(text) = &mut self
+        {
+            *text = format!("{text}; {remark}");
+        }
+        self
+    }
+
     /// A file is not what it should be.
     #[must_use]
     pub(crate) fn file(path: &Path, position: u64, error: impl Display) -> Failure {

@@ -1,15 +1,17 @@
-//! combctl: looks into data directories of Comb without a daemon.
+//! combctl: operates a running daemon (`live`), and looks into data directories without one.
 //!
 //! Method: the library's own recovery runs over a view of the directory that keeps whatever is written in memory
 //! (`view`), so what a command says is what a start would find. There is no second reader of any structure here.
 //!
-//! Exit status: 0 yes, 1 no, 2 the question has no answer; what yes and no mean, each command says.
+//! Exit status: 0 yes, 1 no, 2 the question has no answer; what yes and no mean, each command says. Live
+//! commands also use 3 to 5 (`Failure::exit_status`).
 
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::parser::ValueSource;
+use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 mod arguments;
 mod copy;
@@ -23,8 +25,10 @@ mod history;
 mod index;
 mod inside;
 mod inspect;
+mod live;
 mod losses;
 mod lost_work;
+mod manual;
 mod messages;
 mod ndjson;
 mod output;
@@ -45,25 +49,37 @@ use directory::Directory;
 use failure::Failure;
 use output::Output;
 
-/// Inspect, verify, back up and recover Comb data directories.
+/// Operate a Comb daemon, and inspect, back up and recover its data directory.
 ///
-/// Only `reindex` modifies the --data directory. Commands other than `reindex` and `salvage` also work
-/// while a daemon is running, and see the data that was durable when they started.
-#[derive(Debug, Parser)]
-#[command(version)]
+/// The commands from `status` to `operations` connect to the daemon at --url.
+///
+/// The commands from `evidence` to `replay` read files. Only `reindex` modifies the --data directory. Commands
+/// other than `reindex` and `salvage` also work while a daemon is running, and see the data that was durable
+/// when they started.
+#[derive(Parser)]
+#[command(
+    version,
+    after_help = "\
+Exit status: 0 success, 1 negative result or cancelled, 2 invalid input or other failure.
+Commands that use --url: 3 not found, 4 access denied, 5 daemon unavailable."
+)]
 struct Args {
-    /// Data directory, as given to `combd --data`.
-    #[arg(long, global = true, env = "COMB_DATA", default_value = "./data", value_parser = arguments::path())]
+    /// Data directory of offline commands, as given to `combd --data`.
+    #[arg(long, global = true, display_order = 100, env = "COMB_DATA", default_value = "./data", value_parser = arguments::path())]
     data: PathBuf,
     /// Print JSON instead of text.
-    #[arg(long, global = true)]
+    #[arg(long, global = true, display_order = 99)]
     json: bool,
     #[command(subcommand)]
     command: Command,
+    #[command(flatten)]
+    connection: live::Connection,
 }
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    #[command(flatten)]
+    Live(live::Command),
     /// Show the outcome of an operation and the evidence for it.
     ///
     /// Prints the same completion statement as `GET /api/v1/operations/{id}/statement`, followed by each
@@ -230,36 +246,68 @@ Examples:
         #[command(flatten)]
         target: push::Target,
     },
+    /// Print a shell completion script.
+    #[command(after_help = "Example:\n  source <(combctl completions bash)")]
+    Completions {
+        /// The shell to generate it for.
+        shell: clap_complete::Shell,
+    },
+    /// Generate man pages.
+    Man {
+        /// Directory for one page per command. Without it, prints the main page.
+        #[arg(value_parser = arguments::path())]
+        directory: Option<PathBuf>,
+    },
 }
 
-/// Neither yes nor no.
-const EXIT_FAILURE: u8 = 2;
-
 fn main() -> ExitCode {
-    let args = Args::parse();
-    match run(&args) {
+    let matches = Args::command().get_matches();
+    let args = Args::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    let has_data = matches.value_source("data") == Some(ValueSource::CommandLine);
+    match check_target(&args, has_data).and_then(|()| run(&args)) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(1),
         // Whoever reads the output has seen enough.
         Err(Failure::Io(error)) if error.kind() == ErrorKind::BrokenPipe => ExitCode::SUCCESS,
         Err(failure) => {
             output::warn(&failure.to_string());
-            ExitCode::from(EXIT_FAILURE)
+            ExitCode::from(failure.exit_status())
         }
     }
+}
+
+/// Rejects a `--data` or `--url` that the command would ignore, because it would then act on other data.
+fn check_target(args: &Args, has_data: bool) -> Result<(), Failure> {
+    let has_url = args.connection.url.is_some();
+    let error = match &args.command {
+        Command::Live(_) => (has_data && !has_url)
+            .then_some("this command connects to a running daemon; use --url instead of --data"),
+        Command::Import { target, .. } | Command::Replay { target, .. } => {
+            (has_url && target.is_explicit()).then_some("use only one of --url, --to and --to-data")
+        }
+        _ => (has_url && !has_data).then_some(
+            "this command does not connect to a daemon; remove --url, or select a directory with --data",
+        ),
+    };
+    error.map_or(Ok(()), |error| Err(Failure::Plain(error.into())))
 }
 
 fn run(args: &Args) -> Result<bool, Failure> {
     let output = Output { is_json: args.json };
     match &args.command {
+        Command::Live(command) => command.run(&args.connection, output),
+        Command::Completions { shell } => manual::completions(Args::command(), *shell),
+        Command::Man { directory } => manual::man(Args::command(), directory.as_deref()),
         Command::Evidence { operation } => {
             Directory::look(&args.data, |directory| evidence::run(directory, operation, &output))
         }
         Command::Dump(selection) => dump::run(&args.data, selection, &output),
         Command::Export(selection) => export::run(&mut Directory::open(&args.data)?, selection),
-        Command::Import { file, skip, target } => push::import(file, *skip, target, &output),
+        Command::Import { file, skip, target } => {
+            push::import(file, *skip, target, &args.connection, &output)
+        }
         Command::Replay { selection, target } => {
-            push::replay(&mut Directory::open(&args.data)?, selection, target, &output)
+            push::replay(&mut Directory::open(&args.data)?, selection, target, &args.connection, &output)
         }
         Command::Reindex => index::reindex(&args.data, &output),
         Command::Backup { target } => copy::backup(&args.data, target, &output),

@@ -15,10 +15,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use clap::Args;
 use http_body_util::{BodyExt as _, Full};
-use hyper::{Request, Uri};
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioExecutor;
+use hyper::{Method, Request};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
@@ -28,6 +25,7 @@ use crate::directory::Directory;
 use crate::export::{Selection, each_message};
 use crate::failure::Failure;
 use crate::inside::Inside;
+use crate::live::{Client, Connection, Route};
 use crate::ndjson::Lines;
 use crate::output::Output;
 use crate::progress::Progress;
@@ -46,9 +44,9 @@ const ANSWER_MAX: Duration = Duration::from_secs(60);
 /// Where messages go, and how fast.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Target {
-    /// URL of the target daemon.
-    #[arg(long, default_value = "http://127.0.0.1:6632", value_name = "URL")]
-    to: Uri,
+    /// URL of the target daemon [default: --url, or 127.0.0.1:6632]
+    #[arg(long, value_name = "URL")]
+    to: Option<String>,
     /// Write to this offline data directory instead of a daemon; created if missing.
     #[arg(long, value_name = "DIRECTORY", conflicts_with = "to", value_parser = crate::arguments::path())]
     to_data: Option<PathBuf>,
@@ -61,6 +59,13 @@ pub(crate) struct Target {
     /// Maximum messages per request.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     batch: u32,
+}
+
+impl Target {
+    /// Whether `--to` or `--to-data` was given.
+    pub(crate) fn is_explicit(&self) -> bool {
+        self.to.is_some() || self.to_data.is_some()
+    }
 }
 
 /// A line of `export`. What a push does not take is known and left out; anything else is refused.
@@ -100,7 +105,7 @@ impl Line<'_> {
 
 /// Who stores messages.
 enum Daemon {
-    Running(Box<Client<HttpConnector, Full<Bytes>>>),
+    Running(Box<Client>),
     Inside(Inside),
 }
 
@@ -108,8 +113,6 @@ enum Daemon {
 struct Pusher<'a> {
     target: &'a Target,
     daemon: Daemon,
-    /// The common prefix of the daemon's routes.
-    api: String,
     /// What `daemon` is called.
     name: String,
     runtime: Runtime,
@@ -125,27 +128,19 @@ struct Pusher<'a> {
 }
 
 impl<'a> Pusher<'a> {
-    fn new(target: &'a Target) -> Result<Pusher<'a>, Failure> {
-        let text = target.to.to_string();
-        let scheme = if target.to.scheme().is_some() { "" } else { "http://" };
-        let api = format!("{scheme}{}/api/v1", text.trim_end_matches('/'));
-        let uri = api.parse();
-        let uri = uri.ok().filter(|uri: &Uri| uri.scheme_str() == Some("http"));
-        let uri = uri.ok_or_else(|| {
-            Failure::Plain(format!("--to is {text:?}; it must look like http://127.0.0.1:6632"))
-        })?;
+    fn new(target: &'a Target, connection: &Connection) -> Result<Pusher<'a>, Failure> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (daemon, name) = match &target.to_data {
             None => {
-                let client = Client::builder(TokioExecutor::new()).build_http();
-                (Daemon::Running(Box::new(client)), uri.to_string())
+                let client = Client::new(connection.import_url(target.to.as_deref()), connection)?;
+                let name = client.url.clone();
+                (Daemon::Running(Box::new(client)), name)
             }
             Some(path) => (Daemon::Inside(Inside::start(path, &runtime)?), path.display().to_string()),
         };
         Ok(Pusher {
             target,
             daemon,
-            api,
             name,
             runtime,
             began: Instant::now(),
@@ -195,7 +190,7 @@ impl<'a> Pusher<'a> {
     fn store(&mut self, route: &str, body: Bytes, messages: u64) -> Result<(), Failure> {
         let mut attempt = 1;
         let answer = loop {
-            match self.runtime.block_on(self.post(route, body.clone())) {
+            match self.post(route, body.clone()) {
                 Ok((201, answer)) => break answer,
                 Ok((404, _)) if route == "import" => {
                     return Err(self.stopped(
@@ -213,6 +208,10 @@ impl<'a> Pusher<'a> {
                     return Err(self.stopped(&format!("still returns {status}: {answer}")));
                 }
                 Err(error) if attempt == ATTEMPTS => return Err(self.stopped(&error)),
+                Err(error) if attempt == 1 => {
+                    crate::output::warn(&format!("{error}; retrying"));
+                    thread::sleep(PAUSE);
+                }
                 Ok(_) | Err(_) => thread::sleep(PAUSE),
             }
             attempt += 1;
@@ -231,17 +230,24 @@ impl<'a> Pusher<'a> {
         Ok(())
     }
 
-    async fn post(&self, route: &str, body: Bytes) -> Result<(u16, String), String> {
-        let request =
-            Request::post(format!("{}/{route}", self.api)).header("content-type", "application/json");
+    fn post(&self, route: &str, body: Bytes) -> Result<(u16, String), String> {
+        match &self.daemon {
+            Daemon::Running(client) => {
+                let response = client
+                    .send(&Method::POST, &Route::api(&[route]), body)
+                    .map_err(|error| error.to_string())?;
+                Ok((response.status().as_u16(), String::from_utf8_lossy(response.body()).into_owned()))
+            }
+            Daemon::Inside(inside) => self.runtime.block_on(Self::post_inside(inside, route, body)),
+        }
+    }
+
+    async fn post_inside(inside: &Inside, route: &str, body: Bytes) -> Result<(u16, String), String> {
+        let request = Request::post(format!("http://localhost/api/v1/{route}"))
+            .header("content-type", "application/json");
         let request = request.body(Full::new(body)).map_err(|error| error.to_string())?;
         let answer = async {
-            let answer = match &self.daemon {
-                Daemon::Running(client) => client.request(request).await.map_err(|error| {
-                    std::error::Error::source(&error).map_or_else(|| error.to_string(), ToString::to_string)
-                })?,
-                Daemon::Inside(inside) => inside.request(request).await.map_err(|error| error.to_string())?,
-            };
+            let answer = inside.request(request).await.map_err(|error| error.to_string())?;
             let status = answer.status().as_u16();
             let body = answer.into_body().collect().await.map_err(|error| error.to_string())?;
             Ok((status, String::from_utf8_lossy(&body.to_bytes()).into_owned()))
@@ -309,9 +315,15 @@ fn open(file: &Path) -> io::Result<(Lines, u64)> {
 ///
 /// # Errors
 /// A line is none of `export`'s, or the daemon does not take it. The text says how many lines are stored.
-pub(crate) fn import(file: &Path, skip: u64, target: &Target, output: &Output) -> Result<bool, Failure> {
+pub(crate) fn import(
+    file: &Path,
+    skip: u64,
+    target: &Target,
+    connection: &Connection,
+    output: &Output,
+) -> Result<bool, Failure> {
     let input = open(file).map_err(|error| comb::io::with_path(&error, "opening", file))?;
-    let mut pusher = Pusher::new(target)?;
+    let mut pusher = Pusher::new(target, connection)?;
     pusher.add_file(input, skip).map_err(|error| {
         let stored = pusher.stored_place.clone().unwrap_or_else(|| skip.to_string());
         Failure::Plain(format!("{error}; resume with --skip {stored}"))
@@ -326,9 +338,8 @@ pub(crate) fn import(file: &Path, skip: u64, target: &Target, output: &Output) -
 /// As `import`.
 pub(crate) fn import_into(file: &Path, data: &Path) -> Result<(), Failure> {
     let to_data = Some(data.to_owned());
-    let target =
-        Target { to: Uri::from_static("http://localhost"), to_data, into: None, rate: None, batch: 1000 };
-    Pusher::new(&target)?.add_file(open(file)?, 0)
+    let target = Target { to: None, to_data, into: None, rate: None, batch: 1000 };
+    Pusher::new(&target, &Connection::default())?.add_file(open(file)?, 0)
 }
 
 /// Pushes selected messages of a data directory.
@@ -339,6 +350,7 @@ pub(crate) fn replay(
     directory: &mut Directory,
     selection: &Selection,
     target: &Target,
+    connection: &Connection,
     output: &Output,
 ) -> Result<bool, Failure> {
     let root = directory.layout.root();
@@ -350,7 +362,7 @@ pub(crate) fn replay(
             path.display()
         )));
     }
-    let mut pusher = Pusher::new(target)?;
+    let mut pusher = Pusher::new(target, connection)?;
     let progress = Progress::new("replaying");
     let pushed = each_message(directory, selection, &progress, |message| {
         pusher.add(&Line::parse(&message.line())?, format!("{}:{}", message.partition, message.offset))

@@ -11,6 +11,7 @@ mod evidence;
 mod formats;
 mod input;
 mod inspect;
+mod live;
 mod lost_work;
 mod mutilated;
 mod point_in_time;

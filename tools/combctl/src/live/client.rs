@@ -1,0 +1,221 @@
+//! A blocking client for the daemon's API.
+//!
+//! It uses hyper directly because URL libraries resolve `.` and `..`, which are valid names, into another route.
+
+use std::error::Error;
+use std::fmt::Display;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Full};
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue, USER_AGENT};
+use hyper::{Method, Request, Response};
+use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
+use hyper_util::client::legacy::{self, connect::HttpConnector};
+use hyper_util::rt::TokioExecutor;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::runtime::Runtime;
+
+use super::connection::{Connection, base_url};
+use super::print::text;
+use crate::failure::Failure;
+use crate::output::warn;
+
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_');
+
+/// Retries of a request that the daemon rejected because it is overloaded.
+const RETRIES: u32 = 5;
+
+/// A percent-encoded path and query.
+#[derive(Clone, Debug)]
+pub(crate) struct Route(String);
+
+impl Route {
+    /// A path below `/api/v1`.
+    pub(crate) fn api(segments: &[&str]) -> Route {
+        let encode = |segment: &&str| match *segment {
+            // Unencoded, a consumer group with this name would select the route that lists lagging partitions.
+            "lagging" => "%6Cagging".to_owned(),
+            _ => utf8_percent_encode(segment, ESCAPED).to_string(),
+        };
+        Route(format!("/api/v1/{}", segments.iter().map(encode).collect::<Vec<_>>().join("/")))
+    }
+
+    pub(super) fn root(path: &'static str) -> Route {
+        Route(path.into())
+    }
+
+    pub(super) fn with(&self, key: &str, value: impl Display) -> Route {
+        let separator = if self.0.contains('?') { '&' } else { '?' };
+        Route(format!("{}{separator}{key}={}", self.0, utf8_percent_encode(&value.to_string(), ESCAPED)))
+    }
+
+    pub(super) fn optional(&self, key: &str, value: &Option<impl Display>) -> Route {
+        value.as_ref().map_or_else(|| self.clone(), |value| self.with(key, value))
+    }
+}
+
+pub(crate) struct Client {
+    pub(crate) url: String,
+    http: legacy::Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
+    authorization: Option<HeaderValue>,
+    timeout: Duration,
+    runtime: Runtime,
+}
+
+impl Client {
+    pub(crate) fn new(url: &str, connection: &Connection) -> Result<Client, Failure> {
+        let url = base_url(url)?;
+        let mut tcp = HttpConnector::new();
+        tcp.enforce_http(false);
+        tcp.set_nodelay(true);
+        let tls = HttpsConnectorBuilder::new().with_tls_config(connection.tls(&url)?).https_or_http();
+        Ok(Client {
+            url,
+            http: legacy::Client::builder(TokioExecutor::new()).build(tls.enable_http1().wrap_connector(tcp)),
+            authorization: connection.authorization()?,
+            timeout: connection.timeout(),
+            // The worker thread notices if the daemon closes the connection while a prompt is waiting.
+            runtime: tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?,
+        })
+    }
+
+    pub(super) fn has_token(&self) -> bool {
+        self.authorization.is_some()
+    }
+
+    /// Sends one request, and returns the response whatever its status.
+    pub(crate) fn send(
+        &self,
+        method: &Method,
+        route: &Route,
+        body: Bytes,
+    ) -> Result<Response<Bytes>, Failure> {
+        let mut request = Request::builder()
+            .method(method)
+            .uri(format!("{}{}", self.url, route.0))
+            .header(USER_AGENT, concat!("combctl/", env!("CARGO_PKG_VERSION")))
+            .header(CONTENT_TYPE, "application/json");
+        if let Some(authorization) = &self.authorization {
+            request = request.header(AUTHORIZATION, authorization);
+        }
+        let request = request.body(Full::new(body)).map_err(|error| Failure::Plain(error.to_string()))?;
+        let exchange = async {
+            let (head, body) =
+                self.http.request(request).await.map_err(|error| self.unreachable(&error))?.into_parts();
+            Ok(Response::from_parts(
+                head,
+                body.collect().await.map_err(|error| self.unreachable(&error))?.to_bytes(),
+            ))
+        };
+        self.runtime.block_on(async { tokio::time::timeout(self.timeout, exchange).await }).map_err(|_| {
+            Failure::Unavailable(format!(
+                "no response from {} within {:?}; check the daemon, or raise --timeout",
+                self.url, self.timeout
+            ))
+        })?
+    }
+
+    fn unreachable(&self, mut error: &dyn Error) -> Failure {
+        while let Some(source) = error.source() {
+            error = source;
+        }
+        let cause = error.to_string();
+        let remedy = if cause.contains("invalid peer certificate") {
+            "set --ca-cert to the CA that issued the daemon's certificate, and use a host name that it lists"
+        } else if cause.contains("fatal alert") {
+            "check --client-cert and --client-key"
+        } else if cause.contains("refused") || cause.contains("lookup") {
+            "check that combd is running and that the URL (--url or COMB_URL) is correct"
+        } else if self.url.starts_with("https:") {
+            "use http:// if the daemon has no TLS, or --client-cert if it requires a certificate"
+        } else {
+            "check that combd is running, and use https:// if it has TLS"
+        };
+        Failure::Unavailable(format!("cannot reach {}: {cause}; {remedy}", self.url))
+    }
+
+    pub(super) fn get<T: DeserializeOwned>(&self, route: &Route) -> Result<T, Failure> {
+        self.call(&Method::GET, route, "", |failure| failure)
+    }
+
+    /// A POST that only reads.
+    pub(super) fn query<T: DeserializeOwned>(&self, route: &Route, body: &Value) -> Result<T, Failure> {
+        self.call(&Method::POST, route, body, |failure| failure)
+    }
+
+    /// A request that changes state. It is never resent if its outcome is unknown.
+    pub(super) fn change(&self, method: Method, route: &Route, body: impl Display) -> Result<Value, Failure> {
+        self.call(&method, route, body, |failure| {
+            failure.note("if the request arrived, it may have been applied")
+        })
+    }
+
+    fn call<T: DeserializeOwned>(
+        &self,
+        method: &Method,
+        route: &Route,
+        body: impl Display,
+        no_response: fn(Failure) -> Failure,
+    ) -> Result<T, Failure> {
+        let body = Bytes::from(body.to_string());
+        let mut retries = 0;
+        loop {
+            let response = self.send(method, route, body.clone()).map_err(no_response)?;
+            if response.headers().contains_key("x-comb-truncated") {
+                warn("the daemon lists only the partitions with the largest backlog (limits.list_rows)");
+            }
+            if response.status().is_success() {
+                return serde_json::from_slice(response.body()).map_err(|_| self.rejection(&response));
+            }
+            let error: Value = serde_json::from_slice(response.body()).unwrap_or_default();
+            if error["code"] != "overloaded" || retries == RETRIES {
+                return Err(self.rejection(&response));
+            }
+            retries += 1;
+            std::thread::sleep(Duration::from_secs(1));
+        }
+    }
+
+    /// Describes an error response, or one that did not come from Comb.
+    pub(super) fn rejection(&self, response: &Response<Bytes>) -> Failure {
+        let status = response.status();
+        let body: Value = serde_json::from_slice(response.body()).unwrap_or_default();
+        let code = text(&body["code"]);
+        let message = match (
+            body["detail"].as_str().or(body["message"].as_str()).unwrap_or(text(&body["error"])),
+            code,
+        ) {
+            ("", _) => {
+                format!("unexpected response from {} ({status}); check that this is a Comb daemon", self.url)
+            }
+            (error, "") => error.to_owned(),
+            (error, _) => format!("{error} ({code})"),
+        };
+        match (status.as_u16(), code) {
+            (401, _) => Failure::Denied(message).note("pass a valid token with --token-file or COMB_TOKEN"),
+            (403, _) if !self.has_token() => Failure::Denied(message),
+            (403, _) => Failure::Denied(message).note("use a token that permits this command and queue"),
+            (_, "no_such_route") => {
+                Failure::Plain(message).note(format!("check the URL {}, or upgrade the daemon", self.url))
+            }
+            (_, "skips_messages") => {
+                Failure::Plain(message).note("to terminate their operations, add --skip")
+            }
+            (_, "operations_open") => Failure::Plain(message).note("see `combctl operations list`"),
+            (404, _) if body["error"].is_string() => Failure::NotFound(message),
+            (429 | 500.., _) => Failure::Unavailable(message),
+            _ => Failure::Plain(message),
+        }
+    }
+}
+
+/// Converts "not found" to `None`.
+pub(super) fn found<T>(result: Result<T, Failure>) -> Result<Option<T>, Failure> {
+    match result {
+        Err(Failure::NotFound(_)) => Ok(None),
+        other => other.map(Some),
+    }
+}

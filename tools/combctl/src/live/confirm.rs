@@ -1,0 +1,87 @@
+//! Confirmation and `--dry-run` for destructive commands.
+
+use std::io::{self, IsTerminal as _, Write as _};
+
+use clap::Args;
+use comb::telemetry::escape;
+use serde_json::{Value, json};
+
+use super::{Session, print};
+use crate::failure::Failure;
+use crate::output::warn;
+
+/// Rows of a plan's table.
+pub(super) const PREVIEW_ROWS: usize = 20;
+
+#[derive(Clone, Copy, Debug, Args)]
+pub(crate) struct Confirm {
+    /// Do not ask for confirmation; required without a terminal.
+    #[arg(short, long)]
+    yes: bool,
+    /// Show what would be affected, and change nothing.
+    #[arg(long)]
+    dry_run: bool,
+}
+
+/// What a command is about to do.
+pub(super) struct Plan {
+    /// Completes the sentence "This will ...".
+    pub(super) action: String,
+    /// What is affected, as text.
+    pub(super) details: String,
+    /// The same for `--json`.
+    pub(super) affected: Value,
+}
+
+impl Confirm {
+    /// Skips the question if the change is harmless.
+    pub(super) fn only_if(self, is_destructive: bool) -> Confirm {
+        Confirm { yes: self.yes || !is_destructive, ..self }
+    }
+
+    /// Calls `apply` unless this is a dry run or the user declines.
+    pub(super) fn run(
+        self,
+        session: &Session,
+        plan: Plan,
+        apply: impl FnOnce() -> Result<bool, Failure>,
+    ) -> Result<bool, Failure> {
+        let Plan { action, details, affected } = plan;
+        if self.dry_run {
+            let report = json!({"dryRun": true, "action": action, "affected": affected});
+            return print::result(
+                session.output,
+                &report,
+                &[details, format!("Dry run: this would {action}.")],
+            );
+        }
+        if self.yes {
+            return apply();
+        }
+        if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
+            return Err(Failure::Plain(format!(
+                "this would {action}; without a terminal, add --yes to confirm or --dry-run to preview"
+            )));
+        }
+        for line in print::sections(&[details, format!("This will {action}.")]).lines() {
+            writeln!(io::stderr(), "{}", escape::text(line))?;
+        }
+        write!(io::stderr(), "Continue on {}? [y/N] ", session.client.url)?;
+        let mut reply = String::new();
+        io::stdin().read_line(&mut reply)?;
+        if matches!(reply.trim().to_lowercase().as_str(), "y" | "yes") {
+            return apply();
+        }
+        warn("cancelled; nothing was changed");
+        Ok(false)
+    }
+}
+
+/// A table of the first of `total` affected items.
+pub(super) fn preview(columns: &[print::Column], rows: &[Value], total: usize) -> String {
+    let rows = rows.get(..PREVIEW_ROWS).unwrap_or(rows);
+    match total.saturating_sub(rows.len()) {
+        0 => print::table(columns, rows),
+        more => format!("{}... and {more} more\n", print::table(columns, rows)),
+    }
+}

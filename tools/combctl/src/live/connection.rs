@@ -1,0 +1,181 @@
+//! The daemon's address and the credentials for it, from flags and the environment.
+//!
+//! The environment is read only when a command connects, so that it cannot affect offline commands.
+
+use std::env;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::Args;
+use hyper::Uri;
+use hyper::header::HeaderValue;
+use hyper_rustls::ConfigBuilderExt as _;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{ClientConfig, RootCertStore};
+
+use super::input;
+use crate::arguments;
+use crate::failure::Failure;
+use crate::output::warn;
+
+const DEFAULT_URL: &str = "http://127.0.0.1:6632";
+
+// No `Debug`, because it holds the token.
+#[derive(Args, Default)]
+#[command(next_help_heading = "Connection to a daemon")]
+pub(crate) struct Connection {
+    /// URL of the daemon [env: COMB_URL] [default: 127.0.0.1:6632]
+    #[arg(long, global = true)]
+    pub(crate) url: Option<String>,
+    /// Bearer token; visible in the process list [env: COMB_TOKEN]
+    #[arg(long = "token", global = true, value_name = "TOKEN")]
+    bearer_token: Option<String>,
+    /// File that contains the bearer token [env: COMB_TOKEN_FILE]
+    #[arg(long, global = true, value_name = "FILE", value_parser = arguments::path())]
+    token_file: Option<PathBuf>,
+    /// PEM certificates to trust instead of the system's [env: COMB_CA_CERT]
+    #[arg(long, alias = "ca", global = true, value_name = "FILE", value_parser = arguments::path())]
+    ca_cert: Option<PathBuf>,
+    /// PEM client certificate chain [env: COMB_CLIENT_CERT]
+    #[arg(long, global = true, value_name = "FILE", value_parser = arguments::path())]
+    client_cert: Option<PathBuf>,
+    /// PEM private key, if it is in a separate file [env: COMB_CLIENT_KEY]
+    #[arg(long, global = true, value_name = "FILE", value_parser = arguments::path())]
+    client_key: Option<PathBuf>,
+    /// Timeout for each request [default: 60s]
+    #[arg(long, global = true, value_name = "DURATION", value_parser = input::duration)]
+    timeout: Option<Duration>,
+}
+
+/// An environment variable; an empty one counts as unset.
+pub(super) fn variable(name: &str) -> Option<String> {
+    env::var_os(name).map(|value| value.to_string_lossy().trim().to_owned()).filter(|value| !value.is_empty())
+}
+
+fn file(flag: Option<&PathBuf>, name: &str) -> Result<Option<PathBuf>, Failure> {
+    let path = flag.cloned().map(Ok).or_else(|| variable(name).map(comb::config::parse::path));
+    path.transpose().map_err(|error| Failure::Plain(format!("{name}: {error}")))
+}
+
+/// Validates a URL, and returns it with a scheme and without a trailing slash.
+pub(super) fn base_url(text: &str) -> Result<String, Failure> {
+    if text.contains(['@', '?', '#']) {
+        // The URL is not repeated, because it may contain a secret.
+        return Err(Failure::Plain(
+            "the URL must not contain credentials, a query or a fragment; pass a token with --token-file"
+                .into(),
+        ));
+    }
+    let (scheme, rest) = text.trim().split_once("://").unwrap_or(("http", text.trim()));
+    let url =
+        format!("{}://{}", scheme.to_lowercase(), rest.trim_end_matches('/').trim_end_matches("/api/v1"));
+    let is_valid = url.parse::<Uri>().is_ok_and(|uri| {
+        // An invalid port would be treated as the scheme's default.
+        let has_valid_port = uri.port().is_some() || uri.authority().map(|all| all.as_str()) == uri.host();
+        let has_host = uri.host().is_some_and(|host| !host.chars().all(|c| c.is_ascii_digit()));
+        matches!(uri.scheme_str(), Some("http" | "https")) && has_host && has_valid_port
+    });
+    is_valid.then_some(url).ok_or_else(|| {
+        Failure::Plain(format!("the URL is {text:?}; it must look like {DEFAULT_URL} or https://HOST:PORT"))
+    })
+}
+
+impl Connection {
+    /// The daemon of a live command.
+    pub(super) fn live_url(&self) -> String {
+        self.url.clone().or_else(|| variable("COMB_URL")).unwrap_or_else(|| DEFAULT_URL.into())
+    }
+
+    /// The daemon of `import` and `replay`. `COMB_URL` does not apply: it would redirect existing scripts.
+    pub(crate) fn import_url<'a>(&'a self, to: Option<&'a str>) -> &'a str {
+        to.or(self.url.as_deref()).unwrap_or_else(|| {
+            if variable("COMB_URL").is_some_and(|url| url != DEFAULT_URL) {
+                warn(&format!("sending to {DEFAULT_URL}; to use COMB_URL, add --to \"$COMB_URL\""));
+            }
+            DEFAULT_URL
+        })
+    }
+
+    pub(super) fn timeout(&self) -> Duration {
+        self.timeout.unwrap_or(Duration::from_secs(60))
+    }
+
+    /// The value of the `Authorization` header.
+    pub(super) fn authorization(&self) -> Result<Option<HeaderValue>, Failure> {
+        let sources = match (&self.bearer_token, &self.token_file) {
+            (None, None) => (variable("COMB_TOKEN"), file(None, "COMB_TOKEN_FILE")?),
+            (token, path) => (token.clone(), path.clone()),
+        };
+        let (text, source) = match sources {
+            (None, None) => return Ok(None),
+            (Some(token), None) => (token, "--token or COMB_TOKEN".to_owned()),
+            (None, Some(path)) => (input::read(&path)?, path.display().to_string()),
+            (Some(_), Some(_)) => {
+                return Err(Failure::Plain("both a token and a token file are set; use only one".into()));
+            }
+        };
+        let token = text.trim().trim_matches(['"', '\'']).trim_start_matches("Bearer ").trim();
+        let is_token = !token.is_empty()
+            && token.trim_end_matches('=').chars().all(|c| c.is_ascii_alphanumeric() || "-._~+/".contains(c));
+        let header = HeaderValue::from_str(&format!("Bearer {token}")).ok().filter(|_| is_token);
+        let mut header = header.ok_or_else(|| {
+            Failure::Plain(format!("{source} must contain one token on one line, and nothing else"))
+        })?;
+        header.set_sensitive(true);
+        Ok(Some(header))
+    }
+
+    pub(super) fn tls(&self, url: &str) -> Result<ClientConfig, Failure> {
+        #[allow(deprecated, reason = "ring lacks post-quantum key exchange, but the daemon uses it too")]
+        let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+            .with_safe_default_protocol_versions()
+            .map_err(|error| Failure::Plain(error.to_string()))?;
+        let mut roots = RootCertStore::empty();
+        if !url.starts_with("https:") {
+            if self.ca_cert.is_some() || self.client_cert.is_some() || self.client_key.is_some() {
+                return Err(Failure::Plain(format!(
+                    "{url} does not use TLS; certificate options need an https:// URL"
+                )));
+            }
+            return Ok(builder.with_root_certificates(roots).with_no_client_auth());
+        }
+        let builder = match file(self.ca_cert.as_ref(), "COMB_CA_CERT")? {
+            None => builder
+                .with_native_roots()
+                .map_err(|error| Failure::Plain(format!("{error}; set --ca-cert")))?,
+            Some(path) => {
+                for certificate in certificates(&path)? {
+                    roots.add(certificate).map_err(|error| input::invalid(&path, error))?;
+                }
+                builder.with_root_certificates(roots)
+            }
+        };
+        match (
+            file(self.client_cert.as_ref(), "COMB_CLIENT_CERT")?,
+            file(self.client_key.as_ref(), "COMB_CLIENT_KEY")?,
+        ) {
+            (None, None) => Ok(builder.with_no_client_auth()),
+            (None, Some(_)) => {
+                Err(Failure::Plain("a client key needs its certificate; set --client-cert".into()))
+            }
+            (Some(chain), key) => {
+                let path = key.as_ref().unwrap_or(&chain);
+                let key = PrivateKeyDer::from_pem_slice(input::read(path)?.as_bytes()).map_err(|_| {
+                    input::invalid(path, "no unencrypted PEM private key found; set --client-key")
+                })?;
+                builder.with_client_auth_cert(certificates(&chain)?, key).map_err(|error| {
+                    input::invalid(path, format!("{error}; the key must belong to --client-cert"))
+                })
+            }
+        }
+    }
+}
+
+fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Failure> {
+    let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(input::read(path)?.as_bytes()).collect();
+    all.ok().filter(|all| !all.is_empty()).ok_or_else(|| {
+        input::invalid(path, "expected PEM certificates, which start with -----BEGIN CERTIFICATE-----")
+    })
+}

@@ -1,0 +1,218 @@
+//! `combctl contracts`
+
+use clap::{Args, Subcommand};
+use hyper::Method;
+use serde_json::{Value, json};
+
+use super::client::found;
+use super::confirm::{Confirm, Plan};
+use super::edits::{self, Edits};
+use super::input::name;
+use super::operations::Operator;
+use super::print::{self, Column, count, number, plain, rows, short};
+use super::{Client, Route, Session};
+use crate::failure::Failure;
+
+const LIST: &[Column] = &[
+    ("QUEUE", "/queue", plain),
+    ("GROUP", "/group", plain),
+    (">VERSION", "/version", plain),
+    (">OPEN OPERATIONS", "/openOperations", plain),
+    ("IN DOUBT SINCE", "/lostIntervalSince", plain),
+    ("EFFECT", "/contract/requiredEffect", short),
+];
+
+const GAPS: &[Column] = &[("GAP", "/name", plain), ("DETAIL", "/detail", plain)];
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// List contracts.
+    #[command(alias = "ls")]
+    List {
+        /// Only the contracts of this queue.
+        #[arg(short, long, value_parser = name)]
+        queue: Option<String>,
+        /// Only the contracts of this consumer group.
+        #[arg(short, long, value_parser = name)]
+        group: Option<String>,
+    },
+    /// Show a contract and the gaps in its guarantee.
+    Show(Key),
+    /// Create a contract or its next version.
+    ///
+    /// --file replaces the whole contract, and KEY=VALUE changes one field. Changing an existing contract
+    /// needs confirmation.
+    #[command(
+        alias = "put",
+        after_help = "\
+Examples:
+  combctl contracts set orders billing --file contract.json
+  combctl contracts set orders billing attemptMaxSeconds=30s indeterminate.order=park"
+    )]
+    Set {
+        #[command(flatten)]
+        key: Key,
+        #[command(flatten)]
+        edits: Edits,
+        #[command(flatten)]
+        confirm: Confirm,
+    },
+    /// End a contract, so that the group's acks no longer need evidence.
+    #[command(alias = "rm")]
+    Delete {
+        #[command(flatten)]
+        key: Key,
+        #[command(flatten)]
+        confirm: Confirm,
+    },
+    /// Allow the work that a restore left in doubt to run.
+    ///
+    /// First reconcile every effect that the provider recorded during the lost interval.
+    Release {
+        #[command(flatten)]
+        key: Key,
+        /// Why the remaining work is safe to run.
+        #[arg(long, value_parser = name)]
+        reason: String,
+        #[command(flatten)]
+        operator: Operator,
+        #[command(flatten)]
+        confirm: Confirm,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Key {
+    /// Queue name.
+    #[arg(value_parser = name)]
+    queue: String,
+    /// Consumer group.
+    #[arg(value_parser = name)]
+    group: String,
+}
+
+impl std::fmt::Display for Key {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "group {:?} in queue {:?}", self.group, self.queue)
+    }
+}
+
+impl Key {
+    fn route(&self) -> Route {
+        Route::api(&["contracts", &self.queue, &self.group])
+    }
+
+    fn get(&self, client: &Client) -> Result<Value, Failure> {
+        found(client.get(&self.route()))?
+            .ok_or_else(|| Failure::NotFound(format!("{self} has no contract; see `combctl contracts list`")))
+    }
+}
+
+fn heading(contract: &Value) -> String {
+    print::table(LIST, std::slice::from_ref(contract))
+}
+
+fn gaps(contract: &Value) -> String {
+    print::table(GAPS, rows(&contract["gaps"]))
+}
+
+impl Command {
+    pub(super) fn run(&self, session: &Session) -> Result<bool, Failure> {
+        let Session { client, output } = session;
+        match self {
+            Command::List { queue, group } => print::list(
+                *output,
+                "contracts",
+                LIST,
+                &matching(client, queue.as_deref(), group.as_deref())?,
+            ),
+            Command::Show(key) => {
+                let current = key.get(client)?;
+                print::result(
+                    *output,
+                    &current,
+                    &[heading(&current), print::fields(&current["contract"]), gaps(&current)],
+                )
+            }
+            Command::Set { key, edits, confirm } => set(session, key, edits, *confirm),
+            Command::Delete { key, confirm } => {
+                let affected = key.get(client)?;
+                require_settled(number(&affected["openOperations"]))?;
+                let action = format!("end the contract of {key}, so that its acks no longer need evidence");
+                confirm.run(session, Plan { action, details: heading(&affected), affected }, || {
+                    let response = client.change(Method::DELETE, &key.route(), "")?;
+                    print::result(*output, &response, &[format!("Ended the contract of {key}.")])
+                })
+            }
+            Command::Release { key, reason, operator, confirm } => {
+                let body = json!({"by": operator.name(client)?, "reason": reason});
+                let affected = key.get(client)?;
+                let action = format!(
+                    "release all work of {key} that a restore left in doubt, which repeats any effect that was not reconciled"
+                );
+                confirm.run(session, Plan { action, details: heading(&affected), affected }, || {
+                    let route = Route::api(&["contracts", &key.queue, &key.group, "release"]);
+                    let response = client.change(Method::POST, &route, body)?;
+                    let released = count(number(&response["releasedOperations"]), "operation");
+                    print::result(
+                        *output,
+                        &response,
+                        &[format!("Released {released} and all undelivered messages.")],
+                    )
+                })
+            }
+        }
+    }
+}
+
+fn set(session: &Session, key: &Key, edits: &Edits, confirm: Confirm) -> Result<bool, Failure> {
+    let file = edits.file("contract")?;
+    let current = found(key.get(&session.client))?.unwrap_or_default();
+    let (old, is_new) = (&current["contract"], current.is_null());
+    let contract = edits.apply(file.or_else(|| old.as_object().cloned()).unwrap_or_default(), &Value::Null);
+    let changes = edits::differences(old, &contract);
+    let plan = Plan {
+        action: format!("{} the contract of {key}", if is_new { "create" } else { "change" }),
+        details: edits::table(&changes),
+        affected: json!({"queue": key.queue, "group": key.group, "changes": changes}),
+    };
+    confirm.only_if(!is_new && !changes.is_empty()).run(session, plan, || {
+        let response = session.client.change(Method::PUT, &key.route(), contract)?;
+        let text = format!("The contract of {key} is at version {}.", response["version"]);
+        print::result(session.output, &response, &[text, gaps(&response)])
+    })
+}
+
+pub(super) fn matching(
+    client: &Client,
+    queue: Option<&str>,
+    group: Option<&str>,
+) -> Result<Vec<Value>, Failure> {
+    let response: Value =
+        client.get(&Route::api(&["contracts"]).optional("queue", &queue).optional("group", &group))?;
+    Ok(rows(&response["contracts"]).to_vec())
+}
+
+fn require_settled(open: u64) -> Result<(), Failure> {
+    match open {
+        0 => Ok(()),
+        _ => Err(Failure::Plain(format!(
+            "{} must be resolved first; see `combctl operations list`",
+            count(open, "open operation")
+        ))),
+    }
+}
+
+/// The end of a plan's sentence, for deleting a queue or group that has these contracts.
+pub(super) fn effect_of_deletion(contracts: &[Value], force: bool) -> Result<String, Failure> {
+    let open = contracts.iter().map(|contract| number(&contract["openOperations"])).sum();
+    if !force {
+        require_settled(open).map_err(|failure| failure.note("--force terminates open operations"))?;
+    }
+    Ok(match contracts.len() as u64 {
+        0 => String::new(),
+        ended => {
+            format!(", end {} and terminate {}", count(ended, "contract"), count(open, "open operation"))
+        }
+    })
+}

@@ -1,0 +1,339 @@
+//! `combctl dlq`
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU64;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use hyper::Method;
+use jiff::Timestamp;
+use serde::Deserialize;
+use serde_json::value::RawValue;
+use serde_json::{Value, json};
+
+use super::confirm::{Confirm, PREVIEW_ROWS, Plan, preview};
+use super::input::{name, time};
+use super::print::{self, Column, Listing, PAGE_ROWS, Paging, count, number, plain, short, text};
+use super::{Client, Route, Session, queues};
+use crate::export::with_raw;
+use crate::failure::Failure;
+use crate::output::warn;
+use crate::progress::Progress;
+
+const LIST: &[Column] = &[
+    ("ID", "/id", plain),
+    ("FAILED", "/failedAt", plain),
+    ("QUEUE", "/queue", plain),
+    ("GROUP", "/consumerGroup", plain),
+    ("TRANSACTION ID", "/transactionId", plain),
+    ("ERROR", "/errorMessage", short),
+];
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// List dead letters, newest first.
+    #[command(alias = "ls")]
+    List {
+        /// Only the dead letters of this queue.
+        #[arg(value_parser = name)]
+        queue: Option<String>,
+        #[command(flatten)]
+        filter: Filter,
+        #[command(flatten)]
+        paging: Paging,
+    },
+    /// Show a dead letter with its error and payload.
+    Show {
+        /// Dead letter id, or the transaction id of its message.
+        #[arg(value_parser = name)]
+        id: String,
+        /// Search only this queue, which is faster.
+        #[arg(short, long, value_parser = name)]
+        queue: Option<String>,
+    },
+    /// Move dead letters back to a queue, oldest first.
+    #[command(after_help = "Example:\n  combctl dlq replay orders --error timeout --since 2h --scope group")]
+    Replay(Replay),
+    /// Delete dead letters.
+    #[command(after_help = "Example:\n  combctl dlq purge orders --before 30d --dry-run")]
+    Purge {
+        /// Queue name.
+        #[arg(value_parser = name)]
+        queue: String,
+        #[command(flatten)]
+        filter: Filter,
+        #[command(flatten)]
+        confirm: Confirm,
+    },
+}
+
+#[derive(Clone, Debug, Default, Args)]
+pub(crate) struct Filter {
+    /// Only failures in this consumer group.
+    #[arg(short, long, value_parser = name)]
+    group: Option<String>,
+    /// Only this partition.
+    #[arg(short, long, value_parser = name)]
+    partition: Option<String>,
+    /// Only this transaction id.
+    #[arg(long, value_name = "ID", value_parser = name)]
+    transaction_id: Option<String>,
+    /// Only errors that contain this text (case-sensitive).
+    #[arg(long, value_name = "TEXT", value_parser = name)]
+    error: Option<String>,
+    /// Only failures at or after a time, or an age such as 2h.
+    #[arg(long, value_name = "TIME", value_parser = time, allow_hyphen_values = true)]
+    since: Option<Timestamp>,
+    /// Only failures before a time, or an age such as 30d.
+    #[arg(long, value_name = "TIME", value_parser = time, allow_hyphen_values = true)]
+    before: Option<Timestamp>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Replay {
+    /// Queue name.
+    #[arg(value_parser = name)]
+    queue: String,
+    /// Replay only the dead letter with this id.
+    #[arg(long, conflicts_with_all = ["Filter", "limit"], value_parser = name)]
+    id: Option<String>,
+    #[command(flatten)]
+    filter: Filter,
+    /// Replay at most N dead letters.
+    #[arg(long, value_name = "N")]
+    limit: Option<NonZeroU64>,
+    /// Deliver to every group of the queue, or only to the group that failed.
+    #[arg(long, default_value = "queue", value_parser = ["queue", "group"])]
+    scope: String,
+    /// Destination queue, instead of the original one.
+    #[arg(long, value_name = "QUEUE", value_parser = name)]
+    into: Option<String>,
+    /// Destination partition, instead of the original one.
+    #[arg(long, value_name = "PARTITION", value_parser = name)]
+    into_partition: Option<String>,
+    #[command(flatten)]
+    confirm: Confirm,
+}
+
+/// A dead letter. The payload stays text, because parsing could round its numbers.
+#[derive(Deserialize)]
+struct Letter {
+    data: Box<RawValue>,
+    #[serde(flatten)]
+    fields: BTreeMap<String, Value>,
+}
+
+impl Letter {
+    fn fields(&self) -> Value {
+        json!(self.fields)
+    }
+
+    fn json(&self) -> String {
+        with_raw(&self.fields(), "data", self.data.get())
+    }
+}
+
+#[derive(Deserialize)]
+struct Page {
+    messages: Vec<Letter>,
+    total: u64,
+}
+
+/// The dead letters that matched a filter when the first page was read.
+struct Search<'a> {
+    client: &'a Client,
+    queue: Option<&'a str>,
+    filter: Filter,
+}
+
+impl<'a> Search<'a> {
+    fn new(client: &'a Client, queue: Option<&'a str>, filter: &Filter) -> Result<Search<'a>, Failure> {
+        if let Some(queue) = queue {
+            queues::require(client, queue)?;
+        }
+        Ok(Search { client, queue, filter: filter.clone() })
+    }
+
+    fn route(&self, path: &[&str]) -> Route {
+        Route::api(path)
+            .optional("queue", &self.queue)
+            .optional("consumerGroup", &self.filter.group)
+            .optional("partition", &self.filter.partition)
+            .optional("transactionId", &self.filter.transaction_id)
+            .optional("error", &self.filter.error)
+            .optional("from", &self.filter.since)
+            .optional("to", &self.filter.before)
+    }
+
+    fn page(&mut self, offset: u64, limit: usize) -> Result<Page, Failure> {
+        let page: Page =
+            self.client.get(&self.route(&["dlq"]).with("offset", offset).with("limit", limit))?;
+        if offset == 0 {
+            // Later failures must not shift pages, be purged unseen or be replayed in a loop. The cutoff comes from
+            // the daemon, whose clock may differ; `failedAt` is truncated to milliseconds.
+            let newest =
+                page.messages.first().and_then(|letter| time(text(&letter.fields()["failedAt"])).ok());
+            let cutoff = newest
+                .and_then(|time| time.checked_add(Duration::from_millis(1)).ok())
+                .unwrap_or(Timestamp::UNIX_EPOCH);
+            self.filter.before = Some(self.filter.before.map_or(cutoff, |before| before.min(cutoff)));
+        }
+        Ok(page)
+    }
+
+    /// Visits dead letters until `proceed` returns false, and returns the one at which it did.
+    fn scan(
+        &mut self,
+        rows: usize,
+        mut proceed: impl FnMut(&Letter) -> Result<bool, Failure>,
+    ) -> Result<Option<Letter>, Failure> {
+        let mut offset = 0;
+        loop {
+            let page = self.page(offset, rows)?;
+            offset += page.messages.len() as u64;
+            let is_last = page.messages.is_empty() || offset >= page.total;
+            for letter in page.messages {
+                if !proceed(&letter)? {
+                    return Ok(Some(letter));
+                }
+            }
+            if is_last {
+                return Ok(None);
+            }
+        }
+    }
+}
+
+/// Finds one dead letter by its transaction id or its own id.
+fn find(client: &Client, queue: Option<&str>, id: &str) -> Result<Letter, Failure> {
+    let by_transaction = Filter { transaction_id: Some(id.to_owned()), ..Filter::default() };
+    let mut page = Search::new(client, queue, &by_transaction)?.page(0, 1)?;
+    if page.total > 1 {
+        return Err(Failure::Plain(format!(
+            "{} dead letters have the transaction id {id:?}; choose an id from `combctl dlq list --transaction-id`",
+            page.total
+        )));
+    }
+    let letter = match (page.messages.pop(), uuid::Uuid::try_parse(id.trim()).map(|id| id.to_string())) {
+        (None, Ok(id)) => Search::new(client, queue, &Filter::default())?
+            .scan(PAGE_ROWS, |letter| Ok(letter.fields()["id"] != id))?,
+        (letter, _) => letter,
+    };
+    letter.ok_or_else(|| {
+        Failure::NotFound(format!("there is no dead letter {id:?}; it may have been replayed or purged"))
+    })
+}
+
+fn plan(action: String, sample: &[Letter], total: u64) -> Plan {
+    let sample: Vec<_> = sample.iter().map(Letter::fields).collect();
+    Plan {
+        action,
+        details: preview(LIST, &sample, total as usize),
+        affected: json!({"deadLetters": total, "sample": sample}),
+    }
+}
+
+impl Command {
+    pub(super) fn run(&self, session: &Session) -> Result<bool, Failure> {
+        let Session { client, output } = session;
+        match self {
+            Command::List { queue, filter, paging } => {
+                let mut listing = Listing::new(*output, "dead letters", LIST, paging.limit());
+                Search::new(client, queue.as_deref(), filter)?
+                    .scan(paging.page(), |letter| listing.add(letter.fields(), letter.json()))?;
+                listing.finish()
+            }
+            Command::Show { id, queue } => {
+                let letter = find(client, queue.as_deref(), id)?;
+                output.text(&match output.is_json {
+                    true => print::one_line(&letter.json()) + "\n",
+                    false => print::sections(&[
+                        print::fields(&letter.fields()),
+                        print::one_line(letter.data.get()),
+                    ]),
+                })?;
+                Ok(true)
+            }
+            Command::Replay(replay) => replay.run(session),
+            Command::Purge { queue, filter, confirm } => {
+                let mut search = Search::new(client, Some(queue), filter)?;
+                let Page { messages, total } = search.page(0, PREVIEW_ROWS)?;
+                let action = format!("delete {} of queue {queue:?}", count(total, "dead letter"));
+                confirm.run(session, plan(action, &messages, total), || {
+                    let response = client.change(Method::DELETE, &search.route(&["dlq"]), "")?;
+                    let deleted = count(number(&response["deleted"]), "dead letter");
+                    print::result(*output, &response, &[format!("Deleted {deleted}.")])
+                })
+            }
+        }
+    }
+}
+
+impl Replay {
+    fn run(&self, session: &Session) -> Result<bool, Failure> {
+        let client = &session.client;
+        let body = json!({"queue": self.into, "partition": self.into_partition, "scope": self.scope});
+        if let Some(id) = &self.id {
+            let letter = find(client, Some(&self.queue), id)?;
+            let route = Route::api(&["dlq", text(&letter.fields()["id"]), "replay"]);
+            return self.confirm.run(session, self.plan(&[letter], 1), || {
+                let is_moved = client.change(Method::POST, &route, body)?["result"] == "moved";
+                report(session, is_moved.into(), (!is_moved).into())
+            });
+        }
+        let mut search = Search::new(client, Some(&self.queue), &self.filter)?;
+        let matched = search.page(0, 1)?.total;
+        let total = self.limit.map_or(matched, |limit| matched.min(limit.get()));
+        let sample = search.page(matched - total, PREVIEW_ROWS)?.messages;
+        self.confirm.run(session, self.plan(&sample, total), || {
+            let progress = Progress::new("replaying");
+            let (mut replayed, mut duplicates) = (0, 0);
+            while replayed + duplicates < total {
+                let stopped = |failure: Failure, replayed| {
+                    failure.note(format!("replayed {replayed} of {total}; repeat the command for the rest"))
+                };
+                let route = search.route(&["dlq", "replay"]).with("limit", total - replayed);
+                let response = client
+                    .change(Method::POST, &route, &body)
+                    .map_err(|failure| stopped(failure, replayed))?;
+                replayed += number(&response["replayed"]);
+                // Duplicates are kept, so each request counts them again.
+                duplicates = number(&response["duplicates"]);
+                progress.set(replayed, total);
+                if let Some(error) = response["error"].as_str() {
+                    return Err(stopped(Failure::Unavailable(error.to_owned()), replayed));
+                }
+                if number(&response["replayed"]) == 0 {
+                    break;
+                }
+            }
+            drop(progress);
+            report(session, replayed, duplicates)
+        })
+    }
+
+    fn plan(&self, sample: &[Letter], total: u64) -> Plan {
+        let receivers = match self.scope.as_str() {
+            "group" => "only the group that failed",
+            _ => "every consumer group, including those that completed the original (see --scope)",
+        };
+        let queue = self.into.as_ref().unwrap_or(&self.queue);
+        plan(
+            format!("replay {} into queue {queue:?} for {receivers}", count(total, "dead letter")),
+            sample,
+            total,
+        )
+    }
+}
+
+fn report(session: &Session, replayed: u64, duplicates: u64) -> Result<bool, Failure> {
+    if duplicates > 0 {
+        warn(&format!(
+            "kept {} whose replay id already exists in the destination",
+            count(duplicates, "dead letter")
+        ));
+    }
+    let text = format!("Replayed {}.", count(replayed, "dead letter"));
+    print::result(session.output, &json!({"replayed": replayed, "duplicates": duplicates}), &[text])?;
+    Ok(duplicates == 0)
+}

@@ -1,0 +1,294 @@
+//! `combctl groups`
+
+use std::collections::HashMap;
+
+use clap::{ArgGroup, Args, Subcommand};
+use hyper::Method;
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use super::client::found;
+use super::confirm::{Confirm, PREVIEW_ROWS, Plan, preview};
+use super::input::{name, time};
+use super::partitions::{Partitions, Position};
+use super::print::{self, Column, count, number, plain, rows, seconds, text};
+use super::{Client, Route, Session, contracts, queues};
+use crate::failure::Failure;
+
+pub(super) const LIST: &[Column] = &[
+    ("GROUP", "/name", plain),
+    ("QUEUE", "/queueName", plain),
+    (">LAG", "/totalLag", plain),
+    (">PARTITIONS BEHIND", "/partitionsWithLag", plain),
+    (">OLDEST UNREAD", "/maxTimeLag", seconds),
+];
+
+const LAG: &[Column] = &[
+    ("QUEUE", "/queue", plain),
+    ("PARTITION", "/partition", plain),
+    (">NEXT OFFSET", "/nextOffset", plain),
+    (">LAG", "/lag", plain),
+    (">OLDEST UNREAD", "/lagSeconds", seconds),
+    ("LEASED", "/leased", plain),
+];
+
+const MOVES: &[Column] =
+    &[("PARTITION", "/partition", plain), (">FROM", "/from", plain), (">TO", "/to", plain)];
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// List consumer groups with their lag in each queue.
+    #[command(alias = "ls")]
+    List {
+        /// Only the groups of this queue.
+        #[arg(short, long, value_parser = name)]
+        queue: Option<String>,
+    },
+    /// Show a group's position and lag in each partition.
+    #[command(alias = "show")]
+    Lag {
+        /// Consumer group. Without it, shows the total lag of every group.
+        #[arg(value_parser = name)]
+        group: Option<String>,
+        /// Only this queue.
+        #[arg(short, long, value_parser = name)]
+        queue: Option<String>,
+    },
+    /// Move a group's cursors, to skip messages or to receive them again.
+    ///
+    /// Ends the group's leases in the affected partitions.
+    #[command(after_help = "\
+Examples:
+  combctl groups seek billing --queue orders --to-time 2h --dry-run
+  combctl groups seek billing --queue orders --partition eu --to-offset 3")]
+    Seek(Seek),
+    /// Delete a group's cursors, registration and contracts.
+    #[command(alias = "rm")]
+    Delete {
+        /// Consumer group.
+        #[arg(value_parser = name)]
+        group: String,
+        /// Delete it only from this queue, instead of all queues.
+        #[arg(short, long, value_parser = name)]
+        queue: Option<String>,
+        /// Terminate open operations instead of failing.
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        confirm: Confirm,
+    },
+}
+
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("target").required(true)))]
+pub(crate) struct Seek {
+    /// Consumer group, or `__QUEUE_MODE__` for pops without a group.
+    #[arg(value_parser = name)]
+    group: String,
+    /// Queue name.
+    #[arg(short, long, value_parser = name)]
+    queue: String,
+    /// Move only the cursor in this partition.
+    #[arg(short, long, value_parser = name)]
+    partition: Option<String>,
+    /// Seek to the oldest retained message.
+    #[arg(long, group = "target")]
+    to_start: bool,
+    /// Skip all stored messages.
+    #[arg(long, group = "target")]
+    to_end: bool,
+    /// Seek to the first message at or after a time, or an age such as 2h.
+    #[arg(long, group = "target", value_name = "TIME", value_parser = time, allow_hyphen_values = true)]
+    to_time: Option<Timestamp>,
+    /// Deliver this offset of --partition next.
+    #[arg(long, group = "target", value_name = "OFFSET", requires = "partition")]
+    to_offset: Option<u64>,
+    /// Under a contract, allow skipping unfinished messages; terminates their operations.
+    #[arg(long)]
+    skip: bool,
+    /// Register the group if it does not read this queue yet.
+    #[arg(long)]
+    create: bool,
+    #[command(flatten)]
+    confirm: Confirm,
+}
+
+impl Command {
+    pub(super) fn run(&self, session: &Session) -> Result<bool, Failure> {
+        let Session { client, output } = session;
+        match self {
+            Command::List { queue } | Command::Lag { group: None, queue } => {
+                let groups = matching(client, queue.as_deref(), None)?;
+                if let Some(queue) = queue.as_ref().filter(|_| groups.is_empty()) {
+                    queues::require(client, queue)?;
+                }
+                print::list(*output, "consumer groups", LIST, &groups)
+            }
+            Command::Lag { group: Some(group), queue } => {
+                print::list(*output, "partitions", LAG, &lag(client, queue.as_deref(), group)?)
+            }
+            Command::Seek(seek) => seek.run(session),
+            Command::Delete { group, queue, force, confirm } => {
+                delete(session, queue.as_deref(), group, *force, *confirm)
+            }
+        }
+    }
+}
+
+fn missing(queue: Option<&str>, group: &str) -> Failure {
+    let place = queue.map(|queue| format!(" in queue {queue:?}")).unwrap_or_default();
+    Failure::NotFound(format!("there is no consumer group {group:?}{place}; see `combctl groups list`"))
+}
+
+/// One row per group and queue.
+pub(super) fn matching(
+    client: &Client,
+    queue: Option<&str>,
+    group: Option<&str>,
+) -> Result<Vec<Value>, Failure> {
+    let mut groups: Vec<Value> = client.get(&Route::api(&["consumer-groups"]))?;
+    groups.retain(|row| {
+        queue.is_none_or(|queue| row["queueName"] == queue) && group.is_none_or(|group| row["name"] == group)
+    });
+    groups.sort_by_cached_key(|row| [&row["name"], &row["queueName"]].map(plain));
+    Ok(groups)
+}
+
+/// One row per partition.
+fn lag(client: &Client, queue: Option<&str>, group: &str) -> Result<Vec<Value>, Failure> {
+    let mut queues: serde_json::Map<String, Value> = client.get(&Route::api(&["consumer-groups", group]))?;
+    queues.retain(|name, _| queue.is_none_or(|queue| queue == name));
+    if queues.is_empty() {
+        return Err(missing(queue, group));
+    }
+    let partitions = queues.iter().flat_map(|(queue, detail)| {
+        rows(&detail["partitions"]).iter().map(move |row| {
+            json!({
+                "queue": queue,
+                "partition": row["partition"],
+                "nextOffset": row["totalConsumed"],
+                "lag": row["offsetLag"],
+                "lagSeconds": row["timeLagSeconds"],
+                "leased": row["leaseActive"],
+            })
+        })
+    });
+    Ok(partitions.collect())
+}
+
+/// The group's next offset by partition name.
+pub(super) fn cursors(client: &Client, queue: &str, group: &str) -> Result<HashMap<String, u64>, Failure> {
+    let cursor = |row: &Value| (text(&row["partition"]).to_owned(), number(&row["nextOffset"]));
+    Ok(lag(client, Some(queue), group)?.iter().map(cursor).collect())
+}
+
+impl Seek {
+    fn run(&self, session: &Session) -> Result<bool, Failure> {
+        let Seek { group, queue, skip, .. } = self;
+        let (position, body) = match (self.to_offset, self.to_time) {
+            (Some(offset), _) => (Position::Offset(offset), json!({"offset": offset, "skip": skip})),
+            (_, Some(time)) => (Position::Time(time), json!({"timestamp": time.to_string(), "skip": skip})),
+            _ if self.to_end => (Position::BeforeEnd(0), json!({"toEnd": true, "skip": skip})),
+            _ => (Position::Start, json!({"timestamp": Timestamp::UNIX_EPOCH.to_string(), "skip": skip})),
+        };
+        let route = match &self.partition {
+            Some(partition) => {
+                Route::api(&["consumer-groups", group, "queues", queue, "partitions", partition, "seek"])
+            }
+            None => Route::api(&["consumer-groups", group, "queues", queue, "seek"]),
+        };
+        self.confirm.run(session, self.plan(&session.client, &position)?, || {
+            let response = session.client.change(Method::POST, &route, body)?;
+            let moved = count(response["partitionsUpdated"].as_u64().unwrap_or(1), "partition");
+            print::result(
+                session.output,
+                &response,
+                &[format!("Moved group {group:?} in {moved} of queue {queue:?}.")],
+            )
+        })
+    }
+
+    fn plan(&self, client: &Client, position: &Position) -> Result<Plan, Failure> {
+        let Seek { group, queue, .. } = self;
+        let cursors = found(cursors(client, queue, group))?;
+        if cursors.is_none() && !self.create {
+            queues::require(client, queue)?;
+            return Err(missing(Some(queue), group).note("to register it, add --create"));
+        }
+        let (mut moves, mut total, mut unknown, mut skipped, mut repeated) = (Vec::new(), 0, 0, 0, 0);
+        let partitions = Partitions { client, queue, only: self.partition.as_deref() };
+        partitions.pages(None, |mut page| {
+            let starts: Vec<_> = page.iter().map(|partition| partition.next).collect();
+            partitions.locate(&mut page, position)?;
+            for (partition, start) in page.iter().zip(starts) {
+                let from = cursors
+                    .as_ref()
+                    .map_or(Some(start), |cursors| Some(start.max(*cursors.get(&partition.name)?)));
+                unknown += u64::from(from.is_none());
+                skipped += from.map_or(0, |from| partition.next.saturating_sub(from));
+                repeated += from.map_or(0, |from| from.saturating_sub(partition.next));
+                if from != Some(partition.next) {
+                    total += 1;
+                    moves.push(json!({"partition": partition.name, "from": from, "to": partition.next}));
+                }
+            }
+            moves.truncate(PREVIEW_ROWS);
+            Ok(true)
+        })?;
+        let mut action = format!(
+            "move group {group:?} in queue {queue:?}, skipping {} and redelivering {repeated}",
+            count(skipped, "message")
+        );
+        if unknown > 0 {
+            action += &format!(" (not counting {} with an unlisted cursor)", count(unknown, "partition"));
+        }
+        if skipped > 0 && !contracts::matching(client, Some(queue), Some(group))?.is_empty() {
+            action += ", and terminate the operations of the skipped messages";
+            if !self.skip {
+                return Err(Failure::Plain(format!("the group has a contract; add --skip to {action}")));
+            }
+        }
+        Ok(Plan {
+            action,
+            details: preview(MOVES, &moves, total),
+            affected: json!({
+                "partitions": total,
+                "uncountedPartitions": unknown,
+                "skipped": skipped,
+                "redelivered": repeated,
+                "sample": moves,
+            }),
+        })
+    }
+}
+
+fn delete(
+    session: &Session,
+    queue: Option<&str>,
+    group: &str,
+    force: bool,
+    confirm: Confirm,
+) -> Result<bool, Failure> {
+    let client = &session.client;
+    let groups = matching(client, queue, Some(group))?;
+    if groups.is_empty() {
+        return Err(missing(queue, group));
+    }
+    let contracts = contracts::matching(client, queue, Some(group))?;
+    let (route, place) = match queue {
+        Some(queue) => (Route::api(&["consumer-groups", group, "queues", queue]), format!("queue {queue:?}")),
+        None => (Route::api(&["consumer-groups", group]), count(groups.len() as u64, "queue")),
+    };
+    let plan = Plan {
+        action: format!(
+            "delete group {group:?} from {place}{}",
+            contracts::effect_of_deletion(&contracts, force)?
+        ),
+        details: preview(LIST, &groups, groups.len()),
+        affected: json!({"groups": groups, "contracts": contracts}),
+    };
+    confirm.run(session, plan, || {
+        let response = client.change(Method::DELETE, &route.with("force", force), "")?;
+        print::result(session.output, &response, &[format!("Deleted group {group:?} from {place}.")])
+    })
+}

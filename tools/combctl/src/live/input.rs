@@ -1,0 +1,62 @@
+//! Parses names, times and text files as users type and save them.
+
+use std::fmt::Display;
+use std::io::{self, Read as _};
+use std::path::Path;
+use std::time::Duration;
+
+use jiff::Timestamp;
+
+use crate::failure::Failure;
+
+/// Rejects an empty value, such as an unset shell variable, which as a filter would match everything.
+pub(super) fn name(text: &str) -> Result<String, &'static str> {
+    if text.is_empty() { Err("the value must not be empty") } else { Ok(text.to_owned()) }
+}
+
+pub(super) fn time(text: &str) -> Result<Timestamp, comb::config::parse::ParseError> {
+    let micros = i64::try_from(crate::arguments::time(text)?.0).unwrap_or(i64::MAX);
+    Ok(Timestamp::from_microsecond(micros).unwrap_or(Timestamp::MAX))
+}
+
+/// A duration with units, or a number of seconds.
+pub(super) fn duration(text: &str) -> Result<Duration, &'static str> {
+    let seconds = text.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
+    let duration = seconds.or_else(|| comb::config::parse::duration(text).ok());
+    duration
+        .filter(|duration| !duration.is_zero())
+        .ok_or("expected a positive duration such as 500ms, 30s or 2m")
+}
+
+/// A failure that names the file.
+pub(super) fn invalid(path: &Path, cause: impl Display) -> Failure {
+    let name = if path == Path::new("-") { Path::new("standard input") } else { path };
+    Failure::Plain(format!("{}: {cause}", name.display()))
+}
+
+/// Reads a file, or standard input for `-`. The text is UTF-8, or UTF-16 with a byte order mark.
+pub(super) fn read(path: &Path) -> Result<String, Failure> {
+    let bytes = if path == Path::new("-") {
+        let mut bytes = Vec::new();
+        io::stdin().read_to_end(&mut bytes).map(|_| bytes)
+    } else {
+        std::fs::read(path)
+    };
+    let bytes = bytes.map_err(|error| invalid(path, error))?;
+    let utf16 = |decode: fn([u8; 2]) -> u16| {
+        let (units, rest) = bytes.as_chunks();
+        String::from_utf16(&units.iter().copied().map(decode).collect::<Vec<_>>())
+            .ok()
+            .filter(|_| rest.is_empty())
+    };
+    let text = match bytes.as_slice() {
+        [0xff, 0xfe, ..] => utf16(u16::from_le_bytes),
+        [0xfe, 0xff, ..] => utf16(u16::from_be_bytes),
+        _ => String::from_utf8(bytes).ok(),
+    };
+    let text = text
+        .filter(|text| !text.contains('\0'))
+        .ok_or_else(|| invalid(path, "invalid text encoding; save it as uncompressed UTF-8"))?;
+    // Concatenated files have a byte order mark in later lines too.
+    Ok(text.split_inclusive('\n').map(|line| line.trim_start_matches('\u{feff}')).collect())
+}

@@ -1,0 +1,268 @@
+//! `combctl peek` and `tail`. Both read by offset, which takes no lease, moves no cursor and creates nothing.
+
+use std::collections::HashMap;
+use std::num::NonZeroU64;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use comb::telemetry::escape;
+use jiff::Timestamp;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use serde::Deserialize;
+use serde_json::value::RawValue;
+use serde_json::{Value, json};
+
+use super::input::{name, time};
+use super::partitions::{Partition, Partitions, Position};
+use super::{Route, Session, groups, print};
+use crate::export::with_raw;
+use crate::failure::Failure;
+use crate::output::{Lines, warn};
+
+const PEEK_LIMIT: u64 = 10;
+const FETCH_BYTES: u64 = 1 << 20;
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+#[derive(Debug, Args)]
+pub(crate) struct Selection {
+    /// Queue name.
+    #[arg(value_parser = name)]
+    queue: String,
+    /// Read only this partition.
+    #[arg(short, long, value_parser = name)]
+    partition: Option<String>,
+    /// Start at the oldest retained message.
+    #[arg(long, group = "start")]
+    from_start: bool,
+    /// Start at this offset of --partition.
+    #[arg(long, group = "start", requires = "partition")]
+    offset: Option<u64>,
+    /// Start at a time, or an age such as 15m.
+    #[arg(long, group = "start", value_name = "TIME", value_parser = time, allow_hyphen_values = true)]
+    since: Option<Timestamp>,
+    /// Start with the last N messages of each partition.
+    #[arg(long, group = "start", value_name = "N")]
+    last: Option<u64>,
+    /// Start at the cursors of this consumer group.
+    #[arg(short, long, group = "start", value_parser = name)]
+    group: Option<String>,
+    /// Stop after N messages.
+    #[arg(long, value_name = "N")]
+    limit: Option<NonZeroU64>,
+    /// Print only the payloads.
+    #[arg(long)]
+    raw: bool,
+}
+
+impl Selection {
+    fn start(&self, session: &Session) -> Result<Option<Position>, Failure> {
+        if let Some(group) = &self.group {
+            return Ok(Some(Position::Cursors(groups::cursors(&session.client, &self.queue, group)?)));
+        }
+        let position = self.offset.map(Position::Offset).or(self.since.map(Position::Time));
+        Ok(position.or(self.last.map(Position::BeforeEnd)).or(self.from_start.then_some(Position::Start)))
+    }
+}
+
+#[derive(Deserialize)]
+struct Fetched {
+    entries: Vec<Entry>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Entry {
+    partition: String,
+    records: Vec<Record>,
+    log_start_offset: u64,
+    error: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Record {
+    offset: u64,
+    transaction_id: String,
+    ts: String,
+    payload: Box<RawValue>,
+}
+
+struct Reader<'a> {
+    partitions: Partitions<'a>,
+    is_json: bool,
+    is_raw: bool,
+    limit: u64,
+    /// Messages fetched, including those beyond the limit.
+    fetched: u64,
+    has_skipped: bool,
+}
+
+impl<'a> Reader<'a> {
+    fn new(session: &'a Session, selection: &'a Selection, default_limit: u64) -> Reader<'a> {
+        Reader {
+            partitions: Partitions {
+                client: &session.client,
+                queue: &selection.queue,
+                only: selection.partition.as_deref(),
+            },
+            is_json: session.output.is_json,
+            is_raw: selection.raw,
+            limit: selection.limit.map_or(default_limit, NonZeroU64::get),
+            fetched: 0,
+            has_skipped: false,
+        }
+    }
+
+    /// Prints messages and advances the partitions, until they are at their end or the limit is reached.
+    fn drain(&mut self, page: &mut [Partition]) -> Result<(), Failure> {
+        let Partitions { client, queue, .. } = self.partitions;
+        loop {
+            let unread: Vec<_> = page.iter_mut().filter(|partition| partition.next < partition.end).collect();
+            if unread.is_empty() || self.fetched >= self.limit {
+                return Ok(());
+            }
+            let entries: Value = unread
+                .iter()
+                .map(|at| json!({"queue": queue, "partition": at.name, "offset": at.next}))
+                .collect();
+            let response: Fetched = client
+                .query(&Route::api(&["fetch"]), &json!({"entries": entries, "maxBytes": FETCH_BYTES}))?;
+            let mut has_advanced = false;
+            for (partition, entry) in unread.into_iter().zip(&response.entries) {
+                let next = self.next_offset(partition, entry)?;
+                has_advanced |= std::mem::replace(&mut partition.next, next) != next;
+            }
+            self.print(&response.entries)?;
+            if !has_advanced {
+                return Ok(());
+            }
+        }
+    }
+
+    fn next_offset(&mut self, partition: &Partition, entry: &Entry) -> Result<u64, Failure> {
+        let Partition { name, next, end, .. } = partition;
+        Ok(match (entry.records.last(), entry.error.as_deref()) {
+            (Some(last), _) => last.offset + 1,
+            _ if entry.log_start_offset > *next => {
+                warn(&format!(
+                    "offsets {next} to {} of partition {name:?} have expired",
+                    entry.log_start_offset - 1
+                ));
+                entry.log_start_offset
+            }
+            (_, None) => *next,
+            // The queue was deleted after the listing.
+            (_, Some("UNKNOWN_TOPIC_OR_PARTITION" | "OFFSET_OUT_OF_RANGE")) => *end,
+            (_, Some("CORRUPT_MESSAGE")) => {
+                warn(&format!("offset {next} of partition {name:?} is unreadable; run `combctl verify`"));
+                self.has_skipped = true;
+                next + 1
+            }
+            (_, Some(error)) => {
+                return Err(Failure::Plain(format!(
+                    "cannot read offset {next} of partition {name:?}: {error}; see the daemon's log"
+                )));
+            }
+        })
+    }
+
+    fn print(&mut self, entries: &[Entry]) -> Result<(), Failure> {
+        let mut records: Vec<_> = entries
+            .iter()
+            .flat_map(|entry| entry.records.iter().map(|record| (&entry.partition, record)))
+            .collect();
+        // Times never decrease within a partition, so this preserves its order.
+        records.sort_by_key(|(_, record)| &record.ts);
+        let mut lines = Lines::new();
+        for (_, (partition, Record { offset, transaction_id, ts, payload })) in
+            (self.fetched..self.limit).zip(&records)
+        {
+            let payload = print::one_line(payload.get());
+            let line = if self.is_raw {
+                payload
+            } else if self.is_json {
+                let head = json!({
+                    "queue": self.partitions.queue,
+                    "partition": partition,
+                    "offset": offset,
+                    "transactionId": transaction_id,
+                    "createdAt": ts,
+                });
+                with_raw(&head, "payload", &payload)
+            } else {
+                format!("{ts}  {partition}:{offset}  {transaction_id}  {payload}")
+            };
+            lines.put(&escape::text(&line))?;
+        }
+        self.fetched += records.len() as u64;
+        Ok(lines.end()?)
+    }
+}
+
+pub(super) fn peek(session: &Session, selection: &Selection, all: bool) -> Result<bool, Failure> {
+    let start = selection.start(session)?.unwrap_or(Position::Start);
+    let mut reader =
+        Reader::new(session, selection, if all || selection.last.is_some() { u64::MAX } else { PEEK_LIMIT });
+    let mut has_more = false;
+    reader.partitions.pages(None, |mut page| {
+        reader.partitions.locate(&mut page, &start)?;
+        reader.drain(&mut page)?;
+        let has_unread = page.iter().any(|partition| partition.next < partition.end);
+        has_more = reader.fetched + u64::from(has_unread) > reader.limit;
+        Ok(!has_more)
+    })?;
+    if reader.fetched == 0 {
+        warn("no messages found");
+    } else if has_more && selection.limit.is_none() {
+        warn("there are more messages; use --limit or --all to print them");
+    }
+    Ok(!reader.has_skipped)
+}
+
+pub(super) fn tail(session: &Session, selection: &Selection) -> Result<bool, Failure> {
+    let start = selection.start(session)?.unwrap_or(Position::BeforeEnd(0));
+    let mut reader = Reader::new(session, selection, u64::MAX);
+    // Keyed by id, because a recreated partition has the same name and starts at offset 0 again.
+    let mut offsets = HashMap::new();
+    reader.partitions.pages(None, |mut page| {
+        reader.partitions.locate(&mut page, &start)?;
+        offsets.extend(page.into_iter().map(|partition| (partition.id, partition.next)));
+        Ok(true)
+    })?;
+    warn(&format!("following queue {:?}; press Ctrl-C to stop", selection.queue));
+    let (mut since, mut is_retrying) = (None, false);
+    loop {
+        let (started, fetched) = (Instant::now(), reader.fetched);
+        let round = reader.partitions.pages(since.as_deref(), |mut page| {
+            for partition in &mut page {
+                partition.next = *offsets.get(&partition.id).unwrap_or(&partition.next);
+            }
+            let drained = reader.drain(&mut page);
+            offsets.extend(page.into_iter().map(|partition| (partition.id, partition.next)));
+            drained.map(|()| reader.fetched < reader.limit)
+        });
+        match round {
+            Ok(safe_time) => (since, is_retrying) = (Some(safe_time), false),
+            Err(Failure::Unavailable(cause) | Failure::NotFound(cause)) => {
+                if !std::mem::replace(&mut is_retrying, true) {
+                    warn(&format!("{cause}; retrying"));
+                }
+            }
+            Err(failure) => return Err(failure),
+        }
+        // Listing a queue with very many partitions is expensive, so an idle one is polled less often.
+        let pause = if reader.fetched == fetched { started.elapsed() * 10 } else { Duration::ZERO };
+        if reader.fetched >= reader.limit
+            || output_closes_within(pause.clamp(POLL_INTERVAL, 10 * POLL_INTERVAL))
+        {
+            return Ok(!reader.has_skipped);
+        }
+    }
+}
+
+/// Sleeps, and returns true as soon as nothing reads standard output, as in `combctl tail QUEUE | head -1`.
+fn output_closes_within(pause: Duration) -> bool {
+    let timeout = Timespec::try_from(pause).unwrap_or_default();
+    poll(&mut [PollFd::new(&std::io::stdout(), PollFlags::empty())], Some(&timeout))
+        .is_ok_and(|events| events > 0)
+}

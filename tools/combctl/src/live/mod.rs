@@ -1,0 +1,98 @@
+//! Commands that use a running daemon's API. Each noun has a module; the others are shared by them.
+
+mod client;
+mod confirm;
+mod connection;
+mod contracts;
+mod dlq;
+mod edits;
+mod groups;
+mod input;
+mod messages;
+mod operations;
+mod partitions;
+mod print;
+mod push;
+mod queues;
+mod status;
+
+use clap::Subcommand;
+
+pub(crate) use self::client::{Client, Route};
+pub(crate) use self::connection::Connection;
+use crate::failure::Failure;
+use crate::output::Output;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Show the daemon's health, backlog and throughput.
+    #[command(after_help = "Exit status: 0 ready, 1 running but not ready, 5 unreachable.")]
+    Status(status::Status),
+    /// List, show, configure and delete queues.
+    #[command(subcommand, alias = "queue")]
+    Queues(queues::Command),
+    /// Push messages to a queue.
+    ///
+    /// The whole input is validated before the first message is sent.
+    #[command(after_help = "\
+Examples:
+  combctl push orders '{\"total\": 19.99}' --partition eu --transaction-id order-4711
+  combctl push orders --file orders.ndjson --id-field /order/id
+  echo hello | combctl push greetings --text")]
+    Push(push::Push),
+    /// Print stored messages without consuming them.
+    ///
+    /// Starts at the oldest retained messages and stops after 10, unless an option says otherwise.
+    #[command(after_help = "\
+Examples:
+  combctl peek orders --group billing
+  combctl peek orders --since 15m --all --json | jq .payload")]
+    Peek {
+        #[command(flatten)]
+        selection: messages::Selection,
+        /// Print all selected messages.
+        #[arg(long, conflicts_with = "limit")]
+        all: bool,
+    },
+    /// Print messages as they arrive, without consuming them.
+    ///
+    /// Follows new partitions too, and reconnects if the daemon restarts.
+    #[command(after_help = "Example:\n  combctl tail orders --partition eu --last 5")]
+    Tail(messages::Selection),
+    /// List consumer groups, show their lag, seek and delete them.
+    #[command(subcommand, alias = "group")]
+    Groups(groups::Command),
+    /// List, show, replay and purge dead letters.
+    #[command(subcommand, alias = "dead-letters")]
+    Dlq(dlq::Command),
+    /// Manage the evidence contracts of consumer groups.
+    #[command(subcommand, alias = "contract")]
+    Contracts(contracts::Command),
+    /// Find, resolve and export the operations in the ledger.
+    #[command(subcommand, aliases = ["operation", "ops"])]
+    Operations(operations::Command),
+}
+
+/// What every live command needs.
+struct Session {
+    client: Client,
+    output: Output,
+}
+
+impl Command {
+    /// Runs the command. `Ok(false)` is exit status 1.
+    pub(crate) fn run(&self, connection: &Connection, output: Output) -> Result<bool, Failure> {
+        let session = &Session { client: Client::new(&connection.live_url(), connection)?, output };
+        match self {
+            Command::Status(command) => command.run(session),
+            Command::Queues(command) => command.run(session),
+            Command::Push(command) => command.run(session),
+            Command::Peek { selection, all } => messages::peek(session, selection, *all),
+            Command::Tail(selection) => messages::tail(session, selection),
+            Command::Groups(command) => command.run(session),
+            Command::Dlq(command) => command.run(session),
+            Command::Contracts(command) => command.run(session),
+            Command::Operations(command) => command.run(session),
+        }
+    }
+}

@@ -1,0 +1,447 @@
+//! `combctl operations`
+
+use std::collections::BTreeMap;
+
+use clap::{Args, Subcommand, ValueEnum};
+use hyper::Method;
+use jiff::Timestamp;
+use serde_json::{Map, Value};
+
+use super::client::found;
+use super::confirm::{Confirm, Plan};
+use super::connection::variable;
+use super::input::{name, time};
+use super::print::{self, Column, Listing, PAGE_ROWS, Paging, count, number, plain, rows, short, text};
+use super::{Client, Route, Session, queues};
+use crate::failure::Failure;
+use crate::output::{Lines, warn};
+
+const LIST: &[Column] = &[
+    ("ID", "/id", plain),
+    ("QUEUE", "/queue", plain),
+    ("GROUP", "/group", plain),
+    ("KEY", "/key", short),
+    ("STATE", "/state", plain),
+    ("VERDICT", "/verdict", plain),
+    ("RESULT", "/evidence/resultId", short),
+    ("RECEIVED", "/receivedAt", plain),
+];
+
+const HISTORY: &[Column] = &[("TIME", "/at", plain), ("EVENT", "/event", plain), ("DETAILS", "", details)];
+
+fn details(event: &Value) -> String {
+    let fields = print::flatten(event).into_iter().filter(|(key, _)| key != "at" && key != "event");
+    fields.map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(" ")
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Find open and settled operations by operation key or transaction id.
+    #[command(
+        after_help = "Exit status 3 means that nothing matches.\n\nExample:\n  combctl operations find 4711 --queue orders"
+    )]
+    Find {
+        /// Operation key or transaction id.
+        #[arg(value_parser = name)]
+        key: String,
+        #[command(flatten)]
+        scope: Scope,
+    },
+    /// List open and recently settled operations, or those that match a filter.
+    #[command(alias = "ls", after_help = "Example:\n  combctl operations list --state indeterminate")]
+    List {
+        #[command(flatten)]
+        filter: Filter,
+        #[command(flatten)]
+        paging: Paging,
+    },
+    /// Show an operation's statement, record and history.
+    Show {
+        /// Operation id.
+        #[arg(value_parser = operation_id)]
+        id: uuid::Uuid,
+    },
+    /// Record whether an effect happened, after checking with the provider.
+    #[command(after_help = "\
+Examples:
+  combctl operations reconcile ID --outcome happened --result-id ch_4711
+  combctl operations reconcile ID --outcome did-not-happen --attempt 1 --reason 'not in the list of charges'")]
+    Reconcile(Reconcile),
+    /// Forbid further attempts of an operation.
+    Terminate(Justified),
+    /// Allow attempts of a terminated operation again.
+    Reopen(Justified),
+    /// Print open and settled operations as NDJSON, for an audit.
+    #[command(
+        after_help = "Example:\n  combctl operations export --since 2026-01-01 --before 2026-02-01 > january.ndjson"
+    )]
+    Export {
+        #[command(flatten)]
+        filter: Filter,
+        /// Add operation keys from the retained messages; slower, and may expose payload data.
+        #[arg(long)]
+        keys: bool,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Scope {
+    /// Only this queue.
+    #[arg(short, long, value_parser = name)]
+    queue: Option<String>,
+    /// Only this consumer group.
+    #[arg(short, long, value_parser = name)]
+    group: Option<String>,
+}
+
+impl Scope {
+    fn route(&self) -> Route {
+        Route::api(&["operations"]).optional("queue", &self.queue).optional("group", &self.group)
+    }
+
+    /// Warns about a possible typo. It is not an error, because evidence outlives its queue.
+    fn check(&self, client: &Client) {
+        if let Some(Err(Failure::NotFound(cause))) =
+            self.queue.as_ref().map(|queue| queues::require(client, queue))
+        {
+            warn(&cause);
+        }
+    }
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Filter {
+    #[command(flatten)]
+    scope: Scope,
+    /// Only this state, such as indeterminate, attempt-open or terminal-failure.
+    #[arg(long, value_parser = keyword)]
+    state: Option<String>,
+    /// Only this verdict, such as complete, failed or double-effect.
+    #[arg(long, value_parser = keyword)]
+    verdict: Option<String>,
+    /// Only open operations.
+    #[arg(long, conflicts_with_all = ["settled", "since", "before"])]
+    open: bool,
+    /// Only settled operations, including archived ones.
+    #[arg(long)]
+    settled: bool,
+    /// Only those settled at or after a time, or an age such as 7d.
+    #[arg(long, value_name = "TIME", value_parser = time, allow_hyphen_values = true)]
+    since: Option<Timestamp>,
+    /// Only those settled before a time, or an age such as 1d.
+    #[arg(long, value_name = "TIME", value_parser = time, allow_hyphen_values = true)]
+    before: Option<Timestamp>,
+}
+
+fn keyword(text: &str) -> Result<String, &'static str> {
+    name(&text.to_lowercase().replace('-', "_"))
+}
+
+impl Filter {
+    fn route(&self) -> Route {
+        let state = self
+            .state
+            .as_deref()
+            .map(|state| if state == "indeterminate" { "effect_indeterminate" } else { state });
+        self.scope
+            .route()
+            .optional("state", &state)
+            .optional("verdict", &self.verdict)
+            .optional("from", &self.since)
+            .optional("to", &self.before)
+    }
+
+    /// Whether only settled or only open operations are selected.
+    fn settled(&self) -> Option<bool> {
+        let is_final = matches!(self.state.as_deref(), Some("acknowledged" | "terminal_failure"));
+        let is_settled = is_final || self.settled || self.since.is_some() || self.before.is_some();
+        (self.open || is_settled).then_some(!self.open)
+    }
+
+    /// Visits each matching operation once, including archived ones, until `proceed` returns false.
+    fn search(
+        &self,
+        client: &Client,
+        route: &Route,
+        mut proceed: impl FnMut(&Value) -> Result<bool, Failure>,
+    ) -> Result<(), Failure> {
+        if let Some(settled) = self.settled() {
+            return scan(client, &route.with("settled", settled), true, proceed).map(drop);
+        }
+        // An operation that settles between the two scans is in both, so the open ones are held back.
+        let (mut open, mut is_wanted) = (BTreeMap::new(), true);
+        scan(client, &route.with("settled", false), true, |operation| {
+            open.insert(text(&operation["id"]).to_owned(), operation.clone());
+            Ok(true)
+        })?;
+        scan(client, &route.with("settled", true), true, |operation| {
+            open.remove(text(&operation["id"]));
+            is_wanted = proceed(operation)?;
+            Ok(is_wanted)
+        })?;
+        for operation in open.values() {
+            is_wanted = is_wanted && proceed(operation)?;
+        }
+        Ok(())
+    }
+}
+
+/// Pages through a list until `proceed` returns false, and returns the daemon's warning, if any.
+/// `is_search`: the route has filters that older daemons ignore.
+fn scan(
+    client: &Client,
+    route: &Route,
+    is_search: bool,
+    mut proceed: impl FnMut(&Value) -> Result<bool, Failure>,
+) -> Result<Option<String>, Failure> {
+    let (mut after, mut unreadable, mut warning) = (None, 0, None);
+    'pages: loop {
+        let page: Value = client.get(&route.optional("after", &after))?;
+        if is_search && page.get("includesArchived").is_none() {
+            return Err(Failure::Plain(
+                "this daemon cannot search its ledger; upgrade it, or use `combctl operations list`".into(),
+            ));
+        }
+        warning = page["warning"].as_str().map(str::to_owned).or(warning);
+        unreadable += number(&page["unreadable"]);
+        for operation in rows(&page["operations"]) {
+            if !proceed(operation)? {
+                break 'pages;
+            }
+        }
+        let Some(next) = page["next"].as_str() else { break };
+        after = Some(next.to_owned());
+    }
+    match unreadable {
+        0 => Ok(warning),
+        _ => Err(Failure::Plain(format!(
+            "the result is incomplete: {} could not be read; run `combctl verify`",
+            count(unreadable, "archived operation")
+        ))),
+    }
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Operator {
+    /// Who made the decision [default: the token's subject, or $USER]
+    #[arg(long, value_name = "NAME", value_parser = name)]
+    by: Option<String>,
+}
+
+impl Operator {
+    pub(super) fn name(&self, client: &Client) -> Result<String, Failure> {
+        let subject = || {
+            let identity: Value = client.has_token().then(|| client.get(&Route::root("/auth/me")))?.ok()?;
+            identity["subject"].as_str().map(str::to_owned)
+        };
+        let name = self.by.clone().or_else(subject).or_else(|| variable("USER"));
+        name.ok_or_else(|| Failure::Plain("the ledger records who made a decision; add --by NAME".into()))
+    }
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Decision {
+    /// Operation id.
+    #[arg(value_parser = operation_id)]
+    id: uuid::Uuid,
+    /// The attempt that you checked; fails if there is a newer one [default: the latest]
+    #[arg(long, value_name = "ID", value_parser = name)]
+    attempt: Option<String>,
+    #[command(flatten)]
+    operator: Operator,
+    #[command(flatten)]
+    confirm: Confirm,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Justified {
+    /// Reason to record in the ledger.
+    #[arg(long, value_parser = name)]
+    reason: String,
+    #[command(flatten)]
+    decision: Decision,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Outcome {
+    Happened,
+    #[value(alias = "did_not_happen")]
+    DidNotHappen,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Reconcile {
+    /// What the provider's records show.
+    #[arg(long, ignore_case = true)]
+    outcome: Outcome,
+    /// The provider's id for the effect.
+    #[arg(long, value_name = "ID", value_parser = name)]
+    result_id: Option<String>,
+    /// The system in which you found the effect.
+    #[arg(long, value_parser = name)]
+    source: Option<String>,
+    /// When the effect was observed.
+    #[arg(long, value_name = "TIME", value_parser = time)]
+    observed_at: Option<Timestamp>,
+    /// Reason to record in the ledger.
+    #[arg(long, value_parser = name)]
+    reason: Option<String>,
+    #[command(flatten)]
+    decision: Decision,
+}
+
+impl Command {
+    pub(super) fn run(&self, session: &Session) -> Result<bool, Failure> {
+        let Session { client, output } = session;
+        match self {
+            Command::Find { key, scope } => find(session, key, scope),
+            Command::List { filter, paging } => {
+                filter.scope.check(client);
+                let route = filter.route().with("keys", true).with("limit", paging.page());
+                let mut listing = Listing::new(*output, "operations", LIST, paging.limit());
+                let add = |operation: &Value| listing.add(operation.clone(), operation);
+                match filter.settled().is_some() || filter.verdict.is_some() {
+                    true => filter.search(client, &route, add)?,
+                    false => scan(client, &route, false, add).map(drop)?,
+                }
+                listing.finish()
+            }
+            Command::Show { id } => show(session, &id.to_string()),
+            Command::Reconcile(reconcile) => reconcile.run(session),
+            Command::Terminate(Justified { reason, decision }) => decision.submit(
+                session,
+                "terminate",
+                "forbid further attempts",
+                vec![("reason", reason.as_str().into())],
+            ),
+            Command::Reopen(Justified { reason, decision }) => decision.submit(
+                session,
+                "reopen",
+                "allow attempts again",
+                vec![("reason", reason.as_str().into())],
+            ),
+            Command::Export { filter, keys } => {
+                filter.scope.check(client);
+                let mut lines = Lines::new();
+                filter.search(
+                    client,
+                    &filter.route().with("keys", keys).with("limit", PAGE_ROWS),
+                    |operation| {
+                        lines.put(&print::one_line(&operation.to_string()))?;
+                        Ok(true)
+                    },
+                )?;
+                lines.end()?;
+                Ok(true)
+            }
+        }
+    }
+}
+
+fn get(client: &Client, id: &str) -> Result<Value, Failure> {
+    found(client.get(&Route::api(&["operations", id]).with("keys", true)))?.ok_or_else(|| {
+        Failure::NotFound(format!(
+            "operation {id} is unknown or has expired; to search by key, use `combctl operations find`"
+        ))
+    })
+}
+
+fn operation_id(text: &str) -> Result<uuid::Uuid, &'static str> {
+    text.trim().parse().map_err(|_| "expected a UUID; to search by key, use `combctl operations find`")
+}
+
+fn find(Session { client, output }: &Session, key: &str, scope: &Scope) -> Result<bool, Failure> {
+    let (mut matches, mut warning) = (BTreeMap::new(), None);
+    for parameter in ["key", "transactionId"] {
+        warning = scan(client, &scope.route().with(parameter, key).with("keys", true), true, |operation| {
+            matches.insert(text(&operation["id"]).to_owned(), operation.clone());
+            Ok(true)
+        })?;
+    }
+    if matches.is_empty() {
+        scope.check(client);
+        warning.as_deref().into_iter().for_each(warn);
+        return Err(Failure::NotFound(format!(
+            "no operation has the key or transaction id {key:?}; its message may be undelivered, or its evidence expired"
+        )));
+    }
+    print::list(*output, "operations", LIST, &matches.into_values().collect::<Vec<_>>())
+}
+
+/// The record as text, with its history as a table.
+fn describe(operation: &Value) -> String {
+    let mut fields = operation.as_object().cloned().unwrap_or_default();
+    fields.retain(|key, value| key != "history" && !value.as_array().is_some_and(Vec::is_empty));
+    print::sections(&[print::fields(&fields.into()), print::table(HISTORY, rows(&operation["history"]))])
+}
+
+fn show(Session { client, output }: &Session, id: &str) -> Result<bool, Failure> {
+    let mut operation = get(client, id)?;
+    let statement: Value = client.get(&Route::api(&["operations", id, "statement"]))?;
+    let parts = [plain(&statement["statement"]), describe(&operation)];
+    if let Some(operation) = operation.as_object_mut() {
+        operation.insert("statement".into(), statement);
+    }
+    print::result(*output, &operation, &parts)
+}
+
+impl Reconcile {
+    fn run(&self, session: &Session) -> Result<bool, Failure> {
+        let mut fields: Vec<(_, Value)> = vec![
+            ("resultId", self.result_id.clone().into()),
+            ("source", self.source.clone().into()),
+            ("observedAt", self.observed_at.map(|time| time.to_string()).into()),
+        ];
+        let (outcome, effect) = match self.outcome {
+            Outcome::Happened => ("happened", "record that its effect happened"),
+            Outcome::DidNotHappen if fields.iter().any(|(_, value)| !value.is_null()) => {
+                return Err(Failure::Plain(
+                    "--result-id, --source and --observed-at need --outcome happened".into(),
+                ));
+            }
+            Outcome::DidNotHappen => {
+                ("did_not_happen", "record that its effect did not happen, which allows another attempt")
+            }
+        };
+        fields.extend([("outcome", outcome.into()), ("reason", self.reason.clone().into())]);
+        self.decision.submit(session, "reconcile", effect, fields)
+    }
+}
+
+impl Decision {
+    /// The request names the attempt and fence that the user saw, so that it cannot apply to a later attempt.
+    fn submit(
+        &self,
+        session: &Session,
+        step: &str,
+        effect: &str,
+        mut fields: Vec<(&str, Value)>,
+    ) -> Result<bool, Failure> {
+        let (client, id) = (&session.client, self.id.to_string());
+        let operation = get(client, &id)?;
+        let by = self.operator.name(client)?;
+        fields.extend([
+            (if step == "reconcile" { "reconciler" } else { "by" }, by.as_str().into()),
+            ("attemptId", self.attempt.as_deref().or(operation["attempt"]["id"].as_str()).into()),
+            ("fence", operation["fence"].clone()),
+        ]);
+        let body: Map<_, _> = fields
+            .into_iter()
+            .filter(|(_, value)| !value.is_null())
+            .map(|(key, value)| (key.to_owned(), value))
+            .collect();
+        let plan = Plan {
+            action: format!("{step} operation {id} as {by:?} and {effect}"),
+            details: describe(&operation),
+            affected: operation,
+        };
+        self.confirm.run(session, plan, || {
+            let response =
+                client.change(Method::POST, &Route::api(&["operations", &id, step]), Value::from(body))?;
+let is_unresolved = step == "reconcile" && response["state"] == "effect_indeterminate";
+if is_unresolved { warn("the result contradicts the ledger and was recorded as an anomaly; reconcile again to confirm it"); }
+let text = format!("Operation {id} is now {}.", plain(&response["state"]));
+print::result(session.output, &response, &[text]).map(|_| !is_unresolved)
+})
+    }
+}

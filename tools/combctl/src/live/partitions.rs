@@ -1,0 +1,107 @@
+//! Lists a queue's partitions and finds offsets in them, for `peek`, `tail` and `groups seek`.
+
+use std::collections::HashMap;
+
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use super::print::{number, rows, text};
+use super::{Client, Route, queues};
+use crate::failure::Failure;
+
+/// The offsets `next..end` of a partition. A listing returns all that are retained.
+pub(super) struct Partition {
+    pub(super) id: String,
+    pub(super) name: String,
+    pub(super) next: u64,
+    pub(super) end: u64,
+}
+
+/// A position in each partition.
+pub(super) enum Position {
+    Start,
+    /// This many messages before the end.
+    BeforeEnd(u64),
+    Offset(u64),
+    Time(Timestamp),
+    /// Offsets by partition name; other partitions are at their end.
+    Cursors(HashMap<String, u64>),
+}
+
+/// All partitions of a queue, or one.
+#[derive(Clone, Copy)]
+pub(super) struct Partitions<'a> {
+    pub(super) client: &'a Client,
+    pub(super) queue: &'a str,
+    pub(super) only: Option<&'a str>,
+}
+
+impl Partitions<'_> {
+    /// Calls `each` with pages of the partitions written `since` a time, until it returns false. Returns the
+    /// `since` with which a later call misses no write.
+    pub(super) fn pages(
+        self,
+        since: Option<&str>,
+        mut each: impl FnMut(Vec<Partition>) -> Result<bool, Failure>,
+    ) -> Result<String, Failure> {
+        let (mut after, mut safe_time) = (Value::Null, None);
+        loop {
+            let request = json!({"entries": [{"queue": self.queue, "since": since, "after": after}]});
+            let response: Value = self.client.query(&Route::api(&["partitions", "changed"]), &request)?;
+            let entry = &response["entries"][0];
+            if entry["error"].is_string() {
+                return Err(queues::missing(self.queue));
+            }
+            let safe_time = safe_time.get_or_insert_with(|| text(&response["safeTime"]).to_owned());
+            let page: Vec<_> = rows(&entry["partitions"])
+                .iter()
+                .filter(|row| self.only.is_none_or(|name| row["name"] == name))
+                .map(|row| Partition {
+                    id: text(&row["id"]).to_owned(),
+                    name: text(&row["name"]).to_owned(),
+                    next: number(&row["logStart"]),
+                    end: row["lastOffset"].as_u64().map_or(0, |last| last + 1),
+                })
+                .collect();
+            if !page.is_empty() && (!each(page)? || self.only.is_some()) {
+                return Ok(safe_time.clone());
+            }
+            after = entry["next"].clone();
+            if after.is_null() {
+                return match self.only.filter(|_| since.is_none()) {
+                    None => Ok(safe_time.clone()),
+                    Some(name) => Err(Failure::NotFound(format!(
+                        "queue {:?} has no partition {name:?}; see `combctl queues show`",
+                        self.queue
+                    ))),
+                };
+            }
+        }
+    }
+
+    /// Advances `next` of each partition to the position.
+    pub(super) fn locate(self, page: &mut [Partition], position: &Position) -> Result<(), Failure> {
+        let mut by_time = Value::Null;
+        if let Position::Time(time) = position {
+            let entry = |partition: &Partition| json!({"queue": self.queue, "partition": partition.name, "timestamp": time.to_string()});
+            let entries: Value = page.iter().map(entry).collect();
+            by_time = self.client.query(&Route::api(&["fetch", "offsets"]), &json!({"entries": entries}))?;
+        }
+        for (index, Partition { name, next, end, .. }) in page.iter_mut().enumerate() {
+            let offset = match position {
+                Position::Start => 0,
+                Position::BeforeEnd(count) => end.saturating_sub(*count),
+                Position::Time(_) => by_time["entries"][index]["offset"].as_u64().unwrap_or(*end),
+                Position::Cursors(cursors) => *cursors.get(name).unwrap_or(end),
+                Position::Offset(offset) if (*next..=*end).contains(offset) => *offset,
+                Position::Offset(offset) => {
+                    return Err(Failure::Plain(format!(
+                        "offset {offset} is outside partition {name:?}; use {next} (the oldest retained message) to {end} (the end)"
+                    )));
+                }
+            };
+            *next = offset.max(*next);
+        }
+        Ok(())
+    }
+}

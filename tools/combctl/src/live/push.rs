@@ -1,0 +1,187 @@
+//! `combctl push`
+
+use std::borrow::Cow;
+use std::io::IsTerminal as _;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use hyper::Method;
+use serde_json::value::RawValue;
+use serde_json::{Value, json};
+
+use super::input::{self, name};
+use super::print::{self, count, rows};
+use super::{Route, Session};
+use crate::export::with_raw;
+use crate::failure::Failure;
+use crate::progress::Progress;
+
+/// A request takes no more messages after it has reached this size.
+const REQUEST_BYTES: usize = 1 << 20;
+
+#[derive(Debug, Args)]
+pub(crate) struct Push {
+    /// Queue name; the queue is created if it does not exist.
+    #[arg(value_parser = name)]
+    queue: String,
+    /// JSON payload. Without it, payloads are read from --file or standard input.
+    #[arg(allow_negative_numbers = true)]
+    payload: Option<String>,
+    /// File of JSON payloads, each starting on a new line; - reads standard input.
+    #[arg(short, long, conflicts_with = "payload", value_parser = crate::arguments::path())]
+    file: Option<PathBuf>,
+    /// Send the argument, or each input line that is not blank, as a JSON string.
+    #[arg(long)]
+    text: bool,
+    /// If the input is one JSON array: push each element, or the array as one message.
+    #[arg(long, value_name = "MODE", conflicts_with = "text", value_parser = ["split", "whole"])]
+    array: Option<String>,
+    /// Partition name.
+    #[arg(short, long, default_value = "Default", value_parser = name)]
+    partition: String,
+    /// Transaction id of a single message, for deduplication.
+    #[arg(long, alias = "id", value_name = "ID", value_parser = name)]
+    transaction_id: Option<String>,
+    /// Take each transaction id from this payload field: a name or a JSON pointer.
+    #[arg(long, value_name = "FIELD", conflicts_with_all = ["transaction_id", "text"], value_parser = name)]
+    id_field: Option<String>,
+    /// Skip the first N messages, to resume a push that failed.
+    #[arg(long, default_value_t = 0, value_name = "N")]
+    skip: usize,
+    /// Maximum messages per request.
+    #[arg(long, default_value_t = 100, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=10_000))]
+    batch: u16,
+}
+
+impl Push {
+    pub(super) fn run(&self, session: &Session) -> Result<bool, Failure> {
+        let items = self.items()?;
+        let progress = Progress::new("pushing");
+        let (mut sent, mut duplicates, mut response) = (0, 0, Value::Null);
+        let mut rest = items.iter().skip(self.skip).peekable();
+        while rest.peek().is_some() {
+            let (mut batch, mut bytes) = (Vec::new(), 0);
+            while let Some(item) = rest.next_if(|_| batch.len() < self.batch.into() && bytes < REQUEST_BYTES)
+            {
+                bytes += item.len();
+                batch.push(item.as_str());
+            }
+            let body = format!("{{\"items\":[{}]}}", batch.join(","));
+            response =
+                session.client.change(Method::POST, &Route::api(&["push"]), body).map_err(|failure| {
+                    match sent {
+                        0 => failure,
+                        _ => failure.note(format!(
+                            "earlier messages are stored, so resume with --skip {}",
+                            self.skip + sent
+                        )),
+                    }
+                })?;
+            sent += batch.len();
+            duplicates +=
+                rows(&response).iter().filter(|result| result["status"] == "duplicate").count() as u64;
+            progress.set((self.skip + sent) as u64, items.len() as u64);
+        }
+        drop(progress);
+        let (stored, last) = (sent as u64 - duplicates, rows(&response).last().unwrap_or(&Value::Null));
+        let place = format!("partition {:?} of queue {:?}", self.partition, self.queue);
+        let text = match (stored, duplicates) {
+            (1, 0) => format!("Pushed {} to {place} at offset {}.", last["transaction_id"], last["offset"]),
+            (_, 0) => format!("Pushed {} to {place}.", count(stored, "message")),
+            _ => format!(
+                "Pushed {} to {place}; skipped {}.",
+                count(stored, "message"),
+                count(duplicates, "duplicate")
+            ),
+        };
+        print::result(
+            session.output,
+            &json!({"stored": stored, "duplicates": duplicates, "last": last}),
+            &[text],
+        )
+    }
+
+    /// Reads and validates all messages, and returns them as the items of a push request.
+    fn items(&self) -> Result<Vec<String>, Failure> {
+        if self.payload.is_none() && self.file.is_none() && std::io::stdin().is_terminal() {
+            return Err(Failure::Plain(
+                "no payload; pass it as an argument, with --file or on standard input".into(),
+            ));
+        }
+        let argument = self.payload.as_deref().filter(|payload| *payload != "-");
+        let source =
+            self.file.as_deref().unwrap_or(Path::new(if argument.is_some() { "payload" } else { "-" }));
+        let text = argument.map_or_else(|| input::read(source), |text| Ok(text.to_owned()))?;
+        let invalid = |cause: &str| input::invalid(source, cause).note("nothing was pushed");
+        let quoted = |text: &str| Cow::Owned(Value::from(text).to_string());
+        let payloads = match (self.text, argument) {
+            (true, Some(text)) => vec![quoted(text)],
+            (true, None) => {
+                text.split(['\n', '\r']).filter(|line| !line.trim().is_empty()).map(quoted).collect()
+            }
+            (false, _) => documents(&text).map_err(|cause| invalid(&cause))?,
+        };
+        let payloads = match (payloads.as_slice(), self.array.as_deref()) {
+            ([only], None) if only.starts_with('[') && argument.is_none() => {
+                return Err(invalid(
+                    "it is one JSON array; add --array split for a message per element, or --array whole",
+                ));
+            }
+            (_, Some("split")) => {
+                let elements: Vec<&RawValue> =
+                    serde_json::from_str(&text).map_err(|_| invalid("--array split needs one JSON array"))?;
+                elements.into_iter().map(|element| element.get().into()).collect()
+            }
+            _ => payloads,
+        };
+        if payloads.is_empty() {
+            return Err(invalid("it is empty"));
+        }
+        if payloads.len() > 1 && self.transaction_id.is_some() {
+            return Err(invalid("--transaction-id applies to one message; for several, use --id-field"));
+        }
+        let item = |(payload, number): (&Cow<'_, str>, u64)| {
+            let id = match &self.id_field {
+                None => self.transaction_id.clone(),
+                Some(field) => Some(id_in(payload, field).ok_or_else(|| {
+                    invalid(&format!("message {number} has no string or 64-bit integer in {field:?}"))
+                })?),
+            };
+            Ok(with_raw(
+                &json!({"queue": self.queue, "partition": self.partition, "transactionId": id}),
+                "payload",
+                payload,
+            ))
+        };
+        payloads.iter().zip(1..).map(item).collect()
+    }
+}
+
+/// Splits text into JSON documents without reformatting them.
+fn documents(text: &str) -> Result<Vec<Cow<'_, str>>, String> {
+    let mut stream = serde_json::Deserializer::from_str(text).into_iter::<&RawValue>();
+    let mut documents = Vec::new();
+    while let Some(document) = stream.next() {
+        let document =
+            document.map_err(|error| format!("invalid JSON: {error}; for plain text, add --text"))?;
+        let (before, after) = text.split_at(stream.byte_offset());
+        if after.trim_start_matches([' ', '\t']).starts_with(|c| c != '\n' && c != '\r') {
+            return Err(format!(
+                "line {} continues after a JSON value; start each payload on a new line, or add --text",
+                before.lines().count()
+            ));
+        }
+        documents.push(document.get().into());
+    }
+    Ok(documents)
+}
+
+fn id_in(payload: &str, field: &str) -> Option<String> {
+    let payload: Value = serde_json::from_str(payload).ok()?;
+    match payload.pointer(field).or(payload.get(field))? {
+        Value::String(id) if !id.is_empty() => Some(id.clone()),
+        // Rounding could give different messages the same id.
+        Value::Number(id) if !id.is_f64() => Some(id.to_string()),
+        _ => None,
+    }
+}

@@ -1,0 +1,222 @@
+//! `combctl queues`
+
+use clap::Subcommand;
+use hyper::Method;
+use serde_json::{Value, json};
+
+use super::client::found;
+use super::confirm::{Confirm, Plan, preview};
+use super::edits::{self, Edits};
+use super::input::name;
+use super::print::{self, Column, count, number, plain, rows, size, text};
+use super::{Client, Route, Session, contracts, groups};
+use crate::failure::Failure;
+use crate::output::warn;
+
+const LIST: &[Column] = &[
+    ("QUEUE", "/name", plain),
+    (">PARTITIONS", "/partitions", plain),
+    (">MESSAGES", "/messages/total", plain),
+    (">PENDING", "/messages/pending", plain),
+    (">LEASED", "/messages/processing", plain),
+    (">DEAD LETTERS", "/messages/deadLetter", plain),
+    (">SIZE", "/retainedBytes", size),
+];
+
+const SUMMARY: &[Column] = &[
+    ("queue", "/name", plain),
+    ("created", "/createdAt", plain),
+    ("messages", "/totals/total", plain),
+    ("pending", "/totals/pending", plain),
+    ("leased", "/totals/processing", plain),
+    ("dead letters", "/totals/deadLetter", plain),
+    ("size", "/retainedBytes", size),
+];
+
+const PARTITIONS: &[Column] = &[
+    ("PARTITION", "/name", plain),
+    (">MESSAGES", "/stats/total", plain),
+    (">PENDING", "/stats/pending", plain),
+    (">LEASED", "/stats/processing", plain),
+    ("OLDEST", "/oldestMessage", plain),
+    ("NEWEST", "/newestMessage", plain),
+];
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// List queues with their backlog and size.
+    #[command(alias = "ls")]
+    List {
+        /// Only queues in this namespace.
+        #[arg(long, value_parser = name)]
+        namespace: Option<String>,
+    },
+    /// Show a queue's counts, options and partitions.
+    Show {
+        /// Queue name.
+        #[arg(value_parser = name)]
+        queue: String,
+        /// List more than the first 20 partitions.
+        #[arg(long)]
+        all: bool,
+    },
+    /// Create a queue or change its options.
+    ///
+    /// Other options keep their values. Changing the retention of a queue that has messages needs
+    /// confirmation, as does --replace.
+    #[command(
+        alias = "create",
+        after_help = "\
+Examples:
+  combctl queues configure orders leaseTime=30s retryBackoff.maxMs=5m maxBacklog.bytes=1GiB
+  combctl queues show orders --json | combctl queues configure orders-copy --file -"
+    )]
+    Configure {
+        /// Queue name.
+        #[arg(value_parser = name)]
+        queue: String,
+        #[command(flatten)]
+        edits: Edits,
+        /// Reset all other options to their defaults.
+        #[arg(long)]
+        replace: bool,
+        #[command(flatten)]
+        confirm: Confirm,
+    },
+    /// Delete a queue with its messages, dead letters, cursors and contracts.
+    #[command(alias = "rm")]
+    Delete {
+        /// Queue name.
+        #[arg(value_parser = name)]
+        queue: String,
+        /// Terminate open operations instead of failing.
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        confirm: Confirm,
+    },
+}
+
+impl Command {
+    pub(super) fn run(&self, session: &Session) -> Result<bool, Failure> {
+        match self {
+            Command::List { namespace } => {
+                let response: Value = session.client.get(&Route::api(&["resources", "queues"]))?;
+                let mut queues = rows(&response["queues"]).to_vec();
+                queues.retain(|queue| {
+                    namespace.as_ref().is_none_or(|namespace| queue["namespace"] == *namespace)
+                });
+                queues.sort_by(|a, b| text(&a["name"]).cmp(text(&b["name"])));
+                print::list(session.output, "queues", LIST, &queues)
+            }
+            Command::Show { queue, all } => {
+                let queue = get(&session.client, queue)?;
+                let partitions = rows(&queue["partitions"]);
+                let partitions = if *all {
+                    print::table(PARTITIONS, partitions)
+                } else {
+                    preview(PARTITIONS, partitions, partitions.len())
+                };
+                print::result(
+                    session.output,
+                    &queue,
+                    &[print::summary(SUMMARY, &queue), print::fields(&queue["options"]), partitions],
+                )
+            }
+            Command::Configure { queue, edits, replace, confirm } => {
+                configure(session, queue, edits, *replace, *confirm)
+            }
+            Command::Delete { queue, force, confirm } => delete(session, queue, *force, *confirm),
+        }
+    }
+}
+
+pub(super) fn missing(queue: &str) -> Failure {
+    Failure::NotFound(format!("there is no queue {queue:?}; see `combctl queues list`"))
+}
+
+fn route(queue: &str) -> Route {
+    Route::api(&["resources", "queues", queue])
+}
+
+fn get(client: &Client, queue: &str) -> Result<Value, Failure> {
+    found(client.get(&route(queue)))?.ok_or_else(|| missing(queue))
+}
+
+/// Fails if the queue does not exist, so that a typo is not mistaken for an empty result.
+pub(super) fn require(client: &Client, queue: &str) -> Result<(), Failure> {
+    let response: Value = client.get(&Route::api(&["status", "queues"]).with("queue", queue))?;
+    if rows(&response["queues"]).is_empty() { Err(missing(queue)) } else { Ok(()) }
+}
+
+fn configure(
+    session: &Session,
+    queue: &str,
+    edits: &Edits,
+    replace: bool,
+    confirm: Confirm,
+) -> Result<bool, Failure> {
+    let file = edits.file("options")?.unwrap_or_default();
+    let current = found(get(&session.client, queue))?.unwrap_or_default();
+    let (old, is_new) = (&current["options"], current.is_null());
+    let options = edits.apply(file, if replace { &Value::Null } else { old });
+    let mut overwritten = old.as_object().cloned().unwrap_or_default();
+    overwritten.retain(|key, _| replace || options.get(key).is_some());
+    let changes = edits::differences(&overwritten.into(), &options);
+    let messages = number(&current["totals"]["total"]);
+    let is_retention = |key: &str| key.to_lowercase().contains("retention") || key == "maxWaitTimeSeconds";
+    let may_expire = messages > 0 && changes.iter().any(|change| is_retention(text(&change["key"])));
+    let plan = Plan {
+        action: match (is_new, may_expire) {
+            (true, _) => format!("create queue {queue:?}"),
+            (_, true) => format!(
+                "change the retention of queue {queue:?}, which can expire its {}",
+                count(messages, "message")
+            ),
+            (_, false) => format!("set {} of queue {queue:?}", count(changes.len() as u64, "option")),
+        },
+        details: edits::table(&changes),
+        affected: json!({"queue": queue, "changes": changes}),
+    };
+    confirm.only_if(may_expire || (replace && !is_new)).run(session, plan, || {
+        let body =
+            json!({"queue": queue, "options": options, "mode": if replace { "replace" } else { "merge" }});
+        let response = session.client.change(Method::POST, &Route::api(&["configure"]), body)?;
+        // The daemon accepts null for any name, even a misspelled one.
+        for (key, value) in options.as_object().into_iter().flatten() {
+            if value.is_null() && old.get(key).or(response["options"].get(key)).is_none() {
+                warn(&format!("{key:?} was not set, or is not an option"));
+            }
+        }
+        let parts = match edits::differences(old, &response["options"]) {
+            _ if is_new => vec![format!("Created queue {queue:?}.")],
+            changes if changes.is_empty() => vec![format!("Queue {queue:?} is unchanged.")],
+            changes => vec![format!("Updated queue {queue:?}."), edits::table(&changes)],
+        };
+        print::result(session.output, &response, &parts)
+    })
+}
+
+fn delete(session: &Session, queue: &str, force: bool, confirm: Confirm) -> Result<bool, Failure> {
+    let client = &session.client;
+    let current = get(client, queue)?;
+    let groups = groups::matching(client, Some(queue), None)?;
+    let contracts = contracts::matching(client, Some(queue), None)?;
+    let plan = Plan {
+        action: format!(
+            "delete queue {queue:?} with {} and {}{}",
+            count(number(&current["totals"]["total"]), "message"),
+            count(number(&current["totals"]["deadLetter"]), "dead letter"),
+            contracts::effect_of_deletion(&contracts, force)?
+        ),
+        details: print::sections(&[
+            print::summary(SUMMARY, &current),
+            preview(groups::LIST, &groups, groups.len()),
+        ]),
+        affected: json!({"queue": queue, "messages": current["totals"], "groups": groups, "contracts": contracts}),
+    };
+    confirm.run(session, plan, || {
+        let response = client.change(Method::DELETE, &route(queue).with("force", force), "")?;
+        print::result(session.output, &response, &[format!("Deleted queue {queue:?}.")])
+    })
+}

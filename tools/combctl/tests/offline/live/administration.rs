@@ -1,0 +1,184 @@
+//! Queues, consumer groups and dead letters.
+
+use std::collections::BTreeSet;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+use testkit::Daemon;
+use testkit::lane::Lane;
+
+use super::Cli;
+
+async fn dead_letter(lane: &Lane, id: &str) {
+    lane.push(&[id]).await;
+    lane.settle(&lane.pop(1).await, &[(id, "dlq")]).await;
+}
+
+#[test]
+fn configure_merges_options_and_confirms_retention_changes() {
+    let cli = Cli::of(&Lane::new("configure"));
+    cli.text("queues configure Q leaseTime=2m --dry-run");
+    cli.fails("queues show Q", 3, "queues list");
+    cli.text("queues configure Q leaseTime=2m namespace=2026 retryBackoff.initialMs=5s");
+    let options = cli.json("queues configure Q retryBackoff.maxMs=5m")["options"].clone();
+    assert_eq!(
+        json!([options["leaseTime"], options["namespace"], options["retryBackoff"]["initialMs"]]),
+        json!([120, "2026", 5000])
+    );
+    assert_eq!(cli.rows("queues list --namespace 2026").len(), 1);
+    let saved = cli.text("queues show Q --json");
+    cli.destroy("queues configure Q --replace", "queues show Q");
+    assert_eq!(cli.feed("queues configure Q -f - --json", saved, 0).json()["options"], options);
+    cli.fails("queues configure Q leasetime=1", 2, "leaseTime");
+    assert!(cli.feed("queues configure Q -f -", r#"{"ttl":1,"ttl":2}"#, 2).error.contains("duplicate"));
+    cli.text("push Q 1");
+    cli.destroy("queues configure Q retentionEnabled=true retentionSeconds=7d", "queues show Q");
+    assert!(cli.text("queues configure Q retentionSeconds=168h").contains("unchanged"));
+    cli.fails("queues configure Q leasetime=null", 0, "not an option");
+}
+
+#[test]
+fn every_name_addresses_its_own_queue_partition_and_group() {
+    let lane = Lane::on(Arc::new(Daemon::start(&[])), "names");
+    for name in ["a/b c+d", "t#1?x=%2F&y", ".", "..", "lagging", "注文", "\x1b[2J\nx\u{9b}\u{202e}"] {
+        let cli = Cli { queue: name.into(), partition: name.into(), group: name.into(), ..Cli::of(&lane) };
+        cli.text("push Q Q --text -p P --transaction-id Q");
+        cli.text("groups seek G -q Q -p P --to-start --create --yes");
+        cli.text("contracts set Q G");
+        assert_eq!(cli.json("peek Q -p P -g G")["payload"], name);
+        assert_eq!(cli.json("groups lag G")[0]["partition"], name);
+        for list in ["queues list", "groups list", "groups lag G", "contracts list -q Q"] {
+            assert_eq!(cli.text(list).lines().count(), 2, "{list}");
+        }
+        assert_eq!(cli.text("peek Q").lines().count(), 1);
+        cli.destroy("groups delete G -q Q", "peek Q -g G");
+        assert_eq!(cli.destroy("queues delete Q", "queues show Q")["messages"]["total"], 1);
+    }
+}
+
+#[test]
+fn tables_align_wide_characters() {
+    let cli = Cli::of(&Lane::new("wide"));
+    cli.text("push Q 1 -p 注文");
+    cli.text("push Q 1 -p abcd");
+    let table = cli.text("queues show Q").replace("注文", "wxyz");
+    let widths: BTreeSet<_> = table.lines().rev().take(2).map(str::len).collect();
+    assert_eq!(widths.len(), 1, "{table}");
+}
+
+#[tokio::test]
+async fn seek_predicts_what_is_skipped_and_redelivered() {
+    let lane = Lane::with("seek", &["a", "b", "c", "d"]).await;
+    lane.complete(&lane.pop(1).await).await;
+    let cli = Cli::of(&lane);
+    cli.fails("groups seek typo -q Q --to-end --yes", 3, "--create");
+    cli.fails("groups seek G -q Q -p typo --to-end --yes", 3, "no partition");
+    cli.fails("groups seek G -q Q -p P --to-offset 9 --dry-run", 2, "4 (the end)");
+    for (target, expected) in [
+        ("--to-end", [3, 0, 0]),
+        ("--to-time -1h", [0, 4, 4]),
+        ("-p P --to-offset 3", [3, 0, 1]),
+        ("--to-start", [0, 3, 4]),
+    ] {
+        let plan = cli.destroy(&format!("groups seek G -q Q {target}"), "peek Q -g G");
+        assert_eq!(
+            json!([plan["skipped"], plan["redelivered"], cli.json("groups lag G -q Q")[0]["lag"]]),
+            json!(expected)
+        );
+    }
+}
+
+#[tokio::test]
+async fn dead_letters_are_shown_replayed_and_purged_by_filter() {
+    let lane = Lane::new("dlq");
+    for id in ["a", "b", "c", "d", "e"] {
+        dead_letter(&lane, id).await;
+    }
+    let cli = Cli::of(&lane);
+    let letter = cli.json("dlq show c -q Q");
+    let id = letter["id"].as_str().unwrap();
+    assert_eq!(cli.json(&format!("dlq show {id} -q Q")), letter);
+    cli.fails("dlq purge Q --group= --yes", 2, "must not be empty");
+    cli.fails(&format!("dlq replay Q --id {id} -g G --yes"), 2, "cannot be used");
+    cli.fails("dlq list typo", 3, "no queue");
+    assert_eq!(cli.json("dlq purge Q --before 1d --yes")["deleted"], 0);
+    for (line, expected) in [
+        (&*format!("replay Q --id {id}"), "c"),
+        ("replay Q --limit 1 --scope group", "a"),
+        ("purge Q --transaction-id e", "e"),
+    ] {
+        let plan = cli.destroy(&format!("dlq {line}"), "dlq list Q");
+        assert_eq!(json!([plan["deadLetters"], plan["sample"][0]["transactionId"]]), json!([1, expected]));
+        cli.fails(&format!("dlq show {expected} -q Q"), 3, "no dead letter");
+    }
+    assert_eq!(cli.json("dlq replay Q --yes")["replayed"], 2);
+    assert_eq!(lane.ids().await.len(), 4);
+}
+
+#[tokio::test]
+async fn long_lists_are_paged_without_gaps() {
+    const COUNT: usize = 1100;
+    let lane = Lane::on(Arc::new(Daemon::start(&[])), "paging");
+    let item = |n: usize| json!({"queue": lane.queue, "partition": n.to_string(), "payload": n});
+    lane.api.push_items((0..COUNT).map(item).collect()).await;
+    for _ in 0..COUNT / 50 {
+        let popped = lane.api.get(&format!("/api/v1/pop/queue/{}?partitions=50", lane.queue)).await.json();
+        let ack = |message: &Value| {
+            let [id, partition, lease] =
+                ["transactionId", "partitionId", "leaseId"].map(|key| message[key].clone());
+            json!({"transactionId": id, "partitionId": partition, "leaseId": lease, "status": "dlq"})
+        };
+        let acks: Value = popped["messages"].as_array().unwrap().iter().map(ack).collect();
+        lane.api.post("/api/v1/ack/batch", &json!({"acknowledgments": acks})).await;
+    }
+    let cli = Cli::of(&lane);
+    let mut peeked: Vec<usize> =
+        cli.text("peek Q --all --raw --since 1h").lines().map(|n| n.parse().unwrap()).collect();
+    let mut listed: Vec<_> =
+        cli.rows("dlq list --all").iter().map(|row| row["data"].as_u64().unwrap() as usize).collect();
+    for numbers in [&mut peeked, &mut listed] {
+        numbers.sort_unstable();
+        assert!(numbers.iter().copied().eq(0..COUNT));
+    }
+    for (line, rows) in [("dlq list", 101), ("peek Q", 10)] {
+        let said = cli.feed(line, "", 0);
+        assert_eq!((said.out.lines().count(), said.error.contains("--all")), (rows, true));
+    }
+    assert_eq!(
+        cli.json("groups seek __QUEUE_MODE__ -q Q --to-start --dry-run")["affected"]["redelivered"],
+        COUNT
+    );
+    assert_eq!(cli.json("dlq replay Q --yes")["replayed"], COUNT);
+}
+
+#[tokio::test]
+async fn a_prompt_defaults_to_no_and_purges_only_what_it_showed() {
+    let lane = Lane::new("prompt");
+    dead_letter(&lane, "first").await;
+    let cli = Cli::of(&lane);
+    for (reply, status, remaining) in [("", 1, 2), ("y", 0, 1)] {
+        // util-linux's `script` provides the terminal.
+        let mut child = Command::new("script")
+            .args(["-qec", r#""$COMBCTL" dlq purge "$QUEUE""#, "/dev/null"])
+            .envs([
+                ("COMBCTL", env!("CARGO_BIN_EXE_combctl")),
+                ("COMB_URL", &cli.url),
+                ("QUEUE", &cli.queue),
+                ("SHELL", "/bin/sh"),
+            ])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let mut prompt = Vec::new();
+        BufReader::new(child.stdout.as_mut().unwrap()).read_until(b'?', &mut prompt).unwrap();
+        assert!(String::from_utf8(prompt).unwrap().contains("first"));
+        dead_letter(&lane, &format!("during-{status}")).await;
+        let mut keyboard = child.stdin.take().unwrap();
+        writeln!(keyboard, "{reply}").unwrap();
+        assert_eq!(child.wait().unwrap().code(), Some(status));
+        assert_eq!(lane.dead_letters().await.len(), remaining);
+    }
+}

@@ -1,0 +1,69 @@
+//! Contracts and operations.
+
+use serde_json::json;
+use testkit::desk::Desk;
+use testkit::lane::Lane;
+
+use super::Cli;
+
+#[test]
+fn a_contract_is_edited_saved_and_ended() {
+    let cli = Cli::of(&Lane::new("contract"));
+    cli.feed("contracts set Q G -f - attemptMaxSeconds=2m", r#"{"evidence":{"source":"bank"}}"#, 0);
+    let saved = cli.json("contracts show Q G");
+    let plan = cli.destroy("contracts set Q G evidence.requireResultId=true", "contracts show Q G");
+    assert_eq!(plan["changes"], json!([{"key": "evidence.requireResultId", "from": false, "to": true}]));
+    let contract = &cli.json("contracts list -q Q")[0]["contract"];
+    assert_eq!(json!([contract["evidence"]["source"], contract["attemptMaxSeconds"]]), json!(["bank", 120]));
+    cli.fails("contracts set Q G typo=1 --yes", 2, "typo");
+    cli.destroy("contracts delete Q G", "contracts show Q G");
+    assert_eq!(
+        cli.feed("contracts set Q G -f - --json", saved.to_string(), 0).json()["contract"],
+        saved["contract"]
+    );
+    assert_eq!(cli.json("contracts release Q G --by me --reason checked --yes")["releasedOperations"], 0);
+}
+
+#[tokio::test]
+async fn an_unknown_outcome_is_listed_terminated_reopened_and_reconciled() {
+    let desk = Desk::new("decisions", json!({})).await;
+    desk.push("order-1", json!({})).await;
+    let job = desk.reserve().await;
+    for step in ["attempt", "unknown"] {
+        desk.take(&job, step, json!({"attemptId": "1"})).await;
+    }
+    let (cli, id) = (Cli::of(&desk.lane), job.id());
+    assert_eq!(cli.json("operations list -q Q --state indeterminate")[0]["id"], id);
+    assert_eq!(cli.json(&format!("operations show {id}"))["statement"]["complete"], false);
+    cli.fails("operations show order-1", 2, "operations find");
+    cli.fails("queues delete Q --dry-run", 2, "--force");
+    cli.fails("groups seek G -q Q --to-end --dry-run", 2, "--skip");
+    let denial = format!("operations reconcile {id} --outcome did-not-happen --yes");
+    cli.fails(&denial, 2, "--by");
+    cli.fails(&format!("{denial} --result-id ch_1"), 2, "--outcome happened");
+    cli.fails(&format!("{denial} --by on-call --attempt 0"), 2, "stale_attempt");
+    for step in ["terminate", "reopen", "reconcile --outcome happened --result-id ch_1"] {
+        cli.destroy(&format!("operations {step} {id} --by on-call --reason checked"), "operations list -q Q");
+    }
+    let operation = desk.operation(id).await;
+    assert_eq!(
+        json!([operation["evidence"]["resultId"], operation["decidedBy"]]),
+        json!(["ch_1", "on-call"])
+    );
+}
+
+#[tokio::test]
+async fn operations_without_an_owner_are_paged_and_reconciled() {
+    let desk = Desk::new("many", json!({})).await;
+    let cli = Cli::of(&desk.lane);
+    cli.feed("push Q -p P", "{}\n".repeat(1010), 0);
+    desk.lane.pop(1010).await;
+    let operations = cli.rows("operations list -q Q --all");
+    assert_eq!((operations.len(), cli.rows("operations list -q Q --limit 3").len()), (1010, 3));
+    let id = operations[0]["id"].as_str().unwrap();
+    let line = format!("operations reconcile {id} --outcome happened --result-id ch_1 --by on-call --yes");
+    cli.fails(&line, 1, "reconcile again");
+    assert_eq!(cli.json(&line)["state"], "effect_confirmed");
+    assert!(cli.text("queues delete Q --force --dry-run").contains("terminate 1010 open operations"));
+    assert_eq!(cli.json("queues delete Q --force --yes")["existed"], true);
+}
