@@ -1,5 +1,7 @@
 //! Commands that use a running daemon's API. Each noun has a module; the others are shared by them.
 
+#![expect(clippy::indexing_slicing, reason = "reading a missing member of a JSON value yields null")]
+
 mod client;
 mod confirm;
 mod connection;
