@@ -200,10 +200,12 @@ fn a_contract_accepts_an_ack_only_with_evidence() {
 #[test]
 fn an_unknown_outcome_blocks_attempts_until_it_is_reconciled_after_a_reopen() {
     let (directory, comb) = fresh();
-    comb.put_contract("orders", "billing", json!({})).unwrap();
+    comb.put_contract("orders", "billing", json!({"attemptMaxSeconds": "10m"})).unwrap();
     comb.push_batch(&[order("a"), order("b")]).unwrap();
     let mut ids = Vec::new();
-    for operation in comb.pop(billing().reserve()).unwrap().into_iter().map(|it| it.operation.unwrap()) {
+    for operation in
+        comb.pop(billing().reserve().lease(10 * MINUTE)).unwrap().into_iter().map(|it| it.operation.unwrap())
+    {
         let attempt = comb.transaction(Transaction::new().step(Step::attempt(&operation, "1"))).unwrap();
         comb.step(Step::unknown(&attempt.steps[0], "1", "no response")).unwrap();
         assert_eq!(comb.step(Step::attempt(&operation, "2")).unwrap_err().kind(), ErrorKind::Conflict);
@@ -217,10 +219,8 @@ fn an_unknown_outcome_blocks_attempts_until_it_is_reconciled_after_a_reopen() {
     assert_eq!(a.state, "effect_indeterminate");
     let a = comb.step(Step::reconcile_happened(&a, "ops", Evidence::new("ch_1"))).unwrap();
     assert_eq!(a.record["evidence"]["resultId"], "ch_1");
-    assert_eq!(
-        comb.step(Step::reconcile_did_not_happen(&b, "ops", "no charge")).unwrap().state,
-        "pending_effect"
-    );
+    let error = comb.step(Step::reconcile_did_not_happen(&b, "ops", "no charge")).unwrap_err();
+    assert_eq!(error.code(), "too_early", "the provider may still be called");
 }
 
 #[test]

@@ -140,4 +140,17 @@ mod tests {
         let find = |name| raw_param("/queue/{queue}/files/{*rest}", "/queue/a%2Fb/files/c/d", name);
         assert_eq!(["queue", "rest", "files"].map(find), [Some("a%2Fb"), Some("c/d"), None]);
     }
+
+    /// A handler's future is copied to the heap for every request, and a long poll holds it while it waits.
+    #[test]
+    fn the_futures_of_push_pop_and_ack_stay_small() {
+        let app = App::new(crate::config::Config::defaults(), Arc::default());
+        let (routes, parts) = (app.router.routes(), hyper::Request::new(()).into_parts().0);
+        let mut request = Request { app, parts, route: None, body: None, peeked: None };
+        for path in ["/api/v1/push", "/api/v1/pop", "/api/v1/ack"] {
+            let route = routes.iter().find(|route| route.path == path).expect("the route exists");
+            let bytes = size_of_val(&*(route.handler)(&mut request));
+            assert!(bytes <= 4096, "{path} takes {bytes} bytes; box its rare branches");
+        }
+    }
 }
