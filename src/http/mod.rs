@@ -25,6 +25,7 @@ use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 
 use tokio::sync::Semaphore;
 
+use self::routes::console::activity::Recent;
 #[cfg(feature = "sim")]
 pub use self::routes::queue::{pop::render as render_pop, push::JsonPush};
 use self::routing::router::Router;
@@ -40,6 +41,7 @@ use crate::meters::history::History;
 use crate::service::Service;
 pub use crate::service::configure::{options_value, options_with_policy};
 pub use crate::service::json::wire_time;
+use crate::service::surveys::Surveys;
 
 /// The JSON forms of contracts and operations.
 pub mod evidence {
@@ -60,6 +62,8 @@ pub struct App {
     /// Lets one metrics scrape at a time query storage.
     scrapes: Arc<Semaphore>,
     history: Arc<Mutex<History>>,
+    recent: Arc<Recent>,
+    surveys: Arc<Surveys>,
     browsers: Arc<browser::BrowserPolicy>,
     security: Security,
 }
@@ -100,6 +104,8 @@ impl App {
             browsers,
             security,
             history,
+            recent: Arc::default(),
+            surveys: Arc::default(),
         })
     }
 

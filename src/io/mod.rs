@@ -20,6 +20,7 @@ mod clock;
 mod conformance;
 mod filesystem;
 mod fs;
+pub(crate) mod inventory;
 mod lock;
 pub(crate) mod mapped;
 mod memory;

@@ -112,7 +112,7 @@ pub const EVENTS: usize = Event::Conflated as usize + 1;
 pub struct Flow {
     events: [Number; EVENTS],
     /// Time from push to delivery, in microseconds, summed over the messages that were handed out.
-    lag_us: Number,
+    pub(crate) lag_us: Number,
     /// The longest of this minute.
     lag_peak_us: Number,
 }

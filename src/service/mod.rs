@@ -25,6 +25,7 @@ pub(crate) mod push;
 pub(crate) mod read;
 pub(crate) mod replay;
 mod resend;
+pub(crate) mod surveys;
 pub(crate) mod time;
 pub(crate) mod transaction;
 

@@ -5,6 +5,7 @@
 mod admin;
 mod binary;
 mod conflation;
+mod console;
 mod messages;
 mod observability;
 mod reads;

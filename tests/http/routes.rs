@@ -63,7 +63,7 @@ async fn head_is_get_without_a_body() {
 async fn unknown_paths_are_404_as_json() {
     let mut server = start(Config::defaults()).await;
     for path in [
-        "/",
+        "/assets/missing.js",
         "/api",
         "/api/v1/push/",
         "/api/v1/nope",

@@ -1,9 +1,11 @@
 //! Reads that take no lease: browsing, fetching by offset, dead-letter lists and counts.
 
 pub(crate) mod browse;
+pub(crate) mod catalog;
 pub(crate) mod dead_letters;
 pub(crate) mod reads;
 pub(crate) mod survey;
+pub(crate) mod survey_slice;
 
 #[cfg(test)]
 mod tests;

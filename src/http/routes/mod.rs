@@ -2,6 +2,7 @@
 
 mod admin;
 mod auth;
+pub(crate) mod console;
 mod evidence;
 pub(crate) mod observe;
 pub(crate) mod queue;
@@ -15,6 +16,7 @@ pub(super) fn all() -> Vec<Route> {
         observe::routes(),
         evidence::routes(),
         auth::routes(),
+        console::routes(),
         openapi::routes(),
     ]
     .into_iter()

@@ -39,6 +39,7 @@ use super::App;
 use super::routes::observe::metrics::sample;
 use super::routing::router::dispatch;
 use super::routing::{ApiError, Request};
+use crate::http::routes::console;
 use crate::io::Clock;
 
 /// Minimum buffer limit of a connection. It grows with `limits.header_bytes`, so that the error can name that setting.
@@ -175,7 +176,7 @@ async fn answer(mut request: Request, conn: Arc<Conn>) -> Result<Response<Answer
     let is_probe = request.parts.uri.path().starts_with("/health");
     let cors = request.app.browsers.cors(&request.parts);
     let preflight = || cors.as_ref().and_then(|_| Cors::preflight(&request.parts));
-    let mut response = match check(&request, is_clear, is_probe).map(|()| preflight()) {
+    let mut response = match screen(&request, is_clear, is_probe).map(|file| file.or_else(preflight)) {
         Ok(Some(response)) => response,
         Err(error) => error.into_response(),
         Ok(None) => dispatch(&mut request, &conn).await.unwrap_or_else(ApiError::into_response),
@@ -222,8 +223,18 @@ fn close(response: &mut Response<Answer>) {
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
 }
 
+/// Checks a request before it is routed, and returns the response if it is for a file of the console.
+fn screen(request: &Request, is_clear: bool, is_probe: bool) -> Result<Option<Response<Answer>>, ApiError> {
+    check(request, is_clear)?;
+    let file = console::files::serve(&request.parts);
+    if file.is_none() && !is_probe {
+        request.app.browsers.check(&request.parts)?;
+    }
+    Ok(file)
+}
+
 /// What is refused whatever the path.
-fn check(request: &Request, is_clear: bool, is_probe: bool) -> Result<(), ApiError> {
+fn check(request: &Request, is_clear: bool) -> Result<(), ApiError> {
     let (parts, limits) = (&request.parts, &request.app.config.limits);
     if !is_clear {
         return Err(ApiError::bad_http(
@@ -271,5 +282,5 @@ fn check(request: &Request, is_clear: bool, is_probe: bool) -> Result<(), ApiErr
     if encodings.any(|encoding| !encoding.as_bytes().eq_ignore_ascii_case(b"identity")) {
         return Err(ApiError::encoding());
     }
-    if is_probe { Ok(()) } else { request.app.browsers.check(parts) }
+    Ok(())
 }

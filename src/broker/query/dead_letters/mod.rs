@@ -8,6 +8,7 @@
 //!
 //! Must not: read payloads; a row says where its copy is.
 
+pub(crate) mod by_error;
 pub(crate) mod list;
 
 use std::collections::BTreeSet;

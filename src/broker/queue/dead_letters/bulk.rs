@@ -8,6 +8,7 @@ use super::removal::{Replay, Replayed, replay_letter};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::query::dead_letters::by_error::error_hash;
 use crate::broker::query::dead_letters::list::{DeadLetterRow, letter_row};
 use crate::broker::query::dead_letters::{LetterFilter, Walk, walk_letters};
 use crate::broker::reclaim::retention::Retention;
@@ -36,6 +37,7 @@ pub enum ReplayScope {
 /// Finds the oldest dead letters that match a filter, and counts all matches.
 pub(crate) struct SelectLetters {
     walk: Walk,
+    error_hash: Option<u128>,
     limit: usize,
     oldest: VecDeque<LetterKey>,
     matched: u64,
@@ -43,7 +45,18 @@ pub(crate) struct SelectLetters {
 
 impl SelectLetters {
     pub(crate) fn new(filter: LetterFilter, limit: usize) -> SelectLetters {
-        SelectLetters { walk: Walk::new(filter), limit, oldest: VecDeque::new(), matched: 0 }
+        SelectLetters {
+            walk: Walk::new(filter),
+            error_hash: None,
+            limit,
+            oldest: VecDeque::new(),
+            matched: 0,
+        }
+    }
+
+    /// Selects only dead letters whose whole error text has this hash.
+    pub(crate) fn with_error_hash(self, hash: u128) -> SelectLetters {
+        SelectLetters { walk: self.walk.reading_errors(), error_hash: Some(hash), ..self }
     }
 }
 
@@ -54,6 +67,11 @@ impl Task for SelectLetters {
 
     fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
         for key in walk_letters(cx, &mut self.walk)? {
+            if let Some(hash) = self.error_hash
+                && cx.state.dead_letters.get(&key).is_none_or(|letter| error_hash(&letter.error) != hash)
+            {
+                continue;
+            }
             self.matched += 1;
             self.oldest.push_front(key);
         }

@@ -234,6 +234,15 @@ impl Ledger {
         self.tables.unknown.iter().filter_map(|(since, id)| Some((*since, self.operations.get(id)?)))
     }
 
+    /// Continues `unknown` after one of its entries.
+    pub(in crate::broker) fn unknown_after(
+        &self,
+        last: (WallTime, OperationId),
+    ) -> impl Iterator<Item = (WallTime, &Arc<Operation>)> {
+        let rest = self.tables.unknown.range(last..).filter(move |entry| **entry != last);
+        rest.filter_map(|(since, id)| Some((*since, self.operations.get(id)?)))
+    }
+
     /// The operation that a message asks for which a cursor has to pass yet.
     #[must_use]
     pub fn at(&self, group: GroupId, partition: PartitionId, offset: Offset) -> Option<&Arc<Operation>> {

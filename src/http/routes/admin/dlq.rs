@@ -57,7 +57,7 @@ const PURGE_EXAMPLE: &str = "queue=orders&partition=eu&consumerGroup=billing&tra
     &from=2026-11-30T12:00:00Z&to=2026-11-30T13:00:00Z";
 
 const REPLAY_MATCHING_EXAMPLE: &str = "queue=orders&partition=eu&consumerGroup=billing&transactionId=order-4711&error=customer\
-    &from=2026-11-30T12:00:00Z&to=2026-11-30T13:00:00Z&limit=10000&dryRun=false";
+    &from=2026-11-30T12:00:00Z&to=2026-11-30T13:00:00Z&limit=10000&dryRun=false&errorHash=99aa06d3014798d86001c324468d497f";
 
 /// Rows of a page that does not say.
 const LIMIT_DEFAULT: u64 = 100;

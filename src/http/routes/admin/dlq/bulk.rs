@@ -31,7 +31,12 @@ pub(super) async fn replay_matching(request: &mut Request) -> Reply {
     };
     let limit = page::whole(query, "limit", MAX_LETTERS)?.min(MAX_LETTERS);
     let dry_run = query.flag("dryRun").map_err(ApiError::bad_request)?;
-    let select = SelectLetters::new(filter, if dry_run { 0 } else { limit as usize });
+    let mut select = SelectLetters::new(filter, if dry_run { 0 } else { limit as usize });
+    if let Some(hash) = query.get("errorHash") {
+        let invalid =
+            |_| ApiError::bad_request("errorHash must be a value from GET /api/v1/console/dead-letters");
+        select = select.with_error_hash(u128::from_str_radix(hash, 16).map_err(invalid)?);
+    }
     let (mut keys, matched) = app.within(Duration::ZERO, app.handle()?.run(select)).await?;
     let (mut progress, mut stopped) = (Progress::default(), None);
     while !keys.is_empty() && stopped.is_none() {

@@ -51,6 +51,7 @@ pub(crate) async fn sample(app: Arc<App>, clock: Clock) {
         requests.timers.add(1);
         requests.late_us.add(late_us);
         requests.late_peak_us.raise(late_us);
+        app.recent.record(app.meters(), &clock);
         let tick = clock.wall_us() / TICK_US;
         if std::mem::replace(&mut ticked, tick) != tick {
             // It fails when the runtime ends, and this with it.

@@ -1,0 +1,150 @@
+//! Lists queues and their consumer groups with the numbers that need no visit to any partition.
+
+use std::sync::Arc;
+
+use hashbrown::HashMap;
+
+use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::staging::{Staging, task::Task};
+use crate::broker::state::journal::Journal;
+use crate::broker::state::{Queue, State};
+use crate::types::{OperationId, QueueId, QueueOptions, WallTime};
+
+/// Queues, groups or operations per step.
+const ROWS_PER_STEP: usize = 1024;
+
+/// Only the oldest indeterminate operations are counted.
+const MAX_OPERATIONS: usize = 100_000;
+
+#[derive(Default)]
+pub(crate) struct Catalog {
+    /// In no particular order.
+    pub(crate) queues: HashMap<QueueId, CatalogQueue>,
+    /// Namespace, task and options, if a single queue was requested.
+    pub(crate) settings: Option<(String, String, QueueOptions)>,
+    pub(crate) now: WallTime,
+}
+
+pub(crate) struct CatalogQueue {
+    pub(crate) name: Arc<str>,
+    pub(crate) partitions: u64,
+    pub(crate) dead_letters: u64,
+    pub(crate) groups: Vec<CatalogGroup>,
+    pub(crate) indeterminate: u64,
+    /// Operations that have been indeterminate for longer than their contract allows.
+    pub(crate) overdue: u64,
+    pub(crate) indeterminate_since: Option<WallTime>,
+}
+
+pub(crate) struct CatalogGroup {
+    pub(crate) name: Arc<str>,
+    /// False if a subscription covers the queue, but the group has not popped from it yet.
+    pub(crate) is_registered: bool,
+    pub(crate) has_contract: bool,
+    pub(crate) conflating: bool,
+    pub(crate) dead_letters: u64,
+}
+
+pub(crate) struct ListCatalog {
+    only: Option<String>,
+    /// Positions in the table of queues that remain. It is walked downwards, so a deletion hides no other queue.
+    remaining: usize,
+    last_operation: (WallTime, OperationId),
+    operations: usize,
+    catalog: Catalog,
+}
+
+impl ListCatalog {
+    /// Lists one queue, or all.
+    pub(crate) fn new(only: Option<String>) -> ListCatalog {
+        let last_operation = (WallTime(0), OperationId(0));
+        ListCatalog {
+            only,
+            remaining: usize::MAX,
+            last_operation,
+            operations: 0,
+            catalog: Catalog::default(),
+        }
+    }
+
+    /// Returns the number of rows added.
+    fn add(&mut self, state: &State, queue: &Queue) -> usize {
+        let groups = state.consumers(queue).filter_map(|consumer| {
+            let group = consumer.id().and_then(|id| state.groups.get(&id));
+            Some(CatalogGroup {
+                name: state.describe(consumer)?.0,
+                is_registered: group.is_some(),
+                has_contract: group.is_some_and(|group| state.ledger.contract(group.id).is_some()),
+                conflating: group.is_some_and(|group| group.conflating),
+                dead_letters: group.map_or(0, |group| group.letters.into()),
+            })
+        });
+        let row = CatalogQueue {
+            name: Arc::clone(&queue.name),
+            partitions: queue.partitions.len() as u64,
+            dead_letters: queue.letters.len() as u64,
+            groups: groups.collect(),
+            indeterminate: 0,
+            overdue: 0,
+            indeterminate_since: None,
+        };
+        let rows = 1 + row.groups.len();
+        self.catalog.queues.insert(queue.id, row);
+        rows
+    }
+
+    fn list_queues(&mut self, state: &State) -> Result<(), Block> {
+        if let Some(name) = self.only.take() {
+            self.remaining = 0;
+            if let Some(queue) = state.queue_named(&name) {
+                self.add(state, queue);
+                self.catalog.settings =
+                    Some((queue.namespace.clone(), queue.task.clone(), queue.options.clone()));
+            }
+        }
+        self.remaining = self.remaining.min(state.queues.len());
+        self.catalog.queues.reserve(self.remaining);
+        let mut rows = 0;
+        while let Some((_, queue)) = self.remaining.checked_sub(1).and_then(|at| state.queues.get_index(at)) {
+            if rows >= ROWS_PER_STEP {
+                return Err(Block::Yield);
+            }
+            self.remaining -= 1;
+            // Internal queues have no name.
+            rows += if queue.name.is_empty() { 1 } else { self.add(state, queue) };
+        }
+        Ok(())
+    }
+
+    fn count_operations(&mut self, state: &State) -> Result<(), Block> {
+        let operations =
+            state.ledger.unknown_after(self.last_operation).take(MAX_OPERATIONS - self.operations);
+        for (index, (since, operation)) in operations.enumerate() {
+            if index == ROWS_PER_STEP {
+                return Err(Block::Yield);
+            }
+            self.operations += 1;
+            self.last_operation = (since, operation.id);
+            let Some(queue) = self.catalog.queues.get_mut(&operation.queue) else { continue };
+            let limit = state.ledger.contract_of(operation).map(|contract| contract.unknown_max_seconds);
+            let due = limit.map(|seconds| since.0 + u64::from(seconds) * 1_000_000);
+            queue.indeterminate += 1;
+            queue.overdue += u64::from(due.is_some_and(|due| due < self.catalog.now.0));
+            queue.indeterminate_since.get_or_insert(since);
+        }
+        Ok(())
+    }
+}
+
+impl Task for ListCatalog {
+    type Output = Catalog;
+    type Uses<'a> = ();
+    const READ_ONLY: bool = true;
+
+    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Catalog, Interrupt> {
+        self.catalog.now = cx.moment();
+        self.list_queues(cx.state)?;
+        self.count_operations(cx.state)?;
+        Ok(std::mem::take(&mut self.catalog))
+    }
+}

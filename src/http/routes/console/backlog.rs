@@ -1,0 +1,139 @@
+//! Joins the current list of queues and groups with the latest message counts, within the caller's scope.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use hashbrown::HashMap;
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::is_visible;
+use crate::broker::query::catalog::{Catalog, ListCatalog};
+use crate::broker::query::survey::Survey;
+use crate::http::App;
+use crate::http::routing::ApiError;
+use crate::service::surveys::Subject;
+use crate::types::WallTime;
+
+/// The numbers of one or more queues. Null means not counted yet.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct QueueFigures {
+    pub(super) partitions: u64,
+    pub(super) groups: u64,
+    pub(super) dead_letters: u64,
+    pub(super) indeterminate: u64,
+    pub(super) overdue: u64,
+    pub(super) stored: Option<u64>,
+    pub(super) pending: Option<u64>,
+    pub(super) processing: Option<u64>,
+    pub(super) bytes: Option<u64>,
+    /// The longest lag of any consumer group.
+    pub(super) lag_seconds: Option<u64>,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct QueueBacklog<'a> {
+    pub(super) name: &'a str,
+    /// Age of the oldest indeterminate outcome.
+    pub(super) indeterminate_seconds: Option<u64>,
+    #[serde(flatten)]
+    pub(super) figures: QueueFigures,
+}
+
+/// A consumer group in one queue. Null means not counted yet.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct GroupBacklog<'a> {
+    pub(super) queue: &'a str,
+    pub(super) name: &'a str,
+    contract: bool,
+    conflating: bool,
+    pub(super) dead_letters: u64,
+    pub(super) lag: Option<u64>,
+    /// Age of the oldest unacknowledged message.
+    pub(super) lag_seconds: Option<u64>,
+    pub(super) partitions_behind: Option<u64>,
+}
+
+pub(super) struct Backlog {
+    pub(super) catalog: Catalog,
+    /// Not limited to the caller's scope.
+    pub(super) survey: Option<Arc<Survey>>,
+}
+
+impl Backlog {
+    pub(super) async fn load(app: &App, subject: Subject) -> Result<Backlog, ApiError> {
+        let (handle, list) = (app.handle()?, ListCatalog::new(subject.query().queue));
+        let both = async { tokio::try_join!(handle.run(list), app.surveys.get(handle, subject)) };
+        let (mut catalog, survey) = app.within(Duration::ZERO, both).await?;
+        catalog.queues.retain(|_, queue| is_visible(app, &queue.name));
+        Ok(Backlog { catalog, survey })
+    }
+
+    /// Seconds since the messages were counted.
+    pub(super) fn count_age(&self) -> Option<u64> {
+        Some(seconds(self.survey.as_ref()?.now, self.catalog.now))
+    }
+
+    /// The age that a message had when it was counted.
+    pub(super) fn age(&self, pushed: Option<WallTime>) -> Option<u64> {
+        Some(seconds(pushed?, self.survey.as_ref()?.now))
+    }
+
+    /// The queues and the groups, unordered.
+    pub(super) fn rows(&self) -> (Vec<QueueBacklog<'_>>, Vec<GroupBacklog<'_>>) {
+        let empty = Survey::default();
+        let survey = self.survey.as_deref().unwrap_or(&empty);
+        // By id, so that a queue does not inherit the counts of a deleted one with the same name.
+        let counts: HashMap<_, _> = survey.queues.iter().map(|row| (row.id, row)).collect();
+        let lags: HashMap<_, _> = survey.groups.iter().map(|row| ((&*row.queue, &*row.name), row)).collect();
+        let (mut queues, mut groups) = (Vec::new(), Vec::new());
+        for (id, queue) in &self.catalog.queues {
+            let (counted, first_group) = (counts.get(id), groups.len());
+            groups.extend(queue.groups.iter().filter_map(|group| {
+                let lag = counted.and(lags.get(&(&*queue.name, &*group.name)));
+                (group.is_registered || lag.is_some()).then(|| GroupBacklog {
+                    queue: &queue.name,
+                    name: &group.name,
+                    contract: group.has_contract,
+                    conflating: group.conflating,
+                    dead_letters: group.dead_letters,
+                    lag: lag.map(|row| row.lag),
+                    lag_seconds: lag.map(|row| self.age(row.unread_since).unwrap_or(0)),
+                    partitions_behind: lag.map(|row| row.lagging),
+                })
+            }));
+            let figures = QueueFigures {
+                partitions: queue.partitions,
+                groups: (groups.len() - first_group) as u64,
+                dead_letters: queue.dead_letters,
+                indeterminate: queue.indeterminate,
+                overdue: queue.overdue,
+                stored: counted.map(|row| row.counts.total),
+                pending: counted.map(|row| row.counts.pending),
+                processing: counted.map(|row| row.counts.processing),
+                bytes: counted.map(|row| row.bytes),
+                lag_seconds: groups.iter().skip(first_group).filter_map(|group| group.lag_seconds).max(),
+            };
+            let indeterminate_seconds =
+                queue.indeterminate_since.map(|since| seconds(since, self.catalog.now));
+            queues.push(QueueBacklog { name: &queue.name, indeterminate_seconds, figures });
+        }
+        (queues, groups)
+    }
+}
+
+fn seconds(from: WallTime, to: WallTime) -> u64 {
+    to.0.saturating_sub(from.0) / 1_000_000
+}
+
+/// Keeps the first `limit` rows in the order of `key`, without sorting the others.
+pub(super) fn keep_first<T, K: Ord>(rows: &mut Vec<T>, limit: usize, key: impl Fn(&T) -> K) {
+    if limit < rows.len() {
+        rows.select_nth_unstable_by_key(limit, &key);
+        rows.truncate(limit);
+    }
+    rows.sort_unstable_by_key(key);
+}

@@ -1,0 +1,60 @@
+//! Dead letters grouped by error.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::backlog::keep_first;
+use super::is_visible;
+use crate::broker::query::dead_letters::LetterFilter;
+use crate::broker::query::dead_letters::by_error::CountByError;
+use crate::http::codec::response::{Reply, json_value};
+use crate::http::routing::Request;
+use crate::service::json::wire_time;
+
+const MAX_ROWS: usize = 200;
+const MAX_ERROR_CHARACTERS: usize = 200;
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct ErrorGroups<'a> {
+    /// Most frequent first.
+    rows: Vec<ErrorGroup<'a>>,
+    /// Older dead letters or rare errors were left out.
+    truncated: bool,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct ErrorGroup<'a> {
+    queue: &'a str,
+    group: &'a str,
+    /// The first 200 characters of the error text.
+    error: String,
+    /// Selects exactly this error text in a bulk replay.
+    error_hash: String,
+    count: u64,
+    last_failed_at: String,
+}
+
+pub(super) async fn by_error(request: &mut Request) -> Reply {
+    let (app, query) = (&*request.app, request.query()?);
+    let [queue, group, error] =
+        ["queue", "consumerGroup", "error"].map(|key| query.text(key).map(str::to_owned));
+    let task = CountByError::new(LetterFilter { queue, group, error, ..LetterFilter::default() });
+    let counts = app.within(Duration::ZERO, app.handle()?.run(task)).await?;
+    let mut groups: Vec<_> = counts.groups.iter().filter(|(key, _)| is_visible(app, &key.queue)).collect();
+    let truncated = counts.truncated || groups.len() > MAX_ROWS;
+    keep_first(&mut groups, MAX_ROWS, |(key, error)| (Reverse((error.count, error.last_failed)), *key));
+    let rows = groups.into_iter().map(|(key, error)| ErrorGroup {
+        queue: &key.queue,
+        group: &key.group,
+        error: error.text.chars().take(MAX_ERROR_CHARACTERS).collect(),
+        error_hash: format!("{:032x}", key.hash),
+        count: error.count,
+        last_failed_at: wire_time(error.last_failed),
+    });
+    Ok(json_value(&ErrorGroups { rows: rows.collect(), truncated }))
+}

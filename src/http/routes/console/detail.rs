@@ -1,0 +1,103 @@
+//! One queue with its partitions, or one of its consumer groups with its cursors.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use schemars::JsonSchema;
+use serde::Serialize;
+use serde_json::Value;
+
+use super::backlog::{Backlog, GroupBacklog, QueueBacklog, keep_first};
+use crate::http::codec::page::ROWS_MAX;
+use crate::http::codec::response::{Reply, json_value};
+use crate::http::routing::{ApiError, Request};
+use crate::service::configure::options_with_policy;
+use crate::service::json::wire_time;
+use crate::service::surveys::Subject;
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct BacklogDetail<'a> {
+    /// Age of the message counts; null while the first count is in progress.
+    count_age_seconds: Option<u64>,
+    queue: QueueBacklog<'a>,
+    options: Value,
+    groups: Vec<GroupBacklog<'a>>,
+    /// Without `group`: the partitions with the most pending messages.
+    partitions: Vec<PartitionBacklog<'a>>,
+    /// With `group`: the cursors that are furthest behind.
+    cursors: Vec<CursorBacklog<'a>>,
+    /// There are more partitions or cursors.
+    truncated: bool,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct PartitionBacklog<'a> {
+    name: &'a str,
+    stored: u64,
+    pending: u64,
+    processing: u64,
+    dead_letters: u64,
+    lag_seconds: Option<u64>,
+    newest: Option<String>,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct CursorBacklog<'a> {
+    partition: &'a str,
+    offset: u64,
+    lag: u64,
+    lag_seconds: Option<u64>,
+    leased: bool,
+}
+
+pub(super) async fn queue(request: &mut Request) -> Reply {
+    let (app, query) = (&*request.app, request.query()?);
+    let name = query.text("queue").ok_or_else(|| ApiError::bad_request("the parameter queue is required"))?;
+    let subject = match query.text("group") {
+        Some(group) => Subject::Group { queue: name.to_owned(), group: group.to_owned() },
+        None => Subject::Queue(name.to_owned()),
+    };
+    let backlog = Backlog::load(app, subject).await?;
+    let (mut queues, mut groups) = backlog.rows();
+    let Some((queue, (namespace, task, options))) = queues.pop().zip(backlog.catalog.settings.as_ref())
+    else {
+        return Err(ApiError::not_found("Queue not found; it may have been deleted"));
+    };
+    if let Some(wanted) = query.text("group") {
+        groups.retain(|group| group.name == wanted);
+        if groups.is_empty() {
+            return Err(ApiError::not_found("Consumer group not found; it may have been deleted"));
+        }
+    }
+    keep_first(&mut groups, ROWS_MAX as usize, |group| (Reverse(group.lag), group.name));
+    let policy = app.within(Duration::ZERO, app.handle()?.policy(name)).await?;
+    let survey = backlog.survey.clone().filter(|_| queue.figures.stored.is_some()).unwrap_or_default();
+    let partitions = survey.partitions.iter().map(|row| PartitionBacklog {
+        name: &row.name,
+        stored: row.counts.total,
+        pending: row.counts.pending,
+        processing: row.counts.processing,
+        dead_letters: row.counts.dead_letters,
+        lag_seconds: backlog.age(row.unread_since),
+        newest: row.newest.map(wire_time),
+    });
+    let cursors = survey.pairs.iter().map(|row| CursorBacklog {
+        partition: &row.partition,
+        offset: row.next.0,
+        lag: row.lag,
+        lag_seconds: backlog.age(row.unread_since),
+        leased: row.lease.is_some(),
+    });
+    Ok(json_value(&BacklogDetail {
+        count_age_seconds: backlog.count_age(),
+        queue,
+        options: options_with_policy(namespace, task, options, &policy),
+        groups,
+        partitions: partitions.collect(),
+        cursors: cursors.collect(),
+        truncated: survey.truncated,
+    }))
+}

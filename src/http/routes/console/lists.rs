@@ -1,0 +1,80 @@
+//! Searched, sorted and paged lists of queues and consumer groups.
+
+use std::cmp::Reverse;
+
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::backlog::{Backlog, GroupBacklog, QueueBacklog, keep_first};
+use crate::http::codec::page::{ROWS_MAX, whole};
+use crate::http::codec::response::{Reply, json_value};
+use crate::http::routing::{ApiError, Request};
+use crate::service::surveys::Subject;
+
+const DEFAULT_ROWS: u64 = 50;
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct BacklogPage<Row> {
+    rows: Vec<Row>,
+    /// The rows that match, on all pages.
+    total: usize,
+    /// Age of the message counts; null while the first count is in progress.
+    count_age_seconds: Option<u64>,
+}
+
+/// A value of `sort`, and the number by which it orders rows, largest first.
+type Order<Row> = (&'static str, fn(&Row) -> Option<u64>);
+
+pub(super) async fn queues(request: &mut Request) -> Reply {
+    let backlog = Backlog::load(&request.app, Subject::All).await?;
+    let orders: &[Order<QueueBacklog<'_>>] = &[
+        ("name", |_| None),
+        ("pending", |row| row.figures.pending),
+        ("age", |row| row.figures.lag_seconds),
+        ("deadLetters", |row| Some(row.figures.dead_letters)),
+        ("partitions", |row| Some(row.figures.partitions)),
+        ("bytes", |row| row.figures.bytes),
+    ];
+    page(request, &backlog, backlog.rows().0, orders, |row| [row.name])
+}
+
+pub(super) async fn groups(request: &mut Request) -> Reply {
+    let backlog = Backlog::load(&request.app, Subject::All).await?;
+    let orders: &[Order<GroupBacklog<'_>>] = &[
+        ("name", |_| None),
+        ("pending", |row| row.lag),
+        ("age", |row| row.lag_seconds),
+        ("deadLetters", |row| Some(row.dead_letters)),
+        ("partitions", |row| row.partitions_behind),
+    ];
+    page(request, &backlog, backlog.rows().1, orders, |row| [row.name, row.queue])
+}
+
+/// `names` are searched, and break ties in the order.
+fn page<'a, Row: Serialize, const N: usize>(
+    request: &Request,
+    backlog: &Backlog,
+    mut rows: Vec<Row>,
+    orders: &[Order<Row>],
+    names: impl Fn(&Row) -> [&'a str; N],
+) -> Reply {
+    let query = request.query()?;
+    let Some((_, value)) = orders.iter().find(|(name, _)| *name == query.text("sort").unwrap_or("name"))
+    else {
+        let valid: Vec<&str> = orders.iter().map(|(name, _)| *name).collect();
+        return Err(ApiError::bad_request(format!("sort must be one of {}", valid.join(", "))));
+    };
+    if let Some(search) = query.text("search").map(str::to_lowercase) {
+        rows.retain(|row| names(row).iter().any(|name| name.to_lowercase().contains(&search)));
+    }
+    let total = rows.len();
+    let offset = whole(&query, "offset", 0)?.min(total as u64) as usize;
+    let limit = whole(&query, "limit", DEFAULT_ROWS)?.min(ROWS_MAX.into()) as usize;
+    keep_first(&mut rows, offset + limit, |row| (Reverse(value(row)), names(row)));
+    Ok(json_value(&BacklogPage {
+        rows: rows.split_off(offset),
+        total,
+        count_age_seconds: backlog.count_age(),
+    }))
+}

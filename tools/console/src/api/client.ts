@@ -1,0 +1,109 @@
+// Requests to the daemon, and the bearer token.
+import { findNodeAtLocation, parseTree, type Node } from "jsonc-parser";
+
+const TOKEN = "comb.token";
+const TIMEOUT_MS = 30_000;
+
+export type Params = Record<string, string | number | boolean | null | undefined>;
+
+/** A failed request. The status is 0 if there was no response. */
+export class ApiError extends Error {
+  constructor(
+    message: string,
+    readonly status = 0,
+    readonly code = "",
+  ) {
+    super(message);
+  }
+}
+
+export const asError = (error: unknown) =>
+  error instanceof ApiError ? error : new ApiError(error instanceof Error ? error.message : String(error));
+
+export const token = {
+  get: () => sessionStorage.getItem(TOKEN) ?? localStorage.getItem(TOKEN),
+  clear() {
+    sessionStorage.removeItem(TOKEN);
+    localStorage.removeItem(TOKEN);
+  },
+  set(value: string, remember: boolean) {
+    token.clear();
+    (remember ? localStorage : sessionStorage).setItem(TOKEN, value);
+  },
+};
+
+/** Appends the parameters that have a value. */
+export function withQuery(path: string, params: Params): string {
+  const pairs = Object.entries(params).flatMap(([key, value]) =>
+    value == null || value === "" ? [] : `${key}=${encodeURIComponent(value)}`,
+  );
+  return pairs.length ? `${path}?${pairs.join("&")}` : path;
+}
+
+/** Browsers resolve these in a path even if they are escaped, which would address a different resource. */
+export const isDotSegment = (name: string) => name === "." || name === "..";
+
+/** An API path from unescaped segments. */
+export function api(segments: string[], params: Params = {}): string {
+  if (segments.some(isDotSegment))
+    throw new ApiError('A browser cannot address the names "." and "..". Use curl --path-as-is.');
+  return withQuery(`/api/v1/${segments.map(encodeURIComponent).join("/")}`, params);
+}
+
+function rejection(status: number, text: string): ApiError {
+  try {
+    const body = JSON.parse(text) as Record<string, string | undefined>;
+    return new ApiError(
+      [body.error ?? `Status ${status}`, body.detail ?? body.message].filter(Boolean).join(": "),
+      status,
+      body.code,
+    );
+  } catch {
+    return new ApiError(`Unexpected response with status ${status}. Check any proxy in front of the daemon.`, status);
+  }
+}
+
+async function request(url: string, init: RequestInit): Promise<string> {
+  const bearer = token.get();
+  const headers = { "content-type": "application/json", ...(bearer && { authorization: `Bearer ${bearer}` }) };
+  const signal = AbortSignal.any([AbortSignal.timeout(TIMEOUT_MS), ...(init.signal ? [init.signal] : [])]);
+  let response, text;
+  try {
+    response = await fetch(url, { ...init, headers, signal, cache: "no-store" });
+    text = await response.text();
+  } catch {
+    const advice = init.method
+      ? "The change may have been applied; check before you repeat it."
+      : "Check that combd is running and reachable.";
+    throw new ApiError(`The daemon did not respond. ${advice}`);
+  }
+  // The health check explains a 503 in its normal format.
+  if (response.ok || (url === "/health" && text.includes('"phase"'))) return text;
+  const error = rejection(response.status, text);
+  if (response.status === 401 && bearer === token.get())
+    dispatchEvent(new CustomEvent("unauthorized", { detail: bearer ? error.message : "" }));
+  throw error;
+}
+
+export const get = async <T>(url: string, signal?: AbortSignal) => JSON.parse(await request(url, { signal })) as T;
+
+/** Sends a change. A string body is sent as it is. */
+export async function send<T>(method: "POST" | "DELETE", url: string, body?: object | string): Promise<T> {
+  return JSON.parse(await request(url, { method, body: typeof body === "string" ? body : JSON.stringify(body) })) as T;
+}
+
+/** Reads a message or a list of them, and adds each payload's text as `source`: parsing it would round large numbers. */
+export async function getMessages<T>(url: string, signal: AbortSignal): Promise<T> {
+  interface Row {
+    source: string | null;
+    payloadAvailable?: boolean;
+  }
+  const text = await request(url, { signal });
+  const body = JSON.parse(text) as Row & { messages?: Row[] };
+  const tree = parseTree(text) as Node;
+  (body.messages ?? [body]).forEach((row, index) => {
+    const node = findNodeAtLocation(tree, body.messages ? ["messages", index, "data"] : ["data"]);
+    row.source = node && row.payloadAvailable !== false ? text.slice(node.offset, node.offset + node.length) : null;
+  });
+  return body as T;
+}

@@ -1,0 +1,243 @@
+// The parts of the daemon's responses that the console reads. Times are RFC 3339; null means not known.
+
+export interface Identity {
+  standalone: boolean;
+  subject: string | null;
+  roles: string[];
+  queues: string[] | null;
+  reconcile: boolean;
+  owners?: string[];
+}
+
+export interface Health {
+  phase: string;
+  version: string;
+  cause: string | null;
+  progress: { doneBytes: number; totalBytes: number };
+}
+
+export interface Counted {
+  /** Age of the message counts; null while the first count is running. */
+  countAgeSeconds: number | null;
+}
+
+export interface Listing<Row> extends Counted {
+  rows: Row[];
+  total: number;
+}
+
+export interface Queue {
+  name: string;
+  partitions: number;
+  groups: number;
+  deadLetters: number;
+  indeterminate: number;
+  overdue: number;
+  stored: number | null;
+  pending: number | null;
+  processing: number | null;
+  bytes: number | null;
+  lagSeconds: number | null;
+}
+
+export interface Group {
+  queue: string;
+  name: string;
+  contract: boolean;
+  conflating: boolean;
+  deadLetters: number;
+  lag: number | null;
+  lagSeconds: number | null;
+  partitionsBehind: number | null;
+}
+
+export interface Issue {
+  kind: "overdue" | "indeterminate" | "lag" | "dead_letters" | "no_consumer";
+  queue: string;
+  group: string | null;
+  count: number;
+  seconds: number | null;
+}
+
+export interface Disk {
+  freeBytes: number;
+  totalBytes: number;
+  reserveBytes: number;
+}
+
+export interface Summary extends Counted {
+  totals: Omit<Queue, "name">;
+  queues: number;
+  issues: Issue[];
+  issueCount: number;
+  slowest: Group[];
+  /** Null for a token that is limited to some queues. */
+  node: {
+    disk: Disk | null;
+    memoryBytes: number;
+    cpuPercent: number | null;
+    corruptReads: number;
+    doubleEffects: number;
+  } | null;
+}
+
+export interface Partition {
+  name: string;
+  stored: number;
+  pending: number;
+  processing: number;
+  deadLetters: number;
+  lagSeconds: number | null;
+  newest: string | null;
+}
+
+export interface Cursor {
+  partition: string;
+  offset: number;
+  lag: number;
+  lagSeconds: number | null;
+  leased: boolean;
+}
+
+export interface QueueDetail extends Counted {
+  queue: Queue;
+  options: Record<string, unknown>;
+  groups: Group[];
+  partitions: Partition[];
+  cursors: Cursor[];
+  truncated: boolean;
+}
+
+export interface Point {
+  time: number;
+  pushed: number;
+  completed: number;
+  failed: number;
+  deliveryMs: number | null;
+  commits: number | null;
+  commitMs: number | null;
+}
+
+export interface Message {
+  queue: string;
+  partition: string;
+  partitionId: string;
+  transactionId: string | null;
+  createdAt: string;
+  status: string;
+  offset?: number;
+  producerSub: string | null;
+  errorMessage?: string | null;
+  consumerGroups?: { name: string; consumed: boolean; leaseExpiresAt: string | null }[];
+  operations?: { group: string; operationId: string; state: string }[];
+  /** The payload's JSON text as stored, or null if it cannot be read. */
+  source: string | null;
+}
+
+export interface DeadLetter extends Omit<Message, "status"> {
+  id: string;
+  consumerGroup: string;
+  errorMessage: string;
+  retryCount: number;
+  failedAt: string;
+  operationId?: string;
+}
+
+export interface ErrorGroup {
+  queue: string;
+  group: string;
+  error: string;
+  errorHash: string;
+  count: number;
+  lastFailedAt: string;
+}
+
+export interface Evidence {
+  resultId?: string;
+  source?: string;
+  sourceAssumed?: boolean;
+  recordedAt?: string;
+  kind?: string;
+}
+
+export interface HistoryEvent {
+  at: string;
+  event: string;
+  fence?: number;
+  attemptId?: string;
+  resultId?: string;
+  source?: string;
+  reference?: string;
+  reason?: string;
+  by?: string;
+  subject?: string;
+}
+
+export interface Operation {
+  id: string;
+  key?: string;
+  queue: string;
+  group: string;
+  state: string;
+  verdict: string;
+  fence: number;
+  attempts: number;
+  providerKey: string;
+  contractVersion: number;
+  requiredEffect?: string;
+  reconciler?: string;
+  reason?: string;
+  receivedAt?: string;
+  retentionExpiresAt?: string;
+  conflictsWith?: string;
+  schemaVersion?: string;
+  inLane: boolean;
+  attempt?: { id: string; callBefore?: string };
+  heartbeat?: { at: string; progress?: string };
+  evidence?: Evidence;
+  anomalies: Evidence[];
+  history?: HistoryEvent[];
+  historyOmitted?: number;
+  notRecorded?: string[];
+  messages?: { partitionId: string; offset: number; transactionId: string }[];
+  deadLetters?: { id: string; partitionId: string; offset: number }[];
+}
+
+export interface OperationPage {
+  operations: Operation[];
+  next: string | null;
+  warning?: string;
+  unreadable?: number;
+}
+
+export interface Contract {
+  evidence?: { source?: string | null; requireResultId?: boolean };
+  indeterminate?: { lookup?: string };
+}
+
+export interface Statement {
+  statement: string;
+  verdict: string;
+  contract?: { contract: Contract } | null;
+}
+
+export interface StoredFile {
+  name: string;
+  bytes: number;
+  modified: string;
+}
+
+export interface FileSet {
+  kind: string;
+  count: number;
+  bytes: number;
+  newest: StoredFile[];
+}
+
+export interface Storage {
+  backend: string;
+  durableCommit: number;
+  disk: Disk | null;
+  files: FileSet[];
+  commitLatency: { upToMs: number | null; count: number }[];
+}

@@ -1,0 +1,142 @@
+// Modal dialogs, and the confirmation of changes.
+import { createContext, type ComponentChildren } from "preact";
+import { useContext, useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
+import { asError } from "../api/client";
+import { refresh } from "../api/resource";
+import { submitted, type Values } from "./forms";
+import { Notice } from "./layout";
+import { Text } from "./text";
+
+const TOAST_MS = 10_000;
+
+export function Modal({
+  title,
+  drawer,
+  locked,
+  onClose,
+  children,
+}: {
+  title: string;
+  drawer?: boolean;
+  locked?: boolean;
+  onClose: () => void;
+  children: ComponentChildren;
+}) {
+  const ref = useRef<HTMLDialogElement>(null);
+  useLayoutEffect(() => {
+    const dialog = ref.current;
+    dialog?.showModal();
+    dialog?.querySelector<HTMLElement>("input, select, textarea")?.focus();
+    return () => dialog?.close();
+  }, []);
+  const cancel = (event: Event) => {
+    event.preventDefault();
+    if (!locked || !event.cancelable) onClose();
+  };
+  return (
+    <dialog ref={ref} class={drawer ? "drawer" : ""} aria-label={title} onCancel={cancel}>
+      <header>
+        <h2>{title}</h2>
+        <button type="button" class="quiet" aria-label="Close" onClick={cancel}>
+          ✕
+        </button>
+      </header>
+      {children}
+    </dialog>
+  );
+}
+
+const Overlay = createContext<{ open: (dialog: ComponentChildren) => void; toast: (text: string) => void }>({
+  open() {},
+  toast() {},
+});
+
+/** Hosts the open dialog outside the page, so that a refresh cannot change what the user is confirming. */
+export function Overlays({ children }: { children: ComponentChildren }) {
+  const [dialog, open] = useState<ComponentChildren>(null);
+  const [message, toast] = useState("");
+  useLayoutEffect(() => open(null), [location.pathname, location.search]);
+  useEffect(() => {
+    const timer = setTimeout(() => toast(""), TOAST_MS);
+    return () => clearTimeout(timer);
+  }, [message]);
+  return (
+    <Overlay.Provider value={{ open, toast }}>
+      {children}
+      {dialog}
+      <div role="status">
+        {message && (
+          <div class="toast">
+            <Text value={message} />
+          </div>
+        )}
+      </div>
+    </Overlay.Provider>
+  );
+}
+
+/** A button that opens its child, a `Confirm` dialog. */
+export function Action({
+  label,
+  kind,
+  children,
+}: {
+  label: string;
+  kind?: "primary" | "danger";
+  children: ComponentChildren;
+}) {
+  const { open } = useContext(Overlay);
+  return (
+    <button type="button" class={kind} onClick={() => open(children)}>
+      {label}
+    </button>
+  );
+}
+
+interface ConfirmProps {
+  title: string;
+  verb: string;
+  danger?: boolean;
+  disabled?: boolean;
+  /** Makes the change and describes the result. An error keeps the dialog open. */
+  run: (values: Values) => Promise<string>;
+  children: ComponentChildren;
+}
+
+export function Confirm({ title, verb, danger, disabled, run, children }: ConfirmProps) {
+  const { open, toast } = useContext(Overlay);
+  const [busy, setBusy] = useState(false);
+  const [error, setError] = useState("");
+  const submit = async (values: Values) => {
+    setBusy(true);
+    setError("");
+    try {
+      toast(await run(values));
+      open(null);
+    } catch (cause) {
+      setError(asError(cause).message);
+    }
+    setBusy(false);
+    refresh();
+  };
+  return (
+    <Modal title={title} locked={busy} onClose={() => open(null)}>
+      <form onSubmit={(event) => void submit(submitted(event))}>
+        <div class="stack">{children}</div>
+        <footer>
+          {error && (
+            <Notice tone="bad">
+              <Text value={error} />
+            </Notice>
+          )}
+          <button type="button" disabled={busy} onClick={() => open(null)}>
+            Cancel
+          </button>
+          <button class={danger ? "primary danger" : "primary"} disabled={busy || disabled}>
+            {busy ? "Working…" : verb}
+          </button>
+        </footer>
+      </form>
+    </Modal>
+  );
+}

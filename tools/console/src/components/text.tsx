@@ -1,0 +1,91 @@
+// Inline values: names, times, states and links.
+import type { ComponentChildren } from "preact";
+import type { Counted } from "../api/types";
+import { count, DASH, duration, groupName, visible, words } from "../format";
+import { links } from "../router";
+
+export type Tone = "good" | "warn" | "bad" | "info" | "plain";
+
+/** The daemon lists a group under "Needs attention" from the same age. */
+const LAGGING_SECONDS = 300;
+
+const TONES: Record<string, Tone> = {
+  complete: "good",
+  completed: "good",
+  acknowledged: "good",
+  effect_confirmed: "good",
+  confirmed: "good",
+  reconciled_happened: "good",
+  compensated: "good",
+  processing: "info",
+  in_progress: "info",
+  attempt_open: "info",
+  attempted: "info",
+  reserved: "info",
+  indeterminate: "warn",
+  effect_indeterminate: "warn",
+  parked: "warn",
+  dead_letter: "bad",
+  dead_lettered: "bad",
+  failed: "bad",
+  terminal_failure: "bad",
+  terminated: "bad",
+  conflicting: "bad",
+  double_effect: "bad",
+  contrary_result: "bad",
+};
+
+export const toneOf = (state: string) => TONES[state] ?? "plain";
+
+/** Text that a client chose. */
+export const Text = ({ value }: { value?: string | null }) => <bdi>{value ? visible(value) : DASH}</bdi>;
+export const Code = ({ value }: { value?: string | null }) => (
+  <code>
+    <Text value={value} />
+  </code>
+);
+export const Badge = ({ tone = "plain", children }: { tone?: Tone; children: ComponentChildren }) => (
+  <span class={`badge ${tone}`}>{children}</span>
+);
+export const State = ({ value }: { value: string }) => <Badge tone={toneOf(value)}>{words(value)}</Badge>;
+export const Link = ({ href, text }: { href: string; text?: string | null }) => (
+  <a href={href}>
+    <Text value={text} />
+  </a>
+);
+export const QueueLink = ({ name }: { name: string }) =>
+  name ? <Link href={links.queue(name)} text={name} /> : <>(deleted)</>;
+export const GroupLink = ({ queue, name }: { queue: string; name: string }) =>
+  name ? <Link href={links.group(queue, name)} text={groupName(name)} /> : <>(deleted)</>;
+export const CountLink = ({ value, href }: { value: number; href: string }) =>
+  value ? <a href={href}>{count(value)}</a> : <>0</>;
+export const Lag = ({ seconds }: { seconds: number | null }) =>
+  (seconds ?? 0) >= LAGGING_SECONDS ? <Badge tone="warn">{duration(seconds)}</Badge> : <>{duration(seconds)}</>;
+
+const local = new Intl.DateTimeFormat("en", {
+  month: "short",
+  day: "numeric",
+  hour: "2-digit",
+  minute: "2-digit",
+  second: "2-digit",
+  hourCycle: "h23",
+  timeZoneName: "short",
+});
+
+/** A time in the viewer's zone. UTC is in the tooltip, and also in the text with `utc`. */
+export function Time({ value, utc }: { value?: string | null; utc?: boolean }) {
+  if (!value) return <>{DASH}</>;
+  return (
+    <time dateTime={value} title={value}>
+      {local.format(new Date(value))}
+      {utc && <small>{value}</small>}
+    </time>
+  );
+}
+
+/** Says how current the message counts are. */
+export function countAge(data?: Counted): string {
+  if (!data) return "";
+  if (data.countAgeSeconds === null) return "counting messages…";
+  return data.countAgeSeconds < 2 ? "now" : `counted ${duration(data.countAgeSeconds)} ago`;
+}

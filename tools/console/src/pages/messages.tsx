@@ -1,0 +1,165 @@
+// The message browser. It never pops, so it takes no lease from a consumer.
+import { api, getMessages } from "../api/client";
+import { useResource, type Resource } from "../api/resource";
+import type { Message, Summary } from "../api/types";
+import { Action, Modal } from "../components/dialog";
+import { Field, Filters, QueueField, Select } from "../components/forms";
+import { Card, Empty, Facts, Loaded, Page } from "../components/layout";
+import { Payload, Preview } from "../components/payload";
+import { PAGE_ROWS, pageOffset, Pager, Table, type Column } from "../components/table";
+import { Badge, Code, GroupLink, Link, QueueLink, State, Text, Time } from "../components/text";
+import { PushMessage } from "../dialogs/queue";
+import { plural } from "../format";
+import { here, links, navigate, params } from "../router";
+import { usePermissions } from "../session";
+
+/** A search visits every partition that it covers. Above this number, the user has to narrow it. */
+const MAX_UNFILTERED_PARTITIONS = 100_000;
+
+const STATUSES = {
+  "": "Any",
+  pending: "Pending",
+  processing: "Processing",
+  completed: "Completed",
+  dead_letter: "Dead letter",
+};
+
+const COLUMNS: Column<Message>[] = [
+  {
+    title: "Transaction id",
+    cell: (row) => (
+      <Link href={here({ partitionId: row.partitionId, message: row.transactionId })} text={row.transactionId} />
+    ),
+  },
+  { title: "Queue", cell: (row) => <Text value={row.queue} /> },
+  { title: "Partition", cell: (row) => <Text value={row.partition} /> },
+  { title: "Status", cell: (row) => <State value={row.status} /> },
+  { title: "Payload", cell: (row) => <Preview source={row.source} /> },
+  { title: "Pushed", right: true, cell: (row) => <Time value={row.createdAt} /> },
+];
+
+function Results() {
+  const { queue, partition, status, from = new Date(0).toISOString(), to } = params();
+  const url = api(["messages"], { queue, partition, status, from, to, offset: pageOffset(), limit: PAGE_ROWS });
+  const page = useResource<{ messages: Message[] }>(url, { load: getMessages, poll: false });
+  const empty = pageOffset() ? (
+    <Empty title="No more messages" />
+  ) : (
+    <Empty title="No messages found">
+      Queue and partition names must match exactly. Older messages may have expired.
+    </Empty>
+  );
+  return (
+    <Card
+      title="Newest first"
+      note={
+        page.loadedAt && (
+          <>
+            as of <Time value={page.loadedAt.toISOString()} />
+          </>
+        )
+      }
+    >
+      <Loaded from={page}>
+        {({ messages }) => (
+          <>
+            <Table
+              rows={messages}
+              columns={COLUMNS}
+              id={(row) => [row.partitionId, row.transactionId, row.createdAt]}
+              empty={empty}
+            />
+            <Pager shown={messages.length} />
+          </>
+        )}
+      </Loaded>
+    </Card>
+  );
+}
+
+function Details({ message }: { message: Message }) {
+  const can = usePermissions();
+  const { queue, partition, transactionId, source } = message;
+  const groups = message.consumerGroups?.map((group) => (
+    <p>
+      <GroupLink queue={queue} name={group.name} />{" "}
+      <Badge>{group.consumed ? "Consumed" : group.leaseExpiresAt ? "Leased" : "Waiting"}</Badge>
+    </p>
+  ));
+  return (
+    <div class="split">
+      <Payload source={source} />
+      <div>
+        <Facts
+          of={{
+            "Transaction id": <Code value={transactionId} />,
+            Status: <State value={message.status} />,
+            Queue: <QueueLink name={queue} />,
+            Partition: <Text value={partition} />,
+            Offset: message.offset,
+            Pushed: <Time value={message.createdAt} utc />,
+            Producer: message.producerSub && <Text value={message.producerSub} />,
+            "Dead letter": message.status === "dead_letter" && (
+              <Link href={links.deadLetters({ queue, transactionId })} text={message.errorMessage || "Show"} />
+            ),
+            Groups: groups?.length ? groups : "None",
+            Operations: message.operations?.map((operation) => (
+              <p>
+                <Link href={links.operation(operation.operationId)} text={operation.group} />{" "}
+                <State value={operation.state} />
+              </p>
+            )),
+          }}
+        />
+        {can.push && source !== null && (
+          <Action label="Push a copy">
+            <PushMessage queue={queue} partition={partition} source={source} />
+          </Action>
+        )}
+      </div>
+    </div>
+  );
+}
+
+function Drawer({ partitionId, id }: { partitionId: string; id: string }) {
+  const message = useResource<Message>(`${partitionId}/${id}`, {
+    load: (_, signal) => getMessages(api(["messages", partitionId, id]), signal),
+    poll: false,
+  });
+  return (
+    <Modal title="Message" drawer onClose={() => navigate(here({ partitionId: null, message: null }))}>
+      <Loaded from={message}>{(data) => <Details message={data} />}</Loaded>
+    </Modal>
+  );
+}
+
+export function Messages({ summary }: { summary: Resource<Summary> }) {
+  const { queue, partition, partitionId, message } = params();
+  return (
+    <Page title="Messages" note="Browsing does not consume or lease messages.">
+      <Filters>
+        <QueueField />
+        <Field label="Partition" name="partition" placeholder="All partitions" />
+        <Select label="Status" name="status" options={STATUSES} />
+        <Field label="From" name="from" type="datetime-local" />
+        <Field label="To" name="to" type="datetime-local" />
+      </Filters>
+      {queue || partition ? (
+        <Results />
+      ) : (
+        <Loaded from={summary}>
+          {({ totals }) =>
+            totals.partitions > MAX_UNFILTERED_PARTITIONS ? (
+              <Empty title="Choose a queue or a partition">
+                Searching all {plural(totals.partitions, "partition")} would be slow.
+              </Empty>
+            ) : (
+              <Results />
+            )
+          }
+        </Loaded>
+      )}
+      {partitionId && message && <Drawer partitionId={partitionId} id={message} />}
+    </Page>
+  );
+}

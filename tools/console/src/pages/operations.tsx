@@ -1,0 +1,170 @@
+// The inbox of indeterminate operations, other views of the ledger, and search by key.
+import { api, asError, get, type Params } from "../api/client";
+import { useResource } from "../api/resource";
+import type { Operation, OperationPage } from "../api/types";
+import { Field, Filters, QueueField } from "../components/forms";
+import { Card, Empty, Loaded, Notice, Page, Tabs } from "../components/layout";
+import { PAGE_ROWS, Table, type Column } from "../components/table";
+import { Link, State, Text, Time } from "../components/text";
+import { count } from "../format";
+import { here, links, params } from "../router";
+
+/** The daemon can return short pages. After this time, the user decides whether a scan continues. */
+const SCAN_MS = 500;
+
+const INBOX = {
+  title: "Indeterminate",
+  note: "check each with the provider, then reconcile it",
+  query: { state: "effect_indeterminate" },
+  empty: "No operation is waiting for a decision.",
+};
+
+const VIEWS: Record<string, Omit<typeof INBOX, "query"> & { query: Params }> = {
+  inbox: INBOX,
+  open: {
+    title: "Open",
+    note: "not yet settled",
+    query: { settled: false },
+    empty: "Operations are recorded for consumer groups that have a contract.",
+  },
+  failed: {
+    title: "Terminated",
+    note: "oldest first",
+    query: { state: "terminal_failure" },
+    empty: "No retained operation was terminated.",
+  },
+  double: {
+    title: "Double effects",
+    note: "two different results were recorded",
+    query: { verdict: "double_effect", settled: true },
+    empty: "No retained operation has a double effect.",
+  },
+  settled: {
+    title: "Settled",
+    note: "oldest first",
+    query: { settled: true },
+    empty: "Settled operations are kept for their contract's retention horizon.",
+  },
+};
+
+const COLUMNS: Column<Operation>[] = [
+  { title: "Key", cell: (row) => <Link href={links.operation(row.id)} text={row.key ?? row.id} /> },
+  { title: "State", cell: (row) => <State value={row.verdict === "double_effect" ? row.verdict : row.state} /> },
+  { title: "Queue", cell: (row) => <Text value={row.queue} /> },
+  { title: "Group", cell: (row) => <Text value={row.group} /> },
+  { title: "Result or reason", cell: (row) => <Text value={row.evidence?.resultId ?? row.reason} /> },
+  { title: "Attempts", right: true, cell: (row) => row.attempts },
+  { title: "Received", right: true, cell: (row) => <Time value={row.receivedAt} /> },
+];
+
+function merge(first: OperationPage, second: OperationPage): OperationPage {
+  const unique = new Map([...first.operations, ...second.operations].map((row) => [row.id, row]));
+  return {
+    operations: [...unique.values()],
+    next: second.next,
+    warning: first.warning ?? second.warning,
+    unreadable: (first.unreadable ?? 0) + (second.unreadable ?? 0),
+  };
+}
+
+async function scan(query: Params, signal: AbortSignal, budgetMs: number): Promise<OperationPage> {
+  const deadline = performance.now() + budgetMs;
+  const read = (position: Params) =>
+    get<OperationPage>(api(["operations"], { ...query, ...position, keys: true, limit: PAGE_ROWS }), signal);
+  let page = await read({});
+  while (page.next && page.operations.length < PAGE_ROWS && performance.now() < deadline)
+    page = merge(page, await read({ after: page.next }));
+  return page;
+}
+
+async function find(text: string, filter: Params, signal: AbortSignal): Promise<OperationPage> {
+  const lookUp = (field: string) => scan({ ...filter, [field]: text }, signal, Infinity);
+  const [byKey, byTransaction] = await Promise.all([lookUp("key"), lookUp("transactionId")]);
+  const found = merge(byKey, byTransaction);
+  if (!found.operations.length && /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/i.test(text)) {
+    try {
+      found.operations.push(await get<Operation>(api(["operations", text], { keys: true }), signal));
+    } catch (error) {
+      if (asError(error).status !== 404) throw error;
+    }
+  }
+  if (found.operations.length)
+    found.warning =
+      byKey.next || byTransaction.next ? "There may be more matches. Choose a queue and a group." : undefined;
+  else if (text.trim() && text.trim() !== text) return find(text.trim(), filter, signal);
+  return { ...found, next: null };
+}
+
+export function Operations() {
+  const { search, queue, group, after, from, view: name = "inbox" } = params();
+  const view = (Object.hasOwn(VIEWS, name) && VIEWS[name]) || INBOX;
+  const isArchive = view !== INBOX && name !== "open";
+  const load = async (_: string, signal: AbortSignal) => {
+    if (search) return find(search, { queue, group }, signal);
+    const page = await scan({ ...view.query, queue, group, after, from }, signal, SCAN_MS);
+    // A double effect can also be recorded before its operation settles.
+    return name === "double" && !after
+      ? merge(await scan({ ...view.query, queue, group, settled: false }, signal, Infinity), page)
+      : page;
+  };
+  const page = useResource(location.search, { load, poll: !search && !isArchive });
+  const tabs = Object.fromEntries(Object.entries(VIEWS).map(([name, { title }]) => [name, title]));
+  const empty = page.data?.next ? (
+    <Empty title="No matches so far">Choose Next to search more of the ledger.</Empty>
+  ) : (
+    <Empty title="No operations found">
+      {search
+        ? "The key must match exactly. This does not prove that nothing happened: the record may have expired, or the group may have no contract."
+        : view.empty}
+    </Empty>
+  );
+  return (
+    <Page title="Operations" note="The ledger records whether each effect happened, did not happen or is unknown.">
+      <Filters keep={{ view: params().view }}>
+        <Field label="Key, transaction id or provider key" name="search" placeholder="order-4711" />
+        <QueueField />
+        <Field label="Group" name="group" placeholder="All groups" />
+        {isArchive && <Field label="Settled since" name="from" type="datetime-local" />}
+      </Filters>
+      <Tabs
+        label="Views"
+        current={search ? "" : name}
+        tabs={tabs}
+        href={(view) => links.operations({ view, queue, group })}
+      />
+      <Card title={search ? "Search results" : view.title} note={search ? "open and settled operations" : view.note}>
+        <Loaded from={page}>
+          {({ operations, next, warning, unreadable }) => (
+            <>
+              {!!unreadable && (
+                <Notice tone="bad">
+                  This list is incomplete. Unreadable archive entries: {count(unreadable)}. Run combctl verify.
+                </Notice>
+              )}
+              {warning && (
+                <Notice tone="info">
+                  <Text value={warning} />
+                </Notice>
+              )}
+              <Table rows={operations} columns={COLUMNS} id={(row) => row.id} empty={empty} />
+              {(after || next) && (
+                <footer>
+                  {after && (
+                    <a class="button" href={here({ after: null })}>
+                      First page
+                    </a>
+                  )}
+                  {next && (
+                    <a class="button" href={here({ after: next })}>
+                      Next
+                    </a>
+                  )}
+                </footer>
+              )}
+            </>
+          )}
+        </Loaded>
+      </Card>
+    </Page>
+  );
+}

@@ -1,0 +1,147 @@
+// One queue: its consumer groups, partitions and options.
+import { useConsole } from "../api/resource";
+import type { Partition, QueueDetail } from "../api/types";
+import { Activity } from "../components/chart";
+import { Action } from "../components/dialog";
+import { groupTable } from "../components/groups";
+import { Card, Empty, Loaded, Page, Stat, Tabs } from "../components/layout";
+import { PagedTable, Table, type Column } from "../components/table";
+import { Code, countAge, Lag, Link, Time } from "../components/text";
+import { DeleteQueue, EditOptions, OPTIONS, optionText, PushMessage } from "../dialogs/queue";
+import { bytes, count } from "../format";
+import { here, links, params } from "../router";
+import { usePermissions } from "../session";
+
+const TABS = { activity: "Activity", partitions: "Partitions", options: "Options" };
+const UNENFORCED = ["maxSize", "retryDelay", "ttl", "priority", "minPopWaitTime"];
+
+function Partitions({ detail }: { detail: QueueDetail }) {
+  const columns: Column<Partition>[] = [
+    {
+      title: "Partition",
+      cell: (row) => <Link href={links.messages({ queue: detail.queue.name, partition: row.name })} text={row.name} />,
+    },
+    { title: "Pending", right: true, cell: (row) => count(row.pending) },
+    { title: "In progress", right: true, cell: (row) => count(row.processing) },
+    { title: "Stored", right: true, cell: (row) => count(row.stored) },
+    { title: "Dead letters", right: true, cell: (row) => count(row.deadLetters) },
+    { title: "Oldest pending", right: true, cell: (row) => <Lag seconds={row.lagSeconds} /> },
+    { title: "Last push", right: true, cell: (row) => <Time value={row.newest} /> },
+  ];
+  const empty = detail.queue.partitions ? (
+    <Empty title="Counting messages…" />
+  ) : (
+    <Empty title="No partitions">A partition is created by its first push.</Empty>
+  );
+  return (
+    <Card
+      title="Partitions"
+      note={
+        detail.truncated
+          ? `the ${detail.partitions.length} with the most pending messages; find others by name under Messages`
+          : "most pending first"
+      }
+    >
+      <PagedTable rows={detail.partitions} columns={columns} id={(row) => row.name} empty={empty} />
+    </Card>
+  );
+}
+
+function Options({ detail: { queue, options } }: { detail: QueueDetail }) {
+  const can = usePermissions();
+  const columns: Column<string>[] = [
+    { title: "Option", cell: (name) => name },
+    {
+      title: "Value",
+      cell: (name) => (
+        <span class="wrap">
+          <Code value={optionText(options[name])} />
+        </span>
+      ),
+    },
+    {
+      title: "Meaning",
+      cell: (name) => (
+        <span class="muted wrap">
+          {UNENFORCED.includes(name) ? "Stored for compatibility; has no effect" : OPTIONS[name]}
+        </span>
+      ),
+    },
+  ];
+  return (
+    <Card
+      title="Options"
+      actions={
+        can.write && (
+          <Action label="Edit options">
+            <EditOptions queue={queue.name} options={options} />
+          </Action>
+        )
+      }
+    >
+      <Table rows={Object.keys({ ...OPTIONS, ...options })} columns={columns} id={(name) => name} />
+    </Card>
+  );
+}
+
+export function QueuePage({ name }: { name: string }) {
+  const can = usePermissions();
+  const { tab = "activity" } = params();
+  const resource = useConsole<QueueDetail>("queue", { queue: name });
+  const actions = resource.data && (
+    <>
+      <a class="button" href={links.messages({ queue: name })}>
+        Browse messages
+      </a>
+      {can.push && (
+        <Action label="Push message">
+          <PushMessage queue={name} />
+        </Action>
+      )}
+      {can.admin && (
+        <Action label="Delete queue" kind="danger">
+          <DeleteQueue queue={resource.data.queue} />
+        </Action>
+      )}
+    </>
+  );
+  return (
+    <Page title={name} note={<a href="/queues">← All queues</a>} actions={actions}>
+      <Loaded from={resource}>
+        {(detail) => (
+          <>
+            <div class="stats">
+              <Stat label="Pending" value={count(detail.queue.pending)} note={countAge(detail)} />
+              <Stat label="In progress" value={count(detail.queue.processing)} />
+              <Stat label="Stored" value={count(detail.queue.stored)} note={bytes(detail.queue.bytes)} />
+              <Stat label="Partitions" value={count(detail.queue.partitions)} />
+              <Stat
+                label="Dead letters"
+                value={count(detail.queue.deadLetters)}
+                href={links.deadLetters({ queue: name })}
+              />
+              <Stat
+                label="Indeterminate"
+                value={count(detail.queue.indeterminate)}
+                href={links.operations({ queue: name })}
+              />
+            </div>
+            <Tabs label="Queue sections" current={tab} tabs={TABS} href={(tab) => here({ tab, offset: null })} />
+            {tab === "partitions" ? (
+              <Partitions detail={detail} />
+            ) : tab === "options" ? (
+              <Options detail={detail} />
+            ) : (
+              <>
+                <Card title="Consumer groups">
+                  <PagedTable {...groupTable} rows={detail.groups} />
+                </Card>
+                <Activity queue={name} />
+              </>
+            )}
+          </>
+        )}
+      </Loaded>
+    </Page>
+  );
+}

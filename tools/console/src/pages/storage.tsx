@@ -1,0 +1,110 @@
+// Disk use, commit latency, segments and checkpoints.
+import { useConsole } from "../api/resource";
+import type { FileSet, Point, Storage, StoredFile } from "../api/types";
+import { Chart } from "../components/chart";
+import { Bar, Card, Empty, Loaded, Page, Stat } from "../components/layout";
+import { PagedTable, Table, type Column } from "../components/table";
+import { Code, Time } from "../components/text";
+import { bytes, compact, count, DASH, milliseconds, plural, words } from "../format";
+
+const FILE_COLUMNS: Column<StoredFile>[] = [
+  { title: "File", cell: (row) => <Code value={row.name} /> },
+  { title: "Size", right: true, cell: (row) => bytes(row.bytes) },
+  { title: "Last written", right: true, cell: (row) => <Time value={row.modified} /> },
+];
+
+/** The bound of the histogram bucket that contains a quantile. */
+function quantile(buckets: Storage["commitLatency"], share: number): string {
+  let rank = share * buckets.reduce((sum, bucket) => sum + bucket.count, 0);
+  if (!rank) return DASH;
+  const bound = buckets.find((bucket) => (rank -= bucket.count) <= 0)?.upToMs;
+  return bound ? `≤ ${milliseconds(bound)}` : `> ${milliseconds(buckets.at(-2)?.upToMs)}`;
+}
+
+function Files({ storage, kind, hint }: { storage: Storage; kind: string; hint: string }) {
+  const { newest = [], count: total = 0 } = storage.files.find((set) => set.kind === kind) ?? {};
+  return (
+    <Card
+      title={words(kind)}
+      note={total > newest.length ? `the newest ${newest.length} of ${count(total)}` : plural(total, "file")}
+    >
+      <PagedTable
+        rows={newest}
+        columns={FILE_COLUMNS}
+        id={(row) => row.name}
+        size={10}
+        param={kind}
+        empty={<Empty title={`No ${kind} yet`}>{hint}</Empty>}
+      />
+    </Card>
+  );
+}
+
+function Details({ storage }: { storage: Storage }) {
+  const activity = useConsole<{ points: Point[] }>("activity");
+  const used = storage.files.reduce((sum, set) => sum + set.bytes, 0);
+  const usage: Column<FileSet>[] = [
+    { title: "Kind", cell: (row) => words(row.kind) },
+    { title: "Files", right: true, cell: (row) => count(row.count) },
+    {
+      title: "Size",
+      right: true,
+      cell: (row) => (
+        <>
+          {bytes(row.bytes)} <Bar share={row.bytes / used} />
+        </>
+      ),
+    },
+  ];
+  return (
+    <>
+      <div class="stats">
+        <Stat label="Data files" value={bytes(used)} note="including preallocated space" />
+        <Stat
+          label="Disk free"
+          value={bytes(storage.disk?.freeBytes)}
+          note={`pushes stop below ${bytes(storage.disk?.reserveBytes)}`}
+        />
+        <Stat label="Median commit" value={quantile(storage.commitLatency, 0.5)} note="since the daemon started" />
+        <Stat label="p99 commit" value={quantile(storage.commitLatency, 0.99)} note="since the daemon started" />
+        <Stat
+          label="Last durable commit"
+          value={count(storage.durableCommit)}
+          note={`I/O backend: ${storage.backend}`}
+        />
+      </div>
+      <Loaded from={activity}>
+        {({ points }) => (
+          <div class="columns">
+            <Card title="Commit latency" note="write and fsync, last 15 min">
+              <Chart points={points} format={milliseconds} lines={[["commitMs", "Mean", "warn"]]} />
+            </Card>
+            <Card title="Commit rate" note="per second, last 15 min">
+              <Chart points={points} format={compact} lines={[["commits", "Commits", "info"]]} />
+            </Card>
+          </div>
+        )}
+      </Loaded>
+      <div class="columns">
+        <Files storage={storage} kind="segments" hint="Segments hold the messages of all queues." />
+        <Files
+          storage={storage}
+          kind="checkpoints"
+          hint="One is written when the log has grown enough. Until then, a restart replays the log."
+        />
+      </div>
+      <Card title="Disk use" actions={<a href="/queues?sort=bytes">Largest queues →</a>}>
+        <Table rows={storage.files} columns={usage} id={(row) => row.kind} />
+      </Card>
+    </>
+  );
+}
+
+export function StoragePage() {
+  const storage = useConsole<Storage>("storage");
+  return (
+    <Page title="Storage" note="The log and the disk that holds it.">
+      <Loaded from={storage}>{(data) => <Details storage={data} />}</Loaded>
+    </Page>
+  );
+}

@@ -1,0 +1,52 @@
+// Navigation. The URL holds the page, its filters and the selected item, so that every view can be linked.
+import { useLayoutEffect, useState } from "preact/hooks";
+import { isDotSegment, withQuery, type Params } from "./api/client";
+
+export const params = (): Record<string, string | undefined> =>
+  Object.fromEntries(new URLSearchParams(location.search));
+
+/** The current URL with some parameters changed. */
+export const here = (changes: Params) => withQuery(location.pathname, { ...params(), ...changes });
+
+export function navigate(url: string) {
+  if (url !== location.pathname + location.search) history.pushState(null, "", url);
+  dispatchEvent(new Event("popstate"));
+}
+
+export const links = {
+  queue: (name: string) =>
+    isDotSegment(name) ? withQuery("/queues", { name }) : `/queues/${encodeURIComponent(name)}`,
+  group: (queue: string, group: string) => withQuery("/consumers", { queue, group }),
+  operation: (id: string) => `/operations/${encodeURIComponent(id)}`,
+  operations: (filter: Params) => withQuery("/operations", filter),
+  messages: (filter: Params) => withQuery("/messages", filter),
+  deadLetters: (filter: Params) => withQuery("/dlq", filter),
+};
+
+function followLink(event: MouseEvent) {
+  const href = (event.target as Element).closest("a:not([target])")?.getAttribute("href");
+  if (!href?.startsWith("/") || event.ctrlKey || event.metaKey || event.shiftKey || event.altKey) return;
+  event.preventDefault();
+  navigate(href);
+}
+
+function decode(segment: string) {
+  try {
+    return decodeURIComponent(segment);
+  } catch {
+    return segment;
+  }
+}
+
+/** Renders the caller again after each navigation, and returns the section and the item that the path names. */
+export function useRoute(): [section: string, item: string] {
+  const [, setUrl] = useState(location.href);
+  useLayoutEffect(() => {
+    const mounted = new AbortController();
+    addEventListener("popstate", () => setUrl(location.href), { signal: mounted.signal });
+    addEventListener("click", followLink, { signal: mounted.signal });
+    return () => mounted.abort();
+  }, []);
+  const [, section = "", ...item] = location.pathname.split("/");
+  return [`/${section}`, decode(item.join("/"))];
+}
