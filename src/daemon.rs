@@ -21,9 +21,9 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
 use tracing::{error, info, warn};
 
-use crate::broker::handle::{Answers, Handle, dispatch};
-use crate::broker::status::{Phase, Status};
-use crate::broker::storage::Ended;
+use crate::broker::runtime::handle::{Answers, Handle, dispatch};
+use crate::broker::runtime::status::{Phase, Status};
+use crate::broker::runtime::storage::Ended;
 use crate::config::{Config, Settings};
 use crate::http::server::security::Security;
 use crate::http::{App, server};

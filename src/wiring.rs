@@ -4,10 +4,9 @@
 
 use std::sync::Arc;
 
-use crate::broker::browse::PageLimits;
-use crate::broker::core::CoreSettings;
-use crate::broker::start::{BrokerOptions, BrokerSettings, start_with};
-use crate::broker::status::{Phase, Status};
+use crate::broker::protocol::settings::{CoreSettings, PageLimits};
+use crate::broker::runtime::start::{BrokerOptions, BrokerSettings, start_with};
+use crate::broker::runtime::status::{Phase, Status};
 use crate::config::{self, Config, ConfigError, Settings};
 use crate::daemon::{Running, StartFailure};
 use crate::engine::{EngineOptions, EngineSettings, IndexReads};

@@ -6,8 +6,8 @@ use serde_json::{Map, Value};
 
 use super::pop::Receipt;
 use super::{Comb, Evidence, Message, Operation, milliseconds, only};
-use crate::broker::command::{AckItem, AckStatus, AckVerdict, Reference};
-use crate::broker::handle::Handle;
+use crate::broker::protocol::{AckItem, AckStatus, AckVerdict, Reference};
+use crate::broker::runtime::handle::Handle;
 use crate::config::Limits;
 use crate::format::id_hash;
 use crate::service::Error;

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use super::{Comb, Executor};
-use crate::broker::handle::dispatch;
-use crate::broker::start::StartError;
-use crate::broker::status::Status;
+use crate::broker::runtime::handle::dispatch;
+use crate::broker::runtime::start::StartError;
+use crate::broker::runtime::status::Status;
 use crate::config::{ConfigError, Settings, Startup};
 use crate::daemon::{Running, StartFailure};
 use crate::service::{Error, ErrorKind, Service};

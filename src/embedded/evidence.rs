@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 
 use super::{Comb, Message, seconds};
-use crate::broker::command::ContractView;
+use crate::broker::protocol::evidence::ContractView;
 use crate::service::Error;
 use crate::service::evidence::admission::Told;
 use crate::service::evidence::contract::show;

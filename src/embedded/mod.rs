@@ -24,8 +24,8 @@ use self::executor::Executor;
 pub use self::pop::{Extended, Message, Pop, Start};
 pub use self::push::{Push, Pushed};
 pub use self::transaction::{Committed, Transaction};
-use crate::broker::command::BrokerError;
-use crate::broker::storage::Ended;
+use crate::broker::protocol::BrokerError;
+use crate::broker::runtime::storage::Ended;
 use crate::service::configure::{Configured, options_with_policy};
 use crate::service::{Error, Service};
 

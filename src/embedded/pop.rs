@@ -6,7 +6,8 @@ use std::time::Duration;
 use serde::Deserialize;
 
 use super::{Comb, Operation, milliseconds, seconds};
-use crate::broker::command::{PopTarget, Reference, StartRequest};
+use crate::broker::protocol::Reference;
+use crate::broker::protocol::pop::{PopTarget, StartRequest};
 use crate::config::{Config, Subscription};
 use crate::service::json::wire_time;
 use crate::service::lease::extension_seconds;

@@ -5,7 +5,7 @@ use std::fmt::Arguments;
 use serde_json::Value;
 
 use super::{Comb, only};
-use crate::broker::command::PushVerdict;
+use crate::broker::protocol::PushVerdict;
 use crate::config::Limits;
 use crate::service::Error;
 use crate::service::batch::{Item, Place, PushBatch};

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::{Ack, Acked, Comb, Message, Operation, Push, Pushed, Step, ack, push};
-use crate::broker::command::{Reference, RollbackReason, TransactionReply};
+use crate::broker::protocol::{Reference, RollbackReason, TransactionReply};
 use crate::service::evidence::steps::{requests, told};
 use crate::service::json::parse;
 use crate::service::transaction::{TransactionBatch, rollback_code};

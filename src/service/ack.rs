@@ -5,8 +5,8 @@ use std::pin::pin;
 use super::evidence::late;
 use super::names::check_names;
 use super::{Error, Service};
-use crate::broker::command::{AckCall, AckItem, AckVerdict};
-use crate::broker::handle::Handle;
+use crate::broker::protocol::{AckCall, AckItem, AckVerdict};
+use crate::broker::runtime::handle::Handle;
 use crate::config::Limits;
 
 /// An acknowledgement in the form that a caller holds it.

@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::read::Loaded;
 use super::{Error, Service, read};
-use crate::broker::command::{Claim, Piece, PopReply};
+use crate::broker::protocol::pop::{Claim, Piece, PopReply};
 use crate::broker::unreadable::ShortenLease;
 use crate::types::Offset;
 

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::broker::command::BrokerError;
 use crate::broker::dead_letters::bulk::ReplayError;
 use crate::broker::policy::backlog::BacklogFull;
+use crate::broker::protocol::BrokerError;
 
 /// The category of an [`Error`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::error::clip;
 use super::{Error, Service};
-use crate::broker::command::{ExtendReply, Reference};
+use crate::broker::protocol::{ExtendReply, Reference};
 use crate::config::parse::duration;
 use crate::types::LeaseId;
 

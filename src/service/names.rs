@@ -1,7 +1,7 @@
 //! Names and identifiers as clients send them.
 
 use super::Error;
-use crate::broker::command::{BrokerError, Reference};
+use crate::broker::protocol::{BrokerError, Reference};
 use crate::types::{LeaseId, PartitionId, name_bytes};
 
 /// Bounds names: tenant, queue and the longer of partition and group, in bytes.

@@ -11,10 +11,10 @@ use super::corruption::{Depth, leave_out, messages};
 use super::evidence::admission::{Operations, admit};
 use super::names::check_names;
 use super::{Error, Service, read};
-use crate::broker::command::{Open, Piece, Pop, PopReply, PopTarget, StartRequest};
-use crate::broker::deliveries::Delivered;
-use crate::broker::handle::{DeliveryGuard, Handle};
+use crate::broker::delivery::deliveries::Delivered;
+use crate::broker::protocol::pop::{Open, Piece, Pop, PopReply, PopTarget, StartRequest};
 use crate::broker::registration::IsRegistered;
+use crate::broker::runtime::handle::{DeliveryGuard, Handle};
 use crate::config::Limits;
 use crate::types::QUEUE_MODE_GROUP;
 

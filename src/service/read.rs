@@ -6,7 +6,8 @@ use bytes::{Buf as _, Bytes, BytesMut};
 
 use self::batch::Batch;
 use super::{Error, Service};
-use crate::broker::command::{BrokerError, Piece, Source};
+use crate::broker::protocol::BrokerError;
+use crate::broker::protocol::pop::{Piece, Source};
 use crate::format::entry::Entry;
 use crate::format::packed::Packed;
 use crate::format::run::RUN_HEADER_BYTES;

@@ -66,7 +66,7 @@ pub(crate) mod memory {
     use std::sync::Arc;
 
     use super::{AttributeRecord, Fit, Journal, Place, Run, Source};
-    use crate::broker::core::Core;
+    use crate::broker::runtime::core::Core;
     use crate::broker::state::State;
     use crate::engine::machine::Machine;
     use crate::format::delta::Delta;

@@ -8,7 +8,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::query::Query;
 use super::response::json_response;
-use crate::broker::command::Piece;
+use crate::broker::protocol::pop::Piece;
 use crate::format::entry::Entry;
 use crate::http::App;
 use crate::http::routing::ApiError;

@@ -276,7 +276,7 @@ impl<E: Into<Error>> From<E> for ApiError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::broker::command::BrokerError;
+    use crate::broker::protocol::BrokerError;
 
     #[test]
     fn overload_says_when_to_come_back() {

@@ -15,7 +15,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use super::conn::Conn;
-use crate::broker::handle::DeliveryGuard;
+use crate::broker::runtime::handle::DeliveryGuard;
 use crate::config::Limits;
 use crate::http::routing::ApiError;
 

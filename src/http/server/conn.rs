@@ -23,7 +23,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::head::Scan;
-use crate::broker::handle::DeliveryGuard;
+use crate::broker::runtime::handle::DeliveryGuard;
 use crate::config::Limits;
 use crate::http::routing::ApiError;
 

@@ -7,9 +7,10 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use super::{Fields, options_value, whole_units, wrong};
-use crate::broker::command::Patch;
-use crate::broker::policy::{BacklogLimit, Backoff, PolicyPatch, QueuePolicy, RetryScope};
+use crate::broker::protocol::Patch;
+use crate::broker::protocol::settings::PolicyPatch;
 use crate::config::parse;
+use crate::format::attribute::policy::{BacklogLimit, Backoff, QueuePolicy, RetryScope};
 use crate::service::Error;
 use crate::service::json::{Object, envelope, parse as parse_json};
 use crate::types::QueueOptions;

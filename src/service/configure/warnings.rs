@@ -1,6 +1,6 @@
 //! Warnings about queue options that have no effect, or that defeat each other.
 
-use crate::broker::policy::{Backoff, QueuePolicy, RetryScope};
+use crate::format::attribute::policy::{Backoff, QueuePolicy, RetryScope};
 use crate::types::QueueOptions;
 
 /// One sentence per problem, naming the remedy.

@@ -11,8 +11,10 @@ use bytes::Bytes;
 
 use super::identity::{Asker, Asking};
 use super::record::put_delivered;
-use crate::broker::command::{Admission, Admit, Admitted, Claim, ContractQuery, Piece, PopReply};
-use crate::broker::dead_letters::{AskedAgain, DeadLetterRow};
+use crate::broker::evidence::admit::AskedAgain;
+use crate::broker::protocol::evidence::{Admission, Admit, Admitted, ContractQuery};
+use crate::broker::protocol::pop::{Claim, Piece, PopReply};
+use crate::broker::query::dead_letters::list::DeadLetterRow;
 use crate::service::{Error, Service, read};
 use crate::types::Offset;
 

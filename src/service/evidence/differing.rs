@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use super::canonical;
 use super::identity::{Asker, Asking};
-use crate::broker::command::{ContractQuery, DifferingPush, PushVerdict};
+use crate::broker::protocol::PushVerdict;
+use crate::broker::protocol::evidence::{ContractQuery, DifferingPush};
 use crate::format::id_hash;
 use crate::service::{Error, Service, read};
 use crate::types::PartitionId;

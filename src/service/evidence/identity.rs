@@ -13,7 +13,7 @@ use sha2::{Digest, Sha256};
 
 use super::canonical;
 use super::canonical::{Place, Unclear};
-use crate::broker::command::Intent;
+use crate::broker::protocol::evidence::Intent;
 use crate::format::contract::Contract;
 use crate::service::json::{put_number, put_text};
 use crate::types::{Offset, OperationId, PartitionId, QueueId};

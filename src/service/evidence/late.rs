@@ -6,8 +6,9 @@
 use std::time::Duration;
 
 use super::identity::{Asker, Asking};
-use crate::broker::command::{AckItem, ContractQuery, Reference, StepRequest};
-use crate::broker::evidence::steps::Step;
+use crate::broker::operation::steps::Step;
+use crate::broker::protocol::evidence::{ContractQuery, StepRequest};
+use crate::broker::protocol::{AckItem, Reference};
 use crate::service::{Error, Service, read};
 
 /// Records the evidence of these acknowledgements of a group, each with its transaction id. What was recorded already stays as it is.

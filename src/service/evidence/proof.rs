@@ -1,7 +1,7 @@
 //! Evidence as an acknowledgement carries it.
 
 use super::steps::{evidence, proof};
-use crate::broker::command::AckEvidence;
+use crate::broker::protocol::evidence::AckEvidence;
 use crate::service::Error;
 use crate::service::json::{Count, Text, envelope, given};
 use crate::service::names::uuid;

@@ -4,9 +4,9 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::broker::command::{Admitted, OperationView};
 use crate::broker::evidence::notes::{Note, contrary_results};
-use crate::broker::evidence::steps::Standing;
+use crate::broker::operation::steps::Standing;
+use crate::broker::protocol::evidence::{Admitted, OperationView};
 use crate::format::ledger::{Delivery, Evidence, Operation};
 use crate::service::json::{put_number, put_text, put_uuid, wire_time};
 use crate::types::WallTime;

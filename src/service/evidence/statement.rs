@@ -5,10 +5,10 @@
 use serde_json::{Value, json};
 
 use super::record::{delivery, evidence, time};
-use crate::broker::command::OperationView;
 use crate::broker::evidence::notes::{Note, acknowledged_delivery, contrary_results};
 use crate::broker::evidence::restore::RECOVERED;
-use crate::broker::evidence::steps::Standing;
+use crate::broker::operation::steps::Standing;
+use crate::broker::protocol::evidence::OperationView;
 use crate::format::contract::Boundary;
 use crate::format::ledger::{Effect, Operation, Settlement};
 

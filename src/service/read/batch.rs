@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::is_inflated;
-use crate::broker::command::{Piece, Source};
+use crate::broker::protocol::pop::{Piece, Source};
 use crate::format::run::RUN_HEADER_BYTES;
 use crate::io::ReadAt;
 

@@ -141,8 +141,9 @@ fn a_poll_about_to_end_still_registers_its_group() {
 
 #[test]
 fn a_pop_that_waits_for_room_keeps_the_instant_at_which_it_arrived() {
-    use crate::broker::core::{Block, Caller, Step, Work};
+    use crate::broker::protocol::step::{Block, Caller};
     use crate::broker::runtime::command::Command;
+    use crate::broker::runtime::work::{Step, Work};
     let mut bench = Bench::new();
     bench.push("q", "p", 1);
     let mut work = Work::new(Command::Pop(new(pop("q"))));

@@ -13,8 +13,8 @@
 
 use bytes::Bytes;
 
-use crate::broker::command::{Claim, Piece, PopReply};
-use crate::broker::deliveries::Delivered;
+use crate::broker::delivery::deliveries::Delivered;
+use crate::broker::protocol::pop::{Claim, Piece, PopReply};
 use crate::format::entry::Entry;
 use crate::service::{Error, read};
 use crate::types::{Offset, PartitionId};

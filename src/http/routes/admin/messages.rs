@@ -5,8 +5,9 @@ use std::time::Duration;
 use hyper::header::HeaderValue;
 use serde_json::{Value, json};
 
-use crate::broker::browse::{BrowseQuery, Mode, Reader, Slice, Status};
-use crate::broker::command::Reference;
+use crate::broker::protocol::Reference;
+use crate::broker::query::browse::standing::{Reader, Status};
+use crate::broker::query::browse::{BrowseQuery, Mode, Slice};
 use crate::format::entry::Entry;
 use crate::format::id_hash;
 use crate::http::codec::page;

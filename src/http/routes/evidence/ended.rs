@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::broker::command::{ContractQuery, ContractView};
+use crate::broker::protocol::evidence::{ContractQuery, ContractView};
 use crate::http::App;
 use crate::service::Error;
 use crate::service::evidence::contract;

@@ -5,8 +5,8 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::broker::browse;
-use crate::broker::command::{OperationQuery, PageEnd};
-use crate::broker::evidence::steps::Standing;
+use crate::broker::operation::steps::Standing;
+use crate::broker::protocol::evidence::{OperationQuery, PageEnd};
 use crate::http::codec::page::{ROWS_MAX, whole};
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{ApiError, Level, Request, Route};

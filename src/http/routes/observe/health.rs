@@ -4,7 +4,7 @@ use hyper::StatusCode;
 use hyper::header::{HeaderValue, RETRY_AFTER};
 use serde_json::{Value, json};
 
-use crate::broker::status::Phase;
+use crate::broker::runtime::status::Phase;
 use crate::http::App;
 use crate::http::codec::response::{Reply, json_response};
 use crate::http::routing::{Level, Request, Route};

@@ -4,8 +4,8 @@ use hyper::StatusCode;
 use serde_json::value::RawValue;
 
 use crate::broker::ack::UNKNOWN_STATUS_NOTE;
-use crate::broker::command::{AckItem, AckStatus, AckVerdict};
-use crate::broker::handle::Handle;
+use crate::broker::protocol::{AckItem, AckStatus, AckVerdict};
+use crate::broker::runtime::handle::Handle;
 use crate::config::Limits;
 use crate::format::id_hash;
 use crate::http::App;

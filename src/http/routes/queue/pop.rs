@@ -11,8 +11,9 @@ use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{Response, StatusCode};
 
 use super::subscription::start;
-use crate::broker::command::{Autopilot, BrokerError, Piece, PopReply, PopTarget};
-use crate::broker::deliveries::Delivered;
+use crate::broker::delivery::deliveries::Delivered;
+use crate::broker::protocol::BrokerError;
+use crate::broker::protocol::pop::{Autopilot, Piece, PopReply, PopTarget};
 use crate::config::Config;
 use crate::http::App;
 use crate::http::codec::binary;
@@ -303,7 +304,7 @@ pub(crate) async fn before_client_gives_up<T>(
 #[expect(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
-    use crate::broker::command::{Open, StartRequest};
+    use crate::broker::protocol::pop::{Open, StartRequest};
     use crate::types::WallTime;
 
     fn asked(query: &str) -> Result<Asked, String> {

@@ -3,8 +3,8 @@
 use hyper::StatusCode;
 use serde_json::json;
 
-use crate::broker::command::{PushGroup, PushVerdict};
-use crate::broker::handle::Handle;
+use crate::broker::protocol::{PushGroup, PushVerdict};
+use crate::broker::runtime::handle::Handle;
 use crate::config::Limits;
 use crate::http::App;
 use crate::http::codec::binary::push::Push;

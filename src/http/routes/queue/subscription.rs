@@ -2,7 +2,7 @@
 //!
 //! The choice is permanent, so a value that is not understood is rejected before the group is registered.
 
-use crate::broker::command::StartRequest;
+use crate::broker::protocol::pop::StartRequest;
 use crate::config::Subscription;
 use crate::http::codec::query::Query;
 use crate::service::error::clip;

@@ -5,7 +5,8 @@ use serde_json::json;
 use serde_json::value::RawValue;
 
 use super::ack::{Acknowledgement, put_error};
-use crate::broker::command::{AckVerdict, PushVerdict, Reference, StepVerdict, TransactionReply};
+use crate::broker::protocol::evidence::StepVerdict;
+use crate::broker::protocol::{AckVerdict, PushVerdict, Reference, TransactionReply};
 use crate::http::codec::binary::transaction::Transaction as Packed;
 use crate::http::codec::binary::{Kind, Room};
 use crate::http::codec::message::Message;

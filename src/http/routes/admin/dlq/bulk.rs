@@ -6,8 +6,8 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use super::{filter, target};
-use crate::broker::dead_letters::ReplayScope;
 use crate::broker::dead_letters::bulk::SelectLetters;
+use crate::broker::queue::dead_letters::bulk::ReplayScope;
 use crate::http::codec::page;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{ApiError, Request};
