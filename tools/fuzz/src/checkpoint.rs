@@ -1,7 +1,7 @@
 //! Checkpoint files. The input is the fields of the file header and then the chunks, both without padding.
 
 use comb::format::checkpoint::{CHUNK_HEADER_BYTES, CheckpointInfo, Decoder, Encoder};
-use comb::format::delta::{Delta, Deltas};
+use comb::format::delta::Deltas;
 use comb::format::{BLOCK_BYTES, DecodeError};
 use comb::types::{Epoch, FileNumber, LogTime, Seq, WallTime};
 
@@ -38,8 +38,8 @@ fn read(file: &[u8]) -> Result<(CheckpointInfo, Vec<u8>), DecodeError> {
     let read_at = |position: u64, length: usize| Ok::<_, DecodeError>(&file[position as usize..][..length]);
     let mut decoder = Decoder::new(read_at, file.len() as u64, LOG, SEQ)?;
     let mut records = Vec::new();
-    decoder.for_each(|delta: &Delta<'_>| {
-        records.extend(encode(delta));
+    decoder.for_each_record(|record| {
+        records.extend(encode(record));
         Ok(())
     })?;
     Ok((*decoder.info(), records))
@@ -47,12 +47,12 @@ fn read(file: &[u8]) -> Result<(CheckpointInfo, Vec<u8>), DecodeError> {
 
 fn write(info: CheckpointInfo, records: &[u8]) -> Vec<u8> {
     let mut encoder = Encoder::new(LOG, SEQ);
-    Deltas::new(records).for_each(|delta| encoder.push(&delta.unwrap()));
+    Deltas::new(records).records().for_each(|record| encoder.push_record(&record.unwrap()));
     let ending = encoder.finish(info, Epoch(1));
     [ending.header, ending.bytes].concat()
 }
 
-/// A checkpoint for each golden record.
+/// A checkpoint for each kind of record.
 pub fn seeds() -> Vec<Vec<u8>> {
     let info = CheckpointInfo {
         seq: SEQ,

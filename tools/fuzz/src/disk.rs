@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use comb::format::delta::Delta;
+use comb::format::record::Record;
 use comb::types::LogId;
 use testkit::fixtures::{children, parse_hex};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
@@ -21,12 +21,19 @@ pub(crate) fn fixtures(prefix: &str) -> Vec<Vec<u8>> {
 
 /// Encoded records of the cursor log.
 pub(crate) fn records() -> Vec<Vec<u8>> {
-    [fixtures("delta_"), fixtures("ledger_")].concat()
+    [fixtures("delta_"), fixtures("ledger_"), (64..128).filter_map(attribute).collect()].concat()
 }
 
-pub(crate) fn encode(delta: &Delta<'_>) -> Vec<u8> {
+/// A record that sets an attribute of this kind to a run of ones, or else removes it. `None` if the kind is unused.
+fn attribute(kind: u8) -> Option<Vec<u8>> {
+    let set = |length: u8| [vec![kind, 4 + length, 0, 0, 0, 1], vec![1; length.into()]].concat();
+    let remove = vec![kind, 4, 0, 0, 0, 0];
+    (0..64).rev().map(set).chain([remove]).find(|bytes| Record::decode(&mut &bytes[..]).is_ok())
+}
+
+pub(crate) fn encode(record: &Record<'_>) -> Vec<u8> {
     let mut bytes = Vec::new();
-    delta.encode(&mut bytes);
+    record.encode(&mut bytes);
     bytes
 }
 

@@ -1,8 +1,8 @@
 //! The frames of both logs. The first byte of the input selects a part of a frame, and the rest is that part.
 
-use comb::format::delta::Deltas;
 use comb::format::entry::{self, Entry};
 use comb::format::frame::{FRAME_HEADER_BYTES, FrameHeader, MessageRef, SealBody};
+use comb::format::record::Record;
 use comb::format::run::{RUN_HEADER_BYTES, RunForm, RunHeader, RunItem, Runs};
 use comb::types::{FileNumber, Offset};
 
@@ -50,15 +50,17 @@ fn check_header(bytes: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// A record has exactly one encoding.
-fn check_records(bytes: &[u8]) -> Option<()> {
-    let mut rest = bytes;
-    for delta in Deltas::new(bytes) {
-        let delta = delta.ok()?;
-        rest =
-            rest.strip_prefix(&encode(&delta)[..]).unwrap_or_else(|| panic!("{delta:?} has two encodings"));
+/// Encoding is idempotent, and a delta has exactly one encoding.
+fn check_records(mut rest: &[u8]) -> Option<()> {
+    while !rest.is_empty() {
+        let before = rest;
+        let record = Record::decode(&mut rest).ok()?;
+        let encoded = encode(&record);
+        assert_eq!(encode(&Record::decode(&mut &encoded[..]).unwrap()), encoded);
+        if let Record::Delta(delta) = record {
+            assert_eq!(encoded, before[..before.len() - rest.len()], "{delta:?}");
+        }
     }
-    assert!(rest.is_empty());
     Some(())
 }
 
