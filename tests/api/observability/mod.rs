@@ -250,7 +250,7 @@ async fn twenty_thousand_queues_fit_a_scrape() {
         "{took:?}, {} bytes",
         body.len()
     );
-    // If counting takes more than a second, a scrape reports the previous counts.
+    // If counting takes more than a second, a scrape omits the counts.
     let scrape = await_sample(&api, "queen_queues", 20_000.0).await;
     assert_eq!(
         (scrape.get("queen_queues"), scrape.get("queen_messages{state=\"pending\"}")),
