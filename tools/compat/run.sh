@@ -7,19 +7,17 @@ release="$(cat "$root/tools/compat/RELEASE")"
 export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$root/target}" PYTHONDONTWRITEBYTECODE=1
 released="$scratch/released"
 mkdir "$released"
-git -C "$root" archive "$release" Cargo.toml tools/combctl examples docs/EVIDENCE.md | tar -x -C "$released"
+git -C "$root" archive "$release" tools/combctl examples docs/EVIDENCE.md | tar -x -C "$released"
 
 echo "== released flags, settings and routes"
-# These targets need combd and combctl, and reuse what `cargo test --workspace` has built.
-(cd "$root" && cargo test --quiet --workspace --no-run --test tidy --test offline)
+test_build --test tidy --test offline # builds combd and combctl
 python3 "$root/tools/compat/interface.py" "$CARGO_TARGET_DIR/debug" --check "$root/tests/fixtures/release/interface.txt"
 
 echo "== the released combctl compiles against the current library"
-# A workspace with the released combctl as its only member. Profiles and lock file let it reuse compiled dependencies.
-sed -i -e 's|^members = .*|members = ["tools/combctl"]|' -e '/^\[package\]/,/^\[profile\.dev\]/{/^\[profile\.dev\]/!d}' "$released/Cargo.toml"
-sed -i "s|path = \"../..\"|path = \"$root\"|" "$released/tools/combctl/Cargo.toml"
-cp "$root/Cargo.lock" "$released/"
-(cd "$released" && cargo check --quiet)
+mapfile -t dependencies < <(sed -n '/^\[dependencies\]/,/^$/s/^\([a-z][a-z0-9_-]*\).*/\1/p' "$released/tools/combctl/Cargo.toml")
+with_crates "${dependencies[@]//-/_}"
+CARGO_PKG_NAME=combctl CARGO_PKG_VERSION=0.0.0 CARGO_PKG_DESCRIPTION=released \
+    rustc --edition 2024 --emit metadata "${crates[@]}" --out-dir "$scratch" "$released/tools/combctl/src/main.rs"
 
 echo "== the released examples run against the current daemon"
 COMBD="$CARGO_TARGET_DIR/debug/combd" EXAMPLES_FROM="$released" "$root/examples/run.sh"

@@ -34,8 +34,20 @@ free_port() {
     python3 -c 'import socket; s = socket.socket(); s.bind(("127.0.0.1", 0)); print(s.getsockname()[1])'
 }
 
+# Builds test targets, reusing what `cargo test --workspace` has compiled. `cargo build` enables other features, and would
+# compile the dependencies again.
+test_build() {
+    (cd "$root" && cargo test --quiet --workspace --no-run "$@")
+}
+
+# Sets the array `crates` to the rustc flags that provide the named libraries of that build.
+with_crates() {
+    test_build --lib --message-format json-render-diagnostics | python3 "$root/tools/python-client/extern_flags.py" "$@" >"$scratch/crates"
+    mapfile -t crates <"$scratch/crates"
+}
+
 build_daemon() {
-    [ -n "${COMBD:-}" ] || (cd "$root" && cargo build --quiet --bin combd)
+    [ -n "${COMBD:-}" ] || test_build --test tidy
     target="${CARGO_TARGET_DIR:-$root/target}"
     combd="${COMBD:-$target/debug/combd}"
 }
