@@ -11,7 +11,17 @@ use comb::wiring::{broker_options, fit_connections, fit_memory, start_storage_wi
 /// The configuration is wrong.
 const EXIT_CONFIGURATION: u8 = 2;
 
+/// The daemon must not continue after a panic in any thread, even if it was built with `panic = "unwind"`.
+fn abort_on_panic() {
+    let report = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        report(panic);
+        std::process::abort();
+    }));
+}
+
 fn main() -> ExitCode {
+    abort_on_panic();
     let loaded = Startup::load(std::env::args_os(), std::env::vars_os())
         .and_then(|startup| Ok((broker_options(&startup.settings)?, startup)));
     let (options, Startup { mut settings, print, without_effect, warnings, .. }) = match loaded {
