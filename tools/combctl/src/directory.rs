@@ -496,23 +496,14 @@ impl From<RecoveryError> for Failure {
 #[cfg(test)]
 #[expect(clippy::unwrap_used, reason = "tests")]
 mod tests {
-    use bytes::Bytes;
-    use http_body_util::Full;
-    use hyper::Request;
+    use comb::{Comb, Push};
 
     use super::*;
-    use crate::inside::Inside;
 
     #[test]
     fn files_that_a_daemon_removes_after_the_first_look_are_read_all_the_same() {
         let data = tempfile::tempdir().unwrap();
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let inside = Inside::start(data.path(), &runtime).unwrap();
-        let item = r#"{"items":[{"queue":"orders","payload":1}]}"#;
-        let request = Request::post("/api/v1/push").header("content-type", "application/json");
-        let request = request.body(Full::new(Bytes::from(item))).unwrap();
-        assert_eq!(runtime.block_on(inside.request(request)).unwrap().status(), 201);
-        drop(inside);
+        Comb::open(&data).unwrap().push(Push::raw("orders", "1")).unwrap();
         let last_seq = Directory::open(data.path()).unwrap().last_seq;
 
         let layout = Layout::new(data.path());

@@ -1,85 +1,53 @@
-//! A daemon without a port, on a data directory that no other process runs on.
-//!
-//! Purpose: what is pushed into a directory goes by every rule of the daemon, because it is the daemon that stores it.
-//!
-//! Must not: be reached by anybody else.
+//! Stores messages in an offline data directory, through the embedded API.
 
 use std::path::Path;
-use std::sync::Arc;
+use std::thread;
 
-use bytes::Bytes;
-use comb::broker::handle::dispatch;
-use comb::broker::status::Status;
-use comb::config::Config;
-use comb::daemon::Running;
-use comb::http::{App, server};
-use comb::wiring::start_storage;
-use http_body_util::Full;
-use hyper::body::Incoming;
-use hyper::client::conn::http1::handshake;
-use hyper::header::{HOST, HeaderValue};
-use hyper::{Request, Response};
-use hyper_util::rt::TokioIo;
-use tokio::runtime::Runtime;
+use comb::{Comb, ErrorKind, Push};
 
 use crate::directory::identify;
 use crate::failure::Failure;
+use crate::push::{ATTEMPTS, PAUSE};
 
-/// Bytes on their way in either direction.
-const BUFFER_BYTES: usize = 256 << 10;
-
-/// It stops when it is dropped; what it answered is durable before.
-pub(crate) struct Inside {
-    app: Arc<App>,
-    /// Stops storage and waits for its end.
-    end: Option<Box<dyn FnOnce()>>,
-}
+/// A data directory that is locked until this is dropped.
+pub(crate) struct Inside(Comb);
 
 impl Inside {
-    /// Recovers a directory and serves it; one that is empty or not there becomes a new log.
+    /// Recovers a directory. One that is empty or missing becomes a new log.
     ///
     /// # Errors
-    /// It belongs to something else, a daemon runs on it, or a start is refused.
-    pub(crate) fn start(path: &Path, runtime: &Runtime) -> Result<Inside, Failure> {
+    /// It holds other files, a daemon has it open, or recovery fails.
+    pub(crate) fn open(path: &Path) -> Result<Inside, Failure> {
         if path.read_dir().is_ok_and(|mut entries| entries.next().is_some()) {
             identify(path)?;
         }
-        let config = Config { data: path.to_owned(), ..Config::defaults() };
-        let status = Arc::new(Status::default());
-        let app = App::new(config.clone(), Arc::clone(&status));
-        let started = start_storage(&config, status).map_err(|error| Failure::Plain(error.to_string()))?;
-        let Running { handle, answers, stop, join } = started;
-        app.ready(handle.clone());
-        runtime.spawn(dispatch(handle, answers));
-        let end = move || {
-            stop();
-            // However it ended: nothing was claimed that is not durable.
-            let _ = join();
-        };
-        Ok(Inside { app, end: Some(Box::new(end)) })
+        Comb::open(path).map(Inside).map_err(|error| Failure::Plain(error.to_string()))
     }
 
-    /// Its answer to a request.
-    ///
-    /// # Errors
-    /// There is none.
-    pub(crate) async fn request(
-        &self,
-        mut request: Request<Full<Bytes>>,
-    ) -> hyper::Result<Response<Incoming>> {
-        request.headers_mut().insert(HOST, HeaderValue::from_static("inside"));
-        let (near, far) = tokio::io::duplex(BUFFER_BYTES);
-        tokio::spawn(server::serve_one(far, Arc::clone(&self.app)));
-        let (mut sender, connection) = handshake(TokioIo::new(near)).await?;
-        tokio::spawn(connection);
-        sender.send_request(request).await
-    }
-}
-
-impl Drop for Inside {
-    fn drop(&mut self) {
-        if let Some(end) = self.end.take() {
-            end();
+    /// Stores messages, retrying temporary failures, and returns the number of duplicates. A single message with a
+    /// `message_id` is imported under that id.
+    pub(crate) fn store(&self, messages: &[Push], message_id: Option<&str>) -> Result<usize, String> {
+        let mut attempt = 1;
+        loop {
+            let result = match (messages, message_id) {
+                ([message], Some(id)) => self.0.import(message.clone(), id).map(|pushed| vec![pushed]),
+                _ => self.0.push_batch(messages),
+            };
+            let error = match result {
+                Ok(pushed) => return Ok(pushed.iter().filter(|pushed| pushed.duplicate).count()),
+                Err(error) => error,
+            };
+            let cause = format!("{error} ({})", error.code());
+            // The batch alone exceeds the queue's maxBacklog.
+            if cause.contains("send smaller requests") {
+                return Err(format!("{cause}; use a smaller --batch"));
+            }
+            let is_temporary = error.retry_after().is_some() || error.kind() == ErrorKind::StorageFull;
+            if !is_temporary || attempt == ATTEMPTS {
+                return Err(cause);
+            }
+            thread::sleep(PAUSE);
+            attempt += 1;
         }
     }
 }

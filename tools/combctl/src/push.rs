@@ -14,12 +14,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clap::Args;
-use http_body_util::{BodyExt as _, Full};
-use hyper::{Method, Request};
+use comb::Push;
+use hyper::Method;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
-use tokio::runtime::Runtime;
 
 use crate::directory::Directory;
 use crate::export::{Selection, each_message};
@@ -35,11 +34,8 @@ use crate::repeats::Repeats;
 const REQUEST_BYTES: usize = 4 << 20;
 
 /// Attempts for one request, and the pause between them, for a daemon that starts anew, is full or has too much to do.
-const ATTEMPTS: u32 = 60;
-const PAUSE: Duration = Duration::from_millis(500);
-
-/// Longest time for one answer.
-const ANSWER_MAX: Duration = Duration::from_secs(60);
+pub(crate) const ATTEMPTS: u32 = 60;
+pub(crate) const PAUSE: Duration = Duration::from_millis(500);
 
 /// Where messages go, and how fast.
 #[derive(Clone, Debug, Args)]
@@ -103,10 +99,35 @@ impl Line<'_> {
     }
 }
 
+/// A message that waits to be stored.
+struct Item {
+    queue: String,
+    partition: Option<String>,
+    transaction_id: String,
+    payload: String,
+}
+
+impl Item {
+    fn to_push(&self) -> Push {
+        Push::raw(&self.queue, &self.payload)
+            .partition(self.partition.clone().unwrap_or_default())
+            .transaction_id(&self.transaction_id)
+    }
+
+    fn to_json(&self, message_id: Option<&str>) -> String {
+        let mut item =
+            json!({"queue": self.queue, "partition": self.partition, "transactionId": self.transaction_id});
+        if let Some((item, id)) = item.as_object_mut().zip(message_id) {
+            item.insert("messageId".to_owned(), id.into());
+        }
+        crate::export::with_raw(&item, "payload", &self.payload)
+    }
+}
+
 /// Who stores messages.
 enum Daemon {
     Running(Box<Client>),
-    Inside(Inside),
+    Inside(Box<Inside>),
 }
 
 /// Pushes messages, some at a time.
@@ -115,10 +136,9 @@ struct Pusher<'a> {
     daemon: Daemon,
     /// What `daemon` is called.
     name: String,
-    runtime: Runtime,
     began: Instant,
     /// Items of the next request.
-    items: Vec<String>,
+    items: Vec<Item>,
     bytes: usize,
     /// Where the last of them is from, and the last one that is stored.
     place: Option<String>,
@@ -129,20 +149,18 @@ struct Pusher<'a> {
 
 impl<'a> Pusher<'a> {
     fn new(target: &'a Target, connection: &Connection) -> Result<Pusher<'a>, Failure> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (daemon, name) = match &target.to_data {
             None => {
                 let client = Client::new(connection.import_url(target.to.as_deref()), connection)?;
                 let name = client.url.clone();
                 (Daemon::Running(Box::new(client)), name)
             }
-            Some(path) => (Daemon::Inside(Inside::start(path, &runtime)?), path.display().to_string()),
+            Some(path) => (Daemon::Inside(Box::new(Inside::open(path)?)), path.display().to_string()),
         };
         Ok(Pusher {
             target,
             daemon,
             name,
-            runtime,
             began: Instant::now(),
             items: Vec::new(),
             bytes: 0,
@@ -155,22 +173,21 @@ impl<'a> Pusher<'a> {
 
     /// Adds a message. `place` is the value of `--skip` or `--after` that resumes after it.
     fn add(&mut self, line: &Line<'_>, place: String) -> Result<(), Failure> {
-        let mut item = json!({
-            "queue": self.target.into.as_ref().unwrap_or(&line.queue),
-            "partition": line.partition,
-            "transactionId": line.transaction_id,
-        });
-        if let Some(item) = item.as_object_mut().filter(|_| line.repeats_id) {
-            item.insert("messageId".to_owned(), line.message_id.clone().into());
+        if line.repeats_id {
             self.send()?;
         }
         self.place = Some(place);
-        let item = crate::export::with_raw(&item, "payload", line.payload.get());
-        if line.repeats_id {
-            return self.store("import", item.into(), 1);
-        }
-        self.bytes += item.len();
+        let item = Item {
+            queue: self.target.into.as_ref().unwrap_or(&line.queue).clone(),
+            partition: line.partition.clone(),
+            transaction_id: line.transaction_id.clone(),
+            payload: line.payload.get().to_owned(),
+        };
+        self.bytes += item.to_json(None).len();
         self.items.push(item);
+        if line.repeats_id {
+            return self.store(Some(line.message_id.as_deref().unwrap_or_default()));
+        }
         if self.items.len() >= self.target.batch as usize || self.bytes >= REQUEST_BYTES {
             self.send()?;
         }
@@ -182,15 +199,46 @@ impl<'a> Pusher<'a> {
         if self.items.is_empty() {
             return Ok(());
         }
-        let body = Bytes::from(format!("{{\"items\":[{}]}}", self.items.join(",")));
-        self.store("push", body, self.items.len() as u64)
+        self.store(None)
     }
 
-    /// Posts messages to a route until they are stored.
-    fn store(&mut self, route: &str, body: Bytes, messages: u64) -> Result<(), Failure> {
+    /// Stores the waiting items. With a `message_id`, there is one item, and it reuses another message's transaction id.
+    fn store(&mut self, message_id: Option<&str>) -> Result<(), Failure> {
+        let duplicates = match &self.daemon {
+            Daemon::Running(client) => self.post(client, message_id)?,
+            Daemon::Inside(inside) => {
+                let messages: Vec<Push> = self.items.iter().map(Item::to_push).collect();
+                inside.store(&messages, message_id).map_err(|cause| self.stopped(&cause))?
+            }
+        };
+        self.stored += self.items.len() as u64;
+        self.duplicates += duplicates as u64;
+        self.stored_place.clone_from(&self.place);
+        self.items.clear();
+        self.bytes = 0;
+        if let Some(rate) = self.target.rate {
+            let due = Duration::from_secs_f64(self.stored as f64 / f64::from(rate));
+            thread::sleep(due.saturating_sub(self.began.elapsed()));
+        }
+        Ok(())
+    }
+
+    /// Posts the waiting items until they are stored, and returns the number of duplicates.
+    fn post(&self, client: &Client, message_id: Option<&str>) -> Result<usize, Failure> {
+        let items = self.items.iter().map(|item| item.to_json(message_id)).collect::<Vec<_>>().join(",");
+        let (route, body) = match message_id {
+            Some(_) => ("import", Bytes::from(items)),
+            None => ("push", Bytes::from(format!("{{\"items\":[{items}]}}"))),
+        };
+        let post = || -> Result<(u16, String), String> {
+            let response = client
+                .send(&Method::POST, &Route::api(&[route]), body.clone())
+                .map_err(|error| error.to_string())?;
+            Ok((response.status().as_u16(), String::from_utf8_lossy(response.body()).into_owned()))
+        };
         let mut attempt = 1;
         let answer = loop {
-            match self.post(route, body.clone()) {
+            match post() {
                 Ok((201, answer)) => break answer,
                 Ok((404, _)) if route == "import" => {
                     return Err(self.stopped(
@@ -218,44 +266,7 @@ impl<'a> Pusher<'a> {
         };
         let verdicts: Vec<Value> = serde_json::from_str(&answer)
             .map_err(|error| self.stopped(&format!("the response is not a list of push results: {error}")))?;
-        self.stored += messages;
-        self.duplicates += verdicts.iter().filter(|verdict| verdict["status"] == "duplicate").count() as u64;
-        self.stored_place.clone_from(&self.place);
-        self.items.clear();
-        self.bytes = 0;
-        if let Some(rate) = self.target.rate {
-            let due = Duration::from_secs_f64(self.stored as f64 / f64::from(rate));
-            thread::sleep(due.saturating_sub(self.began.elapsed()));
-        }
-        Ok(())
-    }
-
-    fn post(&self, route: &str, body: Bytes) -> Result<(u16, String), String> {
-        match &self.daemon {
-            Daemon::Running(client) => {
-                let response = client
-                    .send(&Method::POST, &Route::api(&[route]), body)
-                    .map_err(|error| error.to_string())?;
-                Ok((response.status().as_u16(), String::from_utf8_lossy(response.body()).into_owned()))
-            }
-            Daemon::Inside(inside) => self.runtime.block_on(Self::post_inside(inside, route, body)),
-        }
-    }
-
-    async fn post_inside(inside: &Inside, route: &str, body: Bytes) -> Result<(u16, String), String> {
-        let request = Request::post(format!("http://localhost/api/v1/{route}"))
-            .header("content-type", "application/json");
-        let request = request.body(Full::new(body)).map_err(|error| error.to_string())?;
-        let answer = async {
-            let answer = inside.request(request).await.map_err(|error| error.to_string())?;
-            let status = answer.status().as_u16();
-            let body = answer.into_body().collect().await.map_err(|error| error.to_string())?;
-            Ok((status, String::from_utf8_lossy(&body.to_bytes()).into_owned()))
-        };
-        match tokio::time::timeout(ANSWER_MAX, answer).await {
-            Ok(answer) => answer,
-            Err(_) => Err(format!("no answer within {} s", ANSWER_MAX.as_secs())),
-        }
+        Ok(verdicts.iter().filter(|verdict| verdict["status"] == "duplicate").count())
     }
 
     fn stopped(&self, why: &str) -> Failure {
