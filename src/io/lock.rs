@@ -30,7 +30,14 @@ const PID_BYTES: usize = 20;
 /// Holds a data directory for this process until it is dropped.
 #[derive(Debug)]
 pub struct LockGuard {
-    _file: File,
+    file: File,
+}
+
+impl Drop for LockGuard {
+    /// Closing is not enough: a child process that is being spawned shares the lock until it calls `exec`.
+    fn drop(&mut self) {
+        let _ = flock(&self.file, FlockOperation::Unlock);
+    }
 }
 
 impl LockGuard {
@@ -77,7 +84,7 @@ impl LockGuard {
         if let Err(error) = file.write_all_at(pid.as_bytes(), 0) {
             tracing::warn!(path = %path.display(), %error, "cannot note the process id in the lock file");
         }
-        Ok(LockGuard { _file: file })
+        Ok(LockGuard { file })
     }
 }
 
@@ -114,6 +121,15 @@ fn holder(file: &File) -> String {
 #[expect(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_inherited_descriptor_does_not_keep_the_lock() {
+        let dir = tempfile::tempdir().unwrap();
+        let guard = LockGuard::acquire(dir.path()).unwrap();
+        let _inherited = guard.file.try_clone().unwrap();
+        drop(guard);
+        assert_eq!(lock_holder(dir.path()).unwrap(), None);
+    }
 
     #[test]
     fn a_second_holder_is_told_who_and_where() {
