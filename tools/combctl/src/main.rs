@@ -42,6 +42,7 @@ mod scan;
 mod spool;
 mod table;
 mod timeline;
+mod token;
 mod verify;
 mod view;
 
@@ -246,6 +247,9 @@ Examples:
         #[command(flatten)]
         target: push::Target,
     },
+    /// Create a token for a daemon that requires authentication.
+    #[command(after_help = token::HELP)]
+    Token(token::Arguments),
     /// Print a shell completion script.
     #[command(after_help = "Example:\n  source <(combctl completions bash)")]
     Completions {
@@ -309,6 +313,7 @@ fn run(args: &Args) -> Result<bool, Failure> {
         Command::Replay { selection, target } => {
             push::replay(&mut Directory::open(&args.data)?, selection, target, &args.connection, &output)
         }
+        Command::Token(arguments) => token::run(arguments, &output),
         Command::Reindex => index::reindex(&args.data, &output),
         Command::Backup { target } => copy::backup(&args.data, target, &output),
         Command::Restore { target, moment } => copy::restore(&args.data, target, moment, &output),

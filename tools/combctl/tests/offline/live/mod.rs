@@ -4,6 +4,7 @@ mod administration;
 mod connection;
 mod messages;
 mod operations;
+mod security;
 
 use std::io::{Seek as _, Write as _};
 use std::process::{Command, Stdio};
