@@ -43,6 +43,15 @@ impl Subscription {
         Subscription { group: group_hash(log, group), wanted }
     }
 
+    /// A distinct subscription for a token with these queue patterns.
+    pub(crate) fn within(self, patterns: &[String]) -> Subscription {
+        let scoped = hashed(self.wanted, 4, Some(""));
+        Subscription {
+            wanted: patterns.iter().fold(scoped, |seed, pattern| hashed(seed, 4, Some(pattern))),
+            ..self
+        }
+    }
+
     pub(super) fn encode(self, since: WallTime, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.group.to_le_bytes());
         out.extend_from_slice(&self.wanted.to_le_bytes());

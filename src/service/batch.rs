@@ -83,6 +83,8 @@ pub(crate) struct PushBatch<'a> {
     limits: &'a Limits,
     /// The time that minted ids carry.
     now_us: u64,
+    /// The authenticated subject, stored as `producerSub`.
+    producer: Option<&'a str>,
     groups: Vec<PushGroup>,
     /// Empty groups whose buffers an earlier request allocated.
     spare: Vec<PushGroup>,
@@ -101,6 +103,7 @@ impl<'a> PushBatch<'a> {
         PushBatch {
             handle,
             limits,
+            producer: handle.caller().and_then(|caller| caller.subject()),
             now_us: handle.ids().wall_us(),
             groups: Vec::new(),
             spare: Vec::new(),
@@ -182,7 +185,7 @@ impl<'a> PushBatch<'a> {
                 hash,
                 transaction_id: (&*transaction_id).into(),
                 trace: item.trace,
-                producer: None,
+                producer: self.producer,
                 payload: item.payload.as_bytes(),
             };
             let bytes = (group.entries.len() + entry.encoded_bytes()) as u64;
@@ -205,6 +208,9 @@ impl<'a> PushBatch<'a> {
     /// Lets the last group be stored as its client packed it, if that is all of it, every other client can read it, and it
     /// is smaller enough to be worth inflating it later.
     fn pack(&mut self, frame: Frame) {
+        if self.producer.is_some() {
+            return; // the client's frame does not contain the subject
+        }
         let Some(group) = self.last.and_then(|(.., index)| self.groups.get_mut(index)) else { return };
         let is_whole = group.items.len() == frame.messages as usize
             && group.items.iter().all(|item| item.repeat_of.is_none());
@@ -228,6 +234,7 @@ impl<'a> PushBatch<'a> {
         let index = match self.by_name.get(&(queue, partition)) {
             Some(index) => *index,
             None => {
+                super::permissions::check_queue(self.handle.caller(), queue)?;
                 check_names(queue, partition, "", self.limits.name_bytes)?;
                 let index = self.groups.len();
                 if index + 1 == spare::WIDE {

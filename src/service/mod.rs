@@ -78,6 +78,9 @@ impl Service {
 
     /// Restricts this service and its handle to the permissions of `caller`.
     pub(crate) fn act_as(&mut self, caller: Arc<Identity>) {
+        if let Some(handle) = self.handle.get_mut() {
+            *handle = handle.acting_as(Some(Arc::clone(&caller)));
+        }
         self.caller = Some(caller);
     }
 

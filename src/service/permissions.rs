@@ -1,10 +1,16 @@
 //! Permission checks that need the request body or the ledger. Without a caller, everything is allowed.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use super::Error;
 use super::error::clip;
-use crate::auth::Identity;
+use super::{Error, Service};
+use crate::auth::{Identity, QueueScope};
+use crate::broker::command::{ContractQuery, ContractView, StepRequest};
+use crate::broker::evidence::access::GoverningContracts;
+use crate::broker::evidence::decisions::is_decision;
+use crate::format::contract::Contract;
+use crate::types::OperationId;
 
 /// The protocol fixes the message, so the cause and the remedy are in `reason` and `detail`.
 pub(crate) fn denied(reason: &'static str, detail: String) -> Error {
@@ -20,5 +26,92 @@ pub(crate) fn check_queue(caller: Option<&Arc<Identity>>, queue: &str) -> Result
             Err(denied("scope", format!("the token's queues claim does not include {:?}", clip(queue, 200))))
         }
         _ => Ok(()),
+    }
+}
+
+/// The operation of a step that needs the reconcile permission.
+pub(crate) fn decided_operation(request: &mut StepRequest) -> Option<&mut OperationId> {
+    is_decision(request.step.kind()).then_some(&mut request.operation)
+}
+
+impl Service {
+    /// `None` allows all queues.
+    pub(crate) fn scope(&self) -> Option<&QueueScope> {
+        self.caller()?.scope()
+    }
+
+    pub(crate) fn check_queue(&self, queue: &str) -> Result<(), Error> {
+        check_queue(self.caller(), queue)
+    }
+
+    /// Requires the reconcile permission, and that the caller acts for `owner` unless that is empty.
+    pub(crate) fn check_reconciler(&self, owner: &str) -> Result<(), Error> {
+        let Some(caller) = self.caller() else { return Ok(()) };
+        if !caller.reconcile {
+            let detail = "deciding outcomes, and changing or ending a contract, needs a token with the reconcile claim (combctl token --reconcile)";
+            return Err(denied("reconcile", detail.to_owned()));
+        }
+        if owner.is_empty()
+            || caller.subject() == Some(owner)
+            || caller.owners.iter().any(|name| name == owner)
+        {
+            return Ok(());
+        }
+        let detail = format!(
+            "the contract's indeterminate.owner is {:?}, which must be the token's sub or one of its owners",
+            clip(owner, 200)
+        );
+        Err(denied("owner", detail))
+    }
+
+    /// Checks that the caller may decide all of these operations. An unknown id is replaced by one that never exists,
+    /// so that the decision cannot apply to an operation that is created after this check.
+    pub(crate) async fn check_decisions(&self, operations: Vec<&mut OperationId>) -> Result<(), Error> {
+        if self.caller().is_none() || operations.is_empty() {
+            return Ok(());
+        }
+        self.check_reconciler("")?;
+        let task = GoverningContracts::new(operations.iter().map(|id| **id).collect());
+        let contracts = Box::pin(self.within(Duration::ZERO, self.handle()?.run(task))).await?;
+        for (id, contract) in operations.into_iter().zip(contracts) {
+            match contract {
+                Some(contract) => self.check_reconciler(&contract.reconciler)?,
+                None => *id = OperationId(0),
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that the caller may end the matching contracts, or give up their operations.
+    pub(crate) async fn check_override(&self, queue: Option<&str>, group: Option<&str>) -> Result<(), Error> {
+        self.guarded_contracts(queue, group)
+            .await?
+            .iter()
+            .try_for_each(|view| self.check_reconciler(&view.contract.reconciler))
+    }
+
+    /// Checks that the caller may put this contract. Creating or repeating one needs no permission.
+    pub(crate) async fn check_contract_change(
+        &self,
+        queue: &str,
+        group: &str,
+        new: &Contract,
+    ) -> Result<(), Error> {
+        match self.guarded_contracts(Some(queue), Some(group)).await?.first() {
+            Some(current) if *current.contract != *new => self.check_reconciler(&current.contract.reconciler),
+            _ => Ok(()),
+        }
+    }
+
+    async fn guarded_contracts(
+        &self,
+        queue: Option<&str>,
+        group: Option<&str>,
+    ) -> Result<Vec<ContractView>, Error> {
+        if self.caller().is_none() {
+            return Ok(Vec::new());
+        }
+        let query = ContractQuery { queue: queue.map(str::to_owned), group: group.map(str::to_owned) };
+        self.within(Duration::ZERO, self.handle()?.contracts(query)).await
     }
 }

@@ -14,6 +14,7 @@ use std::time::Duration;
 use sha2::{Digest as _, Sha256};
 use tokio::time::{Instant, timeout_at};
 
+use crate::auth::QueueScope;
 use crate::broker::command::{BrokerError, TransactionReply};
 use crate::broker::policy::backlog::BacklogFull;
 
@@ -43,15 +44,30 @@ struct Attempt {
 #[derive(Default)]
 pub(super) struct TimedOutTransactions(Mutex<VecDeque<Attempt>>);
 
+fn digest(scope: Option<&QueueScope>, body: &[u8]) -> [u8; 32] {
+    Sha256::new()
+        .chain_update(format!("{:?}", scope.map(QueueScope::patterns)))
+        .chain_update(body)
+        .finalize()
+        .into()
+}
+
 impl TimedOutTransactions {
     /// Keeps an attempt with this many results. `push_ids` are the transaction ids of its pushes: generated ones differ
     /// between attempts.
-    pub(super) fn keep(&self, body: &[u8], outcome: Outcome, results: usize, push_ids: Vec<String>) {
+    pub(super) fn keep(
+        &self,
+        scope: Option<&QueueScope>,
+        body: &[u8],
+        outcome: Outcome,
+        results: usize,
+        push_ids: Vec<String>,
+    ) {
         let bytes = ATTEMPT_BYTES + results * RESULT_BYTES + push_ids.iter().map(String::len).sum::<usize>();
         if bytes > MAX_BYTES {
             return;
         }
-        let digest = Sha256::digest(body).into();
+        let digest = digest(scope, body);
         let mut attempts = self.recent();
         attempts.push_back(Attempt { digest, timed_out: Instant::now(), bytes, outcome, push_ids });
         let mut total: usize = attempts.iter().map(|attempt| attempt.bytes).sum();
@@ -63,11 +79,15 @@ impl TimedOutTransactions {
     }
 
     /// Takes the result and the push ids of an attempt with the same body that committed.
-    pub(super) async fn take_committed(&self, body: &[u8]) -> Option<(TransactionReply, Vec<String>)> {
+    pub(super) async fn take_committed(
+        &self,
+        scope: Option<&QueueScope>,
+        body: &[u8],
+    ) -> Option<(TransactionReply, Vec<String>)> {
         if self.recent().is_empty() {
             return None;
         }
-        let (digest, deadline) = (Sha256::digest(body).into(), Instant::now() + HAND_OVER);
+        let (digest, deadline) = (digest(scope, body), Instant::now() + HAND_OVER);
         loop {
             let attempt = self.take(digest)?;
             if let Ok(Ok(Ok(reply @ TransactionReply::Committed { .. }))) =

@@ -79,6 +79,7 @@ impl Surveys {
         handle: &Handle,
         subject: Subject,
     ) -> Result<Latest, BrokerError> {
+        let handle = &handle.acting_as(None);
         let cached = self.live_entries().get_mut(&subject).map(|entry| {
             entry.expires = subject.expiry();
             entry.clone()

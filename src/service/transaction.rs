@@ -3,6 +3,7 @@
 use super::ack::AckSource;
 use super::batch::{Place, PushBatch};
 use super::names::check_names;
+use super::permissions::decided_operation;
 use super::resend::Outcome;
 use super::{Error, Service};
 use crate::broker::command::{
@@ -57,7 +58,10 @@ impl<'a> TransactionBatch<'a> {
         self,
         identity: impl FnOnce() -> I,
     ) -> Result<(TransactionReply, Vec<Place<'a>>), Error> {
-        let TransactionBatch { service, pushes, steps, required, acks, delays } = self;
+        let TransactionBatch { service, pushes, mut steps, required, acks, delays } = self;
+        service.check_decisions(steps.iter_mut().filter_map(decided_operation).collect()).await?;
+        // The result of a timed-out attempt goes only to a caller with the same scope.
+        let scope = service.scope();
         let (pushes, mut places) = pushes.finish();
         let results = acks.len() + places.len() + steps.len();
         if results == 0 {
@@ -70,13 +74,14 @@ impl<'a> TransactionBatch<'a> {
         let reply = match service.timed(&service.meters().requests.ack_us, &mut outcome).await {
             Err(error) if error.is_timeout() => {
                 let push_ids = places.iter().map(|place| place.transaction_id.to_string()).collect();
-                service.timed_out.keep(identity().as_ref(), outcome, results, push_ids);
+                service.timed_out.keep(scope, identity().as_ref(), outcome, results, push_ids);
                 return Err(error);
             }
             reply => reply??,
         };
         if matches!(reply, TransactionReply::RolledBack { .. })
-            && let Some((committed, push_ids)) = service.timed_out.take_committed(identity().as_ref()).await
+            && let Some((committed, push_ids)) =
+                service.timed_out.take_committed(scope, identity().as_ref()).await
         {
             for (place, id) in places.iter_mut().zip(push_ids) {
                 place.transaction_id = id.into();

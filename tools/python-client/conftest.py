@@ -75,6 +75,8 @@ def pytest_unconfigure():
 
 
 def pytest_collection_modifyitems(items):
+    # Each test runs once: those that need tokens in the run that has JWT_SECRET, all others in the one without.
+    items[:] = [item for item in items if item.name.endswith("_jwt") == ("JWT_SECRET" in os.environ)]
     listed = set(MISSING.read_text().split())
     for item in items:
         if f"{item.path.name}::{item.name}" in listed:

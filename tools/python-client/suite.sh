@@ -16,7 +16,13 @@ build_daemon
 
 cd "$scratch/suite"
 export COMBD="$combd" MISSING="$root/tools/clients-missing.txt"
+unset JWT_ENABLED JWT_SECRET
 set -- "${@/#/tests/}"
 # Most of the time is spent in the tests' own pauses, so there are more workers than cores.
 "$python" -m pytest -q -n 6 --dist worksteal --timeout=300 --tb=short -o asyncio_mode=auto -p no:cacheprovider \
     "${@/%/.py}"
+
+if [ $# -eq 0 ] || [[ " $* " == *" tests/test_auth "* ]]; then
+    JWT_ENABLED=true JWT_SECRET="$("$python" -c 'import secrets; print(secrets.token_hex())')" \
+        "$python" -m pytest -q --timeout=60 --tb=short -o asyncio_mode=auto -p no:cacheprovider tests/test_auth.py
+fi

@@ -384,7 +384,7 @@ pub(in crate::broker) fn plan_ack<'a>(
     else {
         return no_partition;
     };
-    let Some(queue) = cx.state.queues.get(&partition.queue) else {
+    let Some(queue) = cx.state.queues.get(&partition.queue).filter(|queue| cx.sees(&queue.name)) else {
         return no_partition;
     };
     let Some(consumer) = queue.groups.get(consumer) else {

@@ -128,7 +128,9 @@ impl Dispatcher {
         }
         if !work.is_decided {
             refuse_unproven(cx, &work.change, left)?;
-            if let GroupChange::Delete { group, queue: None, forget: true, .. } = &work.change {
+            if let GroupChange::Delete { group, queue: None, forget: true, .. } = &work.change
+                && cx.scope().is_none()
+            {
                 group_room(cx, 1, "")?;
                 unsubscribe(cx, group);
             }
@@ -179,8 +181,11 @@ impl Dispatcher {
         let end = work.unsearched.min(cx.state.groups.len());
         work.unsearched = end.saturating_sub(GATHERED_PER_STEP);
         let slice = (work.unsearched..end).rev().filter_map(|position| cx.state.groups.get_index(position));
-        work.gathered
-            .extend(slice.filter(|(_, known)| *known.name == **name).map(|(id, _)| Target::Group(*id)));
+        work.gathered.extend(
+            slice
+                .filter(|(_, known)| *known.name == **name && cx.sees_queue(known.queue))
+                .map(|(id, _)| Target::Group(*id)),
+        );
         if work.unsearched > 0 {
             return Err(Block::Yield);
         }

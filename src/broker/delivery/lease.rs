@@ -25,7 +25,12 @@ type Held = ((PartitionId, GroupId), CursorState, Lease);
 
 /// The cursors that hold this lease, while it is live.
 fn held_by(cx: &Staging<'_, impl Journal>, lease: LeaseId) -> SmallVec<[Held; 4]> {
-    let Some(holders) = cx.state.leases.get(&lease) else { return SmallVec::new() };
+    // A lease is one unit, so the caller must see all of its remaining queues.
+    let is_allowed =
+        |key: &(PartitionId, GroupId)| cx.sees_partition(key.0) || !cx.state.groups.contains_key(&key.1);
+    let Some(holders) = cx.state.leases.get(&lease).filter(|keys| keys.iter().all(is_allowed)) else {
+        return SmallVec::new();
+    };
     let held = holders.iter().filter_map(|key| {
         cx.state.groups.get(&key.1)?; // gone with its queue, where the cursor may still be
         let cursor = cx.state.cursors.get(key)?;

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use hashbrown::HashMap;
 use smol_str::SmolStr;
 
+use crate::auth::QueueScope;
 use crate::broker::protocol::pop::{Pop, PopTarget};
 use crate::broker::state::Queue;
 use crate::broker::state::slack::Slack;
@@ -22,11 +23,13 @@ const VISITED_MAX: usize = 32;
 pub(super) struct Labels {
     namespace: Option<SmolStr>,
     task: Option<SmolStr>,
+    /// The scope of a pop's token. It sorts last, so that filters that differ only in it are adjacent.
+    scope: Option<QueueScope>,
 }
 
 impl Labels {
     fn new(namespace: Option<&str>, task: Option<&str>) -> Labels {
-        Labels { namespace: namespace.map(SmolStr::new), task: task.map(SmolStr::new) }
+        Labels { namespace: namespace.map(SmolStr::new), task: task.map(SmolStr::new), scope: None }
     }
 
     pub(super) fn of_queue(queue: &Queue) -> Labels {
@@ -35,7 +38,14 @@ impl Labels {
 
     pub(super) fn of_pop(pop: &Pop) -> Option<Labels> {
         let PopTarget::Discovery { namespace, task } = &pop.target else { return None };
-        Some(Labels::new(namespace.as_deref(), task.as_deref()))
+        Some(Labels {
+            scope: pop.presence.scope.clone(),
+            ..Labels::new(namespace.as_deref(), task.as_deref())
+        })
+    }
+
+    pub(super) fn equals_without_scope(&self, other: &Labels) -> bool {
+        (&self.namespace, &self.task) == (&other.namespace, &other.task)
     }
 
     /// The filters that match a queue with these labels.
@@ -48,6 +58,7 @@ impl Labels {
         !queue.name.is_empty()
             && self.namespace.as_ref().is_none_or(|namespace| *namespace == queue.namespace)
             && self.task.as_ref().is_none_or(|task| *task == queue.task)
+            && self.scope.as_ref().is_none_or(|scope| scope.contains(&queue.name))
     }
 }
 

@@ -40,7 +40,12 @@ pub(in crate::broker) fn count_acked(
         }
         let events =
             [(Event::AckCompleted, completed), (Event::AckFailed, failed), (Event::AckRefused, refused)];
-        let queue = cx.state.partitions.get(&group.partition).map(|partition| partition.queue);
+        let queue = cx
+            .state
+            .partitions
+            .get(&group.partition)
+            .map(|partition| partition.queue)
+            .filter(|queue| cx.sees_queue(*queue));
         cx.meters.count_part(cx.state, queue, Some(command), &events);
     }
 }

@@ -12,13 +12,14 @@
 //!
 //! Must not: claim.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use hashbrown::{Equivalent, HashMap};
 
 use super::Dispatcher;
 use super::metering::count_pop;
+use crate::auth::QueueScope;
 use crate::broker::protocol::pop::{Conflation, Pop, PopReply, PopTarget, PopTicket};
 use crate::broker::protocol::step::Caller;
 use crate::broker::query::reads::waiting::Waiting;
@@ -102,6 +103,9 @@ fn filters_of(queue: &Queue) -> [FilterRef<'_>; 3] {
 
 type Turn = BTreeSet<Arrival>;
 
+/// Discovery polls by the scope of their token, then by consumer group.
+type ByScope = BTreeMap<Option<QueueScope>, HashMap<Arc<str>, Turn>>;
+
 /// Waiters of one queue name and group name.
 #[derive(Debug, Default)]
 struct Waiters {
@@ -121,7 +125,7 @@ struct Interests {
     /// By queue name, then group name.
     queues: HashMap<Arc<str>, HashMap<Arc<str>, Waiters>>,
     /// Discovery, by filter, then group name.
-    discovery: HashMap<Filter, HashMap<Arc<str>, Turn>>,
+    discovery: HashMap<Filter, ByScope>,
     /// Pinned polls among them.
     pinned: usize,
 }
@@ -142,7 +146,12 @@ impl Interests {
             }
             PopTarget::Discovery { namespace, task } => {
                 let filter = FilterRef { namespace: namespace.as_deref(), task: task.as_deref() };
-                let groups = self.discovery.entry_ref(&filter).or_default();
+                let groups = self
+                    .discovery
+                    .entry_ref(&filter)
+                    .or_default()
+                    .entry(pop.presence.scope.clone())
+                    .or_default();
                 groups.entry_ref(group).or_default().insert(arrival);
             }
         }
@@ -175,7 +184,8 @@ impl Interests {
             }
             PopTarget::Discovery { namespace, task } => {
                 let filter = FilterRef { namespace: namespace.as_deref(), task: task.as_deref() };
-                let Some(groups) = self.discovery.get_mut(&filter) else { return };
+                let Some(scopes) = self.discovery.get_mut(&filter) else { return };
+                let Some(groups) = scopes.get_mut(&pop.presence.scope) else { return };
                 if let Some(turn) = groups.get_mut(group) {
                     turn.remove(&arrival);
                     if turn.is_empty() {
@@ -183,6 +193,9 @@ impl Interests {
                     }
                 }
                 if groups.is_empty() {
+                    scopes.remove(&pop.presence.scope);
+                }
+                if scopes.is_empty() {
                     self.discovery.remove(&filter);
                 }
             }
@@ -191,7 +204,10 @@ impl Interests {
 
     /// Discovery polls that this queue matches, by group name.
     fn discovering<'a>(&'a self, queue: &'a Queue) -> impl Iterator<Item = &'a HashMap<Arc<str>, Turn>> {
-        filters_of(queue).into_iter().filter_map(|filter| self.discovery.get(&filter))
+        let scopes = filters_of(queue).into_iter().filter_map(|filter| self.discovery.get(&filter)).flatten();
+        scopes
+            .filter(|(scope, _)| scope.as_ref().is_none_or(|scope| scope.contains(&queue.name)))
+            .map(|(_, groups)| groups)
     }
 
     /// The first poll of each group that waits for something in this queue.

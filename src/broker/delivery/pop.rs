@@ -327,6 +327,9 @@ impl Dispatcher {
         pop: &Pop,
     ) -> Result<Option<GroupId>, NoRoom> {
         let Some(known) = cx.state.queues.get(&queue) else { return Ok(None) };
+        if pop.presence.scope.as_ref().is_some_and(|scope| !scope.contains(&known.name)) {
+            return Ok(None);
+        }
         if let Some(group) = known.groups.get(pop.group.as_str()) {
             return Ok(Some(*group));
         }

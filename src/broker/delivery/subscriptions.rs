@@ -76,7 +76,8 @@ pub(super) fn subscribe_to_wanted(cx: &mut Staging<'_, impl Journal>, pop: &Pop)
             Wanted::Labels { namespace: namespace.as_deref(), task: task.as_deref() }
         }
     };
-    let subscription = Subscription::new(cx.state.log(), &pop.group, wanted);
+    let subscription =
+        scoped_subscription(cx, pop).unwrap_or_else(|| Subscription::new(cx.state.log(), &pop.group, wanted));
     let known = cx.state.attributes.get::<Subscriber>(Subscriber::key(subscription));
     if known.is_some_and(|subscriber| *subscriber.group == *pop.group) {
         return Ok(());
@@ -168,6 +169,10 @@ pub(super) fn start_in(cx: &mut Staging<'_, impl Journal>, queue: QueueId, pop: 
         StartRequest::Arrived(time) => {
             let queue = cx.state.queues.get(&queue);
             let since = queue.and_then(|queue| cx.state.subscribed_since(&pop.group, queue));
+            let since = since.or_else(|| {
+                let since = *cx.state.subscriptions.get(&scoped_subscription(cx, pop)?)?;
+                (since < queue?.created).then_some(since)
+            });
             StartPolicy::From(since.map_or(time, |since| since.min(time)))
         }
     }
@@ -190,4 +195,14 @@ pub(super) fn subscribe_anew(cx: &mut Staging<'_, impl Journal>, group: &str, qu
         let since = cx.stamp();
         stage_subscription(cx, subscription, group, since);
     }
+}
+
+/// The subscription of a discovery pop with a scoped token. Its key includes the scope, so it matches no queue by
+/// itself: the group neither shows up in other queues nor delays their retention.
+fn scoped_subscription(cx: &Staging<'_, impl Journal>, pop: &Pop) -> Option<Subscription> {
+    let (PopTarget::Discovery { namespace, task }, Some(scope)) = (&pop.target, &pop.presence.scope) else {
+        return None;
+    };
+    let wanted = Wanted::Labels { namespace: namespace.as_deref(), task: task.as_deref() };
+    Some(Subscription::new(cx.state.log(), &pop.group, wanted).within(scope.patterns()))
 }

@@ -131,6 +131,7 @@ impl<J: Journal> Changes<'_, J> {
             (None, Found::In(offset)) => self.at(offset).cloned(),
             (None, Found::Below | Found::Nowhere) => None,
         };
+        let known = known.filter(|known| super::access::sees_operation(self.cx, known));
         let Some(known) = known else { return Ok(Some(AckRefusal::Evidence(Refusal::NotReserved))) };
         let step = Taking::Confirm { evidence: sent.evidence.clone() };
         let request = StepRequest { operation: known.id, step, owner: sent.owner };

@@ -15,6 +15,7 @@
 //!
 //! Must not: read payloads; keys and fingerprints come with the command.
 
+pub(crate) mod access;
 pub(super) mod acks;
 pub(crate) mod admit;
 mod archive;

@@ -51,7 +51,7 @@ impl EvidenceKeeper {
         cx: &mut Staging<'_, impl Journal>,
         request: &StepRequest,
     ) -> Result<StepVerdict, Block> {
-        let Some(known) = self.recall(cx, request.operation)? else {
+        let Some(known) = self.recall_visible(cx, request.operation)? else {
             return Ok(StepVerdict { view: None, token: None, refusal: None });
         };
         for key in leases_to_check(cx.state, &known) {

@@ -114,7 +114,10 @@ pub(in crate::broker) fn list_operations(
         left -= 1;
         row = next;
         let standing = query.standing.is_none_or(|standing| Standing::of(operation) == standing);
-        if standing && is_meant(operation.queue, operation.group) {
+        if standing
+            && is_meant(operation.queue, operation.group)
+            && super::access::sees_operation(cx, operation)
+        {
             page.operations.push(view_of(cx, operation));
         }
     }

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use smol_str::SmolStr;
 
 use super::evidence::Contracted;
+use crate::auth::QueueScope;
 use crate::format::packed::Inflated;
 use crate::format::run::RunHeader;
 use crate::io::ReadAt;
@@ -94,18 +95,26 @@ pub struct Open {
 
 /// Shared between the connection that waits for a pop and the broker that serves it.
 #[derive(Debug, Default)]
-pub struct Presence(std::sync::atomic::AtomicBool);
+pub struct Presence {
+    has_left: std::sync::atomic::AtomicBool,
+    /// The queues that a pop by namespace or task may match. `None` allows all.
+    pub(in crate::broker) scope: Option<QueueScope>,
+}
 
 impl Presence {
+    pub(in crate::broker) fn new(scope: Option<QueueScope>) -> Presence {
+        Presence { scope, ..Presence::default() }
+    }
+
     /// The client left: nothing may be claimed for it any more.
     pub fn leave(&self) {
-        self.0.store(true, std::sync::atomic::Ordering::Release);
+        self.has_left.store(true, std::sync::atomic::Ordering::Release);
     }
 
     /// Whether it left.
     #[must_use]
     pub fn left(&self) -> bool {
-        self.0.load(std::sync::atomic::Ordering::Acquire)
+        self.has_left.load(std::sync::atomic::Ordering::Acquire)
     }
 }
 

@@ -275,7 +275,7 @@ pub(in crate::broker) fn survey(
 ) -> Result<Box<Survey>, Interrupt> {
     if work.queues.is_none() {
         let SurveyQuery { queue, namespace, task, .. } = &work.query;
-        let queues = queues_with(cx.state, queue.as_deref(), namespace.as_deref(), task.as_deref());
+        let queues = queues_with(cx, queue.as_deref(), namespace.as_deref(), task.as_deref());
         work.queues = Some(queues.into_iter());
     }
     let mut left = PAIRS_PER_STEP;
@@ -332,11 +332,12 @@ pub(in crate::broker) fn survey(
 
 /// The queues that match whatever is given, in the order of their creation.
 pub(super) fn queues_with(
-    state: &State,
+    cx: &Staging<'_, impl Journal>,
     queue: Option<&str>,
     namespace: Option<&str>,
     task: Option<&str>,
 ) -> Vec<QueueId> {
+    let state = &*cx.state;
     let fits = |asked: Option<&str>, known: &str| asked.is_none_or(|asked| asked == known);
     let mut queues: Vec<QueueId> = match queue {
         Some(name) => state.queue_named(name).map(|queue| queue.id).into_iter().collect(),
@@ -346,7 +347,10 @@ pub(super) fn queues_with(
         let known = state.queues.get(id);
         // One without a name is the broker's own.
         known.is_some_and(|queue| {
-            !queue.name.is_empty() && fits(namespace, &queue.namespace) && fits(task, &queue.task)
+            !queue.name.is_empty()
+                && fits(namespace, &queue.namespace)
+                && fits(task, &queue.task)
+                && cx.sees(&queue.name)
         })
     });
     queues.sort_unstable();

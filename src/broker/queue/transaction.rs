@@ -256,7 +256,7 @@ fn plan_steps(
         };
         let known = match ahead.get(&request.operation) {
             Some(known) => Some(Arc::clone(known)),
-            None => keeper.recall(cx, request.operation)?,
+            None => keeper.recall_visible(cx, request.operation)?,
         };
         let known = known.ok_or_else(|| refused("no such operation".to_owned()))?;
         let taken = keeper.take_step(cx, &known, request);
@@ -310,6 +310,7 @@ fn lease_is_live(cx: &Staging<'_, impl Journal>, lease: LeaseId) -> bool {
             }
             let cursor = cx.state.cursors.get(holder);
             cursor.and_then(|cursor| cursors::live_lease(&cursor, cx.now)).is_some()
+                && cx.sees_partition(holder.0)
         })
     })
 }

@@ -23,6 +23,7 @@ use crate::broker::queue::transaction::transaction;
 use crate::broker::staging::Staging;
 use crate::broker::state::journal::Journal;
 use crate::broker::traces::commands::{list_trace_names, list_traces, record_trace};
+use crate::broker::traces::{TracePage, TraceQuery, TracesOf};
 
 fn done<P: Paired>(output: P::Output) -> Step {
     Step::Done(P::reply(output))
@@ -80,6 +81,11 @@ pub(super) fn execute(
                 done::<pairs::DeleteQueueRequest>(delete_queue(cx, queue, *force)?)
             }
             Command::Trace(trace) => record_trace(cx, trace).map(done::<pairs::TraceRequest>)?,
+            Command::Traces(TraceQuery { of: TracesOf::Message(partition, _), .. })
+                if !cx.sees_partition(*partition) =>
+            {
+                done::<pairs::TracesRequest>(TracePage::default())
+            }
             Command::Traces(query) => done::<pairs::TracesRequest>(list_traces(cx, query)),
             Command::TraceNames(work) => {
                 done::<pairs::TraceNamesRequest>(list_trace_names(&cx.state.traces, work)?)

@@ -58,7 +58,11 @@ pub(super) fn call_ledger(
             let outcome = dispatcher.put_contract(cx, keeper, queue, group, contract)??;
             pairs::PutContractRequest::reply(outcome)
         }
-        LedgerCall::Contracts(query) => pairs::ContractsRequest::reply(contracts(cx.state, query)),
+        LedgerCall::Contracts(query) => {
+            let mut found = contracts(cx.state, query);
+            found.retain(|view| cx.sees(&view.queue));
+            pairs::ContractsRequest::reply(found)
+        }
         LedgerCall::DeleteContract { queue, group } => {
             pairs::DeleteContractRequest::reply(delete_contract(cx, queue, group)?)
         }
@@ -69,7 +73,7 @@ pub(super) fn call_ledger(
             pairs::StepsRequest::reply(keeper.take_steps(cx, requests, verdicts, is_fanning_out)?)
         }
         LedgerCall::Operation(id) => pairs::OperationRequest::reply(
-            keeper.recall(cx, *id)?.map(|operation| Box::new(view_of(cx, &operation))),
+            keeper.recall_visible(cx, *id)?.map(|operation| Box::new(view_of(cx, &operation))),
         ),
         LedgerCall::Operations(query) => {
             list_operations(cx, query, page)?;

@@ -14,8 +14,10 @@ use super::core::Core;
 use super::handle::{Answers, ReplySlot, Request};
 use super::shrink::Looks;
 use super::status::{Phase, Status};
+use super::task_queue::Queued;
 use super::timeline::TimelineRecorder;
 use super::work::{Step, Work};
+use crate::auth::Identity;
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::step::{Block, Caller};
 use crate::broker::reclaim::space::Space;
@@ -93,6 +95,7 @@ impl Action {
 struct Job {
     caller: Caller,
     work: Action,
+    identity: Option<Arc<Identity>>,
     /// Runs that were loaded for this work so far; forgotten when it is done.
     loaded: Vec<(PartitionId, Offset)>,
     /// Bytes of those runs.
@@ -105,7 +108,15 @@ struct Job {
 
 impl Job {
     fn new(caller: Caller, work: Action) -> Job {
-        Job { caller, work, loaded: Vec::new(), bytes: 0, finds: Vec::new(), asked: Vec::new() }
+        Job {
+            caller,
+            work,
+            identity: None,
+            loaded: Vec::new(),
+            bytes: 0,
+            finds: Vec::new(),
+            asked: Vec::new(),
+        }
     }
 
     /// Whether a segment that it looked into was dropped.
@@ -120,7 +131,7 @@ pub struct Storage<R: Ring> {
     pub(super) space: Space,
     pub(super) looks: Looks,
     requests: mpsc::Receiver<Request>,
-    tasks: mpsc::Receiver<AnyTask>,
+    tasks: mpsc::Receiver<Queued>,
     /// Whether the last job came from `tasks`.
     took_task: bool,
     /// Results of tasks, ordered by the commit that they wait for.
@@ -340,11 +351,14 @@ impl<R: Ring> Storage<R> {
             let is_tasks_turn = !self.took_task || self.requests.is_empty();
             let task = if is_tasks_turn { self.tasks.try_recv().ok() } else { None };
             self.took_task = task.is_some();
-            let (work, reply) = match task {
-                Some(task) => (Action::Task(task), None),
+            let (work, reply, identity) = match task {
+                Some(Queued::Task(task, identity)) => (Action::Task(task), None, identity),
+                Some(Queued::Command(request, identity)) => {
+                    (Action::Command(Work::new(request.command)), request.reply, identity)
+                }
                 None => {
                     let Ok(request) = self.requests.try_recv() else { break };
-                    (Action::Command(Work::new(request.command)), request.reply)
+                    (Action::Command(Work::new(request.command)), request.reply, None)
                 }
             };
             self.next_id += 1;
@@ -353,7 +367,7 @@ impl<R: Ring> Storage<R> {
             if let Some(slot) = reply {
                 self.slots.insert(caller, slot);
             }
-            self.carry_on(Job::new(caller, work));
+            self.carry_on(Job { identity, ..Job::new(caller, work) });
         }
         self.requests.is_empty() && self.tasks.is_empty()
     }
@@ -378,6 +392,7 @@ impl<R: Ring> Storage<R> {
     }
 
     fn carry_on(&mut self, mut job: Job) {
+        self.core.shared.identity = job.identity.take();
         let step = match &mut job.work {
             // Nobody waits for what it would find.
             Action::Command(work)
@@ -394,6 +409,7 @@ impl<R: Ring> Storage<R> {
                 Err(block) => Step::Blocked(block),
             },
         };
+        job.identity = self.core.shared.identity.take();
         match step {
             Step::Done(reply) => {
                 self.forget(&job);

@@ -1,24 +1,36 @@
 //! The bounded queue that carries tasks to the storage thread.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::mpsc;
 
+use super::handle::Request;
+use crate::auth::Identity;
 use crate::broker::protocol::BrokerError;
 use crate::broker::staging::task::AnyTask;
 
+/// An entry of the task queue. Authenticated commands take this queue too, because `Request` cannot hold an identity.
+#[expect(
+    clippy::large_enum_variant,
+    reason = "boxing would add an allocation to every authenticated pop and ack"
+)]
+pub(super) enum Queued {
+    Task(AnyTask, Option<Arc<Identity>>),
+    Command(Request, Option<Arc<Identity>>),
+}
+
 /// The sending end of the task queue. The storage thread opens it, and handles find it in the shared status.
 #[derive(Debug, Default)]
-pub(super) struct TaskQueue(Mutex<Option<mpsc::Sender<AnyTask>>>);
+pub(super) struct TaskQueue(Mutex<Option<mpsc::Sender<Queued>>>);
 
 impl TaskQueue {
-    pub(super) fn open(&self, capacity: usize) -> mpsc::Receiver<AnyTask> {
+    pub(super) fn open(&self, capacity: usize) -> mpsc::Receiver<Queued> {
         let (sender, receiver) = mpsc::channel(capacity);
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(sender);
         receiver
     }
 
-    pub(super) fn send(&self, task: AnyTask) -> Result<(), BrokerError> {
+    pub(super) fn send(&self, task: Queued) -> Result<(), BrokerError> {
         match &*self.0.lock().unwrap_or_else(PoisonError::into_inner) {
             Some(sender) => enqueue(sender, task),
             None => Err(BrokerError::Starting("the storage thread is not running".to_owned())),

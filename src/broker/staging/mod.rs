@@ -3,6 +3,7 @@
 //! [`Staging`] gives no access to any feature. It enforces the rules that hold for every record, whichever feature
 //! stages it: see `records`.
 
+mod access;
 mod alerts;
 pub(crate) mod audiences;
 pub(crate) mod backlog;
@@ -17,6 +18,7 @@ pub(super) mod stamps;
 pub(crate) mod task;
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use hashbrown::HashMap;
@@ -27,6 +29,7 @@ use self::inflated::InflatedRuns;
 use self::metering::Metering;
 use self::stamps::Stamps;
 use self::task::{AnyTask, Call, Task};
+use crate::auth::Identity;
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::pop::PopReply;
 use crate::broker::protocol::settings::{CoreSettings, QueueDefaults};
@@ -79,6 +82,8 @@ pub(super) enum Signal {
 
 /// The part of the context that is kept between steps.
 pub(super) struct Shared {
+    /// Set only while a step of an authenticated request runs.
+    pub(super) identity: Option<Arc<Identity>>,
     pub(super) meters: Metering,
     pub(super) stamps: Stamps,
     pub(super) signals: Vec<Signal>,
@@ -94,6 +99,7 @@ pub(super) struct Shared {
 impl Shared {
     pub(super) fn new(stamps: Stamps, ids: IdSource) -> Shared {
         Shared {
+            identity: None,
             meters: Metering::default(),
             stamps,
             signals: Vec::new(),
@@ -129,6 +135,8 @@ pub(crate) struct Staging<'a, J> {
     pub(super) wanted: &'a mut Vec<Lookup>,
     /// Results of the lookups of suspended commands.
     pub(super) finds: &'a mut HashMap<Lookup, Found>,
+    /// The authenticated caller of this step; see `access`.
+    pub(super) identity: Option<&'a Identity>,
     loaded: &'a HashMap<(PartitionId, Offset), Result<Bytes, String>>,
     stamps: &'a mut Stamps,
     signals: &'a mut Vec<Signal>,
@@ -146,9 +154,20 @@ impl<'a, J: Journal> Staging<'a, J> {
         DiskReads { loaded, finds, wanted }: DiskReads<'a>,
         shared: &'a mut Shared,
     ) -> Staging<'a, J> {
-        let Shared { meters, stamps, signals, spawned, ids, defaults, backlogs, repeated_ids, inflated } =
-            shared;
+        let Shared {
+            identity,
+            meters,
+            stamps,
+            signals,
+            spawned,
+            ids,
+            defaults,
+            backlogs,
+            repeated_ids,
+            inflated,
+        } = shared;
         Staging {
+            identity: identity.as_deref(),
             state,
             journal,
             settings,

@@ -40,6 +40,7 @@ impl Service {
         let handle = self.handle()?;
         let (configure, policy) = read(document, &self.config.limits)?;
         let queue = configure.queue.clone();
+        self.check_queue(&queue)?;
         let (reply, policy) =
             self.within(Duration::ZERO, handle.configure_with_policy(configure, policy)).await?;
         let warnings = warnings(&reply.options, &policy);

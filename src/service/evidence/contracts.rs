@@ -18,6 +18,7 @@ impl Service {
         let limits = &self.config.limits;
         check_names(&queue, "", &group, limits.name_bytes)?;
         let contract = contract::read(document, limits.json_depth)?;
+        self.check_contract_change(&queue, &group, &contract).await?;
         let outcome =
             self.within(Duration::ZERO, self.handle()?.put_contract(queue, group, contract)).await?;
         outcome.map_err(refused)
@@ -31,6 +32,7 @@ impl Service {
 
     /// Ends a contract, and returns whether it existed.
     pub(crate) async fn delete_contract(&self, queue: String, group: String) -> Result<bool, Error> {
+        self.check_override(Some(&queue), Some(&group)).await?;
         self.within(Duration::ZERO, self.handle()?.delete_contract(queue, group)).await?.map_err(refused)
     }
 }

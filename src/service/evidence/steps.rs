@@ -21,6 +21,7 @@ use crate::format::ledger::Evidence;
 use crate::service::error::clip;
 use crate::service::json::{Count, Items, Text, envelope, given, wire_time};
 use crate::service::names::uuid;
+use crate::service::permissions::decided_operation;
 use crate::service::time::{bad_time, instant};
 use crate::service::{Error, Service};
 use crate::types::{LeaseId, OperationId, OwnerToken, WallTime};
@@ -288,6 +289,12 @@ pub(crate) fn requests(Items(steps): &Items<Asked<'_>>, limits: &Limits) -> Resu
 }
 
 impl Service {
+    /// Takes steps in order. If the caller may not take one of them, none is taken.
+    pub(crate) async fn take_steps(&self, mut requests: Vec<StepRequest>) -> Result<Vec<StepVerdict>, Error> {
+        self.check_decisions(requests.iter_mut().filter_map(decided_operation).collect()).await?;
+        self.within(Duration::ZERO, self.handle()?.take_steps(requests)).await
+    }
+
     /// Takes the step called `name`, and returns the operation's record with the step's results.
     pub(crate) async fn step(
         &self,
@@ -297,7 +304,7 @@ impl Service {
     ) -> Result<Map<String, Value>, Error> {
         let request = asked.request(id, name, String::new(), &[], &self.config.limits)?;
         let kind = request.step.kind();
-        let verdicts = self.within(Duration::ZERO, self.handle()?.take_steps(vec![request])).await?;
+        let verdicts = self.take_steps(vec![request]).await?;
         let verdict =
             verdicts.first().ok_or_else(|| Error::internal("the broker did not return a result"))?;
         match (told(verdict), verdict.refusal) {

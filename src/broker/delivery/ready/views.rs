@@ -120,8 +120,10 @@ impl Views {
 
     /// The views that match a queue with these labels.
     fn matching(&self, labels: &Labels) -> Vec<ViewId> {
-        let views = labels.filters().into_iter().filter_map(|filter| self.by_filter.get(&filter));
-        views.flat_map(BTreeMap::values).copied().collect()
+        let views = labels.filters().into_iter().flat_map(|filter| {
+            self.by_filter.range(&filter..).take_while(move |(known, _)| known.equals_without_scope(&filter))
+        });
+        views.flat_map(|(_, by_group)| by_group.values()).copied().collect()
     }
 
     fn create(&mut self, filter: Labels, pop: &Pop) -> ViewId {

@@ -74,7 +74,9 @@ pub(in crate::broker) fn read_message(
     let Some(partition) = partition.filter(|partition| partition.dead_letters_of().is_none()) else {
         return none();
     };
-    let Some(queue) = cx.state.queues.get(&partition.queue) else { return none() };
+    let Some(queue) = cx.state.queues.get(&partition.queue).filter(|queue| cx.sees(&queue.name)) else {
+        return none();
+    };
     match find_message(cx, work, queue, partition) {
         Ok(message) => Ok(message.map(Box::new)),
         Err(block) => Err(block.into()),

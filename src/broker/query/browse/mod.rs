@@ -199,7 +199,7 @@ pub(in crate::broker) fn browse(
         let to = work.query.to.unwrap_or(now).0 / MINUTE_US * MINUTE_US;
         work.window = (from, WallTime(to.saturating_add(MINUTE_US - 1)));
         let BrowseQuery { queue, namespace, task, .. } = &work.query;
-        work.queues = Some(queues_with(cx.state, queue.as_deref(), namespace.as_deref(), task.as_deref()));
+        work.queues = Some(queues_with(cx, queue.as_deref(), namespace.as_deref(), task.as_deref()));
     }
     let mut left = UNITS_PER_STEP;
     while left > 0 {

@@ -107,7 +107,8 @@ pub(in crate::broker) fn dead_letters(
     let end = work.offset.saturating_add(work.limit);
     let mut walked = false;
     while work.page.is_none() {
-        let counted = letters_counted(cx.state, &work.walk.filter);
+        let sees_all = work.walk.filter.queue.as_ref().map_or(cx.scope().is_none(), |queue| cx.sees(queue));
+        let counted = letters_counted(cx.state, &work.walk.filter).filter(|_| sees_all);
         if work.walk.is_over() || counted.is_some_and(|total| work.matched >= end.min(total)) {
             let total = counted.unwrap_or(work.matched);
             work.page = Some(DeadLetterPage { rows: Vec::new(), total });

@@ -116,7 +116,9 @@ pub(in crate::broker) fn walk_letters(
     for key in &keys {
         walk.below = Some(*key);
         let letter = cx.state.dead_letters.get(key);
-        if letter.is_some_and(|letter| is_meant(cx.state, letter, &walk.filter)) {
+        if letter.is_some_and(|letter| {
+            is_meant(cx.state, letter, &walk.filter) && cx.sees_partition(letter.partition)
+        }) {
             matching.push(*key);
         }
         let searched = letter.filter(|_| walk.filter.error.is_some()).map_or(0, |letter| letter.error.len());

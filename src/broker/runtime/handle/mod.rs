@@ -14,8 +14,9 @@ use tokio::sync::{mpsc, oneshot};
 use super::command::{Command, Reply};
 use super::pairs::{self, Paired};
 use super::status::{Phase, Status};
-use super::task_queue::enqueue;
+use super::task_queue::{Queued, enqueue};
 use super::work::Work;
+use crate::auth::{Identity, QueueScope};
 use crate::broker::delivery::deliveries::Deliveries;
 use crate::broker::protocol::pop::{Pop, PopReply, PopTicket, Presence};
 use crate::broker::protocol::{
@@ -29,10 +30,11 @@ use crate::broker::query::dead_letters::list::{DeadLetterPage, DeadLetterQuery};
 use crate::broker::query::reads::changed::{Changed, ChangedQuery};
 use crate::broker::query::reads::fetch::{Fetch, Fetched};
 use crate::broker::query::reads::times::{TimeFound, TimeQuery};
+use crate::broker::query::scoped_traces::{ScanTraces, count_names};
 use crate::broker::query::survey::{Survey, SurveyQuery};
 use crate::broker::queue::dead_letters::removal::{Replay, Replayed};
 use crate::broker::staging::task::{Call, Task};
-use crate::broker::traces::{NamesPage, NamesWork, NewTrace, TracePage, TraceQuery};
+use crate::broker::traces::{NamesPage, NamesWork, NewTrace, TracePage, TraceQuery, TracesOf};
 use crate::io::{IdSource, Waker};
 use crate::types::{IdHash, LeaseId, LogId, PartitionId};
 
@@ -90,6 +92,7 @@ impl Answers {
 #[derive(Clone)]
 pub struct Handle {
     inner: Arc<Inner>,
+    caller: Option<Arc<Identity>>,
 }
 
 struct Inner {
@@ -115,7 +118,24 @@ impl Handle {
         remembered: u32,
     ) -> Handle {
         let (next_ticket, deliveries) = (AtomicU64::new(1), Deliveries::new(remembered));
-        Handle { inner: Arc::new(Inner { requests, waker, status, ids, log, next_ticket, deliveries }) }
+        Handle {
+            caller: None,
+            inner: Arc::new(Inner { requests, waker, status, ids, log, next_ticket, deliveries }),
+        }
+    }
+
+    /// A handle whose commands and tasks see what `caller` may see; `None` sees everything. Queue names in a command
+    /// are checked by `service::permissions`.
+    pub(crate) fn acting_as(&self, caller: Option<Arc<Identity>>) -> Handle {
+        Handle { inner: Arc::clone(&self.inner), caller }
+    }
+
+    pub(crate) fn caller(&self) -> Option<&Arc<Identity>> {
+        self.caller.as_ref()
+    }
+
+    pub(crate) fn scope(&self) -> Option<&QueueScope> {
+        self.caller()?.scope()
     }
 
     /// Where messages are that leases were given out for.
@@ -150,7 +170,13 @@ impl Handle {
         // What undoes a claim is taken as long as anybody is there to take it.
         self.check_phase(matches!(request.command, Command::Gone(_) | Command::Return { .. }))?;
         let work = request.command.work();
-        enqueue(&self.inner.requests, request)?;
+        let Inner { requests, status, .. } = &*self.inner;
+        match (&self.caller, &request.command) {
+            (None, _) | (_, Command::Push(_)) => enqueue(requests, request)?,
+            // A pop's step also serves other clients' polls, so its scope is in its `Presence` instead.
+            (_, Command::Pop(_)) => status.tasks.send(Queued::Command(request, None))?,
+            (caller, _) => status.tasks.send(Queued::Command(request, caller.clone()))?,
+        }
         self.inner.waker.nudge(work);
         Ok(())
     }
@@ -175,7 +201,10 @@ impl Handle {
     pub(crate) async fn run<T: Task>(&self, task: T) -> Result<T::Output, BrokerError> {
         self.check_phase(false)?;
         let (sender, receiver) = oneshot::channel();
-        self.inner.status.tasks.send(Box::new(Call::new(task, Some(sender))))?;
+        self.inner
+            .status
+            .tasks
+            .send(Queued::Task(Box::new(Call::new(task, Some(sender))), self.caller.clone()))?;
         self.inner.waker.nudge(u32::MAX);
         receiver.await.unwrap_or_else(|_| Err(self.dropped()))
     }
@@ -205,7 +234,10 @@ impl Handle {
     /// A ticket and presence for a new pop or fetch.
     #[must_use]
     pub fn pop_identity(&self) -> (PopTicket, Arc<Presence>) {
-        (PopTicket(self.inner.next_ticket.fetch_add(1, Ordering::Relaxed)), Arc::new(Presence::default()))
+        (
+            PopTicket(self.inner.next_ticket.fetch_add(1, Ordering::Relaxed)),
+            Arc::new(Presence::new(self.scope().cloned())),
+        )
     }
 
     /// Delivers messages. If the returned future is dropped before it is done, the poll is cancelled and whatever
@@ -308,7 +340,12 @@ impl Handle {
     /// # Errors
     /// As `ack`.
     pub async fn traces(&self, query: TraceQuery) -> Result<TracePage, BrokerError> {
-        self.call(pairs::TracesRequest { query }).await
+        match query.of {
+            TracesOf::Name(name) if self.scope().is_some() => {
+                self.run(ScanTraces::named(name, query.offset, query.limit)).await
+            }
+            _ => self.call(pairs::TracesRequest { query }).await,
+        }
     }
 
     /// Lists the names of traces.
@@ -316,6 +353,9 @@ impl Handle {
     /// # Errors
     /// As `ack`.
     pub async fn trace_names(&self, page: NamesWork) -> Result<NamesPage, BrokerError> {
+        if self.scope().is_some() {
+            return Ok(count_names(&self.run(ScanTraces::default()).await?, &page));
+        }
         self.call(pairs::TraceNamesRequest { page }).await
     }
 

@@ -65,6 +65,7 @@ async fn delete(request: &mut Request) -> Reply {
     let handle = app.handle()?;
     check_names(&queue, "", "", app.config.limits.name_bytes)?;
     let force = query.flag("force").map_err(ApiError::bad_request)?;
+    app.check_override(Some(&queue), None).await?;
     let ending = EndingContracts::find(app, Some(&queue), None).await?;
     let existed = app.within(Duration::ZERO, handle.delete_queue(queue.clone(), force)).await?;
     let mut body = json!({"deleted": true, "queue": queue, "existed": existed});

@@ -242,6 +242,9 @@ async fn seek(request: &mut Request) -> Reply {
         }
         _ => return Err(refused()),
     };
+    if skip {
+        app.check_override(Some(&queue), Some(&group)).await?;
+    }
     let reply = {
         let (group, queue) = (group.clone(), queue.clone());
         match (to, offset, partition.clone()) {
@@ -300,6 +303,7 @@ async fn delete(request: &mut Request) -> Reply {
     let forget = query.get("deleteMetadata").is_none()
         || query.flag("deleteMetadata").map_err(ApiError::bad_request)?;
     let force = query.flag("force").map_err(ApiError::bad_request)?;
+    app.check_override(queue.as_deref(), Some(&group)).await?;
     let ending = if forget {
         EndingContracts::find(app, queue.as_deref(), Some(&group)).await?
     } else {

@@ -215,11 +215,9 @@ fn target(app: &App, received: &Received) -> Result<Destination, ApiError> {
             return Err(ApiError::bad_option("scope", text));
         }
     };
-    Ok(Destination {
-        queue: name("queue", target.queue)?,
-        partition: name("partition", target.partition)?,
-        scope,
-    })
+    let queue = name("queue", target.queue)?;
+    queue.iter().try_for_each(|queue| app.check_queue(queue))?;
+    Ok(Destination { queue, partition: name("partition", target.partition)?, scope })
 }
 
 /// `POST /api/v1/messages/{partition}/{transaction}/retry`: moves the newest dead letter of a message.

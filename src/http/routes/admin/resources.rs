@@ -268,7 +268,8 @@ async fn partitions(request: &mut Request) -> Reply {
 /// `GET /api/v1/resources/overview`
 async fn overview(request: &mut Request) -> Reply {
     let app = &*request.app;
-    let (lately, measured_us) = app.history(lately).await?;
+    let scope = app.scope().cloned();
+    let (lately, measured_us) = app.history(move |history| lately(history, scope.as_ref())).await?;
     let survey = survey(app, SurveyQuery { groups: true, ..SurveyQuery::default() }).await?;
     let mut counts = Counts::default();
     let mut partitions = 0;

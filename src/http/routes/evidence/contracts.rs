@@ -101,6 +101,7 @@ async fn release(request: &mut Request) -> Reply {
     };
     let (by, reason) = (steps::value(&"", "by", by)?, steps::value(&"", "reason", reason)?);
     let view = app.contract(queue, group).await?;
+    app.check_reconciler(&view.contract.reconciler)?;
     let task = Release::new(view.ids.1, by.to_owned(), reason.to_owned());
     let released = app.within(Duration::ZERO, app.handle()?.run(task)).await?;
     let released = released.map_err(|refusal| steps::refused(refusal, StepKind::Reopen))?;

@@ -1,7 +1,5 @@
 //! `POST /api/v1/operations/…`: evidence steps, one at a time or in a batch.
 
-use std::time::Duration;
-
 use serde_json::{Value, json};
 
 use crate::broker::evidence::decisions::explain;
@@ -112,7 +110,7 @@ async fn batch(request: &mut Request) -> Reply {
         return Err(ApiError::bad_request("steps is required: a list of steps, at least one"));
     }
     let kinds: Vec<StepKind> = requests.iter().map(|request| request.step.kind()).collect();
-    let verdicts = app.within(Duration::ZERO, app.handle()?.take_steps(requests)).await?;
+    let verdicts = app.take_steps(requests).await?;
     let results: Vec<Value> = verdicts
         .iter()
         .zip(kinds)

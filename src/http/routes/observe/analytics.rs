@@ -96,7 +96,7 @@ impl Asked {
             ..SurveyQuery::default()
         };
         let queues = match &filter {
-            SurveyQuery { queue: None, namespace: None, task: None, .. } => None,
+            SurveyQuery { queue: None, namespace: None, task: None, .. } if app.scope().is_none() => None,
             SurveyQuery { queue: Some(queue), namespace: None, task: None, .. } => {
                 Some(BTreeSet::from([queue.clone()]))
             }

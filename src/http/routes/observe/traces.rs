@@ -7,6 +7,7 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use crate::broker::command::Reference;
+use crate::broker::query::scoped_traces::SeesPartition;
 use crate::broker::traces::{NamesWork, NewTrace, TraceQuery, TraceRow, TracesOf};
 use crate::http::App;
 use crate::http::codec::page::respond;
@@ -93,6 +94,11 @@ async fn record(request: &mut Request) -> Reply {
     let bytes = trace.bytes();
     if bytes > u64::from(limits.trace_bytes) {
         return Err(ApiError::trace_too_large(bytes, limits.trace_bytes));
+    }
+    if app.scope().is_some()
+        && !app.within(Duration::ZERO, handle.run(SeesPartition(trace.partition))).await?
+    {
+        return Err(ApiError::not_found("none of the token's queues has this partitionId"));
     }
     let id = trace.id;
     app.within(Duration::ZERO, handle.trace(trace)).await?;

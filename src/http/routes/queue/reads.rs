@@ -155,6 +155,7 @@ async fn fetch(request: &mut Request) -> Reply {
     let handle = app.handle()?;
     let fetch = read_fetch(&received.bytes, handle.pop_identity().0, &app.config.limits)?;
     let entries = Arc::clone(&fetch.entries);
+    entries.iter().try_for_each(|entry| app.check_queue(&entry.queue))?;
     let names = |entry: &FetchEntry| ENTRY_BYTES + entry.queue.len() + entry.partition.len();
     let _room = received.into_room(entries.iter().map(names).sum());
     let wait = Duration::from_micros(fetch.wait_us);
@@ -275,6 +276,7 @@ async fn offsets(request: &mut Request) -> Reply {
     };
     let entries = entries(body.entries, "offsets")?.into_iter().enumerate();
     let queries: Vec<TimeQuery> = entries.map(read).collect::<Result<_, ApiError>>()?;
+    queries.iter().try_for_each(|query| app.check_queue(&query.queue))?;
     let found = app.within(Duration::ZERO, handle.times(queries.clone())).await?;
     let row = |(query, found): (&TimeQuery, &TimeFound)| {
         let (offset, stored) = found.first.unzip();
@@ -323,6 +325,7 @@ async fn changed(request: &mut Request) -> Reply {
     let entries = entries(body.entries, "partitions/changed")?.into_iter().enumerate();
     let queues: Vec<ChangedEntry> = entries.map(read).collect::<Result<_, ApiError>>()?;
     let names: Vec<String> = queues.iter().map(|entry| entry.queue.clone()).collect();
+    names.iter().try_for_each(|queue| app.check_queue(queue))?;
     let query = ChangedQuery { queues, partitions: limits.list_rows as usize };
     let changed = app.within(Duration::ZERO, handle.changed(query)).await?;
     let row = |(queue, found): (&String, &ChangedQueue)| {

@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::analytics::rate;
 use super::health::{phase, raft};
+use crate::auth::QueueScope;
 use crate::http::App;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{Level, Request, Route, Strictness};
@@ -63,13 +64,17 @@ pub(crate) async fn sample(app: Arc<App>, clock: Clock) {
 }
 
 /// What was counted in the last minutes, and in how many microseconds; those of the process if it is younger.
-pub(crate) fn lately(history: &mut History) -> (Sums, u64) {
+pub(crate) fn lately(history: &mut History, scope: Option<&QueueScope>) -> (Sums, u64) {
     let now = history.now();
     let window = Window::new(WallTime(now.0.saturating_sub(RATE_US)), now);
     let (mut sums, mut measured_us) = (Sums::default(), 0);
     for minute in history.process(window).iter().flat_map(|(_, minutes)| minutes) {
         sums.add(&minute.sums());
         measured_us += minute.measured_us;
+    }
+    if let Some(scope) = scope {
+        sums = Sums::default();
+        history.queues(window, |name| scope.contains(name)).iter().for_each(|point| sums.add(&point.sums));
     }
     (sums, measured_us)
 }
@@ -78,7 +83,7 @@ pub(crate) fn lately(history: &mut History) -> (Sums, u64) {
 async fn metrics(request: &mut Request) -> Reply {
     let app = &*request.app;
     let ((sums, measured_us), uptime, usage) =
-        app.history(|history| (lately(history), history.uptime_seconds(), Usage::now())).await?;
+        app.history(|history| (lately(history, None), history.uptime_seconds(), Usage::now())).await?;
     let meters = app.meters();
     let commands = [Event::PushRequests, Event::PopRequests, Event::AckRequests, Event::Transactions];
     Ok(json_value(&json!({

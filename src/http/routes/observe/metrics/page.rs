@@ -57,6 +57,15 @@ struct Family(&'static str, &'static str, Vec<(Vec<Label>, Value)>);
 pub(super) struct Page(Vec<Family>);
 
 impl Page {
+    /// Keeps the samples for which `is_visible` accepts the `queue` label, or its absence.
+    pub(super) fn retain(&mut self, is_visible: impl Fn(Option<&str>) -> bool) {
+        for Family(_, _, samples) in &mut self.0 {
+            samples.retain(|(labels, _)| {
+                is_visible(labels.iter().find(|(name, _)| *name == "queue").map(|(_, queue)| queue.as_str()))
+            });
+        }
+    }
+
     /// A number that goes up and down.
     pub(super) fn gauge(&mut self, name: &'static str, help: &'static str, value: f64) {
         self.gauges(name, help, [([], value)]);

@@ -13,6 +13,7 @@ use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue};
 use tokio::time::timeout;
 
 use super::page::{Page, by};
+use crate::auth::Rejection;
 use crate::broker::evidence::steps::Standing;
 use crate::broker::status::Phase;
 use crate::broker::survey::{Counts, QueueRow, Survey, SurveyQuery};
@@ -20,7 +21,7 @@ use crate::http::App;
 use crate::http::codec::query::Query;
 use crate::http::codec::response::{Reply, json_response};
 use crate::http::routes::observe::health::phase;
-use crate::http::routing::{ApiError, Request};
+use crate::http::routing::{ApiError, Level, Request};
 use crate::io::{Fs as _, OsFs, Usage, disk_usage};
 use crate::meters::history::{History, QueuePoint, Window};
 use crate::meters::{Event, Meters, QueueMeter};
@@ -73,6 +74,11 @@ impl Chosen {
 
 /// `GET /metrics/prometheus`
 pub(super) async fn prometheus(request: &mut Request) -> Reply {
+    // The route is public, but queue names are not.
+    let is_anonymous = matches!(request.authenticate().await, Err(Rejection::Missing));
+    if !is_anonymous {
+        request.authorize(Level::ReadOnly).await?;
+    }
     let (app, query) = (Arc::clone(&request.app), &request.query()?);
     let chosen = Chosen::parse(query)?;
     // Before storage is asked: it answers with the next group commit, when little is left unanswered.
@@ -97,6 +103,11 @@ pub(super) async fn prometheus(request: &mut Request) -> Reply {
             let rows: Vec<&QueueRow> =
                 survey.queues.iter().filter(|row| chosen.has(row)).take(most).collect();
             queues(&mut page, &rows, &mut history());
+        }
+        if is_anonymous {
+            page.retain(|queue| queue.is_none());
+        } else if let Some(scope) = app.scope() {
+            page.retain(|queue| queue.is_some_and(|queue| scope.contains(queue)));
         }
         page.text()
     });
