@@ -6,6 +6,7 @@
 //! - Nothing here recurses with the input: nesting is bounded by `check_depth` before anything is parsed.
 
 pub(crate) mod scan;
+pub(crate) mod schema;
 
 use std::borrow::Cow;
 use std::fmt;
@@ -133,17 +134,41 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Items<T> {
 /// Defines an envelope: a struct of optional fields that refuses duplicate keys, ignores unknown ones and names the
 /// field in its errors. A null is an error unless the field's own type is an `Option`. One that is `strict` refuses
 /// unknown keys, too, unless they are null.
+///
+/// It also derives the JSON Schema, with the doc comments as descriptions. Three optional suffixes of a field affect
+/// only the schema: `as Type` documents it as another type, `[required]` states that the handler needs it, and
+/// `=> {"minimum": 1}` adds keywords.
 macro_rules! envelope {
-    ($(#[$meta:meta])* strict $name:ident $fields:tt) => {
-        $crate::service::json::envelope!(@ true $(#[$meta])* $name $fields);
+    ($(#[doc = $doc:literal])* strict $name:ident $fields:tt) => {
+        $crate::service::json::envelope!(@ true $(#[doc = $doc])* $name $fields);
     };
-    ($(#[$meta:meta])* $name:ident $fields:tt) => {
-        $crate::service::json::envelope!(@ false $(#[$meta])* $name $fields);
+    ($(#[doc = $doc:literal])* $name:ident $fields:tt) => {
+        $crate::service::json::envelope!(@ false $(#[doc = $doc])* $name $fields);
     };
-    (@ $strict:literal $(#[$meta:meta])* $name:ident { $($key:literal $field:ident: $kind:ty),* $(,)? }) => {
-        $(#[$meta])*
+    (@ $strict:literal $(#[doc = $doc:literal])* $name:ident {$(
+        $(#[doc = $field_doc:literal])*
+        $key:literal $field:ident: $kind:ty $(as $documented:ty)? $([$required:ident])? $(=> $keywords:tt)?
+    ),* $(,)?}) => {
+        $(#[doc = $doc])*
         #[derive(Debug, Default)]
-        pub(crate) struct $name<'a> { $(pub(crate) $field: Option<$kind>,)* }
+        pub(crate) struct $name<'a> { $($(#[doc = $field_doc])* pub(crate) $field: Option<$kind>,)* }
+
+        impl<'a> schemars::JsonSchema for $name<'a> {
+            fn schema_name() -> std::borrow::Cow<'static, str> {
+                stringify!($name).into()
+            }
+            fn schema_id() -> std::borrow::Cow<'static, str> {
+                std::any::type_name::<Self>().into()
+            }
+            fn json_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
+                use $crate::service::json::schema::{Property, field_schema, object};
+                object(concat!($($doc),*), $strict, vec![$(
+                    Property::new($key, concat!($($field_doc),*), field_schema!(generator, $kind $(as $documented)?))
+                        $(.$required())?
+                        $(.with(schemars::json_schema!($keywords)))?
+                ),*])
+            }
+        }
 
         impl<'de: 'a, 'a> serde::Deserialize<'de> for $name<'a> {
             fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {

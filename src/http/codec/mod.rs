@@ -3,5 +3,6 @@
 pub(crate) mod binary;
 pub(crate) mod message;
 pub(crate) mod page;
+pub(crate) mod parameters;
 pub(crate) mod query;
 pub(crate) mod response;

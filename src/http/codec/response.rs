@@ -20,10 +20,15 @@ pub(crate) fn json_response(status: StatusCode, body: Vec<u8>) -> Response<Answe
 
 /// A JSON answer with 200.
 pub(crate) fn json_value(value: &impl Serialize) -> Response<Answer> {
+    json_status(StatusCode::OK, value)
+}
+
+/// A JSON response with another status.
+pub(crate) fn json_status(status: StatusCode, value: &impl Serialize) -> Response<Answer> {
     match serde_json::to_vec(value) {
         Ok(mut body) => {
             body.shrink_to_fit(); // what a client does not read is in memory for long
-            json_response(StatusCode::OK, body)
+            json_response(status, body)
         }
         Err(error) => ApiError::internal(error.to_string()).into_response(),
     }

@@ -10,7 +10,6 @@
 use std::sync::Arc;
 
 use serde::{Serialize, Serializer};
-use serde_json::Value;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
@@ -54,7 +53,7 @@ pub(super) async fn run(request: &mut Request, route: &'static Route) -> Reply {
 /// A list whose rows are made while it is written. All of them at once would take ten times their text.
 pub(crate) struct Rows<F>(pub(crate) F);
 
-impl<F: Fn() -> I, I: Iterator<Item = Value>> Serialize for Rows<F> {
+impl<F: Fn() -> I, I: Iterator<Item: Serialize>> Serialize for Rows<F> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_seq((self.0)())
     }

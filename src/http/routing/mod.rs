@@ -8,6 +8,7 @@ mod request;
 mod route;
 pub(crate) mod router;
 mod scope_rules;
+mod signature;
 mod strict;
 
 pub(crate) use self::error::ApiError;

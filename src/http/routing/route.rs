@@ -3,6 +3,7 @@
 use std::pin::Pin;
 
 use super::scope_rules::ScopeRule;
+use super::signature::Signature;
 use super::{Request, Strictness};
 use crate::http::codec::response::Reply;
 use crate::http::server::conn::Closed;
@@ -54,6 +55,7 @@ pub(crate) struct Route {
     pub(super) scope: ScopeRule,
     pub(super) handler: Box<dyn Fn(&mut Request) -> BoxedReply<'_> + Send + Sync>,
     pub(super) summary: &'static str,
+    pub(super) signature: Signature,
     pub(super) example_query: &'static str,
     pub(super) example_body: &'static str,
     pub(super) strictness: Strictness,
@@ -76,6 +78,7 @@ impl Route {
             scope: ScopeRule::of(method, path),
             handler: Box::new(move |request| Box::pin(handler(request))),
             summary: "",
+            signature: Signature::default(),
             example_query: "",
             example_body: "",
             strictness: if method == "GET" { Strictness::Lenient } else { Strictness::QueryAndBody },

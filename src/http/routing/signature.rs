@@ -1,0 +1,86 @@
+//! The types that a route accepts and returns. `openapi` derives the document from them.
+
+use hyper::StatusCode;
+use schemars::{JsonSchema, Schema, SchemaGenerator};
+
+use super::Route;
+
+pub(super) type SchemaFn = fn(&mut SchemaGenerator) -> Schema;
+
+#[derive(Default)]
+pub(super) struct Signature {
+    pub(super) id: &'static str,
+    pub(super) tag: &'static str,
+    pub(super) queries: Vec<SchemaFn>,
+    pub(super) body: Option<SchemaFn>,
+    pub(super) is_body_required: bool,
+    pub(super) responses: Vec<Outcome>,
+    /// The media type of a 200 response that is not JSON.
+    pub(super) media_type: Option<&'static str>,
+}
+
+/// A response other than the common errors.
+pub(super) struct Outcome {
+    pub(super) status: StatusCode,
+    pub(super) description: &'static str,
+    pub(super) body: Option<SchemaFn>,
+}
+
+impl Route {
+    /// The operation id, which becomes the method name in generated clients.
+    pub(crate) fn id(mut self, id: &'static str) -> Route {
+        self.signature.id = id;
+        self
+    }
+
+    /// The section of the document that lists the route.
+    pub(crate) fn tag(mut self, tag: &'static str) -> Route {
+        self.signature.tag = tag;
+        self
+    }
+
+    /// Adds the query parameters of a `parameters!` struct.
+    pub(crate) fn query<T: JsonSchema>(mut self) -> Route {
+        self.signature.queries.push(T::json_schema);
+        self
+    }
+
+    /// The JSON request body, usually an `envelope!`.
+    pub(crate) fn body<T: JsonSchema>(mut self) -> Route {
+        self.signature.is_body_required = true;
+        self.optional_body::<T>()
+    }
+
+    /// A JSON request body that may be omitted.
+    pub(crate) fn optional_body<T: JsonSchema>(mut self) -> Route {
+        self.signature.body = Some(SchemaGenerator::subschema_for::<T>);
+        self
+    }
+
+    /// The JSON body of the 200 response.
+    pub(crate) fn returns<T: JsonSchema>(self) -> Route {
+        self.responds::<T>(StatusCode::OK, "Success.")
+    }
+
+    /// The JSON body of a response with this status.
+    pub(crate) fn responds<T: JsonSchema>(mut self, status: StatusCode, description: &'static str) -> Route {
+        self.signature.responses.push(Outcome {
+            status,
+            description,
+            body: Some(SchemaGenerator::subschema_for::<T>),
+        });
+        self
+    }
+
+    /// The route may respond 204.
+    pub(crate) fn responds_empty(mut self, description: &'static str) -> Route {
+        self.signature.responses.push(Outcome { status: StatusCode::NO_CONTENT, description, body: None });
+        self
+    }
+
+    /// The 200 response may have this media type instead of JSON.
+    pub(crate) fn returns_media(mut self, media_type: &'static str) -> Route {
+        self.signature.media_type = Some(media_type);
+        self
+    }
+}
