@@ -26,11 +26,24 @@ pub(crate) trait AckSource: Sync {
 impl Service {
     /// Acknowledges messages of one consumer group, and returns one verdict for each.
     pub(crate) async fn ack(&self, group: &str, acks: &[impl AckSource]) -> Result<Vec<AckVerdict>, Error> {
-        let (handle, limits) = (self.handle()?, &self.config.limits);
-        check_names("", "", group, limits.name_bytes)?;
+        let (handle, (call, delays)) = (self.handle()?, self.ack_call(group, acks)?);
         if acks.is_empty() {
             return Ok(Vec::new());
         }
+        let verdicts =
+            self.timed(&self.meters().requests.ack_us, pin!(handle.ack_with_delays(call, &delays))).await?;
+        self.finish_ack(group, acks, &verdicts).await?;
+        Ok(verdicts)
+    }
+
+    /// Validates acks. Returns the broker's call, and their redelivery delays if any has one.
+    pub(super) fn ack_call(
+        &self,
+        group: &str,
+        acks: &[impl AckSource],
+    ) -> Result<(AckCall, Vec<Option<u32>>), Error> {
+        let (handle, limits) = (self.handle()?, &self.config.limits);
+        check_names("", "", group, limits.name_bytes)?;
         let mut delays = Vec::new();
         if !acks.iter().all(|ack| matches!(ack.retry_after(), Ok(None))) {
             delays = acks.iter().map(AckSource::retry_after).collect::<Result<_, _>>()?;
@@ -39,14 +52,22 @@ impl Service {
         for (index, ack) in acks.iter().enumerate() {
             items.push(ack.item(handle, limits, format_args!("acknowledgments[{index}]: "))?);
         }
-        let call = AckCall { group: group.to_owned(), items };
-        let verdicts =
-            self.timed(&self.meters().requests.ack_us, pin!(handle.ack_with_delays(call, &delays))).await?;
+        Ok((AckCall { group: group.to_owned(), items }, delays))
+    }
+
+    /// Records the evidence of the acks that were rejected.
+    pub(super) async fn finish_ack(
+        &self,
+        group: &str,
+        acks: &[impl AckSource],
+        verdicts: &[AckVerdict],
+    ) -> Result<(), Error> {
+        let (handle, limits) = (self.handle()?, &self.config.limits);
         if verdicts.len() != acks.len() {
             return Err(Error::internal("the broker did not return a result for every acknowledgement"));
         }
         let mut rejected = Vec::new();
-        for (ack, verdict) in acks.iter().zip(&verdicts) {
+        for (ack, verdict) in acks.iter().zip(verdicts) {
             if verdict.refusal.is_some() && ack.has_evidence() {
                 rejected.push((ack.transaction_id(), ack.item(handle, limits, format_args!(""))?));
             }
@@ -55,6 +76,6 @@ impl Service {
             // Boxed, so that this rare case does not enlarge the future of every ack.
             Box::pin(late::keep(self, group, rejected)).await?;
         }
-        Ok(verdicts)
+        Ok(())
     }
 }

@@ -11,6 +11,7 @@
 //! Must not: know HTTP, or decide anything that depends on queue state.
 
 pub(crate) mod ack;
+pub(crate) mod ack_and_pop;
 pub(crate) mod batch;
 pub(crate) mod configure;
 mod corruption;

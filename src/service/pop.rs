@@ -12,9 +12,10 @@ use super::evidence::admission::{Operations, admit};
 use super::names::check_names;
 use super::{Error, Service, read};
 use crate::broker::delivery::deliveries::Delivered;
+use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::pop::{Open, Piece, Pop, PopReply, PopTarget, StartRequest};
 use crate::broker::registration::IsRegistered;
-use crate::broker::runtime::handle::{DeliveryGuard, Handle};
+use crate::broker::runtime::handle::{Delivery, DeliveryGuard, Handle};
 use crate::config::Limits;
 use crate::types::QUEUE_MODE_GROUP;
 
@@ -48,7 +49,7 @@ pub(crate) struct PopRequest {
     pub(crate) lease_seconds: Option<u32>,
     pub(crate) start: StartRequest,
     /// Why the requested start is invalid. That matters only if this pop could register the group.
-    start_error: Option<String>,
+    pub(crate) start_error: Option<String>,
     /// Take ownership of the messages' operations.
     reserve: bool,
 }
@@ -113,7 +114,7 @@ impl PopRequest {
         }
     }
 
-    fn command(&self, handle: &Handle) -> Pop {
+    pub(super) fn command(&self, handle: &Handle) -> Pop {
         let (ticket, presence) = handle.pop_identity();
         let PopRequest {
             batch, partitions, open, conflation, auto_ack, wait_us, lease_seconds, start, ..
@@ -190,9 +191,19 @@ impl Service {
                 return Err(Error::bad_request(error));
             }
         }
+        self.finish_pop(request, pin!(handle.pop(request.command(handle))), render).await
+    }
+
+    /// Waits for the claims of a pop, then reads, admits and renders their messages.
+    pub(super) async fn finish_pop<T>(
+        &self,
+        request: &PopRequest,
+        claiming: impl Future<Output = Result<Delivery, BrokerError>> + Unpin,
+        render: impl Fn(Claimed<'_>) -> Result<T, Error>,
+    ) -> Result<Popped<T>, Error> {
         let (began, wait) = (Instant::now(), Duration::from_micros(request.wait_us));
         // From here on, every early exit drops the guard and so returns the claims.
-        let (mut reply, guard) = self.within(wait, pin!(handle.pop(request.command(handle)))).await?.split();
+        let (mut reply, guard) = self.within(wait, claiming).await?.split();
         if !reply.waited {
             self.took(&self.meters().requests.pop_us, began);
         }

@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests fail by panicking")]
 
+mod ack_and_pop;
 mod admin;
 mod binary;
 mod conflation;

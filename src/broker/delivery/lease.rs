@@ -9,11 +9,13 @@
 //! Must not: move cursors.
 
 use smallvec::SmallVec;
+use smol_str::SmolStr;
 
 use crate::broker::evidence::extend::judge_extension;
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::protocol::{ExtendReply, Reference};
 use crate::broker::staging::Staging;
+use crate::broker::staging::task::Task;
 use crate::broker::state::cursors::live_lease;
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, Lease};
@@ -117,4 +119,29 @@ pub(in crate::broker) fn return_lease(
         stage_cursor(cx, key, Cause::Return, cursor);
     }
     Ok(())
+}
+
+/// Ends what is left of a contracted group's lease, as its expiry would, but without counting a failure.
+pub(crate) struct ReleaseLease {
+    pub(crate) lease: LeaseId,
+    pub(crate) queue: SmolStr,
+    pub(crate) group: SmolStr,
+}
+
+impl Task for ReleaseLease {
+    type Output = ();
+    type Uses<'a> = ();
+
+    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<(), Interrupt> {
+        let group =
+            cx.state.queue_named(&self.queue).and_then(|queue| queue.groups.get(&*self.group).copied());
+        let group = group.filter(|group| cx.state.ledger.contract(*group).is_some());
+        for (key, cursor, _) in held_by(cx, self.lease) {
+            if Some(key.1) == group {
+                cx.room(DELTA_BYTES)?;
+                stage_cursor(cx, key, Cause::Return, CursorState { lease: None, ..cursor });
+            }
+        }
+        Ok(())
+    }
 }

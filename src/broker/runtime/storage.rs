@@ -96,6 +96,8 @@ struct Job {
     caller: Caller,
     work: Action,
     identity: Option<Arc<Identity>>,
+    /// What follows it in its sequence.
+    rest: VecDeque<Queued>,
     /// Runs that were loaded for this work so far; forgotten when it is done.
     loaded: Vec<(PartitionId, Offset)>,
     /// Bytes of those runs.
@@ -112,6 +114,7 @@ impl Job {
             caller,
             work,
             identity: None,
+            rest: VecDeque::new(),
             loaded: Vec::new(),
             bytes: 0,
             finds: Vec::new(),
@@ -351,25 +354,37 @@ impl<R: Ring> Storage<R> {
             let is_tasks_turn = !self.took_task || self.requests.is_empty();
             let task = if is_tasks_turn { self.tasks.try_recv().ok() } else { None };
             self.took_task = task.is_some();
-            let (work, reply, identity) = match task {
-                Some(Queued::Task(task, identity)) => (Action::Task(task), None, identity),
-                Some(Queued::Command(request, identity)) => {
-                    (Action::Command(Work::new(request.command)), request.reply, identity)
-                }
-                None => {
-                    let Ok(request) = self.requests.try_recv() else { break };
-                    (Action::Command(Work::new(request.command)), request.reply, None)
-                }
+            let Some(queued) = task.or_else(|| Some(Queued::Command(self.requests.try_recv().ok()?, None)))
+            else {
+                break;
             };
-            self.next_id += 1;
-            self.looks.note(self.core.now);
-            let caller = Caller(self.next_id);
-            if let Some(slot) = reply {
-                self.slots.insert(caller, slot);
-            }
-            self.carry_on(Job { identity, ..Job::new(caller, work) });
+            self.start(queued, VecDeque::new());
         }
         self.requests.is_empty() && self.tasks.is_empty()
+    }
+
+    #[inline]
+    fn start(&mut self, queued: Queued, rest: VecDeque<Queued>) {
+        let (work, reply, identity) = match queued {
+            Queued::Task(task, identity) => (Action::Task(task), None, identity),
+            Queued::Command(request, identity) => {
+                (Action::Command(Work::new(request.command)), request.reply, identity)
+            }
+            Queued::Sequence(entries) => return self.start_next(entries),
+        };
+        self.next_id += 1;
+        self.looks.note(self.core.now);
+        let caller = Caller(self.next_id);
+        if let Some(slot) = reply {
+            self.slots.insert(caller, slot);
+        }
+        self.carry_on(Job { identity, rest, ..Job::new(caller, work) });
+    }
+
+    fn start_next(&mut self, mut sequence: VecDeque<Queued>) {
+        if let Some(next) = sequence.pop_front() {
+            self.start(next, sequence);
+        }
     }
 
     /// Starts background tasks. They come before new commands, which may depend on their results.
@@ -410,6 +425,10 @@ impl<R: Ring> Storage<R> {
             },
         };
         job.identity = self.core.shared.identity.take();
+        let rest = match step {
+            Step::Blocked(_) | Step::Done(Reply::Failed(_)) => VecDeque::new(),
+            _ => std::mem::take(&mut job.rest),
+        };
         match step {
             Step::Done(reply) => {
                 self.forget(&job);
@@ -440,6 +459,7 @@ impl<R: Ring> Storage<R> {
         }
         self.core.settle();
         self.collect_parked_answers();
+        self.start_next(rest);
     }
 
     fn load(&mut self, mut job: Job, partition: PartitionId, offset: Offset) {

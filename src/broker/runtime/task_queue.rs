@@ -1,5 +1,6 @@
 //! The bounded queue that carries tasks to the storage thread.
 
+use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::mpsc;
@@ -17,6 +18,9 @@ use crate::broker::staging::task::AnyTask;
 pub(super) enum Queued {
     Task(AnyTask, Option<Arc<Identity>>),
     Command(Request, Option<Arc<Identity>>),
+    /// Each entry starts as soon as the previous one is staged, so they share a commit unless one has to wait. If a
+    /// command fails, the rest is dropped.
+    Sequence(VecDeque<Queued>),
 }
 
 /// The sending end of the task queue. The storage thread opens it, and handles find it in the shared status.

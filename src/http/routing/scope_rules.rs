@@ -40,6 +40,8 @@ const RULES: &[(ScopeRule, &[&str])] = &[
             "POST /api/v1/fetch",
             "POST /api/v1/fetch/offsets",
             "POST /api/v1/partitions/changed",
+            "POST /api/v1/ack-and-pop/queue/{queue}",
+            "POST /api/v1/ack-and-pop/queue/{queue}/partition/{partition}",
             "GET /api/v1/pop/queue/{queue}",
             "GET /api/v1/pop/queue/{queue}/partition/{partition}",
             "GET /api/v1/resources/queues/{queue}",

@@ -3,6 +3,7 @@
 //! A call goes through a bounded queue to the storage thread and waits for its answer there. Answers come back in
 //! batches, one wake-up per group commit; `dispatch` hands them to the waiting calls on the runtime's own threads.
 
+pub(crate) mod ack_and_pop;
 mod ledger;
 mod policies;
 

@@ -185,15 +185,19 @@ pub(super) async fn acknowledge(app: &App, body: Body<'_>) -> Result<Vec<u8>, Er
     }
     let verdicts = app.ack(group, &list).await?;
     let mut out = Vec::with_capacity(2 + list.len() * 160);
+    put_results(&mut out, &list, &verdicts);
+    Ok(out)
+}
+
+pub(super) fn put_results(out: &mut Vec<u8>, list: &[Acknowledgement<'_>], verdicts: &[AckVerdict]) {
     out.push(b'[');
-    for (index, (item, verdict)) in list.iter().zip(&verdicts).enumerate() {
+    for (index, (item, verdict)) in list.iter().zip(verdicts).enumerate() {
         if index > 0 {
             out.push(b',');
         }
-        element(&mut out, index, item, verdict);
+        element(out, index, item, verdict);
     }
     out.push(b']');
-    Ok(out)
 }
 
 fn element(out: &mut Vec<u8>, index: usize, item: &Acknowledgement<'_>, verdict: &AckVerdict) {

@@ -1,6 +1,7 @@
 //! Producing and consuming messages.
 
 mod ack;
+mod ack_and_pop;
 mod import;
 mod lease;
 pub(crate) mod pop;
@@ -17,6 +18,7 @@ pub(super) fn routes() -> Vec<Route> {
         import::routes(),
         pop::routes(),
         ack::routes(),
+        ack_and_pop::routes(),
         lease::routes(),
         transaction::routes(),
         reads::routes(),

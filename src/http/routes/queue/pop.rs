@@ -57,11 +57,11 @@ const CLIENT_TIMEOUT_MS: u32 = 30_000;
 
 /// A pop as its query describes it. It borrows nothing from the request.
 pub(super) struct Asked {
-    pop: PopRequest,
+    pub(super) pop: PopRequest,
     /// The poll timeout that the client bases its own deadline on, with or without `wait`.
     client_timeout_ms: u32,
     /// Respond in the binary form.
-    frames: bool,
+    pub(super) frames: bool,
 }
 
 impl Asked {
@@ -71,7 +71,7 @@ impl Asked {
         Asked::parse(target, query, &app.config).map_err(ApiError::of_pop)
     }
 
-    fn parse(target: PopTarget, query: &Query<'_>, config: &Config) -> Result<Asked, Error> {
+    pub(super) fn parse(target: PopTarget, query: &Query<'_>, config: &Config) -> Result<Asked, Error> {
         let (params, limits) = (params(query, config).map_err(Error::bad_request)?, &config.limits);
         Ok(Asked {
             client_timeout_ms: clamp(
@@ -84,8 +84,15 @@ impl Asked {
         })
     }
 
+    /// The body of a response without messages, if it needs one.
+    pub(super) fn render_empty(&self, reply: &PopReply) -> Result<Option<Vec<u8>>, Error> {
+        let render =
+            || answer(self.pop.queue(), &self.pop.group, reply, &[], Operations::default(), &mut Vec::new());
+        reply.conflation.is_said().then(render).transpose()
+    }
+
     /// The response body and its content type.
-    fn render(&self, claimed: Claimed<'_>) -> Result<(Vec<u8>, &'static str), Error> {
+    pub(super) fn render(&self, claimed: Claimed<'_>) -> Result<(Vec<u8>, &'static str), Error> {
         let Claimed { reply, loaded, operations, delivered } = claimed;
         let (queue, group) = (self.pop.queue(), &self.pop.group);
         // Frames have no fields for conflation or operations.
@@ -150,12 +157,9 @@ pub(super) async fn respond(app: &App, asked: &Asked) -> Reply {
             response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
             Ok(response)
         }
-        Popped::Empty(reply) if reply.conflation.is_said() => {
-            let (queue, group) = (asked.pop.queue(), &asked.pop.group);
-            let body = answer(queue, group, &reply, &[], Operations::default(), &mut Vec::new())?;
-            Ok(json_response(StatusCode::OK, body))
-        }
-        Popped::Empty(_) => Ok(no_content()),
+        Popped::Empty(reply) => Ok(asked
+            .render_empty(&reply)?
+            .map_or_else(no_content, |body| json_response(StatusCode::OK, body))),
     }
 }
 

@@ -1,0 +1,143 @@
+//! `POST /api/v1/ack-and-pop/…`: evidence steps, acks and the next pop in one durable round trip.
+
+use hyper::StatusCode;
+use serde_json::{Value, json};
+
+use super::ack::{Acknowledgement, put_results};
+use super::pop::{Asked, target};
+use crate::broker::evidence::decisions::explain;
+use crate::broker::operation::steps::StepKind;
+use crate::broker::protocol::evidence::StepVerdict;
+use crate::http::codec::response::{Reply, json_response};
+use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
+use crate::http::server::body::Answer;
+use crate::service::Error;
+use crate::service::ack_and_pop::AckAndPop;
+use crate::service::evidence::steps;
+use crate::service::json::{Items, Text, envelope, given, parse};
+use crate::service::names::uuid;
+use crate::service::pop::Popped;
+use crate::types::LeaseId;
+
+pub(super) fn routes() -> Vec<Route> {
+    let route = |path| {
+        Route::post(path, Level::ReadWrite, ack_and_pop)
+            .summary("Acknowledge the previous batch and deliver the next one")
+            .example_query(QUERY_EXAMPLE)
+            .example_body(BODY_EXAMPLE)
+            .strictness(Strictness::Lenient)
+            .claims()
+    };
+    vec![
+        route("/api/v1/ack-and-pop/queue/{queue}"),
+        route("/api/v1/ack-and-pop/queue/{queue}/partition/{partition}"),
+    ]
+}
+
+const QUERY_EXAMPLE: &str = "batch=10&partitions=2&wait=true&timeout=100&consumerGroup=billing&leaseSeconds=30\
+    &subscriptionMode=all&subscriptionFrom=now&autopilot=true&conflation=false&reserve=false";
+
+const BODY_EXAMPLE: &str = r#"{"steps":[{"operationId":"0193aaaa-0000-4000-8000-000000000002","step":"confirm",
+    "ownerToken":"0193aaaa-0000-4000-8000-000000000001","fence":4294967297,"resultId":"ch_4711"}],
+    "acknowledgments":[{"transactionId":"order-4711","partitionId":"17","leaseId":"0193aaaa-0000-7000-8000-000000000001",
+    "status":"completed"}],"releaseLease":"0193aaaa-0000-7000-8000-000000000001","pop":true}"#;
+
+envelope!(
+    /// Unknown fields are rejected, because a misspelled one would drop acks.
+    strict Body {
+        "steps" steps: Option<Items<steps::Asked<'a>>>,
+        "acknowledgments" acks: Option<Items<Acknowledgement<'a>>>,
+        "consumerGroup" group: Option<Text<'a>>,
+        "releaseLease" release: Option<Text<'a>>,
+        "pop" pop: Option<bool>,
+    }
+);
+
+fn read_query(request: &Request) -> Result<Asked, ApiError> {
+    let query = request.query()?;
+    let asked = Asked::parse(target(request, &query)?, &query, &request.app.config)?;
+    if asked.pop.auto_ack || asked.frames {
+        return Err(ApiError::bad_request("autoAck and frames are not supported here; use GET /api/v1/pop"));
+    }
+    match &asked.pop.start_error {
+        Some(error) => Err(ApiError::bad_request(error)),
+        None => Ok(asked),
+    }
+}
+
+async fn ack_and_pop(request: &mut Request) -> Reply {
+    let received = request.json_body().await?;
+    request.app.handle()?;
+    let asked = read_query(request)?;
+    request.forget_head();
+    let (app, limits) = (&*request.app, &request.app.config.limits);
+    let bytes = if received.bytes.trim_ascii().is_empty() { &b"{}"[..] } else { &received.bytes };
+    let body: Body<'_> = parse(bytes, limits.json_depth, "ack-and-pop")?;
+    if given(&body.group).is_some_and(|group| group != asked.pop.group) {
+        return Err(ApiError::bad_request(
+            "consumerGroup in the body differs from the query; set it in the query",
+        ));
+    }
+    let invalid_lease = || ApiError::bad_request("releaseLease must be the leaseId of a pop");
+    let release =
+        given(&body.release).map(|id| uuid(id).map(LeaseId).ok_or_else(invalid_lease)).transpose()?;
+    let steps = steps::requests(&body.steps.flatten().unwrap_or_default(), limits)?;
+    let Items(acks) = body.acks.flatten().unwrap_or_default();
+    let skip_pop = body.pop.flatten() == Some(false);
+
+    // Only a request without results may long-poll.
+    if steps.is_empty() && acks.is_empty() && release.is_none() && !skip_pop {
+        drop(received);
+        let popped = app.pop(&asked.pop, |claimed| asked.render(claimed)).await?;
+        return respond(&asked, br#"{"steps":[],"acks":[]"#.to_vec(), Ok(popped));
+    }
+    let kinds: Vec<_> = steps.iter().map(|request| request.step.kind()).collect();
+    let call = AckAndPop { steps, acks: &acks, release, pop: &asked.pop, skip_pop };
+    let (reported, popped) = app.ack_and_pop(call, |claimed| asked.render(claimed)).await?;
+    let pop_bytes = if let Ok(Popped::Messages { rendered: (pop, _), .. }) = &popped { pop.len() } else { 0 };
+    let mut out = Vec::with_capacity(64 + acks.len() * 160 + pop_bytes);
+    put_value(&mut out, "{\"steps\":", &reported.steps.into_iter().zip(kinds).map(step_result).collect());
+    out.extend_from_slice(b",\"acks\":");
+    put_results(&mut out, &acks, &reported.acks);
+    respond(&asked, out, popped)
+}
+
+fn step_result((verdict, kind): (StepVerdict, StepKind)) -> Value {
+    let Some((code, text)) = verdict.refusal.map(|refusal| explain(refusal, kind)) else {
+        return steps::result(&verdict);
+    };
+    json!({"success": false, "code": code, "error": text, "operation": steps::told(&verdict)})
+}
+
+fn put_value(out: &mut Vec<u8>, prefix: &str, value: &Value) {
+    out.extend_from_slice(prefix.as_bytes());
+    serde_json::to_writer(out, value).expect("writing a JSON value to memory cannot fail");
+}
+
+/// Completes a response that holds the results of the report.
+fn respond(asked: &Asked, mut out: Vec<u8>, popped: Result<Popped<(Vec<u8>, &str)>, Error>) -> Reply {
+    out.extend_from_slice(b",\"pop\":");
+    match popped {
+        Ok(Popped::Messages { rendered: (pop, _), guard, permit }) => {
+            out.reserve_exact(pop.len() + 1);
+            out.extend_from_slice(&pop);
+            out.push(b'}');
+            let body = Answer::with_claims(out.into(), guard, Some(permit));
+            return Ok(json_response(StatusCode::OK, Vec::new()).map(|_| body));
+        }
+        Ok(Popped::Empty(reply)) => {
+            out.extend_from_slice(asked.render_empty(&reply)?.as_deref().unwrap_or(b"null"))
+        }
+        Err(error) => {
+            let (code, text) = (error.code(), error.to_string());
+            let status = ApiError::from(error).into_response().status().as_u16();
+            put_value(
+                &mut out,
+                "null,\"popError\":",
+                &json!({"status": status, "code": code, "error": text}),
+            );
+        }
+    }
+    out.push(b'}');
+    Ok(json_response(StatusCode::OK, out))
+}
