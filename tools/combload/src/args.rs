@@ -33,6 +33,7 @@ pub(crate) enum Command {
     /// Pop and acknowledge whole batches until the queue is empty.
     Drain(Drain),
     /// Pop batches and acknowledge each message separately until the queue is empty.
+    #[command(mut_arg("ack_and_pop", |arg| arg.hide(true).value_parser(drain_only)))]
     Ack(Drain),
     /// Push, pop and acknowledge at the same time; latencies are from push to delivery.
     Pipeline(Pipeline),
@@ -119,6 +120,10 @@ pub(crate) struct Push {
     pub(crate) target_204: bool,
 }
 
+fn drain_only(flag: &str) -> Result<bool, &'static str> {
+    if flag == "false" { Ok(false) } else { Err("it acknowledges whole batches; use `drain`") }
+}
+
 /// Options of `drain` and `ack`.
 #[derive(Debug, Serialize, clap::Args)]
 pub(crate) struct Drain {
@@ -140,6 +145,9 @@ pub(crate) struct Drain {
     /// Reserve operations and send evidence with each acknowledgement, for a group with a contract.
     #[arg(long, requires = "group")]
     pub(crate) reserve: bool,
+    /// Acknowledge each batch in the request that pops the next one (Comb only).
+    #[arg(long)]
+    pub(crate) ack_and_pop: bool,
     /// Stop after this many seconds even if the queue is not empty.
     #[arg(long, default_value_t = 3600.0, value_parser = seconds)]
     pub(crate) seconds: f64,

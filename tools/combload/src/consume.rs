@@ -13,7 +13,7 @@ use crate::args::{Args, Drain};
 use crate::client::{Client, SendError};
 use crate::push::gather;
 use crate::stats::{Pacer, Report, Tally};
-use crate::wire::{self, Acked, Message, Pop, Popped};
+use crate::wire::{self, Acked, AckedAndPopped, Message, Pop, Popped};
 
 /// Pause before another look at a queue that is empty while others still hold leases.
 const EMPTY_PAUSE: Duration = Duration::from_millis(2);
@@ -72,22 +72,34 @@ pub(crate) async fn acknowledge(
     count: usize,
     tally: &mut Tally,
 ) -> Result<u64, LoadError> {
+    let Some(answer) = post_acks(client, path, body, tally).await? else { return Ok(0) };
+    Ok(parse_acks(&answer, tally).map_or(0, |verdicts| count_verdicts(verdicts, count, tally)))
+}
+
+/// Returns the body of a successful response, and counts any other outcome as an error.
+async fn post_acks(
+    client: &mut Client,
+    path: &str,
+    body: Bytes,
+    tally: &mut Tally,
+) -> Result<Option<Bytes>, LoadError> {
     let (status, answer) = match client.post(path, body).await {
         Ok(answered) => answered,
-        Err(error) => return lost(client, "ack", &error, tally).await.map(|()| 0),
+        Err(error) => return lost(client, "ack", &error, tally).await.map(|()| None),
     };
     tally.requests += 1;
     if status != StatusCode::OK {
         tally.errors.status("ack", status.as_u16(), &answer);
-        return Ok(0);
+        return Ok(None);
     }
-    let verdicts: Vec<Acked> = match wire::parse(&answer) {
-        Ok(verdicts) => verdicts,
-        Err(error) => {
-            tally.errors.other("answer_unreadable", "ack", &error);
-            return Ok(0);
-        }
-    };
+    Ok(Some(answer))
+}
+
+fn parse_acks<'a, T: serde::Deserialize<'a>>(answer: &'a Bytes, tally: &mut Tally) -> Option<T> {
+    wire::parse(answer).map_err(|error| tally.errors.other("answer_unreadable", "ack", &error)).ok()
+}
+
+fn count_verdicts(verdicts: Vec<Acked<'_>>, count: usize, tally: &mut Tally) -> u64 {
     if verdicts.len() != count {
         tally.errors.other("answer_count", "ack", &format!("{} verdicts for {count} items", verdicts.len()));
     }
@@ -100,7 +112,7 @@ pub(crate) async fn acknowledge(
             tally.errors.other("ack_refused", "ack", &why);
         }
     }
-    Ok(good)
+    good
 }
 
 async fn lost(
@@ -134,7 +146,7 @@ async fn run(args: &Args, options: &Drain, single: bool) -> Result<Report, LoadE
     for _ in 0..options.connections {
         clients.push(Client::connect(&args.address).await?);
     }
-    let path: Arc<str> = Pop {
+    let pop = Pop {
         queue: &options.queue,
         group: options.group.as_deref(),
         batch: options.batch,
@@ -142,9 +154,8 @@ async fn run(args: &Args, options: &Drain, single: bool) -> Result<Report, LoadE
         wait_ms: None,
         auto_ack: false,
         reserve: options.reserve,
-    }
-    .path()
-    .into();
+    };
+    let path: Arc<str> = pop.path().into();
     let start = Instant::now();
     let length = Duration::from_secs_f64(options.seconds);
     let holding = Arc::new(AtomicUsize::new(0));
@@ -153,6 +164,7 @@ async fn run(args: &Args, options: &Drain, single: bool) -> Result<Report, LoadE
         let pacer = |rate| Pacer::new(rate, options.connections, worker, start, length);
         let work = Work {
             path: Arc::clone(&path),
+            ack_and_pop: options.ack_and_pop.then(|| pop.ack_and_pop_path().into()),
             group: options.group.clone(),
             pops: pacer(options.rate.filter(|_| !single)),
             acks: single.then(|| pacer(options.rate)),
@@ -165,6 +177,8 @@ async fn run(args: &Args, options: &Drain, single: bool) -> Result<Report, LoadE
 
 struct Work {
     path: Arc<str>,
+    /// The path of the combined request, if it is used.
+    ack_and_pop: Option<Arc<str>>,
     group: Option<String>,
     /// When it pops.
     pops: Pacer,
@@ -213,6 +227,33 @@ impl Work {
         }
     }
 
+    /// Acknowledges each batch with the pop of the next, until a pop is empty or the run ends.
+    async fn ack_and_pop(
+        &mut self,
+        client: &mut Client,
+        path: &str,
+        first: &[Message<'_>],
+        tally: &mut Tally,
+    ) -> Result<(), LoadError> {
+        let group = self.group.as_deref();
+        let (mut body, mut count) = (wire::ack_batch_body(first, group), first.len());
+        while let Some(begun) = self.pops.turn().await {
+            let Some(answer) = post_acks(client, path, body, tally).await? else { return Ok(()) };
+            let Some(AckedAndPopped { acks, pop, pop_error }) = parse_acks(&answer, tally) else {
+                return Ok(());
+            };
+            tally.messages += count_verdicts(acks, count, tally);
+            tally.latency.record(begun.elapsed());
+            if let Some(error) = pop_error {
+                tally.errors.other("pop_failed", "pop", &error);
+            }
+            let Some(Popped { messages }) = pop.filter(|pop| !pop.messages.is_empty()) else { return Ok(()) };
+            (body, count) = (wire::ack_batch_body(&messages, group), messages.len());
+        }
+        tally.messages += acknowledge(client, wire::ACK_BATCH, body, count, tally).await?;
+        Ok(())
+    }
+
     async fn settle(
         &mut self,
         client: &mut Client,
@@ -229,6 +270,8 @@ impl Work {
                 tally.messages += acknowledge(client, wire::ACK, body, 1, tally).await?;
                 tally.latency.record(due.elapsed());
             }
+        } else if let Some(path) = self.ack_and_pop.clone() {
+            self.ack_and_pop(client, &path, &messages, tally).await?;
         } else if !messages.is_empty() {
             let asked = Instant::now();
             let body = wire::ack_batch_body(&messages, group);

@@ -40,8 +40,17 @@ pub(crate) struct Pop<'a> {
 impl Pop<'_> {
     /// Path and query.
     pub(crate) fn path(self) -> String {
+        self.path_of("pop")
+    }
+
+    /// Path and query of the request that also acknowledges the previous batch.
+    pub(crate) fn ack_and_pop_path(self) -> String {
+        self.path_of("ack-and-pop")
+    }
+
+    fn path_of(self, route: &str) -> String {
         let mut text = format!(
-            "/api/v1/pop/queue/{}?batch={}&partitions={}&wait={}",
+            "/api/v1/{route}/queue/{}?batch={}&partitions={}&wait={}",
             self.queue,
             self.batch,
             self.claim,
@@ -95,6 +104,17 @@ pub(crate) struct Popped<'a> {
     /// What was delivered.
     #[serde(borrow)]
     pub(crate) messages: Vec<Message<'a>>,
+}
+
+/// The response to an ack-and-pop request.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct AckedAndPopped<'a> {
+    #[serde(borrow)]
+    pub(crate) acks: Vec<Acked<'a>>,
+    #[serde(borrow)]
+    pub(crate) pop: Option<Popped<'a>>,
+    pub(crate) pop_error: Option<serde_json::Value>,
 }
 
 /// One delivered message.
