@@ -1,7 +1,11 @@
 //! Tokens, roles, queue scopes, the reconcile permission and TLS. Keys are generated with the `openssl` command.
 
+mod fixture;
 mod jwks;
 mod keys;
+mod matrix;
+mod reconcile;
+mod scopes;
 mod tls;
 mod tokens;
 
