@@ -1,0 +1,45 @@
+#!/usr/bin/env bash
+# Builds the Debian package into target/debian and prints its path. Needs dpkg-dev, binutils and xz-utils.
+# Usage: build-deb.sh [--bin DIRECTORY] [CARGO-DEB FLAG...]
+# --bin packages the combd and combctl in that directory instead of building them.
+. "$(dirname "${BASH_SOURCE[0]}")/tools.sh"
+
+# Without dpkg-shlibdeps, cargo-deb would omit the dependency on the C library.
+for program in dpkg-shlibdeps strip xz; do
+    command -v $program >/dev/null || { echo "$program is missing; install dpkg-dev, binutils and xz-utils" >&2; exit 1; }
+done
+if [ "${1:-}" = --bin ]; then
+    binaries="$(realpath -e "${2:?--bin needs a directory}")"
+    shift 2
+else
+    (cd "$root" && cargo build --release --locked -p comb -p combctl)
+    binaries="$target/release"
+fi
+cd "$root"
+with_cargo_deb
+
+# cargo-deb reads the assets under `target/release` from this directory, so the real build keeps its symbols.
+staging="$(mktemp -d)"
+trap 'rm -rf "$staging"' EXIT
+assets="$staging/release"
+install -D --strip --target-directory "$assets" "$binaries/combd" "$binaries/combctl"
+"$assets/combctl" man "$assets/man"
+for shell in bash zsh fish; do
+    "$assets/combctl" completions $shell >"$assets/combctl.$shell"
+done
+
+# The licences of the statically linked crates require their notices in a binary distribution.
+shopt -s nullglob nocaseglob
+{
+    cat src/http/routes/console/assets/licenses.txt
+    cargo tree --locked -p combctl --edges normal,no-proc-macro --no-dedupe --prefix none --format '{p} {l}' | grep -Ev '^comb(ctl)? ' | sort -u |
+        while read -r name version licence; do
+            printf '\n==== %s %s: %s\n\n' "$name" "$version" "$licence"
+            for file in "${CARGO_HOME:-$HOME/.cargo}"/registry/src/*/"$name-${version#v}"/{,*/}{LICEN[CS]E,NOTICE}*; do
+                [ ! -f "$file" ] || cat "$file"
+            done
+        done
+} | gzip -9n >"$assets/third-party-licenses.gz"
+
+mkdir -p "$target/debian"
+CARGO_TARGET_DIR="$staging" cargo-deb -p comb --locked --no-build --no-strip --compress-type xz --compress-system --output "$target/debian/" "$@"
