@@ -9,6 +9,8 @@
 //!
 //! Must not: know how storage starts or works; that comes in as one function.
 
+mod notify;
+
 use std::io::IsTerminal as _;
 use std::net::SocketAddr;
 use std::process::ExitCode;
@@ -21,6 +23,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
 use tracing::{error, info, warn};
 
+use self::notify::Notifier;
 use crate::broker::runtime::handle::{Answers, Handle, dispatch};
 use crate::broker::runtime::status::{Phase, Status};
 use crate::broker::runtime::storage::Ended;
@@ -41,6 +44,8 @@ const STORAGE_DRAIN: Duration = Duration::from_secs(10);
 const TRIM: Duration = Duration::from_secs(10);
 /// Time for the last answers after storage failed.
 const LAST_ANSWERS: Duration = Duration::from_millis(500);
+/// Interval between status reports to the service manager.
+const NOTIFY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A broker that was started and serves.
 pub struct Running {
@@ -142,13 +147,14 @@ where
 {
     let config = settings.config.clone();
     let mut signals = Signals::new().map_err(DaemonError::Signals)?;
-    reload_on_hangup(security.clone()).map_err(DaemonError::Signals)?;
+    let status = Arc::new(Status::default());
+    let notifier = start_notifier(&status);
+    reload_on_hangup(security.clone(), Arc::clone(&notifier)).map_err(DaemonError::Signals)?;
     let listener = listen(SocketAddr::new(config.bind, config.port))?;
     info!(configuration = settings.one_line(), "effective configuration");
     if let Ok(address) = listener.local_addr() {
         info!(%address, version = env!("CARGO_PKG_VERSION"), "listening");
     }
-    let status = Arc::new(Status::default());
     let app = App::with_security(security, settings, Arc::clone(&status));
     let (stop_http, http_stops) = oneshot::channel::<()>();
     let mut serving = tokio::spawn(server::serve(listener, Arc::clone(&app), async move {
@@ -165,6 +171,7 @@ where
             // Recovery changes nothing that the next recovery could not take, so it needs no goodbye.
             info!("stopping during recovery");
             status.enter(Phase::Stopping);
+            notifier.report();
             let _ = stop_http.send(());
             let _ = serving.await;
             return Ok(Ended::Cleanly);
@@ -176,10 +183,12 @@ where
     tokio::spawn(keep_memory());
     let mut ended = tokio::task::spawn_blocking(join);
     info!(backend = status.backend(), "ready");
+    notifier.ready();
 
     tokio::select! {
         ended = &mut ended => {
             // Nobody asked it to end. Its last answers are on their way to the connections.
+            notifier.report();
             let ended = ended.map_err(|_| DaemonError::Lost)?;
             let _ = stop_http.send(());
             let _ = tokio::time::timeout(LAST_ANSWERS, serving).await;
@@ -189,6 +198,7 @@ where
     }
     info!("stopping");
     status.enter(Phase::Stopping);
+    notifier.report();
     stop();
     let _ = stop_http.send(());
     let drained = async {
@@ -212,16 +222,34 @@ where
 }
 
 /// Reloads keys and certificates on SIGHUP. A daemon that has none and runs in a terminal ends with that terminal.
-fn reload_on_hangup(security: Security) -> std::io::Result<()> {
+fn reload_on_hangup(security: Security, notifier: Arc<Notifier>) -> std::io::Result<()> {
     if security.is_configured() || !std::io::stdin().is_terminal() {
         let mut hangups = signal(SignalKind::hangup())?;
         tokio::spawn(async move {
             while hangups.recv().await.is_some() {
+                notifier.set_reloading(true);
                 security.reload().await;
+                notifier.set_reloading(false);
             }
         });
     }
     Ok(())
+}
+
+/// Keeps the service manager informed, if there is one.
+fn start_notifier(status: &Arc<Status>) -> Arc<Notifier> {
+    let notifier = Arc::new(Notifier::new(std::env::var_os("NOTIFY_SOCKET"), Arc::clone(status)));
+    if notifier.is_enabled() {
+        notifier.report();
+        let notifier = Arc::clone(&notifier);
+        tokio::spawn(async move {
+            loop {
+                tokio::time::sleep(NOTIFY_INTERVAL).await;
+                notifier.report();
+            }
+        });
+    }
+    notifier
 }
 
 /// Gives freed memory back for as long as the daemon lives.

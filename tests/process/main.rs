@@ -7,4 +7,5 @@ mod crash;
 mod daemon;
 mod embedded;
 mod memory;
+mod service;
 mod space;
