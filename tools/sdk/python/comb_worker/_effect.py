@@ -96,8 +96,7 @@ class EffectRunner(Subscription):
             log.exception("cannot decode the payload of %r", message.transaction_id)
             batch.acks.append(ack_item(message, "dlq", f"invalid payload ({type(error).__name__})"))
             return False
-        repeatable = self._requirements.repeatable
-        timeout = self._terms.timeout if repeatable else await self._open_attempt(session, batch, message)
+        timeout = await self._open_attempt(session, batch, message)
         if timeout is None:
             batch.acks.append(ack_item(message, "retry", delay=CONTENTION_SECONDS))
             return False
@@ -105,6 +104,12 @@ class EffectRunner(Subscription):
 
     async def _open_attempt(self, session: Session, batch: Batch, message: Message) -> float | None:
         """Records the attempt together with the previous result. Returns the timeout if the call may be made."""
+        if self._requirements.repeatable:
+            # If this message keeps killing its worker, the failures must not count against an earlier one.
+            if batch.steps and message.delivery_attempt > 1:
+                log_rejected_steps(batch.steps, await session.steps(batch.steps))
+                batch.steps.clear()
+            return self._terms.timeout
         steps, sent = [*batch.steps, _step(message, "attempt")], time.monotonic()
         results = await session.steps(steps)
         batch.steps.clear()

@@ -243,6 +243,11 @@ impl Handler for EffectRunner {
             Ok(work) => work,
             Err(ack) => return Ok(batch.end_with(ack)),
         };
+        // If this message keeps killing its worker, the failures must not count against an earlier one.
+        if self.effect.requirements.repeatable && message.delivery_attempt > 1 && !batch.steps.is_empty() {
+            let results = session.steps(&batch.steps).await?;
+            batch.clear_steps(&results);
+        }
         let Some(timeout) = self.open_attempt(session, batch, operation).await? else {
             return Ok(batch.end_with(later()));
         };
