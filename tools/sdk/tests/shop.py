@@ -1,0 +1,113 @@
+"""A real daemon and worker processes. COMBD and RUST_WORKER name the programs; ../test.sh sets both."""
+
+import asyncio
+import inspect
+import json
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from comb_worker import Client, Push
+from doubles import Provider
+
+Process = subprocess.Popen[bytes]
+
+# Both names need escaping in paths and queries.
+QUEUE, GROUP = "orders/é #1", "bill&ing+?"
+CONTRACT = "/api/v1/contracts/orders%2F%C3%A9%20%231/bill%26ing%2B%3F"
+
+
+async def until(condition: Callable[[], Any], seconds: float = 60) -> Any:
+    async with asyncio.timeout(seconds):
+        while True:
+            result = condition()
+            if result := (await result if inspect.isawaitable(result) else result):
+                return result
+            await asyncio.sleep(0.05)
+
+
+async def exit_status(process: Process) -> int:
+    await until(lambda: process.poll() is not None)
+    return process.returncode
+
+
+def kill(process: Process) -> None:
+    process.kill()
+    process.wait()
+
+
+class Shop:
+    def __init__(self, directory: Path, language: str) -> None:
+        self.directory, self.language = directory, language
+        self.provider = Provider()
+        self._processes: list[Process] = []
+        # Bound but not listening, so that no other socket takes the port while the daemon is down.
+        self._reservation = socket.socket()
+        self._reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        self._reservation.bind(("127.0.0.1", 0))
+        self.port = self._reservation.getsockname()[1]
+        self.url = f"http://127.0.0.1:{self.port}"
+        self.client = Client(self.url)
+        self.start_daemon()
+
+    def spawn(self, log: str, command: list[str], env: dict[str, str] | None = None) -> Process:
+        with (self.directory / log).open("ab") as output:
+            self._processes.append(
+                subprocess.Popen(command, stdout=output, stderr=output, env=os.environ | (env or {}))
+            )
+        return self._processes[-1]
+
+    def start_daemon(self, *flags: str) -> None:
+        small = ["--log-segment-bytes=4MiB", "--log-cursor-file-bytes=1MiB", "--log-checkpoint-cursor-bytes=1MiB"]
+        command = [os.environ["COMBD"], f"--data={self.directory / 'data'}", f"--port={self.port}"]
+        self.daemon = self.spawn("daemon.log", [*command, *small, "--log-group-bytes=256KiB", *flags])
+
+    def worker(self, env: dict[str, str] | None = None, **options: Any) -> Process:
+        """The default lease outlasts every test, so that no test can pass by waiting for it to end."""
+        settings = dict(provider=self.provider.url, queue=QUEUE, group=GROUP, consume=False, lookup=True, push=[])
+        limits = dict(concurrency=1, batch=10, lease=600, timeout=120, shutdown_timeout=120)
+        python = [sys.executable, str(Path(__file__).with_name("order_worker.py"))]
+        program = python if self.language == "python" else [os.environ["RUST_WORKER"]]
+        argument = json.dumps(settings | limits | options)
+        return self.spawn("workers.log", [*program, argument], {"COMB_URL": self.url} | (env or {}))
+
+    async def fails_with(self, text: str, worker: Process) -> None:
+        assert await exit_status(worker) == 1
+        assert text in self.log()
+
+    def log(self, name: str = "workers.log") -> str:
+        path = self.directory / name
+        return path.read_text() if path.exists() else ""
+
+    async def push(self, orders: str, partition: str = "Default") -> None:
+        """Pushes one order per character."""
+        await self.client.push_many(Push(QUEUE, {"id": order}, partition=partition) for order in orders)
+
+    async def reaches(self, order: str, state: str = "acknowledged") -> dict[str, Any]:
+        key = await until(lambda: self.provider.keys.get(order))
+
+        async def operation() -> dict[str, Any] | None:
+            record = await self.client.operation(key)
+            return record if record["state"] == state else None
+
+        return dict(await until(operation))
+
+    async def drained(self, seconds: float = 60) -> None:
+        async def is_empty() -> bool:
+            (queue,) = (await self.client.request("GET", "/api/v1/resources/queues"))["queues"]
+            return bool(queue["messages"]["pending"] == queue["messages"]["processing"] == 0)
+
+        await until(is_empty, seconds)
+
+    async def dead_letters(self) -> list[str]:
+        return sorted(row["errorMessage"] for row in (await self.client.request("GET", "/api/v1/dlq"))["messages"])
+
+    async def close(self) -> None:
+        for process in reversed(self._processes):
+            kill(process)
+        self._reservation.close()
+        await self.client.close()

@@ -1,0 +1,103 @@
+"""What is specific to the Python library."""
+
+import asyncio
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+from comb_worker import Client, ConfigurationError, Message, Rejected, Unavailable, Worker
+from shop import Shop, exit_status, kill, until
+
+PROVIDER = """
+books = {}
+async def charge(order, idempotency_key):
+    print("charged", idempotency_key, flush=True)
+    books[idempotency_key] = "ch_1"
+    raise TimeoutError
+async def find(key):
+    return books.get(key)
+"""
+
+
+@pytest.fixture
+def language() -> str:
+    return "python"
+
+
+async def test_the_first_example_of_the_manual_works_on_a_fresh_daemon(shop: Shop) -> None:
+    manual = (Path(__file__).parents[3] / "docs" / "WORKERS.md").read_text()
+    (shop.directory / "main.py").write_text(manual.split("```python")[1].split("```")[0])
+    (shop.directory / "provider.py").write_text(PROVIDER)
+    worker = shop.spawn("workers.log", [sys.executable, str(shop.directory / "main.py")], {"COMB_URL": shop.url})
+    await shop.client.push("orders", {"total": 1999})
+    await shop.drained()
+    worker.terminate()
+    assert await exit_status(worker) == 0
+    (key,) = [line.split()[1] for line in shop.log().splitlines() if line.startswith("charged")]
+    assert (await shop.client.statement(key))["complete"]
+
+
+def test_mistakes_are_reported_before_any_message_is_taken() -> None:
+    async def charge(order: object, key: str) -> str:
+        return key
+
+    async def without_key(order: object) -> None: ...
+
+    cases: list[tuple[Any, dict[str, Any], str]] = [
+        (lambda order, key: key, {}, "async def"),
+        (without_key, {}, "data, key"),
+        (charge, {"timeout": "10s"}, "timeout"),
+        (charge, {"grace": float("nan")}, "grace"),
+        (charge, {"concurrency": 0}, "concurrency"),
+        (charge, {"group": ""}, "name"),
+    ]
+    for handler, options, text in cases:
+        with pytest.raises(ConfigurationError, match=text):
+            Worker().effect("orders", **{"group": "billing", **options})(handler)
+    for url in ("localhost:1", "", "http://user:secret@localhost", "http://localhost:port"):
+        with pytest.raises(ConfigurationError, match="invalid URL"):
+            Client(url)
+
+
+async def test_unusual_payloads_and_error_texts_do_not_stop_a_consumer(
+    shop: Shop, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("CRITICAL", "comb_worker")  # pytest-xdist cannot transfer a lone surrogate
+    worker, seen = Worker(shop.client), []
+    payloads = [10**5000, None, "\ud800", {"é": [1.5]}]
+
+    @worker.consume("odd", backoff=0)
+    async def handle(message: Message) -> None:
+        if message.delivery_attempt == 1:
+            raise ValueError("\ud800" * 100_000)
+        seen.append(message.data)
+
+    limit = sys.get_int_max_str_digits()
+    sys.set_int_max_str_digits(0)
+    for payload in payloads:
+        await shop.client.push("odd", payload)
+    sys.set_int_max_str_digits(limit)
+    async with worker.running():
+        await until(lambda: len(seen) == len(payloads))
+    assert seen == payloads
+
+
+async def test_an_error_of_a_background_worker_interrupts_the_block(shop: Shop) -> None:
+    worker = Worker(shop.client)
+
+    @worker.consume("orders", lease=10**9)
+    async def handle(message: Message) -> None: ...
+
+    with pytest.raises(Rejected, match="leaseSeconds"):
+        async with worker.running():
+            await asyncio.sleep(60)
+            pytest.exit("the block was not interrupted")
+
+
+async def test_a_push_reports_duplicates_and_gives_up_without_a_daemon(shop: Shop) -> None:
+    async with Client(shop.url, retry_for=0.1) as client:
+        assert [(await client.push("q", 1, transaction_id="a")).duplicate for _ in range(2)] == [False, True]
+        kill(shop.daemon)
+        with pytest.raises(Unavailable, match=shop.url):
+            await client.push("q", 1)

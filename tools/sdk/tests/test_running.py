@@ -1,0 +1,103 @@
+"""Consumers, concurrency, shutdown and connections, for both libraries."""
+
+import asyncio
+import socket
+import time
+
+import jwt
+import pytest
+import trustme
+from comb_worker import Client
+from doubles import DECLINED, Behaviour, Proxy, busy
+from shop import QUEUE, Shop, exit_status, kill, until
+
+
+@pytest.mark.parametrize("group", ["", "mail"])
+async def test_a_consumer_retries_in_order_and_dead_letters(shop: Shop, group: str) -> None:
+    shop.provider.script |= {"b": [Behaviour(500), busy(0)], "c": [DECLINED]}
+    await shop.push("abcd")
+    shop.worker(consume=True, group=group)
+    await shop.drained()
+    assert (shop.provider.calls, await shop.dead_letters()) == (list("abbbcd"), ["declined"])
+
+
+@pytest.mark.parametrize("consume", [False, True])
+async def test_shutdown_finishes_concurrent_calls_and_releases_the_rest(shop: Shop, consume: bool) -> None:
+    done = asyncio.Event()
+    shop.provider.default = lambda: Behaviour(respond_when=done)
+    for orders in ("ab", "cd", "ef"):
+        await shop.push(orders, orders)
+    worker = shop.worker(consume=consume, concurrency=3)
+    await until(lambda: len(shop.provider.calls) == 3)
+    worker.terminate()
+    await until(lambda: "stopping" in shop.log())
+    done.set()
+    assert await exit_status(worker) == 0
+    assert sorted(shop.provider.calls) == list("ace")
+    shop.worker(consume=consume, lookup=False)
+    await shop.drained()
+    assert sorted(shop.provider.calls) == list("abcdef")
+
+
+async def test_shutdown_without_a_daemon_ends_and_logs_the_unrecorded_result(shop: Shop) -> None:
+    shop.provider.script["a"] = [Behaviour(respond_when=(done := asyncio.Event()))]
+    await shop.push("a")
+    worker = shop.worker(shutdown_timeout=0.2, lookup=False)
+    await until(lambda: shop.provider.calls)
+    kill(shop.daemon)
+    done.set()
+    await until(lambda: "retrying" in shop.log())
+    worker.terminate()
+    await shop.fails_with("ch_1", worker)
+
+
+async def test_failover_and_resends_repeat_nothing(shop: Shop, proxy: Proxy) -> None:
+    proxy.faults = dict.fromkeys(["items", "attempt", "confirm", "acknowledgments"])
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        urls = f"http://127.0.0.1:{closed.getsockname()[1]}, {shop.url}/"
+        worker = shop.worker({"COMB_URL": urls}, push=[{"id": "a"}, {"id": "b"}], lookup=False)
+        await shop.reaches("b")
+        worker.terminate()
+        assert await exit_status(worker) == 0
+    assert (shop.provider.calls, proxy.faults) == (list("ab"), {})
+    assert "rejected" not in shop.log()
+
+
+async def test_tokens_and_mutual_tls(shop: Shop) -> None:
+    authority, secret, token_file = trustme.CA(), "0123456789abcdef" * 4, shop.directory / "token"
+    ca, pem = str(shop.directory / "ca.pem"), str(shop.directory / "identity.pem")
+    authority.cert_pem.write_to_path(ca)
+    authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(pem)
+    (shop.directory / "secret").write_text(secret)
+
+    def token(seconds: int = 3600, **claims: object) -> str:
+        defaults = {"sub": "worker-7", "role": "read-write", "queues": [QUEUE], "exp": int(time.time()) + seconds}
+        return jwt.encode(defaults | claims, secret)
+
+    kill(shop.daemon)
+    tls = [f"--tls-cert-file={pem}", f"--tls-key-file={pem}", f"--tls-client-ca-file={ca}"]
+    shop.start_daemon(f"--auth-secret-file={shop.directory / 'secret'}", *tls)
+    await shop.client.close()
+    shop.url = f"https://127.0.0.1:{shop.port}"
+    shop.client = Client(shop.url, token=token(role="admin"), ca_file=ca, cert_file=pem)
+    await shop.push("ab")
+
+    env = {"COMB_CA_CERT": ca, "COMB_CLIENT_CERT": pem, "COMB_CLIENT_KEY": pem}
+    await shop.fails_with("cannot verify the certificate", shop.worker())
+    await shop.fails_with("set COMB_TOKEN", shop.worker(env))
+    await shop.fails_with("403", shop.worker(env | {"COMB_TOKEN": token(queues=["other"])}))
+    await shop.fails_with("--reconcile", shop.worker(env | {"COMB_TOKEN": token(role="admin")}))
+    assert not shop.provider.calls
+
+    shop.provider.script["a"] = [Behaviour(500)]
+    token_file.write_text(token(-3600))
+    shop.worker(env | {"COMB_TOKEN_FILE": str(token_file)})
+    await until(lambda: "expired" in shop.log())
+    token_file.write_text(token(reconcile=True) + "\r\n")
+    await shop.drained()
+    assert shop.provider.calls == list("ab")
+    for order, event in (("a", "reconciled_happened"), ("b", "confirmed")):
+        history = (await shop.reaches(order))["history"]
+        assert [row.get("subject") for row in history if row["event"] == event] == ["worker-7"]
+    assert "eyJ" not in shop.log()
