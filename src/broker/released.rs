@@ -77,9 +77,7 @@ pub(super) mod evidence_paths {
         pub use crate::broker::state::ledger::{Bound, Ledger, place_of};
     }
 
-    pub(crate) mod notes {
-        pub(crate) use crate::broker::operation::notes::{Note, acknowledged_delivery, contrary_results};
-    }
+    pub(crate) mod notes {}
 
     #[doc(hidden)]
     pub mod steps {

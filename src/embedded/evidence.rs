@@ -7,12 +7,14 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 
 use super::{Comb, Message, seconds};
+use crate::broker::command::ContractQuery;
 use crate::broker::protocol::evidence::ContractView;
 use crate::service::Error;
 use crate::service::evidence::admission::Told;
 use crate::service::evidence::contract::show;
-use crate::service::evidence::record::record;
-use crate::service::evidence::statement::statement;
+use crate::service::evidence::lookup::{Links, Lookup};
+use crate::service::evidence::record::full_record;
+use crate::service::evidence::statement::full_statement;
 use crate::service::json::parse;
 
 /// What a consumer group must prove before its acks are accepted.
@@ -182,6 +184,16 @@ impl Step {
         Step::decision("reopen", operation).field("by", by).field("reason", reason)
     }
 
+    /// Reports that slow work is advancing, which allows a lease extension under `lease.requireProgress`.
+    pub fn heartbeat(operation: &Operation, progress: &str) -> Step {
+        Step::as_owner("heartbeat", operation).field("progress", progress)
+    }
+
+    /// Records the compensation of a terminal failure or a double effect.
+    pub fn compensate(operation: &Operation, by: &str, evidence: Evidence) -> Step {
+        Step::named("compensate", &operation.id).field("by", by).fields(evidence.0)
+    }
+
     /// Any step in `docs/EVIDENCE.md`, without fields.
     pub fn named(name: &str, operation_id: &str) -> Step {
         Step { name: name.to_owned(), operation: operation_id.to_owned(), fields: Map::new() }
@@ -269,7 +281,29 @@ impl Comb {
     /// # Errors
     /// `no_such_operation` if it never existed or has expired.
     pub fn operation(&self, id: &str) -> Result<Operation, Error> {
-        Ok(Operation::new(record(&self.executor.run(self.service.operation(id))?)))
+        Ok(Operation::new(full_record(&self.executor.run(self.service.operation_report(id))?)))
+    }
+
+    /// Finds the operations of a key under all contracts, including settled ones. `"4711"` matches the string and the number.
+    ///
+    /// # Errors
+    /// Storage is unavailable. An unknown key returns an empty list.
+    pub fn operations_by_key(&self, key: &str) -> Result<Vec<Operation>, Error> {
+        self.find_operations(Lookup::Key(key))
+    }
+
+    /// Finds the operations of a transaction id. If the key is a payload field, the message must still be retained.
+    ///
+    /// # Errors
+    /// See [`Comb::operations_by_key`].
+    pub fn operations_by_transaction_id(&self, id: &str) -> Result<Vec<Operation>, Error> {
+        self.find_operations(Lookup::TransactionId(id))
+    }
+
+    fn find_operations(&self, lookup: Lookup<'_>) -> Result<Vec<Operation>, Error> {
+        let found = self.executor.run(self.service.find_operations(lookup, ContractQuery::default()))?;
+        let records = self.executor.run(self.service.records(found.operations, Links::Messages))?;
+        Ok(records.into_iter().map(Operation::new).collect())
     }
 
     /// An operation's completion statement: a JSON object with `complete`, `statement`, `missing` and `fields`.
@@ -277,6 +311,6 @@ impl Comb {
     /// # Errors
     /// See [`Comb::operation`].
     pub fn statement(&self, id: &str) -> Result<Value, Error> {
-        Ok(statement(&self.executor.run(self.service.operation(id))?))
+        Ok(full_statement(&self.executor.run(self.service.operation_report(id))?))
     }
 }

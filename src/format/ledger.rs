@@ -62,7 +62,7 @@ pub struct Owner {
 pub struct Evidence {
     /// The result's identity there.
     pub result: SmolStr,
-    /// Which system.
+    /// The system that the client named; empty if it named none.
     pub source: SmolStr,
     /// When it was seen, as the client says; 0 if it does not.
     pub observed: WallTime,
@@ -159,7 +159,8 @@ pub struct Operation {
     pub handoff: Option<SmolStr>,
     /// The evidence that confirmed it.
     pub evidence: Option<Evidence>,
-    /// Evidence that contradicts what was settled, oldest first.
+    /// Evidence that contradicts what was settled, oldest first. An entry whose source begins with NUL is not evidence but a
+    /// note by the broker.
     pub anomalies: Vec<Evidence>,
     /// Its messages; nearly always one.
     pub deliveries: SmallVec<[Delivery; 1]>,

@@ -20,6 +20,7 @@ pub mod file_header;
 pub mod frame;
 pub mod index;
 pub mod ledger;
+pub(crate) mod note;
 mod options;
 pub mod packed;
 pub mod record;

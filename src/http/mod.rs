@@ -45,9 +45,10 @@ use crate::service::surveys::Surveys;
 
 /// The JSON forms of contracts and operations.
 pub mod evidence {
+    pub use crate::broker::state::ledger::report::OperationReport;
     pub use crate::service::evidence::contract::show as contract;
-    pub use crate::service::evidence::record::record;
-    pub use crate::service::evidence::statement::statement;
+    pub use crate::service::evidence::record::{full_record, record};
+    pub use crate::service::evidence::statement::{full_statement, statement};
 }
 
 static ROUTER: LazyLock<Router> = LazyLock::new(|| Router::new(routes::all()));

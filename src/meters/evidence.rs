@@ -10,15 +10,17 @@ pub(crate) enum EvidenceEvent {
     AttemptsExhausted,
     Redelivered,
     ExpiredUndelivered,
+    DoubleEffect,
 }
 
 /// Metric labels, in the order of the variants.
-const LABELS: [&str; 5] = [
+const LABELS: [&str; 6] = [
     "ack_without_evidence",
     "outcome_unknown",
     "attempts_exhausted",
     "redelivered_after_ack",
     "expired_undelivered",
+    "double_effect",
 ];
 
 /// Events since the process started.

@@ -55,6 +55,7 @@ pub struct Service {
     pub(crate) inflight: Arc<Semaphore>,
     handle: OnceLock<Handle>,
     timed_out: Arc<resend::TimedOutTransactions>,
+    schema_pointers: Arc<evidence::schema_version::PointerCache>,
 }
 
 impl Service {
@@ -69,6 +70,7 @@ impl Service {
             inflight,
             handle: OnceLock::new(),
             timed_out: Arc::default(),
+            schema_pointers: Arc::default(),
         }
     }
 

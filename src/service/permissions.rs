@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::error::clip;
+use super::evidence::schema_version::Pointer;
 use super::{Error, Service};
 use crate::auth::{Identity, QueueScope};
 use crate::broker::command::{ContractQuery, ContractView, StepRequest};
@@ -95,11 +96,16 @@ impl Service {
         &self,
         queue: &str,
         group: &str,
-        new: &Contract,
+        new: (&Contract, &Pointer),
     ) -> Result<(), Error> {
-        match self.guarded_contracts(Some(queue), Some(group)).await?.first() {
-            Some(current) if *current.contract != *new => self.check_reconciler(&current.contract.reconciler),
-            _ => Ok(()),
+        let Some(current) = self.guarded_contracts(Some(queue), Some(group)).await?.pop() else {
+            return Ok(());
+        };
+        let pointer = self.schema_pointers(vec![(current.ids.0, current.changed)]).await?.pop().flatten();
+        if (&*current.contract, &pointer) == new {
+            Ok(())
+        } else {
+            self.check_reconciler(&current.contract.reconciler)
         }
     }
 

@@ -10,9 +10,11 @@
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests fail by panicking")]
 
 mod books;
+mod lookup;
 mod matrix;
 mod numbers;
 mod policies;
+mod record;
 mod repeats;
 mod rules;
 mod storm;

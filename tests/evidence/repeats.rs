@@ -11,14 +11,14 @@ use crate::matrix::{rewind, until_nobody_calls_any_more};
 use crate::numbers::sample;
 
 /// A contracted group with one waiting message, on a daemon with its own log and metrics.
-async fn isolated(changes: Value) -> (Arc<Daemon>, Desk) {
+pub(crate) async fn isolated(changes: Value) -> (Arc<Daemon>, Desk) {
     let daemon = Arc::new(Daemon::start(SHARED));
     let desk = Desk::on(Arc::clone(&daemon), "repeats", changes).await;
     desk.push("order-1", json!(1)).await;
     (daemon, desk)
 }
 
-async fn wait_for_log(daemon: &Daemon, line: &str) {
+pub(crate) async fn wait_for_log(daemon: &Daemon, line: &str) {
     for _ in 0..1000 {
         if daemon.log_tail().contains(line) {
             return;
@@ -28,15 +28,15 @@ async fn wait_for_log(daemon: &Daemon, line: &str) {
     panic!("{line:?} is not in the log: {}", daemon.log_tail());
 }
 
-async fn events(desk: &Desk, event: &str) -> f64 {
+pub(crate) async fn events(desk: &Desk, event: &str) -> f64 {
     sample(desk, &format!("queen_operation_events_total{{event=\"{event}\"}}")).await
 }
 
-async fn get(desk: &Desk, path: &str) -> Value {
+pub(crate) async fn get(desk: &Desk, path: &str) -> Value {
     desk.lane.api.get(&format!("/api/v1/{path}")).await.json()
 }
 
-async fn lose_response(desk: &Desk, attempt: &str) -> Job {
+pub(crate) async fn lose_response(desk: &Desk, attempt: &str) -> Job {
     let job = desk.reserve().await;
     desk.take(&job, "attempt", json!({"attemptId": attempt})).await;
     desk.take(&job, "unknown", json!({"attemptId": attempt})).await;

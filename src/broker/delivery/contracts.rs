@@ -4,34 +4,21 @@ use std::sync::Arc;
 
 use super::Dispatcher;
 use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::evidence::contracts::{contract_view, redelivery_seconds};
+use crate::broker::evidence::catalog;
+use crate::broker::evidence::contracts::{contract_bytes, contract_view, redelivery_seconds};
 use crate::broker::evidence::perform::ledger_room;
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::evidence::{ContractRefusal, ContractView};
-use crate::broker::protocol::step::Block;
+use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::rules::create::queue_on_use;
 use crate::broker::staging::Staging;
+use crate::broker::staging::task::Task;
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::broker::state::ledger::Bound;
 use crate::format::contract::Contract;
 use crate::format::delta::Delta;
 use crate::format::ledger::{ContractDef, LedgerDelta};
 use crate::types::{QueueOptions, name_bytes};
-
-/// Bytes that a contract's record takes at most, apart from its texts.
-fn contract_bytes(contract: &Contract) -> u64 {
-    let lists = contract.fingerprint_fields.iter().chain(&contract.forbidden);
-    let lists = lists.chain(contract.retryable_reasons.iter().flatten());
-    let texts = [
-        &contract.scope,
-        &contract.required_effect,
-        &contract.evidence_source,
-        &contract.reconciler,
-        &contract.lookup,
-    ];
-    let texts = texts.into_iter().chain(&contract.key).chain(lists);
-    DELTA_BYTES + texts.map(|text| text.len() as u64 + 5).sum::<u64>()
-}
 
 /// Whether two contracts recognise the same operations.
 fn recognise_alike(one: &Contract, other: &Contract) -> bool {
@@ -55,6 +42,7 @@ impl Dispatcher {
         queue: &str,
         group: &str,
         contract: &Contract,
+        schema_pointer: Option<Arc<str>>,
     ) -> Result<Result<Result<Box<ContractView>, ContractRefusal>, BrokerError>, Block> {
         let (bytes, limit) = (name_bytes(queue, "", group), cx.settings.name_bytes);
         if bytes > limit {
@@ -76,7 +64,8 @@ impl Dispatcher {
         let before = id.and_then(|id| cx.state.ledger.contract(id)).and_then(Bound::current).cloned();
         if let (Some(before), Some(id)) = (&before, id) {
             let open = cx.state.ledger.open(id);
-            if *before.contract == *contract {
+            let pointer = known.and_then(|queue| catalog::schema_pointer(cx.state, queue.id, before.changed));
+            if *before.contract == *contract && pointer == schema_pointer {
                 return Ok(Ok(Ok(Box::new(contract_view(cx.state, id, before)))));
             }
             if open > 0 && !recognise_alike(&before.contract, contract) {
@@ -88,7 +77,10 @@ impl Dispatcher {
             return Ok(Ok(Err(ContractRefusal::TooMany { limit })));
         }
         let names = 3 * queue.len() as u64 + group.len() as u64;
-        ledger_room(cx, contract_bytes(contract) + 2 * DELTA_BYTES + names)?;
+        ledger_room(
+            cx,
+            contract_bytes(contract) + catalog::stored_bytes(cx, contract) + 2 * DELTA_BYTES + names,
+        )?;
         let queue = queue_on_use(cx, queue);
         let id = match id {
             Some(id) => id,
@@ -105,11 +97,36 @@ impl Dispatcher {
             contract: Arc::new(contract.clone()),
         };
         cx.stage_one(&Delta::Ledger(LedgerDelta::Contract(def.clone())));
+        catalog::store(cx, &def, schema_pointer, def.changed);
         // Deletions read this gauge, so it has to be current before the response is sent.
         cx.meters.all.contracts.set(cx.state.ledger.contracts.len() as u64);
         if before.is_some() {
             self.look_at_group(cx, keeper, queue, id); // what holds a partition up may go to the lane from now on
         }
         Ok(Ok(Ok(Box::new(contract_view(cx.state, id, &def)))))
+    }
+}
+
+/// Puts a contract with a pointer to the schema version, for which the released command has no field.
+pub(crate) struct PutContract {
+    pub(crate) queue: String,
+    pub(crate) group: String,
+    pub(crate) contract: Contract,
+    pub(crate) schema_pointer: Arc<str>,
+}
+
+impl Task for PutContract {
+    type Output = Result<ContractView, ContractRefusal>;
+    type Uses<'a> = (&'a mut Dispatcher, &'a mut EvidenceKeeper);
+
+    fn step(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        (dispatcher, keeper): Self::Uses<'_>,
+    ) -> Result<Self::Output, Interrupt> {
+        let pointer = Some(Arc::clone(&self.schema_pointer));
+        let outcome =
+            dispatcher.put_contract(cx, keeper, &self.queue, &self.group, &self.contract, pointer)??;
+        Ok(outcome.map(|view| *view))
     }
 }

@@ -15,6 +15,7 @@
 use super::Dispatcher;
 use super::subscriptions::{subscribe_anew, unsubscribe};
 use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::evidence::catalog::room_to_hand_on;
 use crate::broker::evidence::contracts::{end_operations, hand_contract_on};
 use crate::broker::evidence::follow::skip_to;
 use crate::broker::protocol::step::{Block, Interrupt};
@@ -287,6 +288,7 @@ impl Dispatcher {
     ) -> Result<(), Block> {
         let Some(group) = cx.state.groups.get(&id).cloned() else { return Ok(()) };
         group_room(cx, 3, &group.name)?;
+        room_to_hand_on(cx, id, 3 * (DELTA_BYTES + group.name.len() as u64))?;
         let contract = cx.state.ledger.contract(id).cloned();
         if group.letters > 0 {
             cx.stage(&Delta::Group(def(&group, id, group.start, true, group.created)));

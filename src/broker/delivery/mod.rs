@@ -4,7 +4,7 @@ pub(crate) mod ack;
 pub(crate) mod audience;
 mod autopilot;
 mod claim;
-mod contracts;
+pub(crate) mod contracts;
 pub(crate) mod deliveries;
 pub(crate) mod groups;
 pub(super) mod lease;

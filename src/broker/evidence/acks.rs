@@ -16,7 +16,8 @@ use super::EvidenceKeeper;
 use super::gate::{self, Passage};
 use super::lane::put_aside;
 use super::perform::{held_up_by, owner_lives};
-use crate::broker::operation::notes::Note;
+use super::privacy;
+use crate::broker::operation::history;
 use crate::broker::operation::refusal::Refusal;
 use crate::broker::operation::steps::{self, Standing, Step as Taking};
 use crate::broker::operation::{budget, unproven};
@@ -33,10 +34,13 @@ use crate::broker::state::{State, Table};
 use crate::format::contract::{Contract, Route};
 use crate::format::delta::{Cause, CursorState};
 use crate::format::ledger::{Operation, Place, Settlement};
+use crate::format::note::{self, Event, EventKind};
 use crate::types::{LeaseId, Offset, OperationId, PartitionId};
 
 /// The reason of a failure that nobody gave one.
 const NO_REASON: &str = "failed";
+
+const WITHHELD_REASON: &str = "failed (the reason is withheld by privacy.forbid)";
 
 /// Operations as a unit leaves them that is being decided, in the order in which they were named.
 pub(in crate::broker) type Ahead = Table<OperationId, Arc<Operation>>;
@@ -116,9 +120,8 @@ impl<J: Journal> Changes<'_, J> {
     }
 
     fn change(&mut self, offset: Offset, change: impl FnOnce(&mut Operation)) {
-        let Some(mut operation) = self.at(offset).cloned() else { return };
-        change(Arc::make_mut(&mut operation));
-        self.changed.insert(operation.id, operation);
+        let Some(operation) = self.at(offset).cloned() else { return };
+        change(Arc::make_mut(self.changed.entry(operation.id).or_insert(operation)));
     }
 
     /// Takes evidence in that came with an item; why not, if it was not taken.
@@ -155,6 +158,7 @@ impl EvidenceKeeper {
         ahead: &Ahead,
     ) -> Result<Judged<'a>, Block> {
         let mut changes = Changes { cx, keeper: self, key, ahead, changed: Ahead::default() };
+        changes.changed.reserve(calls.iter().filter(|call| call.evidence.is_some()).count());
         let mut judged = Vec::with_capacity(items.len());
         for (item, call) in items.iter().zip(calls) {
             let refusal = match &call.evidence {
@@ -166,6 +170,7 @@ impl EvidenceKeeper {
         let live = live_lease(cursor, cx.now).filter(|live| lease == Reference::Id(live.id));
         changes.record_unproven(cursor, lease, items);
         let Some(live) = live else {
+            changes.note_ack_attempts(items, Offset(0));
             let (decision, operations) = (refuse(cursor, lease, items), changes.changed);
             let held_up = held_up_by(cx.state, operations.values());
             return Ok(Judged { decision, operations, parked: None, held_up });
@@ -191,7 +196,12 @@ impl EvidenceKeeper {
                 let is_lane = cx.state.partitions.get(&key.0).is_some_and(|known| known.lane_of().is_some());
                 if contract.terminal_route == Route::DeadLetter || !is_lane {
                     fate = Fate::Filed { offset, retries_used, reason };
-                    changes.change(offset, |operation| put_aside(operation, key.0, offset));
+                    changes.change(offset, |operation| {
+                        if contract.terminal_route == Route::DeadLetter {
+                            history::record(operation, Event::new(EventKind::DeadLettered, cx.moment()));
+                        }
+                        put_aside(operation, key.0, offset);
+                    });
                     state.next = gate::advance(decided.next, offset, |offset| changes.passage(offset));
                     parked = changes.at(offset).map(|operation| operation.id);
                     parked = parked.filter(|_| contract.terminal_route == Route::Park);
@@ -206,6 +216,9 @@ impl EvidenceKeeper {
             }
         }
         changes.credit_deliveries(cursor.next..decided.next);
+        // In the review queue an operation can also settle without an ack, so its settlement time does not tell.
+        let is_lane = cx.state.partitions.get(&key.0).is_some_and(|known| known.lane_of().is_some());
+        changes.note_ack_attempts(items, if is_lane { Offset(0) } else { decided.next });
         let lease_released = state.lease.is_none();
         let is_filed = |item: &Item<'_>| match fate {
             Fate::Filed { offset, .. } => parked.is_none() && item.found == Found::In(offset),
@@ -286,6 +299,22 @@ impl<J: Journal> Changes<'_, J> {
         }
     }
 
+    /// Records the time of the first `completed` ack, for the messages from `first` on.
+    fn note_ack_attempts(&mut self, items: &[Item<'_>], first: Offset) {
+        let time = self.cx.moment();
+        let is_first = |known: &Arc<Operation>| {
+            Standing::of(known) != Standing::Acknowledged && !note::ACK_ATTEMPT.is_on(known)
+        };
+        for item in items.iter().filter(|item| item.status == AckStatus::Completed) {
+            if let Found::In(offset) = item.found
+                && offset >= first
+                && self.at(offset).is_some_and(is_first)
+            {
+                self.change(offset, |operation| note::ACK_ATTEMPT.set(operation, &(), time));
+            }
+        }
+    }
+
     /// Records which message settles an operation that has several.
     fn credit_deliveries(&mut self, passed: std::ops::Range<Offset>) {
         let (cx, (partition, group)) = (self.cx, self.key);
@@ -293,12 +322,10 @@ impl<J: Journal> Changes<'_, J> {
             cx.state.ledger.within(group, partition, passed).filter(|(_, known)| known.deliveries.len() > 1);
         for (offset, known) in shared {
             let known = self.newest(known.id).unwrap_or(known);
-            let is_first = !Standing::of(known).is_settled() && !Note::Acknowledged.is_on(known);
+            let is_first = !Standing::of(known).is_settled() && !note::ACKNOWLEDGED.is_on(known);
             let delivery = cx.state.ledger.delivery(known, partition, offset).copied();
             if let Some(delivery) = delivery.filter(|delivery| is_first && delivery.place == Place::Waiting) {
-                self.change(offset, |operation| {
-                    Note::Acknowledged.set_delivery(operation, delivery, cx.moment())
-                });
+                self.change(offset, |operation| note::ACKNOWLEDGED.set(operation, &delivery, cx.moment()));
             }
         }
     }
@@ -316,7 +343,7 @@ impl<J: Journal> Changes<'_, J> {
         if status == AckStatus::Retry {
             // The worker withdraws its earlier `completed`. `failed` does not: it may only be reporting the rejected ack.
             if delivery.is_some_and(|delivery| unproven::lease(operation) == Some(delivery.lease)) {
-                self.change(offset, |operation| Note::UnprovenAck.remove(operation));
+                self.change(offset, |operation| note::UNPROVEN_ACK.remove(operation));
             }
             return None;
         }
@@ -327,9 +354,16 @@ impl<J: Journal> Changes<'_, J> {
             || matches!(Standing::of(operation), Standing::Conflicting | Standing::Terminal)
             || reasons.is_some_and(|reasons| !reasons.iter().any(|known| known == client_reason(reason)))
             || failures.saturating_add(1) >= contract.terminal_after;
-        let reason = within(reason, contract.value_bytes_max);
+        // The dead letter keeps the whole reason.
+        let reason = history::prefix(reason, contract.value_bytes_max as usize);
+        let reason = privacy::check_value(contract, "error", reason).map_or(WITHHELD_REASON, |()| reason);
+        let subject = self.cx.subject().unwrap_or_default().into();
         let time = self.cx.moment();
         self.change(offset, |operation| {
+            history::record(
+                operation,
+                Event { subject, ..Event::new(EventKind::Failed, time).decided("", reason) },
+            );
             operation.failures = failures.saturating_add(1);
             match gives_up {
                 // Who gave it up, when and why stays as it was said.
@@ -340,15 +374,6 @@ impl<J: Journal> Changes<'_, J> {
         });
         gives_up.then_some(failures)
     }
-}
-
-/// The beginning of a reason, as much of it as the ledger may hold; the dead letter has all of it.
-fn within(reason: &str, bytes: u32) -> &str {
-    let mut end = reason.len().min(bytes as usize);
-    while !reason.is_char_boundary(end) {
-        end -= 1;
-    }
-    reason.get(..end).unwrap_or_default()
 }
 
 fn reason<'a>(items: &[Item<'a>], head: Offset) -> &'a str {

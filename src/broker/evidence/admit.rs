@@ -20,6 +20,7 @@ use std::sync::Arc;
 use hashbrown::{DefaultHashBuilder, HashMap};
 use indexmap::map::Entry;
 use sha2::{Digest, Sha256};
+use smol_str::SmolStr;
 
 use super::EvidenceKeeper;
 use super::acks::Ahead;
@@ -28,16 +29,18 @@ use super::overflow::{can_list, end_batch_before};
 use super::perform::{holds, ledger_room, owner_token, stage_operation, stage_operations};
 use super::restore::doubt_if_restored;
 use super::view::{record_bytes, view_of};
-use crate::broker::operation::notes::{self, Note};
+use crate::broker::operation::history;
 use crate::broker::operation::steps::{Standing, Step as Taking, give_up};
 use crate::broker::protocol::evidence::{Admission, Admit, Admitted, DifferingPush, Intent};
-use crate::broker::protocol::step::Block;
+use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::staging::Staging;
+use crate::broker::staging::task::Task;
 use crate::broker::state::State;
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::broker::state::ledger::places::{self, PassedMessages};
 use crate::format::ledger::{Delivery, Effect, Operation, Place, Times};
-use crate::types::{GroupId, LeaseId, Offset, OperationId, OwnerToken, PartitionId, QueueId};
+use crate::format::note::{self, Event, EventKind};
+use crate::types::{GroupId, LeaseId, Offset, OperationId, OwnerToken, PartitionId, QueueId, WallTime};
 
 /// Messages admitted in one step.
 const ADMITTED_PER_STEP: usize = 2048;
@@ -96,13 +99,14 @@ impl EvidenceKeeper {
         &self,
         cx: &mut Staging<'_, impl Journal>,
         admit: &Admit,
+        schema_versions: &[SmolStr],
         done: &mut Vec<Admitted>,
     ) -> Result<bool, Block> {
         done.reserve(admit.messages.len() - done.len());
         let step = (admit.messages.len() - done.len()).min(ADMITTED_PER_STEP);
         let mut entering = Ahead::with_capacity_and_hasher(step, DefaultHashBuilder::default());
         let first = done.len();
-        let outcome = self.enter(cx, admit, done, &mut entering);
+        let outcome = self.enter(cx, admit, schema_versions, done, &mut entering);
         // A view shares the operation, so taking it earlier would copy the list for every further message.
         for admitted in done.iter_mut().skip(first).filter(|admitted| !admitted.aside) {
             let known = entering.get(&admitted.operation).filter(|known| has_past(known));
@@ -128,6 +132,7 @@ impl EvidenceKeeper {
         &self,
         cx: &Staging<'_, impl Journal>,
         admit: &Admit,
+        schema_versions: &[SmolStr],
         done: &mut Vec<Admitted>,
         entering: &mut Ahead,
     ) -> Result<Entered, Block> {
@@ -174,11 +179,17 @@ impl EvidenceKeeper {
             {
                 seen.is_owner = None;
             }
+            if let Some(version) = schema_versions.get(done.len()).filter(|version| !version.is_empty())
+                && !note::SCHEMA_VERSION.is_on(&operation)
+            {
+                note::SCHEMA_VERSION.set(Arc::make_mut(&mut operation), version, WallTime(0));
+            }
             let is_acknowledged = Standing::of(&operation) == Standing::Acknowledged;
             bytes += u64::from(is_acknowledged) * DELTA_BYTES; // for its notes
             bytes += match entering.contains_key(&operation.id) {
                 true => DELIVERY_BYTES,
-                false => record_bytes(&operation) + DELIVERY_BYTES,
+                false if operation.effect == Effect::None => record_bytes(&operation) + DELIVERY_BYTES,
+                false => record_bytes(&operation) + DELIVERY_BYTES + history::growth(&operation),
             };
             if at.is_none()
                 && !seen.passed.has_spare()
@@ -254,6 +265,8 @@ impl EvidenceKeeper {
         let mut operation = new_operation(cx, &Asked { id, queue, group, fingerprint, conflicting });
         if !is_keyed {
             operation.reason = "the message has no operation key, or says one of its fields twice".into();
+        } else if conflicting {
+            note::CONFLICTS_WITH.set(&mut operation, &asked, cx.moment());
         }
         Ok(Arc::new(operation))
     }
@@ -273,10 +286,17 @@ impl EvidenceKeeper {
                     check_unlisted(cx, &mut operation, before);
                     doubt_if_restored(cx, &mut operation, before)?;
                 }
+                // The key of a conflicting message has to keep leading to the operation that used it first.
+                let is_taken = |id| operation.conflicting && before.intent.keyed() == Some(id);
                 let alias = seems
-                    .filter(|seems| *seems != operation.id)
+                    .filter(|seems| *seems != operation.id && !is_taken(*seems))
                     .map(|seems| encode_archived(cx, &[(seems, &operation)]));
                 let name = cx.state.groups.get(group).map(|group| &*group.name);
+                let event = Event {
+                    subject: cx.subject().unwrap_or_default().into(),
+                    ..Event::new(EventKind::Replayed, cx.moment())
+                };
+                history::record(Arc::make_mut(&mut operation), event);
                 all.push(Again { operation, alias, is_addressed: audience.is_none() || audience == name });
             }
         }
@@ -322,6 +342,9 @@ impl EvidenceKeeper {
             let (queue, group) = group;
             let mut operation =
                 new_operation(cx, &Asked { id, queue, group, fingerprint, conflicting: true });
+            if is_keyed {
+                note::CONFLICTS_WITH.set(&mut operation, &push.intent.operation, cx.moment());
+            }
             let reason = "a push repeated a transaction id with another payload; nothing of it was stored";
             give_up(&mut operation, reason, "", cx.moment());
             ledger_room(cx, record_bytes(&operation))?;
@@ -339,10 +362,10 @@ fn note_delivery_after_ack(
     message: &Admission,
 ) {
     let time = cx.moment();
-    if !Note::Acknowledged.is_on(operation)
-        && let Some(credited) = notes::acknowledged_delivery(operation)
+    if !note::ACKNOWLEDGED.is_on(operation)
+        && let Some(credited) = note::acknowledged_delivery(operation)
     {
-        Note::Acknowledged.set_delivery(operation, credited, time);
+        note::ACKNOWLEDGED.set(operation, &credited, time);
     }
     let known = at.and_then(|at| operation.deliveries.get(at));
     if known.is_some_and(|known| known.place == Place::Passed)
@@ -351,7 +374,7 @@ fn note_delivery_after_ack(
         let Admission { partition, offset, .. } = *message;
         let count = known.map_or(1, |known| known.count).saturating_add(1);
         let delivery = Delivery { partition, offset, count, lease: LeaseId(0), place: Place::Waiting };
-        Note::Redelivered.set_delivery(operation, delivery, time);
+        note::REDELIVERED.set(operation, &delivery, time);
     }
 }
 
@@ -386,11 +409,9 @@ fn was_passed(state: &State, group: GroupId, message: &Admission) -> bool {
 
 /// One of its messages was passed once, and nobody knows any more what was done for it.
 fn lose_evidence(cx: &Staging<'_, impl Journal>, operation: &mut Operation) {
-    operation.effect = Effect::Unknown;
-    operation.times.effect = cx.moment();
-    operation.reason =
-        "evidence_expired: the message was passed once, and what was known of it is beyond its horizon"
-            .into();
+    let reason =
+        "evidence_expired: the message was passed once, and what was known of it is beyond its horizon";
+    history::doubt(operation, reason, cx.moment());
 }
 
 /// An operation that nobody has begun.
@@ -459,7 +480,7 @@ fn may_be_attempted(operation: &Operation) -> bool {
 }
 
 /// The operation of an intent whose key means something else already.
-fn another(intent: &Intent) -> OperationId {
+pub(super) fn another(intent: &Intent) -> OperationId {
     let mut hash = Sha256::new_with_prefix(intent.operation.0.to_le_bytes());
     hash.update(intent.fingerprint);
     let hash: [u8; 32] = hash.finalize().into();
@@ -486,4 +507,25 @@ pub struct AskedAgain {
     pub before: Admission,
     /// What would be taken for its operation by its new transaction id.
     pub seems: Option<OperationId>,
+}
+
+/// An admission with the schema version of each message, for which the released command has no field.
+pub(crate) struct AdmitVersioned {
+    pub(crate) admit: Admit,
+    pub(crate) schema_versions: Vec<SmolStr>,
+    pub(crate) done: Vec<Admitted>,
+}
+
+impl Task for AdmitVersioned {
+    type Output = Option<Vec<Admitted>>;
+    type Uses<'a> = &'a mut EvidenceKeeper;
+
+    fn step(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: Self::Uses<'_>,
+    ) -> Result<Self::Output, Interrupt> {
+        let AdmitVersioned { admit, schema_versions, done } = self;
+        Ok(keeper.admit(cx, admit, schema_versions, done)?.then(|| std::mem::take(done)))
+    }
 }

@@ -27,7 +27,9 @@ use crate::broker::state::{Partition, State};
 use crate::format::delta::{Delta, PartitionDef, QueueDef};
 use crate::format::entry::{Entry, TransactionId};
 use crate::format::ledger::{Delivery, Effect, LedgerDelta, Operation, Place};
+use crate::format::note;
 use crate::format::run::{Packing, RUN_HEADER_BYTES};
+use crate::index::Lookup;
 use crate::types::{
     GroupId, IdHash, LogTime, MessageId, Offset, OperationId, PartitionId, QueueId, QueueOptions, WallTime,
 };
@@ -63,6 +65,30 @@ impl Archived {
     }
 }
 
+/// An operation and the id under which it is stored.
+type ArchiveEntry = (OperationId, Arc<Operation>);
+
+/// An archive entry cannot be read. The cause has been logged.
+pub(super) struct Corrupt;
+
+/// The id under which archives list the operations that conflict with this one.
+pub(super) fn conflict_alias(first: OperationId) -> OperationId {
+    OperationId(!first.0)
+}
+
+/// Where the newest entry under an id is. The result is incomplete if this adds lookups to `asked`.
+pub(super) fn newest_entry(
+    cx: &Staging<'_, impl Journal>,
+    id: OperationId,
+    asked: &mut Vec<Lookup>,
+) -> Option<(PartitionId, Offset)> {
+    let newest = archive_partitions(cx.state).filter_map(|archive| {
+        let hits = cx.find_ids(archive, IdHash(id.0), LogTime(0), |hits| !hits.is_empty(), asked);
+        hits.first().map(|hit| (hit.logged, archive, hit.offset))
+    });
+    newest.max().map(|(_, archive, offset)| (archive, offset))
+}
+
 fn horizon_us(operation: &Operation) -> u64 {
     u64::from(operation.horizon_seconds) * 1_000_000
 }
@@ -90,37 +116,39 @@ impl EvidenceKeeper {
         id: OperationId,
     ) -> Result<Option<Arc<Operation>>, Block> {
         let mut asked = Vec::new();
-        let mut found = None;
-        for archive in archive_partitions(cx.state) {
-            let hits = cx.find_ids(archive, IdHash(id.0), LogTime(0), |hits| !hits.is_empty(), &mut asked);
-            // An older one may be what led to another operation once.
-            found = found.max(hits.first().map(|hit| (hit.logged, archive, hit.offset)));
-        }
+        let found = newest_entry(cx, id, &mut asked);
         if !asked.is_empty() {
             return Err(Block::Index(asked));
         }
-        let Some((_, archive, offset)) = found else { return Ok(None) };
+        let Some((archive, offset)) = found else { return Ok(None) };
         let Some(partition) = cx.state.partitions.get(&archive) else { return Ok(None) };
-        match cx.fetch(partition, offset) {
-            Fetched::Load(block) => Err(block),
-            Fetched::Expired => Ok(None),
-            Fetched::Unreadable(cause) => {
-                tracing::error!(operation = %id, cause, "an operation's evidence could not be read");
-                Ok(Some(Arc::new(unreadable(cx, id))))
-            }
+        Ok(match self.read_archived(cx, partition, offset)? {
+            Ok(entry) => entry.map(|(_, operation)| operation),
+            Err(Corrupt) => Some(Arc::new(unreadable(cx, id))),
+        })
+    }
+
+    /// Reads an archive entry; `None` if it has expired.
+    pub(super) fn read_archived(
+        &self,
+        cx: &Staging<'_, impl Journal>,
+        archive: &Partition,
+        offset: Offset,
+    ) -> Result<Result<Option<ArchiveEntry>, Corrupt>, Block> {
+        let cause = match cx.fetch(archive, offset) {
+            Fetched::Load(block) => return Err(block),
+            Fetched::Expired => return Ok(Ok(None)),
+            Fetched::Unreadable(cause) => cause,
             Fetched::Copy(copy) => {
-                let operation =
-                    Entry::decode(&copy.entry).and_then(|(entry, _)| Operation::decode(entry.payload));
-                match operation {
-                    Ok(known) if self.has_expired(cx, partition, offset, &known) => Ok(None),
-                    Ok(known) => Ok(Some(Arc::new(known))),
-                    Err(error) => {
-                        tracing::error!(operation = %id, %error, "an operation's evidence is damaged");
-                        Ok(Some(Arc::new(unreadable(cx, id))))
-                    }
+                match Entry::decode(&copy.entry).and_then(|(entry, _)| Operation::decode(entry.payload)) {
+                    Ok(known) if self.has_expired(cx, archive, offset, &known) => return Ok(Ok(None)),
+                    Ok(known) => return Ok(Ok(Some((OperationId(copy.hash.0), Arc::new(known))))),
+                    Err(error) => error.to_string(),
                 }
             }
-        }
+        };
+        tracing::error!(partition = %archive.id, %offset, cause, "an operation's evidence could not be read");
+        Ok(Err(Corrupt))
     }
 
     /// Whether an archive entry is beyond its horizon and no waiting message may need it. The sweep removes it later.
@@ -188,7 +216,11 @@ impl EvidenceKeeper {
         cx: &mut Staging<'_, impl Journal>,
         operations: &[Arc<Operation>],
     ) -> Result<(), NoRoom> {
-        let kept: Vec<_> = operations.iter().map(|operation| (operation.id, operation)).collect();
+        let aliases = operations
+            .iter()
+            .filter_map(|operation| Some((conflict_alias(note::CONFLICTS_WITH.get(operation)?), operation)));
+        let kept: Vec<_> =
+            operations.iter().map(|operation| (operation.id, operation)).chain(aliases).collect();
         let archived = encode_archived(cx, &kept);
         match cx.journal.fits(archived.run_bytes(), 2 * DELTA_BYTES + 64 * operations.len() as u64) {
             Fit::Now => {}
@@ -221,7 +253,7 @@ impl EvidenceKeeper {
 }
 
 /// The partition of each archive.
-fn archive_partitions(state: &State) -> impl Iterator<Item = PartitionId> {
+pub(super) fn archive_partitions(state: &State) -> impl Iterator<Item = PartitionId> {
     state.ledger.archives.iter().filter_map(|queue| archive_of(state, *queue))
 }
 
@@ -277,8 +309,9 @@ pub(super) fn encode_archived(
     operations: &[(OperationId, &Arc<Operation>)],
 ) -> Archived {
     let mut archived = Archived { entries: Vec::new(), ids: Vec::with_capacity(operations.len()) };
+    let mut payload = Vec::new();
     for (known_as, operation) in operations {
-        let mut payload = Vec::new();
+        payload.clear();
         operation.encode(&mut payload);
         let (id, hash) = (MessageId(cx.ids.message_id().0), IdHash(known_as.0));
         let (transaction_id, trace, producer) = (TransactionId::of_uuid(id.0), None, None);

@@ -9,8 +9,10 @@
 use std::sync::Arc;
 
 use super::MESSAGES_PER_TURN;
+use super::catalog;
 use super::perform::{ledger_room, stage_operation};
 use super::view::record_bytes;
+use crate::broker::operation::history;
 use crate::broker::operation::steps::{self, Standing};
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::evidence::{ContractQuery, ContractRefusal, ContractView, Gap};
@@ -19,6 +21,7 @@ use crate::broker::staging::Staging;
 use crate::broker::state::State;
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::broker::state::ledger::Bound;
+use crate::format::contract::Contract;
 use crate::format::delta::Delta;
 use crate::format::ledger::{ContractDef, LedgerDelta, Operation};
 use crate::types::{GroupId, Offset, PartitionId, QueueOptions};
@@ -135,10 +138,11 @@ pub(super) fn give_up_open(
             return Err(Block::Yield);
         }
         messages += operation.deliveries.len();
-        ledger_room(cx, record_bytes(&operation) + reason.len() as u64)?;
-        let mut operation = operation;
-        steps::give_up(Arc::make_mut(&mut operation), reason, "", cx.moment());
-        stage_operation(cx, operation);
+        let mut ended = Operation::clone(&operation);
+        steps::give_up(&mut ended, reason, "", cx.moment());
+        history::attribute(&operation, &mut ended, cx.subject());
+        ledger_room(cx, record_bytes(&ended))?;
+        stage_operation(cx, Arc::new(ended));
     }
     if is_all { Ok(()) } else { Err(Block::Yield) }
 }
@@ -147,6 +151,24 @@ pub(super) fn give_up_open(
 pub(in crate::broker) fn hand_contract_on(cx: &mut Staging<'_, impl Journal>, bound: &Bound, group: GroupId) {
     if let Some(current) = bound.current() {
         let def = ContractDef { group, ..current.clone() };
-        cx.stage_one(&Delta::Ledger(LedgerDelta::Contract(def)));
+        let queue = cx.state.groups.get(&group).map(|group| group.queue).unwrap_or_default();
+        let (pointer, from) = (catalog::schema_pointer(cx.state, queue, def.changed), cx.stamp());
+        cx.stage_one(&Delta::Ledger(LedgerDelta::Contract(def.clone())));
+        catalog::store(cx, &def, pointer, from);
     }
+}
+
+/// Bytes that a contract's record takes at most, apart from its texts.
+pub(in crate::broker) fn contract_bytes(contract: &Contract) -> u64 {
+    let lists = contract.fingerprint_fields.iter().chain(&contract.forbidden);
+    let lists = lists.chain(contract.retryable_reasons.iter().flatten());
+    let texts = [
+        &contract.scope,
+        &contract.required_effect,
+        &contract.evidence_source,
+        &contract.reconciler,
+        &contract.lookup,
+    ];
+    let texts = texts.into_iter().chain(&contract.key).chain(lists);
+    DELTA_BYTES + texts.map(|text| text.len() as u64 + 5).sum::<u64>()
 }

@@ -5,11 +5,11 @@
 
 use sha2::{Digest, Sha256};
 
-use crate::broker::operation::notes::Note;
 use crate::broker::operation::refusal::Refusal;
 use crate::broker::operation::steps::{Step, StepKind};
 use crate::broker::protocol::evidence::{OwnerProof, StepRequest};
 use crate::format::ledger::Operation;
+use crate::format::note;
 use crate::types::{OwnerToken, WallTime};
 
 /// Digests kept per operation. With this many, a request has to name its attempt.
@@ -71,7 +71,7 @@ pub(crate) fn is_decision(kind: StepKind) -> bool {
 }
 
 /// The digest of a request that allows another attempt.
-fn request_digest(request: &StepRequest) -> Option<String> {
+fn request_digest(request: &StepRequest) -> Option<u64> {
     let (step, by, reason) = match &request.step {
         Step::Reconcile { happened: None, by, reason } => ("reconcile", by, reason),
         Step::Reopen { reason, by } => ("reopen", by, reason),
@@ -81,11 +81,11 @@ fn request_digest(request: &StepRequest) -> Option<String> {
     let (fence, token) = subject.map_or((0, 0), |subject| (subject.fence, subject.token.0));
     let parts =
         [step.as_bytes(), by.as_bytes(), reason.as_bytes(), &fence.to_le_bytes(), &token.to_le_bytes()];
-    Some(format!("{:016x}", digest(&parts)))
+    Some(digest(&parts))
 }
 
-fn applied(operation: &Operation) -> impl Iterator<Item = &str> {
-    Note::Decisions.get(operation).into_iter().flat_map(|(digests, _)| digests.split(' '))
+fn applied(operation: &Operation) -> impl Iterator<Item = u64> {
+    note::DECISIONS.get(operation).into_iter().flatten()
 }
 
 /// Rejects a decision that is not about the operation's current attempt. `explain` has the codes and texts.
@@ -108,10 +108,8 @@ pub(super) fn check(operation: &Operation, request: &StepRequest) -> Result<(), 
 /// Remembers an applied decision.
 pub(super) fn remember(operation: &mut Operation, request: &StepRequest, time: WallTime) {
     let Some(digest) = request_digest(request) else { return };
-    let digests: Vec<&str> =
-        [digest.as_str()].into_iter().chain(applied(operation)).take(DIGESTS_MAX).collect();
-    let digests = digests.join(" ");
-    Note::Decisions.set(operation, digests, time);
+    let digests = [digest].into_iter().chain(applied(operation)).take(DIGESTS_MAX).collect();
+    note::DECISIONS.set(operation, &digests, time);
 }
 
 /// The error code and text of a rejected step.

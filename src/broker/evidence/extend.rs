@@ -9,6 +9,7 @@ use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::journal::Journal;
 use crate::format::contract::Contract;
 use crate::format::ledger::{LeaseUse, Operation};
+use crate::format::note;
 use crate::types::{LeaseId, Offset, WallTime};
 
 /// When a lease was taken: its id says so, to the millisecond.
@@ -19,7 +20,12 @@ pub(super) fn taken_at(lease: LeaseId) -> WallTime {
 /// When somebody said something about an operation last.
 fn last_step(operation: &Operation) -> WallTime {
     let opened = operation.attempt.as_ref().map_or(WallTime(0), |attempt| attempt.opened);
-    operation.times.reserved.max(operation.times.effect).max(opened)
+    operation
+        .times
+        .reserved
+        .max(operation.times.effect)
+        .max(opened)
+        .max(note::HEARTBEAT.time(operation).unwrap_or_default())
 }
 
 /// The smaller one, where nothing means no limit.

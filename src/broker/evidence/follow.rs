@@ -20,7 +20,6 @@ use super::perform::{contract_for, ledger_room, owner_lives, stage_operation, st
 use super::view::record_bytes;
 use super::{EvidenceKeeper, MESSAGES_PER_TURN};
 use crate::broker::operation::budget::{self, charge};
-use crate::broker::operation::notes::Note;
 use crate::broker::operation::steps::{self, Standing};
 use crate::broker::protocol::step::{Block, NoRoom};
 use crate::broker::staging::{Signal, Staging, View};
@@ -30,6 +29,7 @@ use crate::broker::state::{Partition, State};
 use crate::format::contract::{Boundary, Order};
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, Lease};
 use crate::format::ledger::{Effect, Operation, Place};
+use crate::format::note;
 use crate::types::{GroupId, LogTime, Offset};
 
 impl EvidenceKeeper {
@@ -210,7 +210,7 @@ fn try_to_end_claims(cx: &mut Staging<'_, impl Journal>) -> Result<(), NoRoom> {
         } else if contract.boundary == Boundary::Handoff && next.handoff.is_some() {
             next.owner = None; // the contract is already satisfied
         } else {
-            budget::charge(next, &contract, "the claim expired", time);
+            budget::charge(next, contract, "the claim expired", time);
         }
         cx.room(record_bytes(&ended))?;
         stage_operation(cx, ended);
@@ -234,7 +234,7 @@ fn charged_for_expiry(
         let is_finished = Passage::of(known, delivery.place, ledger.contract_of(known)).is_open();
         (!is_finished).then_some((known, delivery))
     })?;
-    if delivery.lease != lease.id || Note::UnprovenAck.is_on(known) || owner_lives(cx, known) {
+    if delivery.lease != lease.id || note::UNPROVEN_ACK.is_on(known) || owner_lives(cx, known) {
         return None;
     }
     // Reopened, reconciled or released during the lease: its worker was not allowed to act.
@@ -247,15 +247,15 @@ fn charged_for_expiry(
     let (contract, time, mut next) = (contract_for(cx.state, known), cx.moment(), Arc::clone(known));
     match Standing::of(known) {
         Standing::Received | Standing::Reserved | Standing::PendingEffect if is_new_failure => {
-            charge(Arc::make_mut(&mut next), &contract, "the lease expired", time);
+            charge(Arc::make_mut(&mut next), contract, "the lease expired", time);
         }
         Standing::Conflicting if is_new_failure => {
-            charge(Arc::make_mut(&mut next), &contract, &known.reason, time)
+            charge(Arc::make_mut(&mut next), contract, &known.reason, time)
         }
         Standing::Terminal
-            if (1..=delivery.count).contains(&contract.terminal_after) && !Note::Exhausted.is_on(known) =>
+            if (1..=delivery.count).contains(&contract.terminal_after) && !note::EXHAUSTED.is_on(known) =>
         {
-            Note::Exhausted.set(Arc::make_mut(&mut next), "", time);
+            note::EXHAUSTED.set(Arc::make_mut(&mut next), &(), time);
         }
         _ => return None,
     }

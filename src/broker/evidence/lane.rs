@@ -15,6 +15,7 @@ use super::follow::end_lease;
 use super::perform::{contract_for, holds, stage_operation};
 use super::view::record_bytes;
 use super::{EvidenceKeeper, MESSAGES_PER_TURN};
+use crate::broker::operation::history;
 use crate::broker::operation::steps::Standing;
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::rules::dead_letter::stage_dead_letter;
@@ -27,6 +28,7 @@ use crate::broker::state::ledger::fanout::is_wide;
 use crate::format::contract::Route;
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, PartitionDef};
 use crate::format::ledger::{Delivery, Operation, Place};
+use crate::format::note::{Event, EventKind};
 use crate::format::run::Packing;
 use crate::types::{GroupId, LeaseId, LogTime, Offset, PartitionId, WallTime};
 
@@ -90,7 +92,10 @@ fn try_to_park(
     };
     match cx.journal.fits(
         copy.run_bytes(),
-        record_bytes(&operation) + 4 * DELTA_BYTES + (known.name.len() + operation.reason.len()) as u64,
+        record_bytes(&operation)
+            + history::growth(&operation)
+            + 4 * DELTA_BYTES
+            + (known.name.len() + operation.reason.len()) as u64,
     ) {
         Fit::Now | Fit::Full { copies: true, .. } => {}
         Fit::Later => return Err(Block::Room),
@@ -100,6 +105,7 @@ fn try_to_park(
     let mut operation = with_idle_messages_aside(cx, operation);
     if is_dead_letter {
         stage_dead_letter(cx, key, offset, &copy, operation.failures.saturating_sub(1), &operation.reason);
+        history::record(Arc::make_mut(&mut operation), Event::new(EventKind::DeadLettered, cx.moment()));
         put_aside(Arc::make_mut(&mut operation), partition, offset);
         stage_operation(cx, operation);
     } else {
@@ -183,6 +189,7 @@ pub(in crate::broker) fn stage_lane(
         lease: LeaseId(0),
         place: Place::Waiting,
     });
+    history::record(&mut operation, Event::new(EventKind::Parked, cx.moment()));
     operation.lane = Some(lane);
     stage_operation(cx, Arc::new(operation));
 }

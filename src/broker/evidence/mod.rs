@@ -18,12 +18,16 @@
 pub(crate) mod access;
 pub(super) mod acks;
 pub(crate) mod admit;
+pub(crate) mod annotation;
 mod archive;
+pub(crate) mod audit;
+pub(crate) mod catalog;
 pub(super) mod contracts;
 pub mod decisions;
 pub(super) mod expiry;
 pub(super) mod extend;
 mod fanout;
+pub(crate) mod find;
 pub(super) mod follow;
 mod gate;
 mod horizon;

@@ -8,7 +8,7 @@
 //! - An owner's token follows from the log, the operation and the fence: none is kept, and an earlier one is still known as
 //!   that.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use sha2::{Digest, Sha256};
 use smallvec::SmallVec;
@@ -21,6 +21,7 @@ use super::gate::{self, Passage};
 use super::restore::doubt_reopened;
 use super::view::{record_bytes, view_of};
 use super::{EvidenceKeeper, MESSAGES_PER_TURN, decisions, privacy};
+use crate::broker::operation::history;
 use crate::broker::operation::refusal::Refusal;
 use crate::broker::operation::steps::{self, Standing, Step as Taking};
 use crate::broker::protocol::evidence::{OwnerProof, StepRequest, StepVerdict};
@@ -84,7 +85,7 @@ impl EvidenceKeeper {
         request: &StepRequest,
     ) -> Taken {
         let contract = contract_for(cx.state, operation);
-        if let Err(refusal) = privacy::check(&contract, &request.step) {
+        if let Err(refusal) = privacy::check(contract, &request.step) {
             return Taken { operation: None, verdict: Err(refusal) };
         }
         if let Taking::Reserve { lease } = request.step
@@ -122,6 +123,9 @@ impl EvidenceKeeper {
             settled.settlement = Settlement::ByLane;
             settled.times.settled = cx.moment();
         }
+        if cx.subject().is_some() || !next.anomalies.is_empty() {
+            history::attribute(operation, Arc::make_mut(&mut next), cx.subject());
+        }
         Taken { operation: Some(next), verdict }
     }
 
@@ -134,7 +138,7 @@ impl EvidenceKeeper {
         proved: Option<u64>,
     ) -> Result<(), Refusal> {
         let contract = contract_for(cx.state, operation);
-        let context = self.step_context(cx, &contract, operation, proved);
+        let context = self.step_context(cx, contract, operation, proved);
         steps::take(operation, step, &context)
     }
 
@@ -146,7 +150,7 @@ impl EvidenceKeeper {
         request: &StepRequest,
     ) -> Result<(), Refusal> {
         let contract = contract_for(cx.state, operation);
-        let context = self.step_context(cx, &contract, operation, None);
+        let context = self.step_context(cx, contract, operation, None);
         let mut next = Arc::clone(operation);
         let verdict = steps::take(&mut next, &request.step, &context);
         if matches!(verdict, Ok(()) | Err(Refusal::TooEarly))
@@ -162,7 +166,7 @@ impl EvidenceKeeper {
         verdict
     }
 
-    fn step_context<'a>(
+    pub(super) fn step_context<'a>(
         &self,
         cx: &Staging<'_, impl Journal>,
         contract: &'a Contract,
@@ -247,6 +251,9 @@ pub(super) fn held_up_by<'a>(
     operations: impl IntoIterator<Item = &'a Arc<Operation>>,
 ) -> Vec<CursorKey> {
     let ledger = &state.ledger;
+    if ledger.places().intended().is_empty() {
+        return Vec::new();
+    }
     let mut all: Vec<CursorKey> = operations.into_iter().flat_map(|operation| keys(operation)).collect();
     all.sort_unstable();
     all.dedup();
@@ -255,8 +262,9 @@ pub(super) fn held_up_by<'a>(
 }
 
 /// The contract that an operation runs under. Where that is gone, so is whatever it asked for.
-pub(super) fn contract_for(state: &State, operation: &Operation) -> Arc<Contract> {
-    state.ledger.contract_of(operation).cloned().unwrap_or_default()
+pub(super) fn contract_for<'a>(state: &'a State, operation: &Operation) -> &'a Contract {
+    static NONE: LazyLock<Contract> = LazyLock::new(Contract::default);
+    state.ledger.contract_of(operation).map_or(&NONE, |contract| contract)
 }
 
 /// Whether the owner's hold is live: its lease may go on over other messages.
@@ -394,7 +402,7 @@ pub(super) fn owner_token(state: &State, operation: OperationId, fence: u64) -> 
 }
 
 /// The fence that somebody proves to have been given.
-fn proved_fence(state: &State, operation: OperationId, owner: &OwnerProof) -> Option<u64> {
+pub(super) fn proved_fence(state: &State, operation: OperationId, owner: &OwnerProof) -> Option<u64> {
     (owner.token == owner_token(state, operation, owner.fence)).then_some(owner.fence)
 }
 

@@ -11,16 +11,7 @@ use crate::format::contract::Contract;
 /// # Errors
 /// The field, and why it may not enter.
 pub(super) fn check(contract: &Contract, step: &Step) -> Result<(), Refusal> {
-    let value = |field: &'static str, text: &str| {
-        let (bytes, limit) = (u32::try_from(text.len()).unwrap_or(u32::MAX), contract.value_bytes_max);
-        if limit > 0 && bytes > limit {
-            return Err(Refusal::ValueTooLong { field, bytes, limit });
-        }
-        match contract.forbidden.iter().any(|place| says(text, place)) {
-            true => Err(Refusal::ValueForbidden { field }),
-            false => Ok(()),
-        }
-    };
+    let value = |field, text: &str| check_value(contract, field, text);
     match step {
         Step::Handoff { reference } => value("reference", reference),
         Step::Attempt { id } => value("attemptId", id),
@@ -40,6 +31,18 @@ pub(super) fn check(contract: &Contract, step: &Step) -> Result<(), Refusal> {
             value("reason", reason).and_then(|()| value("by", by))
         }
         Step::Reserve { .. } | Step::Claim { .. } | Step::LeaseEnd { .. } => Ok(()),
+    }
+}
+
+/// Checks one text.
+pub(super) fn check_value(contract: &Contract, field: &'static str, text: &str) -> Result<(), Refusal> {
+    let (bytes, limit) = (u32::try_from(text.len()).unwrap_or(u32::MAX), contract.value_bytes_max);
+    if limit > 0 && bytes > limit {
+        return Err(Refusal::ValueTooLong { field, bytes, limit });
+    }
+    match contract.forbidden.iter().any(|place| says(text, place)) {
+        true => Err(Refusal::ValueForbidden { field }),
+        false => Ok(()),
     }
 }
 

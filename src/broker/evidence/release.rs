@@ -6,7 +6,7 @@ use super::perform::{ledger_room, stage_operation};
 use super::restore::lost_since;
 use super::view::record_bytes;
 use super::{MESSAGES_PER_TURN, privacy};
-use crate::broker::operation::notes::Note;
+use crate::broker::operation::history;
 use crate::broker::operation::refusal::Refusal;
 use crate::broker::operation::steps::{Standing, Step};
 use crate::broker::protocol::step::{Block, Interrupt};
@@ -15,6 +15,7 @@ use crate::broker::staging::task::Task;
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::format::attribute::lost_interval::LostInterval;
 use crate::format::ledger::Effect;
+use crate::format::note::{self, Event, EventKind};
 use crate::types::{GroupId, WallTime};
 
 /// Finds when the unreleased lost interval of each group began.
@@ -53,11 +54,13 @@ impl Release {
             messages += 1 + known.deliveries.len();
             if known.group == self.group
                 && Standing::of(known) == Standing::Indeterminate
-                && Note::Restored.is_on(known)
+                && note::RESTORED.is_on(known)
             {
                 let mut released = Arc::clone(known);
                 let next = Arc::make_mut(&mut released);
-                Note::Restored.remove(next);
+                let event = Event::new(EventKind::Released, cx.moment()).decided(&self.by, &self.reason);
+                history::record(next, Event { subject: cx.subject().unwrap_or_default().into(), ..event });
+                note::RESTORED.remove(next);
                 (next.effect, next.times.effect) = (Effect::Pending, cx.moment());
                 (next.decided_by, next.reason) = (self.by.as_str().into(), self.reason.as_str().into());
                 ledger_room(cx, record_bytes(&released))?;

@@ -7,9 +7,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::gate::Passage;
-use crate::broker::operation::notes::Note;
+use crate::broker::operation::history;
 use crate::broker::operation::steps::{self, Standing};
 use crate::broker::operation::unproven;
+use crate::broker::operation::verdict::Verdict;
 use crate::broker::protocol::evidence::Admission;
 use crate::broker::protocol::step::Block;
 use crate::broker::staging::Staging;
@@ -20,6 +21,7 @@ use crate::format::attribute::AttributeRecord;
 use crate::format::attribute::lost_interval::LostInterval;
 use crate::format::delta::Delta;
 use crate::format::ledger::{Effect, LedgerDelta, Operation, Place, Settlement};
+use crate::format::note;
 use crate::types::{GroupId, LogTime, OperationId, PartitionId, WallTime};
 
 const IN_DOUBT: &str =
@@ -113,6 +115,12 @@ fn store(state: &mut State, operation: Operation) {
 fn merge(state: &State, now: LogTime, later: &Operation) -> Option<Operation> {
     let contract = state.ledger.contract_of(later)?;
     let stored = state.ledger.operations.get(&later.id);
+    if let Some(stored) = stored
+        && (stored.effect, &stored.evidence) == (Effect::Confirmed, &later.evidence)
+        && Verdict::of(later) == Verdict::DoubleEffect
+    {
+        return Some(Operation { anomalies: later.anomalies.clone(), ..Operation::clone(stored) });
+    }
     if stored.is_some_and(|stored| {
         stored.effect == Effect::Confirmed || stored.fingerprint != later.fingerprint || **stored == *later
     }) {
@@ -162,9 +170,9 @@ fn mark_group(state: &mut State, group: &Group) {
 }
 
 fn put_in_doubt(operation: &mut Operation, time: WallTime) {
-    Note::Restored.set(operation, "", time);
-    (operation.effect, operation.times.effect) = (Effect::Unknown, time);
-    (operation.reason, operation.owner) = (IN_DOUBT.into(), None);
+    note::RESTORED.set(operation, &(), time);
+    history::doubt(operation, IN_DOUBT, time);
+    operation.owner = None;
 }
 
 /// The offsets of a partition that a group has yet to pass.
@@ -205,7 +213,7 @@ pub(super) fn doubt_if_restored(
     message: &Admission,
 ) -> Result<bool, Block> {
     let Some(since) = lost_since(cx.state, operation.group) else { return Ok(false) };
-    let is_reconciled = Note::Decisions.get(operation).is_some_and(|(_, decided)| decided > since);
+    let is_reconciled = note::DECISIONS.time(operation).is_some_and(|decided| decided > since);
     let is_open =
         unproven::contradicts_completion(operation) && unproven::lease(operation).is_none() && !is_reconciled;
     let Some(partition) = cx.state.partitions.get(&message.partition).filter(|_| is_open) else {

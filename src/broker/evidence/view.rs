@@ -87,6 +87,7 @@ pub(in crate::broker) fn list_operations(
     cx: &Staging<'_, impl Journal>,
     query: &mut OperationQuery,
     page: &mut OperationPage,
+    matches: impl Fn(&Operation) -> bool,
 ) -> Result<(), Block> {
     let queue = match &query.queue {
         None => None,
@@ -115,6 +116,7 @@ pub(in crate::broker) fn list_operations(
         row = next;
         let standing = query.standing.is_none_or(|standing| Standing::of(operation) == standing);
         if standing
+            && matches(operation)
             && is_meant(operation.queue, operation.group)
             && super::access::sees_operation(cx, operation)
         {

@@ -4,14 +4,21 @@
 //! An expired lease counts against the first unfinished message of its partition only, because the worker may never have
 //! reached the others. When the budget is used up the broker itself sends the message along the terminal route.
 
-use super::notes::Note;
+use super::history;
 use super::steps;
 use crate::format::contract::Contract;
 use crate::format::ledger::{Delivery, Effect, Operation, Place, Settlement};
+use crate::format::note::{self, Event, EventKind};
 use crate::types::WallTime;
 
 /// Counts a failure, and gives the operation up if the contract allows no more.
 pub(in crate::broker) fn charge(operation: &mut Operation, contract: &Contract, cause: &str, time: WallTime) {
+    history::record(operation, Event::new(EventKind::Failed, time).decided("", cause));
+    count_failure(operation, contract, cause, time);
+}
+
+/// Like `charge`, for a failure that is already in the history.
+pub(super) fn count_failure(operation: &mut Operation, contract: &Contract, cause: &str, time: WallTime) {
     operation.failures = operation.failures.saturating_add(1);
     operation.owner = None;
     if (1..=operation.failures).contains(&contract.terminal_after) {
@@ -20,13 +27,13 @@ pub(in crate::broker) fn charge(operation: &mut Operation, contract: &Contract, 
             operation.failures
         );
         steps::give_up(operation, &reason, "", time);
-        Note::Exhausted.set(operation, "", time);
+        note::EXHAUSTED.set(operation, &(), time);
     }
 }
 
 /// Whether a reconciler already counted the failure that a worker now reports for this delivery.
 pub(in crate::broker) fn is_counted(operation: &Operation, delivery: &Delivery) -> bool {
-    let decided = Note::Decisions.get(operation).map(|(_, time)| time);
+    let decided = note::DECISIONS.time(operation);
     operation.effect == Effect::Pending
         && operation.owner.is_none()
         && decided == Some(operation.times.effect)
@@ -36,7 +43,7 @@ pub(in crate::broker) fn is_counted(operation: &Operation, delivery: &Delivery) 
 /// Whether the broker has to send this message along the terminal route. A replayed dead letter is delivered once first.
 pub(in crate::broker) fn awaits_routing(operation: &Operation, delivery: &Delivery) -> bool {
     operation.settlement == Settlement::Terminal
-        && Note::Exhausted.is_on(operation)
+        && note::EXHAUSTED.is_on(operation)
         && delivery.place == Place::Waiting
         && (delivery.count > 0 || Some(delivery.partition) == operation.lane)
 }

@@ -14,11 +14,11 @@
 
 use std::sync::Arc;
 
-use super::notes::{self, Note};
 use super::refusal::Refusal;
-use super::{budget, unproven};
+use super::{budget, history, unproven};
 use crate::format::contract::{Attempts, Contract};
 use crate::format::ledger::{Attempt, Effect, Evidence, Operation, Owner, Settlement};
+use crate::format::note::{self, Event, EventKind};
 use crate::types::{LeaseId, LogTime, WallTime};
 
 /// Contradicting results kept per operation. More of them is a flood, of which the first ones stay and the newest.
@@ -326,8 +326,8 @@ pub fn take(operation: &mut Arc<Operation>, step: &Step, context: &Context<'_>) 
         (Refusal::EffectExists, Effect::Pending) => Refusal::HandedOff,
         _ => refusal,
     });
-    if let (Err(_), Step::Reconcile { happened: Some(evidence), .. }) = (ruled, step) {
-        contest(operation, attested(evidence, context)?, context);
+    if let (Err(_), Step::Reconcile { happened: Some(evidence), by, .. }) = (ruled, step) {
+        contest(operation, attested(evidence, context)?, by, context);
     }
     ruled?;
     match step {
@@ -361,6 +361,8 @@ pub fn take(operation: &mut Arc<Operation>, step: &Step, context: &Context<'_>) 
                 Some(_) => return Err(Refusal::HandoffExists),
                 None => {
                     let next = Arc::make_mut(operation);
+                    let event = |kind| Event { result: reference.into(), ..by_owner(kind, context) };
+                    history::record_routine(next, EventKind::HandedOff, event);
                     next.handoff = Some(reference.into());
                     set_effect(next, Effect::Pending, context);
                 }
@@ -376,6 +378,8 @@ pub fn take(operation: &mut Arc<Operation>, step: &Step, context: &Context<'_>) 
                 (_, false) => active(operation, context)?,
             }
             let next = Arc::make_mut(operation);
+            let event = |kind| Event { attempt: id.into(), ..by_owner(kind, context) };
+            history::record_routine(next, EventKind::Attempted, event);
             next.attempts = next.attempts.saturating_add(1);
             next.attempt = Some(Attempt {
                 id: id.into(),
@@ -395,6 +399,8 @@ pub fn take(operation: &mut Arc<Operation>, step: &Step, context: &Context<'_>) 
                 _ => return Err(Refusal::NoAttempt),
             }
             let next = Arc::make_mut(operation);
+            let event = by_owner(EventKind::Denied, context).decided("", reason);
+            history::record(next, Event { attempt: id.into(), ..event });
             next.reason = reason.into();
             let opened = next.attempt.as_ref().map_or(WallTime(0), |attempt| attempt.opened);
             rest(next, opened, context);
@@ -407,9 +413,7 @@ pub fn take(operation: &mut Arc<Operation>, step: &Step, context: &Context<'_>) 
                 (Standing::Indeterminate, true) => return Ok(()),
                 _ => return Err(Refusal::NoAttempt),
             }
-            let next = Arc::make_mut(operation);
-            next.reason = reason.into();
-            set_effect(next, Effect::Unknown, context);
+            doubt(Arc::make_mut(operation), reason, context);
         }
         Step::LeaseEnd { lease } => {
             if ends_with(operation, *lease) {
@@ -433,11 +437,12 @@ pub fn take(operation: &mut Arc<Operation>, step: &Step, context: &Context<'_>) 
         Step::Reopen { .. } if operation.conflicting => return Err(Refusal::Conflicting),
         Step::Reopen { reason, by } => {
             let next = Arc::make_mut(operation);
+            history::record(next, Event::new(EventKind::Reopened, context.stamp).decided(by, reason));
             let given_up = next.times.settled;
             next.reason = reason.into();
             next.decided_by = by.into();
             next.failures = 0;
-            Note::Exhausted.remove(next);
+            note::EXHAUSTED.remove(next);
             settle(next, Settlement::Open, context);
             if next.effect != Effect::Unknown {
                 rest(next, given_up, context);
@@ -450,8 +455,10 @@ pub fn take(operation: &mut Arc<Operation>, step: &Step, context: &Context<'_>) 
 /// An operation will not be attempted again. What was being attempted is unknown, and so it stays. What happened is no
 /// failure: only its acknowledgement will never come.
 pub(in crate::broker) fn give_up(operation: &mut Operation, reason: &str, by: &str, time: WallTime) {
+    let kind = if operation.effect == Effect::Confirmed { EventKind::Settled } else { EventKind::Terminated };
+    history::record(operation, Event::new(kind, time).decided(by, reason));
     if operation.effect == Effect::Attempted || unproven::lease(operation).is_some() {
-        Note::UnprovenAck.remove(operation);
+        note::UNPROVEN_ACK.remove(operation);
         operation.effect = Effect::Unknown;
         operation.times.effect = time;
     }
@@ -471,13 +478,16 @@ fn fenced(operation: &Operation, context: &Context<'_>) -> Result<(), Refusal> {
 }
 
 /// The caller is the present owner, and its lease is live.
-fn active(operation: &Operation, context: &Context<'_>) -> Result<(), Refusal> {
+pub(in crate::broker) fn active(operation: &Operation, context: &Context<'_>) -> Result<(), Refusal> {
     fenced(operation, context)?;
     if context.owner_lives { Ok(()) } else { Err(Refusal::LeaseEnded) }
 }
 
 fn own(operation: &mut Operation, owner: Owner, context: &Context<'_>) {
-    operation.fence = (operation.fence + 1).max(context.fence_min);
+    let fence = (operation.fence + 1).max(context.fence_min);
+    let kind = if owner.lease.is_some() { EventKind::Reserved } else { EventKind::Claimed };
+    history::record_routine(operation, kind, |kind| Event { fence, ..Event::new(kind, context.stamp) });
+    operation.fence = fence;
     operation.owner = Some(owner);
     operation.times.reserved = context.stamp;
     if operation.effect == Effect::None {
@@ -485,10 +495,19 @@ fn own(operation: &mut Operation, owner: Owner, context: &Context<'_>) {
     }
 }
 
+fn by_owner(kind: EventKind, context: &Context<'_>) -> Event {
+    Event { fence: context.proved.unwrap_or(0), ..Event::new(kind, context.stamp) }
+}
+
+fn doubt(operation: &mut Operation, reason: &str, context: &Context<'_>) {
+    history::doubt(operation, reason, context.stamp);
+    set_effect(operation, Effect::Unknown, context);
+}
+
 fn set_effect(operation: &mut Operation, effect: Effect, context: &Context<'_>) {
     if effect != Effect::Owned {
-        Note::UnprovenAck.remove(operation);
-        Note::Restored.remove(operation);
+        note::UNPROVEN_ACK.remove(operation);
+        note::RESTORED.remove(operation);
     }
     operation.effect = effect;
     operation.times.effect = context.stamp;
@@ -496,11 +515,12 @@ fn set_effect(operation: &mut Operation, effect: Effect, context: &Context<'_>) 
 
 /// Nothing is being attempted, and it can be. Unless a result was recorded since then: somebody is wrong.
 fn rest(operation: &mut Operation, since: WallTime, context: &Context<'_>) {
-    let is_contested = notes::contrary_results(operation).any(|evidence| evidence.recorded >= since);
+    let is_contested = note::contrary_results(operation).any(|evidence| evidence.recorded >= since);
     if is_contested {
-        operation.reason = CONTESTED.into();
+        doubt(operation, CONTESTED, context);
+    } else {
+        set_effect(operation, Effect::Pending, context);
     }
-    set_effect(operation, if is_contested { Effect::Unknown } else { Effect::Pending }, context);
 }
 
 fn settle(operation: &mut Operation, settlement: Settlement, context: &Context<'_>) {
@@ -508,15 +528,15 @@ fn settle(operation: &mut Operation, settlement: Settlement, context: &Context<'
     operation.times.settled = context.stamp;
 }
 
-/// Evidence as it is recorded, if it is what the contract asks for. Without a source it comes from the contract's.
+/// Evidence as it is recorded, if it is what the contract asks for. A source that was not named stays empty.
 fn attested(evidence: &Evidence, context: &Context<'_>) -> Result<Evidence, Refusal> {
     let contract = context.contract;
     if contract.require_result && evidence.result.is_empty() {
         return Err(Refusal::ResultRequired);
     }
     let authority = &contract.evidence_source;
-    let source = if evidence.source.is_empty() { authority.into() } else { evidence.source.clone() };
-    if notes::is_reserved(&source) || (!authority.is_empty() && source != *authority) {
+    let source = evidence.source.clone();
+    if note::is_reserved(&source) || (!authority.is_empty() && !source.is_empty() && source != *authority) {
         return Err(Refusal::NotAuthoritative);
     }
     let (result, observed) = (evidence.result.clone(), evidence.observed);
@@ -554,6 +574,8 @@ fn confirm(
     };
     if decides {
         let next = Arc::make_mut(operation);
+        let event = |kind| Event { fence, ..Event::reporting(kind, &evidence) };
+        history::record_routine(next, EventKind::Confirmed, event);
         next.evidence = Some(evidence);
         set_effect(next, Effect::Confirmed, context);
         return Ok(());
@@ -566,22 +588,25 @@ fn confirm(
         _ if operation.attempts > 0 => Refusal::EffectUnknown,
         _ => Refusal::AttemptRequired,
     };
-    contest(operation, evidence, context);
+    contest(operation, evidence, "", context);
     Err(refusal)
 }
 
 /// Keeps the evidence of a step that is rejected as stale.
 pub(in crate::broker) fn keep_evidence(operation: &mut Arc<Operation>, step: &Step, context: &Context<'_>) {
-    if let Step::Reconcile { happened: Some(evidence), .. } = step
+    if let Step::Reconcile { happened: Some(evidence), by, .. } = step
         && let Ok(evidence) = attested(evidence, context)
         && !is_settled_by(operation, &evidence)
     {
-        contest(operation, evidence, context);
+        contest(operation, evidence, by, context);
     }
 }
 
-fn is_same(one: &Evidence, other: &Evidence) -> bool {
-    (&one.result, &one.source) == (&other.result, &other.source)
+/// Whether two reports name the same result. A missing source matches any.
+fn is_same(known: &Evidence, new: &Evidence) -> bool {
+    known.result == new.result
+        && !note::is_reserved(&known.source)
+        && (known.source == new.source || known.source.is_empty() || new.source.is_empty())
 }
 
 /// Whether it is what confirmed the effect.
@@ -591,7 +616,7 @@ fn is_settled_by(operation: &Operation, evidence: &Evidence) -> bool {
 }
 
 /// Keeps evidence against what the row says. Where that is "nothing happened", nobody knows from then on.
-fn contest(operation: &mut Arc<Operation>, evidence: Evidence, context: &Context<'_>) {
+fn contest(operation: &mut Arc<Operation>, evidence: Evidence, by: &str, context: &Context<'_>) {
     let known = operation.anomalies.iter().position(|known| is_same(known, &evidence));
     let is_denied =
         matches!(Standing::of(operation), Standing::Received | Standing::Reserved | Standing::PendingEffect);
@@ -605,9 +630,11 @@ fn contest(operation: &mut Arc<Operation>, evidence: Evidence, context: &Context
         return;
     }
     let next = Arc::make_mut(operation);
+    let event = Event::reporting(EventKind::ContraryResult, &evidence).decided(by, "");
+    history::record(next, Event { fence: context.proved.unwrap_or(0), ..event });
     // What was found before, and said to be wrong, was found again: `rest` asks when.
-    Note::Restored.remove(next);
-    let is_full = notes::contrary_results(next).count() >= ANOMALIES_MAX;
+    note::RESTORED.remove(next);
+    let is_full = note::contrary_results(next).count() >= ANOMALIES_MAX;
     let known = next.anomalies.iter().position(|known| is_same(known, &evidence));
     let place = known.unwrap_or(next.anomalies.len() - usize::from(is_full));
     match next.anomalies.get_mut(place) {
@@ -615,8 +642,7 @@ fn contest(operation: &mut Arc<Operation>, evidence: Evidence, context: &Context
         None => next.anomalies.push(evidence),
     }
     if is_denied {
-        next.reason = CONTESTED.into();
-        set_effect(next, Effect::Unknown, context);
+        doubt(next, CONTESTED, context);
     }
 }
 
@@ -641,9 +667,7 @@ pub(in crate::broker) fn lease_end(operation: &mut Operation, time: WallTime) {
     } else if unproven::lease(operation).is_some() {
         unproven::make_indeterminate(operation, time);
     } else {
-        operation.reason = "the lease ended while the attempt was open".into();
-        operation.effect = Effect::Unknown;
-        operation.times.effect = time;
+        history::doubt(operation, "the lease ended while the attempt was open", time);
     }
 }
 
@@ -656,13 +680,15 @@ fn reconcile(
     context: &Context<'_>,
 ) -> Result<(), Refusal> {
     let is_settled = matches!(standing, Standing::Confirmed | Standing::AckPending | Standing::Acknowledged);
+    let attempt = operation.attempt.as_ref().map(|attempt| attempt.id.clone()).unwrap_or_default();
+    let decided = |event: Event| Event { attempt, ..event.decided(by, reason) };
     match (standing, happened) {
         (_, Some(evidence)) if is_settled && operation.effect == Effect::Confirmed => {
             let evidence = attested(evidence, context)?;
             return match is_settled_by(operation, &evidence) {
                 true => Ok(()),
                 false => {
-                    contest(operation, evidence, context);
+                    contest(operation, evidence, by, context);
                     Err(Refusal::EffectExists)
                 }
             };
@@ -672,6 +698,7 @@ fn reconcile(
         (_, Some(evidence)) if is_settled || standing == Standing::Indeterminate => {
             let evidence = attested(evidence, context)?;
             let next = Arc::make_mut(operation);
+            history::record(next, decided(Event::reporting(EventKind::ReconciledHappened, &evidence)));
             next.evidence = Some(evidence);
             set_effect(next, Effect::Confirmed, context);
         }
@@ -681,14 +708,15 @@ fn reconcile(
                 return Err(Refusal::TooEarly);
             }
             let next = Arc::make_mut(operation);
+            history::record(next, decided(Event::new(EventKind::ReconciledDidNotHappen, context.stamp)));
             // Doubt that came from a restore or a stray result is not a failed attempt.
             let was_attempted = (next.attempts > 0 || next.reason == unproven::REASON)
                 && next.reason != CONTESTED
-                && !Note::Restored.is_on(next);
+                && !note::RESTORED.is_on(next);
             (next.reason, next.decided_by, next.owner) = (reason.into(), by.into(), None);
             set_effect(next, Effect::Pending, context);
             if was_attempted {
-                budget::charge(
+                budget::count_failure(
                     next,
                     context.contract,
                     &format!("{by} reconciled it as did_not_happen"),
@@ -697,7 +725,7 @@ fn reconcile(
             }
             return Ok(());
         }
-        (_, Some(evidence)) => contest(operation, attested(evidence, context)?, context),
+        (_, Some(evidence)) => contest(operation, attested(evidence, context)?, by, context),
         (_, None) => return Err(Refusal::NotUnknown),
     }
     Arc::make_mut(operation).decided_by = by.into();

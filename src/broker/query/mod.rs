@@ -3,6 +3,7 @@
 pub(crate) mod browse;
 pub(crate) mod catalog;
 pub(crate) mod dead_letters;
+pub(crate) mod links;
 pub(crate) mod reads;
 pub(crate) mod scoped_traces;
 pub(crate) mod survey;

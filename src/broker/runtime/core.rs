@@ -12,6 +12,7 @@ use super::features::Features;
 use super::pairs::{self, Paired};
 use super::work::{Step, Work};
 use crate::broker::delivery::ack::AckWork;
+use crate::broker::evidence::catalog;
 use crate::broker::protocol::settings::{CoreSettings, QueueDefaults};
 use crate::broker::protocol::step::{Block, Caller, Interrupt};
 use crate::broker::query::reads::ReadWork;
@@ -90,6 +91,7 @@ impl<J: Journal> Core<J> {
             sweep_stalled: false,
         };
         core.with(|cx, Features { dispatcher, keeper, .. }| dispatcher.rebuild_ready(cx, keeper));
+        core.with(|cx, _| catalog::upgrade(cx));
         core
     }
 
@@ -159,6 +161,7 @@ impl<J: Journal> Core<J> {
     /// Counts events in these meters from now on.
     pub fn count_in(&mut self, meters: &Arc<Meters>) {
         self.shared.meters = Metering::new(Arc::clone(meters));
+        self.with(|cx, _| catalog::publish_count(cx));
     }
 
     /// Stores the result of a lookup for the commands that wait for it.

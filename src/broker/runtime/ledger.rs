@@ -55,7 +55,7 @@ pub(super) fn call_ledger(
     let LedgerWork { call, admitted, verdicts, page, is_fanning_out } = work;
     Ok(match call {
         LedgerCall::PutContract { queue, group, contract } => {
-            let outcome = dispatcher.put_contract(cx, keeper, queue, group, contract)??;
+            let outcome = dispatcher.put_contract(cx, keeper, queue, group, contract, None)??;
             pairs::PutContractRequest::reply(outcome)
         }
         LedgerCall::Contracts(query) => {
@@ -66,9 +66,9 @@ pub(super) fn call_ledger(
         LedgerCall::DeleteContract { queue, group } => {
             pairs::DeleteContractRequest::reply(delete_contract(cx, queue, group)?)
         }
-        LedgerCall::Admit(admit) => {
-            pairs::AdmitRequest::reply(keeper.admit(cx, admit, admitted)?.then(|| std::mem::take(admitted)))
-        }
+        LedgerCall::Admit(admit) => pairs::AdmitRequest::reply(
+            keeper.admit(cx, admit, &[], admitted)?.then(|| std::mem::take(admitted)),
+        ),
         LedgerCall::Steps(requests) => {
             pairs::StepsRequest::reply(keeper.take_steps(cx, requests, verdicts, is_fanning_out)?)
         }
@@ -76,7 +76,7 @@ pub(super) fn call_ledger(
             keeper.recall_visible(cx, *id)?.map(|operation| Box::new(view_of(cx, &operation))),
         ),
         LedgerCall::Operations(query) => {
-            list_operations(cx, query, page)?;
+            list_operations(cx, query, page, |_| true)?;
             pairs::OperationsRequest::reply(std::mem::take(page))
         }
         LedgerCall::Differing(pushes) => {

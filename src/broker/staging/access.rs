@@ -8,6 +8,11 @@ use crate::auth::QueueScope;
 use crate::types::{PartitionId, QueueId};
 
 impl<J> Staging<'_, J> {
+    /// The authenticated subject, for the ledger.
+    pub(in crate::broker) fn subject(&self) -> Option<&str> {
+        self.identity?.subject()
+    }
+
     /// `None` allows all queues.
     pub(in crate::broker) fn scope(&self) -> Option<&QueueScope> {
         self.identity?.scope()

@@ -3,25 +3,24 @@
 use std::sync::Arc;
 
 use super::Staging;
-use crate::broker::operation::notes::Note;
 use crate::broker::operation::steps::Standing;
 use crate::broker::operation::unproven;
+use crate::broker::operation::verdict::result_ids;
 use crate::broker::state::journal::Journal;
 use crate::format::ledger::{Effect, Operation};
+use crate::format::note;
 use crate::meters::evidence::EvidenceEvent;
 
 /// The event that a change of an operation amounts to.
 fn event(before: Option<&Operation>, after: &Operation) -> Option<EvidenceEvent> {
-    let is_new =
-        |note: Note| note.is_on(after) && note.get(after) != before.and_then(|before| note.get(before));
     let is_indeterminate = |operation: &Operation| Standing::of(operation) == Standing::Indeterminate;
     if is_indeterminate(after) && !before.is_some_and(is_indeterminate) {
         let is_unproven = after.reason == unproven::REASON;
         Some(if is_unproven { EvidenceEvent::AckWithoutEvidence } else { EvidenceEvent::OutcomeUnknown })
-    } else if before.is_some() && is_new(Note::Exhausted) {
+    } else if before.is_some() && note::EXHAUSTED.is_new(before, after) {
         Some(EvidenceEvent::AttemptsExhausted)
     } else {
-        is_new(Note::Redelivered).then_some(EvidenceEvent::Redelivered)
+        note::REDELIVERED.is_new(before, after).then_some(EvidenceEvent::Redelivered)
     }
 }
 
@@ -33,6 +32,9 @@ fn message(event: EvidenceEvent) -> &'static str {
         EvidenceEvent::OutcomeUnknown => "an operation is effect_indeterminate; reconcile it",
         EvidenceEvent::AttemptsExhausted => "an operation reached terminal.afterAttempts and was given up",
         EvidenceEvent::Redelivered => "an acknowledged message was delivered again",
+        EvidenceEvent::DoubleEffect => {
+            "double effect: different results were reported for one operation; check them with the provider and compensate"
+        }
         EvidenceEvent::ExpiredUndelivered => {
             "messages expired before delivery and were given up, as retentionOverridesEvidence allows"
         }
@@ -42,9 +44,24 @@ fn message(event: EvidenceEvent) -> &'static str {
 impl<J: Journal> Staging<'_, J> {
     /// Reports what changes when these operations replace their stored versions.
     pub(in crate::broker) fn alert_on_changes(&self, operations: &[Arc<Operation>]) {
-        let unusual =
-            operations.iter().filter(|after| after.effect == Effect::Unknown || !after.anomalies.is_empty());
+        let unusual = operations.iter().filter(|after| {
+            after.effect == Effect::Unknown || note::EXHAUSTED.is_on(after) || note::REDELIVERED.is_on(after)
+        });
         let stored = |after: &Operation| self.state.ledger.operations.get(&after.id).map(|before| &**before);
+        for after in operations {
+            let Some(newest) = note::contrary_results(after).map(|result| result.recorded).max() else {
+                continue;
+            };
+            let results = result_ids(after);
+            // An operation that returns from the archive has no stored version, and brings its old results along.
+            let is_new = stored(after).map_or(newest >= self.moment(), |before| {
+                let known = result_ids(before);
+                results.iter().any(|result| !known.contains(result))
+            });
+            if results.len() > 1 && is_new {
+                self.alert(EvidenceEvent::DoubleEffect, after, 1);
+            }
+        }
         let mut events: Vec<_> =
             unusual.filter_map(|after| Some((event(stored(after), after)?, after))).collect();
         events.sort_by_key(|(event, after)| (*event, after.group));

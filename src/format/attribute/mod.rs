@@ -3,6 +3,7 @@
 //! A record sets or removes one attribute. Recovery, checkpoints and the offline tools treat all kinds alike, so a
 //! feature only implements [`Attribute`] and adds it to `KINDS`.
 
+pub(crate) mod catalog;
 pub(crate) mod delivery;
 pub(crate) mod lost_interval;
 pub mod timeline;
@@ -24,6 +25,8 @@ const KINDS: &[Kind] = &[
     Kind::of::<policy::Isolation>(),
     Kind::of::<policy::Audience>(),
     Kind::of::<lost_interval::LostInterval>(),
+    Kind::of::<catalog::ContractVersion>(),
+    Kind::of::<catalog::HistorySince>(),
     Kind::of::<timeline::Timeline>(),
     Kind::of::<delivery::Subscriber>(),
     Kind::of::<delivery::Downtime>(),

@@ -8,9 +8,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use smol_str::SmolStr;
 
 use super::identity::{Asker, Asking};
 use super::record::put_delivered;
+use super::schema_version::{self, Pointer};
+use crate::broker::evidence::admit::AdmitVersioned;
 use crate::broker::evidence::admit::AskedAgain;
 use crate::broker::protocol::evidence::{Admission, Admit, Admitted, ContractQuery};
 use crate::broker::protocol::pop::{Claim, Piece, PopReply};
@@ -62,17 +65,29 @@ pub(crate) async fn admit(
     }
     let Some(lease) = reply.lease.filter(|_| contracted > 0) else { return Ok(Some(Operations::default())) };
     let bytes: usize = loaded.iter().map(|(_, bytes)| bytes.len()).sum();
-    let messages = if bytes <= AT_ONCE_BYTES {
-        admissions(group, &reply.claims, loaded)?
+    let versions = reply
+        .claims
+        .iter()
+        .flat_map(|claim| &claim.contract)
+        .map(|known| (known.queue, known.changed))
+        .collect();
+    let pointers = service.schema_pointers(versions).await?;
+    let (messages, schema_versions) = if bytes <= AT_ONCE_BYTES {
+        admissions(group, &reply.claims, loaded, &pointers)?
     } else {
         // Clones of names and of handles to bytes.
         let (group, claims, loaded) = (group.to_owned(), reply.claims.clone(), loaded.to_vec());
-        let work = tokio::task::spawn_blocking(move || admissions(&group, &claims, &loaded));
+        let work = tokio::task::spawn_blocking(move || admissions(&group, &claims, &loaded, &pointers));
         work.await.map_err(|error| Error::internal(format!("hashing messages was cut short: {error}")))??
     };
     let asked = messages.len();
     let admit = Admit { lease, contracted: reply.contracted(), reserve, messages };
-    let admitted = service.within(Duration::ZERO, Box::pin(service.handle()?.admit(admit))).await?;
+    let admitted = if schema_versions.is_empty() {
+        service.within(Duration::ZERO, Box::pin(service.handle()?.admit(admit))).await?
+    } else {
+        let task = AdmitVersioned { admit, schema_versions, done: Vec::new() };
+        service.within(Duration::ZERO, Box::pin(service.handle()?.run(task))).await?
+    };
     let Some(admitted) = admitted else { return Ok(None) };
     if admitted.len() != asked {
         return Err(Error::internal("the broker did not return a result for every message"));
@@ -100,14 +115,22 @@ pub(crate) async fn asked_before(
         let mut identify =
             |transaction_id| asker.identify(&Asking { partition, offset, transaction_id, payload });
         let before = Admission { partition, offset, intent: identify(before) };
-        AskedAgain { group: view.ids.1, before, seems: identify(now).keyed() }
+        let seems = identify(now).keyed().unwrap_or_else(|| asker.keyless_replay(now));
+        AskedAgain { group: view.ids.1, before, seems: Some(seems) }
     });
     Ok(asked.collect())
 }
 
-/// What the messages of contracted claims ask for.
-fn admissions(group: &str, claims: &[Claim], loaded: &[(Piece, Bytes)]) -> Result<Vec<Admission>, Error> {
-    let mut admissions = Vec::new();
+/// What the messages of contracted claims ask for, and their schema versions up to the last one that has a pointer.
+fn admissions(
+    group: &str,
+    claims: &[Claim],
+    loaded: &[(Piece, Bytes)],
+    pointers: &[Pointer],
+) -> Result<(Vec<Admission>, Vec<SmolStr>), Error> {
+    let count: u64 = loaded.iter().map(|(piece, _)| piece.last.0 - piece.first.0 + 1).sum();
+    let mut admissions = Vec::with_capacity(usize::try_from(count).unwrap_or(0));
+    let (mut versions, mut pointers) = (Vec::new(), pointers.iter());
     let mut loaded = loaded.iter();
     for claim in claims {
         let pieces = loaded.by_ref().take(claim.pieces.len());
@@ -115,15 +138,20 @@ fn admissions(group: &str, claims: &[Claim], loaded: &[(Piece, Bytes)]) -> Resul
             pieces.for_each(drop);
             continue;
         };
+        let pointer = pointers.next().and_then(Option::as_deref);
         let mut asker = Asker::new(contracted.queue, group, &contracted.contract);
         for (piece, bytes) in pieces {
             read::entries(piece, bytes, |offset, entry| {
                 let (partition, offset) = (claim.partition, Offset(offset));
                 let (transaction_id, payload) = (&*entry.transaction_id, entry.payload);
                 let intent = asker.identify(&Asking { partition, offset, transaction_id, payload });
+                if let Some(pointer) = pointer {
+                    versions.resize(admissions.len(), SmolStr::default());
+                    versions.push(schema_version::read(payload, pointer, &contracted.contract));
+                }
                 admissions.push(Admission { partition, offset, intent });
             })?;
         }
     }
-    Ok(admissions)
+    Ok((admissions, versions))
 }

@@ -30,33 +30,42 @@ pub(crate) fn put(value: &str, out: &mut Vec<u8>) -> Result<(), Unclear> {
     reader.put(token, out)
 }
 
+/// A list that usually needs no allocation.
+pub(crate) type Few<T> = SmallVec<[T; 4]>;
+
 /// What a JSON pointer names: nothing where it leads nowhere.
 pub(crate) type Place<'a> = Result<Option<&'a str>, Unclear>;
 
 /// What each of these pointers names, in one pass over the document.
-pub(crate) fn find<'a, 'p>(document: &'a str, pointers: impl Iterator<Item = &'p str>) -> Vec<Place<'a>> {
-    let mut paths: Vec<Path<'a>> = pointers.map(Path::new).collect();
+pub(crate) fn find<'a, 'p>(document: &'a str, pointers: impl Iterator<Item = &'p str>) -> Few<Place<'a>> {
+    let mut paths: Few<Path<'a, 'p>> = pointers.map(Path::new).collect();
     if paths.is_empty() {
-        return Vec::new();
+        return Few::new();
     }
     let mut reader = Reader { text: document, at: 0 };
     let token = reader.token();
-    let active: Vec<usize> = (0..paths.len()).collect();
+    let active: Few<usize> = (0..paths.len()).collect();
     reader.follow(token, 0, &active, &mut paths);
     paths.into_iter().map(|path| path.place).collect()
 }
 
 /// A pointer on its way through a document.
-struct Path<'a> {
-    parts: Vec<String>,
+struct Path<'a, 'p> {
+    parts: Few<Cow<'p, str>>,
     /// How many of its parts were met. They stay met when the way leads up again, so a second one of the same name shows.
     met: usize,
     place: Place<'a>,
 }
 
-impl Path<'_> {
-    fn new(pointer: &str) -> Self {
-        let parts = pointer.split('/').skip(1).map(|part| part.replace("~1", "/").replace("~0", "~"));
+impl<'p> Path<'_, 'p> {
+    fn new(pointer: &'p str) -> Self {
+        let parts = pointer.split('/').skip(1).map(|part| {
+            if part.contains('~') {
+                Cow::Owned(part.replace("~1", "/").replace("~0", "~"))
+            } else {
+                Cow::Borrowed(part)
+            }
+        });
         Path { parts: parts.collect(), met: 0, place: Ok(None) }
     }
 
@@ -157,10 +166,11 @@ impl<'a> Reader<'a> {
             if entries.windows(2).any(|pair| matches!(pair, [one, other] if plain(one.0) == plain(other.0))) {
                 return Err(Unclear);
             }
-            let written = out.split_off(begin);
-            for (_, range) in entries.iter().cloned() {
-                out.extend_from_slice(written.get(range).unwrap_or_default());
+            let end = out.len();
+            for (_, range) in &entries {
+                out.extend_from_within(begin + range.start..begin + range.end);
             }
+            out.drain(begin..end);
         }
         if !entries.is_empty() {
             out.pop(); // the last comma
@@ -170,9 +180,9 @@ impl<'a> Reader<'a> {
     }
 
     /// Leads paths of which `depth` parts are met through the value that begins with this token.
-    fn follow(&mut self, token: &str, depth: usize, active: &[usize], paths: &mut [Path<'a>]) {
+    fn follow(&mut self, token: &str, depth: usize, active: &[usize], paths: &mut [Path<'a, '_>]) {
         let begin = self.at - token.len();
-        let next = |paths: &[Path<'a>], is_next: &dyn Fn(&str) -> bool| -> Vec<usize> {
+        let next = |paths: &[Path<'a, '_>], is_next: &dyn Fn(&str) -> bool| -> Few<usize> {
             let part = |index: &usize| paths.get(*index).and_then(|path| path.parts.get(depth));
             active.iter().copied().filter(|index| part(index).is_some_and(|part| is_next(part))).collect()
         };
@@ -224,7 +234,7 @@ fn text_end(text: &str) -> usize {
 }
 
 /// What a text says, without quotes and escapes; with its escapes if it is no Unicode.
-fn plain(token: &str) -> Cow<'_, str> {
+pub(super) fn plain(token: &str) -> Cow<'_, str> {
     let inner = token.get(1..token.len().saturating_sub(1)).unwrap_or_default();
     match inner.contains('\\') {
         true => serde_json::from_str(token).map_or(Cow::Borrowed(inner), Cow::Owned),
@@ -335,8 +345,8 @@ mod tests {
             Ok(None),
             Ok(None),
         ];
-        assert_eq!(found, expected);
-        assert_eq!(find(" 5 ", [""].into_iter()), [Ok(Some("5"))]);
+        assert_eq!(*found, expected);
+        assert_eq!(*find(" 5 ", [""].into_iter()), [Ok(Some("5"))]);
     }
 
     /// A library that reads each level anew would take minutes.

@@ -12,10 +12,13 @@ use std::time::Duration;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
+use super::schema_version::Pointer;
 use crate::config::parse::duration_in;
+use crate::format::attribute::catalog::ContractVersion;
 use crate::format::contract::{Attempts, Boundary, Contract, Order, Route};
 use crate::service::Error;
 use crate::service::error::clip;
+use crate::service::json::wire_time;
 use crate::service::json::{Items, Text, envelope, given, parse};
 
 /// Longest name, source, scope or pointer in bytes.
@@ -36,6 +39,7 @@ envelope!(
     strict Body {
         "operationScope" scope: Option<Text<'a>>,
         "operationKey" key: Option<Text<'a>>,
+        "schemaVersion" schema_version: Option<Text<'a>>,
         "fingerprint" fingerprint: Option<Fingerprint<'a>>,
         "requiredEffect" effect: Option<Text<'a>>,
         "evidence" evidence: Option<Authority<'a>>,
@@ -73,7 +77,7 @@ envelope!(strict Privacy { "forbid" forbid: Option<Items<Text<'a>>>, "maxValueBy
 ///
 /// # Errors
 /// `bad_body` for malformed JSON, or `invalid_contract` with the name of an invalid field.
-pub(super) fn read(body: &[u8], depth: u32) -> Result<Contract, Error> {
+pub(super) fn read(body: &[u8], depth: u32) -> Result<(Contract, Pointer), Error> {
     let body: Body<'_> = parse(body, depth, "contract")?;
     let fingerprint = body.fingerprint.flatten().unwrap_or_default();
     let evidence = body.evidence.flatten().unwrap_or_default();
@@ -119,8 +123,10 @@ pub(super) fn read(body: &[u8], depth: u32) -> Result<Contract, Error> {
         forbidden: forbidden(privacy.forbid.flatten())?,
         value_bytes_max: number("privacy.maxValueBytes", privacy.bytes, 1..=VALUE_BYTES_MAX)?.unwrap_or(256),
     };
-    check_privacy(&contract)?;
-    Ok(contract)
+    let schema_pointer =
+        given(&body.schema_version).map(|text| pointer("schemaVersion", text)).transpose()?;
+    check_privacy(&contract, schema_pointer.as_ref())?;
+    Ok((contract, schema_pointer.map(Into::into)))
 }
 
 /// Writes a contract, every field of it.
@@ -152,6 +158,26 @@ pub fn show(contract: &Contract) -> Value {
         "retentionHorizonSeconds": contract.horizon_seconds,
         "retentionOverridesEvidence": contract.retention_overrides,
         "privacy": {"forbid": contract.forbidden, "maxValueBytes": contract.value_bytes_max},
+    })
+}
+
+/// Like `show`, with `schemaVersion` if it is set.
+pub(crate) fn show_with(contract: &Contract, schema_pointer: &Pointer) -> Value {
+    let mut shown = show(contract);
+    if let Some((fields, pointer)) = shown.as_object_mut().zip(schema_pointer.as_deref()) {
+        fields.insert("schemaVersion".to_owned(), pointer.into());
+    }
+    shown
+}
+
+/// A current or former version.
+pub(crate) fn show_version(version: &ContractVersion) -> Value {
+    json!({
+        "queue": &*version.queue,
+        "group": &*version.group,
+        "version": version.def.version,
+        "changedAt": wire_time(version.def.changed),
+        "contract": show_with(&version.def.contract, &version.schema_pointer),
     })
 }
 
@@ -275,10 +301,10 @@ fn forbidden(places: Option<Items<Text<'_>>>) -> Result<Vec<String>, Error> {
 }
 
 /// What is forbidden may not be hashed either: of a card number or a birthday the hash gives away the value.
-fn check_privacy(contract: &Contract) -> Result<(), Error> {
+fn check_privacy(contract: &Contract, schema_pointer: Option<&String>) -> Result<(), Error> {
     let key = contract.key.iter().map(|key| ("operationKey", key));
     let fields = contract.fingerprint_fields.iter().map(|field| ("fingerprint.fields", field));
-    for (name, field) in key.chain(fields) {
+    for (name, field) in key.chain(fields).chain(schema_pointer.map(|pointer| ("schemaVersion", pointer))) {
         let is_part = |place: &&String| match place.starts_with('/') {
             true => is_within(field, place) || is_within(place, field),
             false => field.split('/').any(|part| part == *place),
@@ -310,9 +336,9 @@ mod tests {
             "providerDedupSeconds":86400,"retentionHorizonSeconds":1209600,"retentionOverridesEvidence":true,
             "privacy":{"forbid":["/card","password"],"maxValueBytes":64}}"#;
         for body in ["{}", whole] {
-            let contract = read(body.as_bytes(), 120).unwrap();
+            let contract = read(body.as_bytes(), 120).unwrap().0;
             let shown = show(&contract);
-            assert_eq!(read(shown.to_string().as_bytes(), 120).unwrap(), contract);
+            assert_eq!(read(shown.to_string().as_bytes(), 120).unwrap().0, contract);
             if body == whole {
                 let mut sent: Value = serde_json::from_str(whole).unwrap();
                 *sent.pointer_mut("/fingerprint/fields").unwrap() = json!(["/order", "/total"]);

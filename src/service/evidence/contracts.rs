@@ -2,8 +2,12 @@
 
 use std::time::Duration;
 
+use serde_json::Value;
+
 use super::contract;
 use crate::broker::command::{ContractQuery, ContractRefusal, ContractView};
+use crate::broker::delivery::contracts::PutContract;
+use crate::broker::evidence::catalog::Versions;
 use crate::service::names::check_names;
 use crate::service::{Error, Service};
 
@@ -17,10 +21,15 @@ impl Service {
     ) -> Result<ContractView, Error> {
         let limits = &self.config.limits;
         check_names(&queue, "", &group, limits.name_bytes)?;
-        let contract = contract::read(document, limits.json_depth)?;
-        self.check_contract_change(&queue, &group, &contract).await?;
-        let outcome =
-            self.within(Duration::ZERO, self.handle()?.put_contract(queue, group, contract)).await?;
+        let (contract, schema_pointer) = contract::read(document, limits.json_depth)?;
+        self.check_contract_change(&queue, &group, (&contract, &schema_pointer)).await?;
+        let outcome = match schema_pointer {
+            None => self.within(Duration::ZERO, self.handle()?.put_contract(queue, group, contract)).await?,
+            Some(schema_pointer) => {
+                let task = PutContract { queue, group, contract, schema_pointer };
+                self.within(Duration::ZERO, self.handle()?.run(task)).await?
+            }
+        };
         outcome.map_err(refused)
     }
 
@@ -28,6 +37,32 @@ impl Service {
         let query = ContractQuery { queue: Some(queue), group: Some(group) };
         let mut found = self.within(Duration::ZERO, self.handle()?.contracts(query)).await?;
         found.pop().ok_or_else(|| Error::not_found("this group has no contract"))
+    }
+
+    /// Each contract in the form that `put_contract` accepts.
+    pub(crate) async fn contract_documents(&self, views: &[ContractView]) -> Result<Vec<Value>, Error> {
+        let pointers =
+            self.schema_pointers(views.iter().map(|view| (view.ids.0, view.changed)).collect()).await?;
+        Ok(views
+            .iter()
+            .zip(&pointers)
+            .map(|(view, pointer)| contract::show_with(&view.contract, pointer))
+            .collect())
+    }
+
+    /// The newest retained version that has this number.
+    pub(crate) async fn contract_version(
+        &self,
+        queue: String,
+        group: String,
+        number: u64,
+    ) -> Result<Value, Error> {
+        let task = Versions(ContractQuery { queue: Some(queue), group: Some(group) });
+        let versions = self.within(Duration::ZERO, self.handle()?.run(task)).await?;
+        let found = versions.iter().rfind(|version| u64::from(version.def.version) == number);
+        found.map(contract::show_version).ok_or_else(|| {
+            Error::not_found("this version of the contract never existed or is no longer retained")
+        })
     }
 
     /// Ends a contract, and returns whether it existed.

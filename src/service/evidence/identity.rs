@@ -8,11 +8,13 @@
 //! - Where nobody can say which of two values is meant, there is no operation, and never somebody else's.
 //! - Nothing of a payload leaves this module but hashes.
 
-use serde_json::json;
+use std::borrow::Cow;
+
+use serde_json::value::RawValue;
 use sha2::{Digest, Sha256};
 
 use super::canonical;
-use super::canonical::{Place, Unclear};
+use super::canonical::{Few, Place, Unclear};
 use crate::broker::protocol::evidence::Intent;
 use crate::format::contract::Contract;
 use crate::service::json::{put_number, put_text};
@@ -71,8 +73,24 @@ impl<'a> Asker<'a> {
         Intent { operation, is_keyed, fingerprint }
     }
 
+    /// The operations that a key may name: as a string and, if the contract allows it, as a number.
+    pub(super) fn ids_of_key(&self, key: &str) -> impl Iterator<Item = OperationId> {
+        let (mut string, mut number) = (Vec::new(), Vec::new());
+        put_text(&mut string, key);
+        let is_number = self.contract.key.is_some()
+            && !key.starts_with('"')
+            && serde_json::from_str::<&RawValue>(key).is_ok()
+            && put_key(key, &mut number);
+        [string].into_iter().chain(is_number.then_some(number)).map(|key| self.hash(&[b"operation", &key]))
+    }
+
+    /// The alias that leads from a replayed message without a key to its operation.
+    pub(super) fn keyless_replay(&self, transaction_id: &str) -> OperationId {
+        self.hash(&[b"replay", transaction_id.as_bytes()])
+    }
+
     /// Appends the key in canonical form, if there is one; the values of the fingerprint's fields.
-    fn look<'p>(&self, payload: &'p str, transaction_id: &str, key: &mut Vec<u8>) -> (bool, Vec<Place<'p>>) {
+    fn look<'p>(&self, payload: &'p str, transaction_id: &str, key: &mut Vec<u8>) -> (bool, Few<Place<'p>>) {
         let fields = self.contract.fingerprint_fields.iter().chain(&self.contract.key);
         let mut places = canonical::find(payload, fields.map(String::as_str));
         let has_key = match self.contract.key {
@@ -95,7 +113,9 @@ impl<'a> Asker<'a> {
         let mut separator = "";
         for (pointer, field) in self.contract.fingerprint_fields.iter().zip(fields) {
             if let Some(value) = (*field)? {
-                out.extend_from_slice(format!("{separator}{}:", json!(pointer)).as_bytes());
+                out.extend_from_slice(separator.as_bytes());
+                put_text(out, pointer);
+                out.push(b':');
                 canonical::put(value, out)?;
                 separator = ",";
             }
@@ -127,6 +147,17 @@ fn put_key(value: &str, out: &mut Vec<u8>) -> bool {
         _ => false,
     };
     is_key && canonical::put(value, out).is_ok()
+}
+
+/// The string or number that a pointer names, as text.
+pub(super) fn scalar_at<'a>(payload: &'a [u8], pointer: &str) -> Option<Cow<'a, str>> {
+    let value =
+        canonical::find(std::str::from_utf8(payload).ok()?, std::iter::once(pointer)).pop()?.ok()??;
+    match value.as_bytes().first()? {
+        b'"' => Some(canonical::plain(value)),
+        b'-' | b'0'..=b'9' => Some(value.into()),
+        _ => None,
+    }
 }
 
 #[cfg(test)]

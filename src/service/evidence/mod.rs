@@ -3,7 +3,7 @@
 //! Purpose: find out what a message asks for, and let nothing into the ledger that does not belong there.
 //!
 //! Invariants:
-//! - Of a payload nothing but hashes leaves this module downwards, and nothing at all upwards.
+//! - Of a payload, only hashes and the schema version reach the ledger. A key is read from its message, and only on request.
 //! - A message of a contracted group is delivered only after the ledger knows that it was.
 //!
 //! Must not: judge a step; that is the broker's.
@@ -15,7 +15,9 @@ pub(crate) mod contracts;
 pub(super) mod differing;
 mod identity;
 pub(super) mod late;
+pub(crate) mod lookup;
 pub(crate) mod proof;
 pub(crate) mod record;
+pub(crate) mod schema_version;
 pub(crate) mod statement;
 pub(crate) mod steps;

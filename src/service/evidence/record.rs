@@ -4,17 +4,24 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::broker::evidence::notes::{Note, contrary_results};
+use crate::broker::operation::history;
 use crate::broker::operation::steps::Standing;
+use crate::broker::operation::verdict::Verdict;
 use crate::broker::protocol::evidence::{Admitted, OperationView};
-use crate::format::ledger::{Delivery, Evidence, Operation};
+use crate::broker::state::ledger::report::OperationReport;
+use crate::format::ledger::{Delivery, Evidence, Operation, Settlement};
+use crate::format::note::{self, Event, EventKind};
 use crate::service::json::{put_number, put_text, put_uuid, wire_time};
 use crate::types::WallTime;
 
 /// An object under construction: what is null is left out.
-fn object<const N: usize>(fields: [(&str, Value); N]) -> Value {
-    let known = fields.into_iter().filter(|(_, value)| !value.is_null());
-    Value::Object(known.map(|(key, value)| (key.to_owned(), value)).collect())
+fn fields<const N: usize>(all: [(&str, Value); N]) -> Map<String, Value> {
+    let known = all.into_iter().filter(|(_, value)| !value.is_null());
+    known.map(|(key, value)| (key.to_owned(), value)).collect()
+}
+
+fn object<const N: usize>(all: [(&str, Value); N]) -> Value {
+    Value::Object(fields(all))
 }
 
 /// A time, if it ever came.
@@ -27,11 +34,13 @@ fn text(text: &str) -> Option<&str> {
     Some(text).filter(|text| !text.is_empty())
 }
 
-/// Evidence as it was given.
-pub(super) fn evidence(evidence: &Evidence) -> Value {
+/// Evidence as it was given. If it names no source, the contract's is shown and marked as assumed.
+pub(super) fn evidence(view: &OperationView, evidence: &Evidence) -> Value {
+    let assumed = text(&view.contract.evidence_source).filter(|_| evidence.source.is_empty());
     object([
         ("resultId", text(&evidence.result).into()),
-        ("source", text(&evidence.source).into()),
+        ("source", text(&evidence.source).or(assumed).into()),
+        ("sourceAssumed", assumed.map(|_| true).into()),
         ("observedAt", time(evidence.observed).into()),
         ("recordedAt", time(evidence.recorded).into()),
     ])
@@ -43,16 +52,20 @@ pub(super) fn delivery(delivery: &Delivery) -> Value {
 }
 
 /// Contradicting results, followed by the latest delivery of an acknowledged message.
-fn anomalies(operation: &Operation) -> Value {
-    let note = Note::Redelivered;
-    let redelivered = note.delivery(operation).zip(note.get(operation)).map(|(again, (_, recorded))| {
+fn anomalies(view: &OperationView) -> Value {
+    let operation = &view.operation;
+    let redelivered = note::REDELIVERED.get(operation).zip(note::REDELIVERED.time(operation)).map(|(again, recorded)| {
         json!({"kind": "redelivered_after_ack", "delivery": delivery(&again), "recordedAt": time(recorded)})
     });
-    contrary_results(operation).map(evidence).chain(redelivered).collect()
+    note::contrary_results(operation).map(|known| evidence(view, known)).chain(redelivered).collect()
 }
 
 fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    bytes
+        .iter()
+        .flat_map(|byte| [byte >> 4, byte & 0xf])
+        .filter_map(|digit| char::from_digit(digit.into(), 16))
+        .collect()
 }
 
 /// The last attempt. Without a time in `callBefore` the provider must not be called for it any more.
@@ -66,12 +79,96 @@ fn attempt(view: &OperationView) -> Option<Value> {
     ]))
 }
 
-/// The whole record.
+fn heartbeat(operation: &Operation) -> Option<Value> {
+    let (beat, at) = note::HEARTBEAT.get(operation).zip(note::HEARTBEAT.time(operation))?;
+    Some(object([
+        ("at", time(at).into()),
+        ("count", beat.count.into()),
+        ("progress", text(&beat.progress).into()),
+    ]))
+}
+
+/// An event, with its time under this name.
+fn event(event: &Event, time_field: &str) -> Value {
+    object([
+        (time_field, time(event.at).into()),
+        ("event", event.kind.name().into()),
+        ("fence", Some(event.fence).filter(|fence| *fence > 0).into()),
+        ("attemptId", text(&event.attempt).into()),
+        (
+            if event.kind == EventKind::HandedOff { "reference" } else { "resultId" },
+            text(&event.result).into(),
+        ),
+        ("source", text(&event.source).into()),
+        ("observedAt", time(event.observed).into()),
+        ("reason", text(&event.reason).into()),
+        ("by", text(&event.by).into()),
+        ("subject", text(&event.subject).into()),
+    ])
+}
+
+pub(super) fn compensations(operation: &Operation) -> Option<Vec<Value>> {
+    Some(note::COMPENSATIONS.get(operation)?.list.iter().map(|known| event(known, "recordedAt")).collect())
+}
+
+/// When the first `completed` ack arrived. One that committed at once leaves no note.
+pub(super) fn ack_attempted(report: &OperationReport) -> Option<String> {
+    let operation = &report.view.operation;
+    let is_derivable =
+        operation.settlement == Settlement::Acknowledged && operation.times.received >= report.history_since;
+    note::ACK_ATTEMPT.time(operation).or(is_derivable.then_some(operation.times.settled)).and_then(time)
+}
+
+/// Whether an earlier version of Comb may have filled in the contract's source for the client.
+pub(super) fn is_source_uncertain(report: &OperationReport, evidence: &Evidence) -> bool {
+    let had_source = report.cited.is_none() || !report.view.contract.evidence_source.is_empty();
+    had_source && evidence.recorded < report.history_since && !evidence.source.is_empty()
+}
+
+/// The parts of the record that are missing or incomplete.
+pub(super) fn not_recorded(report: &OperationReport) -> Vec<&'static str> {
+    let operation = &report.view.operation;
+    let is_old = operation.times.received < report.history_since;
+    let mut results = operation.evidence.iter().chain(note::contrary_results(operation));
+    let parts = [
+        ("history", is_old),
+        ("subject", is_old),
+        ("ackAttemptedAt", is_old),
+        ("evidenceSource", results.any(|known| is_source_uncertain(report, known))),
+        ("contract", report.cited.is_none()),
+    ];
+    parts.into_iter().filter_map(|(name, is_missing)| is_missing.then_some(name)).collect()
+}
+
+/// The record with its history and dead letters.
+#[must_use]
+pub fn full_record(report: &OperationReport) -> Map<String, Value> {
+    let history = history::of(&report.view.operation);
+    let letters = report.letters.iter().map(|letter| {
+        object([
+            ("id", letter.id.text().into()),
+            ("partitionId", letter.partition.to_string().into()),
+            ("offset", letter.offset.0.into()),
+            ("failedAt", time(letter.failed).into()),
+        ])
+    });
+    let mut record = record(&report.view);
+    record.extend(fields([
+        ("history", history.list.iter().map(|known| event(known, "at")).collect()),
+        ("historyOmitted", Some(history.omitted).filter(|count| *count > 0).into()),
+        ("ackAttemptedAt", ack_attempted(report).into()),
+        ("notRecorded", Some(not_recorded(report)).filter(|parts| !parts.is_empty()).into()),
+        ("deadLetters", letters.collect()),
+    ]));
+    record
+}
+
+/// The record as a step returns it.
 #[must_use]
 pub fn record(view: &OperationView) -> Map<String, Value> {
     let OperationView { operation, contract, .. } = view;
     let times = operation.times;
-    let record = object([
+    fields([
         ("id", operation.id.text().into()),
         ("queue", (&*view.queue).into()),
         ("group", (&*view.group).into()),
@@ -91,10 +188,16 @@ pub fn record(view: &OperationView) -> Map<String, Value> {
         ("failures", operation.failures.into()),
         ("handoff", operation.handoff.as_deref().into()),
         ("attempt", attempt(view).into()),
-        ("evidence", operation.evidence.as_ref().map(evidence).into()),
-        ("anomalies", anomalies(operation)),
+        ("evidence", operation.evidence.as_ref().map(|known| evidence(view, known)).into()),
+        ("anomalies", anomalies(view)),
+        ("verdict", Verdict::of(operation).name().into()),
+        ("schemaVersion", note::SCHEMA_VERSION.get(operation).as_deref().into()),
+        ("ackAttemptedAt", note::ACK_ATTEMPT.time(operation).and_then(time).into()),
+        ("heartbeat", heartbeat(operation).into()),
+        ("compensations", compensations(operation).into()),
+        ("conflictsWith", note::CONFLICTS_WITH.get(operation).map(|id| id.text()).into()),
         ("deliveries", operation.deliveries.iter().map(delivery).collect()),
-        ("ackedWithoutEvidenceAt", Note::UnprovenAck.get(operation).and_then(|(_, at)| time(at)).into()),
+        ("ackedWithoutEvidenceAt", note::UNPROVEN_ACK.time(operation).and_then(time).into()),
         ("inLane", operation.lane.is_some().into()),
         ("reconciler", text(&contract.reconciler).into()),
         ("reason", text(&operation.reason).into()),
@@ -104,11 +207,7 @@ pub fn record(view: &OperationView) -> Map<String, Value> {
         ("effectAt", time(times.effect).into()),
         ("settledAt", time(times.settled).into()),
         ("retentionExpiresAt", view.kept_until.map(wire_time).into()),
-    ]);
-    match record {
-        Value::Object(record) => record,
-        _ => Map::new(),
-    }
+    ])
 }
 
 /// Appends what a worker is told with its message. Written at once: it is there for every message of a pop.
@@ -126,7 +225,7 @@ pub(super) fn put_delivered(out: &mut Vec<u8>, admitted: &Admitted) {
         let past = [
             ("handoff", operation.handoff.as_deref().into()),
             ("attempt", attempt(view).into()),
-            ("evidence", operation.evidence.as_ref().map(evidence).into()),
+            ("evidence", operation.evidence.as_ref().map(|known| evidence(view, known)).into()),
             ("reason", text(&operation.reason).into()),
         ];
         for (name, value) in past.iter().filter(|(_, value): &&(&str, Value)| !value.is_null()) {

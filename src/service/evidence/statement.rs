@@ -4,17 +4,32 @@
 
 use serde_json::{Value, json};
 
-use super::record::{delivery, evidence, time};
-use crate::broker::evidence::notes::{Note, acknowledged_delivery, contrary_results};
+use super::contract::show_version;
+use super::record::{
+    ack_attempted, compensations, delivery, evidence, is_source_uncertain, not_recorded, time,
+};
 use crate::broker::evidence::restore::RECOVERED;
 use crate::broker::operation::steps::Standing;
+use crate::broker::operation::verdict::{Verdict, result_ids};
 use crate::broker::protocol::evidence::OperationView;
+use crate::broker::state::ledger::report::OperationReport;
 use crate::format::contract::Boundary;
 use crate::format::ledger::{Effect, Operation, Settlement};
+use crate::format::note;
 
 /// The statement in words and fields.
 #[must_use]
 pub fn statement(view: &OperationView) -> Value {
+    compose(view, None)
+}
+
+/// The statement with the contract version that it cites, and with what was not recorded.
+#[must_use]
+pub fn full_statement(report: &OperationReport) -> Value {
+    compose(&report.view, Some(report))
+}
+
+fn compose(view: &OperationView, report: Option<&OperationReport>) -> Value {
     let operation = &view.operation;
     let missing = missing(view);
     let name = match view.contract.required_effect.as_str() {
@@ -27,7 +42,10 @@ pub fn statement(view: &OperationView) -> Value {
     };
     json!({
         "complete": missing.is_empty(),
-        "statement": text,
+        "verdict": Verdict::of(operation).name(),
+        "statement": std::iter::once(text).chain(remarks(view, report)).collect::<Vec<_>>().join(" "),
+        "contract": report.and_then(|report| report.cited.as_ref()).map(show_version),
+        "notRecorded": report.map(not_recorded),
         "missing": missing,
         "fields": {
             "operationId": operation.id.text(),
@@ -38,17 +56,43 @@ pub fn statement(view: &OperationView) -> Value {
                 Boundary::Handoff => "pending_effect",
             },
             "handoff": operation.handoff.as_deref(),
-            "evidence": operation.evidence.as_ref().map(evidence),
+            "evidence": operation.evidence.as_ref().map(|known| evidence(view, known)),
             "acknowledgedAt": is_acknowledged(operation).then(|| time(operation.times.settled)).flatten(),
+            "ackAttemptedAt": report.and_then(ack_attempted),
+            "schemaVersion": note::SCHEMA_VERSION.get(operation).as_deref(),
+            "resultIds": result_ids(operation).as_slice(),
+            "compensations": compensations(operation).unwrap_or_default(),
             "deliveries": deliveries(operation),
-            "anomalies": contrary_results(operation).map(evidence).collect::<Value>(),
+            "anomalies": note::contrary_results(operation).map(|known| evidence(view, known)).collect::<Value>(),
         },
     })
 }
 
+/// Sentences that qualify the statement.
+fn remarks(view: &OperationView, report: Option<&OperationReport>) -> Vec<String> {
+    let (mut remarks, source) = (Vec::new(), &view.contract.evidence_source);
+    if let Some(known) = &view.operation.evidence {
+        if known.source.is_empty() && !source.is_empty() {
+            remarks.push(format!("The report named no source; the contract expects {source:?}."));
+        } else if report.is_some_and(|report| is_source_uncertain(report, known)) {
+            remarks.push(
+                "An earlier version of Comb did not record whether the report named its source.".to_owned(),
+            );
+        }
+    }
+    for event in note::COMPENSATIONS.get(&view.operation).unwrap_or_default().list {
+        let at = time(event.at).unwrap_or_default();
+        remarks.push(format!("Compensation {:?} was recorded by {:?} at {at}.", event.result, event.by));
+    }
+    if report.is_some_and(|report| report.cited.is_none()) {
+        remarks.push(format!("Contract version {} is no longer retained.", view.operation.version));
+    }
+    remarks
+}
+
 /// The operation's messages. The one that was acknowledged keeps the delivery count it had then.
 fn deliveries(operation: &Operation) -> Value {
-    let credited = Note::Acknowledged.delivery(operation);
+    let credited = note::ACKNOWLEDGED.get(operation);
     let each = operation.deliveries.iter().map(|known| {
         let same = credited
             .filter(|credited| (credited.partition, credited.offset) == (known.partition, known.offset));
@@ -86,7 +130,7 @@ fn complete(name: &str, view: &OperationView) -> String {
         ),
     };
     let settled = at(operation.times.settled);
-    let delivery = acknowledged_delivery(operation).map_or_else(String::new, |delivery| {
+    let delivery = note::acknowledged_delivery(operation).map_or_else(String::new, |delivery| {
         format!(
             " for delivery {} of message {} in partition {}",
             delivery.count, delivery.offset, delivery.partition
@@ -103,7 +147,7 @@ fn complete(name: &str, view: &OperationView) -> String {
             format!("the broker {then}confirmed the acknowledgement{delivery} at {settled}")
         }
     };
-    let contrary = match contrary_results(operation).count() {
+    let contrary = match note::contrary_results(operation).count() {
         0 => String::new(),
         count => format!(" Results that contradict this were recorded, too: {count}."),
     };
@@ -121,13 +165,20 @@ fn missing(view: &OperationView) -> Vec<String> {
     // There is one reason, and it is that of the last word.
     let because = |text: &str| if is_over { text.to_owned() } else { with_reason(text) };
     let mut missing = Vec::new();
+    match result_ids(operation).as_slice() {
+        [result] if operation.evidence.is_none() && Verdict::of(operation) == Verdict::Indeterminate => {
+            missing.push(format!("the result {result:?} was reported but not accepted"))
+        }
+        [] | [_] => {}
+        results => missing.push(format!("a double effect is recorded, with the results {results:?}")),
+    }
     if operation.conflicting {
         missing.push("its key was used before for another intent".to_owned());
     }
     let by_handoff = view.contract.boundary == Boundary::Handoff && operation.handoff.is_some();
     match operation.effect {
         Effect::Confirmed => {}
-        Effect::None | Effect::Owned | Effect::Pending if Note::UnprovenAck.get(operation).is_some() => {
+        Effect::None | Effect::Owned | Effect::Pending if note::UNPROVEN_ACK.get(operation).is_some() => {
             missing.push(
                 "there is no effect evidence, although a worker reported the message as completed".to_owned(),
             );

@@ -14,10 +14,12 @@ use serde_json::{Map, Value, json};
 use super::contract::VALUE_BYTES_MAX;
 use super::record::record;
 use crate::broker::command::{OperationView, OwnerProof, StepRequest, StepVerdict};
+use crate::broker::evidence::annotation::{Annotation, AnyStep, Outcome, Rejection, TakeSteps};
 use crate::broker::evidence::decisions::{Subject, explain, is_decision};
 use crate::broker::evidence::steps::{Refusal, Step, StepKind};
 use crate::config::Limits;
 use crate::format::ledger::Evidence;
+use crate::format::note::{Event, EventKind};
 use crate::service::error::clip;
 use crate::service::json::{Count, Items, Text, envelope, given, wire_time};
 use crate::service::names::uuid;
@@ -47,6 +49,7 @@ envelope!(
         "reconciler" reconciler: Option<Text<'a>>,
         "reason" reason: Option<Text<'a>>,
         "by" by: Option<Text<'a>>,
+        "progress" progress: Option<Text<'a>>,
     }
 );
 
@@ -66,6 +69,12 @@ const STEPS: [(&str, StepKind, &[&str]); 10] = [
     ),
     ("terminate", StepKind::Terminate, &["reason", "by", "attemptId", "fence"]),
     ("reopen", StepKind::Reopen, &["reason", "by", "attemptId", "fence"]),
+];
+
+/// The steps that change no state, and their fields.
+const ANNOTATIONS: [(&str, &[&str]); 2] = [
+    ("heartbeat", &["ownerToken", "fence", "attemptId", "progress"]),
+    ("compensate", &["resultId", "source", "observedAt", "by", "reason"]),
 ];
 
 /// A field that may be there.
@@ -106,6 +115,22 @@ impl Reader<'_, '_> {
         let token = given(&self.asked.token).ok_or_else(|| missing("ownerToken"))?;
         let Count(fence) = self.asked.fence.flatten().ok_or_else(|| missing("fence"))?;
         Ok(proof(token, fence))
+    }
+
+    fn annotation(&self, name: &str) -> Result<Annotation, Error> {
+        let asked = self.asked;
+        if name == "heartbeat" {
+            let (attempt, progress) = (
+                self.text("attemptId", &asked.attempt)?.into(),
+                self.text("progress", &asked.progress)?.into(),
+            );
+            return Ok(Annotation::Heartbeat { owner: self.owner()?, attempt, progress });
+        }
+        self.required("resultId", &asked.result)?;
+        let (by, reason) = (self.required("by", &asked.by)?, self.text("reason", &asked.reason)?);
+        Ok(Annotation::Compensate(Box::new(
+            Event::reporting(EventKind::Compensated, &self.evidence()?).decided(&by, &reason),
+        )))
     }
 
     fn step(&self, kind: StepKind, limits: &Limits) -> Result<Step, Error> {
@@ -223,11 +248,12 @@ impl Asked<'_> {
             ("reconciler", &self.reconciler),
             ("reason", &self.reason),
             ("by", &self.by),
+            ("progress", &self.progress),
         ];
         let numbers = [("fence", self.fence), ("seconds", self.seconds)];
         let texts = texts.into_iter().filter(|(_, field)| field.as_ref().is_some_and(Option::is_some));
         let numbers = numbers.into_iter().filter(|(_, field)| field.flatten().is_some());
-        texts.map(|(name, _)| name).chain(numbers.map(|(name, _)| name)).collect::<Vec<_>>().into_iter()
+        texts.map(|(name, _)| name).chain(numbers.map(|(name, _)| name))
     }
 
     /// The request for a step that a path names.
@@ -238,11 +264,12 @@ impl Asked<'_> {
         at: String,
         own: &[&str],
         limits: &Limits,
-    ) -> Result<StepRequest, Error> {
+    ) -> Result<AnyStep, Error> {
         let reader = Reader { asked: self, at };
-        let known = STEPS.iter().find(|(known, ..)| *known == name);
-        let Some((_, kind, takes)) = known else {
-            let known: Vec<&str> = STEPS.iter().map(|(name, ..)| *name).collect();
+        let transitions = STEPS.into_iter().map(|(name, kind, takes)| (name, Some(kind), takes));
+        let all = transitions.chain(ANNOTATIONS.map(|(name, takes)| (name, None, takes)));
+        let Some((_, kind, takes)) = all.clone().find(|(known, ..)| *known == name) else {
+            let known: Vec<&str> = all.map(|(name, ..)| name).collect();
             return Err(reader.refuse(format_args!(
                 "step is {:?}, it must be one of {}",
                 clip(name, 100),
@@ -252,15 +279,22 @@ impl Asked<'_> {
         if let Some(field) = self.names().find(|field| !takes.contains(field) && !own.contains(field)) {
             return Err(reader.refuse(format_args!("{field} is not a field of {name}")));
         }
+        let Some(kind) = kind else {
+            return Ok(AnyStep::Annotation(operation_id(id), reader.annotation(name)?));
+        };
         let owner = if takes.contains(&"ownerToken") {
             reader.owner()?
-        } else if is_decision(*kind) {
+        } else if is_decision(kind) {
             Subject::new(given(&self.attempt), self.fence.flatten().map(|Count(fence)| fence)).encode()
         } else {
             None
         };
         // What is no id is as unknown as the id that no operation has.
-        Ok(StepRequest { operation: operation_id(id), step: reader.step(*kind, limits)?, owner })
+        Ok(AnyStep::Transition(StepRequest {
+            operation: operation_id(id),
+            step: reader.step(kind, limits)?,
+            owner,
+        }))
     }
 }
 
@@ -269,8 +303,18 @@ pub(super) fn operation_id(text: &str) -> OperationId {
     OperationId(uuid(text).unwrap_or_default())
 }
 
+/// Like `any_requests`, where only steps that change the state are allowed.
+pub(crate) fn requests(steps: &Items<Asked<'_>>, limits: &Limits) -> Result<Vec<StepRequest>, Error> {
+    let transition = |(index, step): (usize, AnyStep)| {
+        step.into_transition().ok_or_else(|| {
+Error::bad_request(format!("steps[{index}]: heartbeat and compensate cannot be part of this request; send them separately"))
+})
+    };
+    any_requests(steps, limits)?.into_iter().enumerate().map(transition).collect()
+}
+
 /// The requests of a list of steps that name their operations.
-pub(crate) fn requests(Items(steps): &Items<Asked<'_>>, limits: &Limits) -> Result<Vec<StepRequest>, Error> {
+pub(crate) fn any_requests(Items(steps): &Items<Asked<'_>>, limits: &Limits) -> Result<Vec<AnyStep>, Error> {
     let limit = limits.pop_batch_max as usize;
     if steps.len() > limit {
         return Err(Error::bad_request(format!(
@@ -289,12 +333,6 @@ pub(crate) fn requests(Items(steps): &Items<Asked<'_>>, limits: &Limits) -> Resu
 }
 
 impl Service {
-    /// Takes steps in order. If the caller may not take one of them, none is taken.
-    pub(crate) async fn take_steps(&self, mut requests: Vec<StepRequest>) -> Result<Vec<StepVerdict>, Error> {
-        self.check_decisions(requests.iter_mut().filter_map(decided_operation).collect()).await?;
-        self.within(Duration::ZERO, self.handle()?.take_steps(requests)).await
-    }
-
     /// Takes the step called `name`, and returns the operation's record with the step's results.
     pub(crate) async fn step(
         &self,
@@ -303,15 +341,36 @@ impl Service {
         asked: &Asked<'_>,
     ) -> Result<Map<String, Value>, Error> {
         let request = asked.request(id, name, String::new(), &[], &self.config.limits)?;
-        let kind = request.step.kind();
-        let verdicts = self.take_steps(vec![request]).await?;
-        let verdict =
-            verdicts.first().ok_or_else(|| Error::internal("the broker did not return a result"))?;
-        match (told(verdict), verdict.refusal) {
-            (None, _) => Err(no_such_operation()),
-            (Some(operation), None) => Ok(operation),
-            (Some(operation), Some(refusal)) => Err(refused(refusal, kind).with("operation", operation)),
+        let outcome = self
+            .take_steps(vec![request])
+            .await?
+            .pop()
+            .ok_or_else(|| Error::internal("the broker did not return a result"))?;
+        let operation = told(&outcome.verdict).ok_or_else(no_such_operation)?;
+        match outcome.rejection {
+            None => Ok(operation),
+            Some(rejection) => Err(rejected(rejection).with("operation", operation)),
         }
+    }
+
+    /// Takes steps in order. If the caller may not take one of them, none is taken.
+    pub(crate) async fn take_steps(&self, mut steps: Vec<AnyStep>) -> Result<Vec<Outcome>, Error> {
+        let decided = steps
+            .iter_mut()
+            .filter_map(|step| match step {
+                AnyStep::Transition(request) => decided_operation(request),
+                AnyStep::Annotation(id, Annotation::Compensate(_)) => Some(id),
+                AnyStep::Annotation(_, Annotation::Heartbeat { .. }) => None,
+            })
+            .collect();
+        self.check_decisions(decided).await?;
+        if steps.iter().any(|step| matches!(step, AnyStep::Annotation(..))) {
+            return self.within(Duration::ZERO, self.handle()?.run(TakeSteps::new(steps))).await;
+        }
+        let requests: Vec<StepRequest> = steps.into_iter().filter_map(AnyStep::into_transition).collect();
+        let kinds: Vec<StepKind> = requests.iter().map(|request| request.step.kind()).collect();
+        let verdicts = self.within(Duration::ZERO, self.handle()?.take_steps(requests)).await?;
+        Ok(verdicts.into_iter().zip(kinds).map(|(verdict, kind)| Outcome::of(verdict, kind)).collect())
     }
 
     /// Looks up an operation.
@@ -364,4 +423,25 @@ pub(crate) fn refused(refusal: Refusal, kind: StepKind) -> Error {
         }
         _ => Error::conflict(code, text),
     }
+}
+
+fn rejected(rejection: Rejection) -> Error {
+    match rejection {
+        Rejection::Transition(refusal, kind) => refused(refusal, kind),
+        Rejection::Annotation(refusal) => refused(refusal, StepKind::Attempt),
+        Rejection::NothingToCompensate => Error::conflict(
+            "not_terminal",
+            "only a terminated operation or a double effect can be compensated",
+        ),
+        Rejection::TooManyCompensations => Error::conflict(
+            "too_many_compensations",
+            "the operation's list of compensations is full; record further ones in your own system",
+        ),
+    }
+}
+
+/// One result of a batch.
+pub(crate) fn batch_result(outcome: &Outcome) -> Value {
+    let Some(error) = outcome.rejection.map(rejected) else { return result(&outcome.verdict) };
+    json!({"success": false, "code": error.code(), "error": error.into_text(), "operation": told(&outcome.verdict)})
 }

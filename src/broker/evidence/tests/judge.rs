@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::world::{GROUPS, Held, QUEUE, World};
 use crate::broker::delivery::ready::{Visibility, evaluate};
 use crate::broker::evidence::acks::contract_over;
-use crate::broker::operation::notes::Note;
+use crate::broker::operation::history;
 use crate::broker::operation::refusal::Refusal;
 use crate::broker::operation::steps::{Standing, Step};
 use crate::broker::protocol::evidence::{Admission, LedgerCall, LedgerReply, StepRequest, StepVerdict};
@@ -14,6 +14,7 @@ use crate::broker::staging::stamps::minted_at;
 use crate::broker::state::cursors::live_lease;
 use crate::format::contract::Boundary;
 use crate::format::ledger::{Effect, Operation, Place, Settlement};
+use crate::format::note::{self, Event, EventKind};
 use crate::types::{GroupId, Offset, OperationId, PartitionId};
 
 /// Whether a record has this result.
@@ -33,6 +34,7 @@ impl World {
     pub(super) fn judge(&mut self) {
         self.judge_effects();
         self.judge_waiting();
+        self.judge_histories();
         self.judge_doubt();
         self.judge_cursors();
         self.judge_progress();
@@ -60,7 +62,7 @@ impl World {
         let (state, now) = (&self.bench.core.state, self.bench.core.now);
         for known in state.ledger.operations.values().filter(|known| !Standing::of(known).is_settled()) {
             let cursor = |partition| state.cursors.get(&(partition, known.group)).unwrap_or_default();
-            if Note::UnprovenAck.get(known).is_some() && known.effect != Effect::Unknown {
+            if note::UNPROVEN_ACK.get(known).is_some() && known.effect != Effect::Unknown {
                 let is_leased =
                     known.deliveries.iter().any(|own| live_lease(&cursor(own.partition), now).is_some());
                 assert!(is_leased, "the handler could run again: {known:?}");
@@ -73,6 +75,21 @@ impl World {
                     "hidden: {known:?}"
                 );
             }
+        }
+    }
+
+    /// The history accounts for every attempt and for the current state.
+    fn judge_histories(&self) {
+        for known in self.bench.core.state.ledger.operations.values() {
+            let events = history::of(known);
+            let count = |kind| events.list.iter().filter(|event: &&Event| event.kind == kind).count();
+            let confirmations = count(EventKind::Confirmed) + count(EventKind::ReconciledHappened);
+            let is_explained = count(EventKind::Attempted) == known.attempts as usize
+                && confirmations == usize::from(known.effect == Effect::Confirmed)
+                && count(EventKind::HandedOff) == usize::from(known.handoff.is_some())
+                && count(EventKind::Terminated)
+                    == count(EventKind::Reopened) + usize::from(known.settlement == Settlement::Terminal);
+            assert!(is_explained || events.omitted > 0, "{events:?} does not explain {known:?}");
         }
     }
 

@@ -10,6 +10,7 @@
 mod apply;
 pub(in crate::broker) mod fanout;
 pub(in crate::broker) mod places;
+pub(crate) mod report;
 pub(crate) mod rows;
 pub(crate) mod unresolved;
 mod view;
@@ -30,6 +31,7 @@ use crate::broker::operation::budget;
 use crate::broker::operation::steps::{self, Standing};
 use crate::format::contract::Contract;
 use crate::format::ledger::{ContractDef, Delivery, Effect, LeaseUse, Operation, Place, Settlement};
+use crate::format::note;
 use crate::types::{GroupId, LeaseId, LogTime, Offset, OperationId, PartitionId, QueueId, WallTime};
 
 /// Versions of one contract that are remembered. Operations that run under an older one are judged by the oldest of them.
@@ -83,6 +85,8 @@ struct Tables {
     settled: BTreeSet<(WallTime, OperationId)>,
     /// Operations whose effect nobody knows, the one that has been so for longest in front.
     unknown: BTreeSet<(WallTime, OperationId)>,
+    /// Conflicting operations, after the operation that used their key first.
+    conflicts: BTreeSet<(OperationId, OperationId)>,
     /// Operations that are not settled, and how many they are by group.
     open: BTreeSet<(GroupId, Row)>,
     open_by_group: HashMap<GroupId, u64>,
@@ -97,6 +101,7 @@ struct Marks {
     claimed: Option<(LogTime, OperationId)>,
     settled: Option<(WallTime, OperationId)>,
     unknown: Option<(WallTime, OperationId)>,
+    conflict: Option<(OperationId, OperationId)>,
     open: Option<(GroupId, Row)>,
 }
 
@@ -109,6 +114,7 @@ impl Marks {
             claimed: claim_end(operation).map(|ends| (ends, id)),
             settled: is_settled.then(|| (rests_from(operation), id)),
             unknown: (standing == Standing::Indeterminate).then_some((operation.times.effect, id)),
+            conflict: note::CONFLICTS_WITH.get(operation).map(|first| (first, id)),
             open: (!is_settled).then_some((operation.group, row)),
         }
     }
@@ -137,6 +143,7 @@ impl Tables {
         follow(&mut self.claimed, before.claimed, after.claimed);
         follow(&mut self.settled, before.settled, after.settled);
         follow(&mut self.unknown, before.unknown, after.unknown);
+        follow(&mut self.conflicts, before.conflict, after.conflict);
         if follow(&mut self.open, before.open, after.open) {
             if let Some((group, _)) = after.open {
                 *self.open_by_group.entry(group).or_default() += 1;
@@ -171,7 +178,7 @@ fn touch<'a>(group: GroupId, deliveries: impl Iterator<Item = &'a Delivery>, tou
 
 /// From when on memory need not have a settled operation. One that was given up keeps its message in the lane from being
 /// delivered, for as long as somebody may open it again.
-fn rests_from(operation: &Operation) -> WallTime {
+pub(in crate::broker) fn rests_from(operation: &Operation) -> WallTime {
     let settled = operation.times.settled;
     match operation.settlement == Settlement::Terminal && operation.lane.is_some() {
         true => WallTime(settled.0 + u64::from(operation.horizon_seconds) * 1_000_000),
@@ -352,6 +359,14 @@ impl Ledger {
         behind.filter_map(|(time, id)| Some((*time, self.operations.get(id)?)))
     }
 
+    /// The operations in memory that conflict with this one.
+    pub(in crate::broker) fn conflicts(&self, first: OperationId) -> impl Iterator<Item = OperationId> {
+        self.tables
+            .conflicts
+            .range((first, OperationId(0))..=(first, OperationId(u128::MAX)))
+            .map(|(_, id)| *id)
+    }
+
     /// How many settled operations are in memory.
     #[must_use]
     pub fn settled_len(&self) -> usize {
@@ -377,7 +392,7 @@ impl Ledger {
             return touch(operation.group, operation.deliveries.iter(), touched);
         }
         let state = |known: &Operation| {
-            (known.effect, known.settlement, known.handoff.is_some(), known.anomalies.len())
+            (known.effect, known.settlement, known.handoff.is_some(), note::EXHAUSTED.is_on(known))
         };
         match self.operations.get(&operation.id).filter(|before| state(before) == state(operation)) {
             Some(before) => {
@@ -539,7 +554,8 @@ impl Ledger {
     /// What follows from the records and is in none, free of order.
     #[cfg(test)]
     pub(super) fn picture(&self) -> Vec<String> {
-        let Tables { places, claimed, settled, unknown, open, open_by_group, standing } = &self.tables;
+        let Tables { places, claimed, settled, unknown, conflicts, open, open_by_group, standing } =
+            &self.tables;
         let id = |row: &Row| self.operations.at(*row).map(|known| known.id);
         let intended = places.intended();
         let places: Vec<_> = places.range(..).map(|(place, row, at)| (place, id(&row), at)).collect();
@@ -548,7 +564,7 @@ impl Ledger {
         vec![
             format!("places {places:?}"),
             format!("intended {intended:?} claimed {claimed:?}"),
-            format!("settled {settled:?} unknown {unknown:?}"),
+            format!("settled {settled:?} unknown {unknown:?} conflicts {conflicts:?}"),
             format!("open {open:?} {open_by_group:?} {standing:?}"),
             format!("lanes {:?} archives {:?}", self.lanes, self.archives),
         ]

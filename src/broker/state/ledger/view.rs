@@ -15,13 +15,18 @@ impl State {
     pub fn operation_view(&self, operation: &Arc<Operation>) -> OperationView {
         let queue = self.queues.get(&operation.queue).map(|queue| Arc::clone(&queue.name));
         let group = self.group_of_letters(operation.group).map(|group| Arc::clone(&group.name));
+        let cited = self.cited_version(operation);
+        let queue = queue.or_else(|| cited.map(|version| Arc::clone(&version.queue)));
+        let group = group.or_else(|| cited.map(|version| Arc::clone(&version.group)));
+        let contract =
+            cited.map(|version| &version.def.contract).or_else(|| self.ledger.contract_of(operation));
         let lease = operation.owner.and_then(|owner| owner.lease);
         let is_settled = Standing::of(operation).is_settled();
         let horizon_us = u64::from(operation.horizon_seconds) * 1_000_000;
         OperationView {
             queue: queue.unwrap_or_else(|| "".into()),
             group: group.unwrap_or_else(|| "".into()),
-            contract: self.ledger.contract_of(operation).cloned().unwrap_or_default(),
+            contract: contract.cloned().unwrap_or_default(),
             call_before: None,
             owned_until: None,
             extensions: lease.and_then(|id| self.ledger.uses.get(&id)).map_or(0, |used| used.extensions),

@@ -15,6 +15,7 @@ use crate::http::App;
 use crate::http::codec::page;
 use crate::http::codec::query::Query;
 use crate::http::codec::response::{Reply, json_response, json_value};
+use crate::http::routes::evidence::links::LetterLinks;
 use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
 use crate::http::server::body::{Answer, Received};
 use crate::service::error::clip;
@@ -97,13 +98,19 @@ async fn list(request: &mut Request) -> Reply {
     let found = app.within(Duration::ZERO, app.handle()?.dead_letters(asked)).await?;
     let pieces = found.rows.iter().map(|row| row.copy.clone()).collect();
     let (loaded, room) = page::load(app, pieces, 1).await?;
+    let links = LetterLinks::find(app, &found.rows, &loaded).await?;
     let mut out = b"{\"messages\":[".to_vec();
     for (index, (row, loaded)) in found.rows.iter().zip(&loaded).enumerate() {
         if index > 0 {
             out.push(b',');
         }
         page::rows(loaded, |_, entry| {
-            page::put_row(&mut out, &fields(row, entry), &["data"], entry.map(|entry| entry.payload));
+            page::put_row(
+                &mut out,
+                &links.add(index, fields(row, entry)),
+                &["data"],
+                entry.map(|entry| entry.payload),
+            );
         });
     }
     // A page that ended early for its size says so: what it holds is the limit that was in effect.

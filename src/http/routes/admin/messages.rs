@@ -13,6 +13,7 @@ use crate::format::id_hash;
 use crate::http::codec::page;
 use crate::http::codec::query::Query;
 use crate::http::codec::response::Reply;
+use crate::http::routes::evidence::links::put_operations;
 use crate::http::routes::evidence::operations::put_unresolved;
 use crate::http::routing::{ApiError, Level, Request, Route};
 use crate::service::configure::options_with_policy;
@@ -214,6 +215,7 @@ async fn detail(request: &mut Request) -> Reply {
         "mode": mode(Mode { queue_mode, groups }),
     });
     put_unresolved(&mut fields, &found.standing, found.offset);
+    put_operations(app, &mut fields, &found.queue, (id, found.offset), &loaded).await?;
     let mut out = Vec::new();
     for (piece, bytes) in loaded {
         read::entries(&piece, &bytes?, |_, entry| {

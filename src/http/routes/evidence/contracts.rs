@@ -8,9 +8,10 @@ use crate::broker::command::{ContractQuery, ContractView};
 use crate::broker::evidence::release::{LostIntervals, Release};
 use crate::broker::evidence::steps::StepKind;
 use crate::http::App;
+use crate::http::codec::page::whole;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
-use crate::service::evidence::{contract, steps};
+use crate::service::evidence::steps;
 use crate::service::json::{Text, envelope, given, parse, wire_time};
 
 pub(super) fn routes() -> Vec<Route> {
@@ -20,7 +21,8 @@ pub(super) fn routes() -> Vec<Route> {
             .example_query("queue=orders&group=billing")
             .listing(),
         Route::get("/api/v1/contracts/{queue}/{group}", Level::ReadOnly, get)
-            .summary("The contract of a consumer group"),
+            .summary("The contract of a consumer group")
+            .example_query("version=1"),
         Route::put("/api/v1/contracts/{queue}/{group}", Level::ReadWrite, put)
             .summary("Give a consumer group a contract, or another version of it")
             .example_body(CONTRACT_EXAMPLE)
@@ -39,16 +41,16 @@ const CONTRACT_EXAMPLE: &str = r#"{"operationScope":"shop/billing","operationKey
     "negativeAck":{"retryableReasons":["timeout"]},"terminal":{"afterAttempts":4,"route":"dlq"},
     "indeterminate":{"owner":"billing-ops","lookup":"the payment by its idempotency key","order":"block",
     "maxAgeSeconds":3600},"providerDedupSeconds":86400,"retentionHorizonSeconds":1209600,
-    "retentionOverridesEvidence":false,"privacy":{"forbid":["/card","email"],"maxValueBytes":128}}"#;
+    "retentionOverridesEvidence":false,"schemaVersion":"/v","privacy":{"forbid":["/card","email"],"maxValueBytes":128}}"#;
 
-fn shown(view: &ContractView) -> Value {
+fn shown((view, document): (&ContractView, Value)) -> Value {
     let gaps = view.gaps.iter().map(|gap| json!({"name": gap.name(), "detail": gap.to_string()}));
     json!({
         "queue": &*view.queue,
         "group": &*view.group,
         "version": view.version,
         "changedAt": wire_time(view.changed),
-        "contract": contract::show(&view.contract),
+        "contract": document,
         "gaps": gaps.collect::<Value>(),
         "openOperations": view.open,
     })
@@ -59,20 +61,25 @@ async fn put(request: &mut Request) -> Reply {
     let received = request.json_body().await?;
     let app = &*request.app;
     let (queue, group) = (request.param("queue")?, request.param("group")?);
-    Ok(json_value(&shown(&app.put_contract(queue, group, &received.bytes).await?)))
+    let view = app.put_contract(queue, group, &received.bytes).await?;
+    Ok(json_value(&shown_with_lost_intervals(app, &[view]).await?.pop()))
 }
 
 /// `GET /api/v1/contracts/{queue}/{group}`
 async fn get(request: &mut Request) -> Reply {
     let app = &*request.app;
     let (queue, group) = (request.param("queue")?, request.param("group")?);
+    let query = request.query()?;
+    if query.get("version").is_some() {
+        return Ok(json_value(&app.contract_version(queue, group, whole(&query, "version", 0)?).await?));
+    }
     let view = app.contract(queue, group).await?;
     Ok(json_value(&shown_with_lost_intervals(app, &[view]).await?.pop().unwrap_or_default()))
 }
 
 /// Contracts as JSON, with `lostIntervalSince` on those that a restore left in doubt.
 async fn shown_with_lost_intervals(app: &App, views: &[ContractView]) -> Result<Vec<Value>, ApiError> {
-    let mut all: Vec<Value> = views.iter().map(shown).collect();
+    let mut all: Vec<Value> = views.iter().zip(app.contract_documents(views).await?).map(shown).collect();
     if !views.is_empty() {
         let task = LostIntervals(views.iter().map(|view| view.ids.1).collect());
         let lost = app.within(Duration::ZERO, app.handle()?.run(task)).await?;

@@ -7,11 +7,10 @@ use serde_json::{Value, json};
 use crate::broker::protocol::evidence::{ContractQuery, ContractView};
 use crate::http::App;
 use crate::service::Error;
-use crate::service::evidence::contract;
 
 /// The contracts that a deletion is about to end.
 #[derive(Default)]
-pub(crate) struct EndingContracts(Vec<ContractView>);
+pub(crate) struct EndingContracts(Vec<(ContractView, Value)>);
 
 impl EndingContracts {
     /// Call before the deletion.
@@ -24,17 +23,19 @@ impl EndingContracts {
             return Ok(EndingContracts::default());
         }
         let query = ContractQuery { queue: queue.map(str::to_owned), group: group.map(str::to_owned) };
-        app.within(Duration::ZERO, app.handle()?.contracts(query)).await.map(EndingContracts)
+        let views = app.within(Duration::ZERO, app.handle()?.contracts(query)).await?;
+        let documents = app.contract_documents(&views).await?;
+        Ok(EndingContracts(views.into_iter().zip(documents).collect()))
     }
 
     /// Logs them and adds them to the response, each in the form that `PUT` accepts.
     pub(crate) fn report(&self, response: &mut Value) {
         let Some(response) = response.as_object_mut().filter(|_| !self.0.is_empty()) else { return };
-        for view in &self.0 {
+        for (view, _) in &self.0 {
             tracing::warn!(queue = ?view.queue, group = ?view.group, "a contract ended because its consumer group or queue was deleted");
         }
-        let ended = self.0.iter().map(|view| {
-            json!({"queue": &*view.queue, "group": &*view.group, "version": view.version, "contract": contract::show(&view.contract)})
+        let ended = self.0.iter().map(|(view, document)| {
+            json!({"queue": &*view.queue, "group": &*view.group, "version": view.version, "contract": document})
         });
         response.insert("contractsEnded".to_owned(), ended.collect());
         let warning = "the contracts in contractsEnded ended with this deletion: a new group of the same name accepts acks \

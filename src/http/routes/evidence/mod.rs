@@ -2,6 +2,8 @@
 
 mod contracts;
 pub(crate) mod ended;
+pub(crate) mod links;
+mod list;
 pub(crate) mod operations;
 mod steps;
 

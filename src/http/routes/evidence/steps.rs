@@ -2,11 +2,9 @@
 
 use serde_json::{Value, json};
 
-use crate::broker::evidence::decisions::explain;
-use crate::broker::evidence::steps::StepKind;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
-use crate::service::evidence::steps::{Asked, requests, result, told};
+use crate::service::evidence::steps::{Asked, any_requests, batch_result};
 use crate::service::json::{Items, envelope, parse};
 
 pub(super) fn routes() -> Vec<Route> {
@@ -47,6 +45,14 @@ pub(super) fn routes() -> Vec<Route> {
             .summary("Somebody found out whether it happened")
             .example_body(RECONCILE_EXAMPLE)
             .strictness(Strictness::DryRun),
+        Route::post("/api/v1/operations/{id}/heartbeat", Level::ReadWrite, take)
+            .summary("Report progress during slow work")
+            .example_body(HEARTBEAT_EXAMPLE)
+            .strictness(Strictness::DryRun),
+        Route::post("/api/v1/operations/{id}/compensate", Level::ReadWrite, take)
+            .summary("Record the compensation of a terminal failure or a double effect")
+            .example_body(COMPENSATE_EXAMPLE)
+            .strictness(Strictness::DryRun),
         Route::post("/api/v1/operations/{id}/terminate", Level::ReadWrite, take)
             .summary("Give an operation up")
             .example_body(TERMINATE_EXAMPLE)
@@ -82,6 +88,12 @@ const RECONCILE_EXAMPLE: &str = r#"{"attemptId":"1","fence":4294967296,
     "outcome":"happened","reconciler":"billing-ops","reason":"found by its key","resultId":"ch_4711",
     "source":"payments","observedAt":"2026-11-30T12:00:00Z"}"#;
 
+const HEARTBEAT_EXAMPLE: &str = r#"{"ownerToken":"0193aaaa-0000-4000-8000-000000000001","fence":4294967297,
+    "attemptId":"charge-1","progress":"3 of 10 parts"}"#;
+
+const COMPENSATE_EXAMPLE: &str = r#"{"resultId":"re_4711","source":"payments","observedAt":"2026-11-30T12:00:00Z",
+    "by":"billing-ops","reason":"refunded"}"#;
+
 const TERMINATE_EXAMPLE: &str =
     r#"{"attemptId":"1","fence":4294967296,"reason":"order cancelled","by":"billing-ops"}"#;
 
@@ -105,22 +117,10 @@ async fn batch(request: &mut Request) -> Reply {
     let app = &*request.app;
     let limits = &app.config.limits;
     let body: Batch<'_> = parse(&received.bytes, limits.json_depth, "batch")?;
-    let requests = requests(&body.steps.flatten().unwrap_or_default(), limits)?;
+    let requests = any_requests(&body.steps.flatten().unwrap_or_default(), limits)?;
     if requests.is_empty() {
         return Err(ApiError::bad_request("steps is required: a list of steps, at least one"));
     }
-    let kinds: Vec<StepKind> = requests.iter().map(|request| request.step.kind()).collect();
-    let verdicts = app.take_steps(requests).await?;
-    let results: Vec<Value> = verdicts
-        .iter()
-        .zip(kinds)
-        .map(|(verdict, kind)| match verdict.refusal {
-            None => result(verdict),
-            Some(refusal) => {
-                let (code, text) = explain(refusal, kind);
-                json!({"success": false, "code": code, "error": text, "operation": told(verdict)})
-            }
-        })
-        .collect();
+    let results: Vec<Value> = app.take_steps(requests).await?.iter().map(batch_result).collect();
     Ok(json_value(&json!({"results": results})))
 }

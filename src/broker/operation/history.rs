@@ -1,0 +1,235 @@
+//! The history of an operation.
+//!
+//! An operation that is reserved, attempted and confirmed once stores no history, because its fields tell all of it. The first other
+//! event stores what was derived so far, and later ones are appended. Acks, heartbeats and redeliveries are always derived.
+//!
+//! Record an event **before** changing the fields that it is about.
+
+use smol_str::format_smolstr;
+
+use crate::format::ledger::{Effect, Operation, Settlement};
+use crate::format::note::{self, Event, EventKind, Events};
+use crate::types::WallTime;
+
+/// Maximum number of stored events, and the maximum total length of their texts.
+const EVENTS_MAX: usize = 64;
+const TEXTS_BYTES_MAX: usize = 8192;
+
+/// The first events are never dropped.
+const FIRST_KEPT: usize = 4;
+
+/// Longer texts are truncated.
+const TEXT_BYTES_MAX: usize = 256;
+
+/// Appends an event.
+pub(in crate::broker) fn record(operation: &mut Operation, event: Event) {
+    let mut events = steps(operation);
+    events.list.push(event);
+    store(operation, events);
+}
+
+/// Appends an event of the ordinary sequence, unless the fields will tell it and lose nothing by it.
+pub(in crate::broker) fn record_routine(
+    operation: &mut Operation,
+    kind: EventKind,
+    event: impl FnOnce(EventKind) -> Event,
+) {
+    let is_derivable = match kind {
+        EventKind::Reserved => operation.effect == Effect::None,
+        EventKind::HandedOff | EventKind::Attempted => operation.effect == Effect::Owned,
+        EventKind::Confirmed => matches!(operation.effect, Effect::Owned | Effect::Attempted),
+        _ => false,
+    };
+    if !is_derivable || note::HISTORY.is_on(operation) {
+        record(operation, event(kind));
+    }
+}
+
+/// Makes the effect indeterminate and records why.
+pub(in crate::broker) fn doubt(operation: &mut Operation, reason: &str, time: WallTime) {
+    let open = operation.attempt.as_ref().filter(|_| operation.effect == Effect::Attempted);
+    let (attempt, fence) = open.map(|attempt| (attempt.id.clone(), attempt.fence)).unwrap_or_default();
+    record(
+        operation,
+        Event { attempt, fence, ..Event::new(EventKind::Indeterminate, time).decided("", reason) },
+    );
+    (operation.effect, operation.times.effect, operation.reason) = (Effect::Unknown, time, reason.into());
+}
+
+/// Attributes the events between two versions of an operation to the subject of the request that caused them.
+pub(in crate::broker) fn attribute(before: &Operation, after: &mut Operation, subject: Option<&str>) {
+    if !note::HISTORY.is_on(after) {
+        if note::WORKER.get(after).as_deref() == subject {
+            return;
+        }
+        if let Some(subject) = subject.filter(|_| matches!(before.effect, Effect::None | Effect::Owned)) {
+            return note::WORKER.set(after, &subject.into(), WallTime(0));
+        }
+    } else if subject.is_none() {
+        return;
+    }
+    let total = |events: &Events| events.omitted + events.list.len() as u64;
+    let mut events = steps(after);
+    for (_, event) in (total(&steps(before))..total(&events)).zip(events.list.iter_mut().rev()) {
+        event.subject = subject.unwrap_or_default().into();
+    }
+    store(after, events);
+}
+
+/// Upper bound on the bytes by which one more event without texts grows the operation's record.
+pub(in crate::broker) fn growth(operation: &Operation) -> u64 {
+    let unstored = if note::HISTORY.is_on(operation) { Events::default() } else { derive(operation) };
+    ((unstored.list.len() + 1) * Event::FIXED_BYTES + unstored.text_bytes()) as u64
+}
+
+/// The whole history.
+pub(crate) fn of(operation: &Operation) -> Events {
+    let mut events = steps(operation);
+    let progress = note::HEARTBEAT.get(operation).unwrap_or_default().progress;
+    let settled = |settlement| (operation.settlement == settlement).then_some(operation.times.settled);
+    for (kind, time, reason) in [
+        (EventKind::Heartbeat, note::HEARTBEAT.time(operation), &*progress),
+        (EventKind::AckAttempted, note::ACK_ATTEMPT.time(operation), ""),
+        (EventKind::Acknowledged, settled(Settlement::Acknowledged), ""),
+        (EventKind::Settled, settled(Settlement::ByLane), ""),
+        (EventKind::Redelivered, note::REDELIVERED.time(operation), ""),
+    ] {
+        let Some(time) = time.filter(|_| events.list.iter().all(|stored| stored.kind != kind)) else {
+            continue;
+        };
+        let position = events.list.iter().rposition(|event| event.at <= time).map_or(0, |last| last + 1);
+        events.list.insert(position, Event::new(kind, time).decided("", reason));
+    }
+    events
+}
+
+fn steps(operation: &Operation) -> Events {
+    note::HISTORY.get(operation).unwrap_or_else(|| derive(operation))
+}
+
+/// The events that the fields tell. For an operation from before format version 3, that is the latest of each kind.
+fn derive(operation: &Operation) -> Events {
+    let Operation { times, fence, ref reason, ref decided_by, .. } = *operation;
+    let subject = note::WORKER.get(operation).unwrap_or_default();
+    let by_worker = |event| Event { fence, subject: subject.clone(), ..event };
+    let mut list = vec![Event::new(EventKind::Received, times.received)];
+    if times.reserved != WallTime(0) {
+        list.push(Event { fence, ..Event::new(EventKind::Reserved, times.reserved) });
+    }
+    if let Some(reference) = &operation.handoff
+        && (operation.effect, operation.attempts, decided_by.is_empty()) == (Effect::Pending, 0, true)
+    {
+        list.push(Event {
+            result: reference.clone(),
+            ..by_worker(Event::new(EventKind::HandedOff, times.effect))
+        });
+    }
+    if let Some(attempt) = &operation.attempt {
+        let event = by_worker(Event::new(EventKind::Attempted, attempt.opened));
+        list.push(Event { attempt: attempt.id.clone(), fence: attempt.fence, ..event });
+    }
+    list.extend(
+        operation.evidence.iter().map(|known| by_worker(Event::reporting(EventKind::Confirmed, known))),
+    );
+    list.extend(
+        note::contrary_results(operation).map(|known| Event::reporting(EventKind::ContraryResult, known)),
+    );
+    if operation.settlement == Settlement::Terminal {
+        list.push(Event::new(EventKind::Terminated, times.settled).decided(decided_by, reason));
+    } else if operation.effect == Effect::Unknown {
+        list.push(Event::new(EventKind::Indeterminate, times.effect).decided("", reason));
+    }
+    list.sort_by_key(|event| event.at);
+    Events { omitted: 0, list }
+}
+
+/// The longest prefix of a text that has at most this many bytes.
+pub(in crate::broker) fn prefix(text: &str, bytes: usize) -> &str {
+    (0..=bytes.min(text.len())).rev().find_map(|end| text.get(..end)).unwrap_or_default()
+}
+
+fn store(operation: &mut Operation, mut events: Events) {
+    for text in events.list.iter_mut().flat_map(Event::texts_mut).filter(|text| text.len() > TEXT_BYTES_MAX) {
+        *text = format_smolstr!("{}…", prefix(text, TEXT_BYTES_MAX - '…'.len_utf8()));
+    }
+    // The first events and the newest one always fit.
+    const _: () = assert!((FIRST_KEPT + 1) * 6 * TEXT_BYTES_MAX <= TEXTS_BYTES_MAX);
+    while events.list.len() > EVENTS_MAX || events.text_bytes() > TEXTS_BYTES_MAX {
+        events.list.remove(FIRST_KEPT);
+        events.omitted += 1;
+    }
+    note::WORKER.remove(operation);
+    note::HISTORY.set(operation, &events, WallTime(0));
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::broker::operation::steps::{Context, Step, take};
+    use crate::format::contract::Contract;
+    use crate::format::ledger::Evidence;
+    use crate::types::{LeaseId, LogTime};
+
+    /// Reserves, attempts and confirms, with a subject for each of the last two steps.
+    fn carry_out(operation: Operation, [attempted, confirmed]: [Option<&str>; 2]) -> Arc<Operation> {
+        let evidence =
+            Evidence { result: "r".into(), source: "s".into(), observed: WallTime(9), recorded: WallTime(0) };
+        let (mut operation, contract) = (Arc::new(operation), &Contract::default());
+        for (time, step, subject) in [
+            (1, Step::Reserve { lease: LeaseId(1) }, None),
+            (2, Step::Attempt { id: "a".to_owned() }, attempted),
+            (3, Step::Confirm { evidence }, confirmed),
+        ] {
+            let (before, stamp) = (Arc::clone(&operation), WallTime(time));
+            let context = Context {
+                contract,
+                now: LogTime(0),
+                stamp,
+                fence_min: 7,
+                owner_lives: time > 1,
+                proved: Some(7),
+            };
+            assert_eq!(take(&mut operation, &step, &context), Ok(()));
+            attribute(&before, Arc::make_mut(&mut operation), subject);
+        }
+        operation
+    }
+
+    #[test]
+    fn an_uneventful_operation_stores_no_history() {
+        assert_eq!(carry_out(Operation::default(), [None, None]).anomalies.capacity(), 0);
+        assert!(!note::HISTORY.is_on(&carry_out(Operation::default(), [Some("a"), Some("a")])));
+    }
+
+    #[test]
+    fn a_derived_history_equals_a_stored_one() {
+        let mut storing = Operation::default();
+        store(&mut storing, derive(&Operation::default()));
+        for attempted in [None, Some("a")] {
+            for confirmed in [None, Some("a"), Some("b")] {
+                let history = of(&carry_out(Operation::default(), [attempted, confirmed]));
+                assert_eq!(history, of(&carry_out(storing.clone(), [attempted, confirmed])));
+                let subjects: Vec<&str> = history.list.iter().map(|event| &*event.subject).collect();
+                assert_eq!(subjects, ["", "", attempted.unwrap_or(""), confirmed.unwrap_or("")]);
+            }
+        }
+    }
+
+    #[test]
+    fn a_long_history_keeps_its_first_and_newest_events() {
+        for reason in [String::new(), "é".repeat(2048)] {
+            let mut operation = Operation::default();
+            for time in 1..200 {
+                record(
+                    &mut operation,
+                    Event::new(EventKind::Failed, WallTime(time)).decided(&reason, &reason),
+                );
+            }
+            let events = of(&operation);
+            assert!(events.list.len() <= EVENTS_MAX && events.text_bytes() <= TEXTS_BYTES_MAX);
+            assert!(events.list.iter().map(|event| event.at.0).eq((0..4).chain(4 + events.omitted..200)));
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! Ledger attributes that outlive queues and consumer groups, as operations do.
+
+use std::sync::Arc;
+
+use super::{Attribute, Key, Owner};
+use crate::format::DecodeError;
+use crate::format::ledger::ContractDef;
+use crate::format::wire::{Reader, put_varint, put_varint_text};
+use crate::types::{QueueId, WallTime};
+
+/// One version of a contract, with the names that its operations' ids were computed from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ContractVersion {
+    pub(crate) queue_id: QueueId,
+    pub(crate) queue: Arc<str>,
+    pub(crate) group: Arc<str>,
+    /// JSON pointer to the schema version in a payload.
+    pub(crate) schema_pointer: Option<Arc<str>>,
+    pub(crate) def: ContractDef,
+}
+
+impl ContractVersion {
+    /// Keys order the versions by queue, and then by the time at which they took effect.
+    pub(crate) fn key(queue: QueueId, from: WallTime) -> Key {
+        Key::new(Owner::Log, u128::from(queue.0) << 64 | u128::from(from.0))
+    }
+}
+
+impl Attribute for ContractVersion {
+    const KIND: u8 = 73;
+    const NAME: &'static str = "contractVersion";
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.queue_id.0);
+        for text in [&*self.queue, &*self.group, self.schema_pointer.as_deref().unwrap_or_default()] {
+            put_varint_text(out, text);
+        }
+        self.def.encode(out);
+    }
+
+    fn decode(bytes: &[u8]) -> Result<ContractVersion, DecodeError> {
+        let mut reader = Reader::new(Self::NAME, bytes);
+        Ok(ContractVersion {
+            queue_id: QueueId(reader.varint()?),
+            queue: reader.varint_text("queue")?.into(),
+            group: reader.varint_text("group")?.into(),
+            schema_pointer: Some(reader.varint_text("schema pointer")?)
+                .filter(|text| !text.is_empty())
+                .map(Arc::from),
+            def: ContractDef::decode(reader.rest())?,
+        })
+    }
+}
+
+/// Ledger entries before this time were written by a version that recorded no history.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct HistorySince(pub(crate) WallTime);
+
+impl Attribute for HistorySince {
+    const KIND: u8 = 74;
+    const NAME: &'static str = "historySince";
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.0.0);
+    }
+
+    fn decode(bytes: &[u8]) -> Result<HistorySince, DecodeError> {
+        let mut reader = Reader::new(Self::NAME, bytes);
+        let since = HistorySince(WallTime(reader.varint()?));
+        reader.end().map(|()| since)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::{GroupId, LeaseId};
+
+    #[test]
+    fn a_stored_contract_version_does_not_change() {
+        let def = ContractDef {
+            group: GroupId(2),
+            version: 3,
+            changed: WallTime(4),
+            since: LeaseId(5),
+            contract: Arc::default(),
+        };
+        let mut stored = b"\x07\x01q\x01g\x02/v".to_vec();
+        def.encode(&mut stored);
+        let version = ContractVersion {
+            queue_id: QueueId(7),
+            queue: "q".into(),
+            group: "g".into(),
+            schema_pointer: Some("/v".into()),
+            def,
+        };
+        let mut encoded = Vec::new();
+        version.encode(&mut encoded);
+        assert_eq!(encoded, stored);
+        assert_eq!(ContractVersion::decode(&stored), Ok(version));
+        stored.push(0);
+        assert!(ContractVersion::decode(&stored).is_err());
+    }
+}

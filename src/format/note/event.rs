@@ -1,0 +1,182 @@
+//! The events of an operation's history and their encoding.
+
+use std::fmt::Write as _;
+
+use smol_str::SmolStr;
+
+use super::NoteValue;
+use crate::format::ledger::Evidence;
+use crate::types::WallTime;
+
+/// What happened to an operation. `docs/EVIDENCE.md` describes each kind.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum EventKind {
+    #[default]
+    Received,
+    Reserved,
+    Claimed,
+    HandedOff,
+    Attempted,
+    Confirmed,
+    Denied,
+    Indeterminate,
+    Failed,
+    ReconciledHappened,
+    ReconciledDidNotHappen,
+    ContraryResult,
+    Terminated,
+    Reopened,
+    Released,
+    Parked,
+    DeadLettered,
+    Replayed,
+    Compensated,
+    Heartbeat,
+    AckAttempted,
+    Acknowledged,
+    Settled,
+    Redelivered,
+}
+
+/// The name of each kind, on disk and on the wire.
+pub(super) const NAMES: [(EventKind, &str); 24] = [
+    (EventKind::Received, "received"),
+    (EventKind::Reserved, "reserved"),
+    (EventKind::Claimed, "claimed"),
+    (EventKind::HandedOff, "handed_off"),
+    (EventKind::Attempted, "attempted"),
+    (EventKind::Confirmed, "confirmed"),
+    (EventKind::Denied, "denied"),
+    (EventKind::Indeterminate, "indeterminate"),
+    (EventKind::Failed, "failed"),
+    (EventKind::ReconciledHappened, "reconciled_happened"),
+    (EventKind::ReconciledDidNotHappen, "reconciled_did_not_happen"),
+    (EventKind::ContraryResult, "contrary_result"),
+    (EventKind::Terminated, "terminated"),
+    (EventKind::Reopened, "reopened"),
+    (EventKind::Released, "released"),
+    (EventKind::Parked, "parked"),
+    (EventKind::DeadLettered, "dead_lettered"),
+    (EventKind::Replayed, "replayed"),
+    (EventKind::Compensated, "compensated"),
+    (EventKind::Heartbeat, "heartbeat"),
+    (EventKind::AckAttempted, "ack_attempted"),
+    (EventKind::Acknowledged, "acknowledged"),
+    (EventKind::Settled, "settled"),
+    (EventKind::Redelivered, "redelivered"),
+];
+
+impl EventKind {
+    pub(crate) fn name(self) -> &'static str {
+        NAMES.iter().find(|(kind, _)| *kind == self).map_or("", |(_, name)| name)
+    }
+}
+
+/// One event. A field that does not apply is empty or 0.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Event {
+    pub(crate) kind: EventKind,
+    pub(crate) at: WallTime,
+    pub(crate) fence: u64,
+    /// When the client saw the result.
+    pub(crate) observed: WallTime,
+    pub(crate) attempt: SmolStr,
+    /// A result id, or the reference of a handoff.
+    pub(crate) result: SmolStr,
+    /// The source that the client named.
+    pub(crate) source: SmolStr,
+    pub(crate) reason: SmolStr,
+    /// The name that the client gave.
+    pub(crate) by: SmolStr,
+    /// The authenticated subject of the request.
+    pub(crate) subject: SmolStr,
+}
+
+impl Event {
+    /// Upper bound on the encoded size of an event without its texts.
+    pub(crate) const FIXED_BYTES: usize = 120;
+
+    pub(crate) fn new(kind: EventKind, at: WallTime) -> Event {
+        Event { kind, at, ..Event::default() }
+    }
+
+    /// An event that reports this evidence.
+    pub(crate) fn reporting(kind: EventKind, evidence: &Evidence) -> Event {
+        let Evidence { result, source, observed, recorded } = evidence.clone();
+        Event { result, source, observed, ..Event::new(kind, recorded) }
+    }
+
+    /// Adds who decided, and why.
+    pub(crate) fn decided(self, by: &str, reason: &str) -> Event {
+        Event { by: by.into(), reason: reason.into(), ..self }
+    }
+
+    fn texts(&self) -> [&SmolStr; 6] {
+        [&self.attempt, &self.result, &self.source, &self.reason, &self.by, &self.subject]
+    }
+
+    pub(crate) fn texts_mut(&mut self) -> [&mut SmolStr; 6] {
+        [
+            &mut self.attempt,
+            &mut self.result,
+            &mut self.source,
+            &mut self.reason,
+            &mut self.by,
+            &mut self.subject,
+        ]
+    }
+}
+
+/// A list of events, oldest first.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Events {
+    /// The number of events that were dropped to limit its size.
+    pub(crate) omitted: u64,
+    pub(crate) list: Vec<Event>,
+}
+
+impl Events {
+    /// The total length of the events' texts.
+    pub(crate) fn text_bytes(&self) -> usize {
+        self.list.iter().flat_map(Event::texts).map(SmolStr::len).sum()
+    }
+}
+
+/// Removes the text up to the next `end`, and `end` itself.
+fn take<'a>(rest: &mut &'a str, end: char) -> Option<&'a str> {
+    let (word, after) = rest.split_once(end)?;
+    *rest = after;
+    Some(word)
+}
+
+impl NoteValue for Events {
+    fn encode(&self) -> SmolStr {
+        let mut out = String::with_capacity(self.text_bytes() + self.list.len() * Event::FIXED_BYTES);
+        let _ = write!(out, "{} ", self.omitted);
+        for event in &self.list {
+            let _ = write!(out, "{} {} {} {} ", event.kind.name(), event.at.0, event.fence, event.observed.0);
+            for text in event.texts() {
+                let _ = write!(out, "{}:{text}", text.len());
+            }
+        }
+        out.into()
+    }
+
+    fn decode(mut rest: &str) -> Option<Events> {
+        let mut events = Events { omitted: take(&mut rest, ' ')?.parse().ok()?, list: Vec::new() };
+        while !rest.is_empty() {
+            let name = take(&mut rest, ' ')?;
+            let (kind, _) = NAMES.into_iter().find(|(_, known)| *known == name)?;
+            let mut number = || take(&mut rest, ' ')?.parse().ok();
+            let (at, fence, observed) = (WallTime(number()?), number()?, WallTime(number()?));
+            let mut event = Event { fence, observed, ..Event::new(kind, at) };
+            for field in event.texts_mut() {
+                let length = take(&mut rest, ':')?.parse().ok()?;
+                let (text, after) = rest.split_at_checked(length)?;
+                (*field, rest) = (text.into(), after);
+            }
+            events.list.push(event);
+        }
+        Some(events)
+    }
+}

@@ -1,0 +1,200 @@
+//! Notes: typed facts that the broker keeps with an operation.
+//!
+//! `Operation` is a released type that cannot gain fields, so a note is carried as an entry of `Operation::anomalies` whose source
+//! begins with NUL. It commits, checkpoints and is archived with its operation. Only this module knows that encoding.
+
+mod event;
+#[cfg(test)]
+mod tests;
+
+use std::marker::PhantomData;
+
+use smol_str::{SmolStr, format_smolstr};
+
+pub(crate) use self::event::{Event, EventKind, Events};
+use super::ledger::{Delivery, Evidence, Operation, Place};
+use crate::types::{LeaseId, Offset, OperationId, PartitionId, WallTime};
+
+/// A `completed` ack arrived without evidence. The end of this lease makes the effect indeterminate.
+pub(crate) const UNPROVEN_ACK: Note<LeaseId> = Note::new("\0unproven_ack");
+/// Digests of the applied requests that allowed another attempt, newest first.
+pub(crate) const DECISIONS: Note<Vec<u64>> = Note::new("\0decisions");
+/// The terminal policy ended the operation, and the broker routes its messages without waiting for a worker.
+pub(crate) const EXHAUSTED: Note<()> = Note::new("\0exhausted");
+/// The effect is indeterminate only because a restore lost part of the log.
+pub(crate) const RESTORED: Note<()> = Note::new("\0restored");
+/// The delivery that the statement credits with the acknowledgement.
+pub(crate) const ACKNOWLEDGED: Note<Delivery> = Note::new("\0acknowledged");
+/// The latest delivery of a message that had already been acknowledged.
+pub(crate) const REDELIVERED: Note<Delivery> = Note::new("\0redelivered");
+/// The history, once it can no longer be derived from the operation's fields.
+pub(crate) const HISTORY: Note<Events> = Note::new("\0history");
+/// The authenticated subject of the steps in a derived history.
+pub(crate) const WORKER: Note<SmolStr> = Note::new("\0worker");
+/// The first `completed` ack, if the settlement time does not tell when it arrived.
+pub(crate) const ACK_ATTEMPT: Note<()> = Note::new("\0ack_attempt");
+/// The schema version of the first message that had one.
+pub(crate) const SCHEMA_VERSION: Note<SmolStr> = Note::new("\0schema_version");
+/// The latest heartbeat.
+pub(crate) const HEARTBEAT: Note<Heartbeat> = Note::new("\0heartbeat");
+/// Evidence of compensation, oldest first.
+pub(crate) const COMPENSATIONS: Note<Events> = Note::new("\0compensations");
+/// On a conflicting operation: the operation that used its key first.
+pub(crate) const CONFLICTS_WITH: Note<OperationId> = Note::new("\0conflicts_with");
+
+/// The value of a note.
+pub(crate) trait NoteValue: Sized {
+    fn encode(&self) -> SmolStr;
+    fn decode(text: &str) -> Option<Self>;
+}
+
+/// A kind of note with values of type `T`. An operation has at most one note of each kind.
+pub(crate) struct Note<T> {
+    source: &'static str,
+    value: PhantomData<T>,
+}
+
+impl<T: NoteValue> Note<T> {
+    const fn new(source: &'static str) -> Note<T> {
+        Note { source, value: PhantomData }
+    }
+
+    fn entry<'a>(&self, operation: &'a Operation) -> Option<&'a Evidence> {
+        operation.anomalies.iter().find(|entry| entry.source == self.source)
+    }
+
+    pub(crate) fn get(&self, operation: &Operation) -> Option<T> {
+        T::decode(&self.entry(operation)?.result)
+    }
+
+    /// When the note was last set.
+    pub(crate) fn time(&self, operation: &Operation) -> Option<WallTime> {
+        self.entry(operation).map(|entry| entry.recorded)
+    }
+
+    pub(crate) fn is_on(&self, operation: &Operation) -> bool {
+        self.entry(operation).is_some()
+    }
+
+    /// Whether the note was set between two versions of an operation.
+    pub(crate) fn is_new(&self, before: Option<&Operation>, after: &Operation) -> bool {
+        self.entry(after).is_some_and(|entry| Some(entry) != before.and_then(|before| self.entry(before)))
+    }
+
+    pub(crate) fn set(&self, operation: &mut Operation, value: &T, recorded: WallTime) {
+        self.remove(operation);
+        let (result, source) = (value.encode(), SmolStr::new_static(self.source));
+        operation.anomalies.reserve_exact(1);
+        // Results stay at the end, in order of arrival.
+        operation.anomalies.insert(0, Evidence { result, source, observed: WallTime(0), recorded });
+    }
+
+    pub(crate) fn remove(&self, operation: &mut Operation) {
+        operation.anomalies.retain(|entry| entry.source != self.source);
+    }
+}
+
+/// Whether a source is reserved for notes.
+pub(crate) fn is_reserved(source: &str) -> bool {
+    source.starts_with('\0')
+}
+
+/// The reported results that contradict the record, oldest first.
+pub(crate) fn contrary_results(operation: &Operation) -> impl Iterator<Item = &Evidence> {
+    operation.anomalies.iter().filter(|entry| !is_reserved(&entry.source))
+}
+
+/// The delivery whose acknowledgement settled the operation.
+pub(crate) fn acknowledged_delivery(operation: &Operation) -> Option<Delivery> {
+    ACKNOWLEDGED.get(operation).or_else(|| {
+        let passed = operation.deliveries.iter().rfind(|known| known.place == Place::Passed);
+        passed.or(operation.deliveries.last()).copied()
+    })
+}
+
+/// An owner's report that its work is advancing.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Heartbeat {
+    /// Heartbeats of all owners so far.
+    pub(crate) count: u64,
+    pub(crate) progress: SmolStr,
+}
+
+impl NoteValue for Heartbeat {
+    fn encode(&self) -> SmolStr {
+        format_smolstr!("{} {}", self.count, self.progress)
+    }
+
+    fn decode(text: &str) -> Option<Heartbeat> {
+        let (count, progress) = text.split_once(' ')?;
+        Some(Heartbeat { count: count.parse().ok()?, progress: progress.into() })
+    }
+}
+
+impl NoteValue for () {
+    fn encode(&self) -> SmolStr {
+        SmolStr::default()
+    }
+
+    fn decode(_: &str) -> Option<()> {
+        Some(())
+    }
+}
+
+impl NoteValue for SmolStr {
+    fn encode(&self) -> SmolStr {
+        self.clone()
+    }
+
+    fn decode(text: &str) -> Option<SmolStr> {
+        Some(text.into())
+    }
+}
+
+impl NoteValue for LeaseId {
+    fn encode(&self) -> SmolStr {
+        format_smolstr!("{:x}", self.0)
+    }
+
+    fn decode(text: &str) -> Option<LeaseId> {
+        u128::from_str_radix(text, 16).ok().map(LeaseId)
+    }
+}
+
+impl NoteValue for OperationId {
+    fn encode(&self) -> SmolStr {
+        format_smolstr!("{:x}", self.0)
+    }
+
+    fn decode(text: &str) -> Option<OperationId> {
+        u128::from_str_radix(text, 16).ok().map(OperationId)
+    }
+}
+
+impl NoteValue for Vec<u64> {
+    fn encode(&self) -> SmolStr {
+        self.iter().map(|digest| format!("{digest:016x}")).collect::<Vec<_>>().join(" ").into()
+    }
+
+    fn decode(text: &str) -> Option<Vec<u64>> {
+        text.split(' ').map(|digest| u64::from_str_radix(digest, 16).ok()).collect()
+    }
+}
+
+/// Lease and place are not stored.
+impl NoteValue for Delivery {
+    fn encode(&self) -> SmolStr {
+        format_smolstr!("{} {} {}", self.partition.0, self.offset.0, self.count)
+    }
+
+    fn decode(text: &str) -> Option<Delivery> {
+        let mut numbers = text.split(' ');
+        Some(Delivery {
+            partition: PartitionId(numbers.next()?.parse().ok()?),
+            offset: Offset(numbers.next()?.parse().ok()?),
+            count: numbers.next()?.parse().ok()?,
+            lease: LeaseId(0),
+            place: Place::Passed,
+        })
+    }
+}

@@ -1,0 +1,111 @@
+//! Links from messages and dead letters to their operations.
+
+use serde_json::{Value, json};
+
+use crate::broker::command::{ContractQuery, OperationView};
+use crate::broker::dead_letters::DeadLetterRow;
+use crate::broker::evidence::steps::Standing;
+use crate::format::attribute::catalog::ContractVersion;
+use crate::http::App;
+use crate::http::codec::page;
+use crate::http::routing::ApiError;
+use crate::service::evidence::lookup::{distinct, message_probes};
+use crate::service::read::Loaded;
+use crate::types::{Offset, PartitionId};
+
+/// The address of a message, and the only consumer group of interest, if any.
+struct Source<'a> {
+    queue: &'a str,
+    group: Option<&'a str>,
+    place: (PartitionId, Offset),
+}
+
+/// The operations of each message.
+async fn operations(
+    app: &App,
+    sources: &[Source<'_>],
+    loaded: &[Loaded],
+) -> Result<Vec<Vec<OperationView>>, ApiError> {
+    if sources.is_empty() || app.meters().contract_versions.get() == 0 {
+        return Ok(Vec::new());
+    }
+    let versions = app.identities(ContractQuery::default()).await?;
+    let mut probes = Vec::new();
+    for (source, loaded) in sources.iter().zip(loaded) {
+        let applies = |version: &&ContractVersion| {
+            *version.queue == *source.queue && source.group.is_none_or(|group| *version.group == *group)
+        };
+        page::rows(loaded, |_, entry| {
+            probes.push(entry.map_or_else(Vec::new, |entry| {
+                message_probes(versions.iter().filter(applies), source.place, entry)
+            }));
+        });
+    }
+    let mut found = app.probe(&probes.concat()).await?.into_iter();
+    let each = sources.iter().zip(&probes).map(|(source, probes)| {
+        let mut views = distinct(found.by_ref().take(probes.len()).collect());
+        // The same key under another contract version, or in a deleted queue of this name, is another operation.
+        views.retain(|view| {
+            let deliveries = &view.operation.deliveries;
+            let is_current = versions
+                .iter()
+                .find(|version| *version.queue == *source.queue && version.group == view.group)
+                .is_some_and(|newest| {
+                    newest.queue_id == view.operation.queue
+                        && newest.def.contract.scope == view.contract.scope
+                });
+            is_current || deliveries.iter().any(|known| (known.partition, known.offset) == source.place)
+        });
+        views
+    });
+    Ok(each.collect())
+}
+
+/// Adds `operations` to a message that has any.
+pub(crate) async fn put_operations(
+    app: &App,
+    message: &mut Value,
+    queue: &str,
+    place: (PartitionId, Offset),
+    loaded: &[Loaded],
+) -> Result<(), ApiError> {
+    let views =
+        operations(app, &[Source { queue, group: None, place }], loaded).await?.pop().unwrap_or_default();
+    let links = views.iter().map(|view| {
+        json!({"group": &*view.group, "operationId": view.operation.id.text(), "state": Standing::of(&view.operation).name()})
+    });
+    if let Some(message) = message.as_object_mut().filter(|_| !views.is_empty()) {
+        message.insert("operations".to_owned(), links.collect());
+    }
+    Ok(())
+}
+
+/// The operations of a page of dead letters.
+pub(crate) struct LetterLinks(Vec<Vec<OperationView>>);
+
+impl LetterLinks {
+    pub(crate) async fn find(
+        app: &App,
+        rows: &[DeadLetterRow],
+        loaded: &[Loaded],
+    ) -> Result<LetterLinks, ApiError> {
+        let sources: Vec<Source<'_>> = rows
+            .iter()
+            .map(|row| Source {
+                queue: &row.queue,
+                group: Some(&row.group),
+                place: (row.partition, row.offset),
+            })
+            .collect();
+        operations(app, &sources, loaded).await.map(LetterLinks)
+    }
+
+    /// Adds `operationId` to the row at this index, if it has an operation.
+    pub(crate) fn add(&self, index: usize, mut row: Value) -> Value {
+        if let Some((view, row)) = self.0.get(index).and_then(|views| views.first()).zip(row.as_object_mut())
+        {
+            row.insert("operationId".to_owned(), view.operation.id.text().into());
+        }
+        row
+    }
+}

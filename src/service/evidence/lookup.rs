@@ -1,0 +1,232 @@
+//! Finds operations by key, transaction id or message, and reads the messages that an operation links to.
+//!
+//! A key is hashed here exactly as at admission. It never reaches the broker or the ledger.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use serde_json::{Map, Value, json};
+
+use super::identity::{Asker, Asking, scalar_at};
+use super::record::full_record;
+use crate::broker::command::{Admission, ContractQuery, Intent, OperationView};
+use crate::broker::evidence::catalog::Versions;
+use crate::broker::evidence::find::{Find, Probe};
+use crate::broker::query::links::{Describe, Located, WithTransactionId};
+use crate::broker::state::ledger::report::OperationReport;
+use crate::format::attribute::catalog::ContractVersion;
+use crate::format::entry::Entry;
+use crate::format::id_hash;
+use crate::service::error::clip;
+use crate::service::{Error, Service, read};
+use crate::types::{Offset, PartitionId, QueueId};
+
+/// The transaction id of a replayed dead letter starts with this.
+const REPLAY_PREFIX: &str = "dlq:";
+
+/// Longer keys are shown truncated.
+const KEY_BYTES_MAX: usize = 1024;
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Lookup<'a> {
+    Key(&'a str),
+    TransactionId(&'a str),
+}
+
+pub(crate) struct Found {
+    /// Oldest first.
+    pub(crate) operations: Vec<OperationView>,
+    /// Why the result may be incomplete.
+    pub(crate) warning: Option<&'static str>,
+}
+
+/// How much of an operation's messages its record shows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Links {
+    None,
+    Messages,
+    /// Also a key that comes from the payload.
+    MessagesAndKey,
+}
+
+fn asker(version: &ContractVersion) -> Asker<'_> {
+    Asker::new(version.queue_id, &version.group, &version.def.contract)
+}
+
+fn identify(
+    version: &ContractVersion,
+    (partition, offset): (PartitionId, Offset),
+    entry: &Entry<'_>,
+) -> Intent {
+    asker(version).identify(&Asking {
+        partition,
+        offset,
+        transaction_id: &entry.transaction_id,
+        payload: entry.payload,
+    })
+}
+
+/// The probes for the operations of a message under these contract versions.
+pub(crate) fn message_probes<'a>(
+    versions: impl Iterator<Item = &'a ContractVersion>,
+    place @ (partition, offset): (PartitionId, Offset),
+    entry: &Entry<'_>,
+) -> Vec<Probe> {
+    let mut probes = Vec::new();
+    for version in versions {
+        let intent = identify(version, place, entry);
+        probes.push(Probe::Message(version.def.group, Admission { partition, offset, intent }));
+        if !intent.is_keyed && entry.transaction_id.starts_with(REPLAY_PREFIX) {
+            probes.push(Probe::Key(asker(version).keyless_replay(&entry.transaction_id)));
+        }
+    }
+    probes
+}
+
+/// Removes repeated operations and orders the rest by the time at which they were received.
+pub(crate) fn distinct(found: Vec<Vec<OperationView>>) -> Vec<OperationView> {
+    let mut seen = BTreeSet::new();
+    let mut views: Vec<_> =
+        found.into_iter().flatten().filter(|view| seen.insert(view.operation.id)).collect();
+    views.sort_by_key(|view| (view.operation.times.received, view.operation.id));
+    views
+}
+
+impl Service {
+    /// One contract version for each way in which operations were identified, newest first.
+    pub(crate) async fn identities(&self, names: ContractQuery) -> Result<Vec<ContractVersion>, Error> {
+        let versions = self.within(Duration::ZERO, self.handle()?.run(Versions(names))).await?;
+        let mut seen = BTreeSet::new();
+        let identities = versions.iter().rev().filter(|&version| {
+            let contract = &*version.def.contract;
+            let fingerprint = (contract.fingerprint_version, &contract.fingerprint_fields);
+            seen.insert((version.queue_id, &version.group, &contract.scope, &contract.key, fingerprint))
+        });
+        Ok(identities.cloned().collect())
+    }
+
+    /// The operations of each probe.
+    pub(crate) async fn probe(&self, probes: &[Probe]) -> Result<Vec<Vec<OperationView>>, Error> {
+        let mut found = Vec::with_capacity(probes.len());
+        for some in probes.chunks(Find::PROBES_MAX) {
+            found.extend(self.within(Duration::ZERO, self.handle()?.run(Find::new(some.to_vec()))).await?);
+        }
+        Ok(found)
+    }
+
+    /// Finds operations under the current and former contracts that match `names`.
+    pub(crate) async fn find_operations(
+        &self,
+        lookup: Lookup<'_>,
+        names: ContractQuery,
+    ) -> Result<Found, Error> {
+        let (handle, versions) = (self.handle()?, self.identities(names).await?);
+        let (Lookup::Key(text) | Lookup::TransactionId(text)) = lookup;
+        let (mut probes, mut searched) = (Vec::new(), BTreeSet::<QueueId>::new());
+        for version in &versions {
+            if matches!(lookup, Lookup::Key(_)) || version.def.contract.key.is_none() {
+                probes.extend(asker(version).ids_of_key(text).map(Probe::Key));
+            } else {
+                searched.insert(version.queue_id);
+            }
+        }
+        let mut warning = None;
+        if !searched.is_empty() {
+            let search = WithTransactionId::new(id_hash(handle.log(), text), searched.into_iter().collect());
+            let messages = self.within(Duration::ZERO, handle.run(search)).await?;
+            warning = match messages.len() {
+                0 => Some(
+                    "no retained message has this transaction id; if the operationKey is a payload field and the message has expired, search by key",
+                ),
+                WithTransactionId::FOUND_MAX.. => {
+                    Some("too many messages have this transaction id to search them all; search by key")
+                }
+                _ => None,
+            };
+            for Located { queue, partition, offset, piece, .. } in messages {
+                let read = read::one(self, piece, |entry| {
+                    message_probes(
+                        versions.iter().filter(|version| version.queue_id == queue),
+                        (partition, offset),
+                        entry,
+                    )
+                });
+                probes.extend(read.await?);
+            }
+        }
+        let operations = distinct(self.probe(&probes).await?);
+        let has_searched = probes.iter().any(|probe| matches!(probe, Probe::Message(..)));
+        Ok(Found { warning: warning.filter(|_| has_searched || operations.is_empty()), operations })
+    }
+
+    pub(crate) async fn operation_report(&self, id: &str) -> Result<OperationReport, Error> {
+        let task = Describe::new(vec![self.operation(id).await?], false);
+        let report = self.within(Duration::ZERO, self.handle()?.run(task)).await?.pop();
+        report.map(|(report, _)| report).ok_or_else(|| Error::internal("the broker did not return a result"))
+    }
+
+    /// The full record of each operation.
+    pub(crate) async fn records(
+        &self,
+        views: Vec<OperationView>,
+        links: Links,
+    ) -> Result<Vec<Map<String, Value>>, Error> {
+        let mut records = Vec::with_capacity(views.len());
+        if views.is_empty() {
+            return Ok(records);
+        }
+        let task = Describe::new(views, links != Links::None);
+        for (report, messages) in self.within(Duration::ZERO, self.handle()?.run(task)).await? {
+            let (mut record, mut shown) = (full_record(&report), Vec::new());
+            for message in messages {
+                match read::one(self, message.piece.clone(), |entry| link(&report, &message, entry, links))
+                    .await
+                {
+                    Ok(Some((link, key))) => {
+                        shown.push(link);
+                        if let Some(key) = key {
+                            record.entry("key").or_insert_with(|| clip(&key, KEY_BYTES_MAX).into());
+                        }
+                    }
+                    // An unreadable message is logged, and must not hide the record.
+                    Err(error) if error.is_timeout() => return Err(error),
+                    Ok(None) | Err(_) => {}
+                }
+            }
+            record.extend((links != Links::None).then(|| ("messages".to_owned(), shown.into())));
+            records.push(record);
+        }
+        Ok(records)
+    }
+}
+
+/// The link to a message, and its key. `None` if another message has taken its offset after a restore.
+fn link(
+    report: &OperationReport,
+    message: &Located,
+    entry: &Entry<'_>,
+    links: Links,
+) -> Option<(Value, Option<String>)> {
+    let (operation, version) = (&report.view.operation, report.cited.as_ref()?);
+    let intent = identify(version, (message.partition, message.offset), entry);
+    let is_replay = intent.operation != operation.id && entry.transaction_id.starts_with(REPLAY_PREFIX);
+    let is_bound = intent.operation == operation.id || operation.conflicting || is_replay;
+    if !is_bound || intent.fingerprint != operation.fingerprint {
+        return None;
+    }
+    let key = match &version.def.contract.key {
+        None => (!is_replay).then(|| entry.transaction_id.to_string()),
+        Some(pointer) if links == Links::MessagesAndKey => {
+            scalar_at(entry.payload, pointer).map(String::from)
+        }
+        Some(_) => None,
+    };
+    let link = json!({
+        "partitionId": message.partition.to_string(),
+        "partition": &*message.partition_name,
+        "offset": message.offset.0,
+        "transactionId": &*entry.transaction_id,
+        "messageId": entry.id.text(),
+    });
+    Some((link, key))
+}
