@@ -14,7 +14,7 @@ use comb::cursor::read_body;
 use comb::format::checkpoint::Decoder;
 use comb::format::delta::Delta;
 use comb::format::ledger::{LedgerDelta, Operation};
-use comb::http::evidence::{record, statement};
+use comb::http::evidence::{full_record, full_statement, record};
 use comb::io::{Fs as _, FsFile as _, OpenMode, ReadAt as _};
 use comb::types::{FileNumber, IdHash, OperationId, Seq};
 use serde_json::{Map, Value, json};
@@ -24,6 +24,19 @@ use crate::failure::Failure;
 use crate::groups::each_group;
 use crate::output::{Output, relative};
 use crate::table::{Table, shown};
+
+const HISTORY_COLUMNS: [&str; 7] = ["at", "event", "attemptId", "resultId", "by", "subject", "reason"];
+
+/// The fields of the record that follow the history in text output.
+const SUMMARY_FIELDS: [&str; 7] = [
+    "verdict",
+    "schemaVersion",
+    "ackAttemptedAt",
+    "conflictsWith",
+    "deadLetters",
+    "historyOmitted",
+    "notRecorded",
+];
 
 /// A field of the operation's public record, what it was and what it is.
 struct Change {
@@ -82,15 +95,15 @@ pub(crate) fn run(directory: &mut Directory, id: &str, output: &Output) -> Resul
             "the records of operation {id} do not match its state in the ledger; please report this with the output of `combctl dump --operation {id}`"
         )));
     }
-    let view = directory.state.operation_view(&operation);
-    let completion = statement(&view);
+    let report = directory.state.operation_report(directory.state.operation_view(&operation));
+    let (completion, record) = (full_statement(&report), full_record(&report));
     let is_complete = completion.get("complete") == Some(&Value::Bool(true));
     let source = if is_archived { "archive" } else { "ledger" };
     if output.is_json {
         output.json(&json!({
             "directory": output.about(directory),
             "completion": completion,
-            "operation": record(&view),
+            "operation": record,
             "heldBy": source,
             "witnesses": trail.witnesses.iter().map(Witness::json).collect::<Value>(),
         }))?;
@@ -98,7 +111,12 @@ pub(crate) fn run(directory: &mut Directory, id: &str, output: &Output) -> Resul
     }
     let mut text = output.head(directory);
     let said = shown("", completion.get("statement"));
-    let _ = writeln!(text, "{said}\n\nSupporting records (from the {source}):\n");
+    let history = record.get("history").and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
+    let _ = writeln!(text, "{said}\n\nHistory:\n\n{}", Table::of(&HISTORY_COLUMNS, history).text());
+    for field in SUMMARY_FIELDS.into_iter().filter(|field| record.contains_key(*field)) {
+        let _ = writeln!(text, "{field}: {}", shown("", record.get(field)));
+    }
+    let _ = writeln!(text, "\nSupporting records (from the {source}):\n");
     text.push_str(&table(&trail.witnesses));
     output.text(&text)?;
     Ok(is_complete)

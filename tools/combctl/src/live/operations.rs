@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use clap::{Args, Subcommand, ValueEnum};
 use hyper::Method;
 use jiff::Timestamp;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use super::client::found;
 use super::confirm::{Confirm, Plan};
@@ -71,6 +71,8 @@ Examples:
     Terminate(Justified),
     /// Allow attempts of a terminated operation again.
     Reopen(Justified),
+    /// Record a refund or other remedy for a terminated operation or a double effect.
+    Compensate(Compensate),
     /// Print open and settled operations as NDJSON, for an audit.
     #[command(
         after_help = "Example:\n  combctl operations export --since 2026-01-01 --before 2026-02-01 > january.ndjson"
@@ -155,7 +157,7 @@ impl Filter {
     fn settled(&self) -> Option<bool> {
         let is_final = matches!(self.state.as_deref(), Some("acknowledged" | "terminal_failure"));
         let is_settled = is_final || self.settled || self.since.is_some() || self.before.is_some();
-        (self.open || is_settled).then_some(!self.open)
+        (self.open || is_settled || self.state.is_some()).then_some(is_settled && !self.open)
     }
 
     /// Visits each matching operation once, including archived ones, until `proceed` returns false.
@@ -290,6 +292,45 @@ pub(crate) struct Reconcile {
     decision: Decision,
 }
 
+#[derive(Debug, Args)]
+pub(crate) struct Compensate {
+    /// Operation id.
+    #[arg(value_parser = operation_id)]
+    id: uuid::Uuid,
+    /// The provider's id for the compensation.
+    #[arg(long, value_name = "ID", value_parser = name)]
+    result_id: String,
+    /// The system that holds the compensation.
+    #[arg(long, value_parser = name)]
+    source: Option<String>,
+    /// Reason to record in the ledger.
+    #[arg(long, value_parser = name)]
+    reason: Option<String>,
+    #[command(flatten)]
+    operator: Operator,
+    #[command(flatten)]
+    confirm: Confirm,
+}
+
+impl Compensate {
+    fn run(&self, session: &Session) -> Result<bool, Failure> {
+        let (client, id) = (&session.client, self.id.to_string());
+        let (operation, by) = (get(client, &id)?, self.operator.name(client)?);
+        let action = format!("record compensation {:?} for operation {id} as {by:?}", self.result_id);
+        let body =
+            json!({"resultId": self.result_id, "source": self.source, "reason": self.reason, "by": by});
+        self.confirm.run(session, Plan { action, details: describe(&operation), affected: operation }, || {
+            let response =
+                client.change(Method::POST, &Route::api(&["operations", &id, "compensate"]), body)?;
+            print::result(
+                session.output,
+                &response,
+                &[format!("Recorded the compensation of operation {id}.")],
+            )
+        })
+    }
+}
+
 impl Command {
     pub(super) fn run(&self, session: &Session) -> Result<bool, Failure> {
         let Session { client, output } = session;
@@ -300,7 +341,7 @@ impl Command {
                 let route = filter.route().with("keys", true).with("limit", paging.page());
                 let mut listing = Listing::new(*output, "operations", LIST, paging.limit());
                 let add = |operation: &Value| listing.add(operation.clone(), operation);
-                match filter.settled().is_some() || filter.verdict.is_some() {
+                match filter.open || filter.settled() == Some(true) || filter.verdict.is_some() {
                     true => filter.search(client, &route, add)?,
                     false => scan(client, &route, false, add).map(drop)?,
                 }
@@ -320,6 +361,7 @@ impl Command {
                 "allow attempts again",
                 vec![("reason", reason.as_str().into())],
             ),
+            Command::Compensate(compensate) => compensate.run(session),
             Command::Export { filter, keys } => {
                 filter.scope.check(client);
                 let mut lines = Lines::new();

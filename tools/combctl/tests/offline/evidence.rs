@@ -173,3 +173,39 @@ async fn what_is_not_known_and_what_is_no_directory_has_a_status_of_its_own() {
     assert_eq!(elsewhere.status, 2);
     assert!(elsewhere.error.contains("SUPERBLOCK"), "{elsewhere:?}");
 }
+
+#[tokio::test]
+async fn the_whole_record_is_shown_offline_and_survives_copies() {
+    let daemon = Arc::new(Daemon::start(SMALL_FILES));
+    let desk = Desk::on(Arc::clone(&daemon), "record", json!({"schemaVersion": "/total"})).await;
+    let job = done(&desk, "order-1").await;
+    let acknowledged = ctl(&daemon.data(), &["--json", "evidence", job.id()]).json()["witnesses"]
+        .as_array()
+        .unwrap()
+        .last()
+        .unwrap()["seq"]
+        .to_string();
+    desk.refused(&job, "confirm", json!({"resultId": "second"})).await;
+    desk.taken(job.id(), "compensate", &json!({"resultId": "refund", "by": "ann"})).await;
+    let (said, live) = (statement(&desk, job.id()).await, desk.operation(job.id()).await);
+    daemon.kill();
+    // A restore to before the second result recovers it from the source.
+    for (command, options) in
+        [("backup", &[][..]), ("salvage", &[]), ("restore", &["--to-seq", &acknowledged])]
+    {
+        let (_home, copy) = crate::setups::target();
+        let made = ctl_still(&daemon.data(), &[&[command, copy.to_str().unwrap()], options].concat());
+        assert_eq!(made.status, 0, "{made:?}");
+        let proven = ctl_still(&copy, &["--json", "evidence", job.id()]).json();
+        assert_eq!(
+            (&proven["completion"], &proven["operation"]["history"]),
+            (&said, &live["history"]),
+            "{command}"
+        );
+    }
+    let text = ctl_still(&daemon.data(), &["evidence", job.id()]);
+    assert_eq!(text.status, 1);
+    for part in ["contrary_result", "compensated", "verdict: double_effect", "schemaVersion: 5"] {
+        assert!(text.out.contains(part), "{part}: {text:?}");
+    }
+}

@@ -65,5 +65,69 @@ async fn operations_without_an_owner_are_paged_and_reconciled() {
     cli.fails(&line, 1, "reconcile again");
     assert_eq!(cli.json(&line)["state"], "effect_confirmed");
     assert!(cli.text("queues delete Q --force --dry-run").contains("terminate 1010 open operations"));
+    let exported = || {
+        let lines = cli.feed("operations export -q Q", "", 0).lines();
+        (
+            lines.len(),
+            lines.iter().map(|line| line["id"].as_str()).collect::<std::collections::BTreeSet<_>>().len(),
+        )
+    };
+    assert_eq!(exported(), (1010, 1010));
     assert_eq!(cli.json("queues delete Q --force --yes")["existed"], true);
+    assert_eq!(exported(), (1010, 1010), "evidence outlives its queue");
+}
+
+#[tokio::test]
+async fn open_and_archived_operations_are_found_filtered_and_exported() {
+    let desk = Desk::new(
+        "search",
+        json!({"operationKey": "/order", "attempt": "optional", "retentionHorizonSeconds": 1}),
+    )
+    .await;
+    // The open operation's message keeps the archive beyond its horizon.
+    for (transaction, order) in [("charged", 4711), ("failed", 4712), ("4713", 4713)] {
+        desk.push(transaction, json!({"order": order})).await;
+    }
+    let charged = desk.reserve().await;
+    desk.ack_proven(&charged, "ch_1").await;
+    desk.refused(&charged, "confirm", json!({"resultId": "ch_2"})).await;
+    let failed = desk.reserve().await;
+    desk.ack(&failed, "dlq").await;
+    desk.reserve().await;
+    let cli = Cli::of(&desk.lane);
+    let is_archived = (0..300).any(|_| {
+        std::thread::sleep(std::time::Duration::from_millis(100));
+        cli.rows("operations list -q Q").len() == 1
+    });
+    assert!(is_archived);
+    for (command, expected) in [
+        ("find 4711", "4711"),
+        ("find failed", "4712"),
+        ("find 4713", "4713"),
+        ("list --open", "4713"),
+        ("list --settled", "4711 4712"),
+        ("list --since 1h", "4711 4712"),
+        ("list --before 1h", ""),
+        ("list --state terminal-failure", "4712"),
+        ("list --verdict double-effect", "4711"),
+        ("list --state reserved --verdict in-progress", "4713"),
+    ] {
+        let rows = cli.rows(&format!("operations {command} -q Q"));
+        assert_eq!(
+            rows.iter().map(|row| row["key"].as_str().unwrap()).collect::<Vec<_>>().join(" "),
+            expected,
+            "{command}"
+        );
+    }
+    cli.fails("operations find 4714 -q Q", 3, "no operation has");
+    for (options, count) in [("--keys", 3), ("--state reserved", 1), ("--since 1h", 2)] {
+        let lines = cli.feed(&format!("operations export -q Q {options}"), "", 0).lines();
+        assert!(
+            lines.len() == count && lines.iter().all(|line| line["key"].is_string() == (options == "--keys")),
+            "{lines:?}"
+        );
+    }
+    let show = format!("operations show {}", failed.id());
+    cli.destroy(&format!("operations compensate {} --result-id re_1 --by ann", failed.id()), &show);
+    assert!(["dead_lettered", "resultId=re_1"].iter().all(|word| cli.text(&show).contains(word)));
 }
