@@ -57,13 +57,15 @@ def write_jobs(daemon: Daemon, partition: str) -> dict[str, str]:
 
 def write_operation(daemon: Daemon, key: str, steps: list[str]) -> dict[str, Any]:
     """Reserve an operation and take the steps; return what is needed to continue it."""
-    push(daemon, "payments", key, key, {"total": 19.99})
+    push(daemon, "payments", key, key, {"total": 19.99, "v": 2})
     message = pop(daemon, "payments", key, "&reserve=true")
     path = f"/api/v1/operations/{message['operation']['id']}"
     owner = {name: message["operation"][name] for name in ("ownerToken", "fence")}
     for step in steps:
         fields = {"resultId": key} if step == "confirm" else {"attemptId": "1"}
         daemon.call("POST", f"{path}/{step}", owner | fields)
+        if step == "attempt":
+            daemon.call("POST", f"{path}/heartbeat", owner | {"progress": "50%"})
     return {"path": path, "owner": owner, "ack": ack_body(message), "record": daemon.call("GET", path)}
 
 
@@ -100,7 +102,7 @@ def populate(daemon: Daemon, data: Path) -> dict[str, Any]:
     """Write the same kinds of state before and after a checkpoint."""
     options = {"leaseTime": 77, "retryLimit": 5, "dedupWindowSeconds": TEN_YEARS}
     daemon.call("POST", "/api/v1/configure", {"queue": "backlog", "options": options})
-    contract = {"requiredEffect": "charged once", "retentionHorizonSeconds": TEN_YEARS}
+    contract = {"requiredEffect": "charged once", "retentionHorizonSeconds": TEN_YEARS, "schemaVersion": "/v"}
     daemon.call("PUT", "/api/v1/contracts/payments/workers", contract)
     work = [write_work(daemon, "checkpointed")]
     backlog = [

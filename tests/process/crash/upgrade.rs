@@ -96,6 +96,17 @@ async fn finish_operation(api: &Api, operation: &Value) {
     ack(api, &operation["ack"]).await;
 }
 
+/// An operation of any version is found by its key, and an older one says what was not recorded.
+async fn check_record(api: &Api, operation: &Value) {
+    let key = operation["ack"]["transactionId"].as_str().unwrap();
+    let found = &api.get(&format!("/api/v1/operations?key={key}")).await.json()["operations"][0];
+    assert_eq!(found["id"], operation["record"]["id"]);
+    let missing =
+        operation["record"]["history"].is_null().then_some(["history", "subject", "ackAttemptedAt"]);
+    assert_eq!(found["notRecorded"], json!(missing));
+    assert_eq!(found["history"][2]["event"], "attempted", "{found}");
+}
+
 /// Checks the state, finishes the work in progress, and checks the result after a crash.
 async fn check_and_continue(daemon: Daemon, fixture: &Path) {
     eprintln!("checking {}", fixture.display());
@@ -126,6 +137,7 @@ async fn check_and_continue(daemon: Daemon, fixture: &Path) {
             let statement =
                 api.get(&format!("{}/statement", operation["path"].as_str().unwrap())).await.json();
             assert_eq!(statement["complete"], true, "{statement}");
+            check_record(&api, operation).await;
         }
     }
 }

@@ -11,17 +11,19 @@ use std::sync::Arc;
 
 use comb::broker::command::{
     AckCall, AckItem, AckRefusal, AckStatus, Admission, Admit, Admitted, BrokerError, Command, GroupChange,
-    Intent, LedgerCall, LedgerReply, Open, OperationQuery, OwnerProof, Pop, PopReply, PopTarget, PopTicket,
-    Presence, PushGroup, PushItem, Reference, Reply, SeekTo, StartRequest, StepRequest,
+    Intent, LedgerCall, LedgerReply, Open, OperationQuery, OperationView, OwnerProof, Pop, PopReply,
+    PopTarget, PopTicket, Presence, PushGroup, PushItem, Reference, Reply, SeekTo, StartRequest, StepRequest,
 };
 use comb::broker::evidence::decisions::Subject;
 use comb::broker::evidence::steps::{Standing, Step};
 use comb::broker::handle::DeliveryGuard;
+use comb::broker::state::State;
 use comb::broker::traces::{NewTrace, TraceQuery, TracesOf};
 use comb::format::contract::{Contract, Order};
 use comb::format::entry::Entry;
 use comb::format::id_hash;
 use comb::format::ledger::Evidence;
+use comb::http::evidence::full_record;
 use comb::types::{LeaseId, LogId, OperationId, PartitionId, TraceId, WallTime};
 
 use crate::answers::read;
@@ -407,6 +409,16 @@ fn begin(lease: LeaseId, message: &Admission, transaction: String, admitted: &Ad
     }
 }
 
+/// The history lists every attempt, and the single effect is not reported as a double one.
+fn check_history(view: &OperationView) -> Result<(), Failure> {
+    let record = full_record(&State::default().operation_report(view.clone()));
+    let events = record.get("history").and_then(|history| history.as_array()).into_iter().flatten();
+    let attempts = events.filter(|event| event.get("event").is_some_and(|kind| kind == "attempted")).count();
+    let is_whole = attempts == view.operation.attempts as usize || record.contains_key("historyOmitted");
+    let is_single = record.get("verdict").is_some_and(|verdict| verdict != "double_effect");
+    check(is_whole && is_single, Invariant::Evidence, || format!("wrong history or verdict: {record:?}"))
+}
+
 /// What claimed messages ask for, if all of them can be read.
 fn admission(reply: &PopReply) -> Option<Deed> {
     let (mut messages, mut transactions) = (Vec::new(), Vec::new());
@@ -577,6 +589,7 @@ impl World {
             let Reply::Ledger(LedgerReply::Operation(Some(view))) = reply else {
                 return Err(guilty(format!("the evidence {result:?} of {id} is gone: {reply:?}")));
             };
+            check_history(&view)?;
             let known = view.operation.evidence.as_ref().map(|evidence| evidence.result.as_str());
             check(!proven.contains_key(id) || known == Some(result.as_str()), Invariant::Evidence, || {
                 format!("{result:?} was recorded, and the ledger has {:?}", view.operation)
