@@ -122,9 +122,9 @@ mod tests {
         let kept = TimedOutTransactions::default();
         for body in [b"old", b"new"] {
             let reply = TransactionReply::Committed { acks: vec![], pushes: vec![], steps: vec![] };
-            kept.keep(body, Box::pin(async { Ok(Ok(reply)) }), MAX_BYTES / RESULT_BYTES / 2, vec![]);
+            kept.keep(None, body, Box::pin(async { Ok(Ok(reply)) }), MAX_BYTES / RESULT_BYTES / 2, vec![]);
         }
-        assert!(kept.take_committed(b"old").await.is_none());
-        assert!(kept.take_committed(b"new").await.is_some());
+        assert!(kept.take_committed(None, b"old").await.is_none());
+        assert!(kept.take_committed(None, b"new").await.is_some());
     }
 }
