@@ -8,7 +8,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::{RootCertStore, ServerConfig};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
@@ -21,6 +21,11 @@ use crate::http::routing::ApiError;
 
 /// How much of a plain HTTP request is discarded, so that a reset does not overtake the error response.
 const DISCARD_BYTES: u64 = 1 << 20;
+
+/// Holds a full TLS record. Without a buffer, rustls makes one system call per 4 KiB.
+const READ_BYTES: usize = 17 << 10;
+
+type Stream = TlsStream<BufReader<TcpStream>>;
 
 pub(super) struct Tls {
     settings: TlsSettings,
@@ -41,11 +46,11 @@ impl Tls {
     }
 
     /// Performs the handshake within `tls.handshake_timeout_ms`.
-    pub(super) async fn accept(&self, socket: TcpStream) -> io::Result<TlsStream<TcpStream>> {
+    pub(super) async fn accept(&self, socket: TcpStream) -> io::Result<Stream> {
         tokio::time::timeout(self.settings.handshake_timeout, self.handshake(socket)).await?
     }
 
-    async fn handshake(&self, mut socket: TcpStream) -> io::Result<TlsStream<TcpStream>> {
+    async fn handshake(&self, mut socket: TcpStream) -> io::Result<Stream> {
         // A silent connection takes no handshake permit.
         let mut first = [0];
         socket.peek(&mut first).await?;
@@ -58,7 +63,7 @@ impl Tls {
             return Err(io::Error::other("the client sent plain HTTP"));
         }
         let _permit = self.handshakes.acquire().await.map_err(io::Error::other)?;
-        TlsAcceptor::from(self.config.load_full()).accept(socket).await
+        TlsAcceptor::from(self.config.load_full()).accept(BufReader::with_capacity(READ_BYTES, socket)).await
     }
 }
 
