@@ -404,7 +404,7 @@ fn verify_finds_what_a_bad_queue_did() {
 
 #[test]
 fn what_a_lost_server_may_have_stored_is_in_the_ledger() {
-    let (server, ledger) = (serve(Fault::None), Ledger::new("lost"));
+    let (server, ledger) = (serve(Fault::None), Ledger::new("lost-server"));
     let (address, broker) = (server.address.clone(), Arc::clone(&server.broker));
     let words =
         ["push", "--connections", "4", "--seconds", "60", "--payload", "128", "--ledger", ledger.path()];
