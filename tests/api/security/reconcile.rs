@@ -34,10 +34,15 @@ fn every_way_to_decide_needs_the_permission_and_the_owner() {
     for (step, mut body) in [("reconcile", happened.clone()), ("terminate", by.clone()), ("reopen", by)] {
         requests.push((format!("POST operations/{id}/{step}"), body.clone()));
         (body["operationId"], body["step"]) = (json!(id), json!(step));
+        requests
+            .push(("POST ack-and-pop/queue/orders?consumerGroup=audit".to_owned(), json!({"steps": [body]})));
         requests.push(("POST operations/batch".to_owned(), json!({"steps": [body]})));
         requests
             .push(("POST transaction".to_owned(), json!({"operations": [orders.ack()], "steps": [body]})));
     }
+    requests.push((format!("POST operations/{id}/compensate"), json!({"resultId": "refund", "by": OWNER})));
+    let compensate = json!({"operationId": id, "step": "compensate", "resultId": "refund", "by": OWNER});
+    requests.push(("POST operations/batch".to_owned(), json!({"steps": [compensate]})));
     let before = orders.snapshot(&server);
     for (caller, reason) in
         [(token(json!({"sub": OWNER, "role": "admin"})), "reconcile"), (token(admin_claims()), "owner")]
@@ -54,4 +59,12 @@ fn every_way_to_decide_needs_the_permission_and_the_owner() {
     let reconcile = format!("POST operations/{id}/reconcile");
     assert_eq!(server.call(&owner_token(), &reconcile, &happened).0, 403);
     assert_eq!(server.ok(&token(admin_claims()), &reconcile, &happened)["state"], "effect_confirmed");
+
+    server.daemon.kill();
+    server.daemon.restart();
+    let record = server.get(&worker, &format!("operations/{id}"));
+    for (event, subject) in [("attempted", "worker"), ("reconciled_happened", "root")] {
+        let mut history = record["history"].as_array().unwrap().iter();
+        assert!(history.any(|entry| entry["event"] == event && entry["subject"] == subject), "{record}");
+    }
 }

@@ -34,6 +34,11 @@ fn lists_and_totals_cover_only_the_scope() {
         "dlq?transactionId=order-4711",
         "contracts",
         "operations",
+        "operations?key=order-4711",
+        "operations?transactionId=order-4711",
+        "console/queues",
+        "console/groups",
+        "console/dead-letters",
         "traces/names",
         "traces/by-name/shared?limit=1",
         "analytics/queue-ops",
@@ -76,6 +81,14 @@ fn an_id_of_another_queue_is_like_an_unknown_one() {
             ("POST transaction".to_owned(), json!({"operations": [target.ack()]})),
             ("POST transaction".to_owned(), json!({"operations": own_push, "steps": attempt})),
             ("POST ack".to_owned(), target.ack()),
+            (
+                "POST ack-and-pop/queue/mine?consumerGroup=audit".to_owned(),
+                json!({"steps": attempt, "acknowledgments": [target.ack()], "pop": false}),
+            ),
+            (
+                format!("POST operations/{id}/heartbeat"),
+                json!({"fence": operation["fence"], "ownerToken": operation["ownerToken"]}),
+            ),
             ("POST operations/batch".to_owned(), json!({"steps": attempt})),
             (format!("POST operations/{id}/terminate"), json!({"by": "payments", "reason": "test"})),
             (format!("GET operations/{id}/statement"), Value::Null),
@@ -104,6 +117,8 @@ fn an_id_of_another_queue_is_like_an_unknown_one() {
     }
     server.ok(&owner_token(), "DELETE resources/queues/theirs?force=true", &Value::Null);
     assert_eq!(responses(&theirs), foreign);
+    let settled = server.get(&token, "operations?settled=true").to_string();
+    assert!(settled.contains("mine") && !settled.contains(&text(&theirs.operation["id"])), "{settled}");
 }
 
 #[test]
