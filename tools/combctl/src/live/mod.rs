@@ -6,6 +6,7 @@ mod client;
 mod confirm;
 mod connection;
 mod contracts;
+mod demo;
 mod dlq;
 mod edits;
 mod groups;
@@ -73,6 +74,10 @@ Examples:
     /// Find, resolve and export the operations in the ledger.
     #[command(subcommand, aliases = ["operation", "ops"])]
     Operations(operations::Command),
+    /// Send sample traffic for trying the web console.
+    ///
+    /// Creates four queues named demo.*, with a lagging group, dead letters and indeterminate operations.
+    Demo(demo::Demo),
 }
 
 /// What every live command needs.
@@ -92,6 +97,7 @@ impl Command {
             Command::Peek { selection, all } => messages::peek(session, selection, *all),
             Command::Tail(selection) => messages::tail(session, selection),
             Command::Groups(command) => command.run(session),
+            Command::Demo(command) => command.run(session),
             Command::Dlq(command) => command.run(session),
             Command::Contracts(command) => command.run(session),
             Command::Operations(command) => command.run(session),
