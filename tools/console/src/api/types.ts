@@ -13,6 +13,7 @@ export interface Health {
   phase: string;
   version: string;
   cause: string | null;
+  scrub?: { corruptFiles: number; findings?: { file: string; problem: string; remedy: string }[] } | null;
   progress: { doneBytes: number; totalBytes: number };
 }
 

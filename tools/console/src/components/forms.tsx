@@ -40,7 +40,7 @@ export function Field({ label, hint, type = "text", ...input }: FieldProps) {
       <label for={id}>{label}</label>
       <input
         id={id}
-        type={type as "text"}
+        type={type}
         autocomplete="off"
         spellcheck={false}
         aria-describedby={hint && `${id}-hint`}

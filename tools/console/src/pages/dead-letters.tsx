@@ -127,9 +127,11 @@ function Details({ letter }: { letter: DeadLetter }) {
             <Action label="Replay" kind="primary">
               <ReplayOne letter={letter} />
             </Action>
-            {can.admin && <Action label="Purge" kind="danger">
-              <Purge filter={{ queue, consumerGroup, partition, transactionId }} />
-            </Action>}
+            {can.admin && (
+              <Action label="Purge" kind="danger">
+                <Purge filter={{ queue, consumerGroup, partition, transactionId }} />
+              </Action>
+            )}
           </div>
         )}
       </div>

@@ -90,6 +90,8 @@ function nodeItems({ node }: Summary, health?: Health): Item[] {
       "Review",
       links.operations({ view: "double" }),
     );
+  if (node && health?.scrub?.corruptFiles)
+    add("Corrupt files", `The background scrub found corruption in ${plural(health.scrub.corruptFiles, "file")}`);
   if (node?.corruptReads)
     add("Corruption", `${plural(node.corruptReads, "read")} failed since the daemon started; run combctl verify`);
   if (node?.disk && isLow(node.disk))

@@ -1,8 +1,8 @@
 // Disk use, commit latency, segments and checkpoints.
 import { useConsole } from "../api/resource";
-import type { FileSet, Point, Storage, StoredFile } from "../api/types";
+import type { FileSet, Health, Point, Storage, StoredFile } from "../api/types";
 import { Chart } from "../components/chart";
-import { Bar, Card, Empty, Loaded, Page, Stat } from "../components/layout";
+import { Bar, Card, Empty, Loaded, Notice, Page, Stat } from "../components/layout";
 import { PagedTable, Table, type Column } from "../components/table";
 import { Code, Time } from "../components/text";
 import { bytes, compact, count, DASH, milliseconds, plural, words } from "../format";
@@ -100,10 +100,18 @@ function Details({ storage }: { storage: Storage }) {
   );
 }
 
-export function StoragePage() {
+export function StoragePage({ health }: { health?: Health }) {
   const storage = useConsole<Storage>("storage");
   return (
     <Page title="Storage" note="The log and the disk that holds it.">
+      {health?.scrub?.findings?.map(({ file, problem, remedy }) => (
+        <Notice tone="bad">
+          <p>
+            <Code value={file} />: {problem}
+          </p>
+          <p>{remedy}</p>
+        </Notice>
+      ))}
       <Loaded from={storage}>{(data) => <Details storage={data} />}</Loaded>
     </Page>
   );

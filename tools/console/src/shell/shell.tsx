@@ -46,7 +46,7 @@ function page(section: string, item: string, summary: Resource<Summary>, health?
     case "/messages":
       return <Messages summary={summary} />;
     case "/storage":
-      return <StoragePage />;
+      return <StoragePage health={health} />;
     default:
       return <Empty title="Page not found">Choose a page from the menu.</Empty>;
   }

@@ -1,0 +1,340 @@
+// The console in headless Chromium, against a real daemon with the data of `combctl demo`.
+import assert from "node:assert/strict";
+import { after, afterEach, beforeEach, test } from "node:test";
+import { launch, loaded } from "./browser.js";
+import { startDaemon } from "./daemon.js";
+
+const PAGES = ["/", "/operations", "/dlq", "/queues", "/consumers", "/messages", "/storage"];
+
+const [browser, daemon] = await Promise.all([launch(), startDaemon()]);
+after(() => Promise.all([browser.close(), daemon.stop()]));
+daemon.demo();
+
+/** @type {import("playwright-core").Page} */
+let page;
+/** @type {string[]} */
+let problems;
+
+beforeEach(async () => {
+  problems = [];
+  page = await browser.newPage({ timezoneId: "Asia/Tokyo" });
+  page.on("pageerror", (error) => problems.push(error.message));
+  page.on("console", (message) => /Content Security|Trusted/i.test(message.text()) && problems.push(message.text()));
+  page.on("request", (request) => new URL(request.url()).hostname === "127.0.0.1" || problems.push(request.url()));
+});
+
+afterEach(async () => {
+  await page.close();
+  assert.deepEqual(problems, []);
+});
+
+const dialog = () => page.getByRole("dialog").last();
+const field = (label = "") => dialog().getByLabel(label, { exact: true });
+const click = (name = "") => page.getByRole("button", { name, exact: true }).last().click();
+const follow = (name = "") => page.getByRole("link", { name, exact: true }).first().click();
+const see = (text = "") => page.getByText(text).first().waitFor();
+const visit = (path = "") => page.goto(daemon.url + path).then(() => loaded(page));
+
+async function confirm(name = "", result = "") {
+  await dialog().locator("footer").getByRole("button", { name }).click();
+  await see(result);
+}
+
+async function signIn(path = "/", token = daemon.admin) {
+  await page.goto(daemon.url + path);
+  await page.getByLabel("Token").fill(token);
+  await click("Sign in");
+  await see("Sign out");
+  await loaded(page);
+}
+
+async function search(key = "") {
+  await page.getByLabel("Key, transaction id").fill(key);
+  await page.keyboard.press("Enter");
+  await see("Search results");
+}
+
+async function pop(queue = "", group = "", options = "autoAck=true&batch=100") {
+  const text = await daemon.call(
+    `pop/queue/${encodeURIComponent(queue)}?consumerGroup=${encodeURIComponent(group)}&subscriptionMode=all&${options}`,
+  );
+  const body = /** @type {unknown} */ (JSON.parse(text || '{"messages":[]}'));
+  return /** @type {{messages: {data: unknown, transactionId: string, partitionId: string, leaseId: string}[]}} */ (
+    body
+  ).messages;
+}
+
+const drain = async (queue = "", group = "") => (await pop(queue, group)).map((message) => message.data);
+
+async function deadLetter(queue = "", consumerGroup = "", id = "", error = "", partition = "p") {
+  await daemon.call("push", { items: [{ queue, partition, transactionId: id, payload: id }] });
+  const [message] = await pop(queue, consumerGroup, "batch=1");
+  await daemon.call("ack", {
+    consumerGroup,
+    transactionId: id,
+    partitionId: message?.partitionId,
+    leaseId: message?.leaseId,
+    status: "dlq",
+    error,
+  });
+}
+
+test("an order is found from the overview and reconciled", async () => {
+  await signIn();
+  await page.getByRole("link", { name: "3 operations with an unknown outcome" }).click();
+  await search(" order-4711 ");
+  await follow("order-4711");
+  await click("Reconcile");
+  await see("Search the payment dashboard");
+  await field("The effect happened").check();
+  await field("Result id").fill("ch_4711");
+  await confirm("Record outcome", "Recorded that the effect happened");
+  await page.getByRole("region", { name: "Statement" }).getByText("ch_4711").waitFor();
+  await see("signed in as alice");
+  assert.match(await daemon.call("operations?key=order-4711"), /"verdict":"complete"/);
+
+  await follow("order-4711");
+  await dialog().getByText('"accountId": 9007199254740993').waitFor();
+  await visit("/operations");
+  assert.deepEqual(await page.locator("td:first-child").allTextContents(), ["order-4716", "order-4721"]);
+  await search("order-1");
+  await see("does not prove that nothing happened");
+});
+
+test("a decision that a colleague has overtaken is rejected, and the operation can be reopened", async () => {
+  await signIn("/operations?search=order-4721");
+  await follow("order-4721");
+  await click("Reconcile");
+  await field("The effect did not happen").check();
+  await field("Reason").fill("not in the dashboard");
+  await daemon.call(`${new URL(page.url()).pathname.slice(1)}/terminate`, { by: "bob", reason: "cancelled" });
+  await click("Record outcome");
+  await dialog().getByRole("alert").waitFor();
+  await click("Cancel");
+  await click("Record compensation");
+  await field("Result id").fill("re_1");
+  await field("Reason").fill("refunded");
+  await confirm("Compensate", "Recorded the compensation");
+  await click("Reopen");
+  await field("Reason").fill("cancelled by mistake");
+  await confirm("Reopen", "Reopened the operation");
+  await click("Terminate");
+  await field("Reason").fill("cancelled after all");
+  await confirm("Terminate", "Terminated the operation");
+  await visit("/operations?view=failed");
+  await see("cancelled after all");
+});
+
+test("dead letters are replayed singly and by exact error, to the failing group only", async () => {
+  for (const [id, error] of Object.entries({ a: "timeout", b: "timeout", c: "timeout after send", d: "bounced" }))
+    await deadLetter("mail", "sender", id, error);
+  await drain("mail", "archive");
+  await signIn("/dlq?queue=mail");
+  await follow("d");
+  await page.reload();
+  await dialog().getByRole("button", { name: "Replay" }).click();
+  await confirm("Replay", "Replayed 1 dead letter.");
+  assert.deepEqual(await drain("mail", "sender"), ["d"]);
+
+  await page.getByRole("row", { name: "timeout mail sender 2" }).getByRole("button").click();
+  await see("This moves 2 dead letters");
+  await deadLetter("mail", "sender", "late", "timeout");
+  await confirm("Replay", "Replayed 2 dead letters.");
+  assert.deepEqual(await drain("mail", "sender"), ["a", "b"]);
+  assert.deepEqual(await drain("mail", "archive"), ["late"]);
+
+  await visit("/dlq?queue=mail&error=after");
+  await click("Purge all matching");
+  await confirm("Purge", "Purged 1 dead letter.");
+  assert.match(await daemon.call("dlq?queue=mail"), /"late".*"total":1\b/);
+});
+
+test("a group is moved to the end, the start, an offset and a local time", async () => {
+  await daemon.call("push", { items: [0, 1, 2].map((payload) => ({ queue: "feed", payload })) });
+  await pop("feed", "reader", "batch=1");
+  await signIn("/consumers?search=FEED");
+  await follow("reader");
+  // Read as UTC, this would be in the future.
+  const anHourAgoInTokyo = new Date(Date.now() + 8 * 3_600_000).toISOString().slice(0, 16);
+  for (const { target, fields, expected } of [
+    { target: "end", fields: [], expected: [] },
+    { target: "start", fields: [], expected: [0, 1, 2] },
+    {
+      target: "offset",
+      fields: [
+        ["Offset", "2"],
+        ["Partition", "Default"],
+      ],
+      expected: [2],
+    },
+    { target: "time", fields: [["Time", anHourAgoInTokyo]], expected: [0, 1, 2] },
+  ]) {
+    await click("Seek");
+    await field("Move to").selectOption(target);
+    for (const [label, value = ""] of fields) await field(label).fill(value);
+    await confirm("Seek", "Moved reader in 1 partition.");
+    await dialog().waitFor({ state: "detached" });
+    assert.deepEqual(await drain("feed", "reader"), expected, target);
+  }
+  await click("Delete group");
+  await confirm("Delete", "Deleted reader from feed.");
+});
+
+test("a queue is created, configured, pushed to and deleted", async () => {
+  await signIn("/queues");
+  await click("Create queue");
+  await field("Name").fill("jobs");
+  await confirm("Create", "Queue jobs is ready.");
+  await follow("Options");
+  await click("Edit options");
+  await daemon.call("configure", { queue: "jobs", options: { retryLimit: 9 } });
+  await field("leaseTime").fill("soon");
+  await click("Save");
+  await dialog().getByRole("alert").getByText("leaseTime").waitFor();
+  await field("leaseTime").fill("2m");
+  await confirm("Save", "Saved leaseTime.");
+  assert.match(await daemon.call("resources/queues/jobs"), /"leaseTime":120.*"retryLimit":9/);
+
+  const payload = '{"id":123456789012345678901234567890,"2":1.10,"1":1e400,"__proto__":[]}';
+  await click("Push message");
+  await field("Payload (JSON)").fill(payload);
+  await field("Transaction id").fill("exact");
+  await confirm("Push", "Pushed a message");
+  await follow("Browse messages");
+  await follow("exact");
+  assert.equal((await field("Payload").innerText()).replace(/\s/g, ""), payload);
+
+  await follow("jobs");
+  await click("Delete queue");
+  await dialog().getByRole("textbox").fill("job");
+  await confirm("Delete", "Nothing was deleted");
+  await dialog().getByRole("textbox").fill("jobs");
+  await confirm("Delete", "Deleted queue jobs.");
+  await page.goBack();
+  await see("Queue not found");
+});
+
+test("a read-only token sees every page and no action", async () => {
+  await signIn("/", daemon.token("--role", "read-only"));
+  const details = [
+    "/queues/demo.orders?tab=options",
+    "/consumers?queue=demo.orders&group=billing",
+    "/dlq?queue=demo.emails",
+    "/operations?view=double",
+    "/operations?view=settled",
+  ];
+  const items = [
+    ["/dlq", "receipt-4711"],
+    ["/messages?queue=demo.orders", "order-4712"],
+    ["/operations", "order-4716"],
+  ];
+  for (const [path, item] of [...[...PAGES, ...details].map((path) => [path]), ...items]) {
+    await visit(path);
+    if (item) await follow(item).then(() => see("Download"));
+    const buttons = await page.locator("main button").allTextContents();
+    assert.deepEqual(
+      buttons.filter((text) => !["Search", "Copy", "Download", "✕"].includes(text)),
+      [],
+      path,
+    );
+  }
+  await see("needs a token with the reconcile permission");
+});
+
+test("a scoped token sees only its queues", async () => {
+  await signIn("/", daemon.token("--role", "admin", "--queue", "demo.emails"));
+  await see("1 queue with 1 partition");
+  for (const path of PAGES.slice(0, -1)) {
+    await visit(path);
+    assert.doesNotMatch(await page.locator("body").innerText(), /demo\.(orders|clicks)|Storage|Disk|Retry/, path);
+  }
+  for (const path of ["/queues/demo.orders", "/storage"]) await visit(path).then(() => see("Insufficient permissions"));
+});
+
+test("unusable tokens are explained, and signing out forgets the token", async () => {
+  await visit("/");
+  for (const [token = "", error] of [
+    ["not.a.token", "token"],
+    [daemon.token("--role", "write-only"), "cannot read"],
+  ]) {
+    await page.getByLabel("Token").fill(token);
+    await click("Sign in");
+    await page.getByRole("alert").filter({ hasText: error }).waitFor();
+  }
+  await signIn("/", ` "Bearer ${daemon.admin}" `);
+  await click("Sign out");
+  await page.reload();
+  await see("Sign in to Comb");
+});
+
+test("markup in names, errors and payloads stays text", async () => {
+  const text = `<img src=x onerror=alert(1)><b id='x'>/a?b#c%2F&d+é</b>`;
+  await deadLetter(text, text, text, text, text);
+  await signIn();
+  for (const path of ["/", "/queues", "/consumers", "/messages", "/dlq"]) {
+    await visit(path);
+    assert.equal(await page.locator("main img, #x").count(), 0, path);
+    await page.locator("td:first-child a, .issues a").filter({ hasText: text }).last().click();
+    await page.reload();
+    await loaded(page);
+    await see(text);
+    assert.equal(await page.locator("main img, #x, [role=alert]").count(), 0, page.url());
+  }
+  assert.equal(await field("Payload").innerText(), JSON.stringify(text));
+});
+
+test("a name that a browser would resolve as a path does not address another resource", async () => {
+  await daemon.call("push", { items: [{ queue: "..", payload: 1 }] });
+  await signIn("/queues");
+  await follow("..");
+  await click("Delete queue");
+  await dialog().getByRole("textbox").fill("..");
+  await confirm("Delete", "A browser cannot address");
+});
+
+test("the keyboard reaches pages, search, rows and dialogs", async () => {
+  await signIn();
+  await page.keyboard.type("gq");
+  await see("Backlog by queue");
+  await page.keyboard.type("/demo.audit\n");
+  await see("Clear");
+  await loaded(page);
+  await page.keyboard.press("Escape");
+  await page.keyboard.type("j\n");
+  await page.waitForURL("**/queues/demo.audit");
+  await page.getByRole("button", { name: "Push message" }).press("Enter");
+  await dialog().waitFor();
+  await page.keyboard.press("Escape");
+  await dialog().waitFor({ state: "detached" });
+  assert.equal(await page.locator(":focus").innerText(), "Push message");
+});
+
+test("the theme is remembered, and no page overflows a phone", async () => {
+  await page.setViewportSize({ width: 375, height: 700 });
+  await signIn();
+  await page.getByLabel("Theme").selectOption("dark");
+  for (const path of PAGES) {
+    await visit(path);
+    assert.deepEqual(
+      await page.evaluate(() => [getComputedStyle(document.body).colorScheme, document.documentElement.scrollWidth]),
+      ["dark", 375],
+      path,
+    );
+  }
+});
+
+test("an empty daemon suggests the demo, and an outage keeps the last data", async (context) => {
+  const empty = await startDaemon({ authenticated: false });
+  context.after(() => empty.stop());
+  await page.goto(empty.url);
+  await see(`combctl demo --url ${empty.url}`);
+  empty.demo();
+  empty.demo();
+  await click("Refresh");
+  await see("6 operations with an unknown outcome");
+  await empty.stop();
+  await click("Refresh");
+  await see("Unreachable");
+  await see("Showing data from");
+  await see("6 operations with an unknown outcome");
+});
