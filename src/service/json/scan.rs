@@ -173,11 +173,8 @@ impl<'a> Scanner<'a> {
 #[inline]
 pub(super) fn plain_bytes(bytes: &[u8]) -> usize {
     const EACH: u64 = u64::from_le_bytes([1; 8]);
-    let is_special = |byte: &u8| (*byte < b' ') | (*byte == b'"') | (*byte == b'\\');
-    // Without an early exit, the test of a chunk is vectorized.
-    let is_plain = |chunk: &&[u8; 16]| !chunk.iter().fold(false, |found, byte| found | is_special(byte));
-    let mut plain = 16 * bytes.as_chunks().0.iter().take_while(is_plain).count();
-    let (words, rest) = bytes.split_at(plain).1.as_chunks();
+    let (words, rest) = bytes.as_chunks();
+    let mut plain = 0;
     for word in words.iter().map(|word| u64::from_le_bytes(*word)) {
         // The subtraction sets the top bit of the first byte that is below the limit.
         let below = |word: u64, limit: u8| word.wrapping_sub(EACH * u64::from(limit)) & !word & (EACH << 7);
@@ -188,5 +185,5 @@ pub(super) fn plain_bytes(bytes: &[u8]) -> usize {
         }
         plain += 8;
     }
-    plain + rest.iter().take_while(|byte| !is_special(byte)).count()
+    plain + rest.iter().take_while(|byte| !matches!(byte, ..b' ' | b'"' | b'\\')).count()
 }

@@ -44,7 +44,7 @@ fn extreme_nesting_is_left_to_the_parser() {
 
 #[test]
 fn strings_are_written_as_by_the_serializer() {
-    for text in edits("forty plain bytes, which span two chunks") {
+    for text in edits("three whole words and a rest") {
         let mut written = Vec::new();
         put_text(&mut written, &text);
         assert_eq!(Some(written), serde_json::to_vec(&text).ok(), "{text:?}");
