@@ -29,9 +29,10 @@ impl FrameSizes {
         (self.0.load(Ordering::Relaxed) * 3 / 2).min(512 << 10) as usize
     }
 
-    /// The method for the next segment. One that holds only a few dozen frames is not worth filling either.
+    /// The method for the next segment. The threshold is lower for segments of a few MiB, so that the fault tests,
+    /// which use them, run on allocated space too.
     pub(super) fn blank(&self, segment_bytes: u64) -> Blank {
-        let is_bulk = self.0.load(Ordering::Relaxed) >= BULK_BYTES.min(segment_bytes / 32);
+        let is_bulk = self.0.load(Ordering::Relaxed) >= BULK_BYTES.min(segment_bytes / 512);
         if is_bulk { Blank::Allocated } else { Blank::Filled }
     }
 }
