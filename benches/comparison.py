@@ -4,11 +4,11 @@ import json
 import statistics
 from pathlib import Path
 
-from harness import PAGE, RESULTS, ROOT, Json, caption, markdown, update_block
+from harness import PAGE, RESULTS, ROOT, Json, caption, markdown, median_range, update_block
 
 RUN = RESULTS / "compare.jsonl"
 COMB, HTTP = "comb", "HTTP alone"
-QUEUES = ("queen on PostgreSQL", "redis streams", "nats jetstream", "postgresql table")
+QUEUES = ("queen on PostgreSQL", "redis streams", "valkey streams", "nats jetstream", "postgresql table")
 TITLES = {
     "push-1x1": "single pushes, 1 connection",
     "push-1x64": "single pushes, 64 connections",
@@ -18,6 +18,8 @@ TITLES = {
     "drain-100x16": "pop and ack batches of 100",
     "drain-10x16": "pop and ack batches of 10",
     "drain-1x16": "pop and ack single messages",
+    "drain-10x16-combined": "ack and pop batches of 10, one request",
+    "drain-1x16-combined": "ack and pop single messages, one request",
     "ack-1x16": "single acks",
     "pipeline": "end to end, batches of 100, 64 partitions",
     "pipeline-20k": "end to end at 20,000 messages/s",
@@ -84,6 +86,24 @@ class Comparison:
             f"{caption(first['build'])}\nVersions: {versions}."
         )
 
+    def ratios(self, peer: str, shape: str) -> list[float]:
+        """Comb's throughput over the peer's, by round. A form that only Comb has is compared with the usual one."""
+
+        def rates(peer: str, shape: str) -> dict[int, float]:
+            lines = [line for line in self.lines if (line["peer"], line["shape"]) == (peer, shape)]
+            return {line["round"]: line["messages_per_s"] for line in lines if line.get("messages_per_s")}
+
+        ours, theirs = rates(COMB, shape), rates(peer, shape.removesuffix("-binary").removesuffix("-combined"))
+        return [ours[number] / theirs[number] for number in ours if number in theirs]
+
+    def ratio_table(self) -> str:
+        rows = []
+        for shape, title in TITLES.items():
+            ratios = [self.ratios(peer, shape) for peer in QUEUES]
+            if any(ratios) and shape not in PACED:
+                rows.append([title, *(median_range(values) if values else "–" for values in ratios)])
+        return markdown(["Comb's throughput relative to", *QUEUES], rows)
+
     def headline(self) -> str:
         """The main figures, and every load on which another queue is ahead."""
         rows = []
@@ -103,4 +123,5 @@ class Comparison:
 def publish(check: bool = False) -> None:
     comparison = Comparison.read(RUN)
     update_block(PAGE, "compare", comparison.table(), check)
+    update_block(PAGE, "ratios", comparison.ratio_table(), check)
     update_block(ROOT / "README.md", "headline", comparison.headline(), check)

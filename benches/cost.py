@@ -31,8 +31,8 @@ class Watched(Comb):
         disk = os.stat(self.home).st_dev
         number = [str(os.major(disk)), str(os.minor(disk))]
         device = next((int(line.split()[9]) * 512 for line in open("/proc/diskstats") if line.split()[:2] == number), 0)
-        maintenance, prepared = threads["maintenance"], sizes["seg"] + sizes["wal"]
-        return {"commits": sum(threads.values()) - maintenance, "prepared": prepared, "index": sizes["idx"], "checkpoints": maintenance - prepared - sizes["idx"], "device": device}
+        maintenance = threads["maintenance"]
+        return {"commits": sum(threads.values()) - maintenance, "prepared": maintenance - sizes["idx"], "index": sizes["idx"], "device": device}
 
     def moved(self):
         """Bytes of messages that were packed; they are in the commits too."""
@@ -60,8 +60,8 @@ def main():
     parser.add_argument("--rest", type=float, default=20.0)
     parser.add_argument("--data", help="where the directories are made; the disk to measure")
     arguments = parser.parse_args()
-    print("| load | messages | group commits | of it packed anew | files prepared | indexes | checkpoints | device | useful bytes kept | live |")
-    print("|---|" + "---:|" * 9)
+    print("| load | messages | group commits | of it packed anew | zero-filling and checkpoints | indexes | device | useful bytes kept | live |")
+    print("|---|" + "---:|" * 8)
     for load, (connections, batch) in LOADS.items():
         with tempfile.TemporaryDirectory(prefix="cost-", dir=arguments.data) as home, Watched(home, arguments) as server:
             before = settle(server)
@@ -69,7 +69,7 @@ def main():
             time.sleep(arguments.rest)
             after, kept, messages = server.written(), server.kept(), run["messages"]
             each = {key: (after[key] - before[key]) / messages for key in after}
-            cells = [each["commits"], server.moved() / messages, each["prepared"], each["index"], each["checkpoints"], each["device"], kept["useful"] / messages]
+            cells = [each["commits"], server.moved() / messages, each["prepared"], each["index"], each["device"], kept["useful"] / messages]
             print(f"| {load} | {messages:,} | {' | '.join(f'{value:,.0f}' for value in cells)} | {kept['live']:.2f} |", flush=True)
 
 

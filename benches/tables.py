@@ -6,14 +6,16 @@ import argparse
 import backlog
 import catchup
 import comparison
+import contracts
 import growth
 import security
 import stalls
+import sustained
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--check", action="store_true", help="fail if a table is out of date; write nothing")
     check = parser.parse_args().check
     comparison.publish(check)
-    for benchmark in (backlog.BENCHMARK, stalls.BENCHMARK, catchup.BENCHMARK, growth.BENCHMARK, security.BENCHMARK):
-        benchmark.publish(check)
+    for module in (backlog, stalls, catchup, growth, sustained, contracts, security):
+        module.BENCHMARK.publish(check)

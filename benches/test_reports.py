@@ -50,6 +50,11 @@ class Reports(unittest.TestCase):
         rounds = [{"baseline": {"rate": base}, "measured": {"rate": rate, **rest}} for base, rate in rates]
         self.assertEqual(paired_cells(rounds)[2:4], ["0.80 (0.10–0.90)", "0.10"])
 
+    def test_peer_ratios_pair_rounds_and_equivalent_loads(self) -> None:
+        lines = [line("comb", "drain-1x16-combined", round=number, messages_per_s=300) for number in (0, 1, 2)]
+        lines += [line("redis streams", "drain-1x16", round=1, messages_per_s=600), line("redis streams", "drain-1x16")]
+        self.assertEqual(Comparison(lines).ratios("redis streams", "drain-1x16-combined"), [3, 0.5])
+
     def test_quiet_time_does_not_dilute_a_stall(self) -> None:
         samples = [Sample(0, due, 0.5 if due == 500 else 0.001) for due in range(1000)]
         self.assertEqual(window(samples, 499, 501), {"pushes": 3, "p99_ms": 500, "max_ms": 500})

@@ -1,0 +1,54 @@
+#!/usr/bin/env python3
+"""Device bytes and storage-thread CPU time per message, while batches of 100 are pushed to a growing log.
+
+Needs about 400 bytes of disk space per message: 25 GB at a million messages per second.
+"""
+
+import os
+from pathlib import Path
+
+from harness import Benchmark, BenchmarkError, Daemon, Json, Options, median_range, running
+
+
+def device_bytes(path: Path) -> int:
+    """Bytes that any process has written to the device that holds the path."""
+    device = path.stat().st_dev
+    counters = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat")
+    if not counters.exists():
+        raise BenchmarkError(f"{path} is not on a block device; choose another disk with --data")
+    return int(counters.read_text().split()[6]) * 512
+
+
+def storage_cpu_seconds(daemon: Daemon) -> float:
+    """User and system time of the storage thread."""
+    for thread in Path(f"/proc/{daemon.process.pid}/task").iterdir():
+        name, _, fields = (thread / "stat").read_text().rpartition(")")
+        if name.endswith("(storage"):
+            return sum(map(int, fields.split()[11:13])) / os.sysconf("SC_CLK_TCK")
+    raise daemon.failure("combd has no storage thread")
+
+
+def measure(options: Options) -> Json:
+    os.sync()
+    with running(options) as daemon:
+        written = device_bytes(daemon.home)
+        sample = daemon.push(batch=100, connections=16)
+        return {
+            **sample,
+            "device_bytes": (device_bytes(daemon.home) - written) / sample["messages"],
+            "storage_us": storage_cpu_seconds(daemon) * 1e6 / sample["messages"],
+        }
+
+
+def cells(rounds: list[Json]) -> list[str]:
+    columns = [([sample[key] for sample in rounds], digits) for key, digits in DIGITS.items()]
+    return [median_range(values, digits) if values[1:] else f"{values[0]:,.{digits}f}" for values, digits in columns]
+
+
+DIGITS = {"messages": 0, "rate": 0, "device_bytes": 0, "storage_us": 2}
+COLUMNS = ("messages", "msg/s", "device bytes per message", "storage thread, µs per message")
+BENCHMARK = Benchmark("sustained", {"json": "JSON pushes of 100"}, COLUMNS, cells)
+
+if __name__ == "__main__":
+    arguments = BENCHMARK.parser(__doc__, seconds=60.0, rounds=1).parse_args()
+    BENCHMARK.run(arguments, lambda _: [measure(arguments) for _ in range(arguments.rounds)])
