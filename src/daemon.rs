@@ -28,6 +28,7 @@ use crate::broker::runtime::handle::{Answers, Handle, dispatch};
 use crate::broker::runtime::status::{Phase, Status};
 use crate::broker::runtime::storage::Ended;
 use crate::config::{Config, Settings};
+use crate::encryption::{Encryption, Keyring};
 use crate::http::server::security::Security;
 use crate::http::{App, server};
 use crate::io::{keep_large_blocks_apart, trim_heap};
@@ -150,6 +151,10 @@ where
     let status = Arc::new(Status::default());
     let notifier = start_notifier(&status);
     reload_on_hangup(security.clone(), Arc::clone(&notifier)).map_err(DaemonError::Signals)?;
+    let key_reload = match settings.encryption_key_file() {
+        Some(_) => Some((signal(SignalKind::hangup()).map_err(DaemonError::Signals)?, settings.clone())),
+        None => None,
+    };
     let listener = listen(SocketAddr::new(config.bind, config.port))?;
     info!(configuration = settings.one_line(), "effective configuration");
     if let Ok(address) = listener.local_addr() {
@@ -181,6 +186,9 @@ where
     app.ready(handle.clone());
     tokio::spawn(dispatch(handle, answers));
     tokio::spawn(keep_memory());
+    if let Some((hangups, settings)) = key_reload {
+        tokio::spawn(reload_encryption_keys(hangups, settings, Arc::clone(&status.encryption)));
+    }
     let mut ended = tokio::task::spawn_blocking(join);
     info!(backend = status.backend(), "ready");
     notifier.ready();
@@ -250,6 +258,18 @@ fn start_notifier(status: &Arc<Status>) -> Arc<Notifier> {
         });
     }
     notifier
+}
+
+/// Reads `encryption.key_file` again on each SIGHUP.
+async fn reload_encryption_keys(mut hangups: Signal, settings: Settings, encryption: Arc<Encryption>) {
+    while hangups.recv().await.is_some() {
+        let settings = settings.clone();
+        if let Ok(keys) = tokio::task::spawn_blocking(move || Keyring::from_settings(&settings)).await
+            && let Err(error) = keys.and_then(|keys| encryption.add_keys(&keys))
+        {
+            error!(%error, "cannot reload the encryption keys; the previous ones stay in use");
+        }
+    }
 }
 
 /// Gives freed memory back for as long as the daemon lives.

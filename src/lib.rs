@@ -60,6 +60,8 @@ pub mod cursor;
 pub mod daemon;
 mod embedded;
 #[doc(hidden)]
+pub mod encryption;
+#[doc(hidden)]
 pub mod engine;
 #[doc(hidden)]
 pub mod format;

@@ -9,6 +9,7 @@ use crate::broker::runtime::start::{BrokerOptions, BrokerSettings, start_with};
 use crate::broker::runtime::status::{Phase, Status};
 use crate::config::{self, Config, ConfigError, Settings};
 use crate::daemon::{Running, StartFailure};
+use crate::encryption::Keyring;
 use crate::engine::{EngineOptions, EngineSettings, IndexReads};
 use crate::io::Backend;
 
@@ -69,7 +70,13 @@ pub fn broker_options(settings: &Settings) -> Result<BrokerOptions, ConfigError>
             value: defaults.to_string(),
             allowed: format!("valid queue options ({reason})"),
         })?;
+    let keys = Keyring::from_settings(settings).map_err(|error| ConfigError::Value {
+        key: "an encryption key".to_owned(),
+        value: format!("unusable ({error})"),
+        allowed: "corrected or removed".to_owned(),
+    })?;
     Ok(BrokerOptions {
+        keys: Arc::new(keys),
         queue_defaults,
         engine: EngineOptions {
             index_reads: if settings.maps_index_files() {
@@ -135,7 +142,7 @@ pub fn start_storage_with(
     options: BrokerOptions,
     status: Arc<Status>,
 ) -> Result<Running, StartFailure> {
-    crate::service::configure::warn_about_defaults(&options.queue_defaults);
+    crate::service::configure::warn_about_defaults(&options.queue_defaults, &options.keys);
     let running = start_with(broker_settings(config), options, Arc::clone(&status))
         .map_err(|error| StartFailure(Box::new(error)))?;
     let nudge = running.nudge();

@@ -94,7 +94,7 @@ impl Values {
 }
 
 /// Settings of the first-generation broker that protect it, and that Comb has nothing for. Who moves here with them must hear it.
-const PROTECTION: &[&str] = &["QUEEN_ENCRYPTION_KEY", "QUEEN_TENANCY_HEADER", "QUEEN_PROXY_EMBEDDED"];
+const PROTECTION: &[&str] = &["QUEEN_TENANCY_HEADER", "QUEEN_PROXY_EMBEDDED"];
 
 /// What the command line says beside the settings.
 pub(super) struct Raw {

@@ -1,8 +1,8 @@
-//! The settings for authentication and TLS, and the environment variables that the protocol defines for them.
+//! The settings for authentication, TLS and encryption, and the environment variables that the protocol defines for them.
 
 use std::collections::HashMap;
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use zeroize::Zeroizing;
@@ -32,6 +32,7 @@ pub(super) const ALIASES: &[(&str, &str)] = &[
     ("auth.role_write_only", "JWT_ROLE_WRITE_ONLY"),
     ("tls.cert_file", "QUEEN_TLS_CERT"),
     ("tls.key_file", "QUEEN_TLS_KEY"),
+    ("encryption.key", "QUEEN_ENCRYPTION_KEY"),
 ];
 
 /// The settings that provide keys for verifying tokens.
@@ -117,6 +118,14 @@ impl Settings {
             ]
             .map(text),
         })
+    }
+
+    pub(crate) fn encryption_key_file(&self) -> Option<&Path> {
+        self.values.optional("encryption.key_file").map(Path::new)
+    }
+
+    pub(crate) fn encryption_key(&self) -> Option<&str> {
+        self.values.optional("encryption.key")
     }
 
     /// `None` if TLS is off.

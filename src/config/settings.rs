@@ -376,6 +376,15 @@ pub(super) const SETTINGS: &[Setting] = &[
     },
     number("tls.handshake_timeout_ms", 10, 600_000, 5000, "Timeout for a TLS handshake"),
     number("tls.handshakes", 1, 1_000_000, 1024, "Maximum concurrent TLS handshakes; further ones wait"),
+    optional(
+        "encryption.key_file",
+        "File with keys for encrypted queues, one per line; the first encrypts, and all decrypt",
+    ),
+    Setting {
+        key: "encryption.key",
+        kind: Kind::Secret,
+        help: "Keys as text, separated by commas; they follow the keys in the file",
+    },
 ];
 
 #[cfg(test)]

@@ -227,14 +227,14 @@ impl Comb {
 }
 
 fn decode(group: &str, claimed: Claimed<'_>) -> Result<Vec<Message>, Error> {
-    let Claimed { reply, loaded, mut operations, delivered } = claimed;
+    let Claimed { keys, reply, loaded, mut operations, delivered } = claimed;
     let lease = reply.lease.ok_or_else(|| Error::internal("the broker did not return a lease"))?;
     let (mut messages, mut loaded) = (Vec::new(), loaded.iter());
     for claim in &reply.claims {
         let receipt = Receipt { group: group.into(), partition: claim.partition, lease };
         for (piece, bytes) in loaded.by_ref().take(claim.pieces.len()) {
             let created_at = wire_time(piece.run.created);
-            read::entries(piece, bytes, |offset, entry| {
+            read::entries(keys, piece, bytes, |offset, entry| {
                 delivered.push((claim.partition, entry.hash, Offset(offset)));
                 let operation = claim.contract.as_ref().and_then(|_| operations.next());
                 if claim.contract.is_some() && operation.is_none() {

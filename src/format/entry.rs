@@ -97,7 +97,7 @@ pub struct Entry<'a> {
     pub trace: Option<u128>,
     /// Subject of the producer's verified token.
     pub producer: Option<&'a str>,
-    /// The payload, verbatim JSON.
+    /// The payload: verbatim JSON, or its encrypted form, which `encryption::Decryptor` reads.
     pub payload: &'a [u8],
 }
 
@@ -374,6 +374,22 @@ pub fn peek(bytes: &[u8]) -> Result<(IdHash, MessageId, usize), DecodeError> {
     reader.bytes(PREFIX_BYTES)?;
     let _flags = reader.u8()?;
     Ok((IdHash(reader.u128()?), MessageId(reader.u128()?), total))
+}
+
+/// The payload of the entry that `bytes` begins with, without verifying it.
+pub(super) fn peek_payload(bytes: &[u8]) -> Result<&[u8], DecodeError> {
+    let mut reader = Reader::new(WHAT, bytes.get(PREFIX_BYTES..skip(bytes)?).unwrap_or_default());
+    let flags = reader.u8()?;
+    reader.bytes(BODY_MIN_BYTES - 1)?;
+    let id_bytes = match flags & ID_FORM {
+        ID_IS_UUID => 16,
+        ID_IS_TEXT => usize::from(reader.u16()?),
+        _ => 0,
+    };
+    reader.bytes(id_bytes + if flags & HAS_TRACE == 0 { 0 } else { 16 })?;
+    let producer_bytes = if flags & HAS_PRODUCER == 0 { 0 } else { reader.u16()? };
+    reader.bytes(usize::from(producer_bytes))?;
+    Ok(reader.rest())
 }
 
 /// The entries of a run, in order, each with its checksum verified. Ends after the first error.

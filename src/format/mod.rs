@@ -16,6 +16,7 @@ pub mod checkpoint;
 pub mod contract;
 pub mod delta;
 pub mod entry;
+pub(crate) mod envelope;
 pub mod file_header;
 pub mod frame;
 pub mod index;

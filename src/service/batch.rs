@@ -11,6 +11,7 @@ use crate::broker::command::{BrokerError, PackedMessages, PushGroup, PushItem};
 use crate::broker::handle::Handle;
 use crate::broker::push::spare;
 use crate::config::Limits;
+use crate::encryption::{Encryptor, KeyId};
 use crate::format::entry::{Entry, TransactionId};
 use crate::format::zstd_frame::is_common;
 use crate::format::{id_hash, packed};
@@ -81,6 +82,7 @@ impl Place<'_> {
 pub(crate) struct PushBatch<'a> {
     handle: &'a Handle,
     limits: &'a Limits,
+    encryptor: Encryptor<'a>,
     /// The time that minted ids carry.
     now_us: u64,
     /// The authenticated subject, stored as `producerSub`.
@@ -105,6 +107,7 @@ impl<'a> PushBatch<'a> {
             limits,
             producer: handle.caller().and_then(|caller| caller.subject()),
             now_us: handle.ids().wall_us(),
+            encryptor: handle.status().encryption.encryptor(),
             groups: Vec::new(),
             spare: Vec::new(),
             seen: HashMap::new(),
@@ -188,12 +191,13 @@ impl<'a> PushBatch<'a> {
                 producer: self.producer,
                 payload: item.payload.as_bytes(),
             };
-            let bytes = (group.entries.len() + entry.encoded_bytes()) as u64;
+            let appended = self.encryptor.append(queue, &entry, &mut group.entries);
+            appended.map_err(|error| Error::from(error).with("queue", queue))?;
+            let bytes = group.entries.len() as u64;
             let limit = u64::from(self.limits.atomic_group_bytes);
             if bytes > limit {
                 return Err(BrokerError::GroupTooLarge { bytes, limit }.into());
             }
-            append_entry(group, &entry);
         }
         let end =
             u32::try_from(group.entries.len()).expect("bounded by the 32-bit limits.atomic_group_bytes");
@@ -212,6 +216,9 @@ impl<'a> PushBatch<'a> {
             return; // the client's frame does not contain the subject
         }
         let Some(group) = self.last.and_then(|(.., index)| self.groups.get_mut(index)) else { return };
+        if KeyId::of_entries(&group.entries).is_some() {
+            return; // the client's frame is plaintext
+        }
         let is_whole = group.items.len() == frame.messages as usize
             && group.items.iter().all(|item| item.repeat_of.is_none());
         let bytes = packed::head_bytes(frame.messages) + frame.bytes.len() as u64;
@@ -257,9 +264,4 @@ impl<'a> PushBatch<'a> {
     pub(crate) fn finish(self) -> (Vec<PushGroup>, Vec<Place<'a>>) {
         (self.groups, self.places)
     }
-}
-
-/// Encodes a message for storage. Pushes, transactions, imports and replays all pass through here.
-pub(super) fn append_entry(group: &mut PushGroup, entry: &Entry<'_>) {
-    entry.encode(&mut group.entries);
 }

@@ -13,6 +13,7 @@ use super::read::Loaded;
 use super::{Error, Service, read};
 use crate::broker::protocol::pop::{Claim, Piece, PopReply};
 use crate::broker::unreadable::ShortenLease;
+use crate::encryption::Keyring;
 use crate::types::Offset;
 
 /// How closely stored messages are looked at.
@@ -34,7 +35,12 @@ pub(super) async fn leave_out(
     loaded: Vec<Loaded>,
     depth: Depth,
 ) -> Result<Vec<(Piece, Bytes)>, Error> {
-    let mut sound = Sound { parts: Vec::with_capacity(loaded.len()), first_error: None };
+    let mut sound = Sound {
+        keys: service.keys(),
+        is_corrupt: false,
+        parts: Vec::with_capacity(loaded.len()),
+        first_error: None,
+    };
     let (mut back, mut loaded) = (Vec::new(), loaded.into_iter());
     let mut shortened = Vec::new();
     // What was committed at delivery nobody would get again.
@@ -49,6 +55,8 @@ pub(super) async fn leave_out(
         if is_damaged {
             claim.pieces = sound.parts.iter().skip(before).map(|(piece, _)| piece.clone()).collect();
             shortened.extend(claim.pieces.last().map(|piece| (claim.partition, piece.last)));
+        }
+        if std::mem::take(&mut sound.is_corrupt) {
             service.meters().corrupt_reads.add_shared(1);
         }
         if claim.pieces.is_empty() {
@@ -75,24 +83,31 @@ pub(super) async fn leave_out(
 fn locate(error: Error, claim: &Claim, offset: Offset) -> Error {
     let (partition, next) = (claim.partition_name.as_str(), offset.next());
     tracing::error!(partition, partition_id = %claim.partition, %offset, "a pop cannot deliver an unreadable message");
-    error
-        .followed_by(&format!(
+    let error = if error.is_encryption() {
+        error
+    } else {
+        error.followed_by(&format!(
             ". The message is offset {offset} of partition {partition:?}. If `combctl verify` confirms the loss, skip it: \
              POST {{\"offset\":{next}}} to /api/v1/consumer-groups/GROUP/queues/QUEUE/partitions/PARTITION/seek"
         ))
         .with("reason", "corrupt_message")
+    };
+    error
         .with("partition", partition)
         .with("partitionId", claim.partition.to_string())
         .with("offset", offset.0)
 }
 
 /// What can be read.
-struct Sound {
+struct Sound<'a> {
+    keys: &'a Keyring,
+    /// The current claim has corruption, as opposed to a message that does not decrypt.
+    is_corrupt: bool,
     parts: Vec<(Piece, Bytes)>,
     first_error: Option<Error>,
 }
 
-impl Sound {
+impl Sound<'_> {
     /// Takes what can be read of a piece; whether that is not all. Behind a damaged message its run is not read: the length that
     /// leads to the next one may be what is damaged, and that one would pass for another.
     fn take(&mut self, claim: &Claim, piece: Piece, bytes: Result<Bytes, Error>, depth: Depth) -> bool {
@@ -100,7 +115,7 @@ impl Sound {
         let read = bytes.and_then(|bytes| {
             let read = match depth {
                 Depth::Runs => Ok(()),
-                Depth::Messages => read::entries(&piece, &bytes, |at, _| end = Offset(at).next()),
+                Depth::Messages => read::entries(self.keys, &piece, &bytes, |at, _| end = Offset(at).next()),
             };
             match (&read, end.0.checked_sub(1)) {
                 (Ok(()), _) => self.parts.push((piece, bytes)),
@@ -111,6 +126,7 @@ impl Sound {
             }
             read
         });
+        self.is_corrupt |= read.as_ref().is_err_and(|error| !error.is_encryption());
         read.map_err(|error| self.first_error.get_or_insert(locate(error, claim, end))).is_err()
     }
 }

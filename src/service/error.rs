@@ -7,6 +7,7 @@ use serde_json::Value;
 use crate::broker::dead_letters::bulk::ReplayError;
 use crate::broker::policy::backlog::BacklogFull;
 use crate::broker::protocol::BrokerError;
+use crate::encryption::EncryptionError;
 
 /// The category of an [`Error`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -26,7 +27,8 @@ pub enum ErrorKind {
     TooLarge,
     /// Backpressure: a memory, queue or backlog limit is reached. Retry later.
     Overloaded,
-    /// Storage is not running or did not respond. With the codes `timeout` and `outcome_unknown`, the change may be durable.
+    /// Storage is not running or did not respond, or an encryption key is missing.
+    /// With the codes `timeout` and `outcome_unknown`, the change may be durable.
     Unavailable,
     /// The disk has no space for new messages.
     StorageFull,
@@ -160,6 +162,11 @@ impl Error {
         self.kind() == ErrorKind::Internal
     }
 
+    /// Whether a payload could not be encrypted or decrypted. This is not corruption.
+    pub(crate) fn is_encryption(&self) -> bool {
+        EncryptionError::CODES.contains(&self.code())
+    }
+
     /// Whether storage did not respond in time.
     pub(crate) fn is_timeout(&self) -> bool {
         self.code() == "timeout"
@@ -183,6 +190,12 @@ impl From<BacklogFull> for Error {
     }
 }
 
+impl From<EncryptionError> for Error {
+    fn from(error: EncryptionError) -> Error {
+        Error::new(ErrorKind::Unavailable, error.code(), error.to_string()).retry_in(Some(5))
+    }
+}
+
 impl From<ReplayError> for Error {
     fn from(error: ReplayError) -> Error {
         match error {
@@ -194,6 +207,10 @@ impl From<ReplayError> for Error {
 
 impl From<BrokerError> for Error {
     fn from(error: BrokerError) -> Error {
+        if let Some(cause) = error.as_missing_key() {
+            return Error::new(ErrorKind::Unavailable, EncryptionError::NoKey.code(), cause)
+                .retry_in(Some(5));
+        }
         let (kind, code, retry_seconds) = match &error {
             BrokerError::Starting(_) | BrokerError::Stopping => (ErrorKind::Unavailable, "retry", Some(1)),
             BrokerError::OutcomeUnknown(_) => (ErrorKind::Unavailable, "outcome_unknown", Some(1)),

@@ -3,7 +3,7 @@
 //! Purpose: validate input, encode and read messages, and run the workflows that take several broker commands.
 //!
 //! Invariants:
-//! - Payloads are encoded by `batch::append_entry` and decoded by `read::entries`. Only runs that a client compressed are
+//! - Payloads are encrypted by `Encryptor::append` and decrypted by `read::entries`. Only runs that a client compressed are
 //!   stored and delivered as they are (`PushBatch::pack`, `read::frame`).
 //! - Claims that do not reach the caller are returned: every early exit from a pop drops an armed guard.
 //! - Every wait for storage has a timeout, and message reads count against `limits.inflight_bytes`.
@@ -43,6 +43,7 @@ use crate::broker::command::BrokerError;
 use crate::broker::handle::Handle;
 use crate::broker::status::{Phase, Status};
 use crate::config::Config;
+use crate::encryption::Keyring;
 use crate::meters::{Histogram, Meters};
 
 /// The broker's handle, and the limits that apply to every caller.
@@ -90,6 +91,11 @@ impl Service {
     /// The authenticated caller, if any.
     pub(crate) fn caller(&self) -> Option<&Arc<Identity>> {
         self.caller.as_ref()
+    }
+
+    /// The keys for encryption at rest.
+    pub(crate) fn keys(&self) -> &Keyring {
+        self.status.encryption.keys()
     }
 
     /// What is counted.

@@ -17,6 +17,7 @@ use crate::broker::protocol::pop::{Open, Piece, Pop, PopReply, PopTarget, StartR
 use crate::broker::registration::IsRegistered;
 use crate::broker::runtime::handle::{Delivery, DeliveryGuard, Handle};
 use crate::config::Limits;
+use crate::encryption::Keyring;
 use crate::types::QUEUE_MODE_GROUP;
 
 /// The parameters of a pop before validation. `None` selects the default.
@@ -153,6 +154,7 @@ fn lease_seconds(wish: Option<i64>, limit: u32) -> Result<Option<u32>, String> {
 
 /// What a renderer gets.
 pub(crate) struct Claimed<'a> {
+    pub(crate) keys: &'a Keyring,
     pub(crate) reply: &'a PopReply,
     /// The pieces of all claims, in order. Decode them with `read::entries`.
     pub(crate) loaded: &'a [(Piece, Bytes)],
@@ -246,7 +248,8 @@ impl Service {
             return Ok(None);
         };
         let mut delivered = Vec::new();
-        let rendered = render(Claimed { reply, loaded, operations, delivered: &mut delivered })?;
+        let rendered =
+            render(Claimed { keys: self.keys(), reply, loaded, operations, delivered: &mut delivered })?;
         if let Some(lease) = reply.lease {
             self.handle()?.deliveries().remember(lease, &delivered);
         }

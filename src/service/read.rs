@@ -8,6 +8,7 @@ use self::batch::Batch;
 use super::{Error, Service};
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::pop::{Piece, Source};
+use crate::encryption::{KeyId, Keyring};
 use crate::format::entry::Entry;
 use crate::format::packed::Packed;
 use crate::format::run::RUN_HEADER_BYTES;
@@ -37,7 +38,7 @@ pub(crate) async fn one<T>(
     let _room = room.map_err(|_| BrokerError::Timeout { seconds })?;
     let mut made = None;
     for (piece, bytes) in load(vec![piece]).await? {
-        entries(&piece, &bytes?, |_, entry| made = Some(each(entry)))?;
+        entries(service.keys(), &piece, &bytes?, |_, entry| made = Some(each(entry)))?;
     }
     made.ok_or_else(|| Error::internal("a message was looked for where none is"))
 }
@@ -128,11 +129,31 @@ fn read_file(piece: &Piece) -> Result<Bytes, Error> {
     }
 }
 
-/// Calls `each` with the offset and the entry of every wanted message, whatever the form of its run.
+/// Calls `each` with the offset and the decrypted entry of every wanted message.
+///
+/// # Errors
+/// A message is corrupt, or cannot be decrypted (`Error::is_encryption`). `each` has seen only those before it.
+pub(crate) fn entries(
+    keys: &Keyring,
+    piece: &Piece,
+    bytes: &[u8],
+    mut each: impl FnMut(u64, &Entry<'_>),
+) -> Result<(), Error> {
+    let (mut decryptor, mut decrypted) = (keys.decryptor(), Ok(()));
+    let read = stored_entries(piece, bytes, |offset, entry| match KeyId::of_payload(entry.payload) {
+        _ if decrypted.is_err() => {}
+        None => each(offset, entry),
+        Some(_) => decrypted = decryptor.entry(entry).map(|entry| each(offset, &entry)),
+    });
+    decrypted?;
+    read
+}
+
+/// Like [`entries`], but payloads stay encrypted, so they must not reach a client.
 ///
 /// # Errors
 /// An internal error that names file and position of an entry that is damaged or missing.
-pub(crate) fn entries(
+pub(crate) fn stored_entries(
     piece: &Piece,
     bytes: &[u8],
     mut each: impl FnMut(u64, &Entry<'_>),

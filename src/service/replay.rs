@@ -6,7 +6,6 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::batch::append_entry;
 use super::evidence::admission::asked_before;
 use super::names::check_names;
 use super::{Error, Service, read};
@@ -48,13 +47,11 @@ pub(crate) async fn prepare(
     let hash = id_hash(handle.log(), &transaction);
     let mut group = PushGroup { queue: queue.clone(), partition, ..PushGroup::default() };
     let copied = read::one(service, row.copy.clone(), |entry| {
-        append_entry(
-            &mut group,
-            &Entry { id, hash, transaction_id: (&*transaction).into(), ..entry.clone() },
-        );
-        (entry.transaction_id.to_string(), entry.payload.to_vec())
+        let moved = Entry { id, hash, transaction_id: (&*transaction).into(), ..entry.clone() };
+        let appended = service.status.encryption.encryptor().append(&queue, &moved, &mut group.entries);
+        appended.map(|()| (entry.transaction_id.to_string(), entry.payload.to_vec()))
     });
-    let (original, payload) = copied.await?;
+    let (original, payload) = copied.await??;
     let end = u32::try_from(group.entries.len())
         .map_err(|_| Error::internal("a stored message exceeds the maximum message size"))?;
     group.items.push(PushItem { id, hash, minted: false, repeat_of: None, end });

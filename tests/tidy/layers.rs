@@ -14,12 +14,13 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("cursor", &["types", "format", "io"]),
     ("log", &["types", "format", "io"]),
     ("engine", &["types", "format", "io", "meters", "log", "index", "cursor"]),
-    ("broker", &["types", "format", "io", "meters", "index", "engine", "auth"]),
+    ("broker", &["types", "format", "io", "meters", "index", "engine", "auth", "encryption"]),
     ("config", &["types"]),
     ("auth", &["types", "io", "config"]),
+    ("encryption", &["types", "format", "io", "config", "auth"]),
     ("telemetry", &["config"]),
-    ("service", &["types", "format", "io", "meters", "config", "auth", "broker"]),
-    ("http", &["types", "format", "io", "meters", "config", "auth", "broker", "service"]),
+    ("service", &["types", "format", "io", "meters", "config", "auth", "encryption", "broker"]),
+    ("http", &["types", "format", "io", "meters", "config", "auth", "encryption", "broker", "service"]),
 ];
 
 /// Files that put the layers together and may use all of them.

@@ -33,6 +33,7 @@ use crate::broker::staging::Staging;
 use crate::broker::staging::span::Span;
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::broker::state::{Group, Partition, State};
+use crate::encryption::{EncryptionError, KeyId};
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, Lease};
 use crate::index::Lookup;
 use crate::index::runs::Run;
@@ -54,6 +55,8 @@ struct Taking<'a> {
     partitions: u32,
     /// What has to be looked up before more can be taken.
     asked: Vec<Lookup>,
+    /// The first partition that was passed over because an encryption key is missing.
+    locked: Option<(PartitionId, KeyId)>,
 }
 
 /// Why nothing is claimed.
@@ -91,6 +94,8 @@ enum Taken {
     Enough,
     /// Stale list entries or expired messages were skipped, and there may be more to claim.
     Yield,
+    /// The key of its next message is missing. It was moved to the end of the list.
+    Locked,
     NoRoom,
 }
 
@@ -130,6 +135,7 @@ impl Dispatcher {
             bytes: cx.settings.pop_bytes,
             partitions,
             asked,
+            locked: None,
         };
         let taken = match (&pop.target, groups.first()) {
             (_, None) => Taken::Enough,
@@ -140,6 +146,9 @@ impl Dispatcher {
         };
         if taken == Taken::NoRoom && taking.claims.is_empty() {
             return Err(Stop::NoRoom);
+        }
+        if let Some((_, key)) = taking.locked.filter(|_| taking.claims.is_empty()) {
+            return Err(Stop::Refused(BrokerError::missing_key(EncryptionError::MissingKey(key))));
         }
         self.ready.views.count_delivered(pop, size.batch - taking.batch, cx.now);
         if taken == Taken::Yield && taking.claims.is_empty() {
@@ -255,12 +264,16 @@ impl Dispatcher {
                 return Taken::Enough;
             }
             let Some((_, partition)) = self.ready.front(group) else { continue };
+            if taking.locked.is_some_and(|(first, _)| first == partition) {
+                return Taken::Enough; // every listed partition had its turn
+            }
             if pass_undeliverable(cx, (partition, group)).is_err() {
                 return Taken::NoRoom;
             }
             match evaluate(cx.state, cx.now, partition, group) {
                 Visibility::Now => match self.take(cx, keeper, retention, taking, partition, group) {
                     Taken::Claimed => {}
+                    Taken::Locked => skipped += 1,
                     Taken::Yield => skipped += EXPIRY_UNITS + groups_in_queue(cx.state, group),
                     end => return end,
                 },
@@ -329,6 +342,16 @@ impl Dispatcher {
             return Taken::Enough; // it stays at the front of the list for the next pop
         }
         let most = if isolation.is_some() { 1 } else { most };
+        let most =
+            match wanted.map_or(Ok(most), |(from, batch)| cx.decryptable(partition, from, batch.min(most))) {
+                Ok(most) => most,
+                Err(key) => {
+                    taking.locked.get_or_insert((partition, key));
+                    self.ready.set(partition, group, Visibility::Never);
+                    self.ready.set(partition, group, Visibility::Now);
+                    return Taken::Locked;
+                }
+            };
         let span = wanted.and_then(|(from, batch)| {
             let batch = batch.min(most);
             Span::gather(cx.state.runs(known, from), from, visible, (batch, taking.bytes), must)

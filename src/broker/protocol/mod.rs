@@ -6,6 +6,7 @@
 //! Must not: know HTTP or JSON.
 
 pub(crate) mod evidence;
+mod missing_key;
 pub(crate) mod pop;
 pub(crate) mod settings;
 pub(crate) mod step;

@@ -57,6 +57,11 @@ pub(in crate::broker) fn configure(
     let current_policy = known.map_or(default_policy, |queue| cx.state.policy(queue.id));
     let policy = policy.apply(current_policy, default_policy, change.replace);
     if before.as_ref() == Some(&after) && policy == current_policy {
+        if after.options.encryption_enabled {
+            // The option may have been set before there was a key.
+            cx.room(DELTA_BYTES)?;
+            cx.apply_encryption_option(after.queue);
+        }
         return Ok(after);
     }
     let texts = [&change.queue, &after.namespace, &after.task, &after.options.retention_sink_hold];
@@ -78,6 +83,7 @@ pub(in crate::broker) fn configure(
         options: after.options.clone(),
     }));
     stage_policy(cx, after.queue, policy);
+    cx.apply_encryption_option(after.queue);
     Ok(after)
 }
 
@@ -103,6 +109,7 @@ pub(in crate::broker) fn delete_queue(
         return Err(Block::Room.into());
     }
     cx.stage(&Delta::QueueDeleted(queue));
+    cx.encryption.set_mode(name, None);
     cx.meters.all.flow.add(Event::PartitionsDeleted, partitions);
     cx.meters.follow_queue(cx.state, queue);
     Ok(true)

@@ -132,6 +132,7 @@ pub(in crate::broker) fn transaction(
     work: &mut TransactionWork,
 ) -> Result<TransactionReply, Interrupt> {
     let TransactionWork { transaction, groups, malformed } = work;
+    cx.encrypt_overtaken(&mut transaction.pushes)?;
     let ack_of = |group: &AckGroup| transaction.acks.get(*group.items.first()?);
     join_unnamed(cx, groups, |group| ack_of(group).map_or("", |ack| &ack.group));
     let planned = match *malformed {

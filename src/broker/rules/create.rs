@@ -24,6 +24,7 @@ pub(in crate::broker) fn queue_on_use(cx: &mut Staging<'_, impl Journal>, name: 
     let options = cx.defaults.over(QueueOptions::created_on_use());
     cx.stage(&Delta::Queue(QueueDef { queue, name, namespace, task, created, options }));
     stage_policy(cx, queue, cx.defaults.policy);
+    cx.apply_encryption_option(queue);
     queue
 }
 

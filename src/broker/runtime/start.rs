@@ -14,6 +14,7 @@ use super::status::Status;
 use super::storage::{Ended, Storage};
 use crate::broker::protocol::settings::{CoreSettings, QueueDefaults};
 use crate::broker::state::State;
+use crate::encryption::Keyring;
 use crate::engine::commit::{Channels, Engine};
 use crate::engine::history::History;
 use crate::engine::lookup::{Ask, LookedUp, LookupWorker, Lookups};
@@ -53,6 +54,8 @@ pub struct BrokerOptions {
     pub engine: EngineOptions,
     /// Options of new queues.
     pub queue_defaults: QueueDefaults,
+    /// Keys for encryption at rest.
+    pub keys: Arc<Keyring>,
 }
 
 /// Why the broker did not start.
@@ -248,6 +251,9 @@ pub fn assemble_with<F: Fs, R: Ring<File = F::File>>(
     let mut core = Core::new(state, engine, settings.core.clone(), clock, ids, epoch, now);
     core.count_in(status.meters());
     core.set_queue_defaults(options.queue_defaults.clone());
+    status.encryption.add_keys(&options.keys).map_err(io::Error::other)?;
+    core.shared.encryption = Arc::clone(&status.encryption);
+    core.with(|cx, _| cx.open_encryption());
     status.set_epoch(epoch.0);
     status.recovered();
     let mut storage = Storage::new(core, requests, answers, status);

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use super::task_queue::TaskQueue;
+use crate::encryption::Encryption;
 use crate::meters::Meters;
 
 /// Where the daemon is in its life.
@@ -50,6 +51,7 @@ pub struct Status {
     cause: Mutex<Option<String>>,
     backend: Mutex<&'static str>,
     meters: Arc<Meters>,
+    pub(crate) encryption: Arc<Encryption>,
     pub(super) tasks: TaskQueue,
 }
 

@@ -7,6 +7,7 @@ mod access;
 mod alerts;
 pub(crate) mod audiences;
 pub(crate) mod backlog;
+mod encryption;
 pub(crate) mod feature;
 mod id_search;
 mod inflated;
@@ -38,6 +39,7 @@ use crate::broker::state::State;
 use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::broker::state::slack::Slack;
+use crate::encryption::Encryption;
 use crate::index::{Found, Lookup};
 use crate::io::IdSource;
 use crate::types::{LogTime, Offset, PartitionId, WallTime};
@@ -86,6 +88,7 @@ pub(super) struct Shared {
     pub(super) identity: Option<Arc<Identity>>,
     pub(super) meters: Metering,
     pub(super) stamps: Stamps,
+    pub(super) encryption: Arc<Encryption>,
     pub(super) signals: Vec<Signal>,
     /// Background tasks that the storage thread has not started yet.
     pub(super) spawned: VecDeque<AnyTask>,
@@ -101,6 +104,7 @@ impl Shared {
         Shared {
             identity: None,
             meters: Metering::default(),
+            encryption: Arc::default(),
             stamps,
             signals: Vec::new(),
             spawned: VecDeque::new(),
@@ -129,6 +133,7 @@ pub(crate) struct Staging<'a, J> {
     pub(super) now: LogTime,
     pub(super) meters: &'a mut Metering,
     pub(super) ids: &'a IdSource,
+    pub(super) encryption: &'a Encryption,
     pub(super) defaults: &'a mut QueueDefaults,
     pub(super) backlogs: &'a mut Backlogs,
     /// Index lookups to run in the background.
@@ -157,6 +162,7 @@ impl<'a, J: Journal> Staging<'a, J> {
         let Shared {
             identity,
             meters,
+            encryption,
             stamps,
             signals,
             spawned,
@@ -174,6 +180,7 @@ impl<'a, J: Journal> Staging<'a, J> {
             now,
             meters,
             ids,
+            encryption,
             defaults,
             backlogs,
             wanted,

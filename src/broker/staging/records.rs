@@ -66,6 +66,7 @@ impl<J: Journal> Staging<'_, J> {
         if let Err(error) = self.state.apply_run(&run, ids, place) {
             unreachable!("a staged run must apply: {error}: {run:?}");
         }
+        self.record_key(&run, parts);
         base
     }
 

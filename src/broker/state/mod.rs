@@ -16,6 +16,7 @@ pub(super) mod expiry;
 mod graveyard;
 mod groups;
 pub(crate) mod journal;
+pub(super) mod key_ranges;
 pub(crate) mod ledger;
 pub(crate) mod letters;
 mod machine;

@@ -5,6 +5,7 @@
 
 pub(crate) mod catalog;
 pub(crate) mod delivery;
+pub(crate) mod encryption;
 pub(crate) mod lost_interval;
 pub mod timeline;
 
@@ -30,6 +31,8 @@ const KINDS: &[Kind] = &[
     Kind::of::<timeline::Timeline>(),
     Kind::of::<delivery::Subscriber>(),
     Kind::of::<delivery::Downtime>(),
+    Kind::of::<encryption::KeyChange>(),
+    Kind::of::<encryption::KeyRequired>(),
     #[cfg(test)]
     Kind::of::<tests::Label>(),
 ];

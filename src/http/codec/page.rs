@@ -9,6 +9,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::query::Query;
 use super::response::json_response;
 use crate::broker::protocol::pop::Piece;
+use crate::encryption::{EncryptionError, KeyId, Keyring};
 use crate::format::entry::Entry;
 use crate::http::App;
 use crate::http::routing::ApiError;
@@ -50,18 +51,48 @@ pub(crate) async fn load(
     Ok((read::load(pieces).await?, room))
 }
 
-/// Calls `each` with every offset of a piece, and its entry if that can be read.
-pub(crate) fn rows((piece, loaded): &Loaded, mut each: impl FnMut(u64, Option<&Entry<'_>>)) {
+/// How the payload of a row is stored.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Stored {
+    pub(crate) key: Option<KeyId>,
+    /// Why it was not decrypted. The row's payload is then null.
+    pub(crate) error: Option<EncryptionError>,
+}
+
+impl Stored {
+    /// Adds the fields of an encrypted message to a row.
+    pub(crate) fn describe(self, mut row: Value) -> Value {
+        if let Some((fields, key)) = row.as_object_mut().zip(self.key) {
+            fields.insert("isEncrypted".to_owned(), true.into());
+            fields.insert("keyId".to_owned(), key.to_string().into());
+            if let Some(error) = self.error {
+                fields.insert("payloadAvailable".to_owned(), false.into());
+                fields.insert("payloadError".to_owned(), error.code().into());
+            }
+        }
+        row
+    }
+}
+
+/// Calls `each` with every offset of a piece, and its decrypted entry if that can be read.
+pub(crate) fn rows(
+    keys: &Keyring,
+    (piece, loaded): &Loaded,
+    mut each: impl FnMut(u64, Option<&Entry<'_>>, Stored),
+) {
+    let mut decryptor = keys.decryptor();
     let mut next = piece.first.0;
     if let Ok(bytes) = loaded {
         // What is wrong with an entry was logged where it was found.
-        let _ = read::entries(piece, bytes, |offset, entry| {
-            each(offset, Some(entry));
+        let _ = read::stored_entries(piece, bytes, |offset, entry| {
+            let payload = decryptor.payload(entry.id, entry.payload);
+            let stored = Stored { key: KeyId::of_payload(entry.payload), error: payload.err() };
+            each(offset, Some(&Entry { payload: payload.unwrap_or_default(), ..entry.clone() }), stored);
             next = offset + 1;
         });
     }
     for offset in next..=piece.last.0 {
-        each(offset, None);
+        each(offset, None, Stored::default());
     }
 }
 

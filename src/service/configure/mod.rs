@@ -19,6 +19,7 @@ use crate::broker::command::{Configure, ConfigureReply, OptionsPatch, Patch};
 use crate::broker::policy::{PolicyPatch, QueueDefaults, QueuePolicy};
 use crate::config::Limits;
 use crate::config::parse::duration_in;
+use crate::encryption::Keyring;
 use crate::types::QueueOptions;
 
 envelope!(
@@ -43,7 +44,7 @@ impl Service {
         self.check_queue(&queue)?;
         let (reply, policy) =
             self.within(Duration::ZERO, handle.configure_with_policy(configure, policy)).await?;
-        let warnings = warnings(&reply.options, &policy);
+        let warnings = warnings(&reply.options, &policy, self.keys());
         if !warnings.is_empty() {
             // The published clients do not show the response to their users.
             warn!(queue, "{}", warnings.join(". "));
@@ -118,8 +119,8 @@ pub(crate) fn queue_defaults(value: &Value, limits: &Limits) -> Result<QueueDefa
 }
 
 /// Logs the warnings that a configure request with these options would get.
-pub(crate) fn warn_about_defaults(defaults: &QueueDefaults) {
-    for warning in warnings(&defaults.over(QueueOptions::configured()), &defaults.policy) {
+pub(crate) fn warn_about_defaults(defaults: &QueueDefaults, keys: &Keyring) {
+    for warning in warnings(&defaults.over(QueueOptions::configured()), &defaults.policy, keys) {
         warn!("queues.defaults: {warning}");
     }
 }

@@ -1,11 +1,18 @@
 //! Warnings about queue options that have no effect, or that defeat each other.
 
+use crate::encryption::Keyring;
 use crate::format::attribute::policy::{Backoff, QueuePolicy, RetryScope};
 use crate::types::QueueOptions;
 
 /// One sentence per problem, naming the remedy.
-pub(super) fn warnings(options: &QueueOptions, policy: &QueuePolicy) -> Vec<String> {
+pub(super) fn warnings(options: &QueueOptions, policy: &QueuePolicy, keys: &Keyring) -> Vec<String> {
     let mut warnings = inert(options);
+    if options.encryption_enabled && keys.is_empty() {
+        warnings.push(
+            "encryptionEnabled is stored, but nothing is encrypted without a key; set encryption.key_file"
+                .to_owned(),
+        );
+    }
     warnings.extend(overridden(options, policy).map(str::to_owned));
     warnings.extend(expiring(options, policy));
     warnings
@@ -34,11 +41,6 @@ fn inert(options: &QueueOptions) -> Vec<String> {
             "minPopWaitTime",
             options.min_pop_wait_ms != default.min_pop_wait_ms,
             "windowBuffer to collect larger batches",
-        ),
-        (
-            "encryptionEnabled",
-            options.encryption_enabled,
-            "an encrypted volume, or encrypt payloads in the producer",
         ),
     ]
     .into_iter()

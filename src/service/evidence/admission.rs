@@ -5,6 +5,7 @@
 //!
 //! Invariant: no message of a contracted group is written into an answer without its operation.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,6 +19,7 @@ use crate::broker::evidence::admit::AskedAgain;
 use crate::broker::protocol::evidence::{Admission, Admit, Admitted, ContractQuery};
 use crate::broker::protocol::pop::{Claim, Piece, PopReply};
 use crate::broker::query::dead_letters::list::DeadLetterRow;
+use crate::encryption::Keyring;
 use crate::service::{Error, Service, read};
 use crate::types::Offset;
 
@@ -73,11 +75,14 @@ pub(crate) async fn admit(
         .collect();
     let pointers = service.schema_pointers(versions).await?;
     let (messages, schema_versions) = if bytes <= AT_ONCE_BYTES {
-        admissions(group, &reply.claims, loaded, &pointers)?
+        admissions(service.keys(), group, &reply.claims, loaded, &pointers)?
     } else {
         // Clones of names and of handles to bytes.
         let (group, claims, loaded) = (group.to_owned(), reply.claims.clone(), loaded.to_vec());
-        let work = tokio::task::spawn_blocking(move || admissions(&group, &claims, &loaded, &pointers));
+        let encryption = Arc::clone(&service.status.encryption);
+        let work = tokio::task::spawn_blocking(move || {
+            admissions(encryption.keys(), &group, &claims, &loaded, &pointers)
+        });
         work.await.map_err(|error| Error::internal(format!("hashing messages was cut short: {error}")))??
     };
     let asked = messages.len();
@@ -123,6 +128,7 @@ pub(crate) async fn asked_before(
 
 /// What the messages of contracted claims ask for, and their schema versions up to the last one that has a pointer.
 fn admissions(
+    keys: &Keyring,
     group: &str,
     claims: &[Claim],
     loaded: &[(Piece, Bytes)],
@@ -141,7 +147,7 @@ fn admissions(
         let pointer = pointers.next().and_then(Option::as_deref);
         let mut asker = Asker::new(contracted.queue, group, &contracted.contract);
         for (piece, bytes) in pieces {
-            read::entries(piece, bytes, |offset, entry| {
+            read::entries(keys, piece, bytes, |offset, entry| {
                 let (partition, offset) = (claim.partition, Offset(offset));
                 let (transaction_id, payload) = (&*entry.transaction_id, entry.payload);
                 let intent = asker.identify(&Asking { partition, offset, transaction_id, payload });

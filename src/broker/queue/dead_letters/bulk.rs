@@ -147,7 +147,7 @@ impl Task for ReplayLetters {
         (keeper, retention): Self::Uses<'_>,
     ) -> Result<Self::Output, Interrupt> {
         while self.results.last().is_none_or(Result::is_ok)
-            && let Some(replay) = self.replays.get(self.results.len())
+            && let Some(replay) = self.replays.get_mut(self.results.len())
         {
             let result = replay_letter(cx, keeper, retention, replay, self.scope);
             self.results.push(match cx.backlogs.explain(result) {

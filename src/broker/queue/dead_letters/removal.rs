@@ -113,10 +113,11 @@ pub(in crate::broker) fn replay_letter(
     cx: &mut Staging<'_, impl Journal>,
     keeper: &mut EvidenceKeeper,
     retention: &mut Retention,
-    replay: &Replay,
+    replay: &mut Replay,
     scope: ReplayScope,
 ) -> Result<Replayed, Interrupt> {
-    let Replay { letter, group, asked } = replay;
+    cx.encrypt_overtaken([&mut replay.group])?;
+    let Replay { letter, group, asked } = &*replay;
     let time = cx.state.dead_letter_times.get(letter);
     let known = time.and_then(|time| cx.state.dead_letters.get(&(*time, *letter)));
     let Some((.., failed_in)) = known.and_then(|known| origin(cx.state, known)) else {

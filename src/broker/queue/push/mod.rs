@@ -121,6 +121,7 @@ pub(in crate::broker) fn push(
     retention: &mut Retention,
     work: &mut PushWork,
 ) -> Result<Vec<Vec<PushVerdict>>, Interrupt> {
+    cx.encrypt_overtaken(work.groups.iter_mut().skip(work.verdicts.len()).take(PARTITIONS_PER_STEP))?;
     if !work.checked {
         if let Some(error) = refuse_push(cx, &work.groups) {
             return Err(error.into());

@@ -15,6 +15,7 @@ use bytes::Bytes;
 
 use crate::broker::delivery::deliveries::Delivered;
 use crate::broker::protocol::pop::{Claim, Piece, PopReply};
+use crate::encryption::Keyring;
 use crate::format::entry::Entry;
 use crate::service::{Error, read};
 use crate::types::{Offset, PartitionId};
@@ -42,6 +43,7 @@ const RESERVE_BYTES: usize = 1 << 26;
 /// # Errors
 /// 500 that names what is damaged or does not fit.
 pub(crate) fn answer(
+    keys: &Keyring,
     queue: &str,
     group: &str,
     reply: &PopReply,
@@ -72,7 +74,7 @@ pub(crate) fn answer(
     for claim in &reply.claims {
         put_claim(&mut out, claim)?;
         for (piece, bytes) in loaded.by_ref().take(claim.pieces.len()) {
-            is_all_known &= put_record(&mut out, piece, bytes, claim.partition, delivered)?;
+            is_all_known &= put_record(keys, &mut out, piece, bytes, claim.partition, delivered)?;
         }
     }
     if !is_all_known {
@@ -96,6 +98,7 @@ fn put_claim(out: &mut Vec<u8>, claim: &Claim) -> Result<(), Error> {
 
 /// Whether its messages are among those delivered.
 fn put_record(
+    keys: &Keyring,
     out: &mut Vec<u8>,
     piece: &Piece,
     bytes: &[u8],
@@ -120,7 +123,7 @@ fn put_record(
     let record = out.len();
     put_u32(out, 0);
     let mut fits = Ok(());
-    read::entries(piece, bytes, |offset, entry| {
+    read::entries(keys, piece, bytes, |offset, entry| {
         delivered.push((partition, entry.hash, Offset(offset)));
         if fits.is_ok() {
             fits = put_frame(out, entry);

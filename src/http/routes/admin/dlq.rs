@@ -104,10 +104,10 @@ async fn list(request: &mut Request) -> Reply {
         if index > 0 {
             out.push(b',');
         }
-        page::rows(loaded, |_, entry| {
+        page::rows(app.keys(), loaded, |_, entry, stored| {
             page::put_row(
                 &mut out,
-                &links.add(index, fields(row, entry)),
+                &links.add(index, stored.describe(fields(row, entry))),
                 &["data"],
                 entry.map(|entry| entry.payload),
             );

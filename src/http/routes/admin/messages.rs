@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use crate::broker::protocol::Reference;
 use crate::broker::query::browse::standing::{Reader, Status};
 use crate::broker::query::browse::{BrowseQuery, Mode, Slice};
+use crate::encryption::KeyId;
 use crate::format::entry::Entry;
 use crate::format::id_hash;
 use crate::http::codec::page;
@@ -94,11 +95,11 @@ async fn list(request: &mut Request) -> Reply {
     let mut total = 0;
     for (slice, loaded) in found.slices.iter().zip(&loaded) {
         let mut rows: Vec<Vec<u8>> = Vec::new();
-        page::rows(loaded, |offset, entry| {
+        page::rows(app.keys(), loaded, |offset, entry, stored| {
             let mut row = Vec::new();
             page::put_row(
                 &mut row,
-                &fields(slice, Offset(offset), entry),
+                &stored.describe(fields(slice, Offset(offset), entry)),
                 &PAYLOAD,
                 entry.map(|entry| entry.payload),
             );
@@ -218,9 +219,11 @@ async fn detail(request: &mut Request) -> Reply {
     put_operations(app, &mut fields, &found.queue, (id, found.offset), &loaded).await?;
     let mut out = Vec::new();
     for (piece, bytes) in loaded {
-        read::entries(&piece, &bytes?, |_, entry| {
+        let (bytes, mut stored) = (bytes?, page::Stored::default());
+        read::stored_entries(&piece, &bytes, |_, entry| stored.key = KeyId::of_payload(entry.payload))?;
+        read::entries(app.keys(), &piece, &bytes, |_, entry| {
             put_entry(&mut fields, Some(entry));
-            page::put_row(&mut out, &fields, &PAYLOAD, Some(entry.payload));
+            page::put_row(&mut out, &stored.describe(fields.take()), &PAYLOAD, Some(entry.payload));
         })?;
     }
     Ok(page::respond(out, room))

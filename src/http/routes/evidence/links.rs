@@ -35,7 +35,8 @@ async fn operations(
         let applies = |version: &&ContractVersion| {
             *version.queue == *source.queue && source.group.is_none_or(|group| *version.group == *group)
         };
-        page::rows(loaded, |_, entry| {
+        page::rows(app.keys(), loaded, |_, entry, stored| {
+            let entry = entry.filter(|_| stored.error.is_none());
             probes.push(entry.map_or_else(Vec::new, |entry| {
                 message_probes(versions.iter().filter(applies), source.place, entry)
             }));

@@ -15,6 +15,7 @@ use crate::broker::delivery::deliveries::Delivered;
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::pop::{Autopilot, Piece, PopReply, PopTarget};
 use crate::config::Config;
+use crate::encryption::Keyring;
 use crate::http::App;
 use crate::http::codec::binary;
 use crate::http::codec::query::Query;
@@ -86,23 +87,33 @@ impl Asked {
 
     /// The body of a response without messages, if it needs one.
     pub(super) fn render_empty(&self, reply: &PopReply) -> Result<Option<Vec<u8>>, Error> {
-        let render =
-            || answer(self.pop.queue(), &self.pop.group, reply, &[], Operations::default(), &mut Vec::new());
+        let render = || {
+            answer(
+                &Keyring::default(),
+                self.pop.queue(),
+                &self.pop.group,
+                reply,
+                &[],
+                Operations::default(),
+                &mut Vec::new(),
+            )
+        };
         reply.conflation.is_said().then(render).transpose()
     }
 
     /// The response body and its content type.
     pub(super) fn render(&self, claimed: Claimed<'_>) -> Result<(Vec<u8>, &'static str), Error> {
-        let Claimed { reply, loaded, operations, delivered } = claimed;
+        let Claimed { keys, reply, loaded, operations, delivered } = claimed;
         let (queue, group) = (self.pop.queue(), &self.pop.group);
         // Frames have no fields for conflation or operations.
         let is_plain =
             !reply.conflation.is_said() && reply.claims.iter().all(|claim| claim.contract.is_none());
         if self.frames && is_plain {
-            let body = binary::pop::answer(queue, group, reply, loaded, head(reply).as_deref(), delivered)?;
+            let body =
+                binary::pop::answer(keys, queue, group, reply, loaded, head(reply).as_deref(), delivered)?;
             return Ok((body, binary::POP_CONTENT_TYPE));
         }
-        Ok((answer(queue, group, reply, loaded, operations, delivered)?, "application/json"))
+        Ok((answer(keys, queue, group, reply, loaded, operations, delivered)?, "application/json"))
     }
 }
 
@@ -165,6 +176,7 @@ pub(super) async fn respond(app: &App, asked: &Asked) -> Reply {
 
 /// The body of an answer with messages, and with the operations of those that are under a contract. `delivered` gets what stands where.
 fn answer(
+    keys: &Keyring,
     queue: &str,
     group: &str,
     reply: &PopReply,
@@ -210,7 +222,7 @@ fn answer(
         tail.extend_from_slice(b",\"offset\":");
         for (piece, bytes) in loaded.by_ref().take(claim.pieces.len()) {
             let created = wire_time(piece.run.created);
-            read::entries(piece, bytes, |offset, entry| {
+            read::entries(keys, piece, bytes, |offset, entry| {
                 delivered.push((claim.partition, entry.hash, Offset(offset)));
                 let operation = match &claim.contract {
                     None => None,
@@ -271,7 +283,9 @@ pub fn render(reply: &PopReply) -> Vec<u8> {
     let loaded: Result<Vec<_>, Error> =
         read::load_now(pieces).into_iter().map(|(piece, bytes)| Ok((piece, bytes?))).collect();
     loaded
-        .and_then(|loaded| answer("q", "", reply, &loaded, Operations::default(), &mut Vec::new()))
+        .and_then(|loaded| {
+            answer(&Keyring::default(), "q", "", reply, &loaded, Operations::default(), &mut Vec::new())
+        })
         .unwrap_or_default()
 }
 

@@ -214,9 +214,9 @@ fn fetched(app: &App, entries: &[FetchEntry], found: &[Fetched], loaded: Vec<Loa
         out.extend_from_slice(b",\"partition\":");
         put_text(&mut out, &entry.partition);
         out.extend_from_slice(b",\"records\":[");
-        let (mut first, mut is_damaged) = (true, false);
+        let (mut first, mut failure) = (true, None);
         for (piece, bytes) in loaded.by_ref().take(found.pieces.len()) {
-            if is_damaged {
+            if failure.is_some() {
                 continue;
             }
             let stored = exact_time(piece.run.created);
@@ -234,17 +234,21 @@ fn fetched(app: &App, entries: &[FetchEntry], found: &[Fetched], loaded: Vec<Loa
                 put_text(&mut out, &stored);
                 out.push(b'}');
             };
-            is_damaged = bytes.and_then(|bytes| read::entries(&piece, &bytes, &mut put)).is_err();
+            failure = bytes.and_then(|bytes| read::entries(app.keys(), &piece, &bytes, &mut put)).err();
         }
         out.extend_from_slice(b"],\"highWatermark\":");
         put_number(&mut out, found.bounds.next.0);
         out.extend_from_slice(b",\"logStartOffset\":");
         put_number(&mut out, found.bounds.start.0);
-        if is_damaged {
+        let failure = failure.map(|error| {
+            if error.is_encryption() {
+                return error.code().to_ascii_uppercase();
+            }
             app.meters().corrupt_reads.add_shared(1);
-        }
+            "CORRUPT_MESSAGE".to_owned()
+        });
         // Behind whole messages it is told to the next one who asks.
-        let error = found.fault.map(fault_word).or((is_damaged && first).then_some("CORRUPT_MESSAGE"));
+        let error = found.fault.map(fault_word).or(failure.as_deref().filter(|_| first));
         if let Some(error) = error {
             out.extend_from_slice(b",\"error\":");
             put_text(&mut out, error);

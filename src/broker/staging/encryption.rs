@@ -1,0 +1,145 @@
+//! The storage thread's part of encryption at rest: it publishes which queues are encrypted, records where each key is
+//! used, and keeps pops away from messages whose key is missing.
+//!
+//! The records staged here are small enough for the `DELTA_BYTES` of the queue or run that implies them.
+
+use std::collections::BTreeMap;
+
+use super::Staging;
+use crate::broker::protocol::{BrokerError, PushGroup};
+use crate::broker::state::Queue;
+use crate::broker::state::journal::Journal;
+use crate::broker::state::key_ranges::change_at;
+use crate::encryption::{Encryption, KeyId, Mode};
+use crate::format::attribute::Owner;
+use crate::format::attribute::encryption::{KeyChange, KeyRequired};
+use crate::format::entry::Entry;
+use crate::format::run::RunHeader;
+use crate::types::{Offset, PartitionId, QueueId, QueueOptions};
+
+impl<J: Journal> Staging<'_, J> {
+    /// Publishes the recovered queues and reports missing keys. It runs before the first request.
+    pub(in crate::broker) fn open_encryption(&self) {
+        let by_default = self.defaults.over(QueueOptions::created_on_use()).encryption_enabled;
+        self.encryption.reset_modes(if by_default { Mode::Requested } else { Mode::Plaintext });
+        self.state.queues.values().for_each(|queue| self.publish_mode(queue));
+        if self.state.attributes.count::<KeyChange>() + self.state.attributes.count::<KeyRequired>() == 0 {
+            return;
+        }
+        self.encryption.activate();
+        let mut totals: BTreeMap<KeyId, u64> = BTreeMap::new();
+        for ((key, _), messages) in self.state.encrypted_messages() {
+            *totals.entry(key).or_default() += messages;
+        }
+        for (key, messages) in totals.into_iter().filter(|(key, _)| !self.encryption.keys().contains(*key)) {
+            tracing::error!(
+                %key, messages,
+                "encryption_key_missing: messages cannot be delivered until this key is in encryption.key_file; `combctl keys` lists their queues"
+            );
+        }
+    }
+
+    fn requires_key(&self, queue: QueueId) -> bool {
+        self.state.attributes.get::<KeyRequired>(Owner::Queue(queue)).is_some()
+    }
+
+    fn publish_mode(&self, queue: &Queue) {
+        let mode = match queue.options.encryption_enabled {
+            false => Mode::Plaintext,
+            true if self.requires_key(queue.id) => Mode::Required,
+            true => Mode::Requested,
+        };
+        self.encryption.set_mode(&queue.name, Some(mode));
+    }
+
+    /// Makes a queue's `encryptionEnabled` take effect. Call it after the queue was created or configured.
+    pub(in crate::broker) fn apply_encryption_option(&mut self, id: QueueId) {
+        if !self.state.queues.get(&id).is_some_and(|queue| queue.options.encryption_enabled) {
+            self.remove_attribute::<KeyRequired>(Owner::Queue(id));
+        } else if !self.encryption.keys().is_empty() && !self.requires_key(id) {
+            self.set_attribute(Owner::Queue(id), KeyRequired);
+        }
+        if let Some(queue) = self.state.queues.get(&id) {
+            self.publish_mode(queue);
+        }
+    }
+
+    /// Records the key of a run that was just staged, if it differs from that of the previous run.
+    pub(super) fn record_key(&mut self, run: &RunHeader, parts: &[&[u8]]) {
+        if !self.encryption.is_active() {
+            return;
+        }
+        let entries = parts.first().filter(|_| !run.packing.is_packed());
+        let key = entries.and_then(|entries| KeyId::of_entries(entries));
+        if key == self.state.key_at(run.partition, run.base) {
+            return;
+        }
+        let Some(partition) = self.state.partitions.get(&run.partition) else { return };
+        let (queue, start) = (partition.queue, change_at(run.partition, partition.start));
+        // The queue without a name archives operations, whose bytes could resemble an envelope.
+        if self.state.queues.get(&queue).is_none_or(|queue| queue.name.is_empty()) {
+            return;
+        }
+        // Each new change replaces one whose messages have expired.
+        let expired =
+            self.state.attributes.range::<KeyChange>(change_at(run.partition, Offset(0))..=start).nth_back(1);
+        if let Some((at, _)) = expired {
+            self.remove_attribute::<KeyChange>(at);
+        }
+        self.set_attribute(change_at(run.partition, run.base), KeyChange(key));
+        if !self.requires_key(queue) {
+            self.apply_encryption_option(queue);
+        }
+    }
+
+    /// How many of `batch` messages precede the first one whose key is missing. If none does, the error is that key.
+    pub(in crate::broker) fn decryptable(
+        &self,
+        partition: PartitionId,
+        from: Offset,
+        batch: u32,
+    ) -> Result<u32, KeyId> {
+        if !self.encryption.is_active() {
+            return Ok(batch);
+        }
+        let mut ranges = self.state.key_ranges(partition, from..Offset(from.0.saturating_add(batch.into())));
+        match ranges.find(|(_, key)| !self.encryption.keys().contains(*key)) {
+            Some((range, key)) if range.start == from => Err(key),
+            Some((range, _)) => Ok(u32::try_from(range.start.0 - from.0).unwrap_or(batch)),
+            None => Ok(batch),
+        }
+    }
+
+    /// Encrypts the groups that were already encoded when their queue became encrypted. Call it in the step that stores them.
+    pub(in crate::broker) fn encrypt_overtaken<'g>(
+        &self,
+        groups: impl IntoIterator<Item = &'g mut PushGroup>,
+    ) -> Result<(), BrokerError> {
+        if self.encryption.is_active() {
+            for group in groups {
+                if KeyId::of_entries(&group.entries).is_none() && self.encryption.applies_to(&group.queue) {
+                    encrypt(self.encryption, group)?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cold]
+fn encrypt(encryption: &Encryption, group: &mut PushGroup) -> Result<(), BrokerError> {
+    let (plaintext, mut encryptor) = (std::mem::take(&mut group.entries), encryption.encryptor());
+    let mut start = 0;
+    for item in &mut group.items {
+        if item.repeat_of.is_none() {
+            let (entry, _) = Entry::decode(plaintext.split_at(start).1).expect("a group holds valid entries");
+            encryptor.append(&group.queue, &entry, &mut group.entries).map_err(BrokerError::missing_key)?;
+        }
+        start = item.end as usize;
+        let bytes = group.entries.len() as u64;
+        item.end =
+            u32::try_from(bytes).map_err(|_| BrokerError::GroupTooLarge { bytes, limit: u32::MAX.into() })?;
+    }
+    group.packed = None;
+    Ok(())
+}

@@ -1,0 +1,120 @@
+//! Tells the threads that encode messages which queues are encrypted.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{PoisonError, RwLock};
+
+use hashbrown::HashMap;
+
+use super::cipher::Session;
+use super::{EncryptionError, KeyId, Keyring};
+use crate::auth::KeyError;
+use crate::format::entry::Entry;
+
+/// How a queue stores new messages.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Mode {
+    #[default]
+    Plaintext,
+    /// Encrypted if a key is configured.
+    Requested,
+    /// Encrypted, or else rejected.
+    Required,
+}
+
+#[derive(Debug, Default)]
+struct Modes {
+    /// Also applies to queues that do not exist yet.
+    default: Mode,
+    exceptions: HashMap<String, Mode>,
+}
+
+/// The keys and queue modes of one broker. Only the storage thread changes modes.
+#[derive(Debug, Default)]
+pub(crate) struct Encryption {
+    is_active: AtomicBool,
+    keys: Keyring,
+    modes: RwLock<Modes>,
+}
+
+impl Encryption {
+    /// False if there is no key and the data directory has no trace of one. Then pushes and pops do no further work.
+    pub(crate) fn is_active(&self) -> bool {
+        self.is_active.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn activate(&self) {
+        self.is_active.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn keys(&self) -> &Keyring {
+        &self.keys
+    }
+
+    /// Encrypts with the first of `keys` from now on. The previous keys still decrypt.
+    pub(crate) fn add_keys(&self, keys: &Keyring) -> Result<(), KeyError> {
+        if let Some(active_key) = keys.ids().first() {
+            self.activate();
+            self.keys.prepend(keys)?;
+            tracing::info!(%active_key, keys = ?self.keys, "encryption service initialized (AES-256-GCM)");
+        }
+        Ok(())
+    }
+
+    /// Gives every queue this mode.
+    pub(crate) fn reset_modes(&self, default: Mode) {
+        *self.modes.write().unwrap_or_else(PoisonError::into_inner) = Modes { default, ..Modes::default() };
+    }
+
+    /// `None` forgets a deleted queue.
+    pub(crate) fn set_mode(&self, queue: &str, mode: Option<Mode>) {
+        let mut modes = self.modes.write().unwrap_or_else(PoisonError::into_inner);
+        match mode.filter(|mode| *mode != modes.default) {
+            Some(mode) => modes.exceptions.insert(queue.to_owned(), mode),
+            None => modes.exceptions.remove(queue),
+        };
+    }
+
+    /// Whether new messages of this queue must be encrypted.
+    pub(crate) fn applies_to(&self, queue: &str) -> bool {
+        let modes = self.modes.read().unwrap_or_else(PoisonError::into_inner);
+        match modes.exceptions.get(queue).copied().unwrap_or(modes.default) {
+            Mode::Plaintext => false,
+            Mode::Requested => !self.keys.is_empty(),
+            Mode::Required => true,
+        }
+    }
+
+    pub(crate) fn encryptor(&self) -> Encryptor<'_> {
+        Encryptor { encryption: self.is_active().then_some(self), session: None }
+    }
+}
+
+/// Encodes the messages of one request, all with the same key.
+pub(crate) struct Encryptor<'a> {
+    encryption: Option<&'a Encryption>,
+    session: Option<Box<Session>>,
+}
+
+impl Encryptor<'_> {
+    /// Appends an entry to a run. The first entry decides whether the run is encrypted.
+    pub(crate) fn append(
+        &mut self,
+        queue: &str,
+        entry: &Entry<'_>,
+        run: &mut Vec<u8>,
+    ) -> Result<(), EncryptionError> {
+        let applies = |encryption: &&Encryption| {
+            if run.is_empty() { encryption.applies_to(queue) } else { KeyId::of_entries(run).is_some() }
+        };
+        let Some(encryption) = self.encryption.filter(applies) else {
+            entry.encode(run);
+            return Ok(());
+        };
+        let session = match &mut self.session {
+            Some(session) => session,
+            none => none.insert(Box::new(encryption.keys.session().ok_or(EncryptionError::NoKey)?)),
+        };
+        Entry { payload: session.encrypt(entry.id, entry.payload), ..entry.clone() }.encode(run);
+        Ok(())
+    }
+}

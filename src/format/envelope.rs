@@ -1,0 +1,66 @@
+//! The stored form of an encrypted payload. To everything that copies or verifies entries, it is an ordinary payload.
+
+use std::fmt;
+
+/// `FF` does not occur in UTF-8, so no JSON payload starts like this. The last byte is the version of the scheme.
+const MAGIC: [u8; 4] = *b"\xFFEN\x01";
+
+pub(crate) const HEADER_BYTES: usize = 24;
+pub(crate) const TAG_BYTES: usize = 16;
+
+/// Selects the subkey.
+pub(crate) type Salt = [u8; 12];
+
+/// Identifies a key without revealing it. It is displayed as eight hex digits.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct KeyId(pub(crate) [u8; 4]);
+
+impl KeyId {
+    /// The key of a stored payload; `None` for plaintext.
+    #[must_use]
+    pub fn of_payload(payload: &[u8]) -> Option<KeyId> {
+        Header::split(payload).map(|(header, _)| header.key)
+    }
+
+    /// The key of the first of these encoded entries. All entries of a pushed run have the same one.
+    pub(crate) fn of_entries(entries: &[u8]) -> Option<KeyId> {
+        KeyId::of_payload(super::entry::peek_payload(entries).ok()?)
+    }
+}
+
+impl fmt::Display for KeyId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:08x}", u32::from_be_bytes(self.0))
+    }
+}
+
+impl fmt::Debug for KeyId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+/// What precedes the ciphertext and its tag.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Header {
+    pub(crate) key: KeyId,
+    pub(crate) salt: Salt,
+    pub(crate) counter: u32,
+}
+
+impl Header {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&MAGIC);
+        out.extend_from_slice(&self.key.0);
+        out.extend_from_slice(&self.salt);
+        out.extend_from_slice(&self.counter.to_le_bytes());
+    }
+
+    /// The header and the bytes after it; `None` for plaintext.
+    pub(crate) fn split(payload: &[u8]) -> Option<(Header, &[u8])> {
+        let (key, rest) = payload.strip_prefix(&MAGIC)?.split_first_chunk()?;
+        let (salt, rest) = rest.split_first_chunk()?;
+        let (counter, rest) = rest.split_first_chunk()?;
+        Some((Header { key: KeyId(*key), salt: *salt, counter: u32::from_le_bytes(*counter) }, rest))
+    }
+}
