@@ -7,6 +7,7 @@ use std::path::Path;
 use clap::Args;
 use comb::broker::state::State;
 use comb::cursor::read_body;
+use comb::encryption::Keyring;
 use comb::format::file_header::FileKind;
 use comb::format::frame::{FRAME_HEADER_BYTES, FrameKind};
 use comb::format::record::Record;
@@ -57,8 +58,14 @@ pub(crate) struct Selection {
 ///
 /// # Errors
 /// The files cannot be read, or are damaged; what stands in front of the damage was printed.
-pub(crate) fn run(path: &Path, selection: &Selection, output: &Output) -> Result<bool, Failure> {
-    let mut dump = Dump { selection, is_json: output.is_json, state: State::default(), lines: Lines::new() };
+pub(crate) fn run(
+    path: &Path,
+    selection: &Selection,
+    keys: &Keyring,
+    output: &Output,
+) -> Result<bool, Failure> {
+    let mut dump =
+        Dump { selection, keys, is_json: output.is_json, state: State::default(), lines: Lines::new() };
     let result = match &selection.file {
         Some(file) => dump.file(path, file),
         None => dump.groups(path).map(|()| true),
@@ -70,6 +77,7 @@ pub(crate) fn run(path: &Path, selection: &Selection, output: &Output) -> Result
 
 struct Dump<'a> {
     selection: &'a Selection,
+    keys: &'a Keyring,
     is_json: bool,
     /// For names. Empty where a file is read alone.
     state: State,
@@ -198,11 +206,13 @@ impl Dump<'_> {
             let queue = queue.map(|queue| queue.name.to_string()).unwrap_or_default();
             let partition =
                 known.map_or_else(|| header.partition.to_string(), |known| known.name.to_string());
-            let mut lines = Vec::new();
+            let (mut lines, mut decryptor) = (Vec::new(), self.keys.decryptor());
             let last = Offset(header.end().0 - 1);
             let read = header.messages(run.entries, header.base, last, |offset, entry| {
                 if self.selection.offsets.contains(offset.0) {
                     let (queue, partition, created) = (&*queue, &*partition, header.created);
+                    // Without its key, the line has `encryptedPayload` instead of `payload`.
+                    let entry = &decryptor.entry(entry).unwrap_or_else(|_| entry.clone());
                     lines.push(Message { queue, partition, offset, created, entry, is_repeat: false }.line());
                 }
             });

@@ -7,6 +7,7 @@ use std::str::FromStr;
 use clap::Args;
 use comb::broker::state::State;
 use comb::cursor::read_body;
+use comb::encryption::Keyring;
 use comb::format::entry::Entry;
 use comb::format::run::{RunForm, Runs};
 use comb::http::wire_time;
@@ -97,6 +98,9 @@ impl Message<'_> {
         });
         if let Some(head) = head.as_object_mut().filter(|_| self.is_repeat) {
             head.insert("repeatsId".to_owned(), true.into());
+        }
+        if let Some(field) = crate::keys::encrypted_field(entry.payload) {
+            return with_raw(&head, "encryptedPayload", &field.to_string());
         }
         // What the broker keeps for itself is no JSON.
         match std::str::from_utf8(entry.payload) {
@@ -283,13 +287,14 @@ fn ids_before(
 ///
 /// # Errors
 /// As `each_message`.
-pub(crate) fn run(directory: &mut Directory, selection: &Selection) -> Result<bool, Failure> {
+pub(crate) fn run(directory: &mut Directory, selection: &Selection, keys: &Keyring) -> Result<bool, Failure> {
     let mut lines = Lines::new();
     let progress = Progress::beside_output("exporting");
     // A file or pipe gets payloads byte for byte.
     let is_terminal = std::io::stdout().is_terminal();
+    let mut decryptor = keys.decryptor();
     let lost = each_message(directory, selection, &progress, |message| {
-        let line = message.line();
+        let line = Message { entry: &decryptor.entry(message.entry)?, ..*message }.line();
         Ok(if is_terminal { lines.put(&escape::json(&line)) } else { lines.put(&line) }?)
     })?;
     lines.end()?;

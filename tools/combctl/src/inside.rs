@@ -7,6 +7,7 @@ use comb::{Comb, ErrorKind, Push};
 
 use crate::directory::identify;
 use crate::failure::Failure;
+use crate::keys::KeySource;
 use crate::push::{ATTEMPTS, PAUSE};
 
 /// A data directory that is locked until this is dropped.
@@ -17,11 +18,20 @@ impl Inside {
     ///
     /// # Errors
     /// It holds other files, a daemon has it open, or recovery fails.
-    pub(crate) fn open(path: &Path) -> Result<Inside, Failure> {
+    pub(crate) fn open(path: &Path, keys: &KeySource) -> Result<Inside, Failure> {
         if path.read_dir().is_ok_and(|mut entries| entries.next().is_some()) {
             identify(path)?;
         }
-        Comb::open(path).map(Inside).map_err(|error| Failure::Plain(error.to_string()))
+        keys.configure(Comb::builder(path))
+            .open()
+            .map(Inside)
+            .map_err(|error| Failure::Plain(error.to_string()))
+    }
+
+    /// Sets `encryptionEnabled` on a queue.
+    pub(crate) fn encrypt(&self, queue: &str) -> Result<(), Failure> {
+        let configured = self.0.configure(queue, serde_json::json!({"encryptionEnabled": true}));
+        configured.map(drop).map_err(|error| Failure::Plain(error.to_string()))
     }
 
     /// Stores messages, retrying temporary failures, and returns the number of duplicates. A single message with a
@@ -43,7 +53,7 @@ impl Inside {
                 return Err(format!("{cause}; use a smaller --batch"));
             }
             let is_temporary = error.retry_after().is_some() || error.kind() == ErrorKind::StorageFull;
-            if !is_temporary || attempt == ATTEMPTS {
+            if !is_temporary || error.code() == "encryption_key_missing" || attempt == ATTEMPTS {
                 return Err(cause);
             }
             thread::sleep(PAUSE);

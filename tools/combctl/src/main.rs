@@ -25,6 +25,7 @@ mod history;
 mod index;
 mod inside;
 mod inspect;
+mod keys;
 mod live;
 mod losses;
 mod lost_work;
@@ -71,6 +72,8 @@ struct Args {
     /// Print JSON instead of text.
     #[arg(long, global = true, display_order = 99)]
     json: bool,
+    #[command(flatten)]
+    keys: keys::KeySource,
     #[command(subcommand)]
     command: Command,
     #[command(flatten)]
@@ -122,6 +125,17 @@ Exit status: 0 no corruption, 1 corruption found, 2 missing or unreadable data d
 Example:
   combctl --data /var/lib/comb verify")]
     Verify,
+    /// List the encryption keys that the retained messages need.
+    ///
+    /// Counts messages, dead letters and parked messages by key id and queue. It needs no key. If keys are given,
+    /// it also shows which one is active, and which are unused or missing. Backups and earlier restore points
+    /// can need other keys.
+    #[command(after_help = "\
+Exit status: 0 success, 1 a needed key is not among the given ones, 2 invalid key or unreadable directory.
+
+Example:
+  combctl --data /var/lib/comb keys --encryption-key-file /etc/comb/keys")]
+    Keys,
     /// Rebuild missing or invalid index files (stop the daemon first).
     #[command(after_help = "\
 Exit status: 0 success, 2 directory in use, recovery failed or corrupt segment.
@@ -305,19 +319,27 @@ fn run(args: &Args) -> Result<bool, Failure> {
         Command::Evidence { operation } => {
             Directory::look(&args.data, |directory| evidence::run(directory, operation, &output))
         }
-        Command::Dump(selection) => dump::run(&args.data, selection, &output),
-        Command::Export(selection) => export::run(&mut Directory::open(&args.data)?, selection),
+        Command::Dump(selection) => dump::run(&args.data, selection, &args.keys.load()?, &output),
+        Command::Export(selection) => {
+            export::run(&mut Directory::open(&args.data)?, selection, &args.keys.load()?)
+        }
         Command::Import { file, skip, target } => {
-            push::import(file, *skip, target, &args.connection, &output)
+            push::import(file, *skip, target, &args.connection, &args.keys, &output)
         }
-        Command::Replay { selection, target } => {
-            push::replay(&mut Directory::open(&args.data)?, selection, target, &args.connection, &output)
-        }
+        Command::Replay { selection, target } => push::replay(
+            &mut Directory::open(&args.data)?,
+            selection,
+            target,
+            &args.connection,
+            &args.keys,
+            &output,
+        ),
         Command::Token(arguments) => token::run(arguments, &output),
         Command::Reindex => index::reindex(&args.data, &output),
         Command::Backup { target } => copy::backup(&args.data, target, &output),
         Command::Restore { target, moment } => copy::restore(&args.data, target, moment, &output),
-        Command::Salvage { target } => salvage::run(&args.data, target, &output),
+        Command::Salvage { target } => salvage::run(&args.data, target, &args.keys, &output),
+        Command::Keys => keys::run(&Directory::open(&args.data)?, &args.keys.load()?, &output),
         Command::Verify => verify::run(&args.data, &output),
         Command::Inspect { queue } => inspect::run(&args.data, queue.as_deref(), &output),
     }

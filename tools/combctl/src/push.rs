@@ -6,6 +6,7 @@
 //!
 //! Must not: know how a message is stored.
 
+use std::collections::HashSet;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -15,6 +16,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use clap::Args;
 use comb::Push;
+use comb::encryption::Keyring;
 use hyper::Method;
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -24,6 +26,7 @@ use crate::directory::Directory;
 use crate::export::{Selection, each_message};
 use crate::failure::Failure;
 use crate::inside::Inside;
+use crate::keys::{KeySource, decrypt_field};
 use crate::live::{Client, Connection, Route};
 use crate::ndjson::Lines;
 use crate::output::Output;
@@ -71,8 +74,9 @@ struct Line<'a> {
     queue: String,
     partition: Option<String>,
     transaction_id: String,
-    #[serde(borrow)]
-    payload: &'a RawValue,
+    #[serde(borrow, default, deserialize_with = "present")]
+    payload: Option<&'a RawValue>,
+    encrypted_payload: Option<Value>,
     #[serde(default, rename = "offset")]
     _offset: Option<u64>,
     message_id: Option<String>,
@@ -84,18 +88,28 @@ struct Line<'a> {
     _producer_sub: Option<String>,
 }
 
+/// Keeps a `null` payload apart from a missing one.
+fn present<'a, D: serde::Deserializer<'a>>(deserializer: D) -> Result<Option<&'a RawValue>, D::Error> {
+    Deserialize::deserialize(deserializer).map(Some)
+}
+
 impl Line<'_> {
     fn parse(text: &str) -> Result<Line<'_>, Failure> {
         const FORM: &str = "each line must be one JSON object with queue, transactionId and payload";
         if text.starts_with('[') {
             return Err(Failure::Plain(format!("{FORM}; convert an array with `jq -c '.[]'`")));
         }
-        serde_json::from_str(text).map_err(|error| {
+        let line: Line<'_> = serde_json::from_str(text).map_err(|error| {
             Failure::Plain(format!(
                 "{}; {FORM}",
                 error.to_string().replace(" at line 1 column ", " at column ")
             ))
-        })
+        })?;
+        match (line.payload, &line.encrypted_payload) {
+            (None, None) => Err(Failure::Plain(format!("missing field `payload`; {FORM}"))),
+            (Some(_), Some(_)) => Err(Failure::Plain("give only one of payload and encryptedPayload".into())),
+            _ => Ok(line),
+        }
     }
 }
 
@@ -134,6 +148,9 @@ enum Daemon {
 struct Pusher<'a> {
     target: &'a Target,
     daemon: Daemon,
+    keys: Keyring,
+    /// Target queues of the messages that were decrypted so far.
+    decrypted_into: HashSet<String>,
     /// What `daemon` is called.
     name: String,
     began: Instant,
@@ -148,18 +165,20 @@ struct Pusher<'a> {
 }
 
 impl<'a> Pusher<'a> {
-    fn new(target: &'a Target, connection: &Connection) -> Result<Pusher<'a>, Failure> {
+    fn new(target: &'a Target, connection: &Connection, keys: &KeySource) -> Result<Pusher<'a>, Failure> {
         let (daemon, name) = match &target.to_data {
             None => {
                 let client = Client::new(connection.import_url(target.to.as_deref()), connection)?;
                 let name = client.url.clone();
                 (Daemon::Running(Box::new(client)), name)
             }
-            Some(path) => (Daemon::Inside(Box::new(Inside::open(path)?)), path.display().to_string()),
+            Some(path) => (Daemon::Inside(Box::new(Inside::open(path, keys)?)), path.display().to_string()),
         };
         Ok(Pusher {
             target,
             daemon,
+            keys: keys.load()?,
+            decrypted_into: HashSet::new(),
             name,
             began: Instant::now(),
             items: Vec::new(),
@@ -171,17 +190,35 @@ impl<'a> Pusher<'a> {
         })
     }
 
+    /// The plaintext of a line that goes to `queue`.
+    fn payload(&mut self, line: &Line<'_>, queue: &str) -> Result<String, Failure> {
+        let Some(field) = &line.encrypted_payload else {
+            return Ok(line.payload.map_or("null", RawValue::get).to_owned());
+        };
+        let payload = decrypt_field(&self.keys, field, line.message_id.as_deref())?;
+        if self.decrypted_into.insert(queue.to_owned()) {
+            match &self.daemon {
+                Daemon::Inside(inside) => inside.encrypt(queue)?,
+                Daemon::Running(_) => crate::output::warn(&format!(
+                    "decrypting messages for queue {queue:?}; the daemon encrypts them again only if that queue is encrypted"
+                )),
+            }
+        }
+        Ok(payload)
+    }
+
     /// Adds a message. `place` is the value of `--skip` or `--after` that resumes after it.
     fn add(&mut self, line: &Line<'_>, place: String) -> Result<(), Failure> {
         if line.repeats_id {
             self.send()?;
         }
         self.place = Some(place);
+        let queue = self.target.into.as_ref().unwrap_or(&line.queue);
         let item = Item {
-            queue: self.target.into.as_ref().unwrap_or(&line.queue).clone(),
+            queue: queue.clone(),
             partition: line.partition.clone(),
             transaction_id: line.transaction_id.clone(),
-            payload: line.payload.get().to_owned(),
+            payload: self.payload(line, queue)?,
         };
         self.bytes += item.to_json(None).len();
         self.items.push(item);
@@ -331,10 +368,11 @@ pub(crate) fn import(
     skip: u64,
     target: &Target,
     connection: &Connection,
+    keys: &KeySource,
     output: &Output,
 ) -> Result<bool, Failure> {
     let input = open(file).map_err(|error| comb::io::with_path(&error, "opening", file))?;
-    let mut pusher = Pusher::new(target, connection)?;
+    let mut pusher = Pusher::new(target, connection, keys)?;
     pusher.add_file(input, skip).map_err(|error| {
         let stored = pusher.stored_place.clone().unwrap_or_else(|| skip.to_string());
         Failure::Plain(format!("{error}; resume with --skip {stored}"))
@@ -347,10 +385,10 @@ pub(crate) fn import(
 ///
 /// # Errors
 /// As `import`.
-pub(crate) fn import_into(file: &Path, data: &Path) -> Result<(), Failure> {
+pub(crate) fn import_into(file: &Path, data: &Path, keys: &KeySource) -> Result<(), Failure> {
     let to_data = Some(data.to_owned());
     let target = Target { to: None, to_data, into: None, rate: None, batch: 1000 };
-    Pusher::new(&target, &Connection::default())?.add_file(open(file)?, 0)
+    Pusher::new(&target, &Connection::default(), keys)?.add_file(open(file)?, 0)
 }
 
 /// Pushes selected messages of a data directory.
@@ -362,6 +400,7 @@ pub(crate) fn replay(
     selection: &Selection,
     target: &Target,
     connection: &Connection,
+    keys: &KeySource,
     output: &Output,
 ) -> Result<bool, Failure> {
     let root = directory.layout.root();
@@ -373,7 +412,7 @@ pub(crate) fn replay(
             path.display()
         )));
     }
-    let mut pusher = Pusher::new(target, connection)?;
+    let mut pusher = Pusher::new(target, connection, keys)?;
     let progress = Progress::new("replaying");
     let pushed = each_message(directory, selection, &progress, |message| {
         pusher.add(&Line::parse(&message.line())?, format!("{}:{}", message.partition, message.offset))

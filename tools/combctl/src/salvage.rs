@@ -30,6 +30,7 @@ use crate::copy::{Damaged, copy_anew, save_state};
 use crate::directory::{Directory, MadeUp, checkpoint_info, last_in_a_row};
 use crate::export::Message;
 use crate::failure::Failure;
+use crate::keys::KeySource;
 use crate::losses;
 use crate::lost_work::{CONTRACT_LOST, LostWork};
 use crate::messages::Messages;
@@ -43,7 +44,7 @@ use crate::view::{Horizon, View};
 ///
 /// # Errors
 /// A daemon runs on the directory, nothing in it is of Comb, or the target cannot be written.
-pub(crate) fn run(path: &Path, target: &Path, output: &Output) -> Result<bool, Failure> {
+pub(crate) fn run(path: &Path, target: &Path, keys: &KeySource, output: &Output) -> Result<bool, Failure> {
     if let Some(pid) = lock_holder(path)? {
         return Err(Failure::Plain(format!(
             "process {pid} is using {}; use `combctl backup` to copy the data of a running daemon",
@@ -90,7 +91,7 @@ pub(crate) fn run(path: &Path, target: &Path, output: &Output) -> Result<bool, F
     rest.messages(restored.as_ref())?;
     rest.why = why;
     if rest.contracted.messages > 0 {
-        import_in_doubt(&rest.contracted.path, target, &mut in_doubt).map_err(|error| {
+        import_in_doubt(&rest.contracted.path, target, keys, &mut in_doubt).map_err(|error| {
             Failure::Plain(format!(
                 "{error}; {} is incomplete, do not start a daemon on it",
                 target.display()
@@ -111,8 +112,13 @@ fn may_lack_commits(directory: &Directory, mended: &[Mended]) -> bool {
 }
 
 /// Stores the salvaged messages of queues with a contract. A later `import` would deliver them as new work.
-fn import_in_doubt(file: &Path, target: &Path, in_doubt: &mut LostWork) -> Result<(), Failure> {
-    crate::push::import_into(file, target)?;
+fn import_in_doubt(
+    file: &Path,
+    target: &Path,
+    keys: &KeySource,
+    in_doubt: &mut LostWork,
+) -> Result<(), Failure> {
+    crate::push::import_into(file, target, keys)?;
     let mut copy = Directory::open(target)?;
     in_doubt.extend(&mut copy);
     save_state(&copy)?;
