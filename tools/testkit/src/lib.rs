@@ -14,6 +14,7 @@ mod fetch;
 pub mod fixtures;
 pub mod frames;
 pub mod history;
+pub mod keys;
 pub mod lane;
 pub mod provider;
 
