@@ -50,6 +50,14 @@ def tls_and_token(daemon: Daemon) -> Json:
     return {"ca_cert": cert, "token_file": token}
 
 
+def encrypted(daemon: Daemon) -> Json:
+    daemon.start({"COMB_ENCRYPTION_KEY": secrets.token_hex(32), "COMB_QUEUES_DEFAULTS": '{"encryptionEnabled":true}'})
+    daemon.call("POST", "/api/v1/push", {"items": [{"queue": "probe", "payload": 1}]})
+    if not daemon.call("GET", "/api/v1/messages?queue=probe")["messages"][0]["isEncrypted"]:
+        raise daemon.failure("this build does not encrypt")
+    return {}
+
+
 @dataclass(frozen=True)
 class Scenario:
     title: str
@@ -60,6 +68,9 @@ class Scenario:
 SCENARIOS = {
     "tls-single": Scenario("TLS and a scoped token, single pushes", tls_and_token, SINGLE),
     "tls-batched": Scenario("TLS and a scoped token, batches of 100", tls_and_token, BATCHED),
+    "encrypted-single": Scenario("encryption, single pushes", encrypted, SINGLE),
+    "encrypted-batched": Scenario("encryption, batches of 100", encrypted, BATCHED),
+    "encrypted-binary": Scenario("encryption, binary batches of 100", encrypted, {**BATCHED, "binary": True}),
 }
 
 BENCHMARK = Benchmark("security", {name: case.title for name, case in SCENARIOS.items()}, PAIRED_COLUMNS, paired_cells)
@@ -77,5 +88,5 @@ def measure(options: Options, scenario: Scenario) -> list[Json]:
 
 
 if __name__ == "__main__":
-    arguments = BENCHMARK.parser(__doc__, seconds=3.0).parse_args()
+    arguments = BENCHMARK.parser(__doc__, seconds=2.0).parse_args()
     BENCHMARK.run(arguments, lambda name: measure(arguments, SCENARIOS[name]))
