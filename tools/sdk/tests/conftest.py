@@ -39,3 +39,4 @@ async def proxy(shop: Shop) -> AsyncIterator[Proxy]:
         proxy = Proxy(shop.url, http)
         async with serve(proxy.handle) as shop.url:
             yield proxy
+            await http.close()  # ends the long polls that the server would wait for
