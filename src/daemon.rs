@@ -29,6 +29,7 @@ use crate::broker::runtime::status::{Phase, Status};
 use crate::broker::runtime::storage::Ended;
 use crate::config::{Config, Settings};
 use crate::encryption::{Encryption, Keyring};
+use crate::http::audit::log::AuditLog;
 use crate::http::server::security::Security;
 use crate::http::{App, server};
 use crate::io::{keep_large_blocks_apart, trim_heap};
@@ -123,6 +124,7 @@ where
             let ended = runtime.block_on(live(settings, security, start));
             // Whatever still runs was given its time.
             runtime.shutdown_background();
+            AuditLog::flush();
             ended
         }
     };
@@ -160,7 +162,8 @@ where
     if let Ok(address) = listener.local_addr() {
         info!(%address, version = env!("CARGO_PKG_VERSION"), "listening");
     }
-    let app = App::with_security(security, settings, Arc::clone(&status));
+    AuditLog::start(config.log_json).map_err(DaemonError::Runtime)?;
+    let app = App::with_security(security, settings.clone(), Arc::clone(&status));
     let (stop_http, http_stops) = oneshot::channel::<()>();
     let mut serving = tokio::spawn(server::serve(listener, Arc::clone(&app), async move {
         let _ = http_stops.await;
@@ -183,6 +186,7 @@ where
         }
     };
     let Running { handle, answers, stop, join } = running;
+    crate::scrub::start(&settings, handle.clone());
     app.ready(handle.clone());
     tokio::spawn(dispatch(handle, answers));
     tokio::spawn(keep_memory());

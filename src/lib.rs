@@ -75,6 +75,7 @@ pub mod io;
 pub mod log;
 #[doc(hidden)]
 pub mod meters;
+mod scrub;
 mod service;
 #[doc(hidden)]
 pub mod telemetry;

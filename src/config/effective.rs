@@ -68,6 +68,18 @@ impl Settings {
         self.values.number("log.recovery_window_seconds")
     }
 
+    pub(crate) fn scrub_bytes_per_second(&self) -> u64 {
+        self.values.number("log.scrub_bytes_per_second")
+    }
+
+    pub(crate) fn scrub_interval_seconds(&self) -> u64 {
+        self.values.number("log.scrub_interval_seconds")
+    }
+
+    pub(crate) fn metrics_groups(&self) -> usize {
+        self.values.number("metrics.groups") as usize
+    }
+
     /// `queues.defaults`, as a JSON object with the option names of `POST /api/v1/configure`.
     #[must_use]
     pub fn queue_defaults(&self) -> serde_json::Value {

@@ -295,6 +295,14 @@ pub(super) const SETTINGS: &[Setting] = &[
         0,
         "Minimum period that a point-in-time restore can reach back",
     ),
+    number(
+        "log.scrub_bytes_per_second",
+        0,
+        4 * GIB,
+        8 * MIB,
+        "Maximum read rate of the background scrub; 0 disables it",
+    ),
+    number("log.scrub_interval_seconds", 0, 31_536_000, 3600, "Pause between two scrub passes"),
     Setting {
         key: "queues.defaults",
         kind: Kind::Table,
@@ -314,6 +322,13 @@ pub(super) const SETTINGS: &[Setting] = &[
         "Maximum memory for per-queue time series; the oldest are evicted first",
     ),
     number("metrics.queues", 0, 100_000, 1000, "Maximum queue labels per Prometheus metric family"),
+    number(
+        "metrics.groups",
+        0,
+        100_000,
+        1000,
+        "Maximum consumer groups per scrape; those in trouble come first",
+    ),
     number("metrics.slow_ms", 1, 60_000, 50, "Latency above which a push, pop or ack counts as slow"),
     number("http.workers", 0, 1024, 0, "Number of HTTP threads; 0 uses the number of cores minus one"),
     Setting {

@@ -12,6 +12,7 @@
 //!
 //! Must not: know files, leases, cursors or dedup; decide anything that depends on state.
 
+pub(crate) mod audit;
 mod codec;
 #[cfg(feature = "sim")]
 #[doc(hidden)]
@@ -26,6 +27,7 @@ use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use tokio::sync::Semaphore;
 
 use self::routes::console::activity::Recent;
+use self::routes::observe::metrics::counts::Scrapes;
 #[cfg(feature = "sim")]
 pub use self::routes::queue::{pop::render as render_pop, push::JsonPush};
 use self::routing::router::Router;
@@ -60,8 +62,7 @@ pub struct App {
     router: &'static Router,
     /// Limits concurrent list requests.
     lists: Arc<Semaphore>,
-    /// Lets one metrics scrape at a time query storage.
-    scrapes: Arc<Semaphore>,
+    scrapes: Scrapes,
     history: Arc<Mutex<History>>,
     recent: Arc<Recent>,
     surveys: Arc<Surveys>,
@@ -90,13 +91,13 @@ impl App {
     }
 
     pub(crate) fn with_security(security: Security, settings: Settings, status: Arc<Status>) -> Arc<App> {
+        let scrapes = Scrapes::new(&settings);
         let browsers = Arc::new(browser::BrowserPolicy::new(&settings));
         let config = settings.config;
         let (minutes, bytes) = (config.metrics.history_minutes, config.metrics.history_bytes);
         let history = History::new(Arc::clone(status.meters()), Clock::system(), minutes, bytes);
         let history = Arc::new(Mutex::new(history));
         let lists = Arc::new(Semaphore::new(lists::AT_ONCE));
-        let scrapes = Arc::new(Semaphore::new(1));
         Arc::new(App {
             service: Service::new(config, status),
             router: &ROUTER,

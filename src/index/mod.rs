@@ -345,6 +345,11 @@ impl Index {
         self.segments.iter().map(|(number, segment)| (*number, segment))
     }
 
+    /// The first known segment with this number or a higher one.
+    pub(crate) fn segment_from(&self, number: FileNumber) -> Option<(FileNumber, &Segment)> {
+        self.segments.range(number..).next().map(|(number, segment)| (*number, segment))
+    }
+
     /// Runs that were appended to a segment, of both kinds.
     #[must_use]
     pub fn runs_of(&self, segment: FileNumber) -> u64 {

@@ -72,6 +72,11 @@ impl OsFs {
         OsFs { direct: false, sync: SyncMode::LinkedFsync }
     }
 
+    /// For reading the medium without first probing the file system; `open` falls back if direct I/O is unsupported.
+    pub(crate) fn uncached() -> OsFs {
+        OsFs { direct: true, sync: SyncMode::LinkedFsync }
+    }
+
     /// Whether files bypass the page cache.
     #[must_use]
     pub fn is_direct(&self) -> bool {

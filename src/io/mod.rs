@@ -13,6 +13,7 @@
 //! Must not: know what the bytes mean.
 
 mod backend;
+pub(crate) mod background;
 mod buffer;
 mod bus_error;
 mod clock;

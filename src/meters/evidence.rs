@@ -11,16 +11,18 @@ pub(crate) enum EvidenceEvent {
     Redelivered,
     ExpiredUndelivered,
     DoubleEffect,
+    ContraryResult,
 }
 
 /// Metric labels, in the order of the variants.
-const LABELS: [&str; 6] = [
+const LABELS: [&str; 7] = [
     "ack_without_evidence",
     "outcome_unknown",
     "attempts_exhausted",
     "redelivered_after_ack",
     "expired_undelivered",
     "double_effect",
+    "contrary_result",
 ];
 
 /// Events since the process started.

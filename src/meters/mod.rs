@@ -11,6 +11,7 @@
 pub(crate) mod evidence;
 pub mod history;
 mod policies;
+pub(crate) mod scrub;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -286,6 +287,7 @@ pub struct Meters {
     /// Requests.
     pub requests: Requests,
     pub(crate) policies: policies::PolicyMeters,
+    pub(crate) scrub: scrub::ScrubMeters,
     /// Queues that history does not know of yet.
     /// Storage steps and index lookups.
     pub steps: Steps,
@@ -313,6 +315,7 @@ impl Default for Meters {
             steps: Steps { duration_us: times(), lookups: Number::default(), index_pages: Number::default() },
             rolled_back: Number::default(),
             policies: policies::PolicyMeters::default(),
+            scrub: scrub::ScrubMeters::default(),
             parked: Number::default(),
             unanswered: Number::default(),
             contracts: Number::default(),

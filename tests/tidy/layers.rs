@@ -18,9 +18,24 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("config", &["types"]),
     ("auth", &["types", "io", "config"]),
     ("encryption", &["types", "format", "io", "config", "auth"]),
+    ("scrub", &["types", "format", "io", "meters", "config", "log", "engine", "broker"]),
     ("telemetry", &["config"]),
     ("service", &["types", "format", "io", "meters", "config", "auth", "encryption", "broker"]),
-    ("http", &["types", "format", "io", "meters", "config", "auth", "encryption", "broker", "service"]),
+    (
+        "http",
+        &[
+            "types",
+            "format",
+            "io",
+            "meters",
+            "config",
+            "auth",
+            "encryption",
+            "broker",
+            "service",
+            "telemetry",
+        ],
+    ),
 ];
 
 /// Files that put the layers together and may use all of them.

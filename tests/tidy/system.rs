@@ -20,6 +20,7 @@ const TOKIO: &[&str] = &[
     "src/auth/authenticator.rs",
     "src/http",
     "src/service",
+    "src/scrub",
     "src/embedded",
     "src/broker/runtime",
     "src/broker/staging/task.rs",

@@ -279,7 +279,7 @@ impl Dispatcher {
             }
             *done += 1;
         }
-        count_acks(cx, groups, verdicts, |item| call.items.get(item).map(|item| item.status));
+        count_acks(cx, &call.group, groups, verdicts, |item| call.items.get(item).map(|item| item.status));
         Ok(std::mem::take(verdicts))
     }
 

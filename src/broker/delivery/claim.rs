@@ -395,6 +395,11 @@ impl Dispatcher {
         self.note_delivery(cx, (partition, group), &state, isolation);
         let now = cx.wall_of(cx.now);
         cx.meters.count_claim(cx.state, queue, &pieces, now, taking.pop.auto_ack);
+        if attempt > 1
+            && let Some(meter) = cx.meters.groups.of(cx.state, group)
+        {
+            meter.failures.redeliveries.add(span.messages.into(), cx.now);
+        }
         taking.batch -= span.messages;
         taking.bytes = taking.bytes.saturating_sub(span.bytes);
         taking.partitions = if isolation.is_some() { 0 } else { taking.partitions - 1 };

@@ -10,12 +10,26 @@ use crate::meters::Event;
 /// An ack call was carried out. `status`: what the client said about an item.
 pub(super) fn count_acks(
     cx: &mut Staging<'_, impl Journal>,
+    consumer: &str,
     groups: &[AckGroup],
     verdicts: &[AckVerdict],
     status: impl Fn(usize) -> Option<AckStatus>,
 ) {
     cx.meters.begin(Event::AckRequests);
+    let rejected_before = cx.meters.all.flow.get(Event::AckRefused);
     count_acked(cx, groups, verdicts, status, Event::AckRequests);
+    if cx.meters.all.flow.get(Event::AckRefused) > rejected_before {
+        for group in groups {
+            let rejected = group
+                .items
+                .iter()
+                .filter(|item| !verdicts.get(**item).is_some_and(AckVerdict::success))
+                .count();
+            if rejected > 0 {
+                cx.count_rejected_acks(group.partition, consumer, rejected as u64);
+            }
+        }
+    }
     // What names no partition belongs to no queue.
     let addressed: usize = groups.iter().map(|group| group.items.len()).sum();
     cx.meters.all.flow.add(Event::AckRefused, (verdicts.len() - addressed) as u64);

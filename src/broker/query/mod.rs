@@ -3,9 +3,11 @@
 pub(crate) mod browse;
 pub(crate) mod catalog;
 pub(crate) mod dead_letters;
+pub(crate) mod group_health;
 pub(crate) mod links;
 pub(crate) mod reads;
 pub(crate) mod scoped_traces;
+pub(crate) mod segments;
 pub(crate) mod survey;
 pub(crate) mod survey_slice;
 

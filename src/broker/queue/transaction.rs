@@ -109,11 +109,15 @@ fn rolled_back(reason: RollbackReason, why: &str) -> Abort {
         _ => " (if this request was sent before, an earlier attempt may have committed)",
     };
     let error = format!("{why}{caveat}; the transaction rolled back");
-    Abort::RolledBack { reason, error }
+    Abort::RolledBack { reason, error, ack: None }
 }
 
 fn rejected(index: usize, refusal: AckRefusal) -> Abort {
-    rolled_back(RollbackReason::RejectedAck, &format!("ack {index} was refused: {refusal}"))
+    let mut abort = rolled_back(RollbackReason::RejectedAck, &format!("ack {index} was refused: {refusal}"));
+    if let Abort::RolledBack { ack, .. } = &mut abort {
+        *ack = Some(index);
+    }
+    abort
 }
 
 /// A bundle, decided.
@@ -151,7 +155,14 @@ pub(in crate::broker) fn transaction(
             record_rolled_back_acks(cx, keeper, transaction, groups)?;
             cx.meters.all.rolled_back.add(1);
             return match abort {
-                Abort::RolledBack { reason, error } => Ok(TransactionReply::RolledBack { reason, error }),
+                Abort::RolledBack { reason, error, ack } => {
+                    if let Some(ack) = ack.and_then(|index| transaction.acks.get(index))
+                        && let Reference::Id(partition) = ack.item.partition
+                    {
+                        cx.count_rejected_acks(partition, &ack.group, 1);
+                    }
+                    Ok(TransactionReply::RolledBack { reason, error })
+                }
                 Abort::Interrupted(interrupt) => Err(interrupt),
             };
         }
@@ -358,7 +369,12 @@ fn plan_acks<'a>(
 
 /// Why a transaction is not staged.
 enum Abort {
-    RolledBack { reason: RollbackReason, error: String },
+    RolledBack {
+        reason: RollbackReason,
+        error: String,
+        /// The index of the ack that was rejected.
+        ack: Option<usize>,
+    },
     Interrupted(Interrupt),
 }
 

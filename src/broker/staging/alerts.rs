@@ -35,6 +35,9 @@ fn message(event: EvidenceEvent) -> &'static str {
         EvidenceEvent::DoubleEffect => {
             "double effect: different results were reported for one operation; check them with the provider and compensate"
         }
+        EvidenceEvent::ContraryResult => {
+            "a reported result contradicts the record of an operation; check it with the provider"
+        }
         EvidenceEvent::ExpiredUndelivered => {
             "messages expired before delivery and were given up, as retentionOverridesEvidence allows"
         }
@@ -43,11 +46,12 @@ fn message(event: EvidenceEvent) -> &'static str {
 
 impl<J: Journal> Staging<'_, J> {
     /// Reports what changes when these operations replace their stored versions.
-    pub(in crate::broker) fn alert_on_changes(&self, operations: &[Arc<Operation>]) {
+    pub(in crate::broker) fn alert_on_changes(&mut self, operations: &[Arc<Operation>]) {
         let unusual = operations.iter().filter(|after| {
             after.effect == Effect::Unknown || note::EXHAUSTED.is_on(after) || note::REDELIVERED.is_on(after)
         });
         let stored = |after: &Operation| self.state.ledger.operations.get(&after.id).map(|before| &**before);
+        let mut contrary = Vec::new();
         for after in operations {
             let Some(newest) = note::contrary_results(after).map(|result| result.recorded).max() else {
                 continue;
@@ -59,11 +63,16 @@ impl<J: Journal> Staging<'_, J> {
                 results.iter().any(|result| !known.contains(result))
             });
             if results.len() > 1 && is_new {
-                self.alert(EvidenceEvent::DoubleEffect, after, 1);
+                contrary.push((EvidenceEvent::DoubleEffect, after));
+            } else if is_new {
+                contrary.push((EvidenceEvent::ContraryResult, after));
             }
         }
         let mut events: Vec<_> =
             unusual.filter_map(|after| Some((event(stored(after), after)?, after))).collect();
+        for (event, after) in contrary {
+            self.alert(event, after, 1);
+        }
         events.sort_by_key(|(event, after)| (*event, after.group));
         for alike in events.chunk_by(|one, other| (one.0, one.1.group) == (other.0, other.1.group)) {
             if let Some((event, first)) = alike.first() {
@@ -72,8 +81,12 @@ impl<J: Journal> Staging<'_, J> {
         }
     }
 
-    pub(in crate::broker) fn alert(&self, event: EvidenceEvent, first: &Arc<Operation>, count: u64) {
+    pub(in crate::broker) fn alert(&mut self, event: EvidenceEvent, first: &Arc<Operation>, count: u64) {
         self.meters.all.evidence.add(event, count);
+        if let Some(meter) = self.meters.groups.of(self.state, first.group) {
+            meter.events.add(event, count);
+            meter.failures.anomalies.add(count, self.now);
+        }
         let view = self.state.operation_view(first);
         tracing::warn!(
             queue = ?view.queue, group = ?view.group, operation = first.id.text(), count, reason = ?first.reason,

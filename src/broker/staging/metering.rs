@@ -14,6 +14,7 @@ use std::sync::atomic::Ordering;
 use hashbrown::HashMap;
 use hashbrown::hash_map::Entry;
 
+use super::group_meters::GroupMeters;
 use crate::broker::protocol::pop::{Piece, Source};
 use crate::broker::state::State;
 use crate::broker::state::slack::Slack;
@@ -33,6 +34,7 @@ struct Known {
 pub(in crate::broker) struct Metering {
     /// Those of the process.
     pub(in crate::broker) all: Arc<Meters>,
+    pub(in crate::broker) groups: GroupMeters,
     queues: HashMap<QueueId, Known>,
     /// Number of the command that is being counted.
     command: u64,

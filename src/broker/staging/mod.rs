@@ -9,6 +9,7 @@ pub(crate) mod audiences;
 pub(crate) mod backlog;
 mod encryption;
 pub(crate) mod feature;
+pub(crate) mod group_meters;
 mod id_search;
 mod inflated;
 pub(super) mod messages;

@@ -116,6 +116,9 @@ impl<J: Journal> Staging<'_, J> {
         match delta {
             Delta::Cursor(cursor) => self.clear_passed(cursor),
             Delta::PartitionStart { partition, start } => self.watch_expired_audiences(*partition, *start),
+            Delta::QueueDeleted(_) | Delta::GroupDeleted(_) => {
+                self.meters.groups.forget_deleted(self.state, delta)
+            }
             _ => {}
         }
     }

@@ -66,6 +66,7 @@ impl Request {
         let Some(identity) = identity else { return Ok(()) };
         // Set first, so that a rejection can be attributed.
         self.app = self.app.acting_as(Arc::clone(&identity));
+        self.audit_caller();
         if !level.roles().iter().any(|role| identity.roles.contains(role)) {
             let names: Vec<&str> = level.roles().iter().map(|role| role.name()).collect();
             return Err(denied("role", format!("this request needs the role {}", names.join(" or "))).into());

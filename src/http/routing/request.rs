@@ -9,6 +9,7 @@ use hyper::{HeaderMap, Uri};
 
 use super::{ApiError, Route};
 use crate::http::App;
+use crate::http::audit::Audit;
 use crate::http::codec::binary::{Kind, is_binary};
 use crate::http::codec::query::{Query, decode};
 use crate::http::server::body::{Received, receive};
@@ -19,6 +20,7 @@ pub(crate) struct Request {
     pub(crate) parts: Parts,
     /// Set by the router before it calls the handler.
     pub(crate) route: Option<&'static Route>,
+    pub(crate) audit: Audit,
     body: Option<Incoming>,
     peeked: Option<Received>,
 }
@@ -26,7 +28,7 @@ pub(crate) struct Request {
 impl Request {
     pub(crate) fn new(app: Arc<App>, request: hyper::Request<Incoming>) -> Request {
         let (parts, body) = request.into_parts();
-        Request { app, parts, route: None, body: Some(body), peeked: None }
+        Request { app, parts, route: None, audit: Audit::default(), body: Some(body), peeked: None }
     }
 
     /// A copy for a handler that runs on another thread, with the body if it has been read.
@@ -35,6 +37,7 @@ impl Request {
             app: Arc::clone(&self.app),
             parts: self.parts.clone(),
             route: self.route,
+            audit: Audit::default(),
             body: None,
             peeked: body,
         }
@@ -111,6 +114,7 @@ impl Request {
         if let Some(rest) = received.bytes.strip_prefix("\u{feff}".as_bytes()) {
             received.bytes = received.bytes.slice_ref(rest);
         }
+        self.audit_body(&received.bytes);
         Ok(received)
     }
 }
@@ -146,7 +150,8 @@ mod tests {
     fn the_futures_of_push_pop_and_ack_stay_small() {
         let app = App::new(crate::config::Config::defaults(), Arc::default());
         let (routes, parts) = (app.router.routes(), hyper::Request::new(()).into_parts().0);
-        let mut request = Request { app, parts, route: None, body: None, peeked: None };
+        let mut request =
+            Request { app, parts, route: None, audit: Audit::default(), body: None, peeked: None };
         for path in ["/api/v1/push", "/api/v1/pop", "/api/v1/ack"] {
             let route = routes.iter().find(|route| route.path == path).expect("the route exists");
             let bytes = size_of_val(&*(route.handler)(&mut request));

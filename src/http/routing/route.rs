@@ -5,6 +5,7 @@ use std::pin::Pin;
 use super::scope_rules::ScopeRule;
 use super::signature::Signature;
 use super::{Request, Strictness};
+use crate::http::audit;
 use crate::http::codec::response::Reply;
 use crate::http::server::conn::Closed;
 
@@ -53,11 +54,13 @@ pub(crate) struct Route {
     pub(crate) path: &'static str,
     pub(crate) level: Level,
     pub(super) scope: ScopeRule,
+    /// The action in the audit log; `None` if the route is not audited.
+    pub(crate) audit_action: Option<String>,
     pub(super) handler: Box<dyn Fn(&mut Request) -> BoxedReply<'_> + Send + Sync>,
     pub(super) summary: &'static str,
     pub(super) signature: Signature,
-    pub(super) example_query: &'static str,
-    pub(super) example_body: &'static str,
+    pub(crate) example_query: &'static str,
+    pub(crate) example_body: &'static str,
     pub(super) strictness: Strictness,
     pub(super) when_closed: Closed,
     pub(super) is_listing: bool,
@@ -76,6 +79,7 @@ impl Route {
             path,
             level,
             scope: ScopeRule::of(method, path),
+            audit_action: audit::rules::action(method, path, level),
             handler: Box::new(move |request| Box::pin(handler(request))),
             summary: "",
             signature: Signature::default(),

@@ -80,6 +80,7 @@ pub(crate) async fn dispatch(request: &mut Request, conn: &Conn) -> Reply {
     if let Ok(Found::Route(route)) = found {
         request.route = Some(route);
         conn.when_closed(route.when_closed);
+        request.begin_audit()?;
     }
     if request.app.security.authenticator.is_some() {
         Box::pin(access::check(request)).await?;
@@ -100,6 +101,17 @@ pub(crate) async fn dispatch(request: &mut Request, conn: &Conn) -> Reply {
         return Box::pin(lists::run(request, route)).await;
     }
     (route.handler)(request).await
+}
+
+/// Audits a request that was rejected before routing, and returns its error.
+pub(crate) fn reject(request: &mut Request, error: ApiError) -> ApiError {
+    if let Ok(Found::Route(route)) = request.app.router.find(&request.parts.method, request.parts.uri.path())
+    {
+        request.route = Some(route);
+        // If the audit log is full, the original error still applies.
+        let _ = request.begin_audit();
+    }
+    error
 }
 
 fn options(allow: &str) -> Reply {

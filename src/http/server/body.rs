@@ -188,6 +188,11 @@ impl Answer {
         Ok(())
     }
 
+    /// What has not been sent yet.
+    pub(crate) fn bytes(&self) -> &[u8] {
+        &self.rest
+    }
+
     /// Names the connection it goes out on.
     pub(crate) fn attach(&mut self, conn: Arc<Conn>) {
         self.conn = Some(conn);

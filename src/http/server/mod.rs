@@ -14,6 +14,7 @@ mod tls;
 
 use std::convert::Infallible;
 use std::future::Future;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,7 +38,7 @@ use self::conn::{Conn, Watched};
 use self::tls::Tls;
 use super::App;
 use super::routes::observe::metrics::sample;
-use super::routing::router::dispatch;
+use super::routing::router::{dispatch, reject};
 use super::routing::{ApiError, Request};
 use crate::http::routes::console;
 use crate::io::Clock;
@@ -81,7 +82,7 @@ pub async fn serve(listener: TcpListener, app: Arc<App>, shutdown: impl Future<O
             accepted = accepted => accepted,
         };
         match accepted {
-            Ok((socket, _)) => {
+            Ok((socket, peer)) => {
                 pause = PAUSE.0;
                 // Answers are small and complete; waiting to fill a packet only delays them.
                 let _ = socket.set_nodelay(true);
@@ -89,7 +90,7 @@ pub async fn serve(listener: TcpListener, app: Arc<App>, shutdown: impl Future<O
                 // Separate tasks, so that a plain connection does not allocate the TLS state.
                 match app.security.tls.clone() {
                     None => tokio::spawn(async move {
-                        connection(socket, app, stopping).await;
+                        connection(socket, Some(peer), app, stopping).await;
                         drop(permit);
                     }),
                     Some(tls) => tokio::spawn(async move {
@@ -125,7 +126,7 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let (_stop, stopping) = watch::channel(false);
-    connection(stream, app, stopping).await;
+    connection(stream, None, app, stopping).await;
 }
 
 async fn tls_connection(tls: &Tls, socket: TcpStream, app: Arc<App>, mut stopping: watch::Receiver<bool>) {
@@ -135,18 +136,26 @@ async fn tls_connection(tls: &Tls, socket: TcpStream, app: Arc<App>, mut stoppin
         _ = stopping.changed() => return,
     };
     match stream {
-        Ok(stream) => connection(stream, app, stopping).await,
+        Ok(stream) => connection(stream, peer, app, stopping).await,
         Err(error) => debug!(%error, ?peer, "a TLS handshake failed"),
     }
 }
 
-async fn connection<S>(socket: S, app: Arc<App>, mut stopping: watch::Receiver<bool>)
-where
+async fn connection<S>(
+    socket: S,
+    peer: Option<SocketAddr>,
+    app: Arc<App>,
+    mut stopping: watch::Receiver<bool>,
+) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let conn = Arc::new(Conn::default());
     let limits = app.config.limits;
-    let service = service_fn(|request| answer(Request::new(Arc::clone(&app), request), Arc::clone(&conn)));
+    let service = service_fn(|request| {
+        let mut request = Request::new(Arc::clone(&app), request);
+        request.audit.peer = peer;
+        answer(request, Arc::clone(&conn))
+    });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         // The watched socket keeps the times, idle ones apart from slow heads.
@@ -178,9 +187,12 @@ async fn answer(mut request: Request, conn: Arc<Conn>) -> Result<Response<Answer
     let preflight = || cors.as_ref().and_then(|_| Cors::preflight(&request.parts));
     let mut response = match screen(&request, is_clear, is_probe).map(|file| file.or_else(preflight)) {
         Ok(Some(response)) => response,
-        Err(error) => error.into_response(),
+        Err(error) => reject(&mut request, error).into_response(),
         Ok(None) => dispatch(&mut request, &conn).await.unwrap_or_else(ApiError::into_response),
     };
+    if request.audit.is_open() {
+        Box::pin(request.finish_audit(&response)).await;
+    }
     if let Some(cors) = cors {
         cors.apply(response.headers_mut());
     }

@@ -232,6 +232,11 @@ pub(super) fn proof(token: &str, fence: u64) -> Option<OwnerProof> {
 }
 
 impl Asked<'_> {
+    /// The step's name, operation id and outcome as they were sent, for the audit log.
+    pub(crate) fn summary(&self) -> Option<(&str, &str, Option<&str>)> {
+        Some((given(&self.step)?, given(&self.operation)?, given(&self.outcome)))
+    }
+
     /// Every field that is there.
     fn names(&self) -> impl Iterator<Item = &'static str> {
         let texts = [

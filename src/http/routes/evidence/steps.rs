@@ -117,6 +117,7 @@ async fn batch(request: &mut Request) -> Reply {
     let app = &*request.app;
     let limits = &app.config.limits;
     let body: Batch<'_> = parse(&received.bytes, limits.json_depth, "batch")?;
+    request.audit_decisions(&body.steps)?;
     let requests = any_requests(&body.steps.flatten().unwrap_or_default(), limits)?;
     if requests.is_empty() {
         return Err(ApiError::bad_request("steps is required: a list of steps, at least one"));

@@ -4,6 +4,7 @@ use hyper::StatusCode;
 use hyper::header::{HeaderValue, RETRY_AFTER};
 use serde_json::{Value, json};
 
+use super::scrub::ScrubHealth;
 use crate::broker::runtime::status::Phase;
 use crate::http::App;
 use crate::http::codec::response::{Reply, json_response};
@@ -67,6 +68,7 @@ async fn readiness(request: &mut Request) -> Reply {
         "cause": status.cause(),
         "progress": {"doneBytes": done, "totalBytes": all},
         "raft": raft(app),
+        "scrub": ScrubHealth::of(app),
     });
     let code = if phase == Phase::Ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let mut response = json_response(code, body.to_string().into_bytes());

@@ -3,6 +3,7 @@
 pub(crate) mod analytics;
 mod health;
 pub(crate) mod metrics;
+pub(crate) mod scrub;
 mod traces;
 
 use crate::http::routing::Route;

@@ -81,6 +81,7 @@ async fn ack_and_pop(request: &mut Request) -> Reply {
     let invalid_lease = || ApiError::bad_request("releaseLease must be the leaseId of a pop");
     let release =
         given(&body.release).map(|id| uuid(id).map(LeaseId).ok_or_else(invalid_lease)).transpose()?;
+    request.audit_decisions(&body.steps)?;
     let steps = steps::requests(&body.steps.flatten().unwrap_or_default(), limits)?;
     let Items(acks) = body.acks.flatten().unwrap_or_default();
     let skip_pop = body.pop.flatten() == Some(false);

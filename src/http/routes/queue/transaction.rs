@@ -169,6 +169,7 @@ async fn transaction(request: &mut Request) -> Reply {
     if let Some(packed) = &packed {
         packed.section.each(|part, at| batch.pushes.take(part, at))?;
     }
+    request.audit_decisions(&body.steps)?;
     batch.steps = requests(&body.steps.flatten().unwrap_or_default(), limits)?;
     let required = body.required.flatten().unwrap_or_default().0;
     batch.required = required

@@ -2,6 +2,9 @@
 //!
 //! Must not: wait for storage longer than a scrape has time.
 
+mod background;
+pub(crate) mod counts;
+mod groups;
 mod page;
 mod prometheus;
 

@@ -1,22 +1,21 @@
-//! `GET /metrics/prometheus`: the families, which docs/OPERATIONS.md lists with what to alert on.
+//! `GET /metrics/prometheus`: the families, which docs/MONITORING.md lists with what to alert on.
 //!
 //! Invariants:
 //! - Names that dashboards of this protocol know keep their meaning. A family that could never move is not there.
 //! - The number of queues by name in a family is bounded. What storage cannot count in time is left out.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use hashbrown::HashSet;
 use hyper::StatusCode;
 use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue};
-use tokio::time::timeout;
 
 use super::page::{Page, by};
+use super::{background, counts, groups};
 use crate::auth::Rejection;
 use crate::broker::evidence::steps::Standing;
 use crate::broker::status::Phase;
-use crate::broker::survey::{Counts, QueueRow, Survey, SurveyQuery};
+use crate::broker::survey::{Counts, QueueRow, Survey};
 use crate::http::App;
 use crate::http::codec::query::Query;
 use crate::http::codec::response::{Reply, json_response};
@@ -26,9 +25,6 @@ use crate::io::{Fs as _, OsFs, Usage, disk_usage};
 use crate::meters::history::{History, QueuePoint, Window};
 use crate::meters::{Event, Meters, QueueMeter};
 use crate::types::WallTime;
-
-/// Time that storage gets to count; a scraper has little more.
-const PATIENCE: Duration = Duration::from_secs(1);
 
 /// What is shown of single queues on request: family, help, events.
 const BY_QUEUE: &[(&str, &str, &[Event])] = &[
@@ -83,13 +79,7 @@ pub(super) async fn prometheus(request: &mut Request) -> Reply {
     let chosen = Chosen::parse(query)?;
     // Before storage is asked: it answers with the next group commit, when little is left unanswered.
     let unanswered = app.meters().unanswered.get();
-    let counting = async {
-        // One at a time has everything that was counted in memory. It stays with the work, which does not end with its request.
-        let turn = Arc::clone(&app.scrapes).acquire_owned().await.ok()?;
-        let query = SurveyQuery { groups: true, ..SurveyQuery::default() };
-        Some((app.handle().ok()?.survey(query).await.ok()?, turn))
-    };
-    let survey = timeout(PATIENCE, counting).await.ok().flatten();
+    let stored = counts::count(&app).await;
     let text = tokio::task::spawn_blocking(move || {
         let mut page = Page::default();
         process(&mut page, &app);
@@ -98,10 +88,24 @@ pub(super) async fn prometheus(request: &mut Request) -> Reply {
         let most = app.config.metrics.queues as usize;
         let history = || app.history.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         recent(&mut page, &mut history(), most);
-        if let Some((survey, _turn)) = &survey {
-            state(&mut page, survey, most);
-            let rows: Vec<&QueueRow> =
-                survey.queues.iter().filter(|row| chosen.has(row)).take(most).collect();
+        background::write(&mut page, app.meters());
+        let in_scope = |queue: &str| app.scope().is_none_or(|scope| scope.contains(queue));
+        if let Some(stored) = &stored {
+            // An anonymous caller gets no names, and must not be able to probe for them.
+            let (limit, only) =
+                if is_anonymous { (0, None) } else { (app.scrapes.max_groups, chosen.queue.as_deref()) };
+            groups::write(&mut page, stored, limit, |queue| {
+                in_scope(queue) && only.is_none_or(|only| only == queue)
+            });
+        }
+        if let Some(survey) = stored.as_ref().and_then(|stored| stored.survey.as_deref()) {
+            state(&mut page, survey, most, in_scope);
+            let rows: Vec<&QueueRow> = survey
+                .queues
+                .iter()
+                .filter(|row| chosen.has(row) && in_scope(&row.name))
+                .take(most)
+                .collect();
             queues(&mut page, &rows, &mut history());
         }
         if is_anonymous {
@@ -361,7 +365,7 @@ fn largest<T>(all: &[T], most: usize, number: impl Fn(&T) -> u64) -> Vec<&T> {
 }
 
 /// What there is.
-fn state(page: &mut Page, survey: &Survey, most: usize) {
+fn state(page: &mut Page, survey: &Survey, most: usize, in_scope: impl Fn(&str) -> bool) {
     let (mut counts, mut partitions) = (Counts::default(), 0);
     for row in &survey.queues {
         counts.add(&row.counts);
@@ -386,7 +390,8 @@ fn state(page: &mut Page, survey: &Survey, most: usize) {
     page.gauge("queen_raft_traces_stored", "Traces that are kept.", survey.traces.0 as f64);
     page.gauge("queen_traces_bytes", "Memory that they take.", survey.traces.1 as f64);
     ledger(page, survey);
-    let letters = largest(&survey.queues, most, |row| row.counts.dead_letters);
+    let letters =
+        largest(&survey.queues, most, |row| if in_scope(&row.name) { row.counts.dead_letters } else { 0 });
     let letters = letters.into_iter().map(|row| (&*row.name, row.counts.dead_letters as f64));
     page.gauges("queen_dlq_depth_by_queue", "Dead letters of a queue.", by("queue", letters));
 }

@@ -1,0 +1,87 @@
+//! Lists the failures and indeterminate operations of every consumer group, without visiting partitions.
+
+use std::sync::Arc;
+
+use hashbrown::HashMap;
+
+use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::staging::group_meters::{Failures, GroupMeter};
+use crate::broker::staging::{Staging, task::Task};
+use crate::broker::state::journal::Journal;
+use crate::types::{GroupId, LogTime, OperationId, WallTime};
+
+/// Groups or operations per step.
+const ROWS_PER_STEP: usize = 1024;
+
+#[derive(Default)]
+pub(crate) struct GroupHealth {
+    pub(crate) queue: Arc<str>,
+    pub(crate) group: Arc<str>,
+    pub(crate) failures: Failures,
+    pub(crate) dead_letters: u64,
+    /// Counts of ledger events. Empty for a group that has neither a contract nor such events.
+    pub(crate) events: Vec<(&'static str, f64)>,
+    pub(crate) indeterminate: u64,
+    pub(crate) overdue: u64,
+}
+
+#[derive(Default)]
+pub(crate) struct ListGroupHealth {
+    /// The table of groups is walked downwards, so that a deletion hides no other group.
+    remaining: Option<usize>,
+    last_operation: Option<(WallTime, OperationId)>,
+    groups: HashMap<GroupId, GroupHealth>,
+}
+
+impl ListGroupHealth {
+    fn list_groups(&mut self, cx: &Staging<'_, impl Journal>) -> Result<(), Block> {
+        let end = self.remaining.unwrap_or(usize::MAX).min(cx.state.groups.len());
+        let start = *self.remaining.insert(end.saturating_sub(ROWS_PER_STEP));
+        self.groups.reserve(end);
+        let unused = GroupMeter::default();
+        for (id, group) in (start..end).filter_map(|at| cx.state.groups.get_index(at)) {
+            let Some(queue) = cx.state.queues.get(&group.queue).filter(|queue| !queue.name.is_empty()) else {
+                continue;
+            };
+            let meter = cx.meters.groups.get(group).unwrap_or(&unused);
+            let has_ledger = meter.failures.anomalies.total > 0 || cx.state.ledger.contract(*id).is_some();
+            let health = GroupHealth {
+                queue: Arc::clone(&queue.name),
+                group: Arc::clone(&group.name),
+                failures: meter.failures,
+                dead_letters: group.letters.into(),
+                events: if has_ledger { meter.events.counts().collect() } else { Vec::new() },
+                indeterminate: 0,
+                overdue: 0,
+            };
+            self.groups.insert(*id, health);
+        }
+        if start > 0 { Err(Block::Yield) } else { Ok(()) }
+    }
+}
+
+impl Task for ListGroupHealth {
+    type Output = (HashMap<GroupId, GroupHealth>, LogTime);
+    type Uses<'a> = ();
+    const READ_ONLY: bool = true;
+
+    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
+        self.list_groups(cx)?;
+        let (ledger, now) = (&cx.state.ledger, cx.moment());
+        let mut unknown = ledger.unknown_after(self.last_operation.unwrap_or((WallTime(0), OperationId(0))));
+        for (since, operation) in unknown.by_ref().take(ROWS_PER_STEP) {
+            self.last_operation = Some((since, operation.id));
+            if let Some(health) = self.groups.get_mut(&operation.group) {
+                let limit_us = ledger
+                    .contract_of(operation)
+                    .map(|contract| u64::from(contract.unknown_max_seconds) * 1_000_000);
+                health.indeterminate += 1;
+                health.overdue += u64::from(limit_us.is_some_and(|limit_us| since.0 + limit_us < now.0));
+            }
+        }
+        if unknown.next().is_some() {
+            return Err(Block::Yield.into());
+        }
+        Ok((std::mem::take(&mut self.groups), cx.now))
+    }
+}

@@ -1,0 +1,31 @@
+//! Tells the scrub which segments are in use.
+
+use crate::broker::protocol::step::Interrupt;
+use crate::broker::staging::{Staging, task::Task};
+use crate::broker::state::journal::Journal;
+use crate::types::FileNumber;
+
+/// Finds the first segment in use with this number or a higher one.
+pub(crate) struct FindSegment(pub(crate) FileNumber);
+
+pub(crate) struct LiveSegment {
+    pub(crate) number: FileNumber,
+    /// These runs are durable when the caller gets the result.
+    pub(crate) runs: u64,
+    pub(crate) is_indexed: bool,
+}
+
+impl Task for FindSegment {
+    type Output = Option<LiveSegment>;
+    type Uses<'a> = ();
+    const READ_ONLY: bool = true;
+
+    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
+        let index = &cx.state.index;
+        Ok(index.segment_from(self.0).map(|(number, segment)| LiveSegment {
+            number,
+            runs: index.runs_of(number),
+            is_indexed: segment.is_indexed(),
+        }))
+    }
+}

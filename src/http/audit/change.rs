@@ -1,0 +1,118 @@
+//! Describes a requested change. Only names that the route documents are copied, and text only from listed fields, so
+//! that payloads, tokens and free text stay out of the log.
+
+use serde_json::{Map, Value};
+
+use crate::http::codec::query::Query;
+use crate::http::routing::{Request, Route};
+use crate::service::error::clip;
+use crate::service::json::{Object, parse};
+
+/// Longer than any valid name.
+const MAX_TEXT_BYTES: usize = 512;
+
+/// Fields that name what is changed.
+const TARGETS: &[&str] = &["queue", "partition", "consumerGroup", "transactionId"];
+
+/// Other fields that are logged with their text.
+const PLAIN: &[&str] = &[
+    "namespace",
+    "task",
+    "mode",
+    "scope",
+    "outcome",
+    "from",
+    "to",
+    "timestamp",
+    "subscriptionTimestamp",
+    "offset",
+    "skip",
+    "force",
+    "deleteMetadata",
+    "dryRun",
+    "limit",
+    "errorHash",
+    "retryScope",
+    "bytes",
+    "owner",
+    "order",
+    "attempt",
+    "commitBoundary",
+];
+
+#[derive(Default)]
+pub(super) struct Change {
+    pub(super) action: String,
+    pub(super) target: Map<String, Value>,
+    pub(super) parameters: Map<String, Value>,
+    /// The index in the request's `steps`.
+    pub(super) step: Option<usize>,
+}
+
+pub(super) fn text(text: &str) -> Value {
+    clip(text, MAX_TEXT_BYTES).into()
+}
+
+impl Change {
+    /// Reads the path and the query.
+    pub(super) fn of_head(action: &str, route: &Route, request: &Request) -> Change {
+        let mut change = Change { action: action.to_owned(), ..Change::default() };
+        for name in route.path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}')) {
+            let name = name.trim_start_matches('*');
+            change
+                .target
+                .insert(name.to_owned(), request.param(name).map_or(Value::Null, |value| text(&value)));
+        }
+        let (query, known) = (
+            request.query().unwrap_or_default(),
+            Query::parse(Some(route.example_query)).unwrap_or_default(),
+        );
+        for (name, value) in known.pairs().filter_map(|(name, _)| Some((name, query.get(name)?))) {
+            let fields = if TARGETS.contains(&name) { &mut change.target } else { &mut change.parameters };
+            fields.entry(name).or_insert(redact(name, &value.into(), &Value::Null));
+        }
+        change
+    }
+
+    pub(super) fn of_step(index: usize, step: &str, operation: &str, outcome: Option<&str>) -> Change {
+        Change {
+            action: format!("operation.{}", clip(step, 32)),
+            target: Map::from_iter([("id".to_owned(), clip(operation, 64).into())]),
+            parameters: outcome
+                .iter()
+                .map(|outcome| ("outcome".to_owned(), clip(outcome, 32).into()))
+                .collect(),
+            step: Some(index),
+        }
+    }
+
+    /// The body names the target only if the head does not: in a replay, its `queue` is the destination.
+    pub(super) fn add_body(&mut self, route: &Route, body: &[u8], depth: u32) {
+        let Ok(Object(fields)) = parse(body, depth, "request") else { return };
+        let example: Value = serde_json::from_str(route.example_body).unwrap_or_default();
+        let needs_target = self.target.is_empty();
+        for (name, value) in fields {
+            // `configure` also accepts options at the top level.
+            let known = example.get(&name).or_else(|| example.get("options")?.get(&name));
+            if known.is_some() || PLAIN.contains(&name.as_str()) {
+                let value = redact(&name, &value, known.unwrap_or(&Value::Null));
+                let is_target = needs_target && TARGETS.contains(&name.as_str());
+                if is_target { &mut self.target } else { &mut self.parameters }.insert(name, value);
+            }
+        }
+    }
+}
+
+fn redact(name: &str, value: &Value, example: &Value) -> Value {
+    let is_plain = PLAIN.contains(&name) || TARGETS.contains(&name);
+    match (value, example) {
+        (Value::Null | Value::Bool(_), _) | (Value::Number(_), Value::Number(_)) => value.clone(),
+        (Value::Number(_), _) if is_plain => value.clone(),
+        (Value::String(value), _) if is_plain => text(value),
+        (Value::Object(fields), Value::Object(known)) => known
+            .iter()
+            .filter_map(|(name, example)| Some((name, redact(name, fields.get(name)?, example))))
+            .collect(),
+        _ => "[omitted]".into(),
+    }
+}

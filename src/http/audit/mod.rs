@@ -1,0 +1,183 @@
+//! The audit log: one line for each request that configures, deletes or decides (ADR 30).
+//!
+//! Invariant: once an `Entry` exists it is written exactly once, with the response or when the request is dropped.
+
+mod change;
+pub(crate) mod log;
+pub(super) mod rules;
+
+use std::net::SocketAddr;
+use std::sync::OnceLock;
+
+use hyper::Response;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::sync::oneshot;
+
+use self::change::{Change, text};
+use self::log::AuditLog;
+use super::routing::{ApiError, Request};
+use super::server::body::Answer;
+use crate::service::evidence::steps::Asked;
+use crate::service::json::Items;
+
+/// The audit state of a request.
+#[derive(Default)]
+pub(crate) struct Audit {
+    pub(super) peer: Option<SocketAddr>,
+    entry: OnceLock<Box<Entry>>,
+}
+
+impl Audit {
+    pub(super) fn is_open(&self) -> bool {
+        self.entry.get().is_some()
+    }
+}
+
+struct Entry {
+    log: &'static AuditLog,
+    subject: Option<Value>,
+    peer: Option<SocketAddr>,
+    forwarded_for: Option<Value>,
+    changes: Vec<Change>,
+}
+
+/// The parts of a response that are logged. Error messages are not, because they can quote the request.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Verdict {
+    success: Option<bool>,
+    code: Option<String>,
+    existed: Value,
+    deleted: Value,
+    replayed: Value,
+    version: Value,
+    steps: Vec<Verdict>,
+    results: Vec<Verdict>,
+}
+
+impl Verdict {
+    fn outcome(&self, status: Option<u16>) -> &'static str {
+        match status {
+            Some(401 | 403) => "denied",
+            Some(400..500 | 507) => "rejected",
+            None | Some(500..) => "unknown",
+            _ if self.success != Some(false) => "ok",
+            _ if self.replayed.as_u64().is_some_and(|count| count > 0) => "partial",
+            _ => "rejected",
+        }
+    }
+
+    fn result(&self) -> Value {
+        let fields = [
+            ("existed", &self.existed),
+            ("deleted", &self.deleted),
+            ("replayed", &self.replayed),
+            ("version", &self.version),
+        ];
+        fields
+            .into_iter()
+            .filter(|(_, value)| value.is_number() || value.is_boolean())
+            .map(|(name, value)| (name, value.clone()))
+            .collect()
+    }
+}
+
+impl Entry {
+    fn write(&mut self, status: Option<u16>, whole: &Verdict) -> oneshot::Receiver<()> {
+        let lines = std::mem::take(&mut self.changes).into_iter().map(|change| {
+            let verdict = change
+                .step
+                .and_then(|index| whole.steps.get(index).or(whole.results.get(index)))
+                .unwrap_or(whole);
+            vec![
+                ("action", change.action.into()),
+                ("outcome", verdict.outcome(status).into()),
+                ("subject", json!(self.subject)),
+                ("peer", json!(self.peer)),
+                ("forwarded_for", json!(self.forwarded_for)),
+                ("target", change.target.into()),
+                ("parameters", change.parameters.into()),
+                ("status", status.into()),
+                ("code", json!(verdict.code)),
+                ("result", verdict.result()),
+            ]
+        });
+        self.log.append(lines)
+    }
+}
+
+impl Drop for Entry {
+    fn drop(&mut self) {
+        if !self.changes.is_empty() {
+            drop(self.write(None, &Verdict { code: Some("disconnected".to_owned()), ..Verdict::default() }));
+        }
+    }
+}
+
+impl Request {
+    /// Opens the entry if the route is audited.
+    pub(super) fn begin_audit(&self) -> Result<(), ApiError> {
+        match self.route.and_then(|route| Some((route, route.audit_action.as_ref()?))) {
+            Some((route, action)) => self.open_entry(vec![Change::of_head(action, route, self)]),
+            None => Ok(()),
+        }
+    }
+
+    /// Audits the decisions among the `steps` of an exempt route. The response must have their results in `steps` or `results`.
+    pub(super) fn audit_decisions(&self, steps: &Option<Option<Items<Asked<'_>>>>) -> Result<(), ApiError> {
+        let Some(Some(Items(steps))) = steps else { return Ok(()) };
+        // A longer list is rejected.
+        let steps = steps.iter().take(self.app.config.limits.pop_batch_max as usize);
+        let decisions = steps.enumerate().filter_map(|(index, asked)| {
+            let (step, operation, outcome) = asked.summary()?;
+            (!rules::WORKER_STEPS.contains(&step)).then(|| Change::of_step(index, step, operation, outcome))
+        });
+        self.open_entry(decisions.collect())
+    }
+
+    fn open_entry(&self, changes: Vec<Change>) -> Result<(), ApiError> {
+        let Some(log) = AuditLog::get().filter(|_| !changes.is_empty()) else { return Ok(()) };
+        log.admit()?;
+        let forwarded_for =
+            self.parts.headers.get("x-forwarded-for").and_then(|value| value.to_str().ok()).map(text);
+        self.audit.entry.get_or_init(|| {
+            Box::new(Entry {
+                log,
+                subject: self.audited_subject(),
+                peer: self.audit.peer,
+                forwarded_for,
+                changes,
+            })
+        });
+        Ok(())
+    }
+
+    fn audited_subject(&self) -> Option<Value> {
+        self.identity()?.subject().map(text)
+    }
+
+    /// Call once the caller is known.
+    pub(super) fn audit_caller(&mut self) {
+        let subject = self.audit.entry.get().and_then(|_| self.audited_subject());
+        if let Some(entry) = self.audit.entry.get_mut() {
+            entry.subject = subject;
+        }
+    }
+
+    pub(super) fn audit_body(&mut self, body: &[u8]) {
+        if let Some((change, route)) =
+            self.audit.entry.get_mut().and_then(|entry| entry.changes.first_mut()).zip(self.route)
+        {
+            change.add_body(route, body, self.app.config.limits.json_depth);
+        }
+    }
+
+    /// Writes the entry. Await the result before sending the response, so that a crash cannot lose the line of a confirmed change.
+    pub(super) async fn finish_audit(&mut self, response: &Response<Answer>) {
+        let Some(mut entry) = self.audit.entry.take() else { return };
+        let verdict = serde_json::from_slice(response.body().bytes()).unwrap_or_default();
+        let written = entry.write(Some(response.status().as_u16()), &verdict);
+        entry.log.wait(written).await;
+    }
+}

@@ -1,0 +1,73 @@
+//! Gets the numbers that a scrape needs from the storage thread, at a bounded cost.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{Mutex, OwnedMutexGuard};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::broker::query::group_health::{GroupHealth, ListGroupHealth};
+use crate::broker::query::survey::Survey;
+use crate::config::Settings;
+use crate::http::App;
+use crate::service::surveys::Subject;
+use crate::types::LogTime;
+
+/// Numbers that storage does not supply in this time are omitted.
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// With more partitions and (partition, group) pairs, a scrape uses the survey that is repeated in the background.
+const MAX_LIVE_SIZE: u64 = 100_000;
+
+#[derive(Clone)]
+pub(crate) struct Scrapes {
+    pub(super) max_groups: usize,
+    /// Whether the previous survey was large or timed out. The lock lets one scrape at a time hold counts in memory.
+    is_large: Arc<Mutex<bool>>,
+}
+
+impl Scrapes {
+    pub(crate) fn new(settings: &Settings) -> Scrapes {
+        Scrapes { max_groups: settings.metrics_groups(), is_large: Arc::default() }
+    }
+}
+
+/// Numbers of all queues, whatever the caller's scope.
+pub(super) struct Counted {
+    pub(super) survey: Option<Arc<Survey>>,
+    pub(super) groups: Option<(Vec<GroupHealth>, LogTime)>,
+    _turn: OwnedMutexGuard<bool>,
+}
+
+pub(super) async fn count(app: &App) -> Option<Counted> {
+    let deadline = Instant::now() + TIMEOUT;
+    let handle = app.handle().ok()?.acting_as(None);
+    let mut is_large = timeout_at(deadline, Arc::clone(&app.scrapes.is_large).lock_owned()).await.ok()?;
+    let survey = async {
+        if !*is_large {
+            return handle.survey(Subject::All.query()).await.ok().map(Arc::from);
+        }
+        loop {
+            if let Some(survey) = app.surveys.get(&handle, Subject::All).await.ok()? {
+                return Some(survey);
+            }
+            sleep(TIMEOUT / 20).await;
+        }
+    };
+    let groups = handle.run(ListGroupHealth::default());
+    let (survey, groups) = tokio::join!(timeout_at(deadline, survey), timeout_at(deadline, groups));
+    let survey: Option<Arc<Survey>> = survey.ok().flatten();
+    *is_large = survey.as_deref().is_none_or(|survey| size(survey) > MAX_LIVE_SIZE);
+    let groups = groups.ok().and_then(Result::ok).map(|(groups, now)| (groups.into_values().collect(), now));
+    Some(Counted { survey, groups, _turn: is_large })
+}
+
+fn size(survey: &Survey) -> u64 {
+    // Both lists are in the order of the queues.
+    let mut groups = survey.groups.iter().peekable();
+    let sizes = survey.queues.iter().map(|queue| {
+        let consumers = std::iter::from_fn(|| groups.next_if(|group| group.queue == queue.name)).count();
+        queue.partitions * (1 + consumers as u64)
+    });
+    sizes.sum()
+}

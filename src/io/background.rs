@@ -1,0 +1,16 @@
+//! Pauses and disposable files, for background threads.
+
+use std::io;
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::path::Path;
+
+pub(crate) use std::fs::read as read_hint;
+pub(crate) use std::thread::sleep;
+
+/// Overwrites a small file whose loss is harmless. There is no fsync or rename, which would compete with commits, so
+/// the reader must detect a torn write.
+pub(crate) fn write_hint(path: &Path, content: &[u8]) -> io::Result<()> {
+    let file = std::fs::File::options().write(true).create(true).truncate(false).mode(0o640).open(path)?;
+    file.write_all_at(content, 0)?;
+    file.set_len(content.len() as u64)
+}

@@ -1,0 +1,256 @@
+//! The background scrub: a thread that rereads the data directory to find corruption early (ADR 30).
+//!
+//! Invariants:
+//! - It pins no file, and no other thread waits for it.
+//! - A file is reported only if it fails twice at the same place and is still in use afterwards.
+//!
+//! Must not: change any file except `SCRUB`.
+
+mod check;
+mod files;
+mod paced;
+mod progress;
+
+use std::io;
+use std::num::NonZeroU64;
+use std::sync::Arc;
+use std::time::Duration;
+
+use self::check::{Position, check};
+use self::files::{FileId, Files, Kind, LiveFile};
+use self::paced::PacedFile;
+use self::progress::{CorruptFile, Pass, Progress};
+use crate::broker::runtime::handle::Handle;
+use crate::config::Settings;
+use crate::engine::Layout;
+use crate::io::Clock;
+use crate::io::background::sleep;
+use crate::meters::scrub::{Finding, ScrubMeters};
+
+/// The delay after startup, and between checks for work.
+const TICK: Duration = Duration::from_secs(1);
+const ERROR_PAUSE: Duration = Duration::from_secs(10);
+/// No response waits for a no-op or seal frame, so this pause lets one complete before a failed check is repeated.
+const CONFIRM_PAUSE: Duration = Duration::from_millis(250);
+const SAVE_INTERVAL_US: u64 = 250_000;
+/// How often corrupt files are checked for having been repaired or removed.
+const RECHECK_INTERVAL_US: u64 = 600_000_000;
+/// Further corrupt files are only logged.
+const MAX_FINDINGS: usize = 100;
+
+/// Starts the thread unless the scrub is disabled. It ends when the broker stops. Call it on a tokio runtime.
+pub(crate) fn start(settings: &Settings, broker: Handle) {
+    let Some(bytes_per_second) = NonZeroU64::new(settings.scrub_bytes_per_second()) else { return };
+    let (root, interval_us) = (&settings.config.data, settings.scrub_interval_seconds() * 1_000_000);
+    let scrub = Scrub {
+        progress: Progress::load(root, broker.log()).unwrap_or_default(),
+        files: Files { layout: Layout::new(root), broker, runtime: tokio::runtime::Handle::current() },
+        bytes_per_second,
+        interval_us,
+        clock: Clock::system(),
+        next_pass_us: 0,
+        next_recheck_us: 0,
+        next_save_us: 0,
+        to_recheck: Vec::new(),
+        save_failed: false,
+    };
+    scrub.meters().enabled.set(1);
+    scrub.publish();
+    if let Err(error) = crate::io::spawn("scrub", move || scrub.run()) {
+        tracing::error!(%error, "cannot start the scrub thread; raise the thread limit and restart");
+    }
+}
+
+struct Scrub {
+    files: Files,
+    progress: Progress,
+    bytes_per_second: NonZeroU64,
+    interval_us: u64,
+    clock: Clock,
+    next_pass_us: u64,
+    next_recheck_us: u64,
+    next_save_us: u64,
+    to_recheck: Vec<(FileId, Position)>,
+    save_failed: bool,
+}
+
+impl Scrub {
+    fn meters(&self) -> &ScrubMeters {
+        &self.files.broker.status().meters().scrub
+    }
+
+    fn is_serving(&self) -> bool {
+        self.files.broker.status().phase().serves()
+    }
+
+    fn run(mut self) {
+        sleep(TICK);
+        while self.is_serving() {
+            if let Err(error) = self.recheck_one().and_then(|()| self.continue_pass())
+                && self.is_serving()
+            {
+                self.meters().errors.add(1);
+                tracing::warn!(%error, "the scrub could not check a file");
+                sleep(ERROR_PAUSE);
+            }
+        }
+    }
+
+    fn recheck_one(&mut self) -> io::Result<()> {
+        if self.to_recheck.is_empty() && self.clock.boot_us() >= self.next_recheck_us {
+            self.next_recheck_us = self.clock.boot_us() + RECHECK_INTERVAL_US.min(self.interval_us);
+            self.to_recheck =
+                self.progress.corrupt.iter().map(|known| (known.file, known.position)).collect();
+        }
+        self.to_recheck.pop().map_or(Ok(()), |(file, position)| self.verify(file, position, false))
+    }
+
+    /// Checks the next file, or waits for the next pass.
+    fn continue_pass(&mut self) -> io::Result<()> {
+        let Some(pass) = self.progress.pass else {
+            if self.clock.boot_us() >= self.next_pass_us {
+                return self.begin(Kind::Segment);
+            }
+            sleep(TICK);
+            return Ok(());
+        };
+        let found = self.files.first_from(pass.file)?.filter(|live| live.id.number <= pass.last);
+        let Some(LiveFile { id: file, .. }) = found else {
+            match pass.file.kind.next() {
+                Some(kind) => self.begin(kind)?,
+                None => self.finish_pass(),
+            }
+            return Ok(());
+        };
+        let position = if file == pass.file { pass.position } else { Position::default() };
+        let next =
+            Pass { file: FileId { number: file.number + 1, ..file }, position: Position::default(), ..pass };
+        // The check of a checkpoint cannot resume, so a restart skips it. Recovery verifies the one that it loads.
+        self.progress.pass =
+            Some(if file.kind == Kind::Checkpoint { next } else { Pass { file, position, ..pass } });
+        self.save();
+        let verified = self.verify(file, position, true);
+        self.progress.pass = Some(next);
+        verified
+    }
+
+    fn begin(&mut self, kind: Kind) -> io::Result<()> {
+        self.progress.pass = Some(Pass {
+            file: FileId { kind, number: 0 },
+            position: Position::default(),
+            last: self.files.last(kind)?,
+        });
+        Ok(())
+    }
+
+    fn finish_pass(&mut self) {
+        self.progress.pass = None;
+        self.progress.completed_us = self.clock.wall_us();
+        self.next_pass_us = self.clock.boot_us() + self.interval_us;
+        self.save();
+        self.publish();
+        self.meters().passes.add(1);
+        tracing::debug!(corrupt_files = self.progress.corrupt.len(), "the scrub completed a pass");
+    }
+
+    /// Checks a file, and adds or removes its finding.
+    fn verify(&mut self, file: FileId, mut position: Position, is_pass: bool) -> io::Result<()> {
+        let (mut earlier, mut latest) = (None, None);
+        while let Some(live) = self.files.get(file)? {
+            if earlier == Some(position)
+                && let Some(problem) = latest
+            {
+                self.report(file, position, problem);
+                return Ok(());
+            }
+            if latest.is_some() {
+                earlier = Some(position);
+                sleep(CONFIRM_PAUSE);
+            }
+            latest = self.read(&live, &mut position, is_pass)?;
+            if latest.is_none() {
+                break;
+            }
+        }
+        if let Some(known) = self.take_finding(file) {
+            tracing::info!(file = known.file, "a corrupt file is valid again or no longer in use");
+            self.save();
+            self.publish();
+        }
+        Ok(())
+    }
+
+    /// Returns what is wrong with a file. An error says nothing about its content.
+    fn read(
+        &mut self,
+        live: &LiveFile,
+        position: &mut Position,
+        is_pass: bool,
+    ) -> io::Result<Option<String>> {
+        let (path, log) = (live.id.path(&self.files.layout), self.files.broker.log());
+        let file = match PacedFile::open(&path, self.bytes_per_second, self.files.broker.status()) {
+            // A missing index file is rebuilt on demand.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                return Ok((live.id.kind != Kind::Index).then(|| "the file is missing".to_owned()));
+            }
+            opened => opened?,
+        };
+        let checked = check(file, log, live, *position, |reached| {
+            *position = reached;
+            if is_pass && let Some(pass) = &mut self.progress.pass {
+                pass.position = reached;
+                if self.clock.boot_us() >= self.next_save_us {
+                    self.save();
+                }
+            }
+        });
+        // `/health` is public, so it does not show where the data directory is.
+        Ok(checked.err().map(|problem| problem.to_string().replace(&path.display().to_string(), "the file")))
+    }
+
+    fn take_finding(&mut self, file: FileId) -> Option<Finding> {
+        let index = self.progress.corrupt.iter().position(|known| known.file == file)?;
+        Some(self.progress.corrupt.remove(index).finding)
+    }
+
+    fn report(&mut self, file: FileId, position: Position, problem: String) {
+        let finding = Finding {
+            file: file.path(&Layout::new("".as_ref())).display().to_string(),
+            problem,
+            remedy: file.kind.remedy().to_owned(),
+            found_us: self.take_finding(file).map_or(self.clock.wall_us(), |known| known.found_us),
+        };
+        tracing::error!(
+            file = finding.file,
+            problem = finding.problem,
+            remedy = finding.remedy,
+            "the scrub found corruption"
+        );
+        self.progress.corrupt.push(CorruptFile { file, position, finding });
+        self.progress.corrupt.sort_by_key(|known| known.finding.found_us);
+        self.progress.corrupt.truncate(MAX_FINDINGS);
+        self.save();
+        self.publish();
+    }
+
+    fn publish(&self) {
+        self.meters().completed_us.set(self.progress.completed_us);
+        self.meters()
+            .findings
+            .store(Arc::new(self.progress.corrupt.iter().map(|known| known.finding.clone()).collect()));
+    }
+
+    fn save(&mut self) {
+        // After a stop, the directory may belong to another process.
+        if !self.is_serving() {
+            return;
+        }
+        self.next_save_us = self.clock.boot_us() + SAVE_INTERVAL_US;
+        let saved = self.progress.save(self.files.layout.root(), self.files.broker.log());
+        if !std::mem::replace(&mut self.save_failed, saved.is_err())
+            && let Err(error) = saved
+        {
+            tracing::warn!(%error, "cannot write the SCRUB file; after a restart the scrub will repeat work");
+        }
+    }
+}
