@@ -1,0 +1,177 @@
+# Prometheus alert rules for Comb; see docs/MONITORING.md. CombDown assumes that the scrape job is named "comb".
+groups:
+  - name: comb
+    rules:
+      - alert: CombDown
+        expr: up{job="comb"} == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot be scraped"
+          runbook: docs/RUNBOOKS.md#the-daemon-is-down-or-restarts
+
+      - alert: CombRestarting
+        expr: resets(queen_uptime_seconds[30m]) > 2
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} restarts repeatedly"
+          runbook: docs/RUNBOOKS.md#the-daemon-is-down-or-restarts
+
+      - alert: CombNotReady
+        expr: queen_ready == 0 unless queen_raft_storage_full == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} does not accept pushes"
+          runbook: docs/RUNBOOKS.md#the-daemon-is-down-or-restarts
+
+      - alert: CombDiskFull
+        expr: queen_raft_storage_full == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} rejects pushes because its disk is full"
+          runbook: docs/RUNBOOKS.md#full-disk
+
+      - alert: CombDiskFilling
+        expr: queen_disk_free_bytes < 2^30 or predict_linear(queen_disk_free_bytes[1h], 4 * 3600) < 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has under 1 GiB or 4 hours of disk space left"
+          runbook: docs/RUNBOOKS.md#full-disk
+
+      - alert: CombSlowFsync
+        expr: histogram_quantile(0.99, rate(queen_raft_log_fsync_seconds_bucket[5m])) > 0.25
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "p99 fsync latency on {{ $labels.instance }} is above 250 ms"
+          runbook: docs/RUNBOOKS.md#requests-are-slow-or-fail
+
+      - alert: CombRequestsFailing
+        expr: rate(queen_http_responses_total{outcome=~"failed|overloaded"}[5m]) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} responds with 429 or 5xx"
+          runbook: docs/RUNBOOKS.md#requests-are-slow-or-fail
+
+      - alert: CombCorruptFile
+        expr: queen_scrub_corrupt_files > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "The scrub found corruption on {{ $labels.instance }}"
+          runbook: docs/RUNBOOKS.md#corruption
+
+      - alert: CombUnreadableMessage
+        expr: increase(queen_corrupt_reads_total[15m]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "An unreadable message blocks a partition on {{ $labels.instance }}"
+          runbook: docs/RUNBOOKS.md#a-message-is-unreadable
+
+      - alert: CombScrubBehind
+        expr: time() - queen_scrub_completed_timestamp_seconds > 7 * 86400
+        for: 1d
+        labels: {severity: warning}
+        annotations:
+          summary: "The scrub on {{ $labels.instance }} has not completed a pass recently"
+          runbook: docs/RUNBOOKS.md#monitoring-is-incomplete
+
+      - alert: CombScrubErrors
+        expr: increase(queen_scrub_errors_total[3h]) > 2
+        labels: {severity: warning}
+        annotations:
+          summary: "The scrub on {{ $labels.instance }} cannot check some files"
+          runbook: docs/RUNBOOKS.md#monitoring-is-incomplete
+
+      - alert: CombAuditLogFailing
+        expr: increase(queen_audit_requests_total{outcome!="written"}[15m]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot write its audit log"
+          runbook: docs/RUNBOOKS.md#monitoring-is-incomplete
+
+      - alert: CombGroupsOmitted
+        expr: queen_groups_omitted{state="troubled"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has consumer groups in trouble that have no series"
+          runbook: docs/RUNBOOKS.md#monitoring-is-incomplete
+
+      - alert: CombConsumerBehind
+        expr: queen_group_oldest_unacked_age_seconds > 900
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.group }} on {{ $labels.queue }} is more than 15 minutes behind"
+          runbook: docs/RUNBOOKS.md#a-consumer-group-is-behind
+
+      - alert: CombLagGrowing
+        expr: queen_group_lag_messages > 10000 and deriv(queen_group_lag_messages[10m]) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The lag of {{ $labels.group }} on {{ $labels.queue }} keeps growing"
+          runbook: docs/RUNBOOKS.md#a-consumer-group-is-behind
+
+      - alert: CombMessagesExpiredUnread
+        expr: increase(queen_expired_unread_messages_total[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Messages expired unread on {{ $labels.instance }}"
+          runbook: docs/RUNBOOKS.md#a-consumer-group-is-behind
+
+      - alert: CombRedeliveries
+        expr: rate(queen_group_redeliveries_total[5m]) > 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.group }} on {{ $labels.queue }} keeps receiving messages again"
+          runbook: docs/RUNBOOKS.md#redeliveries-and-rejected-acks
+
+      - alert: CombRejectedAcks
+        expr: rate(queen_group_rejected_acks_total[5m]) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Acks of {{ $labels.group }} on {{ $labels.queue }} keep being rejected"
+          runbook: docs/RUNBOOKS.md#redeliveries-and-rejected-acks
+
+      - alert: CombDeadLetters
+        expr: queen_group_dead_letters > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.group }} on {{ $labels.queue }} has dead letters"
+          runbook: docs/RUNBOOKS.md#dead-letters
+
+      - alert: CombOperationsOverdue
+        expr: queen_group_overdue_operations > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.group }} on {{ $labels.queue }} has operations that are overdue for reconciliation"
+          runbook: docs/RUNBOOKS.md#operations-need-attention
+
+      - alert: CombDoubleEffect
+        # increase() misses a series that first appears with a value above 0.
+        expr: >-
+          increase(queen_group_anomalies_total{event="double_effect"}[15m]) > 0
+          or (queen_group_anomalies_total{event="double_effect"} > 0
+          unless last_over_time(queen_group_anomalies_total{event="double_effect"}[1h] offset 15m))
+        labels: {severity: critical}
+        annotations:
+          summary: "An effect of {{ $labels.group }} on {{ $labels.queue }} happened twice"
+          runbook: docs/RUNBOOKS.md#operations-need-attention
+
+      - alert: CombLedgerAnomaly
+        # increase() misses a series that first appears with a value above 0.
+        expr: >-
+          increase(queen_group_anomalies_total{event!~"double_effect|outcome_unknown|redelivered_after_ack"}[15m]) > 0
+          or (queen_group_anomalies_total{event!~"double_effect|outcome_unknown|redelivered_after_ack"} > 0
+          unless last_over_time(queen_group_anomalies_total{event!~"double_effect|outcome_unknown|redelivered_after_ack"}[1h] offset 15m))
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.group }} on {{ $labels.queue }} recorded {{ $labels.event }}"
+          runbook: docs/RUNBOOKS.md#operations-need-attention

@@ -1,0 +1,252 @@
+# Run with `promtool test rules`. Each alert is checked once while it must be silent and once while it must fire.
+rule_files: [alerts.yml]
+evaluation_interval: 1m
+tests:
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="comb",instance="a"}', values: '1x9 0x20'}
+    alert_rule_test:
+      - {alertname: CombDown, eval_time: 11m, exp_alerts: []}
+      - alertname: CombDown
+        eval_time: 13m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: comb, instance: a}
+            exp_annotations: {summary: "a cannot be scraped", runbook: "docs/RUNBOOKS.md#the-daemon-is-down-or-restarts"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_uptime_seconds{job="comb",instance="a"}', values: '900 10 70 10 70 10 70'}
+    alert_rule_test:
+      - {alertname: CombRestarting, eval_time: 4m, exp_alerts: []}
+      - alertname: CombRestarting
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: comb, instance: a}
+            exp_annotations: {summary: "a restarts repeatedly", runbook: "docs/RUNBOOKS.md#the-daemon-is-down-or-restarts"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_ready{job="comb",instance="a"}', values: '0x30'}
+      - {series: 'queen_raft_storage_full{job="comb",instance="a"}', values: '1x9 0x20'}
+    alert_rule_test:
+      - {alertname: CombNotReady, eval_time: 9m, exp_alerts: []}
+      - alertname: CombNotReady
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: comb, instance: a}
+            exp_annotations: {summary: "a does not accept pushes", runbook: "docs/RUNBOOKS.md#the-daemon-is-down-or-restarts"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_raft_storage_full{job="comb",instance="a"}', values: '0x9 1x9'}
+    alert_rule_test:
+      - {alertname: CombDiskFull, eval_time: 9m, exp_alerts: []}
+      - alertname: CombDiskFull
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: comb, instance: a}
+            exp_annotations: {summary: "a rejects pushes because its disk is full", runbook: "docs/RUNBOOKS.md#full-disk"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_disk_free_bytes{job="comb",instance="a"}', values: '100e9x59 100e9-1e9x70'}
+    alert_rule_test:
+      - {alertname: CombDiskFilling, eval_time: 59m, exp_alerts: []}
+      - alertname: CombDiskFilling
+        eval_time: 120m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: comb, instance: a}
+            exp_annotations: {summary: "a has under 1 GiB or 4 hours of disk space left", runbook: "docs/RUNBOOKS.md#full-disk"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_raft_log_fsync_seconds_bucket{job="comb",instance="a",le="0.25"}', values: '0+100x20 2000x20'}
+      - {series: 'queen_raft_log_fsync_seconds_bucket{job="comb",instance="a",le="1.0"}', values: '0+100x41'}
+      - {series: 'queen_raft_log_fsync_seconds_bucket{job="comb",instance="a",le="+Inf"}', values: '0+100x41'}
+    alert_rule_test:
+      - {alertname: CombSlowFsync, eval_time: 20m, exp_alerts: []}
+      - alertname: CombSlowFsync
+        eval_time: 40m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: comb, instance: a}
+            exp_annotations: {summary: "p99 fsync latency on a is above 250 ms", runbook: "docs/RUNBOOKS.md#requests-are-slow-or-fail"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_http_responses_total{job="comb",instance="a",outcome="failed"}', values: '0x19 0+60x20'}
+      - {series: 'queen_http_responses_total{job="comb",instance="a",outcome="ok"}', values: '0+600x40'}
+    alert_rule_test:
+      - {alertname: CombRequestsFailing, eval_time: 19m, exp_alerts: []}
+      - alertname: CombRequestsFailing
+        eval_time: 35m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: comb, instance: a, outcome: failed}
+            exp_annotations: {summary: "a responds with 429 or 5xx", runbook: "docs/RUNBOOKS.md#requests-are-slow-or-fail"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_scrub_corrupt_files{job="comb",instance="a"}', values: '0x9 1x9'}
+    alert_rule_test:
+      - {alertname: CombCorruptFile, eval_time: 9m, exp_alerts: []}
+      - alertname: CombCorruptFile
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: comb, instance: a}
+            exp_annotations: {summary: "The scrub found corruption on a", runbook: "docs/RUNBOOKS.md#corruption"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_corrupt_reads_total{job="comb",instance="a"}', values: '0x9 1x30'}
+    alert_rule_test:
+      - {alertname: CombUnreadableMessage, eval_time: 35m, exp_alerts: []}
+      - alertname: CombUnreadableMessage
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: comb, instance: a}
+            exp_annotations: {summary: "An unreadable message blocks a partition on a", runbook: "docs/RUNBOOKS.md#a-message-is-unreadable"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_scrub_completed_timestamp_seconds{job="comb",instance="a"}', values: '-604800x1500'}
+    alert_rule_test:
+      - {alertname: CombScrubBehind, eval_time: 1400m, exp_alerts: []}
+      - alertname: CombScrubBehind
+        eval_time: 1450m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: comb, instance: a}
+            exp_annotations: {summary: "The scrub on a has not completed a pass recently", runbook: "docs/RUNBOOKS.md#monitoring-is-incomplete"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_scrub_errors_total{job="comb",instance="a"}', values: '0x9 1x9 4x9'}
+    alert_rule_test:
+      - {alertname: CombScrubErrors, eval_time: 19m, exp_alerts: []}
+      - alertname: CombScrubErrors
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: comb, instance: a}
+            exp_annotations: {summary: "The scrub on a cannot check some files", runbook: "docs/RUNBOOKS.md#monitoring-is-incomplete"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_audit_requests_total{job="comb",instance="a",outcome="lost"}', values: '0x9 1x9'}
+      - {series: 'queen_audit_requests_total{job="comb",instance="a",outcome="written"}', values: '0+5x19'}
+    alert_rule_test:
+      - {alertname: CombAuditLogFailing, eval_time: 9m, exp_alerts: []}
+      - alertname: CombAuditLogFailing
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: comb, instance: a, outcome: lost}
+            exp_annotations: {summary: "a cannot write its audit log", runbook: "docs/RUNBOOKS.md#monitoring-is-incomplete"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_groups_omitted{job="comb",instance="a",state="troubled"}', values: '0x9 1x9'}
+      - {series: 'queen_groups_omitted{job="comb",instance="a",state="healthy"}', values: '50x19'}
+    alert_rule_test:
+      - {alertname: CombGroupsOmitted, eval_time: 9m, exp_alerts: []}
+      - alertname: CombGroupsOmitted
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: comb, instance: a, state: troubled}
+            exp_annotations: {summary: "a has consumer groups in trouble that have no series", runbook: "docs/RUNBOOKS.md#monitoring-is-incomplete"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_group_oldest_unacked_age_seconds{job="comb",instance="a",queue="orders",group="billing"}', values: '0+60x30'}
+    alert_rule_test:
+      - {alertname: CombConsumerBehind, eval_time: 18m, exp_alerts: []}
+      - alertname: CombConsumerBehind
+        eval_time: 22m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: comb, instance: a, queue: orders, group: billing}
+            exp_annotations: {summary: "billing on orders is more than 15 minutes behind", runbook: "docs/RUNBOOKS.md#a-consumer-group-is-behind"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_group_lag_messages{job="comb",instance="a",queue="orders",group="billing"}', values: '90000-1000x29 60000+1000x30'}
+    alert_rule_test:
+      - {alertname: CombLagGrowing, eval_time: 29m, exp_alerts: []}
+      - alertname: CombLagGrowing
+        eval_time: 58m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: comb, instance: a, queue: orders, group: billing}
+            exp_annotations: {summary: "The lag of billing on orders keeps growing", runbook: "docs/RUNBOOKS.md#a-consumer-group-is-behind"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_expired_unread_messages_total{job="comb",instance="a"}', values: '0x9 7x9'}
+    alert_rule_test:
+      - {alertname: CombMessagesExpiredUnread, eval_time: 9m, exp_alerts: []}
+      - alertname: CombMessagesExpiredUnread
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: comb, instance: a}
+            exp_annotations: {summary: "Messages expired unread on a", runbook: "docs/RUNBOOKS.md#a-consumer-group-is-behind"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_group_redeliveries_total{job="comb",instance="a",queue="orders",group="billing"}', values: '0+5x19 100+200x25'}
+    alert_rule_test:
+      - {alertname: CombRedeliveries, eval_time: 19m, exp_alerts: []}
+      - alertname: CombRedeliveries
+        eval_time: 42m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: comb, instance: a, queue: orders, group: billing}
+            exp_annotations: {summary: "billing on orders keeps receiving messages again", runbook: "docs/RUNBOOKS.md#redeliveries-and-rejected-acks"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_group_rejected_acks_total{job="comb",instance="a",queue="orders",group="billing"}', values: '0 1x18 1+1x25'}
+    alert_rule_test:
+      - {alertname: CombRejectedAcks, eval_time: 19m, exp_alerts: []}
+      - alertname: CombRejectedAcks
+        eval_time: 42m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: comb, instance: a, queue: orders, group: billing}
+            exp_annotations: {summary: "Acks of billing on orders keep being rejected", runbook: "docs/RUNBOOKS.md#redeliveries-and-rejected-acks"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_group_dead_letters{job="comb",instance="a",queue="orders",group="billing"}', values: '0x9 2x9'}
+    alert_rule_test:
+      - {alertname: CombDeadLetters, eval_time: 12m, exp_alerts: []}
+      - alertname: CombDeadLetters
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: comb, instance: a, queue: orders, group: billing}
+            exp_annotations: {summary: "billing on orders has dead letters", runbook: "docs/RUNBOOKS.md#dead-letters"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_group_overdue_operations{job="comb",instance="a",queue="orders",group="billing"}', values: '0x9 1x9'}
+    alert_rule_test:
+      - {alertname: CombOperationsOverdue, eval_time: 9m, exp_alerts: []}
+      - alertname: CombOperationsOverdue
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: comb, instance: a, queue: orders, group: billing}
+            exp_annotations: {summary: "billing on orders has operations that are overdue for reconciliation", runbook: "docs/RUNBOOKS.md#operations-need-attention"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_group_anomalies_total{job="comb",instance="a",queue="orders",group="billing",event="double_effect"}', values: '_x10 1x40'}
+    alert_rule_test:
+      - {alertname: CombDoubleEffect, eval_time: 40m, exp_alerts: []}
+      - alertname: CombDoubleEffect
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: comb, instance: a, queue: orders, group: billing, event: double_effect}
+            exp_annotations: {summary: "An effect of billing on orders happened twice", runbook: "docs/RUNBOOKS.md#operations-need-attention"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_group_anomalies_total{job="comb",instance="a",queue="orders",group="billing",event="ack_without_evidence"}', values: '0x19 1x9'}
+      - {series: 'queen_group_anomalies_total{job="comb",instance="a",queue="orders",group="billing",event="outcome_unknown"}', values: '0+1x29'}
+    alert_rule_test:
+      - {alertname: CombLedgerAnomaly, eval_time: 19m, exp_alerts: []}
+      - alertname: CombLedgerAnomaly
+        eval_time: 21m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: comb, instance: a, queue: orders, group: billing, event: ack_without_evidence}
+            exp_annotations: {summary: "billing on orders recorded ack_without_evidence", runbook: "docs/RUNBOOKS.md#operations-need-attention"}
