@@ -11,6 +11,8 @@ mod cipher;
 mod key_text;
 mod keyring;
 mod queues;
+#[cfg(test)]
+mod tests;
 
 pub use self::keyring::{Decryptor, Keyring};
 pub(crate) use self::queues::{Encryption, Encryptor, Mode};

@@ -6,6 +6,7 @@ mod churn;
 mod crash;
 mod daemon;
 mod embedded;
+mod encryption;
 mod memory;
 mod service;
 mod space;

@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 mod dead_letters;
+mod encryption;
 mod push;
 mod queues;
 mod transaction;

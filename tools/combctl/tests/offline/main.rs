@@ -7,6 +7,7 @@
 mod copies;
 mod ctl;
 mod diagnosis;
+mod encryption;
 mod evidence;
 mod formats;
 mod input;

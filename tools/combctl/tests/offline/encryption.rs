@@ -1,0 +1,117 @@
+//! Offline commands on encrypted data.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use testkit::desk::Desk;
+use testkit::keys::{FIRST_KEY_ID, KeyFile, SECRET, files_containing};
+use testkit::lane::Lane;
+use testkit::{Daemon, SMALL_FILES};
+
+use crate::ctl::{Said, ctl};
+use crate::setups::{target, write};
+
+async fn encrypted(keys: &KeyFile) -> Lane {
+    let lane = Lane::on(Arc::new(Daemon::start(&[SMALL_FILES, &[&keys.flag()]].concat())), "encrypted");
+    lane.configure(json!({"encryptionEnabled": true})).await;
+    push(&lane, "first").await;
+    lane
+}
+
+async fn push(lane: &Lane, id: &str) {
+    lane.api
+        .push_items(json!([{"queue": lane.queue, "partition": lane.partition, "transactionId": id, "payload": SECRET}]))
+        .await;
+}
+
+fn assert_key_missing(said: &Said) {
+    assert!(
+        said.status == 2 && said.error.contains("encryption_key_missing") && said.out.is_empty(),
+        "{said:?}"
+    );
+}
+
+/// Checks the messages of a copy, and that no plaintext is in it or beside it.
+fn assert_encrypted(data: &Path, queue: &str, keys: &KeyFile, messages: usize) {
+    assert_eq!(files_containing(data.parent().unwrap(), SECRET), [Path::new(""); 0]);
+    assert_eq!(ctl(data, &["verify"]).status, 0);
+    assert_eq!(ctl(data, &["keys", &KeyFile::new(&[9]).flag()]).status, 1);
+    let lines = ctl(data, &["export", queue, &keys.flag()]).lines();
+    assert_eq!(lines.iter().filter(|line| line["payload"] == SECRET).count(), messages, "{lines:?}");
+}
+
+#[tokio::test]
+async fn copies_stay_encrypted_and_only_reading_payloads_needs_the_key() {
+    let keys = KeyFile::new(&[1]);
+    let lane = encrypted(&keys).await;
+    let [(_a, backup), (_b, restored), (_c, replayed)] = [target(), target(), target()];
+    assert_eq!(ctl(&lane.api.daemon.data(), &["backup", backup.to_str().unwrap()]).status, 0);
+    assert_eq!(ctl(&backup, &["restore", restored.to_str().unwrap()]).status, 0);
+    assert_encrypted(&backup, &lane.queue, &keys, 1);
+    assert_encrypted(&restored, &lane.queue, &keys, 1);
+
+    assert_key_missing(&ctl(&backup, &["export", &lane.queue]));
+    let dump = ctl(&lane.api.daemon.data(), &["dump"]);
+    assert!(dump.status == 0 && dump.out.contains("encryptedPayload") && !dump.out.contains(SECRET));
+    assert!(ctl(&lane.api.daemon.data(), &["dump", &keys.flag()]).out.contains(SECRET));
+
+    keys.write(&[2, 1]);
+    ctl(&backup, &["replay", &lane.queue, "--to-data", replayed.to_str().unwrap(), &keys.flag()]);
+    assert_encrypted(&replayed, &lane.queue, &KeyFile::new(&[2]), 1);
+}
+
+#[tokio::test]
+async fn salvage_writes_no_plaintext() {
+    let keys = KeyFile::new(&[1]);
+    let lane = encrypted(&keys).await;
+    let (daemon, data) = (&lane.api.daemon, lane.api.daemon.data());
+    let contracted = Desk::on(Arc::clone(daemon), "contracted", json!({})).await.lane;
+    // This is the commit that is lost.
+    contracted.configure(json!({"encryptionEnabled": true})).await;
+    let cut = ctl(&data, &["--json", "dump"]).lines().pop().unwrap();
+    push(&lane, "later").await;
+    push(&contracted, "later").await;
+    daemon.terminate(Duration::from_secs(20));
+    write(&data, cut["file"].as_str().unwrap(), cut["position"].as_u64().unwrap(), b"damage");
+
+    let [(_a, incomplete), (_b, salvaged)] = [target(), target()];
+    assert_key_missing(&ctl(&data, &["salvage", incomplete.to_str().unwrap()]));
+    let report = ctl(&data, &["--json", "salvage", salvaged.to_str().unwrap(), &keys.flag()]).json();
+    let import = [
+        "import",
+        report["messagesIn"].as_str().unwrap(),
+        "--to-data",
+        salvaged.to_str().unwrap(),
+        &keys.flag(),
+    ];
+    assert_key_missing(&ctl(&data, &import[..4]));
+    assert_eq!(ctl(&data, &import).status, 0);
+    assert_encrypted(&salvaged, &lane.queue, &keys, 2);
+    assert_encrypted(&salvaged, &contracted.queue, &keys, 1);
+}
+
+#[tokio::test]
+async fn a_key_is_needed_until_its_last_copy_is_gone() {
+    let keys = KeyFile::new(&[1]);
+    let lane = encrypted(&keys).await;
+    lane.settle(&lane.pop(1).await, &[("first", "dlq")]).await;
+    keys.write(&[2, 1]);
+    let old_key = || -> Value {
+        let listed = ctl(&lane.api.daemon.data(), &["--json", "keys", &keys.flag()]).json();
+        let row = listed["keys"].as_array().unwrap().iter().find(|row| row["keyId"] == FIRST_KEY_ID).unwrap();
+        json!([row["status"], row["messages"]])
+    };
+    assert_eq!(old_key(), json!(["needed", 2]));
+    lane.api.delete(&format!("/api/v1/dlq?queue={}", lane.queue)).await;
+    assert_eq!(old_key(), json!(["needed", 1]));
+    lane.configure(json!({"maxWaitTimeSeconds": 1})).await;
+    for _ in 0..150 {
+        if old_key() == json!(["unused", 0]) {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(400)).await;
+    }
+    panic!("the key of an expired message is still needed");
+}
