@@ -24,6 +24,7 @@ trap 'rm -rf "$staging"' EXIT
 assets="$staging/release"
 install -D --strip --target-directory "$assets" "$binaries/combd" "$binaries/combctl"
 "$assets/combctl" man "$assets/man"
+gzip -9n "$assets"/man/*
 for shell in bash zsh fish; do
     "$assets/combctl" completions $shell >"$assets/combctl.$shell"
 done

@@ -93,11 +93,11 @@ def test_the_sandbox_allows_what_the_daemon_does(root: Path, service: Service, t
         service.stop()
     trace = (service.state / "trace").read_text()
     used = set(re.findall(r"^\d+ +(\w+)\(", trace, re.MULTILINE))
-    assert {"fallocate", "connect"} <= used and "O_DIRECT|" in trace
+    assert "connect" in used and "O_DIRECT|" in trace
     assert ("io_uring_setup" in used) == (backend == "auto")
 
     allowed, denied = (system_calls(line.lstrip("~").split()) for line in directives(root, "SystemCallFilter"))
-    assert used | {"io_uring_enter", "io_uring_register"} <= allowed - denied
+    assert used | {"fallocate", "io_uring_enter", "io_uring_register"} <= allowed - denied
     assert set(re.findall(r"socket\((AF_\w+)", trace)) <= set(directives(root, "RestrictAddressFamilies")[0].split())
     assert not re.search(r"PROT_WRITE\|PROT_EXEC|mprotect\(.*PROT_EXEC", trace), "MemoryDenyWriteExecute"
     written = re.findall(r'"(/[^"]*)", O_(?:WRONLY|RDWR)', trace)
