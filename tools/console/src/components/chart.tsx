@@ -15,6 +15,7 @@ interface Props {
 }
 
 const HEIGHT = 170;
+const TICK_SECONDS = [5, 15, 30, 60, 120, 300, 600, 1800, 3600, 7200, 21_600, 43_200, 86_400];
 
 function Plot({ points, lines, format }: Props) {
   const ref = useRef<HTMLDivElement>(null);
@@ -39,7 +40,8 @@ function Plot({ points, lines, format }: Props) {
           {
             ...axis,
             size: 26,
-            space: 80,
+            space: 70,
+            incrs: TICK_SECONDS,
             grid: { show: false },
             values: (_, times, __, ___, step) => times.map((time) => clock(time, step < 60)),
           },
@@ -47,10 +49,12 @@ function Plot({ points, lines, format }: Props) {
         ],
         series: [
           { label: "Time", value: (self, time) => clock(time ?? latest(self, 0)) },
-          ...lines.map(([, label, tone]): uPlot.Series => ({
+          ...lines.map(([, label, tone], position): uPlot.Series => ({
             label,
             stroke: color(tone),
             width: 1.75,
+            // Healthy push and completion rates coincide, so the second line must not hide the first.
+            dash: position === 1 ? [5, 5] : undefined,
             points: { size: 3 },
             value: (self, value, series, index) => format(index === null ? latest(self, series) : value),
           })),

@@ -74,7 +74,12 @@ export function Pager({ shown, total, size = PAGE_ROWS, param = "offset" }: Page
   const more = total === undefined ? shown > 0 : offset + shown < total;
   if (!offset && !more) return null;
   return (
-    <footer>
+    <footer
+      onClick={(event) =>
+        event.target instanceof HTMLAnchorElement &&
+        event.target.closest(".card")?.querySelector("header")?.scrollIntoView({ block: "nearest" })
+      }
+    >
       {shown > 0 && (
         <span class="muted">
           {count(offset + 1)}–{count(offset + shown)}

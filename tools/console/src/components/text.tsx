@@ -49,7 +49,7 @@ export const Badge = ({ tone = "plain", children }: { tone?: Tone; children: Com
 );
 export const State = ({ value }: { value: string }) => <Badge tone={toneOf(value)}>{words(value)}</Badge>;
 export const Link = ({ href, text }: { href: string; text?: string | null }) => (
-  <a href={href}>
+  <a href={href} title={visible(text ?? "")}>
     <Text value={text} />
   </a>
 );

@@ -1,4 +1,5 @@
 // Replay and removal of dead letters.
+import { useRef } from "preact/hooks";
 import { api, get, send, type Params } from "../api/client";
 import { useResource } from "../api/resource";
 import type { DeadLetter } from "../api/types";
@@ -53,11 +54,13 @@ export function ReplayOne({ letter }: { letter: DeadLetter }) {
 
 /** Counts the matches and fixes the end of the selection, so that later failures are not changed unseen. */
 function useSelection(filter: Params) {
+  const end = useRef<string>(null);
   const load = async (_: string, signal: AbortSignal) => {
     const {
       messages: [newest],
     } = await get<{ messages: DeadLetter[] }>(api(["dlq"], { queue: filter.queue, limit: 1 }), signal);
-    const query = { ...filter, to: new Date(newest ? Date.parse(newest.failedAt) + 1 : 0).toISOString() };
+    end.current ??= new Date(newest ? Date.parse(newest.failedAt) + 1 : 0).toISOString();
+    const query = { ...filter, to: end.current };
     const { matched } = await send<Replayed>("POST", api(["dlq", "replay"], { ...query, dryRun: true }), {});
     return { query, matched };
   };

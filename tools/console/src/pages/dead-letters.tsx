@@ -50,8 +50,6 @@ function ByError({ filter }: { filter: Values }) {
         </span>
       ),
     },
-    { title: "Queue", cell: (row) => <QueueLink name={row.queue} /> },
-    { title: "Group", cell: (row) => <GroupLink queue={row.queue} name={row.group} /> },
     {
       title: "Count",
       right: true,
@@ -61,6 +59,8 @@ function ByError({ filter }: { filter: Values }) {
         </>
       ),
     },
+    { title: "Queue", cell: (row) => <QueueLink name={row.queue} /> },
+    { title: "Group", cell: (row) => <GroupLink queue={row.queue} name={row.group} /> },
     { title: "Last failure", right: true, cell: (row) => <Time value={row.lastFailedAt} /> },
   ];
   if (can.admin)

@@ -19,7 +19,7 @@ interface Details {
 const RECONCILABLE = ["received", "reserved", "pending_effect", "effect_indeterminate"];
 const TERMINABLE = [...RECONCILABLE, "conflicting", "attempt_open"];
 const EVENT_FIELDS = {
-  attemptId: "attempt",
+  attemptId: "attempt id",
   resultId: "result",
   source: "source",
   reference: "reference",

@@ -24,7 +24,7 @@ const COLUMNS: Column<Queue>[] = [
   },
   { title: "Partitions", sort: "partitions", right: true, cell: (row) => count(row.partitions) },
   { title: "Groups", right: true, cell: (row) => count(row.groups) },
-  { title: "Size", sort: "bytes", right: true, cell: (row) => bytes(row.bytes) },
+  { title: "Estimated size", sort: "bytes", right: true, cell: (row) => bytes(row.bytes) },
 ];
 
 export function Queues() {

@@ -59,7 +59,7 @@ function Details({ storage }: { storage: Storage }) {
   return (
     <>
       <div class="stats">
-        <Stat label="Data files" value={bytes(used)} note="including preallocated space" />
+        <Stat label="Data files" value={bytes(used)} note="with preallocation" />
         <Stat
           label="Disk free"
           value={bytes(storage.disk?.freeBytes)}

@@ -81,7 +81,11 @@ function Vitals({ health: { data, error }, node }: { health: Resource<Health>; n
       {node && (
         <span class="vitals wide-only">
           <span title="Percent of one core">
-            CPU <b>{count(node.cpuPercent)}%</b>
+            CPU{" "}
+            <b>
+              {count(node.cpuPercent)}
+              {node.cpuPercent !== null && "%"}
+            </b>
           </span>
           <span>
             Memory <b>{bytes(node.memoryBytes)}</b>
