@@ -6,6 +6,7 @@ import argparse
 import backlog
 import catchup
 import comparison
+import console
 import contracts
 import growth
 import security
@@ -17,5 +18,5 @@ if __name__ == "__main__":
     parser.add_argument("--check", action="store_true", help="fail if a table is out of date; write nothing")
     check = parser.parse_args().check
     comparison.publish(check)
-    for module in (backlog, stalls, catchup, growth, sustained, contracts, security):
+    for module in (backlog, stalls, catchup, growth, console, sustained, contracts, security):
         module.BENCHMARK.publish(check)
