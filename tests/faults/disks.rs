@@ -210,6 +210,37 @@ async fn the_recovery_window_is_shortened_before_pushes_are_rejected() {
     assert!(daemon.log_tail().contains("the recovery window was shortened"));
 }
 
+#[tokio::test]
+#[ignore = "needs root, to mount a small disk"]
+async fn bulk_pushes_are_written_once_into_space_that_a_full_disk_cannot_take() {
+    let disk = SmallDisk::new(96 << 20);
+    let flags = [SMALL_FILES, &["--log-reserve-bytes=4194304"]].concat();
+    let daemon = Arc::new(Daemon::start_through(&[], Some(&disk.path().join("data")), &flags));
+    let lane = Lane::on(Arc::clone(&daemon), "bulk");
+    let segments = || std::fs::read_dir(daemon.data().join("segments")).unwrap();
+    let segment_bytes = || segments().flat_map(|file| file?.metadata()).map(|file| file.len()).sum::<u64>();
+    let mut pushed = 0;
+    while segment_bytes() < 24 << 20 {
+        assert_eq!(push_large(&lane, pushed).await, 201);
+        pushed += 1;
+    }
+    let counters = std::fs::read_to_string(format!("/proc/{}/io", daemon.pid())).unwrap();
+    let written = counters.lines().find_map(|line| line.strip_prefix("write_bytes: ")).unwrap();
+    assert!(written.parse::<u64>().unwrap() < segment_bytes() * 3 / 2, "{written} for {}", segment_bytes());
+    disk.fill();
+    let stored = push_until_full(&lane, pushed).await;
+    assert!(stored > pushed, "the allocated segments take more messages");
+    daemon.kill();
+    daemon.restart();
+    let mut read = Vec::new();
+    while (read.len() as u64) < stored {
+        let popped = lane.pop(1000).await;
+        assert!(!popped.ids().is_empty() && all_succeed(&lane.complete(&popped).await));
+        read.extend(popped.ids().iter().map(ToString::to_string));
+    }
+    assert_eq!(read, (0..stored).map(|n| format!("n{n}")).collect::<Vec<_>>());
+}
+
 /// Small cursor files, so that soon there is no next one. What is left of the last is not for pushes.
 #[tokio::test]
 #[ignore = "needs root, to mount a small disk"]
