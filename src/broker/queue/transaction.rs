@@ -406,8 +406,11 @@ fn record_rolled_back_acks(
             AckOutcome::Load(block) => return Err(block),
             AckOutcome::Refused(_) => continue,
         };
-        let changed = plan.operations().values();
-        for operation in changed.filter(|known| lease(known).is_some() || known.effect == Effect::Unknown) {
+        let doubt = |known: &Arc<Operation>| (lease(known), known.effect == Effect::Unknown);
+        for operation in plan.operations().values() {
+            if cx.state.ledger.operations.get(&operation.id).map(doubt) == Some(doubt(operation)) {
+                continue;
+            }
             ledger_room(cx, record_bytes(operation))?;
             stage_operation(cx, Arc::clone(operation));
         }
