@@ -77,8 +77,6 @@ pub(super) mod evidence_paths {
         pub use crate::broker::state::ledger::{Bound, Ledger, place_of};
     }
 
-    pub(crate) mod notes {}
-
     #[doc(hidden)]
     pub mod steps {
         pub use crate::broker::operation::refusal::Refusal;

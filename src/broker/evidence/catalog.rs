@@ -167,10 +167,3 @@ impl Task for SchemaPointers {
         Ok(self.0.iter().map(|(queue, changed)| schema_pointer(cx.state, *queue, *changed)).collect())
     }
 }
-
-impl ContractQuery {
-    pub(super) fn matches(&self, queue: &str, group: &str) -> bool {
-        self.queue.as_deref().is_none_or(|name| name == queue)
-            && self.group.as_deref().is_none_or(|name| name == group)
-    }
-}

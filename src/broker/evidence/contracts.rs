@@ -39,11 +39,10 @@ pub(in crate::broker) fn redelivery_seconds(options: &QueueOptions) -> Option<u6
 
 /// Lists contracts by queue and group.
 pub(in crate::broker) fn contracts(state: &State, query: &ContractQuery) -> Vec<ContractView> {
-    let fits = |asked: &Option<String>, known: &str| asked.as_deref().is_none_or(|asked| asked == known);
     let all = state.ledger.contracts.iter();
     let mut views: Vec<ContractView> = all
         .filter_map(|(group, bound)| Some(contract_view(state, *group, bound.current()?)))
-        .filter(|view| fits(&query.queue, &view.queue) && fits(&query.group, &view.group))
+        .filter(|view| query.matches(&view.queue, &view.group))
         .collect();
     views.sort_unstable_by(|one, other| (&one.queue, &one.group).cmp(&(&other.queue, &other.group)));
     views

@@ -78,6 +78,13 @@ pub struct ContractQuery {
     pub group: Option<String>,
 }
 
+impl ContractQuery {
+    pub(in crate::broker) fn matches(&self, queue: &str, group: &str) -> bool {
+        self.queue.as_deref().is_none_or(|name| name == queue)
+            && self.group.as_deref().is_none_or(|name| name == group)
+    }
+}
+
 /// A contract as it is now.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ContractView {

@@ -6,7 +6,7 @@ use crate::broker::protocol::evidence::OperationView;
 use crate::broker::state::{DeadLetter, State};
 use crate::format::attribute::Owner;
 use crate::format::attribute::catalog::{ContractVersion, HistorySince};
-use crate::format::ledger::{Delivery, Effect, Operation};
+use crate::format::ledger::{ContractDef, Delivery, Effect, Operation};
 use crate::format::note;
 use crate::types::{DeadLetterId, Offset, PartitionId, QueueId, WallTime};
 
@@ -48,15 +48,9 @@ impl State {
             });
         // A directory that was not upgraded yet has only the versions of live contracts.
         let live = || {
-            let def = self.ledger.contract(operation.group)?.versions.get(&operation.version)?.clone();
+            let def = self.live_version(operation)?.clone();
             let (queue, group) = (Arc::clone(&view.queue), Arc::clone(&view.group));
-            (def.changed <= operation.times.received).then_some(ContractVersion {
-                queue_id: operation.queue,
-                queue,
-                group,
-                schema_pointer: None,
-                def,
-            })
+            Some(ContractVersion { queue_id: operation.queue, queue, group, schema_pointer: None, def })
         };
         OperationReport {
             cited: self.cited_version(operation).cloned().or_else(live),
@@ -101,8 +95,17 @@ impl State {
         self.versions(queue, changed, WallTime(u64::MAX)).find(|version| version.def.changed == changed)
     }
 
+    /// The cited version, if the group's present contract still has it.
+    fn live_version(&self, operation: &Operation) -> Option<&ContractDef> {
+        let def = self.ledger.contract(operation.group)?.versions.get(&operation.version)?;
+        (def.changed <= operation.times.received).then_some(def)
+    }
+
     /// The version under which an operation was received. Its number alone is ambiguous, because a new contract starts at 1.
     pub(super) fn cited_version(&self, operation: &Operation) -> Option<&ContractVersion> {
+        if let Some(def) = self.live_version(operation) {
+            return self.contract_version(operation.queue, def.changed);
+        }
         let until = |time| self.versions(operation.queue, WallTime(0), time);
         // A group takes over the operations of a deleted group of the same name.
         let name = match self.groups.get(&operation.group) {
