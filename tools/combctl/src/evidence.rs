@@ -90,7 +90,14 @@ pub(crate) fn run(directory: &mut Directory, id: &str, output: &Output) -> Resul
             operation
         }
     };
-    if trail.last.as_ref().is_some_and(|last| *last != operation) {
+    // Replaying the end of a lease adds to the history, which a checkpoint from before format version 3 lacks.
+    let without_history = |known: &Arc<Operation>| {
+        (
+            Operation { anomalies: Vec::new(), ..Operation::clone(known) },
+            record(&directory.state.operation_view(known)),
+        )
+    };
+    if trail.last.as_ref().is_some_and(|last| without_history(last) != without_history(&operation)) {
         return Err(Failure::Plain(format!(
             "the records of operation {id} do not match its state in the ledger; please report this with the output of `combctl dump --operation {id}`"
         )));
