@@ -175,6 +175,10 @@ async fn archived_operations_are_found_and_listed_once_across_a_crash() {
     desk.taken(&all[7], "compensate", &json!({"resultId": "refund", "by": "on-call"})).await;
     assert_eq!(ids(&desk, "settled=true&limit=2").await, sorted(&all));
     assert_eq!(ids(&desk, "settled=true&verdict=failed").await, [""; 0]);
+    // Replaying the conflicting message must not hide the operation that has its key.
+    let replay = format!("/api/v1/dlq/{}/replay", text(&before["deadLetters"][0], "id"));
+    assert_eq!(desk.lane.api.post(&replay, &json!({})).await.status, 200);
+    assert_eq!(ids(&desk, "key=3").await, sorted([&all[3], &all[7]]));
 }
 
 #[tokio::test]

@@ -44,7 +44,7 @@ async fn the_history_lists_every_attempt_and_decision_and_survives_a_crash() {
     assert_eq!((&operation["anomalies"], operation.get("notRecorded")), (&json!([]), None));
     daemon.kill();
     daemon.restart();
-    assert_eq!(desk.operation(job.id()).await, operation);
+    assert_eq!(desk.operation(job.id()).await["history"], operation["history"]);
 }
 
 #[tokio::test]

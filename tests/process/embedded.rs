@@ -184,6 +184,7 @@ fn a_contract_accepts_an_ack_only_with_evidence() {
     assert!(operation.call_before.is_some());
     let operation = comb.step(Step::deny(&operation, "1", "declined")).unwrap();
     comb.step(Step::attempt(&operation, "2")).unwrap();
+    assert_eq!(comb.step(Step::heartbeat(&operation, "50%")).unwrap().record["heartbeat"]["count"], 1);
     comb.ack(Ack::completed(&first).evidence(&operation, Evidence::new("ch_1"))).unwrap();
     assert_eq!(comb.statement(&operation.id).unwrap()["complete"], true);
 
@@ -194,6 +195,9 @@ fn a_contract_accepts_an_ack_only_with_evidence() {
     let operation = comb.operation(&second.operation.unwrap().id).unwrap();
     let operation = comb.step(Step::terminate(&operation, "ops", "cancelled")).unwrap();
     assert_eq!(operation.state, "terminal_failure");
+    comb.step(Step::compensate(&operation, "ops", Evidence::new("re_1"))).unwrap();
+    assert_eq!(comb.operations_by_key("b").unwrap()[0].record["verdict"], "compensated");
+    assert_eq!(comb.operations_by_transaction_id("b").unwrap()[0].id, operation.id);
     assert_ne!(comb.step(Step::reopen(&operation, "ops", "renewed")).unwrap().state, "terminal_failure");
 }
 

@@ -129,5 +129,5 @@ async fn open_and_archived_operations_are_found_filtered_and_exported() {
     }
     let show = format!("operations show {}", failed.id());
     cli.destroy(&format!("operations compensate {} --result-id re_1 --by ann", failed.id()), &show);
-    assert!(["dead_lettered", "resultId=re_1"].iter().all(|word| cli.text(&show).contains(word)));
+    assert!(["dead_lettered", r#"resultId="re_1""#].iter().all(|word| cli.text(&show).contains(word)));
 }
