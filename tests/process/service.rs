@@ -87,6 +87,9 @@ fn the_packaged_configuration_is_valid_with_and_without_its_examples() {
             line.strip_prefix('#').filter(|rest| rest.starts_with(char::is_alphabetic)).unwrap_or(line)
         })
         .collect();
+    let keys = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&keys, "0123456789abcdef".repeat(4)).unwrap();
+    let uncommented = uncommented.replace("/etc/comb/encryption.keys", keys.path().to_str().unwrap());
     let file = tempfile::NamedTempFile::new().unwrap();
     for (text, bind) in [(packaged, "127.0.0.1"), (&uncommented, "0.0.0.0")] {
         fs::write(&file, text).unwrap();
