@@ -28,7 +28,6 @@ interface FieldProps {
   defaultValue?: string;
   placeholder?: string;
   required?: boolean;
-  readOnly?: boolean;
   pattern?: string;
   step?: number;
 }
@@ -40,7 +39,8 @@ export function Field({ label, hint, type = "text", ...input }: FieldProps) {
       <label for={id}>{label}</label>
       <input
         id={id}
-        type={type}
+        // eslint-disable-next-line @typescript-eslint/no-unnecessary-type-assertion -- Preact rejects a union here.
+        type={type as "text"}
         autocomplete="off"
         spellcheck={false}
         aria-describedby={hint && `${id}-hint`}
