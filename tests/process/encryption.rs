@@ -49,7 +49,7 @@ async fn fetch(api: &Api, queue: &str, offset: u64) -> Value {
 /// Searches the files of a killed daemon, and restarts it. `visible` shows that the search works.
 fn assert_no_plaintext(api: &Api, visible: &str) {
     api.daemon.kill();
-    assert_eq!(files_containing(&api.daemon.data(), SECRET), [Path::new(""); 0]);
+    assert_eq!(files_containing(&api.daemon.data(), SECRET), Vec::<&Path>::new());
     assert!(!files_containing(&api.daemon.data(), visible).is_empty());
     api.daemon.restart();
 }

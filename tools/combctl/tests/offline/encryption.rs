@@ -14,7 +14,12 @@ use crate::ctl::{Said, ctl};
 use crate::setups::{target, write};
 
 async fn encrypted(keys: &KeyFile) -> Lane {
-    let lane = Lane::on(Arc::new(Daemon::start(&[SMALL_FILES, &[&keys.flag()]].concat())), "encrypted");
+    let lane = Lane::on(
+        Arc::new(Daemon::start(
+            &[SMALL_FILES, &[keys.flag().as_str(), "--log-retention-sweep-ms=100"]].concat(),
+        )),
+        "encrypted",
+    );
     lane.configure(json!({"encryptionEnabled": true})).await;
     push(&lane, "first").await;
     lane
@@ -35,7 +40,7 @@ fn assert_key_missing(said: &Said) {
 
 /// Checks the messages of a copy, and that no plaintext is in it or beside it.
 fn assert_encrypted(data: &Path, queue: &str, keys: &KeyFile, messages: usize) {
-    assert_eq!(files_containing(data.parent().unwrap(), SECRET), [Path::new(""); 0]);
+    assert_eq!(files_containing(data.parent().unwrap(), SECRET), Vec::<&Path>::new());
     assert_eq!(ctl(data, &["verify"]).status, 0);
     assert_eq!(ctl(data, &["keys", &KeyFile::new(&[9]).flag()]).status, 1);
     let lines = ctl(data, &["export", queue, &keys.flag()]).lines();
