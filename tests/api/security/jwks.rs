@@ -38,12 +38,12 @@ fn start(document: Option<String>, setting: &str) -> (Server, Arc<Mutex<Provider
 
 /// A new key's JWK, and a token that it signed.
 fn key(id: &str, algorithm: Algorithm) -> (Value, String) {
-    let (command, parse): (_, fn(&[u8]) -> _) = match algorithm {
-        Algorithm::RS256 => ("RSA", EncodingKey::from_rsa_pem),
-        Algorithm::ES256 => ("EC -pkeyopt ec_paramgen_curve:P-256", EncodingKey::from_ec_pem),
-        _ => ("ED25519", EncodingKey::from_ed_pem),
+    let (pair, parse): (_, fn(&[u8]) -> _) = match algorithm {
+        Algorithm::RS256 => (key_pairs::rsa(), EncodingKey::from_rsa_pem),
+        Algorithm::ES256 => (key_pairs::ec(), EncodingKey::from_ec_pem),
+        _ => (key_pairs::ed25519(), EncodingKey::from_ed_pem),
     };
-    let pem = Files::new().openssl("key", &format!("genpkey -algorithm {command}"));
+    let pem = pair.serialize_pem();
     let mut jwk = json!(Jwk::from_encoding_key(&parse(pem.as_bytes()).unwrap(), algorithm).unwrap());
     jwk["kid"] = json!(id);
     (jwk, Signer::from_pem(&pem).unwrap().with_key_id(id).sign(&admin_claims()).unwrap())

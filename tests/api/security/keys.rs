@@ -1,23 +1,24 @@
 //! Key files: their formats, rotation, and errors at startup.
 
+use rcgen::KeyPair;
+
+use super::key_pairs::{block, certificate, ec, ed25519, rsa, traditional};
 use super::*;
 
 #[test]
 fn every_algorithm_and_key_format_works() {
     let files = Files::new();
+    let (rsa, ec, ed) = (rsa(), ec(), ed25519());
     let private = [
-        (files.openssl("rsa", "genpkey -algorithm RSA"), "RS256"),
-        (files.openssl("pkcs1", "pkey -in rsa -traditional"), "RS512"),
-        (files.openssl("sec1", "ecparam -name prime256v1 -genkey"), "ES256"),
-        (files.openssl("pkcs8", "pkey -in sec1 -text"), "ES256"),
-        (files.openssl("ed", "genpkey -algorithm ED25519"), "EdDSA"),
+        (rsa.serialize_pem(), "RS256"),
+        (traditional(&rsa), "RS512"),
+        (traditional(&ec), "ES256"),
+        (ec.serialize_pem() + "Private-Key: (256 bit)\nNIST CURVE: P-256\n", "ES256"),
+        (ed.serialize_pem(), "EdDSA"),
     ];
     let sign = |signer: Signer, name| signer.with_algorithm(name).unwrap().sign(&admin_claims()).unwrap();
     let tokens = private.map(|(key, name)| sign(Signer::from_pem(&windows(&key)).unwrap(), name));
-    let export = |command: &str| {
-        ["rsa", "sec1", "ed"].map(|key| files.openssl("out", &format!("{command} {key}"))).concat()
-    };
-    let public = export("pkey -pubout -in");
+    let public = [&rsa, &ec, &ed].map(KeyPair::public_key_pem).concat();
 
     let variable = format!("JWT_PUBLIC_KEY={}", public.replace('\n', "\\n"));
     let server = Server::with_secret(&["JWT_ALGORITHM=auto", &variable]);
@@ -34,8 +35,8 @@ fn every_algorithm_and_key_format_works() {
         (windows(&public).into_bytes(), 5),
         (windows(&public).encode_utf16().flat_map(u16::to_le_bytes).collect(), 5),
         (format!("# keys\n{}", public.replace('\n', " \n\n  ")).into_bytes(), 5),
-        (export("req -x509 -subj /CN=issuer -key").into_bytes(), 5),
-        (files.openssl("out", "rsa -in rsa -RSAPublicKey_out").into_bytes(), 2),
+        ([&rsa, &ec, &ed].map(|key| certificate(key, "issuer")).concat().into_bytes(), 5),
+        (block("RSA PUBLIC KEY", rsa.public_key_raw()).into_bytes(), 2),
     ] {
         files.write("public", content);
         server.reload("reloaded the token keys");
@@ -62,16 +63,17 @@ fn a_new_secret_revokes_cached_tokens_and_an_invalid_one_is_ignored() {
 #[test]
 fn invalid_key_material_stops_the_start() {
     let files = Files::new();
-    let private = files.openssl("key", "genpkey -algorithm ED25519");
-    let public = files.openssl("public", "pkey -in key -pubout");
+    let (key, p384) = (ed25519(), KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).unwrap());
+    let (private, public) = (key.serialize_pem(), key.public_key_pem());
+    files.write("key", &private);
+    files.write("public", &public);
     files.write("truncated", format!("{public}{}", &public[..50]));
     files.write("binary", [0x30, 0x82, 0, 1]);
-    files.openssl("cert", "req -x509 -subj /CN=comb -key key");
-    files.openssl("locked", "pkey -in key -aes128 -passout pass:test");
-    for (name, command) in [("p384", "ecparam -name secp384r1 -genkey"), ("weak", "genrsa 1024")] {
-        files.openssl(name, command);
-        files.openssl(&format!("{name}.pub"), &format!("pkey -pubout -in {name}"));
-    }
+    files.write("cert", certificate(&key, "comb"));
+    files.write("locked", block("ENCRYPTED PRIVATE KEY", b"ciphertext"));
+    files.write("p384", p384.serialize_pem());
+    files.write("p384.pub", p384.public_key_pem());
+    files.write("weak.pub", include_str!("../../fixtures/keys/test-only-rsa-1024.pub"));
     for (flags, cause) in [
         ("--auth-enabled", "there is no key"),
         ("--auth-secret=s --auth-algorithm=none", "unknown algorithm"),

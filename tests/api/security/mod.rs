@@ -1,7 +1,8 @@
-//! Tokens, roles, queue scopes, the reconcile permission and TLS. Keys are generated with the `openssl` command.
+//! Tokens, roles, queue scopes, the reconcile permission and TLS.
 
 mod fixture;
 mod jwks;
+mod key_pairs;
 mod keys;
 mod matrix;
 mod reconcile;
@@ -9,7 +10,6 @@ mod scopes;
 mod tls;
 mod tokens;
 
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use comb::auth::Signer;
@@ -118,18 +118,6 @@ impl Files {
         let path = self.0.path().join(name);
         std::fs::write(&path, content).unwrap();
         path.display().to_string()
-    }
-
-    /// Runs `openssl`, and saves and returns its output.
-    fn openssl(&self, name: &str, arguments: &str) -> String {
-        let output = Command::new("openssl")
-            .args(arguments.split(' '))
-            .current_dir(&self.0)
-            .output()
-            .expect("openssl is installed");
-        assert!(output.status.success(), "{arguments}: {}", String::from_utf8_lossy(&output.stderr));
-        self.write(name, &output.stdout);
-        String::from_utf8(output.stdout).unwrap()
     }
 }
 

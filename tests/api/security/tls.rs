@@ -5,15 +5,12 @@ use std::net::TcpStream;
 
 use reqwest::blocking::Client;
 
+use super::key_pairs::{certificate, ec, rsa, traditional};
 use super::*;
 
-const SEC1: &str = "ecparam -name prime256v1 -genkey";
-
-/// Writes a new key and its self-signed certificate to one file, and returns the content.
-fn identity(files: &Files, name: &str, generate: &str) -> String {
-    let key = files.openssl("key", generate);
-    let extensions = "-addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE";
-    let both = files.openssl("cert", &format!("req -x509 -key key -subj /CN={name} {extensions}")) + &key;
+/// Writes a key and its self-signed certificate to one file, and returns the content.
+fn identity(files: &Files, name: &str, key: &rcgen::KeyPair) -> String {
+    let both = certificate(key, name) + &traditional(key);
     files.write(name, windows(&both));
     both
 }
@@ -41,13 +38,13 @@ fn get(server: &Server, client: &Client, path: &str) -> reqwest::Result<Value> {
 #[test]
 fn a_reload_keeps_connections_open() {
     let files = Files::new();
-    let old = identity(&files, "server", SEC1);
+    let old = identity(&files, "server", &ec());
     let (server, connected) = (start(&files, &[]), trusting(&old, None));
     files.write("server", "half written");
     server.reload("cannot reload the TLS");
     get(&server, &connected, "/health").unwrap();
 
-    let new = identity(&files, "server", "genrsa -traditional 2048");
+    let new = identity(&files, "server", &rsa());
     server.reload("reloaded the TLS");
     assert!(get(&server, &trusting(&old, None), "/health").is_err());
     let payload = "x".repeat(300_000);
@@ -64,7 +61,7 @@ fn a_reload_keeps_connections_open() {
 #[test]
 fn client_certificates_are_required_or_optional() {
     let files = Files::new();
-    let [own, known, stranger] = ["server", "client", "client"].map(|name| identity(&files, name, SEC1));
+    let [own, known, stranger] = ["server", "client", "client"].map(|name| identity(&files, name, &ec()));
     let authorities = format!("--tls-client-ca-file={}", files.write("ca", &known));
     for (mode, admits_anonymous) in
         [("--tls-client-auth=required", false), ("--tls-client-auth=optional", true)]
@@ -79,7 +76,7 @@ fn client_certificates_are_required_or_optional() {
 #[test]
 fn unfinished_handshakes_time_out_and_plain_http_gets_a_hint() {
     let files = Files::new();
-    let client = trusting(&identity(&files, "server", "genpkey -algorithm ED25519"), None);
+    let client = trusting(&identity(&files, "server", &key_pairs::ed25519()), None);
     let server = start(&files, &["--tls-handshake-timeout-ms=500", "--tls-handshakes=1"]);
     for sent in [&b""[..], b"\x16\x03\x01\x02"] {
         let mut stream = TcpStream::connect(server.daemon.address()).unwrap();

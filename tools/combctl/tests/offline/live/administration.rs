@@ -154,6 +154,7 @@ async fn long_lists_are_paged_without_gaps() {
 }
 
 #[tokio::test]
+#[ignore = "needs script from util-linux"]
 async fn a_prompt_defaults_to_no_and_purges_only_what_it_showed() {
     let lane = Lane::new("prompt");
     dead_letter(&lane, "first").await;

@@ -13,10 +13,11 @@ impl Secured {
     fn start() -> Secured {
         let files = tempfile::tempdir().unwrap();
         for name in ["server", "client"] {
-            let line = format!(
-                "req -x509 -nodes -newkey ed25519 -subj /CN={name} -keyout {name}.key -out {name} -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE"
-            );
-            finish(Command::new("openssl").args(line.split(' ')).current_dir(&files), 0);
+            // Self-signed Ed25519 certificates for 127.0.0.1 that never expire.
+            let fixture =
+                format!("{}/../../tests/fixtures/keys/test-only-{name}", env!("CARGO_MANIFEST_DIR"));
+            fs::copy(format!("{fixture}.crt"), files.path().join(name)).unwrap();
+            fs::copy(format!("{fixture}.key"), files.path().join(format!("{name}.key"))).unwrap();
         }
         fs::write(files.path().join("secret"), "\u{feff}only for this test\r\n").unwrap();
         let flags = [
