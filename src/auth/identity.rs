@@ -45,6 +45,14 @@ impl Identity {
         self.subject.as_deref()
     }
 
+    /// Whether it may decide outcomes under a contract with this `indeterminate.owner`, which can be empty.
+    pub(crate) fn may_decide(&self, owner: &str) -> bool {
+        self.reconcile
+            && (owner.is_empty()
+                || self.subject() == Some(owner)
+                || self.owners.iter().any(|name| name == owner))
+    }
+
     pub(crate) fn scope(&self) -> Option<&QueueScope> {
         self.scope.as_ref()
     }

@@ -52,10 +52,7 @@ impl Service {
             let detail = "deciding outcomes, and changing or ending a contract, needs a token with the reconcile claim (combctl token --reconcile)";
             return Err(denied("reconcile", detail.to_owned()));
         }
-        if owner.is_empty()
-            || caller.subject() == Some(owner)
-            || caller.owners.iter().any(|name| name == owner)
-        {
+        if caller.may_decide(owner) {
             return Ok(());
         }
         let detail = format!(

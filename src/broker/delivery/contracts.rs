@@ -68,6 +68,9 @@ impl Dispatcher {
             if *before.contract == *contract && pointer == schema_pointer {
                 return Ok(Ok(Ok(Box::new(contract_view(cx.state, id, before)))));
             }
+            if let Err(error) = cx.recheck_contract_owner(id) {
+                return Ok(Err(error));
+            }
             if open > 0 && !recognise_alike(&before.contract, contract) {
                 return Ok(Ok(Err(ContractRefusal::OperationsOpen { open })));
             }

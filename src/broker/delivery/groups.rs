@@ -265,10 +265,14 @@ impl Dispatcher {
                 subscribe(cx, id, *start, reply).map_err(Interrupt::Blocked)
             }
             (GroupChange::Delete { forget, .. }, Target::Group(id)) => {
+                cx.recheck_contract_owner(id)?;
                 end_operations(cx, &[id], true)?; // those that were opened since it was decided
                 self.delete_group(cx, keeper, id, *forget).map_err(Interrupt::Blocked)
             }
             (GroupChange::Seek { to, skip, .. }, Target::Cursor(partition, group, next)) => {
+                if *skip {
+                    cx.recheck_contract_owner(group)?;
+                }
                 // The end may have moved on since it was looked at, and consumers with it.
                 let end = cx.state.partitions.get(&partition).map(|known| known.next);
                 let next = end.filter(|_| *to == SeekTo::End).unwrap_or(next);
@@ -358,7 +362,11 @@ fn refuse_unproven(
             let error = BrokerError::BeginsLater { queue: queue.name.to_string() };
             Err(error.into())
         }
-        GroupChange::Delete { force, .. } => end_operations(cx, &groups.collect::<Vec<_>>(), *force),
+        GroupChange::Delete { force, .. } => {
+            let groups: Vec<_> = groups.collect();
+            groups.iter().try_for_each(|group| cx.recheck_contract_owner(*group))?;
+            end_operations(cx, &groups, *force)
+        }
         GroupChange::Seek { .. } => Ok(()),
     }
 }

@@ -150,7 +150,10 @@ impl EvidenceKeeper {
         request: &StepRequest,
     ) -> Result<(), Refusal> {
         let contract = contract_for(cx.state, operation);
-        let context = self.step_context(cx, contract, operation, None);
+        // A token proves who the owner is, so `by` does not have to name it.
+        let without_owner = (cx.may_decide(operation.group) == Some(true))
+            .then(|| Contract { reconciler: String::new(), ..contract.clone() });
+        let context = self.step_context(cx, without_owner.as_ref().unwrap_or(contract), operation, None);
         let mut next = Arc::clone(operation);
         let verdict = steps::take(&mut next, &request.step, &context);
         if matches!(verdict, Ok(()) | Err(Refusal::TooEarly))

@@ -99,6 +99,7 @@ pub(in crate::broker) fn delete_queue(
         _ => Vec::new(),
     };
     groups.sort_unstable(); // a log does not depend on chance
+    groups.iter().try_for_each(|group| cx.recheck_contract_owner(*group))?;
     end_operations(cx, &groups, force)?;
     let known = cx.state.queue_named(name);
     let Some((queue, partitions)) = known.map(|queue| (queue.id, queue.partitions.len() as u64)) else {

@@ -64,6 +64,9 @@ pub(super) fn call_ledger(
             pairs::ContractsRequest::reply(found)
         }
         LedgerCall::DeleteContract { queue, group } => {
+            if let Some(id) = cx.state.queue_named(queue).and_then(|queue| queue.groups.get(group.as_str())) {
+                cx.recheck_contract_owner(*id)?;
+            }
             pairs::DeleteContractRequest::reply(delete_contract(cx, queue, group)?)
         }
         LedgerCall::Admit(admit) => pairs::AdmitRequest::reply(

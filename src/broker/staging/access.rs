@@ -5,12 +5,27 @@
 
 use super::Staging;
 use crate::auth::QueueScope;
-use crate::types::{PartitionId, QueueId};
+use crate::broker::protocol::BrokerError;
+use crate::types::{GroupId, PartitionId, QueueId};
 
 impl<J> Staging<'_, J> {
     /// The authenticated subject, for the ledger.
     pub(in crate::broker) fn subject(&self) -> Option<&str> {
         self.identity?.subject()
+    }
+
+    /// Whether the caller's token may decide outcomes under the group's current contract. `None` without a token or a contract.
+    pub(in crate::broker) fn may_decide(&self, group: GroupId) -> Option<bool> {
+        Some(self.identity?.may_decide(&self.state.ledger.contract(group)?.current()?.contract.reconciler))
+    }
+
+    /// Call in the step that changes or ends a contract, which may be newer than the one that the service checked.
+    /// `BrokerError` has no variant for permissions, so the client is told to retry, and then gets the service's 403.
+    pub(in crate::broker) fn recheck_contract_owner(&self, group: GroupId) -> Result<(), BrokerError> {
+        match self.may_decide(group) {
+            Some(false) => Err(BrokerError::Overloaded { retry_seconds: 1 }),
+            Some(true) | None => Ok(()),
+        }
     }
 
     /// `None` allows all queues.
