@@ -90,6 +90,16 @@ async def test_absence_does_not_overrule_a_sign_that_the_effect_happened(shop: S
     assert shop.provider.calls == list("abc")
 
 
+async def test_a_missing_value_converted_to_text_is_not_evidence(shop: Shop) -> None:
+    for order, result in zip("abcd", ["null", "None", " \n", '""'], strict=True):
+        shop.provider.script[order] = [Behaviour(text=result, charge_after=None)]
+    await shop.push("abcde")
+    shop.worker(lookup=False)
+    await shop.reaches("e")
+    for order in "abcd":
+        assert (await shop.client.operation(shop.provider.keys[order]))["state"] == "effect_indeterminate"
+
+
 async def test_no_effect_is_retried_in_order_until_it_is_permanent_or_the_budget_ends(shop: Shop) -> None:
     shop.provider.script |= {"a": [busy(1.5)], "b": [DECLINED], "c": [busy(0)] * 9}
     await shop.client.push(QUEUE, "not an order")

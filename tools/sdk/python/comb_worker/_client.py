@@ -148,8 +148,8 @@ def pop_query(group: str, batch: int, wait: float, lease: int, reserve: bool, st
             "consumerGroup": group,
             "batch": batch,
             "leaseSeconds": lease,
-            "reserve": reserve,
+            "reserve": str(reserve).lower(),
             "subscriptionMode": start,
-            **({"wait": True, "timeout": round(wait * 1000)} if wait else {}),
+            **({"wait": "true", "timeout": round(wait * 1000)} if wait else {}),
         }
     )

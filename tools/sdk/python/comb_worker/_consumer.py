@@ -2,9 +2,10 @@
 
 from collections.abc import Awaitable, Callable
 
+from ._calls import call
 from ._errors import ConfigurationError, Failure, check_seconds
 from ._messages import Message
-from ._subscription import Batch, Options, Session, Subscription, call, require_async
+from ._subscription import Batch, Options, Session, Subscription, require_async
 from ._transport import log, segment
 
 Handler = Callable[[Message], Awaitable[object]]
@@ -24,7 +25,7 @@ class Consumer(Subscription):
             await session.request("POST", path, {"releaseLease": message.lease_id, "pop": False})
             raise ConfigurationError(f"the group {message.group!r} has a contract; use worker.effect for it")
         try:
-            await call(self._timeout, self._handler, message)
+            await call(session.stopping, self._timeout, self._handler, message)
             return True
         except Failure as failure:
             batch.acks.append(self.nack(message, failure))

@@ -14,6 +14,8 @@ from ._subscription import Session
 from ._transport import log, segment
 
 DEFAULT_GRACE_SECONDS = 30
+# What a missing field becomes when it is converted to text.
+PLACEHOLDERS = ("", "none", "null", "undefined", "false")
 
 
 def _merged(base: Mapping[str, Any], changes: Mapping[str, Any]) -> Json:
@@ -49,6 +51,8 @@ class Terms:
         text, limit = str(result), self.contract["privacy"]["maxValueBytes"]
         if not 0 < len(text.encode()) <= limit:
             raise ValueError(f"the result id must have 1 to {limit} bytes (privacy.maxValueBytes)")
+        if text.strip().strip('"').lower() in PLACEHOLDERS:
+            raise ValueError(f"the result {text!r} stands for a missing value; return the provider's id")
         if text.lstrip().startswith(("{", "[")):
             try:
                 json.loads(text)

@@ -1,14 +1,16 @@
 """Runs an effect: records the attempt, calls the handler, and records what is known of the outcome."""
 
+import inspect
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Generic, TypeVar
 
+from ._calls import call
 from ._contract import Requirements, Terms
 from ._errors import ConfigurationError, Failure, NoEffect
 from ._messages import Json, Message, ack_item
 from ._reconciler import INVALID_RESULT, Lookup, Reconciler, ResultId
-from ._subscription import Batch, Options, Session, Subscription, call, log_rejected_steps, require_async
+from ._subscription import Batch, Options, Session, Subscription, log_rejected_steps, require_async
 from ._transport import log, segment
 
 T = TypeVar("T")
@@ -60,6 +62,8 @@ class EffectRunner(Subscription):
     ) -> None:
         super().__init__(options)
         segment(options.group)
+        if decode is not None and (not callable(decode) or inspect.iscoroutinefunction(decode)):
+            raise ConfigurationError("decode is not a synchronous function; define it with `def` and (data)")
         self._effect, self._requirements, self._decode = effect, requirements, decode
         self._reconciler: Reconciler | None = None
 
@@ -100,7 +104,7 @@ class EffectRunner(Subscription):
         if timeout is None:
             batch.acks.append(ack_item(message, "retry", delay=CONTENTION_SECONDS))
             return False
-        return await self._call(batch, message, data, timeout)
+        return await self._call(session, batch, message, data, timeout)
 
     async def _open_attempt(self, session: Session, batch: Batch, message: Message) -> float | None:
         """Records the attempt together with the previous result. Returns the timeout if the call may be made."""
@@ -124,11 +128,11 @@ class EffectRunner(Subscription):
         batch.steps.append(_step(message, "deny", reason=self._terms.reason("the provider was not called")))
         return None
 
-    async def _call(self, batch: Batch, message: Message, data: object, timeout: float) -> bool:
+    async def _call(self, session: Session, batch: Batch, message: Message, data: object, timeout: float) -> bool:
         key = message.operation["providerKey"]
         batch.heartbeat = _step(message, "heartbeat")
         try:
-            result = await call(timeout, self._effect, data, key)
+            result = await call(session.stopping, timeout, self._effect, data, key)
         except NoEffect as failure:
             if not self._requirements.repeatable:
                 batch.steps.append(_step(message, "deny", reason="no effect"))

@@ -8,10 +8,11 @@ from datetime import datetime
 from urllib.parse import urlencode
 from uuid import UUID
 
+from ._calls import call
 from ._contract import Terms
 from ._errors import ConfigurationError
 from ._messages import Json
-from ._subscription import MAX_BACKOFF_SECONDS, Options, Session, call
+from ._subscription import MAX_BACKOFF_SECONDS, Options, Session
 from ._transport import log
 
 ResultId = str | int | UUID
@@ -89,7 +90,9 @@ class Reconciler:
 
     async def _decide(self, operation: Json) -> Json | None:
         try:
-            result = await call(self._terms.timeout, self._lookup, operation["providerKey"])
+            result = await call(self._session.stopping, self._terms.timeout, self._lookup, operation["providerKey"])
+            if result == 0:
+                raise ValueError(f"the lookup returned {result!r}; return None for no result, or the id as a string")
             if result is not None:
                 return {"outcome": "happened", **self._terms.evidence(result)}
         except Exception:

@@ -5,7 +5,7 @@ import contextlib
 import inspect
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
@@ -84,18 +84,6 @@ def require_async(function: Callable[..., object], *parameters: str) -> None:
         inspect.signature(function, follow_wrapped=False).bind(*parameters)
     except TypeError as error:
         raise ConfigurationError(f"{error}; {expected}") from None
-
-
-async def call(timeout: float | None, function: Callable[..., Awaitable[T]], *arguments: object) -> T:
-    """Calls user code. A cancellation that comes from inside it is an ordinary failure."""
-    try:
-        async with asyncio.timeout(timeout):
-            return await function(*arguments)
-    except asyncio.CancelledError as error:
-        task = asyncio.current_task()
-        if task and task.cancelling():
-            raise
-        raise RuntimeError("the function awaited a cancelled task") from error
 
 
 def log_rejected_steps(steps: list[Json], results: list[Json]) -> None:

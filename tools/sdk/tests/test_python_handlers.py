@@ -1,0 +1,92 @@
+"""Mistakes in Python handlers and lookups must not repeat or skip an effect."""
+
+import asyncio
+import contextlib
+import time
+
+import pytest
+from comb_worker import ConfigurationError, NoEffect, Worker
+from shop import Shop, until
+
+pytestmark = pytest.mark.parametrize("language", ["python"])
+
+
+async def unknown_outcomes(shop: Shop) -> int:
+    return len((await shop.client.request("GET", "/api/v1/operations?state=effect_indeterminate"))["operations"])
+
+
+async def test_a_handler_is_not_resumed_after_a_blocked_loop_missed_its_deadline(shop: Shop) -> None:
+    worker, charged = Worker(shop.client), []
+
+    @worker.effect("orders", group="billing", timeout=0.2)
+    async def charge(order: int, key: str) -> str:
+        asyncio.get_running_loop().call_soon(time.sleep, 0.3)
+        await asyncio.sleep(0)
+        charged.append(order)
+        return "ch_1"
+
+    await shop.client.push("orders", 1)
+    async with worker.running():
+        await until(lambda: charged or unknown_outcomes(shop))
+    assert not charged
+
+
+@pytest.mark.parametrize("mistake", ["handler hides timeout", "lookup hides timeout", "lookup returns a count"])
+async def test_an_unfounded_answer_leaves_the_outcome_unknown(shop: Shop, mistake: str) -> None:
+    worker, charged, lookups = Worker(shop.client), [], []
+
+    @worker.effect("orders", group="billing", timeout=0.2, grace=0)
+    async def charge(order: int, key: str) -> str:
+        charged.append(key)
+        with contextlib.suppress(BaseException):
+            await asyncio.Event().wait()
+        raise NoEffect if mistake == "handler hides timeout" else OSError
+
+    @charge.lookup
+    async def find(key: str) -> int | None:
+        lookups.append(key)
+        if mistake == "lookup returns a count":
+            return 0
+        with contextlib.suppress(BaseException):
+            await asyncio.Event().wait()
+        return None
+
+    async def decided() -> bool:
+        return len(charged) > 1 or bool(lookups) and not await unknown_outcomes(shop)
+
+    await shop.client.push("orders", 1)
+    async with worker.running():
+        await until(lambda: len(lookups) >= 4 or decided())
+    assert (len(charged), await unknown_outcomes(shop)) == (1, 1)
+
+
+async def test_a_failed_task_group_does_not_make_a_later_cancellation_stop_the_worker(shop: Shop) -> None:
+    worker, charged = Worker(shop.client), []
+
+    async def fail() -> None:
+        raise OSError
+
+    @worker.effect("orders", group="billing", concurrency=1)
+    async def charge(order: int, key: str) -> str:
+        if order == 1:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(fail())
+        if order == 2:
+            raise asyncio.CancelledError
+        charged.append(order)
+        worker.stop()
+        return "ch_3"
+
+    for order in (1, 2, 3):
+        await shop.client.push("orders", order)
+    await asyncio.wait_for(worker.run(signals=False), 60)
+    assert charged == [3]
+
+
+async def test_an_unusable_decode_is_rejected_before_it_dead_letters_every_message(shop: Shop) -> None:
+    async def charge(order: object, key: str) -> str:
+        return key
+
+    for decode in (asyncio.sleep, "json"):
+        with pytest.raises(ConfigurationError, match="decode"):
+            Worker(shop.client).effect("orders", group="billing", decode=decode)(charge)  # type: ignore[arg-type]
