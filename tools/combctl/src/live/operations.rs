@@ -472,18 +472,49 @@ impl Decision {
             .filter(|(_, value)| !value.is_null())
             .map(|(key, value)| (key.to_owned(), value))
             .collect();
+        let needs_replay = step == "reopen" && !rows(&operation["deadLetters"]).is_empty();
         let plan = Plan {
             action: format!("{step} operation {id} as {by:?} and {effect}"),
             details: describe(&operation),
             affected: operation,
         };
+        let result_id = body.get("resultId").cloned();
         self.confirm.run(session, plan, || {
-            let response =
-                client.change(Method::POST, &Route::api(&["operations", &id, step]), Value::from(body))?;
-let is_unresolved = step == "reconcile" && response["state"] == "effect_indeterminate";
-if is_unresolved { warn("the result contradicts the ledger and was recorded as an anomaly; reconcile again to confirm it"); }
-let text = format!("Operation {id} is now {}.", plain(&response["state"]));
-print::result(session.output, &response, &[text]).map(|_| !is_unresolved)
-})
+            let response = client
+                .change(Method::POST, &Route::api(&["operations", &id, step]), Value::from(body))
+                .inspect_err(|_| warn_if_recorded(client, &id, result_id.as_ref()))?;
+            report_decision(session, &id, step, &response, needs_replay)
+        })
     }
+}
+
+/// The ledger keeps a result that it rejects, which the rejection does not say.
+fn warn_if_recorded(client: &Client, id: &str, result_id: Option<&Value>) {
+    if let Some(result_id) = result_id
+        && let Ok(operation) = get(client, id)
+        && rows(&operation["anomalies"]).iter().any(|anomaly| anomaly["resultId"] == *result_id)
+    {
+        let verdict = plain(&operation["verdict"]);
+        warn(&format!("the result is recorded as an anomaly, and the verdict is {verdict}"));
+    }
+}
+
+fn report_decision(
+    session: &Session,
+    id: &str,
+    step: &str,
+    operation: &Value,
+    needs_replay: bool,
+) -> Result<bool, Failure> {
+    let is_unresolved = step == "reconcile" && operation["state"] == "effect_indeterminate";
+    if is_unresolved {
+        warn(
+            "the result contradicts the ledger and was recorded as an anomaly; reconcile again to confirm it",
+        );
+    }
+    let mut text = format!("Operation {id} is now {}.", plain(&operation["state"]));
+    if needs_replay {
+        text.push_str(" Its message is a dead letter; deliver it again with `combctl dlq replay`.");
+    }
+    print::result(session.output, operation, &[text]).map(|_| !is_unresolved)
 }

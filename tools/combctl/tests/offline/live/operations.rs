@@ -50,6 +50,8 @@ async fn an_unknown_outcome_is_listed_terminated_reopened_and_reconciled() {
         json!([operation["evidence"]["resultId"], operation["decidedBy"]]),
         json!(["ch_1", "on-call"])
     );
+    let second = format!("operations reconcile {id} --outcome happened --result-id ch_2 --by ann --yes");
+    cli.fails(&second, 2, "the verdict is double_effect");
 }
 
 #[tokio::test]
@@ -130,4 +132,6 @@ async fn open_and_archived_operations_are_found_filtered_and_exported() {
     let show = format!("operations show {}", failed.id());
     cli.destroy(&format!("operations compensate {} --result-id re_1 --by ann", failed.id()), &show);
     assert!(["dead_lettered", r#"resultId="re_1""#].iter().all(|word| cli.text(&show).contains(word)));
+    let reopen = format!("operations reopen {} --by ann --reason fixed --yes", failed.id());
+    assert!(cli.text(&reopen).contains("combctl dlq replay"));
 }
