@@ -311,6 +311,9 @@ impl Dispatcher {
             let delta =
                 CursorDelta { partition, group, cause: plan.decision.cause, state: plan.decision.state };
             cx.stage(&Delta::Cursor(delta));
+            if let (Some(ended), None) = (plan.before.lease, plan.decision.state.lease) {
+                cx.count_redeliveries(group, plan.decision.state.next, ended.end);
+            }
             // What expired meanwhile was counted as that.
             let kept = cx.state.partitions.get(&partition).map_or(Offset(0), |partition| partition.start);
             let passed = plan.decision.state.next.0.saturating_sub(plan.before.next.max(kept).0);

@@ -395,10 +395,8 @@ impl Dispatcher {
         self.note_delivery(cx, (partition, group), &state, isolation);
         let now = cx.wall_of(cx.now);
         cx.meters.count_claim(cx.state, queue, &pieces, now, taking.pop.auto_ack);
-        if attempt > 1
-            && let Some(meter) = cx.meters.groups.of(cx.state, group)
-        {
-            meter.failures.redeliveries.add(span.messages.into(), cx.now);
+        if let Some(expired) = cursor.lease {
+            cx.count_redeliveries(group, first, expired.end);
         }
         taking.batch -= span.messages;
         taking.bytes = taking.bytes.saturating_sub(span.bytes);

@@ -7,7 +7,7 @@ use crate::broker::state::journal::Journal;
 use crate::broker::state::{Group, State};
 use crate::format::delta::Delta;
 use crate::meters::evidence::EvidenceEvents;
-use crate::types::{GroupId, LogTime, PartitionId, QueueId};
+use crate::types::{GroupId, LogTime, Offset, PartitionId, QueueId};
 
 /// A burst of events ends after this long without one. It covers the windows of the alert rules.
 const QUIET_SECONDS: u64 = 3600;
@@ -72,6 +72,17 @@ impl GroupMeters {
 }
 
 impl<J: Journal> Staging<'_, J> {
+    /// A lease up to `last` has ended with the cursor at `next`. `deliveryAttempt` cannot be used instead, because it starts
+    /// again at 1 after a partial ack.
+    pub(in crate::broker) fn count_redeliveries(&mut self, group: GroupId, next: Offset, last: Offset) {
+        if next <= last
+            && let Some(meter) = self.meters.groups.of(self.state, group)
+        {
+            let is_conflating = self.state.groups.get(&group).is_some_and(|group| group.conflating);
+            meter.failures.redeliveries.add(if is_conflating { 1 } else { last.0 - next.0 + 1 }, self.now);
+        }
+    }
+
     #[cold]
     pub(in crate::broker) fn count_rejected_acks(&mut self, partition: PartitionId, group: &str, count: u64) {
         let queue = self.state.partitions.get(&partition).map(|partition| partition.queue);

@@ -112,7 +112,7 @@ pub(super) fn write(page: &mut Page, counted: &Counted, limit: usize, includes: 
 fn write_health(page: &mut Page, mut rows: Vec<&Row<'_>>) {
     page.counters(
         "queen_group_redeliveries",
-        "Messages delivered with a deliveryAttempt above 1.",
+        "Messages returned for redelivery by a nack or an expired lease.",
         samples(&rows, |row| row.health.failures.redeliveries.total),
     );
     page.counters(
