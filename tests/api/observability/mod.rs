@@ -1,6 +1,9 @@
 //! Metrics and series against the real daemon: a story whose numbers are known, and what everybody reads of it.
 
+mod audit;
 mod exposition;
+mod groups;
+mod scrub;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -179,6 +182,8 @@ async fn every_counter_moves_by_what_happened() {
         "queen_operation",
         "queen_corrupt_reads_total", // moved by tests/api/messages/damage.rs
         "queen_index_",              // moved by tests/api/sealed
+        "queen_groups_omitted",      // moved by groups.rs
+        "queen_scrub_",              // moved by scrub.rs
         "queen_long_polls",
         "queen_raft_admit_bytes",
         "queen_raft_inflight",
