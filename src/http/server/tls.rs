@@ -1,5 +1,7 @@
 //! TLS for accepted connections. A reload affects only later handshakes.
 
+mod socket;
+
 use std::io;
 use std::sync::Arc;
 
@@ -8,12 +10,13 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::{RootCertStore, ServerConfig};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
+use self::socket::Socket;
 use crate::auth::KeyError;
 use crate::auth::files::{parse_file, pem_blocks, private_key};
 use crate::config::security::TlsSettings;
@@ -22,10 +25,7 @@ use crate::http::routing::ApiError;
 /// How much of a plain HTTP request is discarded, so that a reset does not overtake the error response.
 const DISCARD_BYTES: u64 = 1 << 20;
 
-/// Holds a full TLS record. Without a buffer, rustls makes one system call per 4 KiB.
-const READ_BYTES: usize = 17 << 10;
-
-type Stream = TlsStream<BufReader<TcpStream>>;
+type Stream = TlsStream<Socket>;
 
 pub(super) struct Tls {
     settings: TlsSettings,
@@ -63,7 +63,7 @@ impl Tls {
             return Err(io::Error::other("the client sent plain HTTP"));
         }
         let _permit = self.handshakes.acquire().await.map_err(io::Error::other)?;
-        TlsAcceptor::from(self.config.load_full()).accept(BufReader::with_capacity(READ_BYTES, socket)).await
+        TlsAcceptor::from(self.config.load_full()).accept(Socket::new(socket)).await
     }
 }
 

@@ -85,7 +85,11 @@ pub(crate) fn authorization() -> &'static str {
 
 /// Performs the TLS handshake, if TLS is configured.
 pub(crate) async fn secure(socket: TcpStream, address: &str) -> io::Result<Box<dyn Stream>> {
+    // A small request leaves in one `send`, which is cheaper than `writev`.
+    let socket = tokio::io::BufWriter::with_capacity(1024, socket);
     let Some(connector) = CONNECTOR.get() else { return Ok(Box::new(socket)) };
+    // Without a buffer, rustls reads 4 KiB at a time.
+    let socket = tokio::io::BufReader::with_capacity(32 << 10, socket);
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
     let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
     Ok(Box::new(connector.connect(name, socket).await?))
