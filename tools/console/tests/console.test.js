@@ -136,7 +136,7 @@ test("dead letters are replayed singly and by exact error, to the failing group 
   await confirm("Replay", "Replayed 1 dead letter.");
   assert.deepEqual(await drain("mail", "sender"), ["d"]);
 
-  await page.getByRole("row", { name: "timeout mail sender 2" }).getByRole("button").click();
+  await page.getByRole("row", { name: "timeout 2 mail sender" }).getByRole("button").click();
   await see("This moves 2 dead letters");
   await deadLetter("mail", "sender", "late", "timeout");
   await confirm("Replay", "Replayed 2 dead letters.");
