@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use serde::Serialize;
 use serde_json::{Map, Value};
 
 use super::{Comb, Message, seconds};
@@ -16,6 +17,7 @@ use crate::service::evidence::lookup::{Links, Lookup};
 use crate::service::evidence::record::full_record;
 use crate::service::evidence::statement::full_statement;
 use crate::service::json::parse;
+use crate::service::json::schema::to_map;
 
 /// What a consumer group must prove before its acks are accepted.
 #[derive(Clone, Debug)]
@@ -59,7 +61,8 @@ pub struct Operation {
 }
 
 impl Operation {
-    fn new(record: Map<String, Value>) -> Operation {
+    fn new(record: impl Serialize) -> Operation {
+        let record = to_map(&record);
         let text = |key| record.get(key).and_then(Value::as_str).map(str::to_owned);
         Operation {
             id: text("id").unwrap_or_default(),
@@ -75,7 +78,9 @@ impl Operation {
     pub(super) fn delivered(told: &Told) -> Operation {
         let mut json = Vec::new();
         told.put(&mut json);
-        Operation::new(serde_json::from_slice(&json).expect("an operation is rendered as a JSON object"))
+        Operation::new(
+            serde_json::from_slice::<Value>(&json).expect("an operation is rendered as a JSON object"),
+        )
     }
 
     pub(super) fn ownership(&self) -> [(String, Value); 2] {
@@ -224,7 +229,8 @@ impl Step {
     }
 
     /// The operation after this step. It keeps the caller's token while the fence is unchanged, so that steps can be chained.
-    pub(super) fn result(&self, mut record: Map<String, Value>) -> Operation {
+    pub(super) fn result(&self, record: impl Serialize) -> Operation {
+        let mut record = to_map(&record);
         if let Some(token) = self.fields.get("ownerToken")
             && record.get("fence") == self.fields.get("fence")
         {

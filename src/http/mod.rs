@@ -17,6 +17,7 @@ mod codec;
 #[cfg(feature = "sim")]
 #[doc(hidden)]
 pub mod fuzzing;
+mod model;
 mod routes;
 mod routing;
 pub mod server;

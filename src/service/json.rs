@@ -425,6 +425,11 @@ pub(crate) fn put_uuid(out: &mut Vec<u8>, id: u128) {
     out.push(b'"');
 }
 
+/// Appends a response type.
+pub(crate) fn put_json(out: &mut Vec<u8>, value: &impl serde::Serialize) {
+    serde_json::to_writer(out, value).expect("response types have only string keys");
+}
+
 /// Appends a whole number.
 pub(crate) fn put_number(out: &mut Vec<u8>, number: u64) {
     serde_json::to_writer(out, &number).expect("a Vec takes every byte");

@@ -18,7 +18,7 @@ use self::change::{Change, text};
 use self::log::AuditLog;
 use super::routing::{ApiError, Request};
 use super::server::body::Answer;
-use crate::service::evidence::steps::Asked;
+use crate::service::evidence::steps::EvidenceStep;
 use crate::service::json::Items;
 
 /// The audit state of a request.
@@ -125,7 +125,10 @@ impl Request {
     }
 
     /// Audits the decisions among the `steps` of an exempt route. The response must have their results in `steps` or `results`.
-    pub(super) fn audit_decisions(&self, steps: &Option<Option<Items<Asked<'_>>>>) -> Result<(), ApiError> {
+    pub(super) fn audit_decisions(
+        &self,
+        steps: &Option<Option<Items<EvidenceStep<'_>>>>,
+    ) -> Result<(), ApiError> {
         let Some(Some(Items(steps))) = steps else { return Ok(()) };
         // A longer list is rejected.
         let steps = steps.iter().take(self.app.config.limits.pop_batch_max as usize);

@@ -11,10 +11,15 @@ use crate::service::names::uuid;
 envelope!(
     /// One message of a push.
     Message {
-        "queue" queue: Text<'a>,
+        /// The queue, which is created if it does not exist.
+        "queue" queue: Text<'a> [required] => {"minLength": 1},
+        /// Messages of one partition are delivered in order. The default is `Default`.
         "partition" partition: Option<Text<'a>>,
-        "payload" payload: &'a RawValue,
+        /// Any JSON value.
+        "payload" payload: &'a RawValue [required],
+        /// The deduplication key within the partition. The default is a new UUID.
         "transactionId" transaction_id: Option<Text<'a>>,
+        /// A UUID, stored only by transactions. Any other value is ignored.
         "traceId" trace: &'a RawValue,
     }
 );
@@ -50,10 +55,13 @@ impl Message<'_> {
 
 envelope!(
     /// The body of a push.
-    PushBody { "items" items: Items<Message<'a>> }
+    PushRequest {
+        /// All are stored, or none.
+        "items" items: Items<Message<'a>> [required],
+    }
 );
 
-impl PushBody<'_> {
+impl PushRequest<'_> {
     pub(crate) fn to_items(&self) -> Result<Vec<Item<'_>>, Error> {
         let Items(messages) =
             self.items.as_ref().ok_or_else(|| Error::bad_body("bad push body: items is required"))?;
@@ -66,7 +74,7 @@ impl PushBody<'_> {
 }
 
 /// The items of a valid push that has no unknown fields and no escapes outside its payloads. Any other body has to be
-/// parsed as a [`PushBody`].
+/// parsed as a [`PushRequest`].
 pub(crate) fn scan_push(body: &[u8], depth: u32) -> Option<Vec<Item<'_>>> {
     // A payload is inside the body, the array and the item.
     let depth = depth.checked_sub(3)?;
@@ -127,7 +135,7 @@ mod tests {
         for text in PUSHES.into_iter().flat_map(edits) {
             for depth in [2, 4, 5] {
                 let Some(scanned) = scan_push(text.as_bytes(), depth) else { continue };
-                let parsed = parse::<PushBody<'_>>(text.as_bytes(), depth, "push").expect(&text);
+                let parsed = parse::<PushRequest<'_>>(text.as_bytes(), depth, "push").expect(&text);
                 assert_eq!(
                     format!("{scanned:?}"),
                     format!("{:?}", parsed.to_items().expect(&text)),

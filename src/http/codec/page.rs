@@ -3,10 +3,10 @@
 //! A message that cannot be read does not take its page with it: its row says so, and the daemon's log says why.
 
 use hyper::{Response, StatusCode};
-use serde_json::Value;
+use serde::Serialize;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::query::Query;
+use super::parameters::parameters;
 use super::response::json_response;
 use crate::broker::protocol::pop::Piece;
 use crate::encryption::{EncryptionError, KeyId, Keyring};
@@ -14,11 +14,9 @@ use crate::format::entry::Entry;
 use crate::http::App;
 use crate::http::routing::ApiError;
 use crate::http::server::body::Answer;
-use crate::service::json::{put_payload, put_text};
+use crate::service::json::{put_json, put_payload, put_text};
 use crate::service::read;
 use crate::service::read::Loaded;
-use crate::service::time::{bad_time, instant};
-use crate::types::WallTime;
 
 /// Most rows of a page.
 pub(crate) const ROWS_MAX: u32 = 1000;
@@ -26,17 +24,21 @@ pub(crate) const ROWS_MAX: u32 = 1000;
 /// What a row takes beside its payload, about.
 const ROW_BYTES: u64 = 1024;
 
-/// A time of a query.
-pub(crate) fn time(query: &Query<'_>, key: &str) -> Result<Option<WallTime>, ApiError> {
-    query.text(key).map(|text| instant(text).ok_or_else(|| bad_time(key, text).into())).transpose()
-}
+parameters!(PageQuery {
+    /// Maximum number of rows.
+    "limit" limit: Option<u64>,
+    /// Number of rows to skip.
+    "offset" offset: Option<u64>,
+});
 
-/// A number of a query that must not be negative.
-pub(crate) fn whole(query: &Query<'_>, key: &str, default: u64) -> Result<u64, ApiError> {
-    let Some(number) = query.number(key).map_err(ApiError::bad_request)? else { return Ok(default) };
-    u64::try_from(number)
-        .map_err(|_| ApiError::bad_request(format!("{key} is {number}, it must not be negative")))
-}
+parameters!(QueueFilter {
+    /// Only this queue.
+    "queue" queue: Option<String>,
+    /// Only queues of this namespace.
+    "namespace" namespace: Option<String>,
+    /// Only queues of this task.
+    "task" task: Option<String>,
+});
 
 /// Loads the messages of a page. The permit covers them and an answer that shows each payload `copies` times; it must
 /// live until that has left.
@@ -57,21 +59,6 @@ pub(crate) struct Stored {
     pub(crate) key: Option<KeyId>,
     /// Why it was not decrypted. The row's payload is then null.
     pub(crate) error: Option<EncryptionError>,
-}
-
-impl Stored {
-    /// Adds the fields of an encrypted message to a row.
-    pub(crate) fn describe(self, mut row: Value) -> Value {
-        if let Some((fields, key)) = row.as_object_mut().zip(self.key) {
-            fields.insert("isEncrypted".to_owned(), true.into());
-            fields.insert("keyId".to_owned(), key.to_string().into());
-            if let Some(error) = self.error {
-                fields.insert("payloadAvailable".to_owned(), false.into());
-                fields.insert("payloadError".to_owned(), error.code().into());
-            }
-        }
-        row
-    }
 }
 
 /// Calls `each` with every offset of a piece, and its decrypted entry if that can be read.
@@ -97,9 +84,9 @@ pub(crate) fn rows(
 }
 
 /// Appends an object with these fields, and the payload under each of these keys; null if it cannot be read.
-pub(crate) fn put_row(out: &mut Vec<u8>, fields: &Value, keys: &[&str], payload: Option<&[u8]>) {
-    let fields = fields.to_string();
-    out.extend_from_slice(fields.strip_suffix('}').unwrap_or(&fields).as_bytes());
+pub(crate) fn put_row(out: &mut Vec<u8>, fields: &impl Serialize, keys: &[&str], payload: Option<&[u8]>) {
+    put_json(out, fields);
+    out.pop();
     for key in keys {
         out.push(b',');
         put_text(out, key);
@@ -107,6 +94,14 @@ pub(crate) fn put_row(out: &mut Vec<u8>, fields: &Value, keys: &[&str], payload:
         put_payload(out, payload.unwrap_or_default());
     }
     out.push(b'}');
+}
+
+/// Closes the array of rows, and completes the page with these fields.
+pub(crate) fn put_end(out: &mut Vec<u8>, fields: &impl Serialize) {
+    out.push(b']');
+    let brace = out.len();
+    put_json(out, fields);
+    out.splice(brace..=brace, *b",");
 }
 
 /// The answer with a page.

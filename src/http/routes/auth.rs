@@ -1,24 +1,33 @@
 //! `/auth`: who the caller is. Comb has tokens, but no accounts or sessions.
 
+use schemars::JsonSchema;
 use serde::Serialize;
-use serde_json::json;
 
 use crate::auth::{Identity, QueueScope, Role};
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
-use crate::service::json::wire_time;
+use crate::service::json::schema::Timestamp;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::get("/auth/me", Level::Public, me).summary("The caller's identity and permissions"),
-        Route::get("/auth/login", Level::Public, login).summary("How to get a token"),
+        Route::get("/auth/me", Level::Public, me)
+            .id("getCaller")
+            .summary("The caller's identity and permissions")
+            .returns::<Caller>(),
+        Route::get("/auth/login", Level::Public, login)
+            .id("login")
+            .summary("How to get a token")
+            .returns::<LoginHelp>(),
         Route::post("/auth/logout", Level::Public, logout)
+            .id("logout")
             .summary("Does nothing, because there are no sessions")
+            .returns::<LoggedOut>()
             .strictness(Strictness::Lenient),
     ]
 }
 
-#[derive(Serialize)]
+/// The caller's identity and permissions.
+#[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 struct Caller<'a> {
     /// Authentication is off.
@@ -31,7 +40,7 @@ struct Caller<'a> {
     queues: Option<&'a [String]>,
     reconcile: bool,
     owners: &'a [String],
-    expires_at: Option<String>,
+    expires_at: Option<Timestamp>,
 }
 
 async fn me(request: &mut Request) -> Reply {
@@ -48,15 +57,27 @@ async fn me(request: &mut Request) -> Reply {
         queues: identity.scope().map(QueueScope::patterns),
         reconcile: identity.reconcile,
         owners: &identity.owners,
-        expires_at: identity.expires.map(wire_time),
+        expires_at: identity.expires.map(Timestamp),
     }))
+}
+
+/// How to get a token.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct LoginHelp {
+    message: &'static str,
 }
 
 async fn login(_: &mut Request) -> Reply {
     let message = "Comb has no accounts. Get a token from your identity provider or from `combctl token`, and send it as `Authorization: Bearer TOKEN`.";
-    Ok(json_value(&json!({"message": message})))
+    Ok(json_value(&LoginHelp { message }))
+}
+
+/// Always a success. The token stays valid until it expires.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct LoggedOut {
+    success: bool,
 }
 
 async fn logout(_: &mut Request) -> Reply {
-    Ok(json_value(&json!({"success": true})))
+    Ok(json_value(&LoggedOut { success: true }))
 }

@@ -11,15 +11,15 @@ use super::routing::{Route, openapi};
 
 pub(super) fn all() -> Vec<Route> {
     [
-        queue::routes(),
-        admin::routes(),
-        observe::routes(),
-        evidence::routes(),
-        auth::routes(),
-        console::routes(),
-        openapi::routes(),
+        ("queue", queue::routes()),
+        ("admin", admin::routes()),
+        ("monitoring", observe::routes()),
+        ("evidence", evidence::routes()),
+        ("auth", auth::routes()),
+        ("console", console::routes()),
+        ("meta", openapi::routes()),
     ]
     .into_iter()
-    .flatten()
+    .flat_map(|(tag, routes)| routes.into_iter().map(move |route| route.tag(tag)))
     .collect()
 }

@@ -5,11 +5,13 @@
 use bytes::Bytes;
 use hyper::StatusCode;
 use hyper::header::{ALLOW, CONNECTION, CONTENT_TYPE, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use crate::auth::Rejection;
+use crate::http::model::error::ErrorResponse;
 use crate::http::server::body::Answer;
 use crate::service::error::clip;
+use crate::service::json::schema::to_value;
 use crate::service::{Error, ErrorKind};
 
 /// Longest error text in bytes; what a client sent may be part of it.
@@ -208,18 +210,15 @@ impl ApiError {
             // Consumers of the published clients go on where they find the word "connection", and end where they do not.
             text += &format!("; try the connection again in {seconds} s");
         }
-        let mut body = Map::new();
-        if self.shape == Shape::Pop {
-            body.insert("success".to_owned(), Value::Bool(false));
-            body.insert("messages".to_owned(), Value::Array(Vec::new()));
-        } else {
-            body.insert("code".to_owned(), Value::from(self.error.code()));
-        }
-        body.insert("error".to_owned(), Value::from(text));
-        for (key, value) in self.error.details() {
-            body.insert(key.to_owned(), value.clone());
-        }
-        Value::Object(body).to_string()
+        let is_pop = self.shape == Shape::Pop;
+        let body = ErrorResponse {
+            code: (!is_pop).then(|| self.error.code()),
+            error: text,
+            messages: is_pop.then_some([]),
+            success: is_pop.then_some(false),
+            details: self.error.details().collect(),
+        };
+        to_value(&body).to_string()
     }
 
     /// The answer as it goes over the wire, where there is no request to answer.

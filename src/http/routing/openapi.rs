@@ -1,105 +1,229 @@
-//! `GET /openapi.json`: the table of routes as an OpenAPI document, with an example of what each route takes.
-//!
-//! An example is a request that works and names every field that the route knows. The tests make hostile requests out of
-//! them, so a route that is added with its example is covered. Destructive routes accept only the names in their
-//! example (`strict`).
+//! `GET /openapi.json`: the OpenAPI 3.1 document, derived from the types that the routes declare.
 
+mod parameters;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::sync::OnceLock;
+
+use hyper::StatusCode;
+use schemars::generate::SchemaSettings;
+use schemars::transform::{RecursiveTransform, Transform};
+use schemars::{Schema, SchemaGenerator, json_schema};
 use serde_json::{Map, Value, json};
 
 use super::{Level, Request, Route};
-use crate::http::codec::query::Query;
-use crate::http::codec::response::{Reply, json_value};
+use crate::http::codec::response::{Reply, json_response};
+use crate::http::model::error::ErrorResponse;
+use crate::http::server::body::Answer;
+use crate::service::json::Object;
+use crate::service::json::schema::forbid_null;
 
 pub(crate) fn routes() -> Vec<Route> {
-    vec![Route::get("/openapi.json", Level::Public, openapi).summary("This table")]
+    vec![
+        Route::get("/openapi.json", Level::Public, openapi)
+            .id("getOpenApi")
+            .summary("This document")
+            .returns::<Object>(),
+    ]
 }
 
 async fn openapi(request: &mut Request) -> Reply {
-    Ok(json_value(&document(request.app.router.routes())))
+    static DOCUMENT: OnceLock<String> = OnceLock::new();
+    let text = DOCUMENT.get_or_init(|| document(request.app.router.routes()).to_string());
+    Ok(json_response(StatusCode::OK, Vec::new()).map(|_| Answer::new(text.as_bytes().into())))
 }
 
-const CONFLICT: &str = "conflicts with the current state; under a contract, the reported result or an anomaly may \
-                        still have been recorded, so read the operation: {\"error\",\"code\"}";
+const DESCRIPTION: &str = "A durable queue with partitions, consumer groups, transactions and evidence of effects. \
+    A bearer token is needed only if authentication is on. Responses may gain fields in later versions. \
+    The binary forms of push, pop and transaction are described in docs/PROTOCOL.md.";
 
-/// An example as a value of its type, and the name of that.
-fn typed(example: &str) -> (Value, &'static str) {
-    match serde_json::from_str(example) {
-        Ok(flag @ Value::Bool(_)) => (flag, "boolean"),
-        Ok(number @ Value::Number(_)) => (number, "integer"),
-        _ => (Value::from(example), "string"),
+const TAGS: [(&str, &str); 7] = [
+    ("queue", "Produce and consume messages."),
+    ("admin", "Manage queues, consumer groups and dead letters."),
+    ("evidence", "Contracts, operations and their steps."),
+    ("monitoring", "Health, metrics and traces."),
+    ("auth", "The caller's identity."),
+    ("console", "The queries of the web console."),
+    ("meta", "The API description."),
+];
+
+/// The errors of any route: status, component name and description.
+const ERRORS: [(u16, &str, &str); 11] = [
+    (400, "BadRequest", "The request is invalid. Nothing was changed."),
+    (401, "Unauthorized", "The token is missing or invalid."),
+    (403, "Forbidden", "The caller or its browser origin lacks permission."),
+    (404, "NotFound", "The named object does not exist."),
+    (409, "Conflict", "The state forbids this. A reported result may still be recorded: read the operation."),
+    (413, "TooLarge", "A name, message or body exceeds a size limit."),
+    (429, "Overloaded", "Backpressure. Retry after the time in `Retry-After`."),
+    (431, "HeadersTooLarge", "The URL or the headers are too large."),
+    (500, "InternalError", "Stored data is unreadable, or the broker has a bug."),
+    (503, "Unavailable", "Retry later. After `timeout` or `outcome_unknown`, the change may be durable."),
+    (507, "StorageFull", "The disk is full."),
+];
+
+/// The further errors of a route that reads a body.
+const BODY_ERRORS: [(u16, &str, &str); 3] = [
+    (408, "BodyTimeout", "The body stopped arriving."),
+    (415, "UnsupportedEncoding", "The body has a `Content-Encoding`."),
+    (422, "Unprocessable", "A contract or an evidence value is well formed but not allowed."),
+];
+
+/// Requests and responses need separate generators: an `Option` may be omitted in one and is null in the other.
+struct Schemas {
+    requests: SchemaGenerator,
+    responses: SchemaGenerator,
+}
+
+impl Schemas {
+    fn new() -> Schemas {
+        let settings = SchemaSettings::draft2020_12()
+            .with(|settings| settings.definitions_path = "/components/schemas".into())
+            .with_transform(RecursiveTransform(normalize));
+        Schemas {
+            requests: settings.clone().into_generator(),
+            responses: settings.for_serialize().into_generator(),
+        }
     }
-}
 
-/// The document.
-fn document(routes: &[Route]) -> Value {
-    let mut paths = Map::new();
-    for route in routes {
-        let Route { method, path, level, summary, example_query: query, example_body: body, .. } = *route;
-        let names = path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
-        let mut parameters: Vec<Value> = names
-            .map(|name| json!({"name": name, "in": "path", "required": true, "schema": {"type": "string"}}))
+    fn operation(&mut self, route: &Route) -> Map<String, Value> {
+        let is_public = route.level == Level::Public;
+        let fields = [
+            ("operationId", route.signature.id.into()),
+            ("tags", json!([route.signature.tag])),
+            ("summary", route.summary.into()),
+            ("description", format!("{}. Access level: {}.", route.summary, route.level.name()).into()),
+            ("parameters", parameters::of(route, &mut self.requests).into()),
+            ("responses", self.responses(route).into()),
+            (
+                "security",
+                if is_public && route.path != "/auth/me" { json!([]) } else { json!([{"bearer": []}, {}]) },
+            ),
+            ("x-comb-level", route.level.name().into()),
+            ("x-comb-scope", if is_public { json!("public") } else { json!(route.scope) }),
+        ];
+        let body = self.request_body(route).map(|body| ("requestBody", body));
+        fields.into_iter().chain(body).map(|(name, value)| (name.to_owned(), value)).collect()
+    }
+
+    fn request_body(&mut self, route: &Route) -> Option<Value> {
+        let mut schema = route.signature.body?(&mut self.requests);
+        let example: Value = serde_json::from_str(route.example_body).ok()?;
+        if let Some(required) = route.signature.required_fields {
+            let fields = schema.get_mut("properties")?.as_object_mut()?;
+            fields.retain(|name, _| example.get(name).is_some());
+            for name in required {
+                let field = fields.get_mut(*name)?.as_object_mut()?;
+                forbid_null(field);
+                forbid_empty(field);
+            }
+            schema.insert("required".to_owned(), required.into());
+            schema.remove("description");
+            schema.insert("additionalProperties".to_owned(), false.into());
+            RecursiveTransform(normalize).transform(&mut schema);
+        }
+        let content = json!({"application/json": {"schema": schema, "example": example}});
+        Some(json!({"required": route.signature.is_body_required, "content": content}))
+    }
+
+    fn responses(&mut self, route: &Route) -> Map<String, Value> {
+        let errors = ERRORS.iter().chain(BODY_ERRORS.iter().filter(|_| route.method != "GET"));
+        let mut responses: Map<_, _> = errors
+            .map(|(status, name, _)| {
+                (status.to_string(), json!({"$ref": format!("#/components/responses/{name}")}))
+            })
             .collect();
-        for (name, value) in Query::parse(Some(query)).unwrap_or_default().pairs() {
-            let (example, kind) = typed(value);
-            let schema = json!({"type": kind});
-            parameters.push(json!({"name": name, "in": "query", "schema": schema, "example": example}));
+        for outcome in &route.signature.responses {
+            let mut response = Map::from_iter([("description".to_owned(), outcome.description.into())]);
+            if let Some(body) = outcome.body {
+                let mut schema = body(&mut self.responses);
+                if !outcome.status.is_success() {
+                    schema =
+                        json_schema!({"anyOf": [schema, self.responses.subschema_for::<ErrorResponse>()]});
+                }
+                response.insert("content".to_owned(), json!({"application/json": {"schema": schema}}));
+            }
+            responses.insert(outcome.status.as_str().to_owned(), response.into());
         }
-        let mut operation = json!({
-            "summary": summary,
-            "parameters": parameters,
-            "x-comb-level": level.name(),
-            "x-comb-scope": if level == Level::Public { json!("public") } else { json!(route.scope) },
-            "security": if level == Level::Public { json!([]) } else { json!([{"bearer": []}, {}]) },
-            "responses": {
-                "2XX": {"description": "done; see docs/PROTOCOL.md for the shape"},
-                "409": {"description": CONFLICT},
-                "4XX": {"description": "rejected; the requested change was not made: {\"error\",\"code\"}"},
-                "5XX": {"description": "not done, or the outcome is unknown: {\"error\",\"code\"}"},
-            },
-        });
-        if let (Ok(body), Some(operation)) = (serde_json::from_str::<Value>(body), operation.as_object_mut())
-        {
-            let body = json!({"content": {"application/json": {"example": body}}});
-            operation.insert("requestBody".to_owned(), body);
-        }
-        let methods = paths.entry(path.to_owned()).or_insert_with(|| json!({}));
-        if let Some(methods) = methods.as_object_mut() {
-            methods.insert(method.to_ascii_lowercase(), operation);
-        }
-    }
-    json!({
-        "openapi": "3.1.0",
-        "info": {"title": "Comb", "version": env!("CARGO_PKG_VERSION")},
-        "paths": paths,
-        "components": {"securitySchemes": {"bearer": {"type": "http", "scheme": "bearer", "bearerFormat": "JWT"}}},
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn examples_are_of_routes_that_are_there_and_can_be_read() {
-        let routes = crate::http::routes::all();
-        let document = document(&routes);
-        for Route { method, path, example_query: query, example_body: body, .. } in &routes {
-            let operation = document.pointer(&format!(
-                "/paths/{}/{}",
-                path.replace('/', "~1"),
-                method.to_ascii_lowercase()
-            ));
-            let shown = operation.and_then(|operation| operation.get("requestBody"));
-            assert_eq!(shown.is_some(), !body.is_empty(), "{method} {path}");
-            assert!(Query::parse(Some(query)).is_ok() && !query.contains(char::is_whitespace), "{path}");
-            for parameter in operation.and_then(|it| it["parameters"].as_array()).into_iter().flatten() {
-                let is_one = match parameter.pointer("/schema/type").and_then(Value::as_str) {
-                    Some("integer") => parameter["example"].is_i64(),
-                    Some("boolean") => parameter["example"].is_boolean(),
-                    _ => parameter["in"] == "path" || parameter["example"].is_string(),
+        if let Some(media_type) = route.signature.media_type {
+            let success =
+                responses.entry("200").or_insert_with(|| json!({"description": "Success.", "content": {}}));
+            if let Some(Value::Object(content)) = success.get_mut("content") {
+                let media = if media_type.starts_with("text/") {
+                    json!({"schema": {"type": "string"}})
+                } else {
+                    json!({})
                 };
-                assert!(is_one, "{method} {path}: {parameter}");
+                content.insert(media_type.to_owned(), media);
             }
         }
+        responses
     }
+
+    fn components(mut self) -> Value {
+        let content =
+            json!({"application/json": {"schema": self.responses.subschema_for::<ErrorResponse>()}});
+        let retry =
+            json!({"Retry-After": {"description": "Seconds to wait.", "schema": {"type": "integer"}}});
+        let errors = ERRORS.iter().chain(&BODY_ERRORS).map(|(status, name, description)| {
+            let headers = if matches!(status, 429 | 503) { retry.clone() } else { json!({}) };
+            (name, json!({"description": description, "headers": headers, "content": content}))
+        });
+        let mut schemas = self.requests.take_definitions(true);
+        schemas.append(&mut self.responses.take_definitions(true));
+        json!({
+            "schemas": schemas,
+            "responses": errors.collect::<BTreeMap<_, _>>(),
+            "securitySchemes": {"bearer": {"type": "http", "scheme": "bearer", "bearerFormat": "JWT"}},
+        })
+    }
+}
+
+fn forbid_empty(schema: &mut Map<String, Value>) {
+    if schema.get("type").is_some_and(|kind| kind == "string") {
+        schema.insert("minLength".to_owned(), 1.into());
+    }
+}
+
+/// Rewrites what client generators do not understand: `true` for any value, and Rust's integer formats.
+fn normalize(schema: &mut Schema) {
+    if schema.as_bool() == Some(false) {
+        return;
+    }
+    let schema = schema.ensure_object();
+    if schema.get("format").is_some_and(|format| format == "uint32") {
+        schema.entry("maximum").or_insert(u32::MAX.into());
+    }
+    if schema.get("format").and_then(Value::as_str).is_some_and(|format| format.starts_with("uint")) {
+        schema.insert("format".to_owned(), "int64".into());
+    }
+    let is_nullable =
+        schema.get("type").and_then(Value::as_array).is_some_and(|types| types.contains(&"null".into()));
+    if let Some(Value::Array(values)) = schema.get_mut("enum")
+        && is_nullable
+        && !values.contains(&Value::Null)
+    {
+        values.push(Value::Null);
+    }
+}
+
+fn document(routes: &[Route]) -> Value {
+    let mut schemas = Schemas::new();
+    let mut paths: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
+    for route in routes {
+        paths
+            .entry(route.path)
+            .or_default()
+            .insert(route.method.to_ascii_lowercase(), schemas.operation(route));
+    }
+    let license = json!({"name": env!("CARGO_PKG_LICENSE"), "identifier": env!("CARGO_PKG_LICENSE")});
+    json!({
+        "openapi": "3.1.0",
+        "info": {"title": "Comb", "version": env!("CARGO_PKG_VERSION"), "description": DESCRIPTION, "license": license},
+        "tags": TAGS.map(|(name, description)| json!({"name": name, "description": description})),
+        "paths": paths,
+        "components": schemas.components(),
+    })
 }

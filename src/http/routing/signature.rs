@@ -14,6 +14,10 @@ pub(super) struct Signature {
     pub(super) queries: Vec<SchemaFn>,
     pub(super) body: Option<SchemaFn>,
     pub(super) is_body_required: bool,
+    /// If the body has only the fields of its example, the required ones.
+    pub(super) required_fields: Option<&'static [&'static str]>,
+    pub(super) required_parameters: Vec<&'static str>,
+    pub(super) ignored_parameters: &'static [&'static str],
     pub(super) responses: Vec<Outcome>,
     /// The media type of a 200 response that is not JSON.
     pub(super) media_type: Option<&'static str>,
@@ -54,6 +58,26 @@ impl Route {
     /// A JSON request body that may be omitted.
     pub(crate) fn optional_body<T: JsonSchema>(mut self) -> Route {
         self.signature.body = Some(SchemaGenerator::subschema_for::<T>);
+        self
+    }
+
+    /// A JSON request body that has only those fields of `T` that the route's example has.
+    pub(crate) fn partial_body<T: JsonSchema>(mut self, required: &'static [&'static str]) -> Route {
+        self.signature.body = Some(T::json_schema);
+        self.signature.is_body_required = !required.is_empty();
+        self.signature.required_fields = Some(required);
+        self
+    }
+
+    /// This route needs a query parameter that is optional on others.
+    pub(crate) fn requires(mut self, parameter: &'static str) -> Route {
+        self.signature.required_parameters.push(parameter);
+        self
+    }
+
+    /// Query parameters that clients send, and that have no effect on this route.
+    pub(crate) fn ignores(mut self, parameters: &'static [&'static str]) -> Route {
+        self.signature.ignored_parameters = parameters;
         self
     }
 

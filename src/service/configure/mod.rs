@@ -1,17 +1,21 @@
 //! Queue options: their JSON form, validation and warnings.
 
 mod policy;
+mod settings;
 mod warnings;
 
 use std::time::Duration;
 
 pub(crate) use policy::delay_ms;
 pub use policy::options_with_policy;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tracing::warn;
 
+pub(crate) use self::settings::QueueSettings;
+use self::settings::QueueSettingsPatch;
 use self::warnings::warnings;
 use super::error::clip;
+use super::json::schema::to_value;
 use super::json::{Object, Text, envelope, parse};
 use super::names::check_names;
 use super::{Error, Service};
@@ -23,8 +27,19 @@ use crate::encryption::Keyring;
 use crate::types::QueueOptions;
 
 envelope!(
-    /// The parts of the body that are not options by themselves.
-    Parts { "queue" queue: Text<'a>, "options" options: Option<Object> }
+    /// Creates a queue or changes its options.
+    ConfigureRequest {
+        /// The queue's name.
+        "queue" queue: Text<'a> [required] => {"minLength": 1},
+        /// A label by which pops can select queues.
+        "namespace" namespace: Value as Option<String>,
+        /// A label by which pops can select queues.
+        "task" task: Value as Option<String>,
+        /// `merge` (default) keeps the options that are not given, and `replace` resets them.
+        "mode" mode: Value as Option<String> => {"enum": ["merge", "replace"]},
+        /// Options are also accepted at the top level of the body.
+        "options" options: Option<Object> as Option<QueueSettingsPatch>,
+    }
 );
 
 /// A queue after a change of its options.
@@ -57,7 +72,7 @@ fn read(document: &[u8], limits: &Limits) -> Result<(Configure, PolicyPatch), Er
     policy::check_nested(document, limits.json_depth)?;
     // Read twice, so that a key that is there twice is refused and a wrong value is named in the options, too. Values are
     // parsed recursively, which serde_json bounds by itself at 128.
-    let parts: Parts<'_> = parse(document, limits.json_depth, "configure")?;
+    let parts: ConfigureRequest<'_> = parse(document, limits.json_depth, "configure")?;
     let body: Object = parse(document, limits.json_depth, "configure")?;
     let Some(queue) = parts.queue else {
         return Err(Error::bad_body("bad configure body: queue is required"));
@@ -67,7 +82,7 @@ fn read(document: &[u8], limits: &Limits) -> Result<(Configure, PolicyPatch), Er
         return Err(Error::bad_request("queue is empty"));
     }
     check_names(&queue, "", "", limits.name_bytes)?;
-    let replace = match body.get("mode") {
+    let replace = match &parts.mode {
         None | Some(Value::Null) => false,
         Some(Value::String(mode)) if mode == "merge" => false,
         Some(Value::String(mode)) if mode == "replace" => true,
@@ -274,27 +289,5 @@ fn wrong(key: &'static str, value: &Value, allowed: &str) -> Error {
 /// All options of a queue as the wire shows them.
 #[must_use]
 pub fn options_value(namespace: &str, task: &str, options: &QueueOptions) -> Value {
-    json!({
-        "namespace": namespace,
-        "task": task,
-        "leaseTime": options.lease_seconds,
-        "retryLimit": options.retry_limit,
-        "deadLetterQueue": options.dead_letter_queue,
-        "dlqAfterMaxRetries": options.dlq_after_max_retries,
-        "delayedProcessing": options.delayed_processing_seconds,
-        "windowBuffer": options.window_buffer_seconds,
-        "dedupWindowSeconds": options.dedup_window_seconds,
-        "retentionEnabled": options.retention_enabled,
-        "retentionSeconds": options.retention_seconds,
-        "completedRetentionSeconds": options.completed_retention_seconds,
-        "maxWaitTimeSeconds": options.max_wait_seconds,
-        "encryptionEnabled": options.encryption_enabled,
-        "minPopWaitTime": options.min_pop_wait_ms,
-        "priority": options.priority,
-        "retryDelay": options.retry_delay_ms,
-        "ttl": options.ttl_seconds,
-        "maxSize": options.max_size,
-        "retentionSinkHold": options.retention_sink_hold,
-        "retentionSinkHoldMaxSeconds": options.retention_sink_hold_max_seconds,
-    })
+    to_value(&QueueSettings::new(namespace, task, options, &QueuePolicy::default()))
 }

@@ -3,15 +3,16 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use serde_json::Value;
 use serde_json::value::RawValue;
-use serde_json::{Value, json};
 
-use super::{Fields, options_value, whole_units, wrong};
+use super::{Fields, QueueSettings, whole_units, wrong};
 use crate::broker::protocol::Patch;
 use crate::broker::protocol::settings::PolicyPatch;
 use crate::config::parse;
 use crate::format::attribute::policy::{BacklogLimit, Backoff, QueuePolicy, RetryScope};
 use crate::service::Error;
+use crate::service::json::schema::to_value;
 use crate::service::json::{Object, envelope, parse as parse_json};
 use crate::types::QueueOptions;
 
@@ -161,29 +162,5 @@ pub fn options_with_policy(
     options: &QueueOptions,
     policy: &QueuePolicy,
 ) -> Value {
-    let decimal = |permille: u32| match permille % 1000 {
-        0 => json!(permille / 1000),
-        _ => json!(f64::from(permille) / 1000.0),
-    };
-    let backoff = policy.backoff.map(|backoff| {
-        json!({
-            "initialMs": backoff.initial_ms,
-            "maxMs": backoff.max_ms,
-            "multiplier": decimal(backoff.multiplier_permille),
-            "jitter": decimal(backoff.jitter_permille),
-        })
-    });
-    let limits = [("messages", policy.max_backlog.messages), ("bytes", policy.max_backlog.bytes)];
-    let values = [
-        backoff,
-        (policy.retry_scope == RetryScope::Message).then(|| json!("message")),
-        (policy.max_deliveries > 0).then(|| json!(policy.max_deliveries)),
-        (policy.max_backlog != BacklogLimit::default())
-            .then(|| limits.into_iter().filter(|(_, limit)| *limit > 0).collect()),
-    ];
-    let mut all = options_value(namespace, task, options);
-    if let Some(all) = all.as_object_mut() {
-        all.extend(NAMES.into_iter().zip(values).filter_map(|(name, value)| Some((name.to_owned(), value?))));
-    }
-    all
+    to_value(&QueueSettings::new(namespace, task, options, policy))
 }

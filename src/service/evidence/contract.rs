@@ -9,16 +9,18 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use serde::Serialize;
+use serde_json::Value;
 use serde_json::value::RawValue;
-use serde_json::{Value, json};
 
+use super::model::VersionedContract;
 use super::schema_version::Pointer;
 use crate::config::parse::duration_in;
 use crate::format::attribute::catalog::ContractVersion;
 use crate::format::contract::{Attempts, Boundary, Contract, Order, Route};
 use crate::service::Error;
 use crate::service::error::clip;
-use crate::service::json::wire_time;
+use crate::service::json::schema::{NumberOrDuration, Timestamp, to_value};
 use crate::service::json::{Items, Text, envelope, given, parse};
 
 /// Longest name, source, scope or pointer in bytes.
@@ -35,50 +37,118 @@ const SECONDS_MAX: u32 = 315_360_000;
 const TRANSACTION_ID: &str = "transactionId";
 
 envelope!(
-    /// The body of a contract.
-    strict Body {
+    /// The terms of a contract. A response has every field and can be sent back unchanged.
+    strict ContractDocument {
+        /// The namespace of the operation keys.
         "operationScope" scope: Option<Text<'a>>,
-        "operationKey" key: Option<Text<'a>>,
-        "schemaVersion" schema_version: Option<Text<'a>>,
-        "fingerprint" fingerprint: Option<Fingerprint<'a>>,
+        /// `transactionId` (default), or a JSON pointer into the payload.
+        "operationKey" key: Option<Text<'a>> => {"pattern": "^(transactionId$|/)"},
+        /// A JSON pointer to the payload's schema version.
+        "schemaVersion" schema_version: Option<Text<'a>> => {"pattern": "^/"},
+        /// The payload fields that must be equal when a key is repeated.
+        "fingerprint" fingerprint: Option<ContractFingerprint<'a>>,
+        /// The effect in words, for statements.
         "requiredEffect" effect: Option<Text<'a>>,
-        "evidence" evidence: Option<Authority<'a>>,
-        "attempt" attempt: Option<Text<'a>>,
-        "attemptMaxSeconds" attempt_seconds: &'a RawValue,
-        "commitBoundary" boundary: Option<Text<'a>>,
-        "lease" lease: Option<Lease<'a>>,
-        "negativeAck" negative: Option<Negative<'a>>,
-        "terminal" terminal: Option<Terminal<'a>>,
-        "indeterminate" unknown: Option<Indeterminate<'a>>,
-        "providerDedupSeconds" dedup_seconds: &'a RawValue,
-        "retentionHorizonSeconds" horizon_seconds: &'a RawValue,
-        "retentionOverridesEvidence" retention_overrides: &'a RawValue,
-        "privacy" privacy: Option<Privacy<'a>>,
+        /// What counts as evidence.
+        "evidence" evidence: Option<ContractEvidence<'a>>,
+        /// Whether an `attempt` step must precede the effect.
+        "attempt" attempt: Option<Text<'a>> => {"enum": ATTEMPTS.map(|(word, _)| word)},
+        /// Maximum duration of a call to the provider.
+        "attemptMaxSeconds" attempt_seconds: &'a RawValue as Option<NumberOrDuration> => {"minimum": 1},
+        /// The state that allows a `completed` ack.
+        "commitBoundary" boundary: Option<Text<'a>> => {"enum": BOUNDARIES.map(|(word, _)| word)},
+        /// Limits on lease extensions.
+        "lease" lease: Option<ContractLease<'a>>,
+        /// Which failures are retried.
+        "negativeAck" negative: Option<ContractNegativeAck<'a>>,
+        /// When and how an operation fails for good.
+        "terminal" terminal: Option<ContractTerminal<'a>>,
+        /// How an unknown outcome is resolved.
+        "indeterminate" unknown: Option<ContractIndeterminate<'a>>,
+        /// How long the provider deduplicates by idempotency key.
+        "providerDedupSeconds" dedup_seconds: &'a RawValue as Option<NumberOrDuration> => {"minimum": 0},
+        /// How long a settled operation is kept.
+        "retentionHorizonSeconds" horizon_seconds: &'a RawValue as Option<NumberOrDuration> => {"minimum": 1},
+        /// Let retention delete the messages of unsettled operations.
+        "retentionOverridesEvidence" retention_overrides: &'a RawValue as Option<bool>,
+        /// What must not enter the ledger.
+        "privacy" privacy: Option<ContractPrivacy<'a>>,
     }
 );
-envelope!(strict Fingerprint { "version" version: &'a RawValue, "fields" fields: Option<Items<Text<'a>>> });
-envelope!(strict Authority { "source" source: Option<Text<'a>>, "requireResultId" require_result: &'a RawValue });
-envelope!(strict Lease {
-    "maxExtensions" extensions: &'a RawValue,
-    "maxTotalSeconds" seconds: &'a RawValue,
-    "requireProgress" progress: &'a RawValue,
-});
-envelope!(strict Negative { "retryableReasons" reasons: Option<Items<Text<'a>>> });
-envelope!(strict Terminal { "afterAttempts" after: &'a RawValue, "route" route: Option<Text<'a>> });
-envelope!(strict Indeterminate {
-    "owner" owner: Option<Text<'a>>,
-    "lookup" lookup: Option<Text<'a>>,
-    "order" order: Option<Text<'a>>,
-    "maxAgeSeconds" seconds: &'a RawValue,
-});
-envelope!(strict Privacy { "forbid" forbid: Option<Items<Text<'a>>>, "maxValueBytes" bytes: &'a RawValue });
+envelope!(
+    /// The `fingerprint` section of a contract.
+    strict ContractFingerprint {
+        /// The version of the field list.
+        "version" version: &'a RawValue as Option<u32>,
+        /// JSON pointers into the payload.
+        "fields" fields: Option<Items<Text<'a>>> => {"items": {"type": "string", "pattern": "^/"}},
+    }
+);
+envelope!(
+    /// The `evidence` section of a contract.
+    strict ContractEvidence {
+        /// The system that is authoritative for the effect.
+        "source" source: Option<Text<'a>>,
+        /// Reject evidence without a `resultId`.
+        "requireResultId" require_result: &'a RawValue as Option<bool>,
+    }
+);
+envelope!(
+    /// The `lease` section of a contract.
+    strict ContractLease {
+        /// Maximum number of extensions.
+        "maxExtensions" extensions: &'a RawValue as Option<u32>,
+        /// Maximum duration, extensions included.
+        "maxTotalSeconds" seconds: &'a RawValue as Option<NumberOrDuration> => {"minimum": 1},
+        /// Allow an extension only after recorded progress.
+        "requireProgress" progress: &'a RawValue as Option<bool>,
+    }
+);
+envelope!(
+    /// The `negativeAck` section of a contract.
+    strict ContractNegativeAck {
+        /// The reasons that allow a retry. Null allows all.
+        "retryableReasons" reasons: Option<Items<Text<'a>>>,
+    }
+);
+envelope!(
+    /// The `terminal` section of a contract.
+    strict ContractTerminal {
+        /// The number of failures that ends an operation.
+        "afterAttempts" after: &'a RawValue as Option<u32> => {"minimum": 1},
+        /// Where its message goes.
+        "route" route: Option<Text<'a>> => {"enum": ROUTES.map(|(word, _)| word)},
+    }
+);
+envelope!(
+    /// The `indeterminate` section of a contract.
+    strict ContractIndeterminate {
+        /// Who establishes the real outcome.
+        "owner" owner: Option<Text<'a>>,
+        /// How to establish it, in words.
+        "lookup" lookup: Option<Text<'a>>,
+        /// Whether the message blocks its partition or is parked.
+        "order" order: Option<Text<'a>> => {"enum": ORDERS.map(|(word, _)| word)},
+        /// The age at which an unknown outcome is overdue.
+        "maxAgeSeconds" seconds: &'a RawValue as Option<NumberOrDuration> => {"minimum": 1},
+    }
+);
+envelope!(
+    /// The `privacy` section of a contract.
+    strict ContractPrivacy {
+        /// JSON pointers and field names.
+        "forbid" forbid: Option<Items<Text<'a>>>,
+        /// Maximum size of a recorded value.
+        "maxValueBytes" bytes: &'a RawValue as Option<u32> => {"minimum": 1, "maximum": VALUE_BYTES_MAX},
+    }
+);
 
 /// Reads a contract. What is not there has its default.
 ///
 /// # Errors
 /// `bad_body` for malformed JSON, or `invalid_contract` with the name of an invalid field.
 pub(super) fn read(body: &[u8], depth: u32) -> Result<(Contract, Pointer), Error> {
-    let body: Body<'_> = parse(body, depth, "contract")?;
+    let body: ContractDocument<'_> = parse(body, depth, "contract")?;
     let fingerprint = body.fingerprint.flatten().unwrap_or_default();
     let evidence = body.evidence.flatten().unwrap_or_default();
     let lease = body.lease.flatten().unwrap_or_default();
@@ -129,56 +199,139 @@ pub(super) fn read(body: &[u8], depth: u32) -> Result<(Contract, Pointer), Error
     Ok((contract, schema_pointer.map(Into::into)))
 }
 
+/// A contract in a response. It is documented as [`ContractDocument`], so that clients can send it back.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct ContractTerms {
+    operation_scope: String,
+    operation_key: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    schema_version: Option<String>,
+    fingerprint: FingerprintTerms,
+    required_effect: String,
+    evidence: EvidenceTerms,
+    attempt: &'static str,
+    attempt_max_seconds: u32,
+    commit_boundary: &'static str,
+    lease: LeaseTerms,
+    negative_ack: NegativeAckTerms,
+    terminal: TerminalTerms,
+    indeterminate: IndeterminateTerms,
+    provider_dedup_seconds: u32,
+    retention_horizon_seconds: u32,
+    retention_overrides_evidence: bool,
+    privacy: PrivacyTerms,
+}
+
+#[derive(Serialize)]
+struct FingerprintTerms {
+    version: u32,
+    fields: Vec<String>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct EvidenceTerms {
+    source: String,
+    require_result_id: bool,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct LeaseTerms {
+    max_extensions: Option<u32>,
+    max_total_seconds: Option<u32>,
+    require_progress: bool,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct NegativeAckTerms {
+    retryable_reasons: Option<Vec<String>>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct TerminalTerms {
+    after_attempts: u32,
+    route: &'static str,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct IndeterminateTerms {
+    owner: String,
+    lookup: String,
+    order: &'static str,
+    max_age_seconds: u32,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct PrivacyTerms {
+    forbid: Vec<String>,
+    max_value_bytes: u32,
+}
+
 /// Writes a contract, every field of it.
 #[must_use]
 pub fn show(contract: &Contract) -> Value {
-    json!({
-        "operationScope": contract.scope,
-        "operationKey": contract.key.as_deref().unwrap_or(TRANSACTION_ID),
-        "fingerprint": {"version": contract.fingerprint_version, "fields": contract.fingerprint_fields},
-        "requiredEffect": contract.required_effect,
-        "evidence": {"source": contract.evidence_source, "requireResultId": contract.require_result},
-        "attempt": word_of(&ATTEMPTS, contract.attempts),
-        "attemptMaxSeconds": contract.attempt_max_seconds,
-        "commitBoundary": word_of(&BOUNDARIES, contract.boundary),
-        "lease": {
-            "maxExtensions": contract.lease_extensions_max,
-            "maxTotalSeconds": contract.lease_total_seconds_max,
-            "requireProgress": contract.require_progress,
-        },
-        "negativeAck": {"retryableReasons": contract.retryable_reasons},
-        "terminal": {"afterAttempts": contract.terminal_after, "route": word_of(&ROUTES, contract.terminal_route)},
-        "indeterminate": {
-            "owner": contract.reconciler,
-            "lookup": contract.lookup,
-            "order": word_of(&ORDERS, contract.unknown_order),
-            "maxAgeSeconds": contract.unknown_max_seconds,
-        },
-        "providerDedupSeconds": contract.provider_dedup_seconds,
-        "retentionHorizonSeconds": contract.horizon_seconds,
-        "retentionOverridesEvidence": contract.retention_overrides,
-        "privacy": {"forbid": contract.forbidden, "maxValueBytes": contract.value_bytes_max},
-    })
+    to_value(&show_with(contract, &None))
 }
 
 /// Like `show`, with `schemaVersion` if it is set.
-pub(crate) fn show_with(contract: &Contract, schema_pointer: &Pointer) -> Value {
-    let mut shown = show(contract);
-    if let Some((fields, pointer)) = shown.as_object_mut().zip(schema_pointer.as_deref()) {
-        fields.insert("schemaVersion".to_owned(), pointer.into());
+pub(crate) fn show_with(contract: &Contract, schema_pointer: &Pointer) -> ContractTerms {
+    ContractTerms {
+        schema_version: schema_pointer.as_deref().map(str::to_owned),
+        operation_scope: contract.scope.clone(),
+        operation_key: contract.key.as_deref().unwrap_or(TRANSACTION_ID).to_owned(),
+        fingerprint: FingerprintTerms {
+            version: contract.fingerprint_version,
+            fields: contract.fingerprint_fields.clone(),
+        },
+        required_effect: contract.required_effect.clone(),
+        evidence: EvidenceTerms {
+            source: contract.evidence_source.clone(),
+            require_result_id: contract.require_result,
+        },
+        attempt: word_of(&ATTEMPTS, contract.attempts),
+        attempt_max_seconds: contract.attempt_max_seconds,
+        commit_boundary: word_of(&BOUNDARIES, contract.boundary),
+        lease: LeaseTerms {
+            max_extensions: contract.lease_extensions_max,
+            max_total_seconds: contract.lease_total_seconds_max,
+            require_progress: contract.require_progress,
+        },
+        negative_ack: NegativeAckTerms { retryable_reasons: contract.retryable_reasons.clone() },
+        terminal: TerminalTerms {
+            after_attempts: contract.terminal_after,
+            route: word_of(&ROUTES, contract.terminal_route),
+        },
+        indeterminate: IndeterminateTerms {
+            owner: contract.reconciler.clone(),
+            lookup: contract.lookup.clone(),
+            order: word_of(&ORDERS, contract.unknown_order),
+            max_age_seconds: contract.unknown_max_seconds,
+        },
+        provider_dedup_seconds: contract.provider_dedup_seconds,
+        retention_horizon_seconds: contract.horizon_seconds,
+        retention_overrides_evidence: contract.retention_overrides,
+        privacy: PrivacyTerms {
+            forbid: contract.forbidden.clone(),
+            max_value_bytes: contract.value_bytes_max,
+        },
     }
-    shown
 }
 
 /// A current or former version.
-pub(crate) fn show_version(version: &ContractVersion) -> Value {
-    json!({
-        "queue": &*version.queue,
-        "group": &*version.group,
-        "version": version.def.version,
-        "changedAt": wire_time(version.def.changed),
-        "contract": show_with(&version.def.contract, &version.schema_pointer),
-    })
+pub(crate) fn show_version(version: &ContractVersion) -> VersionedContract {
+    VersionedContract {
+        queue: version.queue.to_string(),
+        group: version.group.to_string(),
+        version: version.def.version,
+        changed_at: Timestamp(version.def.changed),
+        contract: show_with(&version.def.contract, &version.schema_pointer),
+    }
 }
 
 /// Words and what they mean, the default first.
@@ -341,7 +494,7 @@ mod tests {
             assert_eq!(read(shown.to_string().as_bytes(), 120).unwrap().0, contract);
             if body == whole {
                 let mut sent: Value = serde_json::from_str(whole).unwrap();
-                *sent.pointer_mut("/fingerprint/fields").unwrap() = json!(["/order", "/total"]);
+                *sent.pointer_mut("/fingerprint/fields").unwrap() = serde_json::json!(["/order", "/total"]);
                 assert_eq!(shown, sent);
             }
         }

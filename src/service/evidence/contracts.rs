@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use serde_json::Value;
-
 use super::contract;
+use super::model::VersionedContract;
 use crate::broker::command::{ContractQuery, ContractRefusal, ContractView};
 use crate::broker::delivery::contracts::PutContract;
 use crate::broker::evidence::catalog::Versions;
@@ -40,7 +39,10 @@ impl Service {
     }
 
     /// Each contract in the form that `put_contract` accepts.
-    pub(crate) async fn contract_documents(&self, views: &[ContractView]) -> Result<Vec<Value>, Error> {
+    pub(crate) async fn contract_documents(
+        &self,
+        views: &[ContractView],
+    ) -> Result<Vec<contract::ContractTerms>, Error> {
         let pointers =
             self.schema_pointers(views.iter().map(|view| (view.ids.0, view.changed)).collect()).await?;
         Ok(views
@@ -56,7 +58,7 @@ impl Service {
         queue: String,
         group: String,
         number: u64,
-    ) -> Result<Value, Error> {
+    ) -> Result<VersionedContract, Error> {
         let task = Versions(ContractQuery { queue: Some(queue), group: Some(group) });
         let versions = self.within(Duration::ZERO, self.handle()?.run(task)).await?;
         let found = versions.iter().rfind(|version| u64::from(version.def.version) == number);

@@ -5,10 +5,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use serde_json::{Map, Value, json};
-
 use super::identity::{Asker, Asking, scalar_at};
-use super::record::full_record;
+use super::model::{MessageLink, OperationDetail};
+use super::record::detail;
 use crate::broker::command::{Admission, ContractQuery, Intent, OperationView};
 use crate::broker::evidence::catalog::Versions;
 use crate::broker::evidence::find::{Find, Probe};
@@ -170,14 +169,14 @@ impl Service {
         &self,
         views: Vec<OperationView>,
         links: Links,
-    ) -> Result<Vec<Map<String, Value>>, Error> {
+    ) -> Result<Vec<OperationDetail>, Error> {
         let mut records = Vec::with_capacity(views.len());
         if views.is_empty() {
             return Ok(records);
         }
         let task = Describe::new(views, links != Links::None);
         for (report, messages) in self.within(Duration::ZERO, self.handle()?.run(task)).await? {
-            let (mut record, mut shown) = (full_record(&report), Vec::new());
+            let (mut record, mut shown) = (detail(&report), Vec::new());
             for message in messages {
                 match read::one(self, message.piece.clone(), |entry| link(&report, &message, entry, links))
                     .await
@@ -185,7 +184,7 @@ impl Service {
                     Ok(Some((link, key))) => {
                         shown.push(link);
                         if let Some(key) = key {
-                            record.entry("key").or_insert_with(|| clip(&key, KEY_BYTES_MAX).into());
+                            record.key.get_or_insert_with(|| clip(&key, KEY_BYTES_MAX).into());
                         }
                     }
                     // An unreadable message is logged, and must not hide the record.
@@ -193,7 +192,7 @@ impl Service {
                     Ok(None) | Err(_) => {}
                 }
             }
-            record.extend((links != Links::None).then(|| ("messages".to_owned(), shown.into())));
+            record.messages = (links != Links::None).then(|| shown.into());
             records.push(record);
         }
         Ok(records)
@@ -206,7 +205,7 @@ fn link(
     message: &Located,
     entry: &Entry<'_>,
     links: Links,
-) -> Option<(Value, Option<String>)> {
+) -> Option<(MessageLink, Option<String>)> {
     let (operation, version) = (&report.view.operation, report.cited.as_ref()?);
     let intent = identify(version, (message.partition, message.offset), entry);
     let is_replay = intent.operation != operation.id && entry.transaction_id.starts_with(REPLAY_PREFIX);
@@ -221,12 +220,12 @@ fn link(
         }
         Some(_) => None,
     };
-    let link = json!({
-        "partitionId": message.partition.to_string(),
-        "partition": &*message.partition_name,
-        "offset": message.offset.0,
-        "transactionId": &*entry.transaction_id,
-        "messageId": entry.id.text(),
-    });
+    let link = MessageLink {
+        partition_id: message.partition.to_string(),
+        partition: message.partition_name.to_string(),
+        offset: message.offset.0,
+        transaction_id: entry.transaction_id.to_string(),
+        message_id: entry.id.text(),
+    };
     Some((link, key))
 }

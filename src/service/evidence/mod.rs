@@ -16,6 +16,7 @@ pub(super) mod differing;
 mod identity;
 pub(super) mod late;
 pub(crate) mod lookup;
+pub(crate) mod model;
 pub(crate) mod proof;
 pub(crate) mod record;
 pub(crate) mod schema_version;

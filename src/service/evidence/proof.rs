@@ -8,13 +8,19 @@ use crate::service::names::uuid;
 use crate::types::OperationId;
 
 envelope!(
-    /// What proves the effect of a message. Without `operationId` it is about the operation that the message asks for.
+    /// Evidence in an ack. Without `operationId` it applies to the message's operation.
     strict Proof {
+        /// The operation's id.
         "operationId" operation: Option<Text<'a>>,
+        /// The provider's id of the result, such as a charge id.
         "resultId" result: Option<Text<'a>>,
+        /// The system that reported the result.
         "source" source: Option<Text<'a>>,
-        "observedAt" observed: Option<Text<'a>>,
+        /// When the result was observed.
+        "observedAt" observed: Option<Text<'a>> => {"format": "date-time"},
+        /// The operation's fence, as last seen by the caller.
         "fence" fence: Option<Count>,
+        /// Returned by `reserve`, `claim` and a pop with `reserve=true`.
         "ownerToken" token: Option<Text<'a>>,
     }
 );

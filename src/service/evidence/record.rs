@@ -2,8 +2,13 @@
 //!
 //! Must not: show a token to anybody but the worker that it was made for. What is not known is not there, rather than null.
 
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
+use super::model::{
+    Anomaly, Compensation, DeadLetterLink, DeliveryCount, EventFields, HistoryEvent, IntentFingerprint,
+    LastAttempt, LastHeartbeat, OperationDetail, OperationRecord, OperationState, OperationVerdict, Progress,
+    RecordedEvidence,
+};
 use crate::broker::operation::history;
 use crate::broker::operation::steps::Standing;
 use crate::broker::operation::verdict::Verdict;
@@ -11,53 +16,56 @@ use crate::broker::protocol::evidence::{Admitted, OperationView};
 use crate::broker::state::ledger::report::OperationReport;
 use crate::format::ledger::{Delivery, Evidence, Operation, Settlement};
 use crate::format::note::{self, Event, EventKind};
-use crate::service::json::{put_number, put_text, put_uuid, wire_time};
+use crate::service::json::schema::{Timestamp, to_map};
+use crate::service::json::{put_number, put_text, put_uuid};
 use crate::types::WallTime;
 
-/// An object under construction: what is null is left out.
-fn fields<const N: usize>(all: [(&str, Value); N]) -> Map<String, Value> {
-    let known = all.into_iter().filter(|(_, value)| !value.is_null());
-    known.map(|(key, value)| (key.to_owned(), value)).collect()
-}
-
-fn object<const N: usize>(all: [(&str, Value); N]) -> Value {
-    Value::Object(fields(all))
-}
-
 /// A time, if it ever came.
-pub(super) fn time(time: WallTime) -> Option<String> {
-    (time.0 > 0).then(|| wire_time(time))
+pub(super) fn time(time: WallTime) -> Option<Timestamp> {
+    (time.0 > 0).then_some(Timestamp(time))
 }
 
 /// A text, if it says anything.
-fn text(text: &str) -> Option<&str> {
-    Some(text).filter(|text| !text.is_empty())
+fn text(text: &str) -> Option<String> {
+    (!text.is_empty()).then(|| text.to_owned())
 }
 
 /// Evidence as it was given. If it names no source, the contract's is shown and marked as assumed.
-pub(super) fn evidence(view: &OperationView, evidence: &Evidence) -> Value {
+pub(super) fn evidence(view: &OperationView, evidence: &Evidence) -> RecordedEvidence {
     let assumed = text(&view.contract.evidence_source).filter(|_| evidence.source.is_empty());
-    object([
-        ("resultId", text(&evidence.result).into()),
-        ("source", text(&evidence.source).or(assumed).into()),
-        ("sourceAssumed", assumed.map(|_| true).into()),
-        ("observedAt", time(evidence.observed).into()),
-        ("recordedAt", time(evidence.recorded).into()),
-    ])
+    RecordedEvidence {
+        result_id: text(&evidence.result),
+        source_assumed: assumed.is_some().then_some(true),
+        source: text(&evidence.source).or(assumed),
+        observed_at: time(evidence.observed),
+        recorded_at: time(evidence.recorded),
+    }
 }
 
 /// A message that asks for an operation.
-pub(super) fn delivery(delivery: &Delivery) -> Value {
-    json!({"partitionId": delivery.partition.to_string(), "offset": delivery.offset.0, "count": delivery.count})
+pub(super) fn delivery(delivery: &Delivery) -> DeliveryCount {
+    DeliveryCount {
+        partition_id: delivery.partition.to_string(),
+        offset: delivery.offset.0,
+        count: delivery.count,
+    }
 }
 
 /// Contradicting results, followed by the latest delivery of an acknowledged message.
-fn anomalies(view: &OperationView) -> Value {
+fn anomalies(view: &OperationView) -> Vec<Anomaly> {
     let operation = &view.operation;
-    let redelivered = note::REDELIVERED.get(operation).zip(note::REDELIVERED.time(operation)).map(|(again, recorded)| {
-        json!({"kind": "redelivered_after_ack", "delivery": delivery(&again), "recordedAt": time(recorded)})
-    });
-    note::contrary_results(operation).map(|known| evidence(view, known)).chain(redelivered).collect()
+    let redelivered =
+        note::REDELIVERED.get(operation).zip(note::REDELIVERED.time(operation)).map(|(again, recorded)| {
+            Anomaly {
+                kind: Some("redelivered_after_ack"),
+                delivery: Some(delivery(&again)),
+                evidence: RecordedEvidence { recorded_at: time(recorded), ..RecordedEvidence::default() },
+            }
+        });
+    note::contrary_results(operation)
+        .map(|known| Anomaly { kind: None, delivery: None, evidence: evidence(view, known) })
+        .chain(redelivered)
+        .collect()
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -69,50 +77,47 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 /// The last attempt. Without a time in `callBefore` the provider must not be called for it any more.
-fn attempt(view: &OperationView) -> Option<Value> {
+fn attempt(view: &OperationView) -> Option<LastAttempt> {
     let attempt = view.operation.attempt.as_ref()?;
-    Some(object([
-        ("id", Value::from(&*attempt.id)),
-        ("fence", attempt.fence.into()),
-        ("openedAt", time(attempt.opened).into()),
-        ("callBefore", view.call_before.map(wire_time).into()),
-    ]))
+    Some(LastAttempt {
+        id: attempt.id.to_string(),
+        fence: attempt.fence,
+        opened_at: time(attempt.opened),
+        call_before: view.call_before.map(Timestamp),
+    })
 }
 
-fn heartbeat(operation: &Operation) -> Option<Value> {
+fn heartbeat(operation: &Operation) -> Option<LastHeartbeat> {
     let (beat, at) = note::HEARTBEAT.get(operation).zip(note::HEARTBEAT.time(operation))?;
-    Some(object([
-        ("at", time(at).into()),
-        ("count", beat.count.into()),
-        ("progress", text(&beat.progress).into()),
-    ]))
+    Some(LastHeartbeat { at: time(at), count: beat.count, progress: text(&beat.progress) })
 }
 
-/// An event, with its time under this name.
-fn event(event: &Event, time_field: &str) -> Value {
-    object([
-        (time_field, time(event.at).into()),
-        ("event", event.kind.name().into()),
-        ("fence", Some(event.fence).filter(|fence| *fence > 0).into()),
-        ("attemptId", text(&event.attempt).into()),
-        (
-            if event.kind == EventKind::HandedOff { "reference" } else { "resultId" },
-            text(&event.result).into(),
-        ),
-        ("source", text(&event.source).into()),
-        ("observedAt", time(event.observed).into()),
-        ("reason", text(&event.reason).into()),
-        ("by", text(&event.by).into()),
-        ("subject", text(&event.subject).into()),
-    ])
+fn event(event: &Event) -> EventFields {
+    let (reference, result_id) = match event.kind {
+        EventKind::HandedOff => (text(&event.result), None),
+        _ => (None, text(&event.result)),
+    };
+    EventFields {
+        event: event.kind.name(),
+        fence: (event.fence > 0).then_some(event.fence),
+        attempt_id: text(&event.attempt),
+        reference,
+        result_id,
+        source: text(&event.source),
+        observed_at: time(event.observed),
+        reason: text(&event.reason),
+        by: text(&event.by),
+        subject: text(&event.subject),
+    }
 }
 
-pub(super) fn compensations(operation: &Operation) -> Option<Vec<Value>> {
-    Some(note::COMPENSATIONS.get(operation)?.list.iter().map(|known| event(known, "recordedAt")).collect())
+pub(super) fn compensations(operation: &Operation) -> Vec<Compensation> {
+    let events = note::COMPENSATIONS.get(operation).unwrap_or_default().list;
+    events.iter().map(|known| Compensation { recorded_at: time(known.at), event: event(known) }).collect()
 }
 
 /// When the first `completed` ack arrived. One that committed at once leaves no note.
-pub(super) fn ack_attempted(report: &OperationReport) -> Option<String> {
+pub(super) fn ack_attempted(report: &OperationReport) -> Option<Timestamp> {
     let operation = &report.view.operation;
     let is_derivable =
         operation.settlement == Settlement::Acknowledged && operation.times.received >= report.history_since;
@@ -143,71 +148,88 @@ pub(super) fn not_recorded(report: &OperationReport) -> Vec<&'static str> {
 /// The record with its history and dead letters.
 #[must_use]
 pub fn full_record(report: &OperationReport) -> Map<String, Value> {
+    to_map(&detail(report))
+}
+
+pub(super) fn detail(report: &OperationReport) -> OperationDetail {
     let history = history::of(&report.view.operation);
-    let letters = report.letters.iter().map(|letter| {
-        object([
-            ("id", letter.id.text().into()),
-            ("partitionId", letter.partition.to_string().into()),
-            ("offset", letter.offset.0.into()),
-            ("failedAt", time(letter.failed).into()),
-        ])
+    let letters = report.letters.iter().map(|letter| DeadLetterLink {
+        id: letter.id.text(),
+        partition_id: letter.partition.to_string(),
+        offset: letter.offset.0,
+        failed_at: time(letter.failed),
     });
-    let mut record = record(&report.view);
-    record.extend(fields([
-        ("history", history.list.iter().map(|known| event(known, "at")).collect()),
-        ("historyOmitted", Some(history.omitted).filter(|count| *count > 0).into()),
-        ("ackAttemptedAt", ack_attempted(report).into()),
-        ("notRecorded", Some(not_recorded(report)).filter(|parts| !parts.is_empty()).into()),
-        ("deadLetters", letters.collect()),
-    ]));
-    record
+    OperationDetail {
+        record: OperationRecord { ack_attempted_at: ack_attempted(report), ..summary(&report.view) },
+        history: history
+            .list
+            .iter()
+            .map(|known| HistoryEvent { at: time(known.at), event: event(known) })
+            .collect(),
+        history_omitted: (history.omitted > 0).then_some(history.omitted),
+        not_recorded: not_recorded(report),
+        dead_letters: letters.collect(),
+        messages: None,
+        key: None,
+    }
 }
 
 /// The record as a step returns it.
 #[must_use]
 pub fn record(view: &OperationView) -> Map<String, Value> {
+    to_map(&summary(view))
+}
+
+fn progress(view: &OperationView) -> Progress {
+    let operation = &view.operation;
+    Progress {
+        handoff: operation.handoff.as_deref().map(str::to_owned),
+        attempt: attempt(view),
+        evidence: operation.evidence.as_ref().map(|known| evidence(view, known)),
+        reason: text(&operation.reason),
+    }
+}
+
+pub(super) fn summary(view: &OperationView) -> OperationRecord {
     let OperationView { operation, contract, .. } = view;
     let times = operation.times;
-    fields([
-        ("id", operation.id.text().into()),
-        ("queue", (&*view.queue).into()),
-        ("group", (&*view.group).into()),
-        ("scope", text(&contract.scope).into()),
-        (
-            "fingerprint",
-            json!({"version": contract.fingerprint_version, "sha256": hex(&operation.fingerprint)}),
-        ),
-        ("contractVersion", operation.version.into()),
-        ("requiredEffect", text(&contract.required_effect).into()),
-        ("state", Standing::of(operation).name().into()),
-        ("fence", operation.fence.into()),
-        ("ownedUntil", view.owned_until.map(wire_time).into()),
-        ("leaseExtensions", view.extensions.into()),
-        ("providerKey", operation.id.text().into()),
-        ("attempts", operation.attempts.into()),
-        ("failures", operation.failures.into()),
-        ("handoff", operation.handoff.as_deref().into()),
-        ("attempt", attempt(view).into()),
-        ("evidence", operation.evidence.as_ref().map(|known| evidence(view, known)).into()),
-        ("anomalies", anomalies(view)),
-        ("verdict", Verdict::of(operation).name().into()),
-        ("schemaVersion", note::SCHEMA_VERSION.get(operation).as_deref().into()),
-        ("ackAttemptedAt", note::ACK_ATTEMPT.time(operation).and_then(time).into()),
-        ("heartbeat", heartbeat(operation).into()),
-        ("compensations", compensations(operation).into()),
-        ("conflictsWith", note::CONFLICTS_WITH.get(operation).map(|id| id.text()).into()),
-        ("deliveries", operation.deliveries.iter().map(delivery).collect()),
-        ("ackedWithoutEvidenceAt", note::UNPROVEN_ACK.time(operation).and_then(time).into()),
-        ("inLane", operation.lane.is_some().into()),
-        ("reconciler", text(&contract.reconciler).into()),
-        ("reason", text(&operation.reason).into()),
-        ("decidedBy", text(&operation.decided_by).into()),
-        ("receivedAt", time(times.received).into()),
-        ("reservedAt", time(times.reserved).into()),
-        ("effectAt", time(times.effect).into()),
-        ("settledAt", time(times.settled).into()),
-        ("retentionExpiresAt", view.kept_until.map(wire_time).into()),
-    ])
+    OperationRecord {
+        id: operation.id.text(),
+        queue: view.queue.to_string(),
+        group: view.group.to_string(),
+        scope: text(&contract.scope),
+        fingerprint: IntentFingerprint {
+            version: contract.fingerprint_version,
+            sha256: hex(&operation.fingerprint),
+        },
+        contract_version: operation.version,
+        required_effect: text(&contract.required_effect),
+        state: OperationState(Standing::of(operation).name()),
+        verdict: OperationVerdict(Verdict::of(operation).name()),
+        fence: operation.fence,
+        owned_until: view.owned_until.map(Timestamp),
+        lease_extensions: view.extensions,
+        provider_key: operation.id.text(),
+        attempts: operation.attempts,
+        failures: operation.failures,
+        progress: progress(view),
+        anomalies: anomalies(view),
+        schema_version: note::SCHEMA_VERSION.get(operation).map(String::from),
+        ack_attempted_at: note::ACK_ATTEMPT.time(operation).and_then(time),
+        heartbeat: heartbeat(operation),
+        compensations: compensations(operation),
+        conflicts_with: note::CONFLICTS_WITH.get(operation).map(|id| id.text()),
+        deliveries: operation.deliveries.iter().map(delivery).collect(),
+        acked_without_evidence_at: note::UNPROVEN_ACK.time(operation).and_then(time),
+        in_lane: operation.lane.is_some(),
+        reconciler: text(&contract.reconciler),
+        decided_by: text(&operation.decided_by),
+        received_at: time(times.received),
+        reserved_at: time(times.reserved),
+        effect_at: time(times.effect),
+        settled_at: time(times.settled),
+        retention_expires_at: view.kept_until.map(Timestamp),
+    }
 }
 
 /// Appends what a worker is told with its message. Written at once: it is there for every message of a pop.
@@ -221,14 +243,7 @@ pub(super) fn put_delivered(out: &mut Vec<u8>, admitted: &Admitted) {
     out.extend_from_slice(b",\"providerKey\":");
     put_uuid(out, admitted.operation.0);
     if let Some(view) = &admitted.past {
-        let operation = &view.operation;
-        let past = [
-            ("handoff", operation.handoff.as_deref().into()),
-            ("attempt", attempt(view).into()),
-            ("evidence", operation.evidence.as_ref().map(|known| evidence(view, known)).into()),
-            ("reason", text(&operation.reason).into()),
-        ];
-        for (name, value) in past.iter().filter(|(_, value): &&(&str, Value)| !value.is_null()) {
+        for (name, value) in to_map(&progress(view)) {
             out.extend_from_slice(format!(",\"{name}\":{value}").as_bytes());
         }
     }

@@ -2,9 +2,10 @@
 //!
 //! Must not: say more than the record does.
 
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::contract::show_version;
+use super::model::{DeliveryCount, OperationState, OperationVerdict, Statement, StatementFields};
 use super::record::{
     ack_attempted, compensations, delivery, evidence, is_source_uncertain, not_recorded, time,
 };
@@ -16,20 +17,23 @@ use crate::broker::state::ledger::report::OperationReport;
 use crate::format::contract::Boundary;
 use crate::format::ledger::{Effect, Operation, Settlement};
 use crate::format::note;
+use crate::service::json::schema::to_value;
+use crate::service::json::wire_time;
+use crate::types::WallTime;
 
 /// The statement in words and fields.
 #[must_use]
 pub fn statement(view: &OperationView) -> Value {
-    compose(view, None)
+    to_value(&compose(view, None))
 }
 
 /// The statement with the contract version that it cites, and with what was not recorded.
 #[must_use]
 pub fn full_statement(report: &OperationReport) -> Value {
-    compose(&report.view, Some(report))
+    to_value(&compose(&report.view, Some(report)))
 }
 
-fn compose(view: &OperationView, report: Option<&OperationReport>) -> Value {
+pub(crate) fn compose(view: &OperationView, report: Option<&OperationReport>) -> Statement {
     let operation = &view.operation;
     let missing = missing(view);
     let name = match view.contract.required_effect.as_str() {
@@ -40,32 +44,32 @@ fn compose(view: &OperationView, report: Option<&OperationReport>) -> Value {
         [] => complete(&name, view),
         missing => format!("{name} is not complete: {}.", missing.join("; ")),
     };
-    json!({
-        "complete": missing.is_empty(),
-        "verdict": Verdict::of(operation).name(),
-        "statement": std::iter::once(text).chain(remarks(view, report)).collect::<Vec<_>>().join(" "),
-        "contract": report.and_then(|report| report.cited.as_ref()).map(show_version),
-        "notRecorded": report.map(not_recorded),
-        "missing": missing,
-        "fields": {
-            "operationId": operation.id.text(),
-            "state": Standing::of(operation).name(),
-            "contractVersion": operation.version,
-            "commitBoundary": match view.contract.boundary {
+    Statement {
+        complete: missing.is_empty(),
+        verdict: OperationVerdict(Verdict::of(operation).name()),
+        statement: std::iter::once(text).chain(remarks(view, report)).collect::<Vec<_>>().join(" "),
+        contract: report.and_then(|report| report.cited.as_ref()).map(show_version),
+        not_recorded: report.map(not_recorded),
+        missing,
+        fields: StatementFields {
+            operation_id: operation.id.text(),
+            state: OperationState(Standing::of(operation).name()),
+            contract_version: operation.version,
+            commit_boundary: match view.contract.boundary {
                 Boundary::Confirmed => "effect_confirmed",
                 Boundary::Handoff => "pending_effect",
             },
-            "handoff": operation.handoff.as_deref(),
-            "evidence": operation.evidence.as_ref().map(|known| evidence(view, known)),
-            "acknowledgedAt": is_acknowledged(operation).then(|| time(operation.times.settled)).flatten(),
-            "ackAttemptedAt": report.and_then(ack_attempted),
-            "schemaVersion": note::SCHEMA_VERSION.get(operation).as_deref(),
-            "resultIds": result_ids(operation).as_slice(),
-            "compensations": compensations(operation).unwrap_or_default(),
-            "deliveries": deliveries(operation),
-            "anomalies": note::contrary_results(operation).map(|known| evidence(view, known)).collect::<Value>(),
+            handoff: operation.handoff.as_deref().map(str::to_owned),
+            evidence: operation.evidence.as_ref().map(|known| evidence(view, known)),
+            acknowledged_at: is_acknowledged(operation).then(|| time(operation.times.settled)).flatten(),
+            ack_attempted_at: report.and_then(ack_attempted),
+            schema_version: note::SCHEMA_VERSION.get(operation).map(String::from),
+            result_ids: result_ids(operation).into_iter().map(str::to_owned).collect(),
+            compensations: compensations(operation),
+            deliveries: deliveries(operation),
+            anomalies: note::contrary_results(operation).map(|known| evidence(view, known)).collect(),
         },
-    })
+    }
 }
 
 /// Sentences that qualify the statement.
@@ -81,7 +85,7 @@ fn remarks(view: &OperationView, report: Option<&OperationReport>) -> Vec<String
         }
     }
     for event in note::COMPENSATIONS.get(&view.operation).unwrap_or_default().list {
-        let at = time(event.at).unwrap_or_default();
+        let at = at(event.at);
         remarks.push(format!("Compensation {:?} was recorded by {:?} at {at}.", event.result, event.by));
     }
     if report.is_some_and(|report| report.cited.is_none()) {
@@ -91,7 +95,7 @@ fn remarks(view: &OperationView, report: Option<&OperationReport>) -> Vec<String
 }
 
 /// The operation's messages. The one that was acknowledged keeps the delivery count it had then.
-fn deliveries(operation: &Operation) -> Value {
+fn deliveries(operation: &Operation) -> Vec<DeliveryCount> {
     let credited = note::ACKNOWLEDGED.get(operation);
     let each = operation.deliveries.iter().map(|known| {
         let same = credited
@@ -101,13 +105,16 @@ fn deliveries(operation: &Operation) -> Value {
     each.collect()
 }
 
+fn at(when: WallTime) -> String {
+    time(when).map(|_| wire_time(when)).unwrap_or_default()
+}
+
 fn is_acknowledged(operation: &Operation) -> bool {
     matches!(operation.settlement, Settlement::Acknowledged | Settlement::ByLane)
 }
 
 fn complete(name: &str, view: &OperationView) -> String {
     let operation = &view.operation;
-    let at = |when| time(when).unwrap_or_default();
     let version = operation.version;
     let effect = match (&operation.evidence, &operation.handoff) {
         (Some(evidence), _) => {

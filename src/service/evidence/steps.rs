@@ -9,10 +9,10 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use serde::de::IgnoredAny;
-use serde_json::{Map, Value, json};
 
 use super::contract::VALUE_BYTES_MAX;
-use super::record::record;
+use super::model::{StepResponse, StepResult};
+use super::record::summary;
 use crate::broker::command::{OperationView, OwnerProof, StepRequest, StepVerdict};
 use crate::broker::evidence::annotation::{Annotation, AnyStep, Outcome, Rejection, TakeSteps};
 use crate::broker::evidence::decisions::{Subject, explain, is_decision};
@@ -21,7 +21,8 @@ use crate::config::Limits;
 use crate::format::ledger::Evidence;
 use crate::format::note::{Event, EventKind};
 use crate::service::error::clip;
-use crate::service::json::{Count, Items, Text, envelope, given, wire_time};
+use crate::service::json::schema::{Timestamp, to_value};
+use crate::service::json::{Count, Items, Text, envelope, given};
 use crate::service::names::uuid;
 use crate::service::permissions::decided_operation;
 use crate::service::time::{bad_time, instant};
@@ -32,23 +33,39 @@ use crate::types::{LeaseId, OperationId, OwnerToken, WallTime};
 const CLAIM_SECONDS: u32 = 60;
 
 envelope!(
-    /// Whatever a step may carry. The first two are for those that no path names.
-    strict Asked {
-        "operationId" operation: Option<Text<'a>>,
-        "step" step: Option<Text<'a>>,
+    /// An evidence step. Each step accepts only the fields listed for its own route.
+    strict EvidenceStep {
+        /// The operation's id.
+        "operationId" operation: Option<Text<'a>> [required] => {"format": "uuid"},
+        /// The step's name, as in the path of its own route.
+        "step" step: Option<Text<'a>> [required] => {"enum": step_names()},
+        /// Returned by `reserve`, `claim` and a pop with `reserve=true`.
         "ownerToken" token: Option<Text<'a>>,
+        /// The operation's fence, as last seen by the caller.
         "fence" fence: Option<Count>,
+        /// The lease on the operation's message.
         "leaseId" lease: Option<Text<'a>>,
-        "seconds" seconds: Option<Count>,
+        /// The duration of a claim. The default is 60.
+        "seconds" seconds: Option<Count> => {"minimum": 1},
+        /// Where the data needed to resume is stored.
         "reference" reference: Option<Text<'a>>,
+        /// The caller's id for a call to the provider.
         "attemptId" attempt: Option<Text<'a>>,
+        /// The provider's id of the result, such as a charge id.
         "resultId" result: Option<Text<'a>>,
+        /// The system that reported the result.
         "source" source: Option<Text<'a>>,
-        "observedAt" observed: Option<Text<'a>>,
-        "outcome" outcome: Option<Text<'a>>,
+        /// When the result was observed.
+        "observedAt" observed: Option<Text<'a>> => {"format": "date-time"},
+        /// What the reconciler found.
+        "outcome" outcome: Option<Text<'a>> => {"enum": ["happened", "did_not_happen"]},
+        /// Who established the outcome.
         "reconciler" reconciler: Option<Text<'a>>,
+        /// Why, in a short text without sensitive data.
         "reason" reason: Option<Text<'a>>,
+        /// Who made the decision.
         "by" by: Option<Text<'a>>,
+        /// A description of the progress so far.
         "progress" progress: Option<Text<'a>>,
     }
 );
@@ -77,12 +94,16 @@ const ANNOTATIONS: [(&str, &[&str]); 2] = [
     ("compensate", &["resultId", "source", "observedAt", "by", "reason"]),
 ];
 
+fn step_names() -> Vec<&'static str> {
+    STEPS.iter().map(|(name, ..)| *name).chain(ANNOTATIONS.map(|(name, _)| name)).collect()
+}
+
 /// A field that may be there.
 type Field<'a> = Option<Option<Text<'a>>>;
 
 /// Reads the fields of one step. Its errors begin with where it stands.
 struct Reader<'f, 'a> {
-    asked: &'f Asked<'a>,
+    asked: &'f EvidenceStep<'a>,
     at: String,
 }
 
@@ -231,7 +252,7 @@ pub(super) fn proof(token: &str, fence: u64) -> Option<OwnerProof> {
     Some(OwnerProof { fence, token: OwnerToken(uuid(token)?) })
 }
 
-impl Asked<'_> {
+impl EvidenceStep<'_> {
     /// The step's name, operation id and outcome as they were sent, for the audit log.
     pub(crate) fn summary(&self) -> Option<(&str, &str, Option<&str>)> {
         Some((given(&self.step)?, given(&self.operation)?, given(&self.outcome)))
@@ -309,7 +330,7 @@ pub(super) fn operation_id(text: &str) -> OperationId {
 }
 
 /// Like `any_requests`, where only steps that change the state are allowed.
-pub(crate) fn requests(steps: &Items<Asked<'_>>, limits: &Limits) -> Result<Vec<StepRequest>, Error> {
+pub(crate) fn requests(steps: &Items<EvidenceStep<'_>>, limits: &Limits) -> Result<Vec<StepRequest>, Error> {
     let transition = |(index, step): (usize, AnyStep)| {
         step.into_transition().ok_or_else(|| {
 Error::bad_request(format!("steps[{index}]: heartbeat and compensate cannot be part of this request; send them separately"))
@@ -319,7 +340,10 @@ Error::bad_request(format!("steps[{index}]: heartbeat and compensate cannot be p
 }
 
 /// The requests of a list of steps that name their operations.
-pub(crate) fn any_requests(Items(steps): &Items<Asked<'_>>, limits: &Limits) -> Result<Vec<AnyStep>, Error> {
+pub(crate) fn any_requests(
+    Items(steps): &Items<EvidenceStep<'_>>,
+    limits: &Limits,
+) -> Result<Vec<AnyStep>, Error> {
     let limit = limits.pop_batch_max as usize;
     if steps.len() > limit {
         return Err(Error::bad_request(format!(
@@ -327,7 +351,7 @@ pub(crate) fn any_requests(Items(steps): &Items<Asked<'_>>, limits: &Limits) -> 
             steps.len()
         )));
     }
-    let request = |(index, asked): (usize, &Asked<'_>)| {
+    let request = |(index, asked): (usize, &EvidenceStep<'_>)| {
         let at = format!("steps[{index}]: ");
         let missing = |name: &str| Error::bad_request(format!("{at}{name} is required"));
         let id = given(&asked.operation).ok_or_else(|| missing("operationId"))?;
@@ -343,8 +367,8 @@ impl Service {
         &self,
         id: &str,
         name: &str,
-        asked: &Asked<'_>,
-    ) -> Result<Map<String, Value>, Error> {
+        asked: &EvidenceStep<'_>,
+    ) -> Result<StepResponse, Error> {
         let request = asked.request(id, name, String::new(), &[], &self.config.limits)?;
         let outcome = self
             .take_steps(vec![request])
@@ -354,7 +378,7 @@ impl Service {
         let operation = told(&outcome.verdict).ok_or_else(no_such_operation)?;
         match outcome.rejection {
             None => Ok(operation),
-            Some(rejection) => Err(rejected(rejection).with("operation", operation)),
+            Some(rejection) => Err(rejected(rejection).with("operation", to_value(&operation))),
         }
     }
 
@@ -386,12 +410,17 @@ impl Service {
 }
 
 /// The verdict on one of many steps, unless it was rejected.
-pub(crate) fn result(verdict: &StepVerdict) -> Value {
+pub(crate) fn result(verdict: &StepVerdict) -> StepResult {
     let Some(operation) = told(verdict) else {
         let (code, text) = NO_SUCH_OPERATION;
-        return json!({"success": false, "code": code, "error": text});
+        return StepResult {
+            success: false,
+            code: Some(code),
+            error: Some(text.to_owned()),
+            operation: None,
+        };
     };
-    json!({"success": true, "operation": operation})
+    StepResult { success: true, code: None, error: None, operation: Some(operation) }
 }
 
 /// Code and text for an operation that is not there.
@@ -407,16 +436,13 @@ pub(super) fn no_such_operation() -> Error {
 }
 
 /// The record of a step's operation, with what only this answer says.
-pub(crate) fn told(verdict: &StepVerdict) -> Option<Map<String, Value>> {
+pub(crate) fn told(verdict: &StepVerdict) -> Option<StepResponse> {
     let view = verdict.view.as_deref()?;
-    let mut record = record(view);
-    if let Some(token) = verdict.token {
-        record.insert("ownerToken".to_owned(), token.text().into());
-    }
-    if let Some(time) = view.call_before {
-        record.insert("callBefore".to_owned(), wire_time(time).into());
-    }
-    Some(record)
+    Some(StepResponse {
+        record: summary(view),
+        owner_token: verdict.token.map(|token| token.text()),
+        call_before: view.call_before.map(Timestamp),
+    })
 }
 
 pub(crate) fn refused(refusal: Refusal, kind: StepKind) -> Error {
@@ -446,7 +472,12 @@ fn rejected(rejection: Rejection) -> Error {
 }
 
 /// One result of a batch.
-pub(crate) fn batch_result(outcome: &Outcome) -> Value {
+pub(crate) fn batch_result(outcome: &Outcome) -> StepResult {
     let Some(error) = outcome.rejection.map(rejected) else { return result(&outcome.verdict) };
-    json!({"success": false, "code": error.code(), "error": error.into_text(), "operation": told(&outcome.verdict)})
+    StepResult {
+        success: false,
+        code: Some(error.code()),
+        error: Some(error.into_text()),
+        operation: told(&outcome.verdict),
+    }
 }

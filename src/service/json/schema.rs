@@ -80,6 +80,11 @@ pub(crate) fn to_value(body: &impl Serialize) -> Value {
     serde_json::to_value(body).expect("response types have only string keys")
 }
 
+/// The fields of a response struct.
+pub(crate) fn to_map(body: &impl Serialize) -> Map<String, Value> {
+    to_value(body).as_object_mut().map(std::mem::take).unwrap_or_default()
+}
+
 /// A field of an `envelope!` or of `parameters!`.
 pub(crate) struct Property {
     name: &'static str,

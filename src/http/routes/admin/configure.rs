@@ -2,25 +2,28 @@
 
 use std::time::Duration;
 
-use hyper::StatusCode;
-use serde_json::{Value, json};
-
-use crate::broker::command::ConfigureReply;
-use crate::broker::policy::QueuePolicy;
-use crate::http::codec::response::{Reply, json_response, json_value};
+use crate::http::codec::parameters::parameters;
+use crate::http::codec::response::{Reply, json_value};
+use crate::http::model::resources::{QueueConfigured, QueueDeleted};
 use crate::http::routes::evidence::ended::EndingContracts;
-use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
-use crate::service::configure::{Configured, options_with_policy};
+use crate::http::routing::{Level, Request, Route, Strictness};
+use crate::service::configure::{ConfigureRequest, Configured, QueueSettings};
 use crate::service::names::check_names;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::post("/api/v1/configure", Level::ReadWrite, configure)
+            .id("configureQueue")
             .summary("Create or change a queue")
+            .body::<ConfigureRequest>()
+            .returns::<QueueConfigured>()
             .example_body(CONFIGURE_EXAMPLE)
             .strictness(Strictness::DryRun),
         Route::delete("/api/v1/resources/queues/{queue}", Level::Admin, delete)
+            .id("deleteQueue")
             .summary("Delete a queue")
+            .query::<DeleteQuery>()
+            .returns::<QueueDeleted>()
             .example_query("force=false"),
     ]
 }
@@ -38,25 +41,23 @@ async fn configure(request: &mut Request) -> Reply {
     let received = request.json_body().await?;
     let app = &*request.app;
     let Configured { queue, reply, policy, warnings } = app.configure(&received.bytes).await?;
-    let mut body = answer(&queue, &reply, &policy);
-    if let Some(body) = body.as_object_mut().filter(|_| !warnings.is_empty()) {
-        body.insert("warnings".to_owned(), warnings.into());
-    }
-    Ok(json_value(&body))
+    Ok(json_value(&QueueConfigured {
+        configured: true,
+        queue_id: reply.queue.to_string(),
+        partition_id: None,
+        queue: &queue,
+        namespace: &reply.namespace,
+        task: &reply.task,
+        storage: "segments",
+        options: QueueSettings::new(&reply.namespace, &reply.task, &reply.options, &policy),
+        warnings,
+    }))
 }
 
-fn answer(queue: &str, reply: &ConfigureReply, policy: &QueuePolicy) -> Value {
-    json!({
-        "configured": true,
-        "queueId": reply.queue.to_string(),
-        "partitionId": null,
-        "queue": queue,
-        "namespace": reply.namespace,
-        "task": reply.task,
-        "storage": "segments",
-        "options": options_with_policy(&reply.namespace, &reply.task, &reply.options, policy),
-    })
-}
+parameters!(DeleteQuery {
+    /// Delete even if a contract has unsettled operations.
+    "force" force: bool,
+});
 
 /// Deletes a queue: 200 whether or not it was there.
 async fn delete(request: &mut Request) -> Reply {
@@ -64,14 +65,10 @@ async fn delete(request: &mut Request) -> Reply {
     let queue = request.param("queue")?;
     let handle = app.handle()?;
     check_names(&queue, "", "", app.config.limits.name_bytes)?;
-    let force = query.flag("force").map_err(ApiError::bad_request)?;
+    let DeleteQuery { force } = DeleteQuery::read(query)?;
     app.check_override(Some(&queue), None).await?;
     let ending = EndingContracts::find(app, Some(&queue), None).await?;
     let existed = app.within(Duration::ZERO, handle.delete_queue(queue.clone(), force)).await?;
-    let mut body = json!({"deleted": true, "queue": queue, "existed": existed});
-    ending.report(&mut body);
-    if !existed && let Some(body) = body.as_object_mut() {
-        body.insert("message".to_owned(), Value::from("there was no such queue"));
-    }
-    Ok(json_response(StatusCode::OK, body.to_string().into_bytes()))
+    let message = (!existed).then_some("there was no such queue");
+    Ok(json_value(&QueueDeleted { deleted: true, queue, existed, message, contracts: ending.report() }))
 }

@@ -4,47 +4,74 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use hyper::StatusCode;
-use serde_json::{Map, Value, json};
+use schemars::JsonSchema;
+use serde_json::Value;
 
-use super::resources::{age, rendered, survey, whole};
+use super::resources::{age, rendered, survey};
 use crate::broker::command::{GroupChange, GroupReply, SeekTo};
 use crate::broker::survey::{GroupRow, SurveyQuery};
 use crate::broker::unreadable::SeekOffset;
 use crate::format::delta::StartPolicy;
 use crate::http::App;
-use crate::http::codec::response::{Reply, json_response, json_value};
+use crate::http::codec::parameters::{Seconds, non_negative, parameters};
+use crate::http::codec::response::{Reply, json_status, json_value};
+use crate::http::model::groups::{
+    ConsumerGroup, GroupCursor, GroupCursors, GroupDeleted, GroupState, LaggingPartition, SeekFailure,
+    SeekOutcome, SeekResponse, SubscriptionChanged,
+};
 use crate::http::routes::evidence::ended::EndingContracts;
 use crate::http::routing::lists::Rows;
 use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
 use crate::service::error::clip;
-use crate::service::json::{Object, parse, wire_time};
+use crate::service::json::schema::Timestamp;
+use crate::service::json::{Count, Object, parse};
 use crate::service::names::check_names;
 use crate::service::time::{bad_time, instant};
-use crate::types::{Offset, QUEUE_MODE_GROUP};
+use crate::types::{Offset, QUEUE_MODE_GROUP, WallTime};
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::get("/api/v1/consumer-groups", Level::ReadOnly, list)
+            .id("listConsumerGroups")
             .summary("Consumer groups by queue")
+            .returns::<Vec<ConsumerGroup>>()
             .listing(),
         Route::get("/api/v1/consumer-groups/lagging", Level::ReadOnly, lagging)
+            .id("listLaggingPartitions")
             .summary("Partitions in which a group is behind")
+            .query::<LagQuery>()
+            .returns::<Vec<LaggingPartition>>()
             .example_query("minLagSeconds=3600")
             .listing(),
         Route::get("/api/v1/consumer-groups/{group}", Level::ReadOnly, detail)
-            .summary("A consumer group's cursors")
+            .id("getConsumerGroup")
+            .summary("A consumer group's cursors, by queue")
+            .returns::<BTreeMap<String, GroupCursors>>()
             .listing(),
         Route::delete("/api/v1/consumer-groups/{group}", Level::Admin, delete)
-            .summary("Forget a consumer group's cursors in all queues")
+            .id("deleteConsumerGroup")
+            .summary("Delete a consumer group from all queues")
+            .query::<DeleteQuery>()
+            .returns::<GroupDeleted>()
             .example_query("deleteMetadata=true&force=false"),
         Route::post("/api/v1/consumer-groups/{group}/subscription", Level::ReadWrite, subscription)
-            .summary("Where a consumer group begins in partitions that it has not met")
+            .id("setSubscription")
+            .summary("Set where a consumer group starts in partitions that it has not read")
+            .body::<SubscriptionRequest>()
+            .returns::<SubscriptionChanged>()
             .example_body(r#"{"subscriptionTimestamp":"2026-11-30T12:00:00Z"}"#),
         Route::delete("/api/v1/consumer-groups/{group}/queues/{queue}", Level::Admin, delete)
-            .summary("Forget a consumer group's cursors in a queue")
+            .id("deleteConsumerGroupFromQueue")
+            .summary("Delete a consumer group from a queue")
+            .query::<DeleteQuery>()
+            .returns::<GroupDeleted>()
             .example_query("deleteMetadata=true&force=false"),
         Route::post("/api/v1/consumer-groups/{group}/queues/{queue}/seek", Level::ReadWrite, seek)
+            .id("seekQueue")
             .summary("Move a consumer group's cursors in a queue")
+            .body::<SeekRequest>()
+            .returns::<SeekResponse>()
+            .responds::<SeekFailure>(StatusCode::NOT_FOUND, "There is no such queue or partition.")
             .example_body(SEEK_EXAMPLE)
             .strictness(Strictness::Query),
         Route::post(
@@ -52,7 +79,11 @@ pub(super) fn routes() -> Vec<Route> {
             Level::ReadWrite,
             seek,
         )
+        .id("seekPartition")
         .summary("Move a consumer group's cursor in a partition")
+        .optional_body::<SeekRequest>()
+        .returns::<SeekResponse>()
+        .responds::<SeekFailure>(StatusCode::NOT_FOUND, "There is no such queue or partition.")
         .example_body(r#"{"timestamp":"2026-11-30T12:00:00Z","toEnd":false,"offset":null,"skip":false}"#)
         .strictness(Strictness::Query),
     ]
@@ -61,7 +92,7 @@ pub(super) fn routes() -> Vec<Route> {
 const SEEK_EXAMPLE: &str = r#"{"timestamp":"2026-11-30T12:00:00Z","toEnd":false}"#;
 
 /// Seconds behind from which a partition is listed where the request does not say.
-const LAG_DEFAULT: u32 = 3600;
+const LAG_DEFAULT: u64 = 3600;
 /// Seconds behind above which a group is called lagging.
 const LAGGING_SECONDS: u64 = 300;
 
@@ -69,66 +100,71 @@ const LAGGING_SECONDS: u64 = 300;
 async fn list(request: &mut Request) -> Reply {
     let app = &*request.app;
     let survey = survey(app, SurveyQuery { groups: true, ..SurveyQuery::default() }).await?;
-    let row = |row: &GroupRow| {
-        let seconds = age(survey.now, row.unread_since).unwrap_or(0);
-        let state = match (seconds > LAGGING_SECONDS, row.consumed) {
-            (true, _) => "Lagging",
-            (false, true) => "Stable",
-            (false, false) => "Dead",
-        };
-        let (mode, time) = match row.start {
-            StartPolicy::All => ("all", None),
-            StartPolicy::From(time) => ("new", Some(wire_time(time))),
-        };
-        json!({
-            "name": &*row.name,
-            "topics": [&*row.queue],
-            "queueName": &*row.queue,
-            "members": row.cursors,
-            "partitionCursors": row.cursors,
-            "partitionsWithLag": row.lagging,
-            "totalLag": row.lag,
-            "maxTimeLag": seconds,
-            "state": state,
-            "storage": "segments",
-            "subscriptionMode": mode,
-            "subscriptionTimestamp": time,
-            "subscriptionCreatedAt": wire_time(row.created),
-            "conflation": row.conflating,
-        })
-    };
-    Ok(rendered(&survey, &Rows(|| survey.groups.iter().map(row))))
+    Ok(rendered(&survey, &Rows(|| survey.groups.iter().map(|row| listed(row, survey.now)))))
 }
+
+fn listed(row: &GroupRow, now: WallTime) -> ConsumerGroup<'_> {
+    let seconds = age(now, row.unread_since).unwrap_or(0);
+    let state = match (seconds > LAGGING_SECONDS, row.consumed) {
+        (true, _) => GroupState::Lagging,
+        (false, true) => GroupState::Stable,
+        (false, false) => GroupState::Dead,
+    };
+    let (mode, time) = match row.start {
+        StartPolicy::All => ("all", None),
+        StartPolicy::From(time) => ("new", Some(Timestamp(time))),
+    };
+    ConsumerGroup {
+        name: &row.name,
+        topics: [&row.queue],
+        queue_name: &row.queue,
+        members: row.cursors,
+        partition_cursors: row.cursors,
+        partitions_with_lag: row.lagging,
+        total_lag: row.lag,
+        max_time_lag: seconds,
+        state,
+        storage: "segments",
+        subscription_mode: mode,
+        subscription_timestamp: time,
+        subscription_created_at: Timestamp(row.created),
+        conflation: row.conflating,
+    }
+}
+
+parameters!(LagQuery {
+    /// Minimum age of the oldest unconsumed message. The default is 3600.
+    "minLagSeconds" min_lag_seconds: Seconds,
+});
 
 /// `GET /api/v1/consumer-groups/lagging`: a bare array of partitions in which a group is behind, furthest first.
 async fn lagging(request: &mut Request) -> Reply {
     let (app, query) = (&*request.app, &request.query()?);
-    let seconds = whole(query, "minLagSeconds", LAG_DEFAULT)? as u64;
+    let seconds =
+        non_negative("minLagSeconds", LagQuery::read(query)?.min_lag_seconds.0)?.unwrap_or(LAG_DEFAULT);
     let pairs = app.config.limits.list_rows as usize;
     let unread_us = Some(seconds.saturating_mul(1_000_000));
     let survey = survey(app, SurveyQuery { pairs, unread_us, ..SurveyQuery::default() }).await?;
-    let rows: Vec<Value> = survey
+    let rows: Vec<_> = survey
         .pairs
         .iter()
         .filter_map(|row| {
             let behind = age(survey.now, row.unread_since).unwrap_or(0);
-            (behind >= seconds).then(|| {
-                json!({
-                    "consumer_group": &*row.group,
-                    "queue_name": &*row.queue,
-                    "partition_name": &*row.partition,
-                    "partition_id": row.id.to_string(),
-                    "worker_id": row.lease.map(|lease| lease.text()),
-                    "offset_lag": row.lag,
-                    "time_lag_seconds": behind,
-                    "lag_hours": behind / 3600,
-                    "oldest_unconsumed_at": row.unread_since.map(wire_time),
-                    "last_consumed_at": null,
-                })
+            (behind >= seconds).then(|| LaggingPartition {
+                consumer_group: &row.group,
+                queue_name: &row.queue,
+                partition_name: &row.partition,
+                partition_id: row.id.to_string(),
+                worker_id: row.lease.map(|lease| lease.text()),
+                offset_lag: row.lag,
+                time_lag_seconds: behind,
+                lag_hours: behind / 3600,
+                oldest_unconsumed_at: row.unread_since.map(Timestamp),
+                last_consumed_at: None,
             })
         })
         .collect();
-    Ok(rendered(&survey, &Value::Array(rows)))
+    Ok(rendered(&survey, &rows))
 }
 
 /// `GET /api/v1/consumer-groups/{group}`: an object by queue; empty for a group that is nowhere.
@@ -139,24 +175,24 @@ async fn detail(request: &mut Request) -> Reply {
     let pairs = app.config.limits.list_rows as usize;
     let query = SurveyQuery { group: Some(group), groups: true, pairs, ..SurveyQuery::default() };
     let survey = survey(app, query).await?;
-    let mut partitions: BTreeMap<&str, Vec<Value>> = BTreeMap::new();
+    let mut partitions: BTreeMap<&str, Vec<_>> = BTreeMap::new();
     for row in &survey.pairs {
-        partitions.entry(&row.queue).or_default().push(json!({
-            "partition": &*row.partition,
-            "workerId": row.lease.map(|lease| lease.text()),
-            "lastConsumedAt": null,
-            "totalConsumed": row.next.0,
-            "offsetLag": row.lag,
-            "timeLagSeconds": age(survey.now, row.unread_since).unwrap_or(0),
-            "leaseActive": row.lease.is_some(),
-        }));
+        partitions.entry(&row.queue).or_default().push(GroupCursor {
+            partition: &row.partition,
+            worker_id: row.lease.map(|lease| lease.text()),
+            last_consumed_at: None,
+            total_consumed: row.next.0,
+            offset_lag: row.lag,
+            time_lag_seconds: age(survey.now, row.unread_since).unwrap_or(0),
+            lease_active: row.lease.is_some(),
+        });
     }
-    let mut queues = Map::new();
+    let mut queues = BTreeMap::new();
     for row in &survey.groups {
         let partitions = partitions.remove(&*row.queue).unwrap_or_default();
-        queues.insert(row.queue.to_string(), json!({"conflation": row.conflating, "partitions": partitions}));
+        queues.insert(&*row.queue, GroupCursors { conflation: row.conflating, partitions });
     }
-    Ok(rendered(&survey, &Value::Object(queues)))
+    Ok(rendered(&survey, &queues))
 }
 
 async fn change(app: &App, change: GroupChange) -> Result<GroupReply, ApiError> {
@@ -173,6 +209,27 @@ async fn seek_offset(app: &App, seek: SeekOffset) -> Result<GroupReply, ApiError
     })
 }
 
+/// Sets where a consumer group starts.
+#[derive(JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SubscriptionRequest {
+    /// Messages stored before this time are skipped.
+    #[schemars(with = "Timestamp")]
+    subscription_timestamp: String,
+}
+
+impl SubscriptionRequest {
+    fn read(body: &Object) -> Result<Self, ApiError> {
+        match body.get("subscriptionTimestamp") {
+            Some(Value::String(text)) if !text.is_empty() => {
+                Ok(Self { subscription_timestamp: text.clone() })
+            }
+            _ => Err(ApiError::bad_request("subscriptionTimestamp is required: an ISO timestamp")),
+        }
+    }
+}
+
 /// `POST /api/v1/consumer-groups/{group}/subscription`
 async fn subscription(request: &mut Request) -> Reply {
     let received = request.receive().await?;
@@ -181,10 +238,7 @@ async fn subscription(request: &mut Request) -> Reply {
     let limits = &app.config.limits;
     check_names("", "", &group, limits.name_bytes)?;
     let body: Object = parse(&received.bytes, limits.json_depth, "subscription")?;
-    let text = match body.get("subscriptionTimestamp") {
-        Some(Value::String(text)) if !text.is_empty() => text.clone(),
-        _ => return Err(ApiError::bad_request("subscriptionTimestamp is required: an ISO timestamp")),
-    };
+    let text = SubscriptionRequest::read(&body)?.subscription_timestamp;
     let Some(start) = instant(&text) else { return Err(bad_time("subscriptionTimestamp", &text).into()) };
     if group == QUEUE_MODE_GROUP {
         return Err(ApiError::bad_request(
@@ -192,12 +246,64 @@ async fn subscription(request: &mut Request) -> Reply {
         ));
     }
     let reply = change(app, GroupChange::Subscribe { group: group.clone(), start }).await?;
-    Ok(json_value(&json!({
-        "success": true,
-        "consumerGroup": group,
-        "newTimestamp": text,
-        "rowsUpdated": reply.changed,
-    })))
+    Ok(json_value(&SubscriptionChanged {
+        success: true,
+        consumer_group: group,
+        new_timestamp: text,
+        rows_updated: reply.changed,
+    }))
+}
+
+/// The new position: exactly one of `toEnd`, `timestamp` and `offset`.
+#[derive(JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SeekRequest<'a> {
+    /// Move past the newest message.
+    #[schemars(with = "Option<bool>")]
+    to_end: bool,
+    /// Move to the first message stored at or after this time.
+    #[schemars(with = "Option<Timestamp>")]
+    timestamp: Option<String>,
+    /// Move to this offset. Only for a single partition.
+    #[schemars(with = "Option<Count>")]
+    offset: Option<&'a Value>,
+    /// Under a contract: allow skipping messages that have no evidence.
+    #[schemars(with = "Option<bool>")]
+    skip: bool,
+}
+
+impl<'a> SeekRequest<'a> {
+    fn read(body: &'a Object) -> Result<Self, ApiError> {
+        if let Some((key, _)) = body.0.iter().find(|(key, value)| {
+            !["toEnd", "timestamp", "offset", "skip"].contains(&key.as_str()) && !value.is_null()
+        }) {
+            let key = clip(key, 100);
+            return Err(ApiError::bad_request(format!(
+                "{key} is unknown. Must specify toEnd=true or a timestamp"
+            )));
+        }
+        let skip = match body.get("skip") {
+            None | Some(Value::Null | Value::Bool(false)) => false,
+            Some(Value::Bool(true)) => true,
+            Some(_) => return Err(ApiError::bad_request("skip must be true or false")),
+        };
+        let timestamp = match body.get("timestamp") {
+            None | Some(Value::Null) => None,
+            Some(Value::String(text)) => Some(text.clone()),
+            Some(_) => return Err(no_target()),
+        };
+        let offset = body.get("offset").filter(|offset| !offset.is_null());
+        let to_end = match body.get("toEnd") {
+            None | Some(Value::Null) => false,
+            Some(value) => value.as_bool().ok_or_else(no_target)?,
+        };
+        Ok(SeekRequest { to_end, timestamp, offset, skip })
+    }
+}
+
+fn no_target() -> ApiError {
+    ApiError::bad_request("Must specify toEnd=true or a timestamp")
 }
 
 /// `POST …/queues/{queue}/seek` and `POST …/queues/{queue}/partitions/{partition}/seek`; without a body the second
@@ -214,33 +320,12 @@ async fn seek(request: &mut Request) -> Reply {
         (b"", None) => Object::default(),
         _ => parse(&received.bytes, limits.json_depth, "seek")?,
     };
-    let refused = || ApiError::bad_request("Must specify toEnd=true or a timestamp");
-    if let Some((key, _)) = body.0.iter().find(|(key, value)| {
-        !["toEnd", "timestamp", "offset", "skip"].contains(&key.as_str()) && !value.is_null()
-    }) {
-        let key = clip(key, 100);
-        return Err(ApiError::bad_request(format!(
-            "{key} is unknown. Must specify toEnd=true or a timestamp"
-        )));
-    }
-    let skip = match body.get("skip") {
-        None | Some(Value::Null | Value::Bool(false)) => false,
-        Some(Value::Bool(true)) => true,
-        Some(_) => return Err(ApiError::bad_request("skip must be true or false")),
-    };
-    let time = match body.get("timestamp") {
-        None | Some(Value::Null) => None,
-        Some(Value::String(text)) => Some(text.clone()),
-        Some(_) => return Err(refused()),
-    };
-    let offset = body.get("offset").filter(|offset| !offset.is_null());
-    let to = match (body.get("toEnd"), &time) {
-        (Some(Value::Bool(true)), None) => Some(SeekTo::End),
-        (None | Some(Value::Null | Value::Bool(false)), None) => None,
-        (None | Some(Value::Null | Value::Bool(false)), Some(text)) => {
-            Some(SeekTo::Time(instant(text).ok_or_else(|| bad_time("timestamp", text))?))
-        }
-        _ => return Err(refused()),
+    let SeekRequest { to_end, timestamp, offset, skip } = SeekRequest::read(&body)?;
+    let to = match (to_end, &timestamp) {
+        (true, None) => Some(SeekTo::End),
+        (false, None) => None,
+        (false, Some(text)) => Some(SeekTo::Time(instant(text).ok_or_else(|| bad_time("timestamp", text))?)),
+        (true, Some(_)) => return Err(no_target()),
     };
     if skip {
         app.check_override(Some(&queue), Some(&group)).await?;
@@ -257,7 +342,7 @@ async fn seek(request: &mut Request) -> Reply {
                     offset.ok_or_else(|| ApiError::bad_request("offset must be a non-negative integer"))?;
                 seek_offset(app, SeekOffset { group, queue, partition, offset, skip }).await?
             }
-            (None, None, _) => return Err(refused()),
+            (None, None, _) => return Err(no_target()),
             (_, Some(_), _) => {
                 let text =
                     "offset requires the route .../partitions/{partition}/seek, without toEnd or timestamp";
@@ -265,44 +350,45 @@ async fn seek(request: &mut Request) -> Reply {
             }
         }
     };
-    let mut answer = json!({"consumerGroup": group, "queueName": queue});
-    let Some(fields) = answer.as_object_mut() else { return Err(ApiError::internal("an object is none")) };
-    let mut put = |key: &str, value: Value| fields.insert(key.to_owned(), value);
-    put("success", Value::Bool(reply.changed > 0));
-    if let Some(partition) = &partition {
-        put("partitionName", Value::from(partition.as_str()));
-        put("updated", Value::Bool(reply.changed > 0));
-    } else {
-        put("partitionsUpdated", Value::from(reply.changed));
+    let (success, is_partition) = (reply.changed > 0, partition.is_some());
+    let outcome = SeekOutcome {
+        success,
+        consumer_group: group,
+        queue_name: queue,
+        partition_name: partition,
+        updated: is_partition.then_some(success),
+        partitions_updated: (!is_partition).then_some(reply.changed),
+    };
+    if !success {
+        let error = match (reply.queue_known, is_partition) {
+            (false, _) => "Queue not found",
+            (true, true) => "Partition not found",
+            (true, false) => "the queue has no partitions",
+        };
+        return Ok(json_status(StatusCode::NOT_FOUND, &SeekFailure { outcome, error }));
     }
-    if reply.changed == 0 {
-        put(
-            "error",
-            Value::from(match (reply.queue_known, &partition) {
-                (false, _) => "Queue not found",
-                (true, Some(_)) => "Partition not found",
-                (true, None) => "the queue has no partitions",
-            }),
-        );
-        return Ok(json_response(StatusCode::NOT_FOUND, answer.to_string().into_bytes()));
-    }
-    put("seekToEnd", Value::Bool(to == Some(SeekTo::End)));
-    if let Some(offset) = offset {
-        put("targetOffset", offset.clone());
-    }
-    put("targetTimestamp", time.map_or(Value::Null, Value::from));
-    Ok(json_value(&answer))
+    Ok(json_value(&SeekResponse {
+        outcome,
+        seek_to_end: to_end,
+        target_timestamp: timestamp,
+        target_offset: offset.cloned(),
+    }))
 }
+
+parameters!(DeleteQuery {
+    /// Also delete the group's subscription and contract. The default is true.
+    "deleteMetadata" delete_metadata: Option<bool>,
+    /// Delete even if a contract has unsettled operations.
+    "force" force: bool,
+});
 
 /// `DELETE /api/v1/consumer-groups/{group}` and `…/queues/{queue}`: 200 whether or not there was one.
 async fn delete(request: &mut Request) -> Reply {
     let (app, query) = (&*request.app, &request.query()?);
     let (group, queue) = (request.param("group")?, request.optional_param("queue")?);
     check_names(queue.as_deref().unwrap_or_default(), "", &group, app.config.limits.name_bytes)?;
-    // Forgetting the registration is what the clients mean when they do not say.
-    let forget = query.get("deleteMetadata").is_none()
-        || query.flag("deleteMetadata").map_err(ApiError::bad_request)?;
-    let force = query.flag("force").map_err(ApiError::bad_request)?;
+    let DeleteQuery { delete_metadata, force } = DeleteQuery::read(query)?;
+    let forget = delete_metadata.unwrap_or(true);
     app.check_override(queue.as_deref(), Some(&group)).await?;
     let ending = if forget {
         EndingContracts::find(app, queue.as_deref(), Some(&group)).await?
@@ -312,15 +398,12 @@ async fn delete(request: &mut Request) -> Reply {
     let reply =
         change(app, GroupChange::Delete { group: group.clone(), queue: queue.clone(), forget, force })
             .await?;
-    let mut body = json!({
-        "success": true,
-        "consumerGroup": group,
-        "deletedPartitions": reply.changed,
-        "metadataDeleted": forget,
-    });
-    ending.report(&mut body);
-    if let (Some(queue), Some(body)) = (queue, body.as_object_mut()) {
-        body.insert("queueName".to_owned(), Value::from(queue));
-    }
-    Ok(json_value(&body))
+    Ok(json_value(&GroupDeleted {
+        success: true,
+        consumer_group: group,
+        queue_name: queue,
+        deleted_partitions: reply.changed,
+        metadata_deleted: forget,
+        contracts: ending.report(),
+    }))
 }

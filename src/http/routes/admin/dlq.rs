@@ -5,7 +5,6 @@ mod bulk;
 use std::time::Duration;
 
 use hyper::{Response, StatusCode};
-use serde_json::{Value, json};
 
 use crate::broker::command::{PushVerdict, Reference};
 use crate::broker::dead_letters::{DeadLetterQuery, DeadLetterRow, LetterFilter, ReplayScope, Replayed};
@@ -13,13 +12,23 @@ use crate::format::entry::Entry;
 use crate::format::id_hash;
 use crate::http::App;
 use crate::http::codec::page;
+use crate::http::codec::page::PageQuery;
+use crate::http::codec::parameters::{Time, parameters};
 use crate::http::codec::query::Query;
-use crate::http::codec::response::{Reply, json_response, json_value};
+use crate::http::codec::response::{Reply, json_status, json_value};
+use crate::http::model::dead_letters::{
+    DeadLetterFields, DeadLetterGone, DeadLetterReplayed, DeadLettersPurged, DeadLettersReplayed,
+    MessageOutcome,
+};
+use crate::http::model::queue::PushResult;
+use crate::http::model::rendered::DeadLetterPage;
+use crate::http::model::{PageInfo, Pagination};
 use crate::http::routes::evidence::links::LetterLinks;
 use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
 use crate::http::server::body::{Answer, Received};
 use crate::service::error::clip;
-use crate::service::json::{Text, envelope, parse, wire_time};
+use crate::service::json::schema::Timestamp;
+use crate::service::json::{Text, envelope, parse};
 use crate::service::names::{partition_reference, uuid};
 use crate::service::replay::{Destination, Prepared, prepare};
 use crate::types::{DeadLetterId, MessageId};
@@ -27,23 +36,48 @@ use crate::types::{DeadLetterId, MessageId};
 pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::delete("/api/v1/messages/{partition}/{transaction}", Level::ReadWrite, delete)
-            .summary("Remove the dead letters of a message"),
+            .id("deleteMessageDeadLetters")
+            .summary("Remove the dead letters of a message")
+            .returns::<MessageOutcome>()
+            .responds::<MessageOutcome>(StatusCode::NOT_FOUND, "The message has no dead letter."),
         Route::post("/api/v1/messages/{partition}/{transaction}/retry", Level::ReadWrite, retry)
+            .id("retryMessage")
             .summary("Move the newest dead letter of a message back to a queue")
+            .optional_body::<ReplayRequest>()
+            .returns::<DeadLetterReplayed>()
+            .responds::<MessageOutcome>(StatusCode::NOT_FOUND, "The message has no dead letter.")
             .example_body(MOVE_EXAMPLE)
             .strictness(Strictness::Replay),
         Route::get("/api/v1/dlq", Level::ReadOnly, list)
+            .id("listDeadLetters")
             .summary("List dead letters")
+            .query::<FilterQuery>()
+            .query::<PageQuery>()
+            .returns::<DeadLetterPage>()
             .example_query(LIST_EXAMPLE),
         Route::delete("/api/v1/dlq", Level::Admin, purge)
+            .id("purgeDeadLetters")
             .summary("Remove the dead letters of a queue")
+            .query::<FilterQuery>()
+            .requires("queue")
+            .returns::<DeadLettersPurged>()
             .example_query(PURGE_EXAMPLE),
         Route::post("/api/v1/dlq/{id}/replay", Level::ReadWrite, replay)
+            .id("replayDeadLetter")
             .summary("Move a dead letter back to a queue")
+            .optional_body::<ReplayRequest>()
+            .returns::<DeadLetterReplayed>()
+            .responds::<DeadLetterGone>(StatusCode::NOT_FOUND, "There is no such dead letter.")
             .example_body(MOVE_EXAMPLE)
             .strictness(Strictness::Replay),
         Route::post("/api/v1/dlq/replay", Level::Admin, bulk::replay_matching)
+            .id("replayDeadLetters")
             .summary("Move the dead letters that match a filter back to a queue")
+            .query::<FilterQuery>()
+            .requires("queue")
+            .query::<bulk::ReplayQuery>()
+            .partial_body::<ReplayRequest>(&[])
+            .returns::<DeadLettersReplayed>()
             .example_query(REPLAY_MATCHING_EXAMPLE)
             .example_body(MOVE_EXAMPLE),
     ]
@@ -69,18 +103,35 @@ const ID_CHARACTERS: usize = 36;
 /// The error of whatever names a dead letter that is not there.
 const NOT_FOUND: &str = "Message not found";
 
+parameters!(FilterQuery {
+    /// Only this queue.
+    "queue" queue: Option<String>,
+    /// Only this consumer group.
+    "consumerGroup" consumer_group: Option<String>,
+    /// Only the partition with this name.
+    "partition" partition: Option<String>,
+    /// Earliest time of failure.
+    "from" from: Time,
+    /// Latest time of failure.
+    "to" to: Time,
+    /// Only errors that contain this text.
+    "error" error: Option<String>,
+    /// Only this transaction id.
+    "transactionId" transaction_id: Option<String>,
+});
+
 /// Which dead letters a query means.
 fn filter(app: &App, query: &Query<'_>) -> Result<LetterFilter, ApiError> {
     let log = app.handle()?.log();
-    let text = |key: &str| query.text(key).map(str::to_owned);
+    let query = FilterQuery::read(query)?;
     Ok(LetterFilter {
-        queue: text("queue"),
-        group: text("consumerGroup"),
-        partition: text("partition"),
-        from: page::time(query, "from")?,
-        to: page::time(query, "to")?,
-        error: text("error"),
-        transaction: query.text("transactionId").map(|id| id_hash(log, id)),
+        queue: query.queue,
+        group: query.consumer_group,
+        partition: query.partition,
+        from: query.from.0,
+        to: query.to.0,
+        error: query.error,
+        transaction: query.transaction_id.map(|id| id_hash(log, &id)),
         ..LetterFilter::default()
     })
 }
@@ -88,8 +139,8 @@ fn filter(app: &App, query: &Query<'_>) -> Result<LetterFilter, ApiError> {
 /// `GET /api/v1/dlq`, newest first.
 async fn list(request: &mut Request) -> Reply {
     let (app, query) = (&*request.app, &request.query()?);
-    let limit = page::whole(query, "limit", LIMIT_DEFAULT)?.min(u64::from(page::ROWS_MAX));
-    let offset = page::whole(query, "offset", 0)?;
+    let PageQuery { limit, offset } = PageQuery::read(query)?;
+    let (limit, offset) = (limit.unwrap_or(LIMIT_DEFAULT).min(page::ROWS_MAX.into()), offset.unwrap_or(0));
     let asked = DeadLetterQuery {
         filter: filter(app, query)?,
         limit: u32::try_from(limit).unwrap_or(page::ROWS_MAX),
@@ -107,7 +158,7 @@ async fn list(request: &mut Request) -> Reply {
         page::rows(app.keys(), loaded, |_, entry, stored| {
             page::put_row(
                 &mut out,
-                &links.add(index, stored.describe(fields(row, entry))),
+                &fields(row, entry, stored, links.operation_id(index)),
                 &["data"],
                 entry.map(|entry| entry.payload),
             );
@@ -116,29 +167,36 @@ async fn list(request: &mut Request) -> Reply {
     // A page that ended early for its size says so: what it holds is the limit that was in effect.
     let rows = found.rows.len() as u64;
     let limit = if offset.saturating_add(rows) < found.total { rows } else { limit };
-    let envelope = json!({"pagination": {"limit": limit, "offset": offset}, "total": found.total});
-    out.extend_from_slice(b"],");
-    out.extend_from_slice(envelope.to_string().strip_prefix('{').unwrap_or_default().as_bytes());
+    page::put_end(&mut out, &PageInfo { pagination: Pagination { limit, offset }, total: found.total });
     Ok(page::respond(out, room))
 }
 
-fn fields(row: &DeadLetterRow, entry: Option<&Entry<'_>>) -> Value {
-    json!({
-        "id": row.id.text(),
-        "messageId": entry.map(|entry| entry.id.text()),
-        "transactionId": entry.map(|entry| &*entry.transaction_id),
-        "producerSub": entry.and_then(|entry| entry.producer),
-        "payloadAvailable": entry.is_some(),
-        "partitionId": row.partition.to_string(),
-        "queue": &*row.queue,
-        "partition": &*row.partition_name,
-        "consumerGroup": &*row.group,
-        "errorMessage": &*row.error,
-        "retryCount": row.retries_used,
-        "offset": row.offset.0,
-        "createdAt": wire_time(row.created),
-        "failedAt": wire_time(row.failed),
-    })
+fn fields<'a>(
+    row: &'a DeadLetterRow,
+    entry: Option<&'a Entry<'_>>,
+    stored: page::Stored,
+    operation_id: Option<String>,
+) -> DeadLetterFields<'a> {
+    DeadLetterFields {
+        id: row.id.text(),
+        message_id: entry.map(|entry| entry.id.text()),
+        transaction_id: entry.map(|entry| &*entry.transaction_id),
+        producer_sub: entry.and_then(|entry| entry.producer),
+        payload_available: entry.is_some() && stored.error.is_none(),
+        payload_error: stored.error.map(|error| error.code()),
+        is_encrypted: stored.key.map(|_| true),
+        key_id: stored.key.map(|key| key.to_string()),
+        partition_id: row.partition.to_string(),
+        queue: &row.queue,
+        partition: &row.partition_name,
+        consumer_group: &row.group,
+        error_message: &row.error,
+        retry_count: row.retries_used,
+        offset: row.offset.0,
+        created_at: Timestamp(row.created),
+        failed_at: Timestamp(row.failed),
+        operation_id,
+    }
 }
 
 /// `DELETE /api/v1/dlq`: removes all that match. It takes the filters of the list, so that none is passed over.
@@ -155,7 +213,7 @@ async fn purge(request: &mut Request) -> Reply {
     }
     let (queue, group) = (filter.queue.clone(), filter.group.clone());
     let deleted = app.within(Duration::ZERO, app.handle()?.remove_letters(filter)).await?;
-    Ok(json_value(&json!({"success": true, "deleted": deleted, "queue": queue, "consumerGroup": group})))
+    Ok(json_value(&DeadLettersPurged { success: true, deleted, queue, consumer_group: group }))
 }
 
 /// The dead letters of a message; nothing if the address can be none.
@@ -166,14 +224,14 @@ fn at(app: &App, partition: &str, transaction: &str) -> Result<Option<LetterFilt
 }
 
 fn not_found(partition: &str, transaction: &str, message: &str) -> Response<Answer> {
-    let body = json!({
-        "success": false,
-        "partitionId": partition,
-        "transactionId": transaction,
-        "error": NOT_FOUND,
-        "message": message,
-    });
-    json_response(StatusCode::NOT_FOUND, body.to_string().into_bytes())
+    let body = MessageOutcome {
+        success: false,
+        partition_id: partition,
+        transaction_id: transaction,
+        error: Some(NOT_FOUND),
+        message,
+    };
+    json_status(StatusCode::NOT_FOUND, &body)
 }
 
 /// `DELETE /api/v1/messages/{partition}/{transaction}`: removes the dead letters of a message, never the message.
@@ -188,17 +246,25 @@ async fn delete(request: &mut Request) -> Reply {
         let message = "it has no dead letter; ordinary messages are removed only by retention or by deleting their queue";
         return Ok(not_found(partition, transaction, message));
     }
-    Ok(json_value(&json!({
-        "success": true,
-        "partitionId": partition,
-        "transactionId": transaction,
-        "message": format!("dead letters removed: {deleted}"),
-    })))
+    Ok(json_value(&MessageOutcome {
+        success: true,
+        partition_id: partition,
+        transaction_id: transaction,
+        error: None,
+        message: &format!("dead letters removed: {deleted}"),
+    }))
 }
 
 envelope!(
-    /// Where a dead letter is to go.
-    Target { "queue" queue: Option<Text<'a>>, "partition" partition: Option<Text<'a>>, "scope" scope: Option<Text<'a>> }
+    /// The destination of replayed dead letters.
+    ReplayRequest {
+        /// The default is the original queue.
+        "queue" queue: Option<Text<'a>> => {"minLength": 1},
+        /// The default is the original partition.
+        "partition" partition: Option<Text<'a>> => {"minLength": 1},
+        /// Deliver to every consumer group (`queue`, the default) or only to the one that failed.
+        "scope" scope: Option<Text<'a>> => {"enum": ["queue", "group"]},
+    }
 );
 
 /// The destination in a body, which may be empty.
@@ -206,7 +272,7 @@ fn target(app: &App, received: &Received) -> Result<Destination, ApiError> {
     if received.bytes.trim_ascii().is_empty() {
         return Ok(Destination::default());
     }
-    let target: Target<'_> = parse(&received.bytes, app.config.limits.json_depth, "replay")?;
+    let target: ReplayRequest<'_> = parse(&received.bytes, app.config.limits.json_depth, "replay")?;
     let name = |key: &str, field: Option<Option<Text<'_>>>| {
         let text = field.flatten().map(|text| text.as_str().trim().to_owned());
         match text {
@@ -255,14 +321,14 @@ async fn replay(request: &mut Request) -> Reply {
         None => None,
     };
     Ok(moved.unwrap_or_else(|| {
-        let body = json!({
-            "success": false,
-            "result": "gone",
-            "dlqId": clip(id, ID_CHARACTERS),
-            "error": NOT_FOUND,
-            "message": "there is no such dead letter; it may have been moved or removed before",
-        });
-        json_response(StatusCode::NOT_FOUND, body.to_string().into_bytes())
+        let body = DeadLetterGone {
+            success: false,
+            result: "gone",
+            dlq_id: clip(id, ID_CHARACTERS),
+            error: NOT_FOUND,
+            message: "there is no such dead letter; it may have been moved or removed before",
+        };
+        json_status(StatusCode::NOT_FOUND, &body)
     }))
 }
 
@@ -285,22 +351,15 @@ async fn move_one(
         Replayed::Duplicate(verdict) => (PushVerdict { id: MessageId(0), ..verdict }, false),
         Replayed::Gone => return Ok(None),
     };
-    Ok(Some(json_value(&json!({
-        "success": true,
-        "result": if moved { "moved" } else { "duplicate" },
-        "queue": queue,
-        "partition": partition,
-        "consumerGroup": &*row.group,
-        "dlqId": row.id.text(),
-        "originalTransactionId": original,
-        "replayedAs": {
-            "index": 0,
-            "message_id": verdict.id.text(),
-            "transaction_id": transaction,
-            "queueName": queue,
-            "status": if moved { "queued" } else { "duplicate" },
-            "offset": verdict.offset.0,
-        },
-        "dlqRowRemoved": moved,
-    }))))
+    Ok(Some(json_value(&DeadLetterReplayed {
+        success: true,
+        result: if moved { "moved" } else { "duplicate" },
+        queue: &queue,
+        partition: &partition,
+        consumer_group: &row.group,
+        dlq_id: row.id.text(),
+        original_transaction_id: &original,
+        replayed_as: PushResult::single(&queue, &transaction, PushVerdict { duplicate: !moved, ..verdict }),
+        dlq_row_removed: moved,
+    })))
 }

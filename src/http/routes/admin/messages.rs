@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use hyper::header::HeaderValue;
-use serde_json::{Value, json};
 
 use crate::broker::protocol::Reference;
 use crate::broker::query::browse::standing::{Reader, Status};
@@ -12,14 +11,20 @@ use crate::encryption::KeyId;
 use crate::format::entry::Entry;
 use crate::format::id_hash;
 use crate::http::codec::page;
-use crate::http::codec::query::Query;
+use crate::http::codec::page::QueueFilter;
+use crate::http::codec::parameters::{Time, parameters};
 use crate::http::codec::response::Reply;
-use crate::http::routes::evidence::links::put_operations;
-use crate::http::routes::evidence::operations::put_unresolved;
+use crate::http::model::messages::{
+    BusStatus, EntryFields, ListedMessageFields, MessageDetailFields, MessageFields, MessagePageInfo,
+    MessagePosition, MessageReader,
+};
+use crate::http::model::rendered::{MessageDetail, MessagePage};
+use crate::http::routes::evidence::links::message_operations;
+use crate::http::routes::evidence::operations::unresolved;
 use crate::http::routing::{ApiError, Level, Request, Route};
-use crate::service::configure::options_with_policy;
+use crate::service::configure::QueueSettings;
 use crate::service::error::clip;
-use crate::service::json::wire_time;
+use crate::service::json::schema::Timestamp;
 use crate::service::names::partition_reference;
 use crate::service::read;
 use crate::types::Offset;
@@ -27,10 +32,16 @@ use crate::types::Offset;
 pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::get("/api/v1/messages", Level::ReadOnly, list)
+            .id("listMessages")
             .summary("List messages without consuming them")
+            .query::<QueueFilter>()
+            .query::<ListQuery>()
+            .returns::<MessagePage>()
             .example_query(LIST_EXAMPLE),
         Route::get("/api/v1/messages/{partition}/{transaction}", Level::ReadOnly, detail)
-            .summary("A message and how far groups got"),
+            .id("getMessage")
+            .summary("A message and each consumer group's progress with it")
+            .returns::<MessageDetail>(),
     ]
 }
 
@@ -54,8 +65,25 @@ fn word(status: Status) -> &'static str {
     STATUSES.iter().find(|(_, known)| *known == status).map_or("", |(word, _)| word)
 }
 
-fn status(query: &Query<'_>) -> Result<Option<Status>, ApiError> {
-    let Some(text) = query.text("status") else { return Ok(None) };
+parameters!(ListQuery {
+    /// Only the partition with this name.
+    "partition" partition: Option<String>,
+    /// The same as `namespace`.
+    "ns" ns: Option<String>,
+    /// Only messages in this state.
+    "status" status: Option<String> => {"enum": STATUSES.map(|(word, _)| word)},
+    /// Earliest time of storage.
+    "from" from: Time,
+    /// Latest time of storage.
+    "to" to: Time,
+    /// Maximum number of rows, up to 1000. The default is 200.
+    "limit" limit: Option<i64>,
+    /// Number of rows to skip, up to `limits.page_offset`.
+    "offset" offset: Option<u64>,
+});
+
+fn status(text: Option<&str>) -> Result<Option<Status>, ApiError> {
+    let Some(text) = text else { return Ok(None) };
     match STATUSES.iter().find(|(word, _)| *word == text) {
         Some((_, status)) => Ok(Some(*status)),
         None => {
@@ -68,9 +96,8 @@ fn status(query: &Query<'_>) -> Result<Option<Status>, ApiError> {
 /// `GET /api/v1/messages`
 async fn list(request: &mut Request) -> Reply {
     let (app, query) = (&*request.app, &request.query()?);
-    let text = |key: &str| query.text(key).map(str::to_owned);
-    let limit = query.number("limit").map_err(ApiError::bad_request)?.unwrap_or(LIMIT_DEFAULT);
-    let offset = page::whole(query, "offset", 0)?;
+    let (filter, query) = (QueueFilter::read(query)?, ListQuery::read(query)?);
+    let (limit, offset) = (query.limit.unwrap_or(LIMIT_DEFAULT), query.offset.unwrap_or(0));
     let most = app.config.limits.page_offset;
     if offset > u64::from(most) {
         return Err(ApiError::bad_request(format!(
@@ -78,13 +105,13 @@ async fn list(request: &mut Request) -> Reply {
         )));
     }
     let asked = BrowseQuery {
-        queue: text("queue"),
-        partition: text("partition"),
-        namespace: text("namespace").or_else(|| text("ns")),
-        task: text("task"),
-        status: status(query)?,
-        from: page::time(query, "from")?,
-        to: page::time(query, "to")?,
+        queue: filter.queue,
+        partition: query.partition,
+        namespace: filter.namespace.or(query.ns),
+        task: filter.task,
+        status: status(query.status.as_deref())?,
+        from: query.from.0,
+        to: query.to.0,
         limit: u32::try_from(limit.max(1)).unwrap_or(u32::MAX).min(page::ROWS_MAX),
         offset,
     };
@@ -99,7 +126,7 @@ async fn list(request: &mut Request) -> Reply {
             let mut row = Vec::new();
             page::put_row(
                 &mut row,
-                &stored.describe(fields(slice, Offset(offset), entry)),
+                &fields(slice, Offset(offset), entry, stored),
                 &PAYLOAD,
                 entry.map(|entry| entry.payload),
             );
@@ -113,9 +140,7 @@ async fn list(request: &mut Request) -> Reply {
             total += 1;
         }
     }
-    let envelope = json!({"mode": mode(found.mode), "total": total});
-    out.extend_from_slice(b"],");
-    out.extend_from_slice(envelope.to_string().strip_prefix('{').unwrap_or_default().as_bytes());
+    page::put_end(&mut out, &MessagePageInfo { mode: found.mode.into(), total });
     let mut response = page::respond(out, room);
     if found.truncated {
         response.headers_mut().insert("x-comb-truncated", HeaderValue::from_static("true"));
@@ -123,50 +148,36 @@ async fn list(request: &mut Request) -> Reply {
     Ok(response)
 }
 
-fn fields(slice: &Slice, offset: Offset, entry: Option<&Entry<'_>>) -> Value {
+fn fields<'a>(
+    slice: &'a Slice,
+    offset: Offset,
+    entry: Option<&Entry<'_>>,
+    stored: page::Stored,
+) -> ListedMessageFields<'a> {
     let status = word(slice.status(offset));
     let (consumed_by, groups) = slice.standing.read_by(offset);
     let run = &slice.piece.run;
-    let mut fields = json!({
-        "txnHash": entry.map(|entry| format!("{:032x}", entry.hash.0)),
-        "partitionId": run.partition.to_string(),
-        "queuePath": format!("{}/{}", slice.queue, slice.partition),
-        "queue": &*slice.queue,
-        "partition": &*slice.partition,
-        "namespace": slice.namespace,
-        "task": slice.task,
-        "status": status,
-        "queueStatus": status,
-        "busStatus": {"consumedBy": consumed_by, "totalGroups": groups},
-        "payloadAvailable": entry.is_some(),
-        "segment": {"seq": run.base.0, "frameIdx": offset.0 - run.base.0},
-        "createdAt": wire_time(run.created),
-        "leaseExpiresAt": slice.standing.leased_until(offset).map(wire_time),
-    });
-    put_unresolved(&mut fields, &slice.standing, offset);
-    put_entry(&mut fields, entry);
-    fields
-}
-
-/// What is known of a message from itself; null if it cannot be read.
-fn put_entry(fields: &mut Value, entry: Option<&Entry<'_>>) {
-    let Some(fields) = fields.as_object_mut() else { return };
-    let mut put = |key: &str, value: Option<String>| fields.insert(key.to_owned(), Value::from(value));
-    put("id", entry.map(|entry| entry.id.text()));
-    put("transactionId", entry.map(|entry| entry.transaction_id.to_string()));
-    put("traceId", entry.and_then(|entry| entry.trace).map(|trace| uuid::Uuid::from_u128(trace).to_string()));
-    put("producerSub", entry.and_then(|entry| entry.producer).map(str::to_owned));
-    fields.insert("isEncrypted".to_owned(), Value::Bool(false));
-}
-
-fn mode(mode: Mode) -> Value {
-    let kind = match (mode.queue_mode, mode.groups) {
-        (false, 0) => "none",
-        (true, 0) => "queue",
-        (false, _) => "bus",
-        (true, _) => "hybrid",
-    };
-    json!({"hasQueueMode": mode.queue_mode, "busGroupsCount": mode.groups, "type": kind})
+    ListedMessageFields {
+        message: MessageFields {
+            entry: entry.map(|entry| EntryFields::new(entry, stored.key)).unwrap_or_default(),
+            partition_id: run.partition.to_string(),
+            queue: &slice.queue,
+            partition: &slice.partition,
+            queue_path: format!("{}/{}", slice.queue, slice.partition),
+            namespace: &slice.namespace,
+            task: &slice.task,
+            status,
+            created_at: Timestamp(run.created),
+            lease_expires_at: slice.standing.leased_until(offset).map(Timestamp),
+            unresolved_operations: unresolved(&slice.standing, offset),
+        },
+        txn_hash: entry.map(|entry| format!("{:032x}", entry.hash.0)),
+        queue_status: status,
+        bus_status: BusStatus { consumed_by, total_groups: groups },
+        payload_available: entry.is_some() && stored.error.is_none(),
+        payload_error: stored.error.map(|error| error.code()),
+        segment: MessagePosition { seq: run.base.0, frame_idx: offset.0 - run.base.0 },
+    }
 }
 
 /// `GET /api/v1/messages/{partition}/{transaction}`
@@ -187,43 +198,45 @@ async fn detail(request: &mut Request) -> Reply {
     let readers = &found.standing.readers;
     let queue_mode = readers.iter().any(Reader::is_queue_mode);
     let groups = readers.len() as u64 - u64::from(queue_mode);
-    let consumer_groups: Vec<Value> = readers
+    let consumer_groups = readers
         .iter()
-        .map(|reader| {
-            json!({
-                "name": &*reader.group,
-                "group": &*reader.group,
-                "consumed": found.standing.is_consumed_by(reader, found.offset),
-                "leaseExpiresAt": reader.leased_until(found.offset).map(wire_time),
-            })
+        .map(|reader| MessageReader {
+            name: &reader.group,
+            group: &reader.group,
+            consumed: found.standing.is_consumed_by(reader, found.offset),
+            lease_expires_at: reader.leased_until(found.offset).map(Timestamp),
         })
         .collect();
-    let mut fields = json!({
-        "partitionId": partition,
-        "partition": &*found.partition,
-        "queue": &*found.queue,
-        "queuePath": format!("{}/{}", found.queue, found.partition),
-        "namespace": found.namespace,
-        "task": found.task,
-        "status": word(found.status),
-        "createdAt": wire_time(found.created),
-        "retryCount": retries,
-        "errorMessage": reason,
-        "leaseExpiresAt": found.standing.leased_until(found.offset).map(wire_time),
-        "offset": found.offset.0,
-        "queueConfig": options_with_policy(&found.namespace, &found.task, &found.options, &policy),
-        "consumerGroups": consumer_groups,
-        "mode": mode(Mode { queue_mode, groups }),
-    });
-    put_unresolved(&mut fields, &found.standing, found.offset);
-    put_operations(app, &mut fields, &found.queue, (id, found.offset), &loaded).await?;
+    let mut fields = MessageDetailFields {
+        message: MessageFields {
+            entry: EntryFields::default(),
+            partition_id: partition.clone(),
+            queue: &found.queue,
+            partition: &found.partition,
+            queue_path: format!("{}/{}", found.queue, found.partition),
+            namespace: &found.namespace,
+            task: &found.task,
+            status: word(found.status),
+            created_at: Timestamp(found.created),
+            lease_expires_at: found.standing.leased_until(found.offset).map(Timestamp),
+            unresolved_operations: unresolved(&found.standing, found.offset),
+        },
+        retry_count: retries,
+        operations: message_operations(app, &found.queue, (id, found.offset), &loaded).await?,
+        error_message: reason,
+        offset: found.offset.0,
+        queue_config: QueueSettings::new(&found.namespace, &found.task, &found.options, &policy),
+        consumer_groups,
+        mode: Mode { queue_mode, groups }.into(),
+    };
+
     let mut out = Vec::new();
     for (piece, bytes) in loaded {
         let (bytes, mut stored) = (bytes?, page::Stored::default());
         read::stored_entries(&piece, &bytes, |_, entry| stored.key = KeyId::of_payload(entry.payload))?;
         read::entries(app.keys(), &piece, &bytes, |_, entry| {
-            put_entry(&mut fields, Some(entry));
-            page::put_row(&mut out, &stored.describe(fields.take()), &PAYLOAD, Some(entry.payload));
+            fields.message.entry = EntryFields::new(entry, stored.key);
+            page::put_row(&mut out, &fields, &PAYLOAD, Some(entry.payload));
         })?;
     }
     Ok(page::respond(out, room))

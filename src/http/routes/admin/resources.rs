@@ -11,53 +11,84 @@ use std::time::Duration;
 use hyper::Response;
 use hyper::header::HeaderValue;
 use serde::Serialize;
-use serde_json::{Value, json};
 
-use crate::broker::survey::{Counts, PartitionRow, QueueRow, Survey, SurveyQuery};
+use crate::broker::survey::{Counts, QueueRow, Survey, SurveyQuery};
 use crate::http::App;
-use crate::http::codec::query::Query;
+use crate::http::codec::page::{PageQuery, QueueFilter};
+use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
+use crate::http::model::Pagination;
+use crate::http::model::resources::{
+    ConsumedCounts, GroupLag, LabelTotals, ListedPartition, ListedQueue, MessageStats, NamespaceList,
+    NamespaceSummary, Overview, PartitionDepth, PartitionDetail, PartitionList, PartitionStatus, QueueDepth,
+    QueueDetail, QueueList, QueuePage, QueueStatus, QueueSummary, QueueWithConfig, TaskList, TaskSummary,
+    Throughput,
+};
 use crate::http::routes::observe::analytics::rate;
 use crate::http::routes::observe::metrics::lately;
 use crate::http::routing::lists::Rows;
 use crate::http::routing::{ApiError, Level, Request, Route};
 use crate::http::server::body::Answer;
 use crate::meters::Event;
-use crate::service::configure::options_with_policy;
-use crate::service::json::wire_time;
+use crate::service::configure::QueueSettings;
+use crate::service::json::schema::Timestamp;
 use crate::service::names::check_names;
 use crate::types::WallTime;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::get("/api/v1/resources/queues", Level::ReadOnly, queues)
+            .id("listQueues")
             .summary("List queues")
-            .example_query(PAGE_EXAMPLE)
+            .ignores(&["queue", "namespace", "task", "limit", "offset"])
+            .returns::<QueueList<Vec<ListedQueue>>>()
             .listing(),
         Route::get("/api/v1/resources/queues/{queue}", Level::ReadOnly, queue)
+            .id("getQueue")
             .summary("A queue with its partitions")
+            .returns::<QueueDetail>()
             .listing(),
         Route::get("/api/v1/resources/queues/{queue}/depth", Level::ReadOnly, depth)
+            .id("getQueueDepth")
             .summary("Backlog of a queue")
+            .query::<DepthQuery>()
+            .returns::<QueueDepth>()
             .example_query("group=billing")
             .listing(),
         Route::get("/api/v1/resources/partitions", Level::ReadOnly, partitions)
+            .id("listPartitions")
             .summary("Partitions, most pending first")
+            .query::<PartitionsQuery>()
+            .returns::<PartitionList>()
             .example_query("queue=orders&limit=100")
             .listing(),
         Route::get("/api/v1/resources/overview", Level::ReadOnly, overview)
-            .summary("Everything in numbers")
+            .id("getOverview")
+            .summary("Totals over all queues")
+            .returns::<Overview>()
             .listing(),
         Route::get("/api/v1/resources/namespaces", Level::ReadOnly, namespaces)
+            .id("listNamespaces")
             .summary("Namespaces")
+            .returns::<NamespaceList>()
             .listing(),
-        Route::get("/api/v1/resources/tasks", Level::ReadOnly, tasks).summary("Tasks").listing(),
+        Route::get("/api/v1/resources/tasks", Level::ReadOnly, tasks)
+            .id("listTasks")
+            .summary("Tasks")
+            .returns::<TaskList>()
+            .listing(),
         Route::get("/api/v1/status/queues", Level::ReadOnly, status_queues)
-            .summary("Queues in numbers")
+            .id("listQueueStatuses")
+            .summary("A filtered page of queues with message counts")
+            .query::<QueueFilter>()
+            .query::<PageQuery>()
+            .returns::<QueuePage<Vec<QueueSummary>>>()
             .example_query(PAGE_EXAMPLE)
             .listing(),
         Route::get("/api/v1/status/queues/{queue}", Level::ReadOnly, status_queue)
-            .summary("A queue in numbers")
+            .id("getQueueStatus")
+            .summary("A queue and the progress in its partitions")
+            .returns::<QueueStatus>()
             .listing(),
     ]
 }
@@ -65,9 +96,9 @@ pub(super) fn routes() -> Vec<Route> {
 const PAGE_EXAMPLE: &str = "queue=orders&namespace=shop&task=billing&limit=100&offset=0";
 
 /// Rows of `resources/partitions` where the request does not say.
-const PARTITIONS_DEFAULT: u32 = 610;
+const PARTITIONS_DEFAULT: usize = 610;
 /// Rows of a page of `status/queues` where the request does not say.
-const PAGE_DEFAULT: u32 = 100;
+const PAGE_DEFAULT: u64 = 100;
 
 /// Takes a survey within the request's deadline.
 pub(crate) async fn survey(app: &App, query: SurveyQuery) -> Result<Survey, ApiError> {
@@ -88,18 +119,6 @@ pub(crate) fn bounded(truncated: bool, body: &impl Serialize) -> Response<Answer
     response
 }
 
-/// A number of a query, not negative.
-pub(crate) fn whole(query: &Query<'_>, key: &str, default: u32) -> Result<usize, ApiError> {
-    let number = if key.ends_with("Seconds") {
-        query.duration(key, Duration::from_secs(1))
-    } else {
-        query.number(key)
-    };
-    let Some(number) = number.map_err(ApiError::bad_request)? else { return Ok(default as usize) };
-    usize::try_from(number)
-        .map_err(|_| ApiError::bad_request(format!("{key} is {number}, it must not be negative")))
-}
-
 /// Seconds since a moment.
 pub(crate) fn age(now: WallTime, since: Option<WallTime>) -> Option<u64> {
     since.map(|since| now.0.saturating_sub(since.0) / 1_000_000)
@@ -113,51 +132,9 @@ fn rows(app: &App) -> usize {
 async fn queues(request: &mut Request) -> Reply {
     let app = &*request.app;
     let survey = survey(app, SurveyQuery::default()).await?;
-    let queue = |row: &QueueRow| {
-        let mut queue = listed(row);
-        if let Some(queue) = queue.as_object_mut() {
-            queue.insert("retainedBytes".to_owned(), row.bytes.into());
-            queue.insert("segments".to_owned(), segments(row));
-        }
-        queue
-    };
-    let queues = Rows(|| survey.queues.iter().map(queue));
-    Ok(rendered(&survey, &BTreeMap::from([("queues", queues)])))
-}
-
-/// A queue as lists of queues have it.
-fn listed(row: &QueueRow) -> Value {
-    json!({
-        "id": row.id.to_string(),
-        "name": &*row.name,
-        "namespace": row.namespace,
-        "task": row.task,
-        "createdAt": wire_time(row.created),
-        "partitions": row.partitions,
-        "messages": messages(&row.counts),
-    })
-}
-
-fn segments(row: &QueueRow) -> Value {
-    json!({"segments": row.spans, "messages": row.counts.total})
-}
-
-pub(crate) fn messages(counts: &Counts) -> Value {
-    json!({
-        "total": counts.total,
-        "pending": counts.pending,
-        "processing": counts.processing,
-        "completed": counts.completed(),
-        "deadLetter": counts.dead_letters,
-    })
-}
-
-fn stats(counts: &Counts) -> Value {
-    let mut stats = messages(counts);
-    if let Some(stats) = stats.as_object_mut() {
-        stats.insert("failed".to_owned(), Value::Null);
-    }
-    stats
+    let queues =
+        Rows(|| survey.queues.iter().map(|row| ListedQueue { summary: row.into(), storage: row.into() }));
+    Ok(rendered(&survey, &QueueList { queues }))
 }
 
 /// The queue of a survey of one queue.
@@ -165,9 +142,9 @@ fn only(survey: &Survey) -> Result<&QueueRow, ApiError> {
     survey.queues.first().ok_or_else(|| ApiError::not_found("Queue not found"))
 }
 
-async fn options(app: &App, row: &QueueRow) -> Result<Value, ApiError> {
+async fn options<'a>(app: &App, row: &'a QueueRow) -> Result<QueueSettings<'a>, ApiError> {
     let policy = app.within(Duration::ZERO, app.handle()?.policy(&row.name)).await?;
-    Ok(options_with_policy(&row.namespace, &row.task, &row.options, &policy))
+    Ok(QueueSettings::new(&row.namespace, &row.task, &row.options, &policy))
 }
 
 /// One queue with rows of its partitions, by name.
@@ -185,84 +162,87 @@ async fn queue(request: &mut Request) -> Reply {
     let queue = request.param("queue")?;
     let survey = one(app, queue).await?;
     let row = only(&survey)?;
-    let partitions: Vec<Value> = survey
+    let partitions = survey
         .partitions
         .iter()
-        .map(|partition| {
-            json!({
-                "id": partition.id.to_string(),
-                "name": &*partition.name,
-                "createdAt": wire_time(partition.created),
-                "stats": stats(&partition.counts),
-                "oldestMessage": partition.oldest.map(wire_time),
-                "newestMessage": partition.newest.map(wire_time),
-            })
+        .map(|partition| PartitionDetail {
+            id: partition.id.to_string(),
+            name: &partition.name,
+            created_at: Timestamp(partition.created),
+            stats: (&partition.counts).into(),
+            oldest_message: partition.oldest.map(Timestamp),
+            newest_message: partition.newest.map(Timestamp),
         })
         .collect();
-    let body = json!({
-        "id": row.id.to_string(),
-        "name": &*row.name,
-        "namespace": row.namespace,
-        "task": row.task,
-        "createdAt": wire_time(row.created),
-        "options": options(app, row).await?,
-        "partitions": partitions,
-        "totals": stats(&row.counts),
-        "retainedBytes": row.bytes,
-        "segments": segments(row),
-    });
+    let body = QueueDetail {
+        queue: row.into(),
+        options: options(app, row).await?,
+        partitions,
+        totals: (&row.counts).into(),
+        storage: row.into(),
+    };
     Ok(rendered(&survey, &body))
 }
+
+parameters!(DepthQuery {
+    /// Count the backlog of this consumer group.
+    "group" group: Option<String>,
+});
 
 /// `GET /api/v1/resources/queues/{queue}/depth`
 async fn depth(request: &mut Request) -> Reply {
     let (app, query) = (&*request.app, &request.query()?);
     let queue = request.param("queue")?;
-    let group = query.text("group").map(str::to_owned);
+    let DepthQuery { group } = DepthQuery::read(query)?;
     check_names(&queue, "", group.as_deref().unwrap_or_default(), app.config.limits.name_bytes)?;
     let query = SurveyQuery { queue: Some(queue), group, partitions: rows(app), ..SurveyQuery::default() };
     let group = query.group.clone();
     let survey = survey(app, query).await?;
     let row = only(&survey)?;
-    let partitions: Vec<Value> = survey
+    let partitions = survey
         .partitions
         .iter()
-        .map(|row| json!({"partition": &*row.name, "pending": row.counts.pending}))
+        .map(|row| PartitionDepth { partition: &row.name, pending: row.counts.pending })
         .collect();
     let pending = row.counts.pending;
-    let body = json!({
-        "queue": &*row.name,
-        "group": group,
-        "pending": pending,
-        "partitionsPending": row.partitions_pending,
-        "conflation": row.conflating,
-        "effectivePending": if row.conflating { row.partitions_pending } else { pending },
-        "partitions": partitions,
-    });
+    let body = QueueDepth {
+        queue: &row.name,
+        group,
+        pending,
+        partitions_pending: row.partitions_pending,
+        conflation: row.conflating,
+        effective_pending: if row.conflating { row.partitions_pending } else { pending },
+        partitions,
+    };
     Ok(rendered(&survey, &body))
 }
+
+parameters!(PartitionsQuery {
+    /// Only this queue.
+    "queue" queue: Option<String>,
+    /// Maximum number of rows.
+    "limit" limit: Option<usize>,
+});
 
 /// `GET /api/v1/resources/partitions`
 async fn partitions(request: &mut Request) -> Reply {
     let (app, query) = (&*request.app, &request.query()?);
-    let queue = query.text("queue").map(str::to_owned);
-    let limit = whole(query, "limit", PARTITIONS_DEFAULT)?.min(rows(app));
+    let PartitionsQuery { queue, limit } = PartitionsQuery::read(query)?;
+    let limit = limit.unwrap_or(PARTITIONS_DEFAULT).min(rows(app));
     let survey = survey(app, SurveyQuery { queue, partitions: limit, ..SurveyQuery::default() }).await?;
-    let partitions: Vec<Value> = survey
+    let partitions = survey
         .partitions
         .iter()
-        .map(|row| {
-            json!({
-                "queue": &*row.queue,
-                "partition": &*row.name,
-                "id": row.id.to_string(),
-                "pending": row.counts.pending,
-                "processing": row.counts.processing,
-                "lagSeconds": age(survey.now, row.unread_since),
-            })
+        .map(|row| ListedPartition {
+            queue: &row.queue,
+            partition: &row.name,
+            id: row.id.to_string(),
+            pending: row.counts.pending,
+            processing: row.counts.processing,
+            lag_seconds: age(survey.now, row.unread_since),
         })
         .collect();
-    Ok(rendered(&survey, &json!({"partitions": partitions})))
+    Ok(rendered(&survey, &PartitionList { partitions }))
 }
 
 /// `GET /api/v1/resources/overview`
@@ -282,100 +262,61 @@ async fn overview(request: &mut Request) -> Reply {
             survey.queues.iter().map(label).filter(|label| !label.is_empty()).collect();
         labels.len()
     };
-    let ages = survey.groups.iter().filter_map(|row| age(survey.now, row.unread_since)).collect();
-    let lags = survey.groups.iter().map(|row| row.lag).collect();
-    let body = json!({
-        "queues": survey.queues.len(),
-        "partitions": partitions,
-        "namespaces": distinct(|row| &row.namespace),
-        "tasks": distinct(|row| &row.task),
-        "messages": {
-            "total": counts.total,
-            "pending": counts.pending,
-            "processing": counts.processing,
-            "completed": counts.completed(),
-            "failed": 0, // a failed message is pending again or a dead letter
-            "deadLetter": counts.dead_letters,
+    let ages: Vec<_> = survey.groups.iter().filter_map(|row| age(survey.now, row.unread_since)).collect();
+    let lags: Vec<_> = survey.groups.iter().map(|row| row.lag).collect();
+    let body = Overview {
+        queues: survey.queues.len(),
+        partitions,
+        namespaces: distinct(|row| &row.namespace),
+        tasks: distinct(|row| &row.task),
+        messages: MessageStats { counts: (&counts).into(), failed: Some(0) },
+        lag: GroupLag { time: ages.into(), offset: lags.into() },
+        throughput: Throughput {
+            ingested_per_second: rate(lately.get(Event::PushMessages), measured_us),
+            processed_per_second: rate(lately.get(Event::Processed), measured_us),
         },
-        "lag": {"time": spread(ages), "offset": spread(lags)},
-        "throughput": {
-            "ingestedPerSecond": rate(lately.get(Event::PushMessages), measured_us),
-            "processedPerSecond": rate(lately.get(Event::Processed), measured_us),
-        },
-        "timestamp": wire_time(survey.now),
-        "statsAge": 0, // counted now
-    });
+        timestamp: Timestamp(survey.now),
+        stats_age: 0,
+    };
     Ok(rendered(&survey, &body))
 }
 
-fn spread(mut values: Vec<u64>) -> Value {
-    values.sort_unstable();
-    let count = values.len() as u64;
-    let average = values.iter().sum::<u64>().checked_div(count);
-    json!({
-        "avg": average,
-        "median": values.get(values.len() / 2),
-        "min": values.first(),
-        "max": values.last(),
-    })
-}
-
 async fn namespaces(request: &mut Request) -> Reply {
-    labels(&request.app, "namespace", "namespaces").await
+    let survey = survey(&request.app, SurveyQuery::default()).await?;
+    let rows = totals_by(&survey, |row| &row.namespace)
+        .map(|(namespace, totals)| NamespaceSummary { namespace, totals });
+    Ok(rendered(&survey, &NamespaceList { namespaces: rows.collect() }))
 }
 
 async fn tasks(request: &mut Request) -> Reply {
-    labels(&request.app, "task", "tasks").await
+    let survey = survey(&request.app, SurveyQuery::default()).await?;
+    let rows = totals_by(&survey, |row| &row.task).map(|(task, totals)| TaskSummary { task, totals });
+    Ok(rendered(&survey, &TaskList { tasks: rows.collect() }))
 }
 
-/// `GET /api/v1/resources/namespaces` and `…/tasks`. `label`: which of the two.
-async fn labels(app: &App, label: &str, list: &str) -> Reply {
-    let survey = survey(app, SurveyQuery::default()).await?;
-    let mut sums: BTreeMap<&str, (u64, u64, Counts)> = BTreeMap::new();
-    for row in &survey.queues {
-        let text = if label == "task" { &row.task } else { &row.namespace };
-        if text.is_empty() {
-            continue; // it has none
-        }
-        let sum = sums.entry(text).or_default();
-        sum.0 += 1;
-        sum.1 += row.partitions;
-        sum.2.add(&row.counts);
+/// The totals for each non-empty value of a label.
+fn totals_by(survey: &Survey, label: fn(&QueueRow) -> &str) -> impl Iterator<Item = (&str, LabelTotals)> {
+    let mut sums: BTreeMap<&str, LabelTotals> = BTreeMap::new();
+    for row in survey.queues.iter().filter(|row| !label(row).is_empty()) {
+        let sum = sums.entry(label(row)).or_default();
+        sum.queues += 1;
+        sum.partitions += row.partitions;
+        sum.messages.total += row.counts.total;
+        sum.messages.pending += row.counts.pending;
     }
-    let labels = Rows(|| {
-        sums.iter().map(|(text, (queues, partitions, counts))| {
-            json!({
-                label: text,
-                "queues": queues,
-                "partitions": partitions,
-                "messages": {"total": counts.total, "pending": counts.pending},
-            })
-        })
-    });
-    Ok(rendered(&survey, &BTreeMap::from([(list, labels)])))
+    sums.into_iter()
 }
 
 /// `GET /api/v1/status/queues`
 async fn status_queues(request: &mut Request) -> Reply {
     let (app, query) = (&*request.app, &request.query()?);
-    let text = |key: &str| query.text(key).map(str::to_owned);
-    let (limit, offset) = (whole(query, "limit", PAGE_DEFAULT)?, whole(query, "offset", 0)?);
-    let asked = SurveyQuery {
-        queue: text("queue"),
-        namespace: text("namespace"),
-        task: text("task"),
-        ..SurveyQuery::default()
-    };
+    let (QueueFilter { queue, namespace, task }, page) = (QueueFilter::read(query)?, PageQuery::read(query)?);
+    let (limit, offset) = (page.limit.unwrap_or(PAGE_DEFAULT), page.offset.unwrap_or(0));
+    let asked = SurveyQuery { queue, namespace, task, ..SurveyQuery::default() };
     let survey = survey(app, asked).await?;
-    let queues = Rows(|| survey.queues.iter().skip(offset).take(limit).map(listed));
-    Ok(rendered(&survey, &Page { queues, pagination: json!({"limit": limit, "offset": offset}) }))
-}
-
-/// A page of queues.
-#[derive(Serialize)]
-struct Page<R> {
-    queues: R,
-    pagination: Value,
+    let queues =
+        Rows(|| survey.queues.iter().skip(offset as usize).take(limit as usize).map(QueueSummary::from));
+    Ok(rendered(&survey, &QueuePage { queues, pagination: Pagination { limit, offset } }))
 }
 
 /// `GET /api/v1/status/queues/{queue}`
@@ -384,29 +325,21 @@ async fn status_queue(request: &mut Request) -> Reply {
     let queue = request.param("queue")?;
     let survey = one(app, queue).await?;
     let row = only(&survey)?;
-    let partition = |row: &PartitionRow| {
-        json!({
-            "id": row.id.to_string(),
-            "name": &*row.name,
-            "messages": messages(&row.counts),
-            "stats": stats(&row.counts),
-            "cursor": {"batchesConsumed": 0, "totalConsumed": row.counts.completed()},
-            "lastActivity": row.newest.map(wire_time),
-            "oldestMessage": row.oldest.map(wire_time),
-            "newestMessage": row.newest.map(wire_time),
+    let partitions = survey
+        .partitions
+        .iter()
+        .map(|row| PartitionStatus {
+            id: row.id.to_string(),
+            name: &row.name,
+            messages: (&row.counts).into(),
+            stats: (&row.counts).into(),
+            cursor: ConsumedCounts { batches_consumed: 0, total_consumed: row.counts.completed() },
+            last_activity: row.newest.map(Timestamp),
+            oldest_message: row.oldest.map(Timestamp),
+            newest_message: row.newest.map(Timestamp),
         })
-    };
-    let body = json!({
-        "queue": {
-            "id": row.id.to_string(),
-            "name": &*row.name,
-            "namespace": row.namespace,
-            "task": row.task,
-            "createdAt": wire_time(row.created),
-            "config": options(app, row).await?,
-        },
-        "partitions": survey.partitions.iter().map(partition).collect::<Vec<_>>(),
-        "totals": stats(&row.counts),
-    });
+        .collect();
+    let queue = QueueWithConfig { queue: row.into(), config: options(app, row).await? };
+    let body = QueueStatus { queue, partitions, totals: (&row.counts).into() };
     Ok(rendered(&survey, &body))
 }

@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::{is_visible, scope};
-use crate::http::codec::page::whole;
+use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::Request;
 use crate::io::{Clock, Usage};
@@ -157,10 +157,17 @@ fn from_history(
     points.collect()
 }
 
+parameters!(ActivityQuery {
+    /// Only this queue.
+    "queue" queue: Option<String>,
+    /// The length of the period, which ends now.
+    "minutes" minutes: Option<u64>,
+});
+
 pub(super) async fn activity(request: &mut Request) -> Reply {
     let (app, query) = (&request.app, request.query()?);
-    let (queue, minutes) =
-        (query.text("queue").map(str::to_owned), whole(&query, "minutes", RECENT_MINUTES)?);
+    let ActivityQuery { queue, minutes } = ActivityQuery::read(&query)?;
+    let minutes = minutes.unwrap_or(RECENT_MINUTES);
     let is_filtered = queue.is_some() || scope(app).is_some();
     let points = if is_filtered || minutes > RECENT_MINUTES {
         let caller = Arc::clone(app);

@@ -10,6 +10,7 @@ use super::backlog::keep_first;
 use super::is_visible;
 use crate::broker::query::dead_letters::LetterFilter;
 use crate::broker::query::dead_letters::by_error::CountByError;
+use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::Request;
 use crate::service::json::wire_time;
@@ -39,10 +40,18 @@ struct ErrorGroup<'a> {
     last_failed_at: String,
 }
 
+parameters!(ErrorsQuery {
+    /// Only this queue.
+    "queue" queue: Option<String>,
+    /// Only this consumer group.
+    "consumerGroup" consumer_group: Option<String>,
+    /// Only errors that contain this text.
+    "error" error: Option<String>,
+});
+
 pub(super) async fn by_error(request: &mut Request) -> Reply {
     let (app, query) = (&*request.app, request.query()?);
-    let [queue, group, error] =
-        ["queue", "consumerGroup", "error"].map(|key| query.text(key).map(str::to_owned));
+    let ErrorsQuery { queue, consumer_group: group, error } = ErrorsQuery::read(&query)?;
     let task = CountByError::new(LetterFilter { queue, group, error, ..LetterFilter::default() });
     let counts = app.within(Duration::ZERO, app.handle()?.run(task)).await?;
     let mut groups: Vec<_> = counts.groups.iter().filter(|(key, _)| is_visible(app, &key.queue)).collect();

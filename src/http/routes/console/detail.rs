@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::Serialize;
-use serde_json::Value;
 
 use super::backlog::{Backlog, GroupBacklog, QueueBacklog, keep_first};
 use crate::http::codec::page::ROWS_MAX;
+use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{ApiError, Request};
-use crate::service::configure::options_with_policy;
+use crate::service::configure::QueueSettings;
 use crate::service::json::wire_time;
 use crate::service::surveys::Subject;
 
@@ -21,7 +21,7 @@ pub(super) struct BacklogDetail<'a> {
     /// Age of the message counts; null while the first count is in progress.
     count_age_seconds: Option<u64>,
     queue: QueueBacklog<'a>,
-    options: Value,
+    options: QueueSettings<'a>,
     groups: Vec<GroupBacklog<'a>>,
     /// Without `group`: the partitions with the most pending messages.
     partitions: Vec<PartitionBacklog<'a>>,
@@ -53,10 +53,18 @@ struct CursorBacklog<'a> {
     leased: bool,
 }
 
+parameters!(DetailQuery<'a> {
+    /// The queue's name.
+    "queue" queue: Option<&'a str> [required] => {"minLength": 1},
+    /// Show this consumer group's cursors instead of the partitions.
+    "group" group: Option<&'a str>,
+});
+
 pub(super) async fn queue(request: &mut Request) -> Reply {
     let (app, query) = (&*request.app, request.query()?);
-    let name = query.text("queue").ok_or_else(|| ApiError::bad_request("the parameter queue is required"))?;
-    let subject = match query.text("group") {
+    let query = DetailQuery::read(&query)?;
+    let name = query.queue.ok_or_else(|| ApiError::bad_request("the parameter queue is required"))?;
+    let subject = match query.group {
         Some(group) => Subject::Group { queue: name.to_owned(), group: group.to_owned() },
         None => Subject::Queue(name.to_owned()),
     };
@@ -66,7 +74,7 @@ pub(super) async fn queue(request: &mut Request) -> Reply {
     else {
         return Err(ApiError::not_found("Queue not found; it may have been deleted"));
     };
-    if let Some(wanted) = query.text("group") {
+    if let Some(wanted) = query.group {
         groups.retain(|group| group.name == wanted);
         if groups.is_empty() {
             return Err(ApiError::not_found("Consumer group not found; it may have been deleted"));
@@ -94,7 +102,7 @@ pub(super) async fn queue(request: &mut Request) -> Reply {
     Ok(json_value(&BacklogDetail {
         count_age_seconds: backlog.count_age(),
         queue,
-        options: options_with_policy(namespace, task, options, &policy),
+        options: QueueSettings::new(namespace, task, options, &policy),
         groups,
         partitions: partitions.collect(),
         cursors: cursors.collect(),

@@ -6,7 +6,8 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::backlog::{Backlog, GroupBacklog, QueueBacklog, keep_first};
-use crate::http::codec::page::{ROWS_MAX, whole};
+use crate::http::codec::page::{PageQuery, ROWS_MAX};
+use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{ApiError, Request};
 use crate::service::surveys::Subject;
@@ -15,6 +16,7 @@ const DEFAULT_ROWS: u64 = 50;
 
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "{Row}Page")]
 pub(super) struct BacklogPage<Row> {
     rows: Vec<Row>,
     /// The rows that match, on all pages.
@@ -22,6 +24,13 @@ pub(super) struct BacklogPage<Row> {
     /// Age of the message counts; null while the first count is in progress.
     count_age_seconds: Option<u64>,
 }
+
+parameters!(ListQuery<'a> {
+    /// Only names that contain this text, ignoring case.
+    "search" search: Option<&'a str>,
+    /// The order. The default is `name`, and `bytes` applies only to queues.
+    "sort" sort: Option<&'a str> => {"enum": ["name", "pending", "age", "deadLetters", "partitions", "bytes"]},
+});
 
 /// A value of `sort`, and the number by which it orders rows, largest first.
 type Order<Row> = (&'static str, fn(&Row) -> Option<u64>);
@@ -60,17 +69,17 @@ fn page<'a, Row: Serialize, const N: usize>(
     names: impl Fn(&Row) -> [&'a str; N],
 ) -> Reply {
     let query = request.query()?;
-    let Some((_, value)) = orders.iter().find(|(name, _)| *name == query.text("sort").unwrap_or("name"))
-    else {
+    let (ListQuery { search, sort }, page) = (ListQuery::read(&query)?, PageQuery::read(&query)?);
+    let Some((_, value)) = orders.iter().find(|(name, _)| *name == sort.unwrap_or("name")) else {
         let valid: Vec<&str> = orders.iter().map(|(name, _)| *name).collect();
         return Err(ApiError::bad_request(format!("sort must be one of {}", valid.join(", "))));
     };
-    if let Some(search) = query.text("search").map(str::to_lowercase) {
+    if let Some(search) = search.map(str::to_lowercase) {
         rows.retain(|row| names(row).iter().any(|name| name.to_lowercase().contains(&search)));
     }
     let total = rows.len();
-    let offset = whole(&query, "offset", 0)?.min(total as u64) as usize;
-    let limit = whole(&query, "limit", DEFAULT_ROWS)?.min(ROWS_MAX.into()) as usize;
+    let offset = page.offset.unwrap_or(0).min(total as u64) as usize;
+    let limit = page.limit.unwrap_or(DEFAULT_ROWS).min(ROWS_MAX.into()) as usize;
     keep_first(&mut rows, offset + limit, |row| (Reverse(value(row)), names(row)));
     Ok(json_value(&BacklogPage {
         rows: rows.split_off(offset),

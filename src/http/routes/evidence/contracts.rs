@@ -2,34 +2,53 @@
 
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::Serialize;
 
 use crate::broker::command::{ContractQuery, ContractView};
 use crate::broker::evidence::release::{LostIntervals, Release};
 use crate::broker::evidence::steps::StepKind;
 use crate::http::App;
-use crate::http::codec::page::whole;
+use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
+use crate::service::evidence::contract::{ContractDocument, ContractTerms};
+use crate::service::evidence::model::{ContractGap, ContractResponse, VersionedContract};
 use crate::service::evidence::steps;
-use crate::service::json::{Text, envelope, given, parse, wire_time};
+use crate::service::json::schema::Timestamp;
+use crate::service::json::{Text, envelope, given, parse};
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::get("/api/v1/contracts", Level::ReadOnly, list)
+            .id("listContracts")
             .summary("List contracts")
+            .query::<ListQuery>()
+            .returns::<ContractList>()
             .example_query("queue=orders&group=billing")
             .listing(),
         Route::get("/api/v1/contracts/{queue}/{group}", Level::ReadOnly, get)
+            .id("getContract")
             .summary("The contract of a consumer group")
+            .query::<VersionQuery>()
+            .returns::<ContractResponse>()
             .example_query("version=1"),
         Route::put("/api/v1/contracts/{queue}/{group}", Level::ReadWrite, put)
+            .id("putContract")
             .summary("Give a consumer group a contract, or another version of it")
+            .body::<ContractDocument>()
+            .returns::<ContractResponse>()
             .example_body(CONTRACT_EXAMPLE)
             .strictness(Strictness::DryRun),
-        Route::delete("/api/v1/contracts/{queue}/{group}", Level::Admin, delete).summary("End a contract"),
+        Route::delete("/api/v1/contracts/{queue}/{group}", Level::Admin, delete)
+            .id("deleteContract")
+            .summary("End a contract")
+            .returns::<ContractDeleted>(),
         Route::post("/api/v1/contracts/{queue}/{group}/release", Level::Admin, release)
+            .id("releaseLostInterval")
             .summary("Release the work that a restore left in doubt")
+            .body::<ReleaseRequest>()
+            .returns::<IntervalReleased>()
             .example_body(r#"{"by":"billing-ops","reason":"no charges since the backup"}"#),
     ]
 }
@@ -43,17 +62,53 @@ const CONTRACT_EXAMPLE: &str = r#"{"operationScope":"shop/billing","operationKey
     "maxAgeSeconds":3600},"providerDedupSeconds":86400,"retentionHorizonSeconds":1209600,
     "retentionOverridesEvidence":false,"schemaVersion":"/v","privacy":{"forbid":["/card","email"],"maxValueBytes":128}}"#;
 
-fn shown((view, document): (&ContractView, Value)) -> Value {
-    let gaps = view.gaps.iter().map(|gap| json!({"name": gap.name(), "detail": gap.to_string()}));
-    json!({
-        "queue": &*view.queue,
-        "group": &*view.group,
-        "version": view.version,
-        "changedAt": wire_time(view.changed),
-        "contract": document,
-        "gaps": gaps.collect::<Value>(),
-        "openOperations": view.open,
-    })
+parameters!(ListQuery {
+    /// Only this queue.
+    "queue" queue: Option<String>,
+    /// Only this consumer group.
+    "group" group: Option<String>,
+});
+
+parameters!(VersionQuery {
+    /// Return this version, even if the contract has since changed or ended.
+    "version" version: Option<u64>,
+});
+
+/// The matching contracts.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct ContractList {
+    contracts: Vec<ContractResponse>,
+}
+
+/// The result of ending a contract.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct ContractDeleted {
+    /// False if there was none.
+    deleted: bool,
+}
+
+/// The result of releasing the work that a restore left in doubt.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct IntervalReleased {
+    success: bool,
+    released_operations: u64,
+}
+
+fn shown((view, contract): (&ContractView, ContractTerms)) -> ContractResponse {
+    let gaps = view.gaps.iter().map(|gap| ContractGap { name: gap.name(), detail: gap.to_string() });
+    ContractResponse {
+        version: VersionedContract {
+            queue: view.queue.to_string(),
+            group: view.group.to_string(),
+            version: view.version,
+            changed_at: Timestamp(view.changed),
+            contract,
+        },
+        gaps: Some(gaps.collect()),
+        open_operations: Some(view.open),
+        lost_interval_since: None,
+    }
 }
 
 /// `PUT /api/v1/contracts/{queue}/{group}`
@@ -69,22 +124,31 @@ async fn put(request: &mut Request) -> Reply {
 async fn get(request: &mut Request) -> Reply {
     let app = &*request.app;
     let (queue, group) = (request.param("queue")?, request.param("group")?);
-    let query = request.query()?;
-    if query.get("version").is_some() {
-        return Ok(json_value(&app.contract_version(queue, group, whole(&query, "version", 0)?).await?));
+    if let Some(number) = VersionQuery::read(&request.query()?)?.version {
+        let version = app.contract_version(queue, group, number).await?;
+        return Ok(json_value(&ContractResponse {
+            version,
+            gaps: None,
+            open_operations: None,
+            lost_interval_since: None,
+        }));
     }
     let view = app.contract(queue, group).await?;
-    Ok(json_value(&shown_with_lost_intervals(app, &[view]).await?.pop().unwrap_or_default()))
+    Ok(json_value(&shown_with_lost_intervals(app, &[view]).await?.pop()))
 }
 
 /// Contracts as JSON, with `lostIntervalSince` on those that a restore left in doubt.
-async fn shown_with_lost_intervals(app: &App, views: &[ContractView]) -> Result<Vec<Value>, ApiError> {
-    let mut all: Vec<Value> = views.iter().zip(app.contract_documents(views).await?).map(shown).collect();
+async fn shown_with_lost_intervals(
+    app: &App,
+    views: &[ContractView],
+) -> Result<Vec<ContractResponse>, ApiError> {
+    let mut all: Vec<ContractResponse> =
+        views.iter().zip(app.contract_documents(views).await?).map(shown).collect();
     if !views.is_empty() {
         let task = LostIntervals(views.iter().map(|view| view.ids.1).collect());
         let lost = app.within(Duration::ZERO, app.handle()?.run(task)).await?;
-        for (contract, since) in all.iter_mut().filter_map(Value::as_object_mut).zip(lost) {
-            contract.extend(since.map(|since| ("lostIntervalSince".to_owned(), wire_time(since).into())));
+        for (contract, since) in all.iter_mut().zip(lost) {
+            contract.lost_interval_since = since.map(Timestamp);
         }
     }
     Ok(all)
@@ -92,7 +156,12 @@ async fn shown_with_lost_intervals(app: &App, views: &[ContractView]) -> Result<
 
 envelope!(
     /// Who releases a lost interval, and why.
-    strict Releasing { "by" by: Option<Text<'a>>, "reason" reason: Option<Text<'a>> }
+    strict ReleaseRequest {
+        /// Who accepts that the work in doubt may run.
+        "by" by: Option<Text<'a>> [required] => {"minLength": 1},
+        /// Why that is safe.
+        "reason" reason: Option<Text<'a>> [required] => {"minLength": 1},
+    }
 );
 
 /// `POST /api/v1/contracts/{queue}/{group}/release`
@@ -100,7 +169,7 @@ async fn release(request: &mut Request) -> Reply {
     let received = request.json_body().await?;
     let app = &*request.app;
     let (queue, group) = (request.param("queue")?, request.param("group")?);
-    let body: Releasing<'_> = parse(&received.bytes, app.config.limits.json_depth, "release")?;
+    let body: ReleaseRequest<'_> = parse(&received.bytes, app.config.limits.json_depth, "release")?;
     let (Some(by), Some(reason)) = (given(&body.by), given(&body.reason)) else {
         return Err(ApiError::bad_request(
             "by and reason are required: who accepts that the work in doubt may run, and why",
@@ -113,16 +182,16 @@ async fn release(request: &mut Request) -> Reply {
     let released = app.within(Duration::ZERO, app.handle()?.run(task)).await?;
     let released = released.map_err(|refusal| steps::refused(refusal, StepKind::Reopen))?;
     tracing::warn!(queue = ?view.queue, group = ?view.group, ?by, ?reason, released, "the lost interval of a restore was released");
-    Ok(json_value(&json!({"success": true, "releasedOperations": released})))
+    Ok(json_value(&IntervalReleased { success: true, released_operations: released }))
 }
 
 /// `GET /api/v1/contracts`
 async fn list(request: &mut Request) -> Reply {
     let (app, query) = (&*request.app, &request.query()?);
-    let text = |key: &str| query.text(key).map(str::to_owned);
-    let query = ContractQuery { queue: text("queue"), group: text("group") };
+    let ListQuery { queue, group } = ListQuery::read(query)?;
+    let query = ContractQuery { queue, group };
     let found = app.within(Duration::ZERO, app.handle()?.contracts(query)).await?;
-    Ok(json_value(&json!({"contracts": shown_with_lost_intervals(app, &found).await?})))
+    Ok(json_value(&ContractList { contracts: shown_with_lost_intervals(app, &found).await? }))
 }
 
 /// `DELETE /api/v1/contracts/{queue}/{group}`: 200 whether or not there was one.
@@ -130,5 +199,5 @@ async fn delete(request: &mut Request) -> Reply {
     let app = &*request.app;
     let (queue, group) = (request.param("queue")?, request.param("group")?);
     let existed = app.delete_contract(queue, group).await?;
-    Ok(json_value(&json!({"deleted": existed})))
+    Ok(json_value(&ContractDeleted { deleted: existed }))
 }

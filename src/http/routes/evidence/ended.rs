@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use serde_json::{Value, json};
-
 use crate::broker::protocol::evidence::{ContractQuery, ContractView};
 use crate::http::App;
 use crate::service::Error;
+use crate::service::evidence::contract::ContractTerms;
+use crate::service::evidence::model::{EndedContract, EndedContracts};
 
 /// The contracts that a deletion is about to end.
 #[derive(Default)]
-pub(crate) struct EndingContracts(Vec<(ContractView, Value)>);
+pub(crate) struct EndingContracts(Vec<(ContractView, ContractTerms)>);
 
 impl EndingContracts {
     /// Call before the deletion.
@@ -28,18 +28,19 @@ impl EndingContracts {
         Ok(EndingContracts(views.into_iter().zip(documents).collect()))
     }
 
-    /// Logs them and adds them to the response, each in the form that `PUT` accepts.
-    pub(crate) fn report(&self, response: &mut Value) {
-        let Some(response) = response.as_object_mut().filter(|_| !self.0.is_empty()) else { return };
+    /// Logs them and returns them for the response, each in the form that `PUT` accepts.
+    pub(crate) fn report(&self) -> EndedContracts<'_> {
         for (view, _) in &self.0 {
             tracing::warn!(queue = ?view.queue, group = ?view.group, "a contract ended because its consumer group or queue was deleted");
         }
-        let ended = self.0.iter().map(|(view, document)| {
-            json!({"queue": &*view.queue, "group": &*view.group, "version": view.version, "contract": document})
+        let ended = self.0.iter().map(|(view, document)| EndedContract {
+            queue: &view.queue,
+            group: &view.group,
+            version: view.version,
+            contract: document,
         });
-        response.insert("contractsEnded".to_owned(), ended.collect());
         let warning = "the contracts in contractsEnded ended with this deletion: a new group of the same name accepts acks \
                        without evidence until you PUT its contract again";
-        response.insert("warning".to_owned(), warning.into());
+        EndedContracts { contracts_ended: ended.collect(), warning: (!self.0.is_empty()).then_some(warning) }
     }
 }

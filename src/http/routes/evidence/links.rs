@@ -1,7 +1,5 @@
 //! Links from messages and dead letters to their operations.
 
-use serde_json::{Value, json};
-
 use crate::broker::command::{ContractQuery, OperationView};
 use crate::broker::dead_letters::DeadLetterRow;
 use crate::broker::evidence::steps::Standing;
@@ -10,6 +8,7 @@ use crate::http::App;
 use crate::http::codec::page;
 use crate::http::routing::ApiError;
 use crate::service::evidence::lookup::{distinct, message_probes};
+use crate::service::evidence::model::{OperationLink, OperationState};
 use crate::service::read::Loaded;
 use crate::types::{Offset, PartitionId};
 
@@ -62,23 +61,21 @@ async fn operations(
     Ok(each.collect())
 }
 
-/// Adds `operations` to a message that has any.
-pub(crate) async fn put_operations(
+/// The operations of a message.
+pub(crate) async fn message_operations(
     app: &App,
-    message: &mut Value,
     queue: &str,
     place: (PartitionId, Offset),
     loaded: &[Loaded],
-) -> Result<(), ApiError> {
+) -> Result<Vec<OperationLink>, ApiError> {
     let views =
         operations(app, &[Source { queue, group: None, place }], loaded).await?.pop().unwrap_or_default();
-    let links = views.iter().map(|view| {
-        json!({"group": &*view.group, "operationId": view.operation.id.text(), "state": Standing::of(&view.operation).name()})
+    let links = views.iter().map(|view| OperationLink {
+        group: view.group.to_string(),
+        operation_id: view.operation.id.text(),
+        state: OperationState(Standing::of(&view.operation).name()),
     });
-    if let Some(message) = message.as_object_mut().filter(|_| !views.is_empty()) {
-        message.insert("operations".to_owned(), links.collect());
-    }
-    Ok(())
+    Ok(links.collect())
 }
 
 /// The operations of a page of dead letters.
@@ -101,12 +98,8 @@ impl LetterLinks {
         operations(app, &sources, loaded).await.map(LetterLinks)
     }
 
-    /// Adds `operationId` to the row at this index, if it has an operation.
-    pub(crate) fn add(&self, index: usize, mut row: Value) -> Value {
-        if let Some((view, row)) = self.0.get(index).and_then(|views| views.first()).zip(row.as_object_mut())
-        {
-            row.insert("operationId".to_owned(), view.operation.id.text().into());
-        }
-        row
+    /// The operation of the row at this index, if it has one.
+    pub(crate) fn operation_id(&self, index: usize) -> Option<String> {
+        Some(self.0.get(index)?.first()?.operation.id.text())
     }
 }

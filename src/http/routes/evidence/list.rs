@@ -2,19 +2,24 @@
 
 use std::time::Duration;
 
-use serde_json::{Map, Value};
+use schemars::JsonSchema;
+use serde::Serialize;
 
 use crate::broker::command::{ContractQuery, OperationPage, OperationQuery, OperationView, PageEnd};
 use crate::broker::evidence::audit::{Audit, AuditCursor, Filter, InMemory};
 use crate::broker::evidence::steps::Standing;
 use crate::broker::operation::verdict::Verdict;
 use crate::http::App;
-use crate::http::codec::page::{self, ROWS_MAX};
+use crate::http::codec::page::ROWS_MAX;
+use crate::http::codec::parameters::{Parameter, Time, parameters};
 use crate::http::codec::query::Query;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{ApiError, Request};
+use crate::service::Error;
 use crate::service::error::clip;
 use crate::service::evidence::lookup::{Links, Lookup};
+use crate::service::evidence::model::OperationDetail;
+use crate::service::json::schema::inline_schema;
 use crate::types::{Epoch, Offset, OperationId, PartitionId, WallTime};
 
 const PARAMETERS: [&str; 13] = [
@@ -32,6 +37,70 @@ const PARAMETERS: [&str; 13] = [
     "limit",
     "after",
 ];
+
+parameters!(ListQuery<'a> {
+    /// Only this queue.
+    "queue" queue: Option<&'a str>,
+    /// Only this consumer group.
+    "group" group: Option<&'a str>,
+    /// Only this state.
+    "state" state: Option<&'a str> => {"enum": Standing::ALL.map(Standing::name)},
+    /// Only this verdict.
+    "verdict" verdict: Option<&'a str> => {"enum": Verdict::ALL.map(Verdict::name)},
+    /// Find by operation key, also in the archive.
+    "key" key: Option<&'a str> => {"minLength": 1},
+    /// Find by transaction id. Cannot be combined with `key`.
+    "transactionId" transaction_id: Option<&'a str> => {"minLength": 1},
+    /// True lists settled operations, archive included. False lists open ones.
+    "settled" settled: Switch,
+    /// False lists only the operations in memory.
+    "archived" archived: Switch,
+    /// Only operations settled at or after this time.
+    "from" from: Time,
+    /// Only operations settled before this time.
+    "to" to: Time,
+    /// Maximum number of rows, up to 1000. The default is 100.
+    "limit" limit: Option<u64>,
+    /// The `next` of the previous page.
+    "after" after: Option<&'a str>,
+});
+
+parameters!(KeysQuery {
+    /// Read the retained messages to add `key` and `messages`.
+    "keys" keys: Switch,
+});
+
+/// A flag for which an empty value counts as absent.
+pub(crate) struct Switch(pub(super) Option<bool>);
+inline_schema!(Switch, {"type": "boolean"});
+
+impl Parameter<'_> for Switch {
+    fn read(query: &Query<'_>, key: &str) -> Result<Self, Error> {
+        query.text(key).map(|_| bool::read(query, key)).transpose().map(Switch)
+    }
+}
+
+/// A page of operations. It can be short or empty before the end.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct OperationList {
+    operations: Vec<OperationDetail>,
+    /// The `after` of the next page, or null on the last one.
+    next: Option<String>,
+    includes_archived: bool,
+    #[serde(flatten)]
+    caveat: Caveat,
+}
+
+#[derive(Default, Serialize, JsonSchema)]
+pub(crate) struct Caveat {
+    /// Why a lookup may have missed an operation.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    warning: Option<String>,
+    /// Corrupt archive entries that were skipped.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    unreadable: Option<u64>,
+}
 
 /// The default number of rows, and the maximum if their messages are read.
 const LIMIT_DEFAULT: u32 = 100;
@@ -57,34 +126,30 @@ fn check_parameters(query: &Query<'_>) -> Result<(), ApiError> {
     Ok(())
 }
 
-pub(super) fn flag(query: &Query<'_>, name: &str) -> Result<Option<bool>, ApiError> {
-    query.text(name).map(|_| query.flag(name).map_err(ApiError::bad_request)).transpose()
-}
-
 fn choice<T: Copy>(
-    query: &Query<'_>,
+    text: Option<&str>,
     name: &str,
     all: &[T],
     word: fn(T) -> &'static str,
 ) -> Result<Option<T>, ApiError> {
-    let Some(text) = query.text(name) else { return Ok(None) };
+    let Some(text) = text else { return Ok(None) };
     all.iter().copied().find(|value| word(*value) == text).map(Some).ok_or_else(|| {
         let words: Vec<&str> = all.iter().copied().map(word).collect();
         invalid(name, &format!("is {:?}, it must be one of {}", clip(text, 100), words.join(", ")))
     })
 }
 
-fn filter(query: &Query<'_>) -> Result<Filter, ApiError> {
-    let state = choice(query, "state", &Standing::ALL, Standing::name)?;
-    let (from, to) = (page::time(query, "from")?, page::time(query, "to")?);
-    let implied = [flag(query, "settled")?, state.map(Standing::is_settled), from.or(to).map(|_| true)];
+fn filter(query: &ListQuery<'_>) -> Result<Filter, ApiError> {
+    let state = choice(query.state, "state", &Standing::ALL, Standing::name)?;
+    let (from, to) = (query.from.0, query.to.0);
+    let implied = [query.settled.0, state.map(Standing::is_settled), from.or(to).map(|_| true)];
     if implied.contains(&Some(true)) && implied.contains(&Some(false)) {
         return Err(invalid(
             "settled",
             "and open operations cannot both be required: from, to and settled=true apply only to the states acknowledged and terminal_failure",
         ));
     }
-    let verdict = choice(query, "verdict", &Verdict::ALL, Verdict::name)?;
+    let verdict = choice(query.verdict, "verdict", &Verdict::ALL, Verdict::name)?;
     Ok(Filter { state, settled: implied.into_iter().flatten().next(), verdict, from, to })
 }
 
@@ -99,20 +164,20 @@ struct Listing<'a> {
 struct Page {
     operations: Vec<OperationView>,
     next: Option<String>,
-    /// A response field that says why the page may be incomplete.
-    caveat: Option<(&'static str, Value)>,
+    caveat: Caveat,
 }
 
 pub(super) async fn list(request: &mut Request) -> Reply {
     let (app, query) = (&*request.app, &request.query()?);
     check_parameters(query)?;
-    let lookup = match (query.text("key"), query.text("transactionId")) {
+    let (keys, query) = (KeysQuery::read(query)?.keys, &ListQuery::read(query)?);
+    let lookup = match (query.key, query.transaction_id) {
         (Some(_), Some(_)) => {
             return Err(invalid("transactionId", "cannot be combined with key: send one request for each"));
         }
         (key, id) => key.map(Lookup::Key).or(id.map(Lookup::TransactionId)),
     };
-    let (mut filter, archived) = (filter(query)?, flag(query, "archived")?);
+    let (mut filter, archived) = (filter(query)?, query.archived.0);
     match (archived, lookup) {
         (Some(false), Some(_)) => {
             return Err(invalid(
@@ -125,33 +190,26 @@ pub(super) async fn list(request: &mut Request) -> Reply {
         }
         _ => {}
     }
-    let links = match flag(query, "keys")? {
+    let links = match keys.0 {
         Some(true) => Links::MessagesAndKey,
         _ => lookup.map_or(Links::None, |_| Links::Messages),
     };
-    let limit = u32::try_from(page::whole(query, "limit", LIMIT_DEFAULT.into())?).unwrap_or(u32::MAX);
+    let limit = u32::try_from(query.limit.unwrap_or(LIMIT_DEFAULT.into())).unwrap_or(u32::MAX);
     let limit = limit.clamp(1, if links == Links::None { ROWS_MAX } else { LIMIT_DEFAULT });
-    let [queue, group] = ["queue", "group"].map(|name| query.text(name).map(str::to_owned));
-    let listing =
-        Listing { app, names: ContractQuery { queue, group }, filter, limit, after: query.text("after") };
+    let [queue, group] = [query.queue, query.group].map(|name| name.map(str::to_owned));
+    let listing = Listing { app, names: ContractQuery { queue, group }, filter, limit, after: query.after };
     let is_audit = filter.settled == Some(true) && archived != Some(false);
     let page = match lookup {
         Some(lookup) => listing.look_up(lookup).await?,
         None if is_audit => listing.audit().await?,
         None => listing.in_memory().await?,
     };
-    let fields = [
-        ("operations", app.records(page.operations, links).await?.into()),
-        ("next", page.next.into()),
-        ("includesArchived", (is_audit || lookup.is_some()).into()),
-    ];
-    Ok(json_value(
-        &fields
-            .into_iter()
-            .chain(page.caveat)
-            .map(|(name, value)| (name.to_owned(), value))
-            .collect::<Map<_, _>>(),
-    ))
+    Ok(json_value(&OperationList {
+        operations: app.records(page.operations, links).await?,
+        next: page.next,
+        includes_archived: is_audit || lookup.is_some(),
+        caveat: page.caveat,
+    }))
 }
 
 impl Listing<'_> {
@@ -168,14 +226,18 @@ impl Listing<'_> {
             found.operations.into_iter().filter(|view| self.filter.matches(&view.operation)).skip(skipped);
         let operations: Vec<_> = rest.by_ref().take(self.limit as usize).collect();
         let next = rest.next().map(|_| (skipped + operations.len()).to_string());
-        Ok(Page { operations, next, caveat: found.warning.map(|text| ("warning", text.into())) })
+        Ok(Page {
+            operations,
+            next,
+            caveat: Caveat { warning: found.warning.map(Into::into), unreadable: None },
+        })
     }
 
     async fn audit(self) -> Result<Page, ApiError> {
         let cursor = self.after(parse_cursor)?.unwrap_or_default();
         let task = Audit::new(self.names, self.filter, self.limit as usize, cursor);
         let page = self.app.within(Duration::ZERO, self.app.handle()?.run(task)).await?;
-        let caveat = (page.unreadable > 0).then(|| ("unreadable", page.unreadable.into()));
+        let caveat = Caveat { warning: None, unreadable: (page.unreadable > 0).then_some(page.unreadable) };
         Ok(Page { operations: page.operations, next: page.next.as_ref().map(cursor_text), caveat })
     }
 
@@ -195,7 +257,7 @@ impl Listing<'_> {
                 .await?
         };
         let next = page.next.map(|PageEnd { epoch, row }| format!("{}-{row}", epoch.0));
-        Ok(Page { operations: page.operations, next, caveat: None })
+        Ok(Page { operations: page.operations, next, caveat: Caveat::default() })
     }
 }
 

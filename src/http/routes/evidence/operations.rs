@@ -1,35 +1,49 @@
 //! `/api/v1/operations`: what the ledger knows.
 
-use serde_json::{Value, json};
-
-use super::list::{flag, list};
+use super::list::{KeysQuery, ListQuery, OperationList, list};
 use crate::broker::browse;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{Level, Request, Route};
 use crate::service::evidence::lookup::Links;
-use crate::service::evidence::statement::full_statement;
+use crate::service::evidence::model::{OperationDetail, OperationLink, OperationState, Statement};
+use crate::service::evidence::statement::compose;
 use crate::types::Offset;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::get("/api/v1/operations", Level::ReadOnly, list)
+            .id("listOperations")
             .summary("List operations, or find them by key or transactionId")
-            .example_query("queue=orders&group=billing&key=4711&state=acknowledged&verdict=complete&settled=true&archived=true&\
-                 from=2026-11-01T00:00:00Z&to=2026-12-01T00:00:00Z&keys=true&after=0&limit=100")
+            .query::<ListQuery>()
+            .query::<KeysQuery>()
+            .returns::<OperationList>()
+            .example_query(LIST_EXAMPLE)
             .listing(),
         Route::get("/api/v1/operations/{id}", Level::ReadOnly, detail)
-            .summary("What is known of an operation").example_query("keys=true"),
+            .id("getOperation")
+            .summary("The record of an operation")
+            .query::<KeysQuery>()
+            .returns::<OperationDetail>()
+            .example_query("keys=true"),
         Route::get("/api/v1/operations/{id}/statement", Level::ReadOnly, completion)
-            .summary("Whether an operation is complete, and what proves it"),
+            .id("getStatement")
+            .summary("Whether an operation is complete, and what proves it")
+            .returns::<Statement>(),
     ]
 }
+
+const LIST_EXAMPLE: &str = "queue=orders&group=billing&key=4711&state=acknowledged&verdict=complete&settled=true&archived=true&\
+    from=2026-11-01T00:00:00Z&to=2026-12-01T00:00:00Z&keys=true&after=0&limit=100";
 
 /// `GET /api/v1/operations/{id}`
 async fn detail(request: &mut Request) -> Reply {
     let app = &*request.app;
     let id = &request.param("id")?;
-    let links =
-        if flag(&request.query()?, "keys")? == Some(true) { Links::MessagesAndKey } else { Links::Messages };
+    let links = if KeysQuery::read(&request.query()?)?.keys.0 == Some(true) {
+        Links::MessagesAndKey
+    } else {
+        Links::Messages
+    };
     Ok(json_value(&app.records(vec![app.operation(id).await?], links).await?.pop()))
 }
 
@@ -37,16 +51,18 @@ async fn detail(request: &mut Request) -> Reply {
 async fn completion(request: &mut Request) -> Reply {
     let app = &*request.app;
     let id = &request.param("id")?;
-    Ok(json_value(&full_statement(&app.operation_report(id).await?)))
+    let report = app.operation_report(id).await?;
+    Ok(json_value(&compose(&report.view, Some(&report))))
 }
 
-/// Adds `unresolvedOperations` to a message whose operation is parked for any group.
-pub(crate) fn put_unresolved(message: &mut Value, standing: &browse::Standing, offset: Offset) {
-    let parked = standing.unresolved(offset).map(|parked| {
-        json!({"group": &*parked.group, "operationId": parked.operation.text(), "state": parked.state.name()})
-    });
-    let parked: Vec<Value> = parked.collect();
-    if let Some(message) = message.as_object_mut().filter(|_| !parked.is_empty()) {
-        message.insert("unresolvedOperations".to_owned(), parked.into());
-    }
+/// The parked operations of a message.
+pub(crate) fn unresolved(standing: &browse::Standing, offset: Offset) -> Vec<OperationLink> {
+    standing
+        .unresolved(offset)
+        .map(|parked| OperationLink {
+            group: parked.group.to_string(),
+            operation_id: parked.operation.text(),
+            state: OperationState(parked.state.name()),
+        })
+        .collect()
 }

@@ -1,64 +1,105 @@
 //! `POST /api/v1/operations/…`: evidence steps, one at a time or in a batch.
 
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::Serialize;
 
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
-use crate::service::evidence::steps::{Asked, any_requests, batch_result};
+use crate::service::evidence::model::{StepResponse, StepResult};
+use crate::service::evidence::steps::{EvidenceStep, any_requests, batch_result};
 use crate::service::json::{Items, envelope, parse};
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::post("/api/v1/operations/batch", Level::ReadWrite, batch)
+            .id("takeSteps")
             .summary("Take steps of many operations at once")
+            .body::<StepBatch>()
+            .returns::<StepResults>()
             .example_body(BATCH_EXAMPLE)
             .strictness(Strictness::DryRun),
         Route::post("/api/v1/operations/{id}/reserve", Level::ReadWrite, take)
+            .id("reserveOperation")
             .summary("Own an operation whose message is leased")
+            .partial_body::<EvidenceStep>(&["leaseId"])
+            .returns::<StepResponse>()
             .example_body(r#"{"leaseId":"0193aaaa-0000-4000-8000-000000000003"}"#)
             .strictness(Strictness::DryRun),
         Route::post("/api/v1/operations/{id}/claim", Level::ReadWrite, take)
+            .id("claimOperation")
             .summary("Own an operation without its message")
+            .partial_body::<EvidenceStep>(&[])
+            .returns::<StepResponse>()
             .example_body(r#"{"seconds":60}"#)
             .strictness(Strictness::DryRun),
         Route::post("/api/v1/operations/{id}/handoff", Level::ReadWrite, take)
-            .summary("What is needed to go on is durable elsewhere")
+            .id("handoffOperation")
+            .summary("Record that the data needed to resume is durable elsewhere")
+            .partial_body::<EvidenceStep>(&["ownerToken", "fence", "reference"])
+            .returns::<StepResponse>()
             .example_body(HANDOFF_EXAMPLE)
             .strictness(Strictness::DryRun),
         Route::post("/api/v1/operations/{id}/attempt", Level::ReadWrite, take)
-            .summary("The provider is about to be called")
+            .id("attemptOperation")
+            .summary("Announce a call to the provider")
+            .partial_body::<EvidenceStep>(&["ownerToken", "fence", "attemptId"])
+            .returns::<StepResponse>()
             .example_body(ATTEMPT_EXAMPLE)
             .strictness(Strictness::DryRun),
         Route::post("/api/v1/operations/{id}/confirm", Level::ReadWrite, take)
-            .summary("The effect has evidence")
+            .id("confirmOperation")
+            .summary("Report that the effect happened")
+            .partial_body::<EvidenceStep>(&["ownerToken", "fence"])
+            .returns::<StepResponse>()
             .example_body(CONFIRM_EXAMPLE)
             .strictness(Strictness::DryRun),
         Route::post("/api/v1/operations/{id}/deny", Level::ReadWrite, take)
-            .summary("The attempt had no effect")
+            .id("denyOperation")
+            .summary("Report that the attempt had no effect")
+            .partial_body::<EvidenceStep>(&["ownerToken", "fence", "attemptId"])
+            .returns::<StepResponse>()
             .example_body(DENY_EXAMPLE)
             .strictness(Strictness::DryRun),
         Route::post("/api/v1/operations/{id}/unknown", Level::ReadWrite, take)
-            .summary("Nobody knows what came of the attempt")
+            .id("markOperationUnknown")
+            .summary("Report that the outcome of the attempt is unknown")
+            .partial_body::<EvidenceStep>(&["ownerToken", "fence", "attemptId"])
+            .returns::<StepResponse>()
             .example_body(UNKNOWN_EXAMPLE)
             .strictness(Strictness::DryRun),
         Route::post("/api/v1/operations/{id}/reconcile", Level::ReadWrite, take)
-            .summary("Somebody found out whether it happened")
+            .id("reconcileOperation")
+            .summary("Record the real outcome")
+            .partial_body::<EvidenceStep>(&["outcome", "reconciler"])
+            .returns::<StepResponse>()
             .example_body(RECONCILE_EXAMPLE)
             .strictness(Strictness::DryRun),
         Route::post("/api/v1/operations/{id}/heartbeat", Level::ReadWrite, take)
+            .id("heartbeatOperation")
             .summary("Report progress during slow work")
+            .partial_body::<EvidenceStep>(&["ownerToken", "fence"])
+            .returns::<StepResponse>()
             .example_body(HEARTBEAT_EXAMPLE)
             .strictness(Strictness::DryRun),
         Route::post("/api/v1/operations/{id}/compensate", Level::ReadWrite, take)
+            .id("compensateOperation")
             .summary("Record the compensation of a terminal failure or a double effect")
+            .partial_body::<EvidenceStep>(&["resultId", "by"])
+            .returns::<StepResponse>()
             .example_body(COMPENSATE_EXAMPLE)
             .strictness(Strictness::DryRun),
         Route::post("/api/v1/operations/{id}/terminate", Level::ReadWrite, take)
-            .summary("Give an operation up")
+            .id("terminateOperation")
+            .summary("Forbid further attempts")
+            .partial_body::<EvidenceStep>(&["reason", "by"])
+            .returns::<StepResponse>()
             .example_body(TERMINATE_EXAMPLE)
             .strictness(Strictness::Query),
         Route::post("/api/v1/operations/{id}/reopen", Level::ReadWrite, take)
-            .summary("Allow another attempt at what was given up")
+            .id("reopenOperation")
+            .summary("Allow attempts at a terminated operation")
+            .partial_body::<EvidenceStep>(&["reason", "by"])
+            .returns::<StepResponse>()
             .example_body(
                 r#"{"reason":"order renewed","by":"billing-ops","attemptId":"1","fence":4294967296}"#,
             )
@@ -107,21 +148,30 @@ async fn take(request: &mut Request) -> Reply {
 }
 
 envelope!(
-    /// Many steps.
-    strict Batch { "steps" steps: Option<Items<Asked<'a>>> }
+    /// Steps to take in order.
+    strict StepBatch {
+        /// Each step succeeds or fails by itself.
+        "steps" steps: Option<Items<EvidenceStep<'a>>> [required] => {"minItems": 1},
+    }
 );
+
+/// One result per step, in order.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct StepResults {
+    results: Vec<StepResult>,
+}
 
 /// `POST /api/v1/operations/batch`: 200 with a verdict per step.
 async fn batch(request: &mut Request) -> Reply {
     let received = request.json_body().await?;
     let app = &*request.app;
     let limits = &app.config.limits;
-    let body: Batch<'_> = parse(&received.bytes, limits.json_depth, "batch")?;
+    let body: StepBatch<'_> = parse(&received.bytes, limits.json_depth, "batch")?;
     request.audit_decisions(&body.steps)?;
     let requests = any_requests(&body.steps.flatten().unwrap_or_default(), limits)?;
     if requests.is_empty() {
         return Err(ApiError::bad_request("steps is required: a list of steps, at least one"));
     }
-    let results: Vec<Value> = app.take_steps(requests).await?.iter().map(batch_result).collect();
-    Ok(json_value(&json!({"results": results})))
+    let results = app.take_steps(requests).await?.iter().map(batch_result).collect();
+    Ok(json_value(&StepResults { results }))
 }

@@ -10,54 +10,96 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use hashbrown::HashMap;
-use serde_json::{Value, json};
 
 use crate::broker::survey::{Counts, QueueRow, SurveyQuery};
 use crate::http::App;
+use crate::http::codec::page::QueueFilter;
+use crate::http::codec::parameters::parameters;
 use crate::http::codec::query::Query;
 use crate::http::codec::response::{Reply, json_value};
-use crate::http::routes::admin::resources;
+use crate::http::model::analytics::{
+    AckErrors, Activity, Buckets, CpuSamples, DeadLetterTotals, ExpiredCounts, LeaseTotals, MemorySamples,
+    PollHistory, PollPoint, PushHistory, PushPoint, QueueActivity, QueueHistory, QueueHistoryPoint,
+    QueueLagPoint, QueueTotals, ReplicaMetrics, ResourcePoint, ResourceUse, RetentionGroup, RetentionHistory,
+    RetentionPoint, Samples, StatusReport, SystemMetrics, ThroughputPoint, TimeRange, Worker, WorkerActivity,
+    WorkerMetrics, WorkerPoint,
+};
 use crate::http::routes::admin::resources::{bounded, survey};
 use crate::http::routing::{ApiError, Level, Request, Route};
 use crate::io::host_name;
 use crate::meters::Event;
 use crate::meters::history::{Minute, QueuePoint, Sums, Window};
-use crate::service::json::wire_time;
+use crate::service::json::schema::Timestamp;
 use crate::service::time::instant;
 use crate::types::WallTime;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::get("/api/v1/status", Level::ReadOnly, status)
+            .id("getStatus")
             .summary("Activity and backlog")
+            .query::<WindowQuery>()
+            .query::<QueueFilter>()
+            .returns::<StatusReport>()
             .example_query(WINDOW_EXAMPLE)
             .listing(),
         Route::get("/api/v1/status/analytics", Level::ReadOnly, analytics)
+            .id("getPushHistory")
             .summary("Messages pushed over time")
+            .query::<WindowQuery>()
+            .query::<QueueFilter>()
+            .query::<IntervalQuery>()
+            .returns::<PushHistory>()
             .example_query("interval=hour&from=2026-11-30T12:00:00Z&to=2026-11-30T13:00:00Z")
             .listing(),
         Route::get("/api/v1/analytics/system-metrics", Level::ReadOnly, system_metrics)
+            .id("getSystemMetrics")
             .summary("CPU and memory over time")
+            .query::<WindowQuery>()
+            .query::<ProcessQuery>()
+            .returns::<SystemMetrics>()
             .example_query(PROCESS_EXAMPLE)
             .listing(),
         Route::get("/api/v1/analytics/worker-metrics", Level::ReadOnly, worker_metrics)
+            .id("getWorkerMetrics")
             .summary("Activity over time")
-            .example_query(PROCESS_EXAMPLE)
+            .query::<WindowQuery>()
+            .query::<QueueFilter>()
+            .ignores(&["hostname", "workerId"])
+            .returns::<WorkerMetrics>()
+            .example_query(WINDOW_EXAMPLE)
             .listing(),
         Route::get("/api/v1/analytics/queue-lag", Level::ReadOnly, queue_lag)
+            .id("getQueueLag")
             .summary("Age of messages at delivery")
+            .query::<WindowQuery>()
+            .query::<QueueFilter>()
+            .returns::<Vec<QueueLagPoint>>()
             .example_query(WINDOW_EXAMPLE)
             .listing(),
         Route::get("/api/v1/analytics/queue-ops", Level::ReadOnly, queue_ops)
+            .id("getQueueHistory")
             .summary("Activity of each queue over time")
+            .query::<WindowQuery>()
+            .query::<QueueFilter>()
+            .returns::<QueueHistory>()
             .example_query(WINDOW_EXAMPLE)
             .listing(),
         Route::get("/api/v1/analytics/queue-parked-replicas", Level::ReadOnly, parked)
+            .id("getPollHistory")
             .summary("Waiting polls of each queue over time")
+            .query::<WindowQuery>()
+            .query::<QueueFilter>()
+            .returns::<PollHistory>()
             .example_query(WINDOW_EXAMPLE)
             .listing(),
         Route::get("/api/v1/analytics/retention", Level::ReadOnly, retention)
+            .id("getRetentionHistory")
             .summary("Expired messages over time")
+            .query::<WindowQuery>()
+            .query::<QueueFilter>()
+            .query::<RetentionQuery>()
+            .returns::<RetentionHistory>()
             .example_query("groupBy=queue&from=2026-11-30T12:00:00Z&to=2026-11-30T13:00:00Z")
             .listing(),
     ]
@@ -67,6 +109,30 @@ const WINDOW_EXAMPLE: &str =
     "from=2026-11-30T12:00:00Z&to=2026-11-30T13:00:00Z&queue=orders&namespace=shop&task=billing";
 
 const PROCESS_EXAMPLE: &str = "from=2026-11-30T12:00:00Z&to=2026-11-30T13:00:00Z&hostname=comb&workerId=0";
+
+parameters!(WindowQuery {
+    /// The start of the period.
+    "from" from: Option<String> => {"format": "date-time"},
+    /// The end of the period. The default is now.
+    "to" to: Option<String> => {"format": "date-time"},
+});
+
+parameters!(IntervalQuery {
+    /// The length of a bucket. The default is `hour`.
+    "interval" interval: Option<String> => {"enum": ["minute", "hour", "day"]},
+});
+
+parameters!(ProcessQuery {
+    /// Only this host.
+    "hostname" hostname: Option<String>,
+    /// Only this worker. The broker is worker 0.
+    "workerId" worker_id: Option<String>,
+});
+
+parameters!(RetentionQuery {
+    /// Also return totals for each value of this label.
+    "groupBy" group_by: Option<String> => {"enum": ["queue", "namespace", "task"]},
+});
 
 /// Length of a window where the request does not say, in microseconds.
 const HOUR_US: u64 = 3_600_000_000;
@@ -88,13 +154,8 @@ struct Asked {
 impl Asked {
     async fn parse(app: &App, query: &Query<'_>, default_us: u64) -> Result<Asked, ApiError> {
         let window = window(query, default_us)?;
-        let text = |key: &str| query.text(key).map(str::to_owned);
-        let filter = SurveyQuery {
-            queue: text("queue"),
-            namespace: text("namespace"),
-            task: text("task"),
-            ..SurveyQuery::default()
-        };
+        let QueueFilter { queue, namespace, task } = QueueFilter::read(query)?;
+        let filter = SurveyQuery { queue, namespace, task, ..SurveyQuery::default() };
         let queues = match &filter {
             SurveyQuery { queue: None, namespace: None, task: None, .. } if app.scope().is_none() => None,
             SurveyQuery { queue: Some(queue), namespace: None, task: None, .. } => {
@@ -108,8 +169,12 @@ impl Asked {
         Ok(Asked { window, filter, queues })
     }
 
-    fn range(&self) -> Value {
-        json!({"from": wire_time(self.window.from), "to": wire_time(self.window.to)})
+    fn range(&self) -> TimeRange {
+        TimeRange { from: Timestamp(self.window.from), to: Timestamp(self.window.to) }
+    }
+
+    fn buckets(&self) -> Buckets {
+        Buckets { time_range: self.range(), bucket_minutes: self.window.bucket_minutes }
     }
 }
 
@@ -119,7 +184,8 @@ fn whole(window: Window) -> Window {
 }
 
 fn window(query: &Query<'_>, default_us: u64) -> Result<Window, ApiError> {
-    let time = |key: &str| match query.text(key) {
+    let WindowQuery { from, to } = WindowQuery::read(query)?;
+    let time = |key: &str, text: Option<String>| match text.as_deref() {
         None => Ok(None),
         Some(text) => instant(text).map(Some).ok_or_else(|| {
             ApiError::bad_request(format!(
@@ -127,8 +193,8 @@ fn window(query: &Query<'_>, default_us: u64) -> Result<Window, ApiError> {
             ))
         }),
     };
-    let to = time("to")?.unwrap_or(WallTime(crate::io::Clock::system().wall_us()));
-    let from = time("from")?.unwrap_or(WallTime(to.0.saturating_sub(default_us)));
+    let to = time("to", to)?.unwrap_or(WallTime(crate::io::Clock::system().wall_us()));
+    let from = time("from", from)?.unwrap_or(WallTime(to.0.saturating_sub(default_us)));
     if from > to {
         return Err(ApiError::bad_request("from must not be later than to"));
     }
@@ -184,83 +250,75 @@ async fn queue_points(
 }
 
 /// What was counted, in the words of the protocol.
-fn counted(sums: &Sums, measured_us: u64) -> Value {
+fn counted(sums: &Sums, measured_us: u64) -> Activity {
     let count = |event: Event| sums.get(event);
     let acks = count(Event::AckCompleted) + count(Event::AckFailed);
     let lag = sums.lag_ms();
-    json!({
-        "pushRequests": count(Event::PushRequests),
-        "pushMessages": count(Event::PushMessages),
-        "popRequests": count(Event::PopRequests),
-        "popMessages": count(Event::PopMessages),
-        "popEmpty": count(Event::PopEmpty),
-        "ackRequests": count(Event::AckRequests),
-        "ackMessages": acks,
-        "ackSuccess": count(Event::AckCompleted),
-        "ackFailed": count(Event::AckFailed),
-        "ackRefused": count(Event::AckRefused),
-        "processedMessages": count(Event::Processed),
-        "dlqCount": count(Event::DeadLetters),
-        "conflatedMessages": count(Event::Conflated),
-        "transactions": count(Event::Transactions),
-        "pushPerSecond": rate(count(Event::PushMessages), measured_us),
-        "popPerSecond": rate(count(Event::PopMessages), measured_us),
-        "ackPerSecond": rate(acks, measured_us),
-        "avgLagMs": lag.map(|(mean, _)| mean),
-        "maxLagMs": lag.map(|(_, longest)| longest),
-        "lagCount": count(Event::PopMessages),
-    })
-}
-
-/// An object with the keys of another one added.
-fn with(mut object: Value, more: Value) -> Value {
-    if let (Value::Object(object), Value::Object(more)) = (&mut object, more) {
-        object.extend(more);
+    Activity {
+        push_requests: count(Event::PushRequests),
+        push_messages: count(Event::PushMessages),
+        pop_requests: count(Event::PopRequests),
+        pop_messages: count(Event::PopMessages),
+        pop_empty: count(Event::PopEmpty),
+        ack_requests: count(Event::AckRequests),
+        ack_messages: acks,
+        ack_success: count(Event::AckCompleted),
+        ack_failed: count(Event::AckFailed),
+        ack_refused: count(Event::AckRefused),
+        processed_messages: count(Event::Processed),
+        dlq_count: count(Event::DeadLetters),
+        conflated_messages: count(Event::Conflated),
+        transactions: count(Event::Transactions),
+        push_per_second: rate(count(Event::PushMessages), measured_us),
+        pop_per_second: rate(count(Event::PopMessages), measured_us),
+        ack_per_second: rate(acks, measured_us),
+        avg_lag_ms: lag.map(|(mean, _)| mean),
+        max_lag_ms: lag.map(|(_, longest)| longest),
+        lag_count: count(Event::PopMessages),
     }
-    object
 }
 
 /// A bucket of the process with what its scheduler did.
-fn worker_point(Point(start, measured_us, sums, minutes): &Point) -> Value {
+fn worker_point(Point(start, measured_us, sums, minutes): &Point) -> WorkerPoint {
     let timers: u64 = minutes.iter().map(|minute| minute.timers.0).sum();
     let late_us: u64 = minutes.iter().map(|minute| minute.timers.1).sum();
     let latest_us = minutes.iter().map(|minute| minute.timers.2).max().filter(|_| timers > 0);
     let milliseconds = |us: u64| us as f64 / 1e3;
-    let more = json!({
-        "timestamp": wire_time(*start),
-        "dbErrors": null, // there is no database
-        "avgEventLoopLagMs": late_us.checked_div(timers).map(milliseconds),
-        "maxEventLoopLagMs": latest_us.map(milliseconds),
-    });
-    with(counted(sums, *measured_us), more)
+    WorkerPoint {
+        timestamp: Timestamp(*start),
+        activity: counted(sums, *measured_us),
+        db_errors: None,
+        avg_event_loop_lag_ms: late_us.checked_div(timers).map(milliseconds),
+        max_event_loop_lag_ms: latest_us.map(milliseconds),
+    }
 }
 
 /// Mean, least, greatest and last of some numbers.
-fn spread(numbers: impl Iterator<Item = u64> + Clone) -> Value {
-    json!({
-        "avg": numbers.clone().sum::<u64>().checked_div(numbers.clone().count() as u64),
-        "min": numbers.clone().min(),
-        "max": numbers.clone().max(),
-        "last": numbers.last(),
-    })
+fn spread(numbers: impl Iterator<Item = u64> + Clone) -> Samples {
+    Samples {
+        avg: numbers.clone().sum::<u64>().checked_div(numbers.clone().count() as u64),
+        min: numbers.clone().min(),
+        max: numbers.clone().max(),
+        last: numbers.last(),
+    }
 }
 
 /// What the process took of the machine. CPU time is shown as hundredths of a percent of one core.
-fn machine(minutes: &[Minute]) -> Value {
+fn machine(minutes: &[Minute]) -> ResourceUse {
     let share = |us: u64, minute: &Minute| us * 10_000 / minute.measured_us.max(1);
-    json!({
-        "cpu": {
-            "user_us": spread(minutes.iter().map(|minute| share(minute.usage.user_us, minute))),
-            "system_us": spread(minutes.iter().map(|minute| share(minute.usage.system_us, minute))),
+    ResourceUse {
+        cpu: CpuSamples {
+            user_us: spread(minutes.iter().map(|minute| share(minute.usage.user_us, minute))),
+            system_us: spread(minutes.iter().map(|minute| share(minute.usage.system_us, minute))),
         },
-        "memory": {"rss_bytes": spread(minutes.iter().map(|minute| minute.usage.resident_bytes))},
-        "uptime_seconds": spread(minutes.iter().map(|minute| minute.uptime_seconds)),
-        "threadpool": null,
-    })
+        memory: MemorySamples { rss_bytes: spread(minutes.iter().map(|minute| minute.usage.resident_bytes)) },
+        uptime_seconds: spread(minutes.iter().map(|minute| minute.uptime_seconds)),
+        threadpool: None,
+    }
 }
 
 /// Sum of all buckets.
-fn summary(points: &[Point]) -> Value {
+fn summary(points: &[Point]) -> Activity {
     let (mut sums, mut measured_us) = (Sums::default(), 0);
     for Point(_, measured, counted, _) in points {
         sums.add(counted);
@@ -270,14 +328,12 @@ fn summary(points: &[Point]) -> Value {
 }
 
 /// This process, as one of the workers that the protocol knows.
-fn worker(more: Value) -> Value {
-    with(json!({"hostname": host_name(), "workerId": 0}), more)
+fn worker() -> Worker {
+    Worker { hostname: host_name(), worker_id: 0 }
 }
 
-/// Whether a request asks for this process, or for no particular one.
-fn is_asked(query: &Query<'_>) -> bool {
-    query.text("hostname").is_none_or(|name| name == host_name())
-        && query.text("workerId").is_none_or(|worker| worker == "0")
+fn queue_activity(point: &QueuePoint) -> QueueActivity<'_> {
+    QueueActivity { queue_name: &point.queue, activity: counted(&point.sums, point.measured_us) }
 }
 
 /// `GET /api/v1/status`
@@ -291,28 +347,32 @@ async fn status(request: &mut Request) -> Reply {
         counts.add(&row.counts);
         leases += row.leases;
     }
-    let throughput: Vec<Value> =
-        points.iter().map(|point| with(worker_point(point), machine(&point.3))).collect();
+    let throughput = points
+        .iter()
+        .map(|point| ThroughputPoint { point: worker_point(point), resources: machine(&point.3) });
     let summary = summary(&points);
-    Ok(json_value(&json!({
-        "timeRange": asked.range(),
-        "bucketMinutes": asked.window.bucket_minutes,
-        "pointCount": throughput.len(),
-        "statsAge": 0, // counted now
-        "throughput": throughput,
-        "workers": [worker(summary.clone())],
-        "queues": {"total": survey.queues.len(), "partitions": survey.queues.iter().map(|row| row.partitions).sum::<u64>()},
-        "messages": resources::messages(&counts),
-        "leases": {"active": leases, "messages": counts.processing},
-        "deadLetterQueue": {"total": counts.dead_letters, "added": summary.get("dlqCount")},
-        "errors": {"ackFailed": summary.get("ackFailed"), "ackRefused": summary.get("ackRefused")},
-    })))
+    Ok(json_value(&StatusReport {
+        buckets: asked.buckets(),
+        point_count: points.len(),
+        stats_age: 0,
+        throughput: throughput.collect(),
+        workers: [WorkerActivity { worker: worker(), activity: summary }],
+        queues: QueueTotals {
+            total: survey.queues.len(),
+            partitions: survey.queues.iter().map(|row| row.partitions).sum(),
+        },
+        messages: (&counts).into(),
+        leases: LeaseTotals { active: leases, messages: counts.processing },
+        dead_letter_queue: DeadLetterTotals { total: counts.dead_letters, added: summary.dlq_count },
+        errors: AckErrors { ack_failed: summary.ack_failed, ack_refused: summary.ack_refused },
+    }))
 }
 
 /// `GET /api/v1/status/analytics`
 async fn analytics(request: &mut Request) -> Reply {
     let (app, query) = (&*request.app, &request.query()?);
-    let interval = query.text("interval").unwrap_or("hour");
+    let IntervalQuery { interval } = IntervalQuery::read(query)?;
+    let interval = interval.as_deref().unwrap_or("hour");
     let bucket_minutes = match interval {
         "minute" => 1,
         "hour" => 60,
@@ -322,15 +382,11 @@ async fn analytics(request: &mut Request) -> Reply {
     let mut asked = Asked::parse(app, query, 24 * HOUR_US).await?;
     asked.window.bucket_minutes = bucket_minutes;
     let points = points(app, &asked).await?;
-    let points = points.iter().map(|Point(start, _, sums, _)| {
-        json!({"timestamp": wire_time(*start), "messages": sums.get(Event::PushMessages)})
+    let points = points.iter().map(|Point(start, _, sums, _)| PushPoint {
+        timestamp: Timestamp(*start),
+        messages: sums.get(Event::PushMessages),
     });
-    Ok(json_value(&json!({
-        "dataPoints": points.collect::<Vec<Value>>(),
-        "interval": interval,
-        "from": wire_time(asked.window.from),
-        "to": wire_time(asked.window.to),
-    })))
+    Ok(json_value(&PushHistory { data_points: points.collect(), interval, range: asked.range() }))
 }
 
 /// `GET /api/v1/analytics/system-metrics`
@@ -338,16 +394,16 @@ async fn system_metrics(request: &mut Request) -> Reply {
     let (app, query) = (&*request.app, &request.query()?);
     let asked = Asked { window: window(query, HOUR_US)?, filter: SurveyQuery::default(), queues: None };
     let points = points(app, &asked).await?;
-    let point =
-        |Point(start, _, _, minutes): &Point| with(json!({"timestamp": wire_time(*start)}), machine(minutes));
-    let series: Vec<Value> = points.iter().map(point).collect();
-    let replicas = if is_asked(query) { vec![worker(json!({"timeSeries": series}))] } else { Vec::new() };
-    Ok(json_value(&json!({
-        "timeRange": asked.range(),
-        "bucketMinutes": asked.window.bucket_minutes,
-        "pointCount": points.len(),
-        "replicas": replicas,
-    })))
+    let series = points.iter().map(|Point(start, _, _, minutes)| ResourcePoint {
+        timestamp: Timestamp(*start),
+        resources: machine(minutes),
+    });
+    let ProcessQuery { hostname, worker_id } = ProcessQuery::read(query)?;
+    let is_selected = hostname.is_none_or(|name| name == host_name()) && worker_id.is_none_or(|id| id == "0");
+    let replicas = Vec::from_iter(
+        is_selected.then(|| ReplicaMetrics { worker: worker(), time_series: series.collect() }),
+    );
+    Ok(json_value(&SystemMetrics { buckets: asked.buckets(), point_count: points.len(), replicas }))
 }
 
 /// `GET /api/v1/analytics/worker-metrics`
@@ -356,20 +412,15 @@ async fn worker_metrics(request: &mut Request) -> Reply {
     let asked = Asked::parse(app, query, HOUR_US).await?;
     let points = points(app, &asked).await?;
     let (queues, truncated) = queue_points(app, &asked, whole(asked.window), None).await?;
-    let queues: Vec<Value> = queues
-        .iter()
-        .map(|point| with(json!({"queueName": &*point.queue}), counted(&point.sums, point.measured_us)))
-        .collect();
     let summary = summary(&points);
-    let body = json!({
-        "timeRange": asked.range(),
-        "bucketMinutes": asked.window.bucket_minutes,
-        "pointCount": points.len(),
-        "timeSeries": points.iter().map(worker_point).collect::<Vec<Value>>(),
-        "workers": [worker(summary.clone())],
-        "queues": queues,
-        "summary": summary,
-    });
+    let body = WorkerMetrics {
+        buckets: asked.buckets(),
+        point_count: points.len(),
+        time_series: points.iter().map(worker_point).collect(),
+        workers: [WorkerActivity { worker: worker(), activity: summary }],
+        queues: queues.iter().map(queue_activity).collect(),
+        summary,
+    };
     Ok(bounded(truncated, &body))
 }
 
@@ -380,16 +431,16 @@ async fn queue_lag(request: &mut Request) -> Reply {
     let (points, truncated) = queue_points(app, &asked, asked.window, Some(Event::PopMessages)).await?;
     let rows = points.iter().rev().filter_map(|point| {
         let (mean, longest) = point.sums.lag_ms()?;
-        Some(json!({
-            "queueName": &*point.queue,
-            "popCount": point.sums.get(Event::PopMessages),
-            "avgLagMs": mean,
-            "maxLagMs": longest,
-            "bucketMinutes": asked.window.bucket_minutes,
-            "bucketTime": wire_time(point.start),
-        }))
+        Some(QueueLagPoint {
+            queue_name: &point.queue,
+            pop_count: point.sums.get(Event::PopMessages),
+            avg_lag_ms: mean,
+            max_lag_ms: longest,
+            bucket_minutes: asked.window.bucket_minutes,
+            bucket_time: Timestamp(point.start),
+        })
     });
-    Ok(bounded(truncated, &Value::Array(rows.collect())))
+    Ok(bounded(truncated, &rows.collect::<Vec<_>>()))
 }
 
 /// `GET /api/v1/analytics/queue-ops`
@@ -397,28 +448,20 @@ async fn queue_ops(request: &mut Request) -> Reply {
     let (app, query) = (&*request.app, &request.query()?);
     let asked = Asked::parse(app, query, HOUR_US).await?;
     let (points, truncated) = queue_points(app, &asked, asked.window, None).await?;
-    let series: Vec<Value> = points
+    let series = points
         .iter()
-        .map(|point| {
-            let more = json!({
-                "bucket": wire_time(point.start),
-                "queueName": &*point.queue,
-                "partitionsCreated": point.sums.get(Event::PartitionsCreated),
-                "partitionsDeleted": point.sums.get(Event::PartitionsDeleted),
-                "partitionCount": point.partitions,
-                "emptyPerSecond": rate(point.sums.get(Event::PopEmpty), point.measured_us),
-                "parkedCount": point.parked,
-            });
-            with(counted(&point.sums, point.measured_us), more)
+        .map(|point| QueueHistoryPoint {
+            bucket: Timestamp(point.start),
+            activity: queue_activity(point),
+            partitions_created: point.sums.get(Event::PartitionsCreated),
+            partitions_deleted: point.sums.get(Event::PartitionsDeleted),
+            partition_count: point.partitions,
+            empty_per_second: rate(point.sums.get(Event::PopEmpty), point.measured_us),
+            parked_count: point.parked,
         })
         .collect();
     let queues: BTreeSet<&str> = points.iter().map(|point| &*point.queue).collect();
-    let body = json!({
-        "timeRange": asked.range(),
-        "bucketMinutes": asked.window.bucket_minutes,
-        "series": series,
-        "queues": queues,
-    });
+    let body = QueueHistory { buckets: asked.buckets(), series, queues };
     Ok(bounded(truncated, &body))
 }
 
@@ -427,42 +470,36 @@ async fn parked(request: &mut Request) -> Reply {
     let (app, query) = (&*request.app, &request.query()?);
     let asked = Asked::parse(app, query, HOUR_US).await?;
     let (points, truncated) = queue_points(app, &asked, asked.window, None).await?;
-    let series: Vec<Value> = points
+    let series = points
         .iter()
-        .map(|point| {
-            worker(json!({
-                "bucket": wire_time(point.start),
-                "queueName": &*point.queue,
-                "parkedCount": point.parked,
-            }))
+        .map(|point| PollPoint {
+            worker: worker(),
+            bucket: Timestamp(point.start),
+            queue_name: &point.queue,
+            parked_count: point.parked,
         })
         .collect();
-    let body = json!({
-        "timeRange": asked.range(),
-        "bucketMinutes": asked.window.bucket_minutes,
-        "series": series,
-        "replicas": [worker(json!({}))],
-    });
+    let body = PollHistory { buckets: asked.buckets(), series, replicas: [worker()] };
     Ok(bounded(truncated, &body))
 }
 
 /// What retention took, in the words of the protocol.
-fn expired(sums: &Sums) -> Value {
+fn expired(sums: &Sums) -> ExpiredCounts {
     let kinds = [Event::ExpiredRetention, Event::ExpiredCompleted, Event::ExpiredWait];
     let [retention, completed, waited] = kinds.map(|event| sums.get(event));
-    json!({
-        "retentionMsgs": retention,
-        "completedRetentionMsgs": completed,
-        "evictionMsgs": waited,
-        "totalMsgs": retention + completed + waited,
-        "eventCount": sums.get(Event::Expirations),
-    })
+    ExpiredCounts {
+        retention_msgs: retention,
+        completed_retention_msgs: completed,
+        eviction_msgs: waited,
+        total_msgs: retention + completed + waited,
+        event_count: sums.get(Event::Expirations),
+    }
 }
 
 /// `GET /api/v1/analytics/retention`
 async fn retention(request: &mut Request) -> Reply {
     let (app, query) = (&*request.app, &request.query()?);
-    let label: Option<fn(&QueueRow) -> &str> = match query.text("groupBy") {
+    let label: Option<fn(&QueueRow) -> &str> = match RetentionQuery::read(query)?.group_by.as_deref() {
         None => None,
         Some("queue") => Some(|row| &row.name),
         Some("namespace") => Some(|row| &row.namespace),
@@ -475,14 +512,10 @@ async fn retention(request: &mut Request) -> Reply {
     let mut series = Vec::new();
     for Point(start, _, sums, _) in &points {
         totals.add(sums);
-        series.push(with(expired(sums), json!({"bucket": wire_time(*start)})));
+        series.push(RetentionPoint { bucket: Timestamp(*start), expired: expired(sums) });
     }
-    let mut body = json!({
-        "timeRange": asked.range(),
-        "bucketMinutes": asked.window.bucket_minutes,
-        "series": series,
-        "totals": expired(&totals),
-    });
+    let mut body =
+        RetentionHistory { buckets: asked.buckets(), series, totals: expired(&totals), rows: None };
     let mut truncated = false;
     if let Some(label) = label {
         let survey = survey(app, SurveyQuery::default()).await?;
@@ -496,13 +529,12 @@ async fn retention(request: &mut Request) -> Reply {
             queues.insert(&row.queue);
             sums.add(&row.sums);
         }
-        let rows: Vec<Value> = groups
-            .iter()
-            .map(|(key, (queues, sums))| with(expired(sums), json!({"key": key, "queues": queues.len()})))
-            .collect();
-        if let Some(body) = body.as_object_mut() {
-            body.insert("rows".to_owned(), Value::Array(rows));
-        }
+        let rows = groups.into_iter().map(|(key, (queues, sums))| RetentionGroup {
+            key: key.to_owned(),
+            queues: queues.len(),
+            expired: expired(&sums),
+        });
+        body.rows = Some(rows.collect());
     }
     Ok(bounded(truncated, &body))
 }

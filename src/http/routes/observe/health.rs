@@ -2,19 +2,26 @@
 
 use hyper::StatusCode;
 use hyper::header::{HeaderValue, RETRY_AFTER};
-use serde_json::{Value, json};
 
 use super::scrub::ScrubHealth;
 use crate::broker::runtime::status::Phase;
 use crate::http::App;
-use crate::http::codec::response::{Reply, json_response};
+use crate::http::codec::response::{Reply, json_status, json_value};
+use crate::http::model::node::{Health, Liveness, LogStatus, RecoveryProgress};
 use crate::http::routing::{Level, Request, Route};
 use crate::io::Clock;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::get("/health", Level::Public, readiness).summary("Whether requests are served"),
-        Route::get("/health/live", Level::Public, liveness).summary("Whether the process is alive"),
+        Route::get("/health", Level::Public, readiness)
+            .id("getHealth")
+            .summary("Whether requests are served")
+            .returns::<Health>()
+            .responds::<Health>(StatusCode::SERVICE_UNAVAILABLE, "The node does not accept writes."),
+        Route::get("/health/live", Level::Public, liveness)
+            .id("getLiveness")
+            .summary("Whether the process is alive")
+            .returns::<Liveness>(),
     ]
 }
 
@@ -29,21 +36,21 @@ pub(crate) fn phase(app: &App) -> Phase {
 }
 
 /// The log in the words of the protocol, which knows clusters: one node that leads as long as it serves.
-pub(crate) fn raft(app: &App) -> Value {
+pub(crate) fn raft(app: &App) -> LogStatus {
     let phase = phase(app);
     let role = if phase.serves() { "leader" } else { "stopped" };
     let (epoch, watermark, staged) = app.status.positions();
-    json!({
-        "role": role,
-        "leader": role == "leader",
-        "term": epoch,
-        "applied": watermark,
-        "commit": staged,
-        "lag": staged.saturating_sub(watermark),
-        "storageReady": phase == Phase::Ready,
-        "clusterVersion": 1,
-        "kinds": 0,
-    })
+    LogStatus {
+        role,
+        leader: role == "leader",
+        term: epoch,
+        applied: watermark,
+        commit: staged,
+        lag: staged.saturating_sub(watermark),
+        storage_ready: phase == Phase::Ready,
+        cluster_version: 1,
+        kinds: 0,
+    }
 }
 
 /// Whether pushes work now: 200, or 503 with what is in the way.
@@ -59,19 +66,19 @@ async fn readiness(request: &mut Request) -> Reply {
         Phase::Stalled => ("stalled", "stalled"),
     };
     let (done, all) = status.progress();
-    let body = json!({
-        "status": word,
-        "engine": "comb",
-        "version": env!("CARGO_PKG_VERSION"),
-        "phase": name,
-        "backend": status.backend(),
-        "cause": status.cause(),
-        "progress": {"doneBytes": done, "totalBytes": all},
-        "raft": raft(app),
-        "scrub": ScrubHealth::of(app),
-    });
+    let body = Health {
+        status: word,
+        engine: "comb",
+        version: env!("CARGO_PKG_VERSION"),
+        phase: name,
+        backend: status.backend(),
+        cause: status.cause(),
+        progress: RecoveryProgress { done_bytes: done, total_bytes: all },
+        raft: raft(app),
+        scrub: ScrubHealth::of(app),
+    };
     let code = if phase == Phase::Ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    let mut response = json_response(code, body.to_string().into_bytes());
+    let mut response = json_status(code, &body);
     if phase != Phase::Ready {
         response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));
     }
@@ -80,5 +87,5 @@ async fn readiness(request: &mut Request) -> Reply {
 
 /// The process runs.
 async fn liveness(_: &mut Request) -> Reply {
-    Ok(json_response(StatusCode::OK, b"{\"status\":\"alive\"}".to_vec()))
+    Ok(json_value(&Liveness { status: "alive" }))
 }

@@ -4,38 +4,50 @@ use std::time::Duration;
 
 use hyper::StatusCode;
 use serde_json::value::RawValue;
-use serde_json::{Value, json};
 
 use crate::broker::command::Reference;
 use crate::broker::query::scoped_traces::SeesPartition;
 use crate::broker::traces::{NamesWork, NewTrace, TraceQuery, TraceRow, TracesOf};
 use crate::http::App;
-use crate::http::codec::page::respond;
+use crate::http::codec::page::{PageQuery, put_end, put_row, respond};
 use crate::http::codec::query::Query;
-use crate::http::codec::response::{Reply, json_response, json_value};
-use crate::http::routes::admin::resources::whole;
+use crate::http::codec::response::{Reply, json_status, json_value};
+use crate::http::model::messages::{TraceFields, TraceName, TraceNamePage, TraceRecorded};
+use crate::http::model::rendered::TracePage;
+use crate::http::model::{PageInfo, Pagination};
 use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
-use crate::service::json::{
-    Items, Text, envelope, given, parse, put_number, put_optional, put_text, wire_time,
-};
+use crate::service::json::schema::Timestamp;
+use crate::service::json::{Items, Text, envelope, given, parse};
 use crate::service::names::{check_names, partition_reference};
 use crate::types::{PartitionId, QUEUE_MODE_GROUP, TraceId};
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::post("/api/v1/traces", Level::ReadWrite, record)
-            .summary("Say something about a message")
+            .id("recordTrace")
+            .summary("Record an event about a message")
+            .body::<TraceRequest>()
+            .responds::<TraceRecorded>(StatusCode::CREATED, "The trace is recorded.")
             .example_body(RECORD_EXAMPLE)
             .strictness(Strictness::Lenient),
         Route::get("/api/v1/traces/names", Level::ReadOnly, names_list)
+            .id("listTraceNames")
             .summary("Names of traces, newest first")
+            .query::<PageQuery>()
+            .returns::<TraceNamePage>()
             .example_query("limit=50&offset=0")
             .listing(),
         Route::get("/api/v1/traces/by-name/{name}", Level::ReadOnly, by_name)
+            .id("listTracesByName")
             .summary("Traces with a name, oldest first")
+            .query::<PageQuery>()
+            .returns::<TracePage>()
             .example_query("limit=100&offset=0"),
         Route::get("/api/v1/traces/{partition}/{transaction}", Level::ReadOnly, of_message)
+            .id("listMessageTraces")
             .summary("Traces of a message, oldest first")
+            .query::<PageQuery>()
+            .returns::<TracePage>()
             .example_query("limit=100&offset=0"),
     ]
 }
@@ -57,14 +69,21 @@ const TRACES_DEFAULT: u32 = 100;
 const NAMES_DEFAULT: u32 = 50;
 
 envelope!(
-    /// The body.
-    Body {
-        "transactionId" transaction_id: Option<Text<'a>>,
-        "partitionId" partition_id: Option<Text<'a>>,
+    /// An event about a message.
+    TraceRequest {
+        /// The message's transaction id.
+        "transactionId" transaction_id: Option<Text<'a>> [required] => {"minLength": 1},
+        /// The `partitionId` of the delivery.
+        "partitionId" partition_id: Option<Text<'a>> [required] => {"pattern": "^(0|[1-9][0-9]{0,18})$"},
+        /// The consumer group. Omit it for queue mode.
         "consumerGroup" group: Option<Text<'a>>,
+        /// The kind of event. The default is `info`.
         "eventType" event: Option<Text<'a>>,
-        "traceNames" names: &'a RawValue,
-        "data" data: &'a RawValue,
+        /// One or more names by which the trace can be found.
+        "traceNames" names: &'a RawValue
+            => {"type": ["array", "string", "null"], "items": {"type": "string", "minLength": 1}},
+        /// Any JSON value.
+        "data" data: &'a RawValue [required],
     }
 );
 
@@ -74,7 +93,7 @@ async fn record(request: &mut Request) -> Reply {
     let app = &*request.app;
     let handle = app.handle()?;
     let limits = &app.config.limits;
-    let body: Body<'_> = parse(&received.bytes, limits.json_depth, "trace")?;
+    let body: TraceRequest<'_> = parse(&received.bytes, limits.json_depth, "trace")?;
     let required = |field: &str| ApiError::bad_request(format!("{field} is required"));
     let transaction_id = given(&body.transaction_id).ok_or_else(|| required("transactionId"))?;
     let partition = given(&body.partition_id).ok_or_else(|| required("partitionId"))?;
@@ -102,8 +121,7 @@ async fn record(request: &mut Request) -> Reply {
     }
     let id = trace.id;
     app.within(Duration::ZERO, handle.trace(trace)).await?;
-    let answer = json!({"success": true, "traceId": id.text()}).to_string();
-    Ok(json_response(StatusCode::CREATED, answer.into_bytes()))
+    Ok(json_status(StatusCode::CREATED, &TraceRecorded { success: true, trace_id: id.text() }))
 }
 
 fn check_key(field: &str, text: &str) -> Result<(), ApiError> {
@@ -168,7 +186,12 @@ async fn by_name(request: &mut Request) -> Reply {
 
 /// Limit and offset of a page.
 fn page(query: &Query<'_>, default: u32) -> Result<(usize, usize), ApiError> {
-    Ok((whole(query, "limit", default)?.min(LIMIT_MAX as usize), whole(query, "offset", 0)?))
+    let PageQuery { limit, offset } = PageQuery::read(query)?;
+    Ok((limit.unwrap_or(default.into()).min(LIMIT_MAX.into()) as usize, offset.unwrap_or(0) as usize))
+}
+
+fn page_info(limit: usize, offset: usize, total: usize) -> PageInfo {
+    PageInfo { pagination: Pagination { limit: limit as u64, offset: offset as u64 }, total: total as u64 }
 }
 
 async fn list(app: &App, of: TracesOf, query: &Query<'_>, default: u32) -> Reply {
@@ -180,46 +203,31 @@ async fn list(app: &App, of: TracesOf, query: &Query<'_>, default: u32) -> Reply
         if index > 0 {
             out.push(b',');
         }
-        put_row(&mut out, row);
+        put_trace(&mut out, row);
     }
     // A page that ended early for its size says so: what it holds is the limit that was in effect.
     let rows = page.rows.len();
     let limit = if offset.saturating_add(rows) < page.total { rows } else { limit };
-    out.extend_from_slice(b"],\"total\":");
-    put_number(&mut out, page.total as u64);
-    out.extend_from_slice(b",\"pagination\":{\"limit\":");
-    put_number(&mut out, limit as u64);
-    out.extend_from_slice(b",\"offset\":");
-    put_number(&mut out, offset as u64);
-    out.extend_from_slice(b"}}");
+    put_end(&mut out, &page_info(limit, offset, page.total));
     Ok(respond(out, room))
 }
 
-fn put_row(out: &mut Vec<u8>, row: &TraceRow) {
+fn put_trace(out: &mut Vec<u8>, row: &TraceRow) {
     let trace = row.trace.def();
-    out.extend_from_slice(b"{\"id\":");
-    put_text(out, &trace.id.text());
-    for (key, text) in [
-        ("event_type", Some(trace.event)),
-        ("consumer_group", Some(trace.group)),
-        ("worker_id", None), // nobody says who it is
-        ("created_at", Some(&*wire_time(trace.created))),
-        ("transaction_id", Some(trace.transaction_id)),
-        ("partition_id", Some(&*trace.partition.to_string())),
-        ("queue_name", row.queue.as_deref()),
-        ("partition_name", row.partition.as_deref()),
-        ("message_payload", None), // a trace is no copy of its message
-    ] {
-        out.push(b',');
-        put_text(out, key);
-        out.push(b':');
-        put_optional(out, text);
-    }
-    out.extend_from_slice(b",\"trace_names\":");
-    out.extend_from_slice(Value::from(trace.names).to_string().as_bytes());
-    out.extend_from_slice(b",\"data\":");
-    out.extend_from_slice(trace.data.as_bytes());
-    out.push(b'}');
+    let fields = TraceFields {
+        id: trace.id.text(),
+        event_type: trace.event,
+        consumer_group: trace.group,
+        worker_id: None,
+        created_at: Timestamp(trace.created),
+        transaction_id: trace.transaction_id,
+        partition_id: trace.partition.to_string(),
+        queue_name: row.queue.as_deref(),
+        partition_name: row.partition.as_deref(),
+        message_payload: None,
+        trace_names: trace.names,
+    };
+    put_row(out, &fields, &["data"], Some(trace.data.as_bytes()));
 }
 
 /// `GET /api/v1/traces/names`
@@ -227,18 +235,11 @@ async fn names_list(request: &mut Request) -> Reply {
     let (app, query) = (&*request.app, &request.query()?);
     let (limit, offset) = page(query, NAMES_DEFAULT)?;
     let page = app.within(Duration::ZERO, app.handle()?.trace_names(NamesWork::new(limit, offset))).await?;
-    let rows: Vec<Value> = page
-        .rows
-        .iter()
-        .map(|row| {
-            json!({
-                "trace_name": &*row.name,
-                "trace_count": row.traces,
-                "message_count": row.messages,
-                "last_seen": wire_time(row.last),
-            })
-        })
-        .collect();
-    let pagination = json!({"limit": limit, "offset": offset});
-    Ok(json_value(&json!({"trace_names": rows, "total": page.total, "pagination": pagination})))
+    let rows = page.rows.iter().map(|row| TraceName {
+        trace_name: &row.name,
+        trace_count: row.traces,
+        message_count: row.messages,
+        last_seen: Timestamp(row.last),
+    });
+    Ok(json_value(&TraceNamePage { trace_names: rows.collect(), page: page_info(limit, offset, page.total) }))
 }

@@ -10,12 +10,14 @@ use crate::config::Limits;
 use crate::format::id_hash;
 use crate::http::App;
 use crate::http::codec::response::{Reply, json_response};
+use crate::http::model::rendered::AckResult;
 use crate::http::routing::{Level, Request, Route, Strictness};
 use crate::service::Error;
 use crate::service::ack::AckSource;
 use crate::service::configure::delay_ms;
 use crate::service::error::clip;
 use crate::service::evidence::proof::Proof;
+use crate::service::json::schema::NumberOrDuration;
 use crate::service::json::{Items, Text, envelope, given, lossy_text, parse, put_flag, put_number, put_text};
 use crate::service::names::{lease_reference, partition_reference};
 use crate::types::QUEUE_MODE_GROUP;
@@ -23,11 +25,17 @@ use crate::types::QUEUE_MODE_GROUP;
 pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::post("/api/v1/ack", Level::ReadWrite, ack)
+            .id("ack")
             .summary("Acknowledge messages")
+            .body::<AckRequest>()
+            .returns::<Vec<AckResult>>()
             .example_body(ACK_EXAMPLE)
             .strictness(Strictness::Lenient),
         Route::post("/api/v1/ack/batch", Level::ReadWrite, ack)
+            .id("ackBatch")
             .summary("Acknowledge messages")
+            .body::<AckRequest>()
+            .returns::<Vec<AckResult>>()
             .example_body(ACK_EXAMPLE)
             .strictness(Strictness::Lenient),
     ]
@@ -39,27 +47,43 @@ const ACK_EXAMPLE: &str = r#"{"consumerGroup":"billing","acknowledgments":[{"tra
 envelope!(
     /// One acknowledgement.
     Acknowledgement {
+        /// The message's transaction id.
         "transactionId" transaction_id: Option<Text<'a>>,
+        /// The `partitionId` of the delivery.
         "partitionId" partition_id: Option<Text<'a>>,
+        /// `completed` (default), `failed`, `retry` or `dlq`. An unknown status counts as `failed`.
         "status" status: Option<Text<'a>>,
+        /// The `leaseId` of the delivery.
         "leaseId" lease_id: Option<Text<'a>>,
+        /// The reason for a failure, kept with the dead letter.
         "error" error: &'a RawValue,
-        "retryAfterMs" retry_after_ms: Option<&'a RawValue>,
+        /// With `failed` or `retry`: the delay before redelivery.
+        "retryAfterMs" retry_after_ms: Option<&'a RawValue> as Option<NumberOrDuration>,
+        /// Under a contract: the evidence of the message's effect.
         "evidence" evidence: Option<Box<Proof<'a>>>,
     }
 );
 
 envelope!(
-    /// The body: a single acknowledgement, a batch, or both; a batch with items wins.
-    Body {
+    /// One ack, or a batch in `acknowledgments`.
+    AckRequest {
+        /// Several acks, instead of the top-level fields.
         "acknowledgments" acknowledgments: Option<Items<Acknowledgement<'a>>>,
+        /// The consumer group. Omit it for queue mode.
         "consumerGroup" group: Option<Text<'a>>,
+        /// The message's transaction id.
         "transactionId" transaction_id: Option<Text<'a>>,
+        /// The `partitionId` of the delivery.
         "partitionId" partition_id: Option<Text<'a>>,
+        /// `completed` (default), `failed`, `retry` or `dlq`. An unknown status counts as `failed`.
         "status" status: Option<Text<'a>>,
+        /// The `leaseId` of the delivery.
         "leaseId" lease_id: Option<Text<'a>>,
+        /// The reason for a failure, kept with the dead letter.
         "error" error: &'a RawValue,
-        "retryAfterMs" retry_after_ms: Option<&'a RawValue>,
+        /// With `failed` or `retry`: the delay before redelivery.
+        "retryAfterMs" retry_after_ms: Option<&'a RawValue> as Option<NumberOrDuration>,
+        /// Under a contract: the evidence of the message's effect.
         "evidence" evidence: Option<Box<Proof<'a>>>,
     }
 );
@@ -159,7 +183,7 @@ async fn ack(request: &mut Request) -> Reply {
 }
 
 /// Applies the acks of a body, and renders their results as a JSON array.
-pub(super) async fn acknowledge(app: &App, body: Body<'_>) -> Result<Vec<u8>, Error> {
+pub(super) async fn acknowledge(app: &App, body: AckRequest<'_>) -> Result<Vec<u8>, Error> {
     let group = given(&body.group).unwrap_or(QUEUE_MODE_GROUP);
     let single = Acknowledgement {
         transaction_id: body.transaction_id,

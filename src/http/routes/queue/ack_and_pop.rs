@@ -1,20 +1,19 @@
 //! `POST /api/v1/ack-and-pop/…`: evidence steps, acks and the next pop in one durable round trip.
 
 use hyper::StatusCode;
-use serde_json::{Value, json};
 
 use super::ack::{Acknowledgement, put_results};
-use super::pop::{Asked, target};
-use crate::broker::evidence::decisions::explain;
-use crate::broker::operation::steps::StepKind;
-use crate::broker::protocol::evidence::StepVerdict;
+use super::pop::{Asked, PopQuery, target};
+use crate::broker::evidence::annotation::Outcome;
 use crate::http::codec::response::{Reply, json_response};
+use crate::http::model::queue::PopFailure;
+use crate::http::model::rendered::AckAndPopResponse;
 use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
 use crate::http::server::body::Answer;
 use crate::service::Error;
 use crate::service::ack_and_pop::AckAndPop;
 use crate::service::evidence::steps;
-use crate::service::json::{Items, Text, envelope, given, parse};
+use crate::service::json::{Items, Text, envelope, given, parse, put_json};
 use crate::service::names::uuid;
 use crate::service::pop::Popped;
 use crate::types::LeaseId;
@@ -23,14 +22,17 @@ pub(super) fn routes() -> Vec<Route> {
     let route = |path| {
         Route::post(path, Level::ReadWrite, ack_and_pop)
             .summary("Acknowledge the previous batch and deliver the next one")
+            .query::<PopQuery>()
+            .optional_body::<AckAndPopRequest>()
+            .returns::<AckAndPopResponse>()
             .example_query(QUERY_EXAMPLE)
             .example_body(BODY_EXAMPLE)
             .strictness(Strictness::Lenient)
             .claims()
     };
     vec![
-        route("/api/v1/ack-and-pop/queue/{queue}"),
-        route("/api/v1/ack-and-pop/queue/{queue}/partition/{partition}"),
+        route("/api/v1/ack-and-pop/queue/{queue}").id("ackAndPop"),
+        route("/api/v1/ack-and-pop/queue/{queue}/partition/{partition}").id("ackAndPopPartition"),
     ]
 }
 
@@ -43,12 +45,17 @@ const BODY_EXAMPLE: &str = r#"{"steps":[{"operationId":"0193aaaa-0000-4000-8000-
     "status":"completed"}],"releaseLease":"0193aaaa-0000-7000-8000-000000000001","pop":true}"#;
 
 envelope!(
-    /// Unknown fields are rejected, because a misspelled one would drop acks.
-    strict Body {
-        "steps" steps: Option<Items<steps::Asked<'a>>>,
+    /// The results of the previous batch. Unknown fields are rejected, because a misspelled one would drop acks.
+    strict AckAndPopRequest {
+        /// Evidence steps, taken before the acks.
+        "steps" steps: Option<Items<steps::EvidenceStep<'a>>>,
+        /// The acks of the previous batch.
         "acknowledgments" acks: Option<Items<Acknowledgement<'a>>>,
+        /// If present, it must equal the query parameter.
         "consumerGroup" group: Option<Text<'a>>,
-        "releaseLease" release: Option<Text<'a>>,
+        /// A lease to release after the acks.
+        "releaseLease" release: Option<Text<'a>> => {"format": "uuid"},
+        /// False skips the pop.
         "pop" pop: Option<bool>,
     }
 );
@@ -72,7 +79,7 @@ async fn ack_and_pop(request: &mut Request) -> Reply {
     request.forget_head();
     let (app, limits) = (&*request.app, &request.app.config.limits);
     let bytes = if received.bytes.trim_ascii().is_empty() { &b"{}"[..] } else { &received.bytes };
-    let body: Body<'_> = parse(bytes, limits.json_depth, "ack-and-pop")?;
+    let body: AckAndPopRequest<'_> = parse(bytes, limits.json_depth, "ack-and-pop")?;
     if given(&body.group).is_some_and(|group| group != asked.pop.group) {
         return Err(ApiError::bad_request(
             "consumerGroup in the body differs from the query; set it in the query",
@@ -97,22 +104,12 @@ async fn ack_and_pop(request: &mut Request) -> Reply {
     let (reported, popped) = app.ack_and_pop(call, |claimed| asked.render(claimed)).await?;
     let pop_bytes = if let Ok(Popped::Messages { rendered: (pop, _), .. }) = &popped { pop.len() } else { 0 };
     let mut out = Vec::with_capacity(64 + acks.len() * 160 + pop_bytes);
-    put_value(&mut out, "{\"steps\":", &reported.steps.into_iter().zip(kinds).map(step_result).collect());
+    let outcomes = reported.steps.into_iter().zip(kinds).map(|(verdict, kind)| Outcome::of(verdict, kind));
+    out.extend_from_slice(b"{\"steps\":");
+    put_json(&mut out, &outcomes.map(|outcome| steps::batch_result(&outcome)).collect::<Vec<_>>());
     out.extend_from_slice(b",\"acks\":");
     put_results(&mut out, &acks, &reported.acks);
     respond(&asked, out, popped)
-}
-
-fn step_result((verdict, kind): (StepVerdict, StepKind)) -> Value {
-    let Some((code, text)) = verdict.refusal.map(|refusal| explain(refusal, kind)) else {
-        return steps::result(&verdict);
-    };
-    json!({"success": false, "code": code, "error": text, "operation": steps::told(&verdict)})
-}
-
-fn put_value(out: &mut Vec<u8>, prefix: &str, value: &Value) {
-    out.extend_from_slice(prefix.as_bytes());
-    serde_json::to_writer(out, value).expect("writing a JSON value to memory cannot fail");
 }
 
 /// Completes a response that holds the results of the report.
@@ -132,11 +129,8 @@ fn respond(asked: &Asked, mut out: Vec<u8>, popped: Result<Popped<(Vec<u8>, &str
         Err(error) => {
             let (code, text) = (error.code(), error.to_string());
             let status = ApiError::from(error).into_response().status().as_u16();
-            put_value(
-                &mut out,
-                "null,\"popError\":",
-                &json!({"status": status, "code": code, "error": text}),
-            );
+            out.extend_from_slice(b"null,\"popError\":");
+            put_json(&mut out, &PopFailure { status, code, error: text });
         }
     }
     out.push(b'}');

@@ -1,10 +1,11 @@
 //! `POST /api/v1/import`: stores one exported message, even if another message has its transaction id.
 
 use hyper::StatusCode;
-use serde_json::json;
 use serde_json::value::RawValue;
 
-use crate::http::codec::response::{Reply, json_response};
+use crate::broker::protocol::PushVerdict;
+use crate::http::codec::response::{Reply, json_status};
+use crate::http::model::queue::PushResult;
 use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
 use crate::service::batch::Item;
 use crate::service::json::{Text, envelope, given, parse};
@@ -14,7 +15,10 @@ use crate::types::MessageId;
 pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::post("/api/v1/import", Level::WriteOnly, import)
+            .id("importMessage")
             .summary("Store a message that reuses an id")
+            .body::<ImportRequest>()
+            .responds::<Vec<PushResult>>(StatusCode::CREATED, "The message is durable.")
             .example_body(IMPORT_EXAMPLE)
             .strictness(Strictness::Query),
     ]
@@ -24,13 +28,18 @@ const IMPORT_EXAMPLE: &str = r#"{"queue":"orders","partition":"eu","payload":{"t
     "messageId":"0193aaaa-0000-7000-8000-000000000002"}"#;
 
 envelope!(
-    /// The message.
-    strict Body {
-        "queue" queue: Option<Text<'a>>,
+    /// An exported message.
+    strict ImportRequest {
+        /// The queue, which is created if it does not exist.
+        "queue" queue: Option<Text<'a>> [required] => {"minLength": 1},
+        /// Messages of one partition are delivered in order. The default is `Default`.
         "partition" partition: Option<Text<'a>>,
-        "transactionId" transaction_id: Option<Text<'a>>,
-        "messageId" message_id: Option<Text<'a>>,
-        "payload" payload: &'a RawValue,
+        /// The exported transaction id.
+        "transactionId" transaction_id: Option<Text<'a>> [required] => {"minLength": 1},
+        /// The exported message id.
+        "messageId" message_id: Option<Text<'a>> [required] => {"format": "uuid"},
+        /// Any JSON value.
+        "payload" payload: &'a RawValue [required],
     }
 );
 
@@ -39,7 +48,7 @@ async fn import(request: &mut Request) -> Reply {
     let received = request.json_body().await?;
     let app = &*request.app;
     let limits = &app.config.limits;
-    let body: Body<'_> = parse(&received.bytes, limits.json_depth, "import")?;
+    let body: ImportRequest<'_> = parse(&received.bytes, limits.json_depth, "import")?;
     let required = |field: &str| ApiError::bad_body(format!("bad import body: {field} is required"));
     let id =
         MessageId(given(&body.message_id).and_then(uuid).ok_or_else(|| required("a UUID as messageId"))?);
@@ -52,13 +61,7 @@ async fn import(request: &mut Request) -> Reply {
         payload: body.payload.ok_or_else(|| required("payload"))?.get(),
     };
     let imported = app.import(item).await?;
-    let result = json!([{
-        "index": 0,
-        "message_id": id.text(),
-        "transaction_id": item.transaction_id,
-        "queueName": item.queue,
-        "status": if imported.duplicate { "duplicate" } else { "queued" },
-        "offset": imported.offset.0,
-    }]);
-    Ok(json_response(StatusCode::CREATED, result.to_string().into_bytes()))
+    let verdict =
+        PushVerdict { id, offset: imported.offset, duplicate: imported.duplicate, contracted: None };
+    Ok(json_status(StatusCode::CREATED, &[PushResult::single(item.queue, item.transaction_id, verdict)]))
 }

@@ -1,18 +1,23 @@
 //! `POST /api/v1/lease/{id}/extend`
 
-use hyper::StatusCode;
-use serde_json::json;
+use schemars::JsonSchema;
+use serde_json::Value;
 
-use crate::http::codec::response::{Reply, json_response};
+use crate::http::codec::response::{Reply, json_value};
+use crate::http::model::queue::LeaseExtension;
 use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
-use crate::service::json::{Object, wire_time};
+use crate::service::json::Object;
+use crate::service::json::schema::{NumberOrDuration, Timestamp};
 use crate::service::lease::extension_seconds;
 use crate::service::names::lease_reference;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::post("/api/v1/lease/{id}/extend", Level::ReadWrite, extend)
+            .id("extendLease")
             .summary("Extend a lease")
+            .optional_body::<ExtendRequest>()
+            .returns::<LeaseExtension>()
             .example_body(r#"{"seconds":60}"#)
             .strictness(Strictness::Lenient),
     ]
@@ -20,6 +25,14 @@ pub(super) fn routes() -> Vec<Route> {
 
 /// Seconds of an extension that does not say.
 const SECONDS_DEFAULT: u32 = 60;
+
+/// Extends a lease. A lease is never shortened.
+#[derive(JsonSchema)]
+pub(crate) struct ExtendRequest<'a> {
+    /// The new duration, counted from now. The default is 60.
+    #[schemars(with = "Option<NumberOrDuration>")]
+    seconds: Option<&'a Value>,
+}
 
 /// Extends a lease: 200 whether or not there was one to extend.
 async fn extend(request: &mut Request) -> Reply {
@@ -29,33 +42,28 @@ async fn extend(request: &mut Request) -> Reply {
     app.handle()?;
     let seconds = seconds(&received.bytes, app.config.limits.lease_seconds_max)?;
     let reply = app.extend(lease_reference(Some(id)), seconds).await?;
-    let expires = reply.expires.filter(|_| reply.renewed > 0).map(wire_time);
-    let mut body = json!({
-        "leaseId": id,
-        "success": reply.renewed > 0,
-        "renewed": reply.renewed,
-        "newExpiresAt": expires,
-        "expiresAt": expires,
-        "lease_expires_at": expires,
-    });
-    if let Some(body) = body.as_object_mut() {
-        let mut put = |key: &str, value: Option<serde_json::Value>| {
-            body.extend(value.map(|value| (key.to_owned(), value)));
-        };
-        put("code", reply.refusal.map(|refusal| refusal.code().into()));
-        put("error", reply.refusal.map(|refusal| refusal.to_string().into()));
-        put("extensionsLeft", reply.left.and_then(|left| left.extensions).map(Into::into));
-        put("secondsLeft", reply.left.and_then(|left| left.seconds).map(Into::into));
-    }
-    Ok(json_response(StatusCode::OK, body.to_string().into_bytes()))
+    let expires = reply.expires.filter(|_| reply.renewed > 0).map(Timestamp);
+    Ok(json_value(&LeaseExtension {
+        lease_id: id,
+        success: reply.renewed > 0,
+        renewed: reply.renewed,
+        new_expires_at: expires,
+        expires_at: expires,
+        lease_expires_at: expires,
+        code: reply.refusal.map(|refusal| refusal.code()),
+        error: reply.refusal.map(|refusal| refusal.to_string()),
+        extensions_left: reply.left.and_then(|left| left.extensions),
+        seconds_left: reply.left.and_then(|left| left.seconds),
+    }))
 }
 
 /// The contract wants 60 for a body that is absent, unreadable or silent about it, and 1 at least: an extension never
 /// shortens, so less than that asks for nothing. Whatever else is there is checked.
 fn seconds(body: &[u8], limit: u32) -> Result<u32, ApiError> {
     let Ok(object) = serde_json::from_slice::<Object>(body) else { return Ok(SECONDS_DEFAULT) };
-    match object.get("seconds") {
-        None | Some(serde_json::Value::Null) => Ok(SECONDS_DEFAULT),
+    let request = ExtendRequest { seconds: object.get("seconds") };
+    match request.seconds {
+        None | Some(Value::Null) => Ok(SECONDS_DEFAULT),
         Some(value) => Ok(extension_seconds(value, limit)?),
     }
 }

@@ -18,8 +18,10 @@ use crate::config::Config;
 use crate::encryption::Keyring;
 use crate::http::App;
 use crate::http::codec::binary;
+use crate::http::codec::parameters::{Milliseconds, Seconds, Verbatim, parameters};
 use crate::http::codec::query::Query;
 use crate::http::codec::response::{Reply, json_response, no_content};
+use crate::http::model::rendered::PopResponse;
 use crate::http::routing::{ApiError, Level, Request, Route};
 use crate::http::server::body::Answer;
 use crate::service::evidence::admission::Operations;
@@ -31,15 +33,34 @@ use crate::types::{Offset, QUEUE_MODE_GROUP};
 pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::get("/api/v1/pop", Level::ReadWrite, pop)
+            .id("popMatching")
             .summary("Deliver messages of a namespace or task")
+            .query::<DiscoveryQuery>()
+            .query::<PopQuery>()
+            .query::<DeliveryQuery>()
+            .returns::<PopResponse>()
+            .returns_media(binary::POP_CONTENT_TYPE)
+            .responds_empty("No message is available.")
             .example_query(DISCOVER_EXAMPLE)
             .claims(),
         Route::get("/api/v1/pop/queue/{queue}", Level::ReadWrite, pop)
+            .id("pop")
             .summary("Deliver messages of a queue")
+            .query::<PopQuery>()
+            .query::<DeliveryQuery>()
+            .returns::<PopResponse>()
+            .returns_media(binary::POP_CONTENT_TYPE)
+            .responds_empty("No message is available.")
             .example_query(POP_EXAMPLE)
             .claims(),
         Route::get("/api/v1/pop/queue/{queue}/partition/{partition}", Level::ReadWrite, pop)
+            .id("popPartition")
             .summary("Deliver messages of a partition")
+            .query::<PopQuery>()
+            .query::<DeliveryQuery>()
+            .returns::<PopResponse>()
+            .returns_media(binary::POP_CONTENT_TYPE)
+            .responds_empty("No message is available.")
             .example_query(POP_EXAMPLE)
             .claims(),
     ]
@@ -52,6 +73,47 @@ const DISCOVER_EXAMPLE: &str = "namespace=shop&task=billing&batch=10&partitions=
 const POP_EXAMPLE: &str = "batch=10&partitions=2&wait=true&timeout=100&consumerGroup=billing&leaseSeconds=30&autoAck=false\
                    &commitOnDelivery=false&subscriptionMode=all&subscriptionFrom=now&frames=false&autopilot=true\
                    &conflation=false&reserve=false";
+
+parameters!(PopQuery<'a> {
+    /// The consumer group. Omit it for queue mode, where all consumers share one cursor.
+    "consumerGroup" consumer_group: Option<&'a str>,
+    /// Deliver only the newest message of each partition. Needs `consumerGroup`.
+    "conflation" conflation: bool,
+    /// Maximum number of messages. The default is 200.
+    "batch" batch: Option<i64>,
+    /// Maximum number of partitions to lease.
+    "partitions" partitions: Option<i64>,
+    /// Let the broker choose `batch` and `partitions` if they are omitted.
+    "autopilot" autopilot: bool,
+    /// With `wait`: the maximum wait in milliseconds.
+    "timeout" timeout: Milliseconds,
+    /// Wait for messages if none is available (long poll).
+    "wait" wait: bool,
+    /// The lease duration. The default is the queue's `leaseTime`.
+    "leaseSeconds" lease_seconds: Seconds,
+    /// Under a contract: also reserve the operation of each message.
+    "reserve" reserve: bool,
+    /// Where a new consumer group starts: `new` or `all`.
+    "subscriptionMode" subscription_mode: Verbatim<'a>,
+    /// Where a new consumer group starts: `now` or a time.
+    "subscriptionFrom" subscription_from: Option<&'a str>,
+});
+
+parameters!(DeliveryQuery {
+    /// Acknowledge on delivery, without a lease (at most once).
+    "autoAck" auto_ack: bool,
+    /// The same as `autoAck`.
+    "commitOnDelivery" commit_on_delivery: bool,
+    /// Respond in the binary form where possible.
+    "frames" frames: bool,
+});
+
+parameters!(DiscoveryQuery {
+    /// Pop from the queues of this namespace. This or `task` is required.
+    "namespace" namespace: Option<String>,
+    /// Pop from the queues of this task.
+    "task" task: Option<String>,
+});
 
 /// The default poll timeout of the published clients.
 const CLIENT_TIMEOUT_MS: u32 = 30_000;
@@ -73,7 +135,8 @@ impl Asked {
     }
 
     pub(super) fn parse(target: PopTarget, query: &Query<'_>, config: &Config) -> Result<Asked, Error> {
-        let (params, limits) = (params(query, config).map_err(Error::bad_request)?, &config.limits);
+        let (delivery, limits) = (DeliveryQuery::read(query)?, &config.limits);
+        let params = params(&PopQuery::read(query)?, &delivery, config);
         Ok(Asked {
             client_timeout_ms: clamp(
                 params.timeout_ms,
@@ -81,7 +144,7 @@ impl Asked {
                 u32::MAX,
             ),
             pop: PopRequest::new(target, params, limits)?,
-            frames: query.flag("frames").map_err(Error::bad_request)?,
+            frames: delivery.frames,
         })
     }
 
@@ -117,30 +180,32 @@ impl Asked {
     }
 }
 
-fn params<'a>(query: &'a Query<'_>, config: &Config) -> Result<PopParams<'a>, String> {
-    let group = query.text("consumerGroup").unwrap_or(QUEUE_MODE_GROUP);
-    Ok(PopParams {
+fn params<'a>(query: &PopQuery<'a>, delivery: &DeliveryQuery, config: &Config) -> PopParams<'a> {
+    let group = query.consumer_group.unwrap_or(QUEUE_MODE_GROUP);
+    PopParams {
         group,
-        conflation: query.flag("conflation")?,
-        auto_ack: query.flag("autoAck")? || query.flag("commitOnDelivery")?,
-        batch: query.number("batch")?,
-        partitions: query.number("partitions")?,
-        autopilot: query.flag("autopilot")?,
-        timeout_ms: query.duration("timeout", Duration::from_millis(1))?,
+        conflation: query.conflation,
+        auto_ack: delivery.auto_ack || delivery.commit_on_delivery,
+        batch: query.batch,
+        partitions: query.partitions,
+        autopilot: query.autopilot,
+        timeout_ms: query.timeout.0,
         start: start(group, query, config.groups.default_subscription),
-        wait: query.flag("wait")?,
-        lease_seconds: query.duration("leaseSeconds", Duration::from_secs(1))?,
-        reserve: query.flag("reserve")?,
-    })
+        wait: query.wait,
+        lease_seconds: query.lease_seconds.0,
+        reserve: query.reserve,
+    }
 }
 
 /// The queue or partition in the path, or else the namespace and task in the query.
 pub(super) fn target(request: &Request, query: &Query<'_>) -> Result<PopTarget, ApiError> {
-    let text = |key| query.text(key).map(str::to_owned);
     Ok(match (request.optional_param("queue")?, request.optional_param("partition")?) {
         (Some(queue), Some(partition)) => PopTarget::Partition { queue, partition },
         (Some(queue), None) => PopTarget::Queue(queue),
-        (None, _) => PopTarget::Discovery { namespace: text("namespace"), task: text("task") },
+        (None, _) => {
+            let DiscoveryQuery { namespace, task } = DiscoveryQuery::read(query)?;
+            PopTarget::Discovery { namespace, task }
+        }
     })
 }
 

@@ -1,7 +1,6 @@
 //! `POST /api/v1/push`
 
 use hyper::StatusCode;
-use serde_json::json;
 
 use crate::broker::protocol::{PushGroup, PushVerdict};
 use crate::broker::runtime::handle::Handle;
@@ -9,18 +8,22 @@ use crate::config::Limits;
 use crate::http::App;
 use crate::http::codec::binary::push::Push;
 use crate::http::codec::binary::{Kind, Room};
-use crate::http::codec::message::{PushBody, scan_push};
+use crate::http::codec::message::{PushRequest, scan_push};
 use crate::http::codec::response::{Reply, json_response};
+use crate::http::model::queue::{PushCounts, PushResult};
 use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
 use crate::http::server::body::Received;
 use crate::service::batch::{Item, Part, Place, PushBatch};
-use crate::service::json::{parse, put_flag, put_number, put_text, put_uuid};
+use crate::service::json::{parse, put_flag, put_json, put_number, put_text, put_uuid};
 use crate::service::push::{Stored, verdict};
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::post("/api/v1/push", Level::WriteOnly, push)
+            .id("push")
             .summary("Store messages")
+            .body::<PushRequest>()
+            .responds::<Vec<PushResult>>(StatusCode::CREATED, "The messages are durable.")
             .example_body(PUSH_EXAMPLE)
             .strictness(Strictness::Lenient),
     ]
@@ -81,7 +84,7 @@ async fn push_binary(app: &App, received: &Received) -> Reply {
 fn items<'a, 'b>(
     body: &'b [u8],
     limits: &Limits,
-    parsed: &'a mut Option<PushBody<'b>>,
+    parsed: &'a mut Option<PushRequest<'b>>,
 ) -> Result<Vec<Item<'a>>, ApiError> {
     match scan_push(body, limits.json_depth) {
         Some(items) => Ok(items),
@@ -140,8 +143,9 @@ fn counts(places: &[Place<'_>], verdicts: &[Vec<PushVerdict>]) -> Result<Vec<u8>
         duplicates += usize::from(verdict(verdicts, place)?.duplicate);
     }
     let count = places.len();
-    let body = json!({"count": count, "queued": count - duplicates, "duplicate": duplicates, "error": 0});
-    Ok(body.to_string().into_bytes())
+    let mut out = Vec::new();
+    put_json(&mut out, &PushCounts { count, queued: count - duplicates, duplicate: duplicates, error: 0 });
+    Ok(out)
 }
 
 /// `differ`: duplicates whose payload is another than the stored one's.

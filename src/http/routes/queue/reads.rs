@@ -3,21 +3,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde_json::{Value, json};
-
 use super::pop::before_client_gives_up;
 use crate::broker::command::{PopTicket, Reference};
 use crate::broker::reads::{
-    Bounds, ChangedEntry, ChangedPartition, ChangedQuery, ChangedQueue, Fetch, FetchEntry, Fetched,
-    ReadFault, TimeFound, TimeQuery,
+    Bounds, ChangedEntry, ChangedPartition, ChangedQuery, Fetch, FetchEntry, Fetched, ReadFault, TimeQuery,
 };
 use crate::config::Limits;
 use crate::format::entry::Entry;
 use crate::http::App;
 use crate::http::codec::page;
 use crate::http::codec::response::{Reply, json_value};
+use crate::http::model::queue::{
+    ChangesResponse, OffsetAtTime, OffsetsResponse, PartitionChange, QueueChanges,
+};
+use crate::http::model::rendered::FetchResponse;
 use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
 use crate::http::server::conn::Closed;
+use crate::service::json::schema::ExactTimestamp;
 use crate::service::json::{
     Count, Items, Scalar, Text, envelope, exact_time, given, parse, put_number, put_payload, put_text,
 };
@@ -30,16 +32,25 @@ use crate::types::{DEFAULT_PARTITION, Offset, PartitionId, WallTime};
 pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::post("/api/v1/fetch", Level::ReadOnly, fetch)
+            .id("fetch")
             .summary("Read messages by offset")
+            .body::<FetchRequest>()
+            .returns::<FetchResponse>()
             .example_body(FETCH_EXAMPLE)
             .strictness(Strictness::Lenient)
             .when_closed(Closed::Soon),
         Route::post("/api/v1/fetch/offsets", Level::ReadOnly, offsets)
+            .id("findOffsets")
             .summary("Find offsets by time")
+            .body::<OffsetsRequest>()
+            .returns::<OffsetsResponse>()
             .example_body(OFFSETS_EXAMPLE)
             .strictness(Strictness::Lenient),
         Route::post("/api/v1/partitions/changed", Level::ReadOnly, changed)
+            .id("listChangedPartitions")
             .summary("Partitions that were written to")
+            .body::<ChangesRequest>()
+            .returns::<ChangesResponse>()
             .example_body(CHANGED_EXAMPLE)
             .strictness(Strictness::Lenient)
             .listing(),
@@ -71,52 +82,73 @@ const RECORD_BYTES: u64 = 128;
 const ENTRY_BYTES: usize = 128;
 
 envelope!(
-    /// Where to read from.
+    /// A partition and offset to read from.
     strict FetchPlace {
-        "queue" queue: Text<'a>,
+        /// The queue's name.
+        "queue" queue: Text<'a> [required],
+        /// The partition's name. The default is `Default`.
         "partition" partition: Option<Scalar<'a>>,
-        "offset" offset: Count,
+        /// The first offset to read.
+        "offset" offset: Count [required],
+        /// Maximum bytes of messages to return.
         "maxBytes" max_bytes: Option<i64>,
     }
 );
 
 envelope!(
-    /// The body of a fetch.
-    strict FetchBody {
-        "entries" entries: Items<FetchPlace<'a>>,
+    /// Reads messages without a lease or cursor.
+    strict FetchRequest {
+        /// What to look up.
+        "entries" entries: Items<FetchPlace<'a>> [required] => {"maxItems": ENTRIES_MAX},
+        /// Maximum wait for `minBytes`. The default is 0.
         "maxWaitMs" max_wait_ms: Option<Count>,
+        /// Respond as soon as this many bytes are available. The default is 1.
         "minBytes" min_bytes: Option<Count>,
+        /// Maximum bytes of messages to return.
         "maxBytes" max_bytes: Option<i64>,
     }
 );
 
 envelope!(
-    /// Where to look for a time.
+    /// A partition and a time to find in it.
     strict TimePlace {
-        "queue" queue: Text<'a>,
+        /// The queue's name.
+        "queue" queue: Text<'a> [required],
+        /// The partition's name. The default is `Default`.
         "partition" partition: Option<Scalar<'a>>,
-        "timestamp" timestamp: Scalar<'a>,
+        /// An RFC 3339 time, or a number of milliseconds since the Unix epoch.
+        "timestamp" timestamp: Scalar<'a> [required] => {"format": "date-time"},
     }
 );
 
 envelope!(
-    /// The body of a search by time.
-    strict TimesBody { "entries" entries: Items<TimePlace<'a>> }
+    /// Finds offsets by time.
+    strict OffsetsRequest {
+        /// What to look up.
+        "entries" entries: Items<TimePlace<'a>> [required] => {"maxItems": ENTRIES_MAX},
+    }
 );
 
 envelope!(
-    /// What is asked of one queue.
+    /// A queue whose changed partitions to list.
     strict ChangedPlace {
-        "queue" queue: Text<'a>,
-        "since" since: Option<Text<'a>>,
+        /// The queue's name.
+        "queue" queue: Text<'a> [required],
+        /// List only partitions written to since this time.
+        "since" since: Option<Text<'a>> => {"format": "date-time"},
+        /// The `next` of the previous page.
         "after" after: Option<Text<'a>>,
+        /// Maximum number of partitions, up to 1000.
         "limit" limit: Option<i64>,
     }
 );
 
 envelope!(
-    /// The body of a question for changed partitions.
-    strict ChangedBody { "entries" entries: Items<ChangedPlace<'a>> }
+    /// Lists changed partitions.
+    strict ChangesRequest {
+        /// What to look up.
+        "entries" entries: Items<ChangedPlace<'a>> [required] => {"maxItems": ENTRIES_MAX},
+    }
 );
 
 /// The entries of a body: there, and not too many.
@@ -170,7 +202,7 @@ async fn fetch(request: &mut Request) -> Reply {
 }
 
 fn read_fetch(body: &[u8], ticket: PopTicket, limits: &Limits) -> Result<Fetch, ApiError> {
-    let body: FetchBody<'_> = parse(body, limits.json_depth, "fetch")?;
+    let body: FetchRequest<'_> = parse(body, limits.json_depth, "fetch")?;
     let read = |(index, entry): (usize, FetchPlace<'_>)| {
         let queue = required(entry.queue, "queue", index)?;
         let (queue, partition) = place(queue.as_str(), entry.partition.flatten().as_ref(), limits)?;
@@ -265,7 +297,7 @@ async fn offsets(request: &mut Request) -> Reply {
     let app = &*request.app;
     let handle = app.handle()?;
     let limits = &app.config.limits;
-    let body: TimesBody<'_> = parse(&received.bytes, limits.json_depth, "offsets")?;
+    let body: OffsetsRequest<'_> = parse(&received.bytes, limits.json_depth, "offsets")?;
     let read = |(index, entry): (usize, TimePlace<'_>)| {
         let queue = required(entry.queue, "queue", index)?;
         let (queue, partition) = place(queue.as_str(), entry.partition.flatten().as_ref(), limits)?;
@@ -282,27 +314,16 @@ async fn offsets(request: &mut Request) -> Reply {
     let queries: Vec<TimeQuery> = entries.map(read).collect::<Result<_, ApiError>>()?;
     queries.iter().try_for_each(|query| app.check_queue(&query.queue))?;
     let found = app.within(Duration::ZERO, handle.times(queries.clone())).await?;
-    let row = |(query, found): (&TimeQuery, &TimeFound)| {
-        let (offset, stored) = found.first.unzip();
-        let mut row = json!({
-            "queue": query.queue,
-            "partition": query.partition,
-            "offset": offset.map(|offset: Offset| offset.0),
-            "ts": stored.map(exact_time),
-            "highWatermark": found.bounds.next.0,
-            "logStartOffset": found.bounds.start.0,
-        });
-        put_fault(&mut row, found.fault);
-        row
-    };
-    let rows: Vec<Value> = queries.iter().zip(&found).map(row).collect();
-    Ok(json_value(&json!({ "entries": rows })))
-}
-
-fn put_fault(row: &mut Value, fault: Option<ReadFault>) {
-    if let (Some(fault), Some(row)) = (fault, row.as_object_mut()) {
-        row.insert("error".to_owned(), Value::from(fault_word(fault)));
-    }
+    let rows = queries.iter().zip(&found).map(|(query, found)| OffsetAtTime {
+        queue: &query.queue,
+        partition: &query.partition,
+        offset: found.first.map(|(offset, _)| offset.0),
+        ts: found.first.map(|(_, stored)| ExactTimestamp(stored)),
+        high_watermark: found.bounds.next.0,
+        log_start_offset: found.bounds.start.0,
+        error: found.fault.map(fault_word),
+    });
+    Ok(json_value(&OffsetsResponse { entries: rows.collect() }))
 }
 
 /// Lists partitions that were written to, with a time up to which nothing can appear any more.
@@ -311,7 +332,7 @@ async fn changed(request: &mut Request) -> Reply {
     let app = &*request.app;
     let handle = app.handle()?;
     let limits = &app.config.limits;
-    let body: ChangedBody<'_> = parse(&received.bytes, limits.json_depth, "partitions/changed")?;
+    let body: ChangesRequest<'_> = parse(&received.bytes, limits.json_depth, "partitions/changed")?;
     let read = |(index, entry): (usize, ChangedPlace<'_>)| {
         let queue = required(entry.queue, "queue", index)?.as_str().to_owned();
         check_names(&queue, "", "", limits.name_bytes)?;
@@ -332,29 +353,28 @@ async fn changed(request: &mut Request) -> Reply {
     names.iter().try_for_each(|queue| app.check_queue(queue))?;
     let query = ChangedQuery { queues, partitions: limits.list_rows as usize };
     let changed = app.within(Duration::ZERO, handle.changed(query)).await?;
-    let row = |(queue, found): (&String, &ChangedQueue)| {
-        let partitions: Vec<Value> = found.partitions.iter().map(partition).collect();
-        let mut row = json!({"queue": queue, "partitions": partitions, "next": found.next.map(cursor)});
-        put_fault(&mut row, found.fault);
-        row
-    };
-    let rows: Vec<Value> = names.iter().zip(&changed.queues).map(row).collect();
-    Ok(json_value(&json!({
-        "safeTime": exact_time(changed.until),
-        "safeTimeDegraded": false,
-        "entries": rows,
-    })))
+    let rows = names.iter().zip(&changed.queues).map(|(queue, found)| QueueChanges {
+        queue,
+        partitions: found.partitions.iter().map(partition).collect(),
+        next: found.next.map(cursor),
+        error: found.fault.map(fault_word),
+    });
+    Ok(json_value(&ChangesResponse {
+        safe_time: ExactTimestamp(changed.until),
+        safe_time_degraded: false,
+        entries: rows.collect(),
+    }))
 }
 
-fn partition(row: &ChangedPartition) -> Value {
+fn partition(row: &ChangedPartition) -> PartitionChange<'_> {
     let Bounds { start, next } = row.bounds;
-    json!({
-        "name": &*row.name,
-        "id": row.id.to_string(),
-        "lastOffset": next.0.checked_sub(1).map_or(Value::from(-1), Value::from),
-        "logStart": start.0,
-        "lastWriteAt": exact_time(row.last_created),
-    })
+    PartitionChange {
+        name: &row.name,
+        id: row.id.to_string(),
+        last_offset: i64::try_from(next.0).unwrap_or(i64::MAX) - 1,
+        log_start: start.0,
+        last_write_at: ExactTimestamp(row.last_created),
+    }
 }
 
 /// What a page ends with and the next one begins with. Clients may not read anything into it.

@@ -2,21 +2,25 @@
 //!
 //! The choice is permanent, so a value that is not understood is rejected before the group is registered.
 
+use super::pop::PopQuery;
 use crate::broker::protocol::pop::StartRequest;
 use crate::config::Subscription;
-use crate::http::codec::query::Query;
 use crate::service::error::clip;
 use crate::service::time::instant;
 use crate::types::QUEUE_MODE_GROUP;
 
 /// Where the group starts if this pop registers it. Queue mode always starts at the oldest retained message.
-pub(super) fn start(group: &str, query: &Query<'_>, default: Subscription) -> Result<StartRequest, String> {
+pub(super) fn start(
+    group: &str,
+    query: &PopQuery<'_>,
+    default: Subscription,
+) -> Result<StartRequest, String> {
     if group == QUEUE_MODE_GROUP {
         return Ok(StartRequest::All);
     }
-    let from = query.get("subscriptionFrom").map(str::trim).filter(|text| !text.is_empty());
+    let from = query.subscription_from.map(str::trim).filter(|text| !text.is_empty());
     let from = from.map(position).transpose()?;
-    let mode = match (query.get("subscriptionMode").map(str::trim), from) {
+    let mode = match (query.subscription_mode.0.map(str::trim), from) {
         (None, _) if default == Subscription::New => StartRequest::New,
         (None | Some(""), _) => StartRequest::All,
         (Some("timestamp" | "from"), Some(from)) => from,

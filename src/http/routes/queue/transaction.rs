@@ -1,7 +1,6 @@
 //! `POST /api/v1/transaction`: acks and pushes that stand or fall together.
 
 use hyper::StatusCode;
-use serde_json::json;
 use serde_json::value::RawValue;
 
 use super::ack::{Acknowledgement, put_error};
@@ -10,14 +9,19 @@ use crate::broker::protocol::{AckVerdict, PushVerdict, Reference, TransactionRep
 use crate::http::codec::binary::transaction::Transaction as Packed;
 use crate::http::codec::binary::{Kind, Room};
 use crate::http::codec::message::Message;
-use crate::http::codec::response::{Reply, json_response};
+use crate::http::codec::response::{Reply, json_response, json_value};
+use crate::http::model::queue::{TransactionCounts, TransactionOutcome};
+use crate::http::model::rendered::TransactionResponse;
 use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
 use crate::service::ack::AckSource as _;
 use crate::service::batch::Place;
 use crate::service::error::clip;
 use crate::service::evidence::proof::Proof;
-use crate::service::evidence::steps::{Asked, requests, result};
-use crate::service::json::{Items, Text, envelope, given, parse, put_flag, put_number, put_text, put_uuid};
+use crate::service::evidence::steps::{EvidenceStep, requests, result};
+use crate::service::json::schema::NumberOrDuration;
+use crate::service::json::{
+    Items, Text, envelope, given, parse, put_flag, put_json, put_number, put_text, put_uuid,
+};
 use crate::service::names::lease_reference;
 use crate::service::push::verdict;
 use crate::service::transaction::{TransactionBatch, rollback_code};
@@ -26,7 +30,10 @@ use crate::types::QUEUE_MODE_GROUP;
 pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::post("/api/v1/transaction", Level::ReadWrite, transaction)
-            .summary("Pushes and acks as one")
+            .id("transaction")
+            .summary("Commit pushes and acks atomically")
+            .body::<TransactionRequest>()
+            .returns::<TransactionResponse>()
             .example_body(TRANSACTION_EXAMPLE)
             .strictness(Strictness::Lenient),
     ]
@@ -39,33 +46,53 @@ const TRANSACTION_EXAMPLE: &str = r#"{"operations":[{"type":"push","items":[{"qu
     "requiredLeases":["0193aaaa-0000-7000-8000-000000000001"]}"#;
 
 envelope!(
-    /// The body. What else rides in it would have to happen with the rest or not at all, so nothing is passed over.
-    strict Body {
-        "operations" operations: Option<Items<Operation<'a>>>,
+    /// Pushes, acks and evidence steps that commit together or not at all.
+    strict TransactionRequest {
+        /// The pushes and acks.
+        "operations" operations: Option<Items<TransactionOperation<'a>>>,
+        /// Leases that must still be valid.
         "requiredLeases" required: Option<Items<Option<Text<'a>>>>,
-        "kv" kv: Option<Items<&'a RawValue>>,
-        "timers" timers: Option<Items<&'a RawValue>>,
-        "positions" positions: Option<Items<&'a RawValue>>,
-        "steps" steps: Option<Items<Asked<'a>>>,
+        /// Not supported: must be empty.
+        "kv" kv: Option<Items<&'a RawValue>> => {"maxItems": 0},
+        /// Not supported: must be empty.
+        "timers" timers: Option<Items<&'a RawValue>> => {"maxItems": 0},
+        /// Not supported: must be empty.
+        "positions" positions: Option<Items<&'a RawValue>> => {"maxItems": 0},
+        /// Evidence steps to commit with the operations.
+        "steps" steps: Option<Items<EvidenceStep<'a>>>,
     }
 );
 
 envelope!(
-    /// One operation: the fields of every kind; `type` says which count.
-    Operation {
-        "type" kind: Text<'a>,
+    /// A push or an ack. `type` selects the fields that apply.
+    TransactionOperation {
+        /// The kind of operation.
+        "type" kind: Text<'a> [required] => {"enum": ["push", "ack"]},
+        /// Several messages to push, instead of `queue` and `payload`.
         "items" items: Option<Items<Message<'a>>>,
+        /// The queue, which is created if it does not exist.
         "queue" queue: Text<'a>,
+        /// Messages of one partition are delivered in order. The default is `Default`.
         "partition" partition: Option<Text<'a>>,
+        /// Any JSON value.
         "payload" payload: &'a RawValue,
+        /// A UUID, stored only by transactions. Any other value is ignored.
         "traceId" trace: &'a RawValue,
+        /// The message's transaction id.
         "transactionId" transaction_id: Option<Text<'a>>,
+        /// The `partitionId` of the delivery.
         "partitionId" partition_id: Option<Text<'a>>,
+        /// `completed` (default), `failed`, `retry` or `dlq`. An unknown status counts as `failed`.
         "status" status: Option<Text<'a>>,
+        /// The consumer group. Omit it for queue mode.
         "consumerGroup" group: Option<Text<'a>>,
+        /// The `leaseId` of the delivery.
         "leaseId" lease_id: Option<Text<'a>>,
+        /// The reason for a failure, kept with the dead letter.
         "error" error: &'a RawValue,
-        "retryAfterMs" retry_after_ms: Option<&'a RawValue>,
+        /// With `failed` or `retry`: the delay before redelivery.
+        "retryAfterMs" retry_after_ms: Option<&'a RawValue> as Option<NumberOrDuration>,
+        /// Under a contract: the evidence of the message's effect.
         "evidence" evidence: Option<Box<Proof<'a>>>,
     }
 );
@@ -76,7 +103,7 @@ enum Step<'a> {
     Ack(String, Acknowledgement<'a>),
 }
 
-impl<'a> Operation<'a> {
+impl<'a> TransactionOperation<'a> {
     fn step(self, index: usize) -> Result<Step<'a>, ApiError> {
         match self.kind.as_ref().map(Text::as_str) {
             Some("push") => Ok(Step::Push(match self.items.flatten() {
@@ -127,9 +154,9 @@ async fn transaction(request: &mut Request) -> Reply {
         true => Some(Packed::read(&received.bytes, Room::new(limits, &app.inflight, received.bytes.len()))?),
         false => None,
     };
-    let body: Body<'_> = match &packed {
+    let body: TransactionRequest<'_> = match &packed {
         None => parse(&received.bytes, limits.json_depth, "transaction")?,
-        Some(packed) if packed.head.is_empty() => Body::default(),
+        Some(packed) if packed.head.is_empty() => TransactionRequest::default(),
         Some(packed) => parse(&packed.head, limits.json_depth, "transaction")?,
     };
     for (name, rider) in [("kv", &body.kv), ("timers", &body.timers), ("positions", &body.positions)] {
@@ -191,15 +218,15 @@ async fn transaction(request: &mut Request) -> Reply {
         TransactionReply::Committed { acks, pushes, steps: taken } => {
             committed(&own_id, &steps, &places, &acks, &pushes, &taken)?
         }
-        TransactionReply::RolledBack { reason, error } => json!({
-            "transactionId": own_id,
-            "success": false,
-            "reason": rollback_code(reason),
-            "error": error,
-            "results": [],
-        })
-        .to_string()
-        .into_bytes(),
+        TransactionReply::RolledBack { reason, error } => {
+            return Ok(json_value(&TransactionOutcome {
+                transaction_id: &own_id,
+                success: false,
+                reason: Some(rollback_code(reason)),
+                error: Some(error),
+                results: [(); 0],
+            }));
+        }
     };
     Ok(json_response(StatusCode::OK, out))
 }
@@ -215,16 +242,17 @@ fn counted(
     for place in places {
         duplicates += usize::from(verdict(pushes, place)?.duplicate);
     }
-    Ok(json!({
-        "transactionId": own_id,
-        "success": true,
-        "results": [],
-        "pushed": places.len(),
-        "duplicate": duplicates,
-        "acked": acks.len(),
-    })
-    .to_string()
-    .into_bytes())
+    let counts = TransactionCounts {
+        transaction_id: own_id,
+        success: true,
+        results: [],
+        pushed: places.len(),
+        duplicate: duplicates,
+        acked: acks.len(),
+    };
+    let mut out = Vec::new();
+    put_json(&mut out, &counts);
+    Ok(out)
 }
 
 fn committed(
@@ -267,8 +295,7 @@ fn committed(
     out.push(b']');
     if !taken.is_empty() {
         out.extend_from_slice(b",\"steps\":");
-        let taken: serde_json::Value = taken.iter().map(result).collect();
-        out.extend_from_slice(taken.to_string().as_bytes());
+        put_json(&mut out, &taken.iter().map(result).collect::<Vec<_>>());
     }
     out.push(b'}');
     Ok(out)

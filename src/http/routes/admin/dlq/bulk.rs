@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use serde_json::json;
 use tokio::time::Instant;
 
 use super::{filter, target};
 use crate::broker::dead_letters::bulk::SelectLetters;
 use crate::broker::queue::dead_letters::bulk::ReplayScope;
-use crate::http::codec::page;
+use crate::http::codec::parameters::{Verbatim, parameters};
 use crate::http::codec::response::{Reply, json_value};
+use crate::http::model::dead_letters::DeadLettersReplayed;
 use crate::http::routing::{ApiError, Request};
 use crate::service::replay::{Progress, replay_batch};
 
@@ -18,6 +18,15 @@ const MAX_LETTERS: u64 = 10_000;
 
 /// No batch starts after this time, so that the response arrives before clients time out and resend.
 const TIME_BUDGET: Duration = Duration::from_secs(10);
+
+parameters!(ReplayQuery<'a> {
+    /// Maximum number of dead letters, up to 10000.
+    "limit" limit: Option<u64>,
+    /// Only count the matches.
+    "dryRun" dry_run: bool,
+    /// Only the error with this hash, from `GET /api/v1/console/dead-letters`.
+    "errorHash" error_hash: Verbatim<'a> => {"pattern": "^[0-9a-fA-F]{1,32}$"},
+});
 
 pub(super) async fn replay_matching(request: &mut Request) -> Reply {
     let received = request.receive().await?;
@@ -29,10 +38,10 @@ pub(super) async fn replay_matching(request: &mut Request) -> Reply {
             "queue is required in the query: the query selects dead letters as in GET /api/v1/dlq, and the body says where they go",
         ));
     };
-    let limit = page::whole(query, "limit", MAX_LETTERS)?.min(MAX_LETTERS);
-    let dry_run = query.flag("dryRun").map_err(ApiError::bad_request)?;
+    let ReplayQuery { limit, dry_run, error_hash } = ReplayQuery::read(query)?;
+    let limit = limit.unwrap_or(MAX_LETTERS).min(MAX_LETTERS);
     let mut select = SelectLetters::new(filter, if dry_run { 0 } else { limit as usize });
-    if let Some(hash) = query.get("errorHash") {
+    if let Some(hash) = error_hash.0 {
         let invalid =
             |_| ApiError::bad_request("errorHash must be a value from GET /api/v1/console/dead-letters");
         select = select.with_error_hash(u128::from_str_radix(hash, 16).map_err(invalid)?);
@@ -48,15 +57,15 @@ pub(super) async fn replay_matching(request: &mut Request) -> Reply {
             Err(error) => return Err(error.into()),
         }
     }
-    Ok(json_value(&json!({
-        "success": stopped.is_none(),
-        "error": stopped,
-        "queue": queue,
-        "scope": if destination.scope == ReplayScope::Group { "group" } else { "queue" },
-        "dryRun": dry_run,
-        "matched": matched,
-        "replayed": progress.replayed,
-        "duplicates": progress.duplicates,
-        "remaining": matched - progress.replayed - progress.duplicates - progress.gone,
-    })))
+    Ok(json_value(&DeadLettersReplayed {
+        success: stopped.is_none(),
+        error: stopped,
+        queue,
+        scope: if destination.scope == ReplayScope::Group { "group" } else { "queue" },
+        dry_run,
+        matched,
+        replayed: progress.replayed,
+        duplicates: progress.duplicates,
+        remaining: matched - progress.replayed - progress.duplicates - progress.gone,
+    }))
 }

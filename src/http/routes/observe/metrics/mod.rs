@@ -11,7 +11,6 @@ mod prometheus;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde_json::json;
 use tokio::time::{Instant, sleep_until};
 
 use super::analytics::rate;
@@ -19,6 +18,9 @@ use super::health::{phase, raft};
 use crate::auth::QueueScope;
 use crate::http::App;
 use crate::http::codec::response::{Reply, json_value};
+use crate::http::model::node::{
+    CountAndRate, CpuTime, MemoryUse, NodeStatus, ProcessMetrics, StatsRefreshed,
+};
 use crate::http::routing::{Level, Request, Route, Strictness};
 use crate::io::{Clock, Usage};
 use crate::meters::Event;
@@ -28,12 +30,22 @@ use crate::types::WallTime;
 pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::post("/api/v1/stats/refresh", Level::Admin, refresh)
-            .summary("Nothing: numbers are always new")
+            .id("refreshStats")
+            .summary("Does nothing, because statistics are always current")
+            .returns::<StatsRefreshed>()
             .strictness(Strictness::Lenient),
-        Route::get("/metrics", Level::Public, metrics).summary("The process in a few numbers, as JSON"),
+        Route::get("/metrics", Level::Public, metrics)
+            .id("getMetrics")
+            .summary("A summary of the process")
+            .returns::<ProcessMetrics>(),
         Route::get("/metrics/prometheus", Level::Public, prometheus::prometheus)
-            .summary("All metrics, as Prometheus reads them"),
-        Route::get("/status", Level::ReadOnly, status).summary("Whether the node serves"),
+            .id("getPrometheusMetrics")
+            .summary("All metrics in the Prometheus text format")
+            .returns_media("text/plain"),
+        Route::get("/status", Level::ReadOnly, status)
+            .id("getNodeStatus")
+            .summary("Whether the node serves")
+            .returns::<NodeStatus>(),
     ]
 }
 
@@ -89,32 +101,32 @@ async fn metrics(request: &mut Request) -> Reply {
         app.history(|history| (lately(history, None), history.uptime_seconds(), Usage::now())).await?;
     let meters = app.meters();
     let commands = [Event::PushRequests, Event::PopRequests, Event::AckRequests, Event::Transactions];
-    Ok(json_value(&json!({
-        "uptime": uptime,
-        "requests": {
-            "total": meters.requests.all(),
-            "rate": rate(commands.into_iter().map(|event| sums.get(event)).sum(), measured_us),
+    Ok(json_value(&ProcessMetrics {
+        uptime,
+        requests: CountAndRate {
+            total: meters.requests.all(),
+            rate: rate(commands.into_iter().map(|event| sums.get(event)).sum(), measured_us),
         },
-        "messages": {
-            "total": meters.flow.get(Event::PushMessages),
-            "rate": rate(sums.get(Event::PushMessages), measured_us),
+        messages: CountAndRate {
+            total: meters.flow.get(Event::PushMessages),
+            rate: rate(sums.get(Event::PushMessages), measured_us),
         },
-        "memory": {"rss": usage.resident_bytes, "anonymous": usage.anonymous_bytes},
-        "cpu": {"user": usage.user_us, "system": usage.system_us},
-        "raft": raft(app),
-    })))
+        memory: MemoryUse { rss: usage.resident_bytes, anonymous: usage.anonymous_bytes },
+        cpu: CpuTime { user: usage.user_us, system: usage.system_us },
+        raft: raft(app),
+    }))
 }
 
 /// `GET /status`
 async fn status(request: &mut Request) -> Reply {
     let app = &*request.app;
     let status = if phase(app).serves() { "ok" } else { "stopped" };
-    Ok(json_value(&json!({"status": status, "engine": "comb", "version": env!("CARGO_PKG_VERSION")})))
+    Ok(json_value(&NodeStatus { status, engine: "comb", version: env!("CARGO_PKG_VERSION") }))
 }
 
 /// `POST /api/v1/stats/refresh`: numbers are counted when they are asked for, so there is nothing to refresh.
 async fn refresh(_: &mut Request) -> Reply {
-    Ok(json_value(&json!({"refreshed": true})))
+    Ok(json_value(&StatsRefreshed { refreshed: true }))
 }
 
 #[cfg(test)]

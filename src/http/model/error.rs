@@ -1,0 +1,28 @@
+//! The body of an error response.
+
+use std::collections::BTreeMap;
+
+use schemars::JsonSchema;
+use serde::Serialize;
+use serde_json::Value;
+
+use super::rendered::ErrorDetails;
+
+/// An error.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct ErrorResponse<'a> {
+    /// A stable identifier, such as `backlog_full`. Absent only when a pop rejects its parameters.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) code: Option<&'static str>,
+    /// The cause, for people.
+    pub(crate) error: String,
+    /// Empty, when a pop rejects its parameters.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) messages: Option<[u8; 0]>,
+    /// False, when a pop rejects its parameters.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) success: Option<bool>,
+    #[serde(flatten)]
+    #[schemars(with = "ErrorDetails")]
+    pub(crate) details: BTreeMap<&'static str, &'a Value>,
+}

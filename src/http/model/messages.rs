@@ -1,0 +1,190 @@
+//! Stored messages and their traces.
+
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::PageInfo;
+use crate::broker::query::browse::Mode;
+use crate::encryption::KeyId;
+use crate::format::entry::Entry;
+use crate::service::configure::QueueSettings;
+use crate::service::evidence::model::OperationLink;
+use crate::service::json::schema::Timestamp;
+
+#[derive(Default, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct EntryFields {
+    pub(crate) id: Option<String>,
+    pub(crate) transaction_id: Option<String>,
+    pub(crate) trace_id: Option<String>,
+    /// The authenticated subject that pushed the message.
+    pub(crate) producer_sub: Option<String>,
+    pub(crate) is_encrypted: bool,
+    /// The key that encrypted the payload.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) key_id: Option<String>,
+}
+
+impl EntryFields {
+    pub(crate) fn new(entry: &Entry<'_>, key: Option<KeyId>) -> Self {
+        EntryFields {
+            id: Some(entry.id.text()),
+            transaction_id: Some(entry.transaction_id.to_string()),
+            trace_id: entry.trace.map(|trace| uuid::Uuid::from_u128(trace).to_string()),
+            producer_sub: entry.producer.map(str::to_owned),
+            is_encrypted: key.is_some(),
+            key_id: key.map(|key| key.to_string()),
+        }
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct MessageFields<'a> {
+    #[serde(flatten)]
+    pub(crate) entry: EntryFields,
+    pub(crate) partition_id: String,
+    pub(crate) queue: &'a str,
+    pub(crate) partition: &'a str,
+    pub(crate) queue_path: String,
+    pub(crate) namespace: &'a str,
+    pub(crate) task: &'a str,
+    #[schemars(extend("enum" = ["pending", "processing", "completed", "dead_letter"]))]
+    pub(crate) status: &'static str,
+    pub(crate) created_at: Timestamp,
+    pub(crate) lease_expires_at: Option<Timestamp>,
+    /// Parked operations that this message is waiting for.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) unresolved_operations: Vec<OperationLink>,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct ListedMessageFields<'a> {
+    #[serde(flatten)]
+    pub(crate) message: MessageFields<'a>,
+    /// The hash of the transaction id.
+    pub(crate) txn_hash: Option<String>,
+    /// The same as `status`.
+    pub(crate) queue_status: &'static str,
+    pub(crate) bus_status: BusStatus,
+    /// False if the message is unreadable or cannot be decrypted. The payload is then null.
+    pub(crate) payload_available: bool,
+    /// Why the payload could not be decrypted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) payload_error: Option<&'static str>,
+    pub(crate) segment: MessagePosition,
+}
+
+/// How many consumer groups have consumed a message.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct BusStatus {
+    pub(crate) consumed_by: usize,
+    pub(crate) total_groups: usize,
+}
+
+/// The message's offset is the sum of these.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct MessagePosition {
+    pub(crate) seq: u64,
+    pub(crate) frame_idx: u64,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct MessageDetailFields<'a> {
+    #[serde(flatten)]
+    pub(crate) message: MessageFields<'a>,
+    pub(crate) retry_count: u32,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) operations: Vec<OperationLink>,
+    pub(crate) error_message: Option<&'a str>,
+    pub(crate) offset: u64,
+    pub(crate) queue_config: QueueSettings<'a>,
+    pub(crate) consumer_groups: Vec<MessageReader<'a>>,
+    pub(crate) mode: ConsumptionMode,
+}
+
+/// A consumer group's progress with a message.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct MessageReader<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) group: &'a str,
+    pub(crate) consumed: bool,
+    pub(crate) lease_expires_at: Option<Timestamp>,
+}
+
+/// Whether messages are consumed without a group (`queue`), by groups (`bus`) or both (`hybrid`).
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct ConsumptionMode {
+    pub(crate) has_queue_mode: bool,
+    pub(crate) bus_groups_count: u64,
+    #[serde(rename = "type")]
+    #[schemars(extend("enum" = ["none", "queue", "bus", "hybrid"]))]
+    pub(crate) kind: &'static str,
+}
+
+impl From<Mode> for ConsumptionMode {
+    fn from(mode: Mode) -> Self {
+        let kind = match (mode.queue_mode, mode.groups) {
+            (false, 0) => "none",
+            (true, 0) => "queue",
+            (false, _) => "bus",
+            (true, _) => "hybrid",
+        };
+        ConsumptionMode { has_queue_mode: mode.queue_mode, bus_groups_count: mode.groups, kind }
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct MessagePageInfo {
+    pub(crate) mode: ConsumptionMode,
+    /// Messages on this page.
+    pub(crate) total: usize,
+}
+
+/// The result of recording a trace.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct TraceRecorded {
+    pub(crate) success: bool,
+    pub(crate) trace_id: String,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct TraceFields<'a> {
+    pub(crate) id: String,
+    pub(crate) event_type: &'a str,
+    pub(crate) consumer_group: &'a str,
+    /// Always null: consumers do not register.
+    pub(crate) worker_id: Option<&'a str>,
+    pub(crate) created_at: Timestamp,
+    pub(crate) transaction_id: &'a str,
+    pub(crate) partition_id: String,
+    pub(crate) queue_name: Option<&'a str>,
+    pub(crate) partition_name: Option<&'a str>,
+    /// Always null: a trace holds no copy of its message.
+    pub(crate) message_payload: Option<&'a str>,
+    pub(crate) trace_names: Vec<&'a str>,
+}
+
+/// A page of trace names, most recently used first.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct TraceNamePage<'a> {
+    pub(crate) trace_names: Vec<TraceName<'a>>,
+    #[serde(flatten)]
+    pub(crate) page: PageInfo,
+}
+
+/// A trace name and its use.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct TraceName<'a> {
+    pub(crate) trace_name: &'a str,
+    pub(crate) trace_count: u64,
+    pub(crate) message_count: u64,
+    pub(crate) last_seen: Timestamp,
+}

@@ -1,0 +1,103 @@
+//! Health and process metrics.
+
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use crate::http::routes::observe::scrub::ScrubHealth;
+
+/// Whether the node accepts writes.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct Health {
+    #[schemars(extend("enum" = ["healthy", "settling", "poisoned", "stopping", "full", "stalled"]))]
+    pub(crate) status: &'static str,
+    pub(crate) engine: &'static str,
+    pub(crate) version: &'static str,
+    #[schemars(extend("enum" = ["ready", "recovering", "poisoned", "stopping", "full", "stalled"]))]
+    pub(crate) phase: &'static str,
+    /// The I/O backend in use.
+    pub(crate) backend: &'static str,
+    /// Why the node is not ready.
+    pub(crate) cause: Option<String>,
+    pub(crate) progress: RecoveryProgress,
+    pub(crate) raft: LogStatus,
+    pub(crate) scrub: ScrubHealth,
+}
+
+/// How much of the log has been replayed at startup.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct RecoveryProgress {
+    pub(crate) done_bytes: u64,
+    pub(crate) total_bytes: u64,
+}
+
+/// The log, described as a cluster of one node that leads while it serves requests.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct LogStatus {
+    #[schemars(extend("enum" = ["leader", "stopped"]))]
+    pub(crate) role: &'static str,
+    pub(crate) leader: bool,
+    pub(crate) term: u64,
+    pub(crate) applied: u64,
+    pub(crate) commit: u64,
+    pub(crate) lag: u64,
+    pub(crate) storage_ready: bool,
+    pub(crate) cluster_version: u32,
+    pub(crate) kinds: u32,
+}
+
+/// The process is running.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct Liveness {
+    #[schemars(extend("enum" = ["alive"]))]
+    pub(crate) status: &'static str,
+}
+
+/// Whether the node serves requests.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct NodeStatus {
+    #[schemars(extend("enum" = ["ok", "stopped"]))]
+    pub(crate) status: &'static str,
+    pub(crate) engine: &'static str,
+    pub(crate) version: &'static str,
+}
+
+/// Statistics are always current.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct StatsRefreshed {
+    pub(crate) refreshed: bool,
+}
+
+/// A summary of the process.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct ProcessMetrics {
+    /// In seconds.
+    pub(crate) uptime: u64,
+    pub(crate) requests: CountAndRate,
+    pub(crate) messages: CountAndRate,
+    pub(crate) memory: MemoryUse,
+    pub(crate) cpu: CpuTime,
+    pub(crate) raft: LogStatus,
+}
+
+/// A count since startup, and its rate per second over the last five minutes.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct CountAndRate {
+    pub(crate) total: u64,
+    pub(crate) rate: Option<f64>,
+}
+
+/// Resident memory in bytes.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct MemoryUse {
+    pub(crate) rss: u64,
+    pub(crate) anonymous: u64,
+}
+
+/// CPU time in microseconds.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct CpuTime {
+    pub(crate) user: u64,
+    pub(crate) system: u64,
+}

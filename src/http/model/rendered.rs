@@ -1,0 +1,292 @@
+//! The schemas of responses that are written directly as bytes, for speed and to copy payloads without parsing them.
+//!
+//! The tests validate responses against them, and `tests/api/openapi.rs` provokes the optional fields.
+#![expect(dead_code, reason = "these types only describe what the renderers write")]
+
+use schemars::JsonSchema;
+use serde_json::Value;
+
+use super::PageInfo;
+use super::dead_letters::DeadLetterFields;
+use super::messages::{ListedMessageFields, MessageDetailFields, MessagePageInfo, TraceFields};
+use super::queue::{PopFailure, TransactionOutcome};
+use crate::service::evidence::model::{OperationState, Progress, StepResponse, StepResult};
+use crate::service::json::schema::{ExactTimestamp, Timestamp};
+
+/// Delivered messages. `partition` and `partitionId` are those of the first one.
+#[derive(JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct PopResponse {
+    success: bool,
+    queue: String,
+    partition: String,
+    partition_id: String,
+    /// Empty with `autoAck`.
+    lease_id: String,
+    consumer_group: String,
+    messages: Vec<DeliveredMessage>,
+    partitions_claimed: u32,
+    /// Only the newest message of each partition is delivered.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    conflation: Option<bool>,
+    /// The request's `conflation` differs from the group's setting, which applies.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    conflation_conflict: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    autopilot: Option<Autopilot>,
+}
+
+/// A delivered message. An ack needs its `transactionId`, `partitionId` and `leaseId`.
+#[derive(JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct DeliveredMessage {
+    id: String,
+    transaction_id: String,
+    trace_id: Option<String>,
+    /// The payload.
+    data: Value,
+    /// The authenticated subject that pushed the message.
+    producer_sub: Option<String>,
+    created_at: Timestamp,
+    partition_id: String,
+    partition: String,
+    lease_id: String,
+    consumer_group: String,
+    /// 1 for the first delivery.
+    delivery_attempt: u32,
+    offset: u64,
+    /// Present if the consumer group has a contract.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    operation: Option<DeliveredOperation>,
+}
+
+/// The operation that a delivered message belongs to.
+#[derive(JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct DeliveredOperation {
+    id: String,
+    state: OperationState,
+    fence: u64,
+    /// The idempotency key to send to the provider.
+    provider_key: String,
+    #[serde(flatten)]
+    progress: Progress,
+    /// Present if this pop reserved the operation.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    owner_token: Option<String>,
+}
+
+/// The results of the steps and acks, and the next batch.
+#[derive(JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct AckAndPopResponse {
+    steps: Vec<StepResult>,
+    acks: Vec<AckResult>,
+    pop: Option<PopResponse>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pop_error: Option<PopFailure>,
+}
+
+/// The pop parameters that the broker chose.
+#[derive(JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Autopilot {
+    partitions: u32,
+    batch: u32,
+    wait_ms: u32,
+}
+
+/// The result of one ack. A rejected ack does not fail the request, so check `success`.
+#[derive(JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct AckResult {
+    index: usize,
+    transaction_id: String,
+    success: bool,
+    error: Option<String>,
+    lease_released: bool,
+    /// The message became a dead letter.
+    dlq: bool,
+    /// The ack changed nothing, for example because it was repeated.
+    noop: bool,
+    /// Under a contract: the cursor waits for an earlier message.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pending: Option<bool>,
+    /// Older messages that were skipped by conflation.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    conflated: Option<u64>,
+    /// The ack probably did not have the intended effect.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    warning: Option<String>,
+}
+
+/// The result of a transaction. A rollback also has status 200, so check `success`.
+#[derive(JsonSchema)]
+pub(crate) struct TransactionResponse {
+    #[serde(flatten)]
+    outcome: TransactionOutcome<'static, Vec<TransactionResult>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    steps: Vec<StepResult>,
+}
+
+/// The result of one ack or pushed message in a transaction.
+#[derive(JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct TransactionResult {
+    index: usize,
+    #[serde(rename = "type")]
+    #[schemars(extend("enum" = ["push", "ack"]))]
+    kind: String,
+    success: bool,
+    transaction_id: String,
+    /// Present for a push.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    message_id: Option<String>,
+    /// Present for a push.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    queue_name: Option<String>,
+    /// Present for a push.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    offset: Option<u64>,
+    /// The push repeats another in this transaction.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    duplicate: Option<bool>,
+    /// Present for an ack.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<String>,
+    /// Present for an ack.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    dlq: Option<bool>,
+    /// Present for an ack.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    noop: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    warning: Option<String>,
+}
+
+/// One entry per entry of the request.
+#[derive(JsonSchema)]
+pub(crate) struct FetchResponse {
+    entries: Vec<FetchedPartition>,
+}
+
+/// Consecutive messages of a partition.
+#[derive(JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct FetchedPartition {
+    queue: String,
+    partition: String,
+    records: Vec<FetchedRecord>,
+    /// The offset of the next message to be pushed.
+    high_watermark: u64,
+    /// The oldest retained offset.
+    log_start_offset: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("enum" = ["UNKNOWN_TOPIC_OR_PARTITION", "OFFSET_OUT_OF_RANGE", "CORRUPT_MESSAGE", "ENCRYPTION_KEY_MISSING", "DECRYPTION_FAILED"]))]
+    error: Option<String>,
+}
+
+/// A message read by offset.
+#[derive(JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct FetchedRecord {
+    offset: u64,
+    transaction_id: String,
+    payload: Value,
+    /// When it was stored.
+    ts: ExactTimestamp,
+}
+
+/// A page of dead letters, newest first.
+#[derive(JsonSchema)]
+pub(crate) struct DeadLetterPage {
+    messages: Vec<DeadLetter>,
+    #[serde(flatten)]
+    page: PageInfo,
+}
+
+/// A message that a consumer group failed to process.
+#[derive(JsonSchema)]
+pub(crate) struct DeadLetter {
+    #[serde(flatten)]
+    fields: DeadLetterFields<'static>,
+    /// The payload.
+    data: Value,
+}
+
+/// A page of messages, newest first.
+#[derive(JsonSchema)]
+pub(crate) struct MessagePage {
+    messages: Vec<ListedMessage>,
+    #[serde(flatten)]
+    page: MessagePageInfo,
+}
+
+/// A stored message. `data` and `payload` are equal.
+#[derive(JsonSchema)]
+pub(crate) struct ListedMessage {
+    #[serde(flatten)]
+    fields: ListedMessageFields<'static>,
+    data: Value,
+    payload: Value,
+}
+
+/// A stored message and each consumer group's progress with it. `data` and `payload` are equal.
+#[derive(JsonSchema)]
+pub(crate) struct MessageDetail {
+    #[serde(flatten)]
+    fields: MessageDetailFields<'static>,
+    data: Value,
+    payload: Value,
+}
+
+/// A page of traces, oldest first.
+#[derive(JsonSchema)]
+pub(crate) struct TracePage {
+    traces: Vec<Trace>,
+    #[serde(flatten)]
+    page: PageInfo,
+}
+
+/// An event that a consumer recorded about a message.
+#[derive(JsonSchema)]
+pub(crate) struct Trace {
+    #[serde(flatten)]
+    fields: TraceFields<'static>,
+    data: Value,
+}
+
+// The keys that `Error::with` may add.
+#[derive(JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct ErrorDetails {
+    /// The rejected parameter, field or option.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    invalid: Option<String>,
+    /// A more specific identifier than `code`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<String>,
+    /// Which permission is missing.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    detail: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    queue: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    partition: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    partition_id: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    offset: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    dlq_id: Option<String>,
+    /// Unsettled operations that prevent the change.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    open_operations: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    horizon_seconds: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    redelivery_seconds: Option<u64>,
+    /// The operation after a rejected step.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    operation: Option<StepResponse>,
+}

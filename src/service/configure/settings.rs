@@ -1,0 +1,185 @@
+//! The JSON form of a queue's options.
+
+use std::borrow::Cow;
+
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
+use serde::Serialize;
+use serde_json::{Number, Value, json};
+
+use super::time_unit;
+use crate::broker::policy::{BacklogLimit, QueuePolicy, RetryScope};
+use crate::service::json::schema::NumberOrDuration;
+use crate::types::QueueOptions;
+
+/// The options of a queue. `retryBackoff`, `retryScope`, `maxDeliveries` and `maxBacklog` appear only when in use.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct QueueSettings<'a> {
+    /// A label by which pops can select queues.
+    namespace: &'a str,
+    /// A label by which pops can select queues.
+    task: &'a str,
+    /// Lease duration in seconds.
+    #[schemars(range(min = 1))]
+    lease_time: u32,
+    /// Redeliveries after `failed` acks. The next failure dead-letters the message.
+    retry_limit: u32,
+    /// Keep a message that runs out of retries as a dead letter.
+    dead_letter_queue: bool,
+    /// The same as `deadLetterQueue`. Messages are dropped only if both are false.
+    dlq_after_max_retries: bool,
+    /// Seconds after its push before a message can be delivered.
+    delayed_processing: u32,
+    /// Seconds without a push before a partition's messages can be delivered.
+    window_buffer: u32,
+    /// How long a repeated transaction id is a duplicate. 0 disables deduplication.
+    dedup_window_seconds: u32,
+    /// Enables `retentionSeconds` and `completedRetentionSeconds`.
+    retention_enabled: bool,
+    /// Maximum age of any message. 0 is unlimited.
+    retention_seconds: u32,
+    /// Maximum age of a message that every group has acknowledged. 0 is unlimited.
+    completed_retention_seconds: u32,
+    /// Maximum age of any message, regardless of `retentionEnabled`. 0 is unlimited.
+    max_wait_time_seconds: u32,
+    /// Requests encryption of payloads at rest.
+    encryption_enabled: bool,
+    /// Stored for compatibility; has no effect.
+    min_pop_wait_time: u32,
+    /// Stored for compatibility; has no effect.
+    priority: i64,
+    /// Stored for compatibility; has no effect.
+    retry_delay: i64,
+    /// Stored for compatibility; has no effect.
+    ttl: i64,
+    /// Stored for compatibility; has no effect.
+    max_size: i64,
+    /// The name of an archive hold.
+    #[schemars(regex(pattern = "^[A-Za-z0-9._-]{0,64}$"))]
+    retention_sink_hold: &'a str,
+    /// With a hold, the minimum retention time.
+    #[schemars(range(min = 60, max = 31_536_000))]
+    retention_sink_hold_max_seconds: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    retry_backoff: Option<RetryBackoff>,
+    /// What `retryLimit` counts.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("enum" = ["batch", "message"]))]
+    retry_scope: Option<&'static str>,
+    /// Maximum deliveries of a message. 0 is unlimited.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    max_deliveries: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    max_backlog: Option<MaxBacklog>,
+}
+
+/// The delay before a redelivery after a `failed` ack.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[serde(deny_unknown_fields)]
+pub(crate) struct RetryBackoff {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1, max = 604_800_000), with = "Option<NumberOrDuration>")]
+    initial_ms: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1, max = 604_800_000), with = "Option<NumberOrDuration>")]
+    max_ms: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1, max = 1000))]
+    multiplier: Option<Number>,
+    /// Each delay is shortened by a random fraction up to this.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 0, max = 1))]
+    jitter: Option<Number>,
+}
+
+/// The unacknowledged backlog above which pushes are rejected.
+#[derive(Serialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct MaxBacklog {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    messages: Option<u64>,
+    /// A request may also give a size such as `64MiB`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<crate::service::json::Scalar>")]
+    bytes: Option<u64>,
+}
+
+impl<'a> QueueSettings<'a> {
+    pub(crate) fn new(
+        namespace: &'a str,
+        task: &'a str,
+        options: &'a QueueOptions,
+        policy: &QueuePolicy,
+    ) -> Self {
+        let decimal = |permille: u32| match permille % 1000 {
+            0 => Some(Number::from(permille / 1000)),
+            _ => Number::from_f64(f64::from(permille) / 1000.0),
+        };
+        let limit = |limit: u64| (limit > 0).then_some(limit);
+        QueueSettings {
+            namespace,
+            task,
+            lease_time: options.lease_seconds,
+            retry_limit: options.retry_limit,
+            dead_letter_queue: options.dead_letter_queue,
+            dlq_after_max_retries: options.dlq_after_max_retries,
+            delayed_processing: options.delayed_processing_seconds,
+            window_buffer: options.window_buffer_seconds,
+            dedup_window_seconds: options.dedup_window_seconds,
+            retention_enabled: options.retention_enabled,
+            retention_seconds: options.retention_seconds,
+            completed_retention_seconds: options.completed_retention_seconds,
+            max_wait_time_seconds: options.max_wait_seconds,
+            encryption_enabled: options.encryption_enabled,
+            min_pop_wait_time: options.min_pop_wait_ms,
+            priority: options.priority,
+            retry_delay: options.retry_delay_ms,
+            ttl: options.ttl_seconds,
+            max_size: options.max_size,
+            retention_sink_hold: &options.retention_sink_hold,
+            retention_sink_hold_max_seconds: options.retention_sink_hold_max_seconds,
+            retry_backoff: policy.backoff.map(|backoff| RetryBackoff {
+                initial_ms: Some(backoff.initial_ms),
+                max_ms: Some(backoff.max_ms),
+                multiplier: decimal(backoff.multiplier_permille),
+                jitter: decimal(backoff.jitter_permille),
+            }),
+            retry_scope: (policy.retry_scope == RetryScope::Message).then_some("message"),
+            max_deliveries: (policy.max_deliveries > 0).then_some(policy.max_deliveries),
+            max_backlog: (policy.max_backlog != BacklogLimit::default()).then(|| MaxBacklog {
+                messages: limit(policy.max_backlog.messages),
+                bytes: limit(policy.max_backlog.bytes),
+            }),
+        }
+    }
+}
+
+/// Documents the options in a request. The parser takes its list of names from [`QueueSettings`] too.
+pub(super) enum QueueSettingsPatch {}
+
+impl JsonSchema for QueueSettingsPatch {
+    fn schema_name() -> Cow<'static, str> {
+        "QueueSettingsPatch".into()
+    }
+
+    fn json_schema(generator: &mut SchemaGenerator) -> Schema {
+        let mut options = QueueSettings::json_schema(generator).remove("properties").unwrap_or_default();
+        for (name, option) in options.as_object_mut().into_iter().flatten() {
+            if let Some(Value::Array(forms)) = option.get_mut("anyOf") {
+                forms.push(json!({"type": "boolean", "const": false, "description": "Off."}));
+            } else if let Some(kind @ Value::String(_)) = option.get_mut("type") {
+                *kind = match time_unit(name) {
+                    Some(_) => json!([kind, "string", "null"]),
+                    None => json!([kind, "null"]),
+                };
+            }
+        }
+        json_schema!({
+            "description": "Options to change. Null restores the default. A duration may have units, such as `30s`.",
+            "type": "object",
+            "properties": options,
+            "additionalProperties": false,
+        })
+    }
+}

@@ -1,0 +1,368 @@
+//! The response types of contracts and operations. In a record, a value that is not known is absent.
+
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::contract::{ContractDocument, ContractTerms};
+use crate::broker::operation::steps::Standing;
+use crate::broker::operation::verdict::Verdict;
+use crate::service::json::schema::Timestamp;
+
+/// The state of an operation.
+#[derive(Serialize, JsonSchema)]
+#[schemars(extend("enum" = Standing::ALL.map(Standing::name)))]
+pub(crate) struct OperationState(pub(crate) &'static str);
+
+/// What the record proves about the effect.
+#[derive(Serialize, JsonSchema)]
+#[schemars(extend("enum" = Verdict::ALL.map(Verdict::name)))]
+pub(crate) struct OperationVerdict(pub(crate) &'static str);
+
+/// One version of a consumer group's contract.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct VersionedContract {
+    pub(crate) queue: String,
+    pub(crate) group: String,
+    pub(crate) version: u32,
+    pub(crate) changed_at: Timestamp,
+    #[schemars(with = "ContractDocument")]
+    pub(crate) contract: ContractTerms,
+}
+
+/// A contract. `gaps` and `openOperations` are absent if a `version` was requested.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct ContractResponse {
+    #[serde(flatten)]
+    pub(crate) version: VersionedContract,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) gaps: Option<Box<[ContractGap]>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) open_operations: Option<u64>,
+    /// A restore left the work since this time in doubt.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) lost_interval_since: Option<Timestamp>,
+}
+
+/// A risk that the contract leaves open.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct ContractGap {
+    pub(crate) name: &'static str,
+    pub(crate) detail: String,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct EndedContracts<'a> {
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) contracts_ended: Vec<EndedContract<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) warning: Option<&'static str>,
+}
+
+/// A contract that ended because its consumer group or queue was deleted.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct EndedContract<'a> {
+    pub(crate) queue: &'a str,
+    pub(crate) group: &'a str,
+    pub(crate) version: u32,
+    #[schemars(with = "ContractDocument")]
+    pub(crate) contract: &'a ContractTerms,
+}
+
+/// The operation that a message belongs to in a consumer group.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct OperationLink {
+    pub(crate) group: String,
+    pub(crate) operation_id: String,
+    pub(crate) state: OperationState,
+}
+
+/// Evidence of an effect.
+#[derive(Default, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct RecordedEvidence {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) result_id: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) source: Option<String>,
+    /// The report named no source, so the contract's is shown.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) source_assumed: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) observed_at: Option<Timestamp>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) recorded_at: Option<Timestamp>,
+}
+
+/// A message of an operation, and how often it was delivered.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct DeliveryCount {
+    pub(crate) partition_id: String,
+    pub(crate) offset: u64,
+    pub(crate) count: u32,
+}
+
+/// A result that contradicts the record or, with `kind`, a delivery after the ack.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct Anomaly {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("enum" = ["redelivered_after_ack"]))]
+    pub(crate) kind: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) delivery: Option<DeliveryCount>,
+    #[serde(flatten)]
+    pub(crate) evidence: RecordedEvidence,
+}
+
+/// The latest call to the provider.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct LastAttempt {
+    pub(crate) id: String,
+    pub(crate) fence: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) opened_at: Option<Timestamp>,
+    /// The provider may be called until this time. If it is absent, do not call.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) call_before: Option<Timestamp>,
+}
+
+/// The latest progress report.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct LastHeartbeat {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) at: Option<Timestamp>,
+    pub(crate) count: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) progress: Option<String>,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct EventFields {
+    pub(crate) event: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) fence: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) attempt_id: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) reference: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) result_id: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) source: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) observed_at: Option<Timestamp>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) reason: Option<String>,
+    /// Who decided, as stated in the request.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) by: Option<String>,
+    /// The authenticated caller.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) subject: Option<String>,
+}
+
+/// An event in the history of an operation.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct HistoryEvent {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) at: Option<Timestamp>,
+    #[serde(flatten)]
+    pub(crate) event: EventFields,
+}
+
+/// The reversal of a failed or doubled effect.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Compensation {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) recorded_at: Option<Timestamp>,
+    #[serde(flatten)]
+    pub(crate) event: EventFields,
+}
+
+/// The hash of the payload fields that the contract names.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct IntentFingerprint {
+    pub(crate) version: u32,
+    pub(crate) sha256: String,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct Progress {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) handoff: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) attempt: Option<LastAttempt>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) evidence: Option<RecordedEvidence>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) reason: Option<String>,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct OperationRecord {
+    pub(crate) id: String,
+    pub(crate) queue: String,
+    pub(crate) group: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) scope: Option<String>,
+    pub(crate) fingerprint: IntentFingerprint,
+    pub(crate) contract_version: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) required_effect: Option<String>,
+    pub(crate) state: OperationState,
+    pub(crate) verdict: OperationVerdict,
+    /// Increases with each change of owner.
+    pub(crate) fence: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) owned_until: Option<Timestamp>,
+    pub(crate) lease_extensions: u32,
+    /// The idempotency key to send to the provider.
+    pub(crate) provider_key: String,
+    pub(crate) attempts: u32,
+    pub(crate) failures: u32,
+    #[serde(flatten)]
+    pub(crate) progress: Progress,
+    pub(crate) anomalies: Vec<Anomaly>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) schema_version: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) ack_attempted_at: Option<Timestamp>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) heartbeat: Option<LastHeartbeat>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) compensations: Vec<Compensation>,
+    /// The operation that has the same key and a different fingerprint.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) conflicts_with: Option<String>,
+    pub(crate) deliveries: Vec<DeliveryCount>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) acked_without_evidence_at: Option<Timestamp>,
+    /// Its message is parked, so it does not block its partition.
+    pub(crate) in_lane: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) reconciler: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) decided_by: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) received_at: Option<Timestamp>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) reserved_at: Option<Timestamp>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) effect_at: Option<Timestamp>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) settled_at: Option<Timestamp>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) retention_expires_at: Option<Timestamp>,
+}
+
+/// The full record of an operation.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct OperationDetail {
+    #[serde(flatten)]
+    pub(crate) record: OperationRecord,
+    /// Oldest first.
+    pub(crate) history: Vec<HistoryEvent>,
+    /// Events dropped from the middle of the history.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) history_omitted: Option<u64>,
+    /// Parts of the record that are missing or incomplete.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) not_recorded: Vec<&'static str>,
+    pub(crate) dead_letters: Vec<DeadLetterLink>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) messages: Option<Box<[MessageLink]>>,
+    /// The operation key, while a message is retained. A key from the payload needs `keys=true`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) key: Option<String>,
+}
+
+/// A dead letter of an operation.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct DeadLetterLink {
+    pub(crate) id: String,
+    pub(crate) partition_id: String,
+    pub(crate) offset: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) failed_at: Option<Timestamp>,
+}
+
+/// A retained message of an operation.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct MessageLink {
+    pub(crate) partition_id: String,
+    pub(crate) partition: String,
+    pub(crate) offset: u64,
+    pub(crate) transaction_id: String,
+    pub(crate) message_id: String,
+}
+
+/// An operation after a step.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct StepResponse {
+    #[serde(flatten)]
+    pub(crate) record: OperationRecord,
+    /// Returned to a new owner, who sends it with later steps.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) owner_token: Option<String>,
+    /// The provider may be called until this time.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) call_before: Option<Timestamp>,
+}
+
+/// The result of one of several steps.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct StepResult {
+    pub(crate) success: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) code: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) error: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) operation: Option<StepResponse>,
+}
+
+/// Whether an operation is complete, and the evidence for it.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Statement {
+    pub(crate) complete: bool,
+    pub(crate) verdict: OperationVerdict,
+    pub(crate) statement: String,
+    pub(crate) contract: Option<VersionedContract>,
+    pub(crate) not_recorded: Option<Vec<&'static str>>,
+    /// What is still needed for completion.
+    pub(crate) missing: Vec<String>,
+    pub(crate) fields: StatementFields,
+}
+
+/// The facts that a statement cites.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct StatementFields {
+    pub(crate) operation_id: String,
+    pub(crate) state: OperationState,
+    pub(crate) contract_version: u32,
+    #[schemars(extend("enum" = ["effect_confirmed", "pending_effect"]))]
+    pub(crate) commit_boundary: &'static str,
+    pub(crate) handoff: Option<String>,
+    pub(crate) evidence: Option<RecordedEvidence>,
+    pub(crate) acknowledged_at: Option<Timestamp>,
+    pub(crate) ack_attempted_at: Option<Timestamp>,
+    pub(crate) schema_version: Option<String>,
+    pub(crate) result_ids: Vec<String>,
+    pub(crate) compensations: Vec<Compensation>,
+    pub(crate) deliveries: Vec<DeliveryCount>,
+    pub(crate) anomalies: Vec<RecordedEvidence>,
+}
