@@ -9,6 +9,7 @@ mod conflation;
 mod console;
 mod messages;
 mod observability;
+mod openapi;
 mod reads;
 mod reference;
 mod sealed;

@@ -41,7 +41,9 @@ impl Route {
         for (path, methods) in document["paths"].as_object().unwrap() {
             for (method, operation) in methods.as_object().unwrap() {
                 let parameters = operation["parameters"].as_array().unwrap();
-                let query = parameters.iter().filter(|parameter| parameter["in"] == "query");
+                let query = parameters
+                    .iter()
+                    .filter(|parameter| parameter["in"] == "query" && parameter.get("example").is_some());
                 let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
                 routes.push(Route {
                     method: method.to_ascii_uppercase(),

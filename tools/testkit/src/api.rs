@@ -9,6 +9,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::Daemon;
+use crate::openapi::OpenApi;
 
 /// Longest time for one request; a long poll is shorter.
 const REQUEST_MAX: Duration = Duration::from_secs(40);
@@ -18,6 +19,8 @@ const REQUEST_MAX: Duration = Duration::from_secs(40);
 pub struct Api {
     pub daemon: Arc<Daemon>,
     http: reqwest::Client,
+    /// Validates every response. Worker processes, which start no daemon, have none.
+    openapi: Option<&'static OpenApi>,
 }
 
 /// An answer, whatever its status.
@@ -142,7 +145,7 @@ impl Api {
         // Loading the system's certificates takes longer than most tests.
         let builder = reqwest::Client::builder().tls_built_in_root_certs(false);
         let http = builder.timeout(REQUEST_MAX).no_proxy().build().unwrap();
-        Api { daemon, http }
+        Api { openapi: daemon.is_child().then(OpenApi::get), daemon, http }
     }
 
     /// A POST of a JSON body.
@@ -153,13 +156,13 @@ impl Api {
     /// A POST of any body.
     pub async fn post_text(&self, path: &str, body: String) -> Answer {
         let request = self.http.post(format!("{}{path}", self.daemon.url()));
-        Self::send(request.header("content-type", "application/json").body(body)).await.unwrap()
+        self.send(request.header("content-type", "application/json").body(body)).await.unwrap()
     }
 
     /// A PUT that may get no answer.
     pub async fn try_put(&self, path: &str, body: &Value) -> Option<Answer> {
         let request = self.http.put(format!("{}{path}", self.daemon.url()));
-        Self::send(request.header("content-type", "application/json").body(body.to_string())).await.ok()
+        self.send(request.header("content-type", "application/json").body(body.to_string())).await.ok()
     }
 
     /// A PUT of a JSON body.
@@ -170,7 +173,7 @@ impl Api {
     /// A POST of bytes.
     pub async fn post_bytes(&self, path: &str, content_type: &str, body: impl Into<reqwest::Body>) -> Answer {
         let request = self.http.post(format!("{}{path}", self.daemon.url()));
-        Self::send(request.header("content-type", content_type).body(body)).await.unwrap()
+        self.send(request.header("content-type", content_type).body(body)).await.unwrap()
     }
 
     /// A GET: status, content type and the bytes as they are.
@@ -184,7 +187,7 @@ impl Api {
     /// A POST that may get no answer, as when the daemon is killed.
     pub async fn try_post(&self, path: &str, body: &Value) -> Option<Answer> {
         let request = self.http.post(format!("{}{path}", self.daemon.url()));
-        Self::send(request.header("content-type", "application/json").body(body.to_string())).await.ok()
+        self.send(request.header("content-type", "application/json").body(body.to_string())).await.ok()
     }
 
     /// A GET.
@@ -194,18 +197,28 @@ impl Api {
 
     /// A GET that may get no answer.
     pub async fn try_get(&self, path: &str) -> Option<Answer> {
-        Self::send(self.http.get(format!("{}{path}", self.daemon.url()))).await.ok()
+        self.send(self.http.get(format!("{}{path}", self.daemon.url()))).await.ok()
     }
 
     /// A DELETE.
     pub async fn delete(&self, path: &str) -> Answer {
-        Self::send(self.http.delete(format!("{}{path}", self.daemon.url()))).await.unwrap()
+        self.send(self.http.delete(format!("{}{path}", self.daemon.url()))).await.unwrap()
     }
 
-    async fn send(request: reqwest::RequestBuilder) -> reqwest::Result<Answer> {
-        let response = request.send().await?;
-        let status = response.status();
-        Ok(Answer { status, text: response.text().await? })
+    async fn send(&self, request: reqwest::RequestBuilder) -> reqwest::Result<Answer> {
+        let request = request.build()?;
+        let (method, path) = (request.method().clone(), request.url().path().to_owned());
+        // The document does not describe the binary forms.
+        let is_json = request.headers().get("content-type").is_none_or(|media| media == "application/json");
+        let response = self.http.execute(request).await?;
+        let answer = Answer { status: response.status(), text: response.text().await? };
+        if let Some(openapi) = self.openapi.filter(|_| is_json)
+            && let Err(error) =
+                openapi.check_response(method.as_str(), &path, answer.status.as_u16(), &answer.text)
+        {
+            panic!("{method} {path} differs from /openapi.json: {error}\n{answer:?}");
+        }
+        Ok(answer)
     }
 
     /// Sets queue options.

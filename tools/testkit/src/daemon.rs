@@ -101,6 +101,11 @@ impl Daemon {
         daemon
     }
 
+    /// Whether this process has started it.
+    pub(crate) fn is_child(&self) -> bool {
+        self.child.lock().unwrap().is_some()
+    }
+
     /// Has the next starts take one more flag.
     pub fn add_flag(&self, flag: &str) {
         self.flags.lock().unwrap().push(flag.to_owned());

@@ -16,6 +16,7 @@ pub mod frames;
 pub mod history;
 pub mod keys;
 pub mod lane;
+pub mod openapi;
 pub mod provider;
 
 pub use daemon::{Daemon, SHARED, SMALL_FILES, run, unique};

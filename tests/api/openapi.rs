@@ -1,0 +1,138 @@
+//! `/openapi.json` describes the daemon. `Api` validates the responses in every test; the tests here also make
+//! the hand-written renderers produce each of their optional fields.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Value, json};
+use testkit::desk::Desk;
+use testkit::lane::Lane;
+use testkit::openapi::OpenApi;
+
+/// Together, the objects have exactly the fields of the schema.
+#[track_caller]
+fn assert_covers<'a>(schema: &str, objects: impl IntoIterator<Item = &'a Value>) {
+    let documented =
+        OpenApi::get().document["components"]["schemas"][schema]["properties"].as_object().unwrap();
+    let seen: BTreeSet<_> =
+        objects.into_iter().flat_map(|object| object.as_object().unwrap().keys()).collect();
+    assert_eq!(seen, documented.keys().collect(), "{schema}");
+}
+
+fn operations() -> impl Iterator<Item = (&'static str, &'static str, &'static Value)> {
+    OpenApi::get().document["paths"].as_object().unwrap().iter().flat_map(|(path, methods)| {
+        methods
+            .as_object()
+            .unwrap()
+            .iter()
+            .map(|(method, operation)| (method.as_str(), path.as_str(), operation))
+    })
+}
+
+async fn pop(lane: &Lane, query: &str) -> Value {
+    let Lane { queue, group, .. } = lane;
+    lane.api
+        .get(&format!("/api/v1/pop/queue/{queue}?consumerGroup={group}&subscriptionMode=all&{query}"))
+        .await
+        .json()
+}
+
+fn ack_of(message: &Value, status: &str) -> Value {
+    let mut ack = json!({"type": "ack", "status": status});
+    for name in ["transactionId", "partitionId", "leaseId", "consumerGroup"] {
+        ack[name] = message[name].clone();
+    }
+    ack
+}
+
+#[test]
+fn examples_match_their_schemas() {
+    let mut checked = 0;
+    for (method, path, operation) in operations() {
+        let parts = operation["parameters"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .chain([&operation["requestBody"]["content"]["application/json"]]);
+        for part in parts.filter(|part| part.get("example").is_some()) {
+            assert_eq!(OpenApi::get().validate(&part["schema"], &part["example"]), Ok(()), "{method} {path}");
+            checked += 1;
+        }
+    }
+    assert!(checked > 200, "{checked}");
+}
+
+#[test]
+fn a_response_that_differs_from_the_document_is_rejected() {
+    let check = |status, body| OpenApi::get().check_response("GET", "/health/live", status, body);
+    assert_eq!(check(200, r#"{"status":"alive"}"#), Ok(()));
+    for (status, body) in [
+        (200, r#"{"status":"alive","extra":1}"#),
+        (200, r#"{"status":1}"#),
+        (200, "{}"),
+        (202, r#"{"status":"alive"}"#),
+        (400, r#"{"error":"x","extra":1}"#),
+    ] {
+        assert!(check(status, body).is_err(), "{status} {body}");
+    }
+}
+
+#[tokio::test]
+async fn pops_and_acks_render_every_documented_field() {
+    let lane = Lane::with("schema-pop", &["a", "b"]).await;
+    let newest = pop(&lane, "conflation=true").await;
+    let tuned = pop(&lane.group("tuned"), "autopilot=true").await;
+    assert_covers("PopResponse", [&tuned, &pop(&lane, "conflation=false").await]);
+    assert_covers("Autopilot", [&tuned["autopilot"]]);
+    let mut ack = ack_of(&newest["messages"][0], "completed");
+    ack["retryAfterMs"] = 1.into();
+    let conflated = lane.api.ask("/api/v1/ack", &ack).await;
+
+    let desk = Desk::new("schema-ack", json!({"attempt": "optional"})).await;
+    desk.lane.push(&["a", "b"]).await;
+    let reserved = pop(&desk.lane, "reserve=true").await;
+    let second = &reserved["messages"][1];
+    assert_covers("DeliveredMessage", [second]);
+    let (mut ack, operation) = (ack_of(second, "completed"), &second["operation"]);
+    ack["evidence"] =
+        json!({"resultId": "r", "ownerToken": operation["ownerToken"], "fence": operation["fence"]});
+    assert_covers("AckResult", [&conflated[0], &lane.api.ask("/api/v1/ack", &ack).await[0]]);
+}
+
+#[tokio::test]
+async fn a_redelivered_operation_renders_every_documented_field() {
+    let desk = Desk::new("schema-operation", json!({"attemptMaxSeconds": 60})).await;
+    desk.lane.push(&["a"]).await;
+    let first = desk.reserve().await;
+    desk.take(&first, "handoff", json!({"reference": "outbox/1"})).await;
+    desk.take(&first, "attempt", json!({"attemptId": "1"})).await;
+    desk.take(&first, "deny", json!({"attemptId": "1", "reason": "busy"})).await;
+    desk.ack(&first, "retry").await;
+    let second = desk.reserve().await;
+    desk.take(&second, "attempt", json!({"attemptId": "2"})).await;
+    desk.take(&second, "confirm", json!({"resultId": "r"})).await;
+    let Lane { api, queue, group, .. } = &desk.lane;
+    let release = json!({"releaseLease": second.message.lease_id, "pop": false});
+    api.ask(&format!("/api/v1/ack-and-pop/queue/{queue}?consumerGroup={group}"), &release).await;
+    assert_covers("DeliveredOperation", [&second.operation, &desk.reserve().await.operation]);
+}
+
+#[tokio::test]
+async fn pushes_transactions_and_fetches_render_every_documented_field() {
+    let desk = Desk::new("schema-transaction", json!({})).await;
+    let Lane { api, queue, partition, .. } = &desk.lane;
+    desk.push("a", json!(1)).await;
+    let item = |id| json!({"queue": queue, "partition": partition, "transactionId": id, "payload": 2});
+    assert_covers("PushResult", [&api.post("/api/v1/push", &json!({"items": [item("a")]})).await.json()[0]]);
+
+    let job = desk.reserve().await;
+    let step = job.shown_with(json!({"operationId": job.id(), "step": "handoff", "reference": "outbox/1"}));
+    let ack = ack_of(&pop(&desk.lane.group("other"), "").await["messages"][0], "misspelled");
+    let body =
+        json!({"operations": [{"type": "push", "items": [item("b"), item("b")]}, ack], "steps": [step]});
+    let committed = api.ask("/api/v1/transaction", &body).await;
+    assert_covers("TransactionResponse", [&committed, &api.ask("/api/v1/transaction", &body).await]);
+    assert_covers("TransactionResult", committed["results"].as_array().unwrap());
+
+    assert_covers("FetchedRecord", [&api.fetch(queue, partition, 0).await["records"][0]]);
+    assert_covers("FetchedPartition", [&api.fetch(queue, partition, 99).await]);
+}
