@@ -18,6 +18,7 @@ pub(crate) struct ErrorResponse<'a> {
     pub(crate) error: String,
     /// Empty, when a pop rejects its parameters.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<Vec<Value>>")]
     pub(crate) messages: Option<[u8; 0]>,
     /// False, when a pop rejects its parameters.
     #[serde(skip_serializing_if = "Option::is_none")]
