@@ -167,7 +167,8 @@ async fn archived_operations_are_found_and_listed_once_across_a_crash() {
     assert_eq!(desk.operation(&all[7]).await, before);
     assert_eq!(ids(&desk, "key=3").await, sorted([&all[3], &all[7]]));
     assert_eq!(ids(&desk, "transactionId=t5").await, [&*all[5]]);
-    assert_eq!(ids(&desk, "state=terminal_failure").await, [&*all[7]]);
+    assert_eq!(ids(&desk, "state=terminal_failure").await, [""; 0], "the archive is opt-in");
+    assert_eq!(ids(&desk, "state=terminal_failure&settled=true").await, [&*all[7]]);
     let time = text(&before, "settledAt");
     assert_eq!(ids(&desk, &format!("from={time}")).await, [&*all[7]]);
     assert_eq!(ids(&desk, &format!("to={time}")).await, sorted(&all[..7]));
@@ -184,9 +185,11 @@ async fn archived_operations_are_found_and_listed_once_across_a_crash() {
 #[tokio::test]
 async fn a_filter_that_cannot_be_applied_is_rejected() {
     let api = testkit::api::Api::shared();
+    let tolerated = api.get("/api/v1/operations?_=1").await.json();
+    assert!(tolerated["warnings"][0].as_str().unwrap().starts_with("_ is not"), "{tolerated}");
     for (query, name) in [
-        ("orderId=1", "orderId"),
-        ("consumerGroup=g", "consumerGroup"),
+        ("settled=true&orderId=1", "orderId"),
+        ("transaction_id=1", "transaction_id"),
         ("key=", "key"),
         ("key=1&key=2", "key"),
         ("key=1&transactionId=1", "transactionId"),

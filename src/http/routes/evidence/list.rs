@@ -5,10 +5,12 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::broker::command::{ContractQuery, OperationPage, OperationQuery, OperationView, PageEnd};
 use crate::broker::evidence::audit::{Audit, AuditCursor, Filter, InMemory};
-use crate::broker::evidence::steps::Standing;
+use crate::broker::operation::steps::Standing;
 use crate::broker::operation::verdict::Verdict;
+use crate::broker::protocol::evidence::{
+    ContractQuery, OperationPage, OperationQuery, OperationView, PageEnd,
+};
 use crate::http::App;
 use crate::http::codec::page::ROWS_MAX;
 use crate::http::codec::parameters::{Parameter, Time, parameters};
@@ -88,6 +90,9 @@ pub(crate) struct OperationList {
     /// The `after` of the next page, or null on the last one.
     next: Option<String>,
     includes_archived: bool,
+    /// Parameters that were ignored.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    warnings: Option<Vec<String>>,
     #[serde(flatten)]
     caveat: Caveat,
 }
@@ -109,21 +114,32 @@ fn invalid(name: &str, fault: &str) -> ApiError {
     ApiError::bad_request(format!("{name} {fault}")).with("invalid", name)
 }
 
-/// An ignored filter would answer "was this order charged?" with other orders.
-fn check_parameters(query: &Query<'_>) -> Result<(), ApiError> {
+/// A request that uses no other known parameter lists only what is in memory, and tolerates unknown ones.
+const BASIC_PARAMETERS: [&str; 5] = ["queue", "group", "state", "limit", "after"];
+
+const WARNINGS_MAX: usize = 16;
+
+/// Rejects or reports what cannot be applied: an ignored filter would answer "was this order charged?" with other orders.
+fn check_parameters(query: &Query<'_>, is_search: bool) -> Result<Vec<String>, ApiError> {
+    let mut warnings = Vec::new();
     for (name, value) in query.pairs() {
-        if !PARAMETERS.contains(&name) {
-            return Err(invalid(
-                clip(name, 100),
-                &format!("is not a parameter of this request, which accepts {}", PARAMETERS.join(", ")),
-            ));
+        let fault = if !PARAMETERS.contains(&name) {
+            format!("is not a parameter of this request, which accepts {}", PARAMETERS.join(", "))
         } else if query.get(name) != Some(value) {
-            return Err(invalid(name, "has several values: send one request for each"));
+            "has several values: send one request for each".to_owned()
         } else if value.is_empty() && matches!(name, "key" | "transactionId") {
-            return Err(invalid(name, "is empty: give it a value or leave it out"));
+            "is empty: give it a value or leave it out".to_owned()
+        } else {
+            continue;
+        };
+        let word = name.replace(['_', '-'], "").to_ascii_lowercase();
+        if is_search || ["key", "operationkey", "transactionid"].contains(&word.as_str()) {
+            return Err(invalid(clip(name, 100), &fault));
+        } else if warnings.len() < WARNINGS_MAX {
+            warnings.push(format!("{} {fault}", clip(name, 100)));
         }
     }
-    Ok(())
+    Ok(warnings)
 }
 
 fn choice<T: Copy>(
@@ -169,7 +185,9 @@ struct Page {
 
 pub(super) async fn list(request: &mut Request) -> Reply {
     let (app, query) = (&*request.app, &request.query()?);
-    check_parameters(query)?;
+    let is_search =
+        query.pairs().any(|(name, _)| PARAMETERS.contains(&name) && !BASIC_PARAMETERS.contains(&name));
+    let warnings = check_parameters(query, is_search)?;
     let (keys, query) = (KeysQuery::read(query)?.keys, &ListQuery::read(query)?);
     let lookup = match (query.key, query.transaction_id) {
         (Some(_), Some(_)) => {
@@ -198,7 +216,7 @@ pub(super) async fn list(request: &mut Request) -> Reply {
     let limit = limit.clamp(1, if links == Links::None { ROWS_MAX } else { LIMIT_DEFAULT });
     let [queue, group] = [query.queue, query.group].map(|name| name.map(str::to_owned));
     let listing = Listing { app, names: ContractQuery { queue, group }, filter, limit, after: query.after };
-    let is_audit = filter.settled == Some(true) && archived != Some(false);
+    let is_audit = is_search && filter.settled == Some(true) && archived != Some(false);
     let page = match lookup {
         Some(lookup) => listing.look_up(lookup).await?,
         None if is_audit => listing.audit().await?,
@@ -208,6 +226,7 @@ pub(super) async fn list(request: &mut Request) -> Reply {
         operations: app.records(page.operations, links).await?,
         next: page.next,
         includes_archived: is_audit || lookup.is_some(),
+        warnings: Some(warnings).filter(|warnings| !warnings.is_empty()),
         caveat: page.caveat,
     }))
 }
