@@ -280,7 +280,7 @@ async fn reload_encryption_keys(mut hangups: Signal, settings: Settings, encrypt
 async fn keep_memory() {
     loop {
         tokio::time::sleep(TRIM).await;
-        crate::broker::push::spare::clear();
+        crate::broker::queue::push::spare::clear();
         // Nothing comes of it when the runtime ends.
         let _ = tokio::task::spawn_blocking(trim_heap).await;
     }

@@ -5,7 +5,6 @@
 #[doc(hidden)]
 pub mod ack {
     pub use crate::broker::delivery::ack::AckWork;
-    pub(crate) use crate::broker::rules::dead_letter::UNKNOWN_STATUS_NOTE;
 }
 
 #[doc(hidden)]
@@ -56,12 +55,6 @@ pub mod dead_letters {
     pub use crate::broker::query::dead_letters::list::{DeadLetterPage, DeadLetterQuery, DeadLetterRow};
     pub use crate::broker::queue::dead_letters::bulk::ReplayScope;
     pub use crate::broker::queue::dead_letters::removal::{Replay, Replayed};
-
-    pub(crate) mod bulk {
-        pub(crate) use crate::broker::queue::dead_letters::bulk::{
-            LocateLetters, ReplayError, ReplayLetters, SelectLetters,
-        };
-    }
 }
 
 #[doc(hidden)]
@@ -91,10 +84,6 @@ pub mod handle {
     };
 }
 
-pub(crate) mod import {
-    pub(crate) use crate::broker::queue::import::{Import, Imported};
-}
-
 #[doc(hidden)]
 pub mod journal {
     pub use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
@@ -109,19 +98,11 @@ pub mod names {
 pub mod policy {
     pub use crate::broker::protocol::settings::{PolicyPatch, QueueDefaults};
     pub use crate::format::attribute::policy::{BacklogLimit, Backoff, QueuePolicy, RetryScope};
-
-    pub(crate) mod backlog {
-        pub(crate) use crate::broker::staging::backlog::BacklogFull;
-    }
 }
 
 #[doc(hidden)]
 pub mod push {
     pub use crate::broker::queue::push::PushWork;
-
-    pub(crate) mod spare {
-        pub(crate) use crate::broker::queue::push::spare::{WIDE, clear, take};
-    }
 }
 
 #[doc(hidden)]
@@ -132,10 +113,6 @@ pub mod reads {
     pub use crate::broker::query::reads::fetch::{Fetch, FetchEntry, FetchWork, Fetched};
     pub use crate::broker::query::reads::times::{TimeFound, TimeQuery, TimesWork};
     pub use crate::broker::query::reads::{Bounds, Read, ReadFault, ReadReply, ReadWork};
-}
-
-pub(crate) mod registration {
-    pub(crate) use crate::broker::delivery::registration::IsRegistered;
 }
 
 #[doc(hidden)]
@@ -176,8 +153,4 @@ pub mod survey {
 #[doc(hidden)]
 pub mod transaction {
     pub use crate::broker::queue::transaction::TransactionWork;
-}
-
-pub(crate) mod unreadable {
-    pub(crate) use crate::broker::delivery::unreadable::{SeekOffset, ShortenLease};
 }

@@ -8,8 +8,7 @@ use serde::Serialize;
 use serde_json::{Map, Value};
 
 use super::{Comb, Message, seconds};
-use crate::broker::command::ContractQuery;
-use crate::broker::protocol::evidence::ContractView;
+use crate::broker::protocol::evidence::{ContractQuery, ContractView};
 use crate::service::Error;
 use crate::service::evidence::admission::Told;
 use crate::service::evidence::contract::show;

@@ -7,9 +7,9 @@ use hashbrown::HashMap;
 
 use super::Error;
 use super::names::check_names;
-use crate::broker::command::{BrokerError, PackedMessages, PushGroup, PushItem};
-use crate::broker::handle::Handle;
-use crate::broker::push::spare;
+use crate::broker::protocol::{BrokerError, PackedMessages, PushGroup, PushItem};
+use crate::broker::queue::push::spare;
+use crate::broker::runtime::handle::Handle;
 use crate::config::Limits;
 use crate::encryption::{Encryptor, KeyId};
 use crate::format::entry::{Entry, TransactionId};

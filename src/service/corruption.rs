@@ -11,8 +11,8 @@ use bytes::Bytes;
 
 use super::read::Loaded;
 use super::{Error, Service, read};
+use crate::broker::delivery::unreadable::ShortenLease;
 use crate::broker::protocol::pop::{Claim, Piece, PopReply};
-use crate::broker::unreadable::ShortenLease;
 use crate::encryption::Keyring;
 use crate::types::Offset;
 

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::broker::dead_letters::bulk::ReplayError;
-use crate::broker::policy::backlog::BacklogFull;
 use crate::broker::protocol::BrokerError;
+use crate::broker::queue::dead_letters::bulk::ReplayError;
+use crate::broker::staging::backlog::BacklogFull;
 use crate::encryption::EncryptionError;
 
 /// The category of an [`Error`].

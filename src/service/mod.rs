@@ -39,9 +39,9 @@ use tokio::time::Instant;
 
 pub use self::error::{Error, ErrorKind};
 use crate::auth::Identity;
-use crate::broker::command::BrokerError;
-use crate::broker::handle::Handle;
-use crate::broker::status::{Phase, Status};
+use crate::broker::protocol::BrokerError;
+use crate::broker::runtime::handle::Handle;
+use crate::broker::runtime::status::{Phase, Status};
 use crate::config::Config;
 use crate::encryption::Keyring;
 use crate::meters::{Histogram, Meters};

@@ -7,9 +7,9 @@ use super::error::clip;
 use super::evidence::schema_version::Pointer;
 use super::{Error, Service};
 use crate::auth::{Identity, QueueScope};
-use crate::broker::command::{ContractQuery, ContractView, StepRequest};
 use crate::broker::evidence::access::GoverningContracts;
 use crate::broker::evidence::decisions::is_decision;
+use crate::broker::protocol::evidence::{ContractQuery, ContractView, StepRequest};
 use crate::format::contract::Contract;
 use crate::types::OperationId;
 

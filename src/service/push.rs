@@ -5,8 +5,8 @@ use std::pin::pin;
 use super::batch::{Item, Place, PushBatch};
 use super::evidence::differing::{Repeated, differing};
 use super::{Error, Service};
-use crate::broker::import::{Import, Imported};
 use crate::broker::protocol::{PushGroup, PushVerdict};
+use crate::broker::queue::import::{Import, Imported};
 
 /// The result of a push.
 #[derive(Default)]

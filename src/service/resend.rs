@@ -15,8 +15,8 @@ use sha2::{Digest as _, Sha256};
 use tokio::time::{Instant, timeout_at};
 
 use crate::auth::QueueScope;
-use crate::broker::command::{BrokerError, TransactionReply};
-use crate::broker::policy::backlog::BacklogFull;
+use crate::broker::protocol::{BrokerError, TransactionReply};
+use crate::broker::staging::backlog::BacklogFull;
 
 /// Maximum estimated memory of all kept attempts. The oldest are dropped first.
 const MAX_BYTES: usize = 8 << 20;

@@ -6,9 +6,8 @@ use super::names::check_names;
 use super::permissions::decided_operation;
 use super::resend::Outcome;
 use super::{Error, Service};
-use crate::broker::command::{
-    Reference, RollbackReason, StepRequest, Transaction, TransactionAck, TransactionReply,
-};
+use crate::broker::protocol::evidence::StepRequest;
+use crate::broker::protocol::{Reference, RollbackReason, Transaction, TransactionAck, TransactionReply};
 use crate::types::LeaseId;
 
 /// Collects and validates the parts of a transaction.

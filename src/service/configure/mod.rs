@@ -19,11 +19,12 @@ use super::json::schema::to_value;
 use super::json::{Object, Text, envelope, parse};
 use super::names::check_names;
 use super::{Error, Service};
-use crate::broker::command::{Configure, ConfigureReply, OptionsPatch, Patch};
-use crate::broker::policy::{PolicyPatch, QueueDefaults, QueuePolicy};
+use crate::broker::protocol::settings::{PolicyPatch, QueueDefaults};
+use crate::broker::protocol::{Configure, ConfigureReply, OptionsPatch, Patch};
 use crate::config::Limits;
 use crate::config::parse::duration_in;
 use crate::encryption::Keyring;
+use crate::format::attribute::policy::QueuePolicy;
 use crate::types::QueueOptions;
 
 envelope!(

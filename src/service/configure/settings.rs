@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde_json::{Number, Value, json};
 
 use super::time_unit;
-use crate::broker::policy::{BacklogLimit, QueuePolicy, RetryScope};
+use crate::format::attribute::policy::{BacklogLimit, QueuePolicy, RetryScope};
 use crate::service::json::schema::NumberOrDuration;
 use crate::types::QueueOptions;
 

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use super::contract;
 use super::model::VersionedContract;
-use crate::broker::command::{ContractQuery, ContractRefusal, ContractView};
 use crate::broker::delivery::contracts::PutContract;
 use crate::broker::evidence::catalog::Versions;
+use crate::broker::protocol::evidence::{ContractQuery, ContractRefusal, ContractView};
 use crate::service::names::check_names;
 use crate::service::{Error, Service};
 

@@ -8,9 +8,9 @@ use schemars::JsonSchema;
 use serde_json::Value;
 
 use super::resources::{age, rendered, survey};
-use crate::broker::command::{GroupChange, GroupReply, SeekTo};
-use crate::broker::survey::{GroupRow, SurveyQuery};
-use crate::broker::unreadable::SeekOffset;
+use crate::broker::delivery::unreadable::SeekOffset;
+use crate::broker::protocol::{GroupChange, GroupReply, SeekTo};
+use crate::broker::query::survey::{GroupRow, SurveyQuery};
 use crate::format::delta::StartPolicy;
 use crate::http::App;
 use crate::http::codec::parameters::{Seconds, non_negative, parameters};

@@ -6,8 +6,11 @@ use std::time::Duration;
 
 use hyper::{Response, StatusCode};
 
-use crate::broker::command::{PushVerdict, Reference};
-use crate::broker::dead_letters::{DeadLetterQuery, DeadLetterRow, LetterFilter, ReplayScope, Replayed};
+use crate::broker::protocol::{PushVerdict, Reference};
+use crate::broker::query::dead_letters::LetterFilter;
+use crate::broker::query::dead_letters::list::{DeadLetterQuery, DeadLetterRow};
+use crate::broker::queue::dead_letters::bulk::ReplayScope;
+use crate::broker::queue::dead_letters::removal::Replayed;
 use crate::format::entry::Entry;
 use crate::format::id_hash;
 use crate::http::App;

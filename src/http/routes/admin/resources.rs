@@ -12,7 +12,7 @@ use hyper::Response;
 use hyper::header::HeaderValue;
 use serde::Serialize;
 
-use crate::broker::survey::{Counts, QueueRow, Survey, SurveyQuery};
+use crate::broker::query::survey::{Counts, QueueRow, Survey, SurveyQuery};
 use crate::http::App;
 use crate::http::codec::page::{PageQuery, QueueFilter};
 use crate::http::codec::parameters::parameters;

@@ -5,9 +5,9 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::broker::command::{ContractQuery, ContractView};
 use crate::broker::evidence::release::{LostIntervals, Release};
-use crate::broker::evidence::steps::StepKind;
+use crate::broker::operation::steps::StepKind;
+use crate::broker::protocol::evidence::{ContractQuery, ContractView};
 use crate::http::App;
 use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};

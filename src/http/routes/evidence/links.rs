@@ -1,8 +1,8 @@
 //! Links from messages and dead letters to their operations.
 
-use crate::broker::command::{ContractQuery, OperationView};
-use crate::broker::dead_letters::DeadLetterRow;
-use crate::broker::evidence::steps::Standing;
+use crate::broker::operation::steps::Standing;
+use crate::broker::protocol::evidence::{ContractQuery, OperationView};
+use crate::broker::query::dead_letters::list::DeadLetterRow;
 use crate::format::attribute::catalog::ContractVersion;
 use crate::http::App;
 use crate::http::codec::page;

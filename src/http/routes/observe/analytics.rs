@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use hashbrown::HashMap;
 
-use crate::broker::survey::{Counts, QueueRow, SurveyQuery};
+use crate::broker::query::survey::{Counts, QueueRow, SurveyQuery};
 use crate::http::App;
 use crate::http::codec::page::QueueFilter;
 use crate::http::codec::parameters::parameters;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use hyper::StatusCode;
 use serde_json::value::RawValue;
 
-use crate::broker::command::Reference;
+use crate::broker::protocol::Reference;
 use crate::broker::query::scoped_traces::SeesPartition;
 use crate::broker::traces::{NamesWork, NewTrace, TraceQuery, TraceRow, TracesOf};
 use crate::http::App;

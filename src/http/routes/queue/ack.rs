@@ -3,8 +3,8 @@
 use hyper::StatusCode;
 use serde_json::value::RawValue;
 
-use crate::broker::ack::UNKNOWN_STATUS_NOTE;
 use crate::broker::protocol::{AckItem, AckStatus, AckVerdict};
+use crate::broker::rules::dead_letter::UNKNOWN_STATUS_NOTE;
 use crate::broker::runtime::handle::Handle;
 use crate::config::Limits;
 use crate::format::id_hash;

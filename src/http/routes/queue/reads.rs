@@ -4,10 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::pop::before_client_gives_up;
-use crate::broker::command::{PopTicket, Reference};
-use crate::broker::reads::{
-    Bounds, ChangedEntry, ChangedPartition, ChangedQuery, Fetch, FetchEntry, Fetched, ReadFault, TimeQuery,
-};
+use crate::broker::protocol::Reference;
+use crate::broker::protocol::pop::PopTicket;
+use crate::broker::query::reads::changed::{ChangedEntry, ChangedPartition, ChangedQuery};
+use crate::broker::query::reads::fetch::{Fetch, FetchEntry, Fetched};
+use crate::broker::query::reads::times::TimeQuery;
+use crate::broker::query::reads::{Bounds, ReadFault};
 use crate::config::Limits;
 use crate::format::entry::Entry;
 use crate::http::App;

@@ -608,5 +608,5 @@ fn a_late_result_that_is_known_changes_nothing() {
     assert_eq!(world.step_of(&late, World::confirms("charge-1")), Some(Refusal::StaleFence));
     assert_eq!(world.bench.records(), records);
     let known = world.bench.core.state.ledger.operations.get(&held.operation).unwrap();
-    assert_eq!(crate::format::note::contrary_results(&known).count(), 1);
+    assert_eq!(crate::format::note::contrary_results(known).count(), 1);
 }

@@ -5,8 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{filter, target};
-use crate::broker::dead_letters::bulk::SelectLetters;
-use crate::broker::queue::dead_letters::bulk::ReplayScope;
+use crate::broker::queue::dead_letters::bulk::{ReplayScope, SelectLetters};
 use crate::http::codec::parameters::{Verbatim, parameters};
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::model::dead_letters::DeadLettersReplayed;

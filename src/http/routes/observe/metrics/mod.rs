@@ -133,7 +133,7 @@ async fn refresh(_: &mut Request) -> Reply {
 #[expect(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
-    use crate::broker::status::Status;
+    use crate::broker::runtime::status::Status;
     use crate::config::Config;
 
     #[tokio::test]
