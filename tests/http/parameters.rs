@@ -11,7 +11,8 @@ async fn every_administrative_change_rejects_an_unsupported_dry_run() {
     let mut server = start(Config::defaults()).await;
     let mut client = server.client().await;
     let document = client.get("/openapi.json").await.json();
-    let lenient = ["push", "ack", "lease", "transaction", "traces", "fetch", "partitions", "stats"];
+    let lenient =
+        ["push", "ack", "ack-and-pop", "lease", "transaction", "traces", "fetch", "partitions", "stats"];
     let mut checked = 0;
     for (path, methods) in document["paths"].as_object().unwrap() {
         if path.split('/').nth(3).is_none_or(|family| lenient.contains(&family)) {
