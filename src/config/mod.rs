@@ -398,7 +398,7 @@ impl Config {
         // A word alone would be taken for a target, and nothing else would be heard.
         let mut alone = self.log_filter.split(',').filter(|part| !part.contains('='));
         if let Some(word) = alone.find(|part| part.trim().parse::<LevelFilter>().is_err()) {
-            return Err(refused(format!("{word:?} is no level")));
+            return Err(refused(format!("{word:?} is not a log level")));
         }
         let limits = &self.limits;
         let pairs = [

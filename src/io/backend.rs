@@ -31,7 +31,7 @@ pub enum Backend {
 
 /// A name that is no back end.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{name:?} is no I/O back end: use auto, uring or threads")]
+#[error("{name:?} is not an I/O backend: use auto, uring or threads")]
 pub struct UnknownBackend {
     /// What was given.
     pub name: String,

@@ -175,7 +175,7 @@ impl<F: Fs> LookupWorker<F> {
         };
         attempt(files).or_else(|error| {
             let rebuilt = rebuilds.entry(segment).or_insert_with(|| {
-                tracing::warn!("building the index of segment {segment} anew: {error}");
+                tracing::warn!("rebuilding the index of segment {segment}: {error}");
                 files.rebuild(segment).map_err(|error| error.to_string())
             });
             let result = rebuilt.clone().and_then(|()| attempt(files).map_err(|error| error.to_string()));

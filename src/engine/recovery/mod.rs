@@ -459,7 +459,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
             if matches!(error, IndexError::Header(DecodeError::Version { .. })) {
                 return Err(RecoveryError::index(path, error));
             }
-            tracing::warn!("building {} anew: {error}", path.display());
+            tracing::warn!("rebuilding {}: {error}", path.display());
             match index_file::rebuild(self.fs, self.layout, log, segment) {
                 Ok(()) => self.rebuilt.push(segment),
                 Err(IndexFileError::Io(error)) if error.kind() == io::ErrorKind::StorageFull => {

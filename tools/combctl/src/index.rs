@@ -102,7 +102,7 @@ pub(crate) fn reindex(path: &Path, output: &Output) -> Result<bool, Failure> {
     match output.is_json {
         true => output.json(&json!({"segments": sealed.len(), "built": built}))?,
         false => output.text(&format!(
-            "sealed segments: {}, indexes built anew: {}\n",
+            "sealed segments: {}, indexes rebuilt: {}\n",
             sealed.len(),
             built.len()
         ))?,

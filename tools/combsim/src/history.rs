@@ -146,14 +146,14 @@ impl FromStr for History {
         let (seed, hurt) = head.split_once('+').map_or((head, None), |(seed, hurt)| (seed, Some(hurt)));
         let known = |name: &str| Hurt::ALL.into_iter().find(|hurt| format!("{hurt:?}") == name);
         let hurt =
-            hurt.map(|name| known(name).ok_or_else(|| format!("{name:?} is no damage"))).transpose()?;
+            hurt.map(|name| known(name).ok_or_else(|| format!("{name:?} is not a kind of corruption"))).transpose()?;
         let hex = |text: &str| u64::from_str_radix(text, 16).map_err(|error| format!("{text:?}: {error}"));
         let step = |text: &str| {
-            let (clients, disk) = text.split_once('.').ok_or_else(|| format!("{text:?} is no step"))?;
+            let (clients, disk) = text.split_once('.').ok_or_else(|| format!("{text:?} is not a step"))?;
             Ok::<_, String>(Step { clients: hex(clients)?, disk: hex(disk)? })
         };
         let steps = steps.map(|steps| steps.split(',').map(step).collect()).transpose()?;
-        let seed = seed.parse().map_err(|error| format!("{seed:?} is no seed: {error}"))?;
+        let seed = seed.parse().map_err(|error| format!("{seed:?} is not a seed: {error}"))?;
         Ok(History { seed, hurt, steps })
     }
 }

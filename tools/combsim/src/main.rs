@@ -25,41 +25,41 @@ struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run many histories, and damage what one in eleven leaves behind.
+    /// Run many histories, and corrupt the files of one in eleven.
     ///
-    /// Of each kind of failure the first is made as short as it gets, and printed as a word for `seed`.
+    /// The first failure of each kind is minimized and printed as an argument for `seed`.
     Run {
-        /// Seeds, first and end: `0..1000`.
+        /// Range of seeds, excluding the end: `0..1000`.
         #[arg(long, default_value = "0..1000", value_parser = range)]
         seeds: std::ops::Range<u64>,
-        /// Go on with further seeds for so many hours; `inf` for ever.
+        /// Continue with further seeds for this many hours; `inf` for no limit.
         #[arg(long, default_value_t = 0.0)]
         hours: f64,
-        /// Histories at once; as many as there are cores, unless told.
+        /// Number of threads; one per core by default.
         #[arg(long)]
         threads: Option<usize>,
-        /// Add what is found to this file, as `tools/combsim/bugs.txt` has it.
+        /// Append failures to this file, in the format of `tools/combsim/bugs.txt`.
         #[arg(long)]
         bugs: Option<PathBuf>,
     },
-    /// Run histories and damage what they leave behind.
+    /// Run histories and corrupt their files.
     Damage {
-        /// Seeds, first and end: `0..1000`.
+        /// Range of seeds, excluding the end: `0..1000`.
         #[arg(long, default_value = "0..100", value_parser = range)]
         seeds: std::ops::Range<u64>,
     },
-    /// Write the data directory that a history leaves behind when it is killed, for tests of later versions.
+    /// Write the data directory of a killed history, for upgrade tests.
     Leave {
         /// The seed.
         seed: u64,
-        /// A directory, which is made.
+        /// Directory to create.
         dir: PathBuf,
     },
-    /// Run one history. If it fails, it is made as short as it gets, unless it is traced.
+    /// Run one history. A failure is minimized, except with `--trace`.
     Seed {
-        /// The seed, or a word that `run` printed or `tools/combsim/bugs.txt` has.
+        /// A seed, or an entry from the output of `run` or from `tools/combsim/bugs.txt`.
         history: History,
-        /// Print what happens, and what the daemon logs.
+        /// Print each event and the daemon's log.
         #[arg(long)]
         trace: bool,
     },
