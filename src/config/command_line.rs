@@ -12,6 +12,7 @@ const HEADINGS: &[(&str, &[&str])] = &[
         &["queues.", "groups.", "limits.pop_", "limits.poll_", "limits.parked_", "limits.lease_"],
     ),
     ("Authentication and TLS", &["auth.", "tls."]),
+    ("Encryption at rest", &["encryption."]),
     ("Storage", &["log.", "io."]),
     ("Request and memory limits", &["limits."]),
     ("Admin queries", &["limits.page_", "limits.list_"]),
