@@ -254,12 +254,13 @@ fn every_truncation_and_every_longer_body_is_400() {
 
 #[test]
 fn every_byte_changed_to_every_other_is_another_body_or_an_error() {
+    let limits = limits();
     for mut body in [4, 8, 9].map(|flags| body(&sample(), flags)) {
         for at in 4..body.len() {
             let kept = body[at];
             for to in 0..=u8::MAX {
                 body[at] = to;
-                if let Err((status, text)) = read(&limits(), &body) {
+                if let Err((status, text)) = read(&limits, &body) {
                     assert!(status == 400 || status == 413, "{status} {text}");
                 }
             }
