@@ -207,7 +207,7 @@ async fn the_recovery_window_is_shortened_before_pushes_are_rejected() {
     for number in 0..capacity / 2 {
         push_until_taken(&lane, number).await;
     }
-    assert!(daemon.log_tail().contains("the recovery window was shortened"));
+    daemon.expect_log("the recovery window was shortened");
 }
 
 #[tokio::test]

@@ -70,7 +70,7 @@ async fn few_open_files_make_clients_wait_and_stop_no_work() {
     let few = through("ulimit -n 256; exec \"$0\" \"$@\"");
     let daemon = Arc::new(Daemon::start_through(&few, None, SMALL_FILES));
     let api = Api::of(Arc::clone(&daemon));
-    assert!(daemon.log_tail().contains("raise the limit of open files"), "{}", daemon.log_tail());
+    daemon.expect_log("raise the limit of open files");
     let crowd: Vec<TcpStream> = (0..CLIENTS).map(|_| TcpStream::connect(daemon.address()).unwrap()).collect();
     drop(crowd);
     // Files roll, are read and looked up all the time.

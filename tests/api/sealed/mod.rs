@@ -175,7 +175,7 @@ async fn what_is_in_sealed_segments_is_as_good_as_what_is_in_memory() {
                 }
                 daemon.restart();
                 assert!(indexes(&daemon).len() >= 5, "the start did not build them anew");
-                assert!(daemon.log_tail().contains("rebuilding"), "the start found nothing wrong");
+                daemon.expect_log("rebuilding");
             }
             _ => {}
         }

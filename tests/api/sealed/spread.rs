@@ -52,7 +52,7 @@ async fn index_files_that_fail_during_a_drain_are_rebuilt() {
                 delivered += 1;
             }
         }
-        assert!(daemon.log_tail().contains("building the index"), "{mode}");
+        daemon.expect_log("building the index");
         let metrics = lane.api.get("/metrics/prometheus").await.text;
         for name in ["queen_index_pages_read_total ", "queen_storage_step_seconds_count "] {
             let value = metrics.lines().find_map(|line| line.strip_prefix(name)).unwrap();

@@ -101,11 +101,9 @@ pub(crate) fn reindex(path: &Path, output: &Output) -> Result<bool, Failure> {
     drop(progress);
     match output.is_json {
         true => output.json(&json!({"segments": sealed.len(), "built": built}))?,
-        false => output.text(&format!(
-            "sealed segments: {}, indexes rebuilt: {}\n",
-            sealed.len(),
-            built.len()
-        ))?,
+        false => {
+            output.text(&format!("sealed segments: {}, indexes rebuilt: {}\n", sealed.len(), built.len()))?
+        }
     }
     Ok(true)
 }

@@ -145,8 +145,9 @@ impl FromStr for History {
         let (head, steps) = word.split_once('@').map_or((word, None), |(head, steps)| (head, Some(steps)));
         let (seed, hurt) = head.split_once('+').map_or((head, None), |(seed, hurt)| (seed, Some(hurt)));
         let known = |name: &str| Hurt::ALL.into_iter().find(|hurt| format!("{hurt:?}") == name);
-        let hurt =
-            hurt.map(|name| known(name).ok_or_else(|| format!("{name:?} is not a kind of corruption"))).transpose()?;
+        let hurt = hurt
+            .map(|name| known(name).ok_or_else(|| format!("{name:?} is not a kind of corruption")))
+            .transpose()?;
         let hex = |text: &str| u64::from_str_radix(text, 16).map_err(|error| format!("{text:?}: {error}"));
         let step = |text: &str| {
             let (clients, disk) = text.split_once('.').ok_or_else(|| format!("{text:?} is not a step"))?;

@@ -247,6 +247,16 @@ impl Daemon {
         let shown = lines.len().saturating_sub(LOG_LINES_SHOWN);
         lines.iter().skip(shown).map(|line| format!("    {line}\n")).collect()
     }
+
+    /// Waits until the end of the log contains the text. The log is written in the background, so a response can arrive first.
+    #[track_caller]
+    pub fn expect_log(&self, text: &str) {
+        let deadline = Instant::now() + Duration::from_secs(30);
+        while !self.log_tail().contains(text) {
+            assert!(Instant::now() < deadline, "the log does not contain {text:?}");
+            thread::sleep(Duration::from_millis(10));
+        }
+    }
 }
 
 impl Drop for Daemon {

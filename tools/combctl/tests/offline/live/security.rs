@@ -96,7 +96,7 @@ fn minted_tokens_grant_what_their_flags_say() {
     let release = "contracts release orders g --reason checked --yes";
     assert!(cli.run(&scoped, release, 4).error.contains("--reconcile"));
     cli.run(&cli.token("--role admin --reconcile --owner bank"), release, 0);
-    assert!(cli.daemon.log_tail().contains(r#"by="ann""#));
+    cli.daemon.expect_log(r#"by="ann""#);
 }
 
 #[test]
