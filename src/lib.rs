@@ -63,6 +63,7 @@ mod embedded;
 pub mod encryption;
 #[doc(hidden)]
 pub mod engine;
+mod ephemeral;
 #[doc(hidden)]
 pub mod format;
 #[doc(hidden)]

@@ -14,6 +14,7 @@
 mod command_line;
 mod effective;
 mod environment;
+mod ephemeral;
 mod memory;
 mod network;
 pub mod parse;

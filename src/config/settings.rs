@@ -400,6 +400,18 @@ pub(super) const SETTINGS: &[Setting] = &[
         kind: Kind::Secret,
         help: "Keys as text, separated by commas; they follow the keys in the file",
     },
+    number("ephemeral.max_bytes", 64 * KIB, TIB, 256 * MIB, "Memory for all ephemeral queues"),
+    number(
+        "ephemeral.idle_seconds",
+        1,
+        31_536_000,
+        300,
+        "Idle time after which an undeclared queue is removed",
+    ),
+    number("ephemeral.queue_max_bytes", 1, TIB, 16 * MIB, "Default maxBytes of an ephemeral queue"),
+    number("ephemeral.queue_max_length", 1, 1 << 32, 10_000, "Default maxLength of an ephemeral queue"),
+    number("ephemeral.lease_seconds", 1, 31_536_000, 30, "Default leaseSeconds of an ephemeral queue"),
+    number("ephemeral.retry_limit", 0, 1_000_000, 5, "Default retryLimit of an ephemeral queue"),
 ];
 
 #[cfg(test)]

@@ -43,6 +43,7 @@ use crate::io::Clock;
 use crate::meters::history::History;
 use crate::service::Service;
 pub use crate::service::configure::{options_value, options_with_policy};
+use crate::service::ephemeral::LazyEphemeral;
 pub use crate::service::json::wire_time;
 use crate::service::surveys::Surveys;
 
@@ -67,6 +68,7 @@ pub struct App {
     history: Arc<Mutex<History>>,
     recent: Arc<Recent>,
     surveys: Arc<Surveys>,
+    ephemeral: Arc<LazyEphemeral>,
     browsers: Arc<browser::BrowserPolicy>,
     security: Security,
 }
@@ -94,6 +96,7 @@ impl App {
     pub(crate) fn with_security(security: Security, settings: Settings, status: Arc<Status>) -> Arc<App> {
         let scrapes = Scrapes::new(&settings);
         let browsers = Arc::new(browser::BrowserPolicy::new(&settings));
+        let ephemeral = Arc::new(LazyEphemeral::new(&settings));
         let config = settings.config;
         let (minutes, bytes) = (config.metrics.history_minutes, config.metrics.history_bytes);
         let history = History::new(Arc::clone(status.meters()), Clock::system(), minutes, bytes);
@@ -107,6 +110,7 @@ impl App {
             browsers,
             security,
             history,
+            ephemeral,
             recent: Arc::default(),
             surveys: Arc::default(),
         })

@@ -91,7 +91,7 @@ impl Error {
         self
     }
 
-    fn retry_in(mut self, seconds: Option<u32>) -> Error {
+    pub(crate) fn retry_in(mut self, seconds: Option<u32>) -> Error {
         self.0.retry_after = seconds.map(|seconds| Duration::from_secs(seconds.into()));
         self
     }

@@ -7,6 +7,7 @@ mod admin;
 mod binary;
 mod conflation;
 mod console;
+mod ephemeral;
 mod messages;
 mod observability;
 mod openapi;

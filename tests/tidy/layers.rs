@@ -10,6 +10,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("format", &["types"]),
     ("io", &["types"]),
     ("index", &["types", "format"]),
+    ("ephemeral", &["format"]),
     ("meters", &["types", "io"]),
     ("cursor", &["types", "format", "io"]),
     ("log", &["types", "format", "io"]),
@@ -20,7 +21,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("encryption", &["types", "format", "io", "config", "auth"]),
     ("scrub", &["types", "format", "io", "meters", "config", "log", "engine", "broker"]),
     ("telemetry", &["config"]),
-    ("service", &["types", "format", "io", "meters", "config", "auth", "encryption", "broker"]),
+    ("service", &["types", "format", "io", "meters", "config", "auth", "encryption", "broker", "ephemeral"]),
     (
         "http",
         &[
@@ -32,6 +33,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "auth",
             "encryption",
             "broker",
+            "ephemeral",
             "service",
             "telemetry",
         ],

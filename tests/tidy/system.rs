@@ -22,6 +22,7 @@ const TOKIO: &[&str] = &[
     "src/service",
     "src/scrub",
     "src/embedded",
+    "src/ephemeral/subscriptions.rs",
     "src/broker/runtime",
     "src/broker/staging/task.rs",
     "src/daemon.rs",

@@ -2,6 +2,7 @@
 
 mod backpressure;
 pub(crate) mod dead_letters;
+pub(crate) mod ephemeral;
 pub(crate) mod import;
 mod metering;
 pub(crate) mod push;

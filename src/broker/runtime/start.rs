@@ -13,6 +13,7 @@ use super::handle::{Answers, Handle, Request};
 use super::status::Status;
 use super::storage::{Ended, Storage};
 use crate::broker::protocol::settings::{CoreSettings, QueueDefaults};
+use crate::broker::queue::ephemeral;
 use crate::broker::state::State;
 use crate::encryption::Keyring;
 use crate::engine::commit::{Channels, Engine};
@@ -248,6 +249,7 @@ pub fn assemble_with<F: Fs, R: Ring<File = F::File>>(
     let now = engine.log_time();
     let mut state = recovered.machine;
     state.last_stamp = state.last_stamp.max(recovered.last_stamp);
+    status.recovered_ephemeral.get_or_init(|| ephemeral::declarations(&state));
     let mut core = Core::new(state, engine, settings.core.clone(), clock, ids, epoch, now);
     core.count_in(status.meters());
     core.set_queue_defaults(options.queue_defaults.clone());

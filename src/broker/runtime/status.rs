@@ -3,10 +3,11 @@
 //! Written by the storage thread and, for a stop, by the daemon; read by anyone.
 
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use super::task_queue::TaskQueue;
 use crate::encryption::Encryption;
+use crate::format::attribute::ephemeral::Declaration;
 use crate::meters::Meters;
 
 /// Where the daemon is in its life.
@@ -52,6 +53,8 @@ pub struct Status {
     backend: Mutex<&'static str>,
     meters: Arc<Meters>,
     pub(crate) encryption: Arc<Encryption>,
+    /// The ephemeral queues that were declared when the process started.
+    pub(crate) recovered_ephemeral: OnceLock<Vec<Declaration>>,
     pub(super) tasks: TaskQueue,
 }
 

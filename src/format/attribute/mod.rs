@@ -6,6 +6,7 @@
 pub(crate) mod catalog;
 pub(crate) mod delivery;
 pub(crate) mod encryption;
+pub(crate) mod ephemeral;
 pub(crate) mod lost_interval;
 pub mod timeline;
 
@@ -33,6 +34,7 @@ const KINDS: &[Kind] = &[
     Kind::of::<delivery::Downtime>(),
     Kind::of::<encryption::KeyChange>(),
     Kind::of::<encryption::KeyRequired>(),
+    Kind::of::<ephemeral::Declaration>(),
     #[cfg(test)]
     Kind::of::<tests::Label>(),
 ];

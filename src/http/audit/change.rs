@@ -33,6 +33,7 @@ const PLAIN: &[&str] = &[
     "limit",
     "errorHash",
     "retryScope",
+    "policy",
     "bytes",
     "owner",
     "order",

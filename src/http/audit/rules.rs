@@ -6,6 +6,8 @@ use crate::http::routing::Level;
 const EXEMPT: &[&str] = &[
     "POST push",
     "POST import",
+    "POST ephemeral/push",
+    "POST ephemeral/ack",
     "POST ack",
     "POST ack/batch",
     "POST ack-and-pop/queue/{queue}",
@@ -24,6 +26,9 @@ pub(super) const WORKER_STEPS: &[&str] =
 const ACTIONS: &[(&str, &str)] = &[
     ("POST configure", "queue.configure"),
     ("DELETE resources/queues/{queue}", "queue.delete"),
+    ("POST ephemeral/configure", "ephemeral.configure"),
+    ("POST ephemeral/reset", "ephemeral.reset"),
+    ("DELETE ephemeral/queue/{queue}", "ephemeral.delete"),
     ("DELETE consumer-groups/{group}", "group.delete"),
     ("DELETE consumer-groups/{group}/queues/{queue}", "group.delete"),
     ("POST consumer-groups/{group}/subscription", "group.subscribe"),

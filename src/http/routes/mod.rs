@@ -3,6 +3,7 @@
 mod admin;
 mod auth;
 pub(crate) mod console;
+mod ephemeral;
 mod evidence;
 pub(crate) mod observe;
 pub(crate) mod queue;
@@ -15,6 +16,7 @@ pub(super) fn all() -> Vec<Route> {
         ("admin", admin::routes()),
         ("monitoring", observe::routes()),
         ("evidence", evidence::routes()),
+        ("ephemeral", ephemeral::routes()),
         ("auth", auth::routes()),
         ("console", console::routes()),
         ("meta", openapi::routes()),

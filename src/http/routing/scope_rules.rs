@@ -56,6 +56,13 @@ const RULES: &[(ScopeRule, &[&str])] = &[
             "DELETE /api/v1/contracts/{queue}/{group}",
             "POST /api/v1/contracts/{queue}/{group}/release",
             "DELETE /api/v1/dlq",
+            "POST /api/v1/ephemeral/push",
+            "GET /api/v1/ephemeral/pop",
+            "POST /api/v1/ephemeral/ack",
+            "POST /api/v1/ephemeral/configure",
+            "POST /api/v1/ephemeral/reset",
+            "DELETE /api/v1/ephemeral/queue/{queue}",
+            "GET /api/v1/ephemeral/queues/{queue}/depth",
         ],
     ),
     (
@@ -91,6 +98,7 @@ const RULES: &[(ScopeRule, &[&str])] = &[
         ScopeRule::Filtered,
         &[
             "GET /api/v1/pop",
+            "GET /api/v1/ephemeral/queues",
             "GET /api/v1/console/summary",
             "GET /api/v1/console/queues",
             "GET /api/v1/console/groups",

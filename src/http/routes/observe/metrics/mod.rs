@@ -4,6 +4,7 @@
 
 mod background;
 pub(crate) mod counts;
+mod ephemeral;
 mod groups;
 mod page;
 mod prometheus;

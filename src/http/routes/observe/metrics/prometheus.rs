@@ -89,6 +89,7 @@ pub(super) async fn prometheus(request: &mut Request) -> Reply {
         let history = || app.history.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         recent(&mut page, &mut history(), most);
         background::write(&mut page, app.meters());
+        super::ephemeral::write(&mut page, &app);
         let in_scope = |queue: &str| app.scope().is_none_or(|scope| scope.contains(queue));
         if let Some(stored) = &stored {
             // An anonymous caller gets no names, and must not be able to probe for them.

@@ -1,0 +1,76 @@
+//! The declaration of an ephemeral queue, which is its only durable part.
+
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::{Attribute, Key, Owner};
+use crate::format::DecodeError;
+use crate::format::wire::{Reader, put_varint, put_varint_text};
+
+/// The options of an ephemeral queue.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Options {
+    /// Whether a full queue drops its oldest messages instead of rejecting pushes.
+    pub(crate) drop_oldest: bool,
+    pub(crate) max_bytes: u64,
+    pub(crate) max_length: u64,
+    /// 0 means that messages do not expire.
+    pub(crate) ttl_seconds: u64,
+    pub(crate) lease_seconds: u64,
+    pub(crate) retry_limit: u64,
+    pub(crate) window_ms: u64,
+    pub(crate) window_count: u64,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Declaration {
+    pub(crate) queue: String,
+    pub(crate) options: Options,
+}
+
+impl Declaration {
+    pub(crate) fn key(queue: &str) -> Key {
+        Key::new(Owner::Log, xxh3_128(queue.as_bytes()))
+    }
+}
+
+impl Attribute for Declaration {
+    const KIND: u8 = 120;
+    const NAME: &'static str = "ephemeralQueue";
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        let options = &self.options;
+        put_varint_text(out, &self.queue);
+        out.push(u8::from(options.drop_oldest));
+        for number in [
+            options.max_bytes,
+            options.max_length,
+            options.ttl_seconds,
+            options.lease_seconds,
+            options.retry_limit,
+            options.window_ms,
+            options.window_count,
+        ] {
+            put_varint(out, number);
+        }
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Declaration, DecodeError> {
+        let mut reader = Reader::new(Self::NAME, bytes);
+        let queue = reader.varint_text("queue")?.to_owned();
+        let options = Options {
+            drop_oldest: match reader.u8()? {
+                0 => false,
+                1 => true,
+                other => return Err(reader.field("policy", other.into())),
+            },
+            max_bytes: reader.varint()?,
+            max_length: reader.varint()?,
+            ttl_seconds: reader.varint()?,
+            lease_seconds: reader.varint()?,
+            retry_limit: reader.varint()?,
+            window_ms: reader.varint()?,
+            window_count: reader.varint()?,
+        };
+        reader.end().map(|()| Declaration { queue, options })
+    }
+}

@@ -1,0 +1,204 @@
+//! Declaring, resetting and deleting ephemeral queues.
+
+use hyper::StatusCode;
+use schemars::JsonSchema;
+use serde::Serialize;
+use serde_json::value::RawValue;
+
+use super::{checked_queue, invalid, parse_body};
+use crate::ephemeral::Options;
+use crate::http::codec::response::{Reply, json_status, json_value};
+use crate::http::routing::{Level, Request, Route, Strictness};
+use crate::service::Error;
+use crate::service::json::{Count, Text, envelope, given};
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::post("/api/v1/ephemeral/configure", Level::ReadWrite, configure)
+            .id("configureEphemeralQueue")
+            .summary("Declare an ephemeral queue")
+            .body::<EphemeralConfigureRequest>()
+            .responds::<EphemeralDeclaration>(StatusCode::CREATED, "The declaration is durable.")
+            .example_body(CONFIGURE_EXAMPLE)
+            .strictness(Strictness::Query),
+        Route::post("/api/v1/ephemeral/reset", Level::ReadWrite, reset)
+            .id("resetEphemeralQueue")
+            .summary("Drop the messages of an ephemeral queue")
+            .body::<EphemeralResetRequest>()
+            .returns::<EphemeralResetResponse>()
+            .example_body(r#"{"queue":"orders"}"#)
+            .strictness(Strictness::Query),
+        Route::delete("/api/v1/ephemeral/queue/{queue}", Level::ReadWrite, delete)
+            .id("deleteEphemeralQueue")
+            .summary("Delete an ephemeral queue")
+            .returns::<EphemeralDeleteResponse>(),
+    ]
+}
+
+const CONFIGURE_EXAMPLE: &str = r#"{"queue":"orders","options":{"maxBytes":1048576,"maxLength":1000,"policy":"dropOldest",
+    "ttlSeconds":60,"leaseSeconds":30,"retryLimit":5,"windowBuffer":{"ms":20,"count":10}}}"#;
+
+envelope!(
+    /// Replaces the declaration of an ephemeral queue.
+    strict EphemeralConfigureRequest {
+        /// The queue.
+        "queue" queue: Option<Text<'a>> [required] => {"minLength": 1},
+        /// An omitted option gets its default.
+        "options" options: Option<EphemeralOptionsRequest<'a>>,
+    }
+);
+
+envelope!(
+    /// The options of an ephemeral queue.
+    strict EphemeralOptionsRequest {
+        /// Maximum payload bytes in all partitions.
+        "maxBytes" max_bytes: &'a RawValue as Option<Count> => {"minimum": 1},
+        /// Maximum messages in all partitions.
+        "maxLength" max_length: &'a RawValue as Option<Count> => {"minimum": 1},
+        /// What a push to a full queue does.
+        "policy" policy: Option<Text<'a>> => {"enum": ["reject", "dropOldest", null]},
+        /// Age at which a message is dropped, consumed or not. 0 disables it.
+        "ttlSeconds" ttl_seconds: &'a RawValue as Option<Count>,
+        /// Time to acknowledge a message.
+        "leaseSeconds" lease_seconds: &'a RawValue as Option<Count> => {"minimum": 1},
+        /// Maximum redeliveries of a message to one group.
+        "retryLimit" retry_limit: &'a RawValue as Option<Count>,
+        /// Lets a long poll wait for a larger batch.
+        "windowBuffer" window_buffer: Option<EphemeralWindowRequest<'a>>,
+    }
+);
+
+envelope!(
+    /// A long poll returns when either limit is reached. 0 disables a limit.
+    strict EphemeralWindowRequest {
+        /// Age of the oldest available message, in milliseconds.
+        "ms" ms: &'a RawValue as Option<Count>,
+        /// Number of available messages.
+        "count" count: &'a RawValue as Option<Count>,
+    }
+);
+
+fn number(option: &str, value: Option<&RawValue>, minimum: u64, default: u64) -> Result<u64, Error> {
+    let Some(text) = value.map(RawValue::get).filter(|text| *text != "null") else { return Ok(default) };
+    let number = text.parse().ok().filter(|number| (minimum..=i64::MAX as u64).contains(number));
+    number.ok_or_else(|| invalid(format!("{option} must be a whole number from {minimum} to {}", i64::MAX)))
+}
+
+impl EphemeralOptionsRequest<'_> {
+    fn resolve(self, defaults: Options) -> Result<Options, Error> {
+        let window = self.window_buffer.flatten().unwrap_or_default();
+        Ok(Options {
+            drop_oldest: match self.policy.flatten().as_ref().map(Text::as_str) {
+                None | Some("reject") => false,
+                Some("dropOldest") => true,
+                Some(_) => return Err(invalid("policy must be reject or dropOldest")),
+            },
+            max_bytes: number("maxBytes", self.max_bytes, 1, defaults.max_bytes)?,
+            max_length: number("maxLength", self.max_length, 1, defaults.max_length)?,
+            ttl_seconds: number("ttlSeconds", self.ttl_seconds, 0, 0)?,
+            lease_seconds: number("leaseSeconds", self.lease_seconds, 1, defaults.lease_seconds)?,
+            retry_limit: number("retryLimit", self.retry_limit, 0, defaults.retry_limit)?,
+            window_ms: number("windowBuffer.ms", window.ms, 0, 0)?,
+            window_count: number("windowBuffer.count", window.count, 0, 0)?,
+        })
+    }
+}
+
+/// The effective options of an ephemeral queue.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct EphemeralOptions {
+    max_bytes: u64,
+    max_length: u64,
+    #[schemars(extend("enum" = ["reject", "dropOldest"]))]
+    policy: &'static str,
+    ttl_seconds: u64,
+    lease_seconds: u64,
+    retry_limit: u64,
+    window_buffer: EphemeralWindow,
+}
+
+/// The window buffer of an ephemeral queue.
+#[derive(Serialize, JsonSchema)]
+struct EphemeralWindow {
+    ms: u64,
+    count: u64,
+}
+
+impl From<Options> for EphemeralOptions {
+    fn from(options: Options) -> EphemeralOptions {
+        let Options { max_bytes, max_length, ttl_seconds, lease_seconds, retry_limit, .. } = options;
+        let policy = if options.drop_oldest { "dropOldest" } else { "reject" };
+        let window_buffer = EphemeralWindow { ms: options.window_ms, count: options.window_count };
+        EphemeralOptions {
+            max_bytes,
+            max_length,
+            policy,
+            ttl_seconds,
+            lease_seconds,
+            retry_limit,
+            window_buffer,
+        }
+    }
+}
+
+/// The stored declaration.
+#[derive(Serialize, JsonSchema)]
+struct EphemeralDeclaration<'a> {
+    queue: &'a str,
+    options: EphemeralOptions,
+}
+
+async fn configure(request: &mut Request) -> Reply {
+    let received = request.json_body().await?;
+    let app = &*request.app;
+    let body: EphemeralConfigureRequest<'_> = parse_body(app, &received.bytes, "configure")?;
+    let queue = checked_queue(app, given(&body.queue), None, None)?;
+    let options = body.options.flatten().unwrap_or_default().resolve(app.ephemeral.limits.defaults)?;
+    app.ephemeral.get(app)?.configure(app, queue, options).await?;
+    Ok(json_status(StatusCode::CREATED, &EphemeralDeclaration { queue, options: options.into() }))
+}
+
+envelope!(
+    /// Drops all messages and leases, and keeps the options and groups.
+    strict EphemeralResetRequest {
+        /// The queue.
+        "queue" queue: Option<Text<'a>> [required] => {"minLength": 1},
+    }
+);
+
+/// The result of a reset.
+#[derive(Serialize, JsonSchema)]
+struct EphemeralResetResponse<'a> {
+    queue: &'a str,
+    dropped: u64,
+}
+
+async fn reset(request: &mut Request) -> Reply {
+    let received = request.json_body().await?;
+    let app = &*request.app;
+    let body: EphemeralResetRequest<'_> = parse_body(app, &received.bytes, "reset")?;
+    let queue = checked_queue(app, given(&body.queue), None, None)?;
+    let dropped = app.ephemeral.get(app)?.reset(queue).await;
+    Ok(json_value(&EphemeralResetResponse { queue, dropped }))
+}
+
+/// The result of a deletion.
+#[derive(Serialize, JsonSchema)]
+struct EphemeralDeleteResponse {
+    queue: String,
+    /// Whether the queue existed.
+    deleted: bool,
+    /// Whether a declaration was removed.
+    declared: bool,
+}
+
+async fn delete(request: &mut Request) -> Reply {
+    let (app, queue) = (&*request.app, request.param("queue")?);
+    let declared = app.ephemeral.get(app)?.delete(app, &queue).await?;
+    Ok(json_value(&EphemeralDeleteResponse {
+        queue,
+        deleted: declared.is_some(),
+        declared: declared == Some(true),
+    }))
+}

@@ -1,0 +1,236 @@
+//! Push, pop and ack on ephemeral queues.
+
+use hyper::StatusCode;
+use schemars::JsonSchema;
+use serde::Serialize;
+use serde_json::value::RawValue;
+
+use super::{checked_queue, invalid, parse_body, required};
+use crate::ephemeral::{Name, Outcome, Pop};
+use crate::http::codec::parameters::{Milliseconds, non_negative, parameters};
+use crate::http::codec::response::{Reply, json_response, json_status, json_value};
+use crate::http::routing::{Level, Request, Route, Strictness};
+use crate::http::server::body::Answer;
+use crate::service::Error;
+use crate::service::json::{Items, Text, envelope, given, put_json};
+use crate::types::{DEFAULT_PARTITION, QUEUE_MODE_GROUP};
+
+/// Maximum messages in a push, a pop or an ack.
+const MAX_BATCH: usize = 10_000;
+const MAX_WAIT_MS: u64 = 300_000;
+/// The size of a message in a response, without its payload and partition.
+const ENVELOPE_BYTES: usize = 100;
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::post("/api/v1/ephemeral/push", Level::WriteOnly, push)
+            .id("ephemeralPush")
+            .summary("Push messages to an ephemeral queue")
+            .body::<EphemeralPushRequest>()
+            .responds::<EphemeralPushResponse>(StatusCode::CREATED, "All messages are in memory.")
+            .example_body(r#"{"queue":"orders","partition":"eu","messages":[{"payload":{"online":true}}]}"#)
+            .strictness(Strictness::Lenient),
+        Route::get("/api/v1/ephemeral/pop", Level::ReadWrite, pop)
+            .id("ephemeralPop")
+            .summary("Pop messages from an ephemeral queue")
+            .query::<EphemeralPopQuery>()
+            .returns::<EphemeralPopResponse>()
+            .example_query(POP_EXAMPLE)
+            .claims(),
+        Route::post("/api/v1/ephemeral/ack", Level::ReadWrite, ack)
+            .id("ephemeralAck")
+            .summary("Acknowledge ephemeral messages")
+            .body::<EphemeralAckRequest>()
+            .returns::<EphemeralAckResponse>()
+            .example_body(ACK_EXAMPLE)
+            .strictness(Strictness::Lenient),
+    ]
+}
+
+const POP_EXAMPLE: &str = "queue=orders&partition=eu&group=billing&batch=10&wait=false&timeout=1000&autoAck=false&commitOnDelivery=false";
+const ACK_EXAMPLE: &str =
+    r#"{"queue":"orders","group":"billing","acks":[{"id":"e:5f3a9c0e12d47b68:eu:0","status":"completed"}]}"#;
+
+fn batch<'a, T>(field: &str, items: Option<&'a Items<T>>) -> Result<&'a [T], Error> {
+    let Items(items) = required(field, items)?;
+    if items.len() > MAX_BATCH {
+        return Err(invalid(format!(
+            "{field} has {} items: send at most {MAX_BATCH} per request",
+            items.len()
+        )));
+    }
+    Ok(items)
+}
+
+envelope!(
+    /// Messages for one partition. Either all are stored or none.
+    EphemeralPushRequest {
+        /// The queue, which is created if it does not exist.
+        "queue" queue: Option<Text<'a>> [required] => {"minLength": 1},
+        /// The default is `Default`.
+        "partition" partition: Option<Text<'a>>,
+        /// The messages, in order.
+        "messages" messages: Items<EphemeralPushItem<'a>> [required] => {"maxItems": MAX_BATCH},
+    }
+);
+
+envelope!(
+    /// A message to push.
+    EphemeralPushItem {
+        /// Any JSON value.
+        "payload" payload: &'a RawValue [required],
+    }
+);
+
+/// The result of an ephemeral push.
+#[derive(Serialize, JsonSchema)]
+struct EphemeralPushResponse {
+    pushed: usize,
+}
+
+async fn push(request: &mut Request) -> Reply {
+    let received = request.json_body().await?;
+    let app = &*request.app;
+    let body: EphemeralPushRequest<'_> = parse_body(app, &received.bytes, "push")?;
+    let partition = given(&body.partition);
+    let queue = checked_queue(app, given(&body.queue), partition, None)?;
+    let mut payloads = Vec::new();
+    for (index, item) in batch("messages", body.messages.as_ref())?.iter().enumerate() {
+        payloads.push(required(format_args!("messages[{index}].payload"), item.payload)?.get().into());
+    }
+    let pushed = payloads.len();
+    app.ephemeral.get(app)?.push(queue, partition.unwrap_or(DEFAULT_PARTITION), payloads).await?;
+    Ok(json_status(StatusCode::CREATED, &EphemeralPushResponse { pushed }))
+}
+
+parameters!(EphemeralPopQuery<'a> {
+    /// The queue, which is created if it does not exist.
+    "queue" queue: Option<&'a str> [required] => {"minLength": 1},
+    /// Reads only this partition.
+    "partition" partition: Option<&'a str>,
+    /// The consumer group. Consumers without one compete with each other.
+    "group" group: Option<&'a str>,
+    /// Maximum number of messages. The default is 1, and values are clamped to 1 to 10,000.
+    "batch" batch: Option<u64>,
+    /// Waits for messages.
+    "wait" wait: bool,
+    /// Maximum wait in milliseconds, clamped to 300,000.
+    "timeout" timeout: Milliseconds => {"minimum": 0},
+    /// Completes the messages on delivery.
+    "autoAck" auto_ack: bool,
+    /// Another name for `autoAck`.
+    "commitOnDelivery" commit_on_delivery: bool,
+});
+
+/// The result of an ephemeral pop, which can be empty.
+#[derive(Serialize, JsonSchema)]
+struct EphemeralPopResponse<'a> {
+    queue: &'a str,
+    messages: Vec<EphemeralMessage<'a>>,
+}
+
+/// A delivered ephemeral message.
+#[derive(Serialize, JsonSchema)]
+struct EphemeralMessage<'a> {
+    /// An opaque id for the ack.
+    id: String,
+    partition: &'a str,
+    payload: &'a RawValue,
+    /// Deliveries to this group, including this one.
+    attempts: u64,
+}
+
+async fn pop(request: &mut Request) -> Reply {
+    let (app, query) = (&*request.app, request.query()?);
+    let query = EphemeralPopQuery::read(&query).map_err(invalid)?;
+    let queue = checked_queue(app, query.queue, query.partition, query.group)?;
+    let (ephemeral, limits) = (app.ephemeral.get(app)?, &app.config.limits);
+    let timeout = non_negative("timeout", query.timeout.0).map_err(invalid)?;
+    let timeout =
+        timeout.unwrap_or(limits.poll_ms_default.into()).min(limits.poll_ms_max.into()).min(MAX_WAIT_MS);
+    let pop = Pop {
+        partition: query.partition.map(Name::from),
+        group: query.group.unwrap_or(QUEUE_MODE_GROUP).into(),
+        batch: query.batch.unwrap_or(1).clamp(1, MAX_BATCH as u64),
+        bytes: limits.pop_bytes_max.into(),
+        auto_ack: query.auto_ack || query.commit_on_delivery,
+        // The clock rounds down, and a poll must not end early.
+        deadline: if query.wait { ephemeral.now() + timeout + 1 } else { 0 },
+    };
+    let delivered = ephemeral.pop(queue, &pop).await?;
+    let sizes =
+        delivered.iter().map(|message| message.payload.len() + 2 * message.partition.len() + ENVELOPE_BYTES);
+    let bytes = sizes.sum::<usize>();
+    let permit = app.room_for_done(bytes as u64).await?;
+    let messages = delivered.iter().map(|message| EphemeralMessage {
+        id: ephemeral.message_id(message),
+        partition: &message.partition,
+        payload: serde_json::from_str(&message.payload).expect("the push validated the payload"),
+        attempts: message.attempts,
+    });
+    let mut body = Vec::with_capacity(bytes);
+    put_json(&mut body, &EphemeralPopResponse { queue, messages: messages.collect() });
+    Ok(json_response(StatusCode::OK, Vec::new()).map(|_| Answer::in_room(body.into(), permit)))
+}
+
+envelope!(
+    /// Acks of one consumer group.
+    EphemeralAckRequest {
+        /// The queue.
+        "queue" queue: Option<Text<'a>> [required] => {"minLength": 1},
+        /// The group of the pop.
+        "group" group: Option<Text<'a>>,
+        /// Each ack affects only its own message.
+        "acks" acks: Items<EphemeralAckItem<'a>> [required] => {"maxItems": MAX_BATCH},
+    }
+);
+
+envelope!(
+    /// The ack of one message.
+    EphemeralAckItem {
+        /// The id from the pop.
+        "id" id: Text<'a> [required],
+        /// `completed` (the default), `success`, `acked` and `ok` complete the message. Any other value is a failure.
+        "status" status: Option<Text<'a>>,
+    }
+);
+
+/// One result per ack, in request order.
+#[derive(Serialize, JsonSchema)]
+struct EphemeralAckResponse<'a> {
+    results: Vec<EphemeralAckResult<'a>>,
+}
+
+/// The result of one ack.
+#[derive(Serialize, JsonSchema)]
+struct EphemeralAckResult<'a> {
+    id: &'a str,
+    /// `stale` means that the id predates a restart, and `unknown` that the group holds no lease on the message.
+    #[schemars(extend("enum" = ["acked", "redelivered", "stale", "unknown"]))]
+    outcome: &'static str,
+}
+
+async fn ack(request: &mut Request) -> Reply {
+    let received = request.json_body().await?;
+    let app = &*request.app;
+    let body: EphemeralAckRequest<'_> = parse_body(app, &received.bytes, "ack")?;
+    let group = given(&body.group);
+    let queue = checked_queue(app, given(&body.queue), None, group)?;
+    let mut acks = Vec::new();
+    for (index, item) in batch("acks", body.acks.as_ref())?.iter().enumerate() {
+        let id = required(format_args!("acks[{index}].id"), item.id.as_ref())?;
+        let status = item.status.as_ref().and_then(Option::as_ref).map(Text::as_str);
+        acks.push((id.as_str(), matches!(status, None | Some("completed" | "success" | "acked" | "ok"))));
+    }
+    let outcomes = app.ephemeral.get(app)?.ack(queue, group.unwrap_or(QUEUE_MODE_GROUP), &acks).await;
+    let results = acks.into_iter().zip(outcomes).map(|((id, _), outcome)| EphemeralAckResult {
+        id,
+        outcome: match outcome {
+            Outcome::Acked => "acked",
+            Outcome::Redelivered => "redelivered",
+            Outcome::Stale => "stale",
+            Outcome::Unknown => "unknown",
+        },
+    });
+    Ok(json_value(&EphemeralAckResponse { results: results.collect() }))
+}
