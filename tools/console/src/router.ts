@@ -20,6 +20,7 @@ export const links = {
   operation: (id: string) => `/operations/${encodeURIComponent(id)}`,
   operations: (filter: Params) => withQuery("/operations", filter),
   messages: (filter: Params) => withQuery("/messages", filter),
+  keys: (namespace?: string) => withQuery("/kv", { namespace }),
   deadLetters: (filter: Params) => withQuery("/dlq", filter),
 };
 

@@ -20,7 +20,19 @@ const FILES: [(&str, &str, &[u8]); 5] = [
 ];
 
 /// The first path segments of the console's pages. Other unknown paths remain 404.
-const SECTIONS: [&str; 6] = ["operations", "dlq", "queues", "consumers", "messages", "storage"];
+const SECTIONS: [&str; 11] = [
+    "operations",
+    "dlq",
+    "queues",
+    "consumers",
+    "messages",
+    "kv",
+    "timers",
+    "locks",
+    "streams",
+    "ephemeral",
+    "storage",
+];
 
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
@@ -35,7 +47,10 @@ static ETAG: LazyLock<HeaderValue> = LazyLock::new(|| {
 /// The response, if the request is for a page or a file of the console.
 pub(crate) fn serve(request: &Parts) -> Option<Response<Answer>> {
     let path = request.uri.path();
-    if path.starts_with("/api/") || !matches!(request.method, Method::GET | Method::HEAD) {
+    if path.starts_with("/api/")
+        || path.starts_with("/streams/")
+        || !matches!(request.method, Method::GET | Method::HEAD)
+    {
         return None;
     }
     let path = if SECTIONS.contains(&path.split('/').nth(1)?) { "/" } else { path };

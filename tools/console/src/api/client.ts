@@ -42,11 +42,11 @@ export function withQuery(path: string, params: Params): string {
 
 /** Browsers resolve these in a path even if they are escaped, which would address a different resource. */
 export const isDotSegment = (name: string) => name === "." || name === "..";
+export const DOT_SEGMENT_ERROR = 'A browser cannot address the names "." and "..". Use curl --path-as-is.';
 
 /** An API path from unescaped segments. */
 export function api(segments: string[], params: Params = {}): string {
-  if (segments.some(isDotSegment))
-    throw new ApiError('A browser cannot address the names "." and "..". Use curl --path-as-is.');
+  if (segments.some(isDotSegment)) throw new ApiError(DOT_SEGMENT_ERROR);
   return withQuery(`/api/v1/${segments.map(encodeURIComponent).join("/")}`, params);
 }
 
@@ -63,7 +63,7 @@ function rejection(status: number, text: string): ApiError {
   }
 }
 
-async function request(url: string, init: RequestInit): Promise<string> {
+async function request(url: string, init: RequestInit, isChange = false): Promise<string> {
   const bearer = token.get();
   const headers = { "content-type": "application/json", ...(bearer && { authorization: `Bearer ${bearer}` }) };
   const signal = AbortSignal.any([AbortSignal.timeout(TIMEOUT_MS), ...(init.signal ? [init.signal] : [])]);
@@ -72,7 +72,7 @@ async function request(url: string, init: RequestInit): Promise<string> {
     response = await fetch(url, { ...init, headers, signal, cache: "no-store" });
     text = await response.text();
   } catch {
-    const advice = init.method
+    const advice = isChange
       ? "The change may have been applied; check before you repeat it."
       : "Check that combd is running and reachable.";
     throw new ApiError(`The daemon did not respond. ${advice}`);
@@ -89,7 +89,21 @@ export const get = async <T>(url: string, signal?: AbortSignal) => JSON.parse(aw
 
 /** Sends a change. A string body is sent as it is. */
 export async function send<T>(method: "POST" | "DELETE", url: string, body?: object | string): Promise<T> {
-  return JSON.parse(await request(url, { method, body: typeof body === "string" ? body : JSON.stringify(body) })) as T;
+  return JSON.parse(
+    await request(url, { method, body: typeof body === "string" ? body : JSON.stringify(body) }, true),
+  ) as T;
+}
+
+/** Reads a page of a keyed list, with a POST if there is a body. A row's `value` is also returned as text, in `source`. */
+export async function getRows<Row>(url: string, field: string, signal: AbortSignal, body?: object) {
+  const text = await request(url, { signal, ...(body && { method: "POST", body: JSON.stringify(body) }) });
+  const page = JSON.parse(text) as Record<string, unknown>;
+  const tree = parseTree(text) as Node;
+  const rows = (page[field] as Row[]).map((row, index): Row => {
+    const node = findNodeAtLocation(tree, [field, index, "value"]);
+    return node ? { ...row, source: text.slice(node.offset, node.offset + node.length) } : row;
+  });
+  return { rows, next: (page.nextAfter ?? page.next) as string | null | undefined };
 }
 
 /** Reads a message or a list of them, and adds each payload's text as `source`: parsing it would round large numbers. */

@@ -7,8 +7,11 @@ import { Empty, Notice } from "../components/layout";
 import { Badge, Text } from "../components/text";
 import { bytes, compact, count, words } from "../format";
 import { DeadLetters } from "../pages/dead-letters";
+import { EphemeralPage, EphemeralQueues } from "../pages/ephemeral";
 import { GroupPage } from "../pages/group";
 import { Groups } from "../pages/groups";
+import { KeyValue } from "../pages/kv";
+import { Locks } from "../pages/locks";
 import { Messages } from "../pages/messages";
 import { OperationPage } from "../pages/operation";
 import { Operations } from "../pages/operations";
@@ -16,6 +19,8 @@ import { isLow, Overview } from "../pages/overview";
 import { QueuePage } from "../pages/queue";
 import { Queues } from "../pages/queues";
 import { StoragePage } from "../pages/storage";
+import { StreamPage, Streams } from "../pages/streams";
+import { Timers } from "../pages/timers";
 import { params, useRoute } from "../router";
 import { useIdentity, usePermissions } from "../session";
 import { Shortcuts } from "./keyboard";
@@ -45,6 +50,16 @@ function page(section: string, item: string, summary: Resource<Summary>, health?
       return queue && group ? <GroupPage queue={queue} name={group} /> : <Groups />;
     case "/messages":
       return <Messages summary={summary} />;
+    case "/kv":
+      return <KeyValue />;
+    case "/timers":
+      return <Timers />;
+    case "/locks":
+      return <Locks />;
+    case "/streams":
+      return name ? <StreamPage name={name} /> : <Streams />;
+    case "/ephemeral":
+      return name ? <EphemeralPage name={name} /> : <EphemeralQueues />;
     case "/storage":
       return <StoragePage health={health} />;
     default:
@@ -60,7 +75,7 @@ function Navigation({ section, summary }: { section: string; summary?: Summary }
   };
   return (
     <nav aria-label="Pages">
-      {SECTIONS.filter(({ path }) => can.node || path !== "/storage").map(({ path, title, icon }) => (
+      {SECTIONS.filter(({ node }) => can.node || !node).map(({ path, title, icon }) => (
         <a href={path} title={title} aria-current={path === section && "page"}>
           <svg viewBox="0 0 20 20" aria-hidden="true">
             <path d={icon} />

@@ -1,0 +1,150 @@
+// Pending timers, by destination queue.
+import { api, DOT_SEGMENT_ERROR, get, isDotSegment, send, withQuery } from "../api/client";
+import { useResource } from "../api/resource";
+import { Action, Confirm, Modal } from "../components/dialog";
+import { Field, Filters } from "../components/forms";
+import { KeyedList } from "../components/keyed";
+import { Empty, Facts, Loaded, Notice, Page } from "../components/layout";
+import { Payload } from "../components/payload";
+import type { Column } from "../components/table";
+import { Badge, Code, Link, Text, Time } from "../components/text";
+import { count } from "../format";
+import { here, navigate, params } from "../router";
+import { usePermissions } from "../session";
+
+interface Timer {
+  queue: string;
+  timerKey: string;
+  partition: string;
+  txn: string;
+  messageId: string;
+  deliverAt: string;
+  updatedAt: string;
+  producerSub: string | null;
+  lastError: string | null;
+}
+
+interface Found extends Timer {
+  found: true;
+  /** Base64. */
+  payload: string;
+  payloadZstd: boolean;
+  encrypted: boolean;
+}
+
+const GONE = "It has fired or been cancelled.";
+
+const QUEUES: Column<{ queue: string; timers: number }>[] = [
+  { title: "Queue", cell: ({ queue }) => <Link href={withQuery("/timers", { queue })} text={queue} /> },
+  { title: "Pending timers", right: true, cell: (row) => count(row.timers) },
+];
+
+const TIMERS: Column<Timer>[] = [
+  { title: "Timer key", cell: (row) => <Link href={here({ key: row.timerKey })} text={row.timerKey} /> },
+  { title: "Partition", cell: (row) => <Text value={row.partition} /> },
+  { title: "Transaction id", cell: (row) => <Code value={row.txn} /> },
+  { title: "Status", cell: (row) => (row.lastError ? <Badge tone="warn">Delayed</Badge> : <Badge>Scheduled</Badge>) },
+  { title: "Due", right: true, cell: (row) => <Time value={row.deliverAt} /> },
+];
+
+const decode = (base64: string) =>
+  new TextDecoder().decode(Uint8Array.from(atob(base64), (byte) => byte.charCodeAt(0)));
+
+function CancelTimer({ timer: { queue, timerKey } }: { timer: Timer }) {
+  const run = async () => {
+    const { ok } = await send<{ ok: boolean }>("DELETE", api(["timers", queue, timerKey]));
+    if (!ok) throw new Error(`The timer is no longer pending. ${GONE}`);
+    navigate(here({ key: null }));
+    return `Cancelled ${timerKey}.`;
+  };
+  return (
+    <Confirm title="Cancel timer" verb="Delete timer" danger run={run}>
+      <p>
+        The message of <Code value={timerKey} /> will not be pushed to <Code value={queue} />.
+      </p>
+    </Confirm>
+  );
+}
+
+function Details({ timer }: { timer: Found }) {
+  const can = usePermissions();
+  return (
+    <div class="split">
+      {timer.encrypted || timer.payloadZstd ? (
+        <Empty title={`The payload is ${timer.encrypted ? "encrypted" : "compressed"}`}>
+          The console cannot show it.
+        </Empty>
+      ) : (
+        <Payload source={decode(timer.payload)} />
+      )}
+      <div>
+        <Facts
+          of={{
+            "Timer key": <Code value={timer.timerKey} />,
+            Due: <Time value={timer.deliverAt} utc />,
+            "Delayed by": timer.lastError && <Text value={timer.lastError} />,
+            Partition: <Text value={timer.partition} />,
+            "Transaction id": <Code value={timer.txn} />,
+            "Message id": <Code value={timer.messageId} />,
+            Scheduled: <Time value={timer.updatedAt} utc />,
+            Producer: timer.producerSub && <Text value={timer.producerSub} />,
+          }}
+        />
+        {can.write && (
+          <Action label="Cancel timer" kind="danger">
+            <CancelTimer timer={timer} />
+          </Action>
+        )}
+      </div>
+    </div>
+  );
+}
+
+function Drawer({ queue, name }: { queue: string; name: string }) {
+  const timer = useResource<Found | { found: false }>(JSON.stringify([queue, name]), {
+    load: (_, signal) => get(api(["timers", queue, name]), signal),
+  });
+  return (
+    <Modal title="Timer" drawer onClose={() => navigate(here({ key: null }))}>
+      <Loaded from={timer}>
+        {(data) => (data.found ? <Details timer={data} /> : <Empty title="Timer not found">{GONE}</Empty>)}
+      </Loaded>
+    </Modal>
+  );
+}
+
+export function Timers() {
+  const { queue, prefix, key } = params();
+  const empty = <Empty title="No pending timers found">A timer is removed when it fires.</Empty>;
+  if (!queue)
+    return (
+      <Page title="Timers" note="Messages that are scheduled to be pushed later.">
+        <KeyedList
+          title="Timers by queue"
+          from={{ url: api(["resources", "timers"]), field: "queues" }}
+          columns={QUEUES}
+          id={(row) => row.queue}
+          empty={empty}
+        />
+      </Page>
+    );
+  return (
+    <Page title={queue} note={<a href="/timers">← All timers</a>}>
+      <Filters keep={{ queue }}>
+        <Field label="Timer key starts with" name="prefix" />
+      </Filters>
+      {isDotSegment(queue) ? (
+        <Notice tone="bad">{DOT_SEGMENT_ERROR}</Notice>
+      ) : (
+        <KeyedList
+          title="Pending timers"
+          from={{ url: api(["timers", queue]), field: "rows", filter: { prefix } }}
+          columns={TIMERS}
+          id={(row) => row.timerKey}
+          empty={empty}
+        />
+      )}
+      {key && <Drawer queue={queue} name={key} />}
+    </Page>
+  );
+}
