@@ -1,5 +1,6 @@
 //! The command line.
 
+use std::num::NonZeroU64;
 use std::path::PathBuf;
 
 use clap::{Parser, Subcommand, ValueEnum};
@@ -35,6 +36,16 @@ pub(crate) enum Command {
     /// Pop batches and acknowledge each message separately until the queue is empty.
     #[command(mut_arg("ack_and_pop", |arg| arg.hide(true).value_parser(drain_only)))]
     Ack(Drain),
+    /// Pop batches and commit one transaction per message until the queue is empty.
+    ///
+    /// A transaction acknowledges the message, pushes it to the queue with the suffix `.out`, and puts its id under
+    /// the partition's name in the key-value namespace `load`.
+    #[command(mut_arg("ack_and_pop", |arg| arg.hide(true).value_parser(drain_only)))]
+    Transact(Drain),
+    /// Write key-value entries with 16-byte keys, in random key order.
+    Put(Put),
+    /// Schedule timers that are all due at the same time.
+    Schedule(Schedule),
     /// Push, pop and acknowledge at the same time; latencies are from push to delivery.
     Pipeline(Pipeline),
     /// Check a queue's contents against the file written by `push --ledger`.
@@ -54,6 +65,9 @@ impl Command {
             Command::Push(_) => "push",
             Command::Drain(_) => "drain",
             Command::Ack(_) => "ack",
+            Command::Transact(_) => "transact",
+            Command::Put(_) => "put",
+            Command::Schedule(_) => "schedule",
             Command::Pipeline(_) => "pipeline",
             Command::Verify(_) => "verify",
             Command::Server204(_) => "server204",
@@ -120,11 +134,68 @@ pub(crate) struct Push {
     pub(crate) target_204: bool,
 }
 
+/// Options that `put` and `schedule` share.
+#[derive(Debug, Serialize, clap::Args)]
+pub(crate) struct Writes {
+    /// Connections, each with one request in flight.
+    #[arg(long, default_value_t = 16, value_parser = one_to(4096))]
+    pub(crate) connections: usize,
+    /// Operations per request.
+    #[arg(long, default_value_t = 1, value_parser = one_to(256))]
+    pub(crate) batch: usize,
+    /// Size of a value or payload in bytes.
+    #[arg(long, default_value_t = 256, value_parser = one_to(1 << 20))]
+    pub(crate) payload: usize,
+    /// Duration in seconds.
+    #[arg(long, default_value_t = 10.0, value_parser = seconds)]
+    pub(crate) seconds: f64,
+    /// Stop early after this many operations.
+    #[arg(long)]
+    pub(crate) count: Option<u64>,
+    /// Total requests per second; unlimited by default.
+    #[arg(long, value_parser = rate)]
+    pub(crate) rate: Option<f64>,
+}
+
+/// Options of `put`.
+#[derive(Debug, Serialize, clap::Args)]
+pub(crate) struct Put {
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub(crate) writes: Writes,
+    /// Key-value namespace.
+    #[arg(long, default_value = "load", value_parser = name)]
+    pub(crate) namespace: String,
+    /// Overwrite this many keys in turn, at least `--batch`; by default a run never repeats a key.
+    #[arg(long)]
+    pub(crate) keys: Option<NonZeroU64>,
+    /// Time to live in seconds; by default keys do not expire.
+    #[arg(long)]
+    pub(crate) ttl: Option<NonZeroU64>,
+}
+
+/// Options of `schedule`.
+#[derive(Debug, Serialize, clap::Args)]
+pub(crate) struct Schedule {
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub(crate) writes: Writes,
+    /// Destination queue.
+    #[arg(long, default_value = "load", value_parser = name)]
+    pub(crate) queue: String,
+    /// Number of destination partitions, used round-robin.
+    #[arg(long, default_value_t = 16, value_parser = one_to(1_000_000))]
+    pub(crate) partitions: usize,
+    /// When the timers are due, in seconds since the Unix epoch.
+    #[arg(long)]
+    pub(crate) due_at: u64,
+}
+
 fn drain_only(flag: &str) -> Result<bool, &'static str> {
     if flag == "false" { Ok(false) } else { Err("it acknowledges whole batches; use `drain`") }
 }
 
-/// Options of `drain` and `ack`.
+/// Options of `drain`, `ack` and `transact`.
 #[derive(Debug, Serialize, clap::Args)]
 pub(crate) struct Drain {
     /// Queue.
@@ -151,7 +222,7 @@ pub(crate) struct Drain {
     /// Stop after this many seconds even if the queue is not empty.
     #[arg(long, default_value_t = 3600.0, value_parser = seconds)]
     pub(crate) seconds: f64,
-    /// Total pops per second (acknowledgements per second for `ack`); unlimited by default.
+    /// Total pops per second (acknowledgements per second for `ack` and `transact`); unlimited by default.
     #[arg(long, value_parser = rate)]
     pub(crate) rate: Option<f64>,
 }

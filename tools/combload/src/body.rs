@@ -11,7 +11,7 @@ use crate::LoadError;
 const HEX: &[u8; 16] = b"0123456789abcdef";
 
 /// Writes a number as fixed-width hexadecimal digits, lowest digits last; higher ones that do not fit are cut.
-fn patch(place: &mut [u8], mut number: u64) {
+pub(crate) fn patch(place: &mut [u8], mut number: u64) {
     for digit in place.iter_mut().rev() {
         *digit = HEX.get((number & 15) as usize).copied().unwrap_or(b'0');
         number >>= 4;
@@ -206,6 +206,17 @@ impl Template {
         }
         Bytes::from(bytes)
     }
+}
+
+/// A JSON string of this many bytes, including its quotes.
+///
+/// # Errors
+/// `LoadError::Payload` if the quotes do not fit.
+pub(crate) fn json_string(bytes: usize) -> Result<String, LoadError> {
+    check_payload(bytes, PAYLOAD_LEAST)?;
+    let mut noise = Noise(SplitMix64::seed_from_u64(0));
+    let letters: String = (PAYLOAD_LEAST..bytes).map(|_| char::from(noise.letter())).collect();
+    Ok(format!("\"{letters}\""))
 }
 
 /// Deterministic letters that do not compress well.

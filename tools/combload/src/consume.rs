@@ -1,4 +1,4 @@
-//! `drain` and `ack`: pop and acknowledge until nothing is left.
+//! `drain`, `ack` and `transact`: pop and acknowledge until nothing is left.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,6 +13,7 @@ use crate::args::{Args, Drain};
 use crate::client::{Client, SendError};
 use crate::push::gather;
 use crate::stats::{Pacer, Report, Tally};
+use crate::transact;
 use crate::wire::{self, Acked, AckedAndPopped, Message, Pop, Popped};
 
 /// Pause before another look at a queue that is empty while others still hold leases.
@@ -72,12 +73,12 @@ pub(crate) async fn acknowledge(
     count: usize,
     tally: &mut Tally,
 ) -> Result<u64, LoadError> {
-    let Some(answer) = post_acks(client, path, body, tally).await? else { return Ok(0) };
-    Ok(parse_acks(&answer, tally).map_or(0, |verdicts| count_verdicts(verdicts, count, tally)))
+    let Some(answer) = post(client, path, body, tally).await? else { return Ok(0) };
+    Ok(parse(path, &answer, tally).map_or(0, |verdicts| count_verdicts(verdicts, count, tally)))
 }
 
 /// Returns the body of a successful response, and counts any other outcome as an error.
-async fn post_acks(
+pub(crate) async fn post(
     client: &mut Client,
     path: &str,
     body: Bytes,
@@ -85,18 +86,23 @@ async fn post_acks(
 ) -> Result<Option<Bytes>, LoadError> {
     let (status, answer) = match client.post(path, body).await {
         Ok(answered) => answered,
-        Err(error) => return lost(client, "ack", &error, tally).await.map(|()| None),
+        Err(error) => return lost(client, path, &error, tally).await.map(|()| None),
     };
     tally.requests += 1;
     if status != StatusCode::OK {
-        tally.errors.status("ack", status.as_u16(), &answer);
+        tally.errors.status(path, status.as_u16(), &answer);
         return Ok(None);
     }
     Ok(Some(answer))
 }
 
-fn parse_acks<'a, T: serde::Deserialize<'a>>(answer: &'a Bytes, tally: &mut Tally) -> Option<T> {
-    wire::parse(answer).map_err(|error| tally.errors.other("answer_unreadable", "ack", &error)).ok()
+/// Parses a response from `path`, or counts an error.
+pub(crate) fn parse<'a, T: serde::Deserialize<'a>>(
+    path: &str,
+    answer: &'a Bytes,
+    tally: &mut Tally,
+) -> Option<T> {
+    wire::parse(answer).map_err(|error| tally.errors.other("answer_unreadable", path, &error)).ok()
 }
 
 fn count_verdicts(verdicts: Vec<Acked<'_>>, count: usize, tally: &mut Tally) -> u64 {
@@ -130,7 +136,7 @@ async fn lost(
 /// # Errors
 /// The server is not there or went away.
 pub(crate) async fn drain(args: &Args, options: &Drain) -> Result<Report, LoadError> {
-    run(args, options, false).await
+    run(args, options, Mode::Batches).await
 }
 
 /// Runs `ack`: one acknowledgement per message.
@@ -138,10 +144,27 @@ pub(crate) async fn drain(args: &Args, options: &Drain) -> Result<Report, LoadEr
 /// # Errors
 /// The server is not there or went away.
 pub(crate) async fn ack(args: &Args, options: &Drain) -> Result<Report, LoadError> {
-    run(args, options, true).await
+    run(args, options, Mode::Singles).await
 }
 
-async fn run(args: &Args, options: &Drain, single: bool) -> Result<Report, LoadError> {
+/// Runs `transact`: one transaction per message.
+///
+/// # Errors
+/// The server is unreachable.
+pub(crate) async fn transact(args: &Args, options: &Drain) -> Result<Report, LoadError> {
+    run(args, options, Mode::Transactions).await
+}
+
+/// How messages are acknowledged.
+#[derive(Clone, Copy, PartialEq)]
+enum Mode {
+    Batches,
+    Singles,
+    Transactions,
+}
+
+async fn run(args: &Args, options: &Drain, mode: Mode) -> Result<Report, LoadError> {
+    let single = mode != Mode::Batches;
     let mut clients = Vec::with_capacity(options.connections);
     for _ in 0..options.connections {
         clients.push(Client::connect(&args.address).await?);
@@ -166,6 +189,7 @@ async fn run(args: &Args, options: &Drain, single: bool) -> Result<Report, LoadE
             path: Arc::clone(&path),
             ack_and_pop: options.ack_and_pop.then(|| pop.ack_and_pop_path().into()),
             group: options.group.clone(),
+            output: (mode == Mode::Transactions).then(|| format!("{}.out", options.queue)),
             pops: pacer(options.rate.filter(|_| !single)),
             acks: single.then(|| pacer(options.rate)),
             holding: Arc::clone(&holding),
@@ -180,6 +204,8 @@ struct Work {
     /// The path of the combined request, if it is used.
     ack_and_pop: Option<Arc<str>>,
     group: Option<String>,
+    /// The queue that transactions push to, if they are used.
+    output: Option<String>,
     /// When it pops.
     pops: Pacer,
     /// When it acknowledges, if each message is by itself.
@@ -238,8 +264,8 @@ impl Work {
         let group = self.group.as_deref();
         let (mut body, mut count) = (wire::ack_batch_body(first, group), first.len());
         while let Some(begun) = self.pops.turn().await {
-            let Some(answer) = post_acks(client, path, body, tally).await? else { return Ok(()) };
-            let Some(AckedAndPopped { acks, pop, pop_error }) = parse_acks(&answer, tally) else {
+            let Some(answer) = post(client, path, body, tally).await? else { return Ok(()) };
+            let Some(AckedAndPopped { acks, pop, pop_error }) = parse(path, &answer, tally) else {
                 return Ok(());
             };
             tally.messages += count_verdicts(acks, count, tally);
@@ -266,8 +292,12 @@ impl Work {
         if let Some(acks) = &mut self.acks {
             for message in &messages {
                 let Some(due) = acks.turn().await else { break };
-                let body = wire::ack_body(message, group);
-                tally.messages += acknowledge(client, wire::ACK, body, 1, tally).await?;
+                if let Some(output) = &self.output {
+                    transact::commit(client, message, group, output, tally).await?;
+                } else {
+                    let body = wire::ack_body(message, group);
+                    tally.messages += acknowledge(client, wire::ACK, body, 1, tally).await?;
+                }
                 tally.latency.record(due.elapsed());
             }
         } else if let Some(path) = self.ack_and_pop.clone() {

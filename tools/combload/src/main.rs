@@ -18,6 +18,7 @@ mod bare;
 mod body;
 mod client;
 mod consume;
+mod keyed;
 mod keys;
 mod ledger;
 mod pipeline;
@@ -26,6 +27,7 @@ mod push;
 mod samples;
 mod security;
 mod stats;
+mod transact;
 mod verify;
 mod wire;
 
@@ -148,6 +150,9 @@ async fn run(args: &Args) -> Result<bool, LoadError> {
         Command::Push(options) => push::run(args, options).await?,
         Command::Drain(options) => consume::drain(args, options).await?,
         Command::Ack(options) => consume::ack(args, options).await?,
+        Command::Transact(options) => consume::transact(args, options).await?,
+        Command::Put(options) => keyed::put(args, options).await?,
+        Command::Schedule(options) => keyed::schedule(args, options).await?,
         Command::Pipeline(options) => pipeline::run(args, options).await?,
         Command::Verify(options) => verify::run(args, options).await?,
         Command::Server204(options) => bare::run(options).await?,

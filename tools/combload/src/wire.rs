@@ -193,9 +193,10 @@ pub(crate) struct Acked<'a> {
     pub(crate) error: Option<Cow<'a, str>>,
 }
 
+/// One acknowledgement.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Ack<'a> {
+pub(crate) struct Ack<'a> {
     transaction_id: &'a str,
     partition_id: &'a str,
     status: &'a str,
@@ -222,7 +223,8 @@ struct AckBatch<'a> {
     acknowledgments: Vec<Ack<'a>>,
 }
 
-fn ack<'a>(message: &'a Message<'a>, group: Option<&'a str>) -> Ack<'a> {
+/// The acknowledgement that completes a message.
+pub(crate) fn ack<'a>(message: &'a Message<'a>, group: Option<&'a str>) -> Ack<'a> {
     Ack {
         transaction_id: &message.transaction_id,
         partition_id: &message.partition_id,
