@@ -7,6 +7,7 @@ use std::sync::Arc;
 use crate::broker::protocol::settings::{CoreSettings, PageLimits};
 use crate::broker::runtime::start::{BrokerOptions, BrokerSettings, start_with};
 use crate::broker::runtime::status::{Phase, Status};
+use crate::broker::state::rows::RowLimits;
 use crate::config::{self, Config, ConfigError, Settings};
 use crate::daemon::{Running, StartFailure};
 use crate::encryption::Keyring;
@@ -77,6 +78,7 @@ pub fn broker_options(settings: &Settings) -> Result<BrokerOptions, ConfigError>
     })?;
     Ok(BrokerOptions {
         keys: Arc::new(keys),
+        row_limits: row_limits(settings, crate::io::memory_limit().unwrap_or(u64::MAX)),
         queue_defaults,
         engine: EngineOptions {
             index_reads: if settings.maps_index_files() {
@@ -87,6 +89,20 @@ pub fn broker_options(settings: &Settings) -> Result<BrokerOptions, ConfigError>
             recovery_window_seconds: settings.recovery_window_seconds(),
         },
     })
+}
+
+/// With little memory the defaults shrink, so that the three tables together take at most half of it.
+fn row_limits(settings: &Settings, memory_bytes: u64) -> RowLimits {
+    let limit = |table, default, share| match settings.table_memory_bytes(table) {
+        bytes if bytes == default => bytes.min(memory_bytes / share),
+        bytes => bytes,
+    };
+    let RowLimits { kv, timers, streams } = RowLimits::default();
+    RowLimits {
+        kv: limit("kv", kv, 4),
+        timers: limit("timers", timers, 8),
+        streams: limit("streams", streams, 8),
+    }
 }
 
 /// Takes less memory where there is little of it, so that a small container does not end the daemon at the first burst.
@@ -157,6 +173,13 @@ pub fn start_storage_with(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn default_row_limits_shrink_with_the_memory() {
+        let settings = Config::defaults().into();
+        assert_eq!(row_limits(&settings, u64::MAX), RowLimits::default());
+        assert_eq!(row_limits(&settings, 800), RowLimits { kv: 200, timers: 100, streams: 100 });
+    }
 
     #[test]
     fn default_engine_options_match_the_default_settings() {

@@ -12,6 +12,7 @@
 
 pub(crate) mod delivery;
 pub mod evidence;
+pub(crate) mod kv;
 pub(crate) mod operation;
 pub(crate) mod protocol;
 pub(crate) mod query;

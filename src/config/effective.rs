@@ -76,6 +76,11 @@ impl Settings {
         self.values.number("log.scrub_interval_seconds")
     }
 
+    /// `kv.memory_bytes`, `timers.memory_bytes` or `streams.memory_bytes`.
+    pub(crate) fn table_memory_bytes(&self, table: &str) -> u64 {
+        self.values.number(&format!("{table}.memory_bytes"))
+    }
+
     pub(crate) fn metrics_groups(&self) -> usize {
         self.values.number("metrics.groups") as usize
     }

@@ -313,6 +313,9 @@ pub(super) const SETTINGS: &[Setting] = &[
         kind: Kind::Word(&["new", "all"]),
         help: "Start position of a new consumer group if its first pop specifies none",
     },
+    number("kv.memory_bytes", 0, TIB, GIB, "Maximum memory for key-value entries and locks"),
+    number("timers.memory_bytes", 0, TIB, 512 * MIB, "Maximum memory for pending timers"),
+    number("streams.memory_bytes", 0, TIB, 512 * MIB, "Maximum memory for stream state"),
     number("metrics.history_minutes", 10, 129_600, 10_080, "Retention period of metric time series"),
     number(
         "metrics.history_bytes",

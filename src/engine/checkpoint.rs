@@ -169,7 +169,7 @@ impl<R: Ring> Engine<R> {
         };
         this.requested
             || this.cursor_bytes > cursor_bytes
-            || this.message_bytes > self.settings.checkpoint_message_bytes
+            || this.message_bytes > self.settings.checkpoint_message_bytes.max(4 * this.file_bytes)
     }
 
     /// Begins a checkpoint if one is due, or takes its next slice, or ends it. A bounded step.

@@ -6,6 +6,7 @@ use crate::format::attribute::AttributeRecord;
 use crate::format::delta::Delta;
 use crate::format::index::{IndexInfo, SpanRow};
 use crate::format::record::Record;
+use crate::format::row::{RowRecord, Space};
 use crate::format::run::RunHeader;
 use crate::index::runs::Place;
 use crate::types::{FileNumber, IdHash, LogId, MessageId, WallTime};
@@ -31,7 +32,18 @@ pub trait Machine {
         Ok(())
     }
 
-    /// Applies a delta or an attribute.
+    /// Sets or removes a row. The default is for machines that keep no rows.
+    fn apply_row(&mut self, _record: &RowRecord<'_>) {}
+
+    /// All rows, or those after `previous`, ordered by table and key.
+    fn rows_after<'a>(
+        &'a self,
+        _previous: Option<(Space, &'a [u8])>,
+    ) -> Box<dyn Iterator<Item = RowRecord<'a>> + 'a> {
+        Box::new(std::iter::empty())
+    }
+
+    /// Applies a record of any kind.
     ///
     /// # Errors
     /// The record contradicts the state.
@@ -39,6 +51,10 @@ pub trait Machine {
         match record {
             Record::Delta(delta) => self.apply(delta),
             Record::Attribute(attribute) => self.apply_attribute(attribute),
+            Record::Row(row) => {
+                self.apply_row(row);
+                Ok(())
+            }
         }
     }
 
@@ -118,12 +134,13 @@ pub struct SnapshotCursor {
     pub after: Option<(WallTime, u128)>,
 }
 
-/// An incremental scan of all records of a machine: its deltas, then its attributes.
+/// An incremental scan of all records of a machine: its deltas, its attributes and then its rows.
 #[derive(Clone, Debug, Default)]
 pub struct Snapshot {
     deltas: SnapshotCursor,
     deltas_done: bool,
     last_attribute: Option<AttributeRecord>,
+    last_row: Option<(Space, Vec<u8>)>,
 }
 
 impl Snapshot {
@@ -145,7 +162,9 @@ impl Snapshot {
         if !self.deltas_done {
             return false;
         }
-        while let Some(attribute) = machine.attribute_after(self.last_attribute.as_ref()) {
+        while self.last_row.is_none()
+            && let Some(attribute) = machine.attribute_after(self.last_attribute.as_ref())
+        {
             if left == 0 {
                 return false;
             }
@@ -153,6 +172,12 @@ impl Snapshot {
             each(&Record::Attribute(attribute.clone()));
             self.last_attribute = Some(attribute);
         }
-        true
+        let mut rows =
+            machine.rows_after(self.last_row.as_ref().map(|(space, key)| (*space, key.as_slice())));
+        let last = rows.by_ref().take(left).inspect(|row| each(&Record::Row(*row))).last();
+        let (last, is_done) = (last.map(|row| (row.space, row.key.to_vec())), rows.next().is_none());
+        drop(rows);
+        self.last_row = last.or(self.last_row.take());
+        is_done
     }
 }

@@ -14,6 +14,7 @@ use super::space::Relief;
 use crate::format::attribute::AttributeRecord;
 use crate::format::delta::Delta;
 use crate::format::frame::FRAME_HEADER_BYTES;
+use crate::format::row::RowRecord;
 use crate::format::run::{RUN_HEADER_BYTES, RunHeader};
 use crate::index::runs::{Place, Run};
 use crate::io::{AlignedBuf, BLOCK_BYTES, ReadAt, Ring};
@@ -136,6 +137,11 @@ impl<R: Ring> Engine<R> {
     }
 
     pub(crate) fn stage_attribute(&mut self, record: &AttributeRecord) {
+        record.encode(&mut self.open.deltas);
+        self.open.records += 1;
+    }
+
+    pub(crate) fn stage_row(&mut self, record: &RowRecord<'_>) {
         record.encode(&mut self.open.deltas);
         self.open.records += 1;
     }

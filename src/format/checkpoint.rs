@@ -25,7 +25,7 @@ pub const CHUNK_HEADER_BYTES: usize = 24;
 /// Bytes of the footer's contents, behind its chunk header.
 pub const FOOTER_BYTES: usize = 64;
 
-/// Most bytes of a chunk's contents: a record is far shorter than the target. Nothing longer is read into memory.
+/// Most bytes of a chunk's contents: a record is far shorter than the target, or starts a chunk. Nothing longer is read into memory.
 pub const CHUNK_BYTES_MAX: usize = 2 * CHUNK_TARGET_BYTES;
 
 /// First four bytes of a chunk of deltas: `CbDl`.
@@ -145,8 +145,13 @@ impl Encoder {
         self.count_record();
     }
 
-    /// Adds a delta or an attribute.
+    /// Adds a record of any kind.
     pub fn push_record(&mut self, record: &Record<'_>) {
+        if self.chunk_records > 0
+            && matches!(record, Record::Row(row) if row.body_bytes() > CHUNK_TARGET_BYTES / 2)
+        {
+            self.close(CHUNK_MAGIC);
+        }
         record.encode(&mut self.out);
         self.count_record();
     }
@@ -332,11 +337,11 @@ where
     pub fn for_each(&mut self, mut each: impl FnMut(&Delta<'_>) -> Result<(), E>) -> Result<(), E> {
         self.for_each_record(|record| match record {
             Record::Delta(delta) => each(delta),
-            Record::Attribute(_) => Ok(()),
+            Record::Attribute(_) | Record::Row(_) => Ok(()),
         })
     }
 
-    /// Like `for_each`, including attributes.
+    /// Like `for_each`, including attributes and rows.
     ///
     /// # Errors
     /// As `for_each`.

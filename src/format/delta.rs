@@ -744,7 +744,7 @@ impl<'a> Iterator for Deltas<'a> {
     fn next(&mut self) -> Option<Self::Item> {
         self.records.find_map(|record| match record {
             Ok(Record::Delta(delta)) => Some(Ok(delta)),
-            Ok(Record::Attribute(_)) => None,
+            Ok(Record::Attribute(_) | Record::Row(_)) => None,
             Err(error) => Some(Err(error)),
         })
     }

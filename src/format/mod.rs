@@ -25,6 +25,7 @@ pub(crate) mod note;
 mod options;
 pub mod packed;
 pub mod record;
+pub mod row;
 pub mod run;
 pub mod subscription;
 pub mod superblock;

@@ -1,8 +1,9 @@
-//! Any record of a cursor frame or checkpoint: a delta (format version 1) or an attribute (version 2).
+//! Any record of a cursor frame or checkpoint: a delta (format version 1), an attribute (2) or a row (3).
 
 use super::DecodeError;
 use super::attribute::AttributeRecord;
 use super::delta::Delta;
+use super::row::RowRecord;
 
 /// One record.
 #[derive(Clone, Debug)]
@@ -12,6 +13,8 @@ pub enum Record<'a> {
     Delta(Delta<'a>),
     /// A change to an attribute.
     Attribute(AttributeRecord),
+    /// A change to a row.
+    Row(RowRecord<'a>),
 }
 
 impl<'a> Record<'a> {
@@ -20,6 +23,7 @@ impl<'a> Record<'a> {
         match self {
             Record::Delta(delta) => delta.encode(out),
             Record::Attribute(attribute) => attribute.encode(out),
+            Record::Row(row) => row.encode(out),
         }
     }
 
@@ -28,6 +32,9 @@ impl<'a> Record<'a> {
     /// # Errors
     /// The record is malformed or its kind is unknown.
     pub fn decode(bytes: &mut &'a [u8]) -> Result<Record<'a>, DecodeError> {
+        if let Some(row) = RowRecord::decode(bytes)? {
+            return Ok(Record::Row(row));
+        }
         match AttributeRecord::decode(bytes)? {
             Some(attribute) => Ok(Record::Attribute(attribute)),
             None => Delta::decode(bytes).map(Record::Delta),

@@ -12,6 +12,7 @@ pub(crate) mod evidence;
 pub mod history;
 mod policies;
 pub(crate) mod scrub;
+pub(crate) mod tables;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -288,6 +289,7 @@ pub struct Meters {
     pub requests: Requests,
     pub(crate) policies: policies::PolicyMeters,
     pub(crate) scrub: scrub::ScrubMeters,
+    pub(crate) tables: tables::Tables,
     /// Queues that history does not know of yet.
     /// Storage steps and index lookups.
     pub steps: Steps,
@@ -316,6 +318,7 @@ impl Default for Meters {
             rolled_back: Number::default(),
             policies: policies::PolicyMeters::default(),
             scrub: scrub::ScrubMeters::default(),
+            tables: tables::Tables::default(),
             parked: Number::default(),
             unanswered: Number::default(),
             contracts: Number::default(),

@@ -19,6 +19,7 @@ pub(crate) mod ephemeral;
 pub(crate) mod error;
 pub(crate) mod evidence;
 pub(crate) mod json;
+pub(crate) mod kv;
 pub(crate) mod lease;
 pub(crate) mod names;
 pub(crate) mod permissions;

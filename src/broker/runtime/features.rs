@@ -5,6 +5,7 @@ use std::any::Any;
 use super::traces::TraceExpiry;
 use crate::broker::delivery::Dispatcher;
 use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::kv::expiry::KeyExpiry;
 use crate::broker::protocol::step::NoRoom;
 use crate::broker::query::reads::waiting::Waiting;
 use crate::broker::reclaim::retention::Retention;
@@ -65,4 +66,5 @@ features! {
     retention: Retention,
     traces: TraceExpiry,
     keeper: EvidenceKeeper,
+    key_expiry: KeyExpiry,
 }

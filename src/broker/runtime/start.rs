@@ -15,6 +15,7 @@ use super::storage::{Ended, Storage};
 use crate::broker::protocol::settings::{CoreSettings, QueueDefaults};
 use crate::broker::queue::ephemeral;
 use crate::broker::state::State;
+use crate::broker::state::rows::RowLimits;
 use crate::encryption::Keyring;
 use crate::engine::commit::{Channels, Engine};
 use crate::engine::history::History;
@@ -57,6 +58,8 @@ pub struct BrokerOptions {
     pub queue_defaults: QueueDefaults,
     /// Keys for encryption at rest.
     pub keys: Arc<Keyring>,
+    /// Memory limits of key-value entries, timers and stream state.
+    pub row_limits: RowLimits,
 }
 
 /// Why the broker did not start.
@@ -253,6 +256,7 @@ pub fn assemble_with<F: Fs, R: Ring<File = F::File>>(
     let mut core = Core::new(state, engine, settings.core.clone(), clock, ids, epoch, now);
     core.count_in(status.meters());
     core.set_queue_defaults(options.queue_defaults.clone());
+    core.with(|cx, _| cx.set_row_limits(options.row_limits));
     status.encryption.add_keys(&options.keys).map_err(io::Error::other)?;
     core.shared.encryption = Arc::clone(&status.encryption);
     core.with(|cx, _| cx.open_encryption());

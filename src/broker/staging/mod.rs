@@ -15,6 +15,7 @@ mod inflated;
 pub(super) mod messages;
 pub(super) mod metering;
 mod records;
+pub(crate) mod rows;
 pub(super) mod span;
 pub(super) mod stamps;
 pub(crate) mod task;

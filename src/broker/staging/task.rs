@@ -16,6 +16,7 @@ use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::state::journal::{Fit, Journal};
 use crate::format::attribute::AttributeRecord;
 use crate::format::delta::Delta;
+use crate::format::row::RowRecord;
 use crate::format::run::RunHeader;
 use crate::index::runs::{Place, Run};
 use crate::types::PartitionId;
@@ -126,6 +127,10 @@ impl Journal for ErasedJournal<'_> {
 
     fn stage_attribute(&mut self, record: &AttributeRecord) {
         self.0.stage_attribute(record);
+    }
+
+    fn stage_row(&mut self, record: &RowRecord<'_>) {
+        self.0.stage_row(record);
     }
 
     fn stage_run(&mut self, run: &RunHeader, entries: &[&[u8]]) -> Place {

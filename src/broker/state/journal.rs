@@ -5,6 +5,7 @@ use crate::engine::commit::Engine;
 use crate::engine::staging::Bytesource;
 use crate::format::attribute::AttributeRecord;
 use crate::format::delta::Delta;
+use crate::format::row::RowRecord;
 use crate::format::run::RunHeader;
 use crate::index::runs::{Place, Run};
 use crate::io::Ring;
@@ -23,6 +24,9 @@ pub trait Journal {
 
     /// Stages an attribute record into the open group. The default does not persist it.
     fn stage_attribute(&mut self, _record: &AttributeRecord) {}
+
+    /// Stages a row record into the open group. The default does not persist it.
+    fn stage_row(&mut self, _record: &RowRecord<'_>) {}
 
     /// Stages one run into the open group; `entries` are its encoded entries, `run.bytes` in all.
     fn stage_run(&mut self, run: &RunHeader, entries: &[&[u8]]) -> Place;
@@ -47,6 +51,10 @@ impl<R: Ring> Journal for Engine<R> {
         Engine::stage_attribute(self, record);
     }
 
+    fn stage_row(&mut self, record: &RowRecord<'_>) {
+        Engine::stage_row(self, record);
+    }
+
     fn stage_run(&mut self, run: &RunHeader, entries: &[&[u8]]) -> Place {
         Engine::stage_run(self, run, entries)
     }
@@ -65,7 +73,7 @@ pub(crate) mod memory {
     use std::collections::BTreeMap;
     use std::sync::Arc;
 
-    use super::{AttributeRecord, Fit, Journal, Place, Run, Source};
+    use super::{AttributeRecord, Fit, Journal, Place, RowRecord, Run, Source};
     use crate::broker::runtime::core::Core;
     use crate::broker::state::State;
     use crate::engine::machine::Machine;
@@ -204,6 +212,12 @@ pub(crate) mod memory {
 
         fn stage_attribute(&mut self, record: &AttributeRecord) {
             self.records.push(format!("{record:?}"));
+            let mut bytes = Vec::new();
+            record.encode(&mut bytes);
+            self.log.push(Staged::Record(bytes));
+        }
+
+        fn stage_row(&mut self, record: &RowRecord<'_>) {
             let mut bytes = Vec::new();
             record.encode(&mut bytes);
             self.log.push(Staged::Record(bytes));

@@ -5,6 +5,7 @@ use crate::engine::machine::{Impossible, Machine, SnapshotCursor};
 use crate::format::attribute::AttributeRecord;
 use crate::format::delta::Delta;
 use crate::format::index::{IndexInfo, SpanRow};
+use crate::format::row::{RowRecord, Space};
 use crate::format::run::{RunForm, RunHeader};
 use crate::index::runs::Place;
 use crate::index::spans::{Span, Spans};
@@ -47,6 +48,23 @@ impl Machine for State {
 
     fn attribute_after(&self, previous: Option<&AttributeRecord>) -> Option<AttributeRecord> {
         self.attributes.after(previous)
+    }
+
+    fn apply_row(&mut self, record: &RowRecord<'_>) {
+        self.store_row_record(record);
+    }
+
+    fn rows_after<'a>(
+        &'a self,
+        previous: Option<(Space, &'a [u8])>,
+    ) -> Box<dyn Iterator<Item = RowRecord<'a>> + 'a> {
+        let (first, after) = previous.unzip();
+        let spaces = Space::ALL.iter().copied().filter(move |space| Some(*space) >= first);
+        Box::new(spaces.flat_map(move |space| {
+            self.rows(space)
+                .scan(b"", after.filter(|_| Some(space) == first))
+                .map(move |row| row.record(space))
+        }))
     }
 
     fn apply_run(
@@ -149,6 +167,7 @@ impl Machine for State {
     fn set_catching_up(&mut self, catching_up: bool) {
         self.catching_up = catching_up;
         if !catching_up {
+            self.row_tables.finish_loading();
             self.queues.values_mut().for_each(|queue| queue.partitions.settle());
         }
     }

@@ -22,6 +22,7 @@ pub(crate) mod letters;
 mod machine;
 pub(crate) mod names;
 pub(super) mod policies;
+pub mod rows;
 pub(super) mod slack;
 mod snapshot;
 mod subscriptions;
@@ -262,6 +263,8 @@ pub struct State {
     pub ledger: Ledger,
     /// Typed values attached to the log, queues, groups, partitions and cursors.
     pub attributes: Attributes,
+    /// Key-value entries, timers and stream state.
+    pub(super) row_tables: rows::RowTables,
     /// Next queue id.
     pub next_queue: QueueId,
     /// Next partition id.
@@ -306,6 +309,7 @@ impl Default for State {
             subscriptions: BTreeMap::new(),
             ledger: Ledger::default(),
             attributes: Attributes::default(),
+            row_tables: rows::RowTables::default(),
             // Ids start at 1: a client that takes 0 for nothing must never meet one.
             next_queue: QueueId(1),
             next_partition: PartitionId(1),

@@ -26,6 +26,7 @@ use crate::format::delta::{CursorState, Delta};
 use crate::format::entry::Entry;
 use crate::format::id_hash;
 use crate::format::record::Record;
+use crate::format::row::RowRecord;
 use crate::format::run::RunHeader;
 use crate::index::runs::{Place, Run};
 use crate::io::{Clock, IdSource, ManualClock};
@@ -79,6 +80,11 @@ impl Journal for Script {
     fn stage_attribute(&mut self, record: &AttributeRecord) {
         self.use_room(&Record::Attribute(record.clone()));
         self.inner.stage_attribute(record);
+    }
+
+    fn stage_row(&mut self, record: &RowRecord<'_>) {
+        self.use_room(&Record::Row(*record));
+        self.inner.stage_row(record);
     }
 
     fn stage_run(&mut self, run: &RunHeader, entries: &[&[u8]]) -> Place {

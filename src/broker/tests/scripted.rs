@@ -20,6 +20,7 @@ use crate::format::attribute::AttributeRecord;
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, GroupDef, Lease, StartPolicy};
 use crate::format::entry::Entry;
 use crate::format::id_hash;
+use crate::format::row::RowRecord;
 use crate::format::run::RunHeader;
 use crate::index::runs::{Place, Run};
 use crate::io::{Clock, IdSource, ManualClock};
@@ -62,6 +63,10 @@ impl Journal for Script {
 
     fn stage_attribute(&mut self, record: &AttributeRecord) {
         self.inner.stage_attribute(record);
+    }
+
+    fn stage_row(&mut self, record: &RowRecord<'_>) {
+        self.inner.stage_row(record);
     }
 
     fn stage_run(&mut self, run: &RunHeader, entries: &[&[u8]]) -> Place {

@@ -1,6 +1,7 @@
 //! Wire forms that several routes share.
 
 pub(crate) mod binary;
+pub(crate) mod kv;
 pub(crate) mod message;
 pub(crate) mod page;
 pub(crate) mod parameters;

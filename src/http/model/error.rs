@@ -11,10 +11,10 @@ use super::rendered::ErrorDetails;
 /// An error.
 #[derive(Serialize, JsonSchema)]
 pub(crate) struct ErrorResponse<'a> {
-    /// A stable identifier, such as `backlog_full`. Absent only when a pop rejects its parameters.
+    /// A stable identifier, such as `backlog_full`. Absent when a pop rejects its parameters, or if `error` is an identifier.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) code: Option<&'static str>,
-    /// The cause, for people.
+    /// The cause, for people. Key-value, timer and lock routes may put an identifier here, and the cause in `detail`.
     pub(crate) error: String,
     /// Empty, when a pop rejects its parameters.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -6,6 +6,7 @@ pub(crate) mod analytics;
 pub(crate) mod dead_letters;
 pub(crate) mod error;
 pub(crate) mod groups;
+pub(crate) mod kv;
 pub(crate) mod messages;
 pub(crate) mod node;
 pub(crate) mod queue;

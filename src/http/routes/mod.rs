@@ -5,6 +5,7 @@ mod auth;
 pub(crate) mod console;
 mod ephemeral;
 mod evidence;
+mod kv;
 pub(crate) mod observe;
 pub(crate) mod queue;
 
@@ -16,6 +17,7 @@ pub(super) fn all() -> Vec<Route> {
         ("admin", admin::routes()),
         ("monitoring", observe::routes()),
         ("evidence", evidence::routes()),
+        ("kv", kv::routes()),
         ("ephemeral", ephemeral::routes()),
         ("auth", auth::routes()),
         ("console", console::routes()),

@@ -24,6 +24,8 @@ enum Shape {
     Plain,
     /// `{"success":false,"error","messages":[]}`: how a pop refuses its parameters.
     Pop,
+    /// `{"error","reason","detail"}`, with this identifier as `error`.
+    State(&'static str),
 }
 
 /// An error response: a service error and how HTTP presents it.
@@ -75,6 +77,21 @@ impl ApiError {
     pub(crate) fn of_pop(error: Error) -> ApiError {
         let shape = if error.kind() == ErrorKind::InvalidInput { Shape::Pop } else { Shape::Plain };
         ApiError { shape, ..error.into() }
+    }
+
+    /// The format in which key-value, timer and lock routes reject invalid input and writes beyond a limit. Errors that
+    /// any route can return keep their usual format.
+    pub(crate) fn of_state(self, bad_request: &'static str) -> ApiError {
+        let identifier = match self.status {
+            StatusCode::BAD_REQUEST => bad_request,
+            StatusCode::PAYLOAD_TOO_LARGE => "payload_too_large",
+            StatusCode::FORBIDDEN if self.error.code() != "forbidden" => self.error.code(),
+            _ => return self,
+        };
+        let (reason, detail) = (self.error.code(), self.error.to_string());
+        ApiError { shape: Shape::State(identifier), ..self }
+            .with("reason", reason)
+            .with("detail", clip(&detail, TEXT_BYTES))
     }
 
     /// See [`Error::bad_option`].
@@ -212,8 +229,8 @@ impl ApiError {
         }
         let is_pop = self.shape == Shape::Pop;
         let body = ErrorResponse {
-            code: (!is_pop).then(|| self.error.code()),
-            error: text,
+            code: (self.shape == Shape::Plain).then(|| self.error.code()),
+            error: if let Shape::State(identifier) = self.shape { identifier.to_owned() } else { text },
             messages: is_pop.then_some([]),
             success: is_pop.then_some(false),
             details: self.error.details().collect(),

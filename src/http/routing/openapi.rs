@@ -39,10 +39,11 @@ const DESCRIPTION: &str = "A durable queue with partitions, consumer groups, tra
     A bearer token is needed only if authentication is on. Responses may gain fields in later versions. \
     The binary forms of push, pop and transaction are described in docs/PROTOCOL.md.";
 
-const TAGS: [(&str, &str); 7] = [
+const TAGS: &[(&str, &str)] = &[
     ("queue", "Produce and consume messages."),
     ("admin", "Manage queues, consumer groups and dead letters."),
     ("evidence", "Contracts, operations and their steps."),
+    ("kv", "Key-value state."),
     ("monitoring", "Health, metrics and traces."),
     ("auth", "The caller's identity."),
     ("console", "The queries of the web console."),
@@ -53,7 +54,7 @@ const TAGS: [(&str, &str); 7] = [
 const ERRORS: [(u16, &str, &str); 11] = [
     (400, "BadRequest", "The request is invalid. Nothing was changed."),
     (401, "Unauthorized", "The token is missing or invalid."),
-    (403, "Forbidden", "The caller or its browser origin lacks permission."),
+    (403, "Forbidden", "The caller or its browser origin lacks permission, or a memory limit is reached."),
     (404, "NotFound", "The named object does not exist."),
     (409, "Conflict", "The state forbids this. A reported result may still be recorded: read the operation."),
     (413, "TooLarge", "A name, message or body exceeds a size limit."),
@@ -214,7 +215,7 @@ fn document(routes: &[Route]) -> Value {
     let mut paths: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
     for route in routes {
         paths
-            .entry(route.path)
+            .entry(route.path.replace("{*", "{"))
             .or_default()
             .insert(route.method.to_ascii_lowercase(), schemas.operation(route));
     }
@@ -222,7 +223,7 @@ fn document(routes: &[Route]) -> Value {
     json!({
         "openapi": "3.1.0",
         "info": {"title": "Comb", "version": env!("CARGO_PKG_VERSION"), "description": DESCRIPTION, "license": license},
-        "tags": TAGS.map(|(name, description)| json!({"name": name, "description": description})),
+        "tags": TAGS.iter().map(|(name, description)| json!({"name": name, "description": description})).collect::<Value>(),
         "paths": paths,
         "components": schemas.components(),
     })

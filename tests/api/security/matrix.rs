@@ -28,6 +28,7 @@ fn cases(server: &Server, orders: &Fixture) -> Vec<Case> {
     for (pattern, methods) in server.get("", "/openapi.json")["paths"].as_object().unwrap() {
         let path = pattern
             .replace("{queue}", "orders")
+            .replace("{namespace}/{key}", "orders/order-4711")
             .replace("{group}", "billing")
             .replace("{partition}/{transaction}", &format!("{}/order-4711", orders.partition))
             .replace("{partition}", "eu")
@@ -92,6 +93,7 @@ fn every_route_checks_role_and_scope() {
                 let denial = (status == 403).then(|| text(&response["reason"]));
                 let names_queue = request.contains("/orders")
                     || request.contains("queue=orders")
+                    || (request.starts_with("POST") && request.contains("/kv"))
                     || body.to_string().contains("\"queue\":");
                 if !levels.contains(&level.as_str()) {
                     assert_eq!(denial.as_deref(), Some("role"), "{context}");

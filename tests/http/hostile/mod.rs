@@ -130,7 +130,7 @@ impl Bench {
                 self.fault(case, &answer, "refused, and something was stored");
             }
             let json: Option<Value> = serde_json::from_slice(&answer.body).ok();
-            let text = json.as_ref().and_then(|json| json["error"].as_str());
+            let text = json.as_ref().and_then(|json| json["detail"].as_str().or(json["error"].as_str()));
             if case.method != "HEAD" && text.is_none_or(str::is_empty) {
                 self.fault(case, &answer, "does not say why");
             }

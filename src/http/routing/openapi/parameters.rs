@@ -24,7 +24,10 @@ struct Parameter<'a> {
 pub(super) fn of(route: &Route, generator: &mut SchemaGenerator) -> Vec<Value> {
     let segments = route.path.split('/');
     let in_path = segments.clone().zip(segments.skip(1)).filter_map(|(parent, segment)| {
-        Some(to_value(&in_path(parent, segment.strip_prefix('{')?.strip_suffix('}')?)))
+        Some(to_value(&in_path(
+            parent,
+            segment.strip_prefix('{')?.strip_suffix('}')?.trim_start_matches('*'),
+        )))
     });
     let in_query = route.signature.queries.iter().flat_map(|query| in_query(route, &query(generator)));
     let ignored = route.signature.ignored_parameters.iter().map(|name| {
@@ -51,6 +54,11 @@ fn in_path<'a>(parent: &str, name: &'a str) -> Parameter<'a> {
         ("messages" | "traces", "partition") => ("The partition's id.", number, Some("17")),
         (_, "partition") => ("The partition's name.", text, Some("eu")),
         (_, "transaction") => ("The message's transaction id.", text, Some("order-4711")),
+        ("kv", "namespace") => {
+            let name = json_schema!({"type": "string", "pattern": "^[a-z0-9][a-z0-9._-]{0,63}$"});
+            ("The key's namespace.", name, Some("orders"))
+        }
+        (_, "key" | "timerKey") => ("The key, which may contain slashes.", text, Some("order-4711")),
         ("by-name", "name") => ("The trace name.", text, Some("customer-42")),
         ("lease", "id") => ("The `leaseId` of a pop.", uuid, None),
         ("dlq", "id") => ("The dead letter's id.", uuid, None),

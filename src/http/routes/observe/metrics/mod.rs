@@ -8,6 +8,7 @@ mod ephemeral;
 mod groups;
 mod page;
 mod prometheus;
+mod tables;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,0 +1,48 @@
+//! Frees expired entries in bounded steps. Reads hide them from the moment that they expire.
+
+use crate::broker::protocol::step::NoRoom;
+use crate::broker::staging::feature::Feature;
+use crate::broker::staging::{Staging, View};
+use crate::broker::state::journal::Journal;
+use crate::broker::state::rows::record_bytes;
+use crate::format::row::Space;
+use crate::types::LogTime;
+
+/// Maximum entries removed in one step.
+const BATCH: usize = 512;
+
+/// The pause after a sweep, so that a trickle of expiries does not cause one fsync each.
+const PAUSE_US: u64 = 100_000;
+
+pub(crate) struct KeyExpiry {
+    paused_until: LogTime,
+}
+
+impl Feature for KeyExpiry {
+    type Uses<'a> = ();
+
+    fn open(cx: View<'_>) -> KeyExpiry {
+        KeyExpiry { paused_until: cx.now }
+    }
+
+    fn due(&self, cx: View<'_>) -> Option<LogTime> {
+        Some(cx.next_row_deadline(Space::KeyValue)?.max(self.paused_until))
+    }
+
+    fn maintain(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<(), NoRoom> {
+        if cx.now < self.paused_until {
+            return Ok(());
+        }
+        for _ in 0..BATCH {
+            let first = cx.state.rows(Space::KeyValue).by_deadline().next();
+            let Some(row) = first.filter(|row| row.is_due(cx.moment())).cloned() else {
+                self.paused_until = LogTime(cx.now.0 + PAUSE_US);
+                break;
+            };
+            cx.room(record_bytes(row.key().len(), 0))?;
+            cx.remove_row(Space::KeyValue, row.key());
+            cx.meters.all.tables.expired_keys.add(1);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,47 @@
+//! Lists the namespaces that the caller may see.
+
+use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::staging::Staging;
+use crate::broker::staging::task::Task;
+use crate::broker::state::journal::Journal;
+use crate::broker::state::rows::Usage;
+use crate::format::row::Space;
+
+/// Maximum namespaces examined in one step.
+const SLICE: usize = 2048;
+
+pub(crate) struct ListNamespaces {
+    after: Vec<u8>,
+    limit: usize,
+    found: Vec<(String, Usage)>,
+}
+
+impl ListNamespaces {
+    pub(crate) fn new(after: &str, limit: usize) -> ListNamespaces {
+        ListNamespaces { after: after.into(), limit, found: Vec::new() }
+    }
+}
+
+impl Task for ListNamespaces {
+    type Output = Vec<(String, Usage)>;
+    type Uses<'a> = ();
+    const READ_ONLY: bool = true;
+
+    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
+        let after = std::mem::take(&mut self.after);
+        for (examined, (name, usage)) in cx.state.rows(Space::KeyValue).namespaces(&after).enumerate() {
+            let text = String::from_utf8_lossy(name);
+            if cx.sees(&text) {
+                self.found.push((text.into_owned(), usage));
+            }
+            if self.found.len() >= self.limit {
+                break;
+            }
+            if examined == SLICE {
+                self.after = name.into();
+                return Err(Block::Yield.into());
+            }
+        }
+        Ok(std::mem::take(&mut self.found))
+    }
+}

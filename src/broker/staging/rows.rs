@@ -1,0 +1,91 @@
+//! Stages rows and enforces the memory limits of their tables.
+
+use super::{Staging, View};
+use crate::broker::state::journal::Journal;
+use crate::broker::state::rows::{Row, RowLimits};
+use crate::engine::machine::Machine;
+use crate::format::row::{RowRecord, Space};
+use crate::meters::tables::TableMeters;
+use crate::types::LogTime;
+
+/// Deadlines are wall times, so a waiting storage thread checks this often whether the clock was set.
+const CLOCK_CHECK_US: u64 = 1_000_000;
+
+/// A write would exceed the memory limit of its table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the {table} table uses {used} bytes, and this write would exceed its limit of {limit}; nothing was changed: \
+     delete entries, or raise {table}.memory_bytes",
+    table = .space.name()
+)]
+pub(crate) struct TableFull {
+    pub(crate) space: Space,
+    pub(crate) used: u64,
+    pub(crate) limit: u64,
+}
+
+impl View<'_> {
+    /// When to look at the earliest deadline of a table again.
+    pub(in crate::broker) fn next_row_deadline(self, space: Space) -> Option<LogTime> {
+        let wait_us = self.state.rows(space).next_deadline()?.0.saturating_sub(self.moment().0);
+        Some(LogTime(self.now.0 + wait_us.min(CLOCK_CHECK_US)))
+    }
+}
+
+impl<J: Journal> Staging<'_, J> {
+    pub(in crate::broker) fn set_row_limits(&mut self, limits: RowLimits) {
+        self.state.row_tables.limits = limits;
+        for space in Space::ALL {
+            self.table_meters(*space).limit_bytes.set(limits.of(*space));
+            self.publish_table_size(*space);
+        }
+    }
+
+    /// Checks a write against the memory limit. A write that does not grow the table always passes.
+    pub(in crate::broker) fn check_row_memory(
+        &self,
+        space: Space,
+        added: u64,
+        freed: u64,
+    ) -> Result<(), TableFull> {
+        let (used, limit) = (self.state.rows(space).memory_bytes(), self.state.row_tables.limits.of(space));
+        if added <= freed || used + (added - freed) <= limit {
+            return Ok(());
+        }
+        self.table_meters(space).rejections.add(1);
+        Err(TableFull { space, used, limit })
+    }
+
+    /// Stages and applies a row. The caller has checked the memory limit and `Journal::fits`.
+    pub(in crate::broker) fn put_row(&mut self, space: Space, row: Row) {
+        self.journal.stage_row(&row.record(space));
+        self.state.store_row(space, row);
+        self.table_meters(space).writes.add(1);
+        self.publish_table_size(space);
+    }
+
+    /// Stages and applies the removal of a row, if it exists. The caller has checked `Journal::fits`.
+    pub(in crate::broker) fn remove_row(&mut self, space: Space, key: &[u8]) {
+        let (record, rows) = (RowRecord::remove(space, key), self.state.rows(space).len());
+        self.state.apply_row(&record);
+        if self.state.rows(space).len() < rows {
+            self.journal.stage_row(&record);
+            self.publish_table_size(space);
+        }
+    }
+
+    fn table_meters(&self, space: Space) -> &TableMeters {
+        let tables = &self.meters.all.tables;
+        match space {
+            Space::KeyValue => &tables.kv,
+            Space::Timers => &tables.timers,
+            Space::Streams => &tables.streams,
+        }
+    }
+
+    fn publish_table_size(&self, space: Space) {
+        let (meters, table) = (self.table_meters(space), self.state.rows(space));
+        meters.rows.set(table.len() as u64);
+        meters.memory_bytes.set(table.memory_bytes());
+    }
+}

@@ -1,0 +1,240 @@
+//! The wire form of one key-value operation, and its validation.
+
+use serde_json::value::RawValue;
+
+use super::{Origin, invalid};
+use crate::broker::kv::decimal::Decimal;
+use crate::broker::kv::{Action, Increment, Key, Op};
+use crate::service::error::clip;
+use crate::service::json::{Count, Items, Text, envelope, given};
+use crate::service::{Error, ErrorKind};
+
+const KEY_BYTES_MAX: usize = 512;
+const VALUE_BYTES_MAX: usize = 64 << 10;
+
+envelope!(
+    /// A key-value operation. A write needs either `ttlSeconds` or `forever`.
+    KvOperation {
+        /// What to do.
+        "op" op: Option<Text<'a>> [required] => {"enum": ["get", "getMany", "getPrefix", "put", "putIfAbsent", "delete", "incr", "check"]},
+        /// The namespace.
+        "ns" ns: Option<Text<'a>> [required] => {"pattern": "^[a-z0-9][a-z0-9._-]{0,63}$"},
+        /// 1 to 512 bytes without NUL. Not used by `getMany` and `getPrefix`.
+        "key" key: Option<Text<'a>>,
+        /// The keys of a `getMany`.
+        "keys" keys: Option<Items<Text<'a>>>,
+        /// The literal, non-empty prefix of a `getPrefix`.
+        "prefix" prefix: Option<Text<'a>>,
+        /// The `nextAfter` of the previous page.
+        "after" after: Option<Text<'a>>,
+        /// Rows per page: 100 by default, and clamped to the range from 1 to 1000.
+        "limit" limit: Option<i64>,
+        /// Leaves the values out of a page.
+        "keysOnly" keys_only: Option<bool>,
+        /// Any JSON value of up to 64 KiB, including null.
+        "value" value: &'a RawValue,
+        /// The lifetime. An `incr` applies it only when it creates the counter.
+        "ttlSeconds" ttl_seconds: Option<&'a RawValue> as Option<Count> => {"minimum": 1},
+        /// The key never expires.
+        "forever" forever: Option<bool>,
+        /// The version that the key must have; 0 if it must not exist.
+        "expect" expect: &'a RawValue as Count,
+        /// If this operation is not applied, nothing in the request is.
+        "required" required: Option<bool>,
+        /// What an `incr` adds.
+        "delta" delta: Option<&'a RawValue> as Option<f64>,
+        /// An `incr` is not applied if its result is lower.
+        "min" min: Option<&'a RawValue> as Option<f64>,
+        /// An `incr` is not applied if its result is higher.
+        "max" max: Option<&'a RawValue> as Option<f64>,
+        /// Rejected: there is only one tenant.
+        "tenant" tenant: Option<&'a RawValue> as (),
+        /// Rejected, like `tenant`.
+        "tenantId" tenant_id: Option<&'a RawValue> as (),
+    }
+);
+
+impl<'a> KvOperation<'a> {
+    /// An operation on one key.
+    pub(crate) fn on(op: &'a str, namespace: &'a str, key: &'a str) -> KvOperation<'a> {
+        let [op, ns, key] = [op, namespace, key].map(|text| Some(Some(Text(text.into()))));
+        KvOperation { op, ns, key, ..KvOperation::default() }
+    }
+
+    pub(super) fn namespace(&self) -> Result<&str, Error> {
+        let name = given(&self.ns).unwrap_or_default();
+        let is_allowed =
+            |(at, byte)| matches!((at, byte), (_, b'a'..=b'z' | b'0'..=b'9') | (1.., b'.' | b'_' | b'-'));
+        if (1..=64).contains(&name.len()) && name.bytes().enumerate().all(is_allowed) {
+            return Ok(name);
+        }
+        let text = format!(
+            "the namespace (ns) is {:?}; use 1 to 64 lower-case letters, digits, '.', '_' or '-', starting with a letter or digit",
+            clip(name, 100)
+        );
+        Err(invalid("kv_bad_namespace", text))
+    }
+
+    /// What the operation counts against the maximum number of keys in a request.
+    pub(super) fn key_count(&self, origin: Origin) -> usize {
+        match (given(&self.op), &self.keys) {
+            (Some("getMany"), Some(Some(keys))) => keys.0.len(),
+            (Some("getPrefix"), _) if origin != Origin::Transaction => self.page_size(),
+            _ => 1,
+        }
+    }
+
+    pub(super) fn validate(&self, namespace: &str, origin: Origin) -> Result<Op, Error> {
+        if self.tenant.flatten().or(self.tenant_id.flatten()).is_some() {
+            return Err(invalid(
+                "kv_tenant_not_an_input",
+                "a request cannot choose a tenant; remove tenant and tenantId",
+            ));
+        }
+        let bad_expect = |text| invalid("kv_bad_expect", text);
+        let action = match (given(&self.op).unwrap_or_default(), self.expected_version()?) {
+            ("getMany", _) => return self.get_many(namespace),
+            ("getPrefix", _) => return self.get_prefix(namespace, origin),
+            ("get", _) => Action::Get,
+            ("put", expect) => self.put(expect)?,
+            ("putIfAbsent", None | Some(0)) => self.put(Some(0))?,
+            ("putIfAbsent", _) => return Err(bad_expect("putIfAbsent cannot expect a version; use put")),
+            ("delete", expect) => Action::Delete { expect },
+            ("incr", None) => Action::Incr(Box::new(self.increment()?)),
+            ("incr", _) => {
+                return Err(bad_expect("incr does not take expect; use min and max, or add a check"));
+            }
+            ("check", Some(expect)) => Action::Check { expect },
+            ("check", None) => {
+                return Err(bad_expect("check needs expect: a version, or 0 for an absent key"));
+            }
+            (other, _) => {
+                let known = "get, getMany, getPrefix, put, putIfAbsent, delete, incr or check";
+                return Err(invalid("kv_unknown_op", format!("op is {:?}; use {known}", clip(other, 100))));
+            }
+        };
+        let key = checked_key(namespace, "key", given(&self.key).unwrap_or_default())?;
+        Ok(Op { key, action, required: self.required.flatten().unwrap_or(false) })
+    }
+
+    fn get_many(&self, namespace: &str) -> Result<Op, Error> {
+        let Some(Some(Items(names))) = &self.keys else {
+            return Err(invalid("kv_bad_request", "getMany needs keys, an array of strings"));
+        };
+        let keys = names.iter().map(|name| checked_key(namespace, "an element of keys", name.as_str()));
+        let mut keys = keys.collect::<Result<Vec<_>, _>>()?;
+        keys.sort_unstable();
+        keys.dedup();
+        Ok(Op { key: Key::new(namespace, ""), action: Action::GetMany(keys), required: false })
+    }
+
+    fn page_size(&self) -> usize {
+        self.limit.flatten().unwrap_or(100).clamp(1, 1000) as usize
+    }
+
+    fn get_prefix(&self, namespace: &str, origin: Origin) -> Result<Op, Error> {
+        let key = match (origin, given(&self.prefix)) {
+            (Origin::Transaction, _) => {
+                let text = "a transaction cannot scan a prefix; send getPrefix to POST /api/v1/kv";
+                return Err(invalid("kv_get_prefix_not_allowed_in_transaction", text));
+            }
+            (Origin::Call, None) => {
+                let text = "getPrefix needs a non-empty prefix; POST /api/v1/resources/kv/list lists a whole namespace";
+                return Err(invalid("kv_prefix_required", text));
+            }
+            (Origin::Listing, None) => Key::new(namespace, ""),
+            (_, Some(prefix)) => checked_key(namespace, "prefix", prefix)?,
+        };
+        let after = given(&self.after).map(|after| checked_key(namespace, "after", after)).transpose()?;
+        let keys_only = self.keys_only.flatten().unwrap_or(false);
+        Ok(Op {
+            key,
+            action: Action::GetPrefix { after, limit: self.page_size(), keys_only },
+            required: false,
+        })
+    }
+
+    fn put(&self, expect: Option<u64>) -> Result<Action, Error> {
+        let ttl_seconds = self.lifetime()?;
+        let json =
+            self.value.ok_or_else(|| invalid("kv_bad_request", "a put needs a value, which may be null"))?;
+        let mut value = json.get().as_bytes().to_vec();
+        if value.len() > VALUE_BYTES_MAX {
+            remove_whitespace(&mut value);
+        }
+        if value.len() > VALUE_BYTES_MAX {
+            let text =
+                format!("value has {} bytes, and the maximum is {VALUE_BYTES_MAX}; split it", value.len());
+            return Err(Error::new(ErrorKind::TooLarge, "kv_value_too_large", text));
+        }
+        Ok(Action::Put { value, ttl_seconds, expect })
+    }
+
+    fn increment(&self) -> Result<Increment, Error> {
+        let bad = |name| invalid("kv_bad_request", format!("{name} must be a number from -1.7e20 to 1.7e20"));
+        let number = |name, field: Option<Option<&RawValue>>| {
+            field
+                .flatten()
+                .map(|json| Decimal::parse(json.get().as_bytes()).ok_or_else(|| bad(name)))
+                .transpose()
+        };
+        Ok(Increment {
+            ttl_seconds: self.lifetime()?,
+            delta: number("delta", self.delta)?.ok_or_else(|| bad("delta"))?,
+            min: number("min", self.min)?,
+            max: number("max", self.max)?,
+        })
+    }
+
+    /// `None` is forever.
+    fn lifetime(&self) -> Result<Option<u64>, Error> {
+        match (self.ttl_seconds.flatten().map(whole_number), self.forever.flatten().unwrap_or(false)) {
+            (None, true) => Ok(None),
+            (Some(seconds @ Some(1..)), false) => Ok(seconds),
+            (Some(_), false) => {
+                Err(invalid("kv_bad_ttl", "ttlSeconds must be a whole number greater than 0"))
+            }
+            _ => Err(invalid(
+                "kv_expiry_not_specified",
+                "a write needs exactly one of ttlSeconds and forever: true",
+            )),
+        }
+    }
+
+    /// A null is rejected: it is usually a version that the client failed to read, and must not make the write unconditional.
+    fn expected_version(&self) -> Result<Option<u64>, Error> {
+        let bad = || {
+            invalid(
+                "kv_bad_expect",
+                "expect must be a version, or 0 for an absent key; omit it to write unconditionally",
+            )
+        };
+        self.expect.map(|json| whole_number(json).ok_or_else(bad)).transpose()
+    }
+}
+
+/// Also accepts forms such as `60.0` and `1.8e15`, from clients that have only floating-point numbers.
+fn whole_number(json: &RawValue) -> Option<u64> {
+    json.get().parse().ok().or_else(|| Decimal::parse(json.get().as_bytes())?.to_string().parse().ok())
+}
+
+fn checked_key(namespace: &str, field: &str, name: &str) -> Result<Key, Error> {
+    if name.len() > KEY_BYTES_MAX {
+        let text = format!("{field} has {} bytes, and the maximum is {KEY_BYTES_MAX}", name.len());
+        return Err(Error::new(ErrorKind::TooLarge, "kv_key_too_large", text));
+    }
+    if name.is_empty() || name.contains('\0') {
+        return Err(invalid("kv_bad_key", format!("{field} must be a non-empty string without NUL")));
+    }
+    Ok(Key::new(namespace, name))
+}
+
+/// Removes the white space between the tokens of valid JSON, and leaves numbers and escapes as they are.
+fn remove_whitespace(json: &mut Vec<u8>) {
+    let (mut in_string, mut is_escaped) = (false, false);
+    json.retain(|byte| {
+        in_string ^= *byte == b'"' && !is_escaped;
+        is_escaped = *byte == b'\\' && !is_escaped;
+        in_string || !byte.is_ascii_whitespace()
+    });
+}
