@@ -6,7 +6,10 @@
 # EXAMPLES_FROM selects the examples of another source tree; the daemon is always built from this one.
 tree="${EXAMPLES_FROM:-$root}"
 examples="$tree/examples"
-[ "$#" -gt 0 ] || set -- curl local_transaction outbox idempotent_provider blind_provider reproducible_work
+if [ "$#" -eq 0 ]; then
+    set -- curl local_transaction outbox idempotent_provider blind_provider reproducible_work
+    [ ! -f "$examples/key_value_effect.py" ] || set -- "$@" key_value_effect
+fi
 # The examples of the first release use the published client, and take the URL as an argument.
 if [ -d "$tree/tools/sdk/python" ]; then with_python "$tree/tools/sdk/python"; else with_python "queen-mq==2.6.0"; fi
 with_daemon

@@ -19,10 +19,12 @@ pub(crate) mod query;
 pub(crate) mod queue;
 pub(crate) mod reclaim;
 mod released;
+pub(crate) mod riders;
 pub(crate) mod rules;
 pub(crate) mod runtime;
 pub(crate) mod staging;
 pub mod state;
+pub(crate) mod timers;
 pub mod traces;
 
 #[doc(hidden)]

@@ -29,6 +29,7 @@ pub mod row;
 pub mod run;
 pub mod subscription;
 pub mod superblock;
+pub mod timer;
 pub mod trace;
 mod wire;
 pub(crate) mod zstd_frame;

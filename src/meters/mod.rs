@@ -13,6 +13,7 @@ pub mod history;
 mod policies;
 pub(crate) mod scrub;
 pub(crate) mod tables;
+pub(crate) mod timers;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -289,6 +290,7 @@ pub struct Meters {
     pub requests: Requests,
     pub(crate) policies: policies::PolicyMeters,
     pub(crate) scrub: scrub::ScrubMeters,
+    pub(crate) timers: timers::TimerMeters,
     pub(crate) tables: tables::Tables,
     /// Queues that history does not know of yet.
     /// Storage steps and index lookups.
@@ -318,6 +320,7 @@ impl Default for Meters {
             rolled_back: Number::default(),
             policies: policies::PolicyMeters::default(),
             scrub: scrub::ScrubMeters::default(),
+            timers: timers::TimerMeters::default(),
             tables: tables::Tables::default(),
             parked: Number::default(),
             unanswered: Number::default(),

@@ -24,12 +24,14 @@ pub(crate) mod lease;
 pub(crate) mod names;
 pub(crate) mod permissions;
 pub(crate) mod pop;
+pub(crate) mod positions;
 pub(crate) mod push;
 pub(crate) mod read;
 pub(crate) mod replay;
 mod resend;
 pub(crate) mod surveys;
 pub(crate) mod time;
+pub(crate) mod timers;
 pub(crate) mod transaction;
 
 use std::future::Future;

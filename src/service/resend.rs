@@ -16,6 +16,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::auth::QueueScope;
 use crate::broker::protocol::{BrokerError, TransactionReply};
+use crate::broker::riders::{RiderReply, Riders};
 use crate::broker::staging::backlog::BacklogFull;
 
 /// Maximum estimated memory of all kept attempts. The oldest are dropped first.
@@ -23,6 +24,8 @@ const MAX_BYTES: usize = 8 << 20;
 /// Estimated memory of an attempt without its results, and of one result.
 const ATTEMPT_BYTES: usize = 1024;
 const RESULT_BYTES: usize = 128;
+/// Estimated memory of a stored row that the result of a rider keeps alive.
+const ROW_BYTES: usize = 16 << 10;
 /// After this time, an identical request is no longer taken for a resend.
 const MAX_AGE: Duration = Duration::from_secs(600);
 /// A commit is published no later than the rollback that it causes, so this covers only the hand-over between tasks.
@@ -30,7 +33,7 @@ const HAND_OVER: Duration = Duration::from_millis(500);
 
 /// The result of a transaction that was submitted to storage.
 pub(super) type Outcome =
-    Pin<Box<dyn Future<Output = Result<Result<TransactionReply, BacklogFull>, BrokerError>> + Send>>;
+    Pin<Box<dyn Future<Output = Result<Result<RiderReply, BacklogFull>, BrokerError>> + Send>>;
 
 struct Attempt {
     digest: [u8; 32],
@@ -44,6 +47,15 @@ struct Attempt {
 #[derive(Default)]
 pub(super) struct TimedOutTransactions(Mutex<VecDeque<Attempt>>);
 
+/// Estimates the memory of a transaction's results.
+pub(super) fn result_bytes(results: usize, riders: &Riders) -> usize {
+    let timers = riders
+        .timers
+        .iter()
+        .map(|op| op.schedule.as_ref().map_or(ROW_BYTES, |new| new.message.entries.len()));
+    results * RESULT_BYTES + riders.kv.len() * ROW_BYTES + timers.sum::<usize>()
+}
+
 fn digest(scope: Option<&QueueScope>, body: &[u8]) -> [u8; 32] {
     Sha256::new()
         .chain_update(format!("{:?}", scope.map(QueueScope::patterns)))
@@ -53,17 +65,17 @@ fn digest(scope: Option<&QueueScope>, body: &[u8]) -> [u8; 32] {
 }
 
 impl TimedOutTransactions {
-    /// Keeps an attempt with this many results. `push_ids` are the transaction ids of its pushes: generated ones differ
+    /// Keeps an attempt whose results take this much memory. `push_ids` are the transaction ids of its pushes: generated ones differ
     /// between attempts.
     pub(super) fn keep(
         &self,
         scope: Option<&QueueScope>,
         body: &[u8],
         outcome: Outcome,
-        results: usize,
+        result_bytes: usize,
         push_ids: Vec<String>,
     ) {
-        let bytes = ATTEMPT_BYTES + results * RESULT_BYTES + push_ids.iter().map(String::len).sum::<usize>();
+        let bytes = ATTEMPT_BYTES + result_bytes + push_ids.iter().map(String::len).sum::<usize>();
         if bytes > MAX_BYTES {
             return;
         }
@@ -83,14 +95,14 @@ impl TimedOutTransactions {
         &self,
         scope: Option<&QueueScope>,
         body: &[u8],
-    ) -> Option<(TransactionReply, Vec<String>)> {
+    ) -> Option<(RiderReply, Vec<String>)> {
         if self.recent().is_empty() {
             return None;
         }
         let (digest, deadline) = (digest(scope, body), Instant::now() + HAND_OVER);
         loop {
             let attempt = self.take(digest)?;
-            if let Ok(Ok(Ok(reply @ TransactionReply::Committed { .. }))) =
+            if let Ok(Ok(Ok(reply @ Ok((TransactionReply::Committed { .. }, _))))) =
                 timeout_at(deadline, attempt.outcome).await
             {
                 return Some((reply, attempt.push_ids));
@@ -122,7 +134,7 @@ mod tests {
         let kept = TimedOutTransactions::default();
         for body in [b"old", b"new"] {
             let reply = TransactionReply::Committed { acks: vec![], pushes: vec![], steps: vec![] };
-            kept.keep(None, body, Box::pin(async { Ok(Ok(reply)) }), MAX_BYTES / RESULT_BYTES / 2, vec![]);
+            kept.keep(None, body, Box::pin(async { Ok(Ok(Ok((reply, None)))) }), MAX_BYTES / 2, vec![]);
         }
         assert!(kept.take_committed(None, b"old").await.is_none());
         assert!(kept.take_committed(None, b"new").await.is_some());

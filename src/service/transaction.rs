@@ -1,13 +1,14 @@
-//! Commits pushes, acks and evidence steps atomically.
+//! Commits pushes, acks, evidence steps and riders atomically.
 
 use super::ack::AckSource;
 use super::batch::{Place, PushBatch};
 use super::names::check_names;
 use super::permissions::decided_operation;
-use super::resend::Outcome;
+use super::resend::{Outcome, result_bytes};
 use super::{Error, Service};
 use crate::broker::protocol::evidence::StepRequest;
 use crate::broker::protocol::{Reference, RollbackReason, Transaction, TransactionAck, TransactionReply};
+use crate::broker::riders::{RiderReply, RiderTransaction, Riders};
 use crate::types::LeaseId;
 
 /// Collects and validates the parts of a transaction.
@@ -49,36 +50,57 @@ impl<'a> TransactionBatch<'a> {
         Ok(())
     }
 
-    /// Runs the transaction, and returns its result and the places of its pushes.
-    ///
-    /// `identity` is equal for a transaction and its resend. If this one rolls back because an identical one timed out and then
-    /// committed, the result and the ids are those of the earlier one.
+    /// Like `commit_with`, without riders.
     pub(crate) async fn commit<I: AsRef<[u8]>>(
         self,
         identity: impl FnOnce() -> I,
     ) -> Result<(TransactionReply, Vec<Place<'a>>), Error> {
+        let (Ok((reply, _)), places) = self.commit_with(Riders::default(), identity).await? else {
+            unreachable!("there is no rider to reject it")
+        };
+        Ok((reply, places))
+    }
+
+    /// Runs the transaction, and returns its result and the places of its pushes.
+    ///
+    /// `identity` is equal for a transaction and its resend. If this one rolls back because an identical one timed out and then
+    /// committed, the result and the ids are those of the earlier one.
+    pub(crate) async fn commit_with<I: AsRef<[u8]>>(
+        self,
+        riders: Riders,
+        identity: impl FnOnce() -> I,
+    ) -> Result<(RiderReply, Vec<Place<'a>>), Error> {
         let TransactionBatch { service, pushes, mut steps, required, acks, delays } = self;
         service.check_decisions(steps.iter_mut().filter_map(decided_operation).collect()).await?;
         // The result of a timed-out attempt goes only to a caller with the same scope.
         let scope = service.scope();
         let (pushes, mut places) = pushes.finish();
-        let results = acks.len() + places.len() + steps.len();
+        let results = acks.len() + places.len() + steps.len() + riders.count();
         if results == 0 {
-            return Err(Error::bad_request("the transaction is empty: it needs a push, an ack or a step"));
+            return Err(Error::bad_request(
+                "the transaction is empty: it needs a push, an ack, a step, or an entry in kv, timers or positions",
+            ));
         }
-        let (handle, transaction) =
+        let result_bytes = result_bytes(results, &riders);
+        let (handle, mut transaction) =
             (service.handle()?.clone(), Transaction { acks, pushes, required, steps });
-        let mut outcome: Outcome =
-            Box::pin(async move { handle.transaction_checked(transaction, &delays).await });
+        let mut outcome: Outcome = if riders.count() == 0 {
+            Box::pin(async move {
+                Ok(handle.transaction_checked(transaction, &delays).await?.map(|reply| Ok((reply, None))))
+            })
+        } else {
+            handle.deliveries().locate(transaction.acks.iter_mut().map(|ack| &mut ack.item));
+            Box::pin(async move { handle.run(RiderTransaction::new(transaction, &delays, riders)).await })
+        };
         let reply = match service.timed(&service.meters().requests.ack_us, &mut outcome).await {
             Err(error) if error.is_timeout() => {
                 let push_ids = places.iter().map(|place| place.transaction_id.to_string()).collect();
-                service.timed_out.keep(scope, identity().as_ref(), outcome, results, push_ids);
+                service.timed_out.keep(scope, identity().as_ref(), outcome, result_bytes, push_ids);
                 return Err(error);
             }
             reply => reply??,
         };
-        if matches!(reply, TransactionReply::RolledBack { .. })
+        if !matches!(reply, Ok((TransactionReply::Committed { .. }, _)))
             && let Some((committed, push_ids)) =
                 service.timed_out.take_committed(scope, identity().as_ref()).await
         {

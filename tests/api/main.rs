@@ -15,4 +15,5 @@ mod reads;
 mod reference;
 mod sealed;
 mod security;
+mod timers;
 mod traces;

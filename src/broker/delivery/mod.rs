@@ -13,6 +13,7 @@ pub(super) mod metering;
 mod parked;
 pub(crate) mod poison;
 mod pop;
+pub(crate) mod positions;
 mod read_ahead;
 pub(super) mod ready;
 pub(crate) mod registration;

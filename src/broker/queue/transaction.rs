@@ -9,10 +9,13 @@
 //!
 //! Must not: keep what was decided while a bundle waits; it is decided again.
 
+pub(crate) mod rider;
+
 use std::sync::Arc;
 
 use hashbrown::HashMap;
 
+use self::rider::{Decided, Footprint, Rider};
 use super::backpressure::admit_pushes;
 use super::metering::count_transaction;
 use super::push::{PushPlan, plan_push, refuse_names, stage_push};
@@ -135,6 +138,19 @@ pub(in crate::broker) fn transaction(
     retention: &mut Retention,
     work: &mut TransactionWork,
 ) -> Result<TransactionReply, Interrupt> {
+    let Ok((reply, _)) = transaction_with(cx, dispatcher, keeper, retention, work, ())?;
+    Ok(reply)
+}
+
+/// Runs a transaction and a rider as one unit.
+pub(in crate::broker) fn transaction_with<R: Rider>(
+    cx: &mut Staging<'_, impl Journal>,
+    dispatcher: &mut Dispatcher,
+    keeper: &mut EvidenceKeeper,
+    retention: &mut Retention,
+    work: &mut TransactionWork,
+    rider: R,
+) -> Result<Decided<R::Output, R::Rejection>, Interrupt> {
     let TransactionWork { transaction, groups, malformed } = work;
     cx.encrypt_overtaken(&mut transaction.pushes)?;
     let ack_of = |group: &AckGroup| transaction.acks.get(*group.items.first()?);
@@ -144,12 +160,21 @@ pub(in crate::broker) fn transaction(
         None => plan_transaction(cx, keeper, transaction, groups),
     };
     let planned = planned.and_then(|planned| {
-        let moved = planned.acks.iter().map(|plan| (plan.key(), plan.state().next));
-        admit_pushes(cx, keeper, retention, &transaction.pushes, moved)?;
-        Ok(planned)
+        let cursors = planned.acks.iter().map(|plan| (plan.key(), plan.state().next)).collect();
+        let mut footprint = Footprint { cursors, ..Footprint::default() };
+        let rider_plan = rider.plan(cx, &mut footprint)?;
+        if rider_plan.is_ok() {
+            check_capacity(cx, transaction, &planned, &footprint)?;
+            admit_pushes(cx, keeper, retention, &transaction.pushes, footprint.cursors)?;
+        }
+        Ok((planned, rider_plan))
     });
-    let Planned { steps, mut acks, pushes } = match planned {
-        Ok(plans) => plans,
+    let (Planned { steps, mut acks, pushes }, rider_plan) = match planned {
+        Ok((planned, Ok(rider_plan))) => (planned, rider_plan),
+        Ok((_, Err(rejection))) => {
+            cx.meters.all.rolled_back.add(1);
+            return Ok(Err(rejection));
+        }
         Err(Abort::Interrupted(blocked @ Interrupt::Blocked(_))) => return Err(blocked),
         Err(abort) => {
             record_rolled_back_acks(cx, keeper, transaction, groups)?;
@@ -161,7 +186,7 @@ pub(in crate::broker) fn transaction(
                     {
                         cx.count_rejected_acks(partition, &ack.group, 1);
                     }
-                    Ok(TransactionReply::RolledBack { reason, error })
+                    Ok(Ok((TransactionReply::RolledBack { reason, error }, None)))
                 }
                 Abort::Interrupted(interrupt) => Err(interrupt),
             };
@@ -191,7 +216,8 @@ pub(in crate::broker) fn transaction(
         |item| transaction.acks.get(item).map(|ack| ack.item.status),
         (&transaction.pushes, &push_verdicts),
     );
-    Ok(TransactionReply::Committed { acks: ack_verdicts, pushes: push_verdicts, steps })
+    let reply = TransactionReply::Committed { acks: ack_verdicts, pushes: push_verdicts, steps };
+    Ok(Ok((reply, Some(rider.stage(cx, rider_plan)))))
 }
 
 fn plan_transaction<'a>(
@@ -207,7 +233,6 @@ fn plan_transaction<'a>(
     let steps = plan_steps(cx, keeper, transaction)?;
     let acks = plan_acks(cx, keeper, transaction, groups, &steps)?;
     let mut pushes = Vec::with_capacity(transaction.pushes.len());
-    let (mut run_bytes, mut delta_bytes, mut stores) = (0, 0, false);
     let mut asked = Vec::new();
     for group in &transaction.pushes {
         let mut plan = plan_push(cx, group);
@@ -222,14 +247,28 @@ fn plan_transaction<'a>(
             );
             return Err(rolled_back(RollbackReason::Duplicate, &why));
         }
-        stores |= !plan.idle();
-        pushes.push((plan, group));
+        pushes.push(plan);
     }
     if !asked.is_empty() {
         return Err(Block::Index(asked).into());
     }
-    let costs =
-        acks.iter().map(|plan| plan.cost()).chain(pushes.iter().map(|(plan, group)| plan.cost(group)));
+    Ok(Planned { steps, acks, pushes })
+}
+
+/// Checks that the whole transaction fits the open commit.
+fn check_capacity(
+    cx: &Staging<'_, impl Journal>,
+    transaction: &Transaction,
+    Planned { steps, acks, pushes }: &Planned<'_>,
+    rider: &Footprint,
+) -> Result<(), Abort> {
+    if rider.adds_data {
+        cx.reserve(0)?;
+    }
+    let stores = pushes.iter().any(|plan| !plan.idle());
+    let (mut run_bytes, mut delta_bytes) = (0, rider.record_bytes);
+    let pushes = pushes.iter().zip(&transaction.pushes);
+    let costs = acks.iter().map(|plan| plan.cost()).chain(pushes.map(|(plan, group)| plan.cost(group)));
     for (run, delta) in costs {
         run_bytes += run;
         delta_bytes += delta;
@@ -252,7 +291,7 @@ fn plan_transaction<'a>(
             }
         }
     }
-    Ok(Planned { steps, acks, pushes: pushes.into_iter().map(|(plan, _)| plan).collect() })
+    Ok(())
 }
 
 /// Takes steps one on the other; operations as they leave them.

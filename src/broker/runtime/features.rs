@@ -12,6 +12,7 @@ use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::feature::{Feature, Registered, Uses};
 use crate::broker::staging::{Staging, View};
 use crate::broker::state::journal::Journal;
+use crate::broker::timers::Timers;
 use crate::types::LogTime;
 
 macro_rules! features {
@@ -63,6 +64,7 @@ macro_rules! features {
 features! {
     dispatcher: Dispatcher,
     fetches: Waiting,
+    timers: Timers,
     retention: Retention,
     traces: TraceExpiry,
     keeper: EvidenceKeeper,

@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-use super::Staging;
+use super::{Staging, View};
 use crate::broker::state::State;
 use crate::broker::state::journal::Journal;
 use crate::io::Clock;
@@ -31,6 +31,13 @@ impl Stamps {
         };
         self.wall.set((now, wall));
         wall.max(WallTime(state.last_stamp.0 + 1))
+    }
+}
+
+impl View<'_> {
+    /// For a feature that keeps its own time.
+    pub(in crate::broker) fn clock(&self) -> &Clock {
+        &self.stamps.clock
     }
 }
 

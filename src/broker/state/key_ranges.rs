@@ -7,6 +7,8 @@ use super::State;
 use crate::format::attribute::encryption::KeyChange;
 use crate::format::attribute::{Key, Owner};
 use crate::format::envelope::KeyId;
+use crate::format::row::Space;
+use crate::format::timer::Timer;
 use crate::types::{Offset, PartitionId};
 
 /// The attribute key of a `KeyChange`.
@@ -37,8 +39,8 @@ impl State {
         })
     }
 
-    /// The number of retained messages, dead letters and parked messages by encryption key and queue name.
-    /// It visits every partition.
+    /// The number of retained messages, dead letters, parked messages and timers by encryption key and queue name.
+    /// It visits every partition and timer.
     #[must_use]
     pub fn encrypted_messages(&self) -> BTreeMap<(KeyId, &str), u64> {
         let mut counts = BTreeMap::new();
@@ -51,6 +53,13 @@ impl State {
                     Some(_) => self.copies.range((id, start)..(id, end)).count() as u64,
                     None => end.0 - start.0,
                 };
+            }
+        }
+        for row in self.rows(Space::Timers).scan(&[], None) {
+            if let Ok(timer) = Timer::decode(row.key(), row.value())
+                && let Some(key) = KeyId::of_entries(timer.entry)
+            {
+                *counts.entry((key, timer.queue)).or_default() += 1;
             }
         }
         counts.retain(|_, count| *count > 0);

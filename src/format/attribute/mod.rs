@@ -8,7 +8,9 @@ pub(crate) mod delivery;
 pub(crate) mod encryption;
 pub(crate) mod ephemeral;
 pub(crate) mod lost_interval;
+pub(crate) mod position;
 pub mod timeline;
+pub(crate) mod timer_clock;
 
 pub(crate) mod policy;
 
@@ -34,6 +36,8 @@ const KINDS: &[Kind] = &[
     Kind::of::<delivery::Downtime>(),
     Kind::of::<encryption::KeyChange>(),
     Kind::of::<encryption::KeyRequired>(),
+    Kind::of::<timer_clock::ClockAnchor>(),
+    Kind::of::<position::PositionMetadata>(),
     Kind::of::<ephemeral::Declaration>(),
     #[cfg(test)]
     Kind::of::<tests::Label>(),

@@ -1,8 +1,11 @@
 //! Describes a requested change. Only names that the route documents are copied, and text only from listed fields, so
 //! that payloads, tokens and free text stay out of the log.
 
+use std::collections::BTreeMap;
+
 use serde_json::{Map, Value};
 
+use crate::broker::delivery::positions::Position;
 use crate::http::codec::query::Query;
 use crate::http::routing::{Request, Route};
 use crate::service::error::clip;
@@ -85,6 +88,20 @@ impl Change {
                 .collect(),
             step: Some(index),
         }
+    }
+
+    /// One change per queue and consumer group.
+    pub(super) fn of_positions(positions: &[Position]) -> impl Iterator<Item = Change> {
+        let mut counts: BTreeMap<_, usize> = BTreeMap::new();
+        positions
+            .iter()
+            .for_each(|position| *counts.entry((&position.queue, &position.group)).or_default() += 1);
+        counts.into_iter().map(|((queue, group), count)| Change {
+            action: "group.seek".to_owned(),
+            target: Map::from_iter([("queue".to_owned(), text(queue)), ("group".to_owned(), text(group))]),
+            parameters: Map::from_iter([("positions".to_owned(), count.into())]),
+            step: None,
+        })
     }
 
     /// The body names the target only if the head does not: in a replay, its `queue` is the destination.

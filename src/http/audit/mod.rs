@@ -18,6 +18,7 @@ use self::change::{Change, text};
 use self::log::AuditLog;
 use super::routing::{ApiError, Request};
 use super::server::body::Answer;
+use crate::broker::delivery::positions::Position;
 use crate::service::evidence::steps::EvidenceStep;
 use crate::service::json::Items;
 
@@ -129,14 +130,23 @@ impl Request {
         &self,
         steps: &Option<Option<Items<EvidenceStep<'_>>>>,
     ) -> Result<(), ApiError> {
-        let Some(Some(Items(steps))) = steps else { return Ok(()) };
+        self.audit_transaction(steps, &[])
+    }
+
+    /// Like `audit_decisions`, and audits positions as seeks.
+    pub(super) fn audit_transaction(
+        &self,
+        steps: &Option<Option<Items<EvidenceStep<'_>>>>,
+        positions: &[Position],
+    ) -> Result<(), ApiError> {
+        let steps = steps.iter().flatten().flat_map(|Items(steps)| steps);
         // A longer list is rejected.
-        let steps = steps.iter().take(self.app.config.limits.pop_batch_max as usize);
+        let steps = steps.take(self.app.config.limits.pop_batch_max as usize);
         let decisions = steps.enumerate().filter_map(|(index, asked)| {
             let (step, operation, outcome) = asked.summary()?;
             (!rules::WORKER_STEPS.contains(&step)).then(|| Change::of_step(index, step, operation, outcome))
         });
-        self.open_entry(decisions.collect())
+        self.open_entry(decisions.chain(Change::of_positions(positions)).collect())
     }
 
     fn open_entry(&self, changes: Vec<Change>) -> Result<(), ApiError> {

@@ -14,6 +14,8 @@ const EXEMPT: &[&str] = &[
     "POST ack-and-pop/queue/{queue}/partition/{partition}",
     "POST lease/{id}/extend",
     "POST transaction",
+    "POST timers",
+    "DELETE timers/{queue}/{*timerKey}",
     "POST kv",
     "PUT kv/{namespace}/{*key}",
     "DELETE kv/{namespace}/{*key}",

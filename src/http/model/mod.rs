@@ -12,6 +12,7 @@ pub(crate) mod node;
 pub(crate) mod queue;
 pub(crate) mod rendered;
 pub(crate) mod resources;
+pub(crate) mod timers;
 
 use schemars::JsonSchema;
 use serde::Serialize;

@@ -8,8 +8,10 @@ use serde_json::Value;
 
 use super::PageInfo;
 use super::dead_letters::DeadLetterFields;
+use super::kv::{KvPrecondition, KvResult};
 use super::messages::{ListedMessageFields, MessageDetailFields, MessagePageInfo, TraceFields};
 use super::queue::{PopFailure, TransactionOutcome};
+use super::timers::TimerResult;
 use crate::service::evidence::model::{OperationState, Progress, StepResponse, StepResult};
 use crate::service::json::schema::{ExactTimestamp, Timestamp};
 
@@ -124,9 +126,38 @@ pub(crate) struct AckResult {
 #[derive(JsonSchema)]
 pub(crate) struct TransactionResponse {
     #[serde(flatten)]
-    outcome: TransactionOutcome<'static, Vec<TransactionResult>>,
+    outcome: TransactionOutcome<'static, Vec<TransactionElement>>,
+    #[serde(flatten)]
+    precondition: Option<KvPrecondition>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     steps: Vec<StepResult>,
+}
+
+/// An element of a transaction's `results`.
+#[derive(JsonSchema)]
+#[serde(untagged)]
+pub(crate) enum TransactionElement {
+    Operation(Box<TransactionResult>),
+    Rider(Box<RiderResult>),
+}
+
+/// The result of an entry of `kv`, `timers` or `positions`. `type` selects the fields that apply.
+#[derive(JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct RiderResult {
+    index: u64,
+    #[serde(rename = "type")]
+    #[schemars(extend("enum" = ["kv", "timer", "position"]))]
+    kind: String,
+    /// The entry's index in its own list.
+    op_index: u64,
+    /// Present for a position.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    success: Option<bool>,
+    #[serde(flatten)]
+    kv: Option<KvResult>,
+    #[serde(flatten)]
+    timer: Option<TimerResult<'static>>,
 }
 
 /// The result of one ack or pushed message in a transaction.
@@ -286,6 +317,12 @@ pub(crate) struct ErrorDetails {
     horizon_seconds: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     redelivery_seconds: Option<u64>,
+    /// Present if a transaction has an invalid rider.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    transaction_id: Option<String>,
+    /// Empty, if a transaction has an invalid rider.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    results: Option<Vec<TransactionElement>>,
     /// The operation after a rejected step.
     #[serde(skip_serializing_if = "Option::is_none")]
     operation: Option<StepResponse>,

@@ -8,12 +8,14 @@ mod evidence;
 mod kv;
 pub(crate) mod observe;
 pub(crate) mod queue;
+mod timers;
 
 use super::routing::{Route, openapi};
 
 pub(super) fn all() -> Vec<Route> {
     [
         ("queue", queue::routes()),
+        ("timers", timers::routes()),
         ("admin", admin::routes()),
         ("monitoring", observe::routes()),
         ("evidence", evidence::routes()),

@@ -44,6 +44,7 @@ const TAGS: &[(&str, &str)] = &[
     ("admin", "Manage queues, consumer groups and dead letters."),
     ("evidence", "Contracts, operations and their steps."),
     ("kv", "Key-value state."),
+    ("timers", "Messages that are appended after a delay."),
     ("ephemeral", "Queues that keep their messages only in memory."),
     ("monitoring", "Health, metrics and traces."),
     ("auth", "The caller's identity."),

@@ -7,6 +7,7 @@ mod keys;
 mod matrix;
 mod owners;
 mod reconcile;
+mod riders;
 mod scopes;
 mod tls;
 mod tokens;

@@ -1,6 +1,8 @@
 //! `POST /api/v1/transaction`: acks and pushes that stand or fall together.
 
-use hyper::StatusCode;
+mod riders;
+
+use hyper::{Response, StatusCode};
 use serde_json::value::RawValue;
 
 use super::ack::{Acknowledgement, put_error};
@@ -13,6 +15,7 @@ use crate::http::codec::response::{Reply, json_response, json_value};
 use crate::http::model::queue::{TransactionCounts, TransactionOutcome};
 use crate::http::model::rendered::TransactionResponse;
 use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
+use crate::http::server::body::Answer;
 use crate::service::ack::AckSource as _;
 use crate::service::batch::Place;
 use crate::service::error::clip;
@@ -22,8 +25,11 @@ use crate::service::json::schema::NumberOrDuration;
 use crate::service::json::{
     Items, Text, envelope, given, parse, put_flag, put_json, put_number, put_text, put_uuid,
 };
+use crate::service::kv::KvOperation;
 use crate::service::names::lease_reference;
+use crate::service::positions::PositionOperation;
 use crate::service::push::verdict;
+use crate::service::timers::TimerOperation;
 use crate::service::transaction::{TransactionBatch, rollback_code};
 use crate::types::QUEUE_MODE_GROUP;
 
@@ -31,7 +37,7 @@ pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::post("/api/v1/transaction", Level::ReadWrite, transaction)
             .id("transaction")
-            .summary("Commit pushes and acks atomically")
+            .summary("Commit pushes, acks, state and timers atomically")
             .body::<TransactionRequest>()
             .returns::<TransactionResponse>()
             .example_body(TRANSACTION_EXAMPLE)
@@ -46,18 +52,18 @@ const TRANSACTION_EXAMPLE: &str = r#"{"operations":[{"type":"push","items":[{"qu
     "requiredLeases":["0193aaaa-0000-7000-8000-000000000001"]}"#;
 
 envelope!(
-    /// Pushes, acks and evidence steps that commit together or not at all.
+    /// Changes that commit together or not at all.
     strict TransactionRequest {
         /// The pushes and acks.
         "operations" operations: Option<Items<TransactionOperation<'a>>>,
         /// Leases that must still be valid.
         "requiredLeases" required: Option<Items<Option<Text<'a>>>>,
-        /// Not supported: must be empty.
-        "kv" kv: Option<Items<&'a RawValue>> => {"maxItems": 0},
-        /// Not supported: must be empty.
-        "timers" timers: Option<Items<&'a RawValue>> => {"maxItems": 0},
-        /// Not supported: must be empty.
-        "positions" positions: Option<Items<&'a RawValue>> => {"maxItems": 0},
+        /// Key-value operations, except `getPrefix`.
+        "kv" kv: Option<Items<KvOperation<'a>>> => {"maxItems": 64},
+        /// Timers to schedule or cancel.
+        "timers" timers: Option<Items<&'a RawValue>> as Option<Items<TimerOperation<'a>>> => {"maxItems": 4096},
+        /// Cursors to move, after the acks.
+        "positions" positions: Option<Items<&'a RawValue>> as Option<Items<PositionOperation<'a>>> => {"maxItems": 16384},
         /// Evidence steps to commit with the operations.
         "steps" steps: Option<Items<EvidenceStep<'a>>>,
     }
@@ -134,7 +140,7 @@ impl<'a> TransactionOperation<'a> {
                 },
             )),
             Some(other) => Err(ApiError::bad_request(format!(
-                "operations[{index}]: type is {:?}, it must be push or ack",
+                "operations[{index}]: type is {:?}, it must be push or ack; kv, timers and positions are top-level fields",
                 clip(other, 100)
             ))),
             None => Err(ApiError::bad_body(format!(
@@ -159,13 +165,8 @@ async fn transaction(request: &mut Request) -> Reply {
         Some(packed) if packed.head.is_empty() => TransactionRequest::default(),
         Some(packed) => parse(&packed.head, limits.json_depth, "transaction")?,
     };
-    for (name, rider) in [("kv", &body.kv), ("timers", &body.timers), ("positions", &body.positions)] {
-        if rider.as_ref().and_then(Option::as_ref).is_some_and(|Items(rider)| !rider.is_empty()) {
-            return Err(ApiError::bad_request(format!(
-                "{name} is not supported in a transaction by this broker"
-            )));
-        }
-    }
+    let own_id = handle.ids().message_id().text();
+    let (riders, sent) = riders::read(app, &body).map_err(|error| riders::invalid(&own_id, error))?;
     let mut steps = Vec::new();
     for (index, operation) in body.operations.flatten().unwrap_or_default().0.into_iter().enumerate() {
         steps.push(operation.step(index)?);
@@ -196,7 +197,7 @@ async fn transaction(request: &mut Request) -> Reply {
     if let Some(packed) = &packed {
         packed.section.each(|part, at| batch.pushes.take(part, at))?;
     }
-    request.audit_decisions(&body.steps)?;
+    request.audit_transaction(&body.steps, &riders.positions)?;
     batch.steps = requests(&body.steps.flatten().unwrap_or_default(), limits)?;
     let required = body.required.flatten().unwrap_or_default().0;
     batch.required = required
@@ -207,28 +208,38 @@ async fn transaction(request: &mut Request) -> Reply {
             Some(text) => lease_reference(Some(text.as_str())),
         })
         .collect();
-    let own_id = handle.ids().message_id().text();
-    let (reply, places) = batch.commit(|| &received.bytes).await?;
+    let (reply, places) = batch.commit_with(riders, || &received.bytes).await?;
+    let operations = places.len() + steps.iter().filter(|step| matches!(step, Step::Ack(..))).count();
+    let (reply, rider_results) = match reply {
+        Ok((reply, None)) => (reply, Vec::new()),
+        Ok((reply, Some(results))) => (reply, riders::results(&sent, &results, operations)?),
+        Err(rejection) => return riders::rejected(&own_id, operations, rejection),
+    };
     let out = match reply {
         TransactionReply::Committed { acks, pushes, steps: _ }
-            if packed.as_ref().is_some_and(|packed| packed.short) =>
+            if rider_results.is_empty() && packed.as_ref().is_some_and(|packed| packed.short) =>
         {
             counted(&own_id, &places, &acks, &pushes)?
         }
         TransactionReply::Committed { acks, pushes, steps: taken } => {
-            committed(&own_id, &steps, &places, &acks, &pushes, &taken)?
+            committed(&own_id, &steps, &places, &acks, &pushes, &taken, &rider_results)?
         }
         TransactionReply::RolledBack { reason, error } => {
-            return Ok(json_value(&TransactionOutcome {
-                transaction_id: &own_id,
-                success: false,
-                reason: Some(rollback_code(reason)),
-                error: Some(error),
-                results: [(); 0],
-            }));
+            return Ok(rolled_back(&own_id, rollback_code(reason), error));
         }
     };
     Ok(json_response(StatusCode::OK, out))
+}
+
+fn rolled_back(own_id: &str, reason: &'static str, error: String) -> Response<Answer> {
+    let (reason, error) = (Some(reason), Some(error));
+    json_value(&TransactionOutcome {
+        transaction_id: own_id,
+        success: false,
+        reason,
+        error,
+        results: [(); 0],
+    })
 }
 
 /// The results of pushes and acks as counts; `duplicate` are those of the pushed that repeat another of the bundle.
@@ -262,6 +273,7 @@ fn committed(
     acks: &[AckVerdict],
     pushes: &[Vec<PushVerdict>],
     taken: &[StepVerdict],
+    rider_results: &[u8],
 ) -> Result<Vec<u8>, ApiError> {
     let mut out = b"{\"transactionId\":".to_vec();
     put_text(&mut out, own_id);
@@ -292,6 +304,10 @@ fn committed(
     for place in places {
         put_pushed(&mut out, &mut index, place, verdict(pushes, place)?);
     }
+    if index > 0 && !rider_results.is_empty() {
+        out.push(b',');
+    }
+    out.extend_from_slice(rider_results);
     out.push(b']');
     if !taken.is_empty() {
         out.extend_from_slice(b",\"steps\":");

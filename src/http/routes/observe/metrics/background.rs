@@ -1,10 +1,11 @@
-//! Metrics of the scrub and of the audit log.
+//! Metrics of timers, the scrub and the audit log.
 
 use super::page::{Page, by};
 use crate::http::audit::log::AuditLog;
 use crate::meters::Meters;
 
 pub(super) fn write(page: &mut Page, meters: &Meters) {
+    super::timers::write(page, &meters.timers);
     let scrub = &meters.scrub;
     if scrub.enabled.get() > 0 {
         page.gauge(

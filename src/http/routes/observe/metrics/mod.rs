@@ -9,6 +9,7 @@ mod groups;
 mod page;
 mod prometheus;
 mod tables;
+mod timers;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,0 +1,188 @@
+//! Sets cursors to numeric offsets as a part of a transaction.
+//!
+//! Invariant: under a contract, a position never moves a cursor further than the transaction's own acks do.
+
+use hashbrown::HashMap;
+
+use super::Dispatcher;
+use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::protocol::step::Block;
+use crate::broker::staging::Staging;
+use crate::broker::state::cursors::CursorKey;
+use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::{Group, Partition};
+use crate::format::attribute::Owner;
+use crate::format::attribute::position::PositionMetadata;
+use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, GroupDef, StartPolicy};
+use crate::index::{Found, Lookup};
+use crate::types::{GroupId, Offset, PartitionId, QueueId};
+
+/// Maximum size of a cursor record without a lease, plus the removal of the cursor's three attributes.
+const CURSOR_BYTES: u64 = 192;
+
+/// A requested position. A list of them names each cursor at most once.
+pub(crate) struct Position {
+    pub(crate) queue: String,
+    pub(crate) group: String,
+    pub(crate) partition: String,
+    /// The next offset to deliver. `None` returns to the start of the group's subscription.
+    pub(crate) next: Option<Offset>,
+    pub(crate) metadata: Option<String>,
+    /// If this registers the group, it skips the existing messages of other partitions.
+    pub(crate) only_new: bool,
+}
+
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+pub(crate) enum PositionError {
+    #[error("the queue does not exist; create it first")]
+    NoQueue,
+    #[error("the offset is after the end of the partition; the maximum is {0}")]
+    AfterEnd(Offset),
+    #[error(
+        "the group has a contract, and this would pass {0} messages without evidence; acknowledge them, or seek with \"skip\": true"
+    )]
+    Unproven(u64),
+}
+
+/// A decided position.
+pub(in crate::broker) struct Move {
+    queue: QueueId,
+    /// `None` if the group is not registered.
+    group: Option<GroupId>,
+    /// `None` if there is no cursor to set.
+    target: Option<(PartitionId, Offset)>,
+}
+
+impl Move {
+    pub(in crate::broker) fn cursor(&self) -> Option<(CursorKey, Offset)> {
+        let (partition, next) = self.target?;
+        Some(((partition, self.group?), next))
+    }
+}
+
+/// The moves of a list of positions, and the maximum size of their records.
+pub(in crate::broker) type Planned = (Vec<Move>, u64);
+
+/// Decides positions, given the cursors that the transaction's acks move. An error has the index of its position.
+pub(in crate::broker) fn plan(
+    cx: &Staging<'_, impl Journal>,
+    positions: &[Position],
+    acked: &[(CursorKey, Offset)],
+) -> Result<Result<Planned, (usize, PositionError)>, Block> {
+    let acked: HashMap<_, _> =
+        if positions.is_empty() { HashMap::new() } else { acked.iter().copied().collect() };
+    let (mut moves, mut bytes, mut lookups) = (Vec::with_capacity(positions.len()), 0, Vec::new());
+    let mut new_groups = hashbrown::HashSet::new();
+    for (index, position) in positions.iter().enumerate() {
+        match plan_one(cx, position, &acked) {
+            Ok(Ok(planned)) => {
+                bytes += CURSOR_BYTES + position.metadata.as_ref().map_or(0, |text| text.len() as u64);
+                bytes += match planned.group {
+                    Some(group) if cx.state.ledger.contract(group).is_some() => DELTA_BYTES,
+                    None if new_groups.insert((planned.queue, &position.group)) => {
+                        DELTA_BYTES + position.group.len() as u64
+                    }
+                    _ => 0,
+                };
+                moves.push(planned);
+            }
+            Ok(Err(error)) => return Ok(Err((index, error))),
+            Err(lookup) => lookups.push(lookup),
+        }
+    }
+    if lookups.is_empty() { Ok(Ok((moves, bytes))) } else { Err(Block::Index(lookups)) }
+}
+
+fn plan_one(
+    cx: &Staging<'_, impl Journal>,
+    position: &Position,
+    acked: &HashMap<CursorKey, Offset>,
+) -> Result<Result<Move, PositionError>, Lookup> {
+    let state = &*cx.state;
+    let Some(queue) = state.queue_named(&position.queue) else { return Ok(Err(PositionError::NoQueue)) };
+    let group = queue.groups.get(position.group.as_str()).and_then(|id| state.groups.get(id));
+    let partition =
+        queue.partitions.get(&state.partitions, &position.partition).and_then(|id| state.partitions.get(&id));
+    let end = partition.map_or(Offset(0), |partition| partition.next);
+    let planned = Move { queue: queue.id, group: group.map(|group| group.id), target: None };
+    let (partition, next) = match (partition, position.next, group) {
+        (_, Some(next), _) if next > end => return Ok(Err(PositionError::AfterEnd(end))),
+        (Some(partition), Some(next), _) => (partition, next),
+        (Some(partition), None, Some(group)) => (partition, subscription_start(cx, partition, group)?),
+        _ => return Ok(Ok(planned)),
+    };
+    let next = next.max(partition.start);
+    if let Some(group) = group.filter(|group| state.ledger.contract(group.id).is_some()) {
+        let current = state.cursor_or_seed(partition, group)?.next;
+        let proven = acked.get(&(partition.id, group.id)).map_or(current, |acked| current.max(*acked));
+        if next > proven {
+            return Ok(Err(PositionError::Unproven(next.0 - proven.0)));
+        }
+    }
+    Ok(Ok(Move { target: Some((partition.id, next)), ..planned }))
+}
+
+/// Where a group would start in a partition if it had no cursor there.
+fn subscription_start(
+    cx: &Staging<'_, impl Journal>,
+    partition: &Partition,
+    group: &Group,
+) -> Result<Offset, Lookup> {
+    let StartPolicy::From(time) = group.start else { return Ok(partition.start) };
+    let first = cx.state.index.first_created_from(partition.id, &partition.spans, time, partition.next);
+    first.or_else(|lookup| match cx.finds.get(&lookup) {
+        Some(Found::Created(offset)) => Ok(*offset),
+        _ => Err(lookup),
+    })
+}
+
+/// Stages the moves, and returns the groups that they registered for [`Dispatcher::add_groups`].
+pub(in crate::broker) fn stage(
+    cx: &mut Staging<'_, impl Journal>,
+    positions: &[Position],
+    moves: Vec<Move>,
+) -> Vec<(QueueId, GroupId)> {
+    let mut registered = Vec::new();
+    for (position, Move { queue, target, .. }) in positions.iter().zip(moves) {
+        let name = position.group.as_str();
+        let group = match cx.state.queues.get(&queue).and_then(|queue| queue.groups.get(name)) {
+            Some(group) => *group,
+            None if position.next.is_none() => continue,
+            None => {
+                let (group, created) = (cx.state.next_group, cx.stamp());
+                let start = if position.only_new { StartPolicy::From(created) } else { StartPolicy::All };
+                cx.stage(&Delta::Group(GroupDef {
+                    group,
+                    queue,
+                    name,
+                    start,
+                    conflating: false,
+                    retired: false,
+                    created,
+                }));
+                registered.push((queue, group));
+                group
+            }
+        };
+        let Some((partition, next)) = target else { continue };
+        let state = CursorState { next, ..CursorState::default() };
+        cx.stage(&Delta::Cursor(CursorDelta { partition, group, cause: Cause::Seek, state }));
+        match position.metadata.clone() {
+            Some(text) => cx.set_attribute(Owner::Cursor(partition, group), PositionMetadata(text)),
+            None => cx.remove_attribute::<PositionMetadata>(Owner::Cursor(partition, group)),
+        }
+    }
+    registered
+}
+
+impl Dispatcher {
+    /// Builds the ready lists of newly registered groups.
+    pub(in crate::broker) fn add_groups(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        groups: Vec<(QueueId, GroupId)>,
+    ) {
+        groups.into_iter().for_each(|(queue, group)| self.look_at_group(cx, keeper, queue, group));
+    }
+}

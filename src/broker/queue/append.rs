@@ -1,0 +1,64 @@
+//! Appends messages that were accepted earlier and have no client to reject them to.
+
+use super::backpressure::admit_pushes;
+use super::push::{plan_push, stage_push};
+use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::{BrokerError, PushGroup};
+use crate::broker::reclaim::retention::Retention;
+use crate::broker::staging::Staging;
+use crate::broker::staging::backlog::BacklogFull;
+use crate::broker::state::journal::{Fit, Journal};
+use crate::meters::Event;
+
+/// Stages all new messages or none, and returns the number of duplicates. The caller can then stage `record_bytes` of
+/// its own in the same commit. The batches must name different partitions.
+pub(in crate::broker) fn append_deferred(
+    cx: &mut Staging<'_, impl Journal>,
+    keeper: &mut EvidenceKeeper,
+    retention: &mut Retention,
+    batches: &mut [PushGroup],
+    mut record_bytes: u64,
+) -> Result<Result<u64, BacklogFull>, Interrupt> {
+    cx.encrypt_overtaken(batches.iter_mut())?;
+    let admitted = admit_pushes(cx, keeper, retention, batches, []);
+    // A message larger than the whole limit would wait forever, so an empty queue takes it.
+    let is_single = matches!(batches, [batch] if batch.items.len() == 1);
+    if let Err(full) = cx.backlogs.explain(admitted)?
+        && (full.backlog > 0 || !is_single)
+    {
+        return Ok(Err(full));
+    }
+    let (mut plans, mut lookups, mut run_bytes) = (Vec::with_capacity(batches.len()), Vec::new(), 0);
+    for batch in batches.iter() {
+        let mut plan = plan_push(cx, batch);
+        let (runs, records) = plan.cost(batch);
+        run_bytes += runs;
+        record_bytes += records;
+        lookups.append(&mut plan.asked);
+        plans.push(plan);
+    }
+    if !lookups.is_empty() {
+        return Err(Block::Index(lookups).into());
+    }
+    match cx.journal.fits(run_bytes, record_bytes) {
+        Fit::Now => {}
+        Fit::Later => return Err(Block::Room.into()),
+        Fit::Full { free_bytes, .. } => return Err(cx.storage_full(free_bytes).into()),
+        Fit::TooLarge { limit } => return Err(BrokerError::GroupTooLarge { bytes: run_bytes, limit }.into()),
+    }
+    let mut all_duplicates = 0;
+    for (batch, plan) in batches.iter().zip(plans) {
+        let stored = plan.size().messages;
+        let duplicates = stage_push(cx, batch, plan).len() as u64 - stored;
+        if let Some(queue) = cx.state.queue_named(&batch.queue).map(|queue| queue.id) {
+            cx.meters.count(
+                cx.state,
+                queue,
+                &[(Event::PushMessages, stored), (Event::PushDuplicates, duplicates)],
+            );
+        }
+        all_duplicates += duplicates;
+    }
+    Ok(Ok(all_duplicates))
+}

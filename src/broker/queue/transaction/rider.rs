@@ -1,0 +1,59 @@
+//! Riders: changes of other features that commit with a transaction or not at all.
+
+use std::convert::Infallible;
+
+use crate::broker::protocol::TransactionReply;
+use crate::broker::protocol::step::Interrupt;
+use crate::broker::staging::Staging;
+use crate::broker::state::cursors::CursorKey;
+use crate::broker::state::journal::Journal;
+use crate::types::Offset;
+
+/// A part of a transaction besides its steps, acks and pushes. It is decided after them, and staged after them.
+pub(in crate::broker) trait Rider {
+    /// What `plan` decided. It is dropped if the transaction waits or rolls back.
+    type Plan;
+    type Output;
+    /// Why the rider rolls the transaction back.
+    type Rejection;
+
+    /// Decides against the state before the transaction, and adds its needs to `footprint`.
+    fn plan(
+        &self,
+        cx: &Staging<'_, impl Journal>,
+        footprint: &mut Footprint,
+    ) -> Result<Result<Self::Plan, Self::Rejection>, Interrupt>;
+
+    /// Stages a plan that was made in this step. The commit has capacity for its footprint.
+    fn stage(self, cx: &mut Staging<'_, impl Journal>, plan: Self::Plan) -> Self::Output;
+}
+
+/// The transaction's reply, with the rider's output if it committed; or the rider's rejection.
+pub(crate) type Decided<Output, Rejection> = Result<(TransactionReply, Option<Output>), Rejection>;
+
+/// What a rider needs from the commit.
+#[derive(Debug, Default)]
+pub(in crate::broker) struct Footprint {
+    /// Maximum size of its records.
+    pub(in crate::broker) record_bytes: u64,
+    /// Whether a full disk must reject it.
+    pub(in crate::broker) adds_data: bool,
+    /// The cursors that the transaction moves, with their next offsets. It starts with those of the acks.
+    pub(in crate::broker) cursors: Vec<(CursorKey, Offset)>,
+}
+
+impl Rider for () {
+    type Plan = ();
+    type Output = ();
+    type Rejection = Infallible;
+
+    fn plan(
+        &self,
+        _: &Staging<'_, impl Journal>,
+        _: &mut Footprint,
+    ) -> Result<Result<(), Infallible>, Interrupt> {
+        Ok(Ok(()))
+    }
+
+    fn stage(self, _: &mut Staging<'_, impl Journal>, (): ()) {}
+}

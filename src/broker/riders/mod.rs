@@ -1,0 +1,123 @@
+//! A transaction with key-value operations, timers and positions.
+
+use crate::broker::delivery::Dispatcher;
+use crate::broker::delivery::positions::{self, Move, Position, PositionError};
+use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::kv;
+use crate::broker::protocol::Transaction;
+use crate::broker::protocol::step::Interrupt;
+use crate::broker::queue::transaction::rider::{Decided, Footprint, Rider};
+use crate::broker::queue::transaction::{TransactionWork, transaction_with};
+use crate::broker::reclaim::retention::Retention;
+use crate::broker::staging::Staging;
+use crate::broker::staging::backlog::BacklogFull;
+use crate::broker::staging::rows::TableFull;
+use crate::broker::staging::task::Task;
+use crate::broker::state::journal::Journal;
+use crate::broker::timers::Timers;
+use crate::broker::timers::schedule::{TimerOp, TimerOutcome, TimerRider};
+use crate::types::{GroupId, QueueId};
+
+/// The riders of a request, in the order in which they are decided.
+#[derive(Default)]
+pub(crate) struct Riders {
+    pub(crate) positions: Vec<Position>,
+    pub(crate) kv: Vec<kv::Op>,
+    pub(crate) timers: Vec<TimerOp>,
+}
+
+impl Riders {
+    pub(crate) fn count(&self) -> usize {
+        self.positions.len() + self.kv.len() + self.timers.len()
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct RiderResults {
+    pub(crate) kv: Vec<kv::Outcome>,
+    pub(crate) timers: Vec<TimerOutcome>,
+}
+
+pub(crate) enum RiderRejection {
+    Position(usize, PositionError),
+    Precondition(kv::Precondition),
+    Full(TableFull),
+}
+
+pub(crate) type RiderReply = Decided<RiderResults, RiderRejection>;
+
+pub(crate) struct RiderTransaction {
+    work: TransactionWork,
+    riders: Riders,
+}
+
+impl RiderTransaction {
+    pub(crate) fn new(
+        transaction: Transaction,
+        retry_after_ms: &[Option<u32>],
+        riders: Riders,
+    ) -> RiderTransaction {
+        RiderTransaction { work: TransactionWork::new(transaction).with_delays(retry_after_ms), riders }
+    }
+}
+
+impl Task for RiderTransaction {
+    type Output = Result<RiderReply, BacklogFull>;
+    type Uses<'a> = (&'a mut Dispatcher, &'a mut EvidenceKeeper, &'a mut Retention, &'a mut Timers);
+
+    fn step(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        (dispatcher, keeper, retention, timers): Self::Uses<'_>,
+    ) -> Result<Self::Output, Interrupt> {
+        let mut registered = Vec::new();
+        let rider = Combined {
+            positions: &self.riders.positions,
+            registered: &mut registered,
+            kv: &self.riders.kv,
+            timers: TimerRider::new(cx, timers, &mut self.riders.timers)?,
+        };
+        let result = transaction_with(cx, dispatcher, keeper, retention, &mut self.work, rider);
+        dispatcher.add_groups(cx, keeper, registered);
+        cx.backlogs.explain(result)
+    }
+}
+
+struct Combined<'a> {
+    positions: &'a [Position],
+    registered: &'a mut Vec<(QueueId, GroupId)>,
+    kv: &'a [kv::Op],
+    timers: TimerRider<'a>,
+}
+
+impl<'a> Rider for Combined<'a> {
+    type Plan = (Vec<Move>, kv::Plan, <TimerRider<'a> as Rider>::Plan);
+    type Output = RiderResults;
+    type Rejection = RiderRejection;
+
+    fn plan(
+        &self,
+        cx: &Staging<'_, impl Journal>,
+        footprint: &mut Footprint,
+    ) -> Result<Result<Self::Plan, RiderRejection>, Interrupt> {
+        let (moves, position_bytes) = match positions::plan(cx, self.positions, &footprint.cursors)? {
+            Ok(planned) => planned,
+            Err((index, error)) => return Ok(Err(RiderRejection::Position(index, error))),
+        };
+        let kv = match kv::plan(cx, self.kv) {
+            Ok(plan) => plan,
+            Err(kv::Rejection::Precondition(failed)) => return Ok(Err(RiderRejection::Precondition(failed))),
+            Err(kv::Rejection::Full(full)) => return Ok(Err(RiderRejection::Full(full))),
+        };
+        footprint.cursors.extend(moves.iter().filter_map(Move::cursor));
+        footprint.record_bytes += position_bytes + kv.record_bytes();
+        footprint.adds_data |=
+            kv.adds_data() || self.positions.iter().any(|position| position.metadata.is_some());
+        Ok(self.timers.plan(cx, footprint)?.map(|timers| (moves, kv, timers)).map_err(RiderRejection::Full))
+    }
+
+    fn stage(self, cx: &mut Staging<'_, impl Journal>, (moves, kv, timers): Self::Plan) -> RiderResults {
+        *self.registered = positions::stage(cx, self.positions, moves);
+        RiderResults { kv: kv.stage(cx), timers: self.timers.stage(cx, timers) }
+    }
+}

@@ -1,0 +1,138 @@
+//! Turns due timers into messages, a bounded number per step.
+
+use std::sync::Arc;
+
+use hashbrown::{HashMap, HashSet};
+
+use super::{Timers, timer_of};
+use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::{PushGroup, PushItem};
+use crate::broker::queue::append::append_deferred;
+use crate::broker::reclaim::retention::Retention;
+use crate::broker::staging::Staging;
+use crate::broker::staging::task::Task;
+use crate::broker::state::journal::Journal;
+use crate::broker::state::rows::{self, Row};
+use crate::encryption::{EncryptionError, KeyId};
+use crate::format::entry;
+use crate::format::row::Space;
+
+/// Work per step. A timer costs one unit, and one more per `UNIT_BYTES` of its message.
+const STEP_UNITS: usize = 256;
+const UNIT_BYTES: usize = 1024;
+
+/// One step of firing. It is a task because deduplication may have to wait for an index file.
+pub(super) struct Fire {
+    _alive: Arc<()>,
+    units: usize,
+}
+
+impl Fire {
+    pub(super) fn new(alive: Arc<()>) -> Fire {
+        Fire { _alive: alive, units: 0 }
+    }
+}
+
+impl Task for Fire {
+    type Output = ();
+    type Uses<'a> = (&'a mut Timers, &'a mut EvidenceKeeper, &'a mut Retention);
+
+    fn step(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        (timers, keeper, retention): Self::Uses<'_>,
+    ) -> Result<(), Interrupt> {
+        let now_us = timers.clock.now_us();
+        timers.suspended = None;
+        while self.units < STEP_UNITS
+            && let Some((_, name)) = timers.agenda.next_ready().filter(|(ready_us, _)| *ready_us <= now_us)
+            && let Some(queue) = timers.agenda.queue(name)
+        {
+            let (name, mut batch) = (Arc::clone(name), Batch::gather(queue.next_batch(now_us)));
+            let appended = batch.append(cx, keeper, retention);
+            match appended.inspect_err(|_| timers.suspended = Some(Arc::clone(&name)))? {
+                Ok(()) => timers
+                    .agenda
+                    .fired(&name, now_us, batch.timers, |row| cx.remove_row(Space::Timers, row.key())),
+                Err(_) if batch.timers > 1 => timers.agenda.shrink_batch(&name, batch.timers),
+                Err(error) => {
+                    cx.meters.all.timers.failed_attempts.add(1);
+                    timers.agenda.failed(&name, now_us, error.into());
+                }
+            }
+            self.units += 1 + batch.units;
+        }
+        Ok(())
+    }
+}
+
+/// The messages of consecutive timers of one queue.
+#[derive(Default)]
+struct Batch {
+    partitions: Vec<PushGroup>,
+    timers: usize,
+    units: usize,
+    removal_bytes: u64,
+}
+
+impl Batch {
+    /// Takes a prefix of `due`. It stops before a change of the encryption key, because a run has one key, and before a
+    /// repeated transaction id, which the queue's deduplication window then decides.
+    fn gather<'a>(due: impl Iterator<Item = &'a Row>) -> Batch {
+        let (mut batch, mut by_name, mut ids) = (Batch::default(), HashMap::new(), HashSet::new());
+        for row in due {
+            let timer = timer_of(row).expect("the agenda holds only valid rows");
+            let (hash, id, _) = entry::peek(timer.entry).expect("decoding checked the entry's length");
+            let index = *by_name.entry(timer.partition).or_insert_with(|| {
+                let (queue, partition) = (timer.queue.to_owned(), timer.partition.to_owned());
+                batch.partitions.push(PushGroup { queue, partition, ..PushGroup::default() });
+                batch.partitions.len() - 1
+            });
+            let group = batch.partitions.get_mut(index).expect("an index of this list");
+            let changes_key = !group.items.is_empty()
+                && KeyId::of_entries(&group.entries) != KeyId::of_entries(timer.entry);
+            if changes_key || !ids.insert((index, hash)) {
+                break;
+            }
+            group.entries.extend_from_slice(timer.entry);
+            let end = u32::try_from(group.entries.len()).expect("a batch is a few megabytes at most");
+            group.items.push(PushItem { id, hash, minted: false, repeat_of: None, end });
+            batch.timers += 1;
+            batch.removal_bytes += rows::record_bytes(row.key().len(), 0);
+            batch.units += 1 + timer.entry.len() / UNIT_BYTES;
+            if batch.units >= STEP_UNITS {
+                break;
+            }
+        }
+        batch
+    }
+
+    /// Stages all messages, leaving capacity for the removals, or returns why the queue takes none.
+    fn append(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        retention: &mut Retention,
+    ) -> Result<Result<(), String>, Block> {
+        // A message that cannot be decrypted would block its partition.
+        let mut keys = self.partitions.iter().filter_map(|group| KeyId::of_entries(&group.entries));
+        if let Some(missing) = keys.find(|key| !cx.encryption.keys().contains(*key)) {
+            return Ok(Err(EncryptionError::MissingKey(missing).to_string()));
+        }
+        match append_deferred(cx, keeper, retention, &mut self.partitions, self.removal_bytes) {
+            Ok(Ok(duplicates)) => {
+                cx.meters.all.timers.fired.add(self.timers as u64);
+                cx.meters.all.timers.duplicates.add(duplicates);
+                Ok(Ok(()))
+            }
+            Ok(Err(full)) => {
+                Ok(Err(format!("the queue is full; consume from it or raise maxBacklog.{}", full.unit)))
+            }
+            Err(Interrupt::Failed(error)) => {
+                Ok(Err(error.as_missing_key().map_or_else(|| error.to_string(), Into::into)))
+            }
+            Err(Interrupt::Blocked(block)) => Err(block),
+        }
+    }
+}

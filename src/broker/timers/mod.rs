@@ -1,0 +1,107 @@
+//! Timers: messages that are appended to their queue later (ADR 38).
+//!
+//! Invariants:
+//! - A timer's message and the removal of its row are in one commit.
+//! - The agenda lists exactly the rows of the timers table, which only this folder changes.
+//! - Rows are read in the step that fires them, so a cancelled or replaced timer never fires.
+
+mod agenda;
+mod clock;
+mod fire;
+pub(crate) mod query;
+pub(crate) mod schedule;
+#[cfg(test)]
+mod tests;
+
+use std::sync::{Arc, Weak};
+
+use self::agenda::Agenda;
+use self::clock::TimerClock;
+use self::fire::Fire;
+use crate::broker::protocol::step::NoRoom;
+use crate::broker::staging::feature::Feature;
+use crate::broker::staging::{Staging, View};
+use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::rows::Row;
+use crate::format::row::Space;
+use crate::format::timer::Timer;
+use crate::types::LogTime;
+
+/// While timers are pending, the wall clock is checked for steps at this interval.
+const CLOCK_CHECK_US: u64 = 1_000_000;
+
+/// Decides when timers fire.
+pub(crate) struct Timers {
+    agenda: Agenda,
+    clock: TimerClock,
+    next_clock_check: LogTime,
+    /// Alive while a [`Fire`] task exists.
+    firing: Weak<()>,
+    /// The queue for which that task is suspended.
+    suspended: Option<Arc<str>>,
+}
+
+fn timer_of(row: &Row) -> Option<Timer<'_>> {
+    Timer::decode(row.key(), row.value()).ok()
+}
+
+impl Timers {
+    fn next_ready_us(&self) -> Option<u64> {
+        self.agenda.next_ready().filter(|_| self.firing.strong_count() == 0).map(|(ready_us, _)| ready_us)
+    }
+}
+
+impl Feature for Timers {
+    type Uses<'a> = ();
+
+    fn open(cx: View<'_>) -> Timers {
+        let (mut agenda, table) = (Agenda::default(), cx.state.rows(Space::Timers));
+        table.scan(&[], None).for_each(|row| agenda.insert(row));
+        if agenda.len() < table.len() {
+            let rows = table.len() - agenda.len();
+            tracing::error!(
+                rows,
+                "timer rows are invalid and will not fire; inspect them with `combctl dump`"
+            );
+        }
+        Timers {
+            agenda,
+            clock: TimerClock::open(cx),
+            next_clock_check: cx.now,
+            firing: Weak::new(),
+            suspended: None,
+        }
+    }
+
+    fn due(&self, cx: View<'_>) -> Option<LogTime> {
+        let wait_us = self.next_ready_us()?.saturating_sub(self.clock.now_us());
+        Some(cx.now.plus_us(wait_us).min(self.next_clock_check))
+    }
+
+    fn maintain(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<(), NoRoom> {
+        let meters = &cx.meters.all.timers;
+        meters.pending.set(self.agenda.len() as u64);
+        let Some(oldest_us) = self.agenda.oldest_due_us() else {
+            meters.oldest_late_us.set(0);
+            return Ok(());
+        };
+        let now_us = self.clock.now_us();
+        meters.oldest_late_us.set(now_us.saturating_sub(oldest_us));
+        // The runtime drops a suspended task if its index lookup fails.
+        if let Some(queue) = self.suspended.take_if(|_| self.firing.strong_count() == 0) {
+            meters.failed_attempts.add(1);
+            self.agenda.failed(&queue, now_us, "an index file is unreadable; see the daemon's log".into());
+        }
+        if self.next_ready_us().is_some_and(|ready_us| ready_us <= now_us) {
+            let alive = Arc::new(());
+            self.firing = Arc::downgrade(&alive);
+            cx.spawn(Fire::new(alive));
+        }
+        if self.next_clock_check <= cx.now {
+            cx.room(DELTA_BYTES)?;
+            self.clock.anchor(cx);
+            self.next_clock_check = cx.now.plus_us(CLOCK_CHECK_US);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,123 @@
+//! Reads pending timers.
+
+use std::sync::Arc;
+
+use super::agenda::QueueTimers;
+use super::{Timers, timer_of};
+use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::staging::Staging;
+use crate::broker::staging::task::Task;
+use crate::broker::state::journal::Journal;
+use crate::broker::state::rows::Row;
+use crate::format::row::Space;
+use crate::format::timer::row_key;
+
+/// Rows or queues that one step visits.
+const STEP_ROWS: usize = 4096;
+
+/// Why the due timers of a queue are waiting.
+#[derive(Clone, Debug)]
+pub(crate) struct Failure {
+    pub(crate) attempts: u32,
+    pub(crate) error: Arc<str>,
+}
+
+pub(crate) struct Pending {
+    pub(crate) row: Row,
+    pub(crate) failure: Option<Failure>,
+}
+
+/// Lists the timers of a queue in key order.
+pub(crate) struct ListTimers {
+    pub(crate) queue: String,
+    pub(crate) prefix: String,
+    pub(crate) after: Option<String>,
+    pub(crate) limit: usize,
+}
+
+impl Task for ListTimers {
+    type Output = Vec<Pending>;
+    type Uses<'a> = &'a mut Timers;
+    const READ_ONLY: bool = true;
+
+    fn step(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        timers: Self::Uses<'_>,
+    ) -> Result<Vec<Pending>, Interrupt> {
+        let prefix = row_key(&self.queue, &self.prefix);
+        let after = self.after.as_ref().map(|after| row_key(&self.queue, after));
+        let (failure, now_us) =
+            (timers.agenda.queue(&self.queue).and_then(QueueTimers::failure), timers.clock.now_us());
+        let rows = cx.state.rows(Space::Timers).scan(&prefix, after.as_deref()).take(self.limit);
+        let is_due = |row| timer_of(row).is_some_and(|timer| timer.due_us <= now_us);
+        Ok(rows
+            .map(|row| Pending { row: row.clone(), failure: failure.filter(|_| is_due(row)).cloned() })
+            .collect())
+    }
+}
+
+/// Counts the timers of a queue whose keys have a prefix.
+pub(crate) struct CountTimers {
+    prefix: Vec<u8>,
+    last: Option<Row>,
+    count: usize,
+}
+
+impl CountTimers {
+    pub(crate) fn new(queue: &str, prefix: &str) -> CountTimers {
+        CountTimers { prefix: row_key(queue, prefix), last: None, count: 0 }
+    }
+}
+
+impl Task for CountTimers {
+    type Output = usize;
+    type Uses<'a> = ();
+    const READ_ONLY: bool = true;
+
+    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<usize, Interrupt> {
+        let rows = cx.state.rows(Space::Timers).scan(&self.prefix, self.last.as_ref().map(Row::key));
+        let last = rows.inspect(|_| self.count += 1).nth(STEP_ROWS).cloned();
+        self.last = last;
+        if self.last.is_some() { Err(Block::Yield.into()) } else { Ok(self.count) }
+    }
+}
+
+/// Lists the queues that have timers, with their counts, in name order.
+pub(crate) struct ListTimerQueues {
+    after: Arc<str>,
+    limit: usize,
+    found: Vec<(Arc<str>, usize)>,
+}
+
+impl ListTimerQueues {
+    pub(crate) fn new(after: &str, limit: usize) -> ListTimerQueues {
+        ListTimerQueues { after: after.into(), limit, found: Vec::new() }
+    }
+}
+
+impl Task for ListTimerQueues {
+    type Output = Vec<(Arc<str>, usize)>;
+    type Uses<'a> = &'a mut Timers;
+    const READ_ONLY: bool = true;
+
+    fn step(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        timers: Self::Uses<'_>,
+    ) -> Result<Self::Output, Interrupt> {
+        for (visited, (name, queue)) in timers.agenda.queues_after(&self.after).enumerate() {
+            if self.found.len() == self.limit {
+                break;
+            }
+            if cx.sees(name) {
+                self.found.push((Arc::clone(name), queue.len()));
+            }
+            if visited == STEP_ROWS {
+                self.after = Arc::clone(name);
+                return Err(Block::Yield.into());
+            }
+        }
+        Ok(std::mem::take(&mut self.found))
+    }
+}

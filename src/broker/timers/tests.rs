@@ -1,0 +1,114 @@
+//! Timers against a manual clock.
+#![expect(clippy::unwrap_used, reason = "tests")]
+
+use super::schedule::{ChangeTimers, Schedule, TimerOp};
+use crate::broker::protocol::Patch;
+use crate::broker::tests::bench::Bench;
+use crate::format::row::Space;
+
+const SECOND: u64 = 1_000_000;
+const DAY: u64 = 86_400 * SECOND;
+const START: u64 = 1_800_000_000 * SECOND;
+
+fn change(bench: &mut Bench, queue: &str, key: &str, schedule: Option<Schedule>) {
+    bench
+        .run_task(ChangeTimers(vec![TimerOp { queue: queue.to_owned(), key: key.to_owned(), schedule }]))
+        .unwrap();
+}
+
+fn schedule(bench: &mut Bench, queue: &str, key: &str, txn: &str, delay_us: u64) {
+    let message = bench.group_named(queue, "p", &[4], &[txn]);
+    change(bench, queue, key, Some(Schedule { message, delay_us: delay_us as i64, client_encrypted: false }));
+}
+
+/// Advances the time and runs one step of firing. Returns the number of timers left.
+fn pending_after(bench: &mut Bench, us: u64) -> usize {
+    bench.pass_us(us);
+    bench.run_spawned();
+    bench.core.state.rows(Space::Timers).len()
+}
+
+fn messages(bench: &Bench, queue: &str) -> u64 {
+    bench.core.state.partitions.get(&bench.partition(queue, "p")).unwrap().next.0
+}
+
+#[track_caller]
+fn assert_fires_after(bench: &mut Bench, us: u64) {
+    assert_eq!([pending_after(bench, us - 1), pending_after(bench, 1)], [1, 0]);
+    assert_eq!(messages(bench, "q"), 1);
+}
+
+#[test]
+fn a_wall_clock_step_does_not_move_a_timer_even_after_a_restart() {
+    for (wall, restarts) in
+        [(START + DAY, false), (START - DAY, false), (START + DAY, true), (START - DAY, true)]
+    {
+        let mut bench = Bench::new();
+        schedule(&mut bench, "q", "k", "t", 60 * SECOND);
+        bench.hands.set_wall_us(wall);
+        assert_eq!(pending_after(&mut bench, 10 * SECOND), 1);
+        assert_fires_after(&mut if restarts { bench.recover() } else { bench }, 50 * SECOND);
+    }
+}
+
+#[test]
+fn downtime_counts_and_a_clock_that_was_set_back_loses_no_uptime() {
+    for (wall, left) in [(START + 40 * SECOND, 20 * SECOND), (START - DAY, 50 * SECOND)] {
+        let mut bench = Bench::new();
+        schedule(&mut bench, "q", "k", "t", 60 * SECOND);
+        bench.pass_us(10 * SECOND);
+        bench.hands.set_boot_us(0);
+        bench.hands.set_wall_us(wall);
+        assert_fires_after(&mut bench.recover(), left);
+    }
+}
+
+#[test]
+fn a_cancel_wins_against_a_firing_that_is_already_queued() {
+    let mut bench = Bench::new();
+    schedule(&mut bench, "q", "k", "t", SECOND);
+    bench.pass_us(SECOND);
+    change(&mut bench, "q", "k", None);
+    bench.run_spawned();
+    assert!(bench.core.state.queue_named("q").is_none());
+}
+
+#[test]
+fn firing_is_bounded_and_queues_take_turns() {
+    let mut bench = Bench::new();
+    for number in 0..1000 {
+        schedule(&mut bench, "many", &number.to_string(), &number.to_string(), SECOND);
+    }
+    schedule(&mut bench, "q", "k", "t", 2 * SECOND);
+    assert_eq!(pending_after(&mut bench, 3 * SECOND), 1001 - 256);
+    assert!(pending_after(&mut bench, 1) > 256);
+    assert_eq!(messages(&bench, "q"), 1);
+}
+
+#[test]
+fn deduplication_follows_the_queue_and_reaches_sealed_segments() {
+    for (window, stored) in [(3600, 1), (0, 3)] {
+        let mut bench = Bench::new();
+        bench.options("q", |change| change.options.dedup_window_seconds = Patch::Set(window));
+        ["old", "1", "2", "3", "4"].into_iter().for_each(|id| bench.push_named("q", "p", &[id]));
+        for (key, txn) in [("a", "old"), ("b", "new"), ("c", "new")] {
+            schedule(&mut bench, "q", key, txn, SECOND);
+        }
+        assert_eq!((pending_after(&mut bench, SECOND), messages(&bench, "q")), (0, 5 + stored));
+    }
+}
+
+#[test]
+fn a_full_disk_delays_timers_and_allows_only_cancels() {
+    let mut bench = Bench::new();
+    ["a", "b"].into_iter().for_each(|key| schedule(&mut bench, "q", key, key, 1));
+    bench.core.journal.inner.full_above = Some(0);
+    assert_eq!(pending_after(&mut bench, DAY), 2);
+    let message = bench.group_named("q", "p", &[4], &["c"]);
+    let schedule = Some(Schedule { message, delay_us: 0, client_encrypted: false });
+    let op = TimerOp { queue: "q".to_owned(), key: "c".to_owned(), schedule };
+    assert!(bench.core.run_step(&mut ChangeTimers(vec![op])).is_err());
+    change(&mut bench, "q", "a", None);
+    bench.core.journal.inner.full_above = None;
+    assert_eq!((pending_after(&mut bench, SECOND), messages(&bench, "q")), (0, 1));
+}

@@ -1,0 +1,33 @@
+//! Relates the clock that timers run on to the clocks that survive a restart.
+
+use super::Attribute;
+use crate::format::DecodeError;
+use crate::format::wire::Reader;
+use crate::types::{LogTime, WallTime};
+
+/// Simultaneous readings of three clocks.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ClockAnchor {
+    pub(crate) timer_us: u64,
+    pub(crate) wall: WallTime,
+    pub(crate) log: LogTime,
+}
+
+impl Attribute for ClockAnchor {
+    const KIND: u8 = 108;
+    const NAME: &'static str = "timerClock";
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.extend([self.timer_us, self.wall.0, self.log.0].into_iter().flat_map(u64::to_le_bytes));
+    }
+
+    fn decode(bytes: &[u8]) -> Result<ClockAnchor, DecodeError> {
+        let mut reader = Reader::new(Self::NAME, bytes);
+        let anchor = ClockAnchor {
+            timer_us: reader.u64()?,
+            wall: WallTime(reader.u64()?),
+            log: LogTime(reader.u64()?),
+        };
+        reader.end().map(|()| anchor)
+    }
+}

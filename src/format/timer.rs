@@ -1,0 +1,75 @@
+//! The key and value of a row in the timers table.
+
+use super::DecodeError;
+use super::wire::Reader;
+use crate::types::WallTime;
+
+/// Separates the queue from the timer's key. It does not occur in UTF-8.
+const SEPARATOR: u8 = 0xFF;
+
+/// A pending timer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Timer<'a> {
+    /// The destination queue.
+    pub queue: &'a str,
+    /// Unique within the queue.
+    pub key: &'a str,
+    /// When it fires, in microseconds on the timer clock.
+    pub due_us: u64,
+    /// The wall time that was reported to the client.
+    pub deliver_at: WallTime,
+    /// When the key was first scheduled.
+    pub created: WallTime,
+    /// The client declared that it encrypted the payload itself.
+    pub client_encrypted: bool,
+    /// The destination partition.
+    pub partition: &'a str,
+    /// The message, as an encoded [`Entry`](super::entry::Entry).
+    pub entry: &'a [u8],
+}
+
+/// The row key of a timer. A prefix of a timer's key gives a prefix of its row key.
+pub(crate) fn row_key(queue: &str, key: &str) -> Vec<u8> {
+    [queue.as_bytes(), &[SEPARATOR], key.as_bytes()].concat()
+}
+
+impl<'a> Timer<'a> {
+    /// Size of a value without its partition name and entry.
+    pub(crate) const FIXED_BYTES: usize = 29;
+
+    pub(crate) fn encode_value(&self) -> Vec<u8> {
+        let mut out = Vec::with_capacity(Self::FIXED_BYTES + self.partition.len() + self.entry.len());
+        for time in [self.due_us, self.deliver_at.0, self.created.0] {
+            out.extend_from_slice(&time.to_le_bytes());
+        }
+        out.push(self.client_encrypted.into());
+        let length = u32::try_from(self.partition.len()).expect("names are bounded by limits.name_bytes");
+        out.extend_from_slice(&length.to_le_bytes());
+        out.extend_from_slice(self.partition.as_bytes());
+        out.extend_from_slice(self.entry);
+        out
+    }
+
+    /// Decodes a row.
+    ///
+    /// # Errors
+    /// The row is not a timer.
+    pub fn decode(row_key: &'a [u8], value: &'a [u8]) -> Result<Timer<'a>, DecodeError> {
+        let mut names = Reader::new("timer key", row_key);
+        let queue = names.text("queue", memchr::memchr(SEPARATOR, row_key).unwrap_or(row_key.len()))?;
+        names.u8()?;
+        let key = names.text("key", names.rest().len())?;
+        let mut reader = Reader::new("timer", value);
+        let (due_us, deliver_at, created) = (reader.u64()?, WallTime(reader.u64()?), WallTime(reader.u64()?));
+        let client_encrypted = match reader.u8()? {
+            flags @ 2.. => return Err(reader.field("flags", flags.into())),
+            flags => flags == 1,
+        };
+        let length = reader.u32()?;
+        let partition = reader.text("partition", length as usize)?;
+        let entry = reader.bytes(super::entry::skip(reader.rest())?)?;
+        reader.end()?;
+        Ok(Timer { queue, key, due_us, deliver_at, created, client_encrypted, partition, entry })
+    }
+}

@@ -1,0 +1,24 @@
+//! Metrics of timers.
+
+use super::page::Page;
+use crate::meters::timers::TimerMeters;
+
+pub(super) fn write(page: &mut Page, timers: &TimerMeters) {
+    page.gauge("queen_timers_pending", "Timers that have not fired.", timers.pending.get() as f64);
+    page.gauge(
+        "queen_timers_oldest_late_seconds",
+        "How long the most overdue timer has been due.",
+        timers.oldest_late_us.get() as f64 / 1e6,
+    );
+    for (name, help, counter) in [
+        ("queen_timers_fired", "Timers that fired.", &timers.fired),
+        ("queen_timers_duplicates", "Fired timers whose message was a duplicate.", &timers.duplicates),
+        (
+            "queen_timers_failed_attempts",
+            "Attempts to fire that the queue rejected.",
+            &timers.failed_attempts,
+        ),
+    ] {
+        page.counter(name, help, counter.get());
+    }
+}

@@ -1,0 +1,173 @@
+//! Schedules, cancels and lists timers.
+
+use std::time::Duration;
+
+use serde_json::value::RawValue;
+
+use crate::broker::staging::task::Task;
+use crate::broker::timers::query::{CountTimers, ListTimerQueues, ListTimers};
+use crate::broker::timers::schedule::{TimerOp, TimerOutcome};
+use crate::http::codec::parameters::parameters;
+use crate::http::codec::response::{Reply, json_value};
+use crate::http::model::timers::{
+    TimerList, TimerPeek, TimerQueue, TimerQueues, TimerResult, TimerResults, TimerRow,
+};
+use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
+use crate::service::Error;
+use crate::service::json::{Items, Text, envelope, parse};
+use crate::service::timers::{TimerLimits, TimerOperation};
+
+const PAGE_DEFAULT: usize = 100;
+const PAGE_MAX: usize = 1000;
+
+const EXAMPLE: &str = r#"{"operations":[{"op":"schedule","queue":"reminders","timerKey":"order-4711","partition":"eu",
+    "delayMs":900000,"txn":"remind-4711","payload":"eyJvcmRlciI6NDcxMX0=","payloadZstd":false,"encrypted":false}]}"#;
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::post("/api/v1/timers", Level::WriteOnly, change)
+            .id("changeTimers")
+            .summary("Schedule and cancel timers atomically")
+            .body::<TimerRequest>()
+            .returns::<TimerResults>()
+            .example_body(EXAMPLE)
+            .strictness(Strictness::Query),
+        Route::get("/api/v1/timers/{queue}", Level::ReadOnly, list)
+            .id("listTimers")
+            .summary("List or count the pending timers of a queue")
+            .query::<TimerListQuery>()
+            .returns::<TimerList>()
+            .example_query("mode=list&prefix=order-&after=order-1&limit=100")
+            .listing(),
+        Route::get("/api/v1/timers/{queue}/{*timerKey}", Level::ReadOnly, peek)
+            .id("getTimer")
+            .summary("Read a pending timer")
+            .returns::<TimerPeek>(),
+        Route::delete("/api/v1/timers/{queue}/{*timerKey}", Level::ReadWrite, cancel)
+            .id("cancelTimer")
+            .summary("Cancel a timer")
+            .query::<TimerCancelQuery>()
+            .returns::<TimerResult>()
+            .example_query("txn=remind-4711"),
+        Route::get("/api/v1/resources/timers", Level::ReadOnly, queues)
+            .id("listTimerQueues")
+            .summary("List the queues that have pending timers")
+            .query::<TimerQueuesQuery>()
+            .returns::<TimerQueues>()
+            .example_query("after=invoices&limit=100"),
+    ]
+}
+
+envelope!(
+    /// Timer operations that commit together.
+    strict TimerRequest {
+        /// At most one operation per timer.
+        "operations" operations: Items<&'a RawValue> as Items<TimerOperation<'a>> [required] => {"maxItems": 256},
+    }
+);
+
+parameters!(TimerListQuery {
+    /// `count` returns only the number of timers, and takes no `after` or `limit`.
+    "mode" mode: Option<String> => {"enum": ["list", "count"]},
+    /// Only keys with this prefix.
+    "prefix" prefix: Option<String>,
+    /// Only keys after this one.
+    "after" after: Option<String>,
+    /// Maximum timers: 100 by default, clamped to 1,000.
+    "limit" limit: Option<usize>,
+});
+
+parameters!(TimerCancelQuery {
+    /// Echoed if the timer is absent. It is not a condition.
+    "txn" txn: Option<String>,
+});
+
+parameters!(TimerQueuesQuery {
+    /// Only queues whose names sort after this one.
+    "after" after: Option<String>,
+    /// Maximum queues: 100 by default, clamped to 1,000.
+    "limit" limit: Option<usize>,
+});
+
+fn rejected(error: Error) -> ApiError {
+    ApiError::from(error).of_state("timers_bad_request")
+}
+
+fn page_size(limit: Option<usize>) -> usize {
+    limit.unwrap_or(PAGE_DEFAULT).clamp(1, PAGE_MAX)
+}
+
+async fn read<T: Task>(request: &Request, task: T) -> Result<T::Output, Error> {
+    request.app.within(Duration::ZERO, request.app.handle()?.run(task)).await
+}
+
+async fn change(request: &mut Request) -> Reply {
+    let received = request.json_body().await?;
+    let (app, body) = (&request.app, &received.bytes);
+    let depth = app.config.limits.json_depth;
+    let operations = match body.trim_ascii_start().starts_with(b"[") {
+        true => parse(body, depth, "timers"),
+        false => parse::<TimerRequest<'_>>(body, depth, "timers")
+            .and_then(|body| body.operations.ok_or_else(|| Error::bad_body("operations is required"))),
+    };
+    let (sent, ops) =
+        operations.and_then(|Items(list)| app.timer_ops(&list, TimerLimits::CALL)).map_err(rejected)?;
+    let outcomes = app.change_timers(ops).await.map_err(rejected)?;
+    let results = sent.iter().zip(&outcomes).map(|(sent, outcome)| TimerResult::new(sent, outcome));
+    Ok(json_value(&TimerResults { results: results.collect::<Result<_, _>>()? }))
+}
+
+async fn cancel(request: &mut Request) -> Reply {
+    let (queue, key) = (request.param("queue")?, request.param("timerKey")?);
+    let TimerCancelQuery { txn } = TimerCancelQuery::read(&request.query()?)?;
+    let op = TimerOp { queue: queue.clone(), key: key.clone(), schedule: None };
+    let outcome =
+        request.app.change_timers(vec![op]).await.map_err(rejected)?.pop().unwrap_or(TimerOutcome::Absent);
+    let text = |text: String| Some(Text(text.into()));
+    let sent = TimerOperation {
+        queue: text(queue),
+        key: text(key),
+        txn: txn.map(text),
+        ..TimerOperation::default()
+    };
+    Ok(json_value(&TimerResult::new(&sent, &outcome)?))
+}
+
+async fn peek(request: &mut Request) -> Reply {
+    let (queue, key) = (request.param("queue")?, request.param("timerKey")?);
+    // A key sorts before all other keys that start with it.
+    let found =
+        read(request, ListTimers { queue: queue.clone(), prefix: key.clone(), after: None, limit: 1 })
+            .await?;
+    let row = found.first().map(TimerRow::new).transpose()?.filter(|row| row.timer_key == key);
+    Ok(json_value(&TimerPeek::new(&queue, &key, row)))
+}
+
+async fn list(request: &mut Request) -> Reply {
+    let TimerListQuery { mode, prefix, after, limit } =
+        TimerListQuery::read(&request.query()?).map_err(rejected)?;
+    let (queue, prefix) = (request.param("queue")?, prefix.unwrap_or_default());
+    match (mode.as_deref(), &after, limit) {
+        (None | Some("list"), ..) => {}
+        (Some("count"), None, None) => {
+            let count = read(request, CountTimers::new(&queue, &prefix)).await?;
+            return Ok(json_value(&TimerList::Count { count }));
+        }
+        _ => return Err(rejected(Error::bad_request("mode must be list, or count without after and limit"))),
+    }
+    let limit = page_size(limit);
+    let found = read(request, ListTimers { queue, prefix, after, limit: limit + 1 }).await?;
+    let rows = found.iter().take(limit).map(TimerRow::new).collect::<Result<Vec<_>, _>>()?;
+    let next_after = rows.last().filter(|_| found.len() > limit).map(|row| row.timer_key);
+    Ok(json_value(&TimerList::Page { rows, truncated: next_after.is_some(), next_after }))
+}
+
+async fn queues(request: &mut Request) -> Reply {
+    let TimerQueuesQuery { after, limit } = TimerQueuesQuery::read(&request.query()?)?;
+    let limit = page_size(limit);
+    let found = read(request, ListTimerQueues::new(&after.unwrap_or_default(), limit + 1)).await?;
+    let queues: Vec<_> =
+        found.iter().take(limit).map(|(queue, timers)| TimerQueue { queue, timers: *timers }).collect();
+    let next_after = queues.last().filter(|_| found.len() > limit).map(|last| last.queue);
+    Ok(json_value(&TimerQueues { queues, truncated: next_after.is_some(), next_after }))
+}

@@ -1,0 +1,237 @@
+//! Validates timer operations and encodes their messages, so that firing only copies bytes.
+
+use std::collections::BTreeMap;
+use std::io::Read as _;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use hashbrown::HashSet;
+use serde::de::IgnoredAny;
+use serde_json::value::RawValue;
+
+use super::batch::{Item, PushBatch};
+use super::error::clip;
+use super::json::{Text, document, envelope, given, payload_depth};
+use super::names::check_names;
+use super::{Error, ErrorKind, Service};
+use crate::broker::timers::schedule::{ChangeTimers, Schedule, TimerOp, TimerOutcome};
+
+const KEY_BYTES_MAX: usize = 512;
+const PAYLOAD_BYTES_MAX: usize = 1 << 20;
+
+/// Limits the memory of the zstd decoder to 8 MiB.
+const WINDOW_LOG_MAX: u32 = 23;
+
+/// Fields that only the daemon sets, in lower case and without underscores.
+const SERVER_OWNED: [&str; 7] =
+    ["producersub", "messageid", "deliverat", "delayseconds", "attempts", "claimtoken", "claimeduntil"];
+
+/// The limits that depend on the route.
+#[derive(Clone, Copy)]
+pub(crate) struct TimerLimits {
+    /// The name of the list in the request.
+    list: &'static str,
+    operations: usize,
+    horizon_days: u32,
+}
+
+impl TimerLimits {
+    pub(crate) const CALL: TimerLimits =
+        TimerLimits { list: "operations", operations: 256, horizon_days: 90 };
+    pub(crate) const TRANSACTION: TimerLimits =
+        TimerLimits { list: "timers", operations: 4096, horizon_days: 36_500 };
+}
+
+envelope!(
+    /// Schedules, replaces or cancels a timer. Scheduling also needs `delayMs`, `txn` and `payload`.
+    TimerOperation {
+        /// `schedule` and `reschedule` both create or replace the timer.
+        "op" op: Text<'a> [required] => {"enum": ["schedule", "reschedule", "cancel"]},
+        /// The destination queue, which is created when the timer fires.
+        "queue" queue: Text<'a> [required] => {"minLength": 1},
+        /// Identifies the timer within the queue.
+        "timerKey" key: Text<'a> [required] => {"minLength": 1, "maxLength": 512},
+        /// The destination partition. The default is `Default`.
+        "partition" partition: Option<Text<'a>>,
+        /// The minimum delay. Zero or less fires immediately.
+        "delayMs" delay_ms: Option<f64>,
+        /// The transaction id of the message. A cancel only echoes it.
+        "txn" txn: Option<Text<'a>>,
+        /// One JSON document in base64.
+        "payload" payload: Option<Text<'a>>,
+        /// The document was compressed with zstd before it was encoded.
+        "payloadZstd" compressed: Option<bool>,
+        /// The client encrypted the document's content. Not allowed for an encrypted queue.
+        "encrypted" encrypted: Option<bool>,
+    }
+);
+
+impl<'a> TimerOperation<'a> {
+    fn parse(raw: &'a RawValue) -> Result<TimerOperation<'a>, Error> {
+        let malformed = |error: serde_json::Error| invalid("timers_bad_shape", error.to_string());
+        let operation = serde_json::from_str(raw.get()).map_err(malformed)?;
+        let fields: BTreeMap<String, IgnoredAny> = serde_json::from_str(raw.get()).map_err(malformed)?;
+        match fields.keys().find(|name| is_server_owned(name)) {
+            None => Ok(operation),
+            Some(name) => Err(invalid(
+                "timers_server_owned_field",
+                format!(
+                    "{:?} is set by the daemon; remove it, and give the time as delayMs",
+                    clip(name, 100)
+                ),
+            )),
+        }
+    }
+
+    pub(crate) fn queue(&self) -> &str {
+        self.queue.as_ref().map_or("", Text::as_str)
+    }
+
+    pub(crate) fn key(&self) -> &str {
+        self.key.as_ref().map_or("", Text::as_str)
+    }
+
+    fn payload_bytes(&self) -> Result<Vec<u8>, Error> {
+        let bad = |why: String| {
+            invalid("timers_bad_payload", format!("payload {why}; send one JSON document in base64"))
+        };
+        let text = given(&self.payload).ok_or_else(|| bad("is required".to_owned()))?;
+        let mut bytes = STANDARD.decode(text).map_err(|error| bad(format!("is not base64 ({error})")))?;
+        if self.compressed.flatten() == Some(true) {
+            bytes = decompress(&bytes)
+                .map_err(|error| bad(format!("is not zstd, although payloadZstd is set ({error})")))?;
+        }
+        if bytes.len() > PAYLOAD_BYTES_MAX {
+            return Err(too_large(format!(
+                "payload exceeds {PAYLOAD_BYTES_MAX} bytes; send a reference to the data"
+            )));
+        }
+        Ok(bytes)
+    }
+}
+
+fn is_server_owned(name: &str) -> bool {
+    let letters = || name.bytes().filter(|byte| *byte != b'_').map(|byte| byte.to_ascii_lowercase());
+    name.starts_with('_')
+        || name.starts_with("tenant")
+        || SERVER_OWNED.iter().any(|owned| letters().eq(owned.bytes()))
+}
+
+/// Stops one byte after the maximum payload size.
+fn decompress(compressed: &[u8]) -> std::io::Result<Vec<u8>> {
+    let (mut decoder, mut bytes) = (zstd::Decoder::with_buffer(compressed)?, Vec::new());
+    decoder.window_log_max(WINDOW_LOG_MAX)?;
+    decoder.take(PAYLOAD_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+fn invalid(code: &'static str, text: impl Into<String>) -> Error {
+    Error::new(ErrorKind::InvalidInput, code, text)
+}
+
+fn too_large(text: String) -> Error {
+    Error::new(ErrorKind::TooLarge, "payload_too_large", text)
+}
+
+impl Service {
+    /// Validates a list of operations. Returns them as they were sent, and in the broker's form.
+    pub(crate) fn timer_ops<'a>(
+        &self,
+        list: &[&'a RawValue],
+        limits: TimerLimits,
+    ) -> Result<(Vec<TimerOperation<'a>>, Vec<TimerOp>), Error> {
+        let TimerLimits { list: name, operations: maximum, .. } = limits;
+        if list.len() > maximum {
+            let text =
+                format!("{name} has {} entries, the maximum is {maximum}; send several requests", list.len());
+            return Err(invalid("timers_too_many_ops", text));
+        }
+        let (mut sent, mut ops, mut bytes) = (Vec::new(), Vec::new(), 0);
+        for (index, raw) in list.iter().enumerate() {
+            let locate = |error: Error| match error.code() {
+                "forbidden" => error,
+                _ => error.followed_by(&format!(" ({name}[{index}])")),
+            };
+            let operation = TimerOperation::parse(raw).map_err(locate)?;
+            let op = self.timer_op(&operation, limits).map_err(locate)?;
+            // Checked here too, because a small request can decompress to much more than a commit takes.
+            bytes += op.schedule.as_ref().map_or(0, |schedule| schedule.message.entries.len() as u64);
+            let limit = self.config.log.cursor_file_bytes / 4;
+            if bytes > limit {
+                return Err(too_large(format!(
+                    "the timers exceed {limit} bytes, a quarter of log.cursor_file_bytes; send several requests"
+                )));
+            }
+            sent.push(operation);
+            ops.push(op);
+        }
+        let mut seen = HashSet::with_capacity(ops.len());
+        if let Some(index) = ops.iter().position(|op| !seen.insert((&op.queue, &op.key))) {
+            let text = format!("{name}[{index}] repeats a queue and timerKey; send one operation per timer");
+            return Err(invalid("timers_duplicate_key_in_call", text));
+        }
+        drop(seen);
+        Ok((sent, ops))
+    }
+
+    fn timer_op(&self, operation: &TimerOperation<'_>, limits: TimerLimits) -> Result<TimerOp, Error> {
+        let (queue, key) = (operation.queue(), operation.key());
+        if queue.is_empty() {
+            return Err(invalid("timers_bad_queue", "queue is required"));
+        }
+        self.check_queue(queue)?;
+        check_names(queue, "", "", self.config.limits.name_bytes)?;
+        if !(1..=KEY_BYTES_MAX).contains(&key.len()) {
+            return Err(invalid("timers_bad_key", format!("timerKey must have 1 to {KEY_BYTES_MAX} bytes")));
+        }
+        let schedule = match operation.op.as_ref().map(Text::as_str) {
+            Some("schedule" | "reschedule") => Some(self.timer_schedule(operation, limits.horizon_days)?),
+            Some("cancel") => None,
+            _ => return Err(invalid("timers_unknown_op", "op must be schedule, reschedule or cancel")),
+        };
+        Ok(TimerOp { queue: queue.to_owned(), key: key.to_owned(), schedule })
+    }
+
+    fn timer_schedule(&self, operation: &TimerOperation<'_>, horizon_days: u32) -> Result<Schedule, Error> {
+        let (queue, limits) = (operation.queue(), &self.config.limits);
+        let delay_ms =
+            operation.delay_ms.flatten().ok_or_else(|| invalid("timers_bad_delay", "delayMs is required"))?;
+        if delay_ms > f64::from(horizon_days) * 86_400_000.0 {
+            let text =
+                format!("delayMs exceeds {horizon_days} days; it is a delay from now, not a timestamp");
+            return Err(Error::forbidden("timer_horizon_exceeded", text));
+        }
+        let transaction_id = given(&operation.txn).ok_or_else(|| {
+            invalid("timers_bad_txn", "txn is required; it becomes the message's transactionId")
+        })?;
+        let partition = match operation.partition.as_ref().and_then(Option::as_ref).map(Text::as_str) {
+            Some("") => {
+                return Err(invalid("timers_bad_partition", "partition is empty; omit it to use Default"));
+            }
+            partition => partition.unwrap_or_default(),
+        };
+        let client_encrypted = operation.encrypted.flatten().unwrap_or(false);
+        if client_encrypted && self.status.encryption.applies_to(queue) {
+            return Err(invalid(
+                "timers_encrypted_conflict",
+                "the queue encrypts its payloads; omit encrypted",
+            ));
+        }
+        let bytes = operation.payload_bytes()?;
+        let payload =
+            document(&bytes, payload_depth(limits)).map_err(|why| invalid("timers_bad_payload", why))?;
+        let mut batch = PushBatch::new(self.handle()?, limits);
+        batch.put(
+            Item { queue, partition, transaction_id, id: None, trace: None, payload },
+            format_args!("txn"),
+        )?;
+        let message = batch.finish().0.pop().expect("one item makes one group");
+        Ok(Schedule { message, delay_us: (delay_ms * 1000.0).ceil() as i64, client_encrypted })
+    }
+
+    /// Applies the operations atomically.
+    pub(crate) async fn change_timers(&self, ops: Vec<TimerOp>) -> Result<Vec<TimerOutcome>, Error> {
+        Ok(self.within(Duration::ZERO, self.handle()?.run(ChangeTimers(ops))).await??)
+    }
+}
