@@ -1,9 +1,10 @@
 //! Tells the threads that encode messages which queues are encrypted.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{PoisonError, RwLock};
 
-use hashbrown::HashMap;
+use hashbrown::{HashMap, HashSet};
 
 use super::cipher::Session;
 use super::{EncryptionError, KeyId, Keyring};
@@ -26,6 +27,8 @@ struct Modes {
     /// Also applies to queues that do not exist yet.
     default: Mode,
     exceptions: HashMap<String, Mode>,
+    /// The keys that were missing at startup, with the queues whose messages need them.
+    needed: BTreeMap<KeyId, HashSet<String>>,
 }
 
 /// The keys and queue modes of one broker. Only the storage thread changes modes.
@@ -68,10 +71,32 @@ impl Encryption {
     /// `None` forgets a deleted queue.
     pub(crate) fn set_mode(&self, queue: &str, mode: Option<Mode>) {
         let mut modes = self.modes.write().unwrap_or_else(PoisonError::into_inner);
+        if mode.is_none() {
+            modes.needed.retain(|_, queues| !(queues.remove(queue) && queues.is_empty()));
+        }
         match mode.filter(|mode| *mode != modes.default) {
             Some(mode) => modes.exceptions.insert(queue.to_owned(), mode),
             None => modes.exceptions.remove(queue),
         };
+    }
+
+    /// Records that messages of a queue need a key that is not configured.
+    pub(crate) fn note_missing(&self, key: KeyId, queue: &str) {
+        let mut modes = self.modes.write().unwrap_or_else(PoisonError::into_inner);
+        modes.needed.entry(key).or_default().insert(queue.to_owned());
+    }
+
+    /// The errors that requests get because keys are missing.
+    pub(crate) fn missing_keys(&self) -> Vec<EncryptionError> {
+        let modes = self.modes.read().unwrap_or_else(PoisonError::into_inner);
+        let missing = modes.needed.keys().copied().filter(|key| !self.keys.contains(*key));
+        let rejects_pushes = self.is_active()
+            && self.keys.is_empty()
+            && modes.exceptions.values().any(|mode| *mode == Mode::Required);
+        missing
+            .map(EncryptionError::MissingKey)
+            .chain(rejects_pushes.then_some(EncryptionError::NoKey))
+            .collect()
     }
 
     /// Whether new messages of this queue must be encrypted.

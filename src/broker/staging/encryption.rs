@@ -28,10 +28,13 @@ impl<J: Journal> Staging<'_, J> {
         }
         self.encryption.activate();
         let mut totals: BTreeMap<KeyId, u64> = BTreeMap::new();
-        for ((key, _), messages) in self.state.encrypted_messages() {
-            *totals.entry(key).or_default() += messages;
+        for ((key, queue), messages) in self.state.encrypted_messages() {
+            if !self.encryption.keys().contains(key) {
+                self.encryption.note_missing(key, queue);
+                *totals.entry(key).or_default() += messages;
+            }
         }
-        for (key, messages) in totals.into_iter().filter(|(key, _)| !self.encryption.keys().contains(*key)) {
+        for (key, messages) in totals {
             tracing::error!(
                 %key, messages,
                 "encryption_key_missing: messages cannot be delivered until this key is in encryption.key_file; `combctl keys` lists their queues"

@@ -21,6 +21,9 @@ pub(crate) struct Health {
     pub(crate) progress: RecoveryProgress,
     pub(crate) raft: LogStatus,
     pub(crate) scrub: ScrubHealth,
+    /// The cause and remedy for each missing encryption key. Queues that need none of them are still served.
+    #[serde(rename = "encryptionErrors")]
+    pub(crate) encryption_errors: Vec<String>,
 }
 
 /// How much of the log has been replayed at startup.

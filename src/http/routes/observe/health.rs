@@ -76,6 +76,7 @@ async fn readiness(request: &mut Request) -> Reply {
         progress: RecoveryProgress { done_bytes: done, total_bytes: all },
         raft: raft(app),
         scrub: ScrubHealth::of(app),
+        encryption_errors: status.encryption.missing_keys().iter().map(ToString::to_string).collect(),
     };
     let code = if phase == Phase::Ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let mut response = json_status(code, &body);

@@ -11,6 +11,7 @@ use testkit::lane::Lane;
 use testkit::{Daemon, SMALL_FILES};
 
 use crate::ctl::{Said, ctl};
+use crate::live::Cli;
 use crate::setups::{target, write};
 
 async fn encrypted(keys: &KeyFile) -> Lane {
@@ -65,6 +66,29 @@ async fn copies_stay_encrypted_and_only_reading_payloads_needs_the_key() {
     keys.write(&[2, 1]);
     ctl(&backup, &["replay", &lane.queue, "--to-data", replayed.to_str().unwrap(), &keys.flag()]);
     assert_encrypted(&replayed, &lane.queue, &KeyFile::new(&[2]), 1);
+}
+
+#[tokio::test]
+async fn status_reports_a_missing_key_until_it_is_added_or_its_queue_is_deleted() {
+    let keys = KeyFile::new(&[1]);
+    let lane = encrypted(&keys).await;
+    let daemon = &lane.api.daemon;
+    daemon.kill();
+    keys.write(&[2]);
+    daemon.restart();
+    let cli = Cli::of(&lane);
+    let said = cli.feed("status", "", 1);
+    assert!(said.out.contains("encryption key missing") && said.error.contains(FIRST_KEY_ID), "{said:?}");
+    keys.write(&[2, 1]);
+    let pid = rustix::process::Pid::from_raw(daemon.pid().cast_signed()).unwrap();
+    rustix::process::kill_process(pid, rustix::process::Signal::HUP).unwrap();
+    assert_eq!(cli.json("status --wait 1m")["state"], "ready");
+
+    daemon.kill();
+    let cli = Cli::of(&Lane::on(Daemon::start_on(&daemon.data(), SMALL_FILES).into(), "keyless"));
+    cli.fails("status", 1, "no key is configured");
+    cli.text(&format!("queues delete {} --yes", lane.queue));
+    assert_eq!(cli.json("status")["ready"], true);
 }
 
 #[tokio::test]
