@@ -138,29 +138,33 @@ impl Client {
     }
 
     pub(super) fn get<T: DeserializeOwned>(&self, route: &Route) -> Result<T, Failure> {
-        self.call(&Method::GET, route, "", |failure| failure)
+        self.call(&Method::GET, route, Bytes::new(), |failure| failure)
     }
 
     /// A POST that only reads.
     pub(super) fn query<T: DeserializeOwned>(&self, route: &Route, body: &Value) -> Result<T, Failure> {
-        self.call(&Method::POST, route, body, |failure| failure)
+        self.call(&Method::POST, route, body.to_string().into(), |failure| failure)
     }
 
     /// A request that changes state. It is never resent if its outcome is unknown.
     pub(super) fn change(&self, method: Method, route: &Route, body: impl Display) -> Result<Value, Failure> {
-        self.call(&method, route, body, |failure| {
+        self.call(&method, route, body.to_string().into(), |failure| {
             failure.note("if the request arrived, it may have been applied")
         })
+    }
+
+    /// A POST with a binary body.
+    pub(super) fn post_bytes(&self, route: &Route, body: Bytes) -> Result<Value, Failure> {
+        self.call(&Method::POST, route, body, |failure| failure)
     }
 
     fn call<T: DeserializeOwned>(
         &self,
         method: &Method,
         route: &Route,
-        body: impl Display,
+        body: Bytes,
         no_response: fn(Failure) -> Failure,
     ) -> Result<T, Failure> {
-        let body = Bytes::from(body.to_string());
         let mut retries = 0;
         loop {
             let response = self.send(method, route, body.clone()).map_err(no_response)?;

@@ -12,6 +12,7 @@ mod edits;
 mod groups;
 mod input;
 mod messages;
+mod migrate;
 mod operations;
 mod partitions;
 mod print;
@@ -68,6 +69,17 @@ Examples:
     /// List, show, replay and purge dead letters.
     #[command(subcommand, alias = "dead-letters")]
     Dlq(dlq::Command),
+    /// Copy queues, messages and group positions from a running Queen MQ 1.3 broker.
+    ///
+    /// Reads the broker's PostgreSQL database with psql, and never writes to it. Run it again to resume after an
+    /// interruption or to catch up. Keep clients away from the copied queues in Comb until the last run.
+    #[command(after_help = "\
+Exit status: 0 everything copied, 1 the report lists what was not carried over, 2 or higher incomplete.
+
+Examples:
+  combctl migrate --from postgresql://queen@db.example.com/queen --dry-run
+  combctl migrate --from postgresql://queen@db.example.com/queen --queue orders --state ~/migration")]
+    Migrate(migrate::Migrate),
     /// Manage the evidence contracts of consumer groups.
     #[command(subcommand, alias = "contract")]
     Contracts(contracts::Command),
@@ -99,6 +111,7 @@ impl Command {
             Command::Groups(command) => command.run(session),
             Command::Demo(command) => command.run(session),
             Command::Dlq(command) => command.run(session),
+            Command::Migrate(command) => command.run(session),
             Command::Contracts(command) => command.run(session),
             Command::Operations(command) => command.run(session),
         }

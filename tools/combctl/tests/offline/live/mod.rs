@@ -3,6 +3,7 @@
 mod administration;
 mod connection;
 mod messages;
+mod migrate;
 mod operations;
 mod security;
 
