@@ -17,10 +17,12 @@
 
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use crate::engine::commit::{AGAIN_US, Engine, Parts};
+use crate::engine::headroom::Headroom;
 use crate::engine::machine::{Machine, Snapshot};
-use crate::engine::maintenance::Job;
+use crate::engine::maintenance::{Job, Maintenance};
 use crate::format::checkpoint::{CheckpointInfo, Encoder, Ending};
 use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, Ring};
 use crate::log::files::Layout;
@@ -55,6 +57,7 @@ pub(super) struct Checkpointing {
     stage: Stage,
     /// One failed: until then nothing hurries another.
     pub(super) hurries_at_us: u64,
+    pub(super) headroom: Arc<Headroom>,
 }
 
 #[derive(Debug)]
@@ -89,6 +92,7 @@ impl Checkpointing {
             chunks_in_flight: 0,
             stage: Stage::Idle,
             hurries_at_us: 0,
+            headroom: Arc::default(),
         }
     }
 
@@ -139,6 +143,11 @@ impl Checkpointing {
 }
 
 impl<R: Ring> Engine<R> {
+    /// Uses the maintenance thread's measurements of the free disk space.
+    pub(crate) fn watch_disk<F: Fs>(&mut self, maintenance: &Maintenance<F>) {
+        self.checkpointing.headroom = Arc::clone(&maintenance.removal.headroom);
+    }
+
     /// Asks for a checkpoint as soon as one can begin, whatever was written since the last.
     pub fn request_checkpoint(&mut self) {
         self.checkpointing.requested = true;
@@ -165,6 +174,9 @@ impl<R: Ring> Engine<R> {
         // On a full disk everything but messages lives on what is kept free, so nothing superfluous may stay in it.
         let cursor_bytes = match self.full_free_bytes {
             Some(_) => self.settings.cursor_file_bytes,
+            None if this.headroom.is_low(self.settings.reserve_bytes) => {
+                self.settings.cursor_file_bytes.max(this.headroom.checkpoint_bytes() / 8)
+            }
             None => self.settings.checkpoint_cursor_bytes.max(4 * this.file_bytes),
         };
         this.requested
@@ -174,6 +186,7 @@ impl<R: Ring> Engine<R> {
 
     /// Begins a checkpoint if one is due, or takes its next slice, or ends it. A bounded step.
     pub fn checkpoint<M: Machine>(&mut self, machine: &M, last_stamp: WallTime) {
+        self.checkpointing.headroom.set_row_bytes(machine.row_bytes());
         match std::mem::replace(&mut self.checkpointing.stage, Stage::Idle) {
             Stage::Idle => self.begin_checkpoint(),
             Stage::Scanning(scanning) => {

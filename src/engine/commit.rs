@@ -299,9 +299,10 @@ impl<R: Ring> Engine<R> {
     }
 
     /// Bytes free, if there is no space for a cursor file behind the active one. What is left of that is for pops, acks and
-    /// deletes: nothing at all is committed once it is full.
+    /// deletes: nothing at all is committed once it is full. Likewise if checkpoints of the rows would not fit.
     pub(super) fn no_cursor_file(&self) -> Option<u64> {
-        self.no_cursor_file_bytes.filter(|_| !self.cursors.has_next())
+        let exhausted = self.checkpointing.headroom.exhausted(self.settings.reserve_bytes);
+        self.no_cursor_file_bytes.filter(|_| !self.cursors.has_next()).or(exhausted)
     }
 
     /// When the oldest group was handed over that did not come back yet, in microseconds of boot time.

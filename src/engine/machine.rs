@@ -43,6 +43,11 @@ pub trait Machine {
         Box::new(std::iter::empty())
     }
 
+    /// The approximate size of all rows in a checkpoint.
+    fn row_bytes(&self) -> u64 {
+        0
+    }
+
     /// Applies a record of any kind.
     ///
     /// # Errors

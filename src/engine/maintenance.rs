@@ -213,17 +213,21 @@ impl<F: Fs> Maintenance<F> {
         }
     }
 
-    /// Waits for a job, and trims the history meanwhile.
+    /// Waits for a job. Meanwhile it trims the history and measures the free space.
     fn next_job(&mut self, jobs: &mpsc::Receiver<Job<F::File>>) -> Option<Job<F::File>> {
-        while !self.removal.history.is_empty() {
-            self.removal.history.expire(&self.fs);
-            self.removal.history.make_space(&self.fs, self.settings.reserve_bytes);
+        let (Removal { history, headroom, .. }, reserve_bytes) =
+            (&mut self.removal, self.settings.reserve_bytes);
+        loop {
+            if !history.is_empty() {
+                history.expire(&self.fs);
+                history.make_space(&self.fs, reserve_bytes.max(headroom.wanted_bytes(reserve_bytes)));
+            }
+            headroom.set_free_bytes(self.fs.free_bytes(self.layout.root()).unwrap_or(u64::MAX));
             match jobs.recv_timeout(EXPIRY_INTERVAL) {
                 Err(mpsc::RecvTimeoutError::Timeout) => {}
                 job => return job.ok(),
             }
         }
-        jobs.recv().ok()
     }
 
     /// Does one job.

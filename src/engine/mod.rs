@@ -11,6 +11,7 @@
 
 pub mod checkpoint;
 pub mod commit;
+mod headroom;
 pub mod history;
 pub mod index_file;
 pub mod lane;

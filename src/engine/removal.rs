@@ -26,6 +26,7 @@ use crate::log::sealed::{IndexError, Sealed};
 use crate::log::walk::Walk;
 use crate::types::{FileNumber, Offset, Seq};
 
+use super::headroom::Headroom;
 use super::index_file::IndexFileError;
 
 /// Dead files that are kept to be written over.
@@ -62,6 +63,7 @@ pub struct Removal<File> {
     pub(super) collecting: Option<(FileNumber, Walk<File>)>,
     pub(super) history: History,
     pub(super) frame_sizes: FrameSizes,
+    pub(super) headroom: Arc<Headroom>,
 }
 
 impl<File> Default for Removal<File> {
@@ -79,6 +81,7 @@ impl<File> Removal<File> {
             owes: false,
             collecting: None,
             frame_sizes: FrameSizes::default(),
+            headroom: Arc::default(),
         }
     }
 }

@@ -197,6 +197,39 @@ async fn a_full_disk_refuses_pushes_lets_consumers_go_on_and_stops_no_start() {
 
 #[tokio::test]
 #[ignore = "needs root, to mount a small disk"]
+async fn key_value_writes_leave_space_for_checkpoints_and_deletions() {
+    let disk = SmallDisk::new(48 << 20);
+    let flags = [SMALL_FILES, &["--log-reserve-bytes=4194304"]].concat();
+    let api = Api::of(Arc::new(Daemon::start_through(&[], Some(&disk.path().join("data")), &flags)));
+    let (path, body) =
+        (|n| format!("/api/v1/kv/filled/{n}"), json!({"value": "x".repeat(50_000), "forever": true}));
+    let mut stored = 0;
+    // The disk is full when a pause for checkpoints no longer helps.
+    for _ in 0..5 {
+        while api.put(&path(stored), &body).await.status != 507 {
+            stored += 1;
+            assert!(stored < 1000, "the disk holds fewer values");
+        }
+        tokio::time::sleep(Duration::from_millis(300)).await;
+    }
+    assert!(stored > 80, "{stored}");
+    api.daemon.kill();
+    api.daemon.restart();
+    for n in 0..stored {
+        assert_eq!(api.delete(&path(n)).await.json()["applied"], true, "{n}");
+    }
+    // Overwrites produce more log than the disk holds.
+    for _ in 0..1000 {
+        let began = Instant::now();
+        while api.put(&path(0), &body).await.status != 200 {
+            assert!(began.elapsed() < PATIENCE, "the space does not come back");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root, to mount a small disk"]
 async fn the_recovery_window_is_shortened_before_pushes_are_rejected() {
     let disk = SmallDisk::new(48 << 20);
     let flags = [SMALL_FILES, &["--log-reserve-bytes=4194304", "--log-recovery-window-seconds=1d"]].concat();

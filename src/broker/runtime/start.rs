@@ -248,6 +248,7 @@ pub fn assemble_with<F: Fs, R: Ring<File = F::File>>(
         Channels { jobs, outcomes: outcomes_receiver, lookups: Lookups::new(asks, looked_up_receiver) };
     let mut engine = Engine::new(ring, clock.clone(), settings.engine.clone(), recovered.parts, channels);
     engine.frame_sizes = maintenance.frame_sizes();
+    engine.watch_disk(&maintenance);
     engine.meters = Arc::clone(status.meters());
     let now = engine.log_time();
     let mut state = recovered.machine;

@@ -54,6 +54,10 @@ impl Machine for State {
         self.store_row_record(record);
     }
 
+    fn row_bytes(&self) -> u64 {
+        Space::ALL.iter().map(|space| self.rows(*space).checkpoint_bytes()).sum()
+    }
+
     fn rows_after<'a>(
         &'a self,
         previous: Option<(Space, &'a [u8])>,

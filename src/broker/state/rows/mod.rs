@@ -113,6 +113,10 @@ impl RowTable {
         self.memory_bytes
     }
 
+    pub(super) fn checkpoint_bytes(&self) -> u64 {
+        self.memory_bytes - self.len() as u64 * (memory_bytes(0, 0) - record_bytes(0, 0))
+    }
+
     /// The namespaces that are greater than `after`, in order.
     pub(crate) fn namespaces(&self, after: &[u8]) -> impl Iterator<Item = (&[u8], Usage)> {
         let range = (Bound::Excluded(after), Bound::Unbounded);
