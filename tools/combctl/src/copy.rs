@@ -343,6 +343,8 @@ impl Copy<'_> {
         while !is_done {
             is_done = snapshot.slice(state, SLICE_RECORDS, &mut |record| match record {
                 Record::Delta(delta) if self.is_another() => encoder.push(&run_out(delta)),
+                // The source may have granted the lock again, so its old token must not become valid.
+                Record::Row(row) if self.is_another() && crate::rows::is_permit(row) => {}
                 record => encoder.push_record(record),
             });
             if let Some(bytes) = encoder.take_closed() {

@@ -220,7 +220,9 @@ impl Directory {
         let settings = broker_settings(&Config::defaults()).engine;
         let progress = Progress::new("reading the log");
         let told = |done, all| progress.set(done, all);
-        let recovered = recover::<State, View>(&view, &layout, &settings, block.log, &told)?;
+        let mut recovered = recover::<State, View>(&view, &layout, &settings, block.log, &told)?;
+        // The newest stamp may be the version of a deleted key, which only the checkpoint's footer remembers.
+        recovered.machine.last_stamp = recovered.machine.last_stamp.max(recovered.last_stamp);
         let active = &recovered.parts.segments.active;
         Ok(Directory {
             layout,

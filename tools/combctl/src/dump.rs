@@ -179,6 +179,11 @@ impl Dump<'_> {
                 Record::Attribute(record) if operation.is_none() => {
                     (record.name(), attribute_fields(&record))
                 }
+                Record::Row(row) if operation.is_none() && self.selection.partition.is_none() => {
+                    let (kind, fields) = crate::rows::described(&row);
+                    self.put(at, at.found.position, kind, &fields)?;
+                    continue;
+                }
                 _ => continue,
             };
             let is_of = |partition| fields.get("partition").and_then(Value::as_u64) == Some(partition);

@@ -209,6 +209,7 @@ fn state(directory: &mut Directory, only: Option<&str>, document: &mut Value) ->
                 .then(|| json!({"state": standing.name(), "operations": state.ledger.count(*standing)}))
         };
         add(document, "operations", Standing::ALL.iter().filter_map(count).collect());
+        add(document, "tables", crate::rows::tables(state));
     }
     Ok(())
 }
@@ -241,7 +242,7 @@ fn text(document: &Value) -> String {
         let fields = ["recoveryWindowSeconds", "restorableFromSeq", "restorableFromTime"];
         let _ = write!(text, "\n{}", lines(&fields, part("recovery")));
     }
-    let tables: [(&str, &[&str]); 9] = [
+    let tables: [(&str, &[&str]); 10] = [
         ("files", &["kind", "files", "bytes"]),
         ("checkpoints", &["seq", "until", "records", "replayFrom", "usable", "error"]),
         ("segments", &["segment", "messages", "live", "liveRatio", "usefulBytes", "indexed"]),
@@ -253,6 +254,7 @@ fn text(document: &Value) -> String {
         ("partitions", &["partition", "id", "first", "next", "newest"]),
         ("cursors", &["partition", "group", "next", "waiting", "retriesUsed", "leaseId", "leasedTo"]),
         ("operations", &["state", "operations"]),
+        ("tables", &["table", "rows", "memoryBytes", "nextDeadline"]),
         ("refused", &[]),
     ];
     for (name, fields) in tables {

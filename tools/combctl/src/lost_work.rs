@@ -9,8 +9,10 @@ use comb::format::delta::Delta;
 use comb::format::file_header::FileKind;
 use comb::format::frame::FrameKind;
 use comb::format::ledger::{Effect, LedgerDelta, Operation};
+use comb::format::record::Record;
 use comb::io::{Fs as _, OpenMode};
 use comb::log::walk::Walk;
+use comb::types::WallTime;
 use serde_json::{Value, json};
 
 use crate::directory::{Directory, MadeUp};
@@ -35,8 +37,11 @@ impl LostWork {
     /// # Errors
     /// The cursor files cannot be read.
     pub(crate) fn mark(directory: &mut Directory, made_up: &MadeUp) -> Result<LostWork, Failure> {
-        let later = later_operations(directory, made_up)?;
-        Ok(LostWork(mark_lost_interval(&mut directory.state, directory.log_time, later).groups))
+        let (operations, row_version) = later_changes(directory, made_up)?;
+        let groups = mark_lost_interval(&mut directory.state, directory.log_time, operations).groups;
+        // The copy must not issue a version or fencing token again, even if its clock is behind.
+        directory.state.last_stamp = directory.state.last_stamp.max(WallTime(row_version));
+        Ok(LostWork(groups))
     }
 
     /// Extends the marks to messages that were added to the copy.
@@ -76,11 +81,13 @@ impl LostWork {
 
 /// The newest readable version of each operation that changed after the recovered state. A confirmation is final.
 /// Warns if a contract began later, because the copy cannot protect its work.
-fn later_operations(directory: &Directory, made_up: &MadeUp) -> Result<Vec<Arc<Operation>>, Failure> {
+/// Also returns the highest version of a later row.
+fn later_changes(directory: &Directory, made_up: &MadeUp) -> Result<(Vec<Arc<Operation>>, u64), Failure> {
     let layout = &directory.layout;
     let history = Some(Arc::new(History::new(layout)));
     let view = View::new(Horizon { made_up: made_up.clone(), history, ..Horizon::default() });
     let mut lacks_contract = false;
+    let mut row_version = 0;
     let mut operations = HashMap::new();
     for number in layout
         .numbers(&view, FileKind::Cursor)?
@@ -96,8 +103,11 @@ fn later_operations(directory: &Directory, made_up: &MadeUp) -> Result<Vec<Arc<O
         while let Some(found) = scan.next()? {
             let is_later = found.header.kind == FrameKind::Commit && found.header.seq > directory.last_seq;
             let Some((_, deltas)) = read_body(&found.body).ok().filter(|_| is_later) else { continue };
-            for delta in deltas.map_while(Result::ok) {
-                let Delta::Ledger(delta) = delta else { continue };
+            for record in deltas.records().map_while(Result::ok) {
+                if let Record::Row(row) = &record {
+                    row_version = row_version.max(row.version);
+                }
+                let Record::Delta(Delta::Ledger(delta)) = record else { continue };
                 lacks_contract |= matches!(&delta, LedgerDelta::Contract(def) if directory.state.ledger.contract(def.group).is_none());
                 for version in delta.operations() {
                     let known = operations.entry(version.id).or_insert_with(|| Arc::clone(version));
@@ -111,5 +121,5 @@ fn later_operations(directory: &Directory, made_up: &MadeUp) -> Result<Vec<Arc<O
     if lacks_contract {
         warn(CONTRACT_LOST);
     }
-    Ok(operations.into_values().collect())
+    Ok((operations.into_values().collect(), row_version))
 }

@@ -38,6 +38,7 @@ mod push;
 mod range;
 mod records;
 mod repeats;
+mod rows;
 mod salvage;
 mod scan;
 mod spool;

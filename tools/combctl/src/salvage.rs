@@ -578,7 +578,9 @@ impl<'a> Rest<'a> {
             }
         };
         if groups > 0 {
-            text += &format!("the acknowledgements and settings of {groups} later commits are lost\n");
+            text += &format!(
+                "the acknowledgements and settings of {groups} later commits are lost, as are their changes to keys, timers and streams\n"
+            );
         }
         if let Some(file) = file {
             text += &format!("{file} contains {} later messages for `combctl import`; ", self.saved.messages);

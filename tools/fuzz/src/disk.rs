@@ -21,7 +21,8 @@ pub(crate) fn fixtures(prefix: &str) -> Vec<Vec<u8>> {
 
 /// Encoded records of the cursor log.
 pub(crate) fn records() -> Vec<Vec<u8>> {
-    [fixtures("delta_"), fixtures("ledger_"), (64..128).filter_map(attribute).collect()].concat()
+    let row = b"\x3c\x16\x01\x02\x01\0k\x07\0\0\0\0\0\0\0\x09\0\0\0\0\0\0\0v".to_vec();
+    [fixtures("delta_"), fixtures("ledger_"), vec![row], (64..128).filter_map(attribute).collect()].concat()
 }
 
 /// A record that sets an attribute of this kind to a run of ones, or else removes it. `None` if the kind is unused.

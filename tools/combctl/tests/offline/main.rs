@@ -16,6 +16,7 @@ mod live;
 mod lost_work;
 mod mutilated;
 mod point_in_time;
+mod rows;
 mod salvage;
 mod setups;
 mod transfer;
