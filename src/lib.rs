@@ -86,8 +86,8 @@ pub mod types;
 pub mod wiring;
 
 pub use embedded::{
-    Ack, Acked, Builder, Comb, Committed, Contract, Evidence, Extended, Message, Operation, Pop, Push,
-    Pushed, QueueConfig, Start, Step, Transaction,
+    Ack, Acked, Builder, Comb, Committed, Contract, Entry, Evidence, Extended, Message, Operation, Pop, Push,
+    Pushed, Put, QueueConfig, Start, Step, Transaction,
 };
 pub use service::{Error, ErrorKind};
 
