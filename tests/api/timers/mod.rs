@@ -135,7 +135,7 @@ async fn one_invalid_operation_rejects_the_call() {
         let response = lane.api.post("/api/v1/timers", &operations).await;
         let (body, error) = (response.json(), if status == 400 { "timers_bad_request" } else { code });
         assert_eq!(
-            json!([response.status, body["error"], body["reason"], body["code"]]),
+            json!([response.status.as_u16(), body["error"], body["reason"], body["code"]]),
             json!([status, error, code, null])
         );
     }
