@@ -13,6 +13,7 @@
 pub(crate) mod delivery;
 pub mod evidence;
 pub(crate) mod kv;
+pub(crate) mod locks;
 pub(crate) mod operation;
 pub(crate) mod protocol;
 pub(crate) mod query;
@@ -24,6 +25,7 @@ pub(crate) mod rules;
 pub(crate) mod runtime;
 pub(crate) mod staging;
 pub mod state;
+pub(crate) mod streams;
 pub(crate) mod timers;
 pub mod traces;
 

@@ -67,6 +67,11 @@ impl Keyring {
         self.0.store(Arc::new(keys));
         Ok(())
     }
+
+    /// The stored form of a value that is not a message. [`Decryptor::payload`] reads it with the same `id`.
+    pub(crate) fn encrypt(&self, id: MessageId, value: &[u8]) -> Result<Vec<u8>, EncryptionError> {
+        Ok(self.session().ok_or(EncryptionError::NoKey)?.encrypt(id, value).to_vec())
+    }
 }
 
 impl fmt::Debug for Keyring {

@@ -27,6 +27,7 @@ pub mod packed;
 pub mod record;
 pub mod row;
 pub mod run;
+pub(crate) mod stream;
 pub mod subscription;
 pub mod superblock;
 pub mod timer;

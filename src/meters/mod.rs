@@ -12,6 +12,7 @@ pub(crate) mod evidence;
 pub mod history;
 mod policies;
 pub(crate) mod scrub;
+mod streams;
 pub(crate) mod tables;
 pub(crate) mod timers;
 
@@ -290,6 +291,8 @@ pub struct Meters {
     pub requests: Requests,
     pub(crate) policies: policies::PolicyMeters,
     pub(crate) scrub: scrub::ScrubMeters,
+    pub(crate) locks: streams::LockMeters,
+    pub(crate) streams: streams::StreamMeters,
     pub(crate) timers: timers::TimerMeters,
     pub(crate) tables: tables::Tables,
     /// Queues that history does not know of yet.
@@ -320,6 +323,8 @@ impl Default for Meters {
             rolled_back: Number::default(),
             policies: policies::PolicyMeters::default(),
             scrub: scrub::ScrubMeters::default(),
+            locks: streams::LockMeters::default(),
+            streams: streams::StreamMeters::default(),
             timers: timers::TimerMeters::default(),
             tables: tables::Tables::default(),
             parked: Number::default(),

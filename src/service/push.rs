@@ -51,7 +51,7 @@ impl Service {
 }
 
 /// Duplicates on contracted queues.
-fn repeated<'a>(
+pub(crate) fn repeated<'a>(
     places: &'a [Place<'_>],
     verdicts: &[Vec<PushVerdict>],
     payloads: &[&'a str],

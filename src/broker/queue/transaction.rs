@@ -35,7 +35,7 @@ use crate::broker::protocol::evidence::StepVerdict;
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::protocol::{
     AckItem, AckRefusal, AckStatus, AckVerdict, PushVerdict, Reference, RollbackReason, Transaction,
-    TransactionReply,
+    TransactionAck, TransactionReply,
 };
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
@@ -52,6 +52,7 @@ pub struct TransactionWork {
     groups: Vec<AckGroup>,
     /// First ack that cannot be addressed.
     malformed: Option<(usize, AckRefusal)>,
+    skips_duplicates: bool,
 }
 
 impl TransactionWork {
@@ -84,7 +85,18 @@ impl TransactionWork {
             }
         }
         drop(known);
-        TransactionWork { transaction, groups, malformed }
+        TransactionWork { transaction, groups, malformed, skips_duplicates: false }
+    }
+
+    /// Reports a message that is already stored as a duplicate, as a push does, instead of rolling back.
+    pub(in crate::broker) fn skipping_duplicates(self) -> Self {
+        Self { skips_duplicates: true, ..self }
+    }
+
+    /// Replaces the acks, for a caller that derives them from the state in each step.
+    pub(in crate::broker) fn set_acks(&mut self, acks: Vec<TransactionAck>) {
+        let transaction = Transaction { acks, ..std::mem::take(&mut self.transaction) };
+        *self = Self { skips_duplicates: self.skips_duplicates, ..Self::new(transaction) };
     }
 
     /// Adds the `retryAfterMs` of each ack.
@@ -151,13 +163,13 @@ pub(in crate::broker) fn transaction_with<R: Rider>(
     work: &mut TransactionWork,
     rider: R,
 ) -> Result<Decided<R::Output, R::Rejection>, Interrupt> {
-    let TransactionWork { transaction, groups, malformed } = work;
+    let TransactionWork { transaction, groups, malformed, skips_duplicates } = work;
     cx.encrypt_overtaken(&mut transaction.pushes)?;
     let ack_of = |group: &AckGroup| transaction.acks.get(*group.items.first()?);
     join_unnamed(cx, groups, |group| ack_of(group).map_or("", |ack| &ack.group));
     let planned = match *malformed {
         Some((index, refusal)) => Err(rejected(index, refusal)),
-        None => plan_transaction(cx, keeper, transaction, groups),
+        None => plan_transaction(cx, keeper, transaction, groups, *skips_duplicates),
     };
     let planned = planned.and_then(|planned| {
         let cursors = planned.acks.iter().map(|plan| (plan.key(), plan.state().next)).collect();
@@ -225,6 +237,7 @@ fn plan_transaction<'a>(
     keeper: &EvidenceKeeper,
     transaction: &'a Transaction,
     groups: &[AckGroup],
+    skips_duplicates: bool,
 ) -> Result<Planned<'a>, Abort> {
     if let Some(error) = refuse_names(cx, &transaction.pushes) {
         return Err(error.into());
@@ -240,7 +253,9 @@ fn plan_transaction<'a>(
             asked.append(&mut plan.asked);
             continue;
         }
-        if let Some(original) = plan.stored.and_then(|index| plan.verdict(index)) {
+        if let Some(original) =
+            plan.stored.filter(|_| !skips_duplicates).and_then(|index| plan.verdict(index))
+        {
             let why = format!(
                 "a transaction id is already stored in queue {:?}, partition {:?}, as message {} at offset {}",
                 group.queue, group.partition, original.id, original.offset

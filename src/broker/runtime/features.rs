@@ -12,6 +12,7 @@ use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::feature::{Feature, Registered, Uses};
 use crate::broker::staging::{Staging, View};
 use crate::broker::state::journal::Journal;
+use crate::broker::streams::sweep::StreamSweep;
 use crate::broker::timers::Timers;
 use crate::types::LogTime;
 
@@ -68,5 +69,6 @@ features! {
     retention: Retention,
     traces: TraceExpiry,
     keeper: EvidenceKeeper,
+    streams: StreamSweep,
     key_expiry: KeyExpiry,
 }

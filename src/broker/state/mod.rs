@@ -25,6 +25,7 @@ pub(super) mod policies;
 pub mod rows;
 pub(super) mod slack;
 mod snapshot;
+mod streams;
 mod subscriptions;
 
 #[doc(hidden)]

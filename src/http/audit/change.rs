@@ -15,7 +15,7 @@ use crate::service::json::{Object, parse};
 const MAX_TEXT_BYTES: usize = 512;
 
 /// Fields that name what is changed.
-const TARGETS: &[&str] = &["queue", "partition", "consumerGroup", "transactionId"];
+const TARGETS: &[&str] = &["queue", "partition", "consumerGroup", "transactionId", "name"];
 
 /// Other fields that are logged with their text.
 const PLAIN: &[&str] = &[
@@ -42,6 +42,9 @@ const PLAIN: &[&str] = &[
     "order",
     "attempt",
     "commitBoundary",
+    "source_queue",
+    "sink_queue",
+    "config_hash",
 ];
 
 #[derive(Default)]

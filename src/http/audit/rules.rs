@@ -14,6 +14,9 @@ const EXEMPT: &[&str] = &[
     "POST ack-and-pop/queue/{queue}/partition/{partition}",
     "POST lease/{id}/extend",
     "POST transaction",
+    "POST locks",
+    "POST /streams/v1/cycle",
+    "POST /streams/v1/claim",
     "POST timers",
     "DELETE timers/{queue}/{*timerKey}",
     "POST kv",
@@ -47,6 +50,8 @@ const ACTIONS: &[(&str, &str)] = &[
     ("PUT contracts/{queue}/{group}", "contract.put"),
     ("DELETE contracts/{queue}/{group}", "contract.delete"),
     ("POST contracts/{queue}/{group}/release", "contract.release"),
+    ("POST /streams/v1/queries", "stream.register"),
+    ("DELETE streams/{name}", "stream.delete"),
 ];
 
 /// The action in a route's audit lines, or `None` if it has none. An unlisted route is named by its method and path.
@@ -78,7 +83,7 @@ mod tests {
         let routes: Vec<_> =
             ROUTER.routes().iter().map(|route| format!("{} {}", route.method, route.path)).collect();
         for rule in ACTIONS.iter().map(|(route, _)| route).chain(EXEMPT) {
-            assert!(routes.contains(&rule.replace(' ', " /api/v1/")), "{rule}");
+            assert!(routes.iter().any(|route| route.replace(" /api/v1/", " ") == *rule), "{rule}");
         }
     }
 }

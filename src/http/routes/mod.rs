@@ -6,8 +6,10 @@ pub(crate) mod console;
 mod ephemeral;
 mod evidence;
 mod kv;
+mod locks;
 pub(crate) mod observe;
 pub(crate) mod queue;
+mod streams;
 mod timers;
 
 use super::routing::{Route, openapi};
@@ -20,6 +22,8 @@ pub(super) fn all() -> Vec<Route> {
         ("monitoring", observe::routes()),
         ("evidence", evidence::routes()),
         ("kv", kv::routes()),
+        ("locks", locks::routes()),
+        ("streams", streams::routes()),
         ("ephemeral", ephemeral::routes()),
         ("auth", auth::routes()),
         ("console", console::routes()),

@@ -46,6 +46,8 @@ const TAGS: &[(&str, &str)] = &[
     ("kv", "Key-value state."),
     ("timers", "Messages that are appended after a delay."),
     ("ephemeral", "Queues that keep their messages only in memory."),
+    ("locks", "Locks and semaphores."),
+    ("streams", "Stream queries, their state and cycles."),
     ("monitoring", "Health, metrics and traces."),
     ("auth", "The caller's identity."),
     ("console", "The queries of the web console."),

@@ -12,7 +12,7 @@ pub(crate) mod admission;
 pub(crate) mod canonical;
 pub(crate) mod contract;
 pub(crate) mod contracts;
-pub(super) mod differing;
+pub(crate) mod differing;
 mod identity;
 pub(super) mod late;
 pub(crate) mod lookup;

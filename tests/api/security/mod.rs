@@ -9,6 +9,7 @@ mod owners;
 mod reconcile;
 mod riders;
 mod scopes;
+mod streams;
 mod tls;
 mod tokens;
 

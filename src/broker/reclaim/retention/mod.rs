@@ -502,7 +502,7 @@ impl Retention {
     }
 
     /// Deletes a partition without messages to which nothing was pushed for long. Not one that somebody holds a lease
-    /// of, that dead letters came from, or whose ids are still to be known.
+    /// of, that dead letters came from, that has stream state, or whose ids are still to be known.
     fn look_at_empty(
         &mut self,
         cx: &mut Staging<'_, impl Journal>,
@@ -524,7 +524,10 @@ impl Retention {
             let cursor = cx.state.cursors.get(&(id, *group));
             cursor.is_some_and(|cursor| live_lease(&cursor, cx.now).is_some())
         };
-        if cx.state.letters_from.contains_key(&id) || queue.groups.values().any(is_leased) {
+        if cx.state.letters_from.contains_key(&id)
+            || queue.groups.values().any(is_leased)
+            || cx.state.has_stream_state(id, units)
+        {
             self.schedule_empty_check(cx.now.plus_seconds(HELD_SECONDS));
             return Ok(());
         }

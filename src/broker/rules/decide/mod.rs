@@ -277,7 +277,8 @@ pub(crate) fn decide<'a>(
             }
         }
         (Some(lease), None) => {
-            if next > lease.end {
+            // A stream's claim has no messages, and an ack of earlier ones must not end it.
+            if next > lease.end && next > cursor.next {
                 conflated = rules.conflating.then(|| (lease.end, lease.end.0 - cursor.next.0));
                 state = CursorState {
                     retries_used: 0,

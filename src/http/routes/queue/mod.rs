@@ -1,6 +1,6 @@
 //! Producing and consuming messages.
 
-mod ack;
+pub(super) mod ack;
 mod ack_and_pop;
 mod import;
 mod lease;

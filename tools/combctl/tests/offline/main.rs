@@ -9,6 +9,7 @@ mod ctl;
 mod diagnosis;
 mod encryption;
 mod evidence;
+mod fencing;
 mod formats;
 mod input;
 mod inspect;

@@ -8,6 +8,7 @@ mod ephemeral;
 mod groups;
 mod page;
 mod prometheus;
+mod streams;
 mod tables;
 mod timers;
 

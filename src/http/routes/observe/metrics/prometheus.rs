@@ -11,7 +11,7 @@ use hyper::StatusCode;
 use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue};
 
 use super::page::{Page, by};
-use super::{background, counts, groups, tables};
+use super::{background, counts, groups, streams, tables};
 use crate::auth::Rejection;
 use crate::broker::operation::steps::Standing;
 use crate::broker::query::survey::{Counts, QueueRow, Survey};
@@ -89,6 +89,7 @@ pub(super) async fn prometheus(request: &mut Request) -> Reply {
         let history = || app.history.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         recent(&mut page, &mut history(), most);
         background::write(&mut page, app.meters());
+        streams::write(&mut page, app.meters());
         tables::write(&mut page, &app.meters().tables);
         super::ephemeral::write(&mut page, &app);
         let in_scope = |queue: &str| app.scope().is_none_or(|scope| scope.contains(queue));

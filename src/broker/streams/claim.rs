@@ -1,0 +1,106 @@
+//! Leases idle partitions, so that exactly one runner closes their windows.
+//!
+//! A claim is an ordinary lease whose span is empty: it ends just before the cursor.
+
+use super::queries::Stream;
+use super::source;
+use crate::broker::protocol::Reference;
+use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::staging::Staging;
+use crate::broker::staging::task::Task;
+use crate::broker::state::cursors::live_lease;
+use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, Lease};
+use crate::types::{LeaseId, Offset, PartitionId, WallTime};
+
+pub(crate) enum ClaimStatus {
+    /// The caller holds it until this time.
+    Claimed(WallTime),
+    /// Another lease holds it until this time.
+    Busy(WallTime),
+    Backlog,
+    Missing,
+}
+
+pub(crate) struct Claims {
+    pub(crate) lease: LeaseId,
+    /// No claimed partition has an unread message that is older than this.
+    pub(crate) now: WallTime,
+    /// The name and status of each requested partition.
+    pub(crate) partitions: Vec<(String, ClaimStatus)>,
+}
+
+pub(crate) struct ClaimIdle {
+    query: u128,
+    group: Option<String>,
+    partitions: Vec<Reference<PartitionId>>,
+    seconds: u64,
+    progress: Option<Claims>,
+}
+
+impl ClaimIdle {
+    pub(crate) fn new(
+        query: u128,
+        group: Option<String>,
+        partitions: Vec<Reference<PartitionId>>,
+        seconds: u64,
+    ) -> ClaimIdle {
+        ClaimIdle { query, group, partitions, seconds, progress: None }
+    }
+}
+
+impl Task for ClaimIdle {
+    /// `None` for an unknown query.
+    type Output = Option<Claims>;
+    type Uses<'a> = ();
+
+    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Option<Claims>, Interrupt> {
+        let Some(stream) = Stream::with_id(cx, self.query) else { return Ok(None) };
+        let group = self.group.get_or_insert_with(|| stream.group());
+        let start = || Claims { lease: cx.mint_lease(), now: cx.moment(), partitions: Vec::new() };
+        let claims = self.progress.get_or_insert_with(start);
+        for requested in self.partitions.iter().skip(claims.partitions.len()) {
+            let result = match requested {
+                Reference::Id(id) => {
+                    claim(cx, (stream.query().source, group), *id, claims.lease, self.seconds)?
+                }
+                Reference::Absent | Reference::Malformed => None,
+            };
+            claims.partitions.push(result.unwrap_or((String::new(), ClaimStatus::Missing)));
+        }
+        Ok(self.progress.take())
+    }
+}
+
+/// `None` unless the partition and the group belong to the queue.
+fn claim(
+    cx: &mut Staging<'_, impl Journal>,
+    (queue, group): (&str, &str),
+    id: PartitionId,
+    lease: LeaseId,
+    seconds: u64,
+) -> Result<Option<(String, ClaimStatus)>, Interrupt> {
+    let found = source(cx, id).filter(|(_, found)| *found.name == *queue).and_then(|(partition, queue)| {
+        let group = cx.state.groups.get(queue.groups.get(group)?)?;
+        let is_readable =
+            partition.next > Offset(0) && partition.lane_of().is_none_or(|owner| owner == group.id);
+        is_readable.then_some((partition, group))
+    });
+    let Some((partition, group)) = found else { return Ok(None) };
+    let cursor = cx.state.cursor_or_seed(partition, group).map_err(|lookup| Block::Index(vec![lookup]))?;
+    let (name, group) = (partition.name.to_string(), group.id);
+    let status = match live_lease(&cursor, cx.now) {
+        Some(other) => ClaimStatus::Busy(cx.wall_of(other.expires)),
+        None if cursor.next < partition.next => ClaimStatus::Backlog,
+        None => {
+            cx.room(DELTA_BYTES)?;
+            let lease =
+                Lease { id: lease, end: Offset(cursor.next.0 - 1), expires: cx.now.plus_seconds(seconds) };
+            let state = CursorState { lease: Some(lease), ..cursor };
+            cx.stage(&Delta::Cursor(CursorDelta { partition: id, group, cause: Cause::Claim, state }));
+            cx.meters.all.streams.claims.add(1);
+            ClaimStatus::Claimed(cx.wall_of(lease.expires))
+        }
+    };
+    Ok(Some((name, status)))
+}

@@ -1,0 +1,274 @@
+//! A cycle: a transaction whose acks are given by position, with the state changes as its rider.
+
+use std::collections::BTreeMap;
+
+use super::queries::Stream;
+use super::{cipher_id, source};
+use crate::broker::delivery::Dispatcher;
+use crate::broker::delivery::ack::{AckGroup, AckOutcome, Unit, plan_ack};
+use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::protocol::evidence::StepVerdict;
+use crate::broker::protocol::step::Interrupt;
+use crate::broker::protocol::{
+    AckItem, AckStatus, BrokerError, DeliveredAt, PushVerdict, Reference, RollbackReason, Transaction,
+    TransactionAck, TransactionReply,
+};
+use crate::broker::queue::transaction::rider::{Footprint, Rider};
+use crate::broker::queue::transaction::{TransactionWork, transaction_with};
+use crate::broker::reclaim::retention::Retention;
+use crate::broker::staging::Staging;
+use crate::broker::staging::backlog::BacklogFull;
+use crate::broker::staging::rows::TableFull;
+use crate::broker::staging::task::Task;
+use crate::broker::state::cursors::{CursorKey, live_lease};
+use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::rows::{Row, record_bytes};
+use crate::format::delta::{Cause, CursorDelta, CursorState, Delta};
+use crate::format::row::Space;
+use crate::format::stream::StateId;
+use crate::types::{IdHash, LeaseId, Offset, PartitionId};
+
+/// How much of the leased batch a cycle has processed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Progress {
+    All,
+    /// The first messages. The rest stays leased.
+    First(u64),
+    /// Nothing. The batch is delivered again.
+    Failed,
+}
+
+pub(crate) struct SourceAck {
+    /// `None` is the query's default group.
+    pub(crate) group: Option<String>,
+    pub(crate) lease: Option<LeaseId>,
+    /// The transaction id of the last processed message.
+    pub(crate) last: IdHash,
+    pub(crate) progress: Progress,
+}
+
+/// New values by key. `None` deletes the key.
+pub(crate) type Changes = BTreeMap<String, Option<String>>;
+
+pub(crate) struct Committed {
+    pub(crate) queue: String,
+    pub(crate) pushes: Vec<Vec<PushVerdict>>,
+    pub(crate) steps: Vec<StepVerdict>,
+    pub(crate) completed: usize,
+    pub(crate) is_released: bool,
+}
+
+/// Why nothing of a cycle was committed.
+pub(crate) enum Rejection {
+    UnknownQuery,
+    UnknownPartition,
+    Lease,
+    /// A partial ack was sent again.
+    Repeated,
+    /// A partial ack counts more than this number of leased messages.
+    BeyondBatch(u64),
+    RolledBack(RollbackReason, String),
+    TableFull(TableFull),
+    BacklogFull(BacklogFull),
+}
+
+pub(crate) struct Cycle {
+    query: u128,
+    partition: PartitionId,
+    changes: Changes,
+    ack: Option<SourceAck>,
+    work: TransactionWork,
+}
+
+/// A positional ack, resolved against the cursor.
+#[derive(Default)]
+struct Resolved {
+    acks: Vec<TransactionAck>,
+    is_lease_lost: bool,
+    /// The cursor of a claim that ends. It has no message that an ack could name.
+    ended_claim: Option<CursorKey>,
+}
+
+impl SourceAck {
+    fn resolve(
+        &self,
+        cx: &Staging<'_, impl Journal>,
+        keeper: &EvidenceKeeper,
+        partition: PartitionId,
+        group: &str,
+    ) -> Result<Result<Resolved, Rejection>, Interrupt> {
+        // `Absent` would move the cursor whoever holds it.
+        let lease = self.lease.map_or(Reference::Malformed, Reference::Id);
+        let item = |offset: Option<u64>| AckItem {
+            hash: Some(self.last),
+            partition: Reference::Id(partition),
+            status: if self.progress == Progress::Failed { AckStatus::Retry } else { AckStatus::Completed },
+            lease,
+            error: None,
+            evidence: None,
+            delivered: offset.map(|offset| DeliveredAt::One(Offset(offset))),
+        };
+        let ack = |offset| TransactionAck { group: group.to_owned(), item: item(offset) };
+        let held = source(cx, partition).and_then(|(_, queue)| {
+            let group = cx.state.groups.get(queue.groups.get(group)?)?;
+            let cursor = cx.state.cursors.get(&(partition, group.id))?;
+            let live = live_lease(&cursor, cx.now).filter(|live| Some(live.id) == self.lease)?;
+            let first = if group.conflating { cursor.next.max(live.end) } else { cursor.next };
+            Some((group.id, first.0, live.end.next().0.saturating_sub(first.0)))
+        });
+        let Some((consumer, first, leased)) = held else {
+            // The transaction still sees the ack, because a contract records late completions.
+            return Ok(Ok(Resolved { acks: vec![ack(None)], is_lease_lost: true, ended_claim: None }));
+        };
+        let count = match self.progress {
+            Progress::All | Progress::Failed if leased == 0 => {
+                return Ok(Ok(Resolved { ended_claim: Some((partition, consumer)), ..Resolved::default() }));
+            }
+            Progress::All => leased,
+            Progress::Failed => 1,
+            Progress::First(0) => 0,
+            Progress::First(count) => {
+                // The lease outlives a partial ack, so its resend would skip messages that were never processed.
+                let probe = AckGroup { partition, lease, items: vec![0], retry_after_ms: None };
+                match plan_ack(cx, keeper, group, &probe, &[&item(None)], &Unit::default(), false) {
+                    AckOutcome::Load(block) => return Err(block.into()),
+                    AckOutcome::Plan(plan) if plan.verdicts().iter().any(|verdict| verdict.noop) => {
+                        return Ok(Err(Rejection::Repeated));
+                    }
+                    _ if count > leased => return Ok(Err(Rejection::BeyondBatch(leased))),
+                    _ => count,
+                }
+            }
+        };
+        // Naming every message makes a contract reject the cycle if any of them lacks evidence.
+        Ok(Ok(Resolved { acks: (first..first + count).map(Some).map(ack).collect(), ..Resolved::default() }))
+    }
+}
+
+impl Cycle {
+    /// `output` has the pushes and evidence steps.
+    pub(crate) fn new(
+        query: u128,
+        partition: PartitionId,
+        changes: Changes,
+        ack: Option<SourceAck>,
+        output: Transaction,
+    ) -> Cycle {
+        Cycle { query, partition, changes, ack, work: TransactionWork::new(output).skipping_duplicates() }
+    }
+}
+
+impl Task for Cycle {
+    type Output = Result<Committed, Rejection>;
+    type Uses<'a> = (&'a mut Dispatcher, &'a mut EvidenceKeeper, &'a mut Retention);
+
+    fn step(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        (dispatcher, keeper, retention): Self::Uses<'_>,
+    ) -> Result<Self::Output, Interrupt> {
+        let partition = self.partition;
+        let Some(stream) = Stream::with_id(cx, self.query) else { return Ok(Err(Rejection::UnknownQuery)) };
+        let Some((_, queue)) = source(cx, partition) else { return Ok(Err(Rejection::UnknownPartition)) };
+        let (queue, query) = (queue.name.to_string(), stream.query());
+        let resolved = match &self.ack {
+            Some(ack) => {
+                ack.resolve(cx, keeper, partition, &ack.group.clone().unwrap_or_else(|| stream.group()))?
+            }
+            None => Ok(Resolved::default()),
+        };
+        let Resolved { acks, is_lease_lost, ended_claim } = match resolved {
+            Ok(resolved) => resolved,
+            Err(rejection) => return Ok(Err(rejection)),
+        };
+        let completed = acks.iter().filter(|ack| ack.item.status == AckStatus::Completed).count();
+        self.work.set_acks(acks);
+        let is_encrypted =
+            [&queue, query.sink].iter().any(|queue| !queue.is_empty() && cx.encryption.applies_to(queue));
+        let rider = StateWrite {
+            id: query.state,
+            partition,
+            changes: &self.changes,
+            is_encrypted,
+            is_lease_lost,
+            ended_claim,
+        };
+        let result = transaction_with(cx, dispatcher, keeper, retention, &mut self.work, rider);
+        let decided = cx.backlogs.explain(result)?.map_err(Rejection::BacklogFull).flatten();
+        Ok(decided.and_then(|(reply, _)| match reply {
+            TransactionReply::RolledBack { .. } if is_lease_lost => Err(Rejection::Lease),
+            TransactionReply::RolledBack { reason, error } => Err(Rejection::RolledBack(reason, error)),
+            TransactionReply::Committed { acks, pushes, steps } => {
+                let is_released = ended_claim.is_some() || acks.iter().any(|verdict| verdict.lease_released);
+                Ok(Committed { queue, pushes, steps, completed, is_released })
+            }
+        }))
+    }
+}
+
+struct StateWrite<'a> {
+    id: StateId,
+    partition: PartitionId,
+    changes: &'a Changes,
+    /// State is derived from the source's payloads and becomes the sink's, so it is encrypted if either is.
+    is_encrypted: bool,
+    is_lease_lost: bool,
+    ended_claim: Option<CursorKey>,
+}
+
+enum Write {
+    Put(Row),
+    Remove(Row),
+}
+
+impl Rider for StateWrite<'_> {
+    type Plan = Vec<Write>;
+    type Output = ();
+    type Rejection = Rejection;
+
+    fn plan(
+        &self,
+        cx: &Staging<'_, impl Journal>,
+        footprint: &mut Footprint,
+    ) -> Result<Result<Vec<Write>, Rejection>, Interrupt> {
+        if self.is_lease_lost {
+            return Ok(Err(Rejection::Lease));
+        }
+        let (mut writes, mut added, mut freed) = (Vec::with_capacity(self.changes.len()), 0, 0);
+        for (key, value) in self.changes {
+            let key = self.id.key(self.partition, key.as_bytes());
+            let old = cx.state.rows(Space::Streams).get(&key);
+            freed += old.map_or(0, Row::memory_bytes);
+            if let Some(value) = value.as_ref().map(String::as_bytes) {
+                let encrypted =
+                    self.is_encrypted.then(|| cx.encryption.keys().encrypt(cipher_id(&key), value));
+                let encrypted = encrypted.transpose().map_err(BrokerError::missing_key)?;
+                let row = Row::new(&key, encrypted.as_deref().unwrap_or(value), cx.moment().0, None);
+                added += row.memory_bytes();
+                footprint.record_bytes += row.record_bytes();
+                footprint.adds_data = true;
+                writes.push(Write::Put(row));
+            } else if let Some(old) = old {
+                footprint.record_bytes += record_bytes(key.len(), 0);
+                writes.push(Write::Remove(old.clone()));
+            }
+        }
+        footprint.record_bytes += self.ended_claim.map_or(0, |_| DELTA_BYTES);
+        Ok(cx.check_row_memory(Space::Streams, added, freed).map(|()| writes).map_err(Rejection::TableFull))
+    }
+
+    fn stage(self, cx: &mut Staging<'_, impl Journal>, writes: Vec<Write>) {
+        for write in writes {
+            match write {
+                Write::Put(row) => cx.put_row(Space::Streams, row),
+                Write::Remove(row) => cx.remove_row(Space::Streams, row.key()),
+            }
+        }
+        if let Some(key @ (partition, group)) = self.ended_claim
+            && let Some(cursor) = cx.state.cursors.get(&key)
+        {
+            let state = CursorState { lease: None, ..cursor };
+            cx.stage(&Delta::Cursor(CursorDelta { partition, group, cause: Cause::Return, state }));
+        }
+    }
+}

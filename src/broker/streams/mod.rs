@@ -1,0 +1,35 @@
+//! Streams: registered queries, their state per source partition, and the cycle that commits state, output and ack together.
+//!
+//! The operators run in the client. Invariants:
+//! - A cycle is a transaction, so the ack rules, backpressure and evidence contracts apply to it.
+//! - State is unreachable from the moment that its query is reset or deleted, or its partition is deleted. `sweep` frees it later.
+
+pub(crate) mod claim;
+pub(crate) mod cycle;
+pub(crate) mod queries;
+pub(crate) mod read;
+pub(super) mod sweep;
+
+use xxhash_rust::xxh3::xxh3_128;
+
+use crate::broker::staging::Staging;
+use crate::broker::state::{Partition, Queue};
+use crate::types::{MessageId, PartitionId};
+
+/// Rows that one step examines.
+const ROWS_PER_STEP: usize = 1024;
+
+/// A partition that the caller can consume, with its queue.
+fn source<'a, J>(cx: &'a Staging<'_, J>, id: PartitionId) -> Option<(&'a Partition, &'a Queue)> {
+    let partition = cx.state.partitions.get(&id).filter(|partition| partition.dead_letters_of().is_none())?;
+    let queue = cx.state.queues.get(&partition.queue)?;
+    (!queue.name.is_empty() && cx.sees(&queue.name)).then_some((partition, queue))
+}
+
+/// The associated data of an encrypted value, which binds it to its row.
+pub(crate) fn cipher_id(row_key: &[u8]) -> MessageId {
+    MessageId(xxh3_128(row_key))
+}
+
+#[cfg(test)]
+mod tests;

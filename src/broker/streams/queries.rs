@@ -1,0 +1,160 @@
+//! Registers, resets, lists and deletes queries.
+
+use super::sweep::StreamSweep;
+use crate::broker::protocol::step::Interrupt;
+use crate::broker::staging::Staging;
+use crate::broker::staging::rows::TableFull;
+use crate::broker::staging::task::Task;
+use crate::broker::state::journal::Journal;
+use crate::broker::state::rows::Row;
+use crate::format::row::Space;
+use crate::format::stream::{QUERIES, Query, StateId, name_key, query_key};
+use crate::types::WallTime;
+
+/// Bounds the steps that walk over all queries.
+pub(crate) const QUERIES_MAX: usize = 10_000;
+
+/// The row of a query that the caller may see.
+pub(crate) struct Stream(Row);
+
+impl Stream {
+    fn of<J>(cx: &Staging<'_, J>, row: &Row) -> Option<Stream> {
+        cx.sees(Query::decode(row.value()).ok()?.source).then(|| Stream(row.clone()))
+    }
+
+    fn named<J>(cx: &Staging<'_, J>, name: &[u8]) -> Option<Stream> {
+        Stream::of(cx, cx.state.rows(Space::Streams).get(&query_key(name))?)
+    }
+
+    pub(super) fn with_id<J>(cx: &Staging<'_, J>, id: u128) -> Option<Stream> {
+        Stream::named(cx, cx.state.rows(Space::Streams).get(&name_key(id))?.value())
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        str::from_utf8(self.0.key().split_at(QUERIES.len()).1).unwrap_or_default()
+    }
+
+    pub(crate) fn query(&self) -> Query<'_> {
+        Query::decode(self.0.value()).expect("`Stream::of` has decoded it")
+    }
+
+    pub(crate) fn updated(&self) -> WallTime {
+        WallTime(self.0.version())
+    }
+
+    /// The consumer group that the clients use by default.
+    pub(super) fn group(&self) -> String {
+        format!("streams.{}", self.name())
+    }
+}
+
+pub(crate) struct Register {
+    pub(crate) name: String,
+    pub(crate) source: String,
+    pub(crate) sink: String,
+    pub(crate) config_hash: String,
+    pub(crate) reset: bool,
+}
+
+pub(crate) enum Registration {
+    Done {
+        id: u128,
+        is_fresh: bool,
+    },
+    HashDiffers {
+        id: u128,
+    },
+    /// The name belongs to a query outside the caller's scope.
+    Foreign,
+    TooMany,
+    Full(TableFull),
+}
+
+impl Task for Register {
+    type Output = Registration;
+    type Uses<'a> = &'a mut StreamSweep;
+
+    fn step(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        sweep: Self::Uses<'_>,
+    ) -> Result<Registration, Interrupt> {
+        let (table, key) = (cx.state.rows(Space::Streams), query_key(self.name.as_bytes()));
+        let known = Stream::named(cx, self.name.as_bytes());
+        let before = known.as_ref().map(Stream::query);
+        let state = match before {
+            None if table.get(&key).is_some() => return Ok(Registration::Foreign),
+            None if table.scan(QUERIES, None).count() >= QUERIES_MAX => return Ok(Registration::TooMany),
+            None => StateId { query: cx.ids.message_id().0, resets: 0 },
+            Some(Query { state, .. }) if self.reset => {
+                StateId { resets: state.resets.wrapping_add(1), ..state }
+            }
+            Some(query) if query.config_hash == self.config_hash => query.state,
+            Some(query) => return Ok(Registration::HashDiffers { id: query.state.query }),
+        };
+        let query = Query { state, source: &self.source, sink: &self.sink, config_hash: &self.config_hash };
+        let done = Registration::Done { id: state.query, is_fresh: known.is_none() };
+        if before == Some(query) {
+            return Ok(done);
+        }
+        let row = Row::new(&key, &query.encode(), cx.moment().0, None);
+        if let Some(Stream(old)) = &known {
+            // A reset is a remedy for a full table, so it is never rejected.
+            if !self.reset
+                && let Err(full) = cx.check_row_memory(Space::Streams, row.memory_bytes(), old.memory_bytes())
+            {
+                return Ok(Registration::Full(full));
+            }
+            cx.room(row.record_bytes())?;
+            sweep.start_soon();
+        } else {
+            let name = Row::new(&name_key(state.query), self.name.as_bytes(), 0, None);
+            if let Err(full) =
+                cx.check_row_memory(Space::Streams, row.memory_bytes() + name.memory_bytes(), 0)
+            {
+                return Ok(Registration::Full(full));
+            }
+            cx.reserve(row.record_bytes() + name.record_bytes())?;
+            cx.put_row(Space::Streams, name);
+        }
+        cx.put_row(Space::Streams, row);
+        Ok(done)
+    }
+}
+
+/// Deletes the query with this name, and returns whether it existed.
+pub(crate) struct DeleteStream(pub(crate) String);
+
+impl Task for DeleteStream {
+    type Output = bool;
+    type Uses<'a> = &'a mut StreamSweep;
+
+    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, sweep: Self::Uses<'_>) -> Result<bool, Interrupt> {
+        let Some(stream) = Stream::named(cx, self.0.as_bytes()) else { return Ok(false) };
+        cx.room(2 * stream.0.record_bytes())?;
+        cx.remove_row(Space::Streams, &name_key(stream.query().state.query));
+        cx.remove_row(Space::Streams, stream.0.key());
+        sweep.start_soon();
+        Ok(true)
+    }
+}
+
+/// Reads queries in name order.
+pub(crate) struct ListStreams {
+    pub(crate) prefix: String,
+    pub(crate) after: Option<String>,
+    pub(crate) limit: usize,
+}
+
+impl Task for ListStreams {
+    type Output = Vec<Stream>;
+    type Uses<'a> = ();
+    const READ_ONLY: bool = true;
+
+    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Vec<Stream>, Interrupt> {
+        let prefix = query_key(self.prefix.as_bytes());
+        let after = self.after.as_ref().map(|name| query_key(name.as_bytes()));
+        let rows = cx.state.rows(Space::Streams).scan(&prefix, after.as_deref());
+        Ok(rows.filter_map(|row| Stream::of(cx, row)).take(self.limit).collect())
+    }
+}

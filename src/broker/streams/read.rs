@@ -1,0 +1,146 @@
+//! Reads the state of a query in slices. An unknown query or partition has no state.
+
+use std::collections::BTreeSet;
+
+use super::queries::Stream;
+use super::{ROWS_PER_STEP, source};
+use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::staging::Staging;
+use crate::broker::staging::task::Task;
+use crate::broker::state::journal::Journal;
+use crate::broker::state::rows::Row;
+use crate::format::row::Space;
+use crate::format::stream::StateId;
+use crate::types::{PartitionId, WallTime};
+
+/// Selects rows of one partition.
+pub(crate) struct Selection {
+    pub(crate) query: u128,
+    pub(crate) partition: PartitionId,
+    /// `None` selects all keys.
+    pub(crate) keys: Option<BTreeSet<String>>,
+    pub(crate) prefix: String,
+    pub(crate) after: Option<String>,
+    pub(crate) limit: usize,
+}
+
+/// Reads the selected rows in key order. The result shares its memory with the table.
+pub(crate) struct ReadState {
+    selection: Selection,
+    state: Option<StateId>,
+    rows: Vec<Row>,
+}
+
+impl ReadState {
+    pub(crate) fn new(mut selection: Selection) -> ReadState {
+        let Selection { keys, prefix, after, .. } = &mut selection;
+        if let Some(keys) = keys {
+            keys.retain(|key| key.starts_with(&**prefix) && Some(key) > after.as_ref());
+        }
+        ReadState { selection, state: None, rows: Vec::new() }
+    }
+}
+
+/// The state of a query, unless it was reset or deleted after the first slice.
+fn pinned<J>(cx: &Staging<'_, J>, query: u128, first: &mut Option<StateId>) -> Option<StateId> {
+    let current = Stream::with_id(cx, query)?.query().state;
+    (*first.get_or_insert(current) == current).then_some(current)
+}
+
+impl Task for ReadState {
+    type Output = Vec<Row>;
+    type Uses<'a> = ();
+    const READ_ONLY: bool = true;
+
+    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Vec<Row>, Interrupt> {
+        let Selection { query, partition, ref mut keys, ref prefix, ref after, limit } = self.selection;
+        let Some(id) = source(cx, partition).and(pinned(cx, query, &mut self.state)) else {
+            return Ok(Vec::new());
+        };
+        let table = cx.state.rows(Space::Streams);
+        let key_of = |key: &String| id.key(partition, key.as_bytes());
+        let slice = ROWS_PER_STEP.min(limit - self.rows.len());
+        let has_more = if let Some(keys) = keys {
+            let next = std::iter::from_fn(|| keys.pop_first()).take(slice);
+            self.rows.extend(next.filter_map(|key| table.get(&key_of(&key)).cloned()));
+            !keys.is_empty()
+        } else {
+            let after = self.rows.last().map(|row| row.key().to_vec()).or_else(|| after.as_ref().map(key_of));
+            let prefix = key_of(prefix);
+            let mut rows = table.scan(&prefix, after.as_deref());
+            self.rows.extend(rows.by_ref().take(slice).cloned());
+            rows.next().is_some()
+        };
+        if has_more && self.rows.len() < limit {
+            return Err(Block::Yield.into());
+        }
+        Ok(std::mem::take(&mut self.rows))
+    }
+}
+
+/// The state that a query has for one partition.
+pub(crate) struct PartitionState {
+    pub(crate) id: PartitionId,
+    pub(crate) name: String,
+    pub(crate) queue: String,
+    /// Of its newest row.
+    pub(crate) updated: WallTime,
+    pub(crate) rows: u64,
+    pub(crate) bytes: u64,
+}
+
+/// Lists the partitions that have state, by id.
+#[derive(Default)]
+pub(crate) struct ListPartitions {
+    query: u128,
+    after: Option<PartitionId>,
+    idle_us: u64,
+    limit: usize,
+    state: Option<StateId>,
+    last_row: Option<Row>,
+    /// The last element is incomplete until a row of another partition follows.
+    found: Vec<PartitionState>,
+}
+
+impl ListPartitions {
+    /// Leaves out partitions with a row that is newer than `idle_us`.
+    pub(crate) fn new(query: u128, after: Option<PartitionId>, idle_us: u64, limit: usize) -> ListPartitions {
+        ListPartitions { query, after, idle_us, limit, ..ListPartitions::default() }
+    }
+}
+
+impl Task for ListPartitions {
+    type Output = Vec<PartitionState>;
+    type Uses<'a> = ();
+    const READ_ONLY: bool = true;
+
+    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
+        let Some(state) = pinned(cx, self.query, &mut self.state) else { return Ok(Vec::new()) };
+        let after = self.last_row.as_ref().map(|row| row.key().to_vec());
+        let (prefix, after) = (state.prefix(), after.or_else(|| self.after.map(|id| state.end_of(id))));
+        let is_recent =
+            |found: &mut PartitionState| cx.moment().0.saturating_sub(found.updated.0) < self.idle_us;
+        for (index, row) in cx.state.rows(Space::Streams).scan(&prefix, after.as_deref()).enumerate() {
+            if index == ROWS_PER_STEP {
+                return Err(Block::Yield.into());
+            }
+            self.last_row = Some(row.clone());
+            let Some((_, id, _)) = StateId::split(row.key()) else { continue };
+            let (updated, bytes) = (WallTime(row.version()), row.memory_bytes());
+            if let Some(open) = self.found.last_mut().filter(|open| open.id == id) {
+                open.updated = open.updated.max(updated);
+                open.rows += 1;
+                open.bytes += bytes;
+            } else if let Some((partition, queue)) = source(cx, id) {
+                self.found.pop_if(is_recent);
+                if self.found.len() == self.limit {
+                    break;
+                }
+                let (name, queue) = (partition.name.to_string(), queue.name.to_string());
+                self.found.push(PartitionState { id, name, queue, updated, rows: 1, bytes });
+            }
+        }
+        self.found.pop_if(is_recent);
+        Ok(std::mem::take(&mut self.found))
+    }
+}

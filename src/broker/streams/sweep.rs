@@ -1,0 +1,68 @@
+//! Frees the state of reset or deleted queries and of deleted partitions, in bounded steps.
+
+use super::queries::Stream;
+use super::source;
+use crate::broker::protocol::step::NoRoom;
+use crate::broker::staging::feature::Feature;
+use crate::broker::staging::{Staging, View};
+use crate::broker::state::journal::Journal;
+use crate::broker::state::rows::record_bytes;
+use crate::format::row::Space;
+use crate::format::stream::{STATE, StateId};
+use crate::types::LogTime;
+
+/// Rows removed and partitions skipped in one step.
+const UNITS_PER_STEP: usize = 256;
+/// The time between passes. They find the state of deleted queues.
+const INTERVAL_SECONDS: u64 = 60;
+
+pub(crate) struct StreamSweep {
+    next_pass: LogTime,
+    /// The key after which the current pass continues.
+    position: Option<Vec<u8>>,
+}
+
+impl StreamSweep {
+    /// Starts a pass, after the current one if there is one.
+    pub(super) fn start_soon(&mut self) {
+        self.next_pass = LogTime(0);
+    }
+}
+
+impl Feature for StreamSweep {
+    type Uses<'a> = ();
+
+    fn open(cx: View<'_>) -> StreamSweep {
+        StreamSweep { next_pass: cx.now, position: None }
+    }
+
+    fn due(&self, cx: View<'_>) -> Option<LogTime> {
+        let due = if self.position.is_some() { cx.now } else { self.next_pass.max(cx.now) };
+        (!cx.state.rows(Space::Streams).is_empty()).then_some(due)
+    }
+
+    fn maintain(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<(), NoRoom> {
+        if self.position.is_none() && self.next_pass <= cx.now {
+            self.position = Some(STATE.to_vec());
+            self.next_pass = cx.now.plus_seconds(INTERVAL_SECONDS);
+        }
+        let Some(position) = &mut self.position else { return Ok(()) };
+        for _ in 0..UNITS_PER_STEP {
+            let Some(row) = cx.state.rows(Space::Streams).scan(STATE, Some(position)).next().cloned() else {
+                self.position = None;
+                break;
+            };
+            let live = StateId::split(row.key()).filter(|(id, partition, _)| {
+                Stream::with_id(cx, id.query).is_some_and(|stream| stream.query().state == *id)
+                    && source(cx, *partition).is_some()
+            });
+            if let Some((id, partition, _)) = live {
+                *position = id.end_of(partition);
+            } else {
+                cx.room(record_bytes(row.key().len(), 0))?;
+                cx.remove_row(Space::Streams, row.key());
+            }
+        }
+        Ok(())
+    }
+}
