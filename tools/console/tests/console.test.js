@@ -1,67 +1,31 @@
 // The console in headless Chromium, against a real daemon with the data of `combctl demo`.
 import assert from "node:assert/strict";
-import { after, afterEach, beforeEach, test } from "node:test";
-import { launch, loaded } from "./browser.js";
+import { test } from "node:test";
+import { loaded } from "./browser.js";
 import { startDaemon } from "./daemon.js";
+import { click, confirm, daemon, dialog, field, follow, page, pop, see, signIn, visit } from "./user.js";
 
-const PAGES = ["/", "/operations", "/dlq", "/queues", "/consumers", "/messages", "/storage"];
+const PAGES = [
+  "/",
+  "/operations",
+  "/dlq",
+  "/queues",
+  "/consumers",
+  "/messages",
+  "/kv",
+  "/timers",
+  "/streams",
+  "/ephemeral",
+  "/locks",
+  "/storage",
+];
 
-const [browser, daemon] = await Promise.all([launch(), startDaemon()]);
-after(() => Promise.all([browser.close(), daemon.stop()]));
 daemon.demo();
-
-/** @type {import("playwright-core").Page} */
-let page;
-/** @type {string[]} */
-let problems;
-
-beforeEach(async () => {
-  problems = [];
-  page = await browser.newPage({ timezoneId: "Asia/Tokyo" });
-  page.on("pageerror", (error) => problems.push(error.message));
-  page.on("console", (message) => /Content Security|Trusted/i.test(message.text()) && problems.push(message.text()));
-  page.on("request", (request) => new URL(request.url()).hostname === "127.0.0.1" || problems.push(request.url()));
-});
-
-afterEach(async () => {
-  await page.close();
-  assert.deepEqual(problems, []);
-});
-
-const dialog = () => page.getByRole("dialog").last();
-const field = (label = "") => dialog().getByLabel(label, { exact: true });
-const click = (name = "") => page.getByRole("button", { name, exact: true }).last().click();
-const follow = (name = "") => page.getByRole("link", { name, exact: true }).first().click();
-const see = (text = "") => page.getByText(text).first().waitFor();
-const visit = (path = "") => page.goto(daemon.url + path).then(() => loaded(page));
-
-async function confirm(name = "", result = "") {
-  await dialog().locator("footer").getByRole("button", { name }).click();
-  await see(result);
-}
-
-async function signIn(path = "/", token = daemon.admin) {
-  await page.goto(daemon.url + path);
-  await page.getByLabel("Token").fill(token);
-  await click("Sign in");
-  await see("Sign out");
-  await loaded(page);
-}
 
 async function search(key = "") {
   await page.getByLabel("Key, transaction id").fill(key);
   await page.keyboard.press("Enter");
   await see("Search results");
-}
-
-async function pop(queue = "", group = "", options = "autoAck=true&batch=100") {
-  const text = await daemon.call(
-    `pop/queue/${encodeURIComponent(queue)}?consumerGroup=${encodeURIComponent(group)}&subscriptionMode=all&${options}`,
-  );
-  const body = /** @type {unknown} */ (JSON.parse(text || '{"messages":[]}'));
-  return /** @type {{messages: {data: unknown, transactionId: string, partitionId: string, leaseId: string}[]}} */ (
-    body
-  ).messages;
 }
 
 const drain = async (queue = "", group = "") => (await pop(queue, group)).map((message) => message.data);
@@ -244,11 +208,12 @@ test("a read-only token sees every page and no action", async () => {
 test("a scoped token sees only its queues", async () => {
   await signIn("/", daemon.token("--role", "admin", "--queue", "demo.emails"));
   await see("1 queue with 1 partition");
-  for (const path of PAGES.slice(0, -1)) {
+  for (const path of PAGES.slice(0, -2)) {
     await visit(path);
     assert.doesNotMatch(await page.locator("body").innerText(), /demo\.(orders|clicks)|Storage|Disk|Retry/, path);
   }
-  for (const path of ["/queues/demo.orders", "/storage"]) await visit(path).then(() => see("Insufficient permissions"));
+  for (const path of ["/queues/demo.orders", "/locks", "/storage"])
+    await visit(path).then(() => see("Insufficient permissions"));
 });
 
 test("unusable tokens are explained, and signing out forgets the token", async () => {

@@ -46,7 +46,7 @@ export async function startDaemon({ authenticated = true } = {}) {
      * @param {object} [body]
      */
     async call(path, body) {
-      const response = await fetch(`${url}/api/v1/${path}`, {
+      const response = await fetch(new URL(path, `${url}/api/v1/`), {
         method: body ? "POST" : "GET",
         headers: { authorization: `Bearer ${admin}` },
         body: JSON.stringify(body),

@@ -1,0 +1,193 @@
+// The pages for key-value state, timers, locks, streams and ephemeral queues.
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { loaded } from "./browser.js";
+import { click, confirm, daemon, dialog, field, follow, page, pop, see, signIn, visit } from "./user.js";
+
+const firstColumn = () => page.locator("td:first-child").allTextContents();
+const shownJson = async () => (await field("Payload").innerText()).replace(/\s/g, "");
+
+/** @param {string} route @param {object[]} operations */
+const batch = (route, ...operations) => daemon.call(route, { operations });
+const put = (ns = "", key = "", value = key) => ({ op: "put", ns, key, value, forever: true });
+const acquire = (name = "", owner = "") => ({ op: "acquire", name, owner, ttlSeconds: 3600 });
+const tokenOf = (response = "") => Number(/"token":(\d+)/.exec(response)?.[1]);
+
+function schedule(queue = "", timerKey = "", json = JSON.stringify(timerKey)) {
+  const payload = Buffer.from(json).toString("base64");
+  return { op: "schedule", queue, timerKey, txn: timerKey, delayMs: 3_600_000, payload };
+}
+
+/** Registers a stream on a queue and a partition of the same name, with a state entry for each key. */
+async function createStream(name = "", keys = [name]) {
+  await daemon.call("push", { items: [{ queue: name, partition: name, payload: 1 }] });
+  const [message] = await pop(name, "worker", "batch=1");
+  const registered = await daemon.call("/streams/v1/queries", { name, source_queue: name, config_hash: "h1" });
+  const cycle = await daemon.call("/streams/v1/cycle", {
+    query_id: /"query_id":"(.*?)"/.exec(registered)?.[1],
+    partition_id: message?.partitionId,
+    consumer_group: "worker",
+    state_ops: keys.map((key) => ({ type: "upsert", key, value: key })),
+    ack: { transactionId: message?.transactionId, leaseId: message?.leaseId, status: "completed", count: 1 },
+  });
+  assert.match(cycle, /"success":true/);
+}
+
+test("a key is created, edited and deleted without overwriting a concurrent write", async () => {
+  const value = '{"id":123456789012345678901234567890,"price":1.10}';
+  await signIn("/kv");
+  await click("Create key");
+  await field("Namespace").fill("carts");
+  await field("Key").fill("cart/1");
+  await field("Expires in (seconds)").fill("3600");
+  await dialog().locator("textarea").fill('1,"key":"other"');
+  await confirm("Save", "not valid JSON");
+  await dialog().locator("textarea").fill(value);
+  await confirm("Save", "Saved cart/1.");
+  await follow("cart/1");
+  assert.equal(await shownJson(), value);
+
+  await click("Edit");
+  await dialog().locator("textarea").fill('"edited"');
+  await click("Save");
+  await page.getByRole("cell", { name: "edited" }).waitFor();
+  assert.match(await daemon.call("kv/carts/cart/1"), /"expiresAt":"/);
+
+  await follow("cart/1");
+  for (const [action, verb] of Object.entries({ Edit: "Save", "Delete key": "Delete" })) {
+    await click(action);
+    await batch("kv", put("carts", "cart/1", `before ${verb}`));
+    await confirm(verb, "has changed or expired");
+    await click("Cancel");
+    await field("Payload").getByText(`before ${verb}`).waitFor();
+  }
+  await batch("kv", put("carts", "cart/10"));
+  await click("Delete key");
+  await confirm("Delete", "Deleted cart/1.");
+  await page.goBack();
+  await see("Key not found");
+});
+
+test("lists are filtered by prefix and paged by key", async () => {
+  const matching = Array.from({ length: 52 }, (_, index) => `page${100 + index}`);
+  const keys = ["other", ...matching, "rest"];
+  await batch("kv", ...keys.map((key) => put("paged", key)));
+  await batch("timers", ...keys.map((key) => schedule("paged", key)));
+  await batch("locks", ...keys.map((key) => acquire(key, "worker")));
+  await createStream("paged", keys);
+  for (const queue of keys) await daemon.call("ephemeral/push", { queue, messages: [{ payload: 1 }] });
+  await signIn();
+  for (const path of ["/kv?namespace=paged", "/timers?queue=paged", "/locks", "/streams?name=paged", "/ephemeral"]) {
+    await visit(path);
+    if (path.startsWith("/streams")) await page.locator("td a").click();
+    await page.getByLabel("starts with").fill("page");
+    await click("Search");
+    await see("page149");
+    assert.deepEqual(await firstColumn(), matching.slice(0, 50), path);
+    await follow("Next");
+    await see("page151");
+    assert.deepEqual(await firstColumn(), matching.slice(50), path);
+    assert.deepEqual(await page.locator("footer a").allTextContents(), ["First page"], path);
+  }
+});
+
+test("a timer is cancelled, and one that is already gone is not reported as cancelled", async () => {
+  const payload = '{"name":"Zoë","id":9007199254740993}';
+  await batch("timers", schedule("reminders", "order/1", payload), schedule("reminders", "order/2"));
+  await signIn("/timers");
+  await follow("reminders");
+  await follow("order/1");
+  assert.equal(await shownJson(), payload);
+  await click("Cancel timer");
+  await confirm("Delete timer", "Cancelled order/1.");
+  assert.match(await daemon.call("timers/reminders/order/1"), /"found":false/);
+
+  await follow("order/2");
+  await click("Cancel timer");
+  await batch("timers", { op: "cancel", queue: "reminders", timerKey: "order/2" });
+  await confirm("Delete timer", "no longer pending");
+});
+
+test("a lock is released after a renewal, but not after it has changed hands", async () => {
+  const first = tokenOf(await batch("locks", acquire("cron", "host-a")));
+  await signIn("/locks?prefix=cron");
+  await see(String(first));
+  await click("Release");
+  await batch("locks", { op: "release", name: "cron", token: first });
+  const second = tokenOf(await batch("locks", acquire("cron", "host-b")));
+  await confirm("Release", "Nothing was released");
+  await click("Cancel");
+  await see("host-b");
+  await click("Release");
+  assert.match(await batch("locks", { ...acquire("cron", "host-b"), op: "renew", token: second }), /"renewed":true/);
+  await confirm("Release", "Released cron.");
+  await see("No held locks found");
+});
+
+test("a stream's state is browsed, and the stream is deleted", async () => {
+  await createStream("totals", ["window\u001f1"]);
+  await signIn("/streams");
+  await follow("totals");
+  await page.getByRole("region", { name: "State by partition" }).getByRole("link").click();
+  await follow("window\\u001f1");
+  assert.equal(await shownJson(), '"window\\u001f1"');
+  await click("Close");
+  await click("Delete stream");
+  await see("with 1 state key.");
+  await dialog().getByRole("textbox").fill("totals");
+  await confirm("Delete", "Deleted stream totals.");
+  assert.doesNotMatch(await daemon.call("streams"), /totals/);
+});
+
+test("an ephemeral queue shows its drops, and is reset and deleted", async () => {
+  await daemon.call("ephemeral/configure", { queue: "cursors", options: { maxLength: 2, policy: "dropOldest" } });
+  for (const payload of [1, 2, 3]) await daemon.call("ephemeral/push", { queue: "cursors", messages: [{ payload }] });
+  await signIn("/ephemeral");
+  await follow("cursors");
+  await see("dropOldest");
+  assert.deepEqual(await page.locator(".stat strong").allTextContents(), ["2", "1", "0", "0"]);
+  await click("Reset queue");
+  await confirm("Reset", "Dropped 2 messages.");
+  await click("Delete queue");
+  await confirm("Delete", "Deleted ephemeral queue cursors.");
+  await page.goBack();
+  await see("Queue not found");
+});
+
+test("a read-only token reaches every detail on a phone, without actions, and markup stays text", async () => {
+  const text = `<img src=x onerror=alert(1)>/a?b%2F&d+é`;
+  await batch("kv", put("0-first", text));
+  await batch("timers", schedule(text, text));
+  await batch("locks", acquire(text, text));
+  await createStream(text);
+  await daemon.call("ephemeral/push", { queue: text, partition: text, messages: [{ payload: 1 }] });
+  await page.setViewportSize({ width: 375, height: 700 });
+  await signIn("/", daemon.token("--role", "read-only"));
+  for (const [path, depth] of Object.entries({ "/kv": 2, "/timers": 2, "/locks": 0, "/streams": 3, "/ephemeral": 1 })) {
+    await visit(path);
+    for (let level = 0; level < depth; level++) {
+      await page.locator("td:first-child a").first().click();
+      await page.reload();
+      await loaded(page);
+      assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), 375, page.url());
+    }
+    await see(text);
+    if (depth > 1) assert.equal(await field("Payload").innerText(), JSON.stringify(text), path);
+    assert.equal(await page.locator("main img, [role=alert]").count(), 0, path);
+    assert.equal(await page.locator("main button", { hasNotText: /^(Search|Copy|Download|✕)$/ }).count(), 0, path);
+  }
+});
+
+test("a scoped token lists only the state of its queues", async () => {
+  for (const name of ["mine", "theirs"]) {
+    await batch("kv", put(name, "key"));
+    await batch("timers", schedule(name, "key"));
+    await createStream(name);
+    await daemon.call("ephemeral/push", { queue: name, messages: [{ payload: 1 }] });
+  }
+  await signIn("/", daemon.token("--role", "admin", "--queue", "mine"));
+  for (const path of ["/kv", "/timers", "/streams", "/ephemeral"]) {
+    await visit(path);
+    assert.deepEqual(await firstColumn(), ["mine"], path);
+  }
+});
