@@ -5,3 +5,4 @@
 mod abuse;
 mod ack_and_pop;
 mod against_a_server;
+mod keyed;
