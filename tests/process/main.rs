@@ -7,6 +7,7 @@ mod crash;
 mod daemon;
 mod embedded;
 mod encryption;
+mod linearizable;
 mod memory;
 mod service;
 mod space;
