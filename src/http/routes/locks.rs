@@ -308,7 +308,6 @@ async fn locks(request: &mut Request) -> Reply {
 async fn apply(request: &mut Request) -> Reply {
     let received = request.json_body().await?;
     let app = &*request.app;
-    app.check_queue(NAMESPACE)?;
     let (body, limits) = (&received.bytes, &app.config.limits);
     let operations = match body.trim_ascii_start().starts_with(b"[") {
         true => parse(body, limits.json_depth, "locks")?,
@@ -324,7 +323,6 @@ async fn apply(request: &mut Request) -> Reply {
 
 async fn list(request: &mut Request) -> Reply {
     let app = &*request.app;
-    app.check_queue(NAMESPACE)?;
     let LockFilter { prefix, after, limit } = LockFilter::read(&request.query()?)?;
     let page =
         ListPermits { prefix: prefix.unwrap_or_default(), after, limit: limit.unwrap_or(100).clamp(1, 1000) };

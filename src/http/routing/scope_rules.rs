@@ -65,8 +65,6 @@ const RULES: &[(ScopeRule, &[&str])] = &[
             "DELETE /api/v1/contracts/{queue}/{group}",
             "POST /api/v1/contracts/{queue}/{group}/release",
             "DELETE /api/v1/dlq",
-            "POST /api/v1/locks",
-            "GET /api/v1/locks",
             "POST /streams/v1/queries",
             "POST /streams/v1/cycle",
             "POST /api/v1/ephemeral/push",

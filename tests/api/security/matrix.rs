@@ -93,7 +93,6 @@ fn every_route_checks_role_and_scope() {
                 let denial = (status == 403).then(|| text(&response["reason"]));
                 let names_queue = request.contains("/orders")
                     || request.contains("queue=orders")
-                    || request.contains("/locks")
                     || body["source_queue"].is_string()
                     || (request.starts_with("POST") && request.contains("/kv"))
                     || body.to_string().contains("\"queue\":");
