@@ -9,6 +9,8 @@
 
 mod apply;
 pub(in crate::broker) mod fanout;
+mod message_map;
+mod open;
 pub(in crate::broker) mod places;
 pub(crate) mod report;
 pub(crate) mod rows;
@@ -19,10 +21,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
-use hashbrown::HashMap;
 use smol_str::SmolStr;
 
 use self::fanout::{Fanout, is_wide};
+use self::open::OpenRows;
 use self::places::{MessageKey, Places};
 use self::rows::{Row, Rows};
 use self::unresolved::Originals;
@@ -87,9 +89,8 @@ struct Tables {
     unknown: BTreeSet<(WallTime, OperationId)>,
     /// Conflicting operations, after the operation that used their key first.
     conflicts: BTreeSet<(OperationId, OperationId)>,
-    /// Operations that are not settled, and how many they are by group.
-    open: BTreeSet<(GroupId, Row)>,
-    open_by_group: HashMap<GroupId, u64>,
+    /// Operations that are not settled, by group.
+    open: OpenRows,
     /// Operations by state, in the order of `Standing::ALL`.
     standing: [u64; Standing::ALL.len()],
 }
@@ -106,6 +107,7 @@ struct Marks {
 }
 
 impl Marks {
+    #[inline]
     fn of(operation: &Operation, row: Row) -> Marks {
         let (standing, id) = (Standing::of(operation), operation.id);
         let is_settled = standing.is_settled();
@@ -114,20 +116,21 @@ impl Marks {
             claimed: claim_end(operation).map(|ends| (ends, id)),
             settled: is_settled.then(|| (rests_from(operation), id)),
             unknown: (standing == Standing::Indeterminate).then_some((operation.times.effect, id)),
-            conflict: note::CONFLICTS_WITH.get(operation).map(|first| (first, id)),
+            conflict: match operation.anomalies.is_empty() {
+                true => None,
+                false => note::CONFLICTS_WITH.get(operation).map(|first| (first, id)),
+            },
             open: (!is_settled).then_some((operation.group, row)),
         }
     }
 }
 
 /// Moves an entry of a table, if it moves.
-fn follow<K: Ord>(table: &mut BTreeSet<K>, before: Option<K>, after: Option<K>) -> bool {
-    if before == after {
-        return false;
+fn follow<K: Ord>(table: &mut BTreeSet<K>, before: Option<K>, after: Option<K>) {
+    if before != after {
+        before.inspect(|key| _ = table.remove(key));
+        after.map(|key| table.insert(key));
     }
-    before.inspect(|key| _ = table.remove(key));
-    after.map(|key| table.insert(key));
-    true
 }
 
 impl Tables {
@@ -139,23 +142,15 @@ impl Tables {
     }
 
     /// An operation changed, came or went.
+    #[inline]
     fn follow(&mut self, before: Marks, after: Marks) {
         follow(&mut self.claimed, before.claimed, after.claimed);
         follow(&mut self.settled, before.settled, after.settled);
         follow(&mut self.unknown, before.unknown, after.unknown);
         follow(&mut self.conflicts, before.conflict, after.conflict);
-        if follow(&mut self.open, before.open, after.open) {
-            if let Some((group, _)) = after.open {
-                *self.open_by_group.entry(group).or_default() += 1;
-            }
-            if let Some((group, _)) = before.open
-                && let Some(open) = self.open_by_group.get_mut(&group)
-            {
-                *open -= 1;
-                if *open == 0 {
-                    self.open_by_group.remove(&group);
-                }
-            }
+        if before.open != after.open {
+            before.open.inspect(|(group, row)| self.open.remove(*group, *row));
+            after.open.inspect(|(group, row)| self.open.insert(*group, *row));
         }
         let mut count = |marks: Marks, change: fn(&mut u64)| {
             marks.standing.and_then(|standing| self.standing.get_mut(standing as usize)).map(change)
@@ -221,13 +216,12 @@ impl Ledger {
     /// Operations of a group that are not settled.
     #[must_use]
     pub fn open(&self, group: GroupId) -> u64 {
-        self.tables.open_by_group.get(&group).copied().unwrap_or(0)
+        self.tables.open.of(group).len() as u64
     }
 
     /// Those operations.
     pub fn all_open(&self, group: GroupId) -> impl Iterator<Item = &Arc<Operation>> {
-        let all = self.tables.open.range((group, Row::FIRST)..=(group, Row::LAST));
-        all.filter_map(|(_, row)| self.operations.at(*row))
+        self.tables.open.of(group).iter().filter_map(|row| self.operations.at(*row))
     }
 
     /// Operations in memory that are in this state.
@@ -288,7 +282,8 @@ impl Ledger {
         span: Range<Offset>,
     ) -> impl Iterator<Item = (Offset, &Arc<Operation>)> {
         let end = span.end.max(span.start);
-        let places = self.tables.places.range((group, partition, span.start)..(group, partition, end));
+        let places = self.tables.places.range((group, partition, span.start)..=(group, partition, end));
+        let places = places.take_while(move |((.., offset), ..)| *offset < end);
         places.filter_map(|((.., offset), row, _)| Some((offset, self.operations.at(row)?)))
     }
 
@@ -435,15 +430,21 @@ impl Ledger {
     pub fn apply(&mut self, operation: Arc<Operation>) {
         let known = self.row_of(&operation);
         let Some((row, known)) = known.and_then(|row| Some((row, self.operations.at_mut(row)?))) else {
-            let row = self.operations.insert(Arc::clone(&operation));
-            self.tables.places.update(row, None, Some(&operation));
-            self.originals.update(row, None, Some(&operation));
-            return self.tables.follow(Marks::default(), Marks::of(&operation, row));
+            let row = self.operations.insert(operation);
+            return self.reindex(row, None);
         };
-        let before = std::mem::replace(known, Arc::clone(&operation));
-        self.tables.places.update(row, Some(&before), Some(&operation));
-        self.originals.update(row, Some(&before), Some(&operation));
-        self.tables.follow(Marks::of(&before, row), Marks::of(&operation, row));
+        let before = std::mem::replace(known, operation);
+        self.reindex(row, Some(&before));
+    }
+
+    /// Updates the indexes after the content of a row changed.
+    fn reindex(&mut self, row: Row, before: Option<&Operation>) {
+        let after = self.operations.at(row).map(|known| &**known);
+        self.tables.places.update(row, before, after);
+        self.originals.update(row, before, after);
+        let marks =
+            |version: Option<&Operation>| version.map_or_else(Marks::default, |known| Marks::of(known, row));
+        self.tables.follow(marks(before), marks(after));
     }
 
     /// Where an operation is, if it is in memory.
@@ -459,9 +460,10 @@ impl Ledger {
     /// An operation leaves memory; whether it was there.
     pub fn forget(&mut self, id: OperationId) -> bool {
         let Some((row, known)) = self.operations.remove(id) else { return false };
-        self.tables.places.update(row, Some(&known), None);
-        self.originals.update(row, Some(&known), None);
-        self.tables.follow(Marks::of(&known, row), Marks::default());
+        self.reindex(row, Some(&known));
+        if self.operations.is_empty() {
+            self.tables.open = OpenRows::default(); // frees its memory
+        }
         true
     }
 
@@ -554,18 +556,19 @@ impl Ledger {
     /// What follows from the records and is in none, free of order.
     #[cfg(test)]
     pub(super) fn picture(&self) -> Vec<String> {
-        let Tables { places, claimed, settled, unknown, conflicts, open, open_by_group, standing } =
-            &self.tables;
+        let Tables { places, claimed, settled, unknown, conflicts, open, standing } = &self.tables;
         let id = |row: &Row| self.operations.at(*row).map(|known| known.id);
         let intended = places.intended();
-        let places: Vec<_> = places.range(..).map(|(place, row, at)| (place, id(&row), at)).collect();
-        let open: BTreeSet<_> = open.iter().map(|(group, row)| (group, id(row))).collect();
-        let open_by_group: BTreeMap<_, _> = open_by_group.iter().collect();
+        let key = |number| (GroupId(number), PartitionId(number), Offset(number));
+        let places: Vec<_> =
+            places.range(key(0)..=key(u64::MAX)).map(|(place, row, at)| (place, id(&row), at)).collect();
+        let open: BTreeMap<_, BTreeSet<_>> =
+            open.iter().map(|(group, rows)| (group, rows.iter().map(id).collect())).collect();
         vec![
             format!("places {places:?}"),
             format!("intended {intended:?} claimed {claimed:?}"),
             format!("settled {settled:?} unknown {unknown:?} conflicts {conflicts:?}"),
-            format!("open {open:?} {open_by_group:?} {standing:?}"),
+            format!("open {open:?} {standing:?}"),
             format!("lanes {:?} archives {:?}", self.lanes, self.archives),
         ]
     }

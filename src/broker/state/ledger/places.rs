@@ -2,11 +2,12 @@
 //!
 //! Tens of thousands of messages can share one operation, so work for a single message must not search the list.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::RangeBounds;
+use std::collections::{BTreeSet, VecDeque};
+use std::ops::RangeInclusive;
 
 use hashbrown::HashMap;
 
+use super::message_map::MessageMap;
 use super::rows::Row;
 use crate::format::ledger::{Delivery, Operation, Place, Settlement};
 use crate::types::{GroupId, LeaseId, Offset, PartitionId};
@@ -56,22 +57,22 @@ pub(super) fn differing<'a>(
 #[derive(Debug, Default)]
 pub(in crate::broker) struct Places {
     /// The operation's row and the position in its list.
-    entries: BTreeMap<MessageKey, (Row, u32)>,
+    entries: MessageMap<(Row, u32)>,
     /// Messages whose acknowledgement waits for an earlier message.
     intended: BTreeSet<MessageKey>,
 }
 
 impl Places {
     pub(in crate::broker) fn row(&self, key: &MessageKey) -> Option<Row> {
-        self.entries.get(key).map(|(row, _)| *row)
+        self.entries.get(key).map(|(row, _)| row)
     }
 
     /// Each message of a range with its row and list position.
     pub(in crate::broker) fn range(
         &self,
-        keys: impl RangeBounds<MessageKey>,
+        keys: RangeInclusive<MessageKey>,
     ) -> impl Iterator<Item = (MessageKey, Row, usize)> {
-        self.entries.range(keys).map(|(key, (row, at))| (*key, *row, *at as usize))
+        self.entries.range(keys).map(|(key, (row, at))| (key, row, at as usize))
     }
 
     pub(in crate::broker) fn intended(&self) -> &BTreeSet<MessageKey> {
@@ -106,6 +107,9 @@ impl Places {
         let is_intended = |operation: &Operation| operation.settlement == Settlement::Intended;
         let shared = |operation: &Operation| (operation.group, is_intended(operation));
         let comparable = before.map(shared) == after.map(shared);
+        if comparable && before.map(|known| &known.deliveries) == after.map(|known| &known.deliveries) {
+            return;
+        }
         let is_ahead = |(_, delivery): &(usize, &Delivery)| delivery.place != Place::Passed;
         if let Some(before) = before {
             for (_, delivery) in differing(before, after.filter(|_| comparable)).filter(is_ahead) {

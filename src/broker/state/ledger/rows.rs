@@ -11,13 +11,32 @@ use crate::format::ledger::Operation;
 use crate::types::OperationId;
 
 /// Where an operation is for as long as it is in memory.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::broker) struct Row(u32);
 
 impl Row {
-    pub(in crate::broker::state) const FIRST: Row = Row(0);
-    pub(in crate::broker::state) const LAST: Row = Row(u32::MAX);
+    pub(super) fn index(self) -> usize {
+        self.0 as usize
+    }
 }
+
+/// Loads operations into the processor's cache. In a loop this short, the cache misses overlap.
+pub(in crate::broker) fn prefetch<'a>(operations: impl Iterator<Item = &'a Arc<Operation>>) {
+    let fields = operations.map(|known| {
+        let present = [
+            known.owner.is_some(),
+            known.attempt.is_some(),
+            known.evidence.is_some(),
+            known.handoff.is_some(),
+        ];
+        let lengths = Arc::strong_count(known) ^ known.deliveries.len() ^ known.anomalies.len();
+        (present, lengths, known.id, known.times.settled, known.effect)
+    });
+    fields.for_each(|fields| _ = std::hint::black_box(fields));
+}
+
+/// The id table does not shrink below this capacity.
+const IDS_MIN: usize = 16_384;
 
 /// Operations by id and by row.
 #[derive(Debug, Default)]
@@ -91,6 +110,9 @@ impl Rows {
         self.free.push(row);
         if self.ids.is_empty() {
             *self = Rows::default(); // what many of them took goes with the last one
+        } else if self.ids.capacity() > 4 * IDS_MIN.max(4 * self.ids.len()) {
+            // In a sparse table, every lookup misses the processor's cache.
+            self.ids.shrink_to(IDS_MIN);
         }
         Some((row, operation))
     }
