@@ -227,7 +227,17 @@ impl Entry<'_> {
     /// # Panics
     /// When `check` refuses the message: whoever accepts a message checks it first.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        let form = IdForm::of(&self.transaction_id, self.id);
+        self.encode_as(IdForm::of(&self.transaction_id, self.id), out);
+    }
+
+    /// Appends an entry whose transaction id is its message id, without converting that to text and back.
+    pub(crate) fn encode_unnamed(id: MessageId, hash: IdHash, payload: &[u8], out: &mut Vec<u8>) {
+        let entry = Entry { id, hash, transaction_id: "".into(), trace: None, producer: None, payload };
+        entry.encode_as(IdForm::MessageId, out);
+    }
+
+    #[inline]
+    fn encode_as(&self, form: IdForm<'_>, out: &mut Vec<u8>) {
         let bytes = self.bytes_with(&form);
         let body = u32::try_from(bytes - PREFIX_BYTES).expect("`check` bounds every part");
         let start = out.len();

@@ -143,6 +143,11 @@ impl<'a> Reader<'a> {
 
 /// Appends an LEB128 number.
 pub(super) fn put_varint(out: &mut Vec<u8>, mut value: u64) {
+    // Four bytes at a time: a timestamp has eight.
+    while value >> 28 != 0 {
+        out.extend_from_slice(&[0, 7, 14, 21].map(|shift| (value >> shift).to_le_bytes()[0] | 0x80));
+        value >>= 28;
+    }
     loop {
         let [low, ..] = value.to_le_bytes();
         value >>= 7;
