@@ -54,6 +54,7 @@ pub(in crate::broker) struct Addressed {
 }
 
 /// What a group of acknowledgements under a contract comes to.
+#[derive(Debug, PartialEq)]
 pub(in crate::broker) struct Judged<'a> {
     /// The cursor, and what each item is answered.
     pub(in crate::broker) decision: Decision<'a>,
@@ -149,6 +150,25 @@ impl<J: Journal> Changes<'_, J> {
 impl EvidenceKeeper {
     /// Decides a group of acknowledgements under a contract, and what it does to operations.
     pub(in crate::broker) fn judge_acks<'a>(
+        &self,
+        cx: &Staging<'_, impl Journal>,
+        addressed: &Addressed,
+        contract: &Contract,
+        items: &[Item<'a>],
+        calls: &[&'a AckItem],
+        ahead: &Ahead,
+    ) -> Result<Judged<'a>, Block> {
+        let general = || self.judge_each(cx, addressed, contract, items, calls, ahead);
+        if ahead.is_empty()
+            && let Some(judged) = self.judge_in_order(cx, addressed, items, calls)
+        {
+            debug_assert_eq!(Some(&judged), general().ok().as_ref());
+            return Ok(judged);
+        }
+        general()
+    }
+
+    fn judge_each<'a>(
         &self,
         cx: &Staging<'_, impl Journal>,
         &Addressed { key, ref cursor, lease }: &Addressed,

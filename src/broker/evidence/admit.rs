@@ -156,6 +156,8 @@ impl EvidenceKeeper {
                 return Err(Block::Yield);
             };
             let mut operation = self.operation_for(cx, group, message, is_archived, entering)?;
+            let is_new =
+                !is_archived && is_unknown(cx.state, message, entering) && operation.deliveries.is_empty();
             let mut new = Seen::default();
             let seen = match operation.deliveries.len() {
                 0 => &mut new,
@@ -219,6 +221,15 @@ impl EvidenceKeeper {
                 });
             let token = is_owner.then(|| owner_token(cx.state, operation.id, operation.fence));
             done.push(admitted(operation, token, false));
+            if is_new && !has_past(operation) {
+                let (model, at) = (Arc::clone(operation), done.len());
+                let rest = admit.messages.iter().enumerate().skip(at).zip(archived.iter().skip(at - first));
+                let similar = rest.map_while(|((index, next), is_archived)| {
+                    (!is_archived && schema_versions.get(index) == schema_versions.get(at - 1))
+                        .then_some(next)
+                });
+                enter_copies(cx, &model, similar, &mut bytes, done, entering);
+            }
         }
         Ok(Entered::All)
     }
@@ -351,6 +362,57 @@ impl EvidenceKeeper {
             stage_operation(cx, Arc::new(operation));
         }
         Ok(())
+    }
+}
+
+/// Whether a message has a key that no operation in memory has.
+fn is_unknown(state: &State, message: &Admission, entering: &Ahead) -> bool {
+    message
+        .intent
+        .keyed()
+        .is_some_and(|id| state.ledger.operations.row(id).is_none() && !entering.contains_key(&id))
+}
+
+/// Admits messages as copies of `model`, the new operation of the message before them, until one is not new or does not fit.
+///
+/// The model is not in doubt after a seek or a restore, so no later message of its partition is.
+fn enter_copies<'a>(
+    cx: &Staging<'_, impl Journal>,
+    model: &Operation,
+    messages: impl Iterator<Item = &'a Admission>,
+    bytes: &mut u64,
+    done: &mut Vec<Admitted>,
+    entering: &mut Ahead,
+) {
+    let [mut delivery] = *model.deliveries else { return };
+    let bound =
+        cx.state.ledger.within(model.group, delivery.partition, delivery.offset..Offset(u64::MAX)).next();
+    let (end, cost) = (bound.map_or(Offset(u64::MAX), |(offset, _)| offset), record_bytes(model));
+    for message in messages {
+        if message.partition != delivery.partition
+            || !(delivery.offset.next()..end).contains(&message.offset)
+            || !is_unknown(cx.state, message, entering)
+            || cx.journal.fits(0, *bytes + cost) != Fit::Now
+        {
+            return;
+        }
+        (delivery.offset, *bytes) = (message.offset, *bytes + cost);
+        let Intent { operation: id, fingerprint, .. } = message.intent;
+        let operation = Operation {
+            id,
+            fingerprint,
+            deliveries: [delivery].into(),
+            anomalies: model.anomalies.clone(),
+            attempt: None,
+            handoff: None,
+            evidence: None,
+            reason: SmolStr::default(),
+            decided_by: SmolStr::default(),
+            ..*model
+        };
+        entering.insert(id, Arc::new(operation));
+        let token = model.owner.map(|_| owner_token(cx.state, id, model.fence));
+        done.push(Admitted { operation: id, ..admitted(model, token, false) });
     }
 }
 

@@ -22,10 +22,11 @@ use crate::broker::protocol::step::{Block, NoRoom};
 use crate::broker::staging::messages::Fetched;
 use crate::broker::staging::{Staging, View};
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::ledger::rows::prefetch;
 use crate::broker::state::ledger::unresolved::is_parked;
 use crate::broker::state::{Partition, State};
 use crate::format::delta::{Delta, PartitionDef, QueueDef};
-use crate::format::entry::{Entry, TransactionId};
+use crate::format::entry::Entry;
 use crate::format::ledger::{Delivery, Effect, LedgerDelta, Operation, Place};
 use crate::format::note;
 use crate::format::run::{Packing, RUN_HEADER_BYTES};
@@ -34,20 +35,14 @@ use crate::types::{
     GroupId, IdHash, LogTime, MessageId, Offset, OperationId, PartitionId, QueueId, QueueOptions, WallTime,
 };
 
-/// A settled operation stays in memory for so long, in microseconds: most of what comes back comes back soon.
-const RESTS_US: u64 = 60_000_000;
-
-/// More settled operations than this do not stay in memory.
-const RESTING_MAX: usize = 100_000;
-
 /// The fingerprint of what cannot be read. No hash comes out like this.
 pub(super) const UNREADABLE: [u8; 32] = [0; 32];
 
-/// Operations that leave memory in one step.
-const LEAVING_PER_STEP: usize = 256;
+/// Maximum operations per run. Reading one operation loads its whole run.
+const OPERATIONS_PER_RUN: usize = 256;
 
-/// Time between two walks over settled operations, in microseconds.
-const WALK_US: u64 = 1_000_000;
+/// The usual size of an archive entry, rounded up.
+const ENTRY_BYTES: usize = 256;
 
 /// Messages whose operations a step looks at.
 const LOOKED_AT_PER_STEP: usize = 1024;
@@ -172,24 +167,27 @@ impl EvidenceKeeper {
     /// When something leaves memory.
     fn leaving_due(&self, cx: View<'_>) -> Option<LogTime> {
         let (settled, operation) = cx.state.ledger.settled_after((WallTime(0), OperationId(0))).next()?;
-        let left_us = (settled.0 + rests_us(cx.state, operation)).saturating_sub(cx.moment().0);
-        Some(cx.now.plus_us(left_us).max(self.archive_again))
+        let left_us = (settled.0 + self.rests_us(operation)).saturating_sub(cx.moment().0);
+        Some(cx.now.plus_us(left_us).max(self.pace.next_walk()))
+    }
+
+    fn rests_us(&self, operation: &Operation) -> u64 {
+        self.pace.rest_us().min(horizon_us(operation))
     }
 
     /// Lets settled operations out of memory. One whose message is yet to be passed is looked at again with the next walk.
     pub(super) fn archive_some(&mut self, cx: &mut Staging<'_, impl Journal>) -> Result<(), NoRoom> {
         self.scan_backlogs(cx);
-        if self.archive_again > cx.now {
+        if !self.pace.walks(cx.state.ledger.settled_len(), cx.now) {
             return Ok(());
         }
         let now = cx.moment();
         let mut leaving: Vec<Arc<Operation>> = Vec::new();
         let (mut last, mut looked_at) = (self.archived, 0);
-        for (settled, operation) in cx.state.ledger.settled_after(last).take(LOOKED_AT_PER_STEP) {
-            if settled.0 + rests_us(cx.state, operation) > now.0
-                || leaving.len() == LEAVING_PER_STEP
-                || looked_at >= LOOKED_AT_PER_STEP
-            {
+        let oldest: Vec<_> = cx.state.ledger.settled_after(last).take(LOOKED_AT_PER_STEP).collect();
+        prefetch(oldest.iter().map(|(_, operation)| *operation));
+        for (settled, operation) in oldest {
+            if settled.0 + self.rests_us(operation) > now.0 || looked_at >= LOOKED_AT_PER_STEP {
                 break;
             }
             (last, looked_at) = ((settled, operation.id), looked_at + operation.deliveries.len().max(1));
@@ -199,12 +197,12 @@ impl EvidenceKeeper {
             }
         }
         for operations in leaving.chunk_by(|one, other| one.horizon_seconds == other.horizon_seconds) {
-            self.let_go(cx, operations)?;
+            operations.chunks(OPERATIONS_PER_RUN).try_for_each(|run| self.let_go(cx, run))?;
         }
         self.archived = last;
-        if looked_at < LOOKED_AT_PER_STEP && leaving.len() < LEAVING_PER_STEP {
+        if looked_at < LOOKED_AT_PER_STEP {
             self.archived = (WallTime(0), OperationId(0));
-            self.archive_again = cx.now.plus_us(WALK_US);
+            self.pace.end_walk(cx.state.ledger.settled_len(), cx.now);
         }
         Ok(())
     }
@@ -273,10 +271,6 @@ fn archive_of(state: &State, queue: QueueId) -> Option<PartitionId> {
     state.queues.get(&queue)?.partitions.values().next()
 }
 
-fn rests_us(state: &State, operation: &Operation) -> u64 {
-    if state.ledger.settled_len() > RESTING_MAX { 0 } else { RESTS_US.min(horizon_us(operation)) }
-}
-
 /// Whether a cursor is yet to pass a message of an operation. In the lane one only waits while somebody has it.
 pub(super) fn is_awaited(cx: &Staging<'_, impl Journal>, operation: &Operation) -> bool {
     let mut waiting = operation.deliveries.iter().filter(|delivery| delivery.place == Place::Waiting);
@@ -308,15 +302,14 @@ pub(super) fn encode_archived(
     cx: &Staging<'_, impl Journal>,
     operations: &[(OperationId, &Arc<Operation>)],
 ) -> Archived {
-    let mut archived = Archived { entries: Vec::new(), ids: Vec::with_capacity(operations.len()) };
-    let mut payload = Vec::new();
+    let entries = Vec::with_capacity(operations.len() * ENTRY_BYTES);
+    let mut archived = Archived { entries, ids: Vec::with_capacity(operations.len()) };
+    let (mut payload, now_us) = (Vec::new(), cx.ids.wall_us());
     for (known_as, operation) in operations {
         payload.clear();
         operation.encode(&mut payload);
-        let (id, hash) = (MessageId(cx.ids.message_id().0), IdHash(known_as.0));
-        let (transaction_id, trace, producer) = (TransactionId::of_uuid(id.0), None, None);
-        let entry = Entry { id, hash, transaction_id, trace, producer, payload: &payload };
-        entry.encode(&mut archived.entries);
+        let (id, hash) = (cx.ids.message_id_at(now_us), IdHash(known_as.0));
+        Entry::encode_unnamed(id, hash, &payload, &mut archived.entries);
         archived.ids.push((hash, id));
     }
     archived

@@ -31,8 +31,10 @@ pub(crate) mod find;
 pub(super) mod follow;
 mod gate;
 mod horizon;
+mod in_order;
 pub(super) mod lane;
 mod overflow;
+mod pace;
 pub(super) mod perform;
 mod privacy;
 pub(crate) mod release;
@@ -49,6 +51,7 @@ use std::collections::VecDeque;
 use hashbrown::HashSet;
 
 use self::horizon::Backlogs;
+use self::pace::Pace;
 use crate::broker::protocol::step::NoRoom;
 use crate::broker::staging::feature::Feature;
 use crate::broker::staging::{Staging, View};
@@ -71,8 +74,7 @@ pub(crate) struct EvidenceKeeper {
     backlogs: Backlogs,
     /// The settled operation that was looked at last for the archive.
     archived: (WallTime, OperationId),
-    /// When the next walk over them begins.
-    archive_again: LogTime,
+    pace: Pace,
     /// The highest fence of those that left memory since the start. Their operations may begin anew, beyond their horizon.
     fence_left: u64,
 }

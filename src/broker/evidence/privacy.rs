@@ -5,6 +5,7 @@
 use crate::broker::operation::refusal::Refusal;
 use crate::broker::operation::steps::Step;
 use crate::format::contract::Contract;
+use crate::format::ledger::Evidence;
 
 /// Looks at every text that a step brings.
 ///
@@ -15,15 +16,13 @@ pub(super) fn check(contract: &Contract, step: &Step) -> Result<(), Refusal> {
     match step {
         Step::Handoff { reference } => value("reference", reference),
         Step::Attempt { id } => value("attemptId", id),
-        Step::Confirm { evidence } => {
-            value("resultId", &evidence.result).and_then(|()| value("source", &evidence.source))
-        }
+        Step::Confirm { evidence } => check_evidence(contract, evidence),
         Step::Deny { id, reason } | Step::Unknown { id, reason } => {
             value("attemptId", id).and_then(|()| value("reason", reason))
         }
         Step::Reconcile { happened, by, reason } => {
             if let Some(evidence) = happened {
-                value("resultId", &evidence.result).and_then(|()| value("source", &evidence.source))?;
+                check_evidence(contract, evidence)?;
             }
             value("reconciler", by).and_then(|()| value("reason", reason))
         }
@@ -32,6 +31,11 @@ pub(super) fn check(contract: &Contract, step: &Step) -> Result<(), Refusal> {
         }
         Step::Reserve { .. } | Step::Claim { .. } | Step::LeaseEnd { .. } => Ok(()),
     }
+}
+
+pub(super) fn check_evidence(contract: &Contract, evidence: &Evidence) -> Result<(), Refusal> {
+    check_value(contract, "resultId", &evidence.result)?;
+    check_value(contract, "source", &evidence.source)
 }
 
 /// Checks one text.

@@ -505,7 +505,7 @@ fn doubt(operation: &mut Operation, reason: &str, context: &Context<'_>) {
 }
 
 fn set_effect(operation: &mut Operation, effect: Effect, context: &Context<'_>) {
-    if effect != Effect::Owned {
+    if effect != Effect::Owned && !operation.anomalies.is_empty() {
         note::UNPROVEN_ACK.remove(operation);
         note::RESTORED.remove(operation);
     }
@@ -545,7 +545,7 @@ fn attested(evidence: &Evidence, context: &Context<'_>) -> Result<Evidence, Refu
 
 /// Takes evidence in. Whoever brings it, it is kept; whether it decides anything depends on the fence and on what the
 /// row says.
-fn confirm(
+pub(in crate::broker) fn confirm(
     operation: &mut Arc<Operation>,
     standing: Standing,
     evidence: &Evidence,

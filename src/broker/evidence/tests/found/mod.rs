@@ -1,6 +1,7 @@
 //! What went wrong once, as short as it could be made.
 
 mod audit;
+mod batches;
 mod cursors;
 mod repeats;
 mod restored;

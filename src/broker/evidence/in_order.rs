@@ -1,0 +1,94 @@
+//! The usual ack under a contract: the owner completes the next messages of its lease in order, each with valid evidence.
+//!
+//! What they share is checked once. Anything else is left to `acks`, and debug builds assert that both agree.
+
+use std::sync::Arc;
+
+use super::EvidenceKeeper;
+use super::acks::{Addressed, Ahead, Judged};
+use super::perform::{contract_for, proved_fence};
+use super::privacy;
+use crate::broker::operation::history;
+use crate::broker::operation::steps::{self, Context, Standing};
+use crate::broker::protocol::{AckItem, AckStatus, AckVerdict, Reference};
+use crate::broker::rules::decide::{Decision, Fate, Found, Item};
+use crate::broker::staging::Staging;
+use crate::broker::state::cursors::live_lease;
+use crate::broker::state::journal::Journal;
+use crate::broker::state::ledger::rows::prefetch;
+use crate::format::delta::{Cause, CursorState};
+use crate::format::ledger::{Operation, Place};
+use crate::types::Offset;
+
+impl EvidenceKeeper {
+    /// Decides the acks if all of them confirm their operation and move the cursor.
+    pub(super) fn judge_in_order<'a>(
+        &self,
+        cx: &Staging<'_, impl Journal>,
+        &Addressed { key: (partition, group), ref cursor, lease }: &Addressed,
+        items: &[Item<'_>],
+        calls: &[&AckItem],
+    ) -> Option<Judged<'a>> {
+        let live = live_lease(cursor, cx.now).filter(|live| lease == Reference::Id(live.id))?;
+        let (ledger, stored) = (&cx.state.ledger, cx.state.partitions.get(&partition)?);
+        let completes = |(item, offset): (&Item<'_>, u64)| {
+            item.status == AckStatus::Completed && item.found == Found::In(Offset(offset))
+        };
+        if stored.lane_of().is_some()
+            || cursor.next < stored.start
+            || ledger.last_intended(group, partition).is_some()
+            || !items.iter().zip(cursor.next.0..).all(completes)
+            || !calls.iter().all(|call| call.evidence.as_ref().is_some_and(|sent| sent.owner.is_some()))
+        {
+            return None;
+        }
+        let next = Offset(cursor.next.0 + items.len() as u64);
+        let mut known = Vec::with_capacity(items.len());
+        known.extend(ledger.within(group, partition, cursor.next..next).map(|(_, known)| known));
+        let first = known.first().filter(|_| known.len() == items.len())?;
+        prefetch(known.iter().copied());
+        let context = self.step_context(cx, contract_for(cx.state, first), first, None);
+        let mut operations = Ahead::default();
+        operations.reserve(known.len());
+        for (known, call) in known.iter().zip(calls) {
+            if (known.version, known.owner) != (first.version, first.owner) {
+                return None;
+            }
+            operations.insert(known.id, confirmed(cx, known, call, &context)?);
+        }
+        let lease_released = next > live.end;
+        let state = match lease_released {
+            true => CursorState { next, settled: Some(live.id), ..CursorState::default() },
+            false => CursorState { next, ..*cursor },
+        };
+        let verdicts = items.iter().map(|_| AckVerdict { lease_released, ..AckVerdict::default() }).collect();
+        Some(Judged {
+            operations,
+            ..Judged::plain(Decision { state, cause: Cause::Ack, fate: Fate::Kept, verdicts })
+        })
+    }
+}
+
+/// The operation with the ack's evidence, if it has only this message and accepts the evidence.
+fn confirmed(
+    cx: &Staging<'_, impl Journal>,
+    known: &Operation,
+    call: &AckItem,
+    context: &Context<'_>,
+) -> Option<Arc<Operation>> {
+    let sent = call.evidence.as_ref().filter(|sent| sent.operation.is_none_or(|id| id == known.id))?;
+    let standing = Standing::of(known);
+    if !matches!(standing, Standing::Reserved | Standing::AttemptOpen)
+        || !matches!(*known.deliveries, [only] if only.place == Place::Waiting)
+    {
+        return None;
+    }
+    privacy::check_evidence(context.contract, &sent.evidence).ok()?;
+    let mut next = Arc::new(known.clone());
+    let proved = proved_fence(cx.state, known.id, sent.owner.as_ref()?);
+    steps::confirm(&mut next, standing, &sent.evidence, &Context { proved, ..*context }).ok()?;
+    if cx.subject().is_some() || !next.anomalies.is_empty() {
+        history::attribute(known, Arc::make_mut(&mut next), cx.subject());
+    }
+    Some(next)
+}
