@@ -12,9 +12,12 @@
 //! Must not: judge JSON. A payload was checked when it was pushed.
 
 use std::borrow::Cow;
+use std::cmp::Ordering;
 use std::ops::Range;
 
 use smallvec::SmallVec;
+
+use crate::service::json;
 
 /// Nobody can say what is meant: a key is there twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,7 +28,7 @@ pub(crate) struct Unclear;
 /// # Errors
 /// What was appended by then is of no use.
 pub(crate) fn put(value: &str, out: &mut Vec<u8>) -> Result<(), Unclear> {
-    let mut reader = Reader { text: value, at: 0 };
+    let mut reader = Reader::new(value);
     let token = reader.token();
     reader.put(token, out)
 }
@@ -42,7 +45,7 @@ pub(crate) fn find<'a, 'p>(document: &'a str, pointers: impl Iterator<Item = &'p
     if paths.is_empty() {
         return Few::new();
     }
-    let mut reader = Reader { text: document, at: 0 };
+    let mut reader = Reader::new(document);
     let token = reader.token();
     let active: Few<usize> = (0..paths.len()).collect();
     reader.follow(token, 0, &active, &mut paths);
@@ -81,36 +84,61 @@ struct Reader<'a> {
     text: &'a str,
     /// Behind the last token.
     at: usize,
+    /// Whether the text has a backslash anywhere. If not, no string needs to be searched for one.
+    has_escapes: bool,
 }
 
 impl<'a> Reader<'a> {
-    /// The next mark, text with its quotes, or word; nothing at the end.
+    fn new(text: &'a str) -> Reader<'a> {
+        Reader { text, at: 0, has_escapes: memchr::memchr(b'\\', text.as_bytes()).is_some() }
+    }
+
+    /// The next bracket, string with its quotes, or word; empty at the end. Commas and colons are skipped.
+    #[inline]
     fn token(&mut self) -> &'a str {
-        let rest = self.text.get(self.at..).unwrap_or_default();
-        let white = rest.bytes().take_while(|byte| matches!(byte, b' ' | b'\t' | b'\n' | b'\r')).count();
-        let token = rest.get(white..).unwrap_or_default();
-        let end = match token.as_bytes().first() {
-            Some(b'"') => text_end(token),
-            Some(b'{' | b'}' | b'[' | b']' | b',' | b':') => 1,
-            _ => token.find([',', '}', ']', ' ', '\t', '\n', '\r']).unwrap_or(token.len()),
+        let bytes = self.text.as_bytes();
+        let is_separator = |byte: &u8| matches!(byte, b',' | b':' | b' ' | b'\t' | b'\n' | b'\r');
+        while bytes.get(self.at).is_some_and(is_separator) {
+            self.at += 1;
+        }
+        let (start, rest) = (self.at, bytes.get(self.at..).unwrap_or_default());
+        self.at += match rest.first() {
+            Some(b'"') => text_end(self.text.get(start..).unwrap_or_default()),
+            Some(b'{' | b'}' | b'[' | b']') => 1,
+            _ => rest.iter().take_while(|byte| !is_separator(byte) && !matches!(byte, b'}' | b']')).count(),
         };
-        self.at += rest.len() - token.len() + end;
-        token.get(..end).unwrap_or_default()
+        self.text.get(start..self.at).unwrap_or_default()
+    }
+
+    /// Orders two keys by their unescaped bytes.
+    fn compare(&self, one: &str, other: &str) -> Ordering {
+        if self.has_escapes {
+            plain(one).cmp(&plain(other))
+        } else {
+            unquoted(one).bytes().cmp(unquoted(other).bytes())
+        }
+    }
+
+    #[inline]
+    fn put_text(&self, token: &str, out: &mut Vec<u8>) {
+        if self.has_escapes
+            && token.contains('\\')
+            && let Ok(text) = serde_json::from_str::<String>(token)
+        {
+            return json::put_text(out, &text);
+        }
+        out.extend_from_slice(token.as_bytes());
     }
 
     /// The next key of an object, and the first token of its value.
     fn entry(&mut self) -> Option<(&'a str, &'a str)> {
         let key = self.item()?;
-        self.token(); // the colon
         Some((key, self.token()))
     }
 
     /// The first token of what comes next in an array or an object.
     fn item(&mut self) -> Option<&'a str> {
-        let mut token = self.token();
-        if token == "," {
-            token = self.token();
-        }
+        let token = self.token();
         (!matches!(token, "]" | "}" | "")).then_some(token)
     }
 
@@ -142,7 +170,7 @@ impl<'a> Reader<'a> {
                 }
                 out.push(b']');
             }
-            Some(b'"') => put_text(token, out),
+            Some(b'"') => self.put_text(token, out),
             Some(b'-' | b'0'..=b'9') => put_number(token, out),
             _ => out.extend_from_slice(token.as_bytes()),
         }
@@ -155,15 +183,18 @@ impl<'a> Reader<'a> {
         let mut entries: SmallVec<[(&'a str, Range<usize>); 8]> = SmallVec::new();
         while let Some((key, token)) = self.entry() {
             let start = out.len() - begin;
-            put_text(key, out);
+            self.put_text(key, out);
             out.push(b':');
             self.put(token, out)?;
             out.push(b',');
             entries.push((key, start..out.len() - begin));
         }
-        if !entries.is_sorted_by(|one, other| plain(one.0) < plain(other.0)) {
-            entries.sort_unstable_by(|one, other| plain(one.0).cmp(&plain(other.0)));
-            if entries.windows(2).any(|pair| matches!(pair, [one, other] if plain(one.0) == plain(other.0))) {
+        if !entries.is_sorted_by(|one, other| self.compare(one.0, other.0).is_lt()) {
+            entries.sort_unstable_by(|one, other| self.compare(one.0, other.0));
+            if entries
+                .windows(2)
+                .any(|pair| matches!(pair, [one, other] if self.compare(one.0, other.0).is_eq()))
+            {
                 return Err(Unclear);
             }
             let end = out.len();
@@ -221,7 +252,11 @@ impl<'a> Reader<'a> {
 }
 
 /// Where the text ends that begins here.
+#[inline]
 fn text_end(text: &str) -> usize {
+    if let Some(unescaped) = json::scan::Scanner::new(text).string() {
+        return unescaped.len() + 2;
+    }
     let (bytes, mut at) = (text.as_bytes(), 1);
     while let Some(found) = memchr::memchr2(b'"', b'\\', bytes.get(at..).unwrap_or_default()) {
         at += found + 1;
@@ -230,23 +265,19 @@ fn text_end(text: &str) -> usize {
         }
         at += 1; // what is escaped
     }
-    text.len()
+    bytes.len()
+}
+
+fn unquoted(token: &str) -> &str {
+    token.get(1..token.len().saturating_sub(1)).unwrap_or_default()
 }
 
 /// What a text says, without quotes and escapes; with its escapes if it is no Unicode.
 pub(super) fn plain(token: &str) -> Cow<'_, str> {
-    let inner = token.get(1..token.len().saturating_sub(1)).unwrap_or_default();
+    let inner = unquoted(token);
     match inner.contains('\\') {
         true => serde_json::from_str(token).map_or(Cow::Borrowed(inner), Cow::Owned),
         false => Cow::Borrowed(inner),
-    }
-}
-
-fn put_text(token: &str, out: &mut Vec<u8>) {
-    let text = if token.contains('\\') { serde_json::from_str::<String>(token).ok() } else { None };
-    match text {
-        Some(text) => crate::service::json::put_text(out, &text),
-        None => out.extend_from_slice(token.as_bytes()),
     }
 }
 

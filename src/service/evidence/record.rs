@@ -235,13 +235,15 @@ pub(super) fn summary(view: &OperationView) -> OperationRecord {
 /// Appends what a worker is told with its message. Written at once: it is there for every message of a pop.
 pub(super) fn put_delivered(out: &mut Vec<u8>, admitted: &Admitted) {
     out.extend_from_slice(b"{\"id\":");
+    let id_start = out.len();
     put_uuid(out, admitted.operation.0);
+    let id = id_start..out.len();
     out.extend_from_slice(b",\"state\":");
     put_text(out, admitted.standing.name());
     out.extend_from_slice(b",\"fence\":");
     put_number(out, admitted.fence);
     out.extend_from_slice(b",\"providerKey\":");
-    put_uuid(out, admitted.operation.0);
+    out.extend_from_within(id);
     if let Some(view) = &admitted.past {
         for (name, value) in to_map(&progress(view)) {
             out.extend_from_slice(format!(",\"{name}\":{value}").as_bytes());
