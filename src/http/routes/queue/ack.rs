@@ -1,5 +1,7 @@
 //! `POST /api/v1/ack` and `POST /api/v1/ack/batch`: both take both shapes.
 
+pub(super) mod scan;
+
 use hyper::StatusCode;
 use serde_json::value::RawValue;
 
@@ -178,7 +180,8 @@ fn status(word: Option<&str>) -> AckStatus {
 async fn ack(request: &mut Request) -> Reply {
     let received = request.json_body().await?;
     let app = &*request.app;
-    let body = parse(&received.bytes, app.config.limits.json_depth, "ack")?;
+    let (bytes, depth) = (&received.bytes, app.config.limits.json_depth);
+    let body = scan::batch(bytes, depth).map_or_else(|| parse(bytes, depth, "ack"), Ok)?;
     Ok(json_response(StatusCode::OK, acknowledge(app, body).await?))
 }
 

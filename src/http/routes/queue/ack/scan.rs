@@ -1,0 +1,85 @@
+//! Reads a batch of ordinary acks in one pass. Any other body is left to `serde_json`, which also names every fault.
+
+use super::{AckRequest, Acknowledgement};
+use crate::service::evidence::proof::Proof;
+use crate::service::json::scan::Scanner;
+use crate::service::json::{Count, Items, Text};
+
+/// The nesting of the evidence in a batch.
+const DEPTH: u32 = 4;
+
+/// The request, if it has only `consumerGroup` and `acknowledgments`, and no escapes, nulls, reasons or delays.
+pub(in crate::http::routes::queue) fn batch(body: &[u8], depth_max: u32) -> Option<AckRequest<'_>> {
+    let (mut scanner, mut request) = (Scanner::new(std::str::from_utf8(body).ok()?), AckRequest::default());
+    scanner.object(|scanner, key| match key {
+        "consumerGroup" => text(&mut request.group, scanner),
+        "acknowledgments" => {
+            let mut acks = Vec::new();
+            scanner.array(|scanner| {
+                acks.push(Acknowledgement::default());
+                ack(acks.last_mut()?, scanner)
+            })?;
+            set_once(&mut request.acknowledgments, Items(acks))
+        }
+        _ => None,
+    })?;
+    (depth_max >= DEPTH && scanner.is_at_end()).then_some(request)
+}
+
+fn ack<'a>(ack: &mut Acknowledgement<'a>, scanner: &mut Scanner<'a>) -> Option<()> {
+    scanner.object(|scanner, key| match key {
+        "transactionId" => text(&mut ack.transaction_id, scanner),
+        "partitionId" => text(&mut ack.partition_id, scanner),
+        "status" => text(&mut ack.status, scanner),
+        "leaseId" => text(&mut ack.lease_id, scanner),
+        "evidence" => set_once(&mut ack.evidence, proof(scanner)?),
+        _ => None,
+    })
+}
+
+fn proof<'a>(scanner: &mut Scanner<'a>) -> Option<Box<Proof<'a>>> {
+    let mut proof = Box::<Proof<'a>>::default();
+    scanner.object(|scanner, key| match key {
+        "operationId" => text(&mut proof.operation, scanner),
+        "resultId" => text(&mut proof.result, scanner),
+        "source" => text(&mut proof.source, scanner),
+        "observedAt" => text(&mut proof.observed, scanner),
+        "ownerToken" => text(&mut proof.token, scanner),
+        "fence" => set_once(&mut proof.fence, Count(scanner.value(0)?.parse().ok()?)),
+        _ => None,
+    })?;
+    Some(proof)
+}
+
+#[inline]
+fn text<'a>(field: &mut Option<Option<Text<'a>>>, scanner: &mut Scanner<'a>) -> Option<()> {
+    set_once(field, Text(scanner.string()?.into()))
+}
+
+#[inline]
+fn set_once<T>(field: &mut Option<Option<T>>, value: T) -> Option<()> {
+    field.is_none().then(|| *field = Some(Some(value)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::service::json::parse;
+    use crate::service::json::scan::tests::edits;
+
+    const BODY: &str = r#"{"consumerGroup":"g","acknowledgments":[{},{"transactionId":"t","partitionId":"1","status":"",
+"leaseId":"l","evidence":{"operationId":"o","resultId":"r","source":"s","observedAt":"a","fence":18446744073709551615,"ownerToken":"k"}}]}"#;
+
+    #[test]
+    fn a_scanned_batch_equals_the_parsed_one() {
+        assert!(batch(BODY.as_bytes(), DEPTH).is_some() && batch(BODY.as_bytes(), DEPTH - 1).is_none());
+        let duplicates =
+            [("status", "leaseId"), ("source", "resultId"), (r#"status":"""#, r#"evidence":{}"#)];
+        for body in edits(BODY).chain(duplicates.map(|(old, new)| BODY.replace(old, new))) {
+            if let scanned @ Some(_) = batch(body.as_bytes(), DEPTH) {
+                let parsed = parse::<AckRequest<'_>>(body.as_bytes(), DEPTH, "ack").ok();
+                assert_eq!(format!("{scanned:?}"), format!("{parsed:?}"), "{body}");
+            }
+        }
+    }
+}
