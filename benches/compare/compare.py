@@ -239,6 +239,8 @@ class Queen(Comb):
         self.database = Postgres(self.home, self.arguments)
         environment = {"PG_PORT": self.database.port, "PORT": self.port, "FILE_BUFFER_DIR": self.home / "buffers", "LOG_LEVEL": "error"}
         fixed = {"QUEEN_BIND_ADDR": "127.0.0.1", "PG_HOST": "127.0.0.1", "PG_USER": "bench", "PG_DATABASE": "postgres", "DB_POOL_SIZE": "50", "QUEEN_MESH_PORT": free_port()}
+        # By default it allows 100 key-value writes per second.
+        fixed |= {f"QUEEN_KV_{name}": 10_000_000 for name in ("WRITE_RATE", "WRITE_BURST", "CELL_RATE")}
         self.spawn(self.arguments.queen, **{key: str(value) for key, value in (environment | fixed).items()})
 
     def version(self):
