@@ -6,6 +6,8 @@
 #[cfg(test)]
 pub(crate) mod tests;
 
+use wide::u8x16;
+
 /// Maximum nesting that the scanner follows; it bounds the recursion.
 const DEPTH_MAX: u32 = 32;
 
@@ -39,7 +41,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// The content of a string that has no escapes.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn string(&mut self) -> Option<&'a str> {
         self.token(b'"')?;
         let start = self.at;
@@ -102,7 +104,7 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn skip_string(&mut self) -> Option<()> {
         self.token(b'"')?;
         loop {
@@ -171,19 +173,22 @@ impl<'a> Scanner<'a> {
 
 /// The number of bytes before the first quote, backslash or control character.
 #[inline]
-pub(super) fn plain_bytes(bytes: &[u8]) -> usize {
-    const EACH: u64 = u64::from_le_bytes([1; 8]);
-    let (words, rest) = bytes.as_chunks();
-    let mut plain = 0;
-    for word in words.iter().map(|word| u64::from_le_bytes(*word)) {
-        // The subtraction sets the top bit of the first byte that is below the limit.
-        let below = |word: u64, limit: u8| word.wrapping_sub(EACH * u64::from(limit)) & !word & (EACH << 7);
-        let equal = |byte: u8| below(word ^ (EACH * u64::from(byte)), 1);
-        let special = below(word, b' ') | equal(b'"') | equal(b'\\');
-        if special != 0 {
-            return plain + special.trailing_zeros() as usize / 8;
+pub(crate) fn plain_bytes(bytes: &[u8]) -> usize {
+    let (chunks, rest) = bytes.as_chunks();
+    for (index, chunk) in chunks.iter().enumerate() {
+        if let special @ 1.. = special_bits(*chunk) {
+            return index * 16 + special.trailing_zeros() as usize;
         }
-        plain += 8;
     }
-    plain + rest.iter().take_while(|byte| !matches!(byte, ..b' ' | b'"' | b'\\')).count()
+    chunks.len() * 16 + rest.iter().take_while(|byte| !matches!(byte, ..b' ' | b'"' | b'\\')).count()
+}
+
+/// One bit for each quote, backslash or control character.
+#[inline]
+fn special_bits(chunk: [u8; 16]) -> u32 {
+    let chunk = u8x16::from_array(chunk);
+    let control = chunk.min(const { u8x16::from_array([b' ' - 1; 16]) }).simd_eq(chunk);
+    let quote = chunk.simd_eq(const { u8x16::from_array([b'"'; 16]) });
+    let backslash = chunk.simd_eq(const { u8x16::from_array([b'\\'; 16]) });
+    (control | quote | backslash).to_bitmask()
 }
