@@ -424,7 +424,8 @@ impl<R: Ring> Engine<R> {
             self.checkpointing.message_bytes += frame.data.len() as u64;
             self.frame_sizes.note(frame.data.len() as u64);
             let segment = self.segments.active.number();
-            self.tail.insert(segment, frame.position, &frame.data, self.active_at_us);
+            let used = FRAME_HEADER_BYTES + frame.body_bytes as usize;
+            self.tail.insert_prefix((segment, frame.position), &frame.data, used, self.active_at_us);
             let file = Arc::clone(self.segments.active.slot(slot));
             self.write(&file, &frame, ticket);
             if let Some(flight) = self.flights.back_mut() {

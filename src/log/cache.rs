@@ -19,12 +19,23 @@ pub fn part(frame: &Arc<AlignedBuf>, begin: u64, position: u64, bytes: usize) ->
 /// Bytes of frames that leave for their age in one call: giving them back takes time.
 const AGED_PER_CALL: u64 = 4 << 20;
 
+/// The minimum that a frame counts for, which covers its entry in the table.
+const FRAME_BYTES_MIN: usize = 1024;
+
 /// Frames by segment and position, with the moment at which they came, in microseconds. Oldest first out.
 #[derive(Debug)]
 pub struct TailCache {
-    frames: BTreeMap<(FileNumber, u64), (u64, Arc<AlignedBuf>)>,
+    frames: BTreeMap<(FileNumber, u64), Cached>,
     bytes: u64,
     bytes_max: u64,
+}
+
+#[derive(Debug)]
+struct Cached {
+    came_us: u64,
+    data: Bytes,
+    /// The memory that it occupies.
+    bytes: u64,
 }
 
 impl TailCache {
@@ -37,21 +48,31 @@ impl TailCache {
     /// Adds a frame. Of a small one in a large buffer a copy is kept that fits: single messages would fill the cache with room
     /// for more.
     pub fn insert(&mut self, segment: FileNumber, position: u64, data: &Arc<AlignedBuf>, now_us: u64) {
-        let frame = if data.capacity() > 2 * data.len() {
-            let mut fitting = AlignedBuf::with_capacity(data.len());
-            fitting.extend_from_slice(data.as_slice());
-            Arc::new(fitting)
-        } else {
-            Arc::clone(data)
+        self.insert_prefix((segment, position), data, data.len(), now_us);
+    }
+
+    /// Adds the first `used` bytes of a frame. The frame of a single message is mostly padding.
+    pub(crate) fn insert_prefix(
+        &mut self,
+        key: (FileNumber, u64),
+        frame: &Arc<AlignedBuf>,
+        used: usize,
+        came_us: u64,
+    ) {
+        let (data, bytes) = match frame.as_slice().get(..used) {
+            Some(prefix) if frame.capacity() > 2 * used => {
+                (Bytes::copy_from_slice(prefix), used.max(FRAME_BYTES_MIN))
+            }
+            _ => (shared_bytes(frame), frame.capacity()),
         };
-        self.bytes += frame.capacity() as u64;
-        self.frames.insert((segment, position), (now_us, frame));
+        self.bytes += bytes as u64;
+        self.frames.insert(key, Cached { came_us, data, bytes: bytes as u64 });
         while self.bytes > self.bytes_max && self.drop_oldest() > 0 {}
     }
 
     /// Drops the oldest frame; the bytes that it took.
     fn drop_oldest(&mut self) -> u64 {
-        let bytes = self.frames.pop_first().map_or(0, |(_, (_, oldest))| oldest.capacity() as u64);
+        let bytes = self.frames.pop_first().map_or(0, |(_, oldest)| oldest.bytes);
         self.bytes -= bytes;
         bytes
     }
@@ -59,7 +80,7 @@ impl TailCache {
     /// When the oldest frame came.
     #[must_use]
     pub fn oldest_us(&self) -> Option<u64> {
-        self.frames.first_key_value().map(|(_, (came_us, _))| *came_us)
+        self.frames.first_key_value().map(|(_, oldest)| oldest.came_us)
     }
 
     /// Drops some of the frames that came before this.
@@ -75,11 +96,12 @@ impl TailCache {
     pub fn get(&self, segment: FileNumber, position: u64, bytes: usize) -> Option<Bytes> {
         // Most reads of a backlog are older than the whole cache.
         self.frames.first_key_value().filter(|((oldest, _), _)| *oldest <= segment)?;
-        let (key, (_, frame)) = self.frames.range(..=(segment, position)).next_back()?;
+        let (key, Cached { data, .. }) = self.frames.range(..=(segment, position)).next_back()?;
         if key.0 != segment {
             return None;
         }
-        part(frame, key.1, position, bytes)
+        let from = usize::try_from(position - key.1).ok()?;
+        Some(data.slice_ref(data.get(from..from.checked_add(bytes)?)?))
     }
 }
 
@@ -102,6 +124,15 @@ mod tests {
         assert_eq!((held(&cache), cache.oldest_us()), (vec![4], Some(4)));
         cache.forget_before(5);
         assert_eq!((held(&cache), cache.oldest_us()), (vec![], None));
+    }
+
+    #[test]
+    fn padding_is_not_cached() {
+        let frame = Arc::new(AlignedBuf::from(&[7; 4096][..]));
+        let mut cache = TailCache::new(4096);
+        (0..4).for_each(|number| cache.insert_prefix((FileNumber(1), number * 4096), &frame, 300, 0));
+        assert_eq!(cache.get(FileNumber(1), 298, 2).as_deref(), Some(&[7, 7][..]));
+        assert_eq!(cache.get(FileNumber(1), 298, 3), None);
     }
 
     #[test]
