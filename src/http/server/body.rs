@@ -1,7 +1,8 @@
 //! Bodies: reading a request's within its bounds, writing an answer's and knowing that it went out.
 
 use std::convert::Infallible;
-use std::pin::Pin;
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -101,7 +102,13 @@ pub(crate) async fn receive(
             }
             Ok(Some(()))
         };
-        match timeout(limits.body_timeout(), window).await {
+        // Most bodies arrive with their head and need no timer.
+        let mut window = pin!(window);
+        let read = match poll_fn(|cx| Poll::Ready(window.as_mut().poll(cx))).await {
+            Poll::Ready(read) => Ok(read),
+            Poll::Pending => Box::pin(timeout(limits.body_timeout(), window)).await,
+        };
+        match read {
             Ok(Ok(Some(()))) => continue 'window,
             Ok(Ok(None)) => break,
             Ok(Err(error)) => return Err(error),

@@ -112,7 +112,7 @@ impl Conn {
     /// Everything written so far was taken by the kernel. True when that includes a whole answer. `in_head`: the next
     /// request has begun to arrive.
     fn flushed(&self, in_head: bool) -> bool {
-        if !self.leaving.swap(false, Ordering::AcqRel) {
+        if !self.leaving.load(Ordering::Acquire) || !self.leaving.swap(false, Ordering::AcqRel) {
             return false;
         }
         let carried = self.carried.lock().unwrap_or_else(PoisonError::into_inner).take();
@@ -131,8 +131,8 @@ pub(crate) struct Watched<S> {
     socket: S,
     conn: Arc<Conn>,
     limits: Limits,
-    /// When the present phase of reading began.
-    since: Instant,
+    /// When the present phase of reading began. For a head, the clock is read only if it is incomplete.
+    since: Option<Instant>,
     reading: Alarm,
     /// When writing began to stall.
     stalled: Option<Instant>,
@@ -152,7 +152,7 @@ impl<S> Watched<S> {
             socket,
             conn,
             limits,
-            since: Instant::now(),
+            since: None,
             reading: Alarm::default(),
             stalled: None,
             writing: Alarm::default(),
@@ -166,7 +166,7 @@ impl<S> Watched<S> {
     fn received(&mut self, bytes: &[u8]) {
         if self.conn.phase.load(Ordering::Acquire) == IDLE {
             self.conn.phase.store(HEAD, Ordering::Release);
-            self.since = Instant::now();
+            self.since = None;
         }
         let (conn, ambiguous) = (&self.conn, &mut self.ambiguous);
         self.scan.feed(bytes, |head| {
@@ -238,7 +238,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
                     HEAD => (this.limits.header_timeout(), "timed out reading the request headers"),
                     _ => return Poll::Pending,
                 };
-                if this.reading.passed(cx, this.since + limit) {
+                if this.reading.passed(cx, *this.since.get_or_insert_with(Instant::now) + limit) {
                     return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, what)));
                 }
                 Poll::Pending
@@ -293,7 +293,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
         let result = Pin::new(&mut this.socket).poll_flush(cx);
         // hyper flushes the socket only when its own buffer has been written in full.
         if matches!(result, Poll::Ready(Ok(()))) && this.conn.flushed(this.scan.in_head()) {
-            this.since = Instant::now();
+            this.since = Some(Instant::now());
         }
         // With TLS, flush and shutdown write buffered records, so they can stall too.
         this.written(cx, result)

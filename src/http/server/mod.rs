@@ -13,10 +13,11 @@ pub(crate) mod security;
 mod tls;
 
 use std::convert::Infallible;
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use hyper::body::{Body as _, Incoming};
@@ -141,12 +142,8 @@ async fn tls_connection(tls: &Tls, socket: TcpStream, app: Arc<App>, mut stoppin
     }
 }
 
-async fn connection<S>(
-    socket: S,
-    peer: Option<SocketAddr>,
-    app: Arc<App>,
-    mut stopping: watch::Receiver<bool>,
-) where
+async fn connection<S>(socket: S, peer: Option<SocketAddr>, app: Arc<App>, stopping: watch::Receiver<bool>)
+where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let conn = Arc::new(Conn::default());
@@ -165,8 +162,9 @@ async fn connection<S>(
         .serve_connection(TokioIo::new(Watched::new(socket, Arc::clone(&conn), limits)), service);
     let mut connection = pin!(connection);
     let ended = tokio::select! {
+        biased;
         ended = connection.as_mut() => ended,
-        _ = stopping.changed() => {
+        () = stopped(stopping) => {
             if conn.idle() {
                 return;
             }
@@ -177,6 +175,19 @@ async fn connection<S>(
     if let Err(error) = ended {
         debug!(%error, "a connection ended early");
     }
+}
+
+/// Waits for the shutdown. A connection polls this for every request, and each poll of `changed` takes a shared lock, so
+/// that is polled only to register the task.
+async fn stopped(mut stopping: watch::Receiver<bool>) {
+    let observer = stopping.clone();
+    let mut changed = pin!(tokio::task::unconstrained(stopping.changed()));
+    let mut is_registered = false;
+    poll_fn(|cx| match (std::mem::replace(&mut is_registered, true), observer.has_changed()) {
+        (true, Ok(false)) => Poll::Pending,
+        _ => changed.as_mut().poll(cx).map(drop),
+    })
+    .await;
 }
 
 async fn answer(mut request: Request, conn: Arc<Conn>) -> Result<Response<Answer>, Infallible> {
