@@ -24,6 +24,9 @@ const HEADERS: usize = 32;
 /// Least room for a read. Answers to single requests fit; more is only held where answers were larger.
 const READ_BYTES: usize = 2048;
 
+/// A body up to this size is copied after its head, because `send` is cheaper than `writev`.
+const JOINED_BYTES: usize = 2048;
+
 /// Files that this process needs beside its connections.
 const FILES_BESIDE: u64 = 64;
 
@@ -46,6 +49,7 @@ pub(crate) enum SendError {
 pub(crate) struct Client {
     address: String,
     stream: Box<dyn Stream>,
+    request: Vec<u8>,
     /// Room for what is read, used again as soon as nobody holds the last answer.
     answer: BytesMut,
 }
@@ -64,7 +68,7 @@ impl Client {
     /// Nothing listens at the address, or it is none.
     pub(crate) async fn connect(address: &str) -> Result<Client, LoadError> {
         let stream = open(address).await?;
-        Ok(Client { address: address.to_owned(), stream, answer: BytesMut::new() })
+        Ok(Client { address: address.to_owned(), stream, request: Vec::new(), answer: BytesMut::new() })
     }
 
     /// Gets a lost connection back.
@@ -119,10 +123,20 @@ impl Client {
     ) -> Result<(StatusCode, Bytes), SendError> {
         let (host, length, token) = (&self.address, body.len(), security::authorization());
         let kind = if body.is_empty() { "" } else { "content-type: application/json\r\n" };
-        let head = format!(
-            "{method} {path} HTTP/1.1\r\nhost: {host}\r\n{token}{kind}content-length: {length}\r\n\r\n"
-        );
-        self.stream.write_all_buf(&mut Buf::chain(head.as_bytes(), body)).await?;
+        let request = &mut self.request;
+        request.clear();
+        for part in [method, " ", path, " HTTP/1.1\r\nhost: ", host, "\r\n", token, kind, "content-length: "]
+        {
+            request.extend_from_slice(part.as_bytes());
+        }
+        serde_json::to_writer(&mut *request, &length).map_err(std::io::Error::from)?;
+        request.extend_from_slice(b"\r\n\r\n");
+        if length <= JOINED_BYTES {
+            request.extend_from_slice(&body);
+            self.stream.write_all(request).await?;
+        } else {
+            self.stream.write_all_buf(&mut Buf::chain(request.as_slice(), body)).await?;
+        }
         self.stream.flush().await?;
         let head = loop {
             self.read(READ_BYTES).await?;

@@ -1,10 +1,11 @@
 //! `push`: batches from many connections.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hyper::StatusCode;
+use memchr::memmem::Finder;
 use tokio::task::JoinSet;
 
 use crate::LoadError;
@@ -16,6 +17,8 @@ use crate::ledger::{LedgerWriter, Stretch};
 use crate::samples::Samples;
 use crate::stats::{Pacer, Report, Tally};
 use crate::wire::{self, Counts, Pushed};
+
+static QUEUED: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(br#""status":"queued""#));
 
 /// A number that two runs hardly share: process id and time.
 pub(crate) fn run_number() -> u32 {
@@ -148,6 +151,11 @@ impl Pusher {
             tally.messages += counts.queued;
             tally.errors.add("item_not_queued", (batch as u64).saturating_sub(counts.queued));
             return counts.queued == batch as u64;
+        }
+        // Parsing takes half as long as the server needs for the push, so only unusual responses are parsed.
+        if answer.starts_with(b"[") && answer.ends_with(b"]") && QUEUED.find_iter(answer).count() == batch {
+            tally.messages += batch as u64;
+            return true;
         }
         let items: Vec<Pushed> = match wire::parse(answer) {
             Ok(items) => items,
