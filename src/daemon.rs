@@ -9,6 +9,7 @@
 //!
 //! Must not: know how storage starts or works; that comes in as one function.
 
+mod memory;
 mod notify;
 
 use std::io::IsTerminal as _;
@@ -24,7 +25,7 @@ use tokio::sync::{mpsc, oneshot};
 use tracing::{error, info, warn};
 
 use self::notify::Notifier;
-use crate::broker::runtime::handle::{Answers, Handle, dispatch};
+use crate::broker::runtime::handle::{Answers, Handle, relay};
 use crate::broker::runtime::status::{Phase, Status};
 use crate::broker::runtime::storage::Ended;
 use crate::config::{Config, Settings};
@@ -32,7 +33,7 @@ use crate::encryption::{Encryption, Keyring};
 use crate::http::audit::log::AuditLog;
 use crate::http::server::security::Security;
 use crate::http::{App, server};
-use crate::io::{keep_large_blocks_apart, trim_heap};
+use crate::io::keep_large_blocks_apart;
 
 /// A key or certificate is invalid.
 const EXIT_CONFIGURATION: u8 = 2;
@@ -42,8 +43,8 @@ const EXIT_POISONED: u8 = 74;
 const BACKLOG: u32 = 4096;
 /// Time that storage gets to finish after a stop, beyond the time that connections get.
 const STORAGE_DRAIN: Duration = Duration::from_secs(10);
-/// Time between two trims of the heap: it takes some milliseconds of a busy daemon.
-const TRIM: Duration = Duration::from_secs(10);
+/// Tasks that the runtime runs before it polls the sockets again. Longer rounds make larger commits.
+const TASKS_PER_POLL: u32 = 255;
 /// Time for the last answers after storage failed.
 const LAST_ANSWERS: Duration = Duration::from_millis(500);
 /// Interval between status reports to the service manager.
@@ -117,7 +118,7 @@ where
             runtime
         }
     };
-    let runtime = runtime.thread_name("comb-http").enable_all().build();
+    let runtime = runtime.event_interval(TASKS_PER_POLL).thread_name("comb-http").enable_all().build();
     let ended = match runtime {
         Err(error) => Err(DaemonError::Runtime(error)),
         Ok(runtime) => {
@@ -188,8 +189,8 @@ where
     let Running { handle, answers, stop, join } = running;
     crate::scrub::start(&settings, handle.clone());
     app.ready(handle.clone());
-    tokio::spawn(dispatch(handle, answers));
-    tokio::spawn(keep_memory());
+    tokio::spawn(memory::release_periodically(handle.clone()));
+    tokio::spawn(relay::run(handle, answers, settings.spin_us()));
     if let Some((hangups, settings)) = key_reload {
         tokio::spawn(reload_encryption_keys(hangups, settings, Arc::clone(&status.encryption)));
     }
@@ -273,16 +274,6 @@ async fn reload_encryption_keys(mut hangups: Signal, settings: Settings, encrypt
         {
             error!(%error, "cannot reload the encryption keys; the previous ones stay in use");
         }
-    }
-}
-
-/// Gives freed memory back for as long as the daemon lives.
-async fn keep_memory() {
-    loop {
-        tokio::time::sleep(TRIM).await;
-        crate::broker::queue::push::spare::clear();
-        // Nothing comes of it when the runtime ends.
-        let _ = tokio::task::spawn_blocking(trim_heap).await;
     }
 }
 

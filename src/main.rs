@@ -8,6 +8,10 @@ use comb::daemon::run_with;
 use comb::telemetry;
 use comb::wiring::{broker_options, fit_connections, fit_memory, start_storage_with};
 
+#[cfg(not(feature = "system-allocator"))]
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// The configuration is wrong.
 const EXIT_CONFIGURATION: u8 = 2;
 
@@ -22,6 +26,8 @@ fn abort_on_panic() {
 
 fn main() -> ExitCode {
     abort_on_panic();
+    #[cfg(not(feature = "system-allocator"))]
+    comb::io::set_memory_release(|| mimalloc::collect(true));
     let loaded = Startup::load(std::env::args_os(), std::env::vars_os())
         .and_then(|startup| Ok((broker_options(&startup.settings)?, startup)));
     let (options, Startup { mut settings, print, without_effect, warnings, .. }) = match loaded {

@@ -62,6 +62,14 @@ impl Settings {
         self.values.text("io.index_reads") == "mapped"
     }
 
+    /// `io.spin_us`, or 0 if the process has only one core.
+    pub(crate) fn spin_us(&self) -> u32 {
+        match std::thread::available_parallelism().map_or(1, usize::from) {
+            1 => 0,
+            _ => u32::try_from(self.values.number("io.spin_us")).unwrap_or(0),
+        }
+    }
+
     /// `log.recovery_window_seconds`.
     #[must_use]
     pub fn recovery_window_seconds(&self) -> u64 {

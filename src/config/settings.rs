@@ -71,6 +71,7 @@ impl Setting {
     pub(super) fn unit(&self) -> Option<Unit> {
         self.key.split('_').find_map(|word| match word {
             "bytes" => Some(Unit::Bytes),
+            "us" => Some(Unit::Time(Duration::from_micros(1))),
             "ms" => Some(Unit::Time(Duration::from_millis(1))),
             "seconds" => Some(Unit::Time(Duration::from_secs(1))),
             "minutes" => Some(Unit::Time(Duration::from_secs(60))),
@@ -141,6 +142,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         kind: Kind::Word(&["mapped", "positional"]),
         help: "How sealed index files are read",
     },
+    number("io.spin_us", 0, 10_000, 250, "Maximum time to poll for a single fast client; 0 disables polling"),
     number("limits.body_bytes", KIB, GIB, 64 * MIB, "Maximum request body size"),
     number("limits.inflate_bytes", KIB, GIB, 64 * MIB, "Maximum size of a request body after decompression"),
     number("limits.atomic_group_bytes", 4 * KIB, GIB, 32 * MIB, "Maximum size of an atomic write"),

@@ -137,6 +137,15 @@ impl<File: FsFile> ReadAt for Reader<File> {
         }
     }
 
+    fn try_read_at(&self, position: u64, bytes: usize) -> Option<Bytes> {
+        // Opening the file could wait for the device or for a descriptor.
+        let file = self.pool.files().lend(self.segment)?;
+        let borrowed = Borrowed { pool: &self.pool, segment: self.segment, file: Some(file) };
+        let mut data = vec![0; bytes];
+        page_cache::read_cached(borrowed.file.as_ref()?.descriptor()?, position, &mut data)?
+            .then(|| data.into())
+    }
+
     fn with_cache(&self, reads: &mut dyn FnMut(&mut CachedRead<'_>)) {
         let borrowed = self.pool.borrow(self.segment, &self.path).ok();
         let Some(file) = borrowed.as_ref().and_then(|borrowed| borrowed.file.as_ref()?.descriptor()) else {

@@ -6,7 +6,20 @@
 //!
 //! Must not: be needed. With another C library all of it does nothing.
 
+use std::sync::OnceLock;
+
 use super::spawn;
+
+static RELEASE: OnceLock<fn()> = OnceLock::new();
+
+/// For a program with its own global allocator: sets the function that returns the calling thread's free memory.
+pub fn set_memory_release(release: fn()) {
+    RELEASE.get_or_init(|| release);
+}
+
+pub(crate) fn release_thread_memory() {
+    RELEASE.get().inspect(|release| release());
+}
 
 /// Blocks of at least so many bytes are mapped one by one, and given back when they are freed.
 const MAPPED_BYTES: i32 = 1 << 20;
@@ -59,6 +72,9 @@ const KEPT: (usize, usize, usize) = (7, 64, 16);
 /// Frees the small blocks that the allocator keeps for this thread. After a burst they lie far apart in memory that is free
 /// otherwise, and each holds a page or two of it.
 pub fn free_kept_blocks() {
+    if let Some(release) = RELEASE.get() {
+        return release();
+    }
     let (each, sizes, step) = KEPT;
     let kept: Vec<Vec<u8>> = (0..sizes * each).map(|n| Vec::with_capacity(24 + n / each * step)).collect();
     // Whoever goes on keeps what it frees, so they go with a thread that ends. Without one nothing changes.
@@ -67,5 +83,6 @@ pub fn free_kept_blocks() {
 
 /// Gives back what is free of the heap. Whoever allocates meanwhile may wait for a moment.
 pub fn trim_heap() {
+    release_thread_memory();
     heap::trim();
 }

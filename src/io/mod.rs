@@ -30,6 +30,7 @@ pub(crate) mod page_cache;
 mod pool;
 mod process;
 mod progress;
+pub(crate) mod schedule;
 #[cfg(any(test, feature = "sim"))]
 pub mod sim;
 mod spawn;
@@ -50,7 +51,8 @@ pub use buffer::{AlignedBuf, shared_bytes};
 pub use clock::{Clock, IdSource, ManualClock};
 pub use fs::{DirectFile, OsFs};
 pub use lock::{LockGuard, lock_holder};
-pub use memory::{free_kept_blocks, keep_large_blocks_apart, trim_heap};
+pub(crate) use memory::release_thread_memory;
+pub use memory::{free_kept_blocks, keep_large_blocks_apart, set_memory_release, trim_heap};
 pub use process::{Usage, disk_usage, host_name, memory_limit};
 pub use spawn::{create_data_dir, raise_file_limit, spawn};
 pub use wake::Waker;
@@ -98,6 +100,11 @@ pub trait ReadAt: Send + Sync + 'static {
     /// background; `read_at` then waits for it.
     fn with_cache(&self, reads: &mut dyn FnMut(&mut CachedRead<'_>)) {
         reads(&mut |_, _| false);
+    }
+
+    /// Like `read_at`, but returns `None` instead of waiting for a device or reporting an error.
+    fn try_read_at(&self, _position: u64, _bytes: usize) -> Option<Bytes> {
+        None
     }
 
     /// The path, for error texts.

@@ -345,7 +345,8 @@ impl Ring for UringRing {
         let mut woken = self.waker.disarm();
         loop {
             self.reap(out);
-            let left = timeout.map(|timeout| timeout.saturating_sub(started.elapsed()));
+            let waited = started.elapsed();
+            let left = timeout.map(|timeout| timeout.saturating_sub(waited));
             if woken || out.len() > had || left == Some(Duration::ZERO) {
                 // Follow-ups of what was reaped, a rest to write for instance, must not wait for the next call.
                 // A call that found nothing asks the kernel to report what it has held back.
@@ -355,7 +356,16 @@ impl Ring for UringRing {
                 }
                 return Ok(());
             }
-            if self.waker.arm() {
+            if waited < self.waker.spin() {
+                if self.holds_results_back() || !self.queue_is_empty() {
+                    self.enter(Some(Some(Duration::ZERO)))?;
+                } else {
+                    // The kernel worker that completes the fsync may need this core.
+                    std::thread::yield_now();
+                }
+                woken = self.waker.disarm();
+            } else if self.waker.arm() {
+                self.waker.set_spin_us(0);
                 self.queue_wake_read();
                 let entered = self.enter(Some(left));
                 woken = self.waker.disarm();

@@ -30,6 +30,7 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
 
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::io::Errno;
@@ -48,6 +49,7 @@ struct Inner {
     state: AtomicU32,
     /// What `arm` adds to `ASLEEP`; the sleeper's own.
     patience: AtomicU32,
+    spin_us: AtomicU32,
     eventfd: OwnedFd,
 }
 
@@ -60,7 +62,12 @@ impl Waker {
         // Blocking on purpose: io_uring would answer EAGAIN at once to a read of a non-blocking one, and the
         // sleeper reads only when it is readable.
         let eventfd = eventfd(0, EventfdFlags::CLOEXEC)?;
-        Ok(Waker(Arc::new(Inner { state: AtomicU32::new(AWAKE), patience: AtomicU32::new(0), eventfd })))
+        Ok(Waker(Arc::new(Inner {
+            state: AtomicU32::new(AWAKE),
+            patience: AtomicU32::new(0),
+            spin_us: AtomicU32::new(0),
+            eventfd,
+        })))
     }
 
     /// Ends the sleeper's wait, now or the next time it waits.
@@ -85,6 +92,15 @@ impl Waker {
     /// else is sure to end the wait.
     pub fn set_patience(&self, work: u32) {
         self.0.patience.store(work, Ordering::Relaxed);
+    }
+
+    /// Sets how long each wait polls before it sleeps. The first wait that has to sleep resets it.
+    pub(crate) fn set_spin_us(&self, spin_us: u32) {
+        self.0.spin_us.store(spin_us, Ordering::Relaxed);
+    }
+
+    pub(super) fn spin(&self) -> Duration {
+        Duration::from_micros(self.0.spin_us.load(Ordering::Relaxed).into())
     }
 
     /// The sleeper announces that it will block on `eventfd`. False: it was woken already and must not block.

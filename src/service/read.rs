@@ -1,6 +1,7 @@
 //! Reads the messages of pieces: from memory, or from a segment on a blocking thread.
 
 mod batch;
+mod cached;
 
 use bytes::{Buf as _, Bytes, BytesMut};
 
@@ -54,6 +55,9 @@ pub(crate) type Loaded = (Piece, Result<Bytes, Error>);
 pub(crate) async fn load(pieces: Vec<Piece>) -> Result<Vec<Loaded>, Error> {
     if pieces.iter().all(|piece| is_inflated(piece) || matches!(piece.source, Source::Memory(_))) {
         return Ok(load_now(pieces));
+    }
+    if let Some(loaded) = cached::load(&pieces) {
+        return Ok(loaded);
     }
     match tokio::task::spawn_blocking(move || load_now(pieces)).await {
         Ok(loaded) => Ok(loaded),

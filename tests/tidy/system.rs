@@ -26,6 +26,7 @@ const TOKIO: &[&str] = &[
     "src/broker/runtime",
     "src/broker/staging/task.rs",
     "src/daemon.rs",
+    "src/daemon/memory.rs",
     "src/main.rs",
     "src/wiring.rs",
 ];

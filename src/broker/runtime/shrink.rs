@@ -1,8 +1,10 @@
 //! Returns unused memory, one table per step.
 
+use std::sync::atomic::Ordering;
+
 use super::storage::Storage;
 use crate::broker::state::slack::Slack;
-use crate::io::{Ring, free_kept_blocks};
+use crate::io::{Ring, free_kept_blocks, release_thread_memory};
 use crate::types::LogTime;
 
 /// Time between two looks, in microseconds.
@@ -31,6 +33,10 @@ impl Looks {
 impl<R: Ring> Storage<R> {
     /// Gives memory back if it is time to, one table in a step.
     pub(super) fn give_back(&mut self) {
+        if self.status.tasks.release_memory.load(Ordering::Relaxed) {
+            self.status.tasks.release_memory.store(false, Ordering::Relaxed);
+            release_thread_memory();
+        }
         let core = &mut self.core;
         if self.looks.due.is_none_or(|due| due > core.now) {
             return;

@@ -140,7 +140,7 @@ pub struct Storage<R: Ring> {
     /// Results of tasks, ordered by the commit that they wait for.
     completions: VecDeque<(Seq, Completion)>,
     answers: mpsc::UnboundedSender<Answers>,
-    status: Arc<Status>,
+    pub(super) status: Arc<Status>,
     /// Answers in the order of the seq they wait for.
     pub(super) waiting: VecDeque<(Seq, Caller, Reply)>,
     pub(super) slots: HashMap<Caller, ReplySlot>,
@@ -154,6 +154,8 @@ pub struct Storage<R: Ring> {
     load_bytes: u64,
     next_id: u64,
     batch: Answers,
+    /// Whether completed tasks wait in the relay for this batch.
+    batch_has_tasks: bool,
     /// How long the next step may wait when nothing happens before.
     timeout: Option<Duration>,
     /// Everything is answered and the engine is being closed: nothing more is taken.
@@ -195,6 +197,7 @@ impl<R: Ring> Storage<R> {
             load_bytes: 0,
             next_id: 0,
             batch: Answers::default(),
+            batch_has_tasks: false,
             timeout: Some(Duration::ZERO),
             closing: false,
             last_step_us: 0,
@@ -204,6 +207,7 @@ impl<R: Ring> Storage<R> {
 
     /// Serves until the status says `Stopping` and everything is answered, or until storage fails.
     pub fn run(mut self) -> Ended {
+        crate::io::schedule::prefer_short_slices();
         loop {
             if let Some(ended) = self.step() {
                 return ended;
@@ -627,7 +631,10 @@ impl<R: Ring> Storage<R> {
     fn publish(&mut self) {
         let watermark = self.core.journal.watermark();
         let durable = self.completions.partition_point(|(seq, _)| *seq <= watermark);
-        self.completions.drain(..durable).for_each(|(_, complete)| complete());
+        if durable > 0 {
+            let tasks = self.completions.drain(..durable).map(|(_, complete)| complete);
+            self.batch_has_tasks |= self.status.tasks.relay.complete(tasks);
+        }
         while self.waiting.front().is_some_and(|(seq, ..)| *seq <= watermark) {
             if let Some((_, caller, reply)) = self.waiting.pop_front()
                 && let Some(slot) = self.slots.remove(&caller)
@@ -638,9 +645,14 @@ impl<R: Ring> Storage<R> {
     }
 
     fn send_batch(&mut self) {
-        if !self.batch.replies.is_empty() {
+        if std::mem::take(&mut self.batch_has_tasks) || !self.batch.replies.is_empty() {
+            // The next batch is probably as large, and growing it would copy its entries.
+            let next = Answers {
+                replies: Vec::with_capacity(self.batch.replies.len().min(SPENT_MAX)),
+                spent: Vec::with_capacity(self.batch.spent.len()),
+            };
             // The receiver lives as long as the runtime; without it nobody waits for answers.
-            let _ = self.answers.send(std::mem::take(&mut self.batch));
+            let _ = self.answers.send(std::mem::replace(&mut self.batch, next));
         }
     }
 

@@ -1,11 +1,13 @@
 //! The bounded queue that carries tasks to the storage thread.
 
 use std::collections::VecDeque;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::mpsc;
 
 use super::handle::Request;
+use super::handle::relay::Relay;
 use crate::auth::Identity;
 use crate::broker::protocol::BrokerError;
 use crate::broker::staging::task::AnyTask;
@@ -25,17 +27,22 @@ pub(super) enum Queued {
 
 /// The sending end of the task queue. The storage thread opens it, and handles find it in the shared status.
 #[derive(Debug, Default)]
-pub(super) struct TaskQueue(Mutex<Option<mpsc::Sender<Queued>>>);
+pub(super) struct TaskQueue {
+    sender: Mutex<Option<mpsc::Sender<Queued>>>,
+    pub(super) relay: Relay,
+    /// Asks the storage thread to release its free memory.
+    pub(super) release_memory: AtomicBool,
+}
 
 impl TaskQueue {
     pub(super) fn open(&self, capacity: usize) -> mpsc::Receiver<Queued> {
         let (sender, receiver) = mpsc::channel(capacity);
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(sender);
+        *self.sender.lock().unwrap_or_else(PoisonError::into_inner) = Some(sender);
         receiver
     }
 
     pub(super) fn send(&self, task: Queued) -> Result<(), BrokerError> {
-        match &*self.0.lock().unwrap_or_else(PoisonError::into_inner) {
+        match &*self.sender.lock().unwrap_or_else(PoisonError::into_inner) {
             Some(sender) => enqueue(sender, task),
             None => Err(BrokerError::Starting("the storage thread is not running".to_owned())),
         }

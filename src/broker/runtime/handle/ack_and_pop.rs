@@ -122,7 +122,7 @@ impl Handle {
         let mut sequence = Sequence { handle: self, entries: Vec::with_capacity(2), work: 0 };
         let results = (sequence.report(report), pop.map(|pop| sequence.pop(pop)));
         self.inner.status.tasks.send(Queued::Sequence(sequence.entries.into()))?;
-        self.inner.waker.nudge(sequence.work.max(1));
+        self.announce(sequence.work.max(1));
         Ok(results)
     }
 }

@@ -6,6 +6,8 @@
 pub(crate) mod ack_and_pop;
 mod ledger;
 mod policies;
+pub(crate) mod relay;
+mod spin;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -178,8 +180,22 @@ impl Handle {
             (_, Command::Pop(_)) => status.tasks.send(Queued::Command(request, None))?,
             (caller, _) => status.tasks.send(Queued::Command(request, caller.clone()))?,
         }
-        self.inner.waker.nudge(work);
+        self.announce(work);
         Ok(())
+    }
+
+    /// Makes the storage thread return its free memory to the operating system.
+    pub(crate) fn release_memory(&self) {
+        self.inner.status.tasks.release_memory.store(true, Ordering::Relaxed);
+        self.inner.waker.wake();
+    }
+
+    fn relay(&self) -> &relay::Relay {
+        &self.inner.status.tasks.relay
+    }
+
+    fn announce(&self, work: u32) {
+        self.relay().announce(work, &self.inner.waker);
     }
 
     fn check_phase(&self, allowed_while_stopping: bool) -> Result<(), BrokerError> {
@@ -206,7 +222,7 @@ impl Handle {
             .status
             .tasks
             .send(Queued::Task(Box::new(Call::new(task, Some(sender))), self.caller.clone()))?;
-        self.inner.waker.nudge(u32::MAX);
+        self.announce(1);
         receiver.await.unwrap_or_else(|_| Err(self.dropped()))
     }
 

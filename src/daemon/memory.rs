@@ -1,0 +1,31 @@
+//! Returns freed memory to the operating system at intervals (`docs/adr/0015`).
+
+use std::time::Duration;
+
+use crate::broker::runtime::handle::Handle;
+use crate::io::background::sleep;
+use crate::io::{release_thread_memory, trim_heap};
+
+const INTERVAL: Duration = Duration::from_secs(10);
+
+/// Each thread must release its own memory, but a task cannot choose its worker. Tasks that block for this long make
+/// the idle workers take the others. A worker that is missed has its turn in a later interval.
+const HOLD: Duration = Duration::from_micros(300);
+
+pub(super) async fn release_periodically(handle: Handle) {
+    let workers = tokio::runtime::Handle::current().metrics().num_workers();
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        crate::broker::queue::push::spare::clear();
+        handle.release_memory();
+        release_thread_memory();
+        for _ in 0..2 * (workers - 1) {
+            tokio::spawn(async {
+                release_thread_memory();
+                sleep(HOLD);
+            });
+        }
+        // It fails only while the runtime shuts down.
+        let _ = tokio::task::spawn_blocking(trim_heap).await;
+    }
+}
