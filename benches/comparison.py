@@ -1,12 +1,14 @@
-"""Renders one run of compare/compare.py as the comparison table and as the README's headline figures."""
+"""Renders one run of compare/compare.py as the comparison tables, and as the README's chart and figures."""
 
 import json
 import statistics
 from pathlib import Path
 
+import chart
 from harness import PAGE, RESULTS, ROOT, Json, caption, markdown, median_range, update_block
 
 RUN = RESULTS / "compare.jsonl"
+CHART = ROOT / "docs" / "comparison.svg"
 COMB, HTTP = "comb", "HTTP alone"
 QUEUES = ("queen on PostgreSQL", "redis streams", "valkey streams", "nats jetstream", "postgresql table")
 TITLES = {
@@ -28,9 +30,16 @@ TITLES = {
     "partitions-out": "drain one message from each of 100,000 partitions",
     "restart": "restart after SIGKILL, at least 1,000,000 messages",
 }
-HEADLINES = ("push-100x16", "drain-100x16", "push-1x64")
+# These are measured for longer than the others.
+HEADLINES = ("push-100x16", "push-1x64", "drain-1x16-combined")
+CHARTED = ("push-100x16", "drain-100x16", "push-1x64", "drain-1x16-combined")
 # The offered rate is fixed, so these are ranked by latency.
 PACED = ("pipeline-20k", "fan-out")
+
+
+def usual_form(shape: str) -> str:
+    """The shape that peers run in place of a form that only Comb has."""
+    return shape.removesuffix("-binary").removesuffix("-combined")
 
 
 class Comparison:
@@ -65,7 +74,7 @@ class Comparison:
         return f"p50 / p99 {percentiles} ms" if shape in PACED else f"{rate}/s"
 
     def is_ahead(self, peer: str, shape: str) -> bool:
-        ours, theirs = self.medians(COMB, shape), self.medians(peer, shape)
+        ours, theirs = self.medians(COMB, shape), self.medians(peer, usual_form(shape))
         if not ours or not theirs:
             return False
         if "seconds" in ours:
@@ -78,7 +87,8 @@ class Comparison:
         peers = (COMB, HTTP, *QUEUES)
         rows = [[title, *(self.cell(peer, shape) for peer in peers)] for shape, title in TITLES.items()]
         first, rounds = self.lines[0], len({line["round"] for line in self.lines})
-        length = f" of {first['length_s']:g} s" if "length_s" in first else ""
+        lengths = sorted({line["length_s"] for line in self.lines if "length_s" in line})
+        length = f" of {' or '.join(f'{seconds:g}' for seconds in lengths)} s" if lengths else ""
         versions = "; ".join(sorted({line["conditions"]["version"] for line in self.lines}))
         return (
             f"{markdown(['load', *peers], rows)}\n\n"
@@ -86,31 +96,42 @@ class Comparison:
             f"{caption(first['build'])}\nVersions: {versions}."
         )
 
-    def ratios(self, peer: str, shape: str) -> list[float]:
-        """Comb's throughput over the peer's, by round. A form that only Comb has is compared with the usual one."""
+    def by_round(self, peer: str, shape: str, key: str = "messages_per_s") -> dict[int, float]:
+        wanted = (peer, shape if peer == COMB else usual_form(shape))
+        lines = [line for line in self.lines if (line["peer"], line["shape"]) == wanted]
+        return {line["round"]: line[key] for line in lines if line.get(key)}
 
-        def rates(peer: str, shape: str) -> dict[int, float]:
-            lines = [line for line in self.lines if (line["peer"], line["shape"]) == (peer, shape)]
-            return {line["round"]: line["messages_per_s"] for line in lines if line.get("messages_per_s")}
-
-        ours, theirs = rates(COMB, shape), rates(peer, shape.removesuffix("-binary").removesuffix("-combined"))
+    def ratios(self, peer: str, shape: str, key: str = "messages_per_s") -> list[float]:
+        """Comb's figure over the peer's, by round."""
+        ours, theirs = self.by_round(COMB, shape, key), self.by_round(peer, shape, key)
         return [ours[number] / theirs[number] for number in ours if number in theirs]
 
     def ratio_table(self) -> str:
         rows = []
-        for shape, title in TITLES.items():
-            ratios = [self.ratios(peer, shape) for peer in QUEUES]
+        figures = [(shape, title, "messages_per_s") for shape, title in TITLES.items()]
+        figures.append(("push-1x64", f"p99 of {TITLES['push-1x64']} (lower is better)", "p99_ms"))
+        for shape, title, key in figures:
+            ratios = [self.ratios(peer, shape, key) for peer in QUEUES]
             if any(ratios) and shape not in PACED:
                 rows.append([title, *(median_range(values) if values else "–" for values in ratios)])
-        return markdown(["Comb's throughput relative to", *QUEUES], rows)
+        return markdown(["Comb relative to", *QUEUES], rows)
+
+    def svg(self) -> str:
+        panels: chart.Panels = {}
+        for shape in CHARTED:
+            rates = {peer: list(self.by_round(peer, shape).values()) for peer in (COMB, *QUEUES)}
+            if rates[COMB]:
+                panels[TITLES[shape]] = {peer: values for peer, values in rates.items() if values}
+        return chart.draw(panels, COMB, "Messages per second. A bar is the median of the rounds, a line their range.")
 
     def headline(self) -> str:
         """The main figures, and every load on which another queue is ahead."""
         rows = []
         for shape in dict.fromkeys([*HEADLINES, *TITLES]):
-            ahead = [f"{peer} ({self.cell(peer, shape, False)})" for peer in QUEUES if self.is_ahead(peer, shape)]
+            usual = usual_form(shape)
+            ahead = [f"{peer} ({self.cell(peer, usual, False)})" for peer in QUEUES if self.is_ahead(peer, shape)]
             if self.medians(COMB, shape) and (ahead or shape in HEADLINES):
-                compared = any(self.medians(peer, shape) for peer in QUEUES)
+                compared = any(self.medians(peer, usual) for peer in QUEUES)
                 verdict = ", ".join(ahead) or ("none" if compared else "not compared")
                 rows.append([TITLES[shape], self.cell(COMB, shape, False), verdict])
         text = f"{markdown(['load', 'Comb', 'ahead of Comb'], rows)}\n\n{caption(self.lines[0]['build'])}"
@@ -125,3 +146,7 @@ def publish(check: bool = False) -> None:
     update_block(PAGE, "compare", comparison.table(), check)
     update_block(PAGE, "ratios", comparison.ratio_table(), check)
     update_block(ROOT / "README.md", "headline", comparison.headline(), check)
+    if not check:
+        CHART.write_text(comparison.svg())
+    elif CHART.read_text() != comparison.svg():
+        raise SystemExit(f"{CHART.name} differs from benches/results; run benches/tables.py")

@@ -1,6 +1,7 @@
 """Tests of how measurements become published figures. Run with `python3 -m unittest discover benches`."""
 
 import json
+import re
 import tempfile
 import unittest
 from pathlib import Path
@@ -54,6 +55,11 @@ class Reports(unittest.TestCase):
         lines = [line("comb", "drain-1x16-combined", round=number, messages_per_s=300) for number in (0, 1, 2)]
         lines += [line("redis streams", "drain-1x16", round=1, messages_per_s=600), line("redis streams", "drain-1x16")]
         self.assertEqual(Comparison(lines).ratios("redis streams", "drain-1x16-combined"), [3, 0.5])
+
+    def test_the_chart_shows_medians_to_scale(self) -> None:
+        lines = [line("comb", "drain-1x16-combined", round=at, messages_per_s=at) for at in (10, 50, 400)]
+        svg = Comparison([*lines, line("redis streams", "drain-1x16")]).svg()
+        self.assertEqual(re.findall(r'width="([\d.]+)" height="14"', svg), ["25.0", "50.0"])
 
     def test_quiet_time_does_not_dilute_a_stall(self) -> None:
         samples = [Sample(0, due, 0.5 if due == 500 else 0.001) for due in range(1000)]
