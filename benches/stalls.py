@@ -7,6 +7,7 @@ Each round measures a quiet period of --seconds, then the operation.
 
 import math
 import statistics
+import subprocess
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -175,14 +176,20 @@ def window(samples: list[Sample], start: float, end: float) -> Json:
     return {"pushes": len(latencies), "p99_ms": p99, "max_ms": latencies[-1]}
 
 
-def measure_round(daemon: Daemon, operation: Callable[[], object]) -> Json:
-    daemon.settle()
+def start_probe(daemon: Daemon) -> tuple[subprocess.Popen[bytes], Path]:
+    """Starts the paced pushes. Returns their process and their sample file."""
     path = daemon.home / "samples"
     path.write_text("")
     probe = daemon.spawn_load(
         "push", queue="probe", batch=1, connections=CONNECTIONS, rate=PUSHES_PER_SECOND, seconds=3600, samples=path
     )
     samples_through(path, time.time())
+    return probe, path
+
+
+def measure_round(daemon: Daemon, operation: Callable[[], object]) -> Json:
+    daemon.settle()
+    probe, path = start_probe(daemon)
     period = max(daemon.options.seconds, MINIMUM_WINDOW_SECONDS)
     # The gap keeps pushes of the quiet period from being delayed by the operation.
     quiet = time.time()

@@ -9,14 +9,19 @@ import comparison
 import console
 import contracts
 import growth
+import keys
+import regression
 import security
 import stalls
+import state
 import sustained
+import timers
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--check", action="store_true", help="fail if a table is out of date; write nothing")
     check = parser.parse_args().check
     comparison.publish(check)
-    for module in (backlog, stalls, catchup, growth, console, sustained, contracts, security):
+    queues = (backlog, stalls, catchup, growth, sustained, contracts, security, regression)
+    for module in (*queues, console, state, timers, keys):
         module.BENCHMARK.publish(check)
