@@ -4,6 +4,7 @@
     python3 tools/referee seed 17                 one of them
     python3 tools/referee seed 17 --steps 0,3,8   only these steps of it
 
+Even seeds test queues; odd seeds test key-value state and timers.
 Ends with 0 when every difference is explained, with 1 when one is not, and with 2 when it could not be found out.
 """
 
@@ -13,13 +14,19 @@ import sys
 import time
 from collections import Counter
 
+import history as queues
 import services
+import state
 from explained import EXPLAINED, undocumented
-from history import write
 from judge import Judge
 
 # After so many histories an explanation that was never needed is worth a word.
 MANY = 1000
+
+
+def write(seed):
+    """Even seeds test queues; odd seeds test key-value state and timers."""
+    return (state if seed % 2 else queues).write(seed)
 
 
 def main():
@@ -29,7 +36,7 @@ def main():
         print(f"docs/PROTOCOL.md has no row for: {', '.join(missing)}", file=sys.stderr)
         return 2
     try:
-        with services.both(arguments.keep_logs) as brokers:
+        with services.both(arguments.keep_logs, arguments.combd, arguments.queen) as brokers:
             return arguments.act(Judge(*brokers), arguments)
     except services.Unready as error:
         print(f"referee: {error}", file=sys.stderr)
@@ -41,6 +48,8 @@ def parse():
         prog="referee", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--keep-logs", action="store_true", help="leave the logs of the servers behind")
+    parser.add_argument("--combd", metavar="FILE", help="use this daemon instead of building it")
+    parser.add_argument("--queen", metavar="FILE", help="use this first-generation broker instead of building it")
     commands = parser.add_subparsers(required=True)
     run = commands.add_parser("run", help="many histories")
     run.add_argument("--seeds", type=seeds, default=range(200), metavar="FROM..TO")

@@ -5,6 +5,7 @@ Patterns are regular expressions over the whole route, place and value; a value 
 """
 
 import json
+import math
 import re
 from dataclasses import dataclass
 from typing import Callable
@@ -93,6 +94,27 @@ def commits_late(comb, first):
     return comb["success"] and not comb["noop"] and not first["success"]
 
 
+def same_counter(comb, first):
+    """The first generation rounds a fraction to a double."""
+    return math.isclose(loose(comb["value"]), loose(first["value"]), rel_tol=1e-15)
+
+
+def not_a_number(comb, first):
+    return all(result.get("kvReason", result.get("reason")) == "type" for result in (comb, first))
+
+
+def same_keys(comb, first):
+    """Only the first generation repeats a key that was requested twice."""
+    def unique(items):
+        return [item for index, item in enumerate(items) if item not in items[:index]]
+
+    return all(unique(first[name]) == comb[name] for name in ("rows", "missing") if len(first[name]) != len(comb[name]))
+
+
+def malformed(comb, first):
+    return re.search("invalid type|getMany needs keys", comb.get("detail", "")) and "results" in first
+
+
 ITEM = r"\[\d+\]\."
 NEVER_POPPED = '"unresolvable: this consumer group never popped.*'
 TRANSACTION = "success|results|reason|error|transactionId|status"
@@ -151,6 +173,18 @@ EXPLAINED = [
     # What came later
     Explained("conflation", "pop", "conflation|conflationConflict", comb="true", first="absent"),
     Explained("messages given back", "retry message", r"\w+|replayedAs\.(offset|transaction_id)", first="absent|\"<.*", parts=True),
+    # Key-value state and timers
+    Explained("texts", "kv|timers", "detail", holds=both_refuse),
+    Explained("malformed key operations", "kv", "status", "400", "500"),
+    Explained("malformed key operations", "kv", "error|reason|detail|results", holds=malformed),
+    Explained("counters", "kv|transaction", r"(.*\.)?value", '"number .*|-?[0-9]+', '"number .*', holds=same_counter),
+    Explained("counters", "kv|transaction", r"(.*\.)?value", first="0", holds=not_a_number),
+    Explained("repeated keys", "kv", rf"results{ITEM}(rows|missing)", holds=lambda comb, first: "missing" in comb and same_keys(comb, first)),
+    Explained(
+        "several failures", "transaction", "failedIndex|kvReason|ok|value|version", comb="absent",
+        holds=lambda comb, _: comb.get("reason") in ("duplicate", "rejected_ack"),
+    ),
+    Explained("timers", "timers", "payload", holds=lambda comb, first: comb["payload"] == first["payload"].replace("\\n", "")),
     # Queues, groups and numbers
     Explained("duplicates", "push", ITEM + "message_id", holds=both_duplicates),
     Explained("cursors", "group", r"~[^.]*(\.work)?", comb=r'.*"partitions": \[\].*', first="absent"),

@@ -13,10 +13,10 @@ import time
 import urllib.parse
 from dataclasses import dataclass
 
-from steps import MARK, Delivered, Each, Lease, Moment, Pause, Raw
+from steps import MARK, Delivered, Each, Fired, Lease, Moment, Pause, Raw, Version
 
 UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
-TIME = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d+Z")
+TIME = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+Z|(\.\d+)?\+00:00)")
 ID_KEYS = {"id", "partitionId", "queueId", "workerId"}
 
 # What a reference becomes when the pop that it names delivered nothing.
@@ -24,6 +24,11 @@ NOTHING = {"transactionId": f"{MARK}nothing", "leaseId": "01890a5d-ac96-774b-bcc
 
 # How far a request has to stay away from the moment on which its answer depends.
 MARGIN_SECONDS = 0.1
+
+FIRING_SECONDS = 45
+
+# A key-value version that neither broker reaches.
+NO_VERSION = 2**53 - 1
 
 _scopes = itertools.count(1)
 
@@ -61,6 +66,7 @@ class Player:
         self.symbols = {}
         self.edges = []
         self.moments = {}
+        self.versions = {}
 
     def play(self, history):
         """Answers by number of the step."""
@@ -69,11 +75,23 @@ class Player:
             for number, step in history.steps:
                 if isinstance(step, Pause):
                     time.sleep(step.seconds)
+                elif isinstance(step, Fired):
+                    self.await_firing(step)
                 else:
                     answers[number] = self.exchange(number, step)
             return answers
         finally:
             self.tidy_up(history.queues)
+
+    def await_firing(self, timer):
+        path = f"/api/v1/timers/{self.fill(timer.queue)}/{urllib.parse.quote(timer.key)}"
+        deadline = time.monotonic() + FIRING_SECONDS
+        while time.monotonic() < deadline:
+            self.connection.request("GET", path)
+            if not json.load(self.connection.getresponse())["found"]:
+                return
+            time.sleep(0.02)
+        raise Lost(f"{self.broker.name} did not fire {path} within {FIRING_SECONDS} seconds")
 
     def tidy_up(self, queues):
         """Nothing of a history stays behind, so its answers never grow with the number of histories."""
@@ -133,6 +151,9 @@ class Player:
         if isinstance(value, Delivered):
             messages = self.delivered(value.step)
             return messages[value.pick % len(messages)][value.field] if messages else self.nothing[value.field]
+        if isinstance(value, Version):
+            seen = self.versions.get(value.key, [])
+            return seen[-1 - value.age] if value.age < len(seen) else NO_VERSION
         if isinstance(value, Moment):
             return self.moments.get(value.step, "1970-01-01T00:00:00Z")
         if isinstance(value, Lease):
@@ -164,7 +185,11 @@ class Player:
     def symbolic(self, value, place, key):
         if key in ("data", "payload"):
             return json.dumps(value, ensure_ascii=False)
+        if key == "version" and value:
+            return self.symbols.setdefault((key, value), f"<{place}>")
         if isinstance(value, dict):
+            if value.get("version") and value["version"] not in self.versions.setdefault(value.get("key"), []):
+                self.versions[value.get("key")].append(value["version"])
             return {name: self.symbolic(value[name], f"{place}.{name}", name) for name in sorted(value)}
         if isinstance(value, list):
             if key == "partitions":

@@ -46,9 +46,9 @@ class Broker:
 
 
 @contextlib.contextmanager
-def both(keep_logs=False):
+def both(keep_logs=False, combd=None, queen=None):
     """Comb and the first-generation broker, running and empty."""
-    combd, queen = build_comb(), build_first_generation()
+    combd, queen = combd or build_comb(), queen or build_first_generation()
     scratch = Path(tempfile.mkdtemp(prefix="comb-referee-"))
     # The cluster's own user has to get through to its directory.
     scratch.chmod(0o711)
@@ -115,7 +115,7 @@ def cluster(scratch):
         raise Unready(f"initdb failed:\n{made.stderr}")
     command = [programs / "postgres", "-D", home / "data", "-k", home, "-c", "listen_addresses="]
     # Nothing here has to survive the machine.
-    command += ["-c", "fsync=off", "-c", "full_page_writes=off", "-c", "synchronous_commit=off"]
+    command += ["-c", "fsync=off", "-c", "full_page_writes=off", "-c", "synchronous_commit=off", "-c", "timezone=UTC"]
     with process("postgres", command, scratch, end=signal.SIGINT, cwd=home, **as_user) as server:
         wait_until(server, lambda: subprocess.run([programs / "pg_isready", "-q", "-h", home]).returncode == 0)
         yield home
@@ -147,6 +147,10 @@ def first_generation(binary, scratch, sockets):
         "QUEEN_ACK_REGISTRY": "0",
         # It takes ids that were pushed again after their queue was deleted for new ones, once.
         "QUEEN_DEDUP_CACHE": "0",
+        # Comb has no rate limits.
+        **{f"QUEEN_KV_{name}": "1000000" for name in ("READ_RATE", "READ_BURST", "WRITE_RATE", "WRITE_BURST", "CELL_RATE")},
+        "QUEEN_SWEEPER_MAX_SLEEP_MS": "100",
+        "QUEEN_SWEEPER_IDLE_MAX_SLEEP_MS": "100",
     }
     with process("queen", [binary], scratch, env={"PATH": os.environ["PATH"], **settings}) as server:
         yield Broker("the first generation", answering(server, port), NO_UUID)

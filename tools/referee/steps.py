@@ -54,6 +54,17 @@ class Moment:
 
 
 @dataclass(frozen=True)
+class Version:
+    """A version that a response showed for a key: the latest if `age` is 0, the one before it if 1."""
+
+    key: str
+    age: int
+
+    def __str__(self):
+        return "previous version" if self.age else "latest version"
+
+
+@dataclass(frozen=True)
 class Raw:
     """JSON as it is written, because how a number or a string is spelled matters."""
 
@@ -95,6 +106,18 @@ class Pause:
 
 
 @dataclass(frozen=True)
+class Fired:
+    """Waits until a timer is no longer pending."""
+
+    queue: str
+    key: str
+    stays = True
+
+    def __str__(self):
+        return f"timer {self.key!r} fires"
+
+
+@dataclass(frozen=True)
 class History:
     """Steps with their numbers, and the queues that they touch. It stays a history when steps are left out."""
 
@@ -117,6 +140,6 @@ def shown(value):
         return "{" + ", ".join(f"{name}: {shown(item)}" for name, item in value.items()) + "}"
     if isinstance(value, (list, tuple)):
         return "[" + ", ".join(shown(item) for item in value) + "]"
-    if isinstance(value, (Delivered, Each, Lease, Moment)):
+    if isinstance(value, (Delivered, Each, Lease, Moment, Version)):
         return f"<{value}>"
     return str(value) if isinstance(value, Raw) else json.dumps(value, ensure_ascii=False)
