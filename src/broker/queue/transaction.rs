@@ -408,6 +408,18 @@ fn plan_acks<'a>(
         if let Some((index, refusal)) = refused {
             return Err(rejected(index, refusal));
         }
+        // Under a contract, the repeat of the ack that ended a lease succeeds. Here it would repeat everything else too.
+        if let Reference::Id(named) = group.lease
+            && plan.verdicts().iter().any(|verdict| verdict.noop)
+            && cx
+                .state
+                .cursors
+                .get(&plan.key())
+                .and_then(|cursor| cursor.lease)
+                .is_none_or(|held| held.id != named)
+        {
+            return Err(rejected(first, AckRefusal::Lease));
+        }
         unit.cursors.insert(plan.key(), plan.state());
         let operations = plan.operations().iter();
         unit.operations.extend(operations.map(|(id, operation)| (*id, Arc::clone(operation))));

@@ -113,6 +113,18 @@ async fn a_position_ends_the_lease_and_null_returns_to_the_subscription_start() 
 }
 
 #[tokio::test]
+async fn a_resend_under_a_contract_rolls_back() {
+    let desk = Desk::new("riders", json!({"attempt": "optional"})).await;
+    desk.lane.push(&["a"]).await;
+    let job = desk.reserve_for(600).await;
+    let evidence = job.shown_with(json!({"resultId": "r", "source": "provider"}));
+    let count = json!({"op": "incr", "ns": "riders", "key": desk.lane.queue, "delta": 1, "forever": true});
+    let body = json!({"operations": [with(ack(&job.message), json!({"evidence": evidence}))], "kv": [count]});
+    assert_eq!(verdict(&desk.lane, body.clone()).await, "committed");
+    assert_eq!(verdict(&desk.lane, body).await, "rejected_ack");
+}
+
+#[tokio::test]
 async fn evidence_commits_with_state_and_a_position_passes_nothing_unproven() {
     let desk = Desk::new("riders", json!({"attempt": "optional"})).await;
     let lane = &desk.lane;
