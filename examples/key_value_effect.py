@@ -13,6 +13,7 @@ from comb_worker import Client, Message
 async def deposit(client: Client, message: Message, limit: int) -> Any:
     operation = message.operation
     receipt = f"receipt/{operation['id']}"
+    owner = {"fence": operation["fence"], "ownerToken": operation["ownerToken"]}
     write = {"ns": "wallets", "forever": True, "required": True}
     transaction = {
         "kv": [
@@ -26,7 +27,7 @@ async def deposit(client: Client, message: Message, limit: int) -> Any:
                 "transactionId": message.transaction_id,
                 "partitionId": message.partition_id,
                 "leaseId": message.lease_id,
-                "evidence": {"resultId": receipt, "fence": operation["fence"], "ownerToken": operation["ownerToken"]},
+                "evidence": {"source": "wallets", "resultId": receipt, **owner},
             }
         ],
     }

@@ -69,7 +69,7 @@ envelope!(
 
 impl<'a> TimerOperation<'a> {
     fn parse(raw: &'a RawValue) -> Result<TimerOperation<'a>, Error> {
-        let malformed = |error: serde_json::Error| invalid("timers_bad_shape", error.to_string());
+        let malformed = |error: serde_json::Error| invalid("timers_bad_shape", clip(&error.to_string(), 300));
         let operation = serde_json::from_str(raw.get()).map_err(malformed)?;
         let fields: BTreeMap<String, IgnoredAny> = serde_json::from_str(raw.get()).map_err(malformed)?;
         match fields.keys().find(|name| is_server_owned(name)) {

@@ -130,7 +130,9 @@ async fn pushes_transactions_and_fetches_render_every_documented_field() {
     let body =
         json!({"operations": [{"type": "push", "items": [item("b"), item("b")]}, ack], "steps": [step]});
     let committed = api.ask("/api/v1/transaction", &body).await;
-    assert_covers("TransactionResponse", [&committed, &api.ask("/api/v1/transaction", &body).await]);
+    let check = json!({"kv": [{"op": "check", "ns": "schema", "key": queue, "expect": 1, "required": true}]});
+    let failed = api.ask("/api/v1/transaction", &check).await;
+    assert_covers("TransactionResponse", [&committed, &failed, &api.ask("/api/v1/transaction", &body).await]);
     assert_covers("TransactionResult", committed["results"].as_array().unwrap());
 
     assert_covers("FetchedRecord", [&api.fetch(queue, partition, 0).await["records"][0]]);

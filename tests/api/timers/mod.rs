@@ -212,7 +212,8 @@ async fn the_memory_limit_rejects_only_growth() {
         json!({"operations": [{"type": "push", "queue": lane.queue, "payload": 1}], "timers": [large(20)]});
     assert_eq!(lane.api.post("/api/v1/transaction", &body).await.status, 403);
     assert!(lane.ids().await.is_empty() && read(&lane, "/small").await["found"] == false);
-    send(&lane, &[large(0), with(large(1), json!({"op": "cancel"})), large(20)]).await;
+    send(&lane, &[large(0)]).await;
+    send(&lane, &[with(large(1), json!({"op": "cancel"})), large(20)]).await;
 }
 
 #[tokio::test]

@@ -121,6 +121,13 @@ impl Bench {
             self.client = Client::connect(self.daemon.address()).await;
             return None;
         };
+        if answer.status == 200 && case.bytes.starts_with(b"POST /api/v1/timers ") {
+            // With a short delay, the example's timer would fire during a later request.
+            self.beside
+                .write(&Case::new("", "DELETE", "/api/v1/timers/reminders/order-4711", "").bytes)
+                .await;
+            assert_eq!(self.beside.answer().await.unwrap().status, 200);
+        }
         let commits = self.commits().await;
         if answer.status >= 500 && !matches!(answer.status, 503 | 507) {
             self.fault(case, &answer, "a fault of the daemon");

@@ -29,7 +29,10 @@ pub(super) fn read<'a>(
     body: &TransactionRequest<'a>,
 ) -> Result<(Riders, Sent<'a>), Error> {
     let positions = service.positions(items(&body.positions))?;
-    let kv = service.kv_ops(items(&body.kv), Origin::Transaction)?;
+    let kv = service.kv_ops(items(&body.kv), Origin::Transaction).map_err(|error| match error.kind() {
+        ErrorKind::InvalidInput => Error::new(error.kind(), error.code(), format!("kv: {error}")),
+        _ => error,
+    })?;
     let (sent, timers) = service.timer_ops(items(&body.timers), TimerLimits::TRANSACTION)?;
     let sent = Sent { timers: sent, positions: positions.len() };
     Ok((Riders { positions, kv, timers }, sent))
