@@ -14,6 +14,7 @@ pub mod payload;
 pub mod policies;
 pub mod process;
 pub mod profile;
+pub mod state;
 pub mod world;
 
 mod answers;

@@ -48,6 +48,12 @@ enum Command {
         #[arg(long, default_value = "0..100", value_parser = range)]
         seeds: std::ops::Range<u64>,
     },
+    /// Run histories of key-value state, locks, timers and streams, up to the first failure.
+    State {
+        /// Range of seeds, excluding the end: `0..1000`.
+        #[arg(long, default_value = "0..100", value_parser = range)]
+        seeds: std::ops::Range<u64>,
+    },
     /// Write the data directory of a killed history, for upgrade tests.
     Leave {
         /// The seed.
@@ -76,9 +82,28 @@ fn main() -> ExitCode {
     match Args::parse().command {
         Command::Run { seeds, hours, threads, bugs } => run(seeds, hours, threads, bugs.as_deref()),
         Command::Damage { seeds } => damage(seeds),
+        Command::State { seeds } => state(seeds),
         Command::Leave { seed, dir } => leave(seed, &dir),
         Command::Seed { history, trace } => one(&history, trace),
     }
+}
+
+fn state(seeds: std::ops::Range<u64>) -> ExitCode {
+    let (mut responses, mut interrupted) = (0, 0);
+    for seed in seeds {
+        match combsim::state::run(seed) {
+            Ok(summary) => {
+                responses += summary.responses;
+                interrupted += summary.interrupted;
+            }
+            Err(failure) => {
+                println!("seed {seed}: {failure}");
+                return ExitCode::FAILURE;
+            }
+        }
+    }
+    println!("every rule holds for {responses} responses and {interrupted} interrupted requests");
+    ExitCode::SUCCESS
 }
 
 fn leave(seed: u64, dir: &Path) -> ExitCode {

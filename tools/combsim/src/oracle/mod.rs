@@ -16,6 +16,7 @@ pub mod moves;
 pub mod newest;
 pub(crate) mod policies;
 pub mod pushes;
+pub(crate) mod state;
 mod subscribers;
 
 use std::collections::HashMap;

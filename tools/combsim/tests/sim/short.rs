@@ -115,3 +115,15 @@ fn queue_policies_hold_across_crashes() {
         combsim::policies::run(seed).unwrap_or_else(|failure| panic!("policy history {seed}: {failure}"));
     }
 }
+
+#[test]
+fn keys_locks_timers_and_streams_hold_across_crashes() {
+    let run =
+        |seed| combsim::state::run(seed).unwrap_or_else(|failure| panic!("state history {seed}: {failure}"));
+    let summaries: Vec<_> = (0..seeds().div_ceil(200)).map(run).collect();
+    assert!(
+        summaries.iter().any(|summary| summary.responses > 0 && summary.interrupted > 0),
+        "{summaries:?}"
+    );
+    assert_eq!(run(0), summaries[0], "a seed must repeat its history");
+}

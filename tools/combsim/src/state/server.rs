@@ -1,0 +1,77 @@
+//! The HTTP application over a simulated process. Connections are in memory, and nothing runs between steps.
+
+use std::sync::{Arc, OnceLock, mpsc};
+
+use comb::config::Config;
+use comb::http::App;
+use comb::http::server::serve_one;
+use serde_json::Value;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::runtime::{Builder, Runtime};
+
+use crate::process::Process;
+
+/// The status and body of a response, once it has arrived.
+pub(super) type Pending = Arc<OnceLock<(u16, Value)>>;
+
+pub(super) struct Server {
+    runtime: Runtime,
+    app: Arc<App>,
+    process: Process,
+}
+
+impl Server {
+    pub(super) fn new(process: Process) -> Server {
+        let runtime = Builder::new_current_thread().enable_time().max_blocking_threads(1).build();
+        let app = App::new(Config::defaults(), Arc::clone(process.handle.status()));
+        app.ready(process.handle.clone());
+        Server { runtime: runtime.expect("a runtime without I/O needs no resources"), app, process }
+    }
+
+    /// Sends a request to a route such as `GET /health`. A null body is omitted.
+    pub(super) fn send(&self, route: &str, body: &Value) -> Pending {
+        let body = if body.is_null() { String::new() } else { body.to_string() };
+        let request = format!(
+            "{route} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\
+             content-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
+            body.len()
+        );
+        let (mut client, server) = tokio::io::duplex(1 << 20);
+        let pending = Pending::default();
+        let response = Arc::clone(&pending);
+        self.runtime.spawn(serve_one(server, Arc::clone(&self.app)));
+        self.runtime.spawn(async move {
+            client.write_all(request.as_bytes()).await.ok()?;
+            let mut text = String::new();
+            client.read_to_string(&mut text).await.ok()?;
+            let (head, body) = text.split_once("\r\n\r\n")?;
+            response
+                .set((head.split(' ').nth(1)?.parse().ok()?, serde_json::from_str(body).unwrap_or_default()))
+                .ok()
+        });
+        self.run_tasks();
+        pending
+    }
+
+    fn run_tasks(&self) {
+        self.runtime.block_on(async {
+            tokio::task::yield_now().await;
+            tokio::task::yield_now().await;
+        });
+    }
+
+    pub(super) fn step(&mut self) {
+        self.process.step_awake();
+        self.process.maintain();
+        self.process.take_answers(|| {});
+        self.run_tasks();
+    }
+
+    /// Waits for message reads on the only blocking thread, so that its timing does not affect the history.
+    pub(super) fn finish_reads(&self) {
+        let (done, is_done) = mpsc::channel::<()>();
+        self.runtime.spawn_blocking(move || drop(done));
+        let _ = is_done.recv();
+        self.run_tasks();
+    }
+}
