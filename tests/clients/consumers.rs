@@ -179,7 +179,6 @@ async fn a_consumer_without_acks_keeps_its_messages_leased() {
     let seen = Arc::new(Mutex::new(Vec::new()));
     let of_handler = Arc::clone(&seen);
     let consumer = client.queue(&queue).auto_ack(false).batch(2).limit(2);
-    // Where there is no key-value state, reports about consumers go nowhere and do no harm.
     let consumer = consumer.supervision(Some(SupervisionConfig::new("billing")));
     assert_eq!(consumer.name(), Some(&*queue));
     let summary = consumer

@@ -11,15 +11,16 @@ mod autopilot;
 mod binary;
 mod conflation;
 mod consumers;
+mod ephemeral;
 mod groups;
 mod letters;
 mod methods;
-mod missing;
 mod observability;
 mod options;
 mod polls;
 mod pushes;
 mod reads;
+mod riders;
 mod traces;
 mod transactions;
 

@@ -13,7 +13,6 @@ import traceback
 import uuid
 
 from queen import Queen
-from queen.errors import EphemeralError, KvError, LockError, TimerError
 
 QUEUE_MODE_GROUP = "__QUEUE_MODE__"
 
@@ -346,20 +345,16 @@ async def check_traces(client):
     assert label in [row["trace_name"] for row in names["trace_names"]], names
 
 
-async def check_what_comb_does_not_have_is_an_error(client):
-    for call, kind in (
-        (client.kv.put("ns", "k", 1, ttl_seconds=60), KvError),
-        (client.kv.get("ns", "k"), KvError),
-        (client.locks.get("l"), LockError),
-        (client.timers.schedule(name("missing"), "t", 1, delay_ms=1000), TimerError),
-        (client.ephemeral.push(name("missing"), [{"data": 1}]), EphemeralError),
-    ):
-        try:
-            result = await call
-        except kind as error:
-            assert error.status == 404, error
-        else:
-            raise AssertionError(f"a silent success: {result}")
+async def check_ephemeral_queues(client):
+    ephemeral, queue = client.ephemeral, name("ephemeral")
+    await ephemeral.configure(queue, {"maxLength": 2, "policy": "dropOldest"})
+    assert (await ephemeral.push(queue, [1, 2, 3]))["pushed"] == 3
+    messages = (await ephemeral.pop(queue, batch=10, wait=True))["messages"]
+    assert [message["payload"] for message in messages] == [2, 3], messages
+    results = (await ephemeral.ack(queue, messages))["results"]
+    assert [result["outcome"] for result in results] == ["acked", "acked"], results
+    assert (await ephemeral.depth(queue))["pending"] == 0
+    assert (await ephemeral.delete(queue))["declared"]
 
 
 async def main(url):

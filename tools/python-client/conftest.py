@@ -1,7 +1,6 @@
 """What the Python client's own tests expect and do not ship: a broker, a client of it, and an honest count.
 
-Every process of pytest has a daemon of its own on an empty directory, because the tests use fixed queue names. A test
-that MISSING lists needs what Comb does not have yet and must fail; when it passes, the run fails.
+Every process of pytest has a daemon of its own on an empty directory, because the tests use fixed queue names.
 """
 
 import collections
@@ -22,8 +21,6 @@ from queen import Queen
 FLAGS = ["--port=0", "--log-segment-bytes=33554432", "--log-cursor-file-bytes=4194304"]
 
 READY_SECONDS = 60
-
-MISSING = pathlib.Path(os.environ["MISSING"])
 
 
 class Broker:
@@ -77,10 +74,15 @@ def pytest_unconfigure():
 def pytest_collection_modifyitems(items):
     # Each test runs once: those that need tokens in the run that has JWT_SECRET, all others in the one without.
     items[:] = [item for item in items if item.name.endswith("_jwt") == ("JWT_SECRET" in os.environ)]
-    listed = set(MISSING.read_text().split())
-    for item in items:
-        if f"{item.path.name}::{item.name}" in listed:
-            item.add_marker(pytest.mark.xfail(reason=f"listed in {MISSING.name}", strict=True))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport():
+    # A test that skips itself, for example because a route is missing, has not passed.
+    report = yield
+    if report.skipped:
+        report.outcome, report.longrepr = "failed", str(report.longrepr)
+    return report
 
 
 @pytest_asyncio.fixture
@@ -92,10 +94,9 @@ async def client():
 
 def pytest_terminal_summary(terminalreporter):
     counts = collections.defaultdict(collections.Counter)
-    for outcome in ("passed", "failed", "error", "xfailed", "skipped"):
+    for outcome in ("passed", "failed", "error"):
         for report in terminalreporter.stats.get(outcome, []):
             counts[report.nodeid.split("::")[0]][outcome] += 1
     for file, count in sorted(counts.items()):
         failed = count["failed"] + count["error"]
-        missing = count["xfailed"] + count["skipped"]
-        terminalreporter.write_line(f"{file}: {count['passed']} passed, {failed} failed, {missing} not there yet")
+        terminalreporter.write_line(f"{file}: {count['passed']} passed, {failed} failed")

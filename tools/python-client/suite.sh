@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # The Python client's own tests, unmodified, against fresh daemons. Its source package is downloaded for the run and
-# nothing of it is kept here. Prints passed and failed by file, and fails when a test does that is not listed in
-# tools/clients-missing.txt. Arguments: names of test files, all without them.
+# nothing of it is kept here. Prints the result of each file, and fails if a test fails or is skipped.
+# Arguments: names of test files, all without them.
 . "$(dirname "${BASH_SOURCE[0]}")/common.sh"
 
 with_python "queen-mq==2.6.0" "pytest==8.4.2" "pytest-asyncio==1.2.0" "pytest-timeout==2.4.0" "pytest-xdist==3.8.0"
@@ -15,7 +15,7 @@ cp "$here/conftest.py" "$scratch/suite/tests/conftest.py"
 build_daemon
 
 cd "$scratch/suite"
-export COMBD="$combd" MISSING="$root/tools/clients-missing.txt"
+export COMBD="$combd"
 unset JWT_ENABLED JWT_SECRET
 set -- "${@/#/tests/}"
 # Most of the time is spent in the tests' own pauses, so there are more workers than cores.
