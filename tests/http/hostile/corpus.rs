@@ -77,7 +77,7 @@ fn type_of(value: &Value) -> char {
 }
 
 /// Fields that take any JSON, or several kinds of it.
-const FREE: &[&str] = &["payload", "data", "error", "traceId", "traceNames"];
+const FREE: &[&str] = &["payload", "data", "error", "traceId", "traceNames", "value"];
 
 /// The places of a document, with the key that an error should name.
 fn places(value: &Value, at: &str, key: &str, found: &mut Vec<(String, String)>) {
@@ -283,7 +283,9 @@ pub(super) fn methods(route: &Route) -> Vec<Case> {
         .collect();
     for target in [format!("{}/", route.path_with("17")), format!("/{}", route.path_with("17"))] {
         let mut case = Case::new("a slash too many", &route.method, &target, &body);
-        case.refused = true;
+        // A key can end with a slash.
+        let has_key = route.path.ends_with("{key}") || route.path.ends_with("{timerKey}");
+        case.refused = !(has_key && target.ends_with('/'));
         cases.push(case);
     }
     cases
