@@ -8,6 +8,7 @@ mod binary;
 mod conflation;
 mod console;
 mod ephemeral;
+mod kv;
 mod locks;
 mod messages;
 mod observability;

@@ -21,6 +21,9 @@ use crate::broker::state::rows::{Row, namespace_of};
 use crate::format::row::Space;
 use crate::types::WallTime;
 
+/// The namespace of lock permits. No scoped token may use it.
+pub(crate) const LOCK_NAMESPACE: &str = "queen-locks";
+
 /// A namespace, a NUL and a name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Key(String);
@@ -51,7 +54,6 @@ pub(crate) fn live<'a>(state: &'a State, key: &Key, now: WallTime) -> Option<&'a
 }
 
 /// An entry with a new version.
-#[allow(dead_code, reason = "for locks")]
 pub(crate) fn new_row(
     cx: &mut Staging<'_, impl Journal>,
     key: &Key,
@@ -80,7 +82,7 @@ pub(crate) struct Op {
 #[derive(Clone, Debug)]
 pub(crate) enum Action {
     Get,
-    /// The keys are sorted and distinct.
+    /// The keys are distinct.
     GetMany(Vec<Key>),
     GetPrefix {
         after: Option<Key>,
@@ -91,6 +93,10 @@ pub(crate) enum Action {
         value: Vec<u8>,
         ttl_seconds: Option<u64>,
         expect: Option<u64>,
+    },
+    PutIfAbsent {
+        value: Vec<u8>,
+        ttl_seconds: Option<u64>,
     },
     Delete {
         expect: Option<u64>,
@@ -163,6 +169,7 @@ impl Entry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verb {
     Put,
+    PutIfAbsent,
     Delete,
     Incr,
     Check,

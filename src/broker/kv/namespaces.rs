@@ -1,5 +1,6 @@
 //! Lists the namespaces that the caller may see.
 
+use super::LOCK_NAMESPACE;
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
@@ -31,7 +32,7 @@ impl Task for ListNamespaces {
         let after = std::mem::take(&mut self.after);
         for (examined, (name, usage)) in cx.state.rows(Space::KeyValue).namespaces(&after).enumerate() {
             let text = String::from_utf8_lossy(name);
-            if cx.sees(&text) {
+            if cx.scope().is_none() || (text != LOCK_NAMESPACE && cx.sees(&text)) {
                 self.found.push((text.into_owned(), usage));
             }
             if self.found.len() >= self.limit {

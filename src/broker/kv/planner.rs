@@ -32,6 +32,10 @@ pub(crate) fn plan(cx: &Staging<'_, impl Journal>, ops: &[Op]) -> Result<Plan, R
             Ok(Some(row)) => Outcome::Decided { verb, entry: Entry::Found(row), failure: None },
             other => Outcome::Decided { verb, entry: Entry::of(key, current), failure: other.err() },
         };
+        let put = |verb, value: &[u8], ttl_seconds, expect| {
+            let row = |()| Some(Row::new(key.as_bytes(), value, version, expiry_of(version, ttl_seconds)));
+            decided(verb, current, compare(current, expect).map(row))
+        };
         let outcome = match action {
             Action::Get => Outcome::Get(Entry::of(key, reader.get(key))),
             Action::GetMany(keys) => reader.many(keys, &mut budget),
@@ -42,13 +46,16 @@ pub(crate) fn plan(cx: &Staging<'_, impl Journal>, ops: &[Op]) -> Result<Plan, R
                 let current = reader.get(key);
                 decided(Verb::Check, current, compare(current, Some(*expect)).map(|()| None))
             }
-            Action::Put { value, ttl_seconds, expect } => {
-                let row =
-                    |()| Some(Row::new(key.as_bytes(), value, version, expiry_of(version, *ttl_seconds)));
-                decided(Verb::Put, current, compare(current, *expect).map(row))
+            Action::Put { value, ttl_seconds, expect } => put(Verb::Put, value, *ttl_seconds, *expect),
+            Action::PutIfAbsent { value, ttl_seconds } => {
+                put(Verb::PutIfAbsent, value, *ttl_seconds, Some(0))
             }
             Action::Delete { expect } => {
-                let result = current.ok_or(Reason::Absent).and(compare(current, *expect));
+                // With `expect: 0`, deleting an absent key succeeds: older clients assert absence that way.
+                let result = match (current, expect) {
+                    (None, None) => Err(Reason::Absent),
+                    _ => compare(current, *expect),
+                };
                 decided(Verb::Delete, current, result.map(|()| None))
             }
             Action::Incr(increment) => {
@@ -100,7 +107,7 @@ impl Outcome {
     pub(super) fn effect(&self) -> Option<(&[u8], Option<&Row>)> {
         let Outcome::Decided { verb, entry: Entry::Found(row), failure: None } = self else { return None };
         match verb {
-            Verb::Put | Verb::Incr => Some((row.key(), Some(row))),
+            Verb::Put | Verb::PutIfAbsent | Verb::Incr => Some((row.key(), Some(row))),
             Verb::Delete => Some((row.key(), None)),
             Verb::Check => None,
         }

@@ -45,7 +45,7 @@ impl<'a> Reader<'a> {
 
     /// A key that exceeds the budget is in neither list.
     pub(super) fn many(&self, keys: &[Key], budget: &mut ReadBudget) -> Outcome {
-        let (mut rows, mut missing, mut truncated) = (Vec::new(), Vec::new(), false);
+        let (mut rows, mut missing, mut truncated) = (Vec::<Row>::new(), Vec::new(), false);
         for key in keys {
             match self.get(key) {
                 None => missing.push(key.clone()),
@@ -53,6 +53,7 @@ impl<'a> Reader<'a> {
                 Some(_) => truncated = true,
             }
         }
+        rows.sort_unstable_by(|one, other| one.key().cmp(other.key()));
         Outcome::Many { rows, missing, truncated }
     }
 

@@ -12,7 +12,7 @@ use crate::broker::state::rows::{Row, record_bytes};
 use crate::format::row::Space;
 use crate::types::WallTime;
 
-pub(crate) const NAMESPACE: &str = "queen-locks";
+pub(crate) const NAMESPACE: &str = kv::LOCK_NAMESPACE;
 /// Maximum permits of one semaphore.
 pub(crate) const SLOTS_MAX: u32 = 1024;
 

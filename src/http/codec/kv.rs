@@ -28,6 +28,7 @@ pub(crate) fn put_outcome(out: &mut Vec<u8>, outcome: &Outcome) {
         Outcome::Decided { verb, entry, failure } => {
             out.extend_from_slice(match verb {
                 Verb::Put => br#","op":"put","key":"#,
+                Verb::PutIfAbsent => br#","op":"putIfAbsent","key":"#,
                 Verb::Delete => br#","op":"delete","key":"#,
                 Verb::Incr => br#","op":"incr","key":"#,
                 Verb::Check => br#","op":"check","key":"#,

@@ -33,7 +33,6 @@ pub(crate) struct KvResults {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct KvResult {
     index: u64,
-    /// A `putIfAbsent` is reported as `put`.
     op: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<String>,

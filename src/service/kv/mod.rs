@@ -7,8 +7,9 @@ use std::time::Duration;
 
 pub(crate) use self::operation::KvOperation;
 use super::error::clip;
+use super::permissions::denied;
 use super::{Error, ErrorKind, Service};
-use crate::broker::kv::{Action, Batch, Op, Outcome, Precondition, Rejection};
+use crate::broker::kv::{Action, Batch, LOCK_NAMESPACE, Op, Outcome, Precondition, Rejection};
 use crate::broker::staging::rows::TableFull;
 use crate::format::row::Space;
 
@@ -55,6 +56,9 @@ impl Service {
             };
             let namespace = operation.namespace().map_err(located)?;
             self.check_queue(namespace)?;
+            if namespace == LOCK_NAMESPACE && self.scope().is_some() {
+                return Err(denied("scope", "locks need a token without a queues claim".to_owned()));
+            }
             keys_left = usize::checked_sub(keys_left, operation.key_count(origin)).ok_or_else(|| {
                 let text = format!("the request addresses more than {keys_max} keys, counting the limit of each getPrefix; split it");
                 invalid("kv_too_many_keys", text)
@@ -79,9 +83,12 @@ impl Service {
 
 fn check_distinct_writes(ops: &[Op]) -> Result<(), Error> {
     let mut written = BTreeSet::new();
-    let mut writes = ops
-        .iter()
-        .filter(|op| matches!(op.action, Action::Put { .. } | Action::Delete { .. } | Action::Incr(_)));
+    let mut writes = ops.iter().filter(|op| {
+        matches!(
+            op.action,
+            Action::Put { .. } | Action::PutIfAbsent { .. } | Action::Delete { .. } | Action::Incr(_)
+        )
+    });
     let Some(op) = writes.find(|op| !written.insert(&op.key)) else { return Ok(()) };
     let text =
         format!("key {:?} is written twice; a request may write each key once", clip(op.key.name(), 100));

@@ -1,5 +1,7 @@
 //! The wire form of one key-value operation, and its validation.
 
+use std::collections::BTreeSet;
+
 use serde_json::value::RawValue;
 
 use super::{Origin, invalid};
@@ -96,8 +98,10 @@ impl<'a> KvOperation<'a> {
             ("getMany", _) => return self.get_many(namespace),
             ("getPrefix", _) => return self.get_prefix(namespace, origin),
             ("get", _) => Action::Get,
-            ("put", expect) => self.put(expect)?,
-            ("putIfAbsent", None | Some(0)) => self.put(Some(0))?,
+            ("put", expect) => Action::Put { ttl_seconds: self.lifetime()?, value: self.json()?, expect },
+            ("putIfAbsent", None | Some(0)) => {
+                Action::PutIfAbsent { ttl_seconds: self.lifetime()?, value: self.json()? }
+            }
             ("putIfAbsent", _) => return Err(bad_expect("putIfAbsent cannot expect a version; use put")),
             ("delete", expect) => Action::Delete { expect },
             ("incr", None) => Action::Incr(Box::new(self.increment()?)),
@@ -121,10 +125,10 @@ impl<'a> KvOperation<'a> {
         let Some(Some(Items(names))) = &self.keys else {
             return Err(invalid("kv_bad_request", "getMany needs keys, an array of strings"));
         };
-        let keys = names.iter().map(|name| checked_key(namespace, "an element of keys", name.as_str()));
-        let mut keys = keys.collect::<Result<Vec<_>, _>>()?;
-        keys.sort_unstable();
-        keys.dedup();
+        let mut seen = BTreeSet::new();
+        let names = names.iter().map(Text::as_str).filter(|name| seen.insert(*name));
+        let keys =
+            names.map(|name| checked_key(namespace, "an element of keys", name)).collect::<Result<_, _>>()?;
         Ok(Op { key: Key::new(namespace, ""), action: Action::GetMany(keys), required: false })
     }
 
@@ -154,8 +158,7 @@ impl<'a> KvOperation<'a> {
         })
     }
 
-    fn put(&self, expect: Option<u64>) -> Result<Action, Error> {
-        let ttl_seconds = self.lifetime()?;
+    fn json(&self) -> Result<Vec<u8>, Error> {
         let json =
             self.value.ok_or_else(|| invalid("kv_bad_request", "a put needs a value, which may be null"))?;
         let mut value = json.get().as_bytes().to_vec();
@@ -167,7 +170,7 @@ impl<'a> KvOperation<'a> {
                 format!("value has {} bytes, and the maximum is {VALUE_BYTES_MAX}; split it", value.len());
             return Err(Error::new(ErrorKind::TooLarge, "kv_value_too_large", text));
         }
-        Ok(Action::Put { value, ttl_seconds, expect })
+        Ok(value)
     }
 
     fn increment(&self) -> Result<Increment, Error> {

@@ -5,6 +5,7 @@ mod jwks;
 mod key_pairs;
 mod keys;
 mod matrix;
+mod namespaces;
 mod owners;
 mod reconcile;
 mod riders;
