@@ -254,7 +254,7 @@ fn text(document: &Value) -> String {
         ("partitions", &["partition", "id", "first", "next", "newest"]),
         ("cursors", &["partition", "group", "next", "waiting", "retriesUsed", "leaseId", "leasedTo"]),
         ("operations", &["state", "operations"]),
-        ("tables", &["table", "rows", "memoryBytes", "nextDeadline"]),
+        ("tables", &["table", "rows", "memoryBytes"]),
         ("refused", &[]),
     ];
     for (name, fields) in tables {

@@ -3,7 +3,9 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use comb::broker::state::State;
+use comb::format::entry::Entry;
 use comb::format::row::{RowRecord, Space};
+use comb::format::timer::Timer;
 use comb::http::wire_time;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
@@ -24,27 +26,50 @@ pub(crate) fn tables(state: &State) -> Value {
             "table": space.name(),
             "rows": table.len(),
             "memoryBytes": table.memory_bytes(),
-            "nextDeadline": table.next_deadline().map(wire_time),
         }))
     };
     Space::ALL.iter().filter_map(describe).collect()
 }
 
+/// If the row is a timer, adds its fields and returns its payload as stored.
+fn timer_payload<'a>(row: &RowRecord<'a>, fields: &mut Value) -> Option<&'a [u8]> {
+    let timer = Timer::decode(row.key, row.value.filter(|_| row.space == Space::Timers)?).ok()?;
+    let (entry, _) = Entry::decode(timer.entry).ok()?;
+    add(fields, "deadline", wire_time(timer.deliver_at).into());
+    add(fields, "partition", timer.partition.into());
+    add(fields, "transactionId", (*entry.transaction_id).into());
+    add(fields, "messageId", entry.id.text().into());
+    Some(entry.payload)
+}
+
 /// The kind of a record, and its fields as a JSON object. Binary keys and values are in base64.
 pub(crate) fn described(row: &RowRecord<'_>) -> (&'static str, String) {
-    let text = str::from_utf8(row.key).ok();
-    let mut fields = match (row.space, text.and_then(|key| key.split_once('\0')), text) {
-        (Space::KeyValue, Some((namespace, key)), _) => json!({"namespace": namespace, "key": key}),
-        (_, _, Some(key)) => json!({"key": key}),
+    let names = |separator: u8| {
+        let mut parts = row.key.splitn(2, |byte| *byte == separator).map(String::from_utf8_lossy);
+        (parts.next(), parts.next())
+    };
+    let mut fields = match row.space {
+        Space::KeyValue => {
+            let (namespace, key) = names(0);
+            json!({"namespace": namespace, "key": key})
+        }
+        Space::Timers => {
+            let (queue, key) = names(0xFF);
+            json!({"queue": queue, "key": key})
+        }
         _ => json!({"keyBase64": STANDARD.encode(row.key)}),
     };
     add(&mut fields, "table", row.space.name().into());
     let Some(value) = row.value else { return ("rowRemoved", fields.to_string()) };
     add(&mut fields, "version", row.version.into());
     add(&mut fields, "deadline", row.deadline.map(wire_time).into());
+    let (name, value) = match timer_payload(row, &mut fields) {
+        Some(payload) => ("payload", payload),
+        None => ("value", value),
+    };
     if let Ok(json) = serde_json::from_slice::<&RawValue>(value) {
-        return ("row", with_raw(&fields, "value", &json.get().replace(['\n', '\r', '\t'], " ")));
+        return ("row", with_raw(&fields, name, &json.get().replace(['\n', '\r', '\t'], " ")));
     }
-    add(&mut fields, "valueBase64", STANDARD.encode(value).into());
+    add(&mut fields, &format!("{name}Base64"), STANDARD.encode(value).into());
     ("row", fields.to_string())
 }

@@ -25,7 +25,7 @@ fn rows(data: &Path) -> Vec<Value> {
     ctl(data, &["--json", "dump"])
         .lines()
         .into_iter()
-        .filter(|line| line["fields"]["table"] == "kv")
+        .filter(|line| line["fields"]["table"].is_string())
         .collect()
 }
 
@@ -35,6 +35,19 @@ fn version_floor(copy: &Path) -> u64 {
     let header = FileHeader::decode_any(&file[..4096]).unwrap();
     let read = |at: u64, bytes: usize| Ok::<_, DecodeError>(&file[at as usize..][..bytes]);
     Decoder::new(read, header.file_bytes, header.log, Seq(header.number.0)).unwrap().info().last_stamp.0
+}
+
+#[tokio::test]
+async fn dump_shows_a_timer_with_its_payload() {
+    let (daemon, lane) = small("timer");
+    let timer = json!({"op": "schedule", "queue": "q", "timerKey": "k", "delayMs": 3_600_000, "txn": "t", "payload": "NDI="});
+    lane.api.ask("/api/v1/timers", &json!({"operations": [timer]})).await;
+    daemon.kill();
+    let dumped = rows(&daemon.data());
+    assert_eq!(
+        json!(["queue", "key", "transactionId", "payload"].map(|name| &dumped[0]["fields"][name])),
+        json!(["q", "k", "t", 42])
+    );
 }
 
 #[tokio::test]
