@@ -1,7 +1,8 @@
 """Write two data directory fixtures with a released combd: one stopped cleanly, one killed.
 
-Each has sealed segments, a checkpoint, leases, dead letters and open operations. Files are compressed with the
-zstd command. expected.json records the responses of the release; tests/process/crash/upgrade.rs checks them.
+Each has sealed segments, a checkpoint, leases, dead letters, open operations, keys, timers, locks and streams.
+Files are compressed with the zstd command. expected.json records the responses of the release;
+tests/process/crash/upgrade.rs checks them.
 """
 
 import argparse
@@ -24,6 +25,7 @@ SMALL_FILES = [
 ]
 WEEK = 7 * 86_400
 TEN_YEARS = 3650 * 86_400
+CENTURY = 10 * TEN_YEARS
 BACKLOG_MESSAGES = 120
 PADDING_BYTES = 20_000
 
@@ -90,12 +92,41 @@ def write_attributes(daemon: Daemon, queue: str) -> dict[str, Any] | None:
     return {"queue": queue, "options": options}
 
 
+def write_rows(daemon: Daemon, name: str) -> list[dict[str, Any]]:
+    """Leave keys, a timer, a lock and stream state; return requests that read them, with their responses."""
+    keys = [
+        {"op": "put", "ns": name, "key": "order/é", "value": {"paid": True}, "ttlSeconds": CENTURY},
+        {"op": "incr", "ns": name, "key": "revenue", "delta": 19.99, "forever": True},
+        {"op": "put", "ns": name, "key": "deleted", "value": None, "forever": True},
+    ]
+    timer = {"op": "schedule", "queue": name, "timerKey": "t", "delayMs": CENTURY * 1000, "txn": "t", "payload": "NDI="}
+    daemon.call("POST", "/api/v1/transaction", {"operations": [], "kv": keys, "timers": [timer]})
+    daemon.call("DELETE", f"/api/v1/kv/{name}/deleted")
+    daemon.call("POST", "/api/v1/locks", [{"op": "acquire", "name": name, "owner": "worker", "ttlSeconds": CENTURY}])
+    push(daemon, name, "source", "event", 1)
+    query = daemon.call("POST", "/streams/v1/queries", {"name": name, "source_queue": name, "config_hash": "1"})
+    place = {"query_id": query["query_id"], "partition_id": pop(daemon, name, "source")["partitionId"]}
+    state = [{"type": "upsert", "key": "window", "value": {"acc": 3}}]
+    daemon.call("POST", "/streams/v1/cycle", place | {"consumer_group": f"streams.{name}", "state_ops": state})
+    reads: list[tuple[str, object]] = [
+        ("/api/v1/resources/kv/list", {"namespace": name}),
+        (f"/api/v1/timers/{name}/t", None),
+        ("/api/v1/locks", [{"op": "get", "name": name}]),
+        ("/streams/v1/state/get", place),
+    ]
+    return [
+        {"path": path, "body": body, "response": daemon.call("POST" if body else "GET", path, body)}
+        for path, body in reads
+    ]
+
+
 def write_work(daemon: Daemon, name: str) -> dict[str, Any]:
     """Leave jobs and operations in progress."""
     histories = [[], ["attempt"], ["attempt", "unknown"], ["attempt", "confirm"]]
     operations = [write_operation(daemon, f"{name}-{n}", steps) for n, steps in enumerate(histories)]
     attributes = write_attributes(daemon, f"policy-{name}")
-    return {"partition": name, "ack": write_jobs(daemon, name), "operations": operations, "attributes": attributes}
+    ack, rows = write_jobs(daemon, name), write_rows(daemon, f"rows-{name}")
+    return {"partition": name, "ack": ack, "operations": operations, "attributes": attributes, "rows": rows}
 
 
 def populate(daemon: Daemon, data: Path) -> dict[str, Any]:

@@ -79,6 +79,15 @@ async fn check_attributes(api: &Api, queue: &str, options: &Value) {
     }
 }
 
+/// Repeats the recorded reads of keys, timers, locks and stream state. Older fixtures have none.
+async fn check_rows(api: &Api, reads: &Value) {
+    for read in reads.as_array().into_iter().flatten() {
+        let (path, body) = (read["path"].as_str().unwrap(), &read["body"]);
+        let response = if body.is_null() { api.get(path).await } else { api.post(path, body).await };
+        assert_contains(&response.json(), &read["response"], path);
+    }
+}
+
 async fn finish_operation(api: &Api, operation: &Value) {
     let path = operation["path"].as_str().unwrap();
     assert_contains(&api.get(path).await.json(), &operation["record"], path);
@@ -133,6 +142,7 @@ async fn check_and_continue(daemon: Daemon, fixture: &Path) {
     );
     for work in expected["work"].as_array().unwrap() {
         assert_eq!(pop(&api, "jobs", work["partition"].as_str().unwrap()).await.ids(), ["waiting"]);
+        check_rows(&api, &work["rows"]).await;
         for operation in work["operations"].as_array().unwrap() {
             let statement =
                 api.get(&format!("{}/statement", operation["path"].as_str().unwrap())).await.json();

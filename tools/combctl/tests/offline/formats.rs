@@ -16,13 +16,18 @@ use testkit::fixtures::{children, decompress};
 use crate::ctl::{copy, ctl, ctl_still};
 use crate::setups::target;
 
-/// The name and content of each attribute that a start recovers, except those that a copy changes on purpose.
+/// The name and content of each attribute and row that a start recovers, except those that a copy changes on purpose.
 fn attributes(data: &Path) -> BTreeSet<(&'static str, String)> {
     let (data, settings) = (copy(data), comb::wiring::broker_settings(&Config::defaults()).engine);
     let recovered =
         recover::<State, _>(&OsFs::buffered(), &Layout::new(data.path()), &settings, LogId(0), &|_, _| ());
     let (state, mut snapshot, mut found) = (recovered.unwrap().machine, Snapshot::default(), BTreeSet::new());
     let mut collect = |record: &Record<'_>| {
+        if let Record::Row(row) = record
+            && !row.key.starts_with(b"queen-locks\0")
+        {
+            found.insert(("row", format!("{row:?}")));
+        }
         if let Record::Attribute(record) = record
             && !["timeline", "lost_interval"].contains(&record.name())
         {
@@ -61,5 +66,5 @@ fn copies_of_every_format_version_keep_messages_and_attributes() {
         }
     }
     let version_2 = ["audience", "downtime", "isolation", "queuePolicy", "retries", "subscriber"];
-    assert!(kinds.is_superset(&version_2.into()), "{kinds:?}");
+    assert!(kinds.is_superset(&version_2.into()) && kinds.contains("row"), "{kinds:?}");
 }
