@@ -44,12 +44,14 @@ impl<'a> Positions<'a> {
         let retained = target.verify(&ends.collect())?;
         let mut moves = Vec::new();
         for Partition { name, start, cursors, .. } in partitions {
-            let Some(retained) = retained.get(name.as_str()).filter(|range| !range.is_empty()) else {
+            let Some(retained) = retained.get(name.as_str()).filter(|range| range.end > 0) else {
                 continue;
             };
             let copied = journal.partition(name);
             let source = cursors.get(self.group).map_or(0, |cursor| cursor.next).max(*start);
-            let wanted = copied.translate(source).max(retained.start);
+            let unread = copied.translate(source);
+            let wanted = unread.max(retained.start);
+            outcome.omit(Kind::ExpiredInComb, (wanted - unread) as usize);
             let seeks = copied.seeks.entry(self.group.to_owned()).or_default();
             let current =
                 self.next.get(name).copied().or(seeks.confirmed).or((seeks.highest == 0).then_some(0));

@@ -27,6 +27,7 @@ const OMISSIONS: &[Column] =
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum Kind {
+    ExpiredInComb,
     Options,
     Leases,
     RetryCounts,
@@ -48,6 +49,9 @@ pub(super) enum Kind {
 impl Kind {
     fn detail(self) -> &'static str {
         match self {
+            Kind::ExpiredInComb => {
+                "unread messages that have expired in Comb; delete the queue there and run again"
+            }
             Kind::Options => "option values that Comb rejects; see the warnings",
             Kind::Leases => {
                 "live leases; stop the consumers and run again, or Comb redelivers their messages"

@@ -181,7 +181,11 @@ impl Source {
         let script = format!("BEGIN READ ONLY;\nSET LOCAL jit = off;\n{text}COMMIT;\n");
         let written = child.stdin.take().map_or(Ok(()), |mut input| input.write_all(script.as_bytes()));
         let output = child.wait_with_output()?;
-        let cause = String::from_utf8_lossy(&output.stderr);
+        let mut cause = String::from_utf8_lossy(&output.stderr);
+        // The errors of libpq's URL parser quote the URL, which can contain a password.
+        if cause.contains("URI") || cause.contains("percent-encoded") {
+            cause = "the URL is invalid".into();
+        }
         let cause =
             format!("cannot read the source: {}", cause.split_whitespace().collect::<Vec<_>>().join(" "));
         match output.status.code() {

@@ -188,6 +188,24 @@ async fn a_run_after_the_cut_over_neither_rewinds_nor_appends() {
 }
 
 #[test]
+fn a_rewind_to_messages_that_expired_in_comb_is_reported() {
+    let daemon = Daemon::start(&[SMALL_FILES, &["--log-retention-sweep-ms=100"]].concat());
+    let options = json!({"retentionEnabled": true, "completedRetentionSeconds": 1});
+    let source = Source::new(Lane::on(daemon.into(), "rewind"), options);
+    source.retain("p", 0..3, 3);
+    source.migrate(&[], 0);
+    let has_expired = |_| {
+        thread::sleep(std::time::Duration::from_millis(200));
+        source.cli.json("queues show Q")["totals"]["total"] == 0
+    };
+    assert!((0..300).any(has_expired));
+    source.retain("p", 0..4, 1);
+    let omitted = &source.migrate(&[], 1).json()["notCarriedOver"][0];
+    assert_eq!(json!([omitted["kind"], omitted["count"]]), json!(["expiredInComb", 2]));
+    assert_eq!(source.payloads("Q --group G"), [3]);
+}
+
+#[test]
 fn omissions_are_reported_and_invalid_input_is_rejected() {
     let source = Source::new(Lane::new("omissions"), json!({"leaseTime": "never", "retryLimit": 9}));
     source.retain("p", 0..2, 0);
