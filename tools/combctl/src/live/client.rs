@@ -148,6 +148,16 @@ impl Client {
 
     /// A request that changes state. It is never resent if its outcome is unknown.
     pub(super) fn change(&self, method: Method, route: &Route, body: impl Display) -> Result<Value, Failure> {
+        self.change_as(method, route, body)
+    }
+
+    /// The same, with a typed response.
+    pub(super) fn change_as<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        route: &Route,
+        body: impl Display,
+    ) -> Result<T, Failure> {
         self.call(&method, route, body.to_string().into(), |failure| {
             failure.note("if the request arrived, it may have been applied")
         })
@@ -187,7 +197,9 @@ impl Client {
     pub(super) fn rejection(&self, response: &Response<Bytes>) -> Failure {
         let status = response.status();
         let body: Value = serde_json::from_slice(response.body()).unwrap_or_default();
-        let code = text(&body["code"]);
+        // The key-value, timer and lock routes put the code in `error` and the text in `detail`.
+        let code =
+            body["code"].as_str().or(body["detail"].as_str().and(body["error"].as_str())).unwrap_or_default();
         let message = match (
             body["detail"].as_str().or(body["message"].as_str()).unwrap_or(text(&body["error"])),
             code,
@@ -200,6 +212,7 @@ impl Client {
         };
         match (status.as_u16(), code) {
             (401, _) => Failure::Denied(message).note("pass a valid token with --token-file or COMB_TOKEN"),
+            (403, _) if code.ends_with("_exceeded") => Failure::Plain(message),
             (403, _) if !self.has_token() => Failure::Denied(message),
             (403, _) => Failure::Denied(message).note("use a token that permits this command and queue"),
             (_, "no_such_route") => {

@@ -62,8 +62,8 @@ impl Edits {
             )
         })?;
         UniqueKeys::check(&text).map_err(|error| input::invalid(path, error))?;
-        let is_shown =
-            object.len() == 1 || object.contains_key("createdAt") || object.contains_key("changedAt");
+        let is_shown = object.len() == 1
+            || ["createdAt", "changedAt", "tier"].iter().any(|key| object.contains_key(*key));
         match object.remove(wrapper) {
             None => Ok(Some(object)),
             Some(Value::Object(inner)) if is_shown => Ok(Some(inner)),

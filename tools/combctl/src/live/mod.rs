@@ -8,9 +8,13 @@ mod connection;
 mod contracts;
 mod demo;
 mod dlq;
+mod document;
 mod edits;
+mod ephemeral;
 mod groups;
 mod input;
+mod kv;
+mod locks;
 mod messages;
 mod migrate;
 mod operations;
@@ -18,7 +22,10 @@ mod partitions;
 mod print;
 mod push;
 mod queues;
+mod record;
 mod status;
+mod streams;
+mod timers;
 
 use clap::Subcommand;
 
@@ -69,6 +76,21 @@ Examples:
     /// List, show, replay and purge dead letters.
     #[command(subcommand, alias = "dead-letters")]
     Dlq(dlq::Command),
+    /// List, read, write and delete key-value state.
+    #[command(subcommand)]
+    Kv(kv::Command),
+    /// List, show, schedule and cancel timers.
+    #[command(subcommand, alias = "timer")]
+    Timers(timers::Command),
+    /// List and release locks and semaphores.
+    #[command(subcommand, alias = "lock")]
+    Locks(locks::Command),
+    /// List, inspect, reset and delete stream queries.
+    #[command(subcommand, alias = "stream")]
+    Streams(streams::Command),
+    /// Manage in-memory queues.
+    #[command(subcommand)]
+    Ephemeral(ephemeral::Command),
     /// Copy queues, messages and group positions from a running Queen MQ 1.3 broker.
     ///
     /// Reads the broker's PostgreSQL database with psql, and never writes to it. Run it again to resume after an
@@ -111,6 +133,11 @@ impl Command {
             Command::Groups(command) => command.run(session),
             Command::Demo(command) => command.run(session),
             Command::Dlq(command) => command.run(session),
+            Command::Kv(command) => command.run(session),
+            Command::Timers(command) => command.run(session),
+            Command::Locks(command) => command.run(session),
+            Command::Streams(command) => command.run(session),
+            Command::Ephemeral(command) => command.run(session),
             Command::Migrate(command) => command.run(session),
             Command::Contracts(command) => command.run(session),
             Command::Operations(command) => command.run(session),

@@ -6,6 +6,7 @@ mod messages;
 mod migrate;
 mod operations;
 mod security;
+mod state;
 
 use std::io::{Seek as _, Write as _};
 use std::process::{Command, Stdio};

@@ -1,0 +1,39 @@
+//! One JSON value from an argument, a file or standard input.
+
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use serde_json::Value;
+use serde_json::value::RawValue;
+
+use super::input;
+use crate::failure::Failure;
+
+#[derive(Debug, Args)]
+pub(crate) struct Document {
+    /// A JSON value; - reads standard input.
+    #[arg(allow_negative_numbers = true, required_unless_present = "file")]
+    value: Option<String>,
+    /// Read the value from this file.
+    #[arg(short, long, conflicts_with = "value", value_parser = crate::arguments::path())]
+    file: Option<PathBuf>,
+    /// Send the input as a JSON string.
+    #[arg(long)]
+    text: bool,
+}
+
+impl Document {
+    /// The value as JSON text, with its numbers and key order unchanged.
+    pub(super) fn read(&self) -> Result<String, Failure> {
+        let text = match self.value.as_deref() {
+            None | Some("-") => input::read(self.file.as_deref().unwrap_or(Path::new("-")))?,
+            Some(text) => text.to_owned(),
+        };
+        if self.text {
+            return Ok(Value::from(text).to_string());
+        }
+        serde_json::from_str::<&RawValue>(&text).map(RawValue::to_string).map_err(|error| {
+            Failure::Plain(format!("expected one JSON value: {error}; for plain text, add --text"))
+        })
+    }
+}

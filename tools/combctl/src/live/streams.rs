@@ -1,0 +1,172 @@
+//! `combctl streams`
+
+use clap::{Args, Subcommand};
+use hyper::Method;
+use serde_json::{Value, json};
+
+use super::client::found;
+use super::confirm::{Confirm, Plan};
+use super::input::name;
+use super::print::{self, Column, Listing, Paging, count, number, plain, short, size};
+use super::record::{self, Page, Pages as _, Record};
+use super::{Route, Session};
+use crate::failure::Failure;
+
+const LIST: &[Column] = &[
+    ("STREAM", "/name", plain),
+    ("SOURCE", "/sourceQueue", plain),
+    ("SINK", "/sinkQueue", plain),
+    ("UPDATED", "/updatedAt", plain),
+];
+
+const SUMMARY: &[Column] = &[
+    ("stream", "/name", plain),
+    ("query id", "/queryId", plain),
+    ("source", "/sourceQueue", plain),
+    ("sink", "/sinkQueue", plain),
+    ("config hash", "/configHash", plain),
+    ("state partitions", "/statePartitions", plain),
+    ("state rows", "/stateRows", plain),
+    ("state memory", "/stateBytes", size),
+];
+
+const STATE: &[Column] = &[
+    ("PARTITION", "/partition", plain),
+    ("KEY", "/key", plain),
+    ("UPDATED", "/updated_at", plain),
+    ("VALUE", "/value", short),
+];
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// List the registered stream queries.
+    #[command(alias = "ls")]
+    List(Paging),
+    /// Show a stream's queues and the size of its state.
+    Show(Stream),
+    /// List a stream's state, such as its open windows.
+    State {
+        #[command(flatten)]
+        stream: Stream,
+        /// Only this partition of the source queue.
+        #[arg(short, long, value_parser = name)]
+        partition: Option<String>,
+        /// Only keys that start with this text.
+        #[arg(long, value_parser = name)]
+        prefix: Option<String>,
+        #[command(flatten)]
+        paging: Paging,
+    },
+    /// Delete a stream's state. Its consumer group keeps its position.
+    Reset {
+        #[command(flatten)]
+        stream: Stream,
+        #[command(flatten)]
+        confirm: Confirm,
+    },
+    /// Delete a stream and its state. Its consumer group stays.
+    #[command(alias = "rm")]
+    Delete {
+        #[command(flatten)]
+        stream: Stream,
+        #[command(flatten)]
+        confirm: Confirm,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Stream {
+    /// The name under which the query is registered.
+    #[arg(value_name = "STREAM", value_parser = name)]
+    name: String,
+}
+
+impl Command {
+    pub(super) fn run(&self, session: &Session) -> Result<bool, Failure> {
+        let Session { client, output } = session;
+        match self {
+            Command::List(paging) => record::list(session, Route::api(&["streams"]), "streams", LIST, paging),
+            Command::Show(stream) => {
+                let stream = stream.get(session)?;
+                print::result(*output, &stream, &[print::summary(SUMMARY, &stream)])
+            }
+            Command::State { stream, partition, prefix, paging } => state(
+                session,
+                &stream.get(session)?["queryId"],
+                partition.as_deref(),
+                prefix.as_deref(),
+                paging,
+            ),
+            Command::Reset { stream, confirm } => {
+                confirm.run(session, stream.plan(session, "reset")?, || {
+                    // A reset is a registration, so it must repeat the latest definition.
+                    let current = stream.get(session)?;
+                    let body = json!({
+                        "name": stream.name,
+                        "source_queue": current["sourceQueue"],
+                        "sink_queue": current["sinkQueue"],
+                        "config_hash": current["configHash"],
+                        "reset": true,
+                    });
+                    let response = client.change(Method::POST, &Route::root("/streams/v1/queries"), body)?;
+                    print::result(*output, &response, &[format!("Reset stream {:?}.", stream.name)])
+                })
+            }
+            Command::Delete { stream, confirm } => {
+                confirm.run(session, stream.plan(session, "delete")?, || {
+                    let response =
+                        client.change(Method::DELETE, &Route::api(&["streams", &stream.name]), "")?;
+                    print::result(*output, &response, &[format!("Deleted stream {:?}.", stream.name)])
+                })
+            }
+        }
+    }
+}
+
+impl Stream {
+    fn get(&self, session: &Session) -> Result<Value, Failure> {
+        found(session.client.get(&Route::api(&["streams", &self.name])))?.ok_or_else(|| {
+            Failure::NotFound(format!("there is no stream {:?}; see `combctl streams list`", self.name))
+        })
+    }
+
+    fn plan(&self, session: &Session, verb: &str) -> Result<Plan, Failure> {
+        let stream = self.get(session)?;
+        let rows = count(number(&stream["stateRows"]), "state row");
+        Ok(Plan {
+            action: format!("{verb} stream {:?} and discard its {rows}", self.name),
+            details: print::summary(SUMMARY, &stream),
+            affected: stream,
+        })
+    }
+}
+
+fn state(
+    session: &Session,
+    query: &Value,
+    only: Option<&str>,
+    prefix: Option<&str>,
+    paging: &Paging,
+) -> Result<bool, Failure> {
+    let read = |path, body: Value| session.client.query::<Page>(&Route::root(path), &body);
+    let mut listing = Listing::new(session.output, "state rows", STATE, paging.limit());
+    let partitions = |after: &Option<String>| {
+        read("/streams/v1/state/partitions", json!({"query_id": query, "after": after}))
+    };
+    partitions.walk(|Record { fields: partition, .. }| {
+        let (id, name) = (&partition["partition_id"], &partition["partition"]);
+        if only.is_some_and(|only| name != only) {
+            return Ok(true);
+        }
+        let rows = |after: &Option<String>| {
+            let body = json!({"query_id": query, "partition_id": id, "key_prefix": prefix, "after": after, "limit": paging.page()});
+            read("/streams/v1/state/get", body)
+        };
+        rows.walk(|Record { mut fields, mut json }| {
+            fields["partition"] = name.clone();
+            json.insert_str(1, &format!(r#""partition":{name},"partition_id":{id},"#));
+            listing.add(fields, json)
+        })
+    })?;
+    listing.finish()
+}

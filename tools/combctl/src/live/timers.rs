@@ -1,0 +1,270 @@
+//! `combctl timers`
+
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use clap::{Args, Subcommand};
+use hyper::Method;
+use jiff::Timestamp;
+use serde_json::{Value, json};
+use uuid::Uuid;
+
+use super::client::found;
+use super::confirm::{Confirm, PREVIEW_ROWS, Plan, preview};
+use super::document::Document;
+use super::input::{self, name};
+use super::print::{self, Column, PAGE_ROWS, Paging, count, plain, rows, short, text};
+use super::record::{self, Pages as _};
+use super::{Client, Route, Session};
+use crate::failure::Failure;
+
+const OPERATIONS_PER_REQUEST: usize = 256;
+
+const QUEUES: &[Column] = &[("QUEUE", "/queue", plain), (">TIMERS", "/timers", plain)];
+
+const LIST: &[Column] = &[
+    ("KEY", "/timerKey", plain),
+    ("PARTITION", "/partition", plain),
+    ("DUE", "/deliverAt", plain),
+    ("TRANSACTION ID", "/txn", plain),
+    ("LAST ERROR", "/lastError", short),
+];
+
+const SUMMARY: &[Column] = &[
+    ("queue", "/queue", plain),
+    ("key", "/timerKey", plain),
+    ("partition", "/partition", plain),
+    ("due", "/deliverAt", plain),
+    ("transaction id", "/txn", plain),
+    ("message id", "/messageId", plain),
+    ("scheduled", "/updatedAt", plain),
+    ("failed attempts", "/attempts", plain),
+    ("last error", "/lastError", plain),
+];
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// List a queue's pending timers, or the queues that have timers.
+    #[command(alias = "ls")]
+    List {
+        /// Queue name. Without it, lists the queues.
+        #[arg(value_parser = name)]
+        queue: Option<String>,
+        /// Only timers whose key starts with this text.
+        #[arg(long, requires = "queue", value_parser = name)]
+        prefix: Option<String>,
+        #[command(flatten)]
+        paging: Paging,
+    },
+    /// Show a timer with its payload.
+    Show(Timer),
+    /// Schedule a message. Replacing a timer needs confirmation.
+    #[command(
+        after_help = "Example:\n  combctl timers schedule reminders order-4711 '{\"order\": 4711}' --in 15m"
+    )]
+    Schedule(Schedule),
+    /// Cancel a timer.
+    #[command(aliases = ["delete", "rm"])]
+    Cancel {
+        #[command(flatten)]
+        timer: Timer,
+        #[command(flatten)]
+        confirm: Confirm,
+    },
+    /// Cancel a queue's timers.
+    Purge {
+        /// Queue name.
+        #[arg(value_parser = name)]
+        queue: String,
+        /// Only timers whose key starts with this text.
+        #[arg(long, value_parser = name)]
+        prefix: Option<String>,
+        #[command(flatten)]
+        confirm: Confirm,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Timer {
+    /// The queue that receives the message.
+    #[arg(value_parser = name)]
+    queue: String,
+    /// Timer key.
+    #[arg(value_parser = name)]
+    key: String,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Schedule {
+    #[command(flatten)]
+    timer: Timer,
+    #[command(flatten)]
+    payload: Document,
+    /// Fire after this delay.
+    #[arg(long = "in", alias = "delay", value_name = "DURATION", required_unless_present = "at", value_parser = input::duration)]
+    delay: Option<Duration>,
+    /// Fire at this time, by this machine's clock.
+    #[arg(long, value_name = "TIME", conflicts_with = "delay", value_parser = future_time)]
+    at: Option<Timestamp>,
+    /// Partition name.
+    #[arg(short, long, default_value = "Default", value_parser = name)]
+    partition: String,
+    /// Transaction id of the message [default: a new UUID]
+    #[arg(long, alias = "id", value_name = "ID", value_parser = name)]
+    transaction_id: Option<String>,
+    #[command(flatten)]
+    confirm: Confirm,
+}
+
+/// Elsewhere `1h` means an hour ago, which here would fire at once.
+fn future_time(text: &str) -> Result<Timestamp, String> {
+    let time = input::time(text).map_err(|error| error.to_string())?;
+    if time > Timestamp::now() {
+        Ok(time)
+    } else {
+        Err(format!("{time} is in the past; for a delay, use --in"))
+    }
+}
+
+impl Command {
+    pub(super) fn run(&self, session: &Session) -> Result<bool, Failure> {
+        match self {
+            Command::List { queue: None, paging, .. } => record::list(
+                session,
+                Route::api(&["resources", "timers"]),
+                "queues with timers",
+                QUEUES,
+                paging,
+            ),
+            Command::List { queue: Some(queue), prefix, paging } => record::list(
+                session,
+                Route::api(&["timers", queue]).optional("prefix", prefix),
+                "timers",
+                LIST,
+                paging,
+            ),
+            Command::Show(timer) => {
+                let timer = timer.get(&session.client)?;
+                let payload =
+                    STANDARD.decode(text(&timer["payload"])).ok().filter(|_| timer["encrypted"] != true);
+                let payload = payload.map_or("The payload is encrypted.".into(), |bytes| {
+                    print::one_line(&String::from_utf8_lossy(&bytes))
+                });
+                print::result(session.output, &timer, &[print::summary(SUMMARY, &timer), payload])
+            }
+            Command::Schedule(schedule) => schedule.run(session),
+            Command::Cancel { timer, confirm } => {
+                confirm.run(session, timer.plan("cancel", Some(timer.get(&session.client)?)), || {
+                    let response = session.client.change(Method::DELETE, &timer.route(), "")?;
+                    if response["ok"] != true {
+                        return Err(timer.missing());
+                    }
+                    print::result(session.output, &response, &[format!("Cancelled {}.", timer.describe())])
+                })
+            }
+            Command::Purge { queue, prefix, confirm } => purge(session, queue, prefix, *confirm),
+        }
+    }
+}
+
+impl Timer {
+    fn describe(&self) -> String {
+        format!("timer {:?} of queue {:?}", self.key, self.queue)
+    }
+
+    fn route(&self) -> Route {
+        Route::api(&["timers", &self.queue, &self.key])
+    }
+
+    fn missing(&self) -> Failure {
+        Failure::NotFound(format!(
+            "there is no {}; it may have fired. See `combctl timers list`",
+            self.describe()
+        ))
+    }
+
+    fn get(&self, client: &Client) -> Result<Value, Failure> {
+        let timer: Value = client.get(&self.route())?;
+        if timer["found"] == true { Ok(timer) } else { Err(self.missing()) }
+    }
+
+    fn plan(&self, verb: &str, current: Option<Value>) -> Plan {
+        Plan {
+            action: format!("{verb} {}", self.describe()),
+            details: print::table(LIST, current.as_slice()),
+            affected: json!({"timer": current}),
+        }
+    }
+}
+
+impl Schedule {
+    fn run(&self, session: &Session) -> Result<bool, Failure> {
+        let (timer, payload) = (&self.timer, self.payload.read()?);
+        let current = found(timer.get(&session.client))?;
+        let confirm = self.confirm.only_if(current.is_some());
+        confirm.run(
+            session,
+            timer.plan(if current.is_some() { "replace" } else { "schedule" }, current),
+            || {
+                let until = |at: Timestamp| Duration::try_from(at.duration_since(Timestamp::now())).ok();
+                let delay = self.delay.or(self.at.and_then(until)).unwrap_or_default();
+                let operation = json!({
+                    "op": "schedule",
+                    "queue": timer.queue,
+                    "timerKey": timer.key,
+                    "partition": self.partition,
+                    "delayMs": i64::try_from(delay.as_nanos().div_ceil(1_000_000)).unwrap_or(i64::MAX),
+                    "txn": self.transaction_id.clone().unwrap_or_else(|| Uuid::now_v7().to_string()),
+                    "payload": STANDARD.encode(payload),
+                });
+                let result = &apply(&session.client, json!([operation]))?["results"][0];
+                let description =
+                    format!("Scheduled {} for {}.", timer.describe(), text(&result["deliverAt"]));
+                print::result(session.output, result, &[description])
+            },
+        )
+    }
+}
+
+fn apply(client: &Client, operations: Value) -> Result<Value, Failure> {
+    client.change(Method::POST, &Route::api(&["timers"]), json!({"operations": operations}))
+}
+
+fn purge(session: &Session, queue: &str, prefix: &Option<String>, confirm: Confirm) -> Result<bool, Failure> {
+    let (mut keys, mut sample) = (Vec::new(), Vec::new());
+    record::pages(session, Route::api(&["timers", queue]).optional("prefix", prefix), PAGE_ROWS).walk(
+        |timer| {
+            keys.push(text(&timer.fields["timerKey"]).to_owned());
+            sample.extend((sample.len() < PREVIEW_ROWS).then_some(timer.fields));
+            Ok(true)
+        },
+    )?;
+    let total = keys.len() as u64;
+    let plan = Plan {
+        action: format!("cancel {} of queue {queue:?}", count(total, "timer")),
+        details: preview(LIST, &sample, keys.len()),
+        affected: json!({"timers": total, "sample": sample}),
+    };
+    confirm.only_if(total > 0).run(session, plan, || {
+        let mut cancelled = 0;
+        for batch in keys.chunks(OPERATIONS_PER_REQUEST) {
+            let operations = batch.iter().map(|key| json!({"op": "cancel", "queue": queue, "timerKey": key}));
+            let response = apply(&session.client, operations.collect())
+                .map_err(|failure| failure.note(format!("{cancelled} of {total} timers are cancelled")))?;
+            cancelled +=
+                rows(&response["results"]).iter().filter(|result| result["ok"] == true).count() as u64;
+        }
+        let description = match total - cancelled {
+            0 => format!("Cancelled {}.", count(cancelled, "timer")),
+            absent => {
+                format!("Cancelled {}; {absent} may have fired after the preview.", count(cancelled, "timer"))
+            }
+        };
+        print::result(
+            session.output,
+            &json!({"cancelled": cancelled, "absent": total - cancelled}),
+            &[description],
+        )
+    })
+}
