@@ -11,6 +11,7 @@ const HEADINGS: &[(&str, &[&str])] = &[
         "Queues and delivery",
         &["queues.", "groups.", "limits.pop_", "limits.poll_", "limits.parked_", "limits.lease_"],
     ),
+    ("Keys, timers, streams and ephemeral queues", &["kv.", "timers.", "streams.", "ephemeral."]),
     ("Authentication and TLS", &["auth.", "tls."]),
     ("Encryption at rest", &["encryption."]),
     ("Storage", &["log.", "io."]),
