@@ -13,9 +13,12 @@ async fn every_administrative_change_rejects_an_unsupported_dry_run() {
     let document = client.get("/openapi.json").await.json();
     let lenient =
         ["push", "ack", "ack-and-pop", "lease", "transaction", "traces", "fetch", "partitions", "stats"];
+    let traffic =
+        ["/ephemeral/push", "/ephemeral/ack", "/kv/list", "/v1/claim", "/state/get", "/state/partitions"];
     let mut checked = 0;
     for (path, methods) in document["paths"].as_object().unwrap() {
-        if path.split('/').nth(3).is_none_or(|family| lenient.contains(&family)) {
+        let is_traffic = traffic.iter().any(|end| path.ends_with(end));
+        if is_traffic || path.split('/').nth(3).is_none_or(|family| lenient.contains(&family)) {
             continue;
         }
         let path = path.replace("{id}", "0193aaaa-0000-4000-8000-000000000002").replace(['{', '}'], "");
@@ -25,7 +28,9 @@ async fn every_administrative_change_rejects_an_unsupported_dry_run() {
             for (query, body) in [("?simulate=true", String::new()), ("", body.to_string())] {
                 let response = client.request(&method.to_uppercase(), &format!("{path}{query}"), body).await;
                 assert_eq!(response.status, 400, "{method} {path}{query}: {}", response.text());
-                assert!(response.text().contains("simulate"), "{method} {path}: {}", response.text());
+                let takes_no_query = path.starts_with("/api/v1/kv") && !query.is_empty();
+                let cause = if takes_no_query { "no query string" } else { "simulate" };
+                assert!(response.text().contains(cause), "{method} {path}: {}", response.text());
             }
             checked += 1;
         }

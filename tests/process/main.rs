@@ -9,5 +9,6 @@ mod embedded;
 mod encryption;
 mod linearizable;
 mod memory;
+mod polling;
 mod service;
 mod space;

@@ -1,0 +1,33 @@
+//! Polling for a single client changes no result, and ends when the client stops.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use testkit::Daemon;
+use testkit::lane::Lane;
+
+fn storage_thread_sleeps(daemon: &Daemon) -> bool {
+    let mut threads = std::fs::read_dir(format!("/proc/{}/task", daemon.pid())).unwrap().flatten();
+    threads.any(|thread| {
+        std::fs::read_to_string(thread.path().join("stat")).is_ok_and(|stat| stat.contains("(storage) S"))
+    })
+}
+
+#[tokio::test]
+async fn pushes_of_a_single_client_are_durable_and_the_daemon_sleeps_afterwards() {
+    let daemon = Arc::new(Daemon::start(&["--io-spin-us=10ms"]));
+    let lane = Lane::on(Arc::clone(&daemon), "polling");
+    let ids: Vec<String> = (0..300).map(|id| id.to_string()).collect();
+    for id in &ids {
+        lane.push(&[id]).await;
+    }
+    let asleep = async {
+        while !storage_thread_sleeps(&daemon) {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(30), asleep).await.unwrap();
+    daemon.kill_and_restart_in_place();
+    let restarted = Lane { queue: lane.queue.clone(), ..Lane::on(daemon, "polling") };
+    assert_eq!(restarted.pop(1000).await.ids(), ids);
+}
