@@ -5,6 +5,7 @@ pub(crate) mod core;
 mod dispatch;
 mod features;
 pub(crate) mod handle;
+mod hold;
 pub(crate) mod ledger;
 mod pairs;
 mod shrink;

@@ -12,6 +12,7 @@ use tokio::sync::mpsc;
 use super::command::Reply;
 use super::core::Core;
 use super::handle::{Answers, ReplySlot, Request};
+use super::hold::Hold;
 use super::shrink::Looks;
 use super::status::{Phase, Status};
 use super::task_queue::Queued;
@@ -161,6 +162,7 @@ pub struct Storage<R: Ring> {
     /// Everything is answered and the engine is being closed: nothing more is taken.
     closing: bool,
     last_step_us: u64,
+    hold: Hold,
     pub(super) timeline: TimelineRecorder,
 }
 
@@ -201,6 +203,7 @@ impl<R: Ring> Storage<R> {
             timeout: Some(Duration::ZERO),
             closing: false,
             last_step_us: 0,
+            hold: Hold::default(),
             timeline: TimelineRecorder::default(),
         }
     }
@@ -264,7 +267,7 @@ impl<R: Ring> Storage<R> {
             self.space.tend_space(cx);
             self.timeline.record(cx);
         });
-        let made_room = self.core.journal.submit();
+        let made_room = self.hold.remaining(self.core.now).is_none() && self.core.journal.submit();
         // Behind `submit`: under steady load this is where the open group is empty every now and then.
         let last_stamp = self.core.state.last_stamp;
         self.core.journal.checkpoint(&self.core.state, last_stamp);
@@ -341,7 +344,7 @@ impl<R: Ring> Storage<R> {
         let due = due.map(|due| Duration::from_micros(due.0.saturating_sub(self.core.now.0)).max(pause));
         // Blocked work with nothing in flight waits for maintenance, which wakes; the cap only bounds the wait.
         let retry = can_retry.then_some(Duration::from_millis(100));
-        [due, engine.idle_timeout(), retry].into_iter().flatten().min()
+        [due, engine.idle_timeout(), retry, self.hold.remaining(self.core.now)].into_iter().flatten().min()
     }
 
     /// Takes commands while the open group has room; whether all that came were taken.
@@ -377,6 +380,7 @@ impl<R: Ring> Storage<R> {
             Queued::Sequence(entries) => return self.start_next(entries),
         };
         self.next_id += 1;
+        self.hold.end();
         self.looks.note(self.core.now);
         let caller = Caller(self.next_id);
         if let Some(slot) = reply {
@@ -614,6 +618,11 @@ impl<R: Ring> Storage<R> {
             _ => false,
         };
         if is_for_now && let Some(slot) = self.slots.remove(&caller) {
+            // A long poll does not delay the push that ended it.
+            if matches!(&reply, Reply::Pop(pop) if !pop.waited) {
+                let engine = &self.core.journal;
+                self.hold.begin(engine.staged(), engine.watermark(), self.waiting.len(), self.core.now);
+            }
             self.batch.replies.push((slot, reply));
             return;
         }
