@@ -147,7 +147,7 @@ pub(crate) struct Message<'a> {
 pub(crate) struct Operation<'a> {
     fence: u64,
     #[serde(borrow, default)]
-    owner_token: Option<Cow<'a, str>>,
+    owner_token: Option<&'a str>,
 }
 
 impl Message<'_> {
@@ -232,7 +232,7 @@ pub(crate) fn ack<'a>(message: &'a Message<'a>, group: Option<&'a str>) -> Ack<'
         consumer_group: group,
         lease_id: &message.lease_id,
         evidence: message.operation.as_ref().and_then(|operation| {
-            let owner_token = operation.owner_token.as_deref()?;
+            let owner_token = operation.owner_token?;
             Some(Evidence { result_id: &message.transaction_id, fence: operation.fence, owner_token })
         }),
     }
