@@ -127,7 +127,7 @@ EXPLAINED = [
     Explained("fields", "transaction", rf"results{ITEM}(offset|noop)", first="absent"),
     Explained("fields", "dead letters", rf"messages{ITEM}(offset|messageId|payloadAvailable)", first="absent"),
     Explained("fields", "queue", "options", first="absent"),
-    Explained("fields", "configure", r"options\.(namespace|task|retentionSink.*)", first="absent"),
+    Explained("fields", "configure", r"warnings|options\.(namespace|task|retentionSink.*)", first="absent"),
     Explained("fields", "seek", "consumerGroup|partitionName|queueName|updated", first="absent", holds=both_refuse),
     Explained("fields", "traces?", r"(traces.*\.)?(pagination|total|message_payload|\w+_name|\w+_id)", first="absent"),
     Explained("fields", "traces?", r".*worker_id", comb="null"),
