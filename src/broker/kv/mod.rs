@@ -8,6 +8,8 @@ pub(super) mod expiry;
 pub(crate) mod namespaces;
 mod planner;
 mod reads;
+#[cfg(test)]
+mod tests;
 
 use self::decimal::Decimal;
 pub(crate) use self::planner::*;
