@@ -39,8 +39,8 @@ impl State {
         })
     }
 
-    /// The number of retained messages, dead letters, parked messages and timers by encryption key and queue name.
-    /// It visits every partition and timer.
+    /// The number of retained messages, dead letters, parked messages, timers and stream rows by encryption key and queue name.
+    /// It visits every partition, timer and stream row.
     #[must_use]
     pub fn encrypted_messages(&self) -> BTreeMap<(KeyId, &str), u64> {
         let mut counts = BTreeMap::new();
@@ -62,6 +62,7 @@ impl State {
                 *counts.entry((key, timer.queue)).or_default() += 1;
             }
         }
+        self.encrypted_stream_rows().for_each(|used| *counts.entry(used).or_default() += 1);
         counts.retain(|_, count| *count > 0);
         counts
     }
