@@ -151,20 +151,24 @@ fn render(service: &Service, found: &[Row], limit: usize, ripe: Option<f64>) -> 
     Ok(json_value(&StreamState { success: true, rows, next }))
 }
 
-async fn get(request: &mut Request) -> Reply {
-    read(request).await.map_err(|error| error.with("success", false).with("rows", Value::Array(Vec::new())))
+/// Adds the fields that clients expect when a read is invalid.
+fn invalid(error: Error) -> Error {
+    error.with("success", false).with("rows", Value::Array(Vec::new()))
 }
 
-async fn read(request: &mut Request) -> Reply {
+async fn get(request: &mut Request) -> Reply {
     let received = request.json_body().await?;
     let app = &request.app;
-    let body: StreamStateRequest<'_> = parse(&received.bytes, app.config.limits.json_depth, "state")?;
+    let body: StreamStateRequest<'_> =
+        parse(&received.bytes, app.config.limits.json_depth, "state").map_err(invalid)?;
     let limit =
         body.limit.flatten().map_or(u64::MAX, |Count(limit)| limit).clamp(1, i32::MAX as u64) as usize;
     let (Items(keys), ripe) = (body.keys.flatten().unwrap_or_default(), body.ripe.flatten());
     let selection = Selection {
-        query: query_id(&body.query)?,
-        partition: partition_id("partition_id", required("partition_id", &body.partition)?)?,
+        query: query_id(&body.query).map_err(invalid)?,
+        partition: required("partition_id", &body.partition)
+            .and_then(|id| partition_id("partition_id", id))
+            .map_err(invalid)?,
         keys: (!keys.is_empty()).then(|| keys.iter().map(|key| key.as_str().to_owned()).collect()),
         prefix: given(&body.prefix).unwrap_or_default().to_owned(),
         after: body.after.flatten().map(|after| after.0.into_owned()),
