@@ -99,7 +99,8 @@ async fn a_cycle_commits_once_and_only_under_its_lease() {
         done["ack_result"],
         json!({"success": true, "count": 3, "lease_released": true, "dlq": false})
     );
-    daemon.kill_and_restart_in_place();
+    daemon.kill();
+    daemon.restart();
     assert_eq!(stream.cycle("twice", ack(&batch.lease_id, "c")).await["success"], false);
     assert_eq!(stream.cycle("once", json!({})).await["push_results"][0]["status"], "duplicate");
     daemon.terminate(Duration::from_secs(60));
@@ -135,7 +136,8 @@ async fn a_claim_excludes_pops_and_other_claims_until_its_cycle() {
         stream.cycle("batch", ack(&batch.lease_id, "b")).await;
         let lease = stream.claim("claimed").await;
         stream.source.push(&["c"]).await;
-        daemon.kill_and_restart_in_place();
+        daemon.kill();
+        daemon.restart();
         // A late ack without a lease must not end the claim.
         stream.source.ack_raw(json!([{"transactionId": "b", "partitionId": stream.partition}])).await;
         let loser = stream.claim("busy").await;
@@ -153,7 +155,7 @@ async fn a_claim_excludes_pops_and_other_claims_until_its_cycle() {
 
 #[tokio::test]
 async fn a_contract_needs_evidence_for_every_message_of_a_cycle() {
-    let desk = Desk::new("stream", json!({})).await;
+    let desk = Desk::new("stream", json!({"attempt": "optional"})).await;
     desk.lane.push(&["a", "b"]).await;
     let jobs = desk.reserve_all(2).await;
     let stream = Stream::over(desk.lane.clone(), &jobs[0].message.partition_id).await;
@@ -171,7 +173,11 @@ async fn a_contract_needs_evidence_for_every_message_of_a_cycle() {
         let mut body = ack(&jobs[0].message.lease_id, "b");
         body["steps"] = steps;
         let result = stream.cycle(mark, body).await;
-        assert_eq!(result["success"], mark == "proven", "{mark}: {result}");
+        assert_eq!(
+            result["reason"].as_str(),
+            (mark != "proven").then_some("rejected_ack"),
+            "{mark}: {result}"
+        );
     }
     stream.cycle("window", ack(&stream.claim("claimed").await, "")).await;
     stream.assert_committed(&["proven", "window"]).await;
@@ -258,4 +264,10 @@ async fn the_state_of_an_encrypted_queue_is_encrypted() {
     assert!(files_containing(&daemon.data(), SECRET).is_empty());
     daemon.restart();
     assert_eq!(stream.post("state/get", json!({})).await["rows"][0]["value"], SECRET);
+
+    keys.write(&[2]);
+    daemon.kill();
+    daemon.restart();
+    daemon.expect_log("encryption_key_missing");
+    assert_eq!(stream.post("state/get", json!({})).await["code"], "encryption_key_missing");
 }
