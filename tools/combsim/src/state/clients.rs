@@ -21,6 +21,10 @@ impl Clients {
         Clients { random: Chance::new(seed, 11), requests: 0, lease: None }
     }
 
+    pub(super) fn forget_lease(&mut self) {
+        self.lease = None;
+    }
+
     /// The concurrent requests of one round.
     pub(super) fn round(&mut self, model: &StateModel, lease: Option<Lease>) -> Vec<Request> {
         let mut actions = Vec::new();

@@ -178,7 +178,8 @@ impl Simulation {
     fn round(&mut self, seconds: u64) -> Result<(), Failure> {
         self.advance_to(seconds);
         if self.random.one_in(10) {
-            // The time since the last round was downtime.
+            // The time since the last round was downtime. Leases do not count it, so an old one may still be valid.
+            self.clients.forget_lease();
             self.restart()?;
         }
         let lease = if self.random.one_in(3) { self.pop()? } else { None };
