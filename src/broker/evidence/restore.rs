@@ -2,6 +2,7 @@
 //!
 //! Open operations are marked offline. A waiting message has no operation yet, so its group gets a `LostInterval` attribute, and
 //! admission marks every message that is older. Each is reconciled individually, or all are released together (`release`).
+//! A pending timer may have fired in the lost interval too. When it fires, `RestoredTimers` extends the doubt up to its message.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,11 +18,12 @@ use crate::broker::staging::Staging;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::{Group, State};
 use crate::engine::machine::Machine;
-use crate::format::attribute::AttributeRecord;
-use crate::format::attribute::lost_interval::LostInterval;
+use crate::format::attribute::lost_interval::{LostInterval, RestoredTimers};
+use crate::format::attribute::{AttributeRecord, Owner};
 use crate::format::delta::Delta;
 use crate::format::ledger::{Effect, LedgerDelta, Operation, Place, Settlement};
-use crate::format::note;
+use crate::format::row::Space;
+use crate::format::{note, timer};
 use crate::types::{GroupId, LogTime, OperationId, PartitionId, WallTime};
 
 const IN_DOUBT: &str =
@@ -46,7 +48,7 @@ pub struct LostGroup {
     pub queue: Arc<str>,
     /// The group's name.
     pub group: Arc<str>,
-    /// Waiting messages without evidence. This is an upper bound: keys are not known before delivery.
+    /// Pending timers, and waiting messages without evidence. This is an upper bound: keys are not known before delivery.
     pub messages: u64,
     /// Operations that are indeterminate now. Their waiting messages are included in `messages`.
     pub operations: u64,
@@ -90,7 +92,8 @@ pub fn mark_lost_interval(
             state.queues.get(&group.queue).map(|queue| LostGroup {
                 queue: Arc::clone(&queue.name),
                 group: Arc::clone(&group.name),
-                messages: backlog(state, &group).saturating_sub(count(&proven)),
+                messages: backlog(state, &group).saturating_sub(count(&proven))
+                    + pending_timers(state, &queue.name),
                 operations: state
                     .ledger
                     .all_open(group.id)
@@ -188,6 +191,10 @@ fn backlog(state: &State, group: &Group) -> u64 {
     unread.map(|offsets| offsets.end.saturating_sub(offsets.start)).sum()
 }
 
+fn pending_timers(state: &State, queue: &str) -> u64 {
+    state.rows(Space::Timers).scan(&timer::row_key(queue, ""), None).count() as u64
+}
+
 fn waiting_messages_of(state: &State, operation: &Operation) -> u64 {
     let Some(group) = state.groups.get(&operation.group) else { return 0 };
     operation
@@ -206,6 +213,29 @@ pub(super) fn lost_since(state: &State, group: GroupId) -> Option<WallTime> {
     state.attributes.get::<LostInterval>(LostInterval::key(group.queue, &group.name)).map(|lost| lost.0)
 }
 
+/// When the latest unreleased lost interval of any group of a queue began.
+pub(in crate::broker) fn queue_lost_since(state: &State, queue: &str) -> Option<WallTime> {
+    let owner = Owner::Queue(state.queue_named(queue)?.id);
+    state.attributes.of::<LostInterval>(owner).map(|(_, lost)| lost.0).max()
+}
+
+/// Extends the doubt to the current end of a partition. Takes `DELTA_BYTES`.
+///
+/// This includes newer pushes before a timer's message, because admission relies on the doubt covering a prefix.
+pub(in crate::broker) fn doubt_fired_timers(
+    cx: &mut Staging<'_, impl Journal>,
+    queue: &str,
+    partition: &str,
+) {
+    let id =
+        cx.state.queue_named(queue).and_then(|queue| queue.partitions.get(&cx.state.partitions, partition));
+    if let Some(id) = id
+        && let Some(end) = cx.state.partitions.get(&id).map(|partition| partition.next)
+    {
+        cx.set_attribute(Owner::Partition(id), RestoredTimers(end));
+    }
+}
+
 /// Makes an operation indeterminate if this message was waiting during a lost interval. Returns whether it did.
 pub(super) fn doubt_if_restored(
     cx: &Staging<'_, impl Journal>,
@@ -220,7 +250,9 @@ pub(super) fn doubt_if_restored(
         return Ok(false);
     };
     let is_new = partition.spans.holding(message.offset).is_some_and(|span| span.first_created > since);
+    let timers = cx.state.attributes.get::<RestoredTimers>(Owner::Partition(message.partition));
     let was_waiting = partition.last_created <= since
+        || timers.is_some_and(|end| message.offset < end.0)
         || message.offset < partition.start
         || !is_new && {
             let run = cx.state.runs(partition, message.offset).next().transpose();

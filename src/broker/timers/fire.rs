@@ -1,22 +1,25 @@
 //! Turns due timers into messages, a bounded number per step.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use hashbrown::{HashMap, HashSet};
 
 use super::{Timers, timer_of};
 use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::evidence::restore::{doubt_fired_timers, queue_lost_since};
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::protocol::{PushGroup, PushItem};
 use crate::broker::queue::append::append_deferred;
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
-use crate::broker::state::journal::Journal;
+use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::broker::state::rows::{self, Row};
 use crate::encryption::{EncryptionError, KeyId};
 use crate::format::entry;
 use crate::format::row::Space;
+use crate::types::WallTime;
 
 /// Work per step. A timer costs one unit, and one more per `UNIT_BYTES` of its message.
 const STEP_UNITS: usize = 256;
@@ -49,7 +52,8 @@ impl Task for Fire {
             && let Some((_, name)) = timers.agenda.next_ready().filter(|(ready_us, _)| *ready_us <= now_us)
             && let Some(queue) = timers.agenda.queue(name)
         {
-            let (name, mut batch) = (Arc::clone(name), Batch::gather(queue.next_batch(now_us)));
+            let lost_since = queue_lost_since(cx.state, name);
+            let (name, mut batch) = (Arc::clone(name), Batch::gather(queue.next_batch(now_us), lost_since));
             let appended = batch.append(cx, keeper, retention);
             match appended.inspect_err(|_| timers.suspended = Some(Arc::clone(&name)))? {
                 Ok(()) => timers
@@ -74,12 +78,14 @@ struct Batch {
     timers: usize,
     units: usize,
     removal_bytes: u64,
+    /// The indexes of the partitions with a timer that may also have fired in an interval that a restore lost.
+    restored: BTreeSet<usize>,
 }
 
 impl Batch {
     /// Takes a prefix of `due`. It stops before a change of the encryption key, because a run has one key, and before a
     /// repeated transaction id, which the queue's deduplication window then decides.
-    fn gather<'a>(due: impl Iterator<Item = &'a Row>) -> Batch {
+    fn gather<'a>(due: impl Iterator<Item = &'a Row>, lost_since: Option<WallTime>) -> Batch {
         let (mut batch, mut by_name, mut ids) = (Batch::default(), HashMap::new(), HashSet::new());
         for row in due {
             let timer = timer_of(row).expect("the agenda holds only valid rows");
@@ -98,6 +104,9 @@ impl Batch {
             group.entries.extend_from_slice(timer.entry);
             let end = u32::try_from(group.entries.len()).expect("a batch is a few megabytes at most");
             group.items.push(PushItem { id, hash, minted: false, repeat_of: None, end });
+            if lost_since.is_some_and(|since| row.version() <= since.0) {
+                batch.restored.insert(index);
+            }
             batch.timers += 1;
             batch.removal_bytes += rows::record_bytes(row.key().len(), 0);
             batch.units += 1 + timer.entry.len() / UNIT_BYTES;
@@ -120,8 +129,12 @@ impl Batch {
         if let Some(missing) = keys.find(|key| !cx.encryption.keys().contains(*key)) {
             return Ok(Err(EncryptionError::MissingKey(missing).to_string()));
         }
-        match append_deferred(cx, keeper, retention, &mut self.partitions, self.removal_bytes) {
+        let record_bytes = self.removal_bytes + self.restored.len() as u64 * DELTA_BYTES;
+        match append_deferred(cx, keeper, retention, &mut self.partitions, record_bytes) {
             Ok(Ok(duplicates)) => {
+                for group in self.restored.iter().filter_map(|index| self.partitions.get(*index)) {
+                    doubt_fired_timers(cx, &group.queue, &group.partition);
+                }
                 cx.meters.all.timers.fired.add(self.timers as u64);
                 cx.meters.all.timers.duplicates.add(duplicates);
                 Ok(Ok(()))

@@ -5,7 +5,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::{Attribute, Key, Owner};
 use crate::format::DecodeError;
 use crate::format::wire::{Reader, put_varint};
-use crate::types::{QueueId, WallTime};
+use crate::types::{Offset, QueueId, WallTime};
 
 /// The log does not say what the group did after this time.
 #[derive(Clone, Copy, Debug)]
@@ -30,5 +30,24 @@ impl Attribute for LostInterval {
         let mut reader = Reader::new(Self::NAME, bytes);
         let start = WallTime(reader.varint()?);
         reader.end().map(|()| LostInterval(start))
+    }
+}
+
+/// The offset after a partition's last message from a timer that was pending when a lost interval began.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RestoredTimers(pub(crate) Offset);
+
+impl Attribute for RestoredTimers {
+    const KIND: u8 = 110;
+    const NAME: &'static str = "restoredTimers";
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.0.0);
+    }
+
+    fn decode(bytes: &[u8]) -> Result<RestoredTimers, DecodeError> {
+        let mut reader = Reader::new(Self::NAME, bytes);
+        let end = Offset(reader.varint()?);
+        reader.end().map(|()| RestoredTimers(end))
     }
 }

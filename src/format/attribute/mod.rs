@@ -29,6 +29,7 @@ const KINDS: &[Kind] = &[
     Kind::of::<policy::Isolation>(),
     Kind::of::<policy::Audience>(),
     Kind::of::<lost_interval::LostInterval>(),
+    Kind::of::<lost_interval::RestoredTimers>(),
     Kind::of::<catalog::ContractVersion>(),
     Kind::of::<catalog::HistorySince>(),
     Kind::of::<timeline::Timeline>(),

@@ -81,3 +81,38 @@ async fn restore_and_salvage_keep_later_evidence_and_doubt_the_rest() {
         }
     }
 }
+
+async fn schedule(desk: &Desk, partition: &str) {
+    let timer = json!({"op": "schedule", "queue": desk.lane.queue, "partition": partition,
+        "timerKey": partition, "txn": partition, "delayMs": 0, "payload": "MQ=="});
+    assert_eq!(desk.lane.api.post("/api/v1/timers", &json!([timer])).await.status, 200);
+}
+
+#[tokio::test]
+async fn a_timer_that_was_pending_in_a_backup_is_indeterminate() {
+    let (daemon, _) = small("unused");
+    let desk = Desk::on(daemon.clone(), "timed", json!({})).await;
+    // The full queue keeps the timer pending.
+    desk.lane.configure(json!({"maxBacklog": {"messages": 1}})).await;
+    desk.push("order-1", json!(1)).await;
+    schedule(&desk, "old").await;
+    let (_guard, copy) = target();
+    let report = ctl(&daemon.data(), &["--json", "backup", copy.to_str().unwrap()]).json();
+    assert_eq!(report["inDoubt"][0]["messagesInDoubt"], 2, "{report}");
+
+    let restored = Daemon::start_on(&copy, SMALL_FILES);
+    let desk = Desk { lane: lane_on(restored, &desk.lane) };
+    schedule(&desk, "new").await;
+    desk.lane.configure(json!({"maxBacklog": false})).await;
+    let pending = format!("/api/v1/timers/{}?mode=count", desk.lane.queue);
+    let fired = async {
+        while desk.lane.api.get(&pending).await.json()["count"] != 0 {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(90), fired).await.unwrap();
+    assert_eq!(unowned(&desk.partition("old")).await["state"], "effect_indeterminate");
+    charge(&desk.partition("new")).await;
+    desk.partition("after").push("order-2", json!(2)).await;
+    charge(&desk.partition("after")).await;
+}
