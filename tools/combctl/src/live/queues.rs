@@ -202,6 +202,12 @@ fn delete(session: &Session, queue: &str, force: bool, confirm: Confirm) -> Resu
     let current = get(client, queue)?;
     let groups = groups::matching(client, Some(queue), None)?;
     let contracts = contracts::matching(client, Some(queue), None)?;
+    let timers: Option<Value> = found(client.get(&Route::api(&["timers", queue]).with("limit", 1)))?;
+    if timers.is_some_and(|page| !rows(&page["rows"]).is_empty()) {
+        warn(
+            "the queue has pending timers, which will create it again with default options and no contracts; cancel them with `combctl timers purge`",
+        );
+    }
     let plan = Plan {
         action: format!(
             "delete queue {queue:?} with {} and {}{}",
