@@ -114,6 +114,8 @@ async fn a_resent_partial_ack_skips_nothing_and_a_failure_uses_no_retries() {
     let (stream, batch) = Stream::on(Daemon::shared()).await;
     stream.source.configure(json!({"retryLimit": 0})).await;
     let partial = |last, count| json!({"release_lease": false, "ack": {"leaseId": batch.lease_id, "transactionId": last, "count": count}});
+    let unnamed = stream.cycle("unnamed", partial("", 1)).await;
+    assert!(unnamed["error"].as_str().unwrap().contains("ack.transactionId is required"), "{unnamed}");
     assert_eq!(stream.cycle("first", partial("a", 1)).await["ack_result"]["lease_released"], false);
     assert_eq!(stream.cycle("resent", partial("a", 1)).await["success"], false);
     assert_eq!(stream.cycle("beyond", partial("c", 3)).await["success"], false);

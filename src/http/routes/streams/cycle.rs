@@ -101,7 +101,7 @@ envelope!(
 envelope!(
     /// Acknowledges the source batch by position.
     CycleAck {
-        /// Of the last processed message. It identifies a resent partial ack.
+        /// Of the last processed message. A partial ack needs it, so that its resend is recognized.
         "transactionId" transaction_id: Option<Text<'a>>,
         /// The lease of the pop or claim.
         "leaseId" lease: Option<Text<'a>>,
@@ -212,6 +212,11 @@ impl CycleRequest<'_> {
         let progress = match (self.release_lease.flatten(), ack.count.flatten()) {
             _ if status != AckStatus::Completed => Progress::Failed,
             (None | Some(true), _) => Progress::All,
+            (Some(false), Some(Count(1..))) if given(&ack.transaction_id).is_none() => {
+                return Err(Error::bad_request(
+                    "ack.transactionId is required if release_lease is false; name the last processed message",
+                ));
+            }
             (Some(false), Some(Count(count))) => Progress::First(count),
             (Some(false), None) => {
                 return Err(Error::bad_request("ack.count is required if release_lease is false"));
