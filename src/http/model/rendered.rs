@@ -310,6 +310,9 @@ pub(crate) struct ErrorDetails {
     offset: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     dlq_id: Option<String>,
+    /// Empty, when a read of stream state fails.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rows: Option<Vec<serde_json::Value>>,
     /// Unsettled operations that prevent the change.
     #[serde(skip_serializing_if = "Option::is_none")]
     open_operations: Option<u64>,

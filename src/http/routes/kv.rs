@@ -208,6 +208,8 @@ async fn get(request: &mut Request) -> Reply {
 }
 
 async fn put(request: &mut Request) -> Reply {
+    // First, because options in the query are the likely cause of a missing body.
+    reject_query(request)?;
     let received = request.json_body().await?;
     let KvPutRequest { value, ttl_seconds, forever, expect, required } =
         parse(&received.bytes, request.app.config.limits.json_depth, "kv").map_err(kv_error)?;
