@@ -27,7 +27,7 @@ async fn pushes_of_a_single_client_are_durable_and_the_daemon_sleeps_afterwards(
         }
     };
     tokio::time::timeout(Duration::from_secs(30), asleep).await.unwrap();
-    daemon.kill_and_restart_in_place();
-    let restarted = Lane { queue: lane.queue.clone(), ..Lane::on(daemon, "polling") };
-    assert_eq!(restarted.pop(1000).await.ids(), ids);
+    daemon.kill();
+    daemon.restart();
+    assert_eq!(lane.pop(1000).await.ids(), ids);
 }

@@ -4,6 +4,7 @@ mod audit;
 mod exposition;
 mod groups;
 mod scrub;
+mod state;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -189,6 +190,13 @@ async fn every_counter_moves_by_what_happened() {
         "queen_raft_inflight",
         "queen_raft_slow_commands_total",
         "queen_raft_storage_full",
+        // These features are used in state.rs.
+        "queen_ephemeral_",
+        "queen_kv_",
+        "queen_lock_",
+        "queen_stream_",
+        "queen_table_",
+        "queen_timers_",
     ];
     for family in after.families.keys().filter(|family| !still.iter().any(|still| family.starts_with(still)))
     {
