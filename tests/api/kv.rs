@@ -202,6 +202,7 @@ async fn an_invalid_operation_rejects_the_whole_call_with_a_reason() {
         (json!({"ttlSeconds": 0}), "kv_bad_ttl"),
         (json!({"ttlSeconds": 1.5}), "kv_bad_ttl"),
         (json!({"expect": null}), "kv_bad_expect"),
+        (json!({"expected": 1}), "bad_body"),
         (json!({"expect": -1}), "kv_bad_expect"),
         (json!({"op": "putIfAbsent", "expect": 1}), "kv_bad_expect"),
         (json!({"op": "incr", "delta": 1, "expect": 0}), "kv_bad_expect"),

@@ -16,7 +16,7 @@ const VALUE_BYTES_MAX: usize = 64 << 10;
 
 envelope!(
     /// A key-value operation. A write needs either `ttlSeconds` or `forever`.
-    KvOperation {
+    strict KvOperation {
         /// What to do.
         "op" op: Option<Text<'a>> [required] => {"enum": ["get", "getMany", "getPrefix", "put", "putIfAbsent", "delete", "incr", "check"]},
         /// The namespace.
