@@ -10,9 +10,6 @@ use crate::types::{FileNumber, Seq};
 /// Bytes written at a time while a file is filled with zeros.
 const FILL_BYTES: usize = 1 << 20;
 
-/// Size of a write that fills a new file. A commit can wait for one such write.
-const ZEROS_BYTES: usize = 256 << 10;
-
 /// Where everything is in a data directory.
 #[derive(Clone, Debug)]
 pub struct Layout {
@@ -202,15 +199,15 @@ pub(crate) fn prepare_as<F: Fs>(
 pub fn fill<F: FsFile>(file: &F, header: &FileHeader) -> io::Result<()> {
     let mut first = AlignedBuf::with_capacity(BLOCK_BYTES);
     first.extend_from_slice(&header.encode()[..]);
-    let mut zeros = AlignedBuf::with_capacity(ZEROS_BYTES);
-    zeros.resize_zeroed(ZEROS_BYTES);
+    let mut zeros = AlignedBuf::with_capacity(FILL_BYTES);
+    zeros.resize_zeroed(FILL_BYTES);
     file.write_at(0, &first)?;
     let mut position = BLOCK_BYTES as u64;
     while position < header.file_bytes {
         let left = header.file_bytes - position;
-        if left < ZEROS_BYTES as u64 {
-            zeros = AlignedBuf::with_capacity(ZEROS_BYTES);
-            zeros.resize_zeroed(usize::try_from(left).unwrap_or(ZEROS_BYTES));
+        if left < FILL_BYTES as u64 {
+            zeros = AlignedBuf::with_capacity(FILL_BYTES);
+            zeros.resize_zeroed(usize::try_from(left).unwrap_or(FILL_BYTES));
         }
         file.write_at(position, &zeros)?;
         position += zeros.len() as u64;
