@@ -126,6 +126,7 @@ EXPLAINED = [
     Explained("fields", "pop", rf"messages{ITEM}(offset|deliveryAttempt)", first="absent"),
     Explained("fields", "transaction", rf"results{ITEM}(offset|noop)", first="absent"),
     Explained("fields", "dead letters", rf"messages{ITEM}(offset|messageId|payloadAvailable)", first="absent"),
+    Explained("fields", "ack.*|transaction", r".*\.warning", comb='"unknown status .*', first="absent"),
     Explained("fields", "queue", "options", first="absent"),
     Explained("fields", "configure", r"warnings|options\.(namespace|task|retentionSink.*)", first="absent"),
     Explained("fields", "seek", "consumerGroup|partitionName|queueName|updated", first="absent", holds=both_refuse),
