@@ -97,7 +97,7 @@ impl SourceAck {
         partition: PartitionId,
         group: &str,
     ) -> Result<Result<Resolved, Rejection>, Interrupt> {
-        // `Absent` would move the cursor whoever holds it.
+        // `Absent` would move the cursor even under another worker's lease.
         let lease = self.lease.map_or(Reference::Malformed, Reference::Id);
         let item = |offset: Option<u64>| AckItem {
             hash: Some(self.last),
