@@ -23,6 +23,12 @@ impl<J: Journal> Staging<'_, J> {
             Delta::Cursor(cursor) if self.state.ledger.contract(cursor.group).is_some() => {
                 self.stage_contracted(cursor);
             }
+            Delta::Group(def) => {
+                if let Some(record) = self.state.subscription_ended_by(def) {
+                    self.stage_attribute(&record);
+                }
+                self.stage_one(delta);
+            }
             _ => self.stage_one(delta),
         }
     }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use super::{State, Touched, impossible};
 use crate::engine::machine::Impossible;
+use crate::format::attribute::delivery::Subscriber;
 use crate::format::attribute::{Attribute, AttributeRecord, Key, Owner, Value};
 use crate::types::{GroupId, PartitionId};
 
@@ -123,6 +124,9 @@ impl State {
             Some(value) if has_owner => drop(table.insert(key, Arc::clone(value))),
             Some(_) if self.catching_up => {}
             Some(_) => return Err(impossible(format!("{} of unknown {:?}", record.name(), key.owner))),
+        }
+        if record.kind == Subscriber::KIND && record.value.is_none() {
+            self.subscriptions.remove(&Subscriber::subscription(key));
         }
         if has_owner && let Owner::Cursor(partition, group) = key.owner {
             self.touched.push(Touched::Cursor(partition, group));

@@ -38,9 +38,8 @@
 //!   changes what that left open and nothing else, so saying it again changes nothing: either the operation has it, or a
 //!   later absolute record follows. Left memory in the window: it may be there still, until that is replayed.
 //! - **Use of a lease, floor**. Absolute.
-//! - **Subscription**. The last record about it in the window says whether it is there. The registration that fulfils one is
-//!   passed over where the queue or the group is gone by the time that its table is walked; subscriptions come behind both,
-//!   so that one is not among them.
+//! - **Subscription**. The last record about it in the window says whether it is there. A registration can be skipped, so a
+//!   record of its own ends the subscription that it fulfils.
 //! - **Next ids and stamps** only grow, and every creation that is passed over counts for them all the same.
 //!
 //! Above K2 a state that was built this way refuses what any state refuses, and `verify` holds.

@@ -5,6 +5,7 @@
 use super::{Queue, State};
 use crate::format::attribute::delivery::Subscriber;
 use crate::format::attribute::{AttributeRecord, Key};
+use crate::format::delta::GroupDef;
 use crate::format::subscription::{Subscription, Wanted, group_hash};
 use crate::types::{LogId, WallTime};
 
@@ -49,9 +50,16 @@ impl State {
     pub(super) fn fulfil_subscription(&mut self, group: &str, queue: &str) {
         if self.attributes.count::<Subscriber>() > 0 {
             let subscription = Subscription::new(self.log, group, Wanted::Queue(queue));
-            self.subscriptions.remove(&subscription);
             self.store_subscriber(&AttributeRecord::remove::<Subscriber>(Subscriber::key(subscription)));
         }
+    }
+
+    /// The record that states the same. Replay over a checkpoint skips the registration if the group or its queue was
+    /// deleted while the checkpoint was taken.
+    pub(in crate::broker) fn subscription_ended_by(&self, def: &GroupDef<'_>) -> Option<AttributeRecord> {
+        let queue = self.queues.get(&def.queue).filter(|_| !def.retired)?;
+        let key = Subscriber::key(Subscription::new(self.log, def.name, Wanted::Queue(&queue.name)));
+        self.attributes.get::<Subscriber>(key).map(|_| AttributeRecord::remove::<Subscriber>(key))
     }
 
     fn store_subscriber(&mut self, record: &AttributeRecord) {

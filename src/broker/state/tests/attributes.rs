@@ -4,11 +4,11 @@ use super::Bench;
 use crate::engine::machine::Machine;
 use crate::format::attribute::tests::Label;
 use crate::format::attribute::{AttributeRecord, Key, Owner};
-use crate::format::delta::Delta;
+use crate::format::delta::{Delta, StartPolicy};
 use crate::types::{GroupId, PartitionId, QueueId};
 
 impl Bench {
-    fn attribute(&mut self, record: &AttributeRecord) {
+    pub(super) fn attribute(&mut self, record: &AttributeRecord) {
         let mut bytes = Vec::new();
         record.encode(&mut bytes);
         self.open().deltas.push(bytes);
@@ -59,4 +59,19 @@ fn many_attributes_of_a_deleted_owner_are_freed_in_steps() {
     assert!(!bench.live.free_some(1000));
     assert_eq!(bench.live.attributes.count::<Label>(), 0);
     assert!(bench.live.apply_attribute(&AttributeRecord::set(owner, Label(0))).is_err());
+}
+
+#[test]
+fn a_subscription_stays_ended_if_its_group_or_queue_is_deleted_during_a_checkpoint() {
+    for deletes_queue in [false, true] {
+        let mut bench = super::bench();
+        bench.slice(1);
+        bench.subscribe("late", "a", true);
+        bench.group(2, 1, "late");
+        match deletes_queue {
+            true => bench.delta(&Delta::QueueDeleted(QueueId(1))),
+            false => bench.group_with(2, 1, "late", StartPolicy::All, true),
+        }
+        assert!(bench.check().subscriptions.is_empty());
+    }
 }

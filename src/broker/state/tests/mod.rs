@@ -108,7 +108,7 @@ impl Bench {
     }
 
     fn group_with(&mut self, id: u64, queue: u64, name: &str, start: StartPolicy, retired: bool) {
-        self.delta(&Delta::Group(GroupDef {
+        let def = GroupDef {
             group: GroupId(id),
             queue: QueueId(queue),
             name,
@@ -116,7 +116,11 @@ impl Bench {
             conflating: false,
             retired,
             created: WallTime(1),
-        }));
+        };
+        if let Some(record) = self.live.subscription_ended_by(&def) {
+            self.attribute(&record);
+        }
+        self.delta(&Delta::Group(def));
     }
 
     fn push(&mut self, partition: u64, count: u32) -> Offset {
