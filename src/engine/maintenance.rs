@@ -12,7 +12,7 @@ use crate::engine::history::EXPIRY_INTERVAL;
 use crate::engine::index_file::{self, IndexFileError, remove_if_there};
 use crate::engine::lane::Prepared;
 use crate::engine::preparation::FrameSizes;
-use crate::engine::removal::{Dropped, Frames, Removal};
+use crate::engine::removal::{Dropped, Frames, Obsolete, Removal};
 use crate::engine::space::Stretch;
 use crate::engine::superblock;
 use crate::format::checkpoint::Ending;
@@ -215,14 +215,14 @@ impl<F: Fs> Maintenance<F> {
 
     /// Waits for a job. Meanwhile it trims the history and measures the free space.
     fn next_job(&mut self, jobs: &mpsc::Receiver<Job<F::File>>) -> Option<Job<F::File>> {
-        let (Removal { history, headroom, .. }, reserve_bytes) =
-            (&mut self.removal, self.settings.reserve_bytes);
+        let reserve_bytes = self.settings.reserve_bytes;
         loop {
-            if !history.is_empty() {
-                history.expire(&self.fs);
-                history.make_space(&self.fs, reserve_bytes.max(headroom.wanted_bytes(reserve_bytes)));
+            let wanted_bytes = reserve_bytes.max(self.removal.headroom.wanted_bytes(reserve_bytes));
+            if !self.removal.history.is_empty() {
+                self.removal.history.expire(&self.fs);
             }
-            headroom.set_free_bytes(self.fs.free_bytes(self.layout.root()).unwrap_or(u64::MAX));
+            self.make_space(wanted_bytes);
+            self.removal.headroom.set_free_bytes(self.fs.free_bytes(self.layout.root()).unwrap_or(u64::MAX));
             match jobs.recv_timeout(EXPIRY_INTERVAL) {
                 Err(mpsc::RecvTimeoutError::Timeout) => {}
                 job => return job.ok(),
@@ -230,8 +230,17 @@ impl<F: Fs> Maintenance<F> {
         }
     }
 
+    /// Deletes history, and then pinned files, until this many bytes are free.
+    fn make_space(&mut self, bytes: u64) {
+        self.removal.history.make_space(&self.fs, bytes);
+        self.remove_held(bytes);
+        // With a recovery window, the released files have only moved to the history.
+        self.removal.history.make_space(&self.fs, bytes);
+    }
+
     /// Does one job.
     pub fn work(&mut self, job: Job<F::File>) -> Outcome<F::File> {
+        self.remove_released();
         match job {
             Job::Prepare { kind, number, after, keep_free, relief } => {
                 match self.prepare(kind, number, after, keep_free) {
@@ -329,7 +338,10 @@ impl<F: Fs> Maintenance<F> {
         if self.recycle(&header, blank)? {
             return Prepared::open(&self.fs, &self.layout, &header, None);
         }
-        self.removal.history.make_space(&self.fs, header.file_bytes + keep_free);
+        self.make_space(header.file_bytes + keep_free);
+        if self.recycle(&header, blank)? {
+            return Prepared::open(&self.fs, &self.layout, &header, None);
+        }
         let free_bytes = self.fs.free_bytes(self.layout.root())?;
         if free_bytes < header.file_bytes + keep_free {
             return Err(io::Error::new(
@@ -381,12 +393,12 @@ impl<F: Fs> Maintenance<F> {
         // Two checkpoints are kept, and the cursor files from the older one on.
         while self.checkpoints.len() > 2 {
             let (old, _) = self.checkpoints.remove(0);
-            self.removal.history.discard(&self.fs, &self.layout.checkpoint(old))?;
+            self.retire(Obsolete::Checkpoint(old))?;
         }
-        if let [(_, first_needed), _] = self.checkpoints.as_slice() {
+        if let [(_, first_needed), _] = *self.checkpoints.as_slice() {
             let (numbers, _) = self.layout.numbers(&self.fs, FileKind::Cursor)?;
-            for number in numbers.into_iter().filter(|number| number < first_needed) {
-                self.removal.history.discard(&self.fs, &self.layout.path(FileKind::Cursor, number))?;
+            for number in numbers.into_iter().filter(|number| *number < first_needed) {
+                self.retire(Obsolete::CursorFile(number))?;
             }
             self.fs.sync_dir(&self.layout.dir(FileKind::Cursor))?;
         }

@@ -11,6 +11,7 @@
 
 pub mod checkpoint;
 pub mod commit;
+pub mod export;
 mod headroom;
 pub mod history;
 pub mod index_file;
@@ -19,6 +20,7 @@ pub mod lookup;
 pub mod machine;
 pub mod maintenance;
 mod options;
+mod pins;
 mod preparation;
 pub mod readers;
 pub mod recovery;

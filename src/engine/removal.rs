@@ -6,6 +6,7 @@
 //! - A file is written over only when nobody else holds it: no reader, open or not, and no other name of it.
 //! - A file whose reader somebody holds is open for them before its name goes.
 //! - Two dead files are kept to be written over at most; the rest is unlinked.
+//! - A pinned checkpoint delays all files that became obsolete after it, which keeps the order that `history` requires.
 
 use std::io;
 use std::path::PathBuf;
@@ -28,6 +29,7 @@ use crate::types::{FileNumber, Offset, Seq};
 
 use super::headroom::Headroom;
 use super::index_file::IndexFileError;
+use super::pins::{FileId, Pins};
 
 /// Dead files that are kept to be written over.
 const RECYCLABLE_MAX: usize = 2;
@@ -50,6 +52,25 @@ pub struct Dropped<File> {
     pub reader: Arc<Reader<File>>,
 }
 
+/// A file that no kept checkpoint needs.
+#[derive(Debug)]
+pub(super) enum Obsolete<File> {
+    Checkpoint(Seq),
+    CursorFile(FileNumber),
+    Segment(Dropped<File>),
+}
+
+impl<File> Obsolete<File> {
+    fn id(&self) -> FileId {
+        let (kind, number, dropped) = match self {
+            Obsolete::Checkpoint(seq) => (FileKind::Checkpoint, FileNumber(seq.0), None),
+            Obsolete::CursorFile(number) => (FileKind::Cursor, *number, None),
+            Obsolete::Segment(dropped) => (FileKind::Segment, dropped.segment, Some(dropped.seq)),
+        };
+        FileId { kind, number, dropped }
+    }
+}
+
 /// Frames of a segment: where each one's body begins, and the body.
 pub type Frames = Vec<(u64, bytes::Bytes)>;
 
@@ -64,18 +85,27 @@ pub struct Removal<File> {
     pub(super) history: History,
     pub(super) frame_sizes: FrameSizes,
     pub(super) headroom: Arc<Headroom>,
+    pins: Pins,
+    /// Obsolete files that wait for a pin, with their sizes.
+    held: Vec<(Obsolete<File>, u64)>,
 }
 
 impl<File> Default for Removal<File> {
     fn default() -> Removal<File> {
-        Removal::with_history(History::default())
+        Removal::new(History::default(), Pins::default())
     }
 }
 
 impl<File> Removal<File> {
-    pub(crate) fn with_history(history: History) -> Removal<File> {
+    fn holds_checkpoint(&self) -> bool {
+        self.held.iter().any(|(file, _)| matches!(file, Obsolete::Checkpoint(_)))
+    }
+
+    pub(crate) fn new(history: History, pins: Pins) -> Removal<File> {
         Removal {
             history,
+            pins,
+            held: Vec::new(),
             dropped: Vec::new(),
             recyclable: Vec::new(),
             owes: false,
@@ -94,16 +124,78 @@ impl<F: Fs> Maintenance<F> {
             std::mem::take(&mut self.removal.dropped).into_iter().partition(|dropped| dropped.seq <= *older);
         self.removal.dropped = wait;
         for dropped in gone {
-            let segment = dropped.segment;
-            self.filters.remove(segment);
-            match self.remove(&dropped) {
-                Ok(recycled) => tracing::debug!(%segment, recycled, "a segment is gone"),
-                Err(error) => {
-                    tracing::error!("cannot remove segment {segment}, it is tried again: {error}");
-                    self.removal.dropped.push(dropped);
-                }
+            self.filters.remove(dropped.segment);
+            // A segment that cannot be removed returns to the list.
+            let _ = self.retire(Obsolete::Segment(dropped));
+        }
+    }
+
+    /// The pins that delay the removal of files.
+    #[must_use]
+    pub fn pins(&self) -> Pins {
+        self.removal.pins.clone()
+    }
+
+    /// Removes an obsolete file now, or when no pin holds it.
+    pub(super) fn retire(&mut self, file: Obsolete<F::File>) -> io::Result<()> {
+        let (pins, id) = (self.pins(), file.id());
+        let locked = pins.lock();
+        if self.removal.held.iter().any(|(held, _)| held.id() == id) {
+            return Ok(());
+        }
+        if !self.removal.holds_checkpoint() && !locked.holds(id) {
+            return self.discard(file);
+        }
+        let opened = self.fs.open(&self.layout.path(id.kind, id.number), OpenMode::Read);
+        let bytes = opened.and_then(|file| file.bytes()).unwrap_or(0);
+        pins.set_held_bytes(pins.held_bytes() + bytes);
+        self.removal.held.push((file, bytes));
+        Ok(())
+    }
+
+    /// Removes the obsolete files whose pins are gone. This happens before every job, and once a second in [`Maintenance::run`].
+    pub fn remove_released(&mut self) {
+        self.remove_held(0);
+    }
+
+    /// Like `remove_released`, but revokes pins while fewer than `wanted_bytes` are free.
+    pub(super) fn remove_held(&mut self, wanted_bytes: u64) {
+        if self.removal.held.is_empty() {
+            return;
+        }
+        let (pins, mut free_bytes, mut is_blocked) = (self.pins(), None, false);
+        for (file, bytes) in std::mem::take(&mut self.removal.held) {
+            let measure = || self.fs.free_bytes(self.layout.root()).unwrap_or(u64::MAX);
+            let is_short = wanted_bytes > 0 && *free_bytes.get_or_insert_with(measure) < wanted_bytes;
+            let (id, locked) = (file.id(), pins.lock());
+            locked.revoke(id, if is_short { u64::MAX } else { pins.held_bytes() });
+            if is_blocked || locked.holds(id) {
+                is_blocked |= id.kind == FileKind::Checkpoint;
+                self.removal.held.push((file, bytes));
+                continue;
+            }
+            pins.set_held_bytes(pins.held_bytes().saturating_sub(bytes));
+            if let Err(error) = self.discard(file).and_then(|()| self.fs.sync_dir(&self.layout.dir(id.kind)))
+            {
+                tracing::error!("cannot remove an obsolete file: {error}");
+            }
+            free_bytes = None;
+        }
+    }
+
+    fn discard(&mut self, file: Obsolete<F::File>) -> io::Result<()> {
+        let FileId { kind, number, .. } = file.id();
+        let Obsolete::Segment(dropped) = file else {
+            return self.removal.history.discard(&self.fs, &self.layout.path(kind, number));
+        };
+        match self.remove(&dropped) {
+            Ok(recycled) => tracing::debug!(segment = %number, recycled, "a segment is gone"),
+            Err(error) => {
+                tracing::error!("cannot remove segment {number}, it is tried again: {error}");
+                self.removal.dropped.push(dropped);
             }
         }
+        Ok(())
     }
 
     /// Removes a segment and its index; whether its file was kept to be written over.

@@ -241,7 +241,7 @@ pub fn assemble_with<F: Fs, R: Ring<File = F::File>>(
         superblock: recovered.superblock,
         checkpoints: recovered.checkpoints,
         writing: None,
-        removal: Removal::with_history(history),
+        removal: Removal::new(history, status.pins().clone()),
         filters: crate::index::tiers::Builder::default(),
     };
     let channels =
@@ -262,6 +262,7 @@ pub fn assemble_with<F: Fs, R: Ring<File = F::File>>(
     core.shared.encryption = Arc::clone(&status.encryption);
     core.with(|cx, _| cx.open_encryption());
     status.set_epoch(epoch.0);
+    status.set_positions(core.journal.watermark().0, core.journal.staged().0);
     status.recovered();
     let mut storage = Storage::new(core, requests, answers, status);
     storage.timeline.window_seconds = options.engine.recovery_window_seconds;

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use super::task_queue::TaskQueue;
 use crate::encryption::Encryption;
+use crate::engine::export::Pins;
 use crate::format::attribute::ephemeral::Declaration;
 use crate::meters::Meters;
 
@@ -52,6 +53,7 @@ pub struct Status {
     cause: Mutex<Option<String>>,
     backend: Mutex<&'static str>,
     meters: Arc<Meters>,
+    pins: Pins,
     pub(crate) encryption: Arc<Encryption>,
     /// The ephemeral queues that were declared when the process started.
     pub(crate) recovered_ephemeral: OnceLock<Vec<Declaration>>,
@@ -151,6 +153,12 @@ impl Status {
     #[must_use]
     pub fn meters(&self) -> &Arc<Meters> {
         &self.meters
+    }
+
+    /// The pins that delay the removal of obsolete log files.
+    #[must_use]
+    pub fn pins(&self) -> &Pins {
+        &self.pins
     }
 
     /// Sets the name of the io back end in use.

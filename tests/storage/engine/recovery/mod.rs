@@ -42,6 +42,8 @@ mod dropped;
 
 mod old_formats;
 
+mod images;
+
 mod indexes;
 
 mod tails;

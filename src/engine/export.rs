@@ -1,0 +1,418 @@
+//! A consistent image of a running data directory, taken without the storage thread, and its import elsewhere.
+//!
+//! An image is one checkpoint, the cursor files from that checkpoint on, and the segments and index files that they need.
+//! Files end after the last frame of the image's seq, and the rest of each file is zeros. Recovery of an imported image
+//! ends at exactly that seq, and treats anything less as corruption.
+
+use std::io;
+use std::ops::RangeInclusive;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+
+use super::index_file::remove_if_there;
+pub use super::pins::{Pin, Pins};
+use super::superblock;
+use crate::cursor::read_body;
+use crate::format::DecodeError;
+use crate::format::checkpoint::{CheckpointInfo, Decoder};
+use crate::format::delta::Delta;
+use crate::format::file_header::FileKind;
+use crate::format::frame::{FrameKind, frame_bytes};
+use crate::format::superblock::Superblock;
+use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, ReadAt};
+use crate::log::files::Layout;
+use crate::log::walk::{Found, OpenError, Walk};
+use crate::types::{FileNumber, LogId, LogTime, Seq};
+
+const BLOCK: u64 = BLOCK_BYTES as u64;
+
+/// Bytes of zeros written at a time.
+const FILL_BYTES: u64 = 1 << 20;
+
+/// Maximum size of an imported file.
+const FILE_BYTES_MAX: u64 = 1 << 40;
+
+/// A file of an image.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ImageFile {
+    /// The path relative to the data directory, such as `segments/0000000000000042.seg`.
+    pub name: String,
+    /// The number of bytes to copy, a multiple of the block size.
+    pub bytes: u64,
+    /// The full size. Everything after `bytes` is zeros.
+    pub file_bytes: u64,
+}
+
+impl ImageFile {
+    /// Describes a file that was received. [`Import::begin`] validates it.
+    #[must_use]
+    pub fn new(name: String, bytes: u64, file_bytes: u64) -> ImageFile {
+        ImageFile { name, bytes, file_bytes }
+    }
+
+    /// The kind and number in the name; an index file counts as its segment. `None` if no log file has such a name.
+    #[must_use]
+    pub fn identity(&self) -> Option<(FileKind, FileNumber)> {
+        let (directory, name) = self.name.split_once('/')?;
+        let (digits, extension) = name.split_once('.')?;
+        let kind = match (directory, extension) {
+            ("segments", "seg" | "idx") => FileKind::Segment,
+            ("cursors", "wal") => FileKind::Cursor,
+            ("checkpoints", "ckpt") => FileKind::Checkpoint,
+            _ => return None,
+        };
+        let is_number = digits.len() == 16 && digits.bytes().all(|byte| byte.is_ascii_digit());
+        Some((kind, FileNumber(digits.parse().ok().filter(|_| is_number)?)))
+    }
+}
+
+/// An image whose files are pinned.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Export {
+    /// Keeps the files in place.
+    pub pin: Pin,
+    /// The last commit in the image.
+    pub seq: Seq,
+    /// The log time of that commit.
+    pub log_time: LogTime,
+    /// One encoded superblock slot, for [`Import::finish`].
+    pub superblock: Vec<u8>,
+    /// The checkpoint, the cursor files, and the segments with their index files, each kind in ascending order.
+    pub files: Vec<ImageFile>,
+    /// The segment that holds the last messages of the image. Earlier segments receive no more messages.
+    pub last_segment: FileNumber,
+    layout: Layout,
+}
+
+impl Export {
+    /// Takes an image that ends at the current `watermark`. It reads the checkpoint and the cursor files after it.
+    ///
+    /// # Errors
+    /// A file cannot be read or is corrupt.
+    pub fn take<F: Fs>(
+        fs: &F,
+        layout: &Layout,
+        pins: &Pins,
+        watermark: impl Fn() -> Seq,
+    ) -> io::Result<Export> {
+        let pin = pins.pin();
+        let (block, _) = superblock::read(fs, layout)
+            .map_err(io::Error::other)?
+            .ok_or_else(|| invalid(&layout.superblock(), "the file is missing"))?;
+        // A segment with an index no longer changes, and its seal cannot vouch for more than a watermark read afterwards.
+        let finished = layout.indexes(fs)?;
+        let mut source = Source { fs, layout, log: block.log, seq: watermark(), files: Vec::new() };
+        let start = source.add_checkpoint(&block)?;
+        let end = source.add_cursor_files(&start.info)?;
+        source.add_segments(&start, &end, &finished)?;
+        let (seq, checkpoint) = (source.seq, start.info.seq);
+        let block = Superblock { checkpoint, previous_checkpoint: Seq(0), clean_seq: seq, ..block };
+        let export = Export {
+            pin,
+            seq,
+            log_time: end.log_time,
+            superblock: block.encode().to_vec(),
+            files: source.files,
+            last_segment: end.segment,
+            layout: layout.clone(),
+        };
+        export.check_pin()?;
+        Ok(export)
+    }
+
+    /// Reads up to `bytes` bytes of a listed file. The result is shorter only at the end of the bytes to copy.
+    ///
+    /// # Errors
+    /// The file is not listed or cannot be read, or the pin was revoked.
+    pub fn read<F: Fs>(&self, fs: &F, index: usize, position: u64, bytes: usize) -> io::Result<Bytes> {
+        let file = self.files.get(index).ok_or_else(|| rejected(format!("the image has no file {index}")))?;
+        let left = usize::try_from(file.bytes.saturating_sub(position)).unwrap_or(usize::MAX);
+        let read = match left.min(bytes) {
+            0 => Ok(Bytes::new()),
+            bytes => fs
+                .open(&self.layout.root().join(&file.name), OpenMode::Read)
+                .and_then(|file| file.read_at(position, bytes)),
+        };
+        self.check_pin()?;
+        read
+    }
+
+    fn check_pin(&self) -> io::Result<()> {
+        match self.pin.is_revoked() {
+            true => Err(io::Error::other("the files of the snapshot were removed to free disk space")),
+            false => Ok(()),
+        }
+    }
+}
+
+/// Where the replay of an image starts.
+struct Start {
+    info: CheckpointInfo,
+    dropped: Vec<RangeInclusive<FileNumber>>,
+}
+
+/// Where the messages of an image end.
+struct End {
+    segment: FileNumber,
+    position: u64,
+    log_time: LogTime,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum CheckpointError {
+    #[error("{0}")]
+    Io(#[from] io::Error),
+    #[error("{0}")]
+    Decode(#[from] DecodeError),
+}
+
+struct Source<'a, F> {
+    fs: &'a F,
+    layout: &'a Layout,
+    log: LogId,
+    seq: Seq,
+    files: Vec<ImageFile>,
+}
+
+impl<F: Fs> Source<'_, F> {
+    fn add(&mut self, path: &Path, bytes: u64, file_bytes: u64) {
+        let name = path.strip_prefix(self.layout.root()).unwrap_or(path).display().to_string();
+        self.files.push(ImageFile { name, bytes, file_bytes });
+    }
+
+    fn add_checkpoint(&mut self, block: &Superblock) -> io::Result<Start> {
+        if block.checkpoint == Seq(0) {
+            let info = CheckpointInfo {
+                seq: Seq(0),
+                until: Seq(0),
+                log_time: LogTime(0),
+                last_stamp: crate::types::WallTime(0),
+                cursor_file: 1,
+                records: 0,
+                segment: FileNumber(1),
+                segment_position: BLOCK,
+            };
+            return Ok(Start { info, dropped: Vec::new() });
+        }
+        // As in recovery, the older checkpoint replaces a corrupt newer one.
+        let (start, bytes) = self.read_checkpoint(block.checkpoint).or_else(|error| {
+            let older = self.read_checkpoint(block.previous_checkpoint);
+            older.map_err(|_| invalid(&self.layout.checkpoint(block.checkpoint), error))
+        })?;
+        // The superblock names a checkpoint only when `until` is durable, which can be just before that is published.
+        self.seq = self.seq.max(start.info.until);
+        self.add(&self.layout.checkpoint(start.info.seq), bytes, bytes);
+        Ok(start)
+    }
+
+    fn read_checkpoint(&self, seq: Seq) -> Result<(Start, u64), CheckpointError> {
+        let file = self.fs.open(&self.layout.checkpoint(seq), OpenMode::Read)?;
+        let read = |position, bytes| file.read_at(position, bytes).map_err(CheckpointError::from);
+        let mut decoder = Decoder::new(read, file.bytes()?, self.log, seq)?;
+        let mut dropped = Vec::new();
+        decoder.for_each(|delta| {
+            if let Delta::SegmentsDropped { first, last } = delta {
+                dropped.push(*first..=*last);
+            }
+            Ok(())
+        })?;
+        Ok((Start { info: *decoder.info(), dropped }, decoder.header().file_bytes))
+    }
+
+    fn add_cursor_files(&mut self, info: &CheckpointInfo) -> io::Result<End> {
+        let mut end = End { segment: info.segment, position: info.segment_position, log_time: info.log_time };
+        let (mut number, mut last) = (FileNumber(info.cursor_file), info.seq);
+        loop {
+            let path = self.layout.path(FileKind::Cursor, number);
+            let mut walk = match open_walk(self.fs, self.layout, self.log, FileKind::Cursor, number) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound && number.0 > info.cursor_file => break,
+                walk => walk?,
+            };
+            let mut bytes = BLOCK;
+            while let Some(found) = self.next_frame(&mut walk)? {
+                bytes = walk.resume().position;
+                if found.header.kind != FrameKind::Commit || found.header.seq != last.next() {
+                    continue;
+                }
+                (last, end.log_time) = (found.header.seq, found.header.log_time);
+                if let (Some(messages), _) = read_body(&found.body).map_err(|error| invalid(&path, error))? {
+                    end.segment = messages.segment;
+                    end.position = messages.position + frame_bytes(messages.body_bytes as usize);
+                }
+            }
+            self.add(&path, bytes, walk.header().file_bytes);
+            number = number.next();
+        }
+        if last < self.seq {
+            let problem = format!("commit {} is durable but cannot be read; run combctl verify", last.next());
+            return Err(invalid(&self.layout.dir(FileKind::Cursor), problem));
+        }
+        Ok(end)
+    }
+
+    fn add_segments(&mut self, start: &Start, end: &End, finished: &[FileNumber]) -> io::Result<()> {
+        for number in self.layout.numbers(self.fs, FileKind::Segment)?.0 {
+            let is_covered = number < start.info.segment;
+            if is_covered && start.dropped.iter().any(|range| range.contains(&number)) {
+                continue;
+            }
+            let mut walk = open_walk(self.fs, self.layout, self.log, FileKind::Segment, number)?;
+            let file_bytes = walk.header().file_bytes;
+            let mut bytes = BLOCK;
+            if number == end.segment {
+                // Recovery would take a seal after the last messages for a torn write.
+                bytes = end.position;
+            } else if number < end.segment && finished.binary_search(&number).is_ok() {
+                bytes = file_bytes;
+            } else if number < end.segment {
+                while self.next_frame(&mut walk)?.is_some() {
+                    bytes = walk.resume().position;
+                }
+            }
+            self.add(&self.layout.path(FileKind::Segment, number), bytes, file_bytes);
+            let index = self.layout.index(number);
+            match is_covered.then(|| self.fs.open(&index, OpenMode::Read)?.bytes()) {
+                Some(Ok(bytes)) if bytes > 0 && bytes.is_multiple_of(BLOCK) => self.add(&index, bytes, bytes),
+                Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                // Recovery builds the index.
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn next_frame(&self, walk: &mut Walk<F::File>) -> io::Result<Option<Found>> {
+        Ok(walk.next_frame()?.filter(|found| found.header.seq.max(found.header.watermark) <= self.seq))
+    }
+}
+
+/// Opens a segment or cursor file for reading. Every error names the file.
+pub(crate) fn open_walk<F: Fs>(
+    fs: &F,
+    layout: &Layout,
+    log: LogId,
+    kind: FileKind,
+    number: FileNumber,
+) -> io::Result<Walk<F::File>> {
+    let path = layout.path(kind, number);
+    Walk::open(fs.open(&path, OpenMode::Read)?, log, kind, number).map_err(|error| match error {
+        OpenError::Io(error) => error,
+        error => invalid(&path, error),
+    })
+}
+
+pub(crate) fn invalid(path: &Path, problem: impl std::fmt::Display) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("{}: {problem}", path.display()))
+}
+
+fn rejected(problem: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidInput, problem)
+}
+
+/// Writes an image to a directory, file by file in the listed order. The superblock is written last, so an interrupted
+/// import is not a data directory.
+#[derive(Debug)]
+pub struct Import<F: Fs> {
+    fs: F,
+    layout: Layout,
+    files: Vec<ImageFile>,
+    index: usize,
+    position: u64,
+    /// The current file, and whether the file system has already made it read as zeros.
+    open: Option<(F::File, bool)>,
+}
+
+impl<F: Fs> Import<F> {
+    /// Validates the list, creates the directory and deletes the files of an interrupted import in it.
+    ///
+    /// # Errors
+    /// A name or size is invalid, the directory has a superblock, or it cannot be written.
+    pub fn begin(fs: &F, layout: &Layout, files: Vec<ImageFile>) -> io::Result<Import<F>> {
+        let mut names = std::collections::HashSet::new();
+        for file in &files {
+            let ImageFile { name, bytes, file_bytes } = file;
+            if file.identity().is_none() || !names.insert(name) {
+                return Err(rejected(format!("{name:?} is not the name of a log file, or is listed twice")));
+            }
+            let is_aligned = bytes.is_multiple_of(BLOCK) && file_bytes.is_multiple_of(BLOCK);
+            if !is_aligned || !(BLOCK..=*file_bytes).contains(bytes) || *file_bytes > FILE_BYTES_MAX {
+                return Err(rejected(format!("{name} has an invalid size: {bytes} of {file_bytes} bytes")));
+            }
+        }
+        layout.create(fs)?;
+        if fs.list(layout.root())?.iter().any(|entry| layout.root().join(&entry.name) == layout.superblock())
+        {
+            let problem = format!("{} is already a data directory", layout.root().display());
+            return Err(io::Error::new(io::ErrorKind::AlreadyExists, problem));
+        }
+        for directory in directories(layout) {
+            for entry in fs.list(&directory)?.iter().filter(|entry| !entry.directory) {
+                remove_if_there(fs, &directory.join(&entry.name))?;
+            }
+        }
+        Ok(Import { fs: fs.clone(), layout: layout.clone(), files, index: 0, position: 0, open: None })
+    }
+
+    /// The file index and position of the next chunk, or `None` when all files are written.
+    #[must_use]
+    pub fn wanted(&self) -> Option<(usize, u64)> {
+        (self.index < self.files.len()).then_some((self.index, self.position))
+    }
+
+    /// Writes the chunk that [`Import::wanted`] names. A file is synced with its last chunk.
+    ///
+    /// # Errors
+    /// `InvalidInput` if it is another chunk, is not whole blocks or is too long; nothing changes then. After any other
+    /// error, begin again.
+    pub fn write(&mut self, index: usize, position: u64, chunk: &[u8]) -> io::Result<()> {
+        let end = position.saturating_add(chunk.len() as u64);
+        let is_next = self.wanted() == Some((index, position)) && end.is_multiple_of(BLOCK);
+        let Some(listed) = self.files.get(index).filter(|file| is_next && end <= file.bytes) else {
+            return Err(rejected(format!("unexpected chunk: bytes {position} to {end} of file {index}")));
+        };
+        let (file, is_zeroed) = match self.open.take() {
+            Some(open) => open,
+            None => {
+                let file = self.fs.open(&self.layout.root().join(&listed.name), OpenMode::Create)?;
+                let is_zeroed = file.allocate_zeroed(listed.file_bytes)?;
+                (file, is_zeroed)
+            }
+        };
+        file.write_at(position, &AlignedBuf::from(chunk))?;
+        if end < listed.bytes {
+            (self.open, self.position) = (Some((file, is_zeroed)), end);
+            return Ok(());
+        }
+        let mut filled = if is_zeroed { listed.file_bytes } else { end };
+        while filled < listed.file_bytes {
+            let zeros = AlignedBuf::zeroed(FILL_BYTES.min(listed.file_bytes - filled) as usize);
+            file.write_at(filled, &zeros)?;
+            filled += zeros.len() as u64;
+        }
+        file.sync_data()?;
+        (self.index, self.position) = (index + 1, 0);
+        Ok(())
+    }
+
+    /// Makes the files durable and writes the superblock. The contents are verified by the next recovery.
+    ///
+    /// # Errors
+    /// A file is incomplete, the superblock is invalid, or the directory cannot be written.
+    pub fn finish(self, superblock: &[u8]) -> io::Result<()> {
+        if let Some(file) = self.files.get(self.index) {
+            return Err(rejected(format!("{} is incomplete", file.name)));
+        }
+        let block = Superblock::decode(superblock).map_err(|error| rejected(error.to_string()))?;
+        for directory in directories(&self.layout) {
+            self.fs.sync_dir(&directory)?;
+        }
+        superblock::create(&self.fs, &self.layout, &block)
+    }
+}
+
+fn directories(layout: &Layout) -> [PathBuf; 3] {
+    [FileKind::Segment, FileKind::Cursor, FileKind::Checkpoint].map(|kind| layout.dir(kind))
+}

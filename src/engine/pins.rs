@@ -1,0 +1,156 @@
+//! Pins keep obsolete log files in place while another thread reads them.
+//!
+//! Invariants:
+//! - When [`Pins::pin`] returns, no removal is in progress, and none starts for a file that the pin holds.
+//! - Pins never keep the log from growing. Maintenance revokes a pin that exceeds its budget, or when disk space is short.
+//! - A pin is revoked before any of its files is removed or recycled.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use crate::format::file_header::FileKind;
+use crate::types::{FileNumber, Seq};
+
+/// The pins of one data directory. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub struct Pins(Arc<Shared>);
+
+#[derive(Debug, Default)]
+struct Shared {
+    /// Maintenance holds this lock while it removes a file.
+    pins: Mutex<Vec<Weak<State>>>,
+    held_bytes: AtomicU64,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    segments: Numbers,
+    cursor_files: Numbers,
+    checkpoints: Numbers,
+    dropped_through: AtomicU64,
+    budget_bytes: AtomicU64,
+    is_revoked: AtomicBool,
+}
+
+/// The pinned files of one kind.
+#[derive(Debug)]
+struct Numbers {
+    first: AtomicU64,
+    last: AtomicU64,
+}
+
+impl Default for Numbers {
+    fn default() -> Numbers {
+        Numbers { first: AtomicU64::new(0), last: AtomicU64::new(u64::MAX) }
+    }
+}
+
+/// An obsolete file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct FileId {
+    pub(super) kind: FileKind,
+    pub(super) number: FileNumber,
+    /// For a segment, a commit that is not before the one that dropped it.
+    pub(super) dropped: Option<Seq>,
+}
+
+impl State {
+    fn numbers(&self, kind: FileKind) -> &Numbers {
+        match kind {
+            FileKind::Segment => &self.segments,
+            FileKind::Cursor => &self.cursor_files,
+            FileKind::Checkpoint => &self.checkpoints,
+        }
+    }
+
+    fn holds(&self, file: FileId) -> bool {
+        let Numbers { first, last } = self.numbers(file.kind);
+        !self.is_revoked.load(SeqCst)
+            && (first.load(SeqCst)..=last.load(SeqCst)).contains(&file.number.0)
+            && file.dropped.is_none_or(|seq| seq.0 > self.dropped_through.load(SeqCst))
+    }
+}
+
+impl Pins {
+    /// Suspends the removal and recycling of segments, index files, cursor files and checkpoints until the guard is
+    /// dropped. Waits for a removal that is in progress, so the storage thread must not call it.
+    #[must_use]
+    pub fn pin(&self) -> Pin {
+        let state = Arc::new(State { budget_bytes: AtomicU64::new(u64::MAX), ..State::default() });
+        self.lock().0.push(Arc::downgrade(&state));
+        Pin(state)
+    }
+
+    /// The size of the obsolete files that are kept only because of pins.
+    #[must_use]
+    pub fn held_bytes(&self) -> u64 {
+        self.0.held_bytes.load(SeqCst)
+    }
+
+    pub(super) fn set_held_bytes(&self, bytes: u64) {
+        self.0.held_bytes.store(bytes, SeqCst);
+    }
+
+    pub(super) fn lock(&self) -> Locked<'_> {
+        let mut pins = self.0.pins.lock().unwrap_or_else(PoisonError::into_inner);
+        pins.retain(|pin| pin.strong_count() > 0);
+        Locked(pins)
+    }
+}
+
+/// The pins, during a removal.
+pub(super) struct Locked<'a>(MutexGuard<'a, Vec<Weak<State>>>);
+
+impl Locked<'_> {
+    fn holders(&self, file: FileId) -> impl Iterator<Item = Arc<State>> {
+        self.0.iter().filter_map(Weak::upgrade).filter(move |pin| pin.holds(file))
+    }
+
+    pub(super) fn holds(&self, file: FileId) -> bool {
+        self.holders(file).next().is_some()
+    }
+
+    /// Revokes the pins on a file whose budget is at most `bytes`.
+    pub(super) fn revoke(&self, file: FileId, bytes: u64) {
+        for pin in self.holders(file).filter(|pin| pin.budget_bytes.load(SeqCst) <= bytes) {
+            pin.is_revoked.store(true, SeqCst);
+        }
+    }
+}
+
+/// Holds files until it is dropped. None of its methods blocks, and neither does dropping it.
+#[derive(Debug)]
+pub struct Pin(Arc<State>);
+
+impl Pin {
+    /// Releases the files of a kind with numbers below `first`. An index file is released with its segment.
+    pub fn release_before(&self, kind: FileKind, first: FileNumber) {
+        self.0.numbers(kind).first.fetch_max(first.0, SeqCst);
+    }
+
+    /// Releases the files of a kind with numbers above `last`.
+    pub fn release_after(&self, kind: FileKind, last: FileNumber) {
+        self.0.numbers(kind).last.fetch_min(last.0, SeqCst);
+    }
+
+    /// Releases the segments that were dropped up to this commit. They hold no messages of later commits.
+    pub fn release_dropped_through(&self, seq: Seq) {
+        self.0.dropped_through.fetch_max(seq.0, SeqCst);
+    }
+
+    /// Releases all files of a kind.
+    pub fn release(&self, kind: FileKind) {
+        self.release_before(kind, FileNumber(u64::MAX));
+    }
+
+    /// Lets maintenance revoke the pin when obsolete files of this total size wait for it.
+    pub fn set_budget(&self, bytes: u64) {
+        self.0.budget_bytes.store(bytes, SeqCst);
+    }
+
+    /// Whether the files are no longer protected. Data that was read before this returned `false` is valid.
+    #[must_use]
+    pub fn is_revoked(&self) -> bool {
+        self.0.is_revoked.load(SeqCst)
+    }
+}
