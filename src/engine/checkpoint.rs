@@ -218,7 +218,7 @@ impl<R: Ring> Engine<R> {
         let info = CheckpointInfo {
             seq,
             until: seq,
-            log_time: self.log_time(),
+            log_time: self.frame_time(),
             last_stamp: WallTime(0),
             cursor_file: self.cursors.active.number().0,
             segment: self.segments.active.number(),

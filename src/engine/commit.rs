@@ -5,6 +5,9 @@
 //! watermark. Positions in the segment are assigned while a group is open, so a group that has messages stays in the
 //! segment it began in.
 
+mod outcomes;
+mod replicate;
+
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
@@ -22,13 +25,13 @@ use crate::engine::lookup::{Answer, Lookups};
 use crate::engine::maintenance::{Job, Outcome};
 use crate::engine::preparation::FrameSizes;
 use crate::engine::readers::Readers;
+use crate::engine::replicated::Replication;
 use crate::engine::space::{Relief, SegmentNews};
 use crate::format::file_header::FileKind;
 use crate::format::frame::{FRAME_HEADER_BYTES, FrameKind, MessageRef, frame_bytes};
 use crate::index::Lookup;
-use crate::index::rows::SegmentRows;
 use crate::index::tiers::Tiers;
-use crate::io::{AlignedBuf, Clock, Completion, Ring, Waker};
+use crate::io::{AlignedBuf, Clock, Completion, Ring, Waker, shared_bytes};
 use crate::log::appender::{Frame, Stamp, empty_body};
 use crate::log::cache::TailCache;
 use crate::meters::Meters;
@@ -67,11 +70,13 @@ pub(super) struct Group {
     pub(super) runs: u32,
     pub(super) deltas: Vec<u8>,
     pub(super) records: u32,
+    /// In a cluster: it is committed even if nothing is staged.
+    is_forced: bool,
 }
 
 impl Group {
     pub(super) fn is_empty(&self) -> bool {
-        self.runs == 0 && self.records == 0
+        self.runs == 0 && self.records == 0 && !self.is_forced
     }
 
     pub(super) fn message_bytes(&self) -> u64 {
@@ -193,6 +198,8 @@ pub struct Engine<R: Ring> {
     pub(crate) frame_sizes: FrameSizes,
     /// Bytes of runs that did not fit the active segment; the next `submit` rolls for them.
     pub(super) wanted: std::cell::Cell<u64>,
+    /// `None` on a single node.
+    replication: Option<Box<Replication<R::File>>>,
 }
 
 impl<R: Ring> Engine<R> {
@@ -254,6 +261,7 @@ impl<R: Ring> Engine<R> {
             meters: Arc::default(),
             frame_sizes: FrameSizes::default(),
             wanted: std::cell::Cell::new(0),
+            replication: None,
         }
     }
 
@@ -325,11 +333,19 @@ impl<R: Ring> Engine<R> {
     }
 
     fn stamp(&self) -> Stamp {
-        Stamp { log: self.log, epoch: self.epoch, watermark: self.watermark, log_time: self.log_time() }
+        Stamp { log: self.log, epoch: self.epoch, watermark: self.watermark, log_time: self.frame_time() }
     }
 
     fn write(&mut self, file: &Arc<R::File>, frame: &Frame, ticket: u64) {
         self.ring.write_sync(file, frame.position, Arc::clone(&frame.data), ticket << 1 | WRITE);
+    }
+
+    /// A leader's group reaches its own files only after the cluster has committed it.
+    fn write_group(&mut self, file: Arc<R::File>, frame: Frame, ticket: u64) {
+        match self.replication.as_mut().filter(|replication| replication.leads()) {
+            Some(replication) => replication.hold(self.submitted, file, frame, ticket),
+            None => self.write(&file, &frame, ticket),
+        }
     }
 
     fn begin_flight(&mut self, seq: Seq, unfinished: u32) -> u64 {
@@ -414,7 +430,9 @@ impl<R: Ring> Engine<R> {
         let written = self.checkpointing.bytes();
         let seq = self.submitted.next();
         self.submitted = seq;
+        self.advance_frame_time();
         let stamp = self.stamp();
+        let mut proposal = self.begin_proposal(&group);
         // One slot per flight keeps two syncs in flight off one open file description.
         let slot = usize::try_from(seq.0 % u64::from(self.settings.pipeline_depth.max(1))).unwrap_or(0);
         let files = 1 + u32::from(group.runs > 0);
@@ -425,25 +443,27 @@ impl<R: Ring> Engine<R> {
             self.frame_sizes.note(frame.data.len() as u64);
             let segment = self.segments.active.number();
             let used = FRAME_HEADER_BYTES + frame.body_bytes as usize;
-            self.tail.insert_prefix((segment, frame.position), &frame.data, used, self.active_at_us);
-            let file = Arc::clone(self.segments.active.slot(slot));
-            self.write(&file, &frame, ticket);
+            if !self.follows() {
+                self.tail.insert_prefix((segment, frame.position), &frame.data, used, self.active_at_us);
+            }
+            if let Some(proposal) = &mut proposal {
+                proposal.messages = shared_bytes(&frame.data).slice(FRAME_HEADER_BYTES..used);
+            }
             if let Some(flight) = self.flights.back_mut() {
                 flight.messages = Some((segment, frame.position, Arc::clone(&frame.data)));
             }
-            MessageRef {
-                segment,
-                position: frame.position,
-                body_bytes: frame.body_bytes,
-                body_hash: frame.body_hash,
-            }
+            let Frame { position, body_bytes, body_hash, .. } = frame;
+            self.write_group(Arc::clone(self.segments.active.slot(slot)), frame, ticket);
+            MessageRef { segment, position, body_bytes, body_hash }
         });
         let mut data = empty_body();
         cursor::write_body(&mut data, messages.as_ref(), &group.deltas);
         let frame = self.cursors.active.frame(FrameKind::Commit, seq, group.records, stamp, data);
         self.checkpointing.cursor_bytes += frame.data.len() as u64;
-        let file = Arc::clone(self.cursors.active.slot(slot));
-        self.write(&file, &frame, ticket);
+        self.write_group(Arc::clone(self.cursors.active.slot(slot)), frame, ticket);
+        if let Some((replication, proposal)) = self.replication.as_mut().zip(proposal) {
+            replication.propose(proposal);
+        }
         self.group_at_us = self.active_at_us;
         if let Some(flight) = self.flights.back_mut() {
             flight.began_us = Some(self.active_at_us);
@@ -458,7 +478,8 @@ impl<R: Ring> Engine<R> {
     /// Something can be seen to have ended, or begun, because time passed. It is written down as soon as a watermark would be, so
     /// that no start behind that takes it back.
     pub fn time_passed(&mut self) {
-        self.time_passed = true;
+        // In a cluster every response waits for a commit, and that carries the time.
+        self.time_passed = self.replication.is_none();
     }
 
     /// Whether nothing that was committed waits for a noop that vouches for it.
@@ -478,6 +499,7 @@ impl<R: Ring> Engine<R> {
         let rested_us = self.active_at_us.saturating_sub(self.group_at_us);
         let wait_us = match self.is_told() {
             false => self.settings.noop_idle_us,
+            true if self.replication.is_some() => return None,
             true => self.settings.noop_idle_us.max(rested_us.clamp(TIME_US.0, TIME_US.1)),
         };
         idle.then(|| self.active_at_us + wait_us)
@@ -489,9 +511,11 @@ impl<R: Ring> Engine<R> {
         let stamp = self.stamp();
         let seq = self.submitted;
         // The last block of a file is its seal's.
-        let in_segment = !self.is_vouched() && self.segments.active.room() > 0;
+        // In a cluster, frames have the same positions in a segment on every node, so it takes no noops.
+        let vouches = !self.is_vouched() && self.replication.is_none();
+        let in_segment = vouches && self.segments.active.room() > 0;
         // Nothing in a full segment may vouch for its last groups yet: the seal does, once there is a next one.
-        self.roll_asked |= !self.is_vouched() && !in_segment;
+        self.roll_asked |= vouches && !in_segment;
         let ticket = self.begin_flight(seq, 1 + u32::from(in_segment));
         if in_segment {
             let frame = self.segments.active.noop(stamp, seq);
@@ -508,6 +532,9 @@ impl<R: Ring> Engine<R> {
     fn submit_seals(&mut self) {
         let stamp = self.stamp();
         for segment in [true, false] {
+            if segment && !self.is_roll_durable() {
+                continue;
+            }
             let lane = if segment { &mut self.segments } else { &mut self.cursors };
             if let Some((number, file, frame)) = lane.seal(stamp) {
                 let ticket = self.begin_flight(self.submitted, 1);
@@ -523,6 +550,7 @@ impl<R: Ring> Engine<R> {
         if self.close_sent {
             return;
         }
+        let follows = self.follows();
         for lane in [&mut self.segments, &mut self.cursors] {
             if self.clock.boot_us() >= lane.again_at_us
                 && let Some(number) = lane.request(self.settings.prepared_files.max(1))
@@ -532,6 +560,8 @@ impl<R: Ring> Engine<R> {
                     self.relief = Relief::Asked;
                 }
                 let keep_free = match lane.kind {
+                    // A follower needs every segment that its leader could prepare.
+                    FileKind::Segment if follows => self.settings.reserve_bytes / 4,
                     FileKind::Segment if relief => self.settings.reserve_bytes / 2,
                     FileKind::Segment => self.settings.reserve_bytes + self.checkpointing.file_bytes,
                     FileKind::Cursor | FileKind::Checkpoint => 0,
@@ -590,96 +620,6 @@ impl<R: Ring> Engine<R> {
         self.take_outcomes();
     }
 
-    fn take_outcomes(&mut self) {
-        let now_us = self.clock.boot_us();
-        while let Ok(outcome) = self.outcomes.try_recv() {
-            match outcome {
-                Outcome::Prepared(kind, prepared) => match kind {
-                    FileKind::Segment => {
-                        self.segments.supply(*prepared);
-                        if self.relief == Relief::Asked {
-                            self.relief = Relief::There;
-                            self.roll_asked = true;
-                        } else {
-                            self.relief = Relief::None;
-                            self.full_free_bytes = None;
-                        }
-                    }
-                    FileKind::Cursor | FileKind::Checkpoint => {
-                        self.cursors.supply(*prepared);
-                        self.no_cursor_file_bytes = None;
-                    }
-                },
-                Outcome::NotPrepared { kind, error, free_bytes } => {
-                    let lane = match kind {
-                        FileKind::Segment => &mut self.segments,
-                        FileKind::Cursor | FileKind::Checkpoint => &mut self.cursors,
-                    };
-                    lane.refuse();
-                    lane.again_at_us = now_us + AGAIN_US;
-                    if kind == FileKind::Segment {
-                        if self.full_free_bytes.is_none() {
-                            tracing::warn!("cannot prepare a segment, pushes will be refused: {error}");
-                        }
-                        self.full_free_bytes = Some(free_bytes);
-                        if self.relief == Relief::Asked {
-                            self.relief = Relief::None;
-                        }
-                    } else {
-                        // A disk that fails in another way says so at the next write, whose outcome is unknown then.
-                        let is_full =
-                            matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
-                        if !is_full {
-                            tracing::error!("cannot prepare a cursor file: {error}");
-                        } else if self.no_cursor_file_bytes.replace(free_bytes).is_none() {
-                            tracing::error!(
-                                "cannot prepare a cursor file, pushes will be refused, and then nothing is committed: {error}"
-                            );
-                        }
-                        // It lets older ones go.
-                        self.request_checkpoint();
-                    }
-                }
-                Outcome::Indexed { segment, filters } => {
-                    self.indexed.push(segment);
-                    self.new_filters(Some(filters));
-                }
-                Outcome::Filtered { filters, more } => {
-                    self.filter_steps = self.filter_steps.saturating_sub(1);
-                    if more {
-                        self.step_filters(None);
-                    }
-                    self.new_filters(filters);
-                }
-                Outcome::NotIndexed { segment, error } => {
-                    tracing::warn!("cannot write the index of segment {segment}, it stays in memory: {error}")
-                }
-                Outcome::CheckpointBegun(result) => self.checkpointing.begun(result, now_us),
-                Outcome::ChunkTaken(result) => self.checkpointing.chunk_taken(result, now_us),
-                Outcome::Collected { segment, frames, more } => {
-                    let frames = frames.map_err(|error| error.to_string());
-                    self.segment_news.push(SegmentNews::Collected { segment, frames, more });
-                }
-                Outcome::Listed { segment, stretches } => {
-                    let stretches = stretches.map_err(|error| error.to_string());
-                    self.segment_news.push(SegmentNews::Listed { segment, stretches });
-                }
-                Outcome::Waiting(segments) => self.waiting = segments as u64,
-                Outcome::Checkpointed { seq, waiting } => {
-                    tracing::info!(seq = seq.0, "checkpoint written");
-                    self.checkpointing.ended(seq);
-                    self.waiting = waiting as u64;
-                    if self.full_free_bytes.is_some() {
-                        self.segments.again_at_us = 0; // there may be space now
-                    }
-                }
-                Outcome::NotCheckpointed(error) => self.checkpointing.failed(&error, now_us),
-                Outcome::SuperblockFailed(error) => self.poisoned(format!("superblock: {error}")),
-                Outcome::Closed => self.closed = true,
-            }
-        }
-    }
-
     /// Whether nothing is open, and what is submitted says where a checkpoint's replay goes on.
     pub(super) fn can_begin_checkpoint(&self) -> bool {
         // A noop of the same seq may still be in flight; the checkpoint would promise its place in the segment.
@@ -732,54 +672,6 @@ impl<R: Ring> Engine<R> {
     /// Finished lookups: key and answers.
     pub fn take_looked_up(&mut self) -> Vec<(u64, Vec<Answer>)> {
         self.lookups.take_indexes()
-    }
-
-    /// Segments that were sealed since, and want an index file.
-    pub fn take_sealed(&mut self) -> Vec<FileNumber> {
-        std::mem::take(&mut self.sealed)
-    }
-
-    /// Has the index file of a segment written.
-    pub fn index(&mut self, segment: FileNumber, rows: Arc<SegmentRows>) {
-        // Without maintenance the rows stay in memory.
-        let _ = self.jobs.send(Job::Index { segment, rows });
-    }
-
-    /// Segments whose index file is durable now.
-    pub fn take_indexed(&mut self) -> Vec<FileNumber> {
-        std::mem::take(&mut self.indexed)
-    }
-
-    /// Has the filters of sealed segments loaded, little by little.
-    pub fn load_filters(&mut self, segments: Vec<FileNumber>) {
-        if self.jobs.send(Job::LoadFilters(segments)).is_ok() {
-            self.filter_steps += 1;
-        }
-    }
-
-    /// Filters that are new.
-    pub fn take_filters(&mut self) -> Option<Arc<Tiers>> {
-        self.filters.take()
-    }
-
-    /// Has filters that were replaced dropped where that disturbs nobody.
-    pub fn drop_filters(&mut self, replaced: Arc<Tiers>) {
-        self.step_filters(Some(replaced));
-    }
-
-    fn new_filters(&mut self, filters: Option<Arc<Tiers>>) {
-        if let Some(filters) = filters
-            && let Some(unused) = self.filters.replace(filters)
-        {
-            self.step_filters(Some(unused));
-        }
-    }
-
-    /// One step at a time is under way, so that other jobs wait for one at most.
-    fn step_filters(&mut self, replaced: Option<Arc<Tiers>>) {
-        if (replaced.is_some() || self.filter_steps == 0) && self.jobs.send(Job::Filters(replaced)).is_ok() {
-            self.filter_steps += 1;
-        }
     }
 
     /// Bytes of rows that may stay in memory once index files know them.

@@ -302,7 +302,7 @@ fn fill<File: FsFile>(file: &File, builder: Builder) -> io::Result<()> {
 ///
 /// # Errors
 /// What the operating system said.
-pub(super) fn remove_if_there<F: Fs>(fs: &F, path: &Path) -> io::Result<()> {
+pub(crate) fn remove_if_there<F: Fs>(fs: &F, path: &Path) -> io::Result<()> {
     match fs.remove(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),

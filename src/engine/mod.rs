@@ -25,6 +25,7 @@ mod preparation;
 pub mod readers;
 pub mod recovery;
 pub mod removal;
+pub(crate) mod replicated;
 pub mod space;
 pub mod staging;
 pub mod superblock;

@@ -123,6 +123,7 @@ impl<R: Ring> Engine<R> {
             && let Some(number) = self.segments.roll()
         {
             self.roll_asked = false;
+            self.commit_roll();
             self.readers.add(number, self.segments.active.file_bytes());
             tracing::debug!(segment = number.0, "rolled to the next segment");
             return true;

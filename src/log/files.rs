@@ -57,6 +57,20 @@ impl Layout {
         self.root.join("quarantine")
     }
 
+    /// The Raft log of a cluster member.
+    #[must_use]
+    pub fn raft_dir(&self) -> PathBuf {
+        self.root.join("raft")
+    }
+
+    /// Numbers of the files of the Raft log, ascending. A directory that has any belongs to a cluster node.
+    pub(crate) fn raft_files<F: Fs>(&self, fs: &F) -> io::Result<Vec<FileNumber>> {
+        match fs.list(&self.raft_dir()) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            entries => Ok(entries?.iter().filter_map(|entry| numbered(&entry.name, "log")).collect()),
+        }
+    }
+
     /// Path of a numbered file.
     #[must_use]
     pub fn path(&self, kind: FileKind, number: FileNumber) -> PathBuf {

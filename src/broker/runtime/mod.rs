@@ -7,6 +7,7 @@ mod features;
 pub(crate) mod handle;
 mod hold;
 pub(crate) mod ledger;
+pub(crate) mod member;
 mod pairs;
 mod shrink;
 pub(crate) mod start;
@@ -15,6 +16,7 @@ pub(crate) mod storage;
 mod task_queue;
 mod timeline;
 mod traces;
+mod upkeep;
 pub(crate) mod work;
 
 #[cfg(test)]

@@ -25,8 +25,8 @@ use crate::engine::recovery::{RecoveryError, recover};
 use crate::engine::removal::Removal;
 use crate::engine::{EngineOptions, EngineSettings, Layout};
 use crate::io as seam;
-use crate::io::{Backend, Clock, Fs, IdSource, LockGuard, OsFs, Ring, SyncMode, Waker};
-use crate::types::LogId;
+use crate::io::{AnyRing, Backend, Clock, Fs, IdSource, LockGuard, OsFs, Ring, SyncMode, Waker};
+use crate::types::{Epoch, LogId};
 
 /// Operations that may be unfinished at once: a few groups in flight and the loads of blocked commands.
 const RING_CAPACITY: usize = 256;
@@ -201,6 +201,56 @@ pub fn assemble_with<F: Fs, R: Ring<File = F::File>>(
     answers: mpsc::UnboundedSender<Answers>,
     status: Arc<Status>,
 ) -> Result<Assembled<F, R>, StartError> {
+    let (recovered, workers) = open(seams, settings, options, &status)?;
+    let (epoch, log) = (recovered.engine.epoch(), recovered.state.log());
+    let storage = recovered.serve(epoch, settings, options, (requests, answers), status)?;
+    let Workers { maintenance, jobs, outcomes, lookups, asks, looked_up } = workers;
+    Ok(Assembled { storage, maintenance, jobs, outcomes, lookups, asks, looked_up, log })
+}
+
+/// The maintenance and lookup sides of an engine.
+pub(crate) struct Workers<F: Fs> {
+    pub(crate) maintenance: Maintenance<F>,
+    pub(crate) jobs: std_mpsc::Receiver<Job<F::File>>,
+    pub(crate) outcomes: std_mpsc::Sender<Outcome<F::File>>,
+    pub(crate) lookups: LookupWorker<F>,
+    pub(crate) asks: std_mpsc::Receiver<Ask>,
+    pub(crate) looked_up: std_mpsc::Sender<LookedUp>,
+}
+
+impl<F: Fs> Workers<F> {
+    /// Starts their threads. The returned function waits for them; they end after the engine is dropped.
+    pub(crate) fn spawn(self, waker: &Waker) -> io::Result<impl FnOnce() + use<F>> {
+        let Workers { maintenance, jobs, outcomes, lookups, asks, looked_up } = self;
+        let (maintenance_waker, lookups_waker) = (waker.clone(), waker.clone());
+        let maintenance =
+            seam::spawn("maintenance", move || maintenance.run(&jobs, &outcomes, &maintenance_waker))?;
+        let lookups = seam::spawn("lookups", move || lookups.run(&asks, &looked_up, &lookups_waker))?;
+        Ok(move || {
+            if maintenance.join().is_err() {
+                tracing::error!("the maintenance thread panicked");
+            }
+            if lookups.join().is_err() {
+                tracing::error!("the lookup thread panicked");
+            }
+        })
+    }
+}
+
+/// A recovered data directory that does not serve yet.
+pub(super) struct Opened<R: Ring> {
+    pub(super) state: State,
+    pub(super) engine: Engine<R>,
+    pub(super) clock: Clock,
+    pub(super) ids: IdSource,
+}
+
+pub(super) fn open<F: Fs, R: Ring<File = F::File>>(
+    seams: Seams<F, R>,
+    settings: &BrokerSettings,
+    options: &BrokerOptions,
+    status: &Status,
+) -> Result<(Opened<R>, Workers<F>), StartError> {
     tracing::debug!(?options, "opening storage");
     let Seams { fs, ring, clock, ids } = seams;
     let layout = Layout::new(&settings.data);
@@ -250,32 +300,53 @@ pub fn assemble_with<F: Fs, R: Ring<File = F::File>>(
     engine.frame_sizes = maintenance.frame_sizes();
     engine.watch_disk(&maintenance);
     engine.meters = Arc::clone(status.meters());
-    let now = engine.log_time();
     let mut state = recovered.machine;
     state.last_stamp = state.last_stamp.max(recovered.last_stamp);
-    status.recovered_ephemeral.get_or_init(|| ephemeral::declarations(&state));
-    let mut core = Core::new(state, engine, settings.core.clone(), clock, ids, epoch, now);
-    core.count_in(status.meters());
-    core.set_queue_defaults(options.queue_defaults.clone());
-    core.with(|cx, _| cx.set_row_limits(options.row_limits));
-    status.encryption.add_keys(&options.keys).map_err(io::Error::other)?;
-    core.shared.encryption = Arc::clone(&status.encryption);
-    core.with(|cx, _| cx.open_encryption());
-    status.set_epoch(epoch.0);
-    status.set_positions(core.journal.watermark().0, core.journal.staged().0);
-    status.recovered();
-    let mut storage = Storage::new(core, requests, answers, status);
-    storage.timeline.window_seconds = options.engine.recovery_window_seconds;
-    Ok(Assembled {
-        storage,
-        maintenance,
-        jobs: jobs_receiver,
-        outcomes,
-        lookups,
-        asks: asks_receiver,
-        looked_up,
-        log,
-    })
+    let workers =
+        Workers { maintenance, jobs: jobs_receiver, outcomes, lookups, asks: asks_receiver, looked_up };
+    Ok((Opened { state, engine, clock, ids }, workers))
+}
+
+impl<R: Ring> Opened<R> {
+    /// Builds the core. `epoch` must be above that of every earlier core of this log.
+    pub(super) fn serve(
+        self,
+        epoch: Epoch,
+        settings: &BrokerSettings,
+        options: &BrokerOptions,
+        (requests, answers): (mpsc::Receiver<Request>, mpsc::UnboundedSender<Answers>),
+        status: Arc<Status>,
+    ) -> io::Result<Storage<R>> {
+        let Opened { state, engine, clock, ids } = self;
+        let now = engine.log_time();
+        status.recovered_ephemeral.get_or_init(|| ephemeral::declarations(&state));
+        let mut core = Core::new(state, engine, settings.core.clone(), clock, ids, epoch, now);
+        core.count_in(status.meters());
+        core.set_queue_defaults(options.queue_defaults.clone());
+        core.with(|cx, _| cx.set_row_limits(options.row_limits));
+        status.encryption.add_keys(&options.keys).map_err(io::Error::other)?;
+        core.shared.encryption = Arc::clone(&status.encryption);
+        core.with(|cx, _| cx.open_encryption());
+        status.set_epoch(epoch.0);
+        status.set_positions(core.journal.watermark().0, core.journal.staged().0);
+        status.recovered();
+        let mut storage = Storage::new(core, requests, answers, status);
+        storage.timeline.window_seconds = options.engine.recovery_window_seconds;
+        Ok(storage)
+    }
+}
+
+/// Opens the ring of a storage thread.
+pub(crate) fn open_ring(fs: &OsFs, backend: Backend, status: &Status) -> io::Result<AnyRing> {
+    // The threads keep the plain form: it is the one that every tool that watches system calls understands.
+    let sync = match backend {
+        Backend::Threads => SyncMode::LinkedFsync,
+        Backend::Auto | Backend::Uring => fs.sync_mode(),
+    };
+    let ring = seam::open_ring(backend, RING_CAPACITY, sync)?;
+    status.set_backend(ring.name());
+    tracing::info!(direct = fs.is_direct(), backend = ring.name(), "storage");
+    Ok(ring)
 }
 
 struct Start {
@@ -298,32 +369,25 @@ impl Start {
         seam::create_data_dir(root)?;
         let _lock = LockGuard::acquire(root)?;
         let fs = OsFs::new(root)?;
-        // The threads keep the plain form: it is the one that every tool that watches system calls understands.
-        let sync = match settings.backend {
-            Backend::Threads => SyncMode::LinkedFsync,
-            Backend::Auto | Backend::Uring => fs.sync_mode(),
-        };
-        let ring = seam::open_ring(settings.backend, RING_CAPACITY, sync)?;
-        status.set_backend(ring.name());
-        tracing::info!(direct = fs.is_direct(), backend = ring.name(), "storage");
-        let (waker, maintenance_waker, lookups_waker) = (ring.waker(), ring.waker(), ring.waker());
+        if !Layout::new(root).raft_files(&fs)?.is_empty() {
+            return Err(io::Error::other(format!(
+                "{} belongs to a cluster node; start combd with that node's cluster settings, or make a \
+                 single-node copy with `combctl backup`",
+                root.display()
+            ))
+            .into());
+        }
+        let ring = open_ring(&fs, settings.backend, &status)?;
+        let waker = ring.waker();
         let seams = Seams { fs, ring, clock, ids };
-        let Assembled { storage, maintenance, jobs, outcomes, lookups, asks, looked_up, log } =
-            assemble_with(seams, &settings, &options, requests, answers, status)?;
-        let maintenance = seam::spawn("maintenance", move || {
-            maintenance.run(&jobs, &outcomes, &maintenance_waker);
-        })?;
-        let lookups = seam::spawn("lookups", move || lookups.run(&asks, &looked_up, &lookups_waker))?;
+        let (opened, workers) = open(seams, &settings, &options, &status)?;
+        let (epoch, log) = (opened.engine.epoch(), opened.state.log());
+        let storage = opened.serve(epoch, &settings, &options, (requests, answers), status)?;
+        let join_workers = workers.spawn(&waker)?;
         // Whoever waits for it may have gone; then the status says `Stopping` and the loop ends by itself.
         let _ = ready.send((waker, log));
         let ended = storage.run();
-        // These threads end with the engine that talked to them.
-        if maintenance.join().is_err() {
-            tracing::error!("the maintenance thread panicked");
-        }
-        if lookups.join().is_err() {
-            tracing::error!("the lookup thread panicked");
-        }
+        join_workers();
         Ok(ended)
     }
 }

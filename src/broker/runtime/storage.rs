@@ -17,6 +17,7 @@ use super::shrink::Looks;
 use super::status::{Phase, Status};
 use super::task_queue::Queued;
 use super::timeline::TimelineRecorder;
+use super::upkeep::{self, FREED_PER_STEP};
 use super::work::{Step, Work};
 use crate::auth::Identity;
 use crate::broker::protocol::BrokerError;
@@ -51,9 +52,6 @@ const LONG_STEP_US: u64 = 200;
 /// Between slices of long work the thread sleeps for half a slice, up to this; requests and completions end the sleep.
 /// Otherwise the kernel worker that completes an fsync waits for this thread's whole time slice.
 const PAUSE_US_MAX: u64 = 100;
-
-/// Things of deleted queues freed in a step: 50 to 100 ns each, so about 100 µs.
-const FREED_PER_STEP: usize = 1024;
 
 /// Fetches that waited and go on in one step, so that an append that thousands wait for holds nobody up.
 const RESUMED_PER_STEP: usize = 512;
@@ -158,7 +156,7 @@ pub struct Storage<R: Ring> {
     /// Whether completed tasks wait in the relay for this batch.
     batch_has_tasks: bool,
     /// How long the next step may wait when nothing happens before.
-    timeout: Option<Duration>,
+    pub(super) timeout: Option<Duration>,
     /// Everything is answered and the engine is being closed: nothing more is taken.
     closing: bool,
     last_step_us: u64,
@@ -176,10 +174,7 @@ impl<R: Ring> Storage<R> {
         status: Arc<Status>,
     ) -> Storage<R> {
         let mut core = core;
-        for segment in core.journal.take_dropped() {
-            core.journal.drop_segment(segment);
-        }
-        core.journal.load_filters(core.state.index.unknown().collect());
+        upkeep::resume(&core.state, &mut core.journal);
         Storage {
             core,
             space: Space::default(),
@@ -222,6 +217,11 @@ impl<R: Ring> Storage<R> {
     /// it must not be called again then.
     pub fn step(&mut self) -> Option<Ended> {
         self.core.journal.poll(self.timeout);
+        self.work()
+    }
+
+    /// A turn without the wait.
+    pub(super) fn work(&mut self) -> Option<Ended> {
         if let Some(poison) = self.core.journal.poison().cloned() {
             self.fail_all(&poison.0);
             return Some(Ended::Poisoned(poison.0));
@@ -243,7 +243,7 @@ impl<R: Ring> Storage<R> {
         if stopping {
             self.core.release_all_parked();
         }
-        self.tend_index();
+        upkeep::tend_index(&mut self.core.state, &mut self.core.journal);
         self.finish_loads();
         self.finish_lookups();
         self.go_on();
@@ -426,7 +426,7 @@ impl<R: Ring> Storage<R> {
             Action::Command(work) => self.core.execute(job.caller, work),
             Action::Task(task) => match self.core.step_task(task) {
                 Ok(completion) => {
-                    self.completions.extend(completion.map(|done| (self.core.journal.staged(), done)));
+                    self.completions.extend(completion.map(|done| (self.core.journal.barrier(), done)));
                     Step::Silent
                 }
                 Err(block) => Step::Blocked(block),
@@ -554,36 +554,12 @@ impl<R: Ring> Storage<R> {
                     match job.work {
                         Action::Command(_) => self.answer(job.caller, Reply::Failed(error)),
                         Action::Task(mut task) => {
-                            self.completions.push_back((self.core.journal.staged(), task.fail(error)));
+                            self.completions.push_back((self.core.journal.barrier(), task.fail(error)));
                         }
                     }
                 }
             }
         }
-    }
-
-    /// Has index files written for segments that were sealed, and gives the memory of rows back that they know.
-    fn tend_index(&mut self) {
-        let core = &mut self.core;
-        for segment in core.journal.take_sealed() {
-            if let Some(rows) = core.state.index.rows(segment) {
-                core.journal.index(segment, rows);
-            }
-        }
-        for segment in core.journal.take_indexed() {
-            core.state.index.set_indexed(segment);
-        }
-        if let Some(filters) = core.journal.take_filters() {
-            let replaced = core.state.index.set_tiers(filters);
-            core.journal.drop_filters(replaced);
-        }
-        let most = core.journal.resident_bytes_max();
-        let partitions = &mut core.state.partitions;
-        core.state.index.evict(most, |partition, see| {
-            if let Some(partition) = partitions.get_mut(&partition) {
-                see(&mut partition.spans);
-            }
-        });
     }
 
     fn finish_loads(&mut self) {
@@ -621,12 +597,12 @@ impl<R: Ring> Storage<R> {
             // A long poll does not delay the push that ended it.
             if matches!(&reply, Reply::Pop(pop) if !pop.waited) {
                 let engine = &self.core.journal;
-                self.hold.begin(engine.staged(), engine.watermark(), self.waiting.len(), self.core.now);
+                self.hold.begin(engine.staged(), engine.released(), self.waiting.len(), self.core.now);
             }
             self.batch.replies.push((slot, reply));
             return;
         }
-        let seq = self.core.journal.staged();
+        let seq = self.core.journal.barrier();
         self.waiting.push_back((seq, caller, reply));
     }
 
@@ -638,7 +614,7 @@ impl<R: Ring> Storage<R> {
 
     /// Moves the answers that the watermark covers into the batch.
     fn publish(&mut self) {
-        let watermark = self.core.journal.watermark();
+        let watermark = self.core.journal.released();
         let durable = self.completions.partition_point(|(seq, _)| *seq <= watermark);
         if durable > 0 {
             let tasks = self.completions.drain(..durable).map(|(_, complete)| complete);
@@ -665,7 +641,7 @@ impl<R: Ring> Storage<R> {
         }
     }
 
-    fn fail_all(&mut self, cause: &str) {
+    pub(super) fn fail_all(&mut self, cause: &str) {
         self.status.poison(cause);
         self.publish();
         // The caller of a dropped task reads the cause from the status.

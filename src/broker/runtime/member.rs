@@ -1,0 +1,217 @@
+//! The storage thread of a cluster member, as a follower and as the leader.
+//!
+//! A follower has a state and an engine but no core: it decides nothing. It becomes the leader without recovery. A
+//! leader's state includes groups that may never commit, so the way back leads through recovery.
+
+use std::collections::VecDeque;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+
+use super::handle::{Answers, Handle};
+use super::start::{BrokerOptions, BrokerSettings, Opened, Seams, StartError, Workers, open};
+use super::status::{Phase, Status};
+use super::storage::{Ended, Storage};
+use super::upkeep;
+use crate::engine::commit::Engine;
+use crate::engine::machine::Impossible;
+use crate::engine::replicated::{Commit, Mark};
+use crate::io::{Fs, Ring, Waker};
+use crate::types::{Epoch, LogTime, Seq};
+
+/// The leader commits the log time this often while leases, delays or long polls run, in microseconds. A failover
+/// lengthens them by the time since the last commit.
+const TIME_BUSY_US: u64 = 1_000_000;
+
+/// The same without any.
+const TIME_IDLE_US: u64 = 60_000_000;
+
+/// Maximum wait of a step while an engine is closed or abandoned.
+const CLOSING_WAIT: Duration = Duration::from_millis(10);
+
+/// A member that applies committed groups.
+pub(crate) struct Follower<R: Ring> {
+    opened: Opened<R>,
+    status: Arc<Status>,
+    waker: Waker,
+    /// Bounded by the sender's window.
+    inbox: VecDeque<(Commit, Epoch)>,
+    /// Whether the last step left work that needs no event.
+    has_more: bool,
+}
+
+impl<R: Ring> Follower<R> {
+    /// Recovers the data directory.
+    pub(crate) fn open<F: Fs<File = R::File>>(
+        seams: Seams<F, R>,
+        settings: &BrokerSettings,
+        options: &BrokerOptions,
+        status: Arc<Status>,
+    ) -> Result<(Follower<R>, Workers<F>), StartError> {
+        let waker = seams.ring.waker();
+        let (mut opened, workers) = open(seams, settings, options, &status)?;
+        opened.engine.follow();
+        upkeep::resume(&opened.state, &mut opened.engine);
+        let follower = Follower { opened, status, waker, inbox: VecDeque::new(), has_more: true };
+        follower.report();
+        follower.status.recovered();
+        Ok((follower, workers))
+    }
+
+    pub(crate) fn waker(&self) -> &Waker {
+        &self.waker
+    }
+
+    /// Queues the next committed group.
+    pub(crate) fn push(&mut self, commit: Commit, epoch: Epoch) {
+        self.inbox.push_back((commit, epoch));
+    }
+
+    /// Waits for a completion or the waker.
+    pub(crate) fn wait(&mut self) {
+        let engine = &mut self.opened.engine;
+        engine.poll(if self.has_more { Some(Duration::ZERO) } else { engine.idle_timeout() });
+    }
+
+    /// Applies as many groups as the pipeline takes.
+    pub(crate) fn work(&mut self) -> Result<(), Impossible> {
+        let Opened { state, engine, .. } = &mut self.opened;
+        upkeep::tend_index(state, engine);
+        while let Some((commit, epoch)) = self.inbox.front()
+            && engine.poison().is_none()
+            && engine.append(commit, *epoch, state)?
+        {
+            self.inbox.pop_front();
+        }
+        engine.submit();
+        engine.hurry_removal();
+        engine.checkpoint(state, state.last_stamp);
+        self.has_more = false;
+        self.report();
+        Ok(())
+    }
+
+    fn report(&self) {
+        let engine = &self.opened.engine;
+        self.status.set_epoch(engine.epoch().0);
+        self.status.set_positions(engine.watermark().0, engine.staged().0);
+        self.status.set_oldest_commit(engine.oldest_commit_us());
+        match engine.is_full() {
+            true => self.status.turn(Phase::Ready, Phase::Full),
+            false => self.status.turn(Phase::Full, Phase::Ready),
+        }
+    }
+
+    /// The first storage failure.
+    pub(crate) fn failure(&self) -> Option<String> {
+        self.opened.engine.poison().map(|poison| poison.0.clone())
+    }
+
+    /// The last seq in the state.
+    pub(crate) fn seq(&self) -> Seq {
+        self.opened.engine.staged()
+    }
+
+    /// Whether everything queued is applied and the active segment is the one in `mark`.
+    pub(crate) fn reach(&mut self, mark: Mark) -> bool {
+        self.inbox.is_empty() && self.opened.engine.roll_to(mark.segment)
+    }
+
+    /// Becomes the leader after `reach`.
+    pub(crate) fn lead(
+        self,
+        mark: Mark,
+        epoch: Epoch,
+        settings: &BrokerSettings,
+        options: &BrokerOptions,
+    ) -> io::Result<(Leader<R>, Handle, mpsc::UnboundedReceiver<Answers>)> {
+        let Follower { mut opened, status, waker, .. } = self;
+        opened.engine.lead(mark, epoch);
+        let (requests, requests_receiver) = mpsc::channel(settings.queue_commands);
+        let (answers, answers_receiver) = mpsc::unbounded_channel();
+        let (ids, log) = (opened.ids.clone(), opened.state.log());
+        let storage =
+            opened.serve(epoch, settings, options, (requests_receiver, answers), Arc::clone(&status))?;
+        let handle = Handle::new(requests, waker, status, ids, log, settings.remembered_messages);
+        Ok((Leader { storage }, handle, answers_receiver))
+    }
+
+    /// Stops applying. The engine finishes its writes, and marks a clean shutdown if `is_clean`.
+    pub(crate) fn close(self, is_clean: bool) -> Closing<R> {
+        Closing { engine: self.opened.engine, is_clean }
+    }
+}
+
+/// A member that serves requests for one term.
+pub(crate) struct Leader<R: Ring> {
+    storage: Storage<R>,
+}
+
+impl<R: Ring> Leader<R> {
+    /// Waits for a completion, a request or the waker; briefly if the caller `has_deadline`.
+    pub(crate) fn wait(&mut self, has_deadline: bool) {
+        let core = &self.storage.core;
+        let time = match core.journal.is_idle() && !has_deadline {
+            true => self.time_due().0.saturating_sub(core.now.0),
+            false => TIME_BUSY_US / 10,
+        };
+        let timeout = self.storage.timeout.unwrap_or(Duration::MAX).min(Duration::from_micros(time));
+        self.storage.core.journal.poll(Some(timeout));
+    }
+
+    fn time_due(&self) -> LogTime {
+        let core = &self.storage.core;
+        let interval = if core.tick_due().is_some() { TIME_BUSY_US } else { TIME_IDLE_US };
+        core.journal.mark().log_time.plus_us(interval)
+    }
+
+    /// The cluster has committed this term's groups up to `seq`.
+    pub(crate) fn set_committed(&mut self, seq: Seq) {
+        self.storage.core.journal.set_committed(seq);
+    }
+
+    /// One turn of the broker. Returns the groups to propose, and how it ended if it has.
+    pub(crate) fn work(&mut self) -> (Vec<Commit>, Option<Ended>) {
+        if self.storage.status.phase().serves() && self.time_due() <= self.storage.core.journal.log_time() {
+            self.storage.core.journal.barrier();
+        }
+        let ended = self.storage.work();
+        (self.storage.core.journal.take_proposals(), ended)
+    }
+
+    /// Finishes the requests in progress and then ends cleanly.
+    pub(crate) fn finish(&mut self) {
+        self.storage.status.enter(Phase::Stopping);
+    }
+
+    /// Fails every waiting request and discards the state. Groups that are not known to be committed are never written.
+    pub(crate) fn depose(mut self) -> Closing<R> {
+        self.storage.fail_all("this node is no longer the leader");
+        Closing { engine: self.storage.core.journal, is_clean: false }
+    }
+}
+
+/// An engine whose last writes are in flight.
+pub(crate) struct Closing<R: Ring> {
+    engine: Engine<R>,
+    is_clean: bool,
+}
+
+impl<R: Ring> Closing<R> {
+    /// One step. Returns whether the engine can be dropped, or the cause of a storage failure.
+    pub(crate) fn step(&mut self) -> Result<bool, String> {
+        let is_done = if self.is_clean {
+            let is_closed = self.engine.close();
+            self.engine.submit();
+            is_closed
+        } else {
+            !self.engine.is_writing()
+        };
+        if !is_done {
+            self.engine.poll(Some(CLOSING_WAIT));
+        }
+        self.engine.poison().map_or(Ok(is_done), |poison| Err(poison.0.clone()))
+    }
+}

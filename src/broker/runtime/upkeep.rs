@@ -1,0 +1,42 @@
+//! Index and segment upkeep that does not depend on commands, so a follower does it too.
+
+use crate::broker::state::State;
+use crate::engine::commit::Engine;
+use crate::engine::machine::Machine;
+use crate::io::Ring;
+
+/// Things of deleted queues freed in a step: 50 to 100 ns each, so about 100 µs.
+pub(super) const FREED_PER_STEP: usize = 1024;
+
+/// Resumes the removal of dropped segments and the loading of filters after recovery.
+pub(super) fn resume(state: &State, engine: &mut Engine<impl Ring>) {
+    for segment in engine.take_dropped() {
+        engine.drop_segment(segment);
+    }
+    engine.load_filters(state.index.unknown().collect());
+}
+
+/// Has index files written for sealed segments, and evicts the rows that such files hold.
+pub(super) fn tend_index(state: &mut State, engine: &mut Engine<impl Ring>) {
+    for segment in engine.take_sealed() {
+        if let Some(rows) = state.index.rows(segment) {
+            engine.index(segment, rows);
+        }
+    }
+    for segment in engine.take_indexed() {
+        // A follower can apply the drop of a segment before it has indexed it.
+        if !state.is_dropped(segment) {
+            state.index.set_indexed(segment);
+        }
+    }
+    if let Some(filters) = engine.take_filters() {
+        let replaced = state.index.set_tiers(filters);
+        engine.drop_filters(replaced);
+    }
+    let partitions = &mut state.partitions;
+    state.index.evict(engine.resident_bytes_max(), |partition, see| {
+        if let Some(partition) = partitions.get_mut(&partition) {
+            see(&mut partition.spans);
+        }
+    });
+}

@@ -1,0 +1,160 @@
+//! The engine as a leader or follower.
+//!
+//! Invariant: the files only ever receive committed groups. Recovery, checkpoints and removal therefore work as on a
+//! single node, and nothing is ever truncated because of an election.
+
+use bytes::Bytes;
+
+use super::{Engine, Group};
+use crate::engine::machine::{Impossible, Machine};
+use crate::engine::replicated::{Commit, Mark, Replication};
+use crate::format::frame::{FRAME_HEADER_BYTES, frame_bytes};
+use crate::io::{AlignedBuf, Ring};
+use crate::types::{Epoch, FileNumber, LogTime, Seq};
+
+impl<R: Ring> Engine<R> {
+    /// Makes a newly recovered engine a follower.
+    pub(crate) fn follow(&mut self) {
+        self.replication = Some(Box::new(Replication::following(LogTime(self.log_time_base))));
+    }
+
+    /// Where the log stands after the last submitted group.
+    pub(crate) fn mark(&self) -> Mark {
+        Mark { seq: self.submitted, segment: self.active_segment(), log_time: self.frame_time() }
+    }
+
+    /// Makes a follower that has reached `mark` the leader. Log time resumes from the last commit.
+    pub(crate) fn lead(&mut self, mark: Mark, epoch: Epoch) {
+        (self.log_time_base, self.boot_base) = (mark.log_time.0, self.clock.boot_us());
+        self.epoch = self.epoch.max(epoch);
+        let replication = self.replication.insert(Box::new(Replication::following(mark.log_time)));
+        replication.commit(mark.seq);
+    }
+
+    /// The highest seq that responses may rest on: durable on this node or, for a leader, on a majority.
+    #[inline]
+    pub(crate) fn released(&self) -> Seq {
+        self.replication.as_ref().and_then(|replication| replication.committed()).unwrap_or(self.watermark)
+    }
+
+    /// The seq that a response decided now must wait for. A leader opens a group for it, because only a later commit
+    /// proves that it still led when it decided.
+    #[inline]
+    pub(crate) fn barrier(&mut self) -> Seq {
+        self.open.is_forced |= self.replication.is_some();
+        self.staged()
+    }
+
+    /// The groups that the leader has submitted since the last call.
+    pub(crate) fn take_proposals(&mut self) -> Vec<Commit> {
+        self.replication.as_mut().map(|replication| replication.take_proposals()).unwrap_or_default()
+    }
+
+    /// The cluster has committed the leader's groups up to `seq`. The next `submit` writes them.
+    pub(crate) fn set_committed(&mut self, seq: Seq) {
+        self.replication.iter_mut().for_each(|replication| replication.commit(seq));
+        while let Some(held) = self.replication.as_mut().and_then(|replication| replication.release()) {
+            self.write(&held.file, &held.frame, held.ticket);
+        }
+    }
+
+    /// Whether the kernel may still change a file. An engine is replaced only when this is false.
+    pub(crate) fn is_writing(&mut self) -> bool {
+        if let Err(error) = self.ring.submit() {
+            self.poisoned(format!("the kernel took no writes: {error}"));
+        }
+        let held = self.replication.as_ref().map_or(0, |replication| replication.held_frames());
+        self.flights.iter().map(|flight| flight.unfinished as usize).sum::<usize>() > held
+    }
+
+    /// Rolls a follower to the leader's active segment. Returns `false` while a file for that is being prepared.
+    pub(crate) fn roll_to(&mut self, segment: FileNumber) -> bool {
+        while self.active_segment() < segment {
+            let Some(number) = self.segments.roll() else { return false };
+            self.readers.add(number, self.segments.active.file_bytes());
+        }
+        true
+    }
+
+    /// Applies a committed group to a follower's state and writes it. Returns `false`, and changes no state, if it has
+    /// to wait for a pipeline slot or a file.
+    pub(crate) fn append(
+        &mut self,
+        commit: &Commit,
+        epoch: Epoch,
+        machine: &mut impl Machine,
+    ) -> Result<bool, Impossible> {
+        if !self.roll_to(commit.mark.segment) || !self.slot_is_free() {
+            return Ok(false);
+        }
+        self.check_place(commit)?;
+        self.open.deltas.extend_from_slice(&commit.deltas);
+        if !self.cursor_file_has_room() {
+            self.open.deltas.clear();
+            return Ok(false);
+        }
+        let dropped = commit.apply(machine).inspect_err(|_| self.open.deltas.clear())?;
+        (self.open.runs, self.open.records) = (commit.runs, commit.records);
+        self.open.messages = (commit.runs > 0).then(|| {
+            let mut data = AlignedBuf::with_capacity(frame_bytes(commit.messages.len()) as usize);
+            data.resize_zeroed(FRAME_HEADER_BYTES);
+            data.extend_from_slice(&commit.messages);
+            data
+        });
+        self.epoch = self.epoch.max(epoch);
+        self.replication.iter_mut().for_each(|replication| replication.time = commit.mark.log_time);
+        self.submit_group();
+        dropped.into_iter().for_each(|segment| self.drop_segment(segment));
+        Ok(true)
+    }
+
+    fn check_place(&self, commit: &Commit) -> Result<(), Impossible> {
+        let active = &self.segments.active;
+        let here = (self.submitted.next(), active.number(), active.position());
+        let there = (commit.mark.seq, commit.mark.segment, commit.position);
+        if here == there && (commit.runs == 0 || active.takes(frame_bytes(commit.messages.len()))) {
+            return Ok(());
+        }
+        let show = |(seq, segment, position)| format!("seq {seq} at byte {position} of segment {segment}");
+        Err(Impossible(format!("the leader committed {}, and this log expects {}", show(there), show(here))))
+    }
+
+    pub(super) fn follows(&self) -> bool {
+        self.replication.as_ref().is_some_and(|replication| !replication.leads())
+    }
+
+    /// The log time for frames and checkpoints.
+    pub(in crate::engine) fn frame_time(&self) -> LogTime {
+        self.replication.as_ref().map_or_else(|| self.log_time(), |replication| replication.time)
+    }
+
+    pub(super) fn advance_frame_time(&mut self) {
+        if self.replication.as_ref().is_some_and(|replication| replication.leads()) {
+            let now = self.log_time();
+            self.replication.iter_mut().for_each(|replication| replication.time = now);
+        }
+    }
+
+    /// The leader's proposal for the group that is being submitted, still without its messages.
+    pub(super) fn begin_proposal(&self, group: &Group) -> Option<Commit> {
+        self.replication.as_ref().filter(|replication| replication.leads())?;
+        Some(Commit {
+            mark: self.mark(),
+            position: self.segments.active.position(),
+            runs: group.runs,
+            records: group.records,
+            deltas: Bytes::copy_from_slice(&group.deltas),
+            messages: Bytes::new(),
+        })
+    }
+
+    /// A leader tells the other nodes about a new segment before it seals the old one.
+    pub(in crate::engine) fn commit_roll(&mut self) {
+        let seq = self.barrier();
+        self.replication.iter_mut().for_each(|replication| replication.rolled_at = seq);
+    }
+
+    pub(super) fn is_roll_durable(&self) -> bool {
+        self.replication.as_ref().is_none_or(|replication| replication.rolled_at <= self.watermark)
+    }
+}

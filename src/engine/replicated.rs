@@ -1,0 +1,126 @@
+//! A group commit as it travels between nodes, and what the engine of a cluster member remembers (`docs/adr/0043`).
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::format::delta::{Delta, Deltas};
+use crate::format::frame::FRAME_HEADER_BYTES;
+use crate::format::record::Record;
+use crate::format::run::Runs;
+use crate::index::runs::Place;
+use crate::log::appender::Frame;
+use crate::types::{FileNumber, LogTime, Seq};
+
+use super::machine::{Impossible, Machine};
+
+/// Where the log stands after a commit. It is the same on every node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Mark {
+    pub(crate) seq: Seq,
+    /// The active segment.
+    pub(crate) segment: FileNumber,
+    pub(crate) log_time: LogTime,
+}
+
+/// One group commit, without anything that is local to a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Commit {
+    pub(crate) mark: Mark,
+    /// The position of the message frame in the active segment.
+    pub(crate) position: u64,
+    pub(crate) runs: u32,
+    pub(crate) records: u32,
+    /// The encoded records.
+    pub(crate) deltas: Bytes,
+    /// The encoded runs.
+    pub(crate) messages: Bytes,
+}
+
+impl Commit {
+    /// Applies the records and then the runs, as recovery does. Returns the segments that the commit drops.
+    pub(crate) fn apply(&self, machine: &mut impl Machine) -> Result<Vec<FileNumber>, Impossible> {
+        let invalid = |error: crate::format::DecodeError| Impossible(error.to_string());
+        let (mut dropped, mut ids) = (Vec::new(), Vec::new());
+        for record in Deltas::new(&self.deltas).records() {
+            let record = record.map_err(invalid)?;
+            if let Record::Delta(Delta::SegmentsDropped { first, last }) = record {
+                dropped.extend((first.0..=last.0).map(FileNumber));
+            }
+            machine.apply_record(&record)?;
+        }
+        for item in Runs::new(&self.messages) {
+            let item = item.map_err(invalid)?;
+            ids.clear();
+            item.ids(&mut ids).map_err(invalid)?;
+            let position = self.position + FRAME_HEADER_BYTES as u64 + u64::from(item.position);
+            machine.apply_run(&item.header, &ids, Place { segment: self.mark.segment, position })?;
+        }
+        machine.forget_notes();
+        Ok(dropped)
+    }
+}
+
+/// A frame that waits for the cluster to commit its group.
+#[derive(Debug)]
+pub(super) struct Held<File> {
+    seq: Seq,
+    pub(super) file: Arc<File>,
+    pub(super) frame: Frame,
+    pub(super) ticket: u64,
+}
+
+/// The engine's state as a cluster member.
+#[derive(Debug)]
+pub(super) struct Replication<File> {
+    /// The log time of the last group. Frames and checkpoints carry no later time, since no other node would know it.
+    pub(super) time: LogTime,
+    /// The group that first names the active segment. Its predecessor is not sealed before that is durable.
+    pub(super) rolled_at: Seq,
+    /// The last committed seq, while this node leads.
+    committed: Option<Seq>,
+    held: VecDeque<Held<File>>,
+    proposals: Vec<Commit>,
+}
+
+impl<File> Replication<File> {
+    pub(super) fn following(time: LogTime) -> Replication<File> {
+        Replication { time, rolled_at: Seq(0), committed: None, held: VecDeque::new(), proposals: Vec::new() }
+    }
+
+    pub(super) fn leads(&self) -> bool {
+        self.committed.is_some()
+    }
+
+    pub(super) fn committed(&self) -> Option<Seq> {
+        self.committed
+    }
+
+    /// Notes that groups up to `seq` are committed. The first call makes this node the leader.
+    pub(super) fn commit(&mut self, seq: Seq) {
+        self.committed = self.committed.max(Some(seq));
+    }
+
+    pub(super) fn hold(&mut self, seq: Seq, file: Arc<File>, frame: Frame, ticket: u64) {
+        self.held.push_back(Held { seq, file, frame, ticket });
+    }
+
+    pub(super) fn held_frames(&self) -> usize {
+        self.held.len()
+    }
+
+    /// The next frame that may be written.
+    pub(super) fn release(&mut self) -> Option<Held<File>> {
+        let is_committed = self.held.front().is_some_and(|held| Some(held.seq) <= self.committed);
+        is_committed.then(|| self.held.pop_front()).flatten()
+    }
+
+    pub(super) fn propose(&mut self, commit: Commit) {
+        self.proposals.push(commit);
+    }
+
+    pub(super) fn take_proposals(&mut self) -> Vec<Commit> {
+        std::mem::take(&mut self.proposals)
+    }
+}
