@@ -76,6 +76,8 @@ pub mod io;
 pub mod log;
 #[doc(hidden)]
 pub mod meters;
+#[doc(hidden)]
+pub mod replication;
 mod scrub;
 mod service;
 #[doc(hidden)]

@@ -20,6 +20,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("auth", &["types", "io", "config"]),
     ("encryption", &["types", "format", "io", "config", "auth"]),
     ("scrub", &["types", "format", "io", "meters", "config", "log", "engine", "broker"]),
+    ("replication", &["types", "format", "io", "engine", "broker"]),
     ("telemetry", &["config"]),
     ("service", &["types", "format", "io", "meters", "config", "auth", "encryption", "broker", "ephemeral"]),
     (

@@ -21,6 +21,7 @@ const TOKIO: &[&str] = &[
     "src/http",
     "src/service",
     "src/scrub",
+    "src/replication/api.rs",
     "src/embedded",
     "src/ephemeral/subscriptions.rs",
     "src/broker/runtime",

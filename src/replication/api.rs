@@ -1,0 +1,218 @@
+//! What the daemon and the tools see of a cluster node.
+
+use std::fmt;
+use std::str::FromStr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use thiserror::Error;
+use tokio::sync::mpsc;
+
+use crate::broker::runtime::handle::{Answers, Handle};
+use crate::broker::runtime::status::Status;
+
+/// Maximum size of a packet, with all its parts.
+pub const PACKET_BYTES_MAX: usize = 1 << 30;
+
+/// The random identity of a node. A node that loses its Raft log gets a new one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct NodeId(pub u64);
+
+impl fmt::Display for NodeId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+impl FromStr for NodeId {
+    type Err = std::num::ParseIntError;
+
+    fn from_str(text: &str) -> Result<NodeId, Self::Err> {
+        u64::from_str_radix(text, 16).map(NodeId)
+    }
+}
+
+/// Which connection carries a packet. Heartbeats must not wait behind large entries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Channel {
+    /// Votes, heartbeats and acknowledgements.
+    Control,
+    /// Entries and snapshot data.
+    Bulk,
+}
+
+/// A message for another node. The network may lose, delay, reorder or duplicate it.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Packet {
+    /// The recipient's peer address, `host:port`.
+    pub to: Arc<str>,
+    /// The connection to use.
+    pub channel: Channel,
+    /// The recipient gets the concatenation of these.
+    pub parts: Vec<Bytes>,
+}
+
+/// What a node is in its cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Role {
+    /// It belongs to no cluster and waits to be added.
+    #[default]
+    Waiting,
+    /// It receives entries but does not vote.
+    Learner,
+    /// It receives entries and votes.
+    Follower,
+    /// It asks for votes.
+    Candidate,
+    /// It decides.
+    Leader,
+    /// It was removed from the cluster.
+    Removed,
+}
+
+/// A member, as this node knows it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MemberStatus {
+    /// Its identity.
+    pub id: NodeId,
+    /// Its peer address.
+    pub address: Arc<str>,
+    /// `false` for a learner.
+    pub is_voter: bool,
+    /// The last index that it has synced. Only the leader knows it.
+    pub matched_index: Option<u64>,
+    /// Whether it responded within the election timeout. Only the leader knows it.
+    pub is_reachable: Option<bool>,
+}
+
+/// This node's view of the cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ClusterStatus {
+    /// The public id of the cluster; `None` while the node waits to be added.
+    pub cluster: Option<u128>,
+    /// This node; `None` until the Raft log is open.
+    pub node: Option<NodeId>,
+    /// Its role.
+    pub role: Role,
+    /// The Raft term.
+    pub term: u64,
+    /// The leader and its peer address, if this node is in contact with one.
+    pub leader: Option<(NodeId, Arc<str>)>,
+    /// The last index in the local Raft log.
+    pub last_index: u64,
+    /// The last index known to be on a majority.
+    pub commit_index: u64,
+    /// The last index that is durable in the local data directory.
+    pub applied_index: u64,
+    /// Entries up to this index were removed from the local Raft log.
+    pub purged_index: u64,
+    /// Bytes received and expected, while the node fetches a snapshot. Both are 0 until a peer responds.
+    pub snapshot: Option<(u64, u64)>,
+    /// Whether the node has a leader and its data is close to the leader's.
+    pub is_current: bool,
+    /// The members, ordered by address.
+    pub members: Vec<MemberStatus>,
+}
+
+/// A change that the leader makes on request. A member is named by its id or its peer address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Change {
+    /// Adds the waiting node at this peer address as a learner. It becomes a voter when it has caught up.
+    Add(String),
+    /// Removes a member.
+    Remove(String),
+    /// Hands leadership to this member, or to the most current one.
+    Transfer(Option<String>),
+}
+
+/// Why a change was not made. The texts name the cause and the remedy.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[non_exhaustive]
+pub enum ChangeError {
+    /// Nothing was changed, and the request can go to the leader.
+    #[error("this node is not the leader; repeat the request")]
+    NotLeader,
+    /// No member has that id or address.
+    #[error("{0}")]
+    UnknownMember(String),
+    /// The change is unsafe or impossible now. Nothing was changed.
+    #[error("{0}")]
+    Rejected(String),
+    /// The change may still take effect.
+    #[error("{0}")]
+    OutcomeUnknown(String),
+}
+
+/// A broker that serves for one term. Nothing of it may be used for another term.
+#[non_exhaustive]
+pub struct Leadership {
+    /// The term.
+    pub term: u64,
+    /// The status from the last `Event::Opening`.
+    pub status: Arc<Status>,
+    /// Where requests go.
+    pub handle: Handle,
+    /// Its responses, for `relay::run`. The channel closes when the leadership ends.
+    pub answers: mpsc::UnboundedReceiver<Answers>,
+}
+
+/// What a node tells the daemon, in order.
+#[non_exhaustive]
+pub enum Event {
+    /// The data directory is being recovered: at startup, after a leadership and after a snapshot. The status is new
+    /// each time, and leaves `Phase::Recovering` when the node can apply entries.
+    Opening(Arc<Status>),
+    /// This node leads and has applied everything that is committed.
+    Leading(Leadership),
+    /// A planned transfer begins. Stop passing new requests to the broker, wait for those in progress, and then call
+    /// `Node::drained`. After a few seconds the node continues without that call.
+    Resigning,
+    /// The leadership has ended. Requests that were waiting got `outcome_unknown`.
+    Deposed,
+    /// The role, the leader or the members changed.
+    Changed,
+}
+
+/// Why a node stopped.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Exit {
+    /// `Node::stop` was called.
+    Stopped,
+    /// The directory or the settings cannot be used. The daemon exits with status 1.
+    Refused(String),
+    /// A write or fsync failed. The daemon exits with status 74.
+    Failed(String),
+}
+
+/// The settings of a node. Start from `new` and assign fields.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct NodeSettings {
+    /// The peer address under which the other nodes reach this one.
+    pub address: String,
+    /// Time between heartbeats, in milliseconds.
+    pub heartbeat_ms: u64,
+    /// An election starts after 1 to 1.5 times this period without a leader, in milliseconds.
+    pub election_ms: u64,
+    /// Bytes of applied entries that the Raft log keeps for lagging followers.
+    pub retained_bytes: u64,
+}
+
+impl NodeSettings {
+    /// The defaults.
+    #[must_use]
+    pub fn new(address: impl Into<String>) -> NodeSettings {
+        NodeSettings {
+            address: address.into(),
+            heartbeat_ms: 100,
+            election_ms: 1000,
+            retained_bytes: 256 << 20,
+        }
+    }
+}

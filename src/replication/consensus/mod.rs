@@ -1,0 +1,431 @@
+//! The part of a node that runs Raft. It has its own thread, so that recovery and long steps of the storage thread
+//! delay neither heartbeats nor votes.
+
+mod changes;
+mod data;
+mod handover;
+mod library;
+mod peers;
+mod status;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use self::changes::Changes;
+use self::data::{Data, Intent};
+use self::handover::{Handover, successor};
+use self::library::{Raft, Timing};
+use self::peers::Peers;
+pub(super) use self::status::SharedStatus;
+use super::api::{Change, ChangeError, Channel, Event, Exit, NodeId, NodeSettings};
+use super::init::open_log;
+use super::log::{LogError, Place, RaftLog};
+use super::membership::{Base, Geometry, Members};
+use super::messages::{Done, Input, Order, Outlets, Report, Request};
+use super::wire::{Body, Envelope, Payload, RaftMessage, Sender};
+use crate::io::{Clock, Fs};
+use crate::types::Seq;
+
+const TICKS_PER_HEARTBEAT: u64 = 5;
+
+/// Election timeouts after which a leader whose data directory makes no progress steps down.
+const STALL_TIMEOUTS: u64 = 5;
+
+/// Election timeouts between warnings about the same kind of packet.
+const WARNING_TIMEOUTS: u64 = 30;
+
+/// The state that is lost with the Raft log.
+struct Identity<F: Fs> {
+    raft: Raft<F>,
+    /// While this node leads: the term, and the tick from which it must have heard from a majority.
+    tenure: Option<(u64, u64)>,
+    is_removed: bool,
+    /// The members as of the last step.
+    known: Members,
+}
+
+impl<F: Fs> Identity<F> {
+    fn new(log: RaftLog<F>, timing: Timing) -> Identity<F> {
+        let raft = Raft::new(log, timing);
+        Identity { known: raft.members().clone(), raft, tenure: None, is_removed: false }
+    }
+}
+
+pub(super) struct Consensus<F: Fs> {
+    me: Identity<F>,
+    address: Arc<str>,
+    outlets: Outlets,
+    status: SharedStatus,
+    data: Data,
+    peers: Peers,
+    changes: Changes,
+    handover: Option<Handover>,
+    clock: Clock,
+    timing: Timing,
+    tick_us: u64,
+    next_tick_us: u64,
+    /// The last index at the previous heartbeat.
+    quiet_index: u64,
+    /// The last durable seq, and the tick at which the lack of further progress is a stall.
+    progress: (Seq, u64),
+    next_warning: u64,
+    is_stopping: bool,
+    /// A sign that the Raft log lost entries.
+    loss: Option<String>,
+    exit: Option<Exit>,
+}
+
+impl<F: Fs> Consensus<F> {
+    pub(super) fn open(
+        place: Place<F>,
+        settings: &NodeSettings,
+        geometry: Geometry,
+        clock: Clock,
+        (outlets, status): (Outlets, SharedStatus),
+    ) -> Result<Consensus<F>, Exit> {
+        let log = open_log(place, &settings.address, geometry)?;
+        let tick_us = (settings.heartbeat_ms * 1000 / TICKS_PER_HEARTBEAT).max(1);
+        let election = (settings.election_ms * 1000 / tick_us).max(2 * TICKS_PER_HEARTBEAT);
+        let timing = Timing { heartbeat: TICKS_PER_HEARTBEAT, election };
+        Ok(Consensus {
+            me: Identity::new(log, timing),
+            address: settings.address.as_str().into(),
+            data: Data::new(Arc::clone(&outlets.replica)),
+            outlets,
+            status,
+            peers: Peers::new(election),
+            changes: Changes::default(),
+            handover: None,
+            timing,
+            tick_us,
+            next_tick_us: clock.boot_us(),
+            clock,
+            quiet_index: 0,
+            progress: (Seq(0), 0),
+            next_warning: 0,
+            is_stopping: false,
+            loss: None,
+            exit: None,
+        })
+    }
+
+    /// How long to wait for input before the next `step`.
+    pub(super) fn timeout(&self) -> Duration {
+        Duration::from_micros(self.next_tick_us.saturating_sub(self.clock.boot_us()))
+    }
+
+    /// Takes one input. Nothing is written or sent to Raft peers before the next `step`.
+    pub(super) fn handle(&mut self, input: Input) {
+        match input {
+            Input::Packet(packet) => self.receive(packet),
+            Input::Change(change, done) => self.request(&change, done),
+            Input::Stop => self.is_stopping = true,
+            Input::Replica(Report::Opened(seq, data)) => self.data.opened(seq, data),
+            Input::Replica(Report::Closed) => self.data.closed(),
+            Input::Replica(Report::Fetching(done, all)) => self.data.fetched(done, all),
+            Input::Replica(Report::Exit(exit)) => self.exit = Some(exit),
+            Input::Replica(Report::Unusable(reason)) => match self.me.raft.members().0.len() {
+                1 => self.exit = Some(Exit::Refused(reason)),
+                _ => self.data.unusable(),
+            },
+            Input::Replica(Report::Propose(term, commit)) => {
+                let raft = &mut self.me.raft;
+                // Every later group of this broker depends on a dropped one.
+                if !raft.propose(term, Payload::Commit(commit)) && raft.is_leader() && raft.term() == term {
+                    raft.step_down();
+                }
+            }
+        }
+    }
+
+    /// Does everything that the inputs and the time require. Returns how the node ended, once it has.
+    pub(super) fn step(&mut self) -> Option<Exit> {
+        let advanced = match self.loss.take() {
+            Some(problem) => {
+                Err(LogError::Corrupt { path: self.me.raft.log().place().layout.raft_dir(), problem })
+            }
+            None => self.advance(),
+        };
+        let survived = match advanced {
+            Err(error @ LogError::Corrupt { .. }) => self.start_over(&error).map_err(LogError::Io),
+            other => other,
+        };
+        if let Err(error) = survived {
+            self.exit = Some(Exit::Failed(error.to_string()));
+        }
+        if self.is_stopping && self.handover.is_none() && self.data.is_at_rest() {
+            self.exit.get_or_insert(Exit::Stopped);
+        }
+        if self.exit.is_some() {
+            self.data.close();
+        }
+        self.exit.clone()
+    }
+
+    fn advance(&mut self) -> Result<(), LogError> {
+        let has_ticked = self.tick();
+        self.review_leadership();
+        self.flush()?;
+        let intent = match (self.is_stopping || self.me.is_removed, &self.handover) {
+            (true, _) => Intent::Close,
+            (false, Some(_)) => Intent::Resign,
+            (false, None) => Intent::Serve,
+        };
+        self.data.steer(&self.me.raft, intent, &self.sender())?;
+        let Identity { raft, .. } = &mut self.me;
+        self.changes.settle(raft, &self.peers);
+        match self.handover.take() {
+            Some(handover) => self.handover = handover.advance(raft, &self.peers, self.data.is_leading()),
+            None => self.changes.advance(raft, &self.peers, &self.address),
+        }
+        self.flush()?;
+        self.announce_members();
+        self.trim_log();
+        if has_ticked && self.peers.now().is_multiple_of(TICKS_PER_HEARTBEAT) {
+            self.beat()?;
+        }
+        if self.publish(has_ticked) {
+            (self.outlets.events)(Event::Changed);
+        }
+        Ok(())
+    }
+
+    /// Advances Raft's clock. After a pause it catches up by one heartbeat at most, so that waiting packets count first.
+    fn tick(&mut self) -> bool {
+        let now_us = self.clock.boot_us();
+        if now_us < self.next_tick_us {
+            return false;
+        }
+        self.next_tick_us =
+            self.next_tick_us.max(now_us.saturating_sub(TICKS_PER_HEARTBEAT * self.tick_us)) + self.tick_us;
+        self.peers.tick();
+        self.me.raft.tick(self.may_campaign());
+        true
+    }
+
+    fn may_campaign(&self) -> bool {
+        !self.is_stopping && !self.me.is_removed && self.data.is_ready(&self.me.raft)
+    }
+
+    /// Ends a leadership that cannot serve, and starts one that needs no election.
+    fn review_leadership(&mut self) {
+        let may_campaign = self.may_campaign();
+        let (Identity { raft, tenure, .. }, peers) = (&mut self.me, &self.peers);
+        if !raft.is_leader() {
+            if may_campaign && raft.members().voters().map(|voter| voter.id).eq([raft.id()]) {
+                raft.campaign();
+            }
+            return;
+        }
+        let durable = self.data.durable();
+        let is_new = tenure.is_none_or(|(term, _)| term != raft.term());
+        if is_new {
+            *tenure = Some((raft.term(), peers.after(1)));
+        }
+        if is_new || durable != self.progress.0 || durable >= raft.log().entries.mark(raft.committed()).seq {
+            self.progress = (durable, peers.after(STALL_TIMEOUTS));
+        }
+        // The library's own check can take two election timeouts, and followers wait for its heartbeats to end.
+        let voters = || raft.members().voters();
+        let heard =
+            voters().filter(|voter| voter.id == raft.id() || peers.recent(voter.id).is_some()).count();
+        let reason = if heard * 2 <= voters().count() && tenure.is_some_and(|(_, from)| peers.now() >= from) {
+            "a majority of the voters is unreachable"
+        } else if peers.now() >= self.progress.1 && successor(raft, peers).is_some() {
+            "the data directory makes no progress"
+        } else if self.handover.is_none() && self.data.is_spent(raft.term()) {
+            "the data directory cannot serve this term"
+        } else {
+            if self.is_stopping && self.handover.is_none() {
+                self.handover = Some(Handover::new(raft, None, Box::new(drop)));
+            }
+            return;
+        };
+        tracing::warn!(term = raft.term(), "stepping down as leader: {reason}");
+        raft.step_down();
+    }
+
+    fn sender(&self) -> Sender {
+        let raft = &self.me.raft;
+        Sender {
+            cluster: raft.log().entries.base().cluster,
+            id: raft.id(),
+            address: Arc::clone(&self.address),
+            commit: raft.committed(),
+            is_ready: self.may_campaign(),
+        }
+    }
+
+    fn send(&self, to: NodeId, address: &Arc<str>, body: Body) {
+        self.outlets.send(&self.sender(), to, address, Channel::Control, body);
+    }
+
+    fn flush(&mut self) -> Result<(), LogError> {
+        let sender = self.sender();
+        let (Identity { raft, known, .. }, peers, outlets) = (&mut self.me, &self.peers, &self.outlets);
+        // A member that this flush adds is not in `known` yet, but it has just identified itself or gets a heartbeat soon.
+        raft.flush(|to, message| {
+            if let Some(address) = known.get(to).map(|member| &member.address).or_else(|| peers.address(to)) {
+                outlets.send(&sender, to, address, message.channel(), Body::Raft(message));
+            }
+        })
+    }
+
+    /// Logs membership changes, and tells removed nodes.
+    fn announce_members(&mut self) {
+        let members = self.me.raft.members();
+        if *members == self.me.known {
+            return;
+        }
+        for member in members.0.iter().filter(|member| !self.me.known.0.contains(member)) {
+            tracing::info!(id = %member.id, address = &*member.address, voter = member.is_voter, "cluster member");
+        }
+        for member in self.me.known.0.iter().filter(|member| members.get(member.id).is_none()) {
+            tracing::info!(id = %member.id, address = &*member.address, "cluster member removed");
+            self.send(member.id, &member.address, Body::Removed);
+        }
+        self.me.is_removed |= members.get(self.me.raft.id()).is_none();
+        self.me.known = members.clone();
+    }
+
+    /// Frees the cache and the files of entries that neither the replica nor a current follower needs.
+    fn trim_log(&mut self) {
+        let raft = &mut self.me.raft;
+        let followers = raft.members().0.iter().filter(|member| self.peers.is_ready(member.id));
+        let unneeded =
+            followers.filter_map(|member| raft.matched(member.id)).fold(self.data.consumed(raft), u64::min);
+        let applied = self.data.applied(raft);
+        let log = raft.log_mut();
+        log.entries.evict(unneeded);
+        log.set_purgeable(applied);
+    }
+
+    /// What is done once per heartbeat.
+    fn beat(&mut self) -> Result<(), LogError> {
+        if let Some((address, probe)) = self.changes.probe() {
+            self.send(NodeId(0), address, Body::Probe { probe });
+        }
+        let last_index = self.me.raft.last_index();
+        if std::mem::replace(&mut self.quiet_index, last_index) == last_index {
+            self.me.raft.persist_commit()?;
+        }
+        Ok(())
+    }
+
+    /// A node that may have forgotten a vote or an acknowledged entry must not take part under its old id.
+    fn start_over(&mut self, error: &LogError) -> std::io::Result<()> {
+        super::init::report_lost_log(error);
+        self.data.close();
+        let log = RaftLog::create(self.me.raft.log().place().clone(), |_| Base::default())?;
+        self.me = Identity::new(log, self.timing);
+        Ok(())
+    }
+
+    fn warn(&mut self, message: impl std::fmt::Display) {
+        if self.peers.now() >= self.next_warning {
+            self.next_warning = self.peers.after(WARNING_TIMEOUTS);
+            tracing::warn!("{message}");
+        }
+    }
+
+    fn receive(&mut self, packet: Bytes) {
+        let Envelope { from, to, body } = match Envelope::from_packet(packet) {
+            Ok(envelope) => envelope,
+            Err(error) => return self.warn(format_args!("ignoring a packet from a peer: {error}")),
+        };
+        let raft = &self.me.raft;
+        let cluster = raft.log().entries.base().cluster;
+        match body {
+            Body::Probe { probe } => self.send(from.id, &from.address, Body::Hello { probe, expected: to }),
+            // The leader takes this address for a node that no longer exists.
+            Body::Raft(message) if to != raft.id() && cluster == 0 && message.is_heartbeat() => {
+                self.send(from.id, &from.address, Body::Hello { probe: 0, expected: to });
+            }
+            Body::Hello { probe, expected } if to == raft.id() => self.changes.hello(raft.members(), &from, probe, expected),
+            _ if cluster != 0 && from.cluster != 0 && from.cluster != cluster => self.warn(format_args!(
+                "ignoring {:?}, which belongs to another cluster; run `combctl cluster init` on one node only",
+                from.address
+            )),
+            _ if to != raft.id() => {}
+            Body::Raft(message) => self.receive_raft(from, message),
+            Body::Removed => self.me.is_removed = true,
+            Body::Fetch { session, request } => {
+                let data = self.data.open_data().cloned();
+                (self.outlets.donor)(Request { me: self.sender(), from, session, request, data });
+            }
+            Body::Image { session, response } => (self.outlets.replica)(Order::Image { session, response }),
+            Body::Hello { .. } => {}
+        }
+    }
+
+    fn receive_raft(&mut self, from: Sender, mut message: RaftMessage) {
+        let raft = &self.me.raft;
+        if message.is_heartbeat() && message.term >= raft.term() && message.commit > raft.last_index() {
+            self.loss = Some(format!("entry {} was acknowledged and is missing", message.commit));
+            return;
+        }
+        // It was a voter at its commit index, and is no member at this node's later one.
+        if message.is_pre_vote() && raft.members().get(from.id).is_none() && from.commit <= raft.committed() {
+            return self.send(from.id, &from.address, Body::Removed);
+        }
+        if message.is_handover() && !self.may_campaign() {
+            return;
+        }
+        if !message.entries.is_empty() && !self.data.accepts_entries(raft) {
+            message.entries.clear();
+        }
+        let id = from.id;
+        self.peers.note(from);
+        self.me.raft.receive(id, message);
+    }
+
+    fn request(&mut self, change: &Change, done: Done) {
+        let (raft, peers) = (&self.me.raft, &self.peers);
+        if !raft.is_leader() || self.handover.is_some() || self.is_stopping {
+            return done(Err(ChangeError::NotLeader));
+        }
+        if self.changes.is_busy() {
+            return done(Err(ChangeError::Rejected(
+                "another change is in progress; repeat the request".to_owned(),
+            )));
+        }
+        let unavailable = |who: &str| {
+            ChangeError::Rejected(format!(
+                "{who} is a reachable voter with current data; check `combctl cluster status`"
+            ))
+        };
+        match change {
+            Change::Add(address) => self.changes.add(raft, peers, address, done),
+            Change::Remove(name) => {
+                let member = changes::named(raft.members(), name);
+                match member
+                    .and_then(|member| changes::check_removal(raft, peers, member).map(|()| member.id))
+                {
+                    Err(error) => done(Err(error)),
+                    // The next leader removes this one.
+                    Ok(id) if id == raft.id() => {
+                        let redirect = move |result: Result<(), ChangeError>| {
+                            done(result.and(Err(ChangeError::NotLeader)))
+                        };
+                        self.handover = Some(Handover::new(raft, None, Box::new(redirect)));
+                    }
+                    Ok(id) => self.changes.remove(peers, id, done),
+                }
+            }
+            Change::Transfer(None) => match successor(raft, peers) {
+                Some(_) => self.handover = Some(Handover::new(raft, None, done)),
+                None => done(Err(unavailable("no other member"))),
+            },
+            Change::Transfer(Some(name)) => match changes::named(raft.members(), name) {
+                Err(error) => done(Err(error)),
+                Ok(member) if member.id == raft.id() => done(Ok(())),
+                Ok(member) if member.is_voter && peers.is_ready(member.id) => {
+                    self.handover = Some(Handover::new(raft, Some(member.id), done));
+                }
+                Ok(member) => done(Err(unavailable(&format!("{} can lead only when it", member.address)))),
+            },
+        }
+    }
+}

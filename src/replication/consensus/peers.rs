@@ -1,0 +1,62 @@
+//! What this node last heard from the others.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::replication::api::NodeId;
+use crate::replication::wire::Sender;
+
+/// Maximum number of nodes to remember.
+const PEERS_MAX: usize = 64;
+
+#[derive(Debug)]
+pub(super) struct Peers {
+    /// The last packet of each node, and its tick.
+    heard: BTreeMap<NodeId, (Sender, u64)>,
+    /// The election timeout, in ticks.
+    timeout: u64,
+    now: u64,
+}
+
+impl Peers {
+    pub(super) fn new(timeout: u64) -> Peers {
+        Peers { heard: BTreeMap::new(), timeout, now: 0 }
+    }
+
+    /// Ticks since the start.
+    pub(super) fn now(&self) -> u64 {
+        self.now
+    }
+
+    /// The tick at which this many election timeouts will have passed.
+    pub(super) fn after(&self, timeouts: u64) -> u64 {
+        self.now + timeouts * self.timeout
+    }
+
+    pub(super) fn tick(&mut self) {
+        self.now += 1;
+    }
+
+    pub(super) fn note(&mut self, sender: Sender) {
+        self.heard.insert(sender.id, (sender, self.now));
+        if self.heard.len() > PEERS_MAX
+            && let Some((&oldest, _)) = self.heard.iter().min_by_key(|(_, (_, tick))| *tick)
+        {
+            self.heard.remove(&oldest);
+        }
+    }
+
+    pub(super) fn address(&self, id: NodeId) -> Option<&Arc<str>> {
+        self.heard.get(&id).map(|(sender, _)| &sender.address)
+    }
+
+    /// What a node said about itself, if that was within the election timeout.
+    pub(super) fn recent(&self, id: NodeId) -> Option<&Sender> {
+        self.heard.get(&id).filter(|(_, tick)| self.now - tick < self.timeout).map(|(sender, _)| sender)
+    }
+
+    /// Whether a node is reachable and could lead.
+    pub(super) fn is_ready(&self, id: NodeId) -> bool {
+        self.recent(id).is_some_and(|sender| sender.is_ready)
+    }
+}

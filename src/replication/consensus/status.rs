@@ -1,0 +1,92 @@
+//! Publishes this node's view of the cluster.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use super::Consensus;
+use crate::io::Fs;
+use crate::replication::api::{ClusterStatus, MemberStatus, NodeId, Role};
+
+/// A follower is current while it lacks at most this many of the leader's committed entries.
+const CURRENT_LAG: u64 = 256;
+
+/// The last published status.
+#[derive(Clone, Debug, Default)]
+pub(in crate::replication) struct SharedStatus(Arc<Mutex<ClusterStatus>>);
+
+impl SharedStatus {
+    pub(in crate::replication) fn lock(&self) -> MutexGuard<'_, ClusterStatus> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl<F: Fs> Consensus<F> {
+    fn role(&self) -> Role {
+        let raft = &self.me.raft;
+        match raft.members().get(raft.id()) {
+            _ if self.me.is_removed => Role::Removed,
+            None => Role::Waiting,
+            Some(_) if raft.is_leader() => Role::Leader,
+            Some(_) if raft.is_candidate() => Role::Candidate,
+            Some(member) if member.is_voter => Role::Follower,
+            Some(_) => Role::Learner,
+        }
+    }
+
+    fn leader(&self) -> Option<(NodeId, Arc<str>)> {
+        let id = self.me.raft.leader().filter(|_| !self.me.is_removed)?;
+        let address = if id == self.me.raft.id() { &self.address } else { self.peers.address(id)? };
+        Some((id, Arc::clone(address)))
+    }
+
+    /// Publishes changes of role, leader and members at once, and positions on each tick. Returns whether one of the
+    /// former changed.
+    pub(super) fn publish(&self, has_ticked: bool) -> bool {
+        let (raft, role, leader) = (&self.me.raft, self.role(), self.leader());
+        let mut status = self.status.lock();
+        let members = &raft.members().0;
+        let is_listed = |listed: &MemberStatus| {
+            raft.members().get(listed.id).is_some_and(|member| member.is_voter == listed.is_voter)
+        };
+        let has_changed = (status.role, status.term, &status.leader) != (role, raft.term(), &leader)
+            || status.members.len() != members.len()
+            || !status.members.iter().all(is_listed);
+        if !has_changed && !has_ticked {
+            return false;
+        }
+        if leader != status.leader {
+            let address = leader.as_ref().map_or("none", |(_, address)| address);
+            tracing::info!(term = raft.term(), ?role, leader = address, "the leader changed");
+        }
+        let mut members: Vec<MemberStatus> = (members.iter())
+            .map(|member| MemberStatus {
+                id: member.id,
+                address: Arc::clone(&member.address),
+                is_voter: member.is_voter,
+                matched_index: raft.matched(member.id),
+                is_reachable: raft
+                    .is_leader()
+                    .then(|| member.id == raft.id() || self.peers.recent(member.id).is_some()),
+            })
+            .collect();
+        members.sort_by(|a, b| a.address.cmp(&b.address));
+        let leader_commit =
+            leader.as_ref().map(|(id, _)| self.peers.recent(*id).map_or(0, |sender| sender.commit));
+        let base = raft.log().entries.base();
+        *status = ClusterStatus {
+            cluster: Some(base.cluster).filter(|cluster| *cluster != 0),
+            node: Some(raft.id()),
+            role,
+            term: raft.term(),
+            leader,
+            last_index: raft.last_index(),
+            commit_index: raft.committed(),
+            applied_index: self.data.applied(raft),
+            purged_index: base.index,
+            snapshot: self.data.snapshot_progress(),
+            is_current: self.data.is_ready(raft)
+                && leader_commit.is_some_and(|commit| raft.last_index() + CURRENT_LAG >= commit),
+            members,
+        };
+        has_changed
+    }
+}

@@ -1,0 +1,133 @@
+//! How a directory becomes a cluster node: by `init`, or by starting empty.
+
+use std::io;
+use std::path::Path;
+
+use super::api::{Exit, NodeId};
+use super::log::{LogError, Place, RaftLog};
+use super::membership::{Base, Geometry, Member, Members};
+use crate::broker::state::State;
+use crate::engine::recovery::recover;
+use crate::engine::replicated::Mark;
+use crate::engine::{EngineSettings, Layout};
+use crate::io::{Clock, Fs, IdSource, LockGuard, OpenMode, OsFs, create_data_dir};
+use crate::types::LogId;
+
+/// Whether a data directory has a Raft log. Only a cluster node may write to it then.
+#[must_use]
+pub fn is_member(data: &Path) -> bool {
+    Layout::new(data).raft_files(&OsFs::buffered()).is_ok_and(|files| !files.is_empty())
+}
+
+/// Makes an empty or single-node directory the only voter of a new cluster. Returns the ids of the cluster and the node.
+///
+/// # Errors
+/// The directory is in use, cannot be recovered, or already belongs to a cluster.
+pub fn init(data: &Path, address: &str, engine: &EngineSettings) -> io::Result<(u128, NodeId)> {
+    create_data_dir(data)?;
+    let _lock = LockGuard::acquire(data)?;
+    let ids = IdSource::system(Clock::system());
+    init_at(
+        Place { fs: OsFs::new(data)?, layout: Layout::new(data), ids, retained_bytes: u64::MAX },
+        address,
+        engine,
+    )
+}
+
+pub(super) fn init_at<F: Fs>(
+    place: Place<F>,
+    address: &str,
+    engine: &EngineSettings,
+) -> io::Result<(u128, NodeId)> {
+    match RaftLog::open(place.clone()) {
+        Ok(Some(log)) if !log.entries.base().is_blank() => {
+            let problem = format!(
+                "{} already belongs to a cluster; to start a new one from its data, run this on a `combctl backup` of it",
+                place.layout.root().display()
+            );
+            return Err(io::Error::new(io::ErrorKind::AlreadyExists, problem));
+        }
+        Ok(_) | Err(LogError::Corrupt { .. }) => {}
+        Err(error) => return Err(io::Error::other(error)),
+    }
+    let log_id = LogId(place.ids.random_u128());
+    let parts = recover::<State, F>(&place.fs, &place.layout, engine, log_id, &|_, _| ())
+        .map_err(io::Error::other)?
+        .parts;
+    let cluster = place.ids.random_u128().max(1);
+    let log = RaftLog::create(place, |id| Base {
+        cluster,
+        index: 1,
+        // Fences come from the term, so it starts above every epoch of the single node.
+        term: parts.epoch.0 + 1,
+        mark: Mark { seq: parts.last_seq, segment: parts.segments.active.number(), log_time: parts.log_time },
+        members: Members(vec![Member { id, address: address.into(), is_voter: true }]),
+        geometry: None,
+    })?;
+    Ok((cluster, log.node()))
+}
+
+pub(super) fn has_data<F: Fs>(fs: &F, layout: &Layout) -> io::Result<bool> {
+    match fs.open(&layout.superblock(), OpenMode::Read) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        opened => opened.map(|_| true),
+    }
+}
+
+pub(super) fn report_lost_log(error: &LogError) {
+    tracing::error!(
+        "the Raft log is corrupt ({error}). It moves to quarantine/, and the leader will add this node again under a new \
+         id. If this was the only member, stop it and run `combctl cluster init`; its last commits may be missing"
+    );
+}
+
+/// Opens the Raft log of a starting node, or creates an empty one.
+pub(super) fn open_log<F: Fs>(
+    place: Place<F>,
+    address: &str,
+    geometry: Geometry,
+) -> Result<RaftLog<F>, Exit> {
+    let refused = |error: io::Error| Exit::Refused(error.to_string());
+    let root = place.layout.root().display().to_string();
+    let mut log = match RaftLog::open(place.clone()) {
+        Ok(Some(log)) => log,
+        Ok(None) if has_data(&place.fs, &place.layout).map_err(refused)? => {
+            return Err(Exit::Refused(format!(
+                "{root} holds the data of a single node; make it the first node of a cluster with `combctl cluster init`, \
+                 or use an empty directory to join a cluster"
+            )));
+        }
+        Ok(None) => RaftLog::create(place, |_| Base::default()).map_err(refused)?,
+        Err(error @ LogError::Corrupt { .. }) => {
+            report_lost_log(&error);
+            RaftLog::create(place, |_| Base::default()).map_err(refused)?
+        }
+        Err(error) => return Err(Exit::Refused(error.to_string())),
+    };
+    let base = log.entries.base_at(log.entries.last_index());
+    if base.is_blank() {
+        tracing::info!(id = %log.node(), "waiting to be added to a cluster: run `combctl cluster add {address}`");
+        return Ok(log);
+    }
+    // A copy of a member's directory would vote under the same id.
+    if let Some(member) =
+        base.members.get(log.node()).filter(|member| *member.address != *address && base.members.0.len() > 1)
+    {
+        return Err(Exit::Refused(format!(
+            "{root} belongs to the member {:?}, but cluster.address is {address:?}; correct the setting, or start with an \
+             empty directory and add the new address",
+            member.address
+        )));
+    }
+    match base.geometry {
+        None => log.set_geometry(geometry).map_err(refused)?,
+        Some(shared) if shared != geometry => tracing::warn!(
+            segment_bytes = shared.segment_bytes,
+            cursor_file_bytes = shared.cursor_file_bytes,
+            atomic_group_bytes = shared.atomic_group_bytes,
+            "the cluster's file sizes replace this node's settings"
+        ),
+        Some(_) => {}
+    }
+    Ok(log)
+}

@@ -1,0 +1,1 @@
+//! Tests of the Raft log on the simulated disk.

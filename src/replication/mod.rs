@@ -1,0 +1,32 @@
+//! Raft replication of group commits (`docs/adr/0043`).
+//!
+//! A node has three parts that exchange messages. None of them starts a thread or waits for the network, so the
+//! simulator steps the same code that `node` runs on threads.
+//!
+//! - `consensus` owns the Raft log and decides what the data directory does.
+//! - `replica` owns the data directory: it follows, leads, or replaces it with a snapshot.
+//! - `snapshot::Donor` serves snapshots to other nodes.
+//!
+//! Invariants:
+//! - The data directory holds only committed groups.
+//! - A broker serves one term. Its proposals and its responses are valid in no other.
+
+mod api;
+mod consensus;
+mod init;
+mod log;
+mod membership;
+mod messages;
+mod node;
+mod replica;
+#[cfg(feature = "sim")]
+pub mod sim;
+mod snapshot;
+mod wire;
+
+pub use self::api::{
+    Change, ChangeError, Channel, ClusterStatus, Event, Exit, Leadership, MemberStatus, NodeId, NodeSettings,
+    PACKET_BYTES_MAX, Packet, Role,
+};
+pub use self::init::{init, is_member};
+pub use self::node::Node;

@@ -1,0 +1,230 @@
+//! Runs the parts of a node on threads.
+
+use std::io;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use arc_swap::ArcSwapOption;
+use bytes::Bytes;
+
+use super::api::{Change, ChangeError, ClusterStatus, Event, Exit, NodeSettings, Packet};
+use super::consensus::{Consensus, SharedStatus};
+use super::log::Place;
+use super::membership::Geometry;
+use super::messages::{Input, Order, Outlets, Request};
+use super::replica::{Platform, Replica, Setup};
+use super::snapshot::Donor;
+use crate::broker::runtime::start::{BrokerOptions, BrokerSettings, Workers, open_ring};
+use crate::broker::runtime::status::Status;
+use crate::engine::Layout;
+use crate::io::{AnyRing, Backend, Clock, IdSource, LockGuard, OsFs, Waker, create_data_dir, spawn};
+
+/// Size of the waiting packets above which further ones are dropped.
+const INBOX_BYTES: usize = 128 << 20;
+
+/// What a waiting packet takes besides its bytes.
+const PACKET_OVERHEAD_BYTES: usize = 256;
+
+/// Maximum inputs between two steps.
+const INPUTS_PER_STEP: usize = 256;
+
+/// Maximum requests that wait for the donor. Receivers repeat dropped ones.
+const DONOR_REQUESTS: usize = 64;
+
+/// How often a thread that only waits for messages looks at its timeouts.
+const IDLE_WAIT: Duration = Duration::from_millis(100);
+
+/// A running cluster node.
+#[derive(Clone)]
+pub struct Node {
+    inputs: mpsc::Sender<Input>,
+    inbox_bytes: Arc<AtomicUsize>,
+    outlets: Outlets,
+    status: SharedStatus,
+}
+
+impl Node {
+    /// Starts the node's threads and returns at once, with a function that waits for the node's end. The callbacks are
+    /// called on those threads and must not block.
+    ///
+    /// # Errors
+    /// The data directory cannot be created or is in use, or no thread can be started.
+    pub fn start(
+        node: NodeSettings,
+        settings: BrokerSettings,
+        options: BrokerOptions,
+        send: Box<dyn Fn(Packet) + Send + Sync>,
+        events: Box<dyn Fn(Event) + Send + Sync>,
+    ) -> io::Result<(Node, Box<dyn FnOnce() -> Exit + Send>)> {
+        create_data_dir(&settings.data)?;
+        let lock = Arc::new(LockGuard::acquire(&settings.data)?);
+        let (fs, layout, clock) = (OsFs::new(&settings.data)?, Layout::new(&settings.data), Clock::system());
+        let ids = IdSource::system(clock.clone());
+        let (inputs, inputs_receiver) = mpsc::channel();
+        let (orders, orders_receiver) = mpsc::channel();
+        let (requests, requests_receiver) = mpsc::sync_channel(DONOR_REQUESTS);
+        let waker: Arc<ArcSwapOption<Waker>> = Arc::default();
+        let (to_consensus, engine_waker) = (inputs.clone(), Arc::clone(&waker));
+        // Sending fails only after the node has ended.
+        let outlets = Outlets {
+            network: send.into(),
+            events: events.into(),
+            consensus: Arc::new(move |input| drop(to_consensus.send(input))),
+            replica: Arc::new(move |order| {
+                drop(orders.send(order));
+                engine_waker.load().iter().for_each(|waker| waker.wake());
+            }),
+            donor: Arc::new(move |request| drop(requests.try_send(request))),
+        };
+        let handle = Node {
+            inputs,
+            inbox_bytes: Arc::default(),
+            outlets: outlets.clone(),
+            status: SharedStatus::default(),
+        };
+        // The other two threads end with the consensus thread, which holds the only strong reference.
+        let alive = Arc::new(());
+
+        let donor = Donor::new(fs.clone(), layout.clone(), clock.clone(), node.election_ms, outlets.clone());
+        let watch = Arc::downgrade(&alive);
+        spawn("snapshots", move || run_donor(donor, &requests_receiver, || watch.strong_count() > 0))?;
+
+        let geometry = Geometry::of(&settings.engine);
+        let platform = Threads { fs: fs.clone(), backend: settings.backend, waker, join_workers: None };
+        let setup = Setup {
+            settings,
+            options,
+            election_ms: node.election_ms,
+            clock: clock.clone(),
+            ids: ids.clone(),
+        };
+        let (watch, storage_lock, storage_outlets) =
+            (Arc::downgrade(&alive), Arc::clone(&lock), outlets.clone());
+        spawn("storage", move || {
+            let _lock = storage_lock;
+            crate::io::schedule::prefer_short_slices();
+            run_replica(Replica::new(platform, setup, storage_outlets), &orders_receiver, || {
+                watch.strong_count() > 0
+            });
+        })?;
+
+        let place = Place { fs, layout, ids, retained_bytes: node.retained_bytes };
+        let (status, inbox_bytes) = (handle.status.clone(), Arc::clone(&handle.inbox_bytes));
+        let thread = spawn("raft", move || {
+            let _held = (lock, alive);
+            crate::io::schedule::prefer_short_slices();
+            match Consensus::open(place, &node, geometry, clock, (outlets, status)) {
+                Ok(consensus) => run_consensus(consensus, &inputs_receiver, &inbox_bytes),
+                Err(exit) => exit,
+            }
+        })?;
+        let join =
+            move || thread.join().unwrap_or_else(|_| Exit::Failed("the Raft thread panicked".to_owned()));
+        Ok((handle, Box::new(join)))
+    }
+
+    /// Takes a packet from an authenticated peer. It is dropped if too many are waiting.
+    pub fn receive(&self, packet: Bytes) {
+        if self.inbox_bytes.load(Ordering::Relaxed) < INBOX_BYTES {
+            self.inbox_bytes.fetch_add(packet.len() + PACKET_OVERHEAD_BYTES, Ordering::Relaxed);
+            (self.outlets.consensus)(Input::Packet(packet));
+        }
+    }
+
+    /// This node's view of the cluster.
+    #[must_use]
+    pub fn status(&self) -> ClusterStatus {
+        self.status.lock().clone()
+    }
+
+    /// Requests a change. `done` is dropped without a call if the node ends first.
+    pub fn change(&self, change: Change, done: Box<dyn FnOnce(Result<(), ChangeError>) + Send>) {
+        if let Err(mpsc::SendError(Input::Change(_, done))) = self.inputs.send(Input::Change(change, done)) {
+            done(Err(ChangeError::NotLeader));
+        }
+    }
+
+    /// The response to `Event::Resigning`: no request is in progress.
+    pub fn drained(&self) {
+        (self.outlets.replica)(Order::Drained);
+    }
+
+    /// Ends the node. A leader hands over first.
+    pub fn stop(&self) {
+        (self.outlets.consensus)(Input::Stop);
+    }
+}
+
+fn run_consensus(
+    mut consensus: Consensus<OsFs>,
+    inputs: &mpsc::Receiver<Input>,
+    inbox_bytes: &AtomicUsize,
+) -> Exit {
+    loop {
+        let first = inputs.recv_timeout(consensus.timeout()).ok();
+        for input in first.into_iter().chain(inputs.try_iter()).take(INPUTS_PER_STEP) {
+            if let Input::Packet(packet) = &input {
+                inbox_bytes.fetch_sub(packet.len() + PACKET_OVERHEAD_BYTES, Ordering::Relaxed);
+            }
+            consensus.handle(input);
+        }
+        if let Some(exit) = consensus.step() {
+            return exit;
+        }
+    }
+}
+
+fn run_replica(mut replica: Replica<Threads>, orders: &mpsc::Receiver<Order>, is_alive: impl Fn() -> bool) {
+    loop {
+        if !replica.wait() {
+            match orders.recv_timeout(IDLE_WAIT) {
+                _ if !is_alive() => return,
+                Ok(order) => replica.handle(order),
+                Err(_) => {}
+            }
+        }
+        orders.try_iter().for_each(|order| replica.handle(order));
+        replica.work();
+    }
+}
+
+fn run_donor(mut donor: Donor<OsFs>, requests: &mpsc::Receiver<Request>, is_alive: impl Fn() -> bool) {
+    while is_alive() {
+        if let Ok(request) = requests.recv_timeout(10 * IDLE_WAIT) {
+            donor.serve(&request);
+        }
+        donor.expire();
+    }
+}
+
+struct Threads {
+    fs: OsFs,
+    backend: Backend,
+    waker: Arc<ArcSwapOption<Waker>>,
+    join_workers: Option<Box<dyn FnOnce() + Send>>,
+}
+
+impl Platform for Threads {
+    type Fs = OsFs;
+    type Ring = AnyRing;
+
+    fn fs(&self) -> OsFs {
+        self.fs.clone()
+    }
+
+    fn open_ring(&mut self, status: &Status) -> io::Result<AnyRing> {
+        open_ring(&self.fs, self.backend, status)
+    }
+
+    fn attach(&mut self, workers: Workers<OsFs>, waker: &Waker) -> io::Result<()> {
+        self.waker.store(Some(Arc::new(waker.clone())));
+        self.join_workers = Some(Box::new(workers.spawn(waker)?));
+        Ok(())
+    }
+
+    fn detach(&mut self) {
+        self.waker.store(None);
+        self.join_workers.take().into_iter().for_each(|join| join());
+    }
+}

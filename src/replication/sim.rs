@@ -1,0 +1,225 @@
+//! A node without threads, on a simulated disk. The caller decides which part runs when, and moves the clock.
+
+use std::io;
+use std::sync::{Arc, mpsc};
+
+use bytes::Bytes;
+
+use super::api::{Change, ChangeError, ClusterStatus, Event, Exit, NodeSettings, Packet};
+use super::consensus::{Consensus, SharedStatus};
+use super::log::Place;
+use super::membership::Geometry;
+use super::messages::{Input, Order, Outlet, Outlets, Request};
+use super::replica::{Platform, Replica, Setup};
+use super::snapshot::Donor;
+use super::wire::{Body, Envelope, Payload};
+use crate::broker::runtime::start::{BrokerOptions, BrokerSettings, Workers};
+use crate::broker::runtime::status::Status;
+use crate::engine::Layout;
+use crate::io::sim::{SimDisk, SimFs, SimRing};
+use crate::io::{Clock, IdSource, Waker};
+use crate::types::Seq;
+
+struct Simulated {
+    disk: SimDisk,
+    fs: SimFs,
+    workers: Option<(Workers<SimFs>, Waker)>,
+}
+
+impl Platform for Simulated {
+    type Fs = SimFs;
+    type Ring = SimRing;
+
+    fn fs(&self) -> SimFs {
+        self.fs.clone()
+    }
+
+    fn open_ring(&mut self, _: &Status) -> io::Result<SimRing> {
+        // The ring's waits move a clock of their own, so that no node moves the time of the others.
+        Ok(self.disk.ring(Clock::manual(0, 0).1))
+    }
+
+    fn attach(&mut self, workers: Workers<SimFs>, waker: &Waker) -> io::Result<()> {
+        self.workers = Some((workers, waker.clone()));
+        Ok(())
+    }
+
+    fn detach(&mut self) {
+        self.workers = None;
+    }
+}
+
+fn queue<T: Send + 'static>() -> (Outlet<T>, mpsc::Receiver<T>) {
+    let (sender, receiver) = mpsc::channel();
+    (Arc::new(move |item| drop(sender.send(item))), receiver)
+}
+
+/// One process of a cluster node. Dropping it is a crash of the process.
+pub struct SimNode {
+    consensus: Consensus<SimFs>,
+    replica: Replica<Simulated>,
+    donor: Donor<SimFs>,
+    outlets: Outlets,
+    status: SharedStatus,
+    inputs: mpsc::Receiver<Input>,
+    orders: mpsc::Receiver<Order>,
+    requests: mpsc::Receiver<Request>,
+    packets: mpsc::Receiver<Packet>,
+    events: mpsc::Receiver<Event>,
+}
+
+impl SimNode {
+    /// Like `replication::init`.
+    ///
+    /// # Errors
+    /// The directory cannot be recovered, or already belongs to a cluster.
+    pub fn init(disk: &SimDisk, ids: IdSource, address: &str, settings: &BrokerSettings) -> io::Result<()> {
+        let place =
+            Place { fs: disk.fs(), layout: Layout::new(&settings.data), ids, retained_bytes: u64::MAX };
+        super::init::init_at(place, address, &settings.engine).map(drop)
+    }
+
+    /// Opens the Raft log. The data directory is opened by later steps.
+    ///
+    /// # Errors
+    /// The node does not start.
+    pub fn start(
+        disk: &SimDisk,
+        clock: &Clock,
+        ids: IdSource,
+        node: &NodeSettings,
+        settings: BrokerSettings,
+    ) -> Result<SimNode, Exit> {
+        let ((network, packets), (events_outlet, events)) = (queue(), queue());
+        let ((consensus, inputs), (replica, orders), (donor, requests)) = (queue(), queue(), queue());
+        let outlets = Outlets { network, events: events_outlet, consensus, replica, donor };
+        let (fs, layout, status) = (disk.fs(), Layout::new(&settings.data), SharedStatus::default());
+        let place = Place {
+            fs: fs.clone(),
+            layout: layout.clone(),
+            ids: ids.clone(),
+            retained_bytes: node.retained_bytes,
+        };
+        let geometry = Geometry::of(&settings.engine);
+        let consensus =
+            Consensus::open(place, node, geometry, clock.clone(), (outlets.clone(), status.clone()))?;
+        let donor = Donor::new(fs.clone(), layout, clock.clone(), node.election_ms, outlets.clone());
+        let (options, election_ms) = (BrokerOptions::default(), node.election_ms);
+        let setup = Setup { settings, options, election_ms, clock: clock.clone(), ids };
+        let replica =
+            Replica::new(Simulated { disk: disk.clone(), fs, workers: None }, setup, outlets.clone());
+        Ok(SimNode { consensus, replica, donor, outlets, status, inputs, orders, requests, packets, events })
+    }
+
+    /// One turn of the Raft thread. Returns how the node ended, once it has.
+    pub fn step_consensus(&mut self) -> Option<Exit> {
+        self.inputs.try_iter().for_each(|input| self.consensus.handle(input));
+        self.consensus.step()
+    }
+
+    /// One turn of the storage thread, in which the next disk operation may complete.
+    pub fn step_storage(&mut self) {
+        self.replica.wait();
+        self.orders.try_iter().for_each(|order| self.replica.handle(order));
+        self.replica.work();
+    }
+
+    /// One job of the snapshot, lookup or maintenance thread. Returns whether there was one.
+    pub fn step_background(&mut self) -> bool {
+        self.donor.expire();
+        if let Ok(request) = self.requests.try_recv() {
+            self.donor.serve(&request);
+            return true;
+        }
+        let Some((workers, waker)) = &mut self.replica.platform.workers else { return false };
+        // The engine may be gone.
+        if let Ok(ask) = workers.asks.try_recv() {
+            workers.lookups.work(ask).into_iter().for_each(|answer| drop(workers.looked_up.send(answer)));
+        } else if let Ok(job) = workers.jobs.try_recv() {
+            drop(workers.outcomes.send(workers.maintenance.work(job)));
+        } else {
+            return false;
+        }
+        waker.wake();
+        true
+    }
+
+    /// Like `Node::receive`.
+    pub fn receive(&self, packet: Bytes) {
+        (self.outlets.consensus)(Input::Packet(packet));
+    }
+
+    /// Like `Node::change`.
+    pub fn change(&self, change: Change, done: Box<dyn FnOnce(Result<(), ChangeError>) + Send>) {
+        (self.outlets.consensus)(Input::Change(change, done));
+    }
+
+    /// Like `Node::drained`.
+    pub fn drained(&self) {
+        (self.outlets.replica)(Order::Drained);
+    }
+
+    /// Like `Node::stop`.
+    pub fn stop(&self) {
+        (self.outlets.consensus)(Input::Stop);
+    }
+
+    /// Like `Node::status`.
+    #[must_use]
+    pub fn status(&self) -> ClusterStatus {
+        self.status.lock().clone()
+    }
+
+    /// The next packet that the node has sent.
+    #[must_use]
+    pub fn take_packet(&self) -> Option<Packet> {
+        self.packets.try_recv().ok()
+    }
+
+    /// The next event.
+    #[must_use]
+    pub fn take_event(&self) -> Option<Event> {
+        self.events.try_recv().ok()
+    }
+}
+
+/// What a packet contains, for tests that drop or count particular ones.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Outline {
+    /// The term of a Raft message.
+    pub term: Option<u64>,
+    /// Whether it grants a vote.
+    pub grants_vote: bool,
+    /// The term, the seq and a hash of each group in it.
+    pub groups: Vec<(u64, Seq, u64)>,
+    /// Whether it carries a snapshot's file list or data.
+    pub is_image: bool,
+}
+
+/// Describes a packet; `None` if it is malformed.
+#[must_use]
+pub fn outline(packet: Bytes) -> Option<Outline> {
+    Some(match Envelope::from_packet(packet).ok()?.body {
+        Body::Raft(message) => {
+            let groups = message.entries.iter().filter_map(|entry| match &entry.payload {
+                Payload::Commit(commit) => {
+                    let hash = xxhash_rust::xxh3::xxh3_64(&commit.deltas);
+                    Some((
+                        entry.term,
+                        commit.mark.seq,
+                        xxhash_rust::xxh3::xxh3_64_with_seed(&commit.messages, hash),
+                    ))
+                }
+                _ => None,
+            });
+            Outline {
+                term: Some(message.term),
+                grants_vote: message.grants_vote(),
+                groups: groups.collect(),
+                is_image: false,
+            }
+        }
+        body => Outline { is_image: matches!(body, Body::Image { .. }), ..Outline::default() },
+    })
+}

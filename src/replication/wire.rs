@@ -1,0 +1,370 @@
+//! The encoding of packets between nodes, and of the structures that the Raft log shares with them.
+//!
+//! `docs/FORMAT.md` specifies the stored ones. Nothing from outside is parsed as protobuf.
+
+use std::sync::Arc;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut, TryGetError};
+
+use super::api::{Channel, NodeId, Packet};
+use super::membership::{Base, Geometry, Member, Members, Step};
+use crate::engine::export::ImageFile;
+use crate::engine::replicated::{Commit, Mark};
+use crate::types::{FileNumber, LogTime, Seq};
+
+/// The version of the peer protocol.
+const VERSION: u8 = 1;
+
+/// Larger byte strings become a part of their own instead of being copied.
+const INLINE_BYTES: usize = 4096;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Malformed {
+    #[error("it is truncated")]
+    Truncated,
+    #[error("it has an invalid {0}")]
+    Field(&'static str),
+    #[error("it has version {0}, and this build supports version {VERSION}; upgrade this node")]
+    Version(u8),
+}
+
+impl From<TryGetError> for Malformed {
+    fn from(_: TryGetError) -> Malformed {
+        Malformed::Truncated
+    }
+}
+
+/// Where encoded bytes go.
+pub(super) trait Sink {
+    fn put(&mut self, bytes: &[u8]);
+
+    /// Appends bytes that need not be copied.
+    fn share(&mut self, bytes: &Bytes) {
+        self.put(bytes);
+    }
+}
+
+impl Sink for Vec<u8> {
+    fn put(&mut self, bytes: &[u8]) {
+        self.extend_from_slice(bytes);
+    }
+}
+
+#[derive(Default)]
+struct Parts {
+    done: Vec<Bytes>,
+    open: BytesMut,
+}
+
+impl Sink for Parts {
+    fn put(&mut self, bytes: &[u8]) {
+        self.open.put_slice(bytes);
+    }
+
+    fn share(&mut self, bytes: &Bytes) {
+        if bytes.len() <= INLINE_BYTES {
+            return self.put(bytes);
+        }
+        self.done.extend([self.open.split().freeze(), bytes.clone()]);
+    }
+}
+
+/// A value with a binary form.
+pub(super) trait Wire: Sized {
+    fn put(&self, out: &mut impl Sink);
+    fn take(input: &mut Bytes) -> Result<Self, Malformed>;
+
+    fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        self.put(&mut out);
+        out
+    }
+
+    /// Decodes a value that fills `input`.
+    fn decode(mut input: Bytes) -> Result<Self, Malformed> {
+        let value = Self::take(&mut input)?;
+        if input.is_empty() { Ok(value) } else { Err(Malformed::Field("length")) }
+    }
+}
+
+macro_rules! numbers {
+    ($($type:ty: $get:ident),*) => {$(
+        impl Wire for $type {
+            fn put(&self, out: &mut impl Sink) {
+                out.put(&self.to_le_bytes());
+            }
+
+            fn take(input: &mut Bytes) -> Result<Self, Malformed> {
+                Ok(input.$get()?)
+            }
+        }
+    )*};
+}
+numbers!(u8: try_get_u8, u32: try_get_u32_le, u64: try_get_u64_le, u128: try_get_u128_le);
+
+/// Encodes a struct as its fields in this order.
+macro_rules! fields {
+    ($($type:ident { $($field:tt),* })*) => {$(
+        impl $crate::replication::wire::Wire for $type {
+            fn put(&self, out: &mut impl $crate::replication::wire::Sink) {
+                $($crate::replication::wire::Wire::put(&self.$field, out);)*
+            }
+
+            fn take(input: &mut bytes::Bytes) -> Result<Self, $crate::replication::wire::Malformed> {
+                Ok($type { $($field: $crate::replication::wire::Wire::take(input)?),* })
+            }
+        }
+    )*};
+}
+pub(super) use fields;
+
+/// Encodes an enum as a tag byte and the fields of the variant.
+macro_rules! variants {
+    ($type:ident { $($tag:literal => $variant:ident $(($inner:ident))? $({ $($field:ident),* })?),* $(,)? }) => {
+        impl Wire for $type {
+            fn put(&self, out: &mut impl Sink) {
+                match self {$(
+                    $type::$variant $(($inner))? $({ $($field),* })? => {
+                        out.put(&[$tag]);
+                        $(Wire::put($inner, out);)?
+                        $($(Wire::put($field, out);)*)?
+                    }
+                )*}
+            }
+
+            fn take(input: &mut Bytes) -> Result<Self, Malformed> {
+                match input.try_get_u8()? {
+                    $($tag => {
+                        $(let $inner = Wire::take(input)?;)?
+                        $($(let $field = Wire::take(input)?;)*)?
+                        Ok($type::$variant $(($inner))? $({ $($field),* })?)
+                    })*
+                    _ => Err(Malformed::Field("kind")),
+                }
+            }
+        }
+    };
+}
+
+impl Wire for bool {
+    fn put(&self, out: &mut impl Sink) {
+        u8::from(*self).put(out);
+    }
+
+    fn take(input: &mut Bytes) -> Result<bool, Malformed> {
+        match input.try_get_u8()? {
+            flag @ (0 | 1) => Ok(flag == 1),
+            _ => Err(Malformed::Field("flag")),
+        }
+    }
+}
+
+fn put_length(length: usize, out: &mut impl Sink) {
+    u32::try_from(length).expect("entries and packets are far below 4 GiB").put(out);
+}
+
+impl Wire for Bytes {
+    fn put(&self, out: &mut impl Sink) {
+        put_length(self.len(), out);
+        out.share(self);
+    }
+
+    fn take(input: &mut Bytes) -> Result<Bytes, Malformed> {
+        let length = input.try_get_u32_le()? as usize;
+        if length <= input.len() { Ok(input.split_to(length)) } else { Err(Malformed::Truncated) }
+    }
+}
+
+fn put_text(text: &str, out: &mut impl Sink) {
+    put_length(text.len(), out);
+    out.put(text.as_bytes());
+}
+
+impl Wire for Arc<str> {
+    fn put(&self, out: &mut impl Sink) {
+        put_text(self, out);
+    }
+
+    fn take(input: &mut Bytes) -> Result<Arc<str>, Malformed> {
+        let bytes = <Bytes as Wire>::take(input)?;
+        str::from_utf8(&bytes).map(Arc::from).map_err(|_| Malformed::Field("text"))
+    }
+}
+
+impl<T: Wire> Wire for Vec<T> {
+    fn put(&self, out: &mut impl Sink) {
+        put_length(self.len(), out);
+        self.iter().for_each(|item| item.put(out));
+    }
+
+    fn take(input: &mut Bytes) -> Result<Vec<T>, Malformed> {
+        (0..input.try_get_u32_le()?).map(|_| T::take(input)).collect()
+    }
+}
+
+impl<T: Wire> Wire for Option<T> {
+    fn put(&self, out: &mut impl Sink) {
+        self.is_some().put(out);
+        self.iter().for_each(|value| value.put(out));
+    }
+
+    fn take(input: &mut Bytes) -> Result<Option<T>, Malformed> {
+        bool::take(input)?.then(|| T::take(input)).transpose()
+    }
+}
+
+impl Wire for ImageFile {
+    fn put(&self, out: &mut impl Sink) {
+        put_text(&self.name, out);
+        self.bytes.put(out);
+        self.file_bytes.put(out);
+    }
+
+    fn take(input: &mut Bytes) -> Result<ImageFile, Malformed> {
+        let name = <Arc<str>>::take(input)?.to_string();
+        Ok(ImageFile::new(name, Wire::take(input)?, Wire::take(input)?))
+    }
+}
+
+/// What an entry of the Raft log does.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Payload {
+    /// A new leader's first entry.
+    Empty,
+    Commit(Commit),
+    Members(Step),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Entry {
+    pub(super) index: u64,
+    pub(super) term: u64,
+    pub(super) payload: Payload,
+}
+
+/// A message of the Raft protocol. Proposals are not among them: a group is valid only on the node that decided it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct RaftMessage {
+    pub(super) kind: u8,
+    pub(super) term: u64,
+    pub(super) log_term: u64,
+    pub(super) index: u64,
+    pub(super) commit: u64,
+    pub(super) commit_term: u64,
+    pub(super) reject: bool,
+    pub(super) reject_hint: u64,
+    pub(super) context: Bytes,
+    pub(super) entries: Vec<Entry>,
+    pub(super) snapshot: Option<Base>,
+}
+
+/// A request to a node that has data. The receiver chooses a random `session` for each attempt.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Fetch {
+    /// Asks for an image that includes `seq`.
+    List {
+        seq: Seq,
+    },
+    Read {
+        file: u32,
+        position: u64,
+    },
+    Done,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Image {
+    Unavailable,
+    Listing { superblock: Bytes, files: Vec<ImageFile> },
+    Chunk { file: u32, position: u64, bytes: Bytes },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Body {
+    Raft(RaftMessage),
+    /// Asks whichever node has an address who it is.
+    Probe {
+        probe: u64,
+    },
+    /// The envelope says who the sender is. `probe` is 0 in response to a packet for the node `expected`.
+    Hello {
+        probe: u64,
+        expected: NodeId,
+    },
+    /// The recipient is no longer a member.
+    Removed,
+    Fetch {
+        session: u64,
+        request: Fetch,
+    },
+    Image {
+        session: u64,
+        response: Image,
+    },
+}
+
+/// What every packet says about its sender.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Sender {
+    /// 0 for none.
+    pub(super) cluster: u128,
+    pub(super) id: NodeId,
+    pub(super) address: Arc<str>,
+    pub(super) commit: u64,
+    /// Whether its data directory is open and keeps up with its log.
+    pub(super) is_ready: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Envelope {
+    pub(super) from: Sender,
+    pub(super) to: NodeId,
+    pub(super) body: Body,
+}
+
+fields! {
+    NodeId { 0 }
+    Seq { 0 }
+    FileNumber { 0 }
+    LogTime { 0 }
+    Mark { seq, segment, log_time }
+    Commit { mark, position, runs, records, deltas, messages }
+    Member { id, address, is_voter }
+    Members { 0 }
+    Geometry { segment_bytes, cursor_file_bytes, atomic_group_bytes }
+    Base { cluster, index, term, mark, members, geometry }
+    Entry { index, term, payload }
+    RaftMessage { kind, term, log_term, index, commit, commit_term, reject, reject_hint, context, entries, snapshot }
+    Sender { cluster, id, address, commit, is_ready }
+    Envelope { from, to, body }
+}
+
+variants!(Step { 1 => Set(member), 2 => Remove(id) });
+variants!(Payload { 0 => Empty, 1 => Commit(commit), 2 => Members(step) });
+variants!(Fetch { 1 => List { seq }, 2 => Read { file, position }, 3 => Done });
+variants!(Image { 0 => Unavailable, 1 => Listing { superblock, files }, 2 => Chunk { file, position, bytes } });
+variants!(Body {
+    1 => Raft(message),
+    2 => Probe { probe },
+    3 => Hello { probe, expected },
+    4 => Removed,
+    5 => Fetch { session, request },
+    6 => Image { session, response },
+});
+
+impl Envelope {
+    pub(super) fn into_packet(self, address: Arc<str>, channel: Channel) -> Packet {
+        let mut parts = Parts::default();
+        VERSION.put(&mut parts);
+        self.put(&mut parts);
+        parts.done.push(parts.open.freeze());
+        Packet { to: address, channel, parts: parts.done }
+    }
+
+    pub(super) fn from_packet(mut packet: Bytes) -> Result<Envelope, Malformed> {
+        match packet.try_get_u8()? {
+            VERSION => Envelope::decode(packet),
+            other => Err(Malformed::Version(other)),
+        }
+    }
+}
