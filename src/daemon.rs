@@ -9,6 +9,8 @@
 //!
 //! Must not: know how storage starts or works; that comes in as one function.
 
+mod cluster;
+mod duties;
 mod memory;
 mod notify;
 
@@ -24,10 +26,14 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
 use tracing::{error, info, warn};
 
+use self::duties::Duties;
 use self::notify::Notifier;
-use crate::broker::runtime::handle::{Answers, Handle, relay};
+use crate::auth::KeyError;
+use crate::broker::runtime::handle::{Answers, Handle};
+use crate::broker::runtime::start::BrokerOptions;
 use crate::broker::runtime::status::{Phase, Status};
 use crate::broker::runtime::storage::Ended;
+use crate::cluster::tls::PeerTls;
 use crate::config::{Config, Settings};
 use crate::encryption::{Encryption, Keyring};
 use crate::http::audit::log::AuditLog;
@@ -77,6 +83,10 @@ enum DaemonError {
         "cannot listen on {address}: {error}; choose another --bind or --port, or stop the process that is using this port"
     )]
     Listen { address: SocketAddr, error: std::io::Error },
+    #[error(
+        "cannot listen for peers on {address}: {error}; set cluster.bind to a local address, or stop the process that is using this port"
+    )]
+    ListenForPeers { address: String, error: std::io::Error },
     #[error("cannot receive signals: {0}")]
     Signals(std::io::Error),
     #[error("cannot open storage: {0}")]
@@ -101,15 +111,40 @@ pub fn run_with<S>(settings: Settings, start: S) -> ExitCode
 where
     S: FnOnce(&Config, Arc<Status>) -> Result<Running, StartFailure> + Send + 'static,
 {
-    keep_large_blocks_apart();
-    let security = match Security::load(&settings) {
-        Ok(security) => security,
-        Err(error) => {
-            error!(%error, "invalid key material");
-            return ExitCode::from(EXIT_CONFIGURATION);
-        }
+    if settings.cluster_address().is_some() {
+        error!("cluster.address is set, but this program runs only a single node; use combd");
+        return ExitCode::from(EXIT_CONFIGURATION);
+    }
+    match Security::load(&settings) {
+        Ok(security) => run_to_end(settings.config.http.workers, live(settings, security, start)),
+        Err(error) => invalid_keys(&error),
+    }
+}
+
+/// Runs the daemon to its end: as a cluster node if `cluster.address` is set, and otherwise as a single node.
+pub fn run_node(settings: Settings, options: BrokerOptions) -> ExitCode {
+    let Some(cluster) = settings.cluster() else {
+        return run_with(settings, |config, status| {
+            crate::wiring::start_storage_with(config, options, status)
+        });
     };
-    let mut runtime = match settings.config.http.workers as usize {
+    match Security::load(&settings).and_then(|security| Ok((security, PeerTls::load(&cluster)?))) {
+        Ok((security, tls)) => run_to_end(
+            settings.config.http.workers,
+            cluster::live(settings, cluster, options, security, Arc::new(tls)),
+        ),
+        Err(error) => invalid_keys(&error),
+    }
+}
+
+fn invalid_keys(error: &KeyError) -> ExitCode {
+    error!(%error, "invalid key material");
+    ExitCode::from(EXIT_CONFIGURATION)
+}
+
+fn run_to_end(workers: u32, life: impl Future<Output = Result<Ended, DaemonError>>) -> ExitCode {
+    keep_large_blocks_apart();
+    let mut runtime = match workers as usize {
         // One thread needs no queue that others take work from.
         1 => tokio::runtime::Builder::new_current_thread(),
         workers => {
@@ -122,7 +157,7 @@ where
     let ended = match runtime {
         Err(error) => Err(DaemonError::Runtime(error)),
         Ok(runtime) => {
-            let ended = runtime.block_on(live(settings, security, start));
+            let ended = runtime.block_on(life);
             // Whatever still runs was given its time.
             runtime.shutdown_background();
             AuditLog::flush();
@@ -158,12 +193,7 @@ where
         Some(_) => Some((signal(SignalKind::hangup()).map_err(DaemonError::Signals)?, settings.clone())),
         None => None,
     };
-    let listener = listen(SocketAddr::new(config.bind, config.port))?;
-    info!(configuration = settings.one_line(), "effective configuration");
-    if let Ok(address) = listener.local_addr() {
-        info!(%address, version = env!("CARGO_PKG_VERSION"), "listening");
-    }
-    AuditLog::start(config.log_json).map_err(DaemonError::Runtime)?;
+    let listener = listen_for_clients(&settings)?;
     let app = App::with_security(security, settings.clone(), Arc::clone(&status));
     let (stop_http, http_stops) = oneshot::channel::<()>();
     let mut serving = tokio::spawn(server::serve(listener, Arc::clone(&app), async move {
@@ -187,10 +217,8 @@ where
         }
     };
     let Running { handle, answers, stop, join } = running;
-    crate::scrub::start(&settings, handle.clone());
-    app.ready(handle.clone());
-    tokio::spawn(memory::release_periodically(handle.clone()));
-    tokio::spawn(relay::run(handle, answers, settings.spin_us()));
+    let _duties = Duties::start(&settings, &handle, answers);
+    app.ready(handle);
     if let Some((hangups, settings)) = key_reload {
         tokio::spawn(reload_encryption_keys(hangups, settings, Arc::clone(&status.encryption)));
     }
@@ -277,15 +305,24 @@ async fn reload_encryption_keys(mut hangups: Signal, settings: Settings, encrypt
     }
 }
 
-fn listen(address: SocketAddr) -> Result<TcpListener, DaemonError> {
-    let bind = || {
-        let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-        // A restart must not wait for connections of the last life to time out.
-        socket.set_reuseaddr(true)?;
-        socket.bind(address)?;
-        socket.listen(BACKLOG)
-    };
-    bind().map_err(|error| DaemonError::Listen { address, error })
+/// Binds the client port, and starts the audit log that its requests need.
+fn listen_for_clients(settings: &Settings) -> Result<TcpListener, DaemonError> {
+    let address = SocketAddr::new(settings.config.bind, settings.config.port);
+    let listener = listen(address).map_err(|error| DaemonError::Listen { address, error })?;
+    info!(configuration = settings.one_line(), "effective configuration");
+    if let Ok(address) = listener.local_addr() {
+        info!(%address, version = env!("CARGO_PKG_VERSION"), "listening");
+    }
+    AuditLog::start(settings.config.log_json).map_err(DaemonError::Runtime)?;
+    Ok(listener)
+}
+
+fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    // A restart must not wait for connections of the last life to time out.
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
 }
 
 /// The signals that stop the daemon.

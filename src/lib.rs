@@ -52,6 +52,7 @@
 pub mod auth;
 #[doc(hidden)]
 pub mod broker;
+mod cluster;
 #[doc(hidden)]
 pub mod config;
 #[doc(hidden)]

@@ -4,9 +4,9 @@ use std::io::Write as _;
 use std::process::ExitCode;
 
 use comb::config::{ConfigError, Startup};
-use comb::daemon::run_with;
+use comb::daemon::run_node;
 use comb::telemetry;
-use comb::wiring::{broker_options, fit_connections, fit_memory, start_storage_with};
+use comb::wiring::{broker_options, fit_memory, fit_node_connections};
 
 #[cfg(not(feature = "system-allocator"))]
 #[global_allocator]
@@ -56,6 +56,6 @@ fn main() -> ExitCode {
     for variable in without_effect {
         tracing::warn!(variable, "this variable has no effect: combd does not support the feature");
     }
-    settings.config = fit_connections(fit_memory(settings.config));
-    run_with(settings, |config, status| start_storage_with(config, options, status))
+    settings.config = fit_memory(settings.config);
+    run_node(fit_node_connections(settings), options)
 }

@@ -123,10 +123,23 @@ pub fn fit_memory(mut config: Config) -> Config {
 /// Raises the limit of open files, and takes as many connections as it leaves room for: a daemon that has no descriptor
 /// left for a segment would stall everybody, one that lets connections wait does not.
 #[must_use]
-pub fn fit_connections(mut config: Config) -> Config {
+pub fn fit_connections(config: Config) -> Config {
+    fit_descriptors(config, 0, 1)
+}
+
+/// Like [`fit_connections`]. A cluster node also needs files for its Raft log and its peers, and a connection between
+/// nodes for each forwarded request.
+#[must_use]
+pub fn fit_node_connections(mut settings: Settings) -> Settings {
+    let (reserved, per_connection) = if settings.cluster_address().is_some() { (128, 2) } else { (0, 1) };
+    settings.config = fit_descriptors(settings.config, reserved, per_connection);
+    settings
+}
+
+fn fit_descriptors(mut config: Config, reserved: u64, per_connection: u64) -> Config {
     let Some(files) = crate::io::raise_file_limit() else { return config };
-    let storage = broker_settings(&config).engine.descriptors();
-    let room = u32::try_from(files.saturating_sub(storage).max(1)).unwrap_or(u32::MAX);
+    let storage = broker_settings(&config).engine.descriptors() + reserved;
+    let room = u32::try_from((files.saturating_sub(storage) / per_connection).max(1)).unwrap_or(u32::MAX);
     if room < config.limits.connections {
         let wanted = config.limits.connections;
         tracing::warn!(

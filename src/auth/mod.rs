@@ -4,6 +4,7 @@
 
 mod authenticator;
 mod cache;
+pub(crate) mod certificates;
 mod claims;
 pub(crate) mod files;
 mod identity;

@@ -14,6 +14,7 @@ const HEADINGS: &[(&str, &[&str])] = &[
     ("Keys, timers, streams and ephemeral queues", &["kv.", "timers.", "streams.", "ephemeral."]),
     ("Authentication and TLS", &["auth.", "tls."]),
     ("Encryption at rest", &["encryption."]),
+    ("Cluster", &["cluster."]),
     ("Storage", &["log.", "io."]),
     ("Request and memory limits", &["limits."]),
     ("Admin queries", &["limits.page_", "limits.list_"]),

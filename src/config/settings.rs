@@ -396,6 +396,20 @@ pub(super) const SETTINGS: &[Setting] = &[
     },
     number("tls.handshake_timeout_ms", 10, 600_000, 5000, "Timeout for a TLS handshake"),
     number("tls.handshakes", 1, 1_000_000, 1024, "Maximum concurrent TLS handshakes; further ones wait"),
+    optional("cluster.address", "host:port at which the other nodes reach this one; enables cluster mode"),
+    optional(
+        "cluster.bind",
+        "IP address for the peer port, with an optional port [default: cluster.address]",
+    ),
+    optional("cluster.ca_file", "PEM certificates of the authorities that sign the nodes' certificates"),
+    optional(
+        "cluster.cert_file",
+        "PEM certificate chain of this node, valid for the host of cluster.address",
+    ),
+    optional("cluster.key_file", "PEM private key of this node's certificate"),
+    number("cluster.heartbeat_ms", 10, 10_000, 100, "Interval between the leader's heartbeats"),
+    number("cluster.election_ms", 30, 60_000, 1000, "Minimum time without a leader before an election"),
+    number("cluster.retained_bytes", 0, TIB, 256 * MIB, "Raft log that is kept for lagging followers"),
     optional(
         "encryption.key_file",
         "File with keys for encrypted queues, one per line; the first encrypts, and all decrypt",

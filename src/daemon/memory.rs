@@ -12,12 +12,13 @@ const INTERVAL: Duration = Duration::from_secs(10);
 /// the idle workers take the others. A worker that is missed has its turn in a later interval.
 const HOLD: Duration = Duration::from_micros(300);
 
-pub(super) async fn release_periodically(handle: Handle) {
+/// `handle` is `None` on a cluster node that does not lead.
+pub(super) async fn release_periodically(handle: Option<Handle>) {
     let workers = tokio::runtime::Handle::current().metrics().num_workers();
     loop {
         tokio::time::sleep(INTERVAL).await;
         crate::broker::queue::push::spare::clear();
-        handle.release_memory();
+        handle.iter().for_each(Handle::release_memory);
         release_thread_memory();
         for _ in 0..2 * (workers - 1) {
             tokio::spawn(async {

@@ -62,7 +62,7 @@ impl Keyring {
     }
 
     /// Puts the keys of `newer` first. Calls must not overlap.
-    pub(super) fn prepend(&self, newer: &Keyring) -> Result<(), KeyError> {
+    pub(crate) fn prepend(&self, newer: &Keyring) -> Result<(), KeyError> {
         let keys = distinct(newer.0.load().iter().chain(self.0.load().iter()).cloned())?;
         self.0.store(Arc::new(keys));
         Ok(())

@@ -23,7 +23,7 @@ mod routing;
 pub mod server;
 
 use std::ops::Deref;
-use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::Semaphore;
 
@@ -38,6 +38,7 @@ use self::server::security::Security;
 use crate::auth::Identity;
 use crate::broker::runtime::handle::Handle;
 use crate::broker::runtime::status::Status;
+use crate::cluster::Cluster;
 use crate::config::{Config, Settings};
 use crate::io::Clock;
 use crate::meters::history::History;
@@ -71,6 +72,8 @@ pub struct App {
     ephemeral: Arc<LazyEphemeral>,
     browsers: Arc<browser::BrowserPolicy>,
     security: Security,
+    /// `None` on a single node.
+    cluster: Option<Arc<Cluster>>,
 }
 
 impl App {
@@ -94,6 +97,34 @@ impl App {
     }
 
     pub(crate) fn with_security(security: Security, settings: Settings, status: Arc<Status>) -> Arc<App> {
+        Arc::new(App::build(security, settings, status))
+    }
+
+    /// The application of a cluster node that has not opened its data directory yet.
+    pub(crate) fn in_cluster(cluster: Arc<Cluster>, security: Security, settings: Settings) -> Arc<App> {
+        Arc::new(App { cluster: Some(cluster), ..App::build(security, settings, Arc::default()) })
+    }
+
+    /// The application for the next opening of the data directory. Only the limits and the uptime of the process carry over.
+    pub(crate) fn reopened(&self, settings: Settings, status: Arc<Status>) -> Arc<App> {
+        let mut app = App::build(self.security.clone(), settings, status);
+        app.cluster.clone_from(&self.cluster);
+        app.lock_history().continue_uptime(&self.lock_history());
+        app.lists = Arc::clone(&self.lists);
+        app.service.inflight = Arc::clone(&self.service.inflight);
+        Arc::new(app)
+    }
+
+    fn lock_history(&self) -> MutexGuard<'_, History> {
+        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Samples the meters until it is dropped.
+    pub(crate) async fn sample(self: Arc<App>) {
+        routes::observe::metrics::sample(self, Clock::system()).await;
+    }
+
+    fn build(security: Security, settings: Settings, status: Arc<Status>) -> App {
         let scrapes = Scrapes::new(&settings);
         let browsers = Arc::new(browser::BrowserPolicy::new(&settings));
         let ephemeral = Arc::new(LazyEphemeral::new(&settings));
@@ -102,7 +133,7 @@ impl App {
         let history = History::new(Arc::clone(status.meters()), Clock::system(), minutes, bytes);
         let history = Arc::new(Mutex::new(history));
         let lists = Arc::new(Semaphore::new(lists::AT_ONCE));
-        Arc::new(App {
+        App {
             service: Service::new(config, status),
             router: &ROUTER,
             lists,
@@ -113,7 +144,8 @@ impl App {
             ephemeral,
             recent: Arc::default(),
             surveys: Arc::default(),
-        })
+            cluster: None,
+        }
     }
 
     /// Does something with the history of the meters where it holds up nobody.

@@ -252,6 +252,11 @@ impl History {
         }
     }
 
+    /// Counts the uptime from the start of an earlier history of this process.
+    pub(crate) fn continue_uptime(&mut self, earlier: &History) {
+        self.started_us = earlier.started_us;
+    }
+
     /// Seconds since the process started.
     #[must_use]
     pub fn uptime_seconds(&self) -> u64 {

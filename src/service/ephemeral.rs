@@ -2,6 +2,7 @@
 //!
 //! Only a change of a declaration calls the broker. The lock is never held while waiting.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
@@ -42,6 +43,14 @@ impl LazyEphemeral {
         LazyEphemeral { limits, started: OnceLock::new() }
     }
 
+    /// Gives every long poll its empty response.
+    pub(crate) fn end_polls(&self) {
+        if let Some(ephemeral) = self.started.get() {
+            ephemeral.poll_round.fetch_add(1, Ordering::AcqRel);
+            ephemeral.lock().wake_all();
+        }
+    }
+
     /// Fails until recovery is complete.
     pub(crate) fn get(&self, service: &Service) -> Result<&Arc<Ephemeral>, Error> {
         let handle = service.handle()?;
@@ -56,6 +65,7 @@ impl LazyEphemeral {
                 epoch: format!("{:016x}", handle.ids().random_u64()),
                 started_at: Instant::now(),
                 polls: Semaphore::new(service.config.limits.parked_polls as usize),
+                poll_round: AtomicU64::new(0),
                 declaring: Arc::default(),
                 expiry: std::sync::Once::new(),
             })
@@ -71,6 +81,8 @@ pub(crate) struct Ephemeral {
     epoch: String,
     started_at: Instant,
     polls: Semaphore,
+    /// A long poll ends when this changes.
+    poll_round: AtomicU64,
     /// Keeps the declarations in memory in the order of the log.
     declaring: Arc<tokio::sync::Mutex<()>>,
     expiry: std::sync::Once,
@@ -133,10 +145,12 @@ impl Ephemeral {
     /// Waits for messages until the pop's deadline, or until the daemon stops.
     pub(crate) async fn pop(self: &Arc<Self>, queue: &str, pop: &Pop) -> Result<Vec<Delivery>, Error> {
         let (mut permit, mut waiting) = (None, None::<Waiting>);
+        let round = self.poll_round.load(Ordering::Acquire);
         loop {
             let (popped, now) = self.with(queue, |store, now| (store.pop(queue, pop, now), now)).await;
             let popped = popped?;
-            if !popped.messages.is_empty() || pop.deadline <= now || !self.is_serving() {
+            let is_ended = !self.is_serving() || self.poll_round.load(Ordering::Acquire) != round;
+            if !popped.messages.is_empty() || pop.deadline <= now || is_ended {
                 return Ok(popped.messages);
             }
             if permit.is_none() {

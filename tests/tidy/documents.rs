@@ -163,7 +163,7 @@ fn operations_lists_every_setting() {
         .skip(1)
         .step_by(2)
         .filter(|text| {
-            let known = ["io.", "limits.", "log.", "groups.", "http.", "metrics."];
+            let known = ["io.", "limits.", "log.", "groups.", "cluster.", "http.", "metrics."];
             known.iter().any(|start| text.starts_with(start)) && !text.contains(' ')
         })
         .collect();

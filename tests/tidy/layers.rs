@@ -21,6 +21,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("encryption", &["types", "format", "io", "config", "auth"]),
     ("scrub", &["types", "format", "io", "meters", "config", "log", "engine", "broker"]),
     ("replication", &["types", "format", "io", "engine", "broker"]),
+    ("cluster", &["io", "meters", "config", "auth", "replication"]),
     ("telemetry", &["config"]),
     ("service", &["types", "format", "io", "meters", "config", "auth", "encryption", "broker", "ephemeral"]),
     (
@@ -37,6 +38,8 @@ const LAYERS: &[(&str, &[&str])] = &[
             "ephemeral",
             "service",
             "telemetry",
+            "replication",
+            "cluster",
         ],
     ),
 ];

@@ -27,7 +27,8 @@ const TOKIO: &[&str] = &[
     "src/broker/runtime",
     "src/broker/staging/task.rs",
     "src/daemon.rs",
-    "src/daemon/memory.rs",
+    "src/daemon",
+    "src/cluster",
     "src/main.rs",
     "src/wiring.rs",
 ];

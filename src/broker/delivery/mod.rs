@@ -6,6 +6,7 @@ mod autopilot;
 mod claim;
 pub(crate) mod contracts;
 pub(crate) mod deliveries;
+pub(crate) mod end_polls;
 pub(crate) mod groups;
 pub(super) mod lease;
 mod matching;

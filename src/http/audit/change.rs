@@ -15,7 +15,7 @@ use crate::service::json::{Object, parse};
 const MAX_TEXT_BYTES: usize = 512;
 
 /// Fields that name what is changed.
-const TARGETS: &[&str] = &["queue", "partition", "consumerGroup", "transactionId", "name"];
+const TARGETS: &[&str] = &["queue", "partition", "consumerGroup", "transactionId", "name", "address"];
 
 /// Other fields that are logged with their text.
 const PLAIN: &[&str] = &[

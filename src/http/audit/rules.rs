@@ -52,6 +52,9 @@ const ACTIONS: &[(&str, &str)] = &[
     ("POST contracts/{queue}/{group}/release", "contract.release"),
     ("POST /streams/v1/queries", "stream.register"),
     ("DELETE streams/{name}", "stream.delete"),
+    ("POST raft/members", "cluster.add"),
+    ("DELETE raft/members/{member}", "cluster.remove"),
+    ("POST raft/transfer", "cluster.transfer"),
 ];
 
 /// The action in a route's audit lines, or `None` if it has none. An unlisted route is named by its method and path.

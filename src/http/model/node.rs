@@ -34,11 +34,11 @@ pub(crate) struct RecoveryProgress {
     pub(crate) total_bytes: u64,
 }
 
-/// The log, described as a cluster of one node that leads while it serves requests.
+/// The role and log positions of the node. A single node leads while it serves requests.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct LogStatus {
-    #[schemars(extend("enum" = ["leader", "stopped"]))]
+    #[schemars(extend("enum" = ["leader", "stopped", "follower", "learner", "candidate", "waiting", "removed"]))]
     pub(crate) role: &'static str,
     pub(crate) leader: bool,
     pub(crate) term: u64,

@@ -5,21 +5,24 @@ use serde::Serialize;
 
 use crate::auth::{Identity, QueueScope, Role};
 use crate::http::codec::response::{Reply, json_value};
-use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
+use crate::http::routing::{ApiError, Level, Placement, Request, Route, Strictness};
 use crate::service::json::schema::Timestamp;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::get("/auth/me", Level::Public, me)
             .id("getCaller")
+            .placement(Placement::AnyNode)
             .summary("The caller's identity and permissions")
             .returns::<Caller>(),
         Route::get("/auth/login", Level::Public, login)
             .id("login")
+            .placement(Placement::AnyNode)
             .summary("How to get a token")
             .returns::<LoginHelp>(),
         Route::post("/auth/logout", Level::Public, logout)
             .id("logout")
+            .placement(Placement::AnyNode)
             .summary("Does nothing, because there are no sessions")
             .returns::<LoggedOut>()
             .strictness(Strictness::Lenient),

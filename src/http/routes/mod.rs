@@ -2,6 +2,7 @@
 
 mod admin;
 mod auth;
+pub(crate) mod cluster;
 pub(crate) mod console;
 mod ephemeral;
 mod evidence;
@@ -25,6 +26,7 @@ pub(super) fn all() -> Vec<Route> {
         ("locks", locks::routes()),
         ("streams", streams::routes()),
         ("ephemeral", ephemeral::routes()),
+        ("cluster", cluster::routes()),
         ("auth", auth::routes()),
         ("console", console::routes()),
         ("meta", openapi::routes()),

@@ -196,6 +196,26 @@ impl ApiError {
         Error::overloaded(text).into()
     }
 
+    /// No leader executed the request.
+    pub(crate) fn no_leader(cause: &str) -> ApiError {
+        let text = format!("the request was not executed: {cause}");
+        Error::new(ErrorKind::Unavailable, "no_leader", text).retry_in(Some(1)).into()
+    }
+
+    /// This node no longer leads and changed nothing. The request goes to the next leader; no client sees this error.
+    pub(crate) fn not_leader() -> ApiError {
+        ApiError::new(StatusCode::MISDIRECTED_REQUEST, "not_leader", "this node is not the leader")
+    }
+
+    pub(crate) fn is_not_leader(&self) -> bool {
+        self.status == StatusCode::MISDIRECTED_REQUEST
+    }
+
+    /// The request may or may not have taken effect.
+    pub(crate) fn outcome_unknown(text: String) -> ApiError {
+        Error::new(ErrorKind::Unavailable, "outcome_unknown", text).retry_in(Some(1)).into()
+    }
+
     /// See [`Error::internal`].
     pub(crate) fn internal(text: impl Into<String>) -> ApiError {
         Error::internal(text).into()

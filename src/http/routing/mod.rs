@@ -13,5 +13,5 @@ mod strict;
 
 pub(crate) use self::error::ApiError;
 pub(crate) use self::request::Request;
-pub(crate) use self::route::{Level, Route};
+pub(crate) use self::route::{Level, Placement, Route};
 pub(crate) use self::strict::Strictness;

@@ -13,7 +13,7 @@ use schemars::transform::{RecursiveTransform, Transform};
 use schemars::{Schema, SchemaGenerator, json_schema};
 use serde_json::{Map, Value, json};
 
-use super::{Level, Request, Route};
+use super::{Level, Placement, Request, Route};
 use crate::http::codec::response::{Reply, json_response};
 use crate::http::model::error::ErrorResponse;
 use crate::http::server::body::Answer;
@@ -24,6 +24,7 @@ pub(crate) fn routes() -> Vec<Route> {
     vec![
         Route::get("/openapi.json", Level::Public, openapi)
             .id("getOpenApi")
+            .placement(Placement::AnyNode)
             .summary("This document")
             .returns::<Object>(),
     ]

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use hyper::body::{Body as _, Incoming};
 use hyper::header::HeaderValue;
 use hyper::http::request::Parts;
@@ -23,12 +24,22 @@ pub(crate) struct Request {
     pub(crate) audit: Audit,
     body: Option<Incoming>,
     peeked: Option<Received>,
+    /// The body as it arrived, if it was read for forwarding.
+    held: Option<Box<Received>>,
 }
 
 impl Request {
     pub(crate) fn new(app: Arc<App>, request: hyper::Request<Incoming>) -> Request {
         let (parts, body) = request.into_parts();
-        Request { app, parts, route: None, audit: Audit::default(), body: Some(body), peeked: None }
+        Request {
+            app,
+            parts,
+            route: None,
+            audit: Audit::default(),
+            body: Some(body),
+            peeked: None,
+            held: None,
+        }
     }
 
     /// A copy for a handler that runs on another thread, with the body if it has been read.
@@ -40,6 +51,7 @@ impl Request {
             audit: Audit::default(),
             body: None,
             peeked: body,
+            held: None,
         }
     }
 
@@ -85,6 +97,28 @@ impl Request {
         self.body.take().filter(|body| !body.is_end_stream())
     }
 
+    /// The size of the unread body, if it is known.
+    pub(crate) fn unread_bytes(&self) -> Option<u64> {
+        self.body.as_ref().map_or(Some(0), |body| body.size_hint().exact())
+    }
+
+    /// Reads the body for forwarding. It stays available for another attempt, and for a local handler.
+    pub(crate) async fn hold_body(&mut self) -> Result<Bytes, ApiError> {
+        if let Some(incoming) = self.body.as_mut() {
+            let received =
+                receive(incoming, &self.parts.headers, &self.app.config.limits, &self.app.inflight).await?;
+            (self.body, self.held) = (None, Some(Box::new(received)));
+        }
+        Ok(self.held.as_ref().map(|held| held.bytes.clone()).unwrap_or_default())
+    }
+
+    /// Makes a body that was read with `peek_body` available for another attempt.
+    pub(crate) fn rewind(&mut self) {
+        if let Some(received) = self.peeked.take() {
+            self.held = Some(Box::new(received));
+        }
+    }
+
     /// Frees the request line and the headers before a long wait. Parameters cannot be read afterwards.
     pub(crate) fn forget_head(&mut self) {
         self.parts.uri = Uri::default();
@@ -105,11 +139,12 @@ impl Request {
         if let Some(received) = self.peeked.take() {
             return Ok(received);
         }
-        let Some(incoming) = self.body.as_mut() else {
-            return Err(ApiError::internal("the body was read twice"));
+        let mut received = match self.body.as_mut() {
+            Some(incoming) => {
+                receive(incoming, &self.parts.headers, &self.app.config.limits, &self.app.inflight).await?
+            }
+            None => *self.held.take().ok_or_else(|| ApiError::internal("the body was read twice"))?,
         };
-        let mut received =
-            receive(incoming, &self.parts.headers, &self.app.config.limits, &self.app.inflight).await?;
         self.body = None;
         if let Some(rest) = received.bytes.strip_prefix("\u{feff}".as_bytes()) {
             received.bytes = received.bytes.slice_ref(rest);
@@ -150,8 +185,15 @@ mod tests {
     fn the_futures_of_push_pop_and_ack_stay_small() {
         let app = App::new(crate::config::Config::defaults(), Arc::default());
         let (routes, parts) = (app.router.routes(), hyper::Request::new(()).into_parts().0);
-        let mut request =
-            Request { app, parts, route: None, audit: Audit::default(), body: None, peeked: None };
+        let mut request = Request {
+            app,
+            parts,
+            route: None,
+            audit: Audit::default(),
+            body: None,
+            peeked: None,
+            held: None,
+        };
         for path in ["/api/v1/push", "/api/v1/pop", "/api/v1/ack"] {
             let route = routes.iter().find(|route| route.path == path).expect("the route exists");
             let bytes = size_of_val(&*(route.handler)(&mut request));

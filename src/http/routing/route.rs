@@ -31,6 +31,17 @@ impl Level {
     }
 }
 
+/// Which node of a cluster runs a route.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Placement {
+    /// The leader. A planned transfer waits for the request.
+    Leader,
+    /// The leader. The request may cause a transfer, so a transfer does not wait for it.
+    Membership,
+    /// The node that receives the request.
+    AnyNode,
+}
+
 /// An `async fn(&mut Request) -> Reply`. The trait names its future, which borrows the request.
 pub(crate) trait Handler<'a>: Fn(&'a mut Request) -> Self::Future + Send + Sync + 'static {
     type Future: Future<Output = Reply> + Send + 'a;
@@ -62,7 +73,8 @@ pub(crate) struct Route {
     pub(crate) example_query: &'static str,
     pub(crate) example_body: &'static str,
     pub(super) strictness: Strictness,
-    pub(super) when_closed: Closed,
+    pub(crate) when_closed: Closed,
+    pub(crate) placement: Placement,
     pub(super) is_listing: bool,
     pub(super) claims: bool,
 }
@@ -87,6 +99,7 @@ impl Route {
             example_body: "",
             strictness: if method == "GET" { Strictness::Lenient } else { Strictness::QueryAndBody },
             when_closed: Closed::Answered,
+            placement: Placement::Leader,
             is_listing: false,
             claims: false,
         }
@@ -131,6 +144,11 @@ impl Route {
     /// What happens if the client closes its side of the connection before the response.
     pub(crate) fn when_closed(self, when_closed: Closed) -> Route {
         Route { when_closed, ..self }
+    }
+
+    /// Overrides the default, under which the leader runs the route.
+    pub(crate) fn placement(self, placement: Placement) -> Route {
+        Route { placement, ..self }
     }
 
     /// The response grows with the stored data, so the handler runs on a blocking thread; see `lists`.

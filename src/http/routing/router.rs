@@ -103,10 +103,17 @@ pub(crate) async fn dispatch(request: &mut Request, conn: &Conn) -> Reply {
     (route.handler)(request).await
 }
 
+/// The route that `dispatch` will call.
+pub(crate) fn find_route(request: &Request) -> Option<&'static Route> {
+    match request.app.router.find(&request.parts.method, request.parts.uri.path()) {
+        Ok(Found::Route(route)) => Some(route),
+        _ => None,
+    }
+}
+
 /// Audits a request that was rejected before routing, and returns its error.
 pub(crate) fn reject(request: &mut Request, error: ApiError) -> ApiError {
-    if let Ok(Found::Route(route)) = request.app.router.find(&request.parts.method, request.parts.uri.path())
-    {
+    if let Some(route) = find_route(request) {
         request.route = Some(route);
         // If the audit log is full, the original error still applies.
         let _ = request.begin_audit();

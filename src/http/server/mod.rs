@@ -7,6 +7,7 @@
 
 pub(super) mod body;
 pub(super) mod browser;
+pub(crate) mod cluster;
 pub(super) mod conn;
 pub(super) mod head;
 pub(crate) mod security;
@@ -20,7 +21,8 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use hyper::body::{Body as _, Incoming};
+use bytes::Bytes;
+use hyper::body::{Body, Incoming};
 use hyper::header::{
     CACHE_CONTROL, CONNECTION, CONTENT_ENCODING, EXPECT, HOST, HeaderValue, TRANSFER_ENCODING,
 };
@@ -36,13 +38,13 @@ use tracing::{debug, warn};
 use self::body::{Answer, discard};
 use self::browser::Cors;
 use self::conn::{Conn, Watched};
+use self::security::Security;
 use self::tls::Tls;
 use super::App;
-use super::routes::observe::metrics::sample;
 use super::routing::router::{dispatch, reject};
 use super::routing::{ApiError, Request};
+use crate::config::Limits;
 use crate::http::routes::console;
-use crate::io::Clock;
 
 /// Minimum buffer limit of a connection. It grows with `limits.header_bytes`, so that the error can name that setting.
 const BUFFER_BYTES: usize = 128 * 1024;
@@ -64,13 +66,74 @@ const DRAIN: Duration = Duration::from_secs(4);
 /// Serves until `shutdown` ends; then takes no more connections, lets every request in work be answered, and returns
 /// when all connections are closed or four seconds have passed.
 pub async fn serve(listener: TcpListener, app: Arc<App>, shutdown: impl Future<Output = ()>) {
-    let connections = usize::try_from(app.config.limits.connections).unwrap_or(usize::MAX);
+    let sampling = tokio::spawn(Arc::clone(&app).sample());
+    let open = accept(listener, Arc::clone(&app), app.security.clone(), app.config.limits, shutdown).await;
+    sampling.abort();
+    open.drain(DRAIN).await;
+}
+
+/// Produces the responses of a connection.
+trait Responder: Clone + Send + Sync + 'static {
+    type Body: Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static;
+
+    fn respond(
+        &self,
+        request: hyper::Request<Incoming>,
+        peer: Option<SocketAddr>,
+        conn: Arc<Conn>,
+    ) -> impl Future<Output = Result<Response<Self::Body>, Infallible>> + Send + use<Self>;
+}
+
+impl Responder for Arc<App> {
+    type Body = Answer;
+
+    fn respond(
+        &self,
+        request: hyper::Request<Incoming>,
+        peer: Option<SocketAddr>,
+        conn: Arc<Conn>,
+    ) -> impl Future<Output = Result<Response<Answer>, Infallible>> + Send + use<> {
+        let mut request = Request::new(Arc::clone(self), request);
+        request.audit.peer = peer;
+        answer(request, conn)
+    }
+}
+
+/// The connections that remain after the listener was closed.
+struct OpenConnections {
+    permits: Arc<Semaphore>,
+    limit: u32,
+    stop: watch::Sender<bool>,
+}
+
+impl OpenConnections {
+    async fn closed(&self) {
+        let _ = self.permits.acquire_many(self.limit).await;
+    }
+
+    /// Closes each connection after its current request.
+    async fn drain(&self, within: Duration) {
+        let _ = self.stop.send(true);
+        if tokio::time::timeout(within, self.closed()).await.is_err() {
+            warn!("connections were still open after {} s and are dropped", within.as_secs());
+        }
+    }
+}
+
+/// Accepts connections until `shutdown` ends.
+async fn accept(
+    listener: TcpListener,
+    responder: impl Responder,
+    security: Security,
+    limits: Limits,
+    shutdown: impl Future<Output = ()>,
+) -> OpenConnections {
+    let connections = usize::try_from(limits.connections).unwrap_or(usize::MAX);
     let permits = Arc::new(Semaphore::new(connections.min(Semaphore::MAX_PERMITS)));
     let (stop, stopping) = watch::channel(false);
     let mut shutdown = pin!(shutdown);
     let mut pause = PAUSE.0;
-    let sampling = tokio::spawn(sample(Arc::clone(&app), Clock::system()));
-    let refreshing = app.security.authenticator.clone().map(|keys| tokio::spawn(keys.refresh_periodically()));
+    let refreshing = security.authenticator.clone().map(|keys| tokio::spawn(keys.refresh_periodically()));
     loop {
         let accepted = async {
             // Never closed, so this cannot fail; if it did, accepting without a permit is the lesser evil.
@@ -87,15 +150,15 @@ pub async fn serve(listener: TcpListener, app: Arc<App>, shutdown: impl Future<O
                 pause = PAUSE.0;
                 // Answers are small and complete; waiting to fill a packet only delays them.
                 let _ = socket.set_nodelay(true);
-                let (app, stopping) = (Arc::clone(&app), stopping.clone());
+                let (responder, stopping) = (responder.clone(), stopping.clone());
                 // Separate tasks, so that a plain connection does not allocate the TLS state.
-                match app.security.tls.clone() {
+                match security.tls.clone() {
                     None => tokio::spawn(async move {
-                        connection(socket, Some(peer), app, stopping).await;
+                        connection(socket, Some(peer), responder, limits, stopping).await;
                         drop(permit);
                     }),
                     Some(tls) => tokio::spawn(async move {
-                        tls_connection(&tls, socket, app, stopping).await;
+                        tls_connection(&tls, socket, responder, limits, stopping).await;
                         drop(permit);
                     }),
                 };
@@ -112,13 +175,8 @@ pub async fn serve(listener: TcpListener, app: Arc<App>, shutdown: impl Future<O
         }
     }
     drop(listener);
-    sampling.abort();
     refreshing.inspect(|task| task.abort());
-    let _ = stop.send(true);
-    let all = app.config.limits.connections;
-    if tokio::time::timeout(DRAIN, permits.acquire_many(all)).await.is_err() {
-        warn!("connections were still open after {} s and are dropped", DRAIN.as_secs());
-    }
+    OpenConnections { permits, limit: limits.connections, stop }
 }
 
 /// Answers the requests of one connection, which need not come over a network, until it is closed.
@@ -127,32 +185,39 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let (_stop, stopping) = watch::channel(false);
-    connection(stream, None, app, stopping).await;
+    let limits = app.config.limits;
+    connection(stream, None, app, limits, stopping).await;
 }
 
-async fn tls_connection(tls: &Tls, socket: TcpStream, app: Arc<App>, mut stopping: watch::Receiver<bool>) {
+async fn tls_connection(
+    tls: &Tls,
+    socket: TcpStream,
+    responder: impl Responder,
+    limits: Limits,
+    mut stopping: watch::Receiver<bool>,
+) {
     let peer = socket.peer_addr().ok();
     let stream = tokio::select! {
         stream = tls.accept(socket) => stream.map(Box::new),
         _ = stopping.changed() => return,
     };
     match stream {
-        Ok(stream) => connection(stream, peer, app, stopping).await,
+        Ok(stream) => connection(stream, peer, responder, limits, stopping).await,
         Err(error) => debug!(%error, ?peer, "a TLS handshake failed"),
     }
 }
 
-async fn connection<S>(socket: S, peer: Option<SocketAddr>, app: Arc<App>, stopping: watch::Receiver<bool>)
-where
+async fn connection<S>(
+    socket: S,
+    peer: Option<SocketAddr>,
+    responder: impl Responder,
+    limits: Limits,
+    stopping: watch::Receiver<bool>,
+) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let conn = Arc::new(Conn::default());
-    let limits = app.config.limits;
-    let service = service_fn(|request| {
-        let mut request = Request::new(Arc::clone(&app), request);
-        request.audit.peer = peer;
-        answer(request, Arc::clone(&conn))
-    });
+    let service = service_fn(|request| responder.respond(request, peer, Arc::clone(&conn)));
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         // The watched socket keeps the times, idle ones apart from slow heads.
@@ -191,38 +256,66 @@ async fn stopped(mut stopping: watch::Receiver<bool>) {
 }
 
 async fn answer(mut request: Request, conn: Arc<Conn>) -> Result<Response<Answer>, Infallible> {
-    let is_clear = conn.begin();
-    let expects = request.parts.headers.contains_key(EXPECT);
-    let is_probe = request.parts.uri.path().starts_with("/health");
-    let cors = request.app.browsers.cors(&request.parts);
-    let preflight = || cors.as_ref().and_then(|_| Cors::preflight(&request.parts));
-    let mut response = match screen(&request, is_clear, is_probe).map(|file| file.or_else(preflight)) {
-        Ok(Some(response)) => response,
-        Err(error) => reject(&mut request, error).into_response(),
-        Ok(None) => dispatch(&mut request, &conn).await.unwrap_or_else(ApiError::into_response),
+    let (exchange, early) = Exchange::begin(&mut request, &conn);
+    let response = match early {
+        Some(response) => response,
+        None => dispatch(&mut request, &conn).await.unwrap_or_else(ApiError::into_response),
     };
-    if request.audit.is_open() {
-        Box::pin(request.finish_audit(&response)).await;
+    Ok(exchange.finish(&mut request, response, conn).await)
+}
+
+/// What the response needs of the request's head, which a handler may free.
+#[derive(Default)]
+struct Exchange {
+    expects: bool,
+    is_probe: bool,
+    cors: Option<Cors>,
+}
+
+impl Exchange {
+    /// Checks a client's request. Also returns the response if the request needs no route or is rejected.
+    fn begin(request: &mut Request, conn: &Conn) -> (Exchange, Option<Response<Answer>>) {
+        let is_clear = conn.begin();
+        let expects = request.parts.headers.contains_key(EXPECT);
+        let is_probe = request.parts.uri.path().starts_with("/health");
+        let cors = request.app.browsers.cors(&request.parts);
+        let early = match screen(request, is_clear, is_probe) {
+            Ok(file) => file.or_else(|| cors.as_ref().and_then(|_| Cors::preflight(&request.parts))),
+            Err(error) => Some(reject(request, error).into_response()),
+        };
+        (Exchange { expects, is_probe, cors }, early)
     }
-    if let Some(cors) = cors {
-        cors.apply(response.headers_mut());
+
+    async fn finish(
+        self,
+        request: &mut Request,
+        mut response: Response<Answer>,
+        conn: Arc<Conn>,
+    ) -> Response<Answer> {
+        if request.audit.is_open() {
+            Box::pin(request.finish_audit(&response)).await;
+        }
+        if let Some(cors) = self.cors {
+            cors.apply(response.headers_mut());
+        }
+        if matches!(request.parts.method, Method::GET | Method::HEAD) {
+            // A cached pop would deliver its messages again, and every other GET reports live state.
+            response.headers_mut().entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
+        }
+        // A probe that hears "not yet" is no failure.
+        if !self.is_probe {
+            request.app.meters().requests.answered(response.status().as_u16());
+        }
+        if let Some(body) = request.take_unread() {
+            Box::pin(refuse_body(body, self.expects, &mut response)).await;
+        }
+        if response.headers().contains_key(CONNECTION) {
+            conn.end();
+        }
+        conn.answered();
+        response.body_mut().attach(conn);
+        response
     }
-    if matches!(request.parts.method, Method::GET | Method::HEAD) {
-        // A cached pop would deliver its messages again, and every other GET reports live state.
-        response.headers_mut().entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
-    }
-    if !is_probe {
-        request.app.meters().requests.answered(response.status().as_u16()); // a probe that hears "not yet" is no failure
-    }
-    if let Some(body) = request.take_unread() {
-        Box::pin(refuse_body(body, expects, &mut response)).await;
-    }
-    if response.headers().contains_key(CONNECTION) {
-        conn.end();
-    }
-    conn.answered();
-    response.body_mut().attach(conn);
-    Ok(response)
 }
 
 /// Does away with a body that nobody wants, without losing the answer on the way.
@@ -242,7 +335,7 @@ async fn refuse_body(mut body: Incoming, expected: bool, response: &mut Response
     }
 }
 
-fn close(response: &mut Response<Answer>) {
+fn close<B>(response: &mut Response<B>) {
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
 }
 

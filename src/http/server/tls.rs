@@ -6,10 +6,9 @@ use std::io;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::ServerConfig;
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
-use rustls::{RootCertStore, ServerConfig};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
@@ -18,7 +17,8 @@ use tokio_rustls::server::TlsStream;
 
 use self::socket::Socket;
 use crate::auth::KeyError;
-use crate::auth::files::{parse_file, pem_blocks, private_key};
+use crate::auth::certificates::{authorities, certificate_key, certificates, provider};
+use crate::auth::files::parse_file;
 use crate::config::security::TlsSettings;
 use crate::http::routing::ApiError;
 
@@ -70,9 +70,7 @@ impl Tls {
 fn load(settings: &TlsSettings) -> Result<ServerConfig, KeyError> {
     let chain =
         parse_file(&settings.cert_file, certificates).map_err(|error| error.about("tls.cert_file"))?;
-    let parse_key =
-        |text: &str| PrivateKeyDer::try_from(private_key(text)?.into_contents()).map_err(KeyError::new);
-    let key = parse_file(&settings.key_file, parse_key).map_err(|error| error.about("tls.key_file"))?;
+    let key = parse_file(&settings.key_file, certificate_key).map_err(|error| error.about("tls.key_file"))?;
     let verifier = match &settings.client_ca_file {
         Some(path) => parse_file(path, |text| client_verifier(text, settings.requires_client_cert))
             .map_err(|error| error.about("tls.client_ca_file"))?,
@@ -91,24 +89,8 @@ fn load(settings: &TlsSettings) -> Result<ServerConfig, KeyError> {
     Ok(config)
 }
 
-/// Named explicitly, because a program that embeds the server may link a second provider.
-#[allow(deprecated, reason = "the ring provider has no post-quantum key exchange; see docs/SECURITY.md")]
-fn provider() -> Arc<rustls::crypto::CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
-}
-
-fn certificates(text: &str) -> Result<Vec<CertificateDer<'static>>, KeyError> {
-    let blocks = pem_blocks(text)?.into_iter().filter(|block| block.tag() == "CERTIFICATE");
-    let all: Vec<_> = blocks.map(|block| block.into_contents().into()).collect();
-    if all.is_empty() { Err(KeyError::new("contains no CERTIFICATE block")) } else { Ok(all) }
-}
-
 fn client_verifier(text: &str, is_required: bool) -> Result<Arc<dyn ClientCertVerifier>, KeyError> {
-    let mut roots = RootCertStore::empty();
-    for certificate in certificates(text)? {
-        roots.add(certificate).map_err(|error| KeyError::new(error.to_string()))?;
-    }
-    let builder = WebPkiClientVerifier::builder_with_provider(roots.into(), provider());
+    let builder = WebPkiClientVerifier::builder_with_provider(authorities(text)?.into(), provider());
     let builder = if is_required { builder } else { builder.allow_unauthenticated() };
     builder.build().map_err(|error| KeyError::new(error.to_string()))
 }

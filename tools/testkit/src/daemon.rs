@@ -135,6 +135,16 @@ impl Daemon {
         *self.child.lock().unwrap() = Some(child);
     }
 
+    /// Starts the process at its present address, and does not wait for it.
+    pub fn launch(&self) {
+        assert!(self.child.lock().unwrap().replace(self.spawn(self.address())).is_none(), "it still runs");
+    }
+
+    /// Sends a signal.
+    pub fn signal(&self, which: Signal) {
+        signal(self.child.lock().unwrap().as_ref().unwrap(), which);
+    }
+
     fn spawn(&self, address: SocketAddr) -> Child {
         let mut log = self.open_log();
         writeln!(log, "---- start on {address}").unwrap();

@@ -7,6 +7,7 @@
 
 pub mod api;
 pub mod chance;
+pub mod cluster;
 mod daemon;
 pub mod desk;
 mod executable;

@@ -64,9 +64,9 @@ impl Relay {
     }
 }
 
-/// Replaces `dispatch` for the life of the process. For a single fast client, the storage thread polls for up to `spin_us`.
+/// Replaces `dispatch` for the life of the broker. For a single fast client, the storage thread polls for up to `spin_us`.
 pub(crate) async fn run(handle: Handle, mut batches: mpsc::UnboundedReceiver<Answers>, spin_us: u32) {
-    tokio::spawn(wake_storage(handle.clone()));
+    let waking = tokio::spawn(wake_storage(handle.clone()));
     let (relay, waker) = (handle.relay(), &handle.inner.waker);
     relay.is_running.store(true, Ordering::Release);
     let (clock, mut policy, mut tasks) = (Clock::system(), SpinPolicy::new(spin_us), Vec::new());
@@ -77,6 +77,8 @@ pub(crate) async fn run(handle: Handle, mut batches: mpsc::UnboundedReceiver<Ans
         waker.set_spin_us(policy.spin_us(clock.boot_us(), responses));
         deliver(&handle, batch);
     }
+    waking.abort();
+    relay.completions.lock().unwrap_or_else(PoisonError::into_inner).clear();
 }
 
 async fn wake_storage(handle: Handle) {

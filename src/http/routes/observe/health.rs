@@ -8,18 +8,22 @@ use crate::broker::runtime::status::Phase;
 use crate::http::App;
 use crate::http::codec::response::{Reply, json_status, json_value};
 use crate::http::model::node::{Health, Liveness, LogStatus, RecoveryProgress};
-use crate::http::routing::{Level, Request, Route};
+use crate::http::routes::cluster::{role_name, unavailable_because};
+use crate::http::routing::{Level, Placement, Request, Route};
 use crate::io::Clock;
+use crate::replication::Role;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::get("/health", Level::Public, readiness)
             .id("getHealth")
+            .placement(Placement::AnyNode)
             .summary("Whether requests are served")
             .returns::<Health>()
             .responds::<Health>(StatusCode::SERVICE_UNAVAILABLE, "The node does not accept writes."),
         Route::get("/health/live", Level::Public, liveness)
             .id("getLiveness")
+            .placement(Placement::AnyNode)
             .summary("Whether the process is alive")
             .returns::<Liveness>(),
     ]
@@ -27,6 +31,20 @@ pub(super) fn routes() -> Vec<Route> {
 
 /// Where the daemon is in its life, as requests see it.
 pub(crate) fn phase(app: &App) -> Phase {
+    if let Some(cluster) = &app.cluster {
+        if cluster.is_stopping() {
+            return Phase::Stopping;
+        }
+        let status = cluster.node.status();
+        match app.status.phase() {
+            // A leadership has ended, and the data directory is about to be reopened.
+            Phase::Stopping => return Phase::Recovering,
+            Phase::Poisoned => {}
+            _ if status.role == Role::Leader => {}
+            phase if status.is_current && phase.serves() => return phase,
+            _ => return Phase::Recovering,
+        }
+    }
     // Ready only with a handle: the phase may be set an instant before requests can be served.
     match app.status.phase() {
         phase if phase.serves() && app.handle().is_err() => Phase::Recovering,
@@ -35,18 +53,20 @@ pub(crate) fn phase(app: &App) -> Phase {
     }
 }
 
-/// The log in the words of the protocol, which knows clusters: one node that leads as long as it serves.
+/// The role and the log positions. A single node leads as long as it serves.
 pub(crate) fn raft(app: &App) -> LogStatus {
     let phase = phase(app);
-    let role = if phase.serves() { "leader" } else { "stopped" };
-    let (epoch, watermark, staged) = app.status.positions();
+    let (role, (term, applied, commit)) = match app.cluster.as_ref().map(|cluster| cluster.node.status()) {
+        Some(status) => (role_name(status.role), (status.term, status.applied_index, status.commit_index)),
+        None => (if phase.serves() { "leader" } else { "stopped" }, app.status.positions()),
+    };
     LogStatus {
         role,
         leader: role == "leader",
-        term: epoch,
-        applied: watermark,
-        commit: staged,
-        lag: staged.saturating_sub(watermark),
+        term,
+        applied,
+        commit,
+        lag: commit.saturating_sub(applied),
         storage_ready: phase == Phase::Ready,
         cluster_version: 1,
         kinds: 0,
@@ -72,7 +92,12 @@ async fn readiness(request: &mut Request) -> Reply {
         version: env!("CARGO_PKG_VERSION"),
         phase: name,
         backend: status.backend(),
-        cause: status.cause(),
+        cause: match &app.cluster {
+            Some(cluster) if phase == Phase::Recovering => {
+                Some(unavailable_because(&cluster.node.status()).to_owned())
+            }
+            _ => status.cause(),
+        },
         progress: RecoveryProgress { done_bytes: done, total_bytes: all },
         raft: raft(app),
         scrub: ScrubHealth::of(app),

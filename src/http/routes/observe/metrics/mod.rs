@@ -3,6 +3,7 @@
 //! Must not: wait for storage longer than a scrape has time.
 
 mod background;
+mod cluster;
 pub(crate) mod counts;
 mod ephemeral;
 mod groups;
@@ -25,7 +26,7 @@ use crate::http::codec::response::{Reply, json_value};
 use crate::http::model::node::{
     CountAndRate, CpuTime, MemoryUse, NodeStatus, ProcessMetrics, StatsRefreshed,
 };
-use crate::http::routing::{Level, Request, Route, Strictness};
+use crate::http::routing::{Level, Placement, Request, Route, Strictness};
 use crate::io::{Clock, Usage};
 use crate::meters::Event;
 use crate::meters::history::{History, Sums, Window};
@@ -40,10 +41,12 @@ pub(super) fn routes() -> Vec<Route> {
             .strictness(Strictness::Lenient),
         Route::get("/metrics", Level::Public, metrics)
             .id("getMetrics")
+            .placement(Placement::AnyNode)
             .summary("A summary of the process")
             .returns::<ProcessMetrics>(),
         Route::get("/metrics/prometheus", Level::Public, prometheus::prometheus)
             .id("getPrometheusMetrics")
+            .placement(Placement::AnyNode)
             .summary("All metrics in the Prometheus text format")
             .returns_media("text/plain"),
         Route::get("/status", Level::ReadOnly, status)

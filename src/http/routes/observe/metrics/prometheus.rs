@@ -86,12 +86,13 @@ pub(super) async fn prometheus(request: &mut Request) -> Reply {
         counted(&mut page, app.meters());
         log(&mut page, &app, unanswered);
         let most = app.config.metrics.queues as usize;
-        let history = || app.history.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let history = || app.lock_history();
         recent(&mut page, &mut history(), most);
         background::write(&mut page, app.meters());
         streams::write(&mut page, app.meters());
         tables::write(&mut page, &app.meters().tables);
         super::ephemeral::write(&mut page, &app);
+        app.cluster.iter().for_each(|cluster| super::cluster::write(&mut page, cluster));
         let in_scope = |queue: &str| app.scope().is_none_or(|scope| scope.contains(queue));
         if let Some(stored) = &stored {
             // An anonymous caller gets no names, and must not be able to probe for them.

@@ -1,0 +1,330 @@
+//! The life of a cluster node: it connects the replication node, the peer network and the HTTP server, and follows the
+//! node's changes of role.
+//!
+//! A stop first hands over the leadership. The node then drains its connections as a follower, so that it knows where to
+//! forward the last requests.
+
+use std::net::{SocketAddr, ToSocketAddrs as _};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::{MissedTickBehavior, interval, timeout};
+use tracing::{error, info, warn};
+
+use super::duties::Duties;
+use super::notify::Notifier;
+use super::{
+    DaemonError, LAST_ANSWERS, STORAGE_DRAIN, Signals, StartFailure, listen, listen_for_clients, memory,
+    start_notifier,
+};
+use crate::broker::runtime::start::BrokerOptions;
+use crate::broker::runtime::status::{Phase, Status};
+use crate::broker::runtime::storage::Ended;
+use crate::cluster::tls::PeerTls;
+use crate::cluster::{Cluster, ClusterMeters, Network};
+use crate::config::Settings;
+use crate::config::cluster::ClusterSettings;
+use crate::encryption::Keyring;
+use crate::http::App;
+use crate::http::server::cluster::{Gateway, Peers, Term, serve_clients};
+use crate::http::server::security::Security;
+use crate::replication::{Change, Event, Exit, Leadership, Node, NodeId, NodeSettings, Role};
+use crate::wiring::broker_settings;
+
+/// How often the node's status is read between events.
+const REFRESH_INTERVAL: Duration = Duration::from_millis(50);
+/// Time that a stopping leader gets to hand over.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time that the other nodes get to close their connections to a stopped node.
+const PEERS_DRAIN: Duration = Duration::from_secs(2);
+
+pub(super) async fn live(
+    settings: Settings,
+    cluster_settings: ClusterSettings,
+    options: BrokerOptions,
+    security: Security,
+    tls: Arc<PeerTls>,
+) -> Result<Ended, DaemonError> {
+    let mut signals = Signals::new().map_err(DaemonError::Signals)?;
+    let mut hangups = signal(SignalKind::hangup()).map_err(DaemonError::Signals)?;
+    let process = Arc::new(Status::default());
+    let notifier = start_notifier(&process);
+    let peer_listener = listen_for_peers(&cluster_settings)?;
+    let listener = listen_for_clients(&settings)?;
+
+    let meters = Arc::new(ClusterMeters::default());
+    let network = Network::start(Arc::clone(&tls), Arc::clone(&meters)).map_err(DaemonError::Runtime)?;
+    let (event_sender, mut events) = mpsc::unbounded_channel();
+    let keys = Arc::clone(&options.keys);
+    crate::service::configure::warn_about_defaults(&options.queue_defaults, &keys);
+    let (node, join) = Node::start(
+        node_settings(&cluster_settings),
+        broker_settings(&settings.config),
+        options,
+        Box::new(network.sender()),
+        Box::new(move |event| drop(event_sender.send(event))),
+    )
+    .map_err(|error| StartFailure(Box::new(error)))?;
+    let mut exited = spawn_blocking(join);
+    let receiver = node.clone();
+    let forwarded = network
+        .listen(peer_listener, move |packet| receiver.receive(packet))
+        .map_err(DaemonError::Runtime)?;
+
+    let cluster = Arc::new(Cluster::new(node, cluster_settings.address, meters));
+    let app = App::in_cluster(Arc::clone(&cluster), security.clone(), settings.clone());
+    let gateway = Gateway::new(Arc::clone(&cluster), Arc::clone(&tls), app);
+    let peers = Peers::start(Arc::clone(&gateway), forwarded);
+    let (stop_http, http_stops) = oneshot::channel::<()>();
+    let mut serving = tokio::spawn(serve_clients(listener, Arc::clone(&gateway), async move {
+        let _ = http_stops.await;
+    }));
+    let mut stop_http = Some(stop_http);
+
+    let mut roles = Roles {
+        settings,
+        cluster: Arc::clone(&cluster),
+        gateway,
+        keys,
+        process: Arc::clone(&process),
+        notifier: Arc::clone(&notifier),
+        opening_tasks: JoinSet::new(),
+        leading: None,
+        last_leader: None,
+    };
+    let exit = {
+        let mut stopping = pin!(async {
+            signals.next().await;
+            info!("stopping");
+            cluster.begin_stop();
+            process.enter(Phase::Stopping);
+            notifier.report();
+            hand_over(&cluster.node).await;
+            stop_http.take();
+            let _ = (&mut serving).await;
+            cluster.node.stop();
+            tokio::time::sleep(TRANSFER_TIMEOUT + STORAGE_DRAIN).await;
+        });
+        let mut refresh = interval(REFRESH_INTERVAL);
+        refresh.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                Some(event) = events.recv() => roles.handle(event),
+                _ = refresh.tick() => roles.refresh(),
+                Some(()) = hangups.recv() => {
+                    notifier.set_reloading(true);
+                    roles.reload_encryption_keys().await;
+                    tokio::spawn(reload_certificates(Arc::clone(&tls), security.clone(), Arc::clone(&notifier)));
+                }
+                exit = &mut exited => break exit.map_err(|_| DaemonError::Lost)?,
+                () = &mut stopping => break Exit::Failed("the node did not shut down in time".to_owned()),
+            }
+        }
+    };
+    roles.end_leadership();
+    roles.gateway.follow(None);
+    if let Exit::Failed(cause) = &exit {
+        process.poison(cause);
+        notifier.report();
+    }
+    if stop_http.take().is_some() {
+        cluster.begin_stop();
+        let _ = timeout(LAST_ANSWERS, serving).await;
+    }
+    match exit {
+        Exit::Stopped => {
+            let _ = timeout(PEERS_DRAIN, peers.closed()).await;
+            Ok(Ended::Cleanly)
+        }
+        Exit::Refused(cause) => Err(StartFailure(cause.into()).into()),
+        Exit::Failed(cause) => Ok(Ended::Poisoned(cause)),
+    }
+}
+
+fn node_settings(settings: &ClusterSettings) -> NodeSettings {
+    let &ClusterSettings { heartbeat_ms, election_ms, retained_bytes, .. } = settings;
+    NodeSettings { heartbeat_ms, election_ms, retained_bytes, ..NodeSettings::new(&settings.address) }
+}
+
+fn listen_for_peers(settings: &ClusterSettings) -> Result<std::net::TcpListener, DaemonError> {
+    let bind = || {
+        let resolved: Vec<SocketAddr> = match settings.bind {
+            Some(address) => vec![address],
+            None => settings.address.to_socket_addrs()?.collect(),
+        };
+        let mut failure = std::io::Error::other("the host name has no address");
+        for address in resolved {
+            match listen(address) {
+                Ok(listener) => {
+                    info!(%address, advertised = settings.address, "accepting peers");
+                    return listener.into_std();
+                }
+                // Another node may be using this port on the first of several addresses.
+                Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => return Err(error),
+                Err(error) => failure = error,
+            }
+        }
+        Err(failure)
+    };
+    let address = settings.bind.map_or_else(|| settings.address.clone(), |address| address.to_string());
+    bind().map_err(|error| DaemonError::ListenForPeers { address, error })
+}
+
+/// Makes another voter the leader, if this node leads.
+async fn hand_over(node: &Node) {
+    let status = node.status();
+    if status.role != Role::Leader || status.members.iter().filter(|member| member.is_voter).count() < 2 {
+        return;
+    }
+    let (done, result) = oneshot::channel();
+    node.change(Change::Transfer(None), Box::new(move |result| drop(done.send(result))));
+    if let Ok(Ok(Err(error))) = timeout(TRANSFER_TIMEOUT, result).await {
+        warn!(%error, "cannot hand over the leadership before stopping");
+    }
+}
+
+async fn reload_certificates(tls: Arc<PeerTls>, security: Security, notifier: Arc<Notifier>) {
+    match spawn_blocking(move || tls.reload()).await {
+        Ok(Ok(())) => info!("reloaded the peer certificates"),
+        Ok(Err(error)) => {
+            error!(%error, "cannot reload the peer certificates; the previous ones stay in use")
+        }
+        Err(_) => {}
+    }
+    security.reload().await;
+    notifier.set_reloading(false);
+}
+
+/// What exists for one leadership.
+struct Leading {
+    number: u64,
+    status: Arc<Status>,
+    term: Arc<Term>,
+    /// Waits for requests in progress before a transfer.
+    draining: JoinSet<()>,
+    _duties: Duties,
+}
+
+/// Applies the node's events to the HTTP server.
+struct Roles {
+    settings: Settings,
+    cluster: Arc<Cluster>,
+    gateway: Arc<Gateway>,
+    /// Shared with the node, which copies them whenever it opens the data directory.
+    keys: Arc<Keyring>,
+    /// What the service manager is told.
+    process: Arc<Status>,
+    notifier: Arc<Notifier>,
+    /// Tasks that belong to the gateway's current `App`.
+    opening_tasks: JoinSet<()>,
+    leading: Option<Leading>,
+    last_leader: Option<(NodeId, u64)>,
+}
+
+impl Roles {
+    fn handle(&mut self, event: Event) {
+        match event {
+            Event::Opening(status) => {
+                self.end_leadership();
+                self.open(status);
+                self.opening_tasks.spawn(memory::release_periodically(None));
+            }
+            Event::Leading(leadership) => self.lead(leadership),
+            Event::Resigning => self.resign(),
+            Event::Deposed => self.end_leadership(),
+            Event::Changed => {}
+        }
+        self.refresh();
+    }
+
+    /// Replaces the `App` and its tasks.
+    fn open(&mut self, status: Arc<Status>) -> Arc<App> {
+        let app = self.gateway.app().reopened(self.settings.clone(), status);
+        self.opening_tasks = JoinSet::new();
+        self.opening_tasks.spawn(Arc::clone(&app).sample());
+        self.gateway.set_app(Arc::clone(&app));
+        app
+    }
+
+    fn lead(&mut self, Leadership { term: number, status, handle, answers }: Leadership) {
+        self.end_leadership();
+        // The keys may have been reloaded while the directory was being opened.
+        self.share_keys(&status);
+        let app = self.open(Arc::clone(&status));
+        let duties = Duties::start(&self.settings, &handle, answers);
+        app.ready(handle);
+        let term = Term::new(app);
+        self.gateway.lead(Arc::clone(&term));
+        self.leading = Some(Leading { number, status, term, draining: JoinSet::new(), _duties: duties });
+    }
+
+    fn resign(&mut self) {
+        let node = self.cluster.node.clone();
+        let Some(leading) = &mut self.leading else { return node.drained() };
+        self.gateway.follow(None);
+        let term = Arc::clone(&leading.term);
+        leading.draining.spawn(async move {
+            term.drain().await;
+            node.drained();
+        });
+    }
+
+    fn end_leadership(&mut self) {
+        if let Some(leading) = self.leading.take() {
+            self.gateway.follow(None);
+            // This ends the scrub and the polls of ephemeral queues.
+            leading.status.enter(Phase::Stopping);
+        }
+    }
+
+    fn refresh(&mut self) {
+        let status = self.cluster.node.status();
+        if let Some((leader, _)) = status.leader
+            && self.last_leader.replace((leader, status.term)) != Some((leader, status.term))
+        {
+            self.cluster.meters.leader_changes.add_shared(1);
+        }
+        // A storage thread that is stuck reports the end of its leadership late.
+        if self.leading.as_ref().is_none_or(|leading| leading.number < status.term) {
+            self.gateway.follow(status.leader.filter(|(leader, _)| Some(*leader) != status.node));
+        }
+        // The start is complete without a leader, because the other nodes may be started only after this one.
+        let opened = Arc::clone(&self.gateway.app().status);
+        let has_no_data = matches!(status.role, Role::Waiting | Role::Removed) || status.snapshot.is_some();
+        let is_started = status.node.is_some() && (has_no_data || opened.phase() != Phase::Recovering);
+        self.process.set_backend(opened.backend());
+        if self.process.phase() == Phase::Recovering {
+            let (done, total) = opened.progress();
+            self.process.set_progress(done, total);
+            if is_started {
+                self.process.recovered();
+                info!(role = ?status.role, "ready");
+                self.notifier.ready();
+            }
+        }
+    }
+
+    async fn reload_encryption_keys(&self) {
+        let (settings, keys) = (self.settings.clone(), Arc::clone(&self.keys));
+        if settings.encryption_key_file().is_none() {
+            return;
+        }
+        match spawn_blocking(move || keys.prepend(&Keyring::from_settings(&settings)?)).await {
+            Ok(Ok(())) => self.leading.iter().for_each(|leading| self.share_keys(&leading.status)),
+            Ok(Err(error)) => {
+                error!(%error, "cannot reload the encryption keys; the previous ones stay in use")
+            }
+            Err(_) => {}
+        }
+    }
+
+    fn share_keys(&self, status: &Status) {
+        if let Err(error) = status.encryption.add_keys(&self.keys) {
+            error!(%error, "cannot use the reloaded encryption keys");
+        }
+    }
+}

@@ -1,0 +1,27 @@
+//! The background work that accompanies a serving broker: for the life of a single node, or for one term in a cluster.
+
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+
+use super::memory;
+use crate::broker::runtime::handle::{Answers, Handle, relay};
+use crate::config::Settings;
+
+/// Dropping this ends the tasks. The relay and the scrub end with the broker.
+pub(super) struct Duties {
+    _tasks: JoinSet<()>,
+}
+
+impl Duties {
+    pub(super) fn start(
+        settings: &Settings,
+        handle: &Handle,
+        answers: mpsc::UnboundedReceiver<Answers>,
+    ) -> Duties {
+        crate::scrub::start(settings, handle.clone());
+        tokio::spawn(relay::run(handle.clone(), answers, settings.spin_us()));
+        let mut tasks = JoinSet::new();
+        tasks.spawn(memory::release_periodically(Some(handle.clone())));
+        Duties { _tasks: tasks }
+    }
+}

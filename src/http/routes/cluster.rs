@@ -1,0 +1,241 @@
+//! `/api/v1/raft`: the state of the cluster, its members and its leader.
+//!
+//! A change may have to go to the next leader, so its handler only peeks at the body.
+
+use std::sync::Arc;
+
+use schemars::JsonSchema;
+use serde::Serialize;
+use tokio::sync::oneshot;
+
+use crate::config::cluster::peer_address;
+use crate::http::App;
+use crate::http::codec::response::{Reply, json_value};
+use crate::http::routing::{ApiError, Level, Placement, Request, Route};
+use crate::replication::{Change, ChangeError, ClusterStatus, Role};
+use crate::service::Error;
+use crate::service::json::{Text, envelope, given, parse};
+
+pub(super) fn routes() -> Vec<Route> {
+    let changes = [
+        Route::post("/api/v1/raft/members", Level::Admin, add)
+            .id("addClusterMember")
+            .summary("Add a waiting node; it votes when it has caught up")
+            .body::<AddMemberRequest>()
+            .example_body(r#"{"address":"node4.example.com:6732"}"#),
+        Route::delete("/api/v1/raft/members/{member}", Level::Admin, remove)
+            .id("removeClusterMember")
+            .summary("Remove the member with this id or peer address"),
+        Route::post("/api/v1/raft/transfer", Level::Admin, transfer)
+            .id("transferLeadership")
+            .summary("Make another member the leader")
+            .optional_body::<TransferRequest>()
+            .example_body(r#"{"to":"node2.example.com:6732"}"#),
+    ];
+    let views = [
+        Route::get("/api/v1/raft/status", Level::ReadOnly, status)
+            .id("getClusterStatus")
+            .summary("The cluster as this node sees it")
+            .placement(Placement::AnyNode),
+        Route::get("/api/v1/raft/members", Level::ReadOnly, status)
+            .id("listClusterMembers")
+            .summary("The cluster as the leader sees it"),
+    ];
+    let changes = changes.map(|route| route.placement(Placement::Membership));
+    views.into_iter().chain(changes).map(Route::returns::<ClusterView>).collect()
+}
+
+envelope!(
+    /// A node to add.
+    AddMemberRequest {
+        /// Its `cluster.address`.
+        "address" address: Option<Text<'a>> [required],
+    }
+);
+
+envelope!(
+    /// The next leader.
+    TransferRequest {
+        /// The id or peer address of a voter. The default is the most current one.
+        "to" to: Option<Text<'a>>,
+    }
+);
+
+/// A node's view of its cluster.
+#[derive(Default, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct ClusterView {
+    /// False on a single node.
+    enabled: bool,
+    /// Null until the node is a member.
+    cluster_id: Option<String>,
+    node_id: Option<String>,
+    /// This node's peer address.
+    address: Option<String>,
+    #[schemars(extend("enum" = ["waiting", "learner", "follower", "candidate", "leader", "removed"]))]
+    role: &'static str,
+    term: u64,
+    leader: Option<ClusterLeader>,
+    last_log_index: u64,
+    /// The last index that is known to be durable on a majority.
+    commit_index: u64,
+    /// The last index that is durable in the local data directory.
+    applied_index: u64,
+    /// Entries up to this index have been removed from the local Raft log.
+    purged_index: u64,
+    /// Whether the node has a leader and its data is close to the leader's.
+    current: bool,
+    /// Set while the node receives a snapshot.
+    snapshot: Option<SnapshotProgress>,
+    members: Vec<ClusterMember>,
+}
+
+/// The leader and its peer address.
+#[derive(Serialize, JsonSchema)]
+struct ClusterLeader {
+    id: String,
+    address: String,
+}
+
+/// How much of a snapshot has arrived.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct SnapshotProgress {
+    received_bytes: u64,
+    total_bytes: u64,
+}
+
+/// A member of the cluster.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct ClusterMember {
+    id: String,
+    address: String,
+    /// False for a learner.
+    voter: bool,
+    leader: bool,
+    /// The last index that it has synced. Only the leader knows it.
+    matched_index: Option<u64>,
+    /// Whether it responded within the election timeout. Only the leader knows it.
+    reachable: Option<bool>,
+}
+
+impl ClusterView {
+    fn of(app: &App) -> ClusterView {
+        let Some(cluster) = &app.cluster else {
+            let (term, durable, staged) = app.status.positions();
+            return ClusterView {
+                role: role_name(Role::Leader),
+                term,
+                last_log_index: staged,
+                commit_index: durable,
+                applied_index: durable,
+                current: app.handle().is_ok(),
+                ..ClusterView::default()
+            };
+        };
+        let status = cluster.node.status();
+        let leader = status.leader.as_ref().map(|(id, _)| *id);
+        let members = status.members.iter().map(|member| ClusterMember {
+            id: member.id.to_string(),
+            address: member.address.to_string(),
+            voter: member.is_voter,
+            leader: leader == Some(member.id),
+            matched_index: member.matched_index,
+            reachable: member.is_reachable,
+        });
+        ClusterView {
+            enabled: true,
+            cluster_id: status.cluster.map(|id| format!("{id:032x}")),
+            node_id: status.node.map(|id| id.to_string()),
+            address: Some(cluster.address.clone()),
+            role: role_name(status.role),
+            term: status.term,
+            last_log_index: status.last_index,
+            commit_index: status.commit_index,
+            applied_index: status.applied_index,
+            purged_index: status.purged_index,
+            current: status.is_current,
+            snapshot: status
+                .snapshot
+                .map(|(received_bytes, total_bytes)| SnapshotProgress { received_bytes, total_bytes }),
+            members: members.collect(),
+            leader: status
+                .leader
+                .map(|(id, address)| ClusterLeader { id: id.to_string(), address: address.to_string() }),
+        }
+    }
+}
+
+pub(crate) fn role_name(role: Role) -> &'static str {
+    match role {
+        Role::Waiting => "waiting",
+        Role::Learner => "learner",
+        Role::Follower => "follower",
+        Role::Candidate => "candidate",
+        Role::Leader => "leader",
+        Role::Removed => "removed",
+    }
+}
+
+/// Why a node in this state may fail to serve requests, and the remedy.
+pub(crate) fn unavailable_because(status: &ClusterStatus) -> &'static str {
+    match (status.role, &status.leader) {
+        _ if status.node.is_none() => "this node is starting",
+        (Role::Waiting, _) => "this node is not a member of a cluster; add it with `combctl cluster add`",
+        (Role::Removed, _) => "this node was removed from its cluster; use another node",
+        (_, None) => "this node knows no leader; check that a majority of the nodes run and reach each other",
+        (Role::Leader, _) => "this node is taking over or handing over the leadership",
+        _ if !status.is_current => "this node is catching up with the leader",
+        _ => "the leader does not accept requests from this node; check the logs of both",
+    }
+}
+
+async fn status(request: &mut Request) -> Reply {
+    Ok(json_value(&ClusterView::of(&request.app)))
+}
+
+async fn add(request: &mut Request) -> Reply {
+    let app = Arc::clone(&request.app);
+    let body: AddMemberRequest<'_> =
+        parse(request.peek_body().await?, app.config.limits.json_depth, "member")?;
+    let address = given(&body.address).map(str::trim).filter(|address| peer_address(address).is_some());
+    let address = address.ok_or_else(|| {
+        ApiError::bad_request(
+            "address must be the new node's cluster.address, such as node4.example.com:6732",
+        )
+    })?;
+    change(&app, Change::Add(address.to_owned())).await
+}
+
+async fn remove(request: &mut Request) -> Reply {
+    change(&request.app, Change::Remove(request.param("member")?)).await
+}
+
+async fn transfer(request: &mut Request) -> Reply {
+    let (app, bytes) = (Arc::clone(&request.app), request.peek_body().await?);
+    let bytes = if bytes.trim_ascii().is_empty() { b"{}" } else { bytes };
+    let body: TransferRequest<'_> = parse(bytes, app.config.limits.json_depth, "transfer")?;
+    change(&app, Change::Transfer(given(&body.to).map(|to| to.trim().to_owned()))).await
+}
+
+async fn change(app: &App, change: Change) -> Reply {
+    let cluster = app.cluster.as_ref().ok_or_else(|| {
+        Error::conflict("not_a_cluster", "this is a single node; convert it with `combctl cluster init`")
+    })?;
+    let (done, result) = oneshot::channel();
+    cluster.node.change(change, Box::new(move |result| drop(done.send(result))));
+    let Ok(Ok(result)) = tokio::time::timeout(app.patience(), result).await else {
+        return Err(ApiError::outcome_unknown(
+            "the change was not confirmed and may still take effect; check `combctl cluster status`"
+                .to_owned(),
+        ));
+    };
+    match result {
+        Ok(()) => Ok(json_value(&ClusterView::of(app))),
+        Err(ChangeError::NotLeader) => Err(ApiError::not_leader()),
+        Err(ChangeError::UnknownMember(text)) => Err(Error::missing("unknown_member", &text).into()),
+        Err(ChangeError::Rejected(text)) => Err(Error::conflict("change_rejected", text).into()),
+        Err(ChangeError::OutcomeUnknown(text)) => Err(ApiError::outcome_unknown(text)),
+    }
+}

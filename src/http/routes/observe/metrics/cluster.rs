@@ -1,0 +1,72 @@
+//! Metrics of a cluster node.
+
+use super::page::{Page, by};
+use crate::cluster::Cluster;
+use crate::http::routes::cluster::role_name;
+use crate::replication::{MemberStatus, Role};
+
+pub(super) fn write(page: &mut Page, cluster: &Cluster) {
+    let (status, meters) = (cluster.node.status(), &cluster.meters);
+    let flag = |is: bool| f64::from(u8::from(is));
+    let roles = [Role::Waiting, Role::Learner, Role::Follower, Role::Candidate, Role::Leader, Role::Removed];
+    let roles = roles.map(|role| (role_name(role), flag(role == status.role)));
+    page.gauges("queen_cluster_role", "1 for the role that this node has.", by("role", roles));
+    page.gauge("queen_cluster_term", "The Raft term.", status.term as f64);
+    page.gauge(
+        "queen_cluster_has_leader",
+        "Whether this node knows a leader.",
+        flag(status.leader.is_some()),
+    );
+    let indexes = [
+        ("last", status.last_index),
+        ("committed", status.commit_index),
+        ("applied", status.applied_index),
+        ("purged", status.purged_index),
+    ];
+    let indexes = indexes.map(|(kind, index)| (kind, index as f64));
+    page.gauges("queen_cluster_index", "Positions in this node's Raft log.", by("kind", indexes));
+    let count = |is: fn(&&MemberStatus) -> bool| status.members.iter().filter(is).count() as f64;
+    let members = [("voter", count(|it| it.is_voter)), ("learner", count(|it| !it.is_voter))];
+    page.gauges("queen_cluster_members", "Members of the cluster.", by("kind", members));
+    if status.role == Role::Leader {
+        page.gauge(
+            "queen_cluster_unreachable_members",
+            "Members that did not respond within the election timeout.",
+            count(|it| it.is_reachable == Some(false)),
+        );
+        let slowest = status.members.iter().filter_map(|member| member.matched_index).min();
+        page.gauge(
+            "queen_cluster_lag_entries",
+            "Committed entries that the slowest member has not synced.",
+            slowest.map_or(0, |index| status.commit_index.saturating_sub(index)) as f64,
+        );
+    }
+    page.counter(
+        "queen_cluster_leader_changes",
+        "Times that this node saw a new leader or term.",
+        meters.leader_changes.get(),
+    );
+    let forwarded = [("answered", &meters.forwarded), ("unknown", &meters.forwarded_unknown)];
+    page.counters(
+        "queen_cluster_forwarded_requests",
+        "Requests that were forwarded to the leader.",
+        by("outcome", forwarded.map(|(outcome, number)| (outcome, number.get() as f64))),
+    );
+    page.counter(
+        "queen_cluster_no_leader_responses",
+        "Requests that were rejected after waiting for a leader.",
+        meters.no_leader.get(),
+    );
+    let bytes = [("sent", &meters.sent_bytes), ("received", &meters.received_bytes)];
+    page.counters(
+        "queen_cluster_peer_bytes",
+        "Bytes of replication traffic.",
+        by("direction", bytes.map(|(direction, number)| (direction, number.get() as f64))),
+    );
+    page.counter(
+        "queen_cluster_dropped_packets",
+        "Queued packets that were dropped because a peer was slow or unreachable.",
+        meters.dropped_packets.get(),
+    );
+    page.counter("queen_cluster_tls_errors", "Failed TLS handshakes with peers.", meters.tls_errors.get());
+}

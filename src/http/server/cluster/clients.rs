@@ -1,0 +1,236 @@
+//! The client port of a cluster node: decides where each request runs, and stops without losing one.
+
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::{Either, Full};
+use hyper::body::Incoming;
+use hyper::header::{self, HeaderValue};
+use hyper::{HeaderMap, Response};
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+
+use super::upstream::{Failure, Relayed, Upstream};
+use super::{CLIENT, END_POLLS, Gateway, NOT_EXECUTED, Target};
+use crate::http::codec::response::Reply;
+use crate::http::routes::cluster::unavailable_because;
+use crate::http::routing::router::{dispatch, find_route};
+use crate::http::routing::{ApiError, Placement, Request};
+use crate::http::server::body::Answer;
+use crate::http::server::conn::Conn;
+use crate::http::server::{Exchange, Responder, accept, close};
+
+/// How long a request waits for a leader.
+const HOLD: Duration = Duration::from_secs(5);
+/// The first and the longest pause before a request is sent to the same node again.
+const RETRY_PAUSE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
+/// A larger body is read only for a client with a valid token.
+const ANONYMOUS_BYTES: u64 = 16 << 10;
+/// At a stop, idle connections stay open for this long. A client that is about to use one gets a response with
+/// `Connection: close` instead of a broken connection.
+const LINGER: Duration = Duration::from_millis(500);
+/// Time that requests get to finish at a stop.
+const DRAIN: Duration = Duration::from_secs(6);
+const END_POLLS_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Headers that describe one connection.
+const HOP_BY_HOP: [&str; 8] = [
+    "connection",
+    "keep-alive",
+    "proxy-connection",
+    "te",
+    "trailer",
+    "transfer-encoding",
+    "upgrade",
+    "expect",
+];
+
+/// Serves until `shutdown` ends and the requests in progress have their responses.
+pub(crate) async fn serve_clients(
+    listener: TcpListener,
+    gateway: Arc<Gateway>,
+    shutdown: impl Future<Output = ()>,
+) {
+    let app = gateway.app();
+    let (security, limits) = (app.security.clone(), app.config.limits);
+    drop(app);
+    let open = accept(listener, FromClient(Arc::clone(&gateway)), security, limits, shutdown).await;
+    let _ = timeout(LINGER, open.closed()).await;
+    let end_polls = async {
+        loop {
+            // Idle connections close first. The leader is asked only if requests remain.
+            sleep(END_POLLS_INTERVAL / 10).await;
+            gateway.end_polls().await;
+            sleep(END_POLLS_INTERVAL).await;
+        }
+    };
+    tokio::select! {
+        () = open.drain(DRAIN) => {}
+        () = end_polls => {}
+    }
+}
+
+#[derive(Clone)]
+struct FromClient(Arc<Gateway>);
+
+impl Responder for FromClient {
+    type Body = Either<Answer, Relayed>;
+
+    fn respond(
+        &self,
+        request: hyper::Request<Incoming>,
+        peer: Option<SocketAddr>,
+        conn: Arc<Conn>,
+    ) -> impl Future<Output = Result<Response<Self::Body>, Infallible>> + Send + use<> {
+        let mut request = Request::new(self.0.app(), request);
+        request.audit.peer = peer;
+        respond(Arc::clone(&self.0), request, conn)
+    }
+}
+
+enum Outcome {
+    Local(Reply),
+    Remote(Response<Relayed>),
+}
+
+async fn respond(
+    gateway: Arc<Gateway>,
+    mut request: Request,
+    conn: Arc<Conn>,
+) -> Result<Response<Either<Answer, Relayed>>, Infallible> {
+    let (exchange, early) = Exchange::begin(&mut request, &conn);
+    let outcome = match early {
+        Some(response) => Outcome::Local(Ok(response)),
+        None => place(&gateway, &mut request, &conn).await,
+    };
+    let mut response = match outcome {
+        Outcome::Local(reply) => {
+            let response = reply.unwrap_or_else(ApiError::into_response);
+            exchange.finish(&mut request, response, conn).await.map(Either::Left)
+        }
+        Outcome::Remote(mut response) => {
+            gateway.cluster.meters.forwarded.add_shared(1);
+            remove_hop_by_hop(response.headers_mut());
+            if let Some(cors) = exchange.cors {
+                cors.apply(response.headers_mut());
+            }
+            conn.answered();
+            response.body_mut().client = Some(conn);
+            response.map(Either::Right)
+        }
+    };
+    if gateway.cluster.is_stopping() {
+        close(&mut response);
+    }
+    Ok(response)
+}
+
+/// Runs a request here or on the leader.
+async fn place(gateway: &Gateway, request: &mut Request, conn: &Conn) -> Outcome {
+    let route = find_route(request);
+    route.inspect(|route| conn.when_closed(route.when_closed));
+    let mut targets = gateway.target.subscribe();
+    let (deadline, mut pause) = (Instant::now() + HOLD, RETRY_PAUSE.0);
+    while route.is_none_or(|route| route.placement != Placement::AnyNode) {
+        let target = targets.borrow_and_update().clone();
+        let retry_at =
+            if matches!(target, Target::Unknown) { deadline } else { deadline.min(Instant::now() + pause) };
+        pause = RETRY_PAUSE.1.min(2 * pause);
+        match target {
+            Target::Unknown => {}
+            Target::Local(term) => {
+                if let Some(admitted) = term.admit() {
+                    match admitted.execute(request, conn).await {
+                        Err(error) if error.is_not_leader() => {
+                            Box::pin(request.finish_audit(&error.into_response())).await;
+                            request.rewind();
+                        }
+                        reply => return Outcome::Local(reply),
+                    }
+                }
+            }
+            Target::Remote(_) if Box::pin(is_rejected_unread(request)).await => break,
+            Target::Remote(upstream) => {
+                match Box::pin(forward(gateway, request, &upstream, &targets, deadline)).await {
+                    Ok(Some(response)) => return Outcome::Remote(response),
+                    Ok(None) => {}
+                    Err(error) => return Outcome::Local(Err(error)),
+                }
+            }
+        }
+        tokio::select! {
+            biased;
+            _ = targets.changed() => {}
+            () = sleep_until(retry_at) => if Instant::now() >= deadline {
+                gateway.cluster.meters.no_leader.add_shared(1);
+                let cause = unavailable_because(&gateway.cluster.node.status());
+                return Outcome::Local(Err(ApiError::no_leader(cause)));
+            },
+        }
+    }
+    Outcome::Local(dispatch(request, conn).await)
+}
+
+/// Whether a large body comes without a valid token. This node then rejects the request itself, so that anonymous clients
+/// cannot fill its memory.
+async fn is_rejected_unread(request: &Request) -> bool {
+    request.unread_bytes().is_none_or(|bytes| bytes > ANONYMOUS_BYTES)
+        && request.authenticate().await.is_err()
+}
+
+/// Sends the request once. `None` means that it was not executed.
+async fn forward(
+    gateway: &Gateway,
+    request: &mut Request,
+    upstream: &Arc<Upstream>,
+    targets: &watch::Receiver<Target>,
+    deadline: Instant,
+) -> Result<Option<Response<Relayed>>, ApiError> {
+    let body = request.hold_body().await?;
+    // A slow upload may have used up the time, and the request still gets one attempt.
+    let connecting = timeout_at(deadline.max(Instant::now() + HOLD / 5), upstream.connect());
+    let mut changes = targets.clone();
+    let connection = tokio::select! {
+        biased;
+        connected = connecting => connected.ok().and_then(Result::ok),
+        _ = changes.changed() => None,
+    };
+    let Some(connection) = connection else { return Ok(None) };
+    match connection.send(copy_for_leader(request, body)).await {
+        Ok(response) => Ok(Some(response).filter(|response| response.status() != NOT_EXECUTED)),
+        Err(Failure::NotSent) => Ok(None),
+        Err(Failure::OutcomeUnknown) => {
+            gateway.cluster.meters.forwarded_unknown.add_shared(1);
+            Err(ApiError::outcome_unknown(format!(
+                "the leader at {} stopped responding, so the request may or may not have taken effect",
+                upstream.address
+            )))
+        }
+    }
+}
+
+fn copy_for_leader(request: &Request, body: Bytes) -> hyper::Request<Full<Bytes>> {
+    let mut copy = hyper::Request::new(Full::new(body));
+    *copy.method_mut() = request.parts.method.clone();
+    *copy.uri_mut() = request.parts.uri.path_and_query().cloned().map(Into::into).unwrap_or_default();
+    let headers = copy.headers_mut();
+    headers.clone_from(&request.parts.headers);
+    remove_hop_by_hop(headers);
+    for name in [&header::CONTENT_LENGTH, &CLIENT, &END_POLLS] {
+        headers.remove(name);
+    }
+    if let Some(client) = request.audit.peer.and_then(|peer| HeaderValue::try_from(peer.to_string()).ok()) {
+        headers.insert(&CLIENT, client);
+    }
+    copy
+}
+
+fn remove_hop_by_hop(headers: &mut HeaderMap) {
+    for name in HOP_BY_HOP {
+        headers.remove(name);
+    }
+}

@@ -1,0 +1,108 @@
+//! Serves clients on a cluster node. Each request runs on the local broker if this node leads, is forwarded to the
+//! leader otherwise, and is held while there is none.
+//!
+//! Invariants:
+//! - A request uses the `App` of one term from start to end.
+//! - A request is sent again only if it was certainly not executed.
+//! - A forwarded request is never forwarded again.
+//! - The node that the client connected to checks the framing and the browser rules; the leader authenticates and audits.
+
+mod clients;
+mod peers;
+mod term;
+mod upstream;
+
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use hyper::StatusCode;
+use hyper::header::HeaderName;
+use tokio::sync::watch;
+
+pub(crate) use self::clients::serve_clients;
+pub(crate) use self::peers::Peers;
+pub(crate) use self::term::Term;
+use self::upstream::Upstream;
+use crate::cluster::Cluster;
+use crate::cluster::tls::PeerTls;
+use crate::http::App;
+use crate::replication::NodeId;
+
+/// The client's address in a forwarded request. It is read only on the peer port.
+static CLIENT: HeaderName = HeaderName::from_static("comb-client");
+/// Marks a request from a stopping node that asks the leader to end long polls. It is read only on the peer port.
+static END_POLLS: HeaderName = HeaderName::from_static("comb-end-polls");
+/// The response to a forwarded request that was not executed, and the status of `ApiError::not_leader`.
+const NOT_EXECUTED: StatusCode = StatusCode::MISDIRECTED_REQUEST;
+
+/// Where requests go.
+#[derive(Clone)]
+enum Target {
+    Unknown,
+    Local(Arc<Term>),
+    Remote(Arc<Upstream>),
+}
+
+/// The state that connections share. They outlive terms, so they consult it for each request.
+pub(crate) struct Gateway {
+    cluster: Arc<Cluster>,
+    tls: Arc<PeerTls>,
+    /// The application of the data directory as it is open now. It has a broker only while this node leads.
+    app: ArcSwap<App>,
+    target: watch::Sender<Target>,
+}
+
+impl Gateway {
+    pub(crate) fn new(cluster: Arc<Cluster>, tls: Arc<PeerTls>, app: Arc<App>) -> Arc<Gateway> {
+        Arc::new(Gateway {
+            cluster,
+            tls,
+            app: ArcSwap::new(app),
+            target: watch::Sender::new(Target::Unknown),
+        })
+    }
+
+    pub(crate) fn app(&self) -> Arc<App> {
+        self.app.load_full()
+    }
+
+    pub(crate) fn set_app(&self, app: Arc<App>) {
+        self.app.store(app);
+    }
+
+    /// Passes requests to the local broker from now on.
+    pub(crate) fn lead(&self, term: Arc<Term>) {
+        self.aim(Target::Local(term));
+    }
+
+    /// Forwards requests to this other node from now on, or holds them.
+    pub(crate) fn follow(&self, leader: Option<(NodeId, Arc<str>)>) {
+        let is_unchanged = match (&*self.target.borrow(), &leader) {
+            (Target::Remote(upstream), Some((_, address))) => upstream.address == *address,
+            (Target::Unknown, None) => true,
+            _ => false,
+        };
+        if !is_unchanged {
+            let upstream = leader.map(|(_, address)| Upstream::new(address, Arc::clone(&self.tls)));
+            self.aim(upstream.map_or(Target::Unknown, Target::Remote));
+        }
+    }
+
+    fn aim(&self, target: Target) {
+        match self.target.send_replace(target) {
+            Target::Unknown => {}
+            Target::Local(term) => term.close(),
+            Target::Remote(upstream) => upstream.retire(),
+        }
+    }
+
+    /// Ends the long polls of this node's clients, and with them all others on the leader.
+    async fn end_polls(&self) {
+        let target = self.target.borrow().clone();
+        match target {
+            Target::Unknown => {}
+            Target::Local(term) => term.end_polls().await,
+            Target::Remote(upstream) => upstream.end_polls().await,
+        }
+    }
+}

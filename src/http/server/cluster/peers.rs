@@ -1,0 +1,114 @@
+//! Executes the requests that other nodes forward to this one.
+
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::Response;
+use hyper::body::Incoming;
+use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::time::timeout;
+
+use super::{CLIENT, END_POLLS, Gateway, NOT_EXECUTED, Target, upstream};
+use crate::cluster::ForwardConnection;
+use crate::config::Limits;
+use crate::http::codec::response::no_content;
+use crate::http::routing::{ApiError, Request};
+use crate::http::server::body::{Answer, discard};
+use crate::http::server::conn::Conn;
+use crate::http::server::{Exchange, Responder, connection};
+
+/// How long a request waits here while no leader serves. This node has often just been elected.
+const HOLD: Duration = Duration::from_millis(250);
+
+/// The server for forwarded requests.
+pub(crate) struct Peers {
+    permits: Arc<Semaphore>,
+    connections: u32,
+}
+
+impl Peers {
+    /// Serves until the process ends. The other side closes each connection, so that no request can cross a close.
+    pub(crate) fn start(gateway: Arc<Gateway>, mut accepted: mpsc::Receiver<ForwardConnection>) -> Peers {
+        let limits = gateway.app().config.limits;
+        let idle_timeout_ms = u32::try_from(4 * upstream::IDLE.as_millis()).unwrap_or(u32::MAX);
+        let limits = Limits { idle_timeout_ms, ..limits };
+        let permits = Arc::new(Semaphore::new(limits.connections as usize));
+        let peers = Peers { permits: Arc::clone(&permits), connections: limits.connections };
+        tokio::spawn(async move {
+            while let Some(forward) = accepted.recv().await {
+                // Over the limit, the connection is closed before its handshake, and the other node dials again.
+                let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else { continue };
+                let responder = FromPeer(Arc::clone(&gateway));
+                tokio::spawn(async move {
+                    if let Some(stream) = forward.accept().await {
+                        let (_stop, stopping) = watch::channel(false);
+                        connection(Box::new(stream), None, responder, limits, stopping).await;
+                    }
+                    drop(permit);
+                });
+            }
+        });
+        peers
+    }
+
+    /// Waits until the other nodes have closed their connections, which they do when they notice the change of leader.
+    pub(crate) async fn closed(&self) {
+        while self.permits.available_permits() < self.connections as usize {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    }
+}
+
+#[derive(Clone)]
+struct FromPeer(Arc<Gateway>);
+
+impl Responder for FromPeer {
+    type Body = Answer;
+
+    fn respond(
+        &self,
+        request: hyper::Request<Incoming>,
+        _: Option<SocketAddr>,
+        conn: Arc<Conn>,
+    ) -> impl Future<Output = Result<Response<Answer>, Infallible>> + Send + use<> {
+        respond(Arc::clone(&self.0), Request::new(self.0.app(), request), conn)
+    }
+}
+
+async fn respond(
+    gateway: Arc<Gateway>,
+    mut request: Request,
+    conn: Arc<Conn>,
+) -> Result<Response<Answer>, Infallible> {
+    conn.begin();
+    let client = request.parts.headers.remove(&CLIENT);
+    request.audit.peer = client.and_then(|client| client.to_str().ok()?.parse().ok());
+    let mut response = no_content();
+    match (serving_term(&gateway).await, request.parts.headers.contains_key(&END_POLLS)) {
+        (Some(_), true) => gateway.end_polls().await,
+        (Some(term), false) => {
+            let response = term.execute(&mut request, &conn).await.unwrap_or_else(ApiError::into_response);
+            return Ok(Exchange::default().finish(&mut request, response, conn).await);
+        }
+        (None, _) => {
+            // Closing with unread bytes would reset the connection, and the other node could not tell the outcome.
+            if let Some(mut body) = request.take_unread() {
+                discard(&mut body, usize::MAX, request.app.config.limits.body_timeout()).await;
+            }
+            *response.status_mut() = NOT_EXECUTED;
+        }
+    }
+    response.body_mut().attach(conn);
+    Ok(response)
+}
+
+async fn serving_term(gateway: &Gateway) -> Option<super::term::Admitted> {
+    let mut targets = gateway.target.subscribe();
+    let known = timeout(HOLD, targets.wait_for(|target| !matches!(target, Target::Unknown)));
+    match known.await.ok()?.ok()?.clone() {
+        Target::Local(term) => term.admit(),
+        Target::Remote(_) | Target::Unknown => None,
+    }
+}

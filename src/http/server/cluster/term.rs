@@ -1,0 +1,76 @@
+//! Counts the requests that run on the local broker in one term, so that a planned transfer can wait for them.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use crate::broker::delivery::end_polls::EndPolls;
+use crate::http::App;
+use crate::http::codec::response::Reply;
+use crate::http::routing::router::{dispatch, find_route};
+use crate::http::routing::{Placement, Request};
+use crate::http::server::conn::Conn;
+
+const DRAIN_INTERVAL: Duration = Duration::from_millis(2);
+
+pub(crate) struct Term {
+    app: Arc<App>,
+    requests: AtomicUsize,
+    is_closed: AtomicBool,
+}
+
+/// A request that the term waits for.
+pub(super) struct Admitted(Arc<Term>);
+
+impl Term {
+    /// `app` must have the term's broker.
+    pub(crate) fn new(app: Arc<App>) -> Arc<Term> {
+        Arc::new(Term { app, requests: AtomicUsize::new(0), is_closed: AtomicBool::new(false) })
+    }
+
+    /// `None` if the term takes no more requests.
+    pub(super) fn admit(self: Arc<Self>) -> Option<Admitted> {
+        // Counted first: either this sees the closing, or `drain` sees the request.
+        self.requests.fetch_add(1, Ordering::SeqCst);
+        Some(Admitted(self)).filter(|Admitted(term)| !term.is_closed.load(Ordering::SeqCst))
+    }
+
+    pub(super) fn close(&self) {
+        self.is_closed.store(true, Ordering::SeqCst);
+    }
+
+    /// Stops admitting, and waits for the requests in progress.
+    pub(crate) async fn drain(&self) {
+        self.close();
+        while self.requests.load(Ordering::SeqCst) > 0 {
+            // Repeated, because an admitted poll may not have parked yet.
+            self.end_polls().await;
+            sleep(DRAIN_INTERVAL).await;
+        }
+    }
+
+    pub(super) async fn end_polls(&self) {
+        self.app.ephemeral.end_polls();
+        if let Ok(handle) = self.app.handle() {
+            // The callers repeat this, so an error does no harm.
+            let _ = handle.run(EndPolls).await;
+        }
+    }
+}
+
+impl Admitted {
+    pub(super) async fn execute(self, request: &mut Request, conn: &Conn) -> Reply {
+        request.app = Arc::clone(&self.0.app);
+        let is_awaited = find_route(request).is_none_or(|route| route.placement != Placement::Membership);
+        let _admitted = is_awaited.then_some(self);
+        dispatch(request, conn).await
+    }
+}
+
+impl Drop for Admitted {
+    fn drop(&mut self) {
+        self.0.requests.fetch_sub(1, Ordering::SeqCst);
+    }
+}

@@ -1,0 +1,225 @@
+//! The connections on which a node forwards requests to one leader.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::client::conn::http1::{SendRequest, handshake};
+use hyper::header::HeaderValue;
+use hyper::{Request, Response};
+use hyper_util::rt::TokioIo;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::{Instant, sleep, timeout};
+use tracing::debug;
+
+use super::END_POLLS;
+use crate::cluster::socket::dial;
+use crate::cluster::tls::{PeerTls, Protocol};
+use crate::http::server::conn::Conn;
+
+/// An unused connection is closed after this time. The leader waits longer, so it never closes one that is about to be used.
+pub(super) const IDLE: Duration = Duration::from_secs(15);
+/// Concurrent handshakes. Requests that wait for their turn can take a connection that has become free.
+const DIALS: usize = 64;
+/// A former leader that does not complete a handshake in this time is paused or unreachable.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
+const PROBE_INTERVAL: Duration = Duration::from_millis(200);
+
+type Sender = SendRequest<Full<Bytes>>;
+
+pub(super) struct Upstream {
+    pub(super) address: Arc<str>,
+    tls: Arc<PeerTls>,
+    /// Unused connections and since when, the oldest first.
+    idle: Mutex<Vec<(Sender, Instant)>>,
+    dials: Semaphore,
+    /// Connections that carry a request.
+    busy: AtomicUsize,
+    is_retired: AtomicBool,
+    /// Closes every connection.
+    abort: watch::Sender<bool>,
+}
+
+/// Why a request got no response.
+pub(super) enum Failure {
+    NotSent,
+    OutcomeUnknown,
+}
+
+impl Upstream {
+    pub(super) fn new(address: Arc<str>, tls: Arc<PeerTls>) -> Arc<Upstream> {
+        let upstream = Arc::new(Upstream {
+            address,
+            tls,
+            idle: Mutex::default(),
+            dials: Semaphore::new(DIALS),
+            busy: AtomicUsize::new(0),
+            is_retired: AtomicBool::new(false),
+            abort: watch::Sender::new(false),
+        });
+        tokio::spawn(close_unused(Arc::downgrade(&upstream)));
+        upstream
+    }
+
+    fn idle(&self) -> MutexGuard<'_, Vec<(Sender, Instant)>> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A connection for one request. Cancelling this is safe, because nothing was sent.
+    pub(super) async fn connect(self: &Arc<Self>) -> io::Result<Connection> {
+        let sender = match self.reuse().await {
+            Some(sender) => sender,
+            None => Box::pin(self.open()).await?,
+        };
+        // Counted first: either this sees the retirement, or `retire` sees the connection.
+        self.busy.fetch_add(1, Ordering::SeqCst);
+        let connection = Connection { upstream: Arc::clone(self), sender: Some(sender), is_reusable: false };
+        if self.is_retired.load(Ordering::SeqCst) {
+            return Err(io::Error::other("the leader has changed"));
+        }
+        Ok(connection)
+    }
+
+    async fn reuse(&self) -> Option<Sender> {
+        loop {
+            let (mut sender, _) = self.idle().pop()?;
+            if sender.ready().await.is_ok() {
+                return Some(sender);
+            }
+        }
+    }
+
+    async fn open(&self) -> io::Result<Sender> {
+        let _turn = self.dials.acquire().await.map_err(io::Error::other)?;
+        if let Some(sender) = self.reuse().await {
+            return Ok(sender);
+        }
+        let stream = dial(&self.tls, &self.address, Protocol::Forward).await?;
+        let (sender, connection) = handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
+        let mut abort = self.abort.subscribe();
+        tokio::spawn(async move {
+            tokio::select! {
+                biased;
+                ended = connection => debug!(?ended, "a connection to the leader ended"),
+                _ = abort.wait_for(|abort| *abort) => {}
+            }
+        });
+        Ok(sender)
+    }
+
+    /// The node no longer leads. Requests in progress may finish for as long as it is responsive, as it is after a
+    /// planned transfer.
+    pub(super) fn retire(self: Arc<Self>) {
+        self.is_retired.store(true, Ordering::SeqCst);
+        self.idle().clear();
+        tokio::spawn(async move {
+            while self.busy.load(Ordering::SeqCst) > 0 && self.will_respond().await {
+                sleep(PROBE_INTERVAL).await;
+            }
+            self.abort.send_replace(true);
+        });
+    }
+
+    async fn will_respond(&self) -> bool {
+        match timeout(PROBE_TIMEOUT, dial(&self.tls, &self.address, Protocol::Forward)).await {
+            Ok(Ok(_)) => true,
+            // If the process has exited, its connections end by themselves after their last responses.
+            Ok(Err(error)) => matches!(
+                error.kind(),
+                io::ErrorKind::ConnectionRefused
+                    | io::ErrorKind::ConnectionReset
+                    | io::ErrorKind::UnexpectedEof
+            ),
+            Err(_) => false,
+        }
+    }
+
+    /// Asks the leader to end long polls. The caller repeats this, so a failure does no harm.
+    pub(super) async fn end_polls(self: &Arc<Self>) {
+        let mut request = Request::new(Full::default());
+        request.headers_mut().insert(&END_POLLS, HeaderValue::from_static("1"));
+        if let Ok(connection) = self.connect().await {
+            let _ = connection.send(request).await;
+        }
+    }
+}
+
+async fn close_unused(upstream: Weak<Upstream>) {
+    loop {
+        sleep(IDLE / 4).await;
+        let Some(upstream) = upstream.upgrade() else { return };
+        upstream.idle().retain(|(_, since)| since.elapsed() < IDLE);
+    }
+}
+
+/// A connection in use. Dropping it before the end of the response closes it, which tells the leader that the client left.
+pub(super) struct Connection {
+    upstream: Arc<Upstream>,
+    sender: Option<Sender>,
+    is_reusable: bool,
+}
+
+impl Connection {
+    pub(super) async fn send(mut self, request: Request<Full<Bytes>>) -> Result<Response<Relayed>, Failure> {
+        let sender = self.sender.as_mut().ok_or(Failure::NotSent)?;
+        match sender.try_send_request(request).await {
+            Ok(response) => Ok(response.map(|body| Relayed { body, connection: self, client: None })),
+            Err(error) if error.message().is_some() => Err(Failure::NotSent),
+            Err(_) => Err(Failure::OutcomeUnknown),
+        }
+    }
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        let upstream = &self.upstream;
+        upstream.busy.fetch_sub(1, Ordering::SeqCst);
+        let mut idle = upstream.idle();
+        if self.is_reusable && !upstream.is_retired.load(Ordering::SeqCst) {
+            idle.extend(self.sender.take().map(|sender| (sender, Instant::now())));
+        }
+    }
+}
+
+/// The body of the leader's response.
+pub(super) struct Relayed {
+    body: Incoming,
+    connection: Connection,
+    /// The connection that the body goes out on.
+    pub(super) client: Option<Arc<Conn>>,
+}
+
+impl Body for Relayed {
+    type Data = Bytes;
+    type Error = hyper::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
+        Pin::new(&mut self.body).poll_frame(cx)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+impl Drop for Relayed {
+    fn drop(&mut self) {
+        self.connection.is_reusable = self.body.is_end_stream();
+        if let Some(client) = &self.client {
+            client.last_frame(None, None);
+        }
+    }
+}
