@@ -174,6 +174,8 @@ impl<F: Fs> Consensus<F> {
             (false, None) => Intent::Serve,
         };
         self.data.steer(&self.me.raft, intent, &self.sender())?;
+        // The caller of a change reads the status as soon as the change ends.
+        let has_changed = self.publish(false);
         let Identity { raft, .. } = &mut self.me;
         self.changes.settle(raft, &self.peers);
         match self.handover.take() {
@@ -186,7 +188,7 @@ impl<F: Fs> Consensus<F> {
         if has_ticked && self.peers.now().is_multiple_of(TICKS_PER_HEARTBEAT) {
             self.beat()?;
         }
-        if self.publish(has_ticked) {
+        if self.publish(has_ticked) || has_changed {
             (self.outlets.events)(Event::Changed);
         }
         Ok(())
@@ -403,6 +405,12 @@ impl<F: Fs> Consensus<F> {
                 match member
                     .and_then(|member| changes::check_removal(raft, peers, member).map(|()| member.id))
                 {
+                    // A new leader has not heard from every voter yet, so the request is repeated.
+                    Err(ChangeError::Rejected(_))
+                        if self.me.tenure.is_none_or(|(_, from)| peers.now() < from) =>
+                    {
+                        done(Err(ChangeError::NotLeader));
+                    }
                     Err(error) => done(Err(error)),
                     // The next leader removes this one.
                     Ok(id) if id == raft.id() => {
