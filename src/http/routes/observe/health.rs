@@ -37,9 +37,8 @@ pub(crate) fn phase(app: &App) -> Phase {
         }
         let status = cluster.node.status();
         match app.status.phase() {
-            // A leadership has ended, and the data directory is about to be reopened.
-            Phase::Stopping => return Phase::Recovering,
-            Phase::Poisoned => {}
+            // A leadership has ended, and the data directory is about to be reopened. A real failure stops the process.
+            Phase::Stopping | Phase::Poisoned => return Phase::Recovering,
             _ if status.role == Role::Leader => {}
             phase if status.is_current && phase.serves() => return phase,
             _ => return Phase::Recovering,
