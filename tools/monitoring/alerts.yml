@@ -25,6 +25,45 @@ groups:
           summary: "{{ $labels.instance }} does not accept pushes"
           runbook: docs/RUNBOOKS.md#the-daemon-is-down-or-restarts
 
+      - alert: CombClusterNoLeader
+        expr: queen_cluster_has_leader == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} knows no leader"
+          runbook: docs/RUNBOOKS.md#a-cluster-is-degraded
+
+      - alert: CombClusterMemberUnreachable
+        expr: queen_cluster_unreachable_members > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The leader {{ $labels.instance }} cannot reach a member"
+          runbook: docs/RUNBOOKS.md#a-cluster-is-degraded
+
+      - alert: CombClusterMemberBehind
+        expr: queen_cluster_lag_entries > 10000
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "A member stays far behind the leader {{ $labels.instance }}"
+          runbook: docs/RUNBOOKS.md#a-cluster-is-degraded
+
+      - alert: CombClusterElections
+        expr: increase(queen_cluster_leader_changes_total[15m]) > 6
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} sees frequent changes of leader"
+          runbook: docs/RUNBOOKS.md#a-cluster-is-degraded
+
+      - alert: CombClusterTlsErrors
+        expr: rate(queen_cluster_tls_errors_total[5m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "TLS handshakes between {{ $labels.instance }} and its peers keep failing"
+          runbook: docs/RUNBOOKS.md#a-cluster-is-degraded
+
       - alert: CombDiskFull
         expr: queen_raft_storage_full == 1
         labels: {severity: critical}

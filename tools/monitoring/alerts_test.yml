@@ -38,6 +38,61 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'queen_cluster_has_leader{job="comb",instance="a"}', values: '1x9 0x9'}
+    alert_rule_test:
+      - {alertname: CombClusterNoLeader, eval_time: 10m, exp_alerts: []}
+      - alertname: CombClusterNoLeader
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: comb, instance: a}
+            exp_annotations: {summary: "a knows no leader", runbook: "docs/RUNBOOKS.md#a-cluster-is-degraded"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_cluster_unreachable_members{job="comb",instance="a"}', values: '0x9 1x9'}
+    alert_rule_test:
+      - {alertname: CombClusterMemberUnreachable, eval_time: 14m, exp_alerts: []}
+      - alertname: CombClusterMemberUnreachable
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: comb, instance: a}
+            exp_annotations: {summary: "The leader a cannot reach a member", runbook: "docs/RUNBOOKS.md#a-cluster-is-degraded"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_cluster_lag_entries{job="comb",instance="a"}', values: '5x9 20000x19'}
+    alert_rule_test:
+      - {alertname: CombClusterMemberBehind, eval_time: 24m, exp_alerts: []}
+      - alertname: CombClusterMemberBehind
+        eval_time: 26m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: comb, instance: a}
+            exp_annotations: {summary: "A member stays far behind the leader a", runbook: "docs/RUNBOOKS.md#a-cluster-is-degraded"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_cluster_leader_changes_total{job="comb",instance="a"}', values: '1x14 4x4 12x9'}
+    alert_rule_test:
+      - {alertname: CombClusterElections, eval_time: 19m, exp_alerts: []}
+      - alertname: CombClusterElections
+        eval_time: 21m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: comb, instance: a}
+            exp_annotations: {summary: "a sees frequent changes of leader", runbook: "docs/RUNBOOKS.md#a-cluster-is-degraded"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_cluster_tls_errors_total{job="comb",instance="a"}', values: '0x9 10+10x19'}
+    alert_rule_test:
+      - {alertname: CombClusterTlsErrors, eval_time: 15m, exp_alerts: []}
+      - alertname: CombClusterTlsErrors
+        eval_time: 22m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: comb, instance: a}
+            exp_annotations: {summary: "TLS handshakes between a and its peers keep failing", runbook: "docs/RUNBOOKS.md#a-cluster-is-degraded"}
+
+  - interval: 1m
+    input_series:
       - {series: 'queen_raft_storage_full{job="comb",instance="a"}', values: '0x9 1x9'}
     alert_rule_test:
       - {alertname: CombDiskFull, eval_time: 9m, exp_alerts: []}

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Tests the alert rules, then checks all alert and dashboard queries against a Prometheus that scrapes a daemon.
+# Tests the alert rules, then checks all alert and dashboard queries against a Prometheus that scrapes a single node and the leader of a cluster.
 # COMBD and COMBCTL name existing binaries. Without Prometheus on PATH, Debian's package is unpacked into a temporary directory.
 . "$(dirname "${BASH_SOURCE[0]}")/../python-client/common.sh"
 
@@ -14,6 +14,6 @@ fi
 promtool check rules "$root/tools/monitoring/alerts.yml"
 promtool test rules "$root/tools/monitoring/alerts_test.yml"
 
-[ -n "${COMBCTL:-}" ] || test_build --test offline
 with_daemon
-python3 "$root/tools/monitoring/check_queries.py" "$url" "${COMBCTL:-$target/debug/combctl}" "$(free_port)" "$scratch"
+with_cluster
+python3 "$root/tools/monitoring/check_queries.py" "$url" "$leader_url" "$COMBCTL" "$(free_port)" "$scratch"

@@ -97,9 +97,10 @@ def running(*command: str) -> Iterator[None]:
             process.terminate()
 
 
-def main(url: str, combctl: str, port: str, scratch: str) -> None:
+def main(url: str, leader_url: str, combctl: str, port: str, scratch: str) -> None:
     instance, prometheus = url.removeprefix("http://"), Prometheus(f"127.0.0.1:{port}")
-    job = {"job_name": "comb", "metrics_path": "/metrics/prometheus", "static_configs": [{"targets": [instance]}]}
+    targets = [instance, leader_url.removeprefix("http://")]
+    job = {"job_name": "comb", "metrics_path": "/metrics/prometheus", "static_configs": [{"targets": targets}]}
     config = {
         "global": {"scrape_interval": "2s", "evaluation_interval": "2s"},
         "rule_files": [str(HERE / "alerts.yml")],

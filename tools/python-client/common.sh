@@ -1,21 +1,22 @@
 # Shared by the scripts here; to be sourced. Needs: bash, cargo, curl, python3 with venv.
 #
 # with_python makes a virtual environment with the given packages; build_daemon builds combd unless COMBD names one; with_daemon starts it on an
-# empty directory and a free port. All is cleaned up when the script ends.
+# empty directory and a free port; with_cluster starts three nodes, and builds combctl unless COMBCTL names one. All is cleaned up when the script ends.
 
 set -euo pipefail
 here="$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)"
 root="$(cd "$here/../.." && pwd)"
 scratch="$(mktemp -d)"
 daemon=""
+cluster=""
 url=""
 
 finish() {
     local status=$?
-    if [ -n "$daemon" ]; then
-        kill -TERM "$daemon" 2>/dev/null || true
-        wait "$daemon" 2>/dev/null || true
-    fi
+    for process in $daemon $cluster; do
+        kill -TERM "$process" 2>/dev/null || true
+        wait "$process" 2>/dev/null || true
+    done
     if [ "$status" -ne 0 ] && [ -f "$scratch/combd.log" ]; then
         echo "--- the end of combd's log:" >&2
         tail -n 40 "$scratch/combd.log" >&2
@@ -50,6 +51,28 @@ build_daemon() {
     [ -n "${COMBD:-}" ] || test_build --test tidy
     target="${CARGO_TARGET_DIR:-$root/target}"
     combd="${COMBD:-$target/debug/combd}"
+}
+
+build_cluster() {
+    build_daemon
+    [ -n "${COMBCTL:-}" ] || test_build --test offline
+    export COMBD="$combd" COMBCTL="${COMBCTL:-$target/debug/combctl}"
+}
+
+# Sets leader_url and follower_url.
+with_cluster() {
+    build_cluster
+    "$root/tools/python-client/cluster.sh" "$scratch/cluster" &
+    cluster=$!
+    until [ -f "$scratch/cluster/follower" ]; do
+        if ! kill -0 "$cluster" 2>/dev/null; then
+            echo "the cluster does not start" >&2
+            exit 1
+        fi
+        sleep 0.1
+    done
+    leader_url="$(cat "$scratch/cluster/leader")"
+    follower_url="$(cat "$scratch/cluster/follower")"
 }
 
 with_daemon() {

@@ -24,25 +24,29 @@ READY_SECONDS = 60
 
 
 class Broker:
-    """A daemon on an empty directory."""
+    """A daemon on an empty directory, or a follower of three if CLUSTER_SCRIPT is set."""
 
     def __init__(self):
         self.directory = tempfile.TemporaryDirectory(prefix="combd-")
         self.log = pathlib.Path(self.directory.name, "log")
-        data = pathlib.Path(self.directory.name, "data")
+        self.data = pathlib.Path(self.directory.name, "data")
+        script = os.environ.get("CLUSTER_SCRIPT")
+        command = [script, self.data] if script else [os.environ["COMBD"], "--data", self.data, *FLAGS]
         with self.log.open("w") as log:
-            self.process = subprocess.Popen([os.environ["COMBD"], "--data", data, *FLAGS], stdout=log, stderr=log)
+            self.process = subprocess.Popen(command, stdout=log, stderr=log)
         until = time.monotonic() + READY_SECONDS
         while not self.is_ready():
             if self.process.poll() is not None or time.monotonic() > until:
+                self.process.terminate()
                 raise RuntimeError(f"combd does not become ready:\n{self.log.read_text()}")
             time.sleep(0.02)
 
     def is_ready(self):
         found = re.search(r"listening address=(\S+)", self.log.read_text())
-        if not found:
+        follower = self.data / "follower"
+        if not found and not follower.exists():
             return False
-        self.url = f"http://{found[1]}"
+        self.url = f"http://{found[1]}" if found else follower.read_text()
         try:
             with urllib.request.urlopen(f"{self.url}/health", timeout=5):
                 return True

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # The Python client's own tests, unmodified, against fresh daemons. Its source package is downloaded for the run and
 # nothing of it is kept here. Prints the result of each file, and fails if a test fails or is skipped.
-# Arguments: names of test files, all without them.
+# Arguments: --follower to run against followers of three-node clusters, and then names of test files; the default is all.
 . "$(dirname "${BASH_SOURCE[0]}")/common.sh"
 
 with_python "queen-mq==2.6.0" "pytest==8.4.2" "pytest-asyncio==1.2.0" "pytest-timeout==2.4.0" "pytest-xdist==3.8.0"
@@ -13,6 +13,11 @@ tar --extract --gzip --file "$scratch"/queen_mq-2.6.0.tar.gz --directory "$scrat
 rm -rf "$scratch/suite/queen" "$scratch/suite/queen_mq.egg-info"
 cp "$here/conftest.py" "$scratch/suite/tests/conftest.py"
 build_daemon
+if [ "${1:-}" = --follower ]; then
+    build_cluster
+    export CLUSTER_SCRIPT="$here/cluster.sh"
+    shift
+fi
 
 cd "$scratch/suite"
 export COMBD="$combd"
