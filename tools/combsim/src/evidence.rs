@@ -24,6 +24,7 @@ use comb::format::entry::Entry;
 use comb::format::id_hash;
 use comb::format::ledger::Evidence;
 use comb::http::evidence::full_record;
+use comb::io::IdSource;
 use comb::types::{LeaseId, LogId, OperationId, PartitionId, TraceId, WallTime};
 
 use crate::answers::read;
@@ -150,7 +151,7 @@ impl Desk {
     }
 
     /// What the worker does next.
-    fn next(&mut self) -> Deed {
+    pub(crate) fn next(&mut self) -> Deed {
         if !self.is_open {
             return Deed::Contract;
         }
@@ -178,6 +179,75 @@ impl Desk {
             }
             _ => Deed::Look,
         }
+    }
+
+    /// The command of a deed; the provider needs none.
+    pub(crate) fn prepare(
+        &mut self,
+        deed: &Deed,
+        now: u64,
+        ids: &IdSource,
+        log: LogId,
+    ) -> Result<Option<Command>, Failure> {
+        match deed {
+            Deed::Call(job, until) => {
+                // It may have died, or be late; a response may be lost.
+                if now <= *until && !self.chance.one_in(5) {
+                    let result = self.call(job.operation)?;
+                    if !self.chance.one_in(4) {
+                        self.todo.push(Deed::Confirm(job.clone(), result));
+                    }
+                }
+                Ok(None)
+            }
+            Deed::Push(transaction) => {
+                let (id, hash) = (ids.message_id(), id_hash(log, transaction));
+                let mut entries = Vec::new();
+                let transaction_id = transaction.as_str().into();
+                Entry { id, hash, transaction_id, trace: None, producer: None, payload: b"1" }
+                    .encode(&mut entries);
+                let end = u32::try_from(entries.len()).unwrap_or(u32::MAX);
+                let items = vec![PushItem { id, hash, minted: false, repeat_of: None, end }];
+                let partition = self.chance.pick(&["one", "two"]).to_owned();
+                let group = PushGroup { queue: QUEUE.to_owned(), partition, items, entries, packed: None };
+                Ok(Some(Command::Push(vec![group])))
+            }
+            deed => {
+                let seconds = self.chance.pick(&[1, 10, 100]);
+                let mut command = self.command(deed, seconds);
+                if let (Command::Ack(call), Deed::Ack(job)) = (&mut command, deed) {
+                    call.items.iter_mut().for_each(|item| item.hash = Some(id_hash(log, &job.transaction)));
+                }
+                Ok(Some(command))
+            }
+        }
+    }
+
+    /// Takes the response to a deed that was sent at `sent`.
+    pub(crate) fn receive(
+        &mut self,
+        deed: Deed,
+        reply: Reply,
+        guard: DeliveryGuard,
+        sent: u64,
+    ) -> Result<(), Failure> {
+        match (deed, reply) {
+            (Deed::Pop, Reply::Pop(reply @ PopReply { lease: Some(_), .. })) => {
+                // An answer that does not arrive gives its messages back.
+                if !self.chance.one_in(8) {
+                    guard.delivered();
+                    self.todo.extend(admission(&reply));
+                }
+                Ok(())
+            }
+            (Deed::Pop, Reply::Pop(_)) => Ok(()),
+            (deed, reply) => self.take(deed, reply, sent),
+        }
+    }
+
+    /// The results that the broker has confirmed as recorded.
+    pub(crate) fn proven(&self) -> &BTreeMap<OperationId, String> {
+        &self.proven
     }
 
     /// The provider does what it is asked to.
@@ -458,38 +528,7 @@ impl World {
         let (now, log) = (self.now(), self.log);
         let ids = self.process.as_ref().map(|process| process.handle.ids().clone());
         let (Some(desk), Some(ids)) = (&mut self.desk, ids) else { return Ok(None) };
-        match deed {
-            Deed::Call(job, until) => {
-                // It may have died, or be late; a response may be lost.
-                if now <= *until && !desk.chance.one_in(5) {
-                    let result = desk.call(job.operation)?;
-                    if !desk.chance.one_in(4) {
-                        desk.todo.push(Deed::Confirm(job.clone(), result));
-                    }
-                }
-                Ok(None)
-            }
-            Deed::Push(transaction) => {
-                let (id, hash) = (ids.message_id(), id_hash(log, transaction));
-                let mut entries = Vec::new();
-                let transaction_id = transaction.as_str().into();
-                Entry { id, hash, transaction_id, trace: None, producer: None, payload: b"1" }
-                    .encode(&mut entries);
-                let end = u32::try_from(entries.len()).unwrap_or(u32::MAX);
-                let items = vec![PushItem { id, hash, minted: false, repeat_of: None, end }];
-                let partition = desk.chance.pick(&["one", "two"]).to_owned();
-                let group = PushGroup { queue: QUEUE.to_owned(), partition, items, entries, packed: None };
-                Ok(Some(Command::Push(vec![group])))
-            }
-            deed => {
-                let seconds = desk.chance.pick(&[1, 10, 100]);
-                let mut command = desk.command(deed, seconds);
-                if let (Command::Ack(call), Deed::Ack(job)) = (&mut command, deed) {
-                    call.items.iter_mut().for_each(|item| item.hash = Some(id_hash(log, &job.transaction)));
-                }
-                Ok(Some(command))
-            }
-        }
+        desk.prepare(deed, now, &ids, log)
     }
 
     /// The worker gets an answer.
@@ -500,19 +539,7 @@ impl World {
         guard: DeliveryGuard,
         sent: u64,
     ) -> Result<(), Failure> {
-        let Some(desk) = &mut self.desk else { return Ok(()) };
-        match (deed, reply) {
-            (Deed::Pop, Reply::Pop(reply @ PopReply { lease: Some(_), .. })) => {
-                // An answer that does not arrive gives its messages back.
-                if !desk.chance.one_in(8) {
-                    guard.delivered();
-                    desk.todo.extend(admission(&reply));
-                }
-                Ok(())
-            }
-            (Deed::Pop, Reply::Pop(_)) => Ok(()),
-            (deed, reply) => desk.take(deed, reply, sent),
-        }
+        self.desk.as_mut().map_or(Ok(()), |desk| desk.receive(deed, reply, guard, sent))
     }
 
     /// Everything that was pushed is carried out, each effect happened once, and its evidence is there.

@@ -40,6 +40,8 @@ pub enum Invariant {
     Determinism,
     /// Once faults stop, every request ends within a bound.
     Progress,
+    /// Nodes agree on leaders, votes and contents, and only a current leader responds.
+    Consensus,
     /// Nothing panics.
     Panic,
 }

@@ -6,6 +6,7 @@
 
 pub mod audit;
 pub mod chance;
+pub mod cluster;
 pub mod damage;
 pub mod failure;
 pub mod mutilation;

@@ -54,6 +54,18 @@ enum Command {
         #[arg(long, default_value = "0..100", value_parser = range)]
         seeds: std::ops::Range<u64>,
     },
+    /// Run histories of three or five replicated nodes, with network and disk faults.
+    Cluster {
+        /// Range of seeds, excluding the end: `0..1000`.
+        #[arg(long, default_value = "0..1000", value_parser = range)]
+        seeds: std::ops::Range<u64>,
+        /// Number of threads.
+        #[arg(long, default_value_t = 2)]
+        threads: usize,
+        /// Print each event and the nodes' logs; use it with one seed.
+        #[arg(long)]
+        trace: bool,
+    },
     /// Write the data directory of a killed history, for upgrade tests.
     Leave {
         /// The seed.
@@ -83,6 +95,7 @@ fn main() -> ExitCode {
         Command::Run { seeds, hours, threads, bugs } => run(seeds, hours, threads, bugs.as_deref()),
         Command::Damage { seeds } => damage(seeds),
         Command::State { seeds } => state(seeds),
+        Command::Cluster { seeds, threads, trace } => cluster(seeds, threads, trace),
         Command::Leave { seed, dir } => leave(seed, &dir),
         Command::Seed { history, trace } => one(&history, trace),
     }
@@ -106,6 +119,27 @@ fn state(seeds: std::ops::Range<u64>) -> ExitCode {
     ExitCode::SUCCESS
 }
 
+fn cluster(seeds: std::ops::Range<u64>, threads: usize, trace: bool) -> ExitCode {
+    if trace {
+        print_log();
+    }
+    let (began, count) = (Instant::now(), seeds.end - seeds.start);
+    let (totals, failures) = combsim::cluster::run_many(seeds, threads);
+    for (seed, failure) in &failures {
+        println!("seed {seed}: {failure}");
+    }
+    println!("{count} seeds in {:.1} s, {} failed", began.elapsed().as_secs_f64(), failures.len());
+    for (event, count) in totals {
+        println!("{count:>10} {event}");
+    }
+    if failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn print_log() {
+    let lines = tracing_subscriber::fmt().with_max_level(tracing::Level::DEBUG).without_time();
+    lines.with_target(false).with_ansi(false).with_writer(std::io::stdout).init();
+}
+
 fn leave(seed: u64, dir: &Path) -> ExitCode {
     match combsim::leave(seed, dir) {
         Ok(files) => {
@@ -121,8 +155,7 @@ fn leave(seed: u64, dir: &Path) -> ExitCode {
 
 fn one(history: &History, trace: bool) -> ExitCode {
     if trace {
-        let lines = tracing_subscriber::fmt().with_max_level(tracing::Level::DEBUG).without_time();
-        lines.with_target(false).with_ansi(false).with_writer(std::io::stdout).init();
+        print_log();
     }
     match history.run() {
         Ok(finished) => {

@@ -1,0 +1,102 @@
+//! The commands that clients of a simulated cluster send.
+
+use comb::broker::command::{
+    AckCall, AckItem, AckStatus, Claim, Command, Configure, Open, OptionsPatch, Patch, Pop, PopTarget,
+    PushGroup, PushItem, Reference, StartRequest,
+};
+use comb::broker::handle::Handle;
+use comb::format::entry::Entry;
+use comb::format::id_hash;
+use comb::types::{LeaseId, PartitionId};
+
+use crate::answers::read;
+use crate::payload::{self, Label};
+
+/// Pushes one message whose transaction id is its number.
+#[must_use]
+pub fn push(handle: &Handle, (queue, partition): (&str, &str), number: u64, bytes: u64) -> Command {
+    let transaction = number.to_string();
+    let (id, hash) = (handle.ids().message_id(), id_hash(handle.log(), &transaction));
+    let payload = payload::make(&Label { queue, partition, transaction: &transaction, item: number }, bytes);
+    let mut entries = Vec::new();
+    Entry {
+        id,
+        hash,
+        transaction_id: transaction.as_str().into(),
+        trace: None,
+        producer: None,
+        payload: &payload,
+    }
+    .encode(&mut entries);
+    let items = vec![PushItem { id, hash, minted: false, repeat_of: None, end: entries.len() as u32 }];
+    let (queue, partition) = (queue.to_owned(), partition.to_owned());
+    Command::Push(vec![PushGroup { queue, partition, items, entries, packed: None }])
+}
+
+/// Pops from any partitions of a queue, without waiting. A new group starts at the first message.
+#[must_use]
+pub fn pop(handle: &Handle, (queue, group): (&str, &str), batch: u32, lease_seconds: u32) -> Command {
+    let (ticket, presence) = handle.pop_identity();
+    Command::Pop(Pop {
+        ticket,
+        target: PopTarget::Queue(queue.to_owned()),
+        group: group.to_owned(),
+        batch,
+        partitions: 1,
+        open: Open::default(),
+        conflation: false,
+        auto_ack: false,
+        wait_us: 0,
+        lease_seconds: Some(lease_seconds),
+        start: StartRequest::All,
+        presence,
+        looks: 0,
+    })
+}
+
+/// Completes the message with this number, and all before it.
+#[must_use]
+pub fn ack(handle: &Handle, group: &str, partition: PartitionId, lease: LeaseId, number: u64) -> Command {
+    let item = AckItem {
+        hash: Some(id_hash(handle.log(), &number.to_string())),
+        partition: Reference::Id(partition),
+        status: AckStatus::Completed,
+        lease: Reference::Id(lease),
+        error: None,
+        evidence: None,
+        delivered: None,
+    };
+    Command::Ack(AckCall { group: group.to_owned(), items: vec![item] })
+}
+
+/// Extends a lease.
+#[must_use]
+pub fn extend(lease: LeaseId, seconds: u32) -> Command {
+    Command::Extend { lease: Reference::Id(lease), seconds }
+}
+
+/// Makes a queue's messages expire after a second, so that segments are compacted and dropped.
+#[must_use]
+pub fn expire_quickly(queue: &str) -> Command {
+    let options = OptionsPatch { max_wait_seconds: Patch::Set(1), ..OptionsPatch::default() };
+    let (namespace, task) = (Patch::Keep, Patch::Keep);
+    Command::Configure(Configure { queue: queue.to_owned(), namespace, task, options, replace: false })
+}
+
+/// The offsets and numbers of a claim's messages.
+///
+/// # Errors
+/// One cannot be read, or its payload is not the one that was pushed.
+pub fn messages(claim: &Claim) -> Result<Vec<(u64, u64)>, String> {
+    let mut messages = Vec::new();
+    for piece in &claim.pieces {
+        let note = |offset: comb::types::Offset, entry: &Entry<'_>| {
+            messages.push(payload::item(entry.payload).map(|number| (offset.0, number)));
+        };
+        piece
+            .run
+            .messages(&read(piece)?, piece.first, piece.last, note)
+            .map_err(|error| error.to_string())?;
+    }
+    messages.into_iter().collect()
+}

@@ -1,0 +1,144 @@
+//! One machine: a disk, a clock, and perhaps a running node.
+
+use std::sync::Arc;
+
+use comb::broker::handle::{Answers, Handle, deliver};
+use comb::broker::start::BrokerSettings;
+use comb::io::sim::{Crash, Faults, SimDisk};
+use comb::io::{Clock, IdSource, ManualClock};
+use comb::replication::sim::SimNode;
+use comb::replication::{ClusterStatus, Event, Exit, Leadership, NodeSettings};
+use tokio::sync::mpsc;
+
+use crate::chance::Chance;
+use crate::profile::{self, Profile};
+
+/// A machine of the cluster.
+pub struct Host {
+    /// Its disk.
+    pub disk: SimDisk,
+    /// The running process.
+    pub node: Option<SimNode>,
+    /// While set, the whole process stands still.
+    pub is_paused: bool,
+    /// While set, the storage thread stands still.
+    pub is_storage_paused: bool,
+    /// While set, the Raft thread stands still.
+    pub is_raft_paused: bool,
+    /// Whether its disk returns errors, so that the node may exit.
+    pub is_stormy: bool,
+    /// The settings of the next start.
+    pub settings: BrokerSettings,
+    /// The cluster settings of the next start.
+    pub node_settings: NodeSettings,
+    pub(super) hands: ManualClock,
+    /// The broker that serves here, and its term.
+    pub(super) broker: Option<(u64, Handle, mpsc::UnboundedReceiver<Answers>)>,
+    clock: Clock,
+    chance: Chance,
+}
+
+impl Host {
+    pub(super) fn new(seed: u64, index: usize) -> Host {
+        let mut chance = Chance::new(seed, 30 + index as u64);
+        // Boot times are unrelated, and wall clocks differ by up to a minute.
+        let (clock, hands) =
+            Clock::manual(1 + chance.below(1 << 40), 1_800_000_000_000_000 + chance.below(60_000_000));
+        let mut settings = Profile::new(seed).settings;
+        settings.engine = profile::engine(&mut chance);
+        let mut node_settings = NodeSettings::new(format!("node{index}:1"));
+        (node_settings.heartbeat_ms, node_settings.election_ms) = (250, 1000);
+        node_settings.retained_bytes = chance.pick(&[0, 100 << 10, 4 << 20]);
+        Host {
+            disk: SimDisk::new(chance.bits(), Faults::crashes_only()),
+            node: None,
+            is_paused: false,
+            is_storage_paused: false,
+            is_raft_paused: false,
+            is_stormy: false,
+            settings,
+            node_settings,
+            hands,
+            broker: None,
+            clock,
+            chance,
+        }
+    }
+
+    pub(super) fn ids(&mut self) -> IdSource {
+        IdSource::seeded(self.clock.clone(), self.chance.bits())
+    }
+
+    /// Its peer address.
+    #[must_use]
+    pub fn address(&self) -> &str {
+        &self.node_settings.address
+    }
+
+    /// The running node's view of the cluster.
+    #[must_use]
+    pub fn status(&self) -> Option<ClusterStatus> {
+        self.node.as_ref().map(SimNode::status)
+    }
+
+    /// The broker that serves here, and its term.
+    #[must_use]
+    pub fn broker(&self) -> Option<(u64, &Handle)> {
+        self.broker.as_ref().map(|(term, handle, _)| (*term, handle))
+    }
+
+    pub(super) fn start(&mut self) -> Result<(), Exit> {
+        let ids = self.ids();
+        self.node =
+            Some(SimNode::start(&self.disk, &self.clock, ids, &self.node_settings, self.settings.clone())?);
+        Ok(())
+    }
+
+    /// Ends the process, or the machine.
+    pub fn crash(&mut self, how: Crash) {
+        (self.node, self.broker) = (None, None);
+        (self.is_paused, self.is_storage_paused, self.is_raft_paused) = (false, false, false);
+        self.disk.crash();
+        self.disk.settle(how);
+        self.disk.crash_after(u64::MAX);
+    }
+
+    /// Replaces the disk with an empty one.
+    pub fn wipe(&mut self) {
+        self.crash(Crash::Power);
+        (self.disk, self.is_stormy) = (SimDisk::new(self.chance.bits(), Faults::crashes_only()), false);
+    }
+
+    /// Runs each thread once or a few times. Returns how the node ended, if it has, and the term it began to serve.
+    pub(super) fn step(&mut self) -> (Option<Exit>, Option<u64>) {
+        let Some(node) = self.node.as_mut().filter(|_| !self.is_paused) else { return (None, None) };
+        let mut exit = None;
+        for _ in 0..2 {
+            if !self.is_raft_paused && exit.is_none() {
+                exit = node.step_consensus();
+            }
+            for _ in 0..if self.is_storage_paused { 0 } else { self.chance.between(1, 3) } {
+                node.step_storage();
+                while !self.chance.one_in(3) && node.step_background() {}
+            }
+        }
+        let mut serves = None;
+        loop {
+            if let Some((_, handle, answers)) = &mut self.broker {
+                while let Ok(batch) = answers.try_recv() {
+                    deliver(handle, batch);
+                }
+            }
+            match node.take_event() {
+                Some(Event::Leading(Leadership { term, handle, answers, status, .. })) => {
+                    assert!(Arc::ptr_eq(&status, handle.status()));
+                    (self.broker, serves) = (Some((term, handle, answers)), Some(term));
+                }
+                Some(Event::Deposed) => self.broker = None,
+                Some(Event::Resigning) => node.drained(),
+                Some(_) => {}
+                None => return (exit, serves),
+            }
+        }
+    }
+}

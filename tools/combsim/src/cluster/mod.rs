@@ -1,0 +1,78 @@
+//! Several replicated nodes as they ship, each with its own disk and clock, on a seeded network.
+//!
+//! A history lets clients work (`clients`) while faults happen (`faults`), then repairs everything, and requires that the
+//! cluster becomes whole, has every confirmed write, and has the same state on all nodes.
+
+mod clients;
+pub mod commands;
+mod faults;
+mod host;
+mod network;
+mod nodes;
+mod queue;
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Mutex;
+
+use self::clients::Clients;
+use self::faults::Nemesis;
+pub use self::host::Host;
+pub use self::network::Network;
+pub use self::nodes::{Cluster, ELECTION_ROUNDS, Pending, ROUND_US};
+use crate::chance::Chance;
+use crate::failure::{Failure, Invariant};
+
+/// How often each kind of event happened.
+pub type Counts = BTreeMap<&'static str, u64>;
+
+/// Runs the history of a seed.
+///
+/// # Errors
+/// The first broken rule.
+pub fn run(seed: u64) -> Result<Counts, Failure> {
+    let history = || {
+        let mut chance = Chance::new(seed, 20);
+        let mut cluster = Cluster::new(seed, chance.pick(&[3, 3, 3, 5]));
+        let (mut clients, mut nemesis) = (Clients::new(seed), Nemesis::new(seed));
+        cluster.found()?;
+        // In the other histories, faults also hit the cluster while it forms.
+        if !chance.one_in(4) {
+            cluster.heal()?;
+        }
+        for _ in 0..chance.pick(&[100, 200, 300]) {
+            nemesis.act(&mut cluster)?;
+            clients.act(&mut cluster)?;
+            cluster.round()?;
+        }
+        nemesis.finish(&mut cluster)?;
+        clients.finish(&mut cluster)?;
+        cluster.compare_states()?;
+        Ok(cluster.counts)
+    };
+    catch_unwind(AssertUnwindSafe(history))
+        .unwrap_or_else(|panic| Err(Failure::new(Invariant::Panic, crate::history::said(panic.as_ref()))))
+}
+
+/// Runs many histories. Returns the sum of their counts, and the failures by seed.
+#[must_use]
+pub fn run_many(seeds: Range<u64>, threads: usize) -> (Counts, BTreeMap<u64, Failure>) {
+    let seeds = Mutex::new(seeds);
+    let results = Mutex::new((Counts::new(), BTreeMap::new()));
+    let work = || {
+        while let Some(seed) = seeds.lock().ok().and_then(|mut seeds| seeds.next()) {
+            let result = run(seed);
+            let mut results = results.lock().expect("a panic of a history is caught");
+            let (totals, failures) = &mut *results;
+            match result {
+                Ok(counts) => {
+                    counts.into_iter().for_each(|(event, count)| *totals.entry(event).or_default() += count)
+                }
+                Err(failure) => drop(failures.insert(seed, failure)),
+            }
+        }
+    };
+    std::thread::scope(|scope| (0..threads.max(1)).for_each(|_| drop(scope.spawn(work))));
+    results.into_inner().expect("a panic of a history is caught")
+}
