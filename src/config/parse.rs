@@ -20,6 +20,15 @@ pub struct ParseError {
     pub(crate) expected: &'static str,
 }
 
+/// Validates the peer address of a cluster node, and returns it without surrounding white space.
+///
+/// # Errors
+/// The text is not a host and a port that another node can dial.
+pub fn peer_address(text: &str) -> Result<String, ParseError> {
+    let expected = "the node's cluster.address as host:port, such as node1.example.com:6732";
+    super::cluster::peer_address(text.trim()).map(|_| text.trim().to_owned()).ok_or(ParseError { expected })
+}
+
 /// Parses a size in bytes: `4096`, `64MiB`, `1.5 GB`. `MiB` and `Mi` are powers of 1024; `MB` and `M` are powers of 1000.
 ///
 /// # Errors

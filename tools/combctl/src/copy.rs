@@ -31,7 +31,8 @@ use comb::io::{
 use comb::log::files::{fill, prepare};
 use comb::log::sealed::{IndexError, Sealed};
 use comb::log::walk::Walk;
-use comb::types::{FileNumber, LogId, LogTime, Seq, WallTime};
+use comb::replication::is_member;
+use comb::types::{Epoch, FileNumber, LogId, LogTime, Seq, WallTime};
 
 use crate::directory::{Directory, MadeUp};
 use crate::failure::Failure;
@@ -43,6 +44,9 @@ use crate::scan::{Scan, headed};
 
 /// Records that are taken of the state at a time.
 const SLICE_RECORDS: usize = 4096;
+
+/// Added to the epoch of a copy whose source may have had later restarts or leaders, so that its fences exceed theirs.
+pub(crate) const EPOCH_MARGIN: u64 = 10_000;
 
 /// Up to when.
 #[derive(Clone, Debug, Args)]
@@ -62,7 +66,8 @@ pub(crate) struct Moment {
 pub(crate) fn backup(path: &Path, target: &Path, output: &Output) -> Result<bool, Failure> {
     let mut directory = Directory::open(path)?;
     let mut lost = LostWork::default();
-    if directory.live.is_some() {
+    // A member's peers continue while it is stopped.
+    if directory.live.is_some() || is_member(path) {
         lost = LostWork::mark(&mut directory, &MadeUp::new())?;
     } else if !directory.state.ledger.contracts.is_empty() {
         warn(
@@ -159,7 +164,7 @@ fn copy(directory: &Directory, target: &Path, log: LogId) -> Result<Vec<Damaged>
         log,
         shard: 0,
         shards: 1,
-        epoch: directory.epoch,
+        epoch: Epoch(directory.epoch.0 + if is_member(directory.layout.root()) { EPOCH_MARGIN } else { 0 }),
         checkpoint: directory.last_seq,
         previous_checkpoint: Seq(0),
         clean_seq: directory.last_seq,

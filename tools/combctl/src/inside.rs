@@ -19,6 +19,13 @@ impl Inside {
     /// # Errors
     /// It holds other files, a daemon has it open, or recovery fails.
     pub(crate) fn open(path: &Path, keys: &KeySource) -> Result<Inside, Failure> {
+        if comb::replication::is_member(path) {
+            return Err(Failure::Plain(format!(
+                "{} belongs to a cluster, and writing to it would make it differ from the other members; \
+                 send the messages to the running cluster with --to",
+                path.display()
+            )));
+        }
         if path.read_dir().is_ok_and(|mut entries| entries.next().is_some()) {
             identify(path)?;
         }

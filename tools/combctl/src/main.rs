@@ -14,6 +14,7 @@ use clap::parser::ValueSource;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 mod arguments;
+mod cluster;
 mod copy;
 mod directory;
 mod dump;
@@ -85,6 +86,9 @@ struct Args {
 enum Command {
     #[command(flatten)]
     Live(live::Command),
+    /// Set up and operate a cluster of three or five nodes.
+    #[command(subcommand)]
+    Cluster(cluster::Command),
     /// Show the outcome of an operation and the evidence for it.
     ///
     /// Prints the same completion statement as `GET /api/v1/operations/{id}/statement`, followed by each
@@ -150,8 +154,8 @@ Example:
     /// recovery on it. It has the same identity as the source, so never run daemons on both; use `restore` for
     /// an independent copy.
     ///
-    /// In the backup of a running daemon, unfinished work under a contract is marked indeterminate, because
-    /// that daemon may still complete it.
+    /// In the backup of a running daemon or of a cluster member, unfinished work under a contract is marked
+    /// indeterminate, because the source may still complete it. A member's backup is a single-node directory.
     #[command(after_help = "\
 Exit status: 0 success, 2 failure.
 
@@ -283,7 +287,7 @@ fn main() -> ExitCode {
     let matches = Args::command().get_matches();
     let args = Args::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let has_data = matches.value_source("data") == Some(ValueSource::CommandLine);
-    match check_target(&args, has_data).and_then(|()| run(&args)) {
+    match check_target(&args, has_data).and_then(|()| run(&args, has_data)) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(1),
         // Whoever reads the output has seen enough.
@@ -299,8 +303,11 @@ fn main() -> ExitCode {
 fn check_target(args: &Args, has_data: bool) -> Result<(), Failure> {
     let has_url = args.connection.url.is_some();
     let error = match &args.command {
-        Command::Live(_) => (has_data && !has_url)
+        Command::Live(_) | Command::Cluster(cluster::Command::Live(_)) => (has_data && !has_url)
             .then_some("this command connects to a running daemon; use --url instead of --data"),
+        Command::Cluster(cluster::Command::Certificates(_) | cluster::Command::Trial(_)) => (has_data
+            || has_url)
+            .then_some("this command takes its directory as an argument; remove --data and --url"),
         Command::Import { target, .. } | Command::Replay { target, .. } => {
             (has_url && target.is_explicit()).then_some("use only one of --url, --to and --to-data")
         }
@@ -311,10 +318,11 @@ fn check_target(args: &Args, has_data: bool) -> Result<(), Failure> {
     error.map_or(Ok(()), |error| Err(Failure::Plain(error.into())))
 }
 
-fn run(args: &Args) -> Result<bool, Failure> {
+fn run(args: &Args, has_data: bool) -> Result<bool, Failure> {
     let output = Output { is_json: args.json };
     match &args.command {
         Command::Live(command) => command.run(&args.connection, output),
+        Command::Cluster(command) => command.run(&args.data, has_data, &args.connection, output),
         Command::Completions { shell } => manual::completions(Args::command(), *shell),
         Command::Man { directory } => manual::man(Args::command(), directory.as_deref()),
         Command::Evidence { operation } => {

@@ -108,6 +108,7 @@ pub(crate) fn run(path: &Path, target: &Path, keys: &KeySource, output: &Output)
 /// Whether commits may have followed the recovered ones. The end of a mended file can pass for the end of the log.
 fn may_lack_commits(directory: &Directory, mended: &[Mended]) -> bool {
     directory.is_rewound
+        || comb::replication::is_member(directory.layout.root())
         || mended.iter().any(|file| file.header.kind == FileKind::Cursor || directory.report.cut.is_some())
 }
 

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::{Session, print};
 use crate::failure::Failure;
-use crate::output::warn;
+use crate::output::{Output, warn};
 
 /// Rows of a plan's table.
 pub(super) const PREVIEW_ROWS: usize = 20;
@@ -24,18 +24,18 @@ pub(crate) struct Confirm {
 }
 
 /// What a command is about to do.
-pub(super) struct Plan {
+pub(crate) struct Plan {
     /// Completes the sentence "This will ...".
-    pub(super) action: String,
+    pub(crate) action: String,
     /// What is affected, as text.
-    pub(super) details: String,
+    pub(crate) details: String,
     /// The same for `--json`.
-    pub(super) affected: Value,
+    pub(crate) affected: Value,
 }
 
 impl Confirm {
     /// Skips the question if the change is harmless.
-    pub(super) fn only_if(self, is_destructive: bool) -> Confirm {
+    pub(crate) fn only_if(self, is_destructive: bool) -> Confirm {
         Confirm { yes: self.yes || !is_destructive, ..self }
     }
 
@@ -46,14 +46,21 @@ impl Confirm {
         plan: Plan,
         apply: impl FnOnce() -> Result<bool, Failure>,
     ) -> Result<bool, Failure> {
+        self.run_on(&session.client.url, session.output, plan, apply)
+    }
+
+    /// The same for a target that the prompt names, such as a directory.
+    pub(crate) fn run_on(
+        self,
+        target: &str,
+        output: Output,
+        plan: Plan,
+        apply: impl FnOnce() -> Result<bool, Failure>,
+    ) -> Result<bool, Failure> {
         let Plan { action, details, affected } = plan;
         if self.dry_run {
             let report = json!({"dryRun": true, "action": action, "affected": affected});
-            return print::result(
-                session.output,
-                &report,
-                &[details, format!("Dry run: this would {action}.")],
-            );
+            return print::result(output, &report, &[details, format!("Dry run: this would {action}.")]);
         }
         if self.yes {
             return apply();
@@ -66,7 +73,7 @@ impl Confirm {
         for line in print::sections(&[details, format!("This will {action}.")]).lines() {
             writeln!(io::stderr(), "{}", escape::text(line))?;
         }
-        write!(io::stderr(), "Continue on {}? [y/N] ", session.client.url)?;
+        write!(io::stderr(), "Continue on {}? [y/N] ", escape::text(target))?;
         let mut reply = String::new();
         io::stdin().read_line(&mut reply)?;
         if matches!(reply.trim().to_lowercase().as_str(), "y" | "yes") {

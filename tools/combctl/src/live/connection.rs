@@ -47,6 +47,9 @@ pub(crate) struct Connection {
     /// Timeout for each request [default: 60s]
     #[arg(long, global = true, value_name = "DURATION", value_parser = input::duration)]
     timeout: Option<Duration>,
+    /// Ignores the credentials in the environment.
+    #[arg(skip)]
+    is_anonymous: bool,
 }
 
 /// An environment variable; an empty one counts as unset.
@@ -83,6 +86,11 @@ pub(super) fn base_url(text: &str) -> Result<String, Failure> {
 }
 
 impl Connection {
+    /// For a daemon that this process has started without authentication.
+    pub(crate) fn local() -> Connection {
+        Connection { timeout: Some(Duration::from_secs(5)), is_anonymous: true, ..Connection::default() }
+    }
+
     /// The daemon of a live command.
     pub(super) fn live_url(&self) -> String {
         self.url.clone().or_else(|| variable("COMB_URL")).unwrap_or_else(|| DEFAULT_URL.into())
@@ -105,7 +113,7 @@ impl Connection {
     /// The value of the `Authorization` header.
     pub(super) fn authorization(&self) -> Result<Option<HeaderValue>, Failure> {
         let sources = match (&self.bearer_token, &self.token_file) {
-            (None, None) => (variable("COMB_TOKEN"), file(None, "COMB_TOKEN_FILE")?),
+            (None, None) if !self.is_anonymous => (variable("COMB_TOKEN"), file(None, "COMB_TOKEN_FILE")?),
             (token, path) => (token.clone(), path.clone()),
         };
         let (text, source) = match sources {

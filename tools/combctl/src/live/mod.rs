@@ -15,6 +15,7 @@ mod groups;
 mod input;
 mod kv;
 mod locks;
+pub(crate) mod members;
 mod messages;
 mod migrate;
 mod operations;
@@ -30,6 +31,7 @@ mod timers;
 use clap::Subcommand;
 
 pub(crate) use self::client::{Client, Route};
+pub(crate) use self::confirm::{Confirm, Plan};
 pub(crate) use self::connection::Connection;
 use crate::failure::Failure;
 use crate::output::Output;
@@ -120,10 +122,16 @@ struct Session {
     output: Output,
 }
 
+impl Session {
+    fn new(connection: &Connection, output: Output) -> Result<Session, Failure> {
+        Ok(Session { client: Client::new(&connection.live_url(), connection)?, output })
+    }
+}
+
 impl Command {
     /// Runs the command. `Ok(false)` is exit status 1.
     pub(crate) fn run(&self, connection: &Connection, output: Output) -> Result<bool, Failure> {
-        let session = &Session { client: Client::new(&connection.live_url(), connection)?, output };
+        let session = &Session::new(connection, output)?;
         match self {
             Command::Status(command) => command.run(session),
             Command::Queues(command) => command.run(session),

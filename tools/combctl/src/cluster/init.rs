@@ -1,0 +1,93 @@
+//! `combctl cluster init`
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use comb::config::{Settings, Startup};
+use comb::replication;
+use comb::wiring::broker_settings;
+use serde_json::json;
+
+use crate::arguments;
+use crate::directory::identify;
+use crate::failure::Failure;
+use crate::live::{Confirm, Plan};
+use crate::output::Output;
+
+#[derive(Debug, Args)]
+pub(crate) struct Init {
+    /// The daemon's configuration file. It supplies `data`, `cluster.address` and the file sizes.
+    #[arg(long, value_name = "FILE", value_parser = arguments::path())]
+    config: Option<PathBuf>,
+    /// This node's peer address; it must equal the daemon's `cluster.address`.
+    #[arg(long, value_name = "HOST:PORT", required_unless_present = "config", value_parser = comb::config::parse::peer_address)]
+    address: Option<String>,
+    #[command(flatten)]
+    confirm: Confirm,
+}
+
+/// The settings of a daemon that has this configuration file, or none, and an empty environment.
+pub(super) fn load_settings(file: Option<&Path>) -> Result<Settings, Failure> {
+    let flag = file.into_iter().flat_map(|file| ["--config".into(), file.into()]);
+    let startup = Startup::load([OsString::from("combd")].into_iter().chain(flag), std::iter::empty());
+    startup.map(|startup| startup.settings).map_err(|error| Failure::Plain(error.to_string()))
+}
+
+impl Init {
+    pub(super) fn run(&self, data: &Path, has_data: bool, output: Output) -> Result<bool, Failure> {
+        let settings = load_settings(self.config.as_deref())?;
+        let data = if self.config.is_some() && !has_data { &settings.config.data } else { data };
+        let address = match (self.address.as_deref(), settings.cluster_address()) {
+            (Some(flag), Some(file)) if flag != file => {
+                return Err(Failure::Plain(format!(
+                    "--address is {flag}, but cluster.address is {file}; remove --address or correct the file"
+                )));
+            }
+            (flag, file) => flag.or(file).ok_or_else(|| {
+                Failure::Plain("the configuration has no cluster.address; set it, or pass --address".into())
+            })?,
+        };
+        let path = data.display().to_string();
+        let has_log = has_log(data)?;
+        let action = match has_log {
+            true => format!("convert {path} into the first member of a new cluster, which cannot be undone"),
+            false => format!("create the first member of a new cluster in {path}"),
+        };
+        let affected = json!({"path": path, "address": address, "hasData": has_log});
+        let plan = Plan { action, details: String::new(), affected };
+        self.confirm.only_if(has_log).run_on(&path, output, plan, || {
+            let (cluster, node) = replication::init(data, address, &broker_settings(&settings.config).engine)?;
+            let (cluster, node) = (format!("{cluster:032x}"), node.to_string());
+            if output.is_json {
+                output.json(&json!({"path": path, "clusterId": cluster, "nodeId": node, "address": address}))?;
+            } else {
+                output.text(&format!(
+                    "{path} is now node {node}, the only member of cluster {cluster}.\n\
+                     It can be used only in cluster mode; `combctl restore` makes a single-node copy.\n\
+                     Start combd with cluster.address {address}, then add the other nodes with `combctl cluster add`.\n"
+                ))?;
+            }
+            Ok(true)
+        })
+    }
+}
+
+/// Whether the directory holds a log. Fails if it cannot become the first member.
+fn has_log(data: &Path) -> Result<bool, Failure> {
+    let path = data.display();
+    if replication::is_member(data) {
+        return Err(Failure::Plain(format!(
+            "{path} already belongs to a cluster, or waits to join one; to start a new cluster from its data, \
+             run `combctl restore` first"
+        )));
+    }
+    match identify(data) {
+        Ok((_, _, Some(process))) => {
+            Err(Failure::Plain(format!("process {process} is using {path}; stop the daemon first")))
+        }
+        Ok(_) => Ok(true),
+        Err(Failure::NoDirectory(_)) => Ok(false),
+        Err(failure) => Err(failure),
+    }
+}
