@@ -18,6 +18,7 @@ const PAGES = [
   "/ephemeral",
   "/locks",
   "/storage",
+  "/cluster",
 ];
 
 daemon.demo();

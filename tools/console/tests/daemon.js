@@ -6,6 +6,7 @@ import { once } from "node:events";
 import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
+import { createInterface } from "node:readline";
 import { setTimeout } from "node:timers/promises";
 
 const BIN = process.env.COMB_BIN ?? join(import.meta.dirname, "../../../target/debug");
@@ -57,6 +58,27 @@ export async function startDaemon({ authenticated = true } = {}) {
     },
     async stop() {
       child.kill("SIGKILL");
+      await exited;
+      rmSync(home, { recursive: true, force: true });
+    },
+  };
+}
+
+/** Three nodes on free loopback ports. */
+export async function startTrial() {
+  const home = mkdtempSync(join(tmpdir(), "comb-console-"));
+  const flags = ["cluster", "trial", home, "--port", "0", "--json"];
+  const child = spawn(join(BIN, "combctl"), flags, { env: {}, stdio: ["ignore", "pipe", "inherit"] });
+  const exited = once(child, "exit");
+  process.on("exit", () => child.kill());
+  let line = "";
+  for await (line of createInterface(child.stdout)) break;
+  assert(line, "the trial did not start");
+  const report = /** @type {unknown} */ (JSON.parse(line));
+  return {
+    .../** @type {{nodes: {url: string, address: string, role: string, process: number}[]}} */ (report),
+    stop: async () => {
+      child.kill();
       await exited;
       rmSync(home, { recursive: true, force: true });
     },

@@ -20,7 +20,7 @@ const FILES: [(&str, &str, &[u8]); 5] = [
 ];
 
 /// The first path segments of the console's pages. Other unknown paths remain 404.
-const SECTIONS: [&str; 11] = [
+const SECTIONS: [&str; 12] = [
     "operations",
     "dlq",
     "queues",
@@ -32,6 +32,7 @@ const SECTIONS: [&str; 11] = [
     "streams",
     "ephemeral",
     "storage",
+    "cluster",
 ];
 
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \

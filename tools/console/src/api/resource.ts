@@ -26,10 +26,12 @@ interface Options<T> {
   load?: (key: string, signal: AbortSignal) => Promise<T>;
   /** False for searches, which are too expensive to repeat on every tick. */
   poll?: boolean;
+  /** Also reloads at this interval, for state that changes within seconds. */
+  intervalMs?: number;
 }
 
 /** Loads `key`, by default as a URL. */
-export function useResource<T>(key: string, { load = get, poll = true }: Options<T> = {}): Resource<T> {
+export function useResource<T>(key: string, { load = get, poll = true, intervalMs }: Options<T> = {}): Resource<T> {
   const [state, setState] = useState<Resource<T> & { key?: string }>({});
   useEffect(() => {
     let running: AbortController | undefined;
@@ -57,12 +59,14 @@ export function useResource<T>(key: string, { load = get, poll = true }: Options
     const mounted = new AbortController();
     addEventListener("refresh", () => void run(), { signal: mounted.signal });
     if (poll) addEventListener("tick", () => void (running ?? run()), { signal: mounted.signal });
+    const timer = intervalMs && setInterval(() => void (document.hidden || (running ?? run())), intervalMs);
     void run();
     return () => {
+      clearInterval(timer);
       mounted.abort();
       cancel();
     };
-  }, [key, poll]);
+  }, [key, poll, intervalMs]);
   return state.key === key ? state : {};
 }
 

@@ -15,4 +15,11 @@ export const SECTIONS = [
   { path: "/streams", title: "Streams", key: "w", icon: "M2 7q4-4 8 0t8 0M2 13q4-4 8 0t8 0" },
   { path: "/ephemeral", title: "Ephemeral queues", key: "e", icon: "M11 2l-7 9h5l-1 7 8-10h-6z" },
   { path: "/storage", title: "Storage", key: "s", icon: "M3 3h14v6H3zM3 11h14v6H3zM6 6h1M6 14h1", node: true },
+  {
+    path: "/cluster",
+    title: "Cluster",
+    key: "n",
+    icon: "M8 2h4v4H8zM2 13h4v4H2zM14 13h4v4h-4zM9 6l-5 7M11 6l5 7M6 15h8",
+    node: true,
+  },
 ];

@@ -6,6 +6,7 @@ import { Overlays } from "../components/dialog";
 import { Empty, Notice } from "../components/layout";
 import { Badge, Text } from "../components/text";
 import { bytes, compact, count, words } from "../format";
+import { Cluster } from "../pages/cluster";
 import { DeadLetters } from "../pages/dead-letters";
 import { EphemeralPage, EphemeralQueues } from "../pages/ephemeral";
 import { GroupPage } from "../pages/group";
@@ -62,6 +63,8 @@ function page(section: string, item: string, summary: Resource<Summary>, health?
       return name ? <EphemeralPage name={name} /> : <EphemeralQueues />;
     case "/storage":
       return <StoragePage health={health} />;
+    case "/cluster":
+      return <Cluster />;
     default:
       return <Empty title="Page not found">Choose a page from the menu.</Empty>;
   }
@@ -116,6 +119,8 @@ function Vitals({ health: { data, error }, node }: { health: Resource<Health>; n
 
 function HealthBanner({ health: { phase, cause, progress } }: { health: Health }) {
   if (phase === "ready") return null;
+  // A cluster node reports this phase whenever it cannot serve, and gives the reason.
+  if (phase === "recovering" && cause) return <Notice tone="bad">{words(cause)}.</Notice>;
   return (
     <Notice tone="bad">
       {PHASES[phase]} {cause}{" "}
