@@ -262,3 +262,15 @@ fn a_counter_that_disagrees_with_a_scan_is_rejected() {
         vec![pop(100, "g", "l1", 0, &[0, 1]), lost, count(1200, Some("g"), 1), pop(1300, "g", "l2", 0, &[0])];
     assert_eq!(kinds(calls), [Kind::Miscounted], "the next delivery begins elsewhere");
 }
+
+#[test]
+fn a_fence_may_be_lower_only_than_those_of_concurrent_requests() {
+    let (fences, early) = (testkit::fences::Fences::default(), std::time::Instant::now());
+    let late = early + std::time::Duration::from_secs(3600);
+    fences.record("lock", "a", 5, early).unwrap();
+    fences.record("lock", "b", 4, early).unwrap();
+    fences.record("lock", "a", 5, late).unwrap();
+    fences.record("another lock", "c", 1, late).unwrap();
+    assert!(fences.record("lock", "c", 3, late).is_err());
+    assert!(fences.record("lock", "c", 5, early).is_err());
+}

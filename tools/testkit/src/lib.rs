@@ -11,6 +11,7 @@ pub mod cluster;
 mod daemon;
 pub mod desk;
 mod executable;
+pub mod fences;
 mod fetch;
 pub mod fixtures;
 pub mod frames;
@@ -19,6 +20,7 @@ pub mod keys;
 pub mod lane;
 pub mod openapi;
 pub mod provider;
+pub mod storm;
 
 pub use daemon::{Daemon, SHARED, SMALL_FILES, run, unique};
 pub use executable::combd_path;

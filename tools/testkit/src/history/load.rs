@@ -26,6 +26,12 @@ const CONSUMERS_PER_GROUP: usize = 4;
 /// How long a lease of the load lives.
 const LEASE_SECONDS: u64 = 1;
 
+/// In a cluster, the producers, and the consumers of each group.
+const CLUSTER_CLIENTS: u64 = 3;
+
+/// In a cluster, the pause before each push and pop.
+const CLUSTER_PACE: Duration = Duration::from_millis(150);
+
 /// A running load.
 pub struct Load {
     ending: Arc<AtomicBool>,
@@ -39,6 +45,8 @@ struct Client {
     ending: Arc<AtomicBool>,
     chance: Chance,
     name: String,
+    /// The node may fail at any time.
+    is_in_cluster: bool,
 }
 
 impl Load {
@@ -51,6 +59,7 @@ impl Load {
             ending: Arc::clone(&ending),
             chance: chance.split(),
             name,
+            is_in_cluster: false,
         };
         let mut clients = Vec::new();
         for producer in 0..PRODUCERS {
@@ -62,6 +71,32 @@ impl Load {
             }
         }
         Load { ending, clients }
+    }
+
+    /// A light load that continues through failures until `expect_the_end`. After a failure, a client picks a node at random.
+    pub fn start_on_cluster(nodes: &[Api], history: &History, round: u64, chance: &mut Chance) -> Load {
+        let ending = Arc::new(AtomicBool::new(false));
+        let groups = [None].into_iter().chain(GROUPS.map(Some));
+        let clients = groups.flat_map(|group| (0..CLUSTER_CLIENTS).map(move |number| (group, number)));
+        let clients = clients.map(|(group, number)| {
+            let (nodes, history, ending, mut chance) =
+                (nodes.to_vec(), history.clone(), ending.clone(), chance.split());
+            tokio::spawn(async move {
+                for session in (0_u64..).take_while(|_| !ending.load(Ordering::SeqCst)) {
+                    let client = Client {
+                        api: nodes[chance.index(nodes.len())].clone(),
+                        history: history.clone(),
+                        ending: ending.clone(),
+                        chance: chance.split(),
+                        // A failed push can commit after later ones, so those need another producer.
+                        name: group.map_or_else(|| format!("{round}-{number}-{session}"), str::to_owned),
+                        is_in_cluster: true,
+                    };
+                    if group.is_some() { client.consume().await } else { client.produce().await }
+                }
+            })
+        });
+        Load { clients: clients.collect(), ending }
     }
 
     /// From now on an answer may stay out. Before, that is a failure.
@@ -88,18 +123,28 @@ impl Client {
         match answer {
             Some(answer) if answer.status.is_success() => Some(answer),
             other => {
-                assert!(self.ending.load(Ordering::SeqCst), "{path}: {other:?}");
+                let is_expected = match self.is_in_cluster {
+                    true => other.as_ref().is_none_or(|answer| answer.status == 503),
+                    false => self.ending.load(Ordering::SeqCst),
+                };
+                assert!(is_expected, "{path}: {other:?}");
                 None
             }
         }
     }
 
+    /// Whether to send another request. On a single daemon, clients continue at full speed until one fails.
+    async fn proceeds(&self) -> bool {
+        !self.is_in_cluster || self.pause(CLUSTER_PACE).await.is_some()
+    }
+
     async fn produce(mut self) {
         let mut number = 0_u64;
         let mut answered: Vec<String> = Vec::new();
-        loop {
+        while self.proceeds().await {
             let partition = PARTITIONS[self.chance.index(PARTITIONS.len())];
-            let count = if self.chance.one_in(2) { 1 } else { self.chance.between(2, 40) };
+            let largest = if self.is_in_cluster { 10 } else { 40 };
+            let count = if self.chance.one_in(2) { 1 } else { self.chance.between(2, largest) };
             let mut ids: Vec<String> =
                 (0..count).map(|n| format!("{partition}/{}/{:08}", self.name, number + n)).collect();
             number += count;
@@ -121,7 +166,7 @@ impl Client {
 
     async fn consume(mut self) {
         let group = self.name.clone();
-        loop {
+        while self.proceeds().await {
             let partitions = self.chance.between(1, 3);
             let path = format!(
                 "/api/v1/pop/queue/{QUEUE}?consumerGroup={group}&subscriptionMode=all&batch={}&partitions={partitions}&leaseSeconds={LEASE_SECONDS}&wait=true&timeout=300",
