@@ -386,6 +386,7 @@ class Benchmark:
     titles: Mapping[str, str]
     columns: Sequence[str]
     cells: Callable[[list[Json]], list[str]]
+    page: Path = PAGE
 
     @property
     def path(self) -> Path:
@@ -417,7 +418,7 @@ class Benchmark:
     def publish(self, check: bool = False) -> None:
         absent = f"No results are recorded. Run `benches/{self.name}.py`."
         content = self.table(json.loads(self.path.read_text())) if self.path.exists() else absent
-        update_block(PAGE, self.name, content, check)
+        update_block(self.page, self.name, content, check)
 
     def run(self, options: Options, measure: Callable[[str], list[Json]], **settings: object) -> None:
         """Measures the selected scenarios and saves after each. A failure is recorded and fails the run at its end."""

@@ -1,13 +1,15 @@
 #!/usr/bin/env python3
-"""Generates the tables in README.md and docs/PERFORMANCE.md from benches/results."""
+"""Generates the tables in README.md, docs/PERFORMANCE.md and docs/CLUSTER.md from benches/results."""
 
 import argparse
 
 import backlog
 import catchup
+import cluster
 import comparison
 import console
 import contracts
+import failover
 import growth
 import keys
 import regression
@@ -22,6 +24,7 @@ if __name__ == "__main__":
     parser.add_argument("--check", action="store_true", help="fail if a table is out of date; write nothing")
     check = parser.parse_args().check
     comparison.publish(check)
+    failover.publish(check)
     queues = (backlog, stalls, catchup, growth, sustained, contracts, security, regression)
-    for module in (*queues, console, state, timers, keys):
+    for module in (*queues, console, state, timers, keys, cluster):
         module.BENCHMARK.publish(check)
