@@ -169,8 +169,12 @@ impl Data {
                 (None, _) => {}
                 (Some(geometry), None) => self.order(Order::Open(geometry), State::Opening),
                 (Some(_), Some(lack)) => {
+                    // A member that this node replaces has its address, and would never respond.
+                    let is_other =
+                        |id, address: &str| id != me.id && !address.eq_ignore_ascii_case(&me.address);
+                    let members = raft.members().0.iter();
                     let donors =
-                        raft.members().0.iter().filter(|member| member.id != me.id).cloned().collect();
+                        members.filter(|member| is_other(member.id, &member.address)).cloned().collect();
                     let is_corrupt = lack == Lack::Corrupt;
                     let order = Order::Fetch { me: me.clone(), donors, seq: base.mark.seq, is_corrupt };
                     self.order(order, State::Fetching(0, 0));

@@ -39,8 +39,7 @@ impl Network {
             return;
         }
         for _ in 0..1 + u64::from(self.is_faulty()) {
-            let longest =
-                if self.is_faulty() { self.chance.pick(&[3, 10, 80]) } else { 1 };
+            let longest = if self.is_faulty() { self.chance.pick(&[3, 10, 80]) } else { 1 };
             self.sent += 1;
             self.in_flight.insert((round + self.chance.below(longest), self.sent), (to, packet.clone()));
         }

@@ -58,8 +58,10 @@ pub struct Cluster {
 }
 
 fn describe(status: &ClusterStatus) -> String {
-    let ClusterStatus { role, term, purged_index, applied_index, commit_index, last_index, snapshot, .. } = status;
-    let members: Vec<_> = status.members.iter().map(|member| (member.is_voter, member.matched_index)).collect();
+    let ClusterStatus { role, term, purged_index, applied_index, commit_index, last_index, snapshot, .. } =
+        status;
+    let members: Vec<_> =
+        status.members.iter().map(|member| (member.is_voter, member.matched_index)).collect();
     let indexes = [purged_index, applied_index, commit_index, last_index];
     format!("{role:?} in term {term}, indexes {indexes:?}, snapshot {snapshot:?}, members {members:?}")
 }
