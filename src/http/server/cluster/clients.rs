@@ -12,7 +12,7 @@ use hyper::header::{self, HeaderValue};
 use hyper::{HeaderMap, Response};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::upstream::{Failure, Relayed, Upstream};
 use super::{CLIENT, END_POLLS, Gateway, NOT_EXECUTED, Target};
@@ -191,12 +191,11 @@ async fn forward(
     deadline: Instant,
 ) -> Result<Option<Response<Relayed>>, ApiError> {
     let body = request.hold_body().await?;
-    // A slow upload may have used up the time, and the request still gets one attempt.
-    let connecting = timeout_at(deadline.max(Instant::now() + HOLD / 5), upstream.connect());
     let mut changes = targets.clone();
     let connection = tokio::select! {
         biased;
-        connected = connecting => connected.ok().and_then(Result::ok),
+        connected = upstream.connect() => connected.ok(),
+        () = upstream.stalled_after(deadline) => None,
         _ = changes.changed() => None,
     };
     let Some(connection) = connection else { return Ok(None) };

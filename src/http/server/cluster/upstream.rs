@@ -27,6 +27,8 @@ use crate::http::server::conn::Conn;
 pub(super) const IDLE: Duration = Duration::from_secs(15);
 /// Concurrent handshakes. Requests that wait for their turn can take a connection that has become free.
 const DIALS: usize = 64;
+/// Connecting has stalled if no handshake completes in this time.
+const STALL: Duration = Duration::from_secs(1);
 /// A former leader that does not complete a handshake in this time is paused or unreachable.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
@@ -39,6 +41,8 @@ pub(super) struct Upstream {
     /// Unused connections and since when, the oldest first.
     idle: Mutex<Vec<(Sender, Instant)>>,
     dials: Semaphore,
+    /// Completed handshakes.
+    opened: AtomicUsize,
     /// Connections that carry a request.
     busy: AtomicUsize,
     is_retired: AtomicBool,
@@ -59,6 +63,7 @@ impl Upstream {
             tls,
             idle: Mutex::default(),
             dials: Semaphore::new(DIALS),
+            opened: AtomicUsize::new(0),
             busy: AtomicUsize::new(0),
             is_retired: AtomicBool::new(false),
             abort: watch::Sender::new(false),
@@ -86,6 +91,18 @@ impl Upstream {
         Ok(connection)
     }
 
+    /// Waits until `deadline` has passed and no new connection is being established. After a change of leader, thousands
+    /// of long polls need a handshake each, and they should not fail while the leader works through them.
+    pub(super) async fn stalled_after(&self, deadline: Instant) {
+        loop {
+            let before = self.opened.load(Ordering::Relaxed);
+            sleep(STALL).await;
+            if Instant::now() >= deadline && self.opened.load(Ordering::Relaxed) == before {
+                return;
+            }
+        }
+    }
+
     async fn reuse(&self) -> Option<Sender> {
         loop {
             let (mut sender, _) = self.idle().pop()?;
@@ -102,6 +119,7 @@ impl Upstream {
         }
         let stream = dial(&self.tls, &self.address, Protocol::Forward).await?;
         let (sender, connection) = handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
+        self.opened.fetch_add(1, Ordering::Relaxed);
         let mut abort = self.abort.subscribe();
         tokio::spawn(async move {
             tokio::select! {
