@@ -50,6 +50,7 @@ const TAGS: &[(&str, &str)] = &[
     ("locks", "Locks and semaphores."),
     ("streams", "Stream queries, their state and cycles."),
     ("monitoring", "Health, metrics and traces."),
+    ("cluster", "The state and the members of a cluster."),
     ("auth", "The caller's identity."),
     ("console", "The queries of the web console."),
     ("meta", "The API description."),
