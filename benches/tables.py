@@ -3,6 +3,7 @@
 
 import argparse
 
+import archive
 import backlog
 import catchup
 import cluster
@@ -26,5 +27,5 @@ if __name__ == "__main__":
     comparison.publish(check)
     failover.publish(check)
     queues = (backlog, stalls, catchup, growth, sustained, contracts, security, regression)
-    for module in (*queues, console, state, timers, keys, cluster):
+    for module in (*queues, console, state, timers, keys, cluster, archive):
         module.BENCHMARK.publish(check)

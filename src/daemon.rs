@@ -28,6 +28,7 @@ use tracing::{error, info, warn};
 
 use self::duties::Duties;
 use self::notify::Notifier;
+use crate::archive;
 use crate::auth::KeyError;
 use crate::broker::runtime::handle::{Answers, Handle};
 use crate::broker::runtime::start::BrokerOptions;
@@ -115,8 +116,9 @@ where
         error!("cluster.address is set, but this program runs only a single node; use combd");
         return ExitCode::from(EXIT_CONFIGURATION);
     }
+    let Ok(archive) = load_archive(&settings) else { return ExitCode::from(EXIT_CONFIGURATION) };
     match Security::load(&settings) {
-        Ok(security) => run_to_end(settings.config.http.workers, live(settings, security, start)),
+        Ok(security) => run_to_end(settings.config.http.workers, live(settings, security, archive, start)),
         Err(error) => invalid_keys(&error),
     }
 }
@@ -128,13 +130,18 @@ pub fn run_node(settings: Settings, options: BrokerOptions) -> ExitCode {
             crate::wiring::start_storage_with(config, options, status)
         });
     };
+    let Ok(archive) = load_archive(&settings) else { return ExitCode::from(EXIT_CONFIGURATION) };
     match Security::load(&settings).and_then(|security| Ok((security, PeerTls::load(&cluster)?))) {
         Ok((security, tls)) => run_to_end(
             settings.config.http.workers,
-            cluster::live(settings, cluster, options, security, Arc::new(tls)),
+            cluster::live(settings, cluster, options, security, Arc::new(tls), archive),
         ),
         Err(error) => invalid_keys(&error),
     }
+}
+
+fn load_archive(settings: &Settings) -> Result<Option<archive::Options>, archive::ArchiveError> {
+    archive::Options::load(settings).inspect_err(|error| error!(%error, "invalid archive settings"))
 }
 
 fn invalid_keys(error: &KeyError) -> ExitCode {
@@ -180,7 +187,12 @@ fn run_to_end(workers: u32, life: impl Future<Output = Result<Ended, DaemonError
     }
 }
 
-async fn live<S>(settings: Settings, security: Security, start: S) -> Result<Ended, DaemonError>
+async fn live<S>(
+    settings: Settings,
+    security: Security,
+    archive: Option<archive::Options>,
+    start: S,
+) -> Result<Ended, DaemonError>
 where
     S: FnOnce(&Config, Arc<Status>) -> Result<Running, StartFailure> + Send + 'static,
 {
@@ -200,6 +212,7 @@ where
         let _ = http_stops.await;
     }));
 
+    let archive = archive.map(|options| (options.pin(&status), options));
     let starting = {
         let status = Arc::clone(&status);
         tokio::task::spawn_blocking(move || start(&config, status))
@@ -218,6 +231,7 @@ where
     };
     let Running { handle, answers, stop, join } = running;
     let _duties = Duties::start(&settings, &handle, answers);
+    let archiver = archive.map(|(_pin, options)| archive::start(&options, &status));
     app.ready(handle);
     if let Some((hangups, settings)) = key_reload {
         tokio::spawn(reload_encryption_keys(hangups, settings, Arc::clone(&status.encryption)));
@@ -250,7 +264,10 @@ where
     loop {
         tokio::select! {
             drained = drained.as_mut() => return match drained {
-                Ok(Ok(ended)) => Ok(ended),
+                Ok(Ok(ended)) => {
+                    archiver.into_iter().for_each(archive::Archiver::finish);
+                    Ok(ended)
+                }
                 Ok(Err(_)) => Err(DaemonError::Lost),
                 Err(_) => Ok(Ended::Poisoned(format!(
                     "storage did not shut down within {} s",

@@ -49,6 +49,8 @@
 // The hidden modules are public for the tools and for released programs.
 
 #[doc(hidden)]
+pub mod archive;
+#[doc(hidden)]
 pub mod auth;
 #[doc(hidden)]
 pub mod broker;

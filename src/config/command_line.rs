@@ -16,6 +16,7 @@ const HEADINGS: &[(&str, &[&str])] = &[
     ("Encryption at rest", &["encryption."]),
     ("Cluster", &["cluster."]),
     ("Storage", &["log.", "io."]),
+    ("Continuous archive", &["archive."]),
     ("Request and memory limits", &["limits."]),
     ("Admin queries", &["limits.page_", "limits.list_"]),
     ("Metrics and traces", &["metrics.", "limits.trace", "log.trace_"]),
@@ -100,6 +101,9 @@ fn flag(setting: &Setting) -> Arg {
             flag.value_name(words.join("|")).help(format!("{help}\n[default: {default}]"))
         }
         Kind::Text(default) => flag.value_name("TEXT").help(format!("{help} [default: {default}]")),
+        Kind::Optional if setting.key == "archive.url" => {
+            flag.visible_alias("archive").value_name("URL").help(help)
+        }
         Kind::Optional if setting.key.ends_with("_file") => flag.value_name("FILE").help(help),
         Kind::Optional | Kind::Secret => flag.value_name("TEXT").help(help),
         Kind::Table => flag.value_name("JSON").help(help),

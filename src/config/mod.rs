@@ -11,6 +11,7 @@
 //!
 //! Must not: open anything but the configuration file, nor act on a setting.
 
+pub(crate) mod archive;
 pub(crate) mod cluster;
 mod command_line;
 mod effective;

@@ -150,6 +150,7 @@ pub(super) fn read(
     }
     security::validate(&values)?;
     super::cluster::validate(&values)?;
+    super::archive::validate(&values)?;
     warnings.extend(security::unused_variable(&values, &environment));
     split_bind(&mut values, sources.get("bind").cmp(&sources.get("port")))?;
     let data = data_path(values.text("data"), home.as_deref(), &mut warnings)?;

@@ -33,6 +33,7 @@ pub(super) const ALIASES: &[(&str, &str)] = &[
     ("tls.cert_file", "QUEEN_TLS_CERT"),
     ("tls.key_file", "QUEEN_TLS_KEY"),
     ("encryption.key", "QUEEN_ENCRYPTION_KEY"),
+    ("archive.url", "COMB_ARCHIVE"),
 ];
 
 /// The settings that provide keys for verifying tokens.

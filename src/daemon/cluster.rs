@@ -21,6 +21,7 @@ use super::{
     DaemonError, LAST_ANSWERS, STORAGE_DRAIN, Signals, StartFailure, listen, listen_for_clients, memory,
     start_notifier,
 };
+use crate::archive::{self, Archiver};
 use crate::broker::runtime::start::BrokerOptions;
 use crate::broker::runtime::status::{Phase, Status};
 use crate::broker::runtime::storage::Ended;
@@ -48,6 +49,7 @@ pub(super) async fn live(
     options: BrokerOptions,
     security: Security,
     tls: Arc<PeerTls>,
+    archive: Option<archive::Options>,
 ) -> Result<Ended, DaemonError> {
     let mut signals = Signals::new().map_err(DaemonError::Signals)?;
     let mut hangups = signal(SignalKind::hangup()).map_err(DaemonError::Signals)?;
@@ -90,6 +92,7 @@ pub(super) async fn live(
         cluster: Arc::clone(&cluster),
         gateway,
         keys,
+        archive,
         process: Arc::clone(&process),
         notifier: Arc::clone(&notifier),
         opening_tasks: JoinSet::new(),
@@ -207,6 +210,7 @@ struct Leading {
     /// Waits for requests in progress before a transfer.
     draining: JoinSet<()>,
     _duties: Duties,
+    _archiver: Option<Archiver>,
 }
 
 /// Applies the node's events to the HTTP server.
@@ -216,6 +220,7 @@ struct Roles {
     gateway: Arc<Gateway>,
     /// Shared with the node, which copies them whenever it opens the data directory.
     keys: Arc<Keyring>,
+    archive: Option<archive::Options>,
     /// What the service manager is told.
     process: Arc<Status>,
     notifier: Arc<Notifier>,
@@ -256,10 +261,18 @@ impl Roles {
         self.share_keys(&status);
         let app = self.open(Arc::clone(&status));
         let duties = Duties::start(&self.settings, &handle, answers);
+        let archiver = self.archive.as_ref().map(|options| archive::start(options, &status));
         app.ready(handle);
         let term = Term::new(app);
         self.gateway.lead(Arc::clone(&term));
-        self.leading = Some(Leading { number, status, term, draining: JoinSet::new(), _duties: duties });
+        self.leading = Some(Leading {
+            number,
+            status,
+            term,
+            draining: JoinSet::new(),
+            _duties: duties,
+            _archiver: archiver,
+        });
     }
 
     fn resign(&mut self) {

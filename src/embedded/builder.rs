@@ -96,6 +96,9 @@ impl Builder {
                 }
                 error => invalid_setting(error),
             })?;
+        if settings.archive().is_some() {
+            return Err(invalid_setting("archive.url cannot be set: only combd writes an archive"));
+        }
         // The program may change its working directory while storage runs.
         settings.config.data = std::path::absolute(&self.directory)
             .map_err(|error| invalid_setting(format!("invalid data directory: {error}")))?;

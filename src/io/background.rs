@@ -1,4 +1,4 @@
-//! Pauses and disposable files, for background threads.
+//! Pauses, disposable files and links, for background threads.
 
 use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
@@ -13,4 +13,9 @@ pub(crate) fn write_hint(path: &Path, content: &[u8]) -> io::Result<()> {
     let file = std::fs::File::options().write(true).create(true).truncate(false).mode(0o640).open(path)?;
     file.write_all_at(content, 0)?;
     file.set_len(content.len() as u64)
+}
+
+/// Gives a file a second name, or fails with `AlreadyExists`. Unlike a rename, this is exclusive on NFS too.
+pub(crate) fn link_new(file: &Path, name: &Path) -> io::Result<()> {
+    std::fs::hard_link(file, name).map_err(|error| super::with_path(&error, "creating", name))
 }

@@ -8,3 +8,7 @@ pub(crate) fn random_bytes<const N: usize>() -> [u8; N] {
     SystemRandom::new().fill(&mut bytes).expect("the kernel provides random bytes");
     bytes
 }
+
+pub(crate) fn random_u64() -> u64 {
+    u64::from_le_bytes(random_bytes())
+}

@@ -8,6 +8,7 @@
 //!
 //! Must not: know requests, records or files.
 
+pub(crate) mod archive;
 pub(crate) mod evidence;
 pub mod history;
 mod policies;
@@ -291,6 +292,7 @@ pub struct Meters {
     pub requests: Requests,
     pub(crate) policies: policies::PolicyMeters,
     pub(crate) scrub: scrub::ScrubMeters,
+    pub(crate) archive: archive::ArchiveMeters,
     pub(crate) locks: streams::LockMeters,
     pub(crate) streams: streams::StreamMeters,
     pub(crate) timers: timers::TimerMeters,
@@ -323,6 +325,7 @@ impl Default for Meters {
             rolled_back: Number::default(),
             policies: policies::PolicyMeters::default(),
             scrub: scrub::ScrubMeters::default(),
+            archive: archive::ArchiveMeters::default(),
             locks: streams::LockMeters::default(),
             streams: streams::StreamMeters::default(),
             timers: timers::TimerMeters::default(),

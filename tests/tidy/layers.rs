@@ -22,6 +22,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("scrub", &["types", "format", "io", "meters", "config", "log", "engine", "broker"]),
     ("replication", &["types", "format", "io", "engine", "broker"]),
     ("cluster", &["io", "meters", "config", "auth", "replication"]),
+    ("archive", &["types", "format", "io", "meters", "config", "auth", "cursor", "log", "engine", "broker"]),
     ("telemetry", &["config"]),
     ("service", &["types", "format", "io", "meters", "config", "auth", "encryption", "broker", "ephemeral"]),
     (

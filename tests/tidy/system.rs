@@ -17,6 +17,8 @@ const HARMLESS: &[&str] = &["std::thread::JoinHandle", "std::thread::available_p
 
 /// Where tokio may be used: HTTP, what starts it, and the channel between it and the storage thread.
 const TOKIO: &[&str] = &[
+    "src/archive/store.rs",
+    "src/archive/transport.rs",
     "src/auth/authenticator.rs",
     "src/http",
     "src/service",

@@ -124,6 +124,29 @@ groups:
           summary: "The scrub on {{ $labels.instance }} cannot check some files"
           runbook: docs/RUNBOOKS.md#monitoring-is-incomplete
 
+      - alert: CombArchiveBehind
+        expr: queen_archive_lag_seconds > 60
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The archive of {{ $labels.instance }} lacks recent commits"
+          runbook: docs/RUNBOOKS.md#the-archive-is-behind
+
+      - alert: CombArchiveConflict
+        expr: queen_archive_conflict > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The archive of {{ $labels.instance }} holds another writer's history"
+          runbook: docs/RUNBOOKS.md#the-archive-is-behind
+
+      - alert: CombArchiveErrors
+        expr: increase(queen_archive_errors_total[15m]) > 10
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} repeatedly fails to use its archive"
+          runbook: docs/RUNBOOKS.md#the-archive-is-behind
+
       - alert: CombAuditLogFailing
         expr: increase(queen_audit_requests_total{outcome!="written"}[15m]) > 0
         labels: {severity: critical}

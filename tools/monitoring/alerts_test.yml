@@ -173,6 +173,39 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'queen_archive_lag_seconds{job="comb",instance="a"}', values: '1x9 61+60x9'}
+    alert_rule_test:
+      - {alertname: CombArchiveBehind, eval_time: 11m, exp_alerts: []}
+      - alertname: CombArchiveBehind
+        eval_time: 13m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: comb, instance: a}
+            exp_annotations: {summary: "The archive of a lacks recent commits", runbook: "docs/RUNBOOKS.md#the-archive-is-behind"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_archive_conflict{job="comb",instance="a"}', values: '0x9 1x9'}
+    alert_rule_test:
+      - {alertname: CombArchiveConflict, eval_time: 10m, exp_alerts: []}
+      - alertname: CombArchiveConflict
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: comb, instance: a}
+            exp_annotations: {summary: "The archive of a holds another writer's history", runbook: "docs/RUNBOOKS.md#the-archive-is-behind"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_archive_errors_total{job="comb",instance="a"}', values: '0x9 2x9 30x9'}
+    alert_rule_test:
+      - {alertname: CombArchiveErrors, eval_time: 19m, exp_alerts: []}
+      - alertname: CombArchiveErrors
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: comb, instance: a}
+            exp_annotations: {summary: "a repeatedly fails to use its archive", runbook: "docs/RUNBOOKS.md#the-archive-is-behind"}
+
+  - interval: 1m
+    input_series:
       - {series: 'queen_scrub_errors_total{job="comb",instance="a"}', values: '0x9 1x9 4x9'}
     alert_rule_test:
       - {alertname: CombScrubErrors, eval_time: 19m, exp_alerts: []}

@@ -3,6 +3,7 @@
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use crate::http::routes::observe::archive::ArchiveHealth;
 use crate::http::routes::observe::scrub::ScrubHealth;
 
 /// Whether the node accepts writes.
@@ -21,6 +22,8 @@ pub(crate) struct Health {
     pub(crate) progress: RecoveryProgress,
     pub(crate) raft: LogStatus,
     pub(crate) scrub: ScrubHealth,
+    /// Null if this node does not archive.
+    pub(crate) archive: Option<ArchiveHealth>,
     /// The cause and remedy for each missing encryption key. Queues that need none of them are still served.
     #[serde(rename = "encryptionErrors")]
     pub(crate) encryption_errors: Vec<String>,

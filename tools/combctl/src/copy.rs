@@ -48,15 +48,18 @@ const SLICE_RECORDS: usize = 4096;
 /// Added to the epoch of a copy whose source may have had later restarts or leaders, so that its fences exceed theirs.
 pub(crate) const EPOCH_MARGIN: u64 = 10_000;
 
+/// The name of a download from an archive starts with this. It may be inside the target.
+pub(crate) const WORK_DIR_PREFIX: &str = ".combctl-download-";
+
 /// Up to when.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Moment {
     /// Sequence number of the last commit to restore.
     #[arg(long, value_name = "SEQ")]
-    to_seq: Option<u64>,
+    pub(crate) to_seq: Option<u64>,
     /// The state at this time: 2026-01-31T08:00:00Z, "2026-01-31 08:00:00" (UTC), a date, or an age such as 10m.
     #[arg(long, value_name = "TIME", conflicts_with = "to_seq", value_parser = crate::arguments::time)]
-    to_time: Option<WallTime>,
+    pub(crate) to_time: Option<WallTime>,
 }
 
 /// Runs `backup`.
@@ -89,8 +92,26 @@ pub(crate) fn restore(path: &Path, target: &Path, moment: &Moment, output: &Outp
         (None, None) => Directory::open(path)?,
     };
     let lost = LostWork::mark(&mut directory, &MadeUp::new())?;
-    name_damage(&copy_anew(&directory, target)?);
-    report(&directory, &lost, target, output)
+    write_restored(&directory, &lost, target, output)
+}
+
+/// Writes a state whose lost work is marked as a new log, and reports the result.
+pub(crate) fn write_restored(
+    directory: &Directory,
+    lost: &LostWork,
+    target: &Path,
+    output: &Output,
+) -> Result<bool, Failure> {
+    name_damage(&copy_anew(directory, target)?);
+    report(directory, lost, target, output)
+}
+
+/// Rejects a target that has any entry.
+pub(crate) fn require_empty(target: &Path) -> Result<(), Failure> {
+    match target.read_dir().is_ok_and(|mut entries| entries.next().is_some()) {
+        true => Err(Failure::Plain(format!("{} is not empty; name another directory", target.display()))),
+        false => Ok(()),
+    }
 }
 
 /// A stretch of a file that is damaged, and is so in the copy.
@@ -150,8 +171,10 @@ fn copy(directory: &Directory, target: &Path, log: LogId) -> Result<Vec<Damaged>
     if directory.last_seq == Seq(0) {
         return Err(Failure::Plain("nothing was ever written to this log".to_owned()));
     }
-    if target.read_dir().is_ok_and(|mut entries| entries.next().is_some()) {
-        return Err(Failure::Plain(format!("{} is not empty; name another directory", target.display())));
+    // The target was checked before the download.
+    let download = directory.layout.root().strip_prefix(target).ok();
+    if !download.is_some_and(|name| name.to_string_lossy().starts_with(WORK_DIR_PREFIX)) {
+        require_empty(target)?;
     }
     create_data_dir(target)?;
     let copy = Copy { from: directory, fs: OsFs::new(target)?, to: Layout::new(target), log };

@@ -13,6 +13,7 @@ use std::process::ExitCode;
 use clap::parser::ValueSource;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
+mod archive;
 mod arguments;
 mod cluster;
 mod copy;
@@ -107,29 +108,38 @@ Example:
     ///
     /// Shows the superblock, recovery window, file sizes, checkpoints, live data per segment, queues, consumer
     /// lag and operations by state. If recovery fails, shows the error and the file-level information.
+    ///
+    /// With --from, lists the snapshots of an archive and the range that can be restored.
     #[command(after_help = "\
 Exit status: 0 success, 1 the daemon cannot start, 2 missing or unreadable data directory.
 
 Examples:
   combctl --data /var/lib/comb inspect
   combctl --data /var/lib/comb inspect --queue orders      # its partitions and cursors, too
+  combctl inspect --from s3://backups/comb
   combctl --data /var/lib/comb inspect --json | jq '.segments[] | select(.liveRatio < 0.1)'")]
     Inspect {
         /// Show only this queue, with its partitions and cursors.
-        #[arg(long)]
+        #[arg(long, conflicts_with = "from")]
         queue: Option<String>,
+        #[command(flatten)]
+        archive: archive::Source,
     },
     /// Check all files for corruption and report what is lost.
     ///
     /// Verifies checksums, frame chains, frame pairs and indexes; segments are read twice. Reports the position
     /// of each corruption, the unreadable messages, and whether the daemon can start. A torn final write, which
     /// startup discards, is reported but does not count as corruption.
+    ///
+    /// With --from, reads every object of an archive and names those that are missing or corrupt. It then
+    /// downloads the latest state and checks it like a data directory.
     #[command(after_help = "\
 Exit status: 0 no corruption, 1 corruption found, 2 missing or unreadable data directory.
 
-Example:
-  combctl --data /var/lib/comb verify")]
-    Verify,
+Examples:
+  combctl --data /var/lib/comb verify
+  combctl verify --from s3://backups/comb --work-dir /var/tmp")]
+    Verify(archive::Source),
     /// List the encryption keys that the retained messages need.
     ///
     /// Counts messages, dead letters and parked messages by key id and queue. It needs no key. If keys are given,
@@ -166,7 +176,7 @@ Example:
         #[arg(value_parser = arguments::path())]
         target: PathBuf,
     },
-    /// Restore a backup or an earlier point in time to a new directory.
+    /// Restore a backup, an archive or an earlier point in time to a new directory.
     ///
     /// The result is an independent log: leases have expired, and work under a contract that may have run since
     /// is indeterminate. Corruption after the restore point does not affect the result.
@@ -178,13 +188,16 @@ Exit status: 0 success, 2 failure.
 Examples:
   combctl --data /var/lib/comb restore /var/lib/comb-before --to-seq 4710
   combctl --data /var/lib/comb restore /var/lib/comb-before --to-time 10m
-  combctl --data /backup/comb-monday restore /var/lib/comb-new")]
+  combctl --data /backup/comb-monday restore /var/lib/comb-new
+  combctl restore /var/lib/comb --from s3://backups/comb")]
     Restore {
         /// Target directory; must be empty or not exist.
         #[arg(value_parser = arguments::path())]
         target: PathBuf,
         #[command(flatten)]
         moment: copy::Moment,
+        #[command(flatten)]
+        archive: archive::Source,
     },
     /// Recover the readable data from a corrupt directory.
     ///
@@ -226,7 +239,12 @@ Exit status: 0 success, 1 unreadable messages skipped, 2 unknown queue or unread
 Examples:
   combctl --data /var/lib/comb export orders > orders.ndjson
   combctl --data /var/lib/comb export orders --partition customer-42 --since 2026-01-31T08:00:00Z")]
-    Export(export::Selection),
+    Export {
+        #[command(flatten)]
+        selection: export::Selection,
+        #[command(flatten)]
+        archive: archive::MessageSource,
+    },
     /// Push exported messages to a daemon or an offline data directory.
     ///
     /// Messages are deduplicated by transaction id, so an interrupted import can be repeated within the queue's
@@ -259,12 +277,15 @@ Examples:
   combctl --data /backup/comb replay orders --offsets 100-199 --to http://127.0.0.1:6632 --into orders-again
   combctl --data /backup/comb replay orders --since 2026-01-31T08:00:00Z --to-data /var/lib/comb-new
   combctl --data /backup/comb replay orders --seq 4711-4720 --rate 100
-  combctl --data /backup/comb replay orders --after customer-42:117")]
+  combctl --data /backup/comb replay orders --after customer-42:117
+  combctl replay orders --from s3://backups/comb --as-of 2h --into orders-again")]
     Replay {
         #[command(flatten)]
         selection: export::Selection,
         #[command(flatten)]
         target: push::Target,
+        #[command(flatten)]
+        archive: archive::MessageSource,
     },
     /// Create a token for a daemon that requires authentication.
     #[command(after_help = token::HELP)]
@@ -302,7 +323,15 @@ fn main() -> ExitCode {
 /// Rejects a `--data` or `--url` that the command would ignore, because it would then act on other data.
 fn check_target(args: &Args, has_data: bool) -> Result<(), Failure> {
     let has_url = args.connection.url.is_some();
+    let has_archive = match &args.command {
+        Command::Inspect { archive, .. } | Command::Restore { archive, .. } | Command::Verify(archive) => {
+            archive.from.is_some()
+        }
+        Command::Export { archive, .. } | Command::Replay { archive, .. } => archive.source.from.is_some(),
+        _ => false,
+    };
     let error = match &args.command {
+        _ if has_archive && has_data => Some("use only one of --data and --from"),
         Command::Live(_) | Command::Cluster(cluster::Command::Live(_)) => (has_data && !has_url)
             .then_some("this command connects to a running daemon; use --url instead of --data"),
         Command::Cluster(cluster::Command::Certificates(_) | cluster::Command::Trial(_)) => (has_data
@@ -311,7 +340,7 @@ fn check_target(args: &Args, has_data: bool) -> Result<(), Failure> {
         Command::Import { target, .. } | Command::Replay { target, .. } => {
             (has_url && target.is_explicit()).then_some("use only one of --url, --to and --to-data")
         }
-        _ => (has_url && !has_data).then_some(
+        _ => (has_url && !has_data && !has_archive).then_some(
             "this command does not connect to a daemon; remove --url, or select a directory with --data",
         ),
     };
@@ -329,27 +358,32 @@ fn run(args: &Args, has_data: bool) -> Result<bool, Failure> {
             Directory::look(&args.data, |directory| evidence::run(directory, operation, &output))
         }
         Command::Dump(selection) => dump::run(&args.data, selection, &args.keys.load()?, &output),
-        Command::Export(selection) => {
-            export::run(&mut Directory::open(&args.data)?, selection, &args.keys.load()?)
+        Command::Export { selection, archive } => {
+            let keys = args.keys.load()?;
+            archive.read(&args.data, |directory| export::run(directory, selection, &keys))
         }
         Command::Import { file, skip, target } => {
             push::import(file, *skip, target, &args.connection, &args.keys, &output)
         }
-        Command::Replay { selection, target } => push::replay(
-            &mut Directory::open(&args.data)?,
-            selection,
-            target,
-            &args.connection,
-            &args.keys,
-            &output,
-        ),
+        Command::Replay { selection, target, archive } => archive.read(&args.data, |directory| {
+            push::replay(directory, selection, target, &args.connection, &args.keys, &output)
+        }),
         Command::Token(arguments) => token::run(arguments, &output),
         Command::Reindex => index::reindex(&args.data, &output),
         Command::Backup { target } => copy::backup(&args.data, target, &output),
-        Command::Restore { target, moment } => copy::restore(&args.data, target, moment, &output),
+        Command::Restore { target, moment, archive } => match archive.open()? {
+            Some(remote) => remote.restore(target, moment, &output),
+            None => copy::restore(&args.data, target, moment, &output),
+        },
         Command::Salvage { target } => salvage::run(&args.data, target, &args.keys, &output),
         Command::Keys => keys::run(&Directory::open(&args.data)?, &args.keys.load()?, &output),
-        Command::Verify => verify::run(&args.data, &output),
-        Command::Inspect { queue } => inspect::run(&args.data, queue.as_deref(), &output),
+        Command::Verify(archive) => match archive.open()? {
+            Some(remote) => remote.verify(&output),
+            None => verify::run(&args.data, &output),
+        },
+        Command::Inspect { queue, archive } => match archive.open()? {
+            Some(remote) => remote.inspect(&output),
+            None => inspect::run(&args.data, queue.as_deref(), &output),
+        },
     }
 }

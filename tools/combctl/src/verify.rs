@@ -54,6 +54,23 @@ impl Finding {
 /// # Errors
 /// It is no data directory, or it cannot be read.
 pub(crate) fn run(path: &Path, output: &Output) -> Result<bool, Failure> {
+    let report = examine(path)?;
+    match output.is_json {
+        true => output.json(&report.document)?,
+        false => output.text(&report.text)?,
+    }
+    Ok(report.is_whole)
+}
+
+/// The result of a check, in both forms.
+pub(crate) struct Report {
+    pub(crate) is_whole: bool,
+    pub(crate) document: Value,
+    pub(crate) text: String,
+}
+
+/// Checks a data directory.
+pub(crate) fn examine(path: &Path) -> Result<Report, Failure> {
     let (layout, superblock, live) = identify(path)?;
     let (directory, refused) = match Directory::open(path) {
         Ok(directory) => (Some(directory), None),
@@ -84,7 +101,7 @@ pub(crate) fn run(path: &Path, output: &Output) -> Result<bool, Failure> {
     check.tail()?;
     check.cursor_files()?;
     check.segments()?;
-    check.report(refused.as_deref(), output)
+    Ok(check.report(refused.as_deref()))
 }
 
 struct Check {
@@ -387,21 +404,18 @@ impl Check {
         Ok(text)
     }
 
-    fn report(&self, refused: Option<&str>, output: &Output) -> Result<bool, Failure> {
+    fn report(&self, refused: Option<&str>) -> Report {
         let damaged = self.findings.iter().filter(|finding| !finding.is_harmless).count();
         let is_whole = damaged == 0 && refused.is_none();
-        if output.is_json {
-            output.json(&json!({
-                "whole": is_whole,
-                "refused": refused,
-                "lostMessages": self.lost.messages,
-                "lostMessagesIsMinimum": self.lost.is_minimum,
-                "findings": self.findings.iter().map(Finding::json).collect::<Value>(),
-                "files": self.files,
-                "bytes": self.bytes,
-            }))?;
-            return Ok(is_whole);
-        }
+        let document = json!({
+            "whole": is_whole,
+            "refused": refused,
+            "lostMessages": self.lost.messages,
+            "lostMessagesIsMinimum": self.lost.is_minimum,
+            "findings": self.findings.iter().map(Finding::json).collect::<Value>(),
+            "files": self.files,
+            "bytes": self.bytes,
+        });
         let mut text = String::new();
         for Finding { path, position, what, cost, is_harmless } in &self.findings {
             let cost = escape::text(cost);
@@ -417,8 +431,7 @@ impl Check {
         let verdict = if is_whole { "nothing is damaged" } else { "damaged files found" };
         let size = crate::table::size(self.bytes);
         let _ = writeln!(text, "{} files, {size}: {verdict}", self.files);
-        output.text(&text)?;
-        Ok(is_whole)
+        Report { is_whole, document, text }
     }
 }
 

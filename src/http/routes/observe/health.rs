@@ -3,6 +3,7 @@
 use hyper::StatusCode;
 use hyper::header::{HeaderValue, RETRY_AFTER};
 
+use super::archive::ArchiveHealth;
 use super::scrub::ScrubHealth;
 use crate::broker::runtime::status::Phase;
 use crate::http::App;
@@ -100,6 +101,7 @@ async fn readiness(request: &mut Request) -> Reply {
         progress: RecoveryProgress { done_bytes: done, total_bytes: all },
         raft: raft(app),
         scrub: ScrubHealth::of(app),
+        archive: ArchiveHealth::of(status),
         encryption_errors: status.encryption.missing_keys().iter().map(ToString::to_string).collect(),
     };
     let code = if phase == Phase::Ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };

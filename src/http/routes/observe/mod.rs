@@ -1,6 +1,7 @@
 //! Health checks, metrics, analytics and traces.
 
 pub(crate) mod analytics;
+pub(crate) mod archive;
 mod health;
 pub(crate) mod metrics;
 pub(crate) mod scrub;

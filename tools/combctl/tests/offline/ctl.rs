@@ -17,6 +17,16 @@ pub(crate) struct Said {
 }
 
 impl Said {
+    /// Runs a command to its end.
+    pub(crate) fn of(command: &mut Command) -> Said {
+        let output = command.output().unwrap();
+        Said {
+            status: output.status.code().unwrap(),
+            out: String::from_utf8(output.stdout).unwrap(),
+            error: String::from_utf8(output.stderr).unwrap(),
+        }
+    }
+
     pub(crate) fn json(&self) -> Value {
         serde_json::from_str(&self.out).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
@@ -31,13 +41,7 @@ impl Said {
 /// Runs it on a directory that may change meanwhile.
 pub(crate) fn ctl(data: &Path, arguments: &[&str]) -> Said {
     let mut command = Command::new(env!("CARGO_BIN_EXE_combctl"));
-    command.env_remove("COMB_DATA").arg("--data").arg(data).args(arguments);
-    let output = command.output().unwrap();
-    Said {
-        status: output.status.code().unwrap(),
-        out: String::from_utf8(output.stdout).unwrap(),
-        error: String::from_utf8(output.stderr).unwrap(),
-    }
+    Said::of(command.env_remove("COMB_DATA").arg("--data").arg(data).args(arguments))
 }
 
 /// Runs it beside a daemon that answers it.

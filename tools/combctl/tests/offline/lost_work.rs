@@ -24,7 +24,7 @@ fn start_on(data: &Path, desk: &Desk) -> Desk {
 }
 
 /// The next operation of a partition, after checking that a worker cannot own it.
-async fn unowned(desk: &Desk) -> Value {
+pub(crate) async fn unowned(desk: &Desk) -> Value {
     let operation = desk.lane.pop_with(&[("reserve", "true")]).await.messages.remove(0).operation.unwrap();
     assert_eq!(operation["ownerToken"], Value::Null, "{operation}");
     desk.lane.api.get(&format!("/api/v1/operations/{}", operation["id"].as_str().unwrap())).await.json()

@@ -16,7 +16,7 @@ use crate::ctl::ctl;
 use crate::setups::{FIRST_SEGMENT, fill, fill_until, small, target};
 
 /// A time strictly between the requests before and after the call.
-async fn now() -> String {
+pub(crate) async fn now() -> String {
     tokio::time::sleep(Duration::from_millis(5)).await;
     let now = wire_time(WallTime(Clock::system().wall_us()));
     tokio::time::sleep(Duration::from_millis(5)).await;

@@ -2,6 +2,7 @@
 //!
 //! Must not: wait for storage longer than a scrape has time.
 
+mod archive;
 mod background;
 mod cluster;
 pub(crate) mod counts;

@@ -89,6 +89,7 @@ pub(super) async fn prometheus(request: &mut Request) -> Reply {
         let history = || app.lock_history();
         recent(&mut page, &mut history(), most);
         background::write(&mut page, app.meters());
+        super::archive::write(&mut page, &app.status);
         streams::write(&mut page, app.meters());
         tables::write(&mut page, &app.meters().tables);
         super::ephemeral::write(&mut page, &app);

@@ -1,0 +1,88 @@
+//! The continuous archive: copies commits and snapshots to a directory or an S3 bucket, and reads them back.
+//!
+//! `docs/ARCHIVE.md` describes its use and its objects, and ADR 42 the design.
+//!
+//! Invariants:
+//! - The archiver reads only commits up to the published watermark, from the log files. The storage thread never waits for it.
+//! - Objects are immutable. Log objects are numbered and created conditionally, so writers cannot overwrite each other.
+//! - A writer extends the log only after it has checked that the last archived commit is in its own history. If it can no
+//!   longer check that, it records a gap, which no restore crosses.
+//!
+//! Must not: change log files, or depend on how one node lays out its cursor files.
+
+mod archiver;
+mod batch;
+mod location;
+mod object;
+mod reader;
+mod rebuild;
+mod shipper;
+mod snapshots;
+mod store;
+mod tail;
+#[cfg(test)]
+mod tests;
+mod transport;
+
+use thiserror::Error;
+
+pub(crate) use self::archiver::{Archiver, Options, start};
+pub use self::location::{Access, Location};
+pub use self::reader::{Archive, Audit, Contents, Downloaded, Point, SnapshotInfo};
+
+/// Why the archive cannot be read or written.
+#[derive(Debug, Error)]
+#[non_exhaustive]
+pub enum ArchiveError {
+    /// The location or the credentials are invalid, or the archive does not contain what was asked for.
+    #[error("{0}")]
+    Invalid(String),
+    /// The store is unreachable or rejected a request.
+    #[error("{0}")]
+    Store(String),
+    /// An object that should exist does not.
+    #[error("the archive object {0} is missing")]
+    Missing(String),
+    /// An object is not as it was written.
+    #[error("the archive object {name} is corrupt: {problem}")]
+    Corrupt {
+        /// The object.
+        name: String,
+        /// What is wrong with it.
+        problem: String,
+    },
+    /// A newer build wrote this object.
+    #[error("the archive object {name} has format version {version}; use a newer version of Comb")]
+    Newer {
+        /// The object.
+        name: String,
+        /// Its format version.
+        version: u16,
+    },
+    /// The commits after this seq were never archived.
+    #[error("the archive has a gap after seq {0}, because the daemon could not upload the next commits")]
+    Gap(u64),
+    /// Another writer created this object first.
+    #[error("the archive object {0} already exists")]
+    Exists(String),
+    /// A local file cannot be read or written.
+    #[error("{0}")]
+    Local(#[from] std::io::Error),
+}
+
+impl ArchiveError {
+    /// The object, if it is missing or corrupt.
+    #[must_use]
+    pub fn damaged_object(&self) -> Option<&str> {
+        match self {
+            ArchiveError::Missing(name) | ArchiveError::Corrupt { name, .. } => Some(name),
+            _ => None,
+        }
+    }
+
+    fn corrupt(name: &str, problem: impl ToString) -> ArchiveError {
+        ArchiveError::Corrupt { name: name.to_owned(), problem: problem.to_string() }
+    }
+}
+
+type Result<T, E = ArchiveError> = std::result::Result<T, E>;

@@ -1,0 +1,363 @@
+//! Lists, checks and downloads an archive.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use bytes::Bytes;
+
+use super::object::{self, Entry, FILES, LOG, Manifest, PART_BYTES, Part, SNAPSHOTS, SnapshotId};
+use super::rebuild::Rebuild;
+use super::snapshots::readable;
+use super::store::Store;
+use super::{ArchiveError, Location, Result, batch};
+use crate::engine::Layout;
+use crate::engine::export::Import;
+use crate::io::{OsFs, create_data_dir};
+use crate::types::{Epoch, FileNumber, Seq, WallTime};
+
+/// A commit is assumed to be durable this long after its time.
+const COMMIT_MARGIN_US: u64 = 10_000_000;
+
+/// Receives the number of objects that are done, and their total.
+type Progress<'a> = &'a dyn Fn(u64, u64);
+
+impl Store {
+    /// The snapshots, oldest first.
+    pub(super) fn snapshots(&self) -> Result<Vec<SnapshotId>> {
+        let mut ids: Vec<_> =
+            self.list(SNAPSHOTS, None)?.iter().filter_map(|object| SnapshotId::parse(&object.name)).collect();
+        ids.sort_unstable();
+        Ok(ids)
+    }
+
+    /// A snapshot's manifest and superblock.
+    pub(super) fn manifest(&self, id: &SnapshotId) -> Result<(Manifest, Bytes)> {
+        object::decode(&id.name(), &self.get(&id.name())?)
+    }
+
+    /// The numbers of the log objects from `first` on.
+    pub(super) fn entries_from(&self, first: u64) -> Result<Vec<u64>> {
+        let listed = self.list(LOG, first.checked_sub(1).map(Entry::name).as_deref())?;
+        Ok(listed.iter().filter_map(|object| Entry::number_in(&object.name)).collect())
+    }
+
+    /// The last readable log object, and the number of the next one to write.
+    pub(super) fn head(&self, newest: Option<&SnapshotId>) -> Result<(Option<Entry>, u64)> {
+        let mut next = newest.map_or(1, |id| id.entry);
+        // The second pass lists everything, which is needed only if objects are damaged.
+        for first in [next.saturating_sub(1), 0] {
+            for number in self.entries_from(first)?.into_iter().rev() {
+                next = next.max(number + 1);
+                let name = Entry::name(number);
+                if let Some((entry, _)) =
+                    readable(self.get(&name).and_then(|data| object::decode(&name, &data)))?
+                {
+                    return Ok((Some(entry), next));
+                }
+            }
+        }
+        Ok((None, next))
+    }
+}
+
+/// The state to download.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub enum Point {
+    /// The last archived commit.
+    Latest,
+    /// This commit.
+    Seq(Seq),
+    /// All commits up to this time. The download can include later ones.
+    Time(WallTime),
+}
+
+/// A snapshot in the archive.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct SnapshotInfo {
+    /// The name of its manifest.
+    pub name: String,
+    /// Its last commit.
+    pub seq: Seq,
+    /// When it was taken.
+    pub time: WallTime,
+}
+
+/// What an archive holds, according to its listing.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Contents {
+    /// Oldest first.
+    pub snapshots: Vec<SnapshotInfo>,
+    /// The last archived commit and the time of its upload.
+    pub last: Option<(Seq, WallTime)>,
+    /// Whether a snapshot follows the latest gap, so that the last commit can be restored.
+    pub is_current: bool,
+    /// The number of objects.
+    pub objects: u64,
+    /// Their total size.
+    pub bytes: u64,
+}
+
+/// The result of reading every object.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct Audit {
+    /// The missing and corrupt objects, each with what it costs.
+    pub damaged: Vec<(ArchiveError, String)>,
+    /// For each gap, the last commit before it and the last commit in it.
+    pub gaps: Vec<(Seq, Seq)>,
+    /// The number of valid objects.
+    pub objects: u64,
+    /// Their total size.
+    pub bytes: u64,
+}
+
+/// A downloaded state.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Downloaded {
+    /// The last commit in the directory.
+    pub seq: Seq,
+    /// Why the commits after `seq` could not be added, although the requested point may include them.
+    pub obstacle: Option<ArchiveError>,
+    /// Why newer snapshots were not used.
+    pub skipped: Vec<ArchiveError>,
+    /// The last commit of the whole archive.
+    pub archived_seq: Seq,
+    /// When the archive was last written.
+    pub archived_time: WallTime,
+    /// The highest epoch that the archive is known to contain.
+    pub epoch: Epoch,
+}
+
+/// An archive that is open for reading. A daemon may be writing to it.
+pub struct Archive {
+    store: Store,
+    url: String,
+}
+
+impl Archive {
+    /// Opens an archive.
+    ///
+    /// # Errors
+    /// The directory does not exist, or the client cannot be set up.
+    pub fn open(location: &Location) -> Result<Archive> {
+        Ok(Archive { store: Store::open(location)?, url: location.to_string() })
+    }
+
+    /// The snapshots, the last readable log object and the number after the last.
+    fn survey(&self) -> Result<(Vec<SnapshotId>, Option<Entry>, u64)> {
+        let snapshots = self.store.snapshots()?;
+        let (head, end) = self.store.head(snapshots.last())?;
+        if snapshots.is_empty() && end == 1 {
+            let problem =
+                format!("{} holds no archive; give the URL that the daemon used with --archive", self.url);
+            return Err(ArchiveError::Invalid(problem));
+        }
+        Ok((snapshots, head, end))
+    }
+
+    /// Lists the archive.
+    ///
+    /// # Errors
+    /// There is no archive, or the store cannot be read.
+    pub fn contents(&self) -> Result<Contents> {
+        let (snapshots, head, _) = self.survey()?;
+        let info =
+            |id: &SnapshotId| SnapshotInfo { name: id.name(), seq: Seq(id.seq), time: WallTime(id.time_us) };
+        let mut contents = Contents {
+            snapshots: snapshots.iter().map(info).collect(),
+            last: head.map(|head| (Seq(head.last_seq), WallTime(head.time_us))),
+            is_current: snapshots.last().zip(head).is_some_and(|(id, head)| id.entry > head.base),
+            objects: 0,
+            bytes: 0,
+        };
+        for folder in [LOG, SNAPSHOTS, FILES] {
+            let listed = self.store.list(folder, None)?;
+            contents.objects += listed.len() as u64;
+            contents.bytes += listed.iter().map(|object| object.bytes).sum::<u64>();
+        }
+        Ok(contents)
+    }
+
+    /// Reads and verifies every object that a restore can need.
+    ///
+    /// # Errors
+    /// There is no archive, or the store cannot be read.
+    pub fn audit(&self, progress: Progress<'_>) -> Result<Audit> {
+        let (snapshots, _, end) = self.survey()?;
+        let (mut audit, mut parts) = (Audit::default(), BTreeSet::new());
+        for (name, data) in self.store.get_all(snapshots.iter().map(SnapshotId::name)) {
+            let manifest = audit.check(&name, data, "this snapshot", |manifest: Manifest, _| Ok(manifest))?;
+            let files = manifest.iter().flat_map(|manifest| &manifest.files);
+            parts.extend(files.flat_map(|file| file.parts().map(|(name, _)| name)));
+        }
+        let entries = snapshots.iter().map(|id| id.entry).min().unwrap_or(end)..end;
+        let total = parts.len() as u64 + (entries.end - entries.start.min(end));
+        for (name, data) in self.store.get_all(parts) {
+            audit.check(&name, data, "the snapshots that contain this file", |_: Part, _| Ok(()))?;
+            progress(audit.objects, total);
+        }
+        for (name, data) in self.store.get_all(entries.map(Entry::name)) {
+            let cost = "the restore points from its commits to the next snapshot";
+            let entry = audit
+                .check(&name, data, cost, |entry: Entry, body| batch::decode(&entry, body).map(|_| entry))?;
+            let gap = entry.filter(Entry::is_gap);
+            audit.gaps.extend(gap.map(|gap| (Seq(gap.first_seq.saturating_sub(1)), Seq(gap.last_seq))));
+            progress(audit.objects, total);
+        }
+        // Retention may have deleted objects meanwhile.
+        if !audit.damaged.is_empty() && self.store.snapshots()?.first() != snapshots.first() {
+            let problem = "the daemon deleted expired objects during the check; run it again";
+            return Err(ArchiveError::Invalid(problem.to_owned()));
+        }
+        Ok(audit)
+    }
+
+    /// Builds a data directory from a snapshot and the commits after it. If a snapshot is damaged, it uses the one before.
+    ///
+    /// The directory has the identity of the source and must not be served: `combctl restore` makes a safe copy of it.
+    ///
+    /// # Errors
+    /// No usable snapshot precedes the point, or the store or the directory cannot be accessed.
+    pub fn download(&self, point: Point, directory: &Path, progress: Progress<'_>) -> Result<Downloaded> {
+        let (snapshots, head, end) = self.survey()?;
+        let precedes = |id: &&SnapshotId| match point {
+            Point::Latest => true,
+            Point::Seq(seq) => id.seq <= seq.0,
+            Point::Time(time) => id.time_us <= time.0,
+        };
+        create_data_dir(directory)?;
+        let mut skipped = Vec::new();
+        for id in snapshots.iter().filter(precedes).rev() {
+            let (mut rebuild, manifest) = match self.import(id, directory, progress) {
+                Err(error) if error.damaged_object().is_some() => {
+                    skipped.push(error);
+                    continue;
+                }
+                imported => imported?,
+            };
+            let obstacle = match self.replay(&mut rebuild, &manifest, id.entry..end, point, progress) {
+                Err(error) if error.damaged_object().is_none() && !matches!(error, ArchiveError::Gap(_)) => {
+                    return Err(error);
+                }
+                result => result.err(),
+            };
+            let seq = rebuild.seq;
+            rebuild.finish()?;
+            let newest = snapshots.last().unwrap_or(id);
+            return Ok(Downloaded {
+                seq,
+                obstacle,
+                skipped,
+                archived_seq: Seq(head.map_or(0, |head| head.last_seq).max(newest.seq)),
+                archived_time: WallTime(head.map_or(0, |head| head.time_us).max(newest.time_us)),
+                epoch: Epoch(head.map_or(0, |head| head.epoch)),
+            });
+        }
+        Err(skipped.into_iter().next().unwrap_or_else(|| {
+            ArchiveError::Invalid(match snapshots.first() {
+                Some(oldest) => format!(
+                    "that point is before the oldest snapshot (seq {}); `combctl inspect --from` lists the snapshots",
+                    oldest.seq
+                ),
+                None => "the archive has no snapshot yet, so nothing can be restored".to_owned(),
+            })
+        }))
+    }
+
+    fn import(
+        &self,
+        id: &SnapshotId,
+        directory: &Path,
+        progress: Progress<'_>,
+    ) -> Result<(Rebuild, Manifest)> {
+        let (manifest, superblock) = self.store.manifest(id)?;
+        let (fs, layout) = (OsFs::new(directory)?, Layout::new(directory));
+        let files: Vec<_> = manifest.files.iter().map(object::StoredFile::image_file).collect();
+        let mut import = Import::begin(&fs, &layout, files)?;
+        let parts: Vec<String> =
+            manifest.files.iter().flat_map(|file| file.parts().map(|(name, _)| name)).collect();
+        let total = parts.len() as u64;
+        for ((name, data), done) in self.store.get_all(parts).zip(1..) {
+            let (part, body): (Part, _) = object::decode(&name, &data?)?;
+            let (index, position) =
+                import.wanted().ok_or_else(|| ArchiveError::corrupt(&name, "it is too long"))?;
+            let mut chunk = Vec::from(body);
+            chunk.resize(part.bytes.min(PART_BYTES) as usize, 0);
+            import.write(index, position, &chunk)?;
+            progress(done, total);
+        }
+        import.finish(&superblock)?;
+        Ok((Rebuild::open(fs, layout, FileNumber(manifest.last_segment))?, manifest))
+    }
+
+    fn replay(
+        &self,
+        rebuild: &mut Rebuild,
+        manifest: &Manifest,
+        numbers: std::ops::Range<u64>,
+        point: Point,
+        progress: Progress<'_>,
+    ) -> Result<()> {
+        let last = if let Point::Seq(seq) = point { seq } else { Seq(u64::MAX) };
+        let total = numbers.end.saturating_sub(numbers.start);
+        for ((name, data), done) in self.store.get_all(numbers.map(Entry::name)).zip(1..) {
+            if rebuild.seq >= last {
+                break;
+            }
+            let (entry, body): (Entry, _) = object::decode(&name, &data?)?;
+            if entry.log != manifest.log {
+                return Err(ArchiveError::corrupt(&name, "it belongs to another log"));
+            }
+            if entry.lineage != manifest.lineage || (entry.is_gap() && entry.last_seq > rebuild.seq.0) {
+                return Err(ArchiveError::Gap(rebuild.seq.0));
+            }
+            if entry.first_seq > rebuild.seq.next().0 {
+                let problem =
+                    format!("it starts with seq {} instead of {}", entry.first_seq, rebuild.seq.next());
+                return Err(ArchiveError::corrupt(&name, problem));
+            }
+            for group in batch::decode(&entry, body)? {
+                if group.seq > rebuild.seq && group.seq <= last {
+                    rebuild.append(&group)?;
+                }
+            }
+            progress(done, total);
+            let is_past = |time: WallTime| entry.time_us > time.0.saturating_add(COMMIT_MARGIN_US);
+            if entry.last_seq >= entry.watermark && matches!(point, Point::Time(time) if is_past(time)) {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Audit {
+    /// Counts a valid object or records a damaged one.
+    fn check<H: serde::de::DeserializeOwned, T>(
+        &mut self,
+        name: &str,
+        data: Result<Bytes>,
+        cost: &str,
+        inspect: impl FnOnce(H, Bytes) -> Result<T>,
+    ) -> Result<Option<T>> {
+        let checked = data.and_then(|data| {
+            let (header, body) = object::decode(name, &data)?;
+            Ok((inspect(header, body)?, data.len() as u64))
+        });
+        match checked {
+            Ok((value, bytes)) => {
+                (self.objects, self.bytes) = (self.objects + 1, self.bytes + bytes);
+                Ok(Some(value))
+            }
+            Err(error) if error.damaged_object().is_some() => {
+                self.damaged.push((error, cost.to_owned()));
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+}

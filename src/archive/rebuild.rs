@@ -1,0 +1,211 @@
+//! Appends archived commits to an imported snapshot, so that ordinary recovery can replay them.
+//!
+//! The result is a work directory: it has the identity of the source, and none of the precautions of a restore.
+
+use std::io;
+
+use super::batch::{Group, Messages};
+use crate::engine::export::{invalid, open_walk};
+use crate::engine::index_file::remove_if_there;
+use crate::engine::{Layout, superblock};
+use crate::format::delta::{Delta, Deltas};
+use crate::format::file_header::{FileHeader, FileKind};
+use crate::format::frame::{FrameKind, MessageRef, frame_bytes};
+use crate::format::record::Record;
+use crate::format::superblock::Superblock;
+use crate::io::{AlignedBuf, BLOCK_BYTES, DirectFile, Fs, FsFile, OpenMode, OsFs};
+use crate::log::appender::{Appender, Frame, Stamp, empty_body};
+use crate::log::files::{Blank, prepare_as};
+use crate::types::{FileNumber, Seq};
+
+/// Frames are written in pieces of about this size.
+const WRITE_BYTES: usize = 1 << 20;
+
+/// A commit cannot skip more segment numbers than this.
+const SKIPPED_MAX: u64 = 1 << 16;
+
+/// The file that receives the frames of one kind.
+struct Output {
+    header: FileHeader,
+    appender: Appender<DirectFile>,
+    file: DirectFile,
+    pending: AlignedBuf,
+}
+
+impl Output {
+    fn open(
+        fs: &OsFs,
+        layout: &Layout,
+        block: &Superblock,
+        kind: FileKind,
+        number: FileNumber,
+    ) -> io::Result<Output> {
+        let mut walk = open_walk(fs, layout, block.log, kind, number)?;
+        while walk.next_frame()?.is_some() {}
+        Ok(Output {
+            header: *walk.header(),
+            appender: Appender::new(walk.header(), Vec::new(), walk.resume()),
+            file: fs.open(&layout.path(kind, number), OpenMode::Write)?,
+            pending: AlignedBuf::new(),
+        })
+    }
+
+    fn write(&mut self, frame: &Frame) -> io::Result<()> {
+        self.pending.extend_from_slice(frame.data.as_slice());
+        if self.pending.len() >= WRITE_BYTES { self.flush() } else { Ok(()) }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        if !self.pending.is_empty() {
+            self.file.write_at(self.appender.position() - self.pending.len() as u64, &self.pending)?;
+            self.pending.clear();
+        }
+        Ok(())
+    }
+}
+
+pub(super) struct Rebuild {
+    fs: OsFs,
+    layout: Layout,
+    superblock: (Superblock, usize),
+    segment: Output,
+    cursors: Output,
+    /// The highest segment number that has a file.
+    last_file: FileNumber,
+    pub(super) seq: Seq,
+}
+
+impl Rebuild {
+    /// Continues an imported image whose last messages are in `segment`.
+    pub(super) fn open(fs: OsFs, layout: Layout, segment: FileNumber) -> io::Result<Rebuild> {
+        let superblock = superblock::read(&fs, &layout).map_err(io::Error::other)?;
+        let superblock = superblock.ok_or_else(|| invalid(&layout.superblock(), "the file is missing"))?;
+        let cursor_file = active_cursor_file(&fs, &layout, &superblock.0)?;
+        Ok(Rebuild {
+            segment: Output::open(&fs, &layout, &superblock.0, FileKind::Segment, segment)?,
+            cursors: Output::open(&fs, &layout, &superblock.0, FileKind::Cursor, cursor_file)?,
+            last_file: layout.numbers(&fs, FileKind::Segment)?.0.pop().unwrap_or(segment),
+            seq: superblock.0.clean_seq,
+            fs,
+            layout,
+            superblock,
+        })
+    }
+
+    /// Appends the commit after `self.seq`.
+    pub(super) fn append(&mut self, group: &Group) -> io::Result<()> {
+        let stamp = Stamp {
+            log: self.superblock.0.log,
+            epoch: group.epoch,
+            watermark: self.seq,
+            log_time: group.log_time,
+        };
+        let reference = group
+            .messages
+            .as_ref()
+            .map(|messages| self.append_runs(group.seq, messages, stamp))
+            .transpose()?;
+        let mut body = empty_body();
+        crate::cursor::write_body(&mut body, reference.as_ref(), &group.records);
+        let bytes = frame_bytes(MessageRef::BYTES + group.records.len());
+        if !self.cursors.appender.takes(bytes) {
+            // The source's cursor files may have grown since the snapshot.
+            let old = self.cursors.header;
+            let (file_bytes, max_frame_bytes) =
+                (old.file_bytes.max(8 * bytes), old.max_frame_bytes.max(2 * bytes));
+            self.roll(&FileHeader { number: old.number.next(), file_bytes, max_frame_bytes, ..old }, stamp)?;
+        }
+        let frame =
+            self.cursors.appender.frame(FrameKind::Commit, group.seq, group.record_count, stamp, body);
+        self.cursors.write(&frame)?;
+        // The log continues after a dropped segment, even if no later commit has messages.
+        for record in Deltas::new(&group.records).records().map_while(Result::ok) {
+            if let Record::Delta(Delta::SegmentsDropped { last, .. }) = record {
+                self.create_segments_through(last.next())?;
+            }
+        }
+        self.seq = group.seq;
+        Ok(())
+    }
+
+    fn append_runs(&mut self, seq: Seq, messages: &Messages, stamp: Stamp) -> io::Result<MessageRef> {
+        let (segment, old) = (messages.segment, self.segment.header);
+        let (file_bytes, max_frame_bytes) = (messages.segment_bytes.into(), messages.max_frame_bytes.into());
+        let header = FileHeader { number: segment, file_bytes, max_frame_bytes, ..old };
+        if segment > old.number {
+            self.create_segments_through(segment)?;
+            self.roll(&header, stamp)?;
+        }
+        if segment < old.number || !self.segment.appender.takes(frame_bytes(messages.runs.len())) {
+            let path = self.layout.path(FileKind::Segment, segment);
+            return Err(invalid(&path, format!("the messages of commit {seq} do not belong in this file")));
+        }
+        let mut body = empty_body();
+        body.extend_from_slice(&messages.runs);
+        let frame = self.segment.appender.frame(FrameKind::Commit, seq, messages.run_count, stamp, body);
+        self.segment.write(&frame)?;
+        Ok(MessageRef {
+            segment,
+            position: frame.position,
+            body_bytes: frame.body_bytes,
+            body_hash: frame.body_hash,
+        })
+    }
+
+    fn create_segments_through(&mut self, last: FileNumber) -> io::Result<()> {
+        if last.0.saturating_sub(self.last_file.0) > SKIPPED_MAX {
+            return Err(invalid(
+                self.layout.root(),
+                format!("segment {last} cannot follow {}", self.last_file),
+            ));
+        }
+        while self.last_file < last {
+            self.last_file = self.last_file.next();
+            self.create(&FileHeader { number: self.last_file, ..self.segment.header })?;
+        }
+        Ok(())
+    }
+
+    /// Seals the current file of a kind and continues in a new one. It replaces a spare file, whose size may be outdated.
+    fn roll(&mut self, header: &FileHeader, stamp: Stamp) -> io::Result<()> {
+        self.create(header)?;
+        let next = Output::open(&self.fs, &self.layout, &self.superblock.0, header.kind, header.number)?;
+        let output = if header.kind == FileKind::Segment { &mut self.segment } else { &mut self.cursors };
+        let mut old = std::mem::replace(output, next);
+        if old.appender.position() + BLOCK_BYTES as u64 <= old.header.file_bytes {
+            let stamp = Stamp { watermark: stamp.watermark.min(old.appender.last_seq()), ..stamp };
+            let seal = old.appender.seal(stamp);
+            old.write(&seal)?;
+        }
+        old.flush()
+    }
+
+    fn create(&self, header: &FileHeader) -> io::Result<()> {
+        remove_if_there(&self.fs, &self.layout.path(header.kind, header.number))?;
+        prepare_as(&self.fs, &self.layout, &FileHeader { after_seq: self.seq, ..*header }, Blank::Allocated)
+    }
+
+    /// Writes the remaining frames, and makes recovery require all of them.
+    pub(super) fn finish(mut self) -> io::Result<()> {
+        self.segment.flush()?;
+        self.cursors.flush()?;
+        superblock::write(&self.fs, &self.layout, &mut self.superblock, |block| block.clean_seq = self.seq)
+    }
+}
+
+/// The last cursor file with frames, or its successor if it is sealed.
+fn active_cursor_file(fs: &OsFs, layout: &Layout, block: &Superblock) -> io::Result<FileNumber> {
+    let mut active = FileNumber(1);
+    for number in layout.numbers(fs, FileKind::Cursor)?.0.into_iter().rev() {
+        let (mut walk, mut last) = (open_walk(fs, layout, block.log, FileKind::Cursor, number)?, None);
+        while let Some(found) = walk.next_frame()? {
+            last = Some(found.header.kind);
+        }
+        match last {
+            Some(FrameKind::Seal) => return Ok(number.next()),
+            Some(_) => return Ok(number),
+            None => active = number,
+        }
+    }
+    Ok(active)
+}

@@ -1,0 +1,321 @@
+//! The thread that appends commits to the archive's log, and that detects other writers.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::ArchiveError;
+use super::archiver::{RETRY_PAUSE, Shared, Task};
+use super::object::{self, Entry, fingerprint};
+use super::store::Store;
+use super::tail::{LogFiles, Position, is_lost};
+use crate::engine::export::Pin;
+use crate::format::file_header::FileKind;
+use crate::io::background::{read_hint, write_hint};
+use crate::io::entropy;
+use crate::meters::archive::Problem;
+use crate::types::Seq;
+
+/// How often the end of the archive is compared with this writer's last object.
+const CHECK_INTERVAL_US: u64 = 10_000_000;
+
+/// An object that exists only to test conditional writes.
+const PROBE: &str = "PROBE";
+
+const NEW_PREFIX: &str =
+    "stop the other daemon if there is one, and restart this one with an empty archive prefix";
+
+enum Failure {
+    Archive(ArchiveError),
+    /// The archive has commits that this node does not have yet.
+    Ahead(u64),
+    /// The archive holds another history. This is final.
+    Diverged(String),
+}
+
+impl<E: Into<ArchiveError>> From<E> for Failure {
+    fn from(error: E) -> Failure {
+        Failure::Archive(error.into())
+    }
+}
+
+pub(super) struct Shipper<'a> {
+    shared: &'a Shared,
+    files: LogFiles,
+    pin: Pin,
+    writer: u64,
+    /// The last log object and the place after its last commit.
+    end: Option<(Entry, Position)>,
+    next_check_us: u64,
+    /// A watermark and the boot time at which it was current. The lag counts from the latest one that is archived.
+    milestone: (Seq, u64),
+}
+
+impl<'a> Shipper<'a> {
+    pub(super) fn new(shared: &'a Shared, files: LogFiles, pin: Pin) -> Shipper<'a> {
+        let milestone = (shared.watermark(), shared.clock.boot_us());
+        Shipper { shared, files, pin, writer: entropy::random_u64(), end: None, next_check_us: 0, milestone }
+    }
+
+    pub(super) fn run(mut self) {
+        let (shared, mut store) = (self.shared, None);
+        let mut control = shared.control();
+        while !control.is_stopped {
+            let began_us = shared.clock.boot_us();
+            let result = self.connect(&mut store).and_then(|store| self.step(store));
+            self.note_progress();
+            let pause = match result {
+                Ok(has_more) => {
+                    shared.report(Task::Commits, None);
+                    if control.is_finishing && !has_more {
+                        break;
+                    }
+                    let elapsed = Duration::from_micros(shared.clock.boot_us() - began_us);
+                    if has_more {
+                        Duration::ZERO
+                    } else {
+                        shared.options.limits.interval.saturating_sub(elapsed)
+                    }
+                }
+                Err(failure) => match self.handle(failure) {
+                    Some(pause) if !control.is_finishing => pause,
+                    _ => break,
+                },
+            };
+            control = shared.wait(pause, |control| control.is_finishing);
+        }
+        shared.update(|control| control.is_shipped = true);
+    }
+
+    /// Reports a failure. Returns the pause before the next attempt, or `None` if there is none.
+    fn handle(&mut self, failure: Failure) -> Option<Duration> {
+        self.next_check_us = 0;
+        self.shared.update(|control| control.head = None);
+        let (problem, pause) = match failure {
+            Failure::Archive(error) => (Problem::failure(error.to_string()), Some(RETRY_PAUSE)),
+            Failure::Ahead(seq) => {
+                let text =
+                    format!("the archive reaches seq {seq}, which this node has not committed; {NEW_PREFIX}");
+                (Problem::conflict(text), Some(RETRY_PAUSE))
+            }
+            Failure::Diverged(cause) => {
+                self.set_conflict_hint(true);
+                (Problem::conflict(format!("{cause}; {NEW_PREFIX}")), None)
+            }
+        };
+        self.shared.report(Task::Commits, Some(problem));
+        pause
+    }
+
+    fn connect<'s>(&self, slot: &'s mut Option<Store>) -> Result<&'s Store, Failure> {
+        if let Some(store) = slot {
+            return Ok(store);
+        }
+        let store = Store::open_for_writing(&self.shared.options.location)?;
+        for _ in 0..2 {
+            match store.create(PROBE, &object::encode(PROBE, &(), Vec::new())) {
+                Err(ArchiveError::Exists(_)) => return Ok(slot.insert(store)),
+                result => result?,
+            }
+        }
+        let problem = "the store ignores If-None-Match, so a second writer would go unnoticed; use one with conditional writes";
+        Err(ArchiveError::Store(problem.to_owned()).into())
+    }
+
+    /// Uploads one batch. Returns whether more commits are waiting.
+    fn step(&mut self, store: &Store) -> Result<bool, Failure> {
+        let result = self.ship(store);
+        if !matches!(result, Err(Failure::Archive(ArchiveError::Exists(_)))) {
+            return result;
+        }
+        // A former leader, or an earlier attempt whose response was lost, may have written the same history.
+        self.next_check_us = 0;
+        self.ship(store)
+    }
+
+    fn ship(&mut self, store: &Store) -> Result<bool, Failure> {
+        let (head, position) = match self.end {
+            Some(end) if self.shared.clock.boot_us() < self.next_check_us => end,
+            _ => self.synchronize(store)?,
+        };
+        let (time_us, watermark) = (self.shared.clock.wall_us(), self.shared.watermark());
+        if watermark <= position.seq {
+            return Ok(false);
+        }
+        self.renew_pin();
+        let (batch, after) = match self.files.read(position, watermark) {
+            Err(error) if is_lost(&error) => {
+                tracing::error!(%error, "commits after seq {} can no longer be archived", position.seq);
+                self.write_gap(store, Some(&head), head.number + 1, head.lineage)?;
+                return Ok(true);
+            }
+            read => read?,
+        };
+        let entry = Entry {
+            number: head.number + 1,
+            first_seq: head.last_seq + 1,
+            watermark: watermark.0,
+            time_us,
+            log_bytes: head.log_bytes + batch.log_bytes,
+            ..head
+        };
+        self.append(store, entry, after, batch.into_parts())?;
+        Ok(after.seq < watermark)
+    }
+
+    /// Finds the end of the archive and checks that this node can continue it.
+    fn synchronize(&mut self, store: &Store) -> Result<(Entry, Position), Failure> {
+        let began_us = self.shared.clock.boot_us();
+        let end = match self.end {
+            Some((head, position)) if store.entries_from(head.number)? == [head.number] => {
+                self.adopt(head, position)
+            }
+            _ => self.find_end(store)?,
+        };
+        self.next_check_us = began_us + CHECK_INTERVAL_US;
+        Ok(end)
+    }
+
+    fn find_end(&mut self, store: &Store) -> Result<(Entry, Position), Failure> {
+        let snapshot = store.snapshots()?.pop();
+        let (head, next) = store.head(snapshot.as_ref())?;
+        self.renew_pin();
+        let Some(head) = head else {
+            if next > 1 {
+                return Err(Failure::Diverged("the archive has no readable log object".to_owned()));
+            }
+            self.set_conflict_hint(false);
+            // The archive may have been emptied while this node was writing to it.
+            self.shared.publish(|meters| meters.snapshot_entry.set(0));
+            return self.write_gap(store, None, 1, 1);
+        };
+        if head.log != fingerprint(self.files.log) {
+            let cause = "the archive belongs to another log, such as the source of a restore";
+            return Err(Failure::Diverged(cause.to_owned()));
+        }
+        let is_ahead = || head.last_seq > self.shared.watermark().0;
+        if is_ahead() {
+            // A new leader may still be writing the last commits of its predecessor.
+            self.shared.wait(RETRY_PAUSE, |control| control.is_finishing);
+        }
+        if is_ahead() {
+            return Err(Failure::Ahead(head.last_seq));
+        }
+        let position = self.files.seek(Seq(head.last_seq))?;
+        let is_own = head.writer == self.writer || self.end.is_some_and(|(known, _)| known == head);
+        let is_same = position.digest.zip(head.digest).map(|(ours, theirs)| ours == theirs);
+        let lineage = match is_same.or((is_own || head.last_seq == 0).then_some(true)) {
+            Some(true) => {
+                self.set_conflict_hint(false);
+                head.lineage
+            }
+            // The node ran without the archive for so long that the histories cannot be compared.
+            None if self.end.is_none() && !self.has_conflict_hint() => next,
+            _ => {
+                let cause =
+                    format!("another daemon has archived a different history up to seq {}", head.last_seq);
+                return Err(Failure::Diverged(cause));
+            }
+        };
+        if lineage == head.lineage && next == head.number + 1 {
+            return Ok(self.adopt(head, position));
+        }
+        self.write_gap(store, Some(&head), next, lineage)
+    }
+
+    /// Continues the log at the watermark, without the commits since `previous`.
+    fn write_gap(
+        &mut self,
+        store: &Store,
+        previous: Option<&Entry>,
+        number: u64,
+        lineage: u64,
+    ) -> Result<(Entry, Position), Failure> {
+        let (time_us, watermark) = (self.shared.clock.wall_us(), self.shared.watermark());
+        let entry = Entry {
+            number,
+            log: fingerprint(self.files.log),
+            writer: self.writer,
+            epoch: 0,
+            base: number,
+            lineage,
+            first_seq: previous.map_or(watermark.0, |previous| previous.last_seq) + 1,
+            last_seq: watermark.0,
+            digest: None,
+            watermark: watermark.0,
+            time_us,
+            log_bytes: previous.map_or(0, |previous| previous.log_bytes),
+        };
+        let end = self.append(store, entry, self.files.seek(watermark)?, Vec::new())?;
+        if let Some(previous) = previous {
+            self.shared.publish(|meters| meters.gaps.add_shared(1));
+            tracing::warn!(
+                "the archive has a gap from seq {} to {watermark}; later commits can be restored after the next snapshot",
+                previous.last_seq
+            );
+        }
+        Ok(end)
+    }
+
+    fn append(
+        &mut self,
+        store: &Store,
+        entry: Entry,
+        after: Position,
+        body: Vec<Bytes>,
+    ) -> Result<(Entry, Position), Failure> {
+        let (writer, epoch) = (self.writer, self.shared.status.positions().0);
+        let entry = Entry { writer, epoch, last_seq: after.seq.0, digest: after.digest, ..entry };
+        self.shared.upload(store, &Entry::name(entry.number), &entry, body)?;
+        Ok(self.adopt(entry, after))
+    }
+
+    fn adopt(&mut self, head: Entry, position: Position) -> (Entry, Position) {
+        // The last archived commit stays readable, so that the next start can compare it with the archive.
+        self.pin.release_before(FileKind::Cursor, position.cursor_file);
+        self.pin.release_dropped_through(position.seq);
+        self.shared.publish(|meters| {
+            meters.base_entry.set(head.base);
+            meters.archived_seq.set(head.last_seq);
+        });
+        self.shared.update(|control| control.head = Some(head));
+        *self.end.insert((head, position))
+    }
+
+    /// Replaces a revoked pin. It is called only while the store responds, so an outage does not hold files twice.
+    fn renew_pin(&mut self) {
+        if self.pin.is_revoked() {
+            self.pin = self.shared.options.pin(&self.shared.status);
+        }
+    }
+
+    fn note_progress(&mut self) {
+        let (now_us, watermark) = (self.shared.clock.boot_us(), self.shared.watermark());
+        let Some((_, position)) = self.end.filter(|(_, position)| position.seq >= self.milestone.0) else {
+            return;
+        };
+        let current_us = if position.seq >= watermark { now_us } else { self.milestone.1 };
+        self.milestone = (watermark, now_us);
+        self.shared.publish(|meters| meters.note_current(current_us));
+    }
+
+    /// Remembers a conflict across restarts, when the commits that showed it may be gone.
+    fn conflict_hint(&self) -> PathBuf {
+        self.files.layout.root().join("ARCHIVE-CONFLICT")
+    }
+
+    fn has_conflict_hint(&self) -> bool {
+        read_hint(self.conflict_hint())
+            .is_ok_and(|hint| hint == self.shared.options.location.to_string().as_bytes())
+    }
+
+    fn set_conflict_hint(&self, is_set: bool) {
+        let content = if is_set { self.shared.options.location.to_string() } else { String::new() };
+        if is_set != self.has_conflict_hint()
+            && let Err(error) = write_hint(&self.conflict_hint(), content.as_bytes())
+        {
+            tracing::warn!(%error, "cannot write {}", self.conflict_hint().display());
+        }
+    }
+}

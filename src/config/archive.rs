@@ -1,0 +1,73 @@
+//! The `[archive]` table.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use super::raw::Values;
+use super::security::invalid;
+use super::{ConfigError, Settings};
+
+/// Where the archive is, as given. The `archive` module validates it.
+pub(crate) struct ArchiveSettings {
+    pub(crate) url: String,
+    pub(crate) endpoint: Option<String>,
+    pub(crate) region: Option<String>,
+    pub(crate) access_key_id: Option<String>,
+    pub(crate) secret: Option<String>,
+    pub(crate) secret_file: Option<PathBuf>,
+    pub(crate) instance_credentials: bool,
+    pub(crate) limits: ArchiveLimits,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct ArchiveLimits {
+    pub(crate) interval: Duration,
+    pub(crate) snapshot_interval: Duration,
+    pub(crate) snapshot_bytes: u64,
+    pub(crate) retention: Duration,
+    pub(crate) backlog_bytes: u64,
+}
+
+impl Settings {
+    /// `None` if archiving is off.
+    pub(crate) fn archive(&self) -> Option<ArchiveSettings> {
+        let values = &self.values;
+        let optional = |key| values.optional(key).map(str::to_owned);
+        Some(ArchiveSettings {
+            url: optional("archive.url")?,
+            endpoint: optional("archive.endpoint"),
+            region: optional("archive.region"),
+            access_key_id: optional("archive.access_key_id"),
+            secret: optional("archive.secret_access_key"),
+            secret_file: optional("archive.secret_access_key_file").map(PathBuf::from),
+            instance_credentials: values.flag("archive.instance_credentials"),
+            limits: ArchiveLimits {
+                interval: Duration::from_millis(values.number("archive.interval_ms")),
+                snapshot_interval: Duration::from_secs(values.number("archive.snapshot_interval_seconds")),
+                snapshot_bytes: values.number("archive.snapshot_bytes"),
+                retention: Duration::from_secs(values.number("archive.retention_seconds")),
+                backlog_bytes: values.number("archive.backlog_bytes"),
+            },
+        })
+    }
+}
+
+/// Rejects a bucket without its URL, and credentials in a URL, which would be printed with the configuration.
+pub(super) fn validate(values: &Values) -> Result<(), ConfigError> {
+    for key in ["archive.url", "archive.endpoint"] {
+        let is_remote = |url: &&str| url.contains("://") && !url.starts_with("file:");
+        if values.optional(key).filter(is_remote).is_some_and(|url| url.contains(['@', '?'])) {
+            let allowed =
+                "a plain URL; keys belong in archive.access_key_id and archive.secret_access_key_file";
+            return Err(invalid(key, "a URL with credentials or a query", allowed));
+        }
+    }
+    let needs_url =
+        ["archive.endpoint", "archive.access_key_id"].into_iter().find(|key| values.optional(key).is_some());
+    match needs_url.filter(|_| values.optional("archive.url").is_none()) {
+        Some(key) => {
+            Err(invalid("archive.url", "not set", &format!("s3://BUCKET/PREFIX, because {key} is set")))
+        }
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,45 @@
+//! The archive's part of `GET /health`.
+
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use crate::broker::runtime::status::Status;
+use crate::http::wire_time;
+use crate::io::Clock;
+use crate::types::WallTime;
+
+/// The state of the continuous archive. It does not affect readiness.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct ArchiveHealth {
+    /// In the state `snapshotting`, new commits cannot be restored until a snapshot is complete.
+    #[schemars(extend("enum" = ["ok", "snapshotting", "failing", "conflict"]))]
+    pub(super) state: &'static str,
+    /// The maximum age of the commits that a restore would lose now.
+    pub(super) lag_seconds: f64,
+    /// The last commit in the archive.
+    archived_seq: u64,
+    last_snapshot_at: Option<String>,
+    /// The cause of `failing` or `conflict`.
+    error: Option<String>,
+}
+
+impl ArchiveHealth {
+    /// `None` if this node does not archive.
+    pub(crate) fn of(status: &Status) -> Option<ArchiveHealth> {
+        let archive = Some(&status.meters().archive).filter(|archive| archive.running.get() > 0)?;
+        let (problem, snapshot_us) = (archive.problem(), archive.snapshot_us.get());
+        Some(ArchiveHealth {
+            state: match &problem {
+                Some(problem) if problem.is_conflict => "conflict",
+                Some(_) => "failing",
+                None if archive.has_base() => "ok",
+                None => "snapshotting",
+            },
+            lag_seconds: archive.lag_us(status.positions().1, Clock::system().boot_us()) as f64 / 1e6,
+            archived_seq: archive.archived_seq.get(),
+            last_snapshot_at: (snapshot_us > 0).then(|| wire_time(WallTime(snapshot_us))),
+            error: problem.map(|problem| problem.text.clone()),
+        })
+    }
+}

@@ -1,0 +1,90 @@
+//! The state of the continuous archive.
+
+use std::sync::Arc;
+
+use arc_swap::ArcSwapOption;
+
+use super::Number;
+
+#[derive(Debug, Default)]
+pub(crate) struct ArchiveMeters {
+    /// 1 while this node archives.
+    pub(crate) running: Number,
+    /// The last commit in the archive that is known to be this node's.
+    pub(crate) archived_seq: Number,
+    /// The number of the log object with the latest gap; `u64::MAX` until the archive has been read.
+    pub(crate) base_entry: Number,
+    /// The number of the log object that follows the newest snapshot.
+    pub(crate) snapshot_entry: Number,
+    /// The wall time of the newest snapshot; 0 if there is none.
+    pub(crate) snapshot_us: Number,
+    /// The latest boot time whose commits are all archived, or when archiving started.
+    current_us: Number,
+    /// The same while there was a snapshot to apply them to.
+    restorable_us: Number,
+    pub(crate) uploaded_bytes: Number,
+    pub(crate) errors: Number,
+    pub(crate) gaps: Number,
+    pub(crate) commits_problem: ArcSwapOption<Problem>,
+    pub(crate) snapshots_problem: ArcSwapOption<Problem>,
+}
+
+/// Why the last attempt failed.
+#[derive(Debug)]
+pub(crate) struct Problem {
+    pub(crate) text: String,
+    /// The archive holds the history of another writer.
+    pub(crate) is_conflict: bool,
+}
+
+impl Problem {
+    pub(crate) fn failure(text: String) -> Problem {
+        Problem { text, is_conflict: false }
+    }
+
+    pub(crate) fn conflict(text: String) -> Problem {
+        Problem { text, is_conflict: true }
+    }
+}
+
+impl ArchiveMeters {
+    pub(crate) fn start(&self, now_us: u64) {
+        self.base_entry.set(u64::MAX);
+        self.current_us.set(now_us);
+        self.restorable_us.set(now_us);
+        self.running.set(1);
+    }
+
+    pub(crate) fn stop(&self) {
+        self.running.set(0);
+        self.commits_problem.store(None);
+        self.snapshots_problem.store(None);
+    }
+
+    /// Whether a snapshot follows the latest gap. Without one, the archived commits cannot be restored.
+    pub(crate) fn has_base(&self) -> bool {
+        self.snapshot_entry.get() > self.base_entry.get()
+    }
+
+    /// All commits up to this boot time are archived.
+    pub(crate) fn note_current(&self, boot_us: u64) {
+        self.current_us.raise(boot_us);
+        if self.has_base() {
+            self.restorable_us.raise(boot_us);
+        }
+    }
+
+    /// An upper bound for the age of the oldest commit that a restore would lose.
+    pub(crate) fn lag_us(&self, watermark: u64, now_us: u64) -> u64 {
+        let since = match self.has_base() {
+            true if self.archived_seq.get() >= watermark => return 0,
+            true => &self.current_us,
+            false => &self.restorable_us,
+        };
+        now_us.saturating_sub(since.get()).max(1)
+    }
+
+    pub(crate) fn problem(&self) -> Option<Arc<Problem>> {
+        self.commits_problem.load_full().or_else(|| self.snapshots_problem.load_full())
+    }
+}

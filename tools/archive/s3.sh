@@ -1,0 +1,18 @@
+#!/usr/bin/env bash
+# Tests the archive against SeaweedFS on the loopback. Arguments go to s3_check.py; without any, it runs a light load on a
+# debug build. If `weed` is not on PATH, it is installed from conda-forge.
+. "$(dirname "${BASH_SOURCE[0]}")/../python-client/common.sh"
+
+target="${CARGO_TARGET_DIR:-$root/target}"
+PATH="$PATH:$target/tools/seaweedfs/bin"
+if ! command -v weed >/dev/null; then
+    command -v micromamba >/dev/null || { echo "install SeaweedFS (weed) or micromamba" >&2 && exit 1; }
+    micromamba create -qy -p "$target/tools/seaweedfs" -c conda-forge seaweedfs=4.18
+fi
+
+if [ $# -eq 0 ]; then
+    test_build
+    # CI does not assert on speed. The outage scenario checks that nothing is lost once the archive has caught up.
+    set -- --bin "$target/debug" --rate 2000 --seconds 6 --window 30
+fi
+python3 "$root/tools/archive/s3_check.py" "$@"

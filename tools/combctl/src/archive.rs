@@ -1,0 +1,269 @@
+//! The `--from URL` forms of `inspect`, `verify`, `restore`, `export` and `replay`.
+//!
+//! A state is downloaded into a work directory, and the command then treats that like any other data directory.
+
+use std::fmt::Write as _;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use comb::archive::{Access, Archive, ArchiveError, Downloaded, Location, Point};
+use comb::http::wire_time;
+use comb::io::{Clock, Fs as _, IdSource, OsFs};
+use comb::types::{Epoch, Seq, WallTime};
+use serde_json::{Value, json};
+
+use crate::copy::{self, Moment};
+use crate::directory::{Directory, MadeUp};
+use crate::failure::Failure;
+use crate::lost_work::LostWork;
+use crate::output::{Output, warn};
+use crate::progress::Progress;
+use crate::table::{self, Table};
+
+/// The archive to read instead of a data directory.
+#[derive(Clone, Debug, Args)]
+#[command(next_help_heading = "Archive")]
+pub(crate) struct Source {
+    /// Read this archive instead of --data: s3://BUCKET/PREFIX or a directory, as given to `combd --archive`.
+    #[arg(long, value_name = "URL")]
+    pub(crate) from: Option<String>,
+    /// URL of an S3-compatible server [default: AWS_ENDPOINT_URL, or Amazon S3].
+    #[arg(long, value_name = "URL", env = "COMB_ARCHIVE_ENDPOINT")]
+    archive_endpoint: Option<String>,
+    /// Region of the bucket [default: AWS_REGION, or us-east-1].
+    #[arg(long, value_name = "NAME", env = "COMB_ARCHIVE_REGION")]
+    archive_region: Option<String>,
+    /// Access key id [default: AWS_ACCESS_KEY_ID].
+    #[arg(long, value_name = "ID", env = "COMB_ARCHIVE_ACCESS_KEY_ID", hide_env_values = true)]
+    archive_access_key_id: Option<String>,
+    /// File with the secret access key [default: COMB_ARCHIVE_SECRET_ACCESS_KEY or AWS_SECRET_ACCESS_KEY].
+    #[arg(long, value_name = "FILE", env = "COMB_ARCHIVE_SECRET_ACCESS_KEY_FILE")]
+    archive_secret_access_key_file: Option<String>,
+    /// Without keys, use the role of this pod, container or instance.
+    #[arg(long)]
+    archive_instance_credentials: bool,
+    /// Where to put the temporary download [default: the target of a restore, otherwise TMPDIR].
+    #[arg(long, value_name = "DIR", requires = "from", value_parser = crate::arguments::path())]
+    work_dir: Option<PathBuf>,
+}
+
+/// The same, for commands that read messages.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct MessageSource {
+    #[command(flatten)]
+    pub(crate) source: Source,
+    /// Read the archive's state at this time, which includes messages that were deleted since.
+    #[arg(long, value_name = "TIME", requires = "from", help_heading = "Archive", value_parser = crate::arguments::time)]
+    as_of: Option<WallTime>,
+}
+
+impl From<ArchiveError> for Failure {
+    fn from(error: ArchiveError) -> Failure {
+        Failure::Plain(error.to_string())
+    }
+}
+
+/// A directory that is deleted with everything in it.
+struct WorkDir(PathBuf);
+
+impl Drop for WorkDir {
+    fn drop(&mut self) {
+        match std::fs::remove_dir_all(&self.0) {
+            Err(error) if self.0.exists() => warn(&format!("cannot delete {}: {error}", self.0.display())),
+            _ => {}
+        }
+    }
+}
+
+impl Source {
+    /// `None` without `--from`.
+    pub(crate) fn open(&self) -> Result<Option<Remote<'_>>, Failure> {
+        let Some(url) = &self.from else { return Ok(None) };
+        let given = |value: &Option<String>| value.clone().filter(|text| !text.is_empty());
+        let mut access = Access::default();
+        access.endpoint = given(&self.archive_endpoint);
+        access.region = given(&self.archive_region);
+        access.access_key_id = given(&self.archive_access_key_id);
+        access.instance_credentials = self.archive_instance_credentials;
+        match given(&self.archive_secret_access_key_file).map(comb::config::parse::path) {
+            Some(path) => {
+                access.secret_access_key_file = Some(path.map_err(|error| Failure::Plain(error.to_string()))?)
+            }
+            None => access.secret_access_key = given(&std::env::var("COMB_ARCHIVE_SECRET_ACCESS_KEY").ok()),
+        }
+        let location = Location::new(url, &access)?;
+        Ok(Some(Remote { archive: Archive::open(&location)?, url: location.to_string(), source: self }))
+    }
+}
+
+impl MessageSource {
+    /// Runs a command on the archive's state, or without `--from` on the data directory.
+    pub(crate) fn read(
+        &self,
+        data: &Path,
+        command: impl FnOnce(&mut Directory) -> Result<bool, Failure>,
+    ) -> Result<bool, Failure> {
+        let Some(remote) = self.source.open()? else { return command(&mut Directory::open(data)?) };
+        let work = remote.work_dir(&std::env::temp_dir())?;
+        let (mut directory, downloaded) =
+            remote.fetch(self.as_of.map_or(Point::Latest, Point::Time), &work)?;
+        if let Some(obstacle) = &downloaded.obstacle {
+            warn(&format!("{obstacle}; messages after seq {} are not included", downloaded.seq));
+        }
+        Ok(command(&mut directory)? && downloaded.obstacle.is_none())
+    }
+}
+
+/// An open archive.
+pub(crate) struct Remote<'a> {
+    archive: Archive,
+    url: String,
+    source: &'a Source,
+}
+
+impl Remote<'_> {
+    fn work_dir(&self, default: &Path) -> Result<WorkDir, Failure> {
+        let name =
+            format!("{}{:032x}", copy::WORK_DIR_PREFIX, IdSource::system(Clock::system()).random_u128());
+        let work = WorkDir(self.source.work_dir.as_deref().unwrap_or(default).join(name));
+        OsFs::buffered().create_dir(&work.0)?;
+        Ok(work)
+    }
+
+    fn download(&self, point: Point, work: &WorkDir) -> Result<Downloaded, ArchiveError> {
+        let progress = Progress::new("downloading");
+        self.archive.download(point, &work.0, &|done, total| progress.set(done, total))
+    }
+
+    /// Downloads and recovers a state. An obstacle remains in the result only if it kept that state from being reached.
+    fn fetch(&self, point: Point, work: &WorkDir) -> Result<(Directory, Downloaded), Failure> {
+        let mut downloaded = self.download(point, work)?;
+        for error in &downloaded.skipped {
+            warn(&format!("{error}; using an older snapshot"));
+        }
+        let directory = match point {
+            Point::Time(time) => crate::timeline::open_at(&work.0, time)?,
+            _ => Directory::open(&work.0)?,
+        };
+        downloaded.obstacle.take_if(|_| directory.last_seq < downloaded.seq);
+        Ok((directory, downloaded))
+    }
+
+    /// Runs `restore`.
+    pub(crate) fn restore(&self, target: &Path, moment: &Moment, output: &Output) -> Result<bool, Failure> {
+        copy::require_empty(target)?;
+        comb::io::create_data_dir(target)?;
+        let point = match (moment.to_seq, moment.to_time) {
+            (Some(seq), _) => Point::Seq(Seq(seq)),
+            (None, time) => time.map_or(Point::Latest, Point::Time),
+        };
+        let work = self.work_dir(target)?;
+        let (mut directory, downloaded) = self.fetch(point, &work)?;
+        let Downloaded { seq, archived_seq, archived_time, .. } = downloaded;
+        if let Some(obstacle) = &downloaded.obstacle {
+            return Err(Failure::Plain(format!(
+                "{obstacle}; --to-seq {seq} restores the commits before that"
+            )));
+        }
+        if let Some(wanted) = moment.to_seq.filter(|wanted| *wanted > seq.0) {
+            return Err(Failure::Plain(format!(
+                "seq {wanted} is not in the archive, which ends with seq {seq}"
+            )));
+        }
+        if seq < archived_seq && !directory.state.ledger.contracts.is_empty() {
+            warn(&format!(
+                "evidence after seq {seq} was not downloaded, so the work that it confirms is indeterminate"
+            ));
+        }
+        let lost = LostWork::mark(&mut directory, &MadeUp::new())?;
+        directory.epoch = Epoch(directory.epoch.max(downloaded.epoch).0 + copy::EPOCH_MARGIN);
+        // Versions of keys and tokens of locks must exceed those of later commits, even if this machine's clock is behind.
+        directory.state.last_stamp = directory.state.last_stamp.max(archived_time);
+        copy::write_restored(&directory, &lost, target, output)
+    }
+
+    /// Runs `inspect`. The result is whether the last commit can be restored.
+    pub(crate) fn inspect(&self, output: &Output) -> Result<bool, Failure> {
+        let contents = self.archive.contents()?;
+        let snapshots = contents.snapshots.iter();
+        let snapshots: Vec<Value> = snapshots
+            .map(|it| json!({"seq": it.seq.0, "time": wire_time(it.time), "object": it.name}))
+            .collect();
+        let oldest = contents.snapshots.first();
+        let document = json!({
+            "url": self.url,
+            "restorableFromSeq": oldest.map(|snapshot| snapshot.seq.0),
+            // Times are printed in milliseconds, and the printed time must be restorable.
+            "restorableFromTime": oldest.map(|snapshot| wire_time(WallTime(snapshot.time.0 + 1000))),
+            "lastSeq": contents.last.map(|(seq, _)| seq.0),
+            "lastUploadTime": contents.last.map(|(_, time)| wire_time(time)),
+            "lastSeqIsRestorable": contents.is_current,
+            "objects": contents.objects,
+            "sizeBytes": contents.bytes,
+            "snapshots": snapshots,
+        });
+        if output.is_json {
+            output.json(&document)?;
+        } else {
+            let range = ["url", "restorableFromSeq", "restorableFromTime", "lastSeq", "lastUploadTime"];
+            let summary = table::lines(
+                &[&range[..], &["lastSeqIsRestorable", "objects", "sizeBytes"]].concat(),
+                &document,
+            );
+            output.text(&format!(
+                "{summary}\nSnapshots\n{}",
+                Table::of(&["seq", "time", "object"], &snapshots).text()
+            ))?;
+        }
+        Ok(contents.is_current)
+    }
+
+    /// Runs `verify`: checks every object, then rebuilds the latest state and checks that too.
+    pub(crate) fn verify(&self, output: &Output) -> Result<bool, Failure> {
+        let progress = Progress::new("checking objects");
+        let audit = self.archive.audit(&|done, total| progress.set(done, total))?;
+        drop(progress);
+        let (mut text, mut findings) = (String::new(), Vec::new());
+        for (error, cost) in &audit.damaged {
+            let _ = writeln!(text, "DAMAGED   {error}\n          lost: {cost}");
+            findings.push(json!({"object": error.damaged_object(), "what": error.to_string(), "cost": cost}));
+        }
+        for (before, last) in &audit.gaps {
+            let _ = writeln!(text, "gap       commits after seq {before} up to seq {last} were not archived");
+        }
+        let size = table::size(audit.bytes);
+        let _ =
+            writeln!(text, "{} valid objects, {size}; {} missing or corrupt", audit.objects, findings.len());
+        let work = self.work_dir(&std::env::temp_dir())?;
+        let (latest, is_restorable) = match self.download(Point::Latest, &work) {
+            Ok(Downloaded { obstacle: None, seq, .. }) => {
+                let report = crate::verify::examine(&work.0)?;
+                let _ = write!(text, "\nThe latest state, at seq {seq}:\n{}", report.text);
+                (json!({"seq": seq.0, "check": report.document}), report.is_whole)
+            }
+            Err(error @ (ArchiveError::Store(_) | ArchiveError::Local(_))) => return Err(error.into()),
+            Ok(Downloaded { obstacle: Some(error), .. }) | Err(error) => {
+                let _ = writeln!(text, "\nThe latest state cannot be restored: {error}");
+                (json!({"error": error.to_string()}), false)
+            }
+        };
+        let is_whole = is_restorable && findings.is_empty();
+        let gaps: Value = audit
+            .gaps
+            .iter()
+            .map(|(before, last)| json!({"afterSeq": before.0, "lastSeq": last.0}))
+            .collect();
+        match output.is_json {
+            true => output.json(&json!({
+                "whole": is_whole,
+                "findings": findings,
+                "gaps": gaps,
+                "objects": audit.objects,
+                "bytes": audit.bytes,
+                "latest": latest,
+            }))?,
+            false => output.text(&text)?,
+        }
+        Ok(is_whole)
+    }
+}
