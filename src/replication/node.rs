@@ -92,13 +92,7 @@ impl Node {
 
         let geometry = Geometry::of(&settings.engine);
         let platform = Threads { fs: fs.clone(), backend: settings.backend, waker, join_workers: None };
-        let setup = Setup {
-            settings,
-            options,
-            election_ms: node.election_ms,
-            clock: clock.clone(),
-            ids: ids.clone(),
-        };
+        let setup = Setup::new(&node, settings, options, clock.clone(), ids.clone());
         let (watch, storage_lock, storage_outlets) =
             (Arc::downgrade(&alive), Arc::clone(&lock), outlets.clone());
         spawn("storage", move || {

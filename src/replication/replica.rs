@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use super::api::{Event, Exit, Leadership};
+use super::api::{Event, Exit, Leadership, NodeSettings};
 use super::init::has_data;
 use super::membership::Geometry;
 use super::messages::{Input, OpenData, Order, Outlets, Report};
@@ -42,11 +42,24 @@ pub(super) trait Platform {
 
 /// The settings of a replica.
 pub(super) struct Setup {
-    pub(super) settings: BrokerSettings,
-    pub(super) options: BrokerOptions,
-    pub(super) election_ms: u64,
-    pub(super) clock: Clock,
-    pub(super) ids: IdSource,
+    settings: BrokerSettings,
+    options: BrokerOptions,
+    election_ms: u64,
+    clock: Clock,
+    ids: IdSource,
+}
+
+impl Setup {
+    pub(super) fn new(
+        node: &NodeSettings,
+        mut settings: BrokerSettings,
+        options: BrokerOptions,
+        clock: Clock,
+        ids: IdSource,
+    ) -> Setup {
+        settings.engine.reserve_bytes += super::log::reserve_bytes(node.retained_bytes);
+        Setup { settings, options, election_ms: node.election_ms, clock, ids }
+    }
 }
 
 enum State<P: Platform> {

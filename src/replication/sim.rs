@@ -104,8 +104,7 @@ impl SimNode {
         let consensus =
             Consensus::open(place, node, geometry, clock.clone(), (outlets.clone(), status.clone()))?;
         let donor = Donor::new(fs.clone(), layout, clock.clone(), node.election_ms, outlets.clone());
-        let (options, election_ms) = (BrokerOptions::default(), node.election_ms);
-        let setup = Setup { settings, options, election_ms, clock: clock.clone(), ids };
+        let setup = Setup::new(node, settings, BrokerOptions::default(), clock.clone(), ids);
         let replica =
             Replica::new(Simulated { disk: disk.clone(), fs, workers: None }, setup, outlets.clone());
         Ok(SimNode { consensus, replica, donor, outlets, status, inputs, orders, requests, packets, events })

@@ -368,3 +368,30 @@ impl Envelope {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_packet_round_trips_and_every_truncation_is_rejected() {
+        let commit =
+            Commit { deltas: vec![1; 10].into(), messages: vec![2; 5000].into(), ..Commit::default() };
+        let payloads = [Payload::Empty, Payload::Commit(commit), Payload::Members(Step::Remove(NodeId(7)))];
+        let entries = payloads.into_iter().map(|payload| Entry { index: 3, term: 2, payload }).collect();
+        let message =
+            RaftMessage { term: 2, entries, snapshot: Some(Base::default()), ..RaftMessage::default() };
+        let from = Sender { cluster: 5, id: NodeId(1), address: "a:1".into(), commit: 9, is_ready: true };
+        let envelope = Envelope { from, to: NodeId(2), body: Body::Raft(message) };
+        let parts = envelope.clone().into_packet("b:1".into(), Channel::Bulk).parts;
+        assert_eq!(parts.len(), 3, "the messages are a part of their own");
+        let mut packet = parts.concat();
+        assert_eq!(Envelope::from_packet(packet.clone().into()), Ok(envelope));
+        for length in 0..packet.len() {
+            let truncated = Bytes::from_iter(packet.iter().copied().take(length));
+            assert_eq!(Envelope::from_packet(truncated), Err(Malformed::Truncated));
+        }
+        packet.splice(..1, [VERSION + 1]);
+        assert_eq!(Envelope::from_packet(packet.into()), Err(Malformed::Version(VERSION + 1)));
+    }
+}

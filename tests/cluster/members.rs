@@ -83,6 +83,39 @@ async fn a_wiped_and_a_corrupt_node_are_replaced_under_new_ids() {
     assert_eq!(through(cluster.leader().await, &queue).ids().await, ["a", "b"]);
 }
 
+#[tokio::test]
+async fn a_leader_that_finds_a_corrupt_segment_hands_over_and_fetches_a_copy() {
+    let cluster = start(3, &[]).await;
+    let [leader, ..] = cluster.roles().await;
+    let (api, filler) = (leader.api(), "x".repeat(200_000));
+    for number in 0..30 {
+        let item = serde_json::json!({"queue": "large", "payload": [number, filler]});
+        assert_eq!(api.post("/api/v1/push", &serde_json::json!({"items": [item]})).await.status, 201);
+    }
+    let (data, id) = (leader.daemon.data(), leader.status().await["nodeId"].take());
+    let segment = data.join("segments/0000000000000001.seg");
+    let intact = fs::read(&segment).unwrap();
+    let middle = 100_000..100_008;
+    assert_eq!(&intact[middle.clone()], b"xxxxxxxx");
+    // After a restart, the message is no longer in memory.
+    terminate(leader).await;
+    let mut corrupt = intact.clone();
+    corrupt[middle.clone()].fill(b'y');
+    fs::write(&segment, corrupt).unwrap();
+    leader.rejoin().await;
+    let is_repaired = || fs::read(&segment).is_ok_and(|bytes| bytes.get(middle.clone()) == Some(b"xxxxxxxx"));
+    assert!(!is_repaired(), "recovery does not read this segment");
+    let to = serde_json::json!({"to": leader.address});
+    eventually(async || (api.post("/api/v1/raft/transfer", &to).await.status == 200).then_some(())).await;
+    let first = async || {
+        let popped = api.get("/api/v1/pop/queue/large?batch=1&leaseSeconds=1").await;
+        (popped.status == 200 && popped.text.contains(&format!("[0,\"{filler}\"]"))).then_some(())
+    };
+    eventually(first).await;
+    eventually(async || is_repaired().then_some(())).await;
+    assert_eq!(leader.wait_for(|status| status["current"] == true).await["nodeId"], id);
+}
+
 /// Threads and open files, which a finished term must release.
 fn resources(node: &Node) -> [usize; 2] {
     ["task", "fd"].map(|kind| fs::read_dir(format!("/proc/{}/{kind}", node.daemon.pid())).unwrap().count())

@@ -76,6 +76,18 @@ impl Data {
         (self.state, self.lack) = (State::Closed, Some(Lack::Corrupt));
     }
 
+    /// Whether a read or the scrub has found corruption while this node leads.
+    pub(super) fn has_corruption(&self) -> bool {
+        let State::Leading { data, .. } = &self.state else { return false };
+        let meters = data.status.meters();
+        meters.corrupt_reads.get() > 0 || !meters.scrub.findings.load().is_empty()
+    }
+
+    /// Has the directory replaced once it is closed.
+    pub(super) fn condemn(&mut self) {
+        self.lack = Some(Lack::Corrupt);
+    }
+
     pub(super) fn fetched(&mut self, done: u64, all: u64) {
         if let State::Fetching(..) = self.state {
             self.state = State::Fetching(done, all);

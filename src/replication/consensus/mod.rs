@@ -36,6 +36,9 @@ const STALL_TIMEOUTS: u64 = 5;
 /// Election timeouts between warnings about the same kind of packet.
 const WARNING_TIMEOUTS: u64 = 30;
 
+/// Minimum time between two replacements of data that was found corrupt while serving: all copies may have the flaw.
+const REPAIR_INTERVAL_US: u64 = 24 * 3600 * 1_000_000;
+
 /// The state that is lost with the Raft log.
 struct Identity<F: Fs> {
     raft: Raft<F>,
@@ -71,6 +74,7 @@ pub(super) struct Consensus<F: Fs> {
     /// The last durable seq, and the tick at which the lack of further progress is a stall.
     progress: (Seq, u64),
     next_warning: u64,
+    next_repair_us: u64,
     is_stopping: bool,
     /// A sign that the Raft log lost entries.
     loss: Option<String>,
@@ -105,6 +109,7 @@ impl<F: Fs> Consensus<F> {
             quiet_index: 0,
             progress: (Seq(0), 0),
             next_warning: 0,
+            next_repair_us: 0,
             is_stopping: false,
             loss: None,
             exit: None,
@@ -167,6 +172,9 @@ impl<F: Fs> Consensus<F> {
     fn advance(&mut self) -> Result<(), LogError> {
         let has_ticked = self.tick();
         self.review_leadership();
+        if has_ticked {
+            self.review_data();
+        }
         self.flush()?;
         let intent = match (self.is_stopping || self.me.is_removed, &self.handover) {
             (true, _) => Intent::Close,
@@ -247,6 +255,18 @@ impl<F: Fs> Consensus<F> {
         };
         tracing::warn!(term = raft.term(), "stepping down as leader: {reason}");
         raft.step_down();
+    }
+
+    /// A leader with corrupt data hands over, and then fetches another member's copy.
+    fn review_data(&mut self) {
+        let (raft, now_us) = (&self.me.raft, self.clock.boot_us());
+        let may_repair = now_us >= self.next_repair_us && self.handover.is_none() && raft.is_leader();
+        if may_repair && self.data.has_corruption() && successor(raft, &self.peers).is_some() {
+            tracing::error!("this node's data is corrupt; it hands over and fetches another member's copy");
+            self.next_repair_us = now_us + REPAIR_INTERVAL_US;
+            self.handover = Some(Handover::new(raft, None, Box::new(drop)));
+            self.data.condemn();
+        }
     }
 
     fn sender(&self) -> Sender {

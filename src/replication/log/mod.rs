@@ -40,6 +40,15 @@ const FILES_MAX: usize = 4096;
 /// A write buffer that grew beyond this is not kept.
 const BUFFER_BYTES: usize = 4 << 20;
 
+fn file_bytes(retained_bytes: u64) -> u64 {
+    (retained_bytes / FILES).clamp(FILE_BYTES.0, FILE_BYTES.1)
+}
+
+/// The disk space that the engine leaves free for the log, in addition to its own reserve.
+pub(super) fn reserve_bytes(retained_bytes: u64) -> u64 {
+    4 * file_bytes(retained_bytes)
+}
+
 /// Where the log is, and what it needs.
 #[derive(Clone, Debug)]
 pub(super) struct Place<F> {
@@ -61,7 +70,7 @@ impl<F: Fs> Place<F> {
     }
 
     fn file_bytes(&self) -> u64 {
-        (self.retained_bytes / FILES).clamp(FILE_BYTES.0, FILE_BYTES.1)
+        file_bytes(self.retained_bytes)
     }
 
     fn create_file(&self, header: &Header) -> io::Result<LogFile<F::File>> {

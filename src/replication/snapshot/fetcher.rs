@@ -3,17 +3,19 @@
 //! The old files stay until a donor offers an image. The superblock goes first and returns last, so a crash in between
 //! leaves a directory that is fetched again.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 
 use bytes::Bytes;
 
 use super::IDLE_TIMEOUTS;
-use crate::engine::export::{ImageFile, Import};
+use crate::engine::export::{ImageFile, Import, open_walk};
 use crate::engine::index_file::remove_if_there;
 use crate::engine::{Layout, history};
 use crate::format::file_header::FileKind;
+use crate::format::frame::FrameKind;
+use crate::format::superblock::Superblock;
 use crate::io::{Clock, Fs, IdSource};
 use crate::replication::api::Channel;
 use crate::replication::membership::Member;
@@ -45,6 +47,8 @@ pub(in crate::replication) struct Fetcher<F: Fs> {
     seq: Seq,
     /// Segments that are complete and indexed here. Their messages are at the same positions on every node.
     reusable: BTreeSet<FileNumber>,
+    /// How often each segment arrived corrupt.
+    corrupt: BTreeMap<FileNumber, usize>,
     session: u64,
     transfer: Option<Transfer<F>>,
     retry_us: u64,
@@ -81,6 +85,7 @@ impl<F: Fs> Fetcher<F> {
             reusable,
             session,
             retry_us,
+            corrupt: BTreeMap::new(),
             transfer: None,
             retry_at_us: 0,
             retries: 0,
@@ -146,7 +151,9 @@ impl<F: Fs> Fetcher<F> {
                     transfer.files.get(index).filter(|(listed, _)| (*listed, expected) == (file, position));
                 let Some((_, listed)) = listed else { return Ok(false) };
                 let end = position + bytes.len() as u64;
-                let indexed = listed.identity().filter(|_| end == listed.bytes && is_index(listed));
+                let complete =
+                    listed.identity().filter(|(kind, _)| *kind == FileKind::Segment && end == listed.bytes);
+                let is_index = is_index(listed);
                 transfer.next = if end < listed.bytes { (index, end) } else { (index + 1, 0) };
                 transfer.done_bytes += bytes.len() as u64;
                 // The donor reads the next chunk while this one is written.
@@ -154,8 +161,15 @@ impl<F: Fs> Fetcher<F> {
                 if let Some(transfer) = &mut self.transfer {
                     transfer.import.write(index, position, &bytes)?;
                 }
-                // An index follows its segment.
-                self.reusable.extend(indexed.map(|(_, segment)| segment));
+                match complete {
+                    // An index follows its segment.
+                    Some((_, segment)) if is_index => drop(self.reusable.insert(segment)),
+                    Some((_, segment)) if !self.accepts(segment)? => {
+                        self.next_donor();
+                        self.ask();
+                    }
+                    _ => {}
+                }
             }
             _ => return Ok(false),
         }
@@ -166,6 +180,30 @@ impl<F: Fs> Fetcher<F> {
             Some(transfer) => transfer.import.finish(&transfer.superblock).map(|()| true),
             None => Ok(false),
         }
+    }
+
+    /// Verifies a segment, because recovery reads only recent ones. A corrupt one is accepted when every donor has failed.
+    fn accepts(&mut self, segment: FileNumber) -> io::Result<bool> {
+        let superblock = self.transfer.as_ref().map_or(&[][..], |transfer| &transfer.superblock);
+        let log = Superblock::decode(superblock).map_err(io::Error::other)?.log;
+        let is_valid = match open_walk(&self.fs, &self.layout, log, FileKind::Segment, segment) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => false,
+            walk => {
+                let (mut walk, mut is_sealed) = (walk?, false);
+                while let Some(found) = walk.next_frame()? {
+                    is_sealed = found.header.kind == FrameKind::Seal;
+                }
+                is_sealed || walk.ends_here()?
+            }
+        };
+        if is_valid {
+            return Ok(true);
+        }
+        let failures = self.corrupt.entry(segment).or_default();
+        *failures += 1;
+        let donor = self.donors.first().map_or("", |donor| &donor.address);
+        tracing::error!(%segment, donor, "a member's copy of a segment is corrupt; run `combctl verify` there");
+        Ok(*failures >= self.donors.len())
     }
 
     /// Deletes everything but the reusable segments that the image needs too.

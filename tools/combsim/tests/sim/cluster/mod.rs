@@ -1,0 +1,150 @@
+//! Simulated clusters: random histories, and scenarios that they would rarely reach.
+
+mod counterexamples;
+mod snapshots;
+
+use comb::broker::command::Reply;
+use comb::format::frame::FrameHeader;
+use comb::io::BLOCK_BYTES;
+use comb::replication::Change;
+use comb::types::FileNumber;
+use combsim::cluster::{Cluster, Pending, commands};
+
+const QUEUE: (&str, &str) = ("q", "p");
+
+/// Three whole nodes with 64 KiB segments. Returns the leader, and the followers.
+fn three(seed: u64, retained_bytes: u64) -> (Cluster, usize, [usize; 2]) {
+    let mut cluster = Cluster::new(seed, 3);
+    for host in &mut cluster.hosts {
+        let engine = &mut host.settings.engine;
+        (engine.segment_bytes, engine.cursor_file_bytes, engine.atomic_group_bytes) =
+            (64 << 10, 64 << 10, 48 << 10);
+        (engine.pipeline_depth, engine.checkpoint_cursor_bytes, engine.noop_idle_us) = (3, 4 << 10, 1000);
+        host.node_settings.retained_bytes = retained_bytes;
+    }
+    cluster.found().unwrap();
+    let leader = cluster.heal().unwrap();
+    (cluster, leader, [(leader + 1) % 3, (leader + 2) % 3])
+}
+
+fn rounds(cluster: &mut Cluster, count: u64) {
+    (0..count).for_each(|_| cluster.round().unwrap());
+}
+
+fn push(cluster: &mut Cluster, number: u64, bytes: u64) {
+    cluster.call(|handle| commands::push(handle, QUEUE, number, bytes)).unwrap();
+}
+
+fn send_push(cluster: &mut Cluster, host: usize, number: u64, bytes: u64) -> Pending {
+    cluster.send(host, |handle| commands::push(handle, QUEUE, number, bytes)).unwrap()
+}
+
+/// The numbers of all messages, as read on this host by a new group.
+fn read_on(cluster: &mut Cluster, host: usize) -> Vec<u64> {
+    lead(cluster, host);
+    let (group, mut numbers) = (format!("reader {}", cluster.now()), Vec::new());
+    loop {
+        let Reply::Pop(pop) =
+            cluster.call(|handle| commands::pop(handle, (QUEUE.0, &group), 1000, 60)).unwrap()
+        else {
+            panic!()
+        };
+        let Some(claim) = pop.claims.first() else { return numbers };
+        numbers.extend(commands::messages(claim).unwrap().into_iter().map(|(_, number)| number));
+        let last = *numbers.last().unwrap();
+        cluster
+            .call(|handle| commands::ack(handle, &group, claim.partition, pop.lease.unwrap(), last))
+            .unwrap();
+    }
+}
+
+/// Heals the cluster and transfers leadership to a host.
+fn lead(cluster: &mut Cluster, host: usize) {
+    cluster.heal().unwrap();
+    let address = cluster.host(host).address().to_owned();
+    let leads = |cluster: &mut Cluster| {
+        cluster.change(Change::Transfer(Some(address.clone())));
+        cluster.leader() == Some(host)
+    };
+    cluster.until("the host leads", leads).unwrap();
+}
+
+/// Cuts a leader off, and keeps it from noticing.
+fn strand(cluster: &mut Cluster, host: usize) {
+    cluster.network.isolate(host, 3);
+    cluster.host(host).is_raft_paused = true;
+}
+
+fn elect_other_than(cluster: &mut Cluster, host: usize) {
+    cluster
+        .until("another node leads", |cluster| cluster.leader().is_some_and(|leader| leader != host))
+        .unwrap();
+}
+
+fn has_response(cluster: &mut Cluster, pending: &mut Pending) -> bool {
+    cluster.poll(pending).unwrap().flatten().is_some()
+}
+
+fn snapshot_packets(cluster: &Cluster) -> u64 {
+    cluster.counts.get("snapshot packets").copied().unwrap_or(0)
+}
+
+fn files(cluster: &Cluster, host: usize, extension: &str) -> Vec<std::path::PathBuf> {
+    let mut files = cluster.hosts[host].disk.files();
+    files.retain(|path| path.extension().is_some_and(|found| found == extension));
+    files
+}
+
+/// The frame headers in a host's files with this extension.
+fn frames(cluster: &Cluster, host: usize, extension: &str) -> Vec<FrameHeader> {
+    let headers = |path: std::path::PathBuf| -> Vec<FrameHeader> {
+        let number = FileNumber(path.file_stem().unwrap().to_str().unwrap().parse().unwrap());
+        let bytes = cluster.hosts[host].disk.contents(&path).unwrap();
+        bytes.chunks(BLOCK_BYTES).filter_map(|block| FrameHeader::decode(block, number).ok()).collect()
+    };
+    files(cluster, host, extension).into_iter().flat_map(headers).collect()
+}
+
+#[test]
+fn random_histories_keep_every_rule() {
+    let seeds = std::env::var("COMBSIM_CLUSTER_SEEDS").map_or(100, |text| text.parse().unwrap());
+    let (counts, failures) = combsim::cluster::run_many(0..seeds, 2);
+    assert!(failures.is_empty(), "{failures:#?}");
+    for event in
+        ["wiped disks", "corruptions", "removals", "one-way partitions", "unknown outcomes", "proven effects"]
+    {
+        assert!(counts.contains_key(event), "no history has {event}: {counts:?}");
+    }
+}
+
+#[test]
+fn a_seed_repeats_its_history() {
+    for seed in 0..4 {
+        assert_eq!(combsim::cluster::run(seed), combsim::cluster::run(seed), "seed {seed}");
+    }
+}
+
+#[test]
+fn full_disks_reject_pushes_and_still_commit_pops_and_acks() {
+    let (mut cluster, leader, followers) = three(1, 256 << 10);
+    for host in &cluster.hosts {
+        host.disk.set_faults(comb::io::sim::Faults { capacity_bytes: 3 << 20, ..Default::default() });
+    }
+    let mut stored = Vec::new();
+    for number in 0.. {
+        let mut pending = send_push(&mut cluster, leader, number, 20_000);
+        let mut response = None;
+        let ended = |cluster: &mut Cluster| {
+            response = cluster.poll(&mut pending).unwrap();
+            response.is_some()
+        };
+        cluster.until("the push ends", ended).unwrap();
+        if response.flatten().is_none() {
+            break;
+        }
+        stored.push(number);
+    }
+    assert!(stored.len() > 30 && !cluster.counts.contains_key("unknown outcomes"), "{stored:?}");
+    assert_eq!(read_on(&mut cluster, leader), stored);
+    assert_eq!(read_on(&mut cluster, followers[0]), stored);
+}

@@ -1,0 +1,59 @@
+//! Nodes that fetch a copy of the data.
+
+use comb::io::sim::Crash;
+use comb::io::{AlignedBuf, Fs, FsFile, OpenMode};
+
+use super::*;
+
+#[test]
+fn a_wiped_node_returns_after_a_power_cut_at_any_operation() {
+    let (mut cluster, _, [node, _]) = three(1, 0);
+    (0..5).for_each(|number| push(&mut cluster, number, 25_000));
+    let mut cuts = 0;
+    loop {
+        cluster.host(node).wipe();
+        cluster.host(node).disk.crash_after(cuts);
+        cluster.heal().unwrap();
+        if cluster.host(node).disk.seen().crashes == 0 {
+            break;
+        }
+        cuts += 1;
+    }
+    assert!(cuts > 100, "{cuts}");
+    cluster.host(node).disk.crash_after(u64::MAX);
+    assert_eq!(read_on(&mut cluster, node), Vec::from_iter(0..5));
+    cluster.compare_states().unwrap();
+}
+
+#[test]
+fn a_lagging_node_fetches_only_the_segments_that_it_lacks() {
+    let (mut cluster, _, [lagging, wiped]) = three(2, 0);
+    (0..60).for_each(|number| push(&mut cluster, number, 25_000));
+    rounds(&mut cluster, 20);
+    cluster.host(lagging).crash(Crash::Kill);
+    (60..70).for_each(|number| push(&mut cluster, number, 25_000));
+    let packets = |cluster: &mut Cluster| {
+        let before = snapshot_packets(cluster);
+        cluster.heal().unwrap();
+        snapshot_packets(cluster) - before
+    };
+    let partial = packets(&mut cluster);
+    cluster.host(wiped).wipe();
+    let full = packets(&mut cluster);
+    assert!(partial > 0 && 2 * partial < full, "{partial} packets, and {full} for everything");
+    assert_eq!(read_on(&mut cluster, lagging), Vec::from_iter(0..70));
+}
+
+#[test]
+fn a_corrupt_segment_is_fetched_from_the_member_that_has_it_intact() {
+    let (mut cluster, leader, [other, new]) = three(3, 0);
+    (0..12).for_each(|number| push(&mut cluster, number, 25_000));
+    rounds(&mut cluster, 20);
+    for (host, segment) in [(leader, 0), (other, 2)] {
+        let path = files(&cluster, host, "seg").remove(segment);
+        let file = cluster.host(host).disk.fs().open(&path, OpenMode::Write).unwrap();
+        file.write_at(8192, &AlignedBuf::zeroed(4096)).unwrap();
+    }
+    cluster.host(new).wipe();
+    assert_eq!(read_on(&mut cluster, new), Vec::from_iter(0..12));
+}
