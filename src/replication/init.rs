@@ -58,8 +58,8 @@ pub(super) fn init_at<F: Fs>(
     let log = RaftLog::create(place, |id| Base {
         cluster,
         index: 1,
-        // Fences come from the term, so it starts above every epoch of the single node.
-        term: parts.epoch.0 + 1,
+        // A leader's epoch is twice its term, and must exceed every epoch of the single node.
+        term: parts.epoch.0 / 2 + 1,
         mark: Mark { seq: parts.last_seq, segment: parts.segments.active.number(), log_time: parts.log_time },
         members: Members(vec![Member { id, address: address.into(), is_voter: true }]),
         geometry: None,

@@ -112,12 +112,7 @@ impl<P: Platform> Replica<P> {
                     | StartError::Recovery(RecoveryError::Io(_) | RecoveryError::Newer { .. }) => {
                         Report::Exit(Exit::Refused(error.to_string()))
                     }
-                    StartError::Recovery(error) => {
-                        tracing::error!(
-                            "the data directory is corrupt, so another member's copy replaces it: {error}"
-                        );
-                        Report::Unusable(error.to_string())
-                    }
+                    StartError::Recovery(error) => Report::Unusable(error.to_string()),
                 });
                 self.report(report);
             }
@@ -167,7 +162,7 @@ impl<P: Platform> Replica<P> {
         // Recovery would create a new log.
         if !has_data(&fs, &Layout::new(&settings.data))? {
             return Ok(Report::Unusable(format!(
-                "{} has a Raft log but no data; restore a backup",
+                "{} has a Raft log but no SUPERBLOCK; nothing was changed. Run `combctl salvage`, or restore a backup",
                 settings.data.display()
             )));
         }
@@ -206,10 +201,7 @@ impl<P: Platform> Replica<P> {
             State::Following { follower, lead } => match (follower.work(), follower.failure(), *lead) {
                 (_, Some(cause), _) => self.fail(cause),
                 (Err(error), ..) => {
-                    tracing::error!(
-                        "a committed group does not apply, so another member's data replaces this node's: {error}"
-                    );
-                    self.close(Report::Unusable(error.to_string()));
+                    self.close(Report::Unusable(format!("a committed group does not apply: {error}")));
                 }
                 (Ok(()), None, Some((term, mark))) if follower.reach(mark) => self.lead(term, mark),
                 (Ok(()), ..) => {}

@@ -293,6 +293,10 @@ pub(super) enum Body {
     },
     /// The recipient is no longer a member.
     Removed,
+    /// The sender has stopped leading this term.
+    Abdicated {
+        term: u64,
+    },
     Fetch {
         session: u64,
         request: Fetch,
@@ -350,6 +354,7 @@ variants!(Body {
     4 => Removed,
     5 => Fetch { session, request },
     6 => Image { session, response },
+    7 => Abdicated { term },
 });
 
 impl Envelope {

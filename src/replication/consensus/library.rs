@@ -361,7 +361,7 @@ impl<F: Fs> Raft<F> {
             return;
         }
         // The library's own random numbers cannot be seeded.
-        if elapsed == 0 {
+        if elapsed as u64 == self.timing.election {
             let (min, max) = self.timing.spread();
             self.election_timeout = min + (self.log().place().ids.random_u64() % (max - min) as u64) as usize;
         }
@@ -377,6 +377,12 @@ impl<F: Fs> Raft<F> {
     pub(super) fn step_down(&mut self) {
         let term = self.term();
         self.node.raft.become_follower(term, raft::INVALID_ID);
+    }
+
+    /// Lets the leader's lease expire now. Only the random part of the election timeout remains.
+    pub(super) fn forget_leader(&mut self) {
+        let elapsed = &mut self.node.raft.election_elapsed;
+        *elapsed = (*elapsed).max(self.timing.election as usize);
     }
 
     pub(super) fn transfer(&mut self, to: NodeId) {

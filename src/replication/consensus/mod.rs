@@ -133,7 +133,15 @@ impl<F: Fs> Consensus<F> {
             Input::Replica(Report::Exit(exit)) => self.exit = Some(exit),
             Input::Replica(Report::Unusable(reason)) => match self.me.raft.members().0.len() {
                 1 => self.exit = Some(Exit::Refused(reason)),
-                _ => self.data.unusable(),
+                _ => {
+                    // The remedy after the cause is that of a single node.
+                    let cause = reason.split("; nothing was changed").next().unwrap_or_default();
+                    tracing::warn!(
+                        cause,
+                        "the data directory is missing or corrupt; fetching another member's copy"
+                    );
+                    self.data.unusable();
+                }
             },
             Input::Replica(Report::Propose(term, commit)) => {
                 let raft = &mut self.me.raft;
@@ -255,6 +263,11 @@ impl<F: Fs> Consensus<F> {
         };
         tracing::warn!(term = raft.term(), "stepping down as leader: {reason}");
         raft.step_down();
+        // Followers that still hear this node need not wait a whole election timeout.
+        let (raft, term) = (&self.me.raft, self.me.raft.term());
+        for member in raft.members().0.iter().filter(|member| member.id != raft.id()) {
+            self.send(member.id, &member.address, Body::Abdicated { term });
+        }
     }
 
     /// A leader with corrupt data hands over, and then fetches another member's copy.
@@ -373,12 +386,13 @@ impl<F: Fs> Consensus<F> {
             _ if to != raft.id() => {}
             Body::Raft(message) => self.receive_raft(from, message),
             Body::Removed => self.me.is_removed = true,
+            Body::Abdicated { term } if (term, Some(from.id)) == (raft.term(), raft.leader()) => self.me.raft.forget_leader(),
             Body::Fetch { session, request } => {
                 let data = self.data.open_data().cloned();
                 (self.outlets.donor)(Request { me: self.sender(), from, session, request, data });
             }
             Body::Image { session, response } => (self.outlets.replica)(Order::Image { session, response }),
-            Body::Hello { .. } => {}
+            Body::Hello { .. } | Body::Abdicated { .. } => {}
         }
     }
 

@@ -54,6 +54,7 @@ pub(in crate::replication) struct Fetcher<F: Fs> {
     retry_us: u64,
     retry_at_us: u64,
     retries: u64,
+    listing_retries: u64,
 }
 
 impl<F: Fs> Fetcher<F> {
@@ -89,6 +90,7 @@ impl<F: Fs> Fetcher<F> {
             transfer: None,
             retry_at_us: 0,
             retries: 0,
+            listing_retries: 2,
         };
         fetcher.ask();
         Ok(fetcher)
@@ -126,7 +128,10 @@ impl<F: Fs> Fetcher<F> {
             return;
         }
         self.retries += 1;
-        if self.retries > 2 * IDLE_TIMEOUTS {
+        // A silent donor is probably down. It may also need long for its list, so each one gets more time than the last.
+        let limit = if self.transfer.is_some() { 2 * IDLE_TIMEOUTS } else { self.listing_retries };
+        if self.retries > limit {
+            self.listing_retries += u64::from(self.transfer.is_none());
             self.next_donor();
         }
         self.ask();

@@ -4,7 +4,6 @@ use comb::broker::command::{Admission, Admit, Command, Intent, LedgerCall, Ledge
 use comb::format::frame::FrameKind;
 use comb::io::sim::Crash;
 use comb::types::{Offset, OperationId};
-use combsim::cluster::{Cluster, ELECTION_ROUNDS, commands};
 
 use super::*;
 

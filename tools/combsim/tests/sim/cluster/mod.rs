@@ -8,7 +8,7 @@ use comb::format::frame::FrameHeader;
 use comb::io::BLOCK_BYTES;
 use comb::replication::Change;
 use comb::types::FileNumber;
-use combsim::cluster::{Cluster, Pending, commands};
+use combsim::cluster::{Cluster, ELECTION_ROUNDS, Pending, ROUND_US, commands};
 
 const QUEUE: (&str, &str) = ("q", "p");
 
@@ -121,6 +121,21 @@ fn random_histories_keep_every_rule() {
 fn a_seed_repeats_its_history() {
     for seed in 0..4 {
         assert_eq!(combsim::cluster::run(seed), combsim::cluster::run(seed), "seed {seed}");
+    }
+}
+
+#[test]
+fn followers_that_hear_a_deaf_leader_elect_another_within_two_timeouts() {
+    for seed in 0..5 {
+        let (mut cluster, deaf, followers) = three(seed, 0);
+        cluster.network.blocked.extend(followers.map(|follower| (follower, deaf)));
+        let began = cluster.now();
+        elect_other_than(&mut cluster, deaf);
+        assert!(
+            cluster.now() - began <= 2 * ELECTION_ROUNDS * ROUND_US,
+            "seed {seed}: {}",
+            cluster.now() - began
+        );
     }
 }
 
