@@ -181,7 +181,8 @@ impl<File> Appender<File> {
         seal.encode(&mut body);
         data.extend_from_slice(&body);
         let seq = self.last_seq;
-        self.frame(FrameKind::Seal, seq, 0, stamp, data)
+        // Later commits may be durable already, but a header whose watermark exceeds its seq is invalid.
+        self.frame(FrameKind::Seal, seq, 0, Stamp { watermark: stamp.watermark.min(seq), ..stamp }, data)
     }
 }
 
@@ -191,4 +192,28 @@ pub fn empty_body() -> AlignedBuf {
     let mut data = AlignedBuf::with_capacity(BLOCK_BYTES);
     data.resize_zeroed(FRAME_HEADER_BYTES);
     data
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_seal_is_valid_after_commits_that_are_not_in_its_file() {
+        let number = FileNumber(1);
+        let mut appender = Appender::<()> {
+            number,
+            slots: Vec::new(),
+            position: BLOCK_BYTES as u64,
+            chain: 0,
+            frames: 1,
+            last_seq: Seq(5),
+            file_bytes: 1 << 20,
+            max_frame_bytes: 1 << 19,
+        };
+        let seal =
+            appender.seal(Stamp { log: LogId(1), epoch: Epoch(1), watermark: Seq(9), log_time: LogTime(0) });
+        let header = FrameHeader::decode(seal.data.as_slice(), number).expect("a valid header");
+        assert_eq!((header.kind, header.seq, header.watermark), (FrameKind::Seal, Seq(5), Seq(5)));
+    }
 }
