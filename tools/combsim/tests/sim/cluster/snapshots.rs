@@ -6,10 +6,11 @@ use comb::io::{AlignedBuf, Fs, FsFile, OpenMode};
 use super::*;
 
 #[test]
-fn a_wiped_node_returns_after_a_power_cut_at_any_operation() {
+fn a_wiped_node_returns_after_a_power_cut_during_its_snapshot() {
     let (mut cluster, _, [node, _]) = three(1, 0);
     (0..5).for_each(|number| push(&mut cluster, number, 25_000));
-    let mut cuts = 0;
+    // A long run tries every operation.
+    let (mut cuts, stride) = (0, if std::env::var_os("COMBSIM_CLUSTER_SEEDS").is_some() { 1 } else { 5 });
     loop {
         cluster.host(node).wipe();
         cluster.host(node).disk.crash_after(cuts);
@@ -17,7 +18,7 @@ fn a_wiped_node_returns_after_a_power_cut_at_any_operation() {
         if cluster.host(node).disk.seen().crashes == 0 {
             break;
         }
-        cuts += 1;
+        cuts += stride;
     }
     assert!(cuts > 100, "{cuts}");
     cluster.host(node).disk.crash_after(u64::MAX);
