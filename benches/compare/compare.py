@@ -52,7 +52,7 @@ signal.signal(signal.SIGTERM, lambda *_: sys.exit("told to end"))
 
 
 def payload():
-    """A payload in the format of combload: a stamp, then random characters."""
+    """The payload of every pushed message, for all peers: the format of combload, filled with random characters."""
     stamp = '{"p":"%012x","s":"%016x","t":"%016x","x":"' % (1, 1, 1)
     letters = random.Random(7).choices(string.ascii_letters + string.digits + "-_", k=PAYLOAD_BYTES - len(stamp) - 2)
     return stamp + "".join(letters) + '"}'
@@ -184,11 +184,12 @@ class Comb(Peer):
         return {"messages_per_s": round(run["messages_per_s"]), "p50_ms": latency["p50"] / 1000, "p99_ms": latency["p99"] / 1000, "measured_s": run["seconds"]}
 
     def push(self, connections, batch, seconds):
-        extra = ["--connections", connections, "--batch", batch, "--seconds", seconds, "--payload", PAYLOAD_BYTES]
+        extra = ["--connections", connections, "--batch", batch, "--seconds", seconds, "--fixed-payload", payload()]
         return self.load("push", "--partitions", min(connections, 64), *extra)
 
     def push_binary(self, connections, batch, seconds):
-        return self.load("push", "--binary", "--partitions", 16, "--connections", connections, "--batch", batch, "--seconds", seconds)
+        extra = ["--connections", connections, "--batch", batch, "--seconds", seconds, "--fixed-payload", payload()]
+        return self.load("push", "--binary", "--partitions", 16, *extra)
 
     def drain(self, connections, batch, seconds):
         return self.load("drain", "--connections", connections, "--batch", batch, "--seconds", seconds)
@@ -209,7 +210,7 @@ class Comb(Peer):
         return self.load("pipeline", "--queue", "fan", *polls, *pushes, "--seconds", seconds)
 
     def partitions_in(self, _):
-        return self.load("push", "--queue", "many", *MANY, "--spread", "--batch", 1000, "--connections", 4)
+        return self.load("push", "--queue", "many", *MANY, "--spread", "--batch", 1000, "--connections", 4, "--fixed-payload", payload())
 
     def partitions_out(self, _):
         return self.load("drain", "--queue", "many", "--claim", 64, "--batch", 1000, "--seconds", 3)

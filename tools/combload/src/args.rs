@@ -47,6 +47,7 @@ pub(crate) enum Command {
     /// Schedule timers that are all due at the same time.
     Schedule(Schedule),
     /// Push, pop and acknowledge at the same time; latencies are from push to delivery.
+    #[command(mut_arg("fixed_payload", |arg| arg.hide(true).value_parser(push_only)))]
     Pipeline(Pipeline),
     /// Check a queue's contents against the file written by `push --ledger`.
     Verify(Verify),
@@ -92,6 +93,9 @@ pub(crate) struct Messages {
     /// Payload size in bytes; `pipeline` and `verify` need at least 73 to identify messages.
     #[arg(long, default_value_t = 256, value_parser = one_to(1 << 20))]
     pub(crate) payload: usize,
+    /// Send this JSON document as every payload. Such messages do not name their producer, so `verify` cannot check them.
+    #[arg(long, value_name = "JSON", value_parser = document, conflicts_with = "payload")]
+    pub(crate) fixed_payload: Option<String>,
     /// Send each message of a request to a different partition.
     #[arg(long)]
     pub(crate) spread: bool,
@@ -123,7 +127,7 @@ pub(crate) struct Push {
     #[arg(long, value_parser = rate)]
     pub(crate) rate: Option<f64>,
     /// Append every completed request to this file, for `verify`.
-    #[arg(long)]
+    #[arg(long, conflicts_with = "fixed_payload")]
     pub(crate) ledger: Option<PathBuf>,
     /// Append one line per request to this file: connection, due time (Unix microseconds), latency (microseconds),
     /// and `stored` or `unknown`.
@@ -361,6 +365,17 @@ fn scale(text: &str) -> Result<f64, String> {
         Ok(number) if number > 0.0 && number <= 1.0 => Ok(number),
         _ => Err("a number above 0 and up to 1 is needed".to_owned()),
     }
+}
+
+fn document(text: &str) -> Result<String, String> {
+    match serde_json::from_str::<serde::de::IgnoredAny>(text) {
+        Ok(_) => Ok(text.to_owned()),
+        Err(error) => Err(format!("expected one JSON document: {error}")),
+    }
+}
+
+fn push_only(_: &str) -> Result<String, String> {
+    Err("pipeline reads the time of each push from its payload; use --payload".to_owned())
 }
 
 fn exponent(text: &str) -> Result<f64, String> {

@@ -1,8 +1,7 @@
 //! Push bodies that are built once and patched per request.
 //!
-//! Every field that changes has a fixed width, so a request costs a copy of the template and a few digits.
+//! Every field that changes has a fixed width, so a request costs a few digits.
 
-use bytes::Bytes;
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
@@ -73,6 +72,7 @@ const PARTITION_DIGITS: usize = 7;
 const TRANSACTION_HEAD: usize = 20;
 
 /// A push request's body with everything but the changing digits in place.
+#[derive(Default)]
 pub(crate) struct Template {
     bytes: Vec<u8>,
     partitions: Vec<usize>,
@@ -109,16 +109,27 @@ fn check_payload(asked: usize, least: usize) -> Result<(), LoadError> {
 }
 
 impl Template {
-    /// A template for requests of one producer.
+    /// A template for requests of one producer. `fixed` replaces the generated payloads.
     ///
     /// # Errors
     /// `LoadError::Payload` if that is no JSON any more.
-    pub(crate) fn new(queue: &str, producer: Producer, shape: Shape) -> Result<Template, LoadError> {
+    pub(crate) fn new(
+        queue: &str,
+        producer: Producer,
+        shape: Shape,
+        fixed: Option<&str>,
+    ) -> Result<Template, LoadError> {
         let Shape { form, batch, payload, spread } = shape;
         check_payload(payload, PAYLOAD_LEAST)?;
-        let mut template =
-            Template { bytes: Vec::new(), partitions: Vec::new(), places: Vec::with_capacity(batch) };
+        let (mut template, payload) = (Template::default(), fixed.map_or(payload, str::len));
         let (mut noise, id) = (Noise::seeded(producer), producer.transaction_id(0));
+        let mut put_payload = |template: &mut Template, transaction| match fixed {
+            Some(text) => {
+                template.put(text.as_bytes());
+                template.places.push(Places { transaction, stamp: None });
+            }
+            None => template.put_payload(producer, transaction, payload, &mut noise),
+        };
         match form {
             Form::Json => {
                 template.put(b"{\"items\":[");
@@ -129,7 +140,7 @@ impl Template {
                     template.put(b"0000000\",\"transactionId\":\"");
                     let transaction = template.bytes.len() + TRANSACTION_HEAD;
                     template.put(format!("{id}\",\"payload\":").as_bytes());
-                    template.put_payload(producer, transaction, payload, &mut noise);
+                    put_payload(&mut template, transaction);
                     template.put(b"}");
                 }
                 template.put(b"]}");
@@ -149,7 +160,7 @@ impl Template {
                         template.put_text(&id);
                         let transaction = template.bytes.len() - id.len() + TRANSACTION_HEAD;
                         template.put(&number(payload));
-                        template.put_payload(producer, transaction, payload, &mut noise);
+                        put_payload(&mut template, transaction);
                     }
                 }
             }
@@ -186,8 +197,8 @@ impl Template {
 
     /// The body of one request: messages `first..first + batch`, stamped with one time. `partition` is asked for each place
     /// that names one: every message of the JSON form, every group of the binary one.
-    pub(crate) fn fill(&self, partition: impl Fn(usize) -> usize, first: u64, time_us: u64) -> Bytes {
-        let mut bytes = self.bytes.clone();
+    pub(crate) fn fill(&mut self, partition: impl Fn(usize) -> usize, first: u64, time_us: u64) -> &[u8] {
+        let bytes = &mut self.bytes;
         let mut put = |at: usize, digits: usize, number: u64| {
             if let Some(place) = bytes.get_mut(at..at + digits) {
                 patch(place, number);
@@ -204,7 +215,7 @@ impl Template {
                 put(time_at, 16, time_us);
             }
         }
-        Bytes::from(bytes)
+        &self.bytes
     }
 }
 
@@ -240,7 +251,7 @@ mod tests {
     use super::*;
 
     fn template(form: Form, producer: Producer, batch: usize, payload: usize) -> Template {
-        Template::new("orders", producer, Shape { form, batch, payload, spread: false }).unwrap()
+        Template::new("orders", producer, Shape { form, batch, payload, spread: false }, None).unwrap()
     }
 
     fn json(body: &[u8]) -> serde_json::Value {
@@ -250,10 +261,9 @@ mod tests {
     #[test]
     fn a_filled_body_is_what_the_protocol_wants() {
         let producer = Producer { run: 0xdead_beef, number: 0x123 };
-        let template = template(Form::Json, producer, 3, 256);
+        let mut template = template(Form::Json, producer, 3, 256);
         let first = 0x0123_4567_89ab_cdef;
-        let body = template.fill(|_| 10, first, 77);
-        let json = json(&body);
+        let json = json(template.fill(|_| 10, first, 77));
         let items = json["items"].as_array().unwrap();
         assert_eq!(items.len(), 3);
         for (item, sequence) in items.iter().zip(first..) {
@@ -266,7 +276,7 @@ mod tests {
             assert_eq!(serde_json::to_string(&item["payload"]).unwrap().len(), 256);
         }
         // Nothing of the first request is left in the next one.
-        let again: serde_json::Value = serde_json::from_slice(&template.fill(|_| 0, 5, 0)).unwrap();
+        let again: serde_json::Value = serde_json::from_slice(template.fill(|_| 0, 5, 0)).unwrap();
         assert_eq!(again["items"][0]["transactionId"], producer.transaction_id(5).as_str());
     }
 
@@ -285,22 +295,24 @@ mod tests {
     fn payloads_have_the_length_that_was_asked_for() {
         let producer = Producer { run: 1, number: 0 };
         for payload in [PAYLOAD_LEAST, 16, STAMPED_LEAST - 1, STAMPED_LEAST, 300] {
-            let body = json(&template(Form::Json, producer, 1, payload).fill(|_| 0, 0, 0));
+            let body = json(template(Form::Json, producer, 1, payload).fill(|_| 0, 0, 0));
             let found = &body["items"][0]["payload"];
             assert_eq!((found.to_string().len(), found.is_object()), (payload, payload >= STAMPED_LEAST));
         }
         let shape = Shape { form: Form::Json, batch: 1, payload: PAYLOAD_LEAST - 1, spread: false };
-        assert!(Template::new("q", producer, shape).is_err() && check_stamped(STAMPED_LEAST - 1).is_err());
+        assert!(
+            Template::new("q", producer, shape, None).is_err() && check_stamped(STAMPED_LEAST - 1).is_err()
+        );
     }
 
     #[test]
     fn each_message_can_have_a_partition() {
         let shape = Shape { form: Form::Json, batch: 2, payload: 100, spread: true };
         let producer = Producer { run: 1, number: 0 };
-        let body = json(&Template::new("q", producer, shape).unwrap().fill(|index| index + 5, 0, 0));
+        let body = json(Template::new("q", producer, shape, None).unwrap().fill(|index| index + 5, 0, 0));
         assert_eq!(body["items"][1]["partition"], "p0000006");
         let shape = Shape { form: Form::Binary, ..shape };
-        let body = Template::new("q", producer, shape).unwrap().fill(|index| index + 5, 0, 0);
+        let body = Template::new("q", producer, shape, None).unwrap().fill(|index| index + 5, 0, 0).to_vec();
         assert!(body.starts_with(b"QPB1\x06\x02\0\0\0\x01\0q\x08\0p0000005\x01\0\0\0\x24\0"));
         assert!(body.windows(15).any(|bytes| bytes == b"\x08\0p0000006\x01\0\0\0\x24"));
     }
@@ -308,8 +320,8 @@ mod tests {
     #[test]
     fn the_binary_form_holds_the_same_messages() {
         let producer = Producer { run: 7, number: 1 };
-        let body = template(Form::Binary, producer, 2, 100).fill(|_| 10, 5, 77);
-        let json = json(&template(Form::Json, producer, 2, 100).fill(|_| 10, 5, 77));
+        let body = template(Form::Binary, producer, 2, 100).fill(|_| 10, 5, 77).to_vec();
+        let json = json(template(Form::Json, producer, 2, 100).fill(|_| 10, 5, 77));
         let mut expected = b"QPB1\x06\x01\0\0\0\x06\0orders\x08\0p000000a\x02\0\0\0".to_vec();
         for item in json["items"].as_array().unwrap() {
             expected.extend_from_slice(b"\x24\0");
@@ -324,9 +336,27 @@ mod tests {
     }
 
     #[test]
+    fn a_fixed_payload_is_sent_unchanged_under_distinct_ids() {
+        let (producer, fixed) = (Producer { run: 1, number: 0 }, r#"{"a":1}"#);
+        let body = |form| {
+            let shape = Shape { form, batch: 2, payload: 256, spread: false };
+            Template::new("q", producer, shape, Some(fixed)).unwrap().fill(|_| 0, 5, 77).to_vec()
+        };
+        let sent = json(&body(Form::Json));
+        for (index, sequence) in [(0, 5), (1, 6)] {
+            assert_eq!(sent["items"][index]["payload"].to_string(), fixed);
+            assert_eq!(sent["items"][index]["transactionId"], producer.transaction_id(sequence).as_str());
+        }
+        assert!(
+            body(Form::Binary)
+                .ends_with(format!("{}\x07\0\0\0{fixed}", producer.transaction_id(6)).as_bytes())
+        );
+    }
+
+    #[test]
     fn padding_is_the_same_in_every_run() {
         let pad = |run| {
-            let body = template(Form::Json, Producer { run, number: 3 }, 2, 300).fill(|_| 0, 0, 0);
+            let body = template(Form::Json, Producer { run, number: 3 }, 2, 300).fill(|_| 0, 0, 0).to_vec();
             json(&body)["items"][1]["payload"]["x"].clone()
         };
         assert_eq!(pad(1), pad(2));

@@ -3,6 +3,7 @@
 //! The load generator shares the machine with the server that it measures, so a request costs it one write and one read,
 //! and no task or channel of its own. Heads are parsed by `httparse`, as hyper does; bodies need a `content-length`.
 
+use std::mem::MaybeUninit;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
@@ -96,7 +97,7 @@ impl Client {
     /// # Errors
     /// The connection broke; whether the request was carried out is unknown.
     pub(crate) async fn post(&mut self, path: &str, body: Bytes) -> Result<(StatusCode, Bytes), SendError> {
-        self.send("POST", path, body).await
+        self.send("POST", path, &body).await
     }
 
     /// Sends a request without a body and reads the answer.
@@ -104,7 +105,7 @@ impl Client {
     /// # Errors
     /// The connection broke; whether the request was carried out is unknown.
     pub(crate) async fn get(&mut self, path: &str) -> Result<(StatusCode, Bytes), SendError> {
-        self.send("GET", path, Bytes::new()).await
+        self.send("GET", path, &[]).await
     }
 
     /// Sends a DELETE and reads the answer.
@@ -112,14 +113,18 @@ impl Client {
     /// # Errors
     /// The connection broke; whether the request was carried out is unknown.
     pub(crate) async fn delete(&mut self, path: &str) -> Result<(StatusCode, Bytes), SendError> {
-        self.send("DELETE", path, Bytes::new()).await
+        self.send("DELETE", path, &[]).await
     }
 
-    async fn send(
+    /// Sends a request and reads the response.
+    ///
+    /// # Errors
+    /// The connection broke; whether the request was carried out is unknown.
+    pub(crate) async fn send(
         &mut self,
         method: &str,
         path: &str,
-        body: Bytes,
+        body: &[u8],
     ) -> Result<(StatusCode, Bytes), SendError> {
         let (host, length, token) = (&self.address, body.len(), security::authorization());
         let kind = if body.is_empty() { "" } else { "content-type: application/json\r\n" };
@@ -132,7 +137,7 @@ impl Client {
         serde_json::to_writer(&mut *request, &length).map_err(std::io::Error::from)?;
         request.extend_from_slice(b"\r\n\r\n");
         if length <= JOINED_BYTES {
-            request.extend_from_slice(&body);
+            request.extend_from_slice(body);
             self.stream.write_all(request).await?;
         } else {
             self.stream.write_all_buf(&mut Buf::chain(request.as_slice(), body)).await?;
@@ -163,9 +168,14 @@ impl Client {
 
 /// Reads a head; `None` while some of it is missing.
 fn head_of(bytes: &[u8]) -> Result<Option<Head>, String> {
-    let mut headers = [httparse::EMPTY_HEADER; HEADERS];
-    let mut answer = httparse::Response::new(&mut headers);
-    let httparse::Status::Complete(begin) = answer.parse(bytes).map_err(|error| error.to_string())? else {
+    let mut headers = [MaybeUninit::uninit(); HEADERS];
+    let mut answer = httparse::Response::new(&mut []);
+    let parsed = httparse::ParserConfig::default().parse_response_with_uninit_headers(
+        &mut answer,
+        bytes,
+        &mut headers,
+    );
+    let httparse::Status::Complete(begin) = parsed.map_err(|error| error.to_string())? else {
         return Ok(None);
     };
     let status = StatusCode::from_u16(answer.code.unwrap_or(0)).map_err(|error| error.to_string())?;

@@ -76,7 +76,7 @@ impl Pusher {
         let shape = Shape { form, batch, payload, spread };
         let producer = Producer { run, number: u16::try_from(worker).unwrap_or(u16::MAX) };
         Ok(Pusher {
-            template: Template::new(&messages.queue, producer, shape)?,
+            template: Template::new(&messages.queue, producer, shape, messages.fixed_payload.as_deref())?,
             shape,
             client: Client::connect(&args.address).await?,
             producer,
@@ -123,9 +123,12 @@ impl Pusher {
     /// The server did not come back.
     pub(crate) async fn push(&mut self, time_us: u64, tally: &mut Tally) -> Result<bool, LoadError> {
         let first = self.requests * self.shape.batch as u64;
-        let body = self.template.fill(|index| self.partition(index), first, time_us);
+        let mut template = std::mem::take(&mut self.template);
+        let body = template.fill(|index| self.partition(index), first, time_us);
         self.requests += 1;
-        Ok(match self.client.post(wire::PUSH, body).await {
+        let response = self.client.send("POST", wire::PUSH, body).await;
+        self.template = template;
+        Ok(match response {
             Ok((status, answer)) => self.judge(status, &answer, tally),
             Err(error) => {
                 tally.errors.other("connection_lost", "push", &error);

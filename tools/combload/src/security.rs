@@ -85,9 +85,9 @@ pub(crate) fn authorization() -> &'static str {
 
 /// Performs the TLS handshake, if TLS is configured.
 pub(crate) async fn secure(socket: TcpStream, address: &str) -> io::Result<Box<dyn Stream>> {
+    let Some(connector) = CONNECTOR.get() else { return Ok(Box::new(socket)) };
     // A small request leaves in one `send`, which is cheaper than `writev`.
     let socket = tokio::io::BufWriter::with_capacity(1024, socket);
-    let Some(connector) = CONNECTOR.get() else { return Ok(Box::new(socket)) };
     // Without a buffer, rustls reads 4 KiB at a time.
     let socket = tokio::io::BufReader::with_capacity(32 << 10, socket);
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);

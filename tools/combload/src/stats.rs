@@ -16,38 +16,58 @@ const SAMPLES: u32 = 3;
 /// Lateness of a timer that is the load generator's own and not charged to the server.
 const TIMER_SLACK: Duration = Duration::from_millis(2);
 
-/// A histogram of microseconds, exact to a hundredth. One that is finer would not stay in the cache, as each worker has its own.
-pub(crate) struct Latency(Histogram<u64>);
+/// Latencies that are entered into the histogram together.
+const PENDING_MAX: usize = 256;
+
+/// A histogram of microseconds, exact to a hundredth.
+///
+/// Each worker has its own, and with many workers they do not stay in the processor's cache. So values are entered in batches.
+pub(crate) struct Latency {
+    histogram: Histogram<u64>,
+    pending: Vec<u32>,
+}
 
 impl Latency {
     /// An empty one.
     pub(crate) fn new() -> Latency {
-        Latency(Histogram::new_with_bounds(1, LONGEST_US, 2).expect("constant bounds are valid"))
+        let histogram = Histogram::new_with_bounds(1, LONGEST_US, 2).expect("constant bounds are valid");
+        Latency { histogram, pending: Vec::new() }
     }
 
     /// One latency; above ten minutes it counts as ten minutes.
     pub(crate) fn record(&mut self, latency: Duration) {
-        self.record_many(latency, 1);
+        self.pending.push(u32::try_from(latency.as_micros()).unwrap_or(u32::MAX));
+        if self.pending.len() == PENDING_MAX {
+            self.pending.drain(..).for_each(|us| self.histogram.saturating_record(us.into()));
+        }
+    }
+
+    /// The histogram with the pending values.
+    fn complete(&self) -> Histogram<u64> {
+        let mut all = self.histogram.clone();
+        self.pending.iter().for_each(|us| all.saturating_record((*us).into()));
+        all
     }
 
     /// The same latency of several.
     pub(crate) fn record_many(&mut self, latency: Duration, count: u64) {
-        self.0.saturating_record_n(u64::try_from(latency.as_micros()).unwrap_or(LONGEST_US), count);
+        self.histogram.saturating_record_n(u64::try_from(latency.as_micros()).unwrap_or(LONGEST_US), count);
     }
 
     /// Adds everything of another one.
     pub(crate) fn merge(&mut self, other: &Latency) {
-        self.0.add(&other.0).expect("all histograms have the same bounds");
+        self.histogram.add(other.complete()).expect("all histograms have the same bounds");
     }
 
     /// Percentiles, in microseconds.
     pub(crate) fn json(&self) -> Value {
+        let all = self.complete();
         json!({
-            "p50": self.0.value_at_quantile(0.5),
-            "p90": self.0.value_at_quantile(0.9),
-            "p99": self.0.value_at_quantile(0.99),
-            "p999": self.0.value_at_quantile(0.999),
-            "max": self.0.max(),
+            "p50": all.value_at_quantile(0.5),
+            "p90": all.value_at_quantile(0.9),
+            "p99": all.value_at_quantile(0.99),
+            "p999": all.value_at_quantile(0.999),
+            "max": all.max(),
         })
     }
 }
@@ -367,6 +387,15 @@ mod tests {
         let sent: usize = pacers.iter().map(|pacer| pacer.unsent().count()).sum();
         assert_eq!(sent, 400);
         assert_eq!(pacers[1].due - pacers[0].due, Duration::from_micros(2500));
+    }
+
+    #[test]
+    fn merging_keeps_entered_and_pending_latencies() {
+        let (mut sum, mut worker) = (Latency::new(), Latency::new());
+        (1..=PENDING_MAX as u64 + 3).for_each(|us| worker.record(Duration::from_micros(us)));
+        sum.record(Duration::from_micros(1));
+        sum.merge(&worker);
+        assert_eq!(sum.complete().len(), PENDING_MAX as u64 + 4);
     }
 
     #[test]
