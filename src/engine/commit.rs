@@ -68,6 +68,7 @@ pub struct Poison(pub String);
 pub(super) struct Group {
     pub(super) messages: Option<AlignedBuf>,
     pub(super) runs: u32,
+    pub(super) cold_runs: u32,
     pub(super) deltas: Vec<u8>,
     pub(super) records: u32,
     /// In a cluster: it is committed even if nothing is staged.
@@ -443,7 +444,7 @@ impl<R: Ring> Engine<R> {
             self.frame_sizes.note(frame.data.len() as u64);
             let segment = self.segments.active.number();
             let used = FRAME_HEADER_BYTES + frame.body_bytes as usize;
-            if !self.follows() {
+            if !self.follows() && group.cold_runs < group.runs {
                 self.tail.insert_prefix((segment, frame.position), &frame.data, used, self.active_at_us);
             }
             if let Some(proposal) = &mut proposal {

@@ -168,6 +168,11 @@ impl<R: Ring> Engine<R> {
         place
     }
 
+    /// The last staged run is unlikely to be read soon. A frame of only such runs stays out of the tail cache.
+    pub(crate) fn note_cold_run(&mut self) {
+        self.open.cold_runs += 1;
+    }
+
     /// Where the entries of a run are.
     #[must_use]
     pub fn source(&self, run: &Run) -> Bytesource {

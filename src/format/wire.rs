@@ -142,21 +142,27 @@ impl<'a> Reader<'a> {
 }
 
 /// Appends an LEB128 number.
-pub(super) fn put_varint(out: &mut Vec<u8>, mut value: u64) {
-    // Four bytes at a time: a timestamp has eight.
-    while value >> 28 != 0 {
-        out.extend_from_slice(&[0, 7, 14, 21].map(|shift| (value >> shift).to_le_bytes()[0] | 0x80));
-        value >>= 28;
+#[inline]
+pub(super) fn put_varint(out: &mut Vec<u8>, value: u64) {
+    match u8::try_from(value) {
+        Ok(small @ ..0x80) => out.push(small),
+        _ => put_long_varint(out, value),
     }
-    loop {
-        let [low, ..] = value.to_le_bytes();
-        value >>= 7;
-        if value == 0 {
-            out.push(low & 0x7f);
-            return;
-        }
-        out.push(low | 0x80);
+}
+
+/// Encodes up to eight groups of seven bits without a loop: a timestamp has eight.
+fn put_long_varint(out: &mut Vec<u8>, value: u64) {
+    const CONTINUED: u64 = 0x8080_8080_8080_8080;
+    let halves = value & 0x0fff_ffff | (value & 0x00ff_ffff_f000_0000) << 4;
+    let quarters = halves & 0x0000_3fff_0000_3fff | (halves & 0x0fff_c000_0fff_c000) << 2;
+    let groups = quarters & 0x007f_007f_007f_007f | (quarters & 0x3f80_3f80_3f80_3f80) << 1;
+    if value >> 56 != 0 {
+        out.extend_from_slice(&(groups | CONTINUED).to_le_bytes());
+        return put_varint(out, value >> 56);
     }
+    let unused_bytes = groups.leading_zeros() / 8;
+    out.extend_from_slice(&(groups | CONTINUED >> 8 >> (8 * unused_bytes)).to_le_bytes());
+    out.truncate(out.len() - unused_bytes as usize);
 }
 
 /// Appends UTF-8 behind its varint length.
@@ -298,7 +304,8 @@ mod tests {
 
     #[test]
     fn varints_have_one_spelling() {
-        for value in [0, 1, 127, 128, 300, u64::from(u32::MAX), 1 << 63, u64::MAX] {
+        for value in (0..64).flat_map(|bits| [1 << bits, u64::MAX >> bits, 0x9e37_79b9_7f4a_7c15 >> bits, 0])
+        {
             let mut out = Vec::new();
             put_varint(&mut out, value);
             let mut reader = Reader::new("test", &out);

@@ -575,6 +575,13 @@ impl Index {
         self.may_know_each(hashes.map(|hash| (partition, hash)), not_before)
     }
 
+    /// Loads what `add` needs for these ids into the processor's cache. In a loop this short, the cache misses overlap.
+    pub(crate) fn prefetch_ids(&self, partition: PartitionId, ids: &[(IdHash, MessageId)]) {
+        if let Some(rows) = self.with_rows.last().and_then(|newest| self.resident(*newest)) {
+            std::hint::black_box(ids.iter().filter(|(hash, _)| rows.may_have(partition, *hash)).count());
+        }
+    }
+
     /// As `may_know`, for ids of several partitions.
     pub(crate) fn may_know_each(
         &self,

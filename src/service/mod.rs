@@ -40,6 +40,7 @@ use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
+use tokio::time::error::Elapsed;
 
 pub use self::error::{Error, ErrorKind};
 use crate::auth::Identity;
@@ -132,10 +133,12 @@ impl Service {
         beyond: Duration,
         call: impl Future<Output = Result<T, BrokerError>>,
     ) -> Result<T, Error> {
-        match tokio::time::timeout(self.patience() + beyond, call).await {
-            Ok(answer) => Ok(answer?),
-            Err(_) => Err(BrokerError::Timeout { seconds: self.config.limits.request_seconds }.into()),
-        }
+        self.in_time(tokio::time::timeout(self.patience() + beyond, call).await)
+    }
+
+    fn in_time<T>(&self, result: Result<Result<T, BrokerError>, Elapsed>) -> Result<T, Error> {
+        Ok(result
+            .unwrap_or_else(|_| Err(BrokerError::Timeout { seconds: self.config.limits.request_seconds }))?)
     }
 
     /// As `within`, and records the latency. The caller pins the call, so that it is not copied into each nested future.
@@ -145,9 +148,9 @@ impl Service {
         call: impl Future<Output = Result<T, BrokerError>> + Unpin,
     ) -> Result<T, Error> {
         let began = Instant::now();
-        let answer = self.within(Duration::ZERO, call).await;
+        let answer = tokio::time::timeout_at(began + self.patience(), call).await;
         self.took(times, began);
-        answer
+        self.in_time(answer)
     }
 
     /// Notes how long something took that began then.

@@ -138,7 +138,9 @@ impl EvidenceKeeper {
     ) -> Result<Entered, Block> {
         let first = done.len();
         let step = admit.messages.iter().skip(first).take(ADMITTED_PER_STEP);
-        let archived = may_be_archived(cx.state, step.map(|message| message.intent.operation));
+        let ids = step.map(|message| message.intent.operation);
+        cx.state.ledger.operations.prefetch_ids(ids.clone());
+        let archived = may_be_archived(cx.state, ids);
         let (mut held, mut bytes, mut copied) = (None, 0, 0);
         let mut seen: HashMap<OperationId, Seen> = HashMap::new();
         while let Some(message) = admit.messages.get(done.len()) {

@@ -234,6 +234,7 @@ impl EvidenceKeeper {
         if let Some(first) = operations.first() {
             stage_archived(cx, first.horizon_seconds, &archived);
         }
+        cx.state.ledger.operations.prefetch_ids(operations.iter().map(|operation| operation.id));
         for operation in operations {
             cx.stage_one(&Delta::Ledger(LedgerDelta::Forgotten(operation.id)));
             self.fence_left = self.fence_left.max(operation.fence);
@@ -260,7 +261,10 @@ pub(super) fn may_be_archived(state: &State, ids: impl Iterator<Item = Operation
     let hashes = ids.map(|id| IdHash(id.0));
     let mut may = vec![false; hashes.clone().count()];
     for archive in archive_partitions(state) {
-        let has_like = state.index.may_know(archive, hashes.clone(), LogTime(0));
+        // Segments that were complete before the archive's oldest entry, such as those of a backlog, hold none.
+        let oldest = state.partitions.get(&archive).and_then(|known| known.spans.iter().next());
+        let has_like =
+            state.index.may_know(archive, hashes.clone(), oldest.map_or(LogTime(0), |span| span.last_logged));
         may.iter_mut().zip(has_like).for_each(|(may, has_like)| *may |= has_like);
     }
     may
@@ -318,7 +322,9 @@ pub(super) fn encode_archived(
 /// Stages operations into the archive that keeps them for so long.
 pub(super) fn stage_archived(cx: &mut Staging<'_, impl Journal>, horizon_seconds: u32, archived: &Archived) {
     let archive = archive_for(cx, horizon_seconds);
+    cx.state.index.prefetch_ids(archive, &archived.ids);
     cx.stage_run(archive, Packing::NONE, &[&archived.entries], &archived.ids);
+    cx.journal.note_cold_run();
 }
 
 /// What stands for an operation of which only its id can be read: nobody knows what happened, so nobody may try again.

@@ -47,6 +47,8 @@ impl EvidenceKeeper {
         known.extend(ledger.within(group, partition, cursor.next..next).map(|(_, known)| known));
         let first = known.first().filter(|_| known.len() == items.len())?;
         prefetch(known.iter().copied());
+        let results = calls.iter().filter_map(|call| call.evidence.as_ref()?.evidence.result.bytes().last());
+        std::hint::black_box(results.fold(0, |sum, byte| sum | byte)); // loads them, as `prefetch` does
         let context = self.step_context(cx, contract_for(cx.state, first), first, None);
         let mut operations = Ahead::default();
         operations.reserve(known.len());

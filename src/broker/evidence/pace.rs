@@ -12,7 +12,8 @@ const REST_US: u64 = 60_000_000;
 const RESTING_MAX: usize = 100_000;
 
 /// Early archiving walks whenever this many more have settled. It ends when that takes longer than `WALK_US`.
-const EARLY_BATCH: usize = 256;
+/// A commit that archives writes a second file, so most commits must not. A walk still fits one step.
+const EARLY_BATCH: usize = 768;
 
 /// Maximum time between two walks over the settled operations, in microseconds.
 const WALK_US: u64 = 1_000_000;

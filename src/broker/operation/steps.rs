@@ -539,7 +539,8 @@ fn attested(evidence: &Evidence, context: &Context<'_>) -> Result<Evidence, Refu
     if note::is_reserved(&source) || (!authority.is_empty() && !source.is_empty() && source != *authority) {
         return Err(Refusal::NotAuthoritative);
     }
-    let (result, observed) = (evidence.result.clone(), evidence.observed);
+    // A copy, because sharing a long text with the thread that parsed it costs more.
+    let (result, observed) = (evidence.result.as_str().into(), evidence.observed);
     Ok(Evidence { result, source, observed, recorded: context.stamp })
 }
 

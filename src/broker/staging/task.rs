@@ -137,6 +137,10 @@ impl Journal for ErasedJournal<'_> {
         self.0.stage_run(run, entries)
     }
 
+    fn note_cold_run(&mut self) {
+        self.0.note_cold_run();
+    }
+
     fn source(&self, partition: PartitionId, run: &Run) -> Source {
         self.0.source(partition, run)
     }

@@ -31,6 +31,9 @@ pub trait Journal {
     /// Stages one run into the open group; `entries` are its encoded entries, `run.bytes` in all.
     fn stage_run(&mut self, run: &RunHeader, entries: &[&[u8]]) -> Place;
 
+    /// Says that the last staged run is unlikely to be read soon, and so need not be cached.
+    fn note_cold_run(&mut self) {}
+
     /// Where the entries of a staged or stored run are to be had. The bytes of a staged run are in memory.
     fn source(&self, partition: PartitionId, run: &Run) -> Source;
 }
@@ -57,6 +60,10 @@ impl<R: Ring> Journal for Engine<R> {
 
     fn stage_run(&mut self, run: &RunHeader, entries: &[&[u8]]) -> Place {
         Engine::stage_run(self, run, entries)
+    }
+
+    fn note_cold_run(&mut self) {
+        Engine::note_cold_run(self);
     }
 
     fn source(&self, _: PartitionId, run: &Run) -> Source {

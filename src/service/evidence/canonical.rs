@@ -136,6 +136,21 @@ impl<'a> Reader<'a> {
         Some((key, self.token()))
     }
 
+    /// The next key of an object and its whole entry, if the value is a string and there is no escape or space.
+    #[inline]
+    fn canonical_entry(&mut self) -> Option<(&'a str, &'a [u8])> {
+        let bytes = self.text.as_bytes();
+        let start = self.at + usize::from(bytes.get(self.at) == Some(&b','));
+        let after_string = |at: usize| {
+            let content = bytes.get(at..)?.strip_prefix(b"\"")?;
+            let length = json::scan::plain_bytes(content);
+            (content.get(length) == Some(&b'"')).then_some(at + length + 2)
+        };
+        let colon = after_string(start).filter(|colon| bytes.get(*colon) == Some(&b':'))?;
+        self.at = after_string(colon + 1)?;
+        Some((self.text.get(start..colon)?, bytes.get(start..self.at)?))
+    }
+
     /// The first token of what comes next in an array or an object.
     fn item(&mut self) -> Option<&'a str> {
         let token = self.token();
@@ -181,11 +196,19 @@ impl<'a> Reader<'a> {
         out.push(b'{');
         let begin = out.len();
         let mut entries: SmallVec<[(&'a str, Range<usize>); 8]> = SmallVec::new();
-        while let Some((key, token)) = self.entry() {
+        loop {
             let start = out.len() - begin;
-            self.put_text(key, out);
-            out.push(b':');
-            self.put(token, out)?;
+            let key = if let Some((key, entry)) = self.canonical_entry() {
+                out.extend_from_slice(entry);
+                key
+            } else if let Some((key, token)) = self.entry() {
+                self.put_text(key, out);
+                out.push(b':');
+                self.put(token, out)?;
+                key
+            } else {
+                break;
+            };
             out.push(b',');
             entries.push((key, start..out.len() - begin));
         }
@@ -347,6 +370,18 @@ mod tests {
         }
         assert_eq!(canonical(r#""\ud800""#).unwrap(), r#""\ud800""#, "no Unicode, and not lost");
         assert_ne!(canonical(r#""\\ud800""#), canonical(r#""\ud800""#));
+    }
+
+    #[test]
+    fn entries_that_are_copied_equal_those_that_are_rewritten() {
+        for entries in [
+            &[r#""b":"2""#, r#""a":"é""#, r#""c":{"y":"","x":"1"}"#, r#""":1"#][..],
+            &[r#""b":"\u0031""#, r#""\u0061":"x""#, r#""c":"\"""#, r#""d":"a string of more than 16 bytes""#],
+            &[r#""a":"1""#, r#""a":"1""#],
+        ] {
+            let compact = format!("{{{}}}", entries.join(","));
+            assert_eq!(canonical(&compact), canonical(&compact.replace("\":", "\" :")), "{compact}");
+        }
     }
 
     #[test]

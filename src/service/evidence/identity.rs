@@ -25,7 +25,7 @@ use crate::types::{Offset, OperationId, PartitionId, QueueId};
 pub(super) struct Asker<'a> {
     contract: &'a Contract,
     /// What the hash of every id begins with.
-    head: Sha256,
+    head: Vec<u8>,
     /// Memory for the canonical texts of a key and of fields, one message after the other.
     scratch: (Vec<u8>, Vec<u8>),
 }
@@ -42,8 +42,7 @@ pub(super) struct Asking<'a> {
 impl<'a> Asker<'a> {
     /// Whoever carries out what this group is handed.
     pub(super) fn new(queue: QueueId, group: &str, contract: &'a Contract) -> Asker<'a> {
-        let mut head = Sha256::new();
-        head.update(queue.0.to_le_bytes());
+        let mut head = queue.0.to_le_bytes().to_vec();
         [group.as_bytes(), contract.scope.as_bytes()].iter().for_each(|part| put_part(&mut head, part));
         Asker { contract, head, scratch: Default::default() }
     }
@@ -60,15 +59,16 @@ impl<'a> Asker<'a> {
         put_number(&mut text, u64::from(self.contract.fingerprint_version));
         let clear = self.fields_into(&mut text, payload, &fields);
         text.push(b']');
-        let fingerprint: [u8; 32] = Sha256::digest(&text).into();
-        let is_keyed = has_key && clear.is_ok();
-        let operation = match is_keyed {
-            true => self.hash(&[b"operation", &key]),
+        let (is_keyed, end) = (has_key && clear.is_ok(), text.len());
+        match is_keyed {
+            true => self.put_input(&mut text, &[b"operation", &key]),
             false => {
                 let (partition, offset) = (message.partition.0.to_le_bytes(), message.offset.0.to_le_bytes());
-                self.hash(&[b"message", &partition, &offset])
+                self.put_input(&mut text, &[b"message", &partition, &offset]);
             }
-        };
+        }
+        let (canonical, input) = text.split_at(end);
+        let (fingerprint, operation) = (Sha256::digest(canonical).into(), id_of(input));
         self.scratch = (key, text);
         Intent { operation, is_keyed, fingerprint }
     }
@@ -91,6 +91,10 @@ impl<'a> Asker<'a> {
 
     /// Appends the key in canonical form, if there is one; the values of the fingerprint's fields.
     fn look<'p>(&self, payload: &'p str, transaction_id: &str, key: &mut Vec<u8>) -> (bool, Few<Place<'p>>) {
+        if self.contract.key.is_none() && self.contract.fingerprint_fields.is_empty() {
+            put_text(key, transaction_id);
+            return (true, Few::new());
+        }
         let fields = self.contract.fingerprint_fields.iter().chain(&self.contract.key);
         let mut places = canonical::find(payload, fields.map(String::as_str));
         let has_key = match self.contract.key {
@@ -126,16 +130,28 @@ impl<'a> Asker<'a> {
 
     /// An id that follows from these parts, for this asker only.
     fn hash(&self, parts: &[&[u8]]) -> OperationId {
-        let mut hash = self.head.clone();
-        parts.iter().for_each(|part| put_part(&mut hash, part));
-        let hash: [u8; 32] = hash.finalize().into();
-        OperationId(hash.first_chunk().map_or(0, |half| u128::from_be_bytes(*half)))
+        let mut input = Vec::new();
+        self.put_input(&mut input, parts);
+        id_of(&input)
+    }
+
+    /// Appends what is hashed for an id.
+    #[inline(always)]
+    fn put_input(&self, input: &mut Vec<u8>, parts: &[&[u8]]) {
+        input.extend_from_slice(&self.head);
+        parts.iter().for_each(|part| put_part(input, part));
     }
 }
 
-fn put_part(hash: &mut Sha256, part: &[u8]) {
-    hash.update((part.len() as u64).to_le_bytes());
-    hash.update(part);
+fn id_of(input: &[u8]) -> OperationId {
+    let hash: [u8; 32] = Sha256::digest(input).into();
+    OperationId(hash.first_chunk().map_or(0, |half| u128::from_be_bytes(*half)))
+}
+
+#[inline]
+fn put_part(input: &mut Vec<u8>, part: &[u8]) {
+    input.extend_from_slice(&(part.len() as u64).to_le_bytes());
+    input.extend_from_slice(part);
 }
 
 /// Appends a key, if this is one: a text that is not empty, or a number.
@@ -192,6 +208,19 @@ mod tests {
         assert_eq!(
             hex(ask(&contract(None, &[]), 0, "t", payload)),
             "e69602e473d3d336359fd3fef1d3df962a229bde8bfdda94e8064596bc7ba0cf"
+        );
+    }
+
+    #[test]
+    fn ids_are_those_of_stored_operations() {
+        let id = |contract: &Contract| ask(contract, 2, "t", "{}").operation.0;
+        assert_eq!(
+            id(&Contract { scope: "s".to_owned(), ..contract(None, &[]) }),
+            0x46b37ad8d241d2f8fb2fc078a957cacb
+        );
+        assert_eq!(
+            id(&Contract { scope: "s".to_owned(), ..contract(Some("/id"), &[]) }),
+            0x003d53ee2856aed0becb39f935427c8b
         );
     }
 

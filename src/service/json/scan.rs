@@ -28,6 +28,11 @@ impl<'a> Scanner<'a> {
         Scanner { text, at: 0 }
     }
 
+    /// The number of bytes consumed.
+    pub(crate) fn position(&self) -> usize {
+        self.at
+    }
+
     pub(crate) fn is_at_end(&mut self) -> bool {
         self.peek().is_none()
     }

@@ -14,6 +14,7 @@ mod open;
 pub(in crate::broker) mod places;
 pub(crate) mod report;
 pub(crate) mod rows;
+mod settled;
 pub(crate) mod unresolved;
 mod view;
 
@@ -27,6 +28,7 @@ use self::fanout::{Fanout, is_wide};
 use self::open::OpenRows;
 use self::places::{MessageKey, Places};
 use self::rows::{Row, Rows};
+use self::settled::Settled;
 use self::unresolved::Originals;
 use super::{Partition, Table, Touched};
 use crate::broker::operation::budget;
@@ -84,7 +86,7 @@ struct Tables {
     /// Attempts of those who hold their operation without a message, by the end of that.
     claimed: BTreeSet<(LogTime, OperationId)>,
     /// Settled operations by the time from which on memory need not have them, the first in front.
-    settled: BTreeSet<(WallTime, OperationId)>,
+    settled: Settled,
     /// Operations whose effect nobody knows, the one that has been so for longest in front.
     unknown: BTreeSet<(WallTime, OperationId)>,
     /// Conflicting operations, after the operation that used their key first.
@@ -100,21 +102,21 @@ struct Tables {
 struct Marks {
     standing: Option<Standing>,
     claimed: Option<(LogTime, OperationId)>,
-    settled: Option<(WallTime, OperationId)>,
+    settled: Option<(settled::Key, Row)>,
     unknown: Option<(WallTime, OperationId)>,
     conflict: Option<(OperationId, OperationId)>,
     open: Option<(GroupId, Row)>,
 }
 
 impl Marks {
-    #[inline]
+    #[inline(always)]
     fn of(operation: &Operation, row: Row) -> Marks {
         let (standing, id) = (Standing::of(operation), operation.id);
         let is_settled = standing.is_settled();
         Marks {
             standing: Some(standing),
             claimed: claim_end(operation).map(|ends| (ends, id)),
-            settled: is_settled.then(|| (rests_from(operation), id)),
+            settled: is_settled.then(|| ((rests_from(operation), id), row)),
             unknown: (standing == Standing::Indeterminate).then_some((operation.times.effect, id)),
             conflict: match operation.anomalies.is_empty() {
                 true => None,
@@ -126,10 +128,15 @@ impl Marks {
 }
 
 /// Moves an entry of a table, if it moves.
+#[inline]
 fn follow<K: Ord>(table: &mut BTreeSet<K>, before: Option<K>, after: Option<K>) {
-    if before != after {
+    #[cold]
+    fn replace<K: Ord>(table: &mut BTreeSet<K>, before: Option<K>, after: Option<K>) {
         before.inspect(|key| _ = table.remove(key));
         after.map(|key| table.insert(key));
+    }
+    if before != after {
+        replace(table, before, after);
     }
 }
 
@@ -141,11 +148,14 @@ impl Tables {
         std::mem::replace(&mut delivery.place, Place::Passed) == Place::Waiting
     }
 
-    /// An operation changed, came or went.
-    #[inline]
+    /// An operation changed, came or went. The caller flushes `settled`.
+    #[inline(always)]
     fn follow(&mut self, before: Marks, after: Marks) {
         follow(&mut self.claimed, before.claimed, after.claimed);
-        follow(&mut self.settled, before.settled, after.settled);
+        if before.settled != after.settled {
+            before.settled.inspect(|(key, _)| self.settled.remove(key));
+            after.settled.inspect(|(key, row)| self.settled.add(*key, *row));
+        }
         follow(&mut self.unknown, before.unknown, after.unknown);
         follow(&mut self.conflicts, before.conflict, after.conflict);
         if before.open != after.open {
@@ -350,8 +360,7 @@ impl Ledger {
         &self,
         key: (WallTime, OperationId),
     ) -> impl Iterator<Item = (WallTime, &Arc<Operation>)> {
-        let behind = self.tables.settled.range((std::ops::Bound::Excluded(key), std::ops::Bound::Unbounded));
-        behind.filter_map(|(time, id)| Some((*time, self.operations.get(id)?)))
+        self.tables.settled.after(key).filter_map(|((time, _), row)| Some((time, self.operations.at(row)?)))
     }
 
     /// The operations in memory that conflict with this one.
@@ -445,6 +454,7 @@ impl Ledger {
         let marks =
             |version: Option<&Operation>| version.map_or_else(Marks::default, |known| Marks::of(known, row));
         self.tables.follow(marks(before), marks(after));
+        self.tables.settled.flush();
     }
 
     /// Where an operation is, if it is in memory.
@@ -488,6 +498,7 @@ impl Ledger {
             }
             self.tables.follow(before, Marks::of(operation, row));
         }
+        self.tables.settled.flush();
     }
 
     /// A cursor passed messages: their operations are acknowledged, but for those that it passed as not completed.
@@ -559,6 +570,7 @@ impl Ledger {
         let Tables { places, claimed, settled, unknown, conflicts, open, standing } = &self.tables;
         let id = |row: &Row| self.operations.at(*row).map(|known| known.id);
         let intended = places.intended();
+        let settled: Vec<_> = settled.after(Default::default()).map(|(key, row)| (key, id(&row))).collect();
         let key = |number| (GroupId(number), PartitionId(number), Offset(number));
         let places: Vec<_> =
             places.range(key(0)..=key(u64::MAX)).map(|(place, row, at)| (place, id(&row), at)).collect();

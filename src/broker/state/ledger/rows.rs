@@ -36,7 +36,7 @@ pub(in crate::broker) fn prefetch<'a>(operations: impl Iterator<Item = &'a Arc<O
 }
 
 /// The id table does not shrink below this capacity.
-const IDS_MIN: usize = 16_384;
+const IDS_MIN: usize = 4096;
 
 /// Operations by id and by row.
 #[derive(Debug, Default)]
@@ -82,6 +82,11 @@ impl Rows {
         self.ids.get(&id).copied()
     }
 
+    /// Loads the table entries of these ids into the processor's cache, like [`prefetch`].
+    pub(in crate::broker) fn prefetch_ids(&self, ids: impl Iterator<Item = OperationId>) {
+        std::hint::black_box(ids.filter(|id| self.ids.contains_key(id)).count());
+    }
+
     pub(in crate::broker) fn at(&self, Row(row): Row) -> Option<&Arc<Operation>> {
         self.rows.get(row as usize)?.as_ref()
     }
@@ -110,9 +115,9 @@ impl Rows {
         self.free.push(row);
         if self.ids.is_empty() {
             *self = Rows::default(); // what many of them took goes with the last one
-        } else if self.ids.capacity() > 4 * IDS_MIN.max(4 * self.ids.len()) {
+        } else if self.ids.capacity() > 2 * IDS_MIN.max(4 * self.ids.len()) {
             // In a sparse table, every lookup misses the processor's cache.
-            self.ids.shrink_to(IDS_MIN);
+            self.ids.shrink_to(IDS_MIN.max(2 * self.ids.len()));
         }
         Some((row, operation))
     }

@@ -62,7 +62,7 @@ envelope!(
         /// With `failed` or `retry`: the delay before redelivery.
         "retryAfterMs" retry_after_ms: Option<&'a RawValue> as Option<NumberOrDuration>,
         /// Under a contract: the evidence of the message's effect.
-        "evidence" evidence: Option<Box<Proof<'a>>>,
+        "evidence" evidence: Option<Proof<'a>>,
     }
 );
 
@@ -86,7 +86,7 @@ envelope!(
         /// With `failed` or `retry`: the delay before redelivery.
         "retryAfterMs" retry_after_ms: Option<&'a RawValue> as Option<NumberOrDuration>,
         /// Under a contract: the evidence of the message's effect.
-        "evidence" evidence: Option<Box<Proof<'a>>>,
+        "evidence" evidence: Option<Proof<'a>>,
     }
 );
 

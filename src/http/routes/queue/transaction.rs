@@ -99,11 +99,12 @@ envelope!(
         /// With `failed` or `retry`: the delay before redelivery.
         "retryAfterMs" retry_after_ms: Option<&'a RawValue> as Option<NumberOrDuration>,
         /// Under a contract: the evidence of the message's effect.
-        "evidence" evidence: Option<Box<Proof<'a>>>,
+        "evidence" evidence: Option<Proof<'a>>,
     }
 );
 
 /// An operation of known kind.
+#[expect(clippy::large_enum_variant, reason = "boxing would add an allocation to every ack")]
 enum Step<'a> {
     Push(Vec<Message<'a>>),
     Ack(String, Acknowledgement<'a>),

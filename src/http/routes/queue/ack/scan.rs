@@ -8,16 +8,27 @@ use crate::service::json::{Count, Items, Text};
 /// The nesting of the evidence in a batch.
 const DEPTH: u32 = 4;
 
+/// Maximum acks for which space is reserved on the basis of the first one.
+const RESERVED_MAX: usize = 1000;
+
 /// The request, if it has only `consumerGroup` and `acknowledgments`, and no escapes, nulls, reasons or delays.
 pub(in crate::http::routes::queue) fn batch(body: &[u8], depth_max: u32) -> Option<AckRequest<'_>> {
     let (mut scanner, mut request) = (Scanner::new(std::str::from_utf8(body).ok()?), AckRequest::default());
     scanner.object(|scanner, key| match key {
         "consumerGroup" => text(&mut request.group, scanner),
         "acknowledgments" => {
-            let mut acks = Vec::new();
+            let (mut acks, start) = (Vec::with_capacity(1), scanner.position());
             scanner.array(|scanner| {
                 acks.push(Acknowledgement::default());
-                ack(acks.last_mut()?, scanner)
+                ack(acks.last_mut()?, scanner)?;
+                if acks.len() == 1 {
+                    // The others are probably as long as the first.
+                    acks.reserve_exact(
+                        ((body.len() - scanner.position()) / (scanner.position() - start - 1))
+                            .min(RESERVED_MAX),
+                    );
+                }
+                Some(())
             })?;
             set_once(&mut request.acknowledgments, Items(acks))
         }
@@ -32,13 +43,14 @@ fn ack<'a>(ack: &mut Acknowledgement<'a>, scanner: &mut Scanner<'a>) -> Option<(
         "partitionId" => text(&mut ack.partition_id, scanner),
         "status" => text(&mut ack.status, scanner),
         "leaseId" => text(&mut ack.lease_id, scanner),
-        "evidence" => set_once(&mut ack.evidence, proof(scanner)?),
+        "evidence" if ack.evidence.is_none() => {
+            proof(ack.evidence.insert(None).insert(Proof::default()), scanner)
+        }
         _ => None,
     })
 }
 
-fn proof<'a>(scanner: &mut Scanner<'a>) -> Option<Box<Proof<'a>>> {
-    let mut proof = Box::<Proof<'a>>::default();
+fn proof<'a>(proof: &mut Proof<'a>, scanner: &mut Scanner<'a>) -> Option<()> {
     scanner.object(|scanner, key| match key {
         "operationId" => text(&mut proof.operation, scanner),
         "resultId" => text(&mut proof.result, scanner),
@@ -47,8 +59,7 @@ fn proof<'a>(scanner: &mut Scanner<'a>) -> Option<Box<Proof<'a>>> {
         "ownerToken" => text(&mut proof.token, scanner),
         "fence" => set_once(&mut proof.fence, Count(scanner.value(0)?.parse().ok()?)),
         _ => None,
-    })?;
-    Some(proof)
+    })
 }
 
 #[inline]
