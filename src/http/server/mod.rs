@@ -32,7 +32,7 @@ use hyper::{Method, Response, Version};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tracing::{debug, warn};
 
 use self::body::{Answer, discard};
@@ -134,6 +134,22 @@ async fn accept(
     let mut shutdown = pin!(shutdown);
     let mut pause = PAUSE.0;
     let refreshing = security.authenticator.clone().map(|keys| tokio::spawn(keys.refresh_periodically()));
+    let start = |socket: TcpStream, peer, permit: Option<OwnedSemaphorePermit>| {
+        // Answers are small and complete; waiting to fill a packet only delays them.
+        let _ = socket.set_nodelay(true);
+        let (responder, stopping) = (responder.clone(), stopping.clone());
+        // Separate tasks, so that a plain connection does not allocate the TLS state.
+        match security.tls.clone() {
+            None => tokio::spawn(async move {
+                connection(socket, Some(peer), responder, limits, stopping).await;
+                drop(permit);
+            }),
+            Some(tls) => tokio::spawn(async move {
+                tls_connection(&tls, socket, responder, limits, stopping).await;
+                drop(permit);
+            }),
+        };
+    };
     loop {
         let accepted = async {
             // Never closed, so this cannot fail; if it did, accepting without a permit is the lesser evil.
@@ -148,20 +164,7 @@ async fn accept(
         match accepted {
             Ok((socket, peer)) => {
                 pause = PAUSE.0;
-                // Answers are small and complete; waiting to fill a packet only delays them.
-                let _ = socket.set_nodelay(true);
-                let (responder, stopping) = (responder.clone(), stopping.clone());
-                // Separate tasks, so that a plain connection does not allocate the TLS state.
-                match security.tls.clone() {
-                    None => tokio::spawn(async move {
-                        connection(socket, Some(peer), responder, limits, stopping).await;
-                        drop(permit);
-                    }),
-                    Some(tls) => tokio::spawn(async move {
-                        tls_connection(&tls, socket, responder, limits, stopping).await;
-                        drop(permit);
-                    }),
-                };
+                start(socket, peer, permit);
             }
             Err(error) => {
                 // Out of descriptors, most likely; connections that end will give some back.
@@ -174,7 +177,15 @@ async fn accept(
             }
         }
     }
-    drop(listener);
+    // Closing the listener resets the connections in its backlog, whose clients may have sent a request.
+    if let Ok(listener) = listener.into_std() {
+        while let Ok(permit) = Arc::clone(&permits).try_acquire_owned()
+            && let Ok((socket, peer)) = listener.accept()
+            && let Ok(socket) = socket.set_nonblocking(true).and_then(|()| TcpStream::from_std(socket))
+        {
+            start(socket, peer, Some(permit));
+        }
+    }
     refreshing.inspect(|task| task.abort());
     OpenConnections { permits, limit: limits.connections, stop }
 }

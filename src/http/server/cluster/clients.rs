@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -59,6 +60,7 @@ pub(crate) async fn serve_clients(
     let (security, limits) = (app.security.clone(), app.config.limits);
     drop(app);
     let open = accept(listener, FromClient(Arc::clone(&gateway)), security, limits, shutdown).await;
+    gateway.is_draining.store(true, Ordering::Relaxed);
     let _ = timeout(LINGER, open.closed()).await;
     let end_polls = async {
         loop {
@@ -123,7 +125,7 @@ async fn respond(
             response.map(Either::Right)
         }
     };
-    if gateway.cluster.is_stopping() {
+    if gateway.is_draining.load(Ordering::Relaxed) {
         close(&mut response);
     }
     Ok(response)

@@ -13,6 +13,7 @@ mod term;
 mod upstream;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use arc_swap::ArcSwap;
 use hyper::StatusCode;
@@ -50,6 +51,8 @@ pub(crate) struct Gateway {
     /// The application of the data directory as it is open now. It has a broker only while this node leads.
     app: ArcSwap<App>,
     target: watch::Sender<Target>,
+    /// The client port is closed.
+    is_draining: AtomicBool,
 }
 
 impl Gateway {
@@ -59,6 +62,7 @@ impl Gateway {
             tls,
             app: ArcSwap::new(app),
             target: watch::Sender::new(Target::Unknown),
+            is_draining: AtomicBool::new(false),
         })
     }
 
