@@ -47,8 +47,8 @@ pub(super) enum Report {
     Opened(Seq, Arc<OpenData>),
     /// It is idle again after `Opened` or `Order::Fetch`.
     Closed,
-    /// It is idle, and the data directory cannot be used for this reason.
-    Unusable(String),
+    /// It is idle, and the data directory is corrupt for this reason; `None` if there is no data.
+    Unusable(Option<String>),
     /// A group that the leader of this term decided.
     Propose(u64, Commit),
     /// Bytes received and expected.

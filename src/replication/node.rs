@@ -86,7 +86,13 @@ impl Node {
         // The other two threads end with the consensus thread, which holds the only strong reference.
         let alive = Arc::new(());
 
-        let donor = Donor::new(fs.clone(), layout.clone(), clock.clone(), node.election_ms, outlets.clone());
+        let donor = Donor::new(
+            fs.clone(),
+            layout.clone(),
+            (clock.clone(), ids.clone()),
+            node.election_ms,
+            outlets.clone(),
+        );
         let watch = Arc::downgrade(&alive);
         spawn("snapshots", move || run_donor(donor, &requests_receiver, || watch.strong_count() > 0))?;
 

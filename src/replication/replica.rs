@@ -112,7 +112,7 @@ impl<P: Platform> Replica<P> {
                     | StartError::Recovery(RecoveryError::Io(_) | RecoveryError::Newer { .. }) => {
                         Report::Exit(Exit::Refused(error.to_string()))
                     }
-                    StartError::Recovery(error) => Report::Unusable(error.to_string()),
+                    StartError::Recovery(error) => Report::Unusable(Some(error.to_string())),
                 });
                 self.report(report);
             }
@@ -161,10 +161,7 @@ impl<P: Platform> Replica<P> {
         let fs = self.platform.fs();
         // Recovery would create a new log.
         if !has_data(&fs, &Layout::new(&settings.data))? {
-            return Ok(Report::Unusable(format!(
-                "{} has a Raft log but no SUPERBLOCK; nothing was changed. Run `combctl salvage`, or restore a backup",
-                settings.data.display()
-            )));
+            return Ok(Report::Unusable(None));
         }
         let seams =
             Seams { fs, ring: self.platform.open_ring(&status)?, clock: clock.clone(), ids: ids.clone() };
@@ -201,7 +198,7 @@ impl<P: Platform> Replica<P> {
             State::Following { follower, lead } => match (follower.work(), follower.failure(), *lead) {
                 (_, Some(cause), _) => self.fail(cause),
                 (Err(error), ..) => {
-                    self.close(Report::Unusable(format!("a committed group does not apply: {error}")));
+                    self.close(Report::Unusable(Some(format!("a committed group does not apply: {error}"))));
                 }
                 (Ok(()), None, Some((term, mark))) if follower.reach(mark) => self.lead(term, mark),
                 (Ok(()), ..) => {}

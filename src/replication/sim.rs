@@ -12,7 +12,7 @@ use super::membership::Geometry;
 use super::messages::{Input, Order, Outlet, Outlets, Request};
 use super::replica::{Platform, Replica, Setup};
 use super::snapshot::Donor;
-use super::wire::{Body, Envelope, Payload};
+use super::wire::{Body, Envelope, Fetch, Payload};
 use crate::broker::runtime::start::{BrokerOptions, BrokerSettings, Workers};
 use crate::broker::runtime::status::Status;
 use crate::engine::Layout;
@@ -103,7 +103,8 @@ impl SimNode {
         let geometry = Geometry::of(&settings.engine);
         let consensus =
             Consensus::open(place, node, geometry, clock.clone(), (outlets.clone(), status.clone()))?;
-        let donor = Donor::new(fs.clone(), layout, clock.clone(), node.election_ms, outlets.clone());
+        let donor =
+            Donor::new(fs.clone(), layout, (clock.clone(), ids.clone()), node.election_ms, outlets.clone());
         let setup = Setup::new(node, settings, BrokerOptions::default(), clock.clone(), ids);
         let replica =
             Replica::new(Simulated { disk: disk.clone(), fs, workers: None }, setup, outlets.clone());
@@ -194,6 +195,8 @@ pub struct Outline {
     pub groups: Vec<(u64, Seq, u64)>,
     /// Whether it carries a snapshot's file list or data.
     pub is_image: bool,
+    /// Whether it asks for a snapshot's file list.
+    pub asks_for_list: bool,
 }
 
 /// Describes a packet; `None` if it is malformed.
@@ -216,8 +219,11 @@ pub fn outline(packet: Bytes) -> Option<Outline> {
                 term: Some(message.term),
                 grants_vote: message.grants_vote(),
                 groups: groups.collect(),
-                is_image: false,
+                ..Outline::default()
             }
+        }
+        Body::Fetch { request: Fetch::List { .. }, .. } => {
+            Outline { asks_for_list: true, ..Outline::default() }
         }
         body => Outline { is_image: matches!(body, Body::Image { .. }), ..Outline::default() },
     })

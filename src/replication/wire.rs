@@ -265,7 +265,9 @@ pub(super) enum Fetch {
     List {
         seq: Seq,
     },
+    /// `image` is from the listing: a repeated `List` can make a restarted donor take another image.
     Read {
+        image: u64,
         file: u32,
         position: u64,
     },
@@ -275,7 +277,7 @@ pub(super) enum Fetch {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Image {
     Unavailable,
-    Listing { superblock: Bytes, files: Vec<ImageFile> },
+    Listing { image: u64, superblock: Bytes, files: Vec<ImageFile> },
     Chunk { file: u32, position: u64, bytes: Bytes },
 }
 
@@ -345,8 +347,8 @@ fields! {
 
 variants!(Step { 1 => Set(member), 2 => Remove(id) });
 variants!(Payload { 0 => Empty, 1 => Commit(commit), 2 => Members(step) });
-variants!(Fetch { 1 => List { seq }, 2 => Read { file, position }, 3 => Done });
-variants!(Image { 0 => Unavailable, 1 => Listing { superblock, files }, 2 => Chunk { file, position, bytes } });
+variants!(Fetch { 1 => List { seq }, 2 => Read { image, file, position }, 3 => Done });
+variants!(Image { 0 => Unavailable, 1 => Listing { image, superblock, files }, 2 => Chunk { file, position, bytes } });
 variants!(Body {
     1 => Raft(message),
     2 => Probe { probe },

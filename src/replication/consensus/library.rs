@@ -316,7 +316,10 @@ impl<F: Fs> Raft<F> {
     }
 
     /// The last index that is committed and in the local log. Membership changes up to it are in effect.
-    #[expect(clippy::misnamed_getters, reason = "the library applies an entry as soon as it is committed and durable")]
+    #[expect(
+        clippy::misnamed_getters,
+        reason = "the library applies an entry as soon as it is committed and durable"
+    )]
     pub(super) fn committed(&self) -> u64 {
         self.node.raft.raft_log.applied
     }

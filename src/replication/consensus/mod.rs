@@ -131,18 +131,7 @@ impl<F: Fs> Consensus<F> {
             Input::Replica(Report::Closed) => self.data.closed(),
             Input::Replica(Report::Fetching(done, all)) => self.data.fetched(done, all),
             Input::Replica(Report::Exit(exit)) => self.exit = Some(exit),
-            Input::Replica(Report::Unusable(reason)) => match self.me.raft.members().0.len() {
-                1 => self.exit = Some(Exit::Refused(reason)),
-                _ => {
-                    // The remedy after the cause is that of a single node.
-                    let cause = reason.split("; nothing was changed").next().unwrap_or_default();
-                    tracing::warn!(
-                        cause,
-                        "the data directory is missing or corrupt; fetching another member's copy"
-                    );
-                    self.data.unusable();
-                }
-            },
+            Input::Replica(Report::Unusable(reason)) => self.replace_data(reason),
             Input::Replica(Report::Propose(term, commit)) => {
                 let raft = &mut self.me.raft;
                 // Every later group of this broker depends on a dropped one.
@@ -268,6 +257,23 @@ impl<F: Fs> Consensus<F> {
         for member in raft.members().0.iter().filter(|member| member.id != raft.id()) {
             self.send(member.id, &member.address, Body::Abdicated { term });
         }
+    }
+
+    /// Has missing or corrupt data fetched, if there is another member.
+    fn replace_data(&mut self, corruption: Option<String>) {
+        if self.me.raft.members().0.len() == 1 {
+            let root = self.me.raft.log().place().layout.root().display();
+            let missing = || {
+                format!("{root} has a Raft log but no SUPERBLOCK; run `combctl salvage`, or restore a backup")
+            };
+            self.exit = Some(Exit::Refused(corruption.unwrap_or_else(missing)));
+            return;
+        }
+        // The remedy after the cause is that of a single node.
+        if let Some(cause) = corruption.as_ref().and_then(|text| text.split("; nothing was changed").next()) {
+            tracing::error!(cause, "the data directory is corrupt; fetching another member's copy");
+        }
+        self.data.unusable();
     }
 
     /// A leader with corrupt data hands over, and then fetches another member's copy.

@@ -7,13 +7,14 @@ use std::sync::Arc;
 use super::{CHUNK_BYTES, IDLE_TIMEOUTS};
 use crate::engine::Layout;
 use crate::engine::export::Export;
-use crate::io::{Clock, Fs};
+use crate::io::{Clock, Fs, IdSource};
 use crate::replication::api::{Channel, NodeId};
 use crate::replication::messages::{OpenData, Outlets, Request};
 use crate::replication::wire::{Body, Fetch, Image};
 
 struct Session {
     id: u64,
+    image: u64,
     export: Export,
     data: Arc<OpenData>,
     used_us: u64,
@@ -23,6 +24,7 @@ pub(in crate::replication) struct Donor<F> {
     fs: F,
     layout: Layout,
     clock: Clock,
+    ids: IdSource,
     idle_us: u64,
     outlets: Outlets,
     /// One per receiver.
@@ -33,7 +35,7 @@ impl<F: Fs> Donor<F> {
     pub(in crate::replication) fn new(
         fs: F,
         layout: Layout,
-        clock: Clock,
+        (clock, ids): (Clock, IdSource),
         election_ms: u64,
         outlets: Outlets,
     ) -> Self {
@@ -41,6 +43,7 @@ impl<F: Fs> Donor<F> {
             fs,
             layout,
             clock,
+            ids,
             idle_us: IDLE_TIMEOUTS * election_ms * 1000,
             outlets,
             sessions: BTreeMap::new(),
@@ -77,7 +80,10 @@ impl<F: Fs> Donor<F> {
         {
             let export = Export::take(&self.fs, &self.layout, data.status.pins(), || data.durable())?;
             tracing::info!(to = &*from.address, seq = export.seq.0, "sending a snapshot");
-            self.sessions.insert(from.id, Session { id: *id, export, data: Arc::clone(data), used_us: 0 });
+            self.sessions.insert(
+                from.id,
+                Session { id: *id, image: self.ids.random_u64(), export, data: Arc::clone(data), used_us: 0 },
+            );
         }
         let Some(session) = self.sessions.get_mut(&from.id).filter(|session| session.id == *id) else {
             return Ok(None);
@@ -85,12 +91,17 @@ impl<F: Fs> Donor<F> {
         session.used_us = self.clock.boot_us();
         let export = &session.export;
         let image = match *request {
-            Fetch::Read { file, position } => Image::Chunk {
+            Fetch::Read { image, .. } if image != session.image => return Ok(None),
+            Fetch::Read { file, position, .. } => Image::Chunk {
                 file,
                 position,
                 bytes: export.read(&self.fs, file as usize, position, CHUNK_BYTES)?,
             },
-            _ => Image::Listing { superblock: export.superblock.clone().into(), files: export.files.clone() },
+            _ => Image::Listing {
+                image: session.image,
+                superblock: export.superblock.clone().into(),
+                files: export.files.clone(),
+            },
         };
         // Checked after the read: the next recovery may have changed the files.
         Ok((!session.data.is_closed()).then_some(image))

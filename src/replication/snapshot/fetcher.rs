@@ -25,6 +25,7 @@ use crate::types::{FileNumber, Seq};
 
 /// An image that is being received.
 struct Transfer<F: Fs> {
+    image: u64,
     import: Import<F>,
     superblock: Bytes,
     /// The files to receive, each with its index in the donor's list.
@@ -108,8 +109,8 @@ impl<F: Fs> Fetcher<F> {
         self.retry_at_us = self.clock.boot_us() + self.retry_us;
         self.send(match &self.transfer {
             None => Fetch::List { seq: self.seq },
-            Some(Transfer { files, next: (index, position), .. }) => match files.get(*index) {
-                Some((file, _)) => Fetch::Read { file: *file, position: *position },
+            Some(Transfer { image, files, next: (index, position), .. }) => match files.get(*index) {
+                Some((file, _)) => Fetch::Read { image: *image, file: *file, position: *position },
                 None => Fetch::Done,
             },
         });
@@ -146,8 +147,8 @@ impl<F: Fs> Fetcher<F> {
                 self.retry_at_us = self.clock.boot_us() + self.retry_us / 4;
                 return Ok(false);
             }
-            (Image::Listing { superblock, files }, None) => {
-                self.transfer = Some(self.begin(superblock, files)?);
+            (Image::Listing { image, superblock, files }, None) => {
+                self.transfer = Some(self.begin(image, superblock, files)?);
                 self.ask();
             }
             (Image::Chunk { file, position, bytes }, Some(transfer)) => {
@@ -212,7 +213,7 @@ impl<F: Fs> Fetcher<F> {
     }
 
     /// Deletes everything but the reusable segments that the image needs too.
-    fn begin(&mut self, superblock: Bytes, files: Vec<ImageFile>) -> io::Result<Transfer<F>> {
+    fn begin(&mut self, image: u64, superblock: Bytes, files: Vec<ImageFile>) -> io::Result<Transfer<F>> {
         let (fs, layout) = (&self.fs, &self.layout);
         let sealed: BTreeSet<FileNumber> =
             files.iter().filter(|file| is_index(file)).filter_map(|file| Some(file.identity()?.1)).collect();
@@ -251,7 +252,7 @@ impl<F: Fs> Fetcher<F> {
             reused_segments = self.reusable.len(),
             "fetching a snapshot"
         );
-        Ok(Transfer { import, superblock, files, next: (0, 0), done_bytes: 0, all_bytes })
+        Ok(Transfer { image, import, superblock, files, next: (0, 0), done_bytes: 0, all_bytes })
     }
 }
 

@@ -14,6 +14,8 @@ pub struct Network {
     pub fault_one_in: u64,
     /// Links that carry nothing, as (from, to).
     pub blocked: BTreeSet<(usize, usize)>,
+    /// While set, it collects every packet with its sender and recipient.
+    pub recorded: Option<Vec<(usize, usize, Bytes)>>,
     /// By round of arrival and number: the recipient and the contents.
     in_flight: BTreeMap<(u64, u64), (usize, Bytes)>,
     sent: u64,
@@ -22,7 +24,14 @@ pub struct Network {
 impl Network {
     pub(super) fn new(seed: u64) -> Network {
         let chance = Chance::new(seed, 21);
-        Network { chance, fault_one_in: 0, blocked: BTreeSet::new(), in_flight: BTreeMap::new(), sent: 0 }
+        Network {
+            chance,
+            fault_one_in: 0,
+            blocked: BTreeSet::new(),
+            recorded: None,
+            in_flight: BTreeMap::new(),
+            sent: 0,
+        }
     }
 
     /// Blocks all links to and from a host.
@@ -35,6 +44,7 @@ impl Network {
     }
 
     pub(super) fn send(&mut self, round: u64, (from, to): (usize, usize), packet: &Bytes) {
+        self.recorded.iter_mut().for_each(|recorded| recorded.push((from, to, packet.clone())));
         if self.blocked.contains(&(from, to)) || self.is_faulty() {
             return;
         }

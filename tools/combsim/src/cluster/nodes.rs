@@ -276,7 +276,6 @@ impl Cluster {
     ///
     /// # Errors
     /// A leader responded although a later one had responded before the request was sent.
-    #[expect(clippy::option_option, reason = "waiting, failed and answered")]
     pub fn poll(&mut self, pending: &mut Pending) -> Result<Option<Option<(Reply, DeliveryGuard)>>, Failure> {
         let (reply, guard) = match pending.receiver.try_recv() {
             Err(oneshot::error::TryRecvError::Empty) => return Ok(None),

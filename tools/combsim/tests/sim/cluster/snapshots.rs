@@ -2,6 +2,7 @@
 
 use comb::io::sim::Crash;
 use comb::io::{AlignedBuf, Fs, FsFile, OpenMode};
+use comb::replication::sim::outline;
 
 use super::*;
 
@@ -57,4 +58,31 @@ fn a_corrupt_segment_is_fetched_from_the_member_that_has_it_intact() {
     }
     cluster.host(new).wipe();
     assert_eq!(read_on(&mut cluster, new), Vec::from_iter(0..12));
+}
+
+#[test]
+fn a_donor_that_restarts_does_not_continue_a_transfer_from_another_image() {
+    let (mut cluster, _, [new, _]) = three(4, 0);
+    cluster.host(new).wipe();
+    cluster.start(new).unwrap();
+    // Every request for a list arrives again after its donor has restarted and committed more.
+    cluster.network.recorded = Some(Vec::new());
+    let has_list = |cluster: &mut Cluster| {
+        cluster.host(new).status().unwrap().snapshot.is_some_and(|(_, total)| total > 0)
+    };
+    cluster.until("the transfer begins", has_list).unwrap();
+    let mut requests = cluster.network.recorded.take().unwrap();
+    requests.retain(|(from, _, packet)| *from == new && outline(packet.clone()).unwrap().asks_for_list);
+    assert!(!requests.is_empty());
+    cluster.host(new).is_paused = true;
+    for donor in (0..3).filter(|host| *host != new) {
+        cluster.host(donor).crash(Crash::Kill);
+        cluster.start(donor).unwrap();
+    }
+    (0..8).for_each(|number| push(&mut cluster, number, 25_000));
+    for (_, to, packet) in requests {
+        cluster.host(to).node.as_ref().unwrap().receive(packet);
+    }
+    rounds(&mut cluster, 3);
+    assert_eq!(read_on(&mut cluster, new), Vec::from_iter(0..8));
 }
