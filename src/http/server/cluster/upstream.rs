@@ -31,6 +31,10 @@ const DIALS: usize = 64;
 const STALL: Duration = Duration::from_secs(1);
 /// A former leader that does not complete a handshake in this time is paused or unreachable.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
+/// The same for one that responded just before the change. It has probably handed over, and may only be busy.
+const HANDOVER_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// After a failure, an election takes longer than this.
+const HANDOVER_SILENCE: Duration = Duration::from_millis(700);
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 
 type Sender = SendRequest<Full<Bytes>>;
@@ -45,6 +49,7 @@ pub(super) struct Upstream {
     opened: AtomicUsize,
     /// Connections that carry a request.
     busy: AtomicUsize,
+    last_response: Mutex<Option<Instant>>,
     is_retired: AtomicBool,
     /// Closes every connection.
     abort: watch::Sender<bool>,
@@ -65,6 +70,7 @@ impl Upstream {
             dials: Semaphore::new(DIALS),
             opened: AtomicUsize::new(0),
             busy: AtomicUsize::new(0),
+            last_response: Mutex::default(),
             is_retired: AtomicBool::new(false),
             abort: watch::Sender::new(false),
         });
@@ -74,6 +80,10 @@ impl Upstream {
 
     fn idle(&self) -> MutexGuard<'_, Vec<(Sender, Instant)>> {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn last_response(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.last_response.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// A connection for one request. Cancelling this is safe, because nothing was sent.
@@ -136,16 +146,18 @@ impl Upstream {
     pub(super) fn retire(self: Arc<Self>) {
         self.is_retired.store(true, Ordering::SeqCst);
         self.idle().clear();
+        let is_handover = self.last_response().is_some_and(|time| time.elapsed() < HANDOVER_SILENCE);
+        let limit = if is_handover { HANDOVER_PROBE_TIMEOUT } else { PROBE_TIMEOUT };
         tokio::spawn(async move {
-            while self.busy.load(Ordering::SeqCst) > 0 && self.will_respond().await {
+            while self.busy.load(Ordering::SeqCst) > 0 && self.will_respond(limit).await {
                 sleep(PROBE_INTERVAL).await;
             }
             self.abort.send_replace(true);
         });
     }
 
-    async fn will_respond(&self) -> bool {
-        match timeout(PROBE_TIMEOUT, dial(&self.tls, &self.address, Protocol::Forward)).await {
+    async fn will_respond(&self, limit: Duration) -> bool {
+        match timeout(limit, dial(&self.tls, &self.address, Protocol::Forward)).await {
             Ok(Ok(_)) => true,
             // If the process has exited, its connections end by themselves after their last responses.
             Ok(Err(error)) => matches!(
@@ -187,7 +199,10 @@ impl Connection {
     pub(super) async fn send(mut self, request: Request<Full<Bytes>>) -> Result<Response<Relayed>, Failure> {
         let sender = self.sender.as_mut().ok_or(Failure::NotSent)?;
         match sender.try_send_request(request).await {
-            Ok(response) => Ok(response.map(|body| Relayed { body, connection: self, client: None })),
+            Ok(response) => {
+                *self.upstream.last_response() = Some(Instant::now());
+                Ok(response.map(|body| Relayed { body, connection: self, client: None }))
+            }
             Err(error) if error.message().is_some() => Err(Failure::NotSent),
             Err(_) => Err(Failure::OutcomeUnknown),
         }
