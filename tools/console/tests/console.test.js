@@ -209,11 +209,11 @@ test("a read-only token sees every page and no action", async () => {
 test("a scoped token sees only its queues", async () => {
   await signIn("/", daemon.token("--role", "admin", "--queue", "demo.emails"));
   await see("1 queue with 1 partition");
-  for (const path of PAGES.slice(0, -2)) {
+  for (const path of PAGES.slice(0, -3)) {
     await visit(path);
     assert.doesNotMatch(await page.locator("body").innerText(), /demo\.(orders|clicks)|Storage|Disk|Retry/, path);
   }
-  for (const path of ["/queues/demo.orders", "/locks", "/storage"])
+  for (const path of ["/queues/demo.orders", "/locks", "/storage", "/cluster"])
     await visit(path).then(() => see("Insufficient permissions"));
 });
 
