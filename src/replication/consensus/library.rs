@@ -364,6 +364,10 @@ impl<F: Fs> Raft<F> {
         if !may_campaign && !self.is_leader() && elapsed as u64 >= self.timing.election {
             return;
         }
+        // After a split vote there is no leader whose lease has to expire, so a candidate retries sooner.
+        if elapsed == 0 && self.is_candidate() {
+            self.node.raft.election_elapsed = (self.timing.election * 3 / 4) as usize;
+        }
         // The library's own random numbers cannot be seeded.
         if elapsed as u64 == self.timing.election {
             let (min, max) = self.timing.spread();
