@@ -135,7 +135,7 @@ fn corruption_at_the_end_of_an_earlier_file_and_a_missing_file_are_named() {
 
 #[test]
 fn version_1_is_written_and_read_as_in_its_fixture() {
-    const FIXTURE: &[u8] = include_bytes!("../../../tests/fixtures/format/raft-v1.log");
+    const FIXTURE: &[u8] = include_bytes!("../../../tests/fixtures/raft/v1/0000000000000001.log");
     let disk = SimDisk::new(1, Faults::none());
     let mut log = RaftLog::create(place(&disk, 1), base).unwrap();
     let learner = Member { id: NodeId(4), address: "b:2".into(), is_voter: false };

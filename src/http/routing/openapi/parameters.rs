@@ -51,6 +51,7 @@ fn in_path<'a>(parent: &str, name: &'a str) -> Parameter<'a> {
     let (description, schema, example) = match (parent, name) {
         (_, "queue") => ("The queue's name.", text, Some("orders")),
         (_, "group") => ("The consumer group's name.", text, Some("billing")),
+        (_, "member") => ("The member's id or peer address.", text, Some("node4.example.com:6732")),
         ("messages" | "traces", "partition") => ("The partition's id.", number, Some("17")),
         (_, "partition") => ("The partition's name.", text, Some("eu")),
         (_, "transaction") => ("The message's transaction id.", text, Some("order-4711")),
