@@ -219,7 +219,7 @@ impl<F: Fs> Consensus<F> {
     /// Ends a leadership that cannot serve, and starts one that needs no election.
     fn review_leadership(&mut self) {
         let may_campaign = self.may_campaign();
-        let (Identity { raft, tenure, .. }, peers) = (&mut self.me, &self.peers);
+        let (Identity { raft, tenure, is_removed, .. }, peers) = (&mut self.me, &self.peers);
         if !raft.is_leader() {
             if may_campaign && raft.members().voters().map(|voter| voter.id).eq([raft.id()]) {
                 raft.campaign();
@@ -240,6 +240,9 @@ impl<F: Fs> Consensus<F> {
             voters().filter(|voter| voter.id == raft.id() || peers.recent(voter.id).is_some()).count();
         let reason = if heard * 2 <= voters().count() && tenure.is_some_and(|(_, from)| peers.now() >= from) {
             "a majority of the voters is unreachable"
+        } else if *is_removed {
+            // It was elected while its own removal was in its log, and has committed that.
+            "it is no longer a member"
         } else if peers.now() >= self.progress.1 && successor(raft, peers).is_some() {
             "the data directory makes no progress"
         } else if self.handover.is_none() && self.data.is_spent(raft.term()) {

@@ -6,7 +6,7 @@ mod snapshots;
 use comb::broker::command::Reply;
 use comb::format::frame::FrameHeader;
 use comb::io::BLOCK_BYTES;
-use comb::replication::Change;
+use comb::replication::{Change, Role};
 use comb::types::FileNumber;
 use combsim::cluster::{Cluster, ELECTION_ROUNDS, Pending, ROUND_US, commands};
 
@@ -137,6 +137,23 @@ fn followers_that_hear_a_deaf_leader_elect_another_within_two_timeouts() {
             cluster.now() - began
         );
     }
+}
+
+#[test]
+fn a_node_that_is_elected_and_then_commits_its_own_removal_steps_down() {
+    let (mut cluster, leader, [leaving, staying]) = three(1, 0);
+    // Only the leaving node gets the entry, so the third one cannot win the election.
+    cluster.network.blocked.extend([(leader, staying), (leaving, leader)]);
+    let address = cluster.host(leaving).address().to_owned();
+    cluster.change(Change::Remove(address));
+    rounds(&mut cluster, 3);
+    cluster.host(leader).crash(comb::io::sim::Crash::Kill);
+    cluster.network.blocked.clear();
+    let is_removed = |cluster: &mut Cluster| cluster.host(leaving).status().unwrap().role == Role::Removed;
+    cluster.until("the removal is committed", is_removed).unwrap();
+    cluster.start(leader).unwrap();
+    push(&mut cluster, 1, 10);
+    assert_ne!(cluster.leader(), Some(leaving));
 }
 
 #[test]
