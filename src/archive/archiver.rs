@@ -169,7 +169,7 @@ impl Shared {
         &self.status.meters().archive
     }
 
-    /// Changes the meters, unless a later archiver may own them by now.
+    /// Updates the meters, unless a newer archiver may be using them.
     pub(super) fn publish(&self, change: impl FnOnce(&ArchiveMeters)) {
         let control = self.lock();
         if !control.is_stopped {

@@ -31,7 +31,7 @@ const CALL_TAKES: Duration = Duration::from_millis(100);
 /// Longest time in which nothing is settled in the end, where there are no faults.
 const DRAIN_MAX: Duration = Duration::from_secs(60);
 
-/// Somebody who takes part.
+/// A worker or reconciler in the test.
 #[derive(Clone)]
 struct Actor {
     desk: Desk,
@@ -282,7 +282,7 @@ impl Actor {
         }
     }
 
-    /// Lets whoever makes no mistakes finish.
+    /// Finishes the remaining work without injected mistakes.
     async fn drain(&mut self) {
         let (mut last, mut quiet) = (Instant::now(), 0);
         while quiet < 3 {
@@ -301,7 +301,7 @@ impl Actor {
         }
     }
 
-    /// Operations that are not settled, for whoever wants to know why.
+    /// The unsettled operations, for the failure message.
     async fn open(&self) -> String {
         let path = format!("/api/v1/operations?queue={}&limit=1000", self.desk.lane.queue);
         let page = self.desk.lane.api.get(&path).await.json();
