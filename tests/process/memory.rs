@@ -22,11 +22,11 @@ const GROUPS: u64 = 100_000;
 /// So many that every table has just grown and is emptiest.
 const TRACES: u64 = 115_000;
 
-/// Resident bytes of this process.
+/// Resident anonymous bytes of this process. Code that is paged in meanwhile is not part of the state.
 fn resident() -> u64 {
     let statm = std::fs::read_to_string("/proc/self/statm").unwrap();
-    let pages: u64 = statm.split_whitespace().nth(1).unwrap().parse().unwrap();
-    pages * 4096
+    let pages = |field: usize| statm.split_whitespace().nth(field).unwrap().parse::<u64>().unwrap();
+    (pages(1) - pages(2)) * 4096
 }
 
 fn apply(state: &mut State, delta: &Delta<'_>) {

@@ -19,8 +19,9 @@ use crate::format::id_hash;
 use crate::format::trace::TraceDef;
 use crate::types::{IdHash, LogId, LogTime, PartitionId, WallTime};
 
-/// What a trace takes beside its record.
-const TRACE_BYTES: u64 = 120;
+/// Memory of a trace in addition to its record: 75 bytes in the half-filled tree, 16 in its message's list, 16 of
+/// reference counts, and the allocator's rounding.
+const TRACE_BYTES: u64 = 144;
 
 /// What a message takes that has traces.
 const MESSAGE_BYTES: u64 = 200;
