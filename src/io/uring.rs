@@ -356,7 +356,7 @@ impl Ring for UringRing {
                 }
                 return Ok(());
             }
-            if waited < self.waker.spin() {
+            if waited < self.waker.spin(self.unfinished > 0) {
                 if self.holds_results_back() || !self.queue_is_empty() {
                     self.enter(Some(Some(Duration::ZERO)))?;
                 } else {

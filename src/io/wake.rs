@@ -99,8 +99,14 @@ impl Waker {
         self.0.spin_us.store(spin_us, Ordering::Relaxed);
     }
 
-    pub(super) fn spin(&self) -> Duration {
-        Duration::from_micros(self.0.spin_us.load(Ordering::Relaxed).into())
+    /// Whether polling is on and no wait has had to sleep since.
+    pub(crate) fn is_spinning(&self) -> bool {
+        self.0.spin_us.load(Ordering::Relaxed) > 0
+    }
+
+    /// How long a wait polls. The disk gets twice as long as a client, because it is certain to respond.
+    pub(super) fn spin(&self, awaits_disk: bool) -> Duration {
+        Duration::from_micros(self.0.spin_us.load(Ordering::Relaxed).into()) * if awaits_disk { 2 } else { 1 }
     }
 
     /// The sleeper announces that it will block on `eventfd`. False: it was woken already and must not block.

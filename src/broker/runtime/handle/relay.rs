@@ -1,7 +1,7 @@
 //! Batches the wake-ups between the daemon's HTTP runtime and the storage thread (`docs/adr/0016`).
 //!
-//! A wake-up costs more than a small request. Requests that the runtime reads together therefore wake the storage thread
-//! once and share a commit, and the results of a commit wake the runtime once. Until [`run`] starts, each is immediate.
+//! A wake-up costs more than a small request. Requests that the runtime reads together therefore share a wake-up of the
+//! storage thread and a commit, and the results of a commit wake the runtime once. Until [`run`] starts, each is immediate.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -13,11 +13,8 @@ use super::{Answers, Handle, deliver};
 use crate::broker::staging::task::Completion;
 use crate::io::{Clock, Waker};
 
-/// Messages after which the storage thread is woken at once, so that it works while the runtime reads more.
-const BATCH: u32 = 128;
-
-/// A request with so many messages is worth a wake-up of its own.
-const LARGE_REQUEST: u32 = 32;
+/// Messages after which the storage thread is woken at once, so that it commits them while the runtime reads more.
+const BATCH: u32 = 32;
 
 #[derive(Default)]
 pub(in crate::broker::runtime) struct Relay {
@@ -37,7 +34,7 @@ impl std::fmt::Debug for Relay {
 impl Relay {
     /// Wakes the storage thread for queued work, at the latest after the tasks that are ready to run now.
     pub(super) fn announce(&self, work: u32, waker: &Waker) {
-        if work >= LARGE_REQUEST || !self.is_running.load(Ordering::Acquire) {
+        if work >= BATCH || !self.is_running.load(Ordering::Acquire) {
             return waker.nudge(work);
         }
         match self.work.fetch_add(work, Ordering::AcqRel) {
@@ -64,7 +61,7 @@ impl Relay {
     }
 }
 
-/// Replaces `dispatch` for the life of the broker. For a single fast client, the storage thread polls for up to `spin_us`.
+/// Replaces `dispatch` for the life of the broker. For a single fast client, the storage thread polls; see `SpinPolicy`.
 pub(crate) async fn run(handle: Handle, mut batches: mpsc::UnboundedReceiver<Answers>, spin_us: u32) {
     let waking = tokio::spawn(wake_storage(handle.clone()));
     let (relay, waker) = (handle.relay(), &handle.inner.waker);
@@ -74,7 +71,7 @@ pub(crate) async fn run(handle: Handle, mut batches: mpsc::UnboundedReceiver<Ans
         std::mem::swap(&mut tasks, &mut relay.completions.lock().unwrap_or_else(PoisonError::into_inner));
         let responses = tasks.len() + batch.replies.len();
         tasks.drain(..).for_each(|complete| complete());
-        waker.set_spin_us(policy.spin_us(clock.boot_us(), responses));
+        waker.set_spin_us(policy.spin_us(clock.boot_us(), responses, waker.is_spinning()));
         deliver(&handle, batch);
     }
     waking.abort();
