@@ -38,8 +38,8 @@ pub(crate) struct Follower<R: Ring> {
     waker: Waker,
     /// Bounded by the sender's window.
     inbox: VecDeque<(Commit, Epoch)>,
-    /// Whether the last step left work that needs no event.
-    has_more: bool,
+    /// The first step does not wait: recovery leaves work that no event announces.
+    has_started: bool,
 }
 
 impl<R: Ring> Follower<R> {
@@ -54,7 +54,7 @@ impl<R: Ring> Follower<R> {
         let (mut opened, workers) = open(seams, settings, options, &status)?;
         opened.engine.follow();
         upkeep::resume(&opened.state, &mut opened.engine);
-        let follower = Follower { opened, status, waker, inbox: VecDeque::new(), has_more: true };
+        let follower = Follower { opened, status, waker, inbox: VecDeque::new(), has_started: false };
         follower.report();
         follower.status.recovered();
         Ok((follower, workers))
@@ -72,7 +72,7 @@ impl<R: Ring> Follower<R> {
     /// Waits for a completion or the waker.
     pub(crate) fn wait(&mut self) {
         let engine = &mut self.opened.engine;
-        engine.poll(if self.has_more { Some(Duration::ZERO) } else { engine.idle_timeout() });
+        engine.poll(if self.has_started { engine.idle_timeout() } else { Some(Duration::ZERO) });
     }
 
     /// Applies as many groups as the pipeline takes.
@@ -88,7 +88,7 @@ impl<R: Ring> Follower<R> {
         engine.submit();
         engine.hurry_removal();
         engine.checkpoint(state, state.last_stamp);
-        self.has_more = false;
+        self.has_started = true;
         self.report();
         Ok(())
     }
