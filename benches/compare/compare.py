@@ -4,7 +4,7 @@
 Usage: compare.py [--install] [--rounds 3] [--seconds 1.5] [--headline-seconds 20] [--peers "comb,redis streams"] [--shapes push-1x64]
        compare.py --table | --check
 
-Starts each peer on its own directory with fsync before every response, and runs the same loads on each in rotating order. A
+Starts each peer on its own directory with fsync before every response, and runs each load on one peer after the other. A
 completed run replaces benches/results/compare.jsonl and regenerates the figures in README.md and docs/PERFORMANCE.md. `--table`
 only regenerates them; `--check` fails if they differ from the results. Use `--out FILE` for a trial.
 
@@ -468,7 +468,8 @@ class Nats(Peer):
         return self.closed_loop(connections, seconds, take, taken, stored // batch)
 
 
-PEERS = {peer.name: peer for peer in (Comb, Bare, Queen, Redis, Valkey, Nats, Postgres)}
+# Comb runs between its closest competitors.
+PEERS = {peer.name: peer for peer in (Nats, Redis, Comb, Valkey, Postgres, Queen, Bare)}
 
 
 def tool(name):
@@ -480,6 +481,17 @@ def tool(name):
 def missing(peer, arguments):
     needs = [arguments.queen if need == "queen" else str(need) for need in peer.needs]
     return [need for need in needs if not (tool(need) or Path(need).is_file())]
+
+
+def schedule(rounds, peers, shapes):
+    """Yields round, peer and the shapes that share one fresh server. The machine's speed drifts, so all peers run one kind of load
+    before the next begins. Their order is reversed in every other round."""
+    kind = lambda shape: shape if shape.startswith("push-100") else SHAPES[shape][0].split("_")[0]
+    kinds = [list(same) for _, same in itertools.groupby(shapes, kind)]
+    for number, same in itertools.product(range(rounds), kinds):
+        for peer in peers[::-1] if number % 2 else peers:
+            if wanted := [shape for shape in same if getattr(peer, SHAPES[shape][0], None)]:
+                yield number, peer, wanted
 
 
 def measure(arguments):
@@ -497,14 +509,9 @@ def measure(arguments):
     if not there:
         raise SystemExit("none of the selected peers is installed; use --install")
     run = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
-    for number in range(arguments.rounds):
-        # Whoever is first has the colder machine: they take turns.
-        for peer in there[number % len(there):] + there[:number % len(there)]:
-            wanted = [shape for shape in arguments.shapes or SHAPES if getattr(peer, SHAPES[shape][0], None)]
-            # What one kind of load left behind would be in the way of the next.
-            for _, shapes in itertools.groupby(wanted, lambda shape: shape if shape.startswith("push-100") else SHAPES[shape][0].split("_")[0]):
-                with tempfile.TemporaryDirectory(prefix="compare-", dir=arguments.data) as home, peer(home, arguments) as server:
-                    lines += play(server, shapes, {"run": run, "round": number, "peer": peer.name, "build": build})
+    for number, peer, shapes in schedule(arguments.rounds, there, arguments.shapes or SHAPES):
+        with tempfile.TemporaryDirectory(prefix="compare-", dir=arguments.data) as home, peer(home, arguments) as server:
+            lines += play(server, shapes, {"run": run, "round": number, "peer": peer.name, "build": build})
     print(comparison.Comparison(lines).table(), file=sys.stderr)
     if arguments.lines is None:
         comparison.RUN.write_text("".join(json.dumps(line) + "\n" for line in lines))
