@@ -486,6 +486,7 @@ def missing(peer, arguments):
 def schedule(rounds, peers, shapes):
     """Yields round, peer and the shapes that share one fresh server. The machine's speed drifts, so all peers run one kind of load
     before the next begins. Their order is reversed in every other round."""
+    # A fresh server for each kind, because the data of one kind of load would slow down the next.
     kind = lambda shape: shape if shape.startswith("push-100") else SHAPES[shape][0].split("_")[0]
     kinds = [list(same) for _, same in itertools.groupby(shapes, kind)]
     for number, same in itertools.product(range(rounds), kinds):
