@@ -6,6 +6,7 @@ mod snapshots;
 use comb::broker::command::Reply;
 use comb::format::frame::FrameHeader;
 use comb::io::BLOCK_BYTES;
+use comb::replication::sim::outline;
 use comb::replication::{Change, Role};
 use comb::types::FileNumber;
 use combsim::cluster::{Cluster, ELECTION_ROUNDS, Pending, ROUND_US, commands};
@@ -149,9 +150,19 @@ fn a_node_that_is_elected_and_then_commits_its_own_removal_steps_down() {
     rounds(&mut cluster, 3);
     cluster.host(leader).crash(comb::io::sim::Crash::Kill);
     cluster.network.blocked.clear();
+    // Otherwise it would also step down when its broker closes.
+    cluster.host(leaving).is_storage_paused = true;
     let is_removed = |cluster: &mut Cluster| cluster.host(leaving).status().unwrap().role == Role::Removed;
     cluster.until("the removal is committed", is_removed).unwrap();
     cluster.start(leader).unwrap();
+    // Its heartbeats would keep the others from electing a leader. They end at once, not after a timeout.
+    cluster.network.recorded = Some(Vec::new());
+    rounds(&mut cluster, ELECTION_ROUNDS / 2);
+    let sent = cluster.network.recorded.take().unwrap();
+    let raft_messages = sent
+        .into_iter()
+        .filter(|(from, _, packet)| *from == leaving && outline(packet.clone()).unwrap().term.is_some());
+    assert_eq!(raft_messages.count(), 0);
     push(&mut cluster, 1, 10);
     assert_ne!(cluster.leader(), Some(leaving));
 }

@@ -2,7 +2,6 @@
 
 use comb::io::sim::Crash;
 use comb::io::{AlignedBuf, Fs, FsFile, OpenMode};
-use comb::replication::sim::outline;
 
 use super::*;
 
