@@ -8,7 +8,7 @@ pub(crate) mod tests;
 
 use wide::u8x16;
 
-/// Maximum nesting that the scanner follows; it bounds the recursion.
+/// Maximum nesting that the scanner follows: one bit of a `u32` per level.
 const DEPTH_MAX: u32 = 32;
 
 /// A position in a JSON text.
@@ -41,7 +41,7 @@ impl<'a> Scanner<'a> {
     pub(crate) fn value(&mut self, depth: u32) -> Option<&'a str> {
         self.peek()?;
         let start = self.at;
-        self.skip_value(depth.min(DEPTH_MAX))?;
+        self.at = self.text.len() - after_value(self.rest(), depth.min(DEPTH_MAX))?.len();
         self.text.get(start..self.at)
     }
 
@@ -87,68 +87,6 @@ impl<'a> Scanner<'a> {
         self.token(close)
     }
 
-    fn skip_value(&mut self, depth: u32) -> Option<()> {
-        match self.peek()? {
-            b'"' => self.skip_string(),
-            b'{' => {
-                let depth = depth.checked_sub(1)?;
-                self.list(*b"{}", |scanner| {
-                    scanner.skip_string()?;
-                    scanner.token(b':')?;
-                    scanner.skip_value(depth)
-                })
-            }
-            b'[' => {
-                let depth = depth.checked_sub(1)?;
-                self.array(|scanner| scanner.skip_value(depth))
-            }
-            b't' => self.literal(b"true"),
-            b'f' => self.literal(b"false"),
-            b'n' => self.literal(b"null"),
-            _ => self.skip_number(),
-        }
-    }
-
-    #[inline(always)]
-    fn skip_string(&mut self) -> Option<()> {
-        self.token(b'"')?;
-        loop {
-            self.at += plain_bytes(self.rest());
-            self.at += match self.rest() {
-                [b'\\', b'"' | b'\\' | b'/' | b'b' | b'f' | b'n' | b'r' | b't', ..] => 2,
-                [b'\\', b'u', rest @ ..] if rest.get(..4)?.iter().all(u8::is_ascii_hexdigit) => 6,
-                _ => return self.literal(b"\""),
-            };
-        }
-    }
-
-    fn skip_number(&mut self) -> Option<()> {
-        self.skip_one_of(b"-");
-        if !self.skip_one_of(b"0") {
-            self.skip_digits()?;
-        }
-        if self.skip_one_of(b".") {
-            self.skip_digits()?;
-        }
-        if self.skip_one_of(b"eE") {
-            self.skip_one_of(b"+-");
-            self.skip_digits()?;
-        }
-        Some(())
-    }
-
-    fn skip_digits(&mut self) -> Option<()> {
-        let digits = self.rest().iter().take_while(|byte| byte.is_ascii_digit()).count();
-        self.at += digits;
-        (digits > 0).then_some(())
-    }
-
-    fn skip_one_of(&mut self, bytes: &[u8]) -> bool {
-        let found = self.rest().first().is_some_and(|byte| bytes.contains(byte));
-        self.at += usize::from(found);
-        found
-    }
-
     #[inline]
     fn literal(&mut self, bytes: &[u8]) -> Option<()> {
         self.rest().starts_with(bytes).then(|| self.at += bytes.len())
@@ -174,6 +112,89 @@ impl<'a> Scanner<'a> {
     fn rest(&self) -> &'a [u8] {
         self.text.as_bytes().get(self.at..).unwrap_or_default()
     }
+}
+
+/// What follows the value at the start of `rest`, if it is nested at most `depth` levels deep.
+fn after_value(mut rest: &[u8], depth: u32) -> Option<&[u8]> {
+    // One bit per open list, set for an object. The innermost is the lowest.
+    let (mut objects, mut level) = (0_u32, 0);
+    loop {
+        rest = match after_space(rest) {
+            [b'"', rest @ ..] => after_string(rest)?,
+            [open @ (b'{' | b'['), inside @ ..] if level < depth => match (open, after_space(inside)) {
+                (b'{', [b'}', rest @ ..]) | (b'[', [b']', rest @ ..]) => rest,
+                (_, first) => {
+                    (objects, level) = (objects << 1 | u32::from(*open == b'{'), level + 1);
+                    rest = if *open == b'{' { after_key(first)? } else { first };
+                    continue;
+                }
+            },
+            [b't', b'r', b'u', b'e', rest @ ..]
+            | [b'f', b'a', b'l', b's', b'e', rest @ ..]
+            | [b'n', b'u', b'l', b'l', rest @ ..] => rest,
+            number => after_number(number)?,
+        };
+        rest = loop {
+            if level == 0 {
+                return Some(rest);
+            }
+            match (objects & 1 == 1, after_space(rest)) {
+                (true, [b',', rest @ ..]) => break after_key(rest)?,
+                (false, [b',', rest @ ..]) => break rest,
+                (true, [b'}', after @ ..]) | (false, [b']', after @ ..]) => {
+                    (objects, level, rest) = (objects >> 1, level - 1, after);
+                }
+                _ => return None,
+            }
+        };
+    }
+}
+
+/// What follows a key and its colon.
+#[inline(always)]
+fn after_key(rest: &[u8]) -> Option<&[u8]> {
+    after_space(after_string(after_space(rest).strip_prefix(b"\"")?)?).strip_prefix(b":")
+}
+
+/// What follows a string. `rest` starts after its opening quote.
+#[inline(always)]
+fn after_string(mut rest: &[u8]) -> Option<&[u8]> {
+    loop {
+        rest = match rest.get(plain_bytes(rest)..)? {
+            [b'"', rest @ ..] => return Some(rest),
+            [b'\\', b'"' | b'\\' | b'/' | b'b' | b'f' | b'n' | b'r' | b't', rest @ ..] => rest,
+            [b'\\', b'u', rest @ ..] if rest.get(..4)?.iter().all(u8::is_ascii_hexdigit) => rest.get(4..)?,
+            _ => return None,
+        };
+    }
+}
+
+fn after_number(number: &[u8]) -> Option<&[u8]> {
+    let mut rest = match number.strip_prefix(b"-").unwrap_or(number) {
+        [b'0', rest @ ..] => rest,
+        digits => after_digits(digits)?,
+    };
+    if let [b'.', fraction @ ..] = rest {
+        rest = after_digits(fraction)?;
+    }
+    match rest {
+        [b'e' | b'E', b'+' | b'-', exponent @ ..] | [b'e' | b'E', exponent @ ..] => after_digits(exponent),
+        _ => Some(rest),
+    }
+}
+
+/// What follows one or more digits.
+fn after_digits(rest: &[u8]) -> Option<&[u8]> {
+    let digits = rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
+    rest.get(digits..).filter(|_| digits > 0)
+}
+
+#[inline(always)]
+fn after_space(mut rest: &[u8]) -> &[u8] {
+    while let [b' ' | b'\t' | b'\n' | b'\r', after @ ..] = rest {
+        rest = after;
+    }
+    rest
 }
 
 /// The number of bytes before the first quote, backslash or control character.
