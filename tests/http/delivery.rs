@@ -53,6 +53,37 @@ async fn a_reset_while_parked_is_noticed_too() {
 }
 
 #[tokio::test]
+async fn a_request_that_is_pipelined_during_a_poll_is_served_after_it() {
+    let mut server = scripted(Config::defaults(), |_| Act::Hold).await;
+    let mut client = server.client().await;
+    client.write("GET /api/v1/pop/queue/q?wait=true HTTP/1.1\r\nHost: x\r\n\r\n").await;
+    assert!(matches!(server.command().await, Command::Pop(_)));
+    client.write("GET /health/live HTTP/1.1\r\nHost: x\r\n\r\n").await;
+    // Lets the server read ahead while the poll is parked.
+    sleep(Duration::from_millis(50)).await;
+    let (run, bytes) = run(&[b"1"]);
+    let slot = server.held.recv().await.unwrap();
+    server.answers.send(Answers::of(slot, claim(run, Source::Memory(bytes), 40, 40))).unwrap();
+    assert_eq!(client.answer().await.unwrap().json()["messages"][0]["data"], 1);
+    assert_eq!(client.answer().await.unwrap().status, 200);
+    server.assert_untouched("the claim was delivered");
+}
+
+#[tokio::test]
+async fn a_client_that_leaves_a_poll_with_a_body_is_noticed() {
+    let mut server = scripted(Config::defaults(), |_| Act::Hold).await;
+    for framing in ["Content-Length: 2\r\n\r\n{}", "Transfer-Encoding: chunked\r\n\r\n2\r\n{}\r\n0\r\n\r\n"] {
+        let mut client = server.client().await;
+        client
+            .write(format!("POST /api/v1/ack-and-pop/queue/q?wait=true HTTP/1.1\r\nHost: x\r\n{framing}"))
+            .await;
+        let Command::Pop(pop) = server.command().await else { panic!() };
+        drop(client);
+        assert!(matches!(server.command().await, Command::Gone(ticket) if ticket == pop.ticket));
+    }
+}
+
+#[tokio::test]
 async fn delivered_claims_stay() {
     let (run, bytes) = run(&[b"1", b"2", b"3"]);
     let mut server = scripted(Config::defaults(), move |command| match command {

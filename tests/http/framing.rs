@@ -132,8 +132,9 @@ async fn who_closes_behind_a_request_gets_the_answer() {
     let push =
         format!("POST /api/v1/push HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n{BODY}", BODY.len());
     let live = "GET /health/live HTTP/1.1\r\nHost: x\r\n\r\n";
+    let invalid_pop = "GET /api/v1/pop HTTP/1.1\r\nHost: x\r\n\r\n";
     for round in 0..50 {
-        for (request, status) in [(push.as_str(), 201), (live, 200)] {
+        for (request, status) in [(push.as_str(), 201), (live, 200), (invalid_pop, 400)] {
             let mut client = server.client().await;
             client.write(request).await;
             client.socket.shutdown().await.unwrap();

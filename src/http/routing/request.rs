@@ -105,8 +105,7 @@ impl Request {
     /// Reads the body for forwarding. It stays available for another attempt, and for a local handler.
     pub(crate) async fn hold_body(&mut self) -> Result<Bytes, ApiError> {
         if let Some(incoming) = self.body.as_mut() {
-            let received =
-                receive(incoming, &self.parts.headers, &self.app.config.limits, &self.app.inflight).await?;
+            let received = receive(incoming, &self.app.config.limits, &self.app.inflight).await?;
             (self.body, self.held) = (None, Some(Box::new(received)));
         }
         Ok(self.held.as_ref().map(|held| held.bytes.clone()).unwrap_or_default())
@@ -140,9 +139,7 @@ impl Request {
             return Ok(received);
         }
         let mut received = match self.body.as_mut() {
-            Some(incoming) => {
-                receive(incoming, &self.parts.headers, &self.app.config.limits, &self.app.inflight).await?
-            }
+            Some(incoming) => receive(incoming, &self.app.config.limits, &self.app.inflight).await?,
             None => *self.held.take().ok_or_else(|| ApiError::internal("the body was read twice"))?,
         };
         self.body = None;

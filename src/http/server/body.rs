@@ -9,13 +9,12 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt as _;
-use hyper::HeaderMap;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
-use hyper::header::CONTENT_LENGTH;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use super::conn::Conn;
+use super::waker;
 use crate::broker::runtime::handle::DeliveryGuard;
 use crate::config::Limits;
 use crate::http::routing::ApiError;
@@ -48,13 +47,11 @@ impl Received {
 /// 413, 408, 429, or 400 when the client's framing is broken.
 pub(crate) async fn receive(
     incoming: &mut Incoming,
-    headers: &HeaderMap,
     limits: &Limits,
     inflight: &Arc<Semaphore>,
 ) -> Result<Received, ApiError> {
-    // Announced too long: refused before a byte is asked for. A length that hyper let through is a number.
-    let announced =
-        headers.get(CONTENT_LENGTH).and_then(|v| v.to_str().ok()).and_then(|v| v.parse::<u64>().ok());
+    // Announced too long: refused before a byte is asked for.
+    let announced = incoming.size_hint().exact();
     if announced.is_some_and(|bytes| bytes > limits.body_bytes) {
         return Err(ApiError::body_too_large(limits.body_bytes));
     }
@@ -66,7 +63,7 @@ pub(crate) async fn receive(
         let window = async {
             let mut progress = 0_usize;
             while progress < PROGRESS_BYTES {
-                match incoming.frame().await {
+                match poll_fn(|cx| waker::poll_frame(incoming, cx)).await {
                     None => return Ok(None),
                     Some(Err(error)) => {
                         return Err(ApiError::bad_body(format!(

@@ -40,6 +40,11 @@ impl BrowserPolicy {
         }
     }
 
+    /// Whether `check` can reject this request even if no header [`is_sign_of_browser`].
+    pub(super) fn checks_any_client(&self, request: &Parts) -> bool {
+        !self.hosts.is_empty() || request.method == Method::DELETE
+    }
+
     /// Rejects, with 403, a request that a foreign page may have caused.
     pub(crate) fn check(&self, request: &Parts) -> Result<(), ApiError> {
         let headers = &request.headers;
@@ -144,6 +149,15 @@ impl Cors {
         headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, self.0);
         headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static("*"));
         headers.insert(header::VARY, HeaderValue::from_static("origin"));
+    }
+}
+
+/// Whether a header can make the policy treat its request as a browser's.
+pub(super) fn is_sign_of_browser(name: &HeaderName, value: &HeaderValue) -> bool {
+    match *name {
+        header::ORIGIN | header::ACCEPT_LANGUAGE => true,
+        header::USER_AGENT => value.as_bytes().starts_with(b"Mozilla/"),
+        _ => *name == SEC_FETCH_SITE,
     }
 }
 

@@ -144,6 +144,10 @@ pub(crate) struct Watched<S> {
     ambiguous: bool,
     /// What goes out in place of hyper's own refusal.
     refusal: Option<Bytes>,
+    /// The first byte of a pipelined request, if `check_client` has read it.
+    ahead: Option<u8>,
+    /// The current request has had to wait. A response that is ready at once is sent without `check_client`.
+    has_waited: bool,
 }
 
 impl<S> Watched<S> {
@@ -160,6 +164,8 @@ impl<S> Watched<S> {
             closed: None,
             ambiguous: false,
             refusal: None,
+            ahead: None,
+            has_waited: false,
         }
     }
 
@@ -218,9 +224,42 @@ impl<S> Watched<S> {
     }
 }
 
+impl<S: AsyncRead + Unpin> Watched<S> {
+    /// Fails if the client has closed its side and the current request ends with that. hyper does not read while the service
+    /// works, but it flushes in every poll. A client that has pipelined another request counts as present.
+    fn check_client(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        let conn = &*self.conn;
+        let is_watched = conn.closed.load(Ordering::Acquire) != Closed::Answered as u8
+            && self.has_waited
+            && conn.begun.load(Ordering::Acquire) == conn.clear.load(Ordering::Acquire)
+            && self.scan.is_between()
+            && !self.scan.in_head()
+            && !self.ambiguous
+            && self.ahead.is_none();
+        if !is_watched {
+            return Ok(());
+        }
+        let mut byte = [0];
+        let mut buf = ReadBuf::new(&mut byte);
+        if Pin::new(&mut self.socket).poll_read(cx, &mut buf)?.is_pending() {
+            return Ok(());
+        }
+        self.ahead = buf.filled().first().copied();
+        if self.ahead.is_none() && !self.keeps_end(cx) {
+            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the client closed the connection"));
+        }
+        Ok(())
+    }
+}
+
 impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
+        if let Some(byte) = this.ahead.take_if(|_| buf.remaining() > 0) {
+            buf.put_slice(&[byte]);
+            this.received(&[byte]);
+            return Poll::Ready(Ok(()));
+        }
         let before = buf.filled().len();
         match Pin::new(&mut this.socket).poll_read(cx, buf) {
             Poll::Ready(result) => {
@@ -247,12 +286,13 @@ impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Watched<S> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         if this.refuses(buf) {
             return Poll::Ready(Ok(buf.len()));
         }
+        this.check_client(cx)?;
         let result = Pin::new(&mut this.socket).poll_write(cx, buf);
         this.written(cx, result)
     }
@@ -266,6 +306,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
         if this.refuses(bufs.first().map_or(&[], |buf| buf)) {
             return Poll::Ready(Ok(bufs.iter().map(|buf| buf.len()).sum()));
         }
+        this.check_client(cx)?;
         let socket = Pin::new(&mut this.socket);
         let result = match bufs {
             [head, body] if head.len() + body.len() <= JOINED_BYTES => {
@@ -290,6 +331,10 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
                 Pin::new(&mut this.socket).poll_write(cx, refusal).map_ok(|taken| refusal.advance(taken));
             ready!(this.written(cx, result))?;
         }
+        // A response that has been written counts as delivered, whatever the client did next.
+        this.has_waited =
+            this.conn.phase.load(Ordering::Acquire) == BUSY && !this.conn.leaving.load(Ordering::Acquire);
+        this.check_client(cx)?;
         let result = Pin::new(&mut this.socket).poll_flush(cx);
         // hyper flushes the socket only when its own buffer has been written in full.
         if matches!(result, Poll::Ready(Ok(()))) && this.conn.flushed(this.scan.in_head()) {

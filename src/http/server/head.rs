@@ -32,7 +32,8 @@ impl Line<'_> {
     /// What is behind the name of a header, if it is this one; the name with its colon.
     fn value(&self, name: &[u8]) -> Option<&[u8]> {
         let (begin, value) = self.begin.split_at_checked(name.len())?;
-        begin.eq_ignore_ascii_case(name).then_some(value)
+        // Most other names differ in length, and so in the position of the colon.
+        (begin.ends_with(b":") && begin.eq_ignore_ascii_case(name)).then_some(value)
     }
 }
 
@@ -165,8 +166,10 @@ impl Scan {
         if let Some(value) = line.value(b"content-length:") {
             self.head.bare |= line.bytes > LINE_BYTES;
             self.head.lengths += 1;
-            self.head.length =
-                std::str::from_utf8(value).ok().and_then(|value| value.trim().parse().ok()).unwrap_or(0);
+            let append = |length: u64, byte: &u8| {
+                length.checked_mul(10)?.checked_add(char::from(*byte).to_digit(10)?.into())
+            };
+            self.head.length = value.trim_ascii().iter().try_fold(0, append).unwrap_or(0);
         } else if line.value(b"transfer-encoding:").is_some() {
             self.head.encodings += 1;
         }

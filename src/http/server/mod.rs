@@ -10,8 +10,10 @@ pub(super) mod browser;
 pub(crate) mod cluster;
 pub(super) mod conn;
 pub(super) mod head;
+mod screen;
 pub(crate) mod security;
 mod tls;
+mod waker;
 
 use std::convert::Infallible;
 use std::future::{Future, poll_fn};
@@ -23,12 +25,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::body::{Body, Incoming};
-use hyper::header::{
-    CACHE_CONTROL, CONNECTION, CONTENT_ENCODING, EXPECT, HOST, HeaderValue, TRANSFER_ENCODING,
-};
+use hyper::header::{CACHE_CONTROL, CONNECTION, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper::{Method, Response, Version};
+use hyper::{Method, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
@@ -38,13 +38,13 @@ use tracing::{debug, warn};
 use self::body::{Answer, discard};
 use self::browser::Cors;
 use self::conn::{Conn, Watched};
+use self::screen::{HeaderSummary, screen};
 use self::security::Security;
 use self::tls::Tls;
 use super::App;
 use super::routing::router::{dispatch, reject};
 use super::routing::{ApiError, Request};
 use crate::config::Limits;
-use crate::http::routes::console;
 
 /// Minimum buffer limit of a connection. It grows with `limits.header_bytes`, so that the error can name that setting.
 const BUFFER_BYTES: usize = 128 * 1024;
@@ -95,7 +95,16 @@ impl Responder for Arc<App> {
     ) -> impl Future<Output = Result<Response<Answer>, Infallible>> + Send + use<> {
         let mut request = Request::new(Arc::clone(self), request);
         request.audit.peer = peer;
-        answer(request, conn)
+        // An async function would hold the request twice.
+        async move {
+            let (exchange, early) = Exchange::begin(&mut request, &conn);
+            let mut response = match early {
+                Some(response) => response,
+                None => dispatch(&mut request, &conn).await.unwrap_or_else(ApiError::into_response),
+            };
+            exchange.finish(&mut request, &mut response, conn).await;
+            Ok(response)
+        }
     }
 }
 
@@ -233,13 +242,15 @@ async fn connection<S>(
         .timer(TokioTimer::new())
         // The watched socket keeps the times, idle ones apart from slow heads.
         .header_read_timeout(None)
+        // `Watched` detects a client that leaves. To do that, hyper would allocate a read buffer in every request.
+        .half_close(true)
         .max_buf_size(BUFFER_BYTES.max(2 * limits.header_bytes as usize))
         .max_headers(HEADERS_MIN.max(limits.headers as usize + HEADERS_BEYOND))
         .serve_connection(TokioIo::new(Watched::new(socket, Arc::clone(&conn), limits)), service);
     let mut connection = pin!(connection);
     let ended = tokio::select! {
         biased;
-        ended = connection.as_mut() => ended,
+        ended = waker::filtered(connection.as_mut()) => ended,
         () = stopped(stopping) => {
             if conn.idle() {
                 return;
@@ -266,15 +277,6 @@ async fn stopped(mut stopping: watch::Receiver<bool>) {
     .await;
 }
 
-async fn answer(mut request: Request, conn: Arc<Conn>) -> Result<Response<Answer>, Infallible> {
-    let (exchange, early) = Exchange::begin(&mut request, &conn);
-    let response = match early {
-        Some(response) => response,
-        None => dispatch(&mut request, &conn).await.unwrap_or_else(ApiError::into_response),
-    };
-    Ok(exchange.finish(&mut request, response, conn).await)
-}
-
 /// What the response needs of the request's head, which a handler may free.
 #[derive(Default)]
 struct Exchange {
@@ -287,24 +289,20 @@ impl Exchange {
     /// Checks a client's request. Also returns the response if the request needs no route or is rejected.
     fn begin(request: &mut Request, conn: &Conn) -> (Exchange, Option<Response<Answer>>) {
         let is_clear = conn.begin();
-        let expects = request.parts.headers.contains_key(EXPECT);
+        let headers = HeaderSummary::of(&request.parts.headers);
+        let expects = headers.expect.is_some();
         let is_probe = request.parts.uri.path().starts_with("/health");
-        let cors = request.app.browsers.cors(&request.parts);
-        let early = match screen(request, is_clear, is_probe) {
+        let cors = if headers.may_be_browser { request.app.browsers.cors(&request.parts) } else { None };
+        let early = match screen(request, &headers, is_clear, is_probe) {
             Ok(file) => file.or_else(|| cors.as_ref().and_then(|_| Cors::preflight(&request.parts))),
             Err(error) => Some(reject(request, error).into_response()),
         };
         (Exchange { expects, is_probe, cors }, early)
     }
 
-    async fn finish(
-        self,
-        request: &mut Request,
-        mut response: Response<Answer>,
-        conn: Arc<Conn>,
-    ) -> Response<Answer> {
+    async fn finish(self, request: &mut Request, response: &mut Response<Answer>, conn: Arc<Conn>) {
         if request.audit.is_open() {
-            Box::pin(request.finish_audit(&response)).await;
+            Box::pin(request.finish_audit(response)).await;
         }
         if let Some(cors) = self.cors {
             cors.apply(response.headers_mut());
@@ -318,14 +316,13 @@ impl Exchange {
             request.app.meters().requests.answered(response.status().as_u16());
         }
         if let Some(body) = request.take_unread() {
-            Box::pin(refuse_body(body, self.expects, &mut response)).await;
+            Box::pin(refuse_body(body, self.expects, response)).await;
         }
         if response.headers().contains_key(CONNECTION) {
             conn.end();
         }
         conn.answered();
         response.body_mut().attach(conn);
-        response
     }
 }
 
@@ -348,66 +345,4 @@ async fn refuse_body(mut body: Incoming, expected: bool, response: &mut Response
 
 fn close<B>(response: &mut Response<B>) {
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-}
-
-/// Checks a request before it is routed, and returns the response if it is for a file of the console.
-fn screen(request: &Request, is_clear: bool, is_probe: bool) -> Result<Option<Response<Answer>>, ApiError> {
-    check(request, is_clear)?;
-    let file = console::files::serve(&request.parts);
-    if file.is_none() && !is_probe {
-        request.app.browsers.check(&request.parts)?;
-    }
-    Ok(file)
-}
-
-/// What is refused whatever the path.
-fn check(request: &Request, is_clear: bool) -> Result<(), ApiError> {
-    let (parts, limits) = (&request.parts, &request.app.config.limits);
-    if !is_clear {
-        return Err(ApiError::bad_http(
-            "the request headers are ambiguous: send one Content-Length or one Transfer-Encoding, and end lines with CR LF",
-        ));
-    }
-    // hyper removes the chunking and would pass on a body that is still compressed.
-    if parts
-        .headers
-        .get(TRANSFER_ENCODING)
-        .is_some_and(|coding| !coding.as_bytes().eq_ignore_ascii_case(b"chunked"))
-    {
-        return Err(ApiError::bad_http(
-            "the only supported Transfer-Encoding is chunked; send the body uncompressed",
-        ));
-    }
-    let mut hosts = parts.headers.get_all(HOST).iter();
-    let host = hosts.next();
-    if hosts.next().is_some() || (host.is_none() && parts.version == Version::HTTP_11) {
-        return Err(ApiError::bad_http("a request needs exactly one Host header"));
-    }
-    if parts.headers.len() > limits.headers as usize {
-        return Err(ApiError::headers_too_large(format!(
-            "the request has {} headers, the limit is {} (limits.headers)",
-            parts.headers.len(),
-            limits.headers
-        )));
-    }
-    // Name, colon, space, value, line end; and the request line.
-    let lines: usize = parts.headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 4).sum();
-    let uri = parts.uri.path_and_query().map_or(0, |path| path.as_str().len());
-    let bytes = lines + uri + parts.method.as_str().len() + 12;
-    if bytes > limits.header_bytes as usize {
-        return Err(ApiError::headers_too_large(format!(
-            "line and headers have {bytes} bytes, the limit is {} (limits.header_bytes)",
-            limits.header_bytes
-        )));
-    }
-    if let Some(expectation) = parts.headers.get(EXPECT)
-        && !expectation.as_bytes().eq_ignore_ascii_case(b"100-continue")
-    {
-        return Err(ApiError::expectation());
-    }
-    let mut encodings = parts.headers.get_all(CONTENT_ENCODING).iter();
-    if encodings.any(|encoding| !encoding.as_bytes().eq_ignore_ascii_case(b"identity")) {
-        return Err(ApiError::encoding());
-    }
-    Ok(())
 }

@@ -111,8 +111,9 @@ async fn respond(
     };
     let mut response = match outcome {
         Outcome::Local(reply) => {
-            let response = reply.unwrap_or_else(ApiError::into_response);
-            exchange.finish(&mut request, response, conn).await.map(Either::Left)
+            let mut response = reply.unwrap_or_else(ApiError::into_response);
+            exchange.finish(&mut request, &mut response, conn).await;
+            response.map(Either::Left)
         }
         Outcome::Remote(mut response) => {
             gateway.cluster.meters.forwarded.add_shared(1);

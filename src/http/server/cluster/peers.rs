@@ -89,8 +89,9 @@ async fn respond(
     match (serving_term(&gateway).await, request.parts.headers.contains_key(&END_POLLS)) {
         (Some(_), true) => gateway.end_polls().await,
         (Some(term), false) => {
-            let response = term.execute(&mut request, &conn).await.unwrap_or_else(ApiError::into_response);
-            return Ok(Exchange::default().finish(&mut request, response, conn).await);
+            response = term.execute(&mut request, &conn).await.unwrap_or_else(ApiError::into_response);
+            Exchange::default().finish(&mut request, &mut response, conn).await;
+            return Ok(response);
         }
         (None, _) => {
             // Closing with unread bytes would reset the connection, and the other node could not tell the outcome.

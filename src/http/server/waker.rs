@@ -1,0 +1,66 @@
+//! The waker of a connection's task. It drops the wake-up that hyper sends when a request body has been read.
+//!
+//! hyper passes a body to the service through a channel within one task. Taking a frame wakes the sender so that it reads
+//! the next one, even after the last frame, and that costs every request another poll of its connection.
+
+use std::cell::Cell;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake, Waker};
+
+use bytes::Bytes;
+use hyper::body::{Body as _, Frame, Incoming};
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Wakeups {
+    Passed,
+    Held { was_woken: bool },
+}
+
+thread_local! {
+    /// Wake-ups from other threads always pass.
+    static WAKEUPS: Cell<Wakeups> = const { Cell::new(Wakeups::Passed) };
+}
+
+struct Filter(Waker);
+
+impl Wake for Filter {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        match WAKEUPS.get() {
+            Wakeups::Passed => self.0.wake_by_ref(),
+            Wakeups::Held { .. } => WAKEUPS.set(Wakeups::Held { was_woken: true }),
+        }
+    }
+}
+
+/// Polls a connection with a waker that [`poll_frame`] can silence.
+pub(super) async fn filtered<F: Future>(mut connection: Pin<&mut F>) -> F::Output {
+    let mut wakers: Option<(Waker, Waker)> = None;
+    std::future::poll_fn(|cx| {
+        wakers.take_if(|(task, _)| !task.will_wake(cx.waker()));
+        let (_, filter) =
+            wakers.get_or_insert_with(|| (cx.waker().clone(), Arc::new(Filter(cx.waker().clone())).into()));
+        connection.as_mut().poll(&mut Context::from_waker(filter))
+    })
+    .await
+}
+
+/// The next frame of a body. Must be called in the task of the body's connection.
+pub(super) fn poll_frame(
+    body: &mut Incoming,
+    cx: &mut Context<'_>,
+) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+    if body.is_end_stream() {
+        return Poll::Ready(None);
+    }
+    WAKEUPS.set(Wakeups::Held { was_woken: false });
+    let frame = Pin::new(&mut *body).poll_frame(cx);
+    if WAKEUPS.replace(Wakeups::Passed) == (Wakeups::Held { was_woken: true }) && !body.is_end_stream() {
+        cx.waker().wake_by_ref();
+    }
+    frame
+}
