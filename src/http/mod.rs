@@ -29,6 +29,7 @@ use tokio::sync::Semaphore;
 
 use self::routes::console::activity::Recent;
 use self::routes::observe::metrics::counts::Scrapes;
+use self::routes::queue::push::combiner::Combiner;
 #[cfg(feature = "sim")]
 pub use self::routes::queue::{pop::render as render_pop, push::JsonPush};
 use self::routing::router::Router;
@@ -68,6 +69,7 @@ pub struct App {
     scrapes: Scrapes,
     history: Arc<Mutex<History>>,
     recent: Arc<Recent>,
+    combiner: Arc<Combiner>,
     surveys: Arc<Surveys>,
     ephemeral: Arc<LazyEphemeral>,
     browsers: Arc<browser::BrowserPolicy>,
@@ -143,6 +145,7 @@ impl App {
             history,
             ephemeral,
             recent: Arc::default(),
+            combiner: Arc::default(),
             surveys: Arc::default(),
             cluster: None,
         }

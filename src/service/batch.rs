@@ -209,6 +209,24 @@ impl<'a> PushBatch<'a> {
         Ok(())
     }
 
+    /// Encodes a push of one message into an empty `buffer`. The batch must be empty, and is so again afterwards.
+    ///
+    /// # Errors
+    /// See [`PushBatch::put`].
+    pub(crate) fn single(
+        &mut self,
+        item: Item<'a>,
+        buffer: PushGroup,
+    ) -> Result<(PushGroup, TransactionId<'a>), Error> {
+        self.spare.push(buffer);
+        let result = self.put(item, format_args!("items[0]"));
+        self.last = None;
+        let encoded = self.groups.pop().zip(self.places.pop());
+        result?;
+        let (group, place) = encoded.expect("one item makes one group");
+        Ok((group, place.transaction_id))
+    }
+
     /// Lets the last group be stored as its client packed it, if that is all of it, every other client can read it, and it
     /// is smaller enough to be worth inflating it later.
     fn pack(&mut self, frame: Frame) {

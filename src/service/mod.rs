@@ -155,7 +155,10 @@ impl Service {
 
     /// Notes how long something took that began then.
     pub(crate) fn took(&self, times: &Histogram, began: Instant) {
-        let took = began.elapsed();
+        self.note_latency(times, began.elapsed());
+    }
+
+    fn note_latency(&self, times: &Histogram, took: Duration) {
         times.note(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
         if took > Duration::from_millis(u64::from(self.config.metrics.slow_ms)) {
             self.meters().requests.slow.add_shared(1);

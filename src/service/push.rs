@@ -2,11 +2,14 @@
 
 use std::pin::pin;
 
+use tokio::time::Instant;
+
 use super::batch::{Item, Place, PushBatch};
 use super::evidence::differing::{Repeated, differing};
 use super::{Error, Service};
-use crate::broker::protocol::{PushGroup, PushVerdict};
+use crate::broker::protocol::{BrokerError, PushGroup, PushVerdict};
 use crate::broker::queue::import::{Import, Imported};
+use crate::broker::queue::push::combined::CombinedPush;
 
 /// The result of a push.
 #[derive(Default)]
@@ -38,6 +41,28 @@ impl Service {
         // Boxed, so that this rare case does not enlarge the future of every push.
         let differing = Box::pin(differing(self, &repeated)).await?;
         Ok(Stored { verdicts, differing })
+    }
+
+    /// Queues the pushes of several requests at once. Those without a result were not stored.
+    pub(crate) fn push_combined(
+        &self,
+        pushes: Vec<PushGroup>,
+    ) -> impl Future<Output = Result<CombinedPush, Error>> + use<> {
+        let storing = self.handle().and_then(|handle| Ok(handle.push_combined(pushes)?));
+        let (service, began) = (self.clone(), Instant::now());
+        async move {
+            match tokio::time::timeout_at(began + service.patience(), storing?).await {
+                Ok(Err(BrokerError::StorageFull { .. })) => Ok(CombinedPush::default()),
+                result => {
+                    let stored = service.in_time(result)?;
+                    let took = began.elapsed();
+                    for _ in stored.results.iter().flatten() {
+                        service.note_latency(&service.meters().requests.push_us, took);
+                    }
+                    Ok(stored)
+                }
+            }
+        }
     }
 
     /// Stores one exported message under its own message id, even if another message has its transaction id.

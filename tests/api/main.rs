@@ -17,6 +17,7 @@ mod reads;
 mod reference;
 mod sealed;
 mod security;
+mod single_pushes;
 mod streams;
 mod timers;
 mod traces;

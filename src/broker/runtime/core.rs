@@ -17,6 +17,7 @@ use crate::broker::protocol::settings::{CoreSettings, QueueDefaults};
 use crate::broker::protocol::step::{Block, Caller, Interrupt};
 use crate::broker::query::reads::ReadWork;
 use crate::broker::queue::push::PushWork;
+use crate::broker::queue::push::combined::CombinedPush;
 use crate::broker::queue::transaction::TransactionWork;
 use crate::broker::rules::policy::set_queue_defaults;
 use crate::broker::staging::metering::Metering;
@@ -213,6 +214,7 @@ impl<J: Journal> Core<J> {
     /// Runs one step of a task. The tasks on the hot path call the journal without dynamic dispatch.
     pub(in crate::broker) fn step_task(&mut self, task: &mut AnyTask) -> Result<Option<Completion>, Block> {
         self.step_as::<PushWork>(task)
+            .or_else(|| self.step_as::<CombinedPush>(task))
             .or_else(|| self.step_as::<AckWork>(task))
             .or_else(|| self.step_as::<TransactionWork>(task))
             .unwrap_or_else(|| self.step_erased(task))

@@ -1,5 +1,6 @@
 //! Builds responses.
 
+use bytes::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{Response, StatusCode};
 use serde::Serialize;
@@ -11,7 +12,7 @@ use crate::http::server::body::Answer;
 pub(crate) type Reply = Result<Response<Answer>, ApiError>;
 
 /// A JSON answer.
-pub(crate) fn json_response(status: StatusCode, body: Vec<u8>) -> Response<Answer> {
+pub(crate) fn json_response(status: StatusCode, body: impl Into<Bytes>) -> Response<Answer> {
     let mut response = Response::new(Answer::new(body.into()));
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));

@@ -208,3 +208,20 @@ fn discovery_pops_of_one_group_keep_to_their_scopes() {
     }
     assert_eq!(server.get(&scoped_token("*.c.*"), "consumer-groups"), json!([]));
 }
+
+#[test]
+fn pushes_that_arrive_together_keep_their_own_scope_and_subject() {
+    let server = Server::with_secret(&[]);
+    let callers = [owner_token(), scoped_token("mine"), token(json!({"sub": "sam", "role": "admin"}))];
+    let body = |n: usize| json!({"items": [{"queue": "theirs", "payload": n % 3}]}).to_string();
+    let request = |n: usize| (format!("Authorization: Bearer {}\r\n", callers[n % 3]), body(n));
+    let responses =
+        crate::single_pushes::push_together(&server.daemon, &Vec::from_iter((0..60).map(request)));
+    assert_eq!(Vec::from_iter(responses.iter().map(|(status, _)| *status)), [201, 403, 201].repeat(20));
+    let popped = server.get(&owner_token(), "pop/queue/theirs?batch=100");
+    let messages = popped["messages"].as_array().unwrap();
+    assert_eq!(messages.len(), 40);
+    for message in messages {
+        assert_eq!(message["producerSub"], if message["data"] == 0 { "olga" } else { "sam" });
+    }
+}

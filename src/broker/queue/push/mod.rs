@@ -10,6 +10,7 @@
 //!
 //! Must not: look at entries beyond their lengths.
 
+pub(crate) mod combined;
 mod probe;
 pub(crate) mod spare;
 

@@ -28,7 +28,7 @@ pub(crate) fn take() -> Vec<PushGroup> {
 }
 
 /// Keeps the buffers of a finished push.
-pub(super) fn give(mut batches: Vec<PushGroup>) {
+pub(crate) fn give(mut batches: Vec<PushGroup>) {
     if !(WIDE..=PARTITIONS_MAX).contains(&batches.len()) {
         return;
     }

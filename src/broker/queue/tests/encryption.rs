@@ -9,6 +9,7 @@ use crate::broker::protocol::pop::Pop;
 use crate::broker::protocol::step::Block;
 use crate::broker::protocol::step::Caller;
 use crate::broker::protocol::{PackedMessages, Patch, PushItem, Transaction};
+use crate::broker::queue::push::combined::CombinedPush;
 use crate::broker::runtime::command::{Command, Reply};
 use crate::broker::runtime::work::{Step, Work};
 use crate::broker::tests::bench::{Bench, entry_at, named, pinned, pop, span, waiting};
@@ -49,13 +50,15 @@ fn messages_encoded_before_configure_are_encrypted_when_stored_after_it() {
     let mut bench = Bench::new();
     let key = use_keys(&mut bench, &[1]);
     let [mut compressed, mut repeating] = [(); 2].map(|()| bench.group_of("q", "p", &[10, 20]).0);
+    let (single, _) = bench.group_of("q", "p", &[10]);
     compressed.packed = PackedMessages::new(&compressed.items, "plaintext".into(), 100);
     repeating.items.insert(1, PushItem { repeat_of: Some(0), ..repeating.items[0] });
     encrypt(&mut bench, true);
     bench.done(Command::Push(vec![compressed]));
     let transaction = Transaction { pushes: vec![repeating], acks: vec![], required: vec![], steps: vec![] };
     bench.done(Command::Transaction(transaction));
-    assert_eq!(popped_keys(&mut bench, "p"), [key; 4]);
+    bench.run_task(CombinedPush::new(vec![single]));
+    assert_eq!(popped_keys(&mut bench, "p"), [key; 5]);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
-use super::{Answer, Delivery, DeliveryGuard, Handle, PopGuard, Request};
+use super::{Answer, Delivery, DeliveryGuard, Handle, Pending, PopGuard, Request};
 use crate::broker::delivery::ack::AckWork;
 pub(crate) use crate::broker::delivery::lease::ReleaseLease;
 use crate::broker::protocol::evidence::{StepRequest, StepVerdict};
@@ -30,11 +30,6 @@ pub(crate) struct Reported {
     pub(crate) steps: Vec<StepVerdict>,
     pub(crate) acks: Vec<AckVerdict>,
 }
-
-/// The result of work that is already queued.
-pub(crate) trait Pending<T>: Future<Output = Result<T, BrokerError>> {}
-
-impl<T, F: Future<Output = Result<T, BrokerError>>> Pending<T> for F {}
 
 struct Sequence<'a> {
     handle: &'a Handle,

@@ -4,6 +4,7 @@
 //! batches, one wake-up per group commit; `dispatch` hands them to the waiting calls on the runtime's own threads.
 
 pub(crate) mod ack_and_pop;
+mod combined;
 mod ledger;
 mod policies;
 pub(crate) mod relay;
@@ -12,6 +13,7 @@ mod spin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use tokio::sync::oneshot::error::RecvError;
 use tokio::sync::{mpsc, oneshot};
 
 use super::command::{Command, Reply};
@@ -90,6 +92,11 @@ impl Answers {
         Answers { replies: vec![(slot, reply)], spent: Vec::new() }
     }
 }
+
+/// The result of work that is already queued.
+pub(crate) trait Pending<T>: Future<Output = Result<T, BrokerError>> {}
+
+impl<T, F: Future<Output = Result<T, BrokerError>>> Pending<T> for F {}
 
 /// Cheap to clone; one per connection.
 #[derive(Clone)]
@@ -227,13 +234,19 @@ impl Handle {
     }
 
     async fn call<P: Paired>(&self, request: P) -> Result<P::Output, BrokerError> {
-        P::output(self.call_guarded(request.command()).await?.reply)
+        let receiver = self.submit(request.command())?;
+        P::output(self.answer(receiver.await)?.reply)
     }
 
-    async fn call_guarded(&self, command: Command) -> Result<Answer, BrokerError> {
+    /// Not async, so that the caller's future does not hold a copy of the command.
+    fn submit(&self, command: Command) -> Result<oneshot::Receiver<Answer>, BrokerError> {
         let (sender, receiver) = oneshot::channel();
         self.send(Request { command, reply: Some(sender) })?;
-        match receiver.await {
+        Ok(receiver)
+    }
+
+    fn answer(&self, received: Result<Answer, RecvError>) -> Result<Answer, BrokerError> {
+        match received {
             Ok(Answer { reply: Reply::Failed(error), .. }) => Err(error),
             Ok(answer) => Ok(answer),
             Err(_) => Err(self.dropped()),
@@ -269,7 +282,10 @@ impl Handle {
             presence: Arc::clone(&pop.presence),
             done: false,
         };
-        let answer = self.call_guarded(pairs::PopRequest { pop }.command()).await;
+        let answer = match self.submit(pairs::PopRequest { pop }.command()) {
+            Ok(receiver) => self.answer(receiver.await),
+            Err(error) => Err(error),
+        };
         guard.done = true;
         let Answer { reply, guard } = answer?;
         Ok(Delivery { reply: pairs::PopRequest::output(reply)?, guard })

@@ -22,6 +22,8 @@ pub(in crate::broker::runtime) struct Relay {
     /// Queued work that the storage thread has not been woken for.
     work: AtomicU32,
     has_work: Notify,
+    /// Requests that share their task with another one. `SpinPolicy` must not take them for a single client.
+    combined: AtomicU32,
     completions: Mutex<Vec<Completion>>,
 }
 
@@ -34,7 +36,7 @@ impl std::fmt::Debug for Relay {
 impl Relay {
     /// Wakes the storage thread for queued work, at the latest after the tasks that are ready to run now.
     pub(super) fn announce(&self, work: u32, waker: &Waker) {
-        if work >= BATCH || !self.is_running.load(Ordering::Acquire) {
+        if work >= BATCH || !self.is_running() {
             return waker.nudge(work);
         }
         match self.work.fetch_add(work, Ordering::AcqRel) {
@@ -42,6 +44,17 @@ impl Relay {
             before if before + work >= BATCH => self.flush(waker),
             _ => {}
         }
+    }
+
+    /// Wakes the storage thread now for a task that holds this many requests.
+    pub(super) fn announce_combined(&self, requests: u32, waker: &Waker) {
+        self.combined.fetch_add(requests.saturating_sub(1), Ordering::Relaxed);
+        self.work.fetch_add(requests, Ordering::AcqRel);
+        self.flush(waker);
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        self.is_running.load(Ordering::Acquire)
     }
 
     fn flush(&self, waker: &Waker) {
@@ -52,7 +65,7 @@ impl Relay {
 
     /// Completes durable tasks. If it returns true, they wait for the next batch of answers, which may be empty.
     pub(in crate::broker::runtime) fn complete(&self, tasks: impl Iterator<Item = Completion>) -> bool {
-        let is_deferred = self.is_running.load(Ordering::Acquire);
+        let is_deferred = self.is_running();
         match is_deferred {
             true => self.completions.lock().unwrap_or_else(PoisonError::into_inner).extend(tasks),
             false => tasks.for_each(|complete| complete()),
@@ -69,7 +82,8 @@ pub(crate) async fn run(handle: Handle, mut batches: mpsc::UnboundedReceiver<Ans
     let (clock, mut policy, mut tasks) = (Clock::system(), SpinPolicy::new(spin_us), Vec::new());
     while let Some(batch) = batches.recv().await {
         std::mem::swap(&mut tasks, &mut relay.completions.lock().unwrap_or_else(PoisonError::into_inner));
-        let responses = tasks.len() + batch.replies.len();
+        let combined = relay.combined.swap(0, Ordering::Relaxed) as usize;
+        let responses = tasks.len() + batch.replies.len() + combined;
         tasks.drain(..).for_each(|complete| complete());
         waker.set_spin_us(policy.spin_us(clock.boot_us(), responses, waker.is_spinning()));
         deliver(&handle, batch);

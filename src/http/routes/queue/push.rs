@@ -1,5 +1,7 @@
 //! `POST /api/v1/push`
 
+pub(crate) mod combiner;
+
 use hyper::StatusCode;
 
 use crate::broker::protocol::{PushGroup, PushVerdict};
@@ -35,15 +37,26 @@ const PUSH_EXAMPLE: &str = r#"{"items":[{"queue":"orders","partition":"eu","payl
 /// A body that is at least so long goes once its messages are encoded: they may wait for the disk for long.
 const LONG_BYTES: usize = 256 << 10;
 
+/// Expected size of one element of the response.
+const RESULT_BYTES: usize = 200;
+
 /// Stores messages: 201 with one element per item or with counts, or an error and nothing is stored.
 async fn push(request: &mut Request) -> Reply {
     let (binary, received) = request.body(Some(Kind::Push)).await?;
-    let app = &*request.app;
+    if binary {
+        return Box::pin(push_binary(&request.app, &received)).await;
+    }
+    // Cheaper now than after the commit, when the headers have left the processor's cache.
+    request.forget_head();
+    if let Some(body) = combiner::try_push(&request.app, &received.bytes).await? {
+        return Ok(json_response(StatusCode::CREATED, body));
+    }
+    Box::pin(push_json(&request.app, received)).await
+}
+
+async fn push_json(app: &App, received: Received) -> Reply {
     let handle = app.handle()?;
     let limits = &app.config.limits;
-    if binary {
-        return Box::pin(push_binary(app, &received)).await;
-    }
     let mut parsed = None;
     let items = items(&received.bytes, limits, &mut parsed)?;
     let (groups, places) = encoded(&items, handle, limits)?;
@@ -154,31 +167,41 @@ fn answer(
     verdicts: &[Vec<PushVerdict>],
     differ: &[usize],
 ) -> Result<Vec<u8>, ApiError> {
-    let mut out = Vec::with_capacity(2 + places.len() * 200);
+    let mut out = Vec::with_capacity(2 + places.len() * RESULT_BYTES);
     out.push(b'[');
     for (index, place) in places.iter().enumerate() {
-        let verdict = verdict(verdicts, place)?;
         if index > 0 {
             out.push(b',');
         }
-        out.extend_from_slice(b"{\"index\":");
-        put_number(&mut out, index as u64);
-        out.extend_from_slice(b",\"message_id\":");
-        put_uuid(&mut out, verdict.id.0);
-        out.extend_from_slice(b",\"transaction_id\":");
-        put_text(&mut out, &place.transaction_id);
-        out.extend_from_slice(b",\"queueName\":");
-        put_text(&mut out, &place.queue);
-        let status: &[u8] = if verdict.duplicate { b"duplicate" } else { b"queued" };
-        out.extend_from_slice(b",\"status\":\"");
-        out.extend_from_slice(status);
-        out.extend_from_slice(b"\",\"offset\":");
-        put_number(&mut out, verdict.offset.0);
-        if differ.contains(&index) {
-            put_flag(&mut out, "payloadDiffers", true);
-        }
-        out.push(b'}');
+        let names = (&*place.queue, &*place.transaction_id);
+        put_result(&mut out, index, names, &verdict(verdicts, place)?, differ.contains(&index));
     }
     out.push(b']');
     Ok(out)
+}
+
+fn put_result(
+    out: &mut Vec<u8>,
+    index: usize,
+    (queue, transaction_id): (&str, &str),
+    verdict: &PushVerdict,
+    payload_differs: bool,
+) {
+    out.extend_from_slice(b"{\"index\":");
+    put_number(out, index as u64);
+    out.extend_from_slice(b",\"message_id\":");
+    put_uuid(out, verdict.id.0);
+    out.extend_from_slice(b",\"transaction_id\":");
+    put_text(out, transaction_id);
+    out.extend_from_slice(b",\"queueName\":");
+    put_text(out, queue);
+    let status: &[u8] = if verdict.duplicate { b"duplicate" } else { b"queued" };
+    out.extend_from_slice(b",\"status\":\"");
+    out.extend_from_slice(status);
+    out.extend_from_slice(b"\",\"offset\":");
+    put_number(out, verdict.offset.0);
+    if payload_differs {
+        put_flag(out, "payloadDiffers", true);
+    }
+    out.push(b'}');
 }

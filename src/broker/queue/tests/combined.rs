@@ -1,0 +1,104 @@
+//! Pushes of several requests in one task.
+
+use crate::broker::protocol::evidence::LedgerCall;
+use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::{BrokerError, PushGroup, PushVerdict};
+use crate::broker::queue::push::combined::CombinedPush;
+use crate::broker::runtime::command::{Command, Reply};
+use crate::broker::tests::bench::Bench;
+use crate::io::sim::Chance;
+
+fn message(bench: &mut Bench, partition: &str, id: &str) -> PushGroup {
+    bench.group_named("q", partition, &[1], &[id])
+}
+
+/// The offset of each push and whether it is a duplicate.
+fn shape(task: &CombinedPush) -> Vec<Option<(u64, bool)>> {
+    let first = |verdicts: &Vec<PushVerdict>| (verdicts[0].offset.0, verdicts[0].duplicate);
+    task.results.iter().map(|verdicts| verdicts.as_ref().map(first)).collect()
+}
+
+fn ordinary(bench: &mut Bench, push: PushGroup) -> Vec<PushVerdict> {
+    let Reply::Push(mut verdicts) = bench.done(Command::Push(vec![push])) else { panic!() };
+    verdicts.remove(0)
+}
+
+#[test]
+fn results_equal_those_of_ordinary_pushes_in_the_same_order() {
+    let (mut untouched, mut duplicates) = (0, 0);
+    for seed in 0..20 {
+        let (mut chance, mut combined, mut separate) = (Chance::new(seed, 0), Bench::new(), Bench::new());
+        for _ in 0..20 {
+            let names: Vec<_> = (0..=chance.below(12))
+                .map(|_| [8, 3, 40].map(|count| chance.below(count)))
+                .map(|[queue, partition, id]| [queue / 7, partition, id].map(|number| number.to_string()))
+                .collect();
+            let [pushes, copies] = [&mut combined, &mut separate].map(|bench| {
+                let push =
+                    |[queue, partition, id]: &[String; 3]| bench.group_named(queue, partition, &[1], &[id]);
+                names.iter().map(push).collect::<Vec<_>>()
+            });
+            let CombinedPush { pushes, results } = combined.run_task(CombinedPush::new(pushes));
+            let mut rest = Vec::new();
+            for ((push, result), copy) in pushes.into_iter().zip(results).zip(copies) {
+                let Some(verdicts) = result else {
+                    rest.push((push, copy));
+                    continue;
+                };
+                duplicates += usize::from(verdicts[0].duplicate);
+                assert_eq!(verdicts, ordinary(&mut separate, copy), "seed {seed}");
+            }
+            for (push, copy) in rest {
+                untouched += 1;
+                assert_eq!(ordinary(&mut combined, push), ordinary(&mut separate, copy), "seed {seed}");
+            }
+        }
+        combined.recover();
+    }
+    assert!(untouched > 0 && duplicates > 0, "{untouched} needed an index read, {duplicates} did not");
+}
+
+#[test]
+fn a_full_commit_suspends_the_task_and_nothing_is_stored_twice() {
+    let mut bench = Bench::new();
+    bench.push_named("q", "p", &["0"]);
+    let mut task = CombinedPush::new(["1", "2", "3", "3"].map(|id| message(&mut bench, "p", id)).into());
+    bench.core.journal.full_every = Some(2);
+    let mut waits = 0;
+    let task = loop {
+        match bench.core.run_step(&mut task) {
+            Err(Interrupt::Blocked(Block::Room)) => waits += 1,
+            done => break done.unwrap(),
+        }
+    };
+    assert!(waits >= 2);
+    assert_eq!(shape(&task), [(1, false), (2, false), (3, false), (3, true)].map(Some));
+}
+
+#[test]
+fn a_full_disk_fails_the_task_only_if_nothing_was_stored() {
+    let mut bench = Bench::new();
+    bench.core.journal.inner.full_above = Some(500);
+    let mut run = |sizes: [usize; 3]| {
+        let pushes = sizes.map(|bytes| bench.group_of("q", "p", &[bytes]).0);
+        bench.core.run_step(&mut CombinedPush::new(pushes.into()))
+    };
+    assert!(matches!(run([1000, 1, 1]), Err(Interrupt::Failed(BrokerError::StorageFull { .. }))));
+    assert_eq!(shape(&run([1, 1000, 1]).unwrap()), [Some((0, false)), None, Some((1, false))]);
+}
+
+#[test]
+fn pushes_that_need_another_check_are_left_untouched() {
+    let mut bench = Bench::new();
+    let (queue, group) = ("q".to_owned(), "g".to_owned());
+    bench.done(Command::Ledger(LedgerCall::PutContract { queue, group, contract: Box::default() }));
+    let long = "p".repeat(1 << 16);
+    let pushes =
+        [("p", "1"), ("p", "1"), (&long, "2"), ("p", "3")].map(|(at, id)| message(&mut bench, at, id));
+    let task = bench.run_task(CombinedPush::new(pushes.into()));
+    assert_eq!(shape(&task), [Some((0, false)), None, None, Some((1, false))]);
+
+    bench.core.with(|cx, _| cx.meters.all.policies.any_backlog_limit.raise(1));
+    let pushes = vec![message(&mut bench, "p", "4")];
+    assert_eq!(shape(&bench.run_task(CombinedPush::new(pushes))), [None]);
+}

@@ -1,0 +1,148 @@
+//! Combines the single-message pushes that arrive together (`docs/adr/0045`).
+//!
+//! They are parsed in one loop, stored by one task and rendered in one loop, which costs far less than doing each in its own
+//! connection's task. Whatever is unusual about a push returns it, unstored, to the ordinary handler.
+
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use memchr::memmem::Finder;
+use tokio::sync::oneshot;
+
+use super::{RESULT_BYTES, put_result};
+use crate::broker::protocol::{BrokerError, PushGroup};
+use crate::broker::queue::push::combined::CombinedPush;
+use crate::broker::queue::push::spare;
+use crate::format::entry::TransactionId;
+use crate::http::App;
+use crate::http::codec::message::scan_push;
+use crate::service::Error;
+use crate::service::batch::PushBatch;
+
+/// Maximum size of a body that is combined.
+const BODY_BYTES_MAX: usize = 2048;
+
+/// Limits of the number of pushes that are submitted before their round ends, so that commits overlap with reading.
+/// Between them, a batch is half of what the round has submitted: a long round means many clients, who can wait for larger commits.
+const BATCH_MIN: usize = 16;
+const BATCH_MAX: usize = 96;
+
+static QUEUE_KEY: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(br#""queue""#));
+
+/// The response body, or `None` if nothing was stored and the ordinary handler must take over.
+type Outcome = Result<Option<Bytes>, Error>;
+
+/// The pushes that have arrived in this round of the runtime's ready tasks.
+#[derive(Default)]
+pub(crate) struct Combiner(Mutex<Round>);
+
+#[derive(Default)]
+struct Round {
+    waiting: Vec<Waiting>,
+    /// Includes those that were submitted early.
+    arrived: usize,
+}
+
+struct Waiting {
+    /// Has the permissions of this push's caller.
+    app: Arc<App>,
+    body: Bytes,
+    outcome: oneshot::Sender<Outcome>,
+}
+
+impl Combiner {
+    fn round(&self) -> MutexGuard<'_, Round> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Stores a JSON push together with others, if it is small and has one message.
+pub(super) async fn try_push(app: &Arc<App>, body: &Bytes) -> Outcome {
+    if body.len() > BODY_BYTES_MAX
+        || !app.handle()?.combines_pushes()
+        || QUEUE_KEY.find_iter(body).nth(1).is_some()
+    {
+        return Ok(None);
+    }
+    let (outcome, receiver) = oneshot::channel();
+    enqueue(app, Waiting { app: Arc::clone(app), body: body.clone(), outcome });
+    receiver
+        .await
+        .unwrap_or_else(|_| Err(BrokerError::OutcomeUnknown("the daemon is stopping".to_owned()).into()))
+}
+
+fn enqueue(app: &Arc<App>, push: Waiting) {
+    let mut round = app.combiner.round();
+    let earlier = round.arrived - round.waiting.len();
+    round.waiting.push(push);
+    round.arrived += 1;
+    if round.arrived == 1 {
+        drop(round);
+        let app = Arc::clone(app);
+        tokio::spawn(async move {
+            // Lets the ready connections run first. With several workers, a spawned task would otherwise run next.
+            tokio::task::yield_now().await;
+            let Round { waiting, .. } = std::mem::take(&mut *app.combiner.round());
+            submit(&app, waiting).await;
+        });
+    } else if round.waiting.len() >= (earlier / 2).clamp(BATCH_MIN, BATCH_MAX) {
+        let next = Vec::with_capacity(round.waiting.len());
+        let waiting = std::mem::replace(&mut round.waiting, next);
+        drop(round);
+        tokio::spawn(submit(app, waiting));
+    }
+}
+
+/// Encodes and queues the pushes at once. The returned future delivers their outcomes.
+fn submit(app: &App, waiting: Vec<Waiting>) -> impl Future<Output = ()> + use<> {
+    let (pushes, transaction_ids) = encode(&waiting);
+    let mut callers = Vec::with_capacity(pushes.len());
+    for (Waiting { outcome, .. }, transaction_id) in waiting.into_iter().zip(transaction_ids) {
+        match transaction_id {
+            Some(transaction_id) => callers.push((transaction_id, outcome)),
+            None => drop(outcome.send(Ok(None))),
+        }
+    }
+    let storing = (!pushes.is_empty()).then(|| app.push_combined(pushes));
+    async move {
+        let Some(storing) = storing else { return };
+        match storing.await {
+            Ok(stored) => respond(stored, callers),
+            Err(error) => callers.into_iter().for_each(|(_, outcome)| drop(outcome.send(Err(error.clone())))),
+        }
+    }
+}
+
+/// The valid pushes of one message that their callers may store, and for each request the transaction id of its push.
+fn encode(waiting: &[Waiting]) -> (Vec<PushGroup>, Vec<Option<TransactionId<'static>>>) {
+    let mut buffers = if waiting.len() >= spare::WIDE { spare::take() } else { Vec::new() };
+    let (mut pushes, mut ids) = (Vec::with_capacity(waiting.len()), Vec::with_capacity(waiting.len()));
+    for same_caller in waiting.chunk_by(|one, other| Arc::ptr_eq(&one.app, &other.app)) {
+        let mut batch = None;
+        ids.extend(same_caller.iter().map(|Waiting { app, body, .. }| {
+            let (handle, limits) = (app.handle().ok()?, &app.config.limits);
+            let [item] = *scan_push(body, limits.json_depth)? else { return None };
+            let batch = batch.get_or_insert_with(|| PushBatch::new(handle, limits));
+            let (push, transaction_id) = batch.single(item, buffers.pop().unwrap_or_default()).ok()?;
+            pushes.push(push);
+            Some(transaction_id.into_owned())
+        }));
+    }
+    (pushes, ids)
+}
+
+fn respond(stored: CombinedPush, callers: Vec<(TransactionId<'_>, oneshot::Sender<Outcome>)>) {
+    let mut results = stored.pushes.iter().zip(&stored.results);
+    let mut out = Vec::with_capacity(RESULT_BYTES);
+    for (transaction_id, outcome) in callers {
+        let body = results.next().and_then(|(push, verdicts)| {
+            out.clear();
+            out.push(b'[');
+            put_result(&mut out, 0, (&push.queue, &transaction_id), verdicts.as_ref()?.first()?, false);
+            out.push(b']');
+            Some(Bytes::copy_from_slice(&out))
+        });
+        drop(outcome.send(Ok(body)));
+    }
+    spare::give(stored.pushes);
+}

@@ -1,0 +1,76 @@
+//! Single-message pushes that arrive together are combined, and each still gets its own result.
+
+use std::collections::BTreeSet;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+use std::sync::Arc;
+
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use testkit::api::Api;
+use testkit::{Daemon, SMALL_FILES};
+
+/// Sends each body with its extra header lines on a connection of its own, while the daemon is suspended.
+pub(crate) fn push_together(daemon: &Daemon, requests: &[(String, String)]) -> Vec<(u16, Value)> {
+    daemon.signal(Signal::STOP);
+    let send = |(headers, body): &(String, String)| {
+        let mut socket = TcpStream::connect(daemon.address()).unwrap();
+        let head = format!("Host: localhost\r\nConnection: close\r\nContent-Length: {}", body.len());
+        write!(socket, "POST /api/v1/push HTTP/1.1\r\n{headers}{head}\r\n\r\n{body}").unwrap();
+        socket
+    };
+    let sockets: Vec<TcpStream> = requests.iter().map(send).collect();
+    daemon.signal(Signal::CONT);
+    let receive = |mut socket: TcpStream| {
+        let mut text = String::new();
+        socket.read_to_string(&mut text).unwrap();
+        (text[9..12].parse().unwrap(), serde_json::from_str(text.split_once("\r\n\r\n").unwrap().1).unwrap())
+    };
+    sockets.into_iter().map(receive).collect()
+}
+
+fn body(n: usize) -> String {
+    let mut item = json!({"queue": "q", "payload": n, "transactionId": format!("t{n}")});
+    match n % 8 {
+        0 => return r#"{"items":[{"queue":"q","payload":}]}"#.to_owned(),
+        1 => item["queue"] = "".into(),
+        2 => item["transactionId"] = "same".into(),
+        3 => item["transactionId"] = Value::Null,
+        4 => item["transactionId"] = format!("\"{n}").into(),
+        5 => item["payload"] = json!({"queue": n}),
+        _ => {}
+    }
+    json!({"items": [item]}).to_string()
+}
+
+#[tokio::test]
+async fn valid_repeated_and_invalid_pushes_get_their_own_results() {
+    for workers in ["--http-workers=1", "--http-workers=3"] {
+        let daemon = Arc::new(Daemon::start(&[SMALL_FILES, &[workers]].concat()));
+        let requests: Vec<_> = (0..200).map(|n| (String::new(), body(n))).collect();
+        let responses = push_together(&daemon, &requests);
+        daemon.kill();
+        daemon.restart();
+        let stored = Api::of(daemon).get("/api/v1/pop/queue/q?batch=1000").await.json();
+        let stored = stored["messages"].as_array().unwrap();
+        let mut offsets = BTreeSet::new();
+        for (n, ((status, response), (_, body))) in responses.iter().zip(&requests).enumerate() {
+            assert_eq!(*status, if n % 8 < 2 { 400 } else { 201 }, "{body}: {response}");
+            let Some(result) = response.get(0) else { continue };
+            let offset = result["offset"].as_u64().unwrap();
+            let message = &stored[offset as usize];
+            assert_eq!(message["id"], result["message_id"], "{body}");
+            assert_eq!(message["transactionId"], result["transaction_id"], "{body}");
+            if result["status"] == "queued" {
+                assert_eq!(
+                    message["data"],
+                    serde_json::from_str::<Value>(body).unwrap()["items"][0]["payload"]
+                );
+                assert!(offsets.insert(offset), "{body}");
+            } else {
+                assert_eq!((n % 8, &result["status"]), (2, &json!("duplicate")));
+            }
+        }
+        assert_eq!([offsets.len(), stored.len()], [5 * 25 + 1; 2]);
+    }
+}
