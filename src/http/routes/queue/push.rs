@@ -46,7 +46,6 @@ async fn push(request: &mut Request) -> Reply {
     if binary {
         return Box::pin(push_binary(&request.app, &received)).await;
     }
-    // Cheaper now than after the commit, when the headers have left the processor's cache.
     request.forget_head();
     if let Some(body) = combiner::try_push(&request.app, &received.bytes).await? {
         return Ok(json_response(StatusCode::CREATED, body));
