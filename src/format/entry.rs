@@ -9,8 +9,8 @@ use std::ops::Deref;
 
 use thiserror::Error;
 
-use super::DecodeError;
 use super::wire::{Reader, check_bound_crc_at, seal_crc_at};
+use super::{DecodeError, uuid_text};
 use crate::types::{IdHash, MessageId, Offset, PartitionId};
 
 /// A transaction id: a text that somebody sent, or that of a UUID. Most of them are one, so it takes no memory elsewhere.
@@ -26,8 +26,8 @@ impl TransactionId<'_> {
     /// The canonical text of a UUID.
     #[must_use]
     pub fn of_uuid(uuid: u128) -> TransactionId<'static> {
-        let mut text = [0; uuid::fmt::Hyphenated::LENGTH];
-        uuid::Uuid::from_u128(uuid).hyphenated().encode_lower(&mut text);
+        let mut text = [0; uuid_text::BYTES];
+        uuid_text::write(uuid, &mut text);
         TransactionId::Uuid(text)
     }
 

@@ -32,6 +32,7 @@ pub mod subscription;
 pub mod superblock;
 pub mod timer;
 pub mod trace;
+pub(crate) mod uuid_text;
 mod wire;
 pub(crate) mod zstd_frame;
 

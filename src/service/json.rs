@@ -17,6 +17,8 @@ use serde_json::value::RawValue;
 
 use super::Error;
 use crate::config::Limits;
+use crate::format::entry::TransactionId;
+use crate::format::uuid_text;
 use crate::types::WallTime;
 
 /// A JSON string, borrowed from the body where it holds no escapes.
@@ -419,10 +421,23 @@ pub(crate) fn put_text(out: &mut Vec<u8>, text: &str) {
 
 /// Appends an id as the text of a UUID.
 pub(crate) fn put_uuid(out: &mut Vec<u8>, id: u128) {
-    let mut text = [0; uuid::fmt::Hyphenated::LENGTH];
-    out.push(b'"');
-    out.extend_from_slice(uuid::Uuid::from_u128(id).hyphenated().encode_lower(&mut text).as_bytes());
-    out.push(b'"');
+    out.extend_from_slice(&[b'"'; uuid_text::BYTES + 2]);
+    if let Some((_, [text @ .., _])) = out.split_last_chunk_mut::<{ uuid_text::BYTES + 1 }>() {
+        uuid_text::write(id, text);
+    }
+}
+
+/// Appends a transaction id as a JSON string.
+#[inline]
+pub(crate) fn put_transaction_id(out: &mut Vec<u8>, id: &TransactionId<'_>) {
+    match id {
+        TransactionId::Text(text) => put_text(out, text),
+        TransactionId::Uuid(text) => {
+            out.push(b'"');
+            out.extend_from_slice(text);
+            out.push(b'"');
+        }
+    }
 }
 
 /// Appends a response type.
@@ -451,11 +466,16 @@ pub(crate) fn exact_time(time: WallTime) -> String {
     format!("{:.6}", timestamp(time))
 }
 
-/// Appends `,"key":` and a truth value.
-pub(crate) fn put_flag(out: &mut Vec<u8>, key: &str, value: bool) {
-    out.push(b',');
-    put_text(out, key);
-    out.extend_from_slice(if value { b":true" } else { b":false" });
+/// Appends `,"key":` and a truth value. The key must need no escapes.
+#[inline(always)]
+pub(crate) fn put_flag(out: &mut Vec<u8>, key: &'static str, value: bool) {
+    debug_assert_eq!(scan::plain_bytes(key.as_bytes()), key.len());
+    out.extend_from_slice(b",\"");
+    out.extend_from_slice(key.as_bytes());
+    match value {
+        true => out.extend_from_slice(b"\":true"),
+        false => out.extend_from_slice(b"\":false"),
+    }
 }
 
 /// Appends a payload as it was pushed.

@@ -78,10 +78,10 @@ impl PushRequest<'_> {
 pub(crate) fn scan_push(body: &[u8], depth: u32) -> Option<Vec<Item<'_>>> {
     // A payload is inside the body, the array and the item.
     let depth = depth.checked_sub(3)?;
-    let mut scanner = Scanner::new(std::str::from_utf8(body).ok()?);
+    let mut scanner = Scanner::new(simdutf8::basic::from_utf8(body).ok()?);
     let mut items = None;
-    scanner.object(|scanner, key| {
-        if key != "items" || items.is_some() {
+    scanner.object(|scanner| {
+        if !scanner.key("items") || items.is_some() {
             return None;
         }
         let items = items.insert(Vec::with_capacity(body.len().div_ceil(256).min(128)));
@@ -92,13 +92,13 @@ pub(crate) fn scan_push(body: &[u8], depth: u32) -> Option<Vec<Item<'_>>> {
 
 fn scan_item<'a>(scanner: &mut Scanner<'a>, depth: u32) -> Option<Item<'a>> {
     let [mut queue, mut partition, mut transaction_id, mut payload, mut trace] = [None; 5];
-    scanner.object(|scanner, key| {
-        let earlier = match key {
-            "queue" => queue.replace(scanner.string()?),
-            "partition" => partition.replace(scanner.nullable_string()?),
-            "transactionId" => transaction_id.replace(scanner.nullable_string()?),
-            "payload" => payload.replace(scanner.value(depth)?),
-            "traceId" => trace.replace(scanner.value(depth)?),
+    scanner.object(|scanner| {
+        let earlier = match () {
+            () if scanner.key("queue") => queue.replace(scanner.string()?),
+            () if scanner.key("partition") => partition.replace(scanner.nullable_string()?),
+            () if scanner.key("transactionId") => transaction_id.replace(scanner.nullable_string()?),
+            () if scanner.key("payload") => payload.replace(scanner.value(depth)?),
+            () if scanner.key("traceId") => trace.replace(scanner.value(depth)?),
             _ => return None,
         };
         earlier.is_none().then_some(())

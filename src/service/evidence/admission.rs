@@ -118,7 +118,7 @@ pub(crate) async fn asked_before(
         let mut asker = Asker::new(view.ids.0, &view.group, &view.contract);
         let (partition, offset) = (row.partition, row.offset);
         let mut identify =
-            |transaction_id| asker.identify(&Asking { partition, offset, transaction_id, payload });
+            |id: &str| asker.identify(&Asking { partition, offset, transaction_id: &id.into(), payload });
         let before = Admission { partition, offset, intent: identify(before) };
         let seems = identify(now).keyed().unwrap_or_else(|| asker.keyless_replay(now));
         AskedAgain { group: view.ids.1, before, seems: Some(seems) }
@@ -149,7 +149,7 @@ fn admissions(
         for (piece, bytes) in pieces {
             read::entries(keys, piece, bytes, |offset, entry| {
                 let (partition, offset) = (claim.partition, Offset(offset));
-                let (transaction_id, payload) = (&*entry.transaction_id, entry.payload);
+                let (transaction_id, payload) = (&entry.transaction_id, entry.payload);
                 let intent = asker.identify(&Asking { partition, offset, transaction_id, payload });
                 if let Some(pointer) = pointer {
                     versions.resize(admissions.len(), SmolStr::default());

@@ -12,7 +12,6 @@
 //! Must not: judge JSON. A payload was checked when it was pushed.
 
 use std::borrow::Cow;
-use std::cmp::Ordering;
 use std::ops::Range;
 
 use smallvec::SmallVec;
@@ -80,17 +79,18 @@ impl<'p> Path<'_, 'p> {
     }
 }
 
+/// An entry of an object: its key without escapes, and where it was written.
+type Written<'a> = (Cow<'a, [u8]>, Range<usize>);
+
 struct Reader<'a> {
     text: &'a str,
     /// Behind the last token.
     at: usize,
-    /// Whether the text has a backslash anywhere. If not, no string needs to be searched for one.
-    has_escapes: bool,
 }
 
 impl<'a> Reader<'a> {
     fn new(text: &'a str) -> Reader<'a> {
-        Reader { text, at: 0, has_escapes: memchr::memchr(b'\\', text.as_bytes()).is_some() }
+        Reader { text, at: 0 }
     }
 
     /// The next bracket, string with its quotes, or word; empty at the end. Commas and colons are skipped.
@@ -110,19 +110,9 @@ impl<'a> Reader<'a> {
         self.text.get(start..self.at).unwrap_or_default()
     }
 
-    /// Orders two keys by their unescaped bytes.
-    fn compare(&self, one: &str, other: &str) -> Ordering {
-        if self.has_escapes {
-            plain(one).cmp(&plain(other))
-        } else {
-            unquoted(one).bytes().cmp(unquoted(other).bytes())
-        }
-    }
-
     #[inline]
     fn put_text(&self, token: &str, out: &mut Vec<u8>) {
-        if self.has_escapes
-            && token.contains('\\')
+        if token.contains('\\')
             && let Ok(text) = serde_json::from_str::<String>(token)
         {
             return json::put_text(out, &text);
@@ -137,18 +127,16 @@ impl<'a> Reader<'a> {
     }
 
     /// The next key of an object and its whole entry, if the value is a string and there is no escape or space.
-    #[inline]
-    fn canonical_entry(&mut self) -> Option<(&'a str, &'a [u8])> {
-        let bytes = self.text.as_bytes();
-        let start = self.at + usize::from(bytes.get(self.at) == Some(&b','));
-        let after_string = |at: usize| {
-            let content = bytes.get(at..)?.strip_prefix(b"\"")?;
-            let length = json::scan::plain_bytes(content);
-            (content.get(length) == Some(&b'"')).then_some(at + length + 2)
-        };
-        let colon = after_string(start).filter(|colon| bytes.get(*colon) == Some(&b':'))?;
-        self.at = after_string(colon + 1)?;
-        Some((self.text.get(start..colon)?, bytes.get(start..self.at)?))
+    #[inline(always)]
+    fn canonical_entry(&mut self) -> Option<(&'a [u8], &'a [u8])> {
+        let rest = self.text.as_bytes().get(self.at..)?;
+        let entry = rest.strip_prefix(b",").unwrap_or(rest);
+        let inside = entry.strip_prefix(b"\"")?;
+        let (key, after_key) = inside.split_at_checked(json::scan::plain_bytes(inside))?;
+        let value = after_key.strip_prefix(b"\":\"")?;
+        let after = value.get(json::scan::plain_bytes(value)..)?.strip_prefix(b"\"")?;
+        self.at = self.text.len() - after.len();
+        Some((key, entry.get(..entry.len() - after.len())?))
     }
 
     /// The first token of what comes next in an array or an object.
@@ -195,29 +183,32 @@ impl<'a> Reader<'a> {
     fn put_object(&mut self, out: &mut Vec<u8>) -> Result<(), Unclear> {
         out.push(b'{');
         let begin = out.len();
-        let mut entries: SmallVec<[(&'a str, Range<usize>); 8]> = SmallVec::new();
+        let mut entries: SmallVec<[Written<'a>; 8]> = SmallVec::new();
         loop {
             let start = out.len() - begin;
             let key = if let Some((key, entry)) = self.canonical_entry() {
                 out.extend_from_slice(entry);
-                key
+                Cow::Borrowed(key)
+            } else if self.text.as_bytes().get(self.at) == Some(&b'}') {
+                self.at += 1;
+                break;
             } else if let Some((key, token)) = self.entry() {
                 self.put_text(key, out);
                 out.push(b':');
                 self.put(token, out)?;
-                key
+                match plain(key) {
+                    Cow::Borrowed(key) => Cow::Borrowed(key.as_bytes()),
+                    Cow::Owned(key) => Cow::Owned(key.into_bytes()),
+                }
             } else {
                 break;
             };
             out.push(b',');
             entries.push((key, start..out.len() - begin));
         }
-        if !entries.is_sorted_by(|one, other| self.compare(one.0, other.0).is_lt()) {
-            entries.sort_unstable_by(|one, other| self.compare(one.0, other.0));
-            if entries
-                .windows(2)
-                .any(|pair| matches!(pair, [one, other] if self.compare(one.0, other.0).is_eq()))
-            {
+        if !entries.is_sorted_by(|one, other| one.0.iter().lt(other.0.iter())) {
+            entries.sort_unstable_by(|one, other| one.0.cmp(&other.0));
+            if entries.windows(2).any(|pair| matches!(pair, [one, other] if one.0 == other.0)) {
                 return Err(Unclear);
             }
             let end = out.len();
@@ -315,13 +306,15 @@ fn put_number(token: &str, out: &mut Vec<u8>) {
     if significant.is_empty() {
         return out.push(b'0');
     }
-    // A power that no 64 bits hold is beyond every use. It is still told from its neighbours.
-    let power = exponent.parse::<i64>().map_or_else(
-        |_| format!("{}+{zeros}-{}", exponent.trim_start_matches('+'), fraction.len()),
-        |exponent| (i128::from(exponent) + zeros as i128 - fraction.len() as i128).to_string(),
-    );
-    for part in [sign, significant, "e", &power] {
+    for part in [sign, significant, "e"] {
         out.extend_from_slice(part.as_bytes());
+    }
+    match exponent.parse::<i64>() {
+        Ok(exponent) => json::put_json(out, &(i128::from(exponent) + zeros as i128 - fraction.len() as i128)),
+        // A power that no 64 bits hold is beyond every use. It is still told from its neighbours.
+        Err(_) => {
+            out.extend(format!("{}+{zeros}-{}", exponent.trim_start_matches('+'), fraction.len()).bytes())
+        }
     }
 }
 

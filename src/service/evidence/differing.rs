@@ -60,7 +60,7 @@ pub(crate) async fn differing(service: &Service, repeated: &[Repeated<'_>]) -> R
             let mut asker = Asker::new(view.ids.0, &view.group, &view.contract);
             let mut ask = |payload: &str| {
                 let (partition, offset) = (push.partition, push.verdict.offset);
-                let (transaction_id, payload) = (push.transaction_id, payload.as_bytes());
+                let (transaction_id, payload) = (&push.transaction_id.into(), payload.as_bytes());
                 asker.identify(&Asking { partition, offset, transaction_id, payload })
             };
             let intent = ask(push.payload);

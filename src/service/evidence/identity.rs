@@ -17,7 +17,8 @@ use super::canonical;
 use super::canonical::{Few, Place, Unclear};
 use crate::broker::protocol::evidence::Intent;
 use crate::format::contract::Contract;
-use crate::service::json::{put_number, put_text};
+use crate::format::entry::TransactionId;
+use crate::service::json::{put_number, put_text, put_transaction_id};
 use crate::types::{Offset, OperationId, PartitionId, QueueId};
 
 /// Whose operations they are. Their identity has the group's name in it, not its number: a group that is made anew finds
@@ -35,7 +36,7 @@ pub(super) struct Asker<'a> {
 pub(super) struct Asking<'a> {
     pub(super) partition: PartitionId,
     pub(super) offset: Offset,
-    pub(super) transaction_id: &'a str,
+    pub(super) transaction_id: &'a TransactionId<'a>,
     pub(super) payload: &'a [u8],
 }
 
@@ -52,7 +53,7 @@ impl<'a> Asker<'a> {
         let (mut key, mut text) = std::mem::take(&mut self.scratch);
         key.clear();
         text.clear();
-        let payload = std::str::from_utf8(message.payload).unwrap_or_default();
+        let payload = simdutf8::basic::from_utf8(message.payload).unwrap_or_default();
         let payload = if payload.is_empty() { "null" } else { payload }; // as it is delivered
         let (has_key, fields) = self.look(payload, message.transaction_id, &mut key);
         text.push(b'[');
@@ -90,16 +91,21 @@ impl<'a> Asker<'a> {
     }
 
     /// Appends the key in canonical form, if there is one; the values of the fingerprint's fields.
-    fn look<'p>(&self, payload: &'p str, transaction_id: &str, key: &mut Vec<u8>) -> (bool, Few<Place<'p>>) {
+    fn look<'p>(
+        &self,
+        payload: &'p str,
+        transaction_id: &TransactionId<'_>,
+        key: &mut Vec<u8>,
+    ) -> (bool, Few<Place<'p>>) {
         if self.contract.key.is_none() && self.contract.fingerprint_fields.is_empty() {
-            put_text(key, transaction_id);
+            put_transaction_id(key, transaction_id);
             return (true, Few::new());
         }
         let fields = self.contract.fingerprint_fields.iter().chain(&self.contract.key);
         let mut places = canonical::find(payload, fields.map(String::as_str));
         let has_key = match self.contract.key {
             None => {
-                put_text(key, transaction_id);
+                put_transaction_id(key, transaction_id);
                 true
             }
             Some(_) => places.pop().and_then(Result::ok).flatten().is_some_and(|value| put_key(value, key)),
@@ -192,7 +198,8 @@ mod tests {
     fn ask(contract: &Contract, offset: u64, transaction_id: &str, payload: &str) -> Intent {
         let mut asker = Asker::new(QueueId(1), "g", contract);
         let (partition, offset) = (PartitionId(1), Offset(offset));
-        let asking = Asking { partition, offset, transaction_id, payload: payload.as_bytes() };
+        let asking =
+            Asking { partition, offset, transaction_id: &transaction_id.into(), payload: payload.as_bytes() };
         asker.identify(&asking)
     }
 
@@ -272,8 +279,12 @@ mod tests {
     fn queue_group_and_scope_tell_operations_apart() {
         let of = |scope: &str, queue: u64, group: &str| {
             let contract = Contract { scope: scope.to_owned(), ..contract(None, &[]) };
-            let message =
-                Asking { partition: PartitionId(1), offset: Offset(0), transaction_id: "t", payload: b"1" };
+            let message = Asking {
+                partition: PartitionId(1),
+                offset: Offset(0),
+                transaction_id: &"t".into(),
+                payload: b"1",
+            };
             Asker::new(QueueId(queue), group, &contract).identify(&message).operation
         };
         let all = [

@@ -39,7 +39,7 @@ pub(crate) async fn keep(service: &Service, group: &str, refused: Vec<(&str, Ack
             let mut asker = Asker::new(view.ids.0, &view.group, &view.contract);
             let intent = read::one(service, known.piece, |entry| {
                 let (offset, payload) = (known.offset, entry.payload);
-                asker.identify(&Asking { partition, offset, transaction_id, payload })
+                asker.identify(&Asking { partition, offset, transaction_id: &transaction_id.into(), payload })
             });
             match intent.await {
                 // What a damaged message asks for nobody can tell; the log names it.

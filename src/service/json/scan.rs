@@ -38,6 +38,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// The text of any value that is nested at most `depth` levels deep.
+    #[inline(always)]
     pub(crate) fn value(&mut self, depth: u32) -> Option<&'a str> {
         self.peek()?;
         let start = self.at;
@@ -55,18 +56,41 @@ impl<'a> Scanner<'a> {
         self.literal(b"\"").and(content)
     }
 
+    /// A whole number without sign, fraction or exponent.
+    #[inline(always)]
+    pub(crate) fn count(&mut self) -> Option<u64> {
+        if self.token(b'0').is_some() {
+            return Some(0);
+        }
+        let (start, mut count) = (self.at, 0_u64);
+        while let Some(digit @ b'0'..=b'9') = self.rest().first() {
+            count = count.checked_mul(10)?.checked_add(u64::from(digit - b'0'))?;
+            self.at += 1;
+        }
+        (self.at > start).then_some(count)
+    }
+
     /// Like `string`; `null` is the empty string.
+    #[inline(always)]
     pub(crate) fn nullable_string(&mut self) -> Option<&'a str> {
         if self.peek()? == b'n' { self.literal(b"null").map(|()| "") } else { self.string() }
     }
 
-    /// Calls `member` with each key of an object; it must consume the value.
-    pub(crate) fn object(&mut self, mut member: impl FnMut(&mut Self, &'a str) -> Option<()>) -> Option<()> {
+    /// Calls `member` for each member of an object; it must consume a `key` and its value.
+    #[inline(always)]
+    pub(crate) fn object(&mut self, mut member: impl FnMut(&mut Self) -> Option<()>) -> Option<()> {
         self.list(*b"{}", |scanner| {
-            let key = scanner.string()?;
-            scanner.token(b':')?;
-            member(scanner, key)
+            scanner.token(b'"')?;
+            member(scanner)
         })
+    }
+
+    /// Consumes the key of a member and its colon, if it is this one. Comparing with a constant costs less than scanning.
+    #[inline(always)]
+    pub(crate) fn key(&mut self, key: &'static str) -> bool {
+        let after = self.rest().strip_prefix(key.as_bytes()).and_then(|after| after.strip_prefix(b"\""));
+        let after = after.and_then(|after| after_space(after).strip_prefix(b":"));
+        after.inspect(|after| self.at = self.text.len() - after.len()).is_some()
     }
 
     /// Calls `element` for each element of an array; it must consume the element.
@@ -74,6 +98,7 @@ impl<'a> Scanner<'a> {
         self.list(*b"[]", element)
     }
 
+    #[inline(always)]
     fn list(&mut self, [open, close]: [u8; 2], mut each: impl FnMut(&mut Self) -> Option<()>) -> Option<()> {
         self.token(open)?;
         if self.peek()? != close {
@@ -206,7 +231,11 @@ pub(crate) fn plain_bytes(bytes: &[u8]) -> usize {
             return index * 16 + special.trailing_zeros() as usize;
         }
     }
-    chunks.len() * 16 + rest.iter().take_while(|byte| !matches!(byte, ..b' ' | b'"' | b'\\')).count()
+    if let Some(last) = bytes.last_chunk() {
+        // It overlaps the chunks, which have no special byte.
+        return bytes.len() - 16 + (special_bits(*last) | 1 << 16).trailing_zeros() as usize;
+    }
+    rest.iter().take_while(|byte| !matches!(byte, ..b' ' | b'"' | b'\\')).count()
 }
 
 /// One bit for each quote, backslash or control character.

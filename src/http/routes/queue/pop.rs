@@ -25,7 +25,9 @@ use crate::http::model::rendered::PopResponse;
 use crate::http::routing::{ApiError, Level, Request, Route};
 use crate::http::server::body::Answer;
 use crate::service::evidence::admission::Operations;
-use crate::service::json::{put_flag, put_number, put_optional, put_payload, put_text, put_uuid, wire_time};
+use crate::service::json::{
+    put_flag, put_number, put_optional, put_payload, put_text, put_transaction_id, put_uuid, wire_time,
+};
 use crate::service::pop::{Claimed, PopParams, PopRequest, Popped, clamp};
 use crate::service::{Error, read};
 use crate::types::{Offset, QUEUE_MODE_GROUP};
@@ -302,7 +304,7 @@ fn answer(
                 out.extend_from_slice(b"{\"id\":");
                 put_uuid(&mut out, entry.id.0);
                 out.extend_from_slice(b",\"transactionId\":");
-                put_text(&mut out, &entry.transaction_id);
+                put_transaction_id(&mut out, &entry.transaction_id);
                 out.extend_from_slice(b",\"traceId\":");
                 match entry.trace {
                     Some(trace) => put_uuid(&mut out, trace),

@@ -50,3 +50,14 @@ fn strings_are_written_as_by_the_serializer() {
         assert_eq!(Some(written), serde_json::to_vec(&text).ok(), "{text:?}");
     }
 }
+
+#[test]
+fn the_first_special_byte_is_found_at_every_position_of_every_length() {
+    for length in 0..50 {
+        assert_eq!(super::plain_bytes(&vec![0xc3; length]), length);
+        for (at, special) in (0..length).flat_map(|at| [b'"', b'\\', 0x1f].map(|special| (at, special))) {
+            let bytes = [vec![b' '; at], vec![special; length - at]].concat();
+            assert_eq!(super::plain_bytes(&bytes), at, "{length}");
+        }
+    }
+}

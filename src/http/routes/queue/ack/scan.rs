@@ -13,10 +13,11 @@ const RESERVED_MAX: usize = 1000;
 
 /// The request, if it has only `consumerGroup` and `acknowledgments`, and no escapes, nulls, reasons or delays.
 pub(in crate::http::routes::queue) fn batch(body: &[u8], depth_max: u32) -> Option<AckRequest<'_>> {
-    let (mut scanner, mut request) = (Scanner::new(std::str::from_utf8(body).ok()?), AckRequest::default());
-    scanner.object(|scanner, key| match key {
-        "consumerGroup" => text(&mut request.group, scanner),
-        "acknowledgments" => {
+    let (mut scanner, mut request) =
+        (Scanner::new(simdutf8::basic::from_utf8(body).ok()?), AckRequest::default());
+    scanner.object(|scanner| match () {
+        () if scanner.key("consumerGroup") => text(&mut request.group, scanner),
+        () if scanner.key("acknowledgments") => {
             let (mut acks, start) = (Vec::with_capacity(1), scanner.position());
             scanner.array(|scanner| {
                 acks.push(Acknowledgement::default());
@@ -37,32 +38,34 @@ pub(in crate::http::routes::queue) fn batch(body: &[u8], depth_max: u32) -> Opti
     (depth_max >= DEPTH && scanner.is_at_end()).then_some(request)
 }
 
+#[inline(always)]
 fn ack<'a>(ack: &mut Acknowledgement<'a>, scanner: &mut Scanner<'a>) -> Option<()> {
-    scanner.object(|scanner, key| match key {
-        "transactionId" => text(&mut ack.transaction_id, scanner),
-        "partitionId" => text(&mut ack.partition_id, scanner),
-        "status" => text(&mut ack.status, scanner),
-        "leaseId" => text(&mut ack.lease_id, scanner),
-        "evidence" if ack.evidence.is_none() => {
+    scanner.object(|scanner| match () {
+        () if scanner.key("transactionId") => text(&mut ack.transaction_id, scanner),
+        () if scanner.key("partitionId") => text(&mut ack.partition_id, scanner),
+        () if scanner.key("status") => text(&mut ack.status, scanner),
+        () if scanner.key("leaseId") => text(&mut ack.lease_id, scanner),
+        () if scanner.key("evidence") && ack.evidence.is_none() => {
             proof(ack.evidence.insert(None).insert(Proof::default()), scanner)
         }
         _ => None,
     })
 }
 
+#[inline(always)]
 fn proof<'a>(proof: &mut Proof<'a>, scanner: &mut Scanner<'a>) -> Option<()> {
-    scanner.object(|scanner, key| match key {
-        "operationId" => text(&mut proof.operation, scanner),
-        "resultId" => text(&mut proof.result, scanner),
-        "source" => text(&mut proof.source, scanner),
-        "observedAt" => text(&mut proof.observed, scanner),
-        "ownerToken" => text(&mut proof.token, scanner),
-        "fence" => set_once(&mut proof.fence, Count(scanner.value(0)?.parse().ok()?)),
+    scanner.object(|scanner| match () {
+        () if scanner.key("operationId") => text(&mut proof.operation, scanner),
+        () if scanner.key("resultId") => text(&mut proof.result, scanner),
+        () if scanner.key("source") => text(&mut proof.source, scanner),
+        () if scanner.key("observedAt") => text(&mut proof.observed, scanner),
+        () if scanner.key("ownerToken") => text(&mut proof.token, scanner),
+        () if scanner.key("fence") => set_once(&mut proof.fence, Count(scanner.count()?)),
         _ => None,
     })
 }
 
-#[inline]
+#[inline(always)]
 fn text<'a>(field: &mut Option<Option<Text<'a>>>, scanner: &mut Scanner<'a>) -> Option<()> {
     set_once(field, Text(scanner.string()?.into()))
 }

@@ -1,0 +1,40 @@
+//! The canonical text of a UUID. A delivered message has up to four, so all digits are converted at once.
+
+use wide::{u8x16, u16x8};
+
+pub(crate) const BYTES: usize = uuid::fmt::Hyphenated::LENGTH;
+
+#[inline]
+pub(crate) fn write(id: u128, text: &mut [u8; BYTES]) {
+    let bytes = u8x16::from_array(id.to_be_bytes());
+    let nibbles = |bytes: u8x16| bytes & u8x16::splat(0xf);
+    let (high, low) =
+        (nibbles(wide::bytemuck::cast(wide::bytemuck::cast::<_, u16x8>(bytes) >> 4)), nibbles(bytes));
+    let digits = |values: u8x16| {
+        let is_letter = values.max(u8x16::splat(10)).simd_eq(values);
+        (values + u8x16::splat(b'0') + (is_letter & u8x16::splat(b'a' - b'9' - 1))).to_array()
+    };
+    let (first, second) = (digits(high.interleave_low(low)), digits(high.interleave_high(low)));
+    text[..8].copy_from_slice(&first[..8]);
+    text[9..13].copy_from_slice(&first[8..12]);
+    text[14..18].copy_from_slice(&first[12..]);
+    text[19..23].copy_from_slice(&second[..4]);
+    text[24..].copy_from_slice(&second[4..]);
+    (text[8], text[13], text[18], text[23]) = (b'-', b'-', b'-', b'-');
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_byte_at_every_position_is_written_as_the_uuid_crate_does() {
+        for (byte, position) in (0..=255_u128).flat_map(|byte| (0..16).map(move |position| (byte, position)))
+        {
+            let (id, mut text) =
+                (0x0123_4567_89ab_cdef_fedc_ba98_7654_3210 ^ byte << (8 * position), [0; BYTES]);
+            write(id, &mut text);
+            assert_eq!(text, uuid::Uuid::from_u128(id).to_string().as_bytes());
+        }
+    }
+}
