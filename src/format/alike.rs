@@ -10,6 +10,8 @@
 
 use std::sync::Arc;
 
+use smol_str::SmolStr;
+
 use super::DecodeError;
 use super::ledger::{Evidence, LedgerDelta, Operation};
 use super::wire::{Reader, put_varint, put_varint_text};
@@ -23,6 +25,14 @@ pub fn records(operations: &[Arc<Operation>]) -> impl Iterator<Item = LedgerDelt
         [alone] => LedgerDelta::Operation(Arc::clone(alone)),
         alike => LedgerDelta::Alike(alike.to_vec()),
     })
+}
+
+/// Like `records`, without counting references if all are alike.
+pub(crate) fn into_records(operations: Vec<Arc<Operation>>) -> Vec<LedgerDelta> {
+    match operations.len() > 1 && operations.is_sorted_by(|one, next| follows(one, next)) {
+        true => vec![LedgerDelta::Alike(operations)],
+        false => records(&operations).collect(),
+    }
 }
 
 /// Whether an operation can stand behind another one.
@@ -56,20 +66,37 @@ fn follows(one: &Operation, next: &Operation) -> bool {
     let is_proven_alike = match (&one.evidence, evidence) {
         (None, None) => true,
         (Some(one), Some(Evidence { result: _, source, observed, recorded })) => {
-            (&one.source, &one.observed, &one.recorded) == (source, observed, recorded)
+            (one.observed, one.recorded) == (*observed, *recorded) && is_same_text(&one.source, source)
         }
         _ => false,
     };
-    before.offset < delivery.offset
-        && (before.partition, before.count, before.lease, before.place)
-            == (delivery.partition, delivery.count, delivery.lease, delivery.place)
+    // `&` instead of `&&`: these are nearly always equal, and need no branch each.
+    let has_same_numbers = (before.offset < delivery.offset)
+        & (before.partition == delivery.partition)
+        & (before.count == delivery.count)
+        & (before.lease == delivery.lease)
+        & (before.place == delivery.place)
+        & (one.queue == *queue)
+        & (one.group == *group)
+        & (one.version == *version)
+        & (one.conflicting == *conflicting)
+        & (one.fence == *fence)
+        & (one.effect == *effect)
+        & (one.settlement == *settlement)
+        & (one.attempts == *attempts)
+        & (one.failures == *failures)
+        & (one.horizon_seconds == *horizon_seconds);
+    has_same_numbers
         && is_proven_alike
-        && (one.queue, one.group, one.version, one.conflicting) == (*queue, *group, *version, *conflicting)
-        && (one.fence, one.effect, one.settlement, one.owner) == (*fence, *effect, *settlement, *owner)
-        && (one.attempts, one.failures, one.lane) == (*attempts, *failures, *lane)
-        && (one.horizon_seconds, one.times) == (*horizon_seconds, *times)
+        && (one.owner, one.lane, one.times) == (*owner, *lane, *times)
         && (&one.attempt, &one.handoff, &one.anomalies) == (attempt, handoff, anomalies)
-        && (&one.reason, &one.decided_by) == (reason, decided_by)
+        && is_same_text(&one.reason, reason)
+        && is_same_text(&one.decided_by, decided_by)
+}
+
+#[inline(always)]
+fn is_same_text(one: &SmolStr, other: &SmolStr) -> bool {
+    (one.is_empty() && other.is_empty()) || one == other
 }
 
 fn offset(operation: &Operation) -> Offset {

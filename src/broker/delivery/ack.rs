@@ -98,7 +98,12 @@ impl AckWork {
             match address(item) {
                 Err(refusal) => verdict.refusal = Some(refusal),
                 Ok((partition, _)) => {
-                    let at = *known.entry((partition, item.lease)).or_insert(groups.len());
+                    let at = match groups.last() {
+                        Some(last) if (last.partition, last.lease) == (partition, item.lease) => {
+                            groups.len() - 1
+                        }
+                        _ => *known.entry((partition, item.lease)).or_insert(groups.len()),
+                    };
                     match groups.get_mut(at) {
                         Some(group) => group.items.push(index),
                         None => groups.push(AckGroup {
@@ -293,7 +298,7 @@ impl Dispatcher {
         let mut changed = std::mem::take(&mut plan.operations);
         let parked = plan.parked.and_then(|id| changed.shift_remove(&id));
         // Nothing holds them when the cursor passes their messages: they are changed where they are.
-        stage_operations(cx, &changed.into_values().collect::<Vec<_>>());
+        stage_operations(cx, changed.into_values().collect());
         match (plan.decision.fate, &plan.copy, parked) {
             (Fate::Filed { offset, .. }, Some(copy), Some(operation)) => {
                 stage_lane(cx, &operation, plan.key, offset, copy);

@@ -26,8 +26,9 @@ use super::EvidenceKeeper;
 use super::acks::Ahead;
 use super::archive::{Archived, UNREADABLE, encode_archived, may_be_archived, stage_archived};
 use super::overflow::{can_list, end_batch_before};
-use super::perform::{holds, ledger_room, owner_token, stage_operation, stage_operations};
+use super::perform::{holds, ledger_room, stage_operation, stage_operations};
 use super::restore::doubt_if_restored;
+use super::tokens::RecentTokens;
 use super::view::{record_bytes, view_of};
 use crate::broker::operation::history;
 use crate::broker::operation::steps::{Standing, Step as Taking, give_up};
@@ -113,7 +114,7 @@ impl EvidenceKeeper {
             admitted.past = known.map(|known| Box::new(view_of(cx, known)));
         }
         // Staged together, they share what they have in common.
-        stage_operations(cx, &entering.into_values().collect::<Vec<_>>());
+        stage_operations(cx, entering.into_values().collect());
         match outcome? {
             Entered::All => Ok(true),
             Entered::Lost => Ok(false),
@@ -221,7 +222,9 @@ impl EvidenceKeeper {
                 && *seen.is_owner.get_or_insert_with(|| {
                     self.judge_step(cx, operation, &Taking::Reserve { lease: admit.lease }, None).is_ok()
                 });
-            let token = is_owner.then(|| owner_token(cx.state, operation.id, operation.fence));
+            let token = is_owner.then(|| {
+                self.tokens.get(cx.state.log(), (partition, message.offset), operation.id, operation.fence)
+            });
             done.push(admitted(operation, token, false));
             if is_new && !has_past(operation) {
                 let (model, at) = (Arc::clone(operation), done.len());
@@ -230,7 +233,7 @@ impl EvidenceKeeper {
                     (!is_archived && schema_versions.get(index) == schema_versions.get(at - 1))
                         .then_some(next)
                 });
-                enter_copies(cx, &model, similar, &mut bytes, done, entering);
+                enter_copies(cx, &self.tokens, &model, similar, &mut bytes, done, entering);
             }
         }
         Ok(Entered::All)
@@ -380,6 +383,7 @@ fn is_unknown(state: &State, message: &Admission, entering: &Ahead) -> bool {
 /// The model is not in doubt after a seek or a restore, so no later message of its partition is.
 fn enter_copies<'a>(
     cx: &Staging<'_, impl Journal>,
+    tokens: &RecentTokens,
     model: &Operation,
     messages: impl Iterator<Item = &'a Admission>,
     bytes: &mut u64,
@@ -413,7 +417,9 @@ fn enter_copies<'a>(
             ..*model
         };
         entering.insert(id, Arc::new(operation));
-        let token = model.owner.map(|_| owner_token(cx.state, id, model.fence));
+        let token = model
+            .owner
+            .map(|_| tokens.get(cx.state.log(), (message.partition, message.offset), id, model.fence));
         done.push(Admitted { operation: id, ..admitted(model, token, false) });
     }
 }

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use smol_str::SmolStr;
 
-use super::perform::{contract_for, ledger_room, proved_fence, stage_operation};
+use super::perform::{contract_for, ledger_room, stage_operation};
+use super::tokens::proved_fence;
 use super::view::{record_bytes, view_of};
 use super::{EvidenceKeeper, MESSAGES_PER_TURN, privacy};
 use crate::broker::operation::history;
@@ -138,7 +139,7 @@ impl EvidenceKeeper {
         let mut next = Arc::clone(&known);
         let result = match annotation {
             Annotation::Heartbeat { owner, attempt, progress } => {
-                let proved = owner.and_then(|owner| proved_fence(cx.state, known.id, &owner));
+                let proved = owner.and_then(|owner| proved_fence(cx.state.log(), known.id, &owner));
                 heartbeat(&mut next, attempt, progress, &Context { proved, ..context })
                     .map_err(Rejection::Annotation)
             }

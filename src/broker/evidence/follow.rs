@@ -179,7 +179,7 @@ fn release_expired(
     let Some(lease) = cursor.lease.filter(|lease| lease.expires < cx.now) else { return Ok(()) };
     let charged = charged_for_expiry(cx, key, &lease);
     ledger_room(cx, DELTA_BYTES + charged.as_deref().map_or(0, record_bytes)).map_err(|_| NoRoom)?;
-    stage_operations(cx, charged.as_slice());
+    stage_operations(cx, charged.into_iter().collect());
     let state = CursorState { lease: None, ..cursor };
     cx.stage(&Delta::Cursor(CursorDelta { partition, group, cause: Cause::Return, state }));
     Ok(())

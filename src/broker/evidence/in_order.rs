@@ -6,8 +6,9 @@ use std::sync::Arc;
 
 use super::EvidenceKeeper;
 use super::acks::{Addressed, Ahead, Judged};
-use super::perform::{contract_for, proved_fence};
+use super::perform::contract_for;
 use super::privacy;
+use super::tokens::RecentTokens;
 use crate::broker::operation::history;
 use crate::broker::operation::steps::{self, Context, Standing};
 use crate::broker::protocol::{AckItem, AckStatus, AckVerdict, Reference};
@@ -56,7 +57,7 @@ impl EvidenceKeeper {
             if (known.version, known.owner) != (first.version, first.owner) {
                 return None;
             }
-            operations.insert(known.id, confirmed(cx, known, call, &context)?);
+            operations.insert(known.id, confirmed(cx, &self.tokens, known, call, &context)?);
         }
         let lease_released = next > live.end;
         let state = match lease_released {
@@ -74,20 +75,32 @@ impl EvidenceKeeper {
 /// The operation with the ack's evidence, if it has only this message and accepts the evidence.
 fn confirmed(
     cx: &Staging<'_, impl Journal>,
+    tokens: &RecentTokens,
     known: &Operation,
     call: &AckItem,
     context: &Context<'_>,
 ) -> Option<Arc<Operation>> {
     let sent = call.evidence.as_ref().filter(|sent| sent.operation.is_none_or(|id| id == known.id))?;
     let standing = Standing::of(known);
-    if !matches!(standing, Standing::Reserved | Standing::AttemptOpen)
-        || !matches!(*known.deliveries, [only] if only.place == Place::Waiting)
-    {
+    let [only] = known.deliveries.as_slice() else { return None };
+    if !matches!(standing, Standing::Reserved | Standing::AttemptOpen) || only.place != Place::Waiting {
         return None;
     }
     privacy::check_evidence(context.contract, &sent.evidence).ok()?;
-    let mut next = Arc::new(known.clone());
-    let proved = proved_fence(cx.state, known.id, sent.owner.as_ref()?);
+    let mut next = Arc::new(Operation {
+        // `clone` is slow for a `SmallVec`.
+        deliveries: [*only].into(),
+        anomalies: known.anomalies.clone(),
+        attempt: known.attempt.clone(),
+        handoff: known.handoff.clone(),
+        evidence: known.evidence.clone(),
+        reason: known.reason.clone(),
+        decided_by: known.decided_by.clone(),
+        ..*known
+    });
+    let owner = sent.owner.as_ref()?;
+    let token = tokens.get(cx.state.log(), (only.partition, only.offset), known.id, owner.fence);
+    let proved = (token == owner.token).then_some(owner.fence);
     steps::confirm(&mut next, standing, &sent.evidence, &Context { proved, ..*context }).ok()?;
     if cx.subject().is_some() || !next.anomalies.is_empty() {
         history::attribute(known, Arc::make_mut(&mut next), cx.subject());

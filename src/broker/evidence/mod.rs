@@ -11,7 +11,7 @@
 //! Invariants:
 //! - A group without a contract never comes here.
 //! - An operation changes by records alone, in the same group commit as the cursors that rest on it.
-//! - Nothing here holds a payload, a token or a secret.
+//! - No record holds a payload, a token or a secret.
 //!
 //! Must not: read payloads; keys and fingerprints come with the command.
 
@@ -39,6 +39,7 @@ pub(super) mod perform;
 mod privacy;
 pub(crate) mod release;
 pub mod restore;
+mod tokens;
 pub(crate) mod view;
 
 #[doc(hidden)]
@@ -52,6 +53,7 @@ use hashbrown::HashSet;
 
 use self::horizon::Backlogs;
 use self::pace::Pace;
+use self::tokens::RecentTokens;
 use crate::broker::protocol::step::NoRoom;
 use crate::broker::staging::feature::Feature;
 use crate::broker::staging::{Staging, View};
@@ -75,6 +77,7 @@ pub(crate) struct EvidenceKeeper {
     /// The settled operation that was looked at last for the archive.
     archived: (WallTime, OperationId),
     pace: Pace,
+    tokens: RecentTokens,
     /// The highest fence of those that left memory since the start. Their operations may begin anew, beyond their horizon.
     fence_left: u64,
 }

@@ -5,12 +5,9 @@
 //! - Steps of one call are taken in order, each on what the one before left.
 //! - A proven effect commits the acknowledgements that waited for it in the same group commit, or through `fanout`
 //!   if the operation has many messages.
-//! - An owner's token follows from the log, the operation and the fence: none is kept, and an earlier one is still known as
-//!   that.
 
 use std::sync::{Arc, LazyLock};
 
-use sha2::{Digest, Sha256};
 use smallvec::SmallVec;
 
 use super::acks::Ahead;
@@ -19,12 +16,13 @@ use super::fanout::await_fanout;
 use super::follow::end_lease;
 use super::gate::{self, Passage};
 use super::restore::doubt_reopened;
+use super::tokens::{owner_token, proved_fence};
 use super::view::{record_bytes, view_of};
 use super::{EvidenceKeeper, MESSAGES_PER_TURN, decisions, privacy};
 use crate::broker::operation::history;
 use crate::broker::operation::refusal::Refusal;
 use crate::broker::operation::steps::{self, Standing, Step as Taking};
-use crate::broker::protocol::evidence::{OwnerProof, StepRequest, StepVerdict};
+use crate::broker::protocol::evidence::{StepRequest, StepVerdict};
 use crate::broker::protocol::step::Block;
 use crate::broker::staging::Staging;
 use crate::broker::state::State;
@@ -35,7 +33,7 @@ use crate::format::alike;
 use crate::format::contract::{Contract, Order};
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta};
 use crate::format::ledger::{Effect, LedgerDelta, Operation, Place, Settlement};
-use crate::types::{LeaseId, Offset, OperationId, OwnerToken};
+use crate::types::{LeaseId, Offset};
 
 /// What comes of a step that somebody asks for.
 pub(in crate::broker) struct Taken {
@@ -64,9 +62,8 @@ impl EvidenceKeeper {
         let taken = self.take_step(cx, &known, request);
         if let Some(changed) = taken.operation {
             ledger_room(cx, step_bytes(&changed))?;
-            let changed = [changed];
-            stage_operations(cx, &changed);
-            close_holes(cx, &changed);
+            stage_operation(cx, Arc::clone(&changed));
+            close_holes(cx, &[changed]);
         }
         // Its acknowledgement may have been committed with it.
         let now = cx.state.ledger.operations.get(&known.id).cloned().unwrap_or(known);
@@ -99,7 +96,7 @@ impl EvidenceKeeper {
         {
             return Taken { operation: None, verdict: Err(Refusal::GroupDeleted) };
         }
-        let proved = request.owner.and_then(|owner| proved_fence(cx.state, operation.id, &owner));
+        let proved = request.owner.and_then(|owner| proved_fence(cx.state.log(), operation.id, &owner));
         let mut next = Arc::clone(operation);
         let verdict = match decisions::is_decision(request.step.kind()) {
             true => self.judge_decision(cx, &mut next, request),
@@ -232,7 +229,7 @@ pub(in crate::broker) fn step_verdict(
     let is_owner = matches!(request.step, Taking::Claim { .. } | Taking::Reserve { .. });
     StepVerdict {
         view: Some(Box::new(view_of(cx, operation))),
-        token: is_owner.then(|| owner_token(cx.state, operation.id, operation.fence)),
+        token: is_owner.then(|| owner_token(cx.state.log(), operation.id, operation.fence)),
         refusal: None,
     }
 }
@@ -365,9 +362,12 @@ pub(in crate::broker) fn stage_operation(cx: &mut Staging<'_, impl Journal>, ope
 }
 
 /// Stages many, in their order.
-pub(in crate::broker) fn stage_operations(cx: &mut Staging<'_, impl Journal>, operations: &[Arc<Operation>]) {
-    cx.alert_on_changes(operations);
-    alike::records(operations).for_each(|record| cx.stage_one(&Delta::Ledger(record)));
+pub(in crate::broker) fn stage_operations(
+    cx: &mut Staging<'_, impl Journal>,
+    operations: Vec<Arc<Operation>>,
+) {
+    cx.alert_on_changes(&operations);
+    alike::into_records(operations).into_iter().for_each(|record| cx.stage_one(&Delta::Ledger(record)));
 }
 
 /// Stages some of the evidence that came with acknowledgements, more than a group commit holds, ahead of their cursor;
@@ -389,24 +389,10 @@ pub(in crate::broker) fn stage_evidence(cx: &mut Staging<'_, impl Journal>, oper
         ahead.push(Arc::clone(operation));
     }
     let held_up = held_up_by(cx.state, &ahead);
-    stage_operations(cx, &ahead);
+    let has_staged = !ahead.is_empty();
+    stage_operations(cx, ahead);
     held_up.into_iter().for_each(|key| close_hole(cx, key));
-    is_later || !ahead.is_empty()
-}
-
-/// What proves that somebody owns an operation under a fence. Whoever does not know the log's id cannot make one.
-pub(super) fn owner_token(state: &State, operation: OperationId, fence: u64) -> OwnerToken {
-    let mut hash = Sha256::new();
-    hash.update(state.log().0.to_le_bytes());
-    hash.update(operation.0.to_le_bytes());
-    hash.update(fence.to_le_bytes());
-    let hash: [u8; 32] = hash.finalize().into();
-    OwnerToken(hash.first_chunk().map_or(0, |half| u128::from_be_bytes(*half)))
-}
-
-/// The fence that somebody proves to have been given.
-pub(super) fn proved_fence(state: &State, operation: OperationId, owner: &OwnerProof) -> Option<u64> {
-    (owner.token == owner_token(state, operation, owner.fence)).then_some(owner.fence)
+    is_later || has_staged
 }
 
 /// Bytes that a step may stage for one partition: a cursor that passes a message, and one that hands the rest back.

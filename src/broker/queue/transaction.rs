@@ -344,7 +344,7 @@ fn stage_steps(
     });
     let verdicts = verdicts.collect();
     let changed: Vec<Arc<Operation>> = steps.into_values().collect();
-    stage_operations(cx, &changed);
+    stage_operations(cx, changed.clone());
     (verdicts, changed)
 }
 

@@ -13,7 +13,7 @@ impl State {
     pub(in crate::broker::state) fn apply_ledger(&mut self, delta: &LedgerDelta) -> Result<(), Impossible> {
         match delta {
             LedgerDelta::Operation(_) | LedgerDelta::Alike(_) => {
-                delta.operations().iter().for_each(|operation| self.apply_operation(operation));
+                self.apply_operations(delta.operations());
             }
             LedgerDelta::Forgotten(id) => {
                 if !self.ledger.forget(*id) && !self.catching_up {
@@ -59,12 +59,12 @@ impl State {
         Ok(())
     }
 
-    fn apply_operation(&mut self, operation: &Arc<Operation>) {
-        let times = operation.times;
-        for time in [times.received, times.reserved, times.effect, times.settled] {
-            self.note_stamp(time);
+    fn apply_operations(&mut self, operations: &[Arc<Operation>]) {
+        for operation in operations {
+            let times = operation.times;
+            self.note_stamp(times.received.max(times.reserved).max(times.effect).max(times.settled));
+            self.ledger.touch_for_change(operation, &mut self.touched);
         }
-        self.ledger.touch_for_change(operation, &mut self.touched);
-        self.ledger.apply(Arc::clone(operation));
+        self.ledger.apply_all(operations);
     }
 }

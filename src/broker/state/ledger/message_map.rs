@@ -64,6 +64,18 @@ impl<V: Copy> MessageMap<V> {
         }
     }
 
+    /// Removes the entries of one group and partition up to `last`, and passes their values to `each` in order.
+    pub(super) fn remove_through(&mut self, last: MessageKey, mut each: impl FnMut(V)) {
+        while let Some((&key, block)) = self.0.range_mut((last.0, last.1, Offset(0))..=last).next() {
+            let end = block.partition_point(|(offset, _)| *offset <= last.2);
+            block.drain(..end).for_each(|(_, value)| each(value));
+            if !block.is_empty() {
+                return;
+            }
+            self.0.remove(&key);
+        }
+    }
+
     /// The entries of a range, in order. Its start must not be after its end.
     pub(super) fn range(&self, keys: RangeInclusive<MessageKey>) -> impl Iterator<Item = (MessageKey, V)> {
         let (first, last) = keys.into_inner();
@@ -92,7 +104,13 @@ mod tests {
         let (mut map, mut model, random) = (MessageMap::default(), BTreeMap::new(), &mut Chance(1));
         for value in 0..10_000 {
             let (changed, one, other) = (key(random), key(random), key(random));
-            if random.below(2) == 0 {
+            if random.below(50) == 0 {
+                let mut removed = Vec::new();
+                map.remove_through(changed, |value| removed.push(value));
+                let keys = (changed.0, changed.1, Offset(0))..=changed;
+                assert!(model.range(keys.clone()).map(|(_, value)| value).eq(&removed));
+                model.retain(|key, _| !keys.contains(key));
+            } else if random.below(2) == 0 {
                 map.insert(changed, value);
                 model.insert(changed, value);
             } else {

@@ -15,26 +15,28 @@ pub(in crate::broker) mod places;
 pub(crate) mod report;
 pub(crate) mod rows;
 mod settled;
+mod tables;
 pub(crate) mod unresolved;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::{Range, RangeInclusive};
+use std::ops::Range;
 use std::sync::Arc;
 
+use smallvec::SmallVec;
 use smol_str::SmolStr;
 
 use self::fanout::{Fanout, is_wide};
 use self::open::OpenRows;
-use self::places::{MessageKey, Places};
+use self::places::Places;
 use self::rows::{Row, Rows};
-use self::settled::Settled;
+use self::tables::{Marks, Tables};
 use self::unresolved::Originals;
 use super::{Partition, Table, Touched};
 use crate::broker::operation::budget;
 use crate::broker::operation::steps::{self, Standing};
 use crate::format::contract::Contract;
-use crate::format::ledger::{ContractDef, Delivery, Effect, LeaseUse, Operation, Place, Settlement};
+use crate::format::ledger::{ContractDef, Delivery, LeaseUse, Operation, Place, Settlement};
 use crate::format::note;
 use crate::types::{GroupId, LeaseId, LogTime, Offset, OperationId, PartitionId, QueueId, WallTime};
 
@@ -78,96 +80,11 @@ pub struct Ledger {
     pub archives: BTreeSet<QueueId>,
 }
 
-/// What follows from the operations.
-#[derive(Debug, Default)]
-struct Tables {
-    /// The operations of messages that a cursor has to pass yet. Whoever walks a span finds them side by side.
-    places: Places,
-    /// Attempts of those who hold their operation without a message, by the end of that.
-    claimed: BTreeSet<(LogTime, OperationId)>,
-    /// Settled operations by the time from which on memory need not have them, the first in front.
-    settled: Settled,
-    /// Operations whose effect nobody knows, the one that has been so for longest in front.
-    unknown: BTreeSet<(WallTime, OperationId)>,
-    /// Conflicting operations, after the operation that used their key first.
-    conflicts: BTreeSet<(OperationId, OperationId)>,
-    /// Operations that are not settled, by group.
-    open: OpenRows,
-    /// Operations by state, in the order of `Standing::ALL`.
-    standing: [u64; Standing::ALL.len()],
-}
-
-/// Where an operation is in the tables that do not go by its messages; nowhere, if there is none.
-#[derive(Clone, Copy, Default)]
-struct Marks {
-    standing: Option<Standing>,
-    claimed: Option<(LogTime, OperationId)>,
-    settled: Option<(settled::Key, Row)>,
-    unknown: Option<(WallTime, OperationId)>,
-    conflict: Option<(OperationId, OperationId)>,
-    open: Option<(GroupId, Row)>,
-}
-
-impl Marks {
-    #[inline(always)]
-    fn of(operation: &Operation, row: Row) -> Marks {
-        let (standing, id) = (Standing::of(operation), operation.id);
-        let is_settled = standing.is_settled();
-        Marks {
-            standing: Some(standing),
-            claimed: claim_end(operation).map(|ends| (ends, id)),
-            settled: is_settled.then(|| ((rests_from(operation), id), row)),
-            unknown: (standing == Standing::Indeterminate).then_some((operation.times.effect, id)),
-            conflict: match operation.anomalies.is_empty() {
-                true => None,
-                false => note::CONFLICTS_WITH.get(operation).map(|first| (first, id)),
-            },
-            open: (!is_settled).then_some((operation.group, row)),
-        }
-    }
-}
-
-/// Moves an entry of a table, if it moves.
-#[inline]
-fn follow<K: Ord>(table: &mut BTreeSet<K>, before: Option<K>, after: Option<K>) {
-    #[cold]
-    fn replace<K: Ord>(table: &mut BTreeSet<K>, before: Option<K>, after: Option<K>) {
-        before.inspect(|key| _ = table.remove(key));
-        after.map(|key| table.insert(key));
-    }
-    if before != after {
-        replace(table, before, after);
-    }
-}
-
-impl Tables {
-    /// A cursor passed the message at this list position. Returns whether it was passed as completed.
-    fn pass(&mut self, operation: &mut Operation, at: usize) -> bool {
-        let Some(delivery) = operation.deliveries.get_mut(at) else { return false };
-        self.places.remove(&(operation.group, delivery.partition, delivery.offset));
-        std::mem::replace(&mut delivery.place, Place::Passed) == Place::Waiting
-    }
-
-    /// An operation changed, came or went. The caller flushes `settled`.
-    #[inline(always)]
-    fn follow(&mut self, before: Marks, after: Marks) {
-        follow(&mut self.claimed, before.claimed, after.claimed);
-        if before.settled != after.settled {
-            before.settled.inspect(|(key, _)| self.settled.remove(key));
-            after.settled.inspect(|(key, row)| self.settled.add(*key, *row));
-        }
-        follow(&mut self.unknown, before.unknown, after.unknown);
-        follow(&mut self.conflicts, before.conflict, after.conflict);
-        if before.open != after.open {
-            before.open.inspect(|(group, row)| self.open.remove(*group, *row));
-            after.open.inspect(|(group, row)| self.open.insert(*group, *row));
-        }
-        let mut count = |marks: Marks, change: fn(&mut u64)| {
-            marks.standing.and_then(|standing| self.standing.get_mut(standing as usize)).map(change)
-        };
-        count(after, |count| *count += 1);
-        count(before, |count| *count -= 1);
-    }
+/// A cursor passed the message at this list position. Returns whether it was passed as completed.
+fn pass(operation: &mut Operation, at: usize) -> bool {
+    let place =
+        operation.deliveries.get_mut(at).map(|known| std::mem::replace(&mut known.place, Place::Passed));
+    place == Some(Place::Waiting)
 }
 
 /// Notes the cursors that have yet to pass these messages.
@@ -189,14 +106,6 @@ pub(in crate::broker) fn rests_from(operation: &Operation) -> WallTime {
         true => WallTime(settled.0 + u64::from(operation.horizon_seconds) * 1_000_000),
         false => settled,
     }
-}
-
-/// When the claim ends of a relay that has not finished.
-fn claim_end(operation: &Operation) -> Option<LogTime> {
-    let owner = operation.owner.filter(|owner| owner.lease.is_none())?;
-    let is_open = matches!(operation.effect, Effect::Attempted | Effect::Pending)
-        && operation.settlement == Settlement::Open;
-    is_open.then_some(owner.expires)
 }
 
 /// What became of a message of this operation.
@@ -437,40 +346,57 @@ impl Ledger {
 
     /// An operation is as it says from now on.
     pub fn apply(&mut self, operation: Arc<Operation>) {
-        let known = self.row_of(&operation);
-        let Some((row, known)) = known.and_then(|row| Some((row, self.operations.at_mut(row)?))) else {
-            let row = self.operations.insert(operation);
-            return self.reindex(row, None);
-        };
-        let before = std::mem::replace(known, operation);
-        self.reindex(row, Some(&before));
+        self.apply_all(&[operation]);
     }
 
-    /// Updates the indexes after the content of a row changed.
-    fn reindex(&mut self, row: Row, before: Option<&Operation>) {
-        let after = self.operations.at(row).map(|known| &**known);
-        self.tables.places.update(row, before, after);
-        self.originals.update(row, before, after);
-        let marks =
-            |version: Option<&Operation>| version.map_or_else(Marks::default, |known| Marks::of(known, row));
-        self.tables.follow(marks(before), marks(after));
+    /// Applies operations in order. Those of consecutive messages are found without a search for each.
+    pub(super) fn apply_all(&mut self, operations: &[Arc<Operation>]) {
+        let message = |operation: Option<&Arc<Operation>>| {
+            let (operation, last) = operation.and_then(|known| Some((known, known.deliveries.last()?)))?;
+            Some((operation.group, last.partition, last.offset))
+        };
+        let span = message(operations.first()).zip(message(operations.last()));
+        let mut likely = SmallVec::<[Row; 128]>::new();
+        if let Some((first, last)) = span.filter(|(first, last)| first <= last) {
+            likely
+                .extend(self.tables.places.range(first..=last).take(operations.len()).map(|(_, row, _)| row));
+        }
+        for (index, operation) in operations.iter().enumerate() {
+            let is_it = |row: &Row| self.operations.at(*row).is_some_and(|known| known.id == operation.id);
+            let row = likely.get(index).copied().filter(is_it).or_else(|| self.operations.row(operation.id));
+            match row.and_then(|row| Some((row, self.operations.at_mut(row)?))) {
+                Some((row, known)) => {
+                    let before = std::mem::replace(known, Arc::clone(operation));
+                    self.reindex((operation.id, row), Some(&before), Some(operation));
+                }
+                None => {
+                    let row = self.operations.insert(Arc::clone(operation));
+                    self.reindex((operation.id, row), None, Some(operation));
+                }
+            }
+        }
         self.tables.settled.flush();
     }
 
-    /// Where an operation is, if it is in memory.
-    fn row_of(&self, operation: &Operation) -> Option<Row> {
-        // It is nearly always the one that its last message asks for, and that is close to those of its neighbours.
-        let last = operation.deliveries.last();
-        let asked =
-            last.and_then(|last| self.tables.places.row(&(operation.group, last.partition, last.offset)));
-        let is_it = |row: &Row| self.operations.at(*row).is_some_and(|known| known.id == operation.id);
-        asked.filter(is_it).or_else(|| self.operations.row(operation.id))
+    /// Updates the indexes after the content of a row changed. The caller flushes `settled`.
+    #[inline(always)]
+    fn reindex(
+        &mut self,
+        (id, row): (OperationId, Row),
+        before: Option<&Operation>,
+        after: Option<&Operation>,
+    ) {
+        self.tables.places.update(row, before, after);
+        self.originals.update(row, before, after);
+        let before = if let Some(before) = before { Marks::of(before) } else { Marks::default() };
+        let after = if let Some(after) = after { Marks::of(after) } else { Marks::default() };
+        self.tables.follow((id, row), before, after);
     }
 
     /// An operation leaves memory; whether it was there.
     pub fn forget(&mut self, id: OperationId) -> bool {
         let Some((row, known)) = self.operations.remove(id) else { return false };
-        self.reindex(row, Some(&known));
+        self.reindex((id, row), Some(&known), None);
         if self.operations.is_empty() {
             self.tables.open = OpenRows::default(); // frees its memory
         }
@@ -481,22 +407,20 @@ impl Ledger {
     /// its own, so a change costs what it changes.
     fn change(
         &mut self,
-        places: RangeInclusive<MessageKey>,
+        entries: Vec<(Row, usize)>,
         is_meant: impl Fn(&Operation) -> bool,
         change: impl Fn(&mut Tables, &mut Operation, usize),
     ) {
-        let entries: Vec<(Row, usize)> =
-            self.tables.places.range(places).map(|(_, row, at)| (row, at)).collect();
         for (row, at) in entries {
             let Some(operation) = self.operations.at_mut(row).filter(|known| is_meant(known)) else {
                 continue;
             };
-            let (before, settlement) = (Marks::of(operation, row), operation.settlement);
+            let (before, settlement) = (Marks::of(operation), operation.settlement);
             change(&mut self.tables, Arc::make_mut(operation), at);
             if settlement == Settlement::Intended && operation.settlement != settlement {
                 self.tables.places.clear_intended(operation);
             }
-            self.tables.follow(before, Marks::of(operation, row));
+            self.tables.follow((operation.id, row), before, Marks::of(operation));
         }
         self.tables.settled.flush();
     }
@@ -504,11 +428,12 @@ impl Ledger {
     /// A cursor passed messages: their operations are acknowledged, but for those that it passed as not completed.
     pub fn passed(&mut self, (partition, group): (PartitionId, GroupId), next: Offset, time: WallTime) {
         let Some(last) = next.0.checked_sub(1).map(Offset) else { return };
+        let passed = self.tables.places.remove_through((group, partition, last));
         self.change(
-            (group, partition, Offset(0))..=(group, partition, last),
+            passed,
             |_| true,
-            |tables, operation, at| {
-                let completes = tables.pass(operation, at);
+            |_, operation, at| {
+                let completes = pass(operation, at);
                 if completes && matches!(operation.settlement, Settlement::Open | Settlement::Intended) {
                     let by_lane = operation.lane.is_some();
                     operation.settlement =
@@ -528,7 +453,9 @@ impl Ledger {
     ) {
         let all = (group, partition, Offset(0))..=(group, partition, Offset(u64::MAX));
         let ends = |operation: &Operation| steps::ends_with(operation, Some(lease));
-        self.change(all, ends, |_, operation, _| steps::lease_end(operation, time));
+        self.change(self.tables.places.entries(all), ends, |_, operation, _| {
+            steps::lease_end(operation, time)
+        });
     }
 
     /// A cursor is there now, or gone. What it has come to again needs no floor.
@@ -546,11 +473,14 @@ impl Ledger {
         self.contracts.swap_remove(&group);
         let all = (group, PartitionId(0), Offset(0))..=(group, PartitionId(u64::MAX), Offset(u64::MAX));
         self.change(
-            all,
+            self.tables.places.entries(all),
             |_| true,
             |tables, operation, at| {
-                if operation.deliveries.get(at).is_some_and(|known| Some(known.partition) != operation.lane) {
-                    tables.pass(operation, at);
+                if let Some(known) =
+                    operation.deliveries.get(at).filter(|known| Some(known.partition) != operation.lane)
+                {
+                    tables.places.remove(&(group, known.partition, known.offset));
+                    pass(operation, at);
                 }
             },
         );

@@ -75,6 +75,22 @@ impl Places {
         self.entries.range(keys).map(|(key, (row, at))| (key, row, at as usize))
     }
 
+    /// The row and list position of each message of a range.
+    pub(super) fn entries(&self, keys: RangeInclusive<MessageKey>) -> Vec<(Row, usize)> {
+        self.range(keys).map(|(_, row, at)| (row, at)).collect()
+    }
+
+    /// Removes a message and the earlier ones of its partition and group, and returns their `entries`.
+    pub(super) fn remove_through(&mut self, last: MessageKey) -> Vec<(Row, usize)> {
+        let mut removed = Vec::new();
+        self.entries.remove_through(last, |(row, at)| removed.push((row, at as usize)));
+        while let Some(key) = self.intended.range((last.0, last.1, Offset(0))..=last).next().copied() {
+            self.intended.remove(&key);
+        }
+        visit(removed.len());
+        removed
+    }
+
     pub(in crate::broker) fn intended(&self) -> &BTreeSet<MessageKey> {
         &self.intended
     }
@@ -98,6 +114,7 @@ impl Places {
     }
 
     /// Reindexes the entries that differ between two versions of an operation.
+    #[inline(always)]
     pub(in crate::broker) fn update(
         &mut self,
         row: Row,

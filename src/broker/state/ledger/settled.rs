@@ -5,6 +5,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 
+use smallvec::SmallVec;
+
 use super::rows::Row;
 use crate::types::{OperationId, WallTime};
 
@@ -39,8 +41,12 @@ impl Settled {
     }
 
     fn enter_added(&mut self) {
-        self.added.sort_unstable_by_key(|(key, _)| *key);
-        for (key, row) in self.added.drain(..) {
+        // Numbers sort faster than entries. The additions nearly always have one time; what is out of order goes to the tree.
+        let leading = |((_, id), _): &(Key, Row)| (id.0 >> 96) as u64;
+        let mut order: SmallVec<[u64; 128]> =
+            (0..).zip(&self.added).map(|(at, new)| leading(new) << 32 | at).collect();
+        order.sort_unstable();
+        for &(key, row) in order.iter().filter_map(|number| self.added.get(*number as u32 as usize)) {
             let fits = |queue: &VecDeque<(Key, Row)>| queue.back().is_none_or(|(last, _)| *last < key);
             if !fits(&self.queue) {
                 // A time in the future must not keep all later additions out of the queue.
@@ -51,6 +57,7 @@ impl Settled {
                 false => _ = self.tree.insert(key, row),
             }
         }
+        self.added.clear();
         self.added.shrink_to(CAPACITY_MIN);
     }
 

@@ -34,6 +34,7 @@ pub(in crate::broker) struct Originals(BTreeMap<MessageKey, Row>);
 
 impl Originals {
     /// Reindexes the entries that differ between two versions of an operation.
+    #[inline(always)]
     pub(in crate::broker) fn update(
         &mut self,
         row: Row,

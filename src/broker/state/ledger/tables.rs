@@ -1,0 +1,117 @@
+//! The indexes over the operations in memory, and how a change of an operation moves its entries.
+
+use std::collections::BTreeSet;
+
+use super::open::OpenRows;
+use super::places::Places;
+use super::rests_from;
+use super::rows::Row;
+use super::settled::Settled;
+use crate::broker::operation::steps::Standing;
+use crate::format::ledger::{Effect, Operation, Settlement};
+use crate::format::note;
+use crate::types::{GroupId, LogTime, OperationId, WallTime};
+
+/// What follows from the operations.
+#[derive(Debug, Default)]
+pub(super) struct Tables {
+    /// The operations of messages that a cursor has to pass yet. Whoever walks a span finds them side by side.
+    pub(super) places: Places,
+    /// Attempts of those who hold their operation without a message, by the end of that.
+    pub(super) claimed: BTreeSet<(LogTime, OperationId)>,
+    /// Settled operations by the time from which on memory need not have them, the first in front.
+    pub(super) settled: Settled,
+    /// Operations whose effect nobody knows, the one that has been so for longest in front.
+    pub(super) unknown: BTreeSet<(WallTime, OperationId)>,
+    /// Conflicting operations, after the operation that used their key first.
+    pub(super) conflicts: BTreeSet<(OperationId, OperationId)>,
+    /// Operations that are not settled, by group.
+    pub(super) open: OpenRows,
+    /// Operations by state, in the order of `Standing::ALL`.
+    pub(super) standing: [u64; Standing::ALL.len()],
+}
+
+/// Where an operation is in the tables that do not go by its messages; nowhere, if there is none.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Marks {
+    standing: Option<Standing>,
+    claimed: Option<LogTime>,
+    settled: Option<WallTime>,
+    unknown: Option<WallTime>,
+    conflict: Option<OperationId>,
+    open: Option<GroupId>,
+}
+
+impl Marks {
+    #[inline(always)]
+    pub(super) fn of(operation: &Operation) -> Marks {
+        let standing = Standing::of(operation);
+        let is_settled = standing.is_settled();
+        Marks {
+            standing: Some(standing),
+            claimed: claim_end(operation),
+            settled: is_settled.then(|| rests_from(operation)),
+            unknown: (standing == Standing::Indeterminate).then_some(operation.times.effect),
+            conflict: if operation.anomalies.is_empty() { None } else { note::CONFLICTS_WITH.get(operation) },
+            open: (!is_settled).then_some(operation.group),
+        }
+    }
+}
+
+/// Moves an operation's entry in a table, if it moves.
+#[inline(always)]
+fn follow<K: Ord>(
+    table: &mut BTreeSet<(K, OperationId)>,
+    id: OperationId,
+    before: Option<K>,
+    after: Option<K>,
+) {
+    #[cold]
+    fn replace<K: Ord>(table: &mut BTreeSet<K>, before: Option<K>, after: Option<K>) {
+        before.inspect(|key| _ = table.remove(key));
+        after.map(|key| table.insert(key));
+    }
+    if before != after {
+        replace(table, before.map(|key| (key, id)), after.map(|key| (key, id)));
+    }
+}
+
+impl Tables {
+    /// An operation changed, came or went. The caller flushes `settled`.
+    #[inline(always)]
+    pub(super) fn follow(&mut self, (id, row): (OperationId, Row), before: Marks, after: Marks) {
+        follow(&mut self.claimed, id, before.claimed, after.claimed);
+        if before.settled != after.settled {
+            if let Some(time) = before.settled {
+                self.settled.remove(&(time, id));
+            }
+            if let Some(time) = after.settled {
+                self.settled.add((time, id), row);
+            }
+        }
+        follow(&mut self.unknown, id, before.unknown, after.unknown);
+        follow(&mut self.conflicts, id, before.conflict, after.conflict);
+        if before.open != after.open {
+            if let Some(group) = before.open {
+                self.open.remove(group, row);
+            }
+            if let Some(group) = after.open {
+                self.open.insert(group, row);
+            }
+        }
+        if let Some(count) = after.standing.and_then(|standing| self.standing.get_mut(standing as usize)) {
+            *count += 1;
+        }
+        if let Some(count) = before.standing.and_then(|standing| self.standing.get_mut(standing as usize)) {
+            *count -= 1;
+        }
+    }
+}
+
+/// When the claim ends of a relay that has not finished.
+fn claim_end(operation: &Operation) -> Option<LogTime> {
+    let owner = operation.owner.filter(|owner| owner.lease.is_none())?;
+    let is_open = matches!(operation.effect, Effect::Attempted | Effect::Pending)
+        && operation.settlement == Settlement::Open;
+    is_open.then_some(owner.expires)
+}
