@@ -241,6 +241,8 @@ pub struct Index {
     pub cold: ColdRows,
     /// Ids in the last segment that was begun: how many the next one is prepared for.
     expected_ids: usize,
+    /// The same for its runs.
+    expected_runs: usize,
     resident_bytes: u64,
     /// Raised whenever a segment may have become worth a look.
     changes: u64,
@@ -261,11 +263,14 @@ impl Index {
         place: Place,
         readable: bool,
     ) {
-        let expected = self.expected_ids;
+        let (runs, expected) = (self.expected_runs, self.expected_ids);
         let with_rows = &mut self.with_rows;
         let segment = self.segments.entry(place.segment).or_insert_with(|| {
             with_rows.insert(place.segment);
-            Segment { rows: Some(Arc::new(SegmentRows::with_capacity(expected))), ..Segment::default() }
+            Segment {
+                rows: Some(Arc::new(SegmentRows::with_capacity(expected).with_runs(runs))),
+                ..Segment::default()
+            }
         });
         segment.last_logged = segment.last_logged.max(run.logged);
         let Some(rows) = segment.rows.as_mut().and_then(Arc::get_mut) else {
@@ -275,7 +280,7 @@ impl Index {
         let before = rows.bytes();
         let row = rows.push(run, ids, place.position);
         self.resident_bytes += rows.bytes() - before;
-        self.expected_ids = rows.ids();
+        (self.expected_runs, self.expected_ids) = (row as usize + 1, rows.ids());
         if run.form == RunForm::Bare {
             segment.bare += u64::from(run.count);
             return;

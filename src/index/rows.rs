@@ -94,6 +94,12 @@ impl SegmentRows {
         }
     }
 
+    /// Also makes room for about this many runs.
+    pub(super) fn with_runs(mut self, runs: usize) -> SegmentRows {
+        self.runs.reserve_exact(runs + runs / 16);
+        self
+    }
+
     /// Adds a run with the ids of its messages. The row's number.
     pub(super) fn push(&mut self, run: &RunHeader, ids: &[(IdHash, MessageId)], position: u64) -> u32 {
         let row = number(self.runs.len());
