@@ -153,7 +153,11 @@ fn run_to_end(workers: u32, life: impl Future<Output = Result<Ended, DaemonError
     keep_large_blocks_apart();
     let mut runtime = match workers as usize {
         // One thread needs no queue that others take work from.
-        1 => tokio::runtime::Builder::new_current_thread(),
+        1 => {
+            let mut runtime = tokio::runtime::Builder::new_current_thread();
+            runtime.max_io_events_per_tick(crate::http::SOCKETS_PER_ROUND);
+            runtime
+        }
         workers => {
             let mut runtime = tokio::runtime::Builder::new_multi_thread();
             runtime.worker_threads(workers);

@@ -57,6 +57,9 @@ pub mod evidence {
     pub use crate::service::evidence::statement::{full_statement, statement};
 }
 
+/// Sockets that a single HTTP worker reads in one round. In longer rounds, finished responses wait and their clients are idle.
+pub(crate) const SOCKETS_PER_ROUND: usize = 64;
+
 static ROUTER: LazyLock<Router> = LazyLock::new(|| Router::new(routes::all()));
 
 /// What every request shares. An authenticated request works on a clone, so mutable state belongs in an `Arc`.

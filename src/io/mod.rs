@@ -31,6 +31,7 @@ mod pool;
 mod process;
 mod progress;
 pub(crate) mod schedule;
+pub(crate) mod send_ring;
 #[cfg(any(test, feature = "sim"))]
 pub mod sim;
 mod spawn;

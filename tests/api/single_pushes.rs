@@ -1,7 +1,7 @@
 //! Single-message pushes that arrive together are combined, and each still gets its own result.
 
 use std::collections::BTreeSet;
-use std::io::{Read as _, Write as _};
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 use std::sync::Arc;
 
@@ -72,5 +72,51 @@ async fn valid_repeated_and_invalid_pushes_get_their_own_results() {
             }
         }
         assert_eq!([offsets.len(), stored.len()], [5 * 25 + 1; 2]);
+    }
+}
+
+fn io_uring_instances(daemon: &Daemon) -> usize {
+    let descriptors = std::fs::read_dir(format!("/proc/{}/fd", daemon.pid())).unwrap();
+    let targets = descriptors.filter_map(|entry| std::fs::read_link(entry.unwrap().path()).ok());
+    targets.filter(|target| target.to_string_lossy().contains("io_uring")).count()
+}
+
+/// An HTTP worker opens its io_uring instance only for the responses of a combined batch.
+#[test]
+fn pipelined_pushes_are_combined_and_their_responses_stay_in_order() {
+    for flag in ["--http-workers=1", "--http-workers=3", "--io-backend=threads"] {
+        let daemon = Daemon::start(&[SMALL_FILES, &[flag]].concat());
+        let for_storage = io_uring_instances(&daemon);
+        daemon.signal(Signal::STOP);
+        let send = |client: usize| {
+            let mut socket = TcpStream::connect(daemon.address()).unwrap();
+            for n in 0..20 {
+                let item = json!({"queue": "q", "payload": n, "transactionId": format!("{client}-{n}")});
+                let body = json!({"items": [item]}).to_string();
+                let head = format!(
+                    "POST /api/v1/push HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}",
+                    body.len()
+                );
+                socket.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).unwrap();
+            }
+            socket.shutdown(std::net::Shutdown::Write).unwrap();
+            socket
+        };
+        let sockets: Vec<TcpStream> = (0..100).map(send).collect();
+        daemon.signal(Signal::CONT);
+        for (client, socket) in sockets.into_iter().enumerate() {
+            let mut reader = BufReader::new(socket);
+            for n in 0..20 {
+                let mut response = Vec::new();
+                reader.read_until(b']', &mut response).unwrap();
+                let response = String::from_utf8(response).unwrap();
+                let (head, body) = response.split_once("\r\n\r\n").unwrap();
+                assert!(head.starts_with("HTTP/1.1 201") && head.lines().count() == 4, "{flag}: {head}");
+                let results: Value = serde_json::from_str(body).unwrap();
+                assert_eq!(results[0]["transaction_id"], format!("{client}-{n}"), "{flag}");
+            }
+            assert_eq!(reader.read(&mut [0]).unwrap(), 0, "{flag}");
+        }
+        assert_eq!(io_uring_instances(&daemon) > for_storage, for_storage > 0, "{flag}");
     }
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
-use hyper::{Response, StatusCode};
+use hyper::{HeaderMap, Response, StatusCode};
 use serde::Serialize;
 
 use crate::http::routing::ApiError;
@@ -13,9 +13,14 @@ pub(crate) type Reply = Result<Response<Answer>, ApiError>;
 
 /// A JSON answer.
 pub(crate) fn json_response(status: StatusCode, body: impl Into<Bytes>) -> Response<Answer> {
-    let mut response = Response::new(Answer::new(body.into()));
-    *response.status_mut() = status;
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    json_response_in(HeaderMap::new(), status, body.into())
+}
+
+/// A JSON response that uses the memory of an empty header map.
+pub(crate) fn json_response_in(mut headers: HeaderMap, status: StatusCode, body: Bytes) -> Response<Answer> {
+    headers.insert(CONTENT_TYPE, const { HeaderValue::from_static("application/json") });
+    let mut response = Response::new(Answer::new(body));
+    (*response.status_mut(), *response.headers_mut()) = (status, headers);
     response
 }
 

@@ -124,6 +124,12 @@ impl Request {
         self.parts.headers = HeaderMap::new();
     }
 
+    /// Like `forget_head`, but keeps the empty header map, which the response can reuse.
+    pub(crate) fn clear_head(&mut self) {
+        self.parts.uri = Uri::default();
+        self.parts.headers.clear();
+    }
+
     /// Reads the body and keeps it for `receive`.
     pub(crate) async fn peek_body(&mut self) -> Result<&[u8], ApiError> {
         let received = self.receive().await?;

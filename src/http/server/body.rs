@@ -215,7 +215,11 @@ impl Body for Answer {
         if this.rest.is_empty() {
             return Poll::Ready(None);
         }
-        let frame = this.rest.split_to(this.rest.len().min(FRAME_BYTES));
+        // Splitting allocates a reference count.
+        let frame = match this.rest.len() {
+            ..=FRAME_BYTES => std::mem::take(&mut this.rest),
+            _ => this.rest.split_to(FRAME_BYTES),
+        };
         if this.rest.is_empty()
             && let Some(conn) = this.conn.take()
         {

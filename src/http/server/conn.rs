@@ -9,6 +9,7 @@
 //! - What hyper refuses by itself, before there is a request, is answered with a reason as every refusal is.
 //! - Who has sent a request and closes that direction still gets the answer, within the bounds of `Closed`.
 
+use std::cell::RefCell;
 use std::io;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
@@ -17,7 +18,6 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
-use smallvec::SmallVec;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, Sleep, sleep_until};
@@ -31,8 +31,17 @@ const IDLE: u8 = 0;
 const HEAD: u8 = 1;
 const BUSY: u8 = 2;
 
+/// The values of `Conn::leaving`.
+const NOT_LEAVING: u8 = 0;
+const LEAVING: u8 = 1;
+const LEAVING_WITH_CARRIED: u8 = 2;
+
 /// A response up to this size is copied into one buffer, because `send` is cheaper than `writev`.
 const JOINED_BYTES: usize = 2048;
+
+thread_local! {
+    static JOINED: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
+}
 
 /// How long something is looked up for a client that closed behind its request.
 const READ_TIME: Duration = Duration::from_secs(1);
@@ -54,7 +63,7 @@ pub(crate) enum Closed {
 pub(crate) struct Conn {
     phase: AtomicU8,
     /// The last frame of an answer was taken and waits for its flush.
-    leaving: AtomicBool,
+    leaving: AtomicU8,
     carried: Mutex<Option<Carried>>,
     /// Heads that arrived and can be read in one way only, up to the first that cannot.
     clear: AtomicU64,
@@ -102,22 +111,36 @@ impl Conn {
 
     /// An answer's last frame was taken, or it has none.
     pub(crate) fn last_frame(&self, guard: Option<DeliveryGuard>, permit: Option<OwnedSemaphorePermit>) {
-        if guard.is_some() || permit.is_some() {
+        if guard.is_none() && permit.is_none() {
+            // What an earlier response carries is still released by the next flush.
+            self.leaving.fetch_max(LEAVING, Ordering::AcqRel);
+        } else {
             let carried = Some(Carried { guard, _permit: permit });
             *self.carried.lock().unwrap_or_else(PoisonError::into_inner) = carried;
+            self.leaving.store(LEAVING_WITH_CARRIED, Ordering::Release);
         }
-        self.leaving.store(true, Ordering::Release);
+    }
+
+    /// Whether the response is complete, and nothing depends on when it is sent.
+    pub(super) fn may_send_later(&self) -> bool {
+        self.leaving.load(Ordering::Acquire) == LEAVING
+    }
+
+    fn is_leaving(&self) -> bool {
+        self.leaving.load(Ordering::Acquire) != NOT_LEAVING
     }
 
     /// Everything written so far was taken by the kernel. True when that includes a whole answer. `in_head`: the next
     /// request has begun to arrive.
     fn flushed(&self, in_head: bool) -> bool {
-        if !self.leaving.load(Ordering::Acquire) || !self.leaving.swap(false, Ordering::AcqRel) {
+        if !self.is_leaving() {
             return false;
         }
-        let carried = self.carried.lock().unwrap_or_else(PoisonError::into_inner).take();
-        if let Some(Carried { guard: Some(guard), .. }) = carried {
-            guard.delivered();
+        if self.leaving.swap(NOT_LEAVING, Ordering::AcqRel) == LEAVING_WITH_CARRIED {
+            let carried = self.carried.lock().unwrap_or_else(PoisonError::into_inner).take();
+            if let Some(Carried { guard: Some(guard), .. }) = carried {
+                guard.delivered();
+            }
         }
         if !self.ending.load(Ordering::Acquire) {
             self.phase.store(if in_head { HEAD } else { IDLE }, Ordering::Release);
@@ -309,12 +332,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Watched<S> {
         this.check_client(cx)?;
         let socket = Pin::new(&mut this.socket);
         let result = match bufs {
-            [head, body] if head.len() + body.len() <= JOINED_BYTES => {
-                let mut joined = SmallVec::<[u8; JOINED_BYTES]>::new();
+            [head, body] if head.len() + body.len() <= JOINED_BYTES => JOINED.with_borrow_mut(|joined| {
+                joined.clear();
                 joined.extend_from_slice(head);
                 joined.extend_from_slice(body);
-                socket.poll_write(cx, &joined)
-            }
+                socket.poll_write(cx, joined)
+            }),
             _ => socket.poll_write_vectored(cx, bufs),
         };
         this.written(cx, result)
@@ -332,8 +355,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Watched<S> {
             ready!(this.written(cx, result))?;
         }
         // A response that has been written counts as delivered, whatever the client did next.
-        this.has_waited =
-            this.conn.phase.load(Ordering::Acquire) == BUSY && !this.conn.leaving.load(Ordering::Acquire);
+        this.has_waited = this.conn.phase.load(Ordering::Acquire) == BUSY && !this.conn.is_leaving();
         this.check_client(cx)?;
         let result = Pin::new(&mut this.socket).poll_flush(cx);
         // hyper flushes the socket only when its own buffer has been written in full.

@@ -123,6 +123,7 @@ impl Scan {
     }
 
     /// Takes stock of a complete line.
+    #[inline(always)]
     fn line_ends(&mut self, line: &Line<'_>, each: &mut impl FnMut(bool)) {
         let carriage_return = line.last == Some(b'\r');
         let empty = line.bytes == usize::from(carriage_return);
@@ -162,6 +163,7 @@ impl Scan {
         }
     }
 
+    #[inline(always)]
     fn header(&mut self, line: &Line<'_>) {
         if let Some(value) = line.value(b"content-length:") {
             self.head.bare |= line.bytes > LINE_BYTES;

@@ -10,6 +10,7 @@ pub(super) mod browser;
 pub(crate) mod cluster;
 pub(super) mod conn;
 pub(super) mod head;
+pub(super) mod outbox;
 mod screen;
 pub(crate) mod security;
 mod tls;
@@ -150,7 +151,9 @@ async fn accept(
         // Separate tasks, so that a plain connection does not allocate the TLS state.
         match security.tls.clone() {
             None => tokio::spawn(async move {
-                connection(socket, Some(peer), responder, limits, stopping).await;
+                let conn = Arc::new(Conn::default());
+                let socket = outbox::attach(socket, Arc::clone(&conn));
+                connection(socket, conn, Some(peer), responder, limits, stopping).await;
                 drop(permit);
             }),
             Some(tls) => tokio::spawn(async move {
@@ -206,7 +209,7 @@ where
 {
     let (_stop, stopping) = watch::channel(false);
     let limits = app.config.limits;
-    connection(stream, None, app, limits, stopping).await;
+    connection(stream, Arc::default(), None, app, limits, stopping).await;
 }
 
 async fn tls_connection(
@@ -222,13 +225,14 @@ async fn tls_connection(
         _ = stopping.changed() => return,
     };
     match stream {
-        Ok(stream) => connection(stream, peer, responder, limits, stopping).await,
+        Ok(stream) => connection(stream, Arc::default(), peer, responder, limits, stopping).await,
         Err(error) => debug!(%error, ?peer, "a TLS handshake failed"),
     }
 }
 
 async fn connection<S>(
     socket: S,
+    conn: Arc<Conn>,
     peer: Option<SocketAddr>,
     responder: impl Responder,
     limits: Limits,
@@ -236,7 +240,6 @@ async fn connection<S>(
 ) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let conn = Arc::new(Conn::default());
     let service = service_fn(|request| responder.respond(request, peer, Arc::clone(&conn)));
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())

@@ -7,16 +7,17 @@ use hyper::StatusCode;
 use crate::broker::protocol::{PushGroup, PushVerdict};
 use crate::broker::runtime::handle::Handle;
 use crate::config::Limits;
+use crate::format::entry::TransactionId;
 use crate::http::App;
 use crate::http::codec::binary::push::Push;
 use crate::http::codec::binary::{Kind, Room};
 use crate::http::codec::message::{PushRequest, scan_push};
-use crate::http::codec::response::{Reply, json_response};
+use crate::http::codec::response::{Reply, json_response, json_response_in};
 use crate::http::model::queue::{PushCounts, PushResult};
 use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
 use crate::http::server::body::Received;
 use crate::service::batch::{Item, Part, Place, PushBatch};
-use crate::service::json::{parse, put_flag, put_json, put_number, put_text, put_uuid};
+use crate::service::json::{parse, put_flag, put_json, put_number, put_text, put_transaction_id, put_uuid};
 use crate::service::push::{Stored, verdict};
 
 pub(super) fn routes() -> Vec<Route> {
@@ -46,9 +47,9 @@ async fn push(request: &mut Request) -> Reply {
     if binary {
         return Box::pin(push_binary(&request.app, &received)).await;
     }
-    request.forget_head();
+    request.clear_head();
     if let Some(body) = combiner::try_push(&request.app, &received.bytes).await? {
-        return Ok(json_response(StatusCode::CREATED, body));
+        return Ok(json_response_in(std::mem::take(&mut request.parts.headers), StatusCode::CREATED, body));
     }
     Box::pin(push_json(&request.app, received)).await
 }
@@ -172,7 +173,7 @@ fn answer(
         if index > 0 {
             out.push(b',');
         }
-        let names = (&*place.queue, &*place.transaction_id);
+        let names = (&*place.queue, &place.transaction_id);
         put_result(&mut out, index, names, &verdict(verdicts, place)?, differ.contains(&index));
     }
     out.push(b']');
@@ -182,7 +183,7 @@ fn answer(
 fn put_result(
     out: &mut Vec<u8>,
     index: usize,
-    (queue, transaction_id): (&str, &str),
+    (queue, transaction_id): (&str, &TransactionId<'_>),
     verdict: &PushVerdict,
     payload_differs: bool,
 ) {
@@ -191,7 +192,7 @@ fn put_result(
     out.extend_from_slice(b",\"message_id\":");
     put_uuid(out, verdict.id.0);
     out.extend_from_slice(b",\"transaction_id\":");
-    put_text(out, transaction_id);
+    put_transaction_id(out, transaction_id);
     out.extend_from_slice(b",\"queueName\":");
     put_text(out, queue);
     let status: &[u8] = if verdict.duplicate { b"duplicate" } else { b"queued" };

@@ -14,8 +14,9 @@ use crate::broker::protocol::{BrokerError, PushGroup};
 use crate::broker::queue::push::combined::CombinedPush;
 use crate::broker::queue::push::spare;
 use crate::format::entry::TransactionId;
-use crate::http::App;
 use crate::http::codec::message::scan_push;
+use crate::http::server::outbox;
+use crate::http::{App, SOCKETS_PER_ROUND};
 use crate::service::Error;
 use crate::service::batch::PushBatch;
 
@@ -23,9 +24,15 @@ use crate::service::batch::PushBatch;
 const BODY_BYTES_MAX: usize = 2048;
 
 /// Limits of the number of pushes that are submitted before their round ends, so that commits overlap with reading.
-/// Between them, a batch is half of what the round has submitted: a long round means many clients, who can wait for larger commits.
+/// Between them, a batch is half of `Round::submitted`: long rounds mean many clients, who can wait for larger commits.
 const BATCH_MIN: usize = 16;
 const BATCH_MAX: usize = 96;
+
+/// After a round with this many pushes, more sockets are probably ready. A few of its events are not pushes.
+const FULL_ROUND: usize = SOCKETS_PER_ROUND - 8;
+
+/// The responses of a batch of at least this size are sent together.
+const GATHERED_MIN: usize = 4;
 
 static QUEUE_KEY: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(br#""queue""#));
 
@@ -41,6 +48,28 @@ struct Round {
     waiting: Vec<Waiting>,
     /// Includes those that were submitted early.
     arrived: usize,
+    /// Pushes submitted in this round and in the full rounds directly before it.
+    submitted: usize,
+}
+
+impl Round {
+    fn batch_size(&self) -> usize {
+        (self.submitted / 2).clamp(BATCH_MIN, BATCH_MAX)
+    }
+
+    fn take(&mut self) -> Vec<Waiting> {
+        self.submitted = self.submitted.saturating_add(self.waiting.len());
+        let next = Vec::with_capacity(self.waiting.len());
+        std::mem::replace(&mut self.waiting, next)
+    }
+
+    fn end(&mut self) -> Vec<Waiting> {
+        let waiting = self.take();
+        if std::mem::take(&mut self.arrived) < FULL_ROUND {
+            self.submitted = 0;
+        }
+        waiting
+    }
 }
 
 struct Waiting {
@@ -73,7 +102,6 @@ pub(super) async fn try_push(app: &Arc<App>, body: &Bytes) -> Outcome {
 
 fn enqueue(app: &Arc<App>, push: Waiting) {
     let mut round = app.combiner.round();
-    let earlier = round.arrived - round.waiting.len();
     round.waiting.push(push);
     round.arrived += 1;
     if round.arrived == 1 {
@@ -82,12 +110,11 @@ fn enqueue(app: &Arc<App>, push: Waiting) {
         tokio::spawn(async move {
             // Lets the ready connections run first. With several workers, a spawned task would otherwise run next.
             tokio::task::yield_now().await;
-            let Round { waiting, .. } = std::mem::take(&mut *app.combiner.round());
+            let waiting = app.combiner.round().end();
             submit(&app, waiting).await;
         });
-    } else if round.waiting.len() >= (earlier / 2).clamp(BATCH_MIN, BATCH_MAX) {
-        let next = Vec::with_capacity(round.waiting.len());
-        let waiting = std::mem::replace(&mut round.waiting, next);
+    } else if round.waiting.len() >= round.batch_size() {
+        let waiting = round.take();
         drop(round);
         tokio::spawn(submit(app, waiting));
     }
@@ -104,10 +131,17 @@ fn submit(app: &App, waiting: Vec<Waiting>) -> impl Future<Output = ()> + use<> 
         }
     }
     let storing = (!pushes.is_empty()).then(|| app.push_combined(pushes));
+    let status = Arc::clone(&app.status);
     async move {
         let Some(storing) = storing else { return };
         match storing.await {
-            Ok(stored) => respond(stored, callers),
+            Ok(stored) => {
+                let gathers = callers.len() >= GATHERED_MIN && status.backend() == "uring";
+                respond(stored, callers);
+                if gathers {
+                    outbox::gather().await;
+                }
+            }
             Err(error) => callers.into_iter().for_each(|(_, outcome)| drop(outcome.send(Err(error.clone())))),
         }
     }
@@ -145,4 +179,24 @@ fn respond(stored: CombinedPush, callers: Vec<(TransactionId<'_>, oneshot::Sende
         drop(outcome.send(Ok(body)));
     }
     spare::give(stored.pushes);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn batches_grow_over_full_rounds_and_shrink_after_a_short_one() {
+        let (app, mut round) =
+            (App::new(crate::config::Config::defaults(), Arc::default()), Round::default());
+        let mut size_after = |pushes: usize| {
+            let push =
+                || Waiting { app: Arc::clone(&app), body: Bytes::new(), outcome: oneshot::channel().0 };
+            round.waiting.resize_with(pushes, push);
+            round.arrived = pushes;
+            assert_eq!(round.end().len(), pushes);
+            round.batch_size()
+        };
+        assert_eq!([40, 64, 64, 64, 64, 40].map(&mut size_after), [16, 32, 64, 96, 96, 16]);
+    }
 }
