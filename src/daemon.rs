@@ -155,7 +155,7 @@ fn run_to_end(workers: u32, life: impl Future<Output = Result<Ended, DaemonError
         // One thread needs no queue that others take work from.
         1 => {
             let mut runtime = tokio::runtime::Builder::new_current_thread();
-            runtime.max_io_events_per_tick(crate::http::SOCKETS_PER_ROUND);
+            runtime.max_io_events_per_tick(crate::http::SOCKETS_PER_POLL);
             runtime
         }
         workers => {

@@ -57,8 +57,8 @@ pub mod evidence {
     pub use crate::service::evidence::statement::{full_statement, statement};
 }
 
-/// Sockets that a single HTTP worker reads in one round. In longer rounds, finished responses wait and their clients are idle.
-pub(crate) const SOCKETS_PER_ROUND: usize = 64;
+/// Sockets that a single HTTP worker reads per poll. With more, finished responses wait and their clients are idle.
+pub(crate) const SOCKETS_PER_POLL: usize = 64;
 
 static ROUTER: LazyLock<Router> = LazyLock::new(|| Router::new(routes::all()));
 

@@ -16,7 +16,7 @@ use crate::broker::queue::push::spare;
 use crate::format::entry::TransactionId;
 use crate::http::codec::message::scan_push;
 use crate::http::server::outbox;
-use crate::http::{App, SOCKETS_PER_ROUND};
+use crate::http::{App, SOCKETS_PER_POLL};
 use crate::service::Error;
 use crate::service::batch::PushBatch;
 
@@ -28,8 +28,9 @@ const BODY_BYTES_MAX: usize = 2048;
 const BATCH_MIN: usize = 16;
 const BATCH_MAX: usize = 96;
 
-/// After a round with this many pushes, more sockets are probably ready. A few of its events are not pushes.
-const FULL_ROUND: usize = SOCKETS_PER_ROUND - 8;
+/// After a round with this many pushes, more sockets are probably ready. The task that ends a round runs after the next
+/// poll of the sockets, so a round spans two polls.
+const FULL_ROUND: usize = SOCKETS_PER_POLL * 3 / 2;
 
 /// The responses of a batch of at least this size are sent together.
 const GATHERED_MIN: usize = 4;
@@ -197,6 +198,6 @@ mod tests {
             assert_eq!(round.end().len(), pushes);
             round.batch_size()
         };
-        assert_eq!([40, 64, 64, 64, 64, 40].map(&mut size_after), [16, 32, 64, 96, 96, 16]);
+        assert_eq!([64, 64, 128, 128, 128, 64].map(&mut size_after), [16, 16, 64, 96, 96, 16]);
     }
 }
