@@ -10,7 +10,7 @@ use crate::types::{LogId, Offset, OperationId, OwnerToken, PartitionId};
 /// Tokens that are remembered, 48 bytes each.
 const RECENT_MAX: usize = 8192;
 
-/// What proves that somebody owns an operation under a fence. Whoever does not know the log's id cannot make one.
+/// The token that proves ownership of an operation under a fence. It cannot be forged without the log's id.
 pub(super) fn owner_token(log: LogId, operation: OperationId, fence: u64) -> OwnerToken {
     let mut input = [0; 40];
     input[..16].copy_from_slice(&log.0.to_le_bytes());
@@ -20,7 +20,7 @@ pub(super) fn owner_token(log: LogId, operation: OperationId, fence: u64) -> Own
     OwnerToken(hash.first_chunk().map_or(0, |half| u128::from_be_bytes(*half)))
 }
 
-/// The fence that somebody proves to have been given.
+/// The caller's fence, if its token is valid for it.
 pub(super) fn proved_fence(log: LogId, operation: OperationId, owner: &OwnerProof) -> Option<u64> {
     (owner.token == owner_token(log, operation, owner.fence)).then_some(owner.fence)
 }

@@ -15,7 +15,7 @@ use crate::types::{GroupId, LogTime, OperationId, WallTime};
 /// What follows from the operations.
 #[derive(Debug, Default)]
 pub(super) struct Tables {
-    /// The operations of messages that a cursor has to pass yet. Whoever walks a span finds them side by side.
+    /// The operations of messages that a cursor has not passed yet, in offset order.
     pub(super) places: Places,
     /// Attempts of those who hold their operation without a message, by the end of that.
     pub(super) claimed: BTreeSet<(LogTime, OperationId)>,
