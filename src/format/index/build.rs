@@ -42,9 +42,10 @@ impl Builder {
     ///
     /// # Errors
     /// What `write` said.
-    pub fn finish<E>(mut self, mut write: impl FnMut(&[u8]) -> Result<(), E>) -> Result<IndexInfo, E> {
-        self.sort();
-        let spans = self.spans();
+    pub fn finish<E>(self, mut write: impl FnMut(&[u8]) -> Result<(), E>) -> Result<IndexInfo, E> {
+        let (order, new_rows) = self.order();
+        let sorted = || order.iter().filter_map(|row| self.runs.get(*row as usize).copied());
+        let spans = spans(sorted());
         let info = IndexInfo {
             log: self.log,
             segment: self.segment,
@@ -57,9 +58,10 @@ impl Builder {
         };
         write(&info.encode())?;
         let mut pages = Pages { info, number: 0, write: &mut write };
-        pages.packed(&self.runs)?;
+        pages.packed(sorted())?;
         pages.table(Section::Spans, spans.iter().map(|span| (span_key(span.partition), *span)))?;
-        pages.packed(&self.ids)?;
+        let new_row = |id: &IdRow| new_rows.get(id.run as usize).copied().unwrap_or(id.run);
+        pages.packed(self.ids.iter().map(|id| IdRow { run: new_row(id), ..*id }))?;
         let mut filter = Filter::for_messages(info.messages);
         let (runs, ids) = (&self.runs, &self.ids);
         let slots = ids.iter().zip(0..).filter_map(|(id, message)| {
@@ -71,54 +73,48 @@ impl Builder {
         Ok(info)
     }
 
-    /// Sorts runs by partition and offset; messages stay where they are and name their runs' new rows.
-    fn sort(&mut self) {
-        let mut order: Vec<(u64, u32)> = self.runs.iter().map(|run| run.partition.0).zip(0..).collect();
-        order.sort_by_key(|(partition, _)| *partition);
+    /// The rows of the runs by partition and offset, and the position of each row in that order. The runs themselves are not
+    /// moved, because with single pushes they are half of the builder's memory.
+    fn order(&self) -> (Vec<u32>, Vec<u32>) {
+        let mut keys: Vec<(u64, u32)> = self.runs.iter().map(|run| run.partition.0).zip(0..).collect();
+        keys.sort_by_key(|(partition, _)| *partition);
         // Within a partition only compaction leaves runs out of order.
-        for rows in order.chunk_by_mut(|one, other| one.0 == other.0) {
+        for rows in keys.chunk_by_mut(|one, other| one.0 == other.0) {
             rows.sort_by_key(|(_, row)| self.runs.get(*row as usize).map(|run| (run.base, run.position)));
         }
-        let mut new_rows = vec![0; order.len()];
-        let mut sorted = Vec::with_capacity(order.len());
-        for (new, (_, old)) in (0..).zip(&order) {
-            if let Some((row, run)) = new_rows.get_mut(*old as usize).zip(self.runs.get(*old as usize)) {
-                *row = new;
-                sorted.push(*run);
-            }
+        let mut new_rows = vec![0; keys.len()];
+        for (new, (_, old)) in (0..).zip(&keys) {
+            new_rows.get_mut(*old as usize).into_iter().for_each(|row| *row = new);
         }
-        self.runs = sorted;
-        for id in &mut self.ids {
-            id.run = new_rows.get(id.run as usize).copied().unwrap_or(id.run);
-        }
+        (keys.into_iter().map(|(_, row)| row).collect(), new_rows)
     }
+}
 
-    fn spans(&self) -> Vec<SpanRow> {
-        let mut spans: Vec<SpanRow> = Vec::new();
-        for (row, run) in (0..).zip(&self.runs) {
-            let end = crate::types::Offset(run.base.0 + u64::from(run.count));
-            match spans.last_mut() {
-                Some(last)
-                    if last.partition == run.partition && last.end == run.base && last.bare == run.bare =>
-                {
-                    last.end = end;
-                    last.runs += 1;
-                    last.last_logged = run.logged;
-                }
-                _ => spans.push(SpanRow {
-                    partition: run.partition,
-                    base: run.base,
-                    end,
-                    first_run: row,
-                    runs: 1,
-                    first_created: run.created,
-                    last_logged: run.logged,
-                    bare: run.bare,
-                }),
+fn spans(runs: impl Iterator<Item = RunRow>) -> Vec<SpanRow> {
+    let mut spans: Vec<SpanRow> = Vec::new();
+    for (row, run) in (0..).zip(runs) {
+        let end = crate::types::Offset(run.base.0 + u64::from(run.count));
+        match spans.last_mut() {
+            Some(last)
+                if last.partition == run.partition && last.end == run.base && last.bare == run.bare =>
+            {
+                last.end = end;
+                last.runs += 1;
+                last.last_logged = run.logged;
             }
+            _ => spans.push(SpanRow {
+                partition: run.partition,
+                base: run.base,
+                end,
+                first_run: row,
+                runs: 1,
+                first_created: run.created,
+                last_logged: run.logged,
+                bare: run.bare,
+            }),
         }
-        spans
     }
+    spans
 }
 
 fn number(rows: usize) -> u32 {
@@ -139,10 +135,11 @@ impl<E, W: FnMut(&[u8]) -> Result<(), E>> Pages<'_, W> {
         (self.write)(&page)
     }
 
-    fn packed<R: Row>(&mut self, rows: &[R]) -> Result<(), E> {
-        for rows in rows.chunks(R::PER_PAGE) {
+    fn packed<R: Row>(&mut self, rows: impl Iterator<Item = R>) -> Result<(), E> {
+        let mut rows = rows.peekable();
+        while rows.peek().is_some() {
             let mut page = vec![0; BLOCK_BYTES];
-            for (cell, row) in page.chunks_exact_mut(R::BYTES).zip(rows) {
+            for (cell, row) in page.chunks_exact_mut(R::BYTES).take(R::PER_PAGE).zip(&mut rows) {
                 row.encode(cell);
             }
             self.page(page)?;
@@ -172,7 +169,7 @@ impl<E, W: FnMut(&[u8]) -> Result<(), E>> Pages<'_, W> {
             if bucket.is_empty() {
                 self.page(Vec::new())?;
             }
-            self.packed(bucket)?;
+            self.packed(bucket.iter().copied())?;
         }
         Ok(())
     }
