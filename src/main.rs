@@ -10,7 +10,8 @@ use comb::wiring::{broker_options, fit_memory, fit_node_connections};
 
 #[cfg(not(feature = "system-allocator"))]
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: comb::io::PrefetchingAllocator<mimalloc::MiMalloc> =
+    comb::io::PrefetchingAllocator(mimalloc::MiMalloc);
 
 /// The configuration is wrong.
 const EXIT_CONFIGURATION: u8 = 2;

@@ -11,6 +11,8 @@ use super::{ApiError, Request, Route, Strictness, access, lists, strict};
 use crate::http::codec::query::decode;
 use crate::http::codec::response::{Reply, no_content};
 use crate::http::server::conn::Conn;
+use crate::http::server::footprint::{Part, note};
+use crate::io::prefetch::Region;
 
 /// The routes of one path.
 struct Methods {
@@ -100,7 +102,9 @@ pub(crate) async fn dispatch(request: &mut Request, conn: &Conn) -> Reply {
     if route.is_listing {
         return Box::pin(lists::run(request, route)).await;
     }
-    (route.handler)(request).await
+    let handling = (route.handler)(request);
+    note(Part::Handler, Region::of(&*handling));
+    handling.await
 }
 
 /// The route that `dispatch` will call.

@@ -9,6 +9,7 @@ pub(super) mod body;
 pub(super) mod browser;
 pub(crate) mod cluster;
 pub(super) mod conn;
+pub(super) mod footprint;
 pub(super) mod head;
 pub(super) mod outbox;
 mod screen;
@@ -39,6 +40,7 @@ use tracing::{debug, warn};
 use self::body::{Answer, discard};
 use self::browser::Cors;
 use self::conn::{Conn, Watched};
+use self::footprint::{Part, note, noted};
 use self::screen::{HeaderSummary, screen};
 use self::security::Security;
 use self::tls::Tls;
@@ -46,6 +48,7 @@ use super::App;
 use super::routing::router::{dispatch, reject};
 use super::routing::{ApiError, Request};
 use crate::config::Limits;
+use crate::io::prefetch::Region;
 
 /// Minimum buffer limit of a connection. It grows with `limits.header_bytes`, so that the error can name that setting.
 const BUFFER_BYTES: usize = 128 * 1024;
@@ -54,6 +57,8 @@ const BUFFER_BYTES: usize = 128 * 1024;
 const HEADERS_MIN: usize = 100;
 /// And beyond the limit.
 const HEADERS_BEYOND: usize = 32;
+/// The size of one entry of a `HeaderMap`. It only decides how much is prefetched.
+const HEADER_ENTRY_BYTES: usize = 104;
 /// Pauses after a failed accept: the first and the longest.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
 /// Of a refused body: read before the answer, so that the connection lives on.
@@ -94,10 +99,14 @@ impl Responder for Arc<App> {
         peer: Option<SocketAddr>,
         conn: Arc<Conn>,
     ) -> impl Future<Output = Result<Response<Answer>, Infallible>> + Send + use<> {
+        if let Some(first) = request.headers().values().next() {
+            let bytes = request.headers().keys_len() * HEADER_ENTRY_BYTES;
+            note(Part::Headers, Region { bytes, ..Region::of(first) });
+        }
         let mut request = Request::new(Arc::clone(self), request);
         request.audit.peer = peer;
         // An async function would hold the request twice.
-        async move {
+        noted(Part::Service, async move {
             let (exchange, early) = Exchange::begin(&mut request, &conn);
             let mut response = match early {
                 Some(response) => response,
@@ -105,7 +114,7 @@ impl Responder for Arc<App> {
             };
             exchange.finish(&mut request, &mut response, conn).await;
             Ok(response)
-        }
+        })
     }
 }
 
@@ -150,16 +159,16 @@ async fn accept(
         let (responder, stopping) = (responder.clone(), stopping.clone());
         // Separate tasks, so that a plain connection does not allocate the TLS state.
         match security.tls.clone() {
-            None => tokio::spawn(async move {
+            None => tokio::spawn(noted(Part::Task, async move {
                 let conn = Arc::new(Conn::default());
                 let socket = outbox::attach(socket, Arc::clone(&conn));
                 connection(socket, conn, Some(peer), responder, limits, stopping).await;
                 drop(permit);
-            }),
-            Some(tls) => tokio::spawn(async move {
+            })),
+            Some(tls) => tokio::spawn(noted(Part::Task, async move {
                 tls_connection(&tls, socket, responder, limits, stopping).await;
                 drop(permit);
-            }),
+            })),
         };
     };
     loop {
@@ -240,6 +249,7 @@ async fn connection<S>(
 ) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
+    note(Part::Conn, Region::of(&*conn));
     let service = service_fn(|request| responder.respond(request, peer, Arc::clone(&conn)));
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())

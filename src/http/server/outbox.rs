@@ -24,6 +24,8 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::OwnedWriteHalf;
 
 use super::conn::Conn;
+use super::footprint::{Part, note};
+use crate::io::prefetch::Region;
 use crate::io::send_ring::{SENDS_MAX, SendRing};
 
 /// Maximum size of a response that is queued.
@@ -164,6 +166,8 @@ pub(super) fn attach(stream: TcpStream, conn: Arc<Conn>) -> impl AsyncRead + Asy
     let (reader, half) = stream.into_split();
     let handover = Mutex::new(Handover { unsent: Vec::new(), waker: Waker::noop().clone() });
     let socket = Arc::new(Socket { half, state: AtomicU8::new(SENT), handover });
+    note(Part::Socket, Region::of(&*socket));
+    note(Part::Stream, Region::of(socket.stream()));
     tokio::io::join(reader, Writer { socket, conn, waker: Waker::noop().clone() })
 }
 

@@ -11,6 +11,8 @@ use std::task::{Context, Poll, Wake, Waker};
 use bytes::Bytes;
 use hyper::body::{Body as _, Frame, Incoming};
 
+use super::footprint::Footprint;
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Wakeups {
     Passed,
@@ -22,7 +24,10 @@ thread_local! {
     static WAKEUPS: Cell<Wakeups> = const { Cell::new(Wakeups::Passed) };
 }
 
-struct Filter(Waker);
+struct Filter {
+    task: Waker,
+    footprint: Footprint,
+}
 
 impl Wake for Filter {
     fn wake(self: Arc<Self>) {
@@ -31,20 +36,25 @@ impl Wake for Filter {
 
     fn wake_by_ref(self: &Arc<Self>) {
         match WAKEUPS.get() {
-            Wakeups::Passed => self.0.wake_by_ref(),
+            Wakeups::Passed => {
+                self.footprint.woken();
+                self.task.wake_by_ref();
+            }
             Wakeups::Held { .. } => WAKEUPS.set(Wakeups::Held { was_woken: true }),
         }
     }
 }
 
-/// Polls a connection with a waker that [`poll_frame`] can silence.
+/// Polls a connection with a waker that [`poll_frame`] can silence, and that keeps its [`Footprint`].
 pub(super) async fn filtered<F: Future>(mut connection: Pin<&mut F>) -> F::Output {
-    let mut wakers: Option<(Waker, Waker)> = None;
+    let mut known: Option<(Arc<Filter>, Waker)> = None;
     std::future::poll_fn(|cx| {
-        wakers.take_if(|(task, _)| !task.will_wake(cx.waker()));
-        let (_, filter) =
-            wakers.get_or_insert_with(|| (cx.waker().clone(), Arc::new(Filter(cx.waker().clone())).into()));
-        connection.as_mut().poll(&mut Context::from_waker(filter))
+        known.take_if(|(filter, _)| !filter.task.will_wake(cx.waker()));
+        let (filter, waker) = known.get_or_insert_with(|| {
+            let filter = Arc::new(Filter { task: cx.waker().clone(), footprint: Footprint::default() });
+            (Arc::clone(&filter), filter.into())
+        });
+        filter.footprint.poll(|| connection.as_mut().poll(&mut Context::from_waker(waker)))
     })
     .await
 }
