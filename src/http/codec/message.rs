@@ -76,18 +76,33 @@ impl PushRequest<'_> {
 /// The items of a valid push that has no unknown fields and no escapes outside its payloads. Any other body has to be
 /// parsed as a [`PushRequest`].
 pub(crate) fn scan_push(body: &[u8], depth: u32) -> Option<Vec<Item<'_>>> {
+    let mut items = Vec::with_capacity(body.len().div_ceil(256).min(128));
+    scan_items(body, depth, |item| {
+        items.push(item);
+        Some(())
+    })?;
+    Some(items)
+}
+
+/// Like [`scan_push`], for a push of exactly one item.
+pub(crate) fn scan_single_push(body: &[u8], depth: u32) -> Option<Item<'_>> {
+    let mut single = None;
+    scan_items(body, depth, |item| single.replace(item).is_none().then_some(()))?;
+    single
+}
+
+fn scan_items<'a>(body: &'a [u8], depth: u32, mut each: impl FnMut(Item<'a>) -> Option<()>) -> Option<()> {
     // A payload is inside the body, the array and the item.
     let depth = depth.checked_sub(3)?;
     let mut scanner = Scanner::new(simdutf8::basic::from_utf8(body).ok()?);
-    let mut items = None;
+    let mut has_items = false;
     scanner.object(|scanner| {
-        if !scanner.key("items") || items.is_some() {
+        if !scanner.key("items") || std::mem::replace(&mut has_items, true) {
             return None;
         }
-        let items = items.insert(Vec::with_capacity(body.len().div_ceil(256).min(128)));
-        scanner.array(|scanner| scan_item(scanner, depth).map(|item| items.push(item)))
+        scanner.array(|scanner| each(scan_item(scanner, depth)?))
     })?;
-    items.filter(|_| scanner.is_at_end())
+    (has_items && scanner.is_at_end()).then_some(())
 }
 
 fn scan_item<'a>(scanner: &mut Scanner<'a>, depth: u32) -> Option<Item<'a>> {
@@ -134,7 +149,13 @@ mod tests {
         assert!(PUSHES.iter().all(|text| scan_push(text.as_bytes(), 5).is_some()));
         for text in PUSHES.into_iter().flat_map(edits) {
             for depth in [2, 4, 5] {
-                let Some(scanned) = scan_push(text.as_bytes(), depth) else { continue };
+                let scanned = scan_push(text.as_bytes(), depth);
+                let single = scanned
+                    .as_deref()
+                    .filter(|items| items.len() == 1)
+                    .and_then(|items| items.first().copied());
+                assert_eq!(scan_single_push(text.as_bytes(), depth), single, "{text}");
+                let Some(scanned) = scanned else { continue };
                 let parsed = parse::<PushRequest<'_>>(text.as_bytes(), depth, "push").expect(&text);
                 assert_eq!(
                     format!("{scanned:?}"),

@@ -5,20 +5,21 @@
 
 use std::slice;
 
-use super::{PushPlan, plan_push, plan_unseen, probe, refuse_names, stage_push};
+use super::{PushPlan, plan_push, plan_unseen, probe, refuse_names, spare, stage_push};
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::protocol::{PushGroup, PushVerdict};
 use crate::broker::queue::metering::count_push;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::journal::{Fit, Journal};
+use crate::io::prefetch::Region;
 
-/// Pushes to one partition each, and the results so far. The task returns itself, so that its caller frees the memory.
+/// Pushes of one message each, and the results so far. The task returns itself, so that its caller frees the memory.
 #[derive(Debug, Default)]
 pub(crate) struct CombinedPush {
     pub(crate) pushes: Vec<PushGroup>,
     /// `None` if the push was left untouched.
-    pub(crate) results: Vec<Option<Vec<PushVerdict>>>,
+    pub(crate) results: Vec<Option<PushVerdict>>,
 }
 
 impl CombinedPush {
@@ -35,6 +36,7 @@ impl Task for CombinedPush {
     fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<CombinedPush, Interrupt> {
         let CombinedPush { pushes, results } = self;
         let has_backlog_limits = cx.meters.all.policies.any_backlog_limit.get() > 0;
+        pushes.iter().skip(results.len()).flat_map(spare::regions).for_each(Region::prefetch);
         let mut probes = Vec::new().into_iter();
         while let Some(rest) = pushes.get_mut(results.len()..) {
             if probes.len() == 0 {
@@ -57,7 +59,7 @@ impl Task for CombinedPush {
                 Fit::Now => {
                     let verdicts = stage_push(cx, push, plan);
                     count_push(cx, slice::from_ref(push), slice::from_ref(&verdicts));
-                    Some(verdicts)
+                    verdicts.first().copied()
                 }
                 Fit::Later => return Err(Block::Room.into()),
                 // A result would wait for a commit, which a full disk may not accept.

@@ -14,8 +14,8 @@ fn message(bench: &mut Bench, partition: &str, id: &str) -> PushGroup {
 
 /// The offset of each push and whether it is a duplicate.
 fn shape(task: &CombinedPush) -> Vec<Option<(u64, bool)>> {
-    let first = |verdicts: &Vec<PushVerdict>| (verdicts[0].offset.0, verdicts[0].duplicate);
-    task.results.iter().map(|verdicts| verdicts.as_ref().map(first)).collect()
+    let first = |verdict: PushVerdict| (verdict.offset.0, verdict.duplicate);
+    task.results.iter().map(|verdict| verdict.map(first)).collect()
 }
 
 fn ordinary(bench: &mut Bench, push: PushGroup) -> Vec<PushVerdict> {

@@ -14,7 +14,7 @@ use crate::broker::protocol::{BrokerError, PushGroup};
 use crate::broker::queue::push::combined::CombinedPush;
 use crate::broker::queue::push::spare;
 use crate::format::entry::TransactionId;
-use crate::http::codec::message::scan_push;
+use crate::http::codec::message::scan_single_push;
 use crate::http::server::outbox;
 use crate::http::{App, SOCKETS_PER_POLL};
 use crate::service::Error;
@@ -150,13 +150,13 @@ fn submit(app: &App, waiting: Vec<Waiting>) -> impl Future<Output = ()> + use<> 
 
 /// The valid pushes of one message that their callers may store, and for each request the transaction id of its push.
 fn encode(waiting: &[Waiting]) -> (Vec<PushGroup>, Vec<Option<TransactionId<'static>>>) {
-    let mut buffers = if waiting.len() >= spare::WIDE { spare::take() } else { Vec::new() };
+    let mut buffers = spare::take_for(waiting.len());
     let (mut pushes, mut ids) = (Vec::with_capacity(waiting.len()), Vec::with_capacity(waiting.len()));
     for same_caller in waiting.chunk_by(|one, other| Arc::ptr_eq(&one.app, &other.app)) {
         let mut batch = None;
         ids.extend(same_caller.iter().map(|Waiting { app, body, .. }| {
             let (handle, limits) = (app.handle().ok()?, &app.config.limits);
-            let [item] = *scan_push(body, limits.json_depth)? else { return None };
+            let item = scan_single_push(body, limits.json_depth)?;
             let batch = batch.get_or_insert_with(|| PushBatch::new(handle, limits));
             let (push, transaction_id) = batch.single(item, buffers.pop().unwrap_or_default()).ok()?;
             pushes.push(push);
@@ -167,17 +167,20 @@ fn encode(waiting: &[Waiting]) -> (Vec<PushGroup>, Vec<Option<TransactionId<'sta
 }
 
 fn respond(stored: CombinedPush, callers: Vec<(TransactionId<'_>, oneshot::Sender<Outcome>)>) {
-    let mut results = stored.pushes.iter().zip(&stored.results);
-    let mut out = Vec::with_capacity(RESULT_BYTES);
-    for (transaction_id, outcome) in callers {
-        let body = results.next().and_then(|(push, verdicts)| {
-            out.clear();
-            out.push(b'[');
-            put_result(&mut out, 0, (&push.queue, &transaction_id), verdicts.as_ref()?.first()?, false);
-            out.push(b']');
-            Some(Bytes::copy_from_slice(&out))
-        });
-        drop(outcome.send(Ok(body)));
+    // The bodies share one allocation.
+    let mut out = Vec::with_capacity(callers.len() * RESULT_BYTES);
+    let results = stored.pushes.iter().zip(&stored.results).zip(&callers);
+    let rendered = results.map(|((push, verdict), (transaction_id, _))| {
+        let (verdict, start) = (verdict.as_ref()?, out.len());
+        out.push(b'[');
+        put_result(&mut out, 0, (&push.queue, transaction_id), verdict, false);
+        out.push(b']');
+        Some(start..out.len())
+    });
+    let mut ranges = rendered.collect::<Vec<_>>().into_iter();
+    let bodies = Bytes::from(out);
+    for (_, outcome) in callers {
+        drop(outcome.send(Ok(ranges.next().flatten().map(|range| bodies.slice(range)))));
     }
     spare::give(stored.pushes);
 }
