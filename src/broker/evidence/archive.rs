@@ -31,6 +31,7 @@ use crate::format::ledger::{Delivery, Effect, LedgerDelta, Operation, Place};
 use crate::format::note;
 use crate::format::run::{Packing, RUN_HEADER_BYTES};
 use crate::index::Lookup;
+use crate::io::prefetch::Region;
 use crate::types::{
     GroupId, IdHash, LogTime, MessageId, Offset, OperationId, PartitionId, QueueId, QueueOptions, WallTime,
 };
@@ -57,6 +58,21 @@ impl Archived {
     /// Bytes of their run.
     pub(in crate::broker) fn run_bytes(&self) -> u64 {
         (RUN_HEADER_BYTES + self.entries.len()) as u64
+    }
+}
+
+/// What is needed of an operation after it has left memory.
+struct Leaving {
+    id: OperationId,
+    horizon_seconds: u32,
+    fence: u64,
+    group: GroupId,
+    lane: Option<PartitionId>,
+}
+
+impl Leaving {
+    fn of(&Operation { id, horizon_seconds, fence, group, lane, .. }: &Operation) -> Leaving {
+        Leaving { id, horizon_seconds, fence, group, lane }
     }
 }
 
@@ -182,7 +198,7 @@ impl EvidenceKeeper {
             return Ok(());
         }
         let now = cx.moment();
-        let mut leaving: Vec<Arc<Operation>> = Vec::new();
+        let mut leaving = Vec::new();
         let (mut last, mut looked_at) = (self.archived, 0);
         let oldest: Vec<_> = cx.state.ledger.settled_after(last).take(LOOKED_AT_PER_STEP).collect();
         prefetch(oldest.iter().map(|(_, operation)| *operation));
@@ -193,7 +209,8 @@ impl EvidenceKeeper {
             (last, looked_at) = ((settled, operation.id), looked_at + operation.deliveries.len().max(1));
             let is_needed = is_awaited(cx, operation) || is_to_be_passed(cx.state, operation);
             if !is_needed && !waits_for_a_word(cx.state, operation) {
-                leaving.push(Arc::clone(operation));
+                leaving.push(Leaving::of(operation));
+                operation.evidence.iter().for_each(|known| Region::of(known.result.as_str()).prefetch());
             }
         }
         for operations in leaving.chunk_by(|one, other| one.horizon_seconds == other.horizon_seconds) {
@@ -209,16 +226,13 @@ impl EvidenceKeeper {
 
     /// Stages that operations with one horizon leave memory, and their place in the archive. There it is log time that ends
     /// them: a wall clock that was set ahead takes no evidence away.
-    fn let_go(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        operations: &[Arc<Operation>],
-    ) -> Result<(), NoRoom> {
-        let aliases = operations
-            .iter()
-            .filter_map(|operation| Some((conflict_alias(note::CONFLICTS_WITH.get(operation)?), operation)));
-        let kept: Vec<_> =
-            operations.iter().map(|operation| (operation.id, operation)).chain(aliases).collect();
+    fn let_go(&mut self, cx: &mut Staging<'_, impl Journal>, operations: &[Leaving]) -> Result<(), NoRoom> {
+        let stored = |id| cx.state.ledger.operations.get(&id).expect("only this walk removes operations");
+        let mut kept: Vec<_> = operations.iter().map(|leaving| (leaving.id, stored(leaving.id))).collect();
+        let aliases = kept.iter().filter_map(|(_, operation)| {
+            Some((conflict_alias(note::CONFLICTS_WITH.get(operation)?), *operation))
+        });
+        kept.extend(aliases.collect::<Vec<_>>());
         let archived = encode_archived(cx, &kept);
         match cx.journal.fits(archived.run_bytes(), 2 * DELTA_BYTES + 64 * operations.len() as u64) {
             Fit::Now => {}
@@ -234,7 +248,6 @@ impl EvidenceKeeper {
         if let Some(first) = operations.first() {
             stage_archived(cx, first.horizon_seconds, &archived);
         }
-        cx.state.ledger.operations.prefetch_ids(operations.iter().map(|operation| operation.id));
         for operation in operations {
             cx.stage_one(&Delta::Ledger(LedgerDelta::Forgotten(operation.id)));
             self.fence_left = self.fence_left.max(operation.fence);

@@ -37,6 +37,21 @@ impl<J: Journal> Staging<'_, J> {
     pub(in crate::broker) fn stage_one(&mut self, delta: &Delta<'_>) {
         self.follow_policies(delta);
         self.journal.stage(delta);
+        self.apply_staged(delta);
+    }
+
+    /// Like `stage_one`. The operations of a batch move into the state, which saves two atomic instructions for each.
+    pub(in crate::broker) fn stage_ledger(&mut self, record: LedgerDelta) {
+        let delta = Delta::Ledger(record);
+        self.follow_policies(&delta);
+        self.journal.stage(&delta);
+        match delta {
+            Delta::Ledger(LedgerDelta::Alike(operations)) => self.state.apply_operations(operations),
+            delta => self.apply_staged(&delta),
+        }
+    }
+
+    fn apply_staged(&mut self, delta: &Delta<'_>) {
         if let Err(error) = self.state.apply(delta) {
             unreachable!("a staged record must apply: {error}: {delta:?}");
         }

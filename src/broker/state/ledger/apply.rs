@@ -13,7 +13,7 @@ impl State {
     pub(in crate::broker::state) fn apply_ledger(&mut self, delta: &LedgerDelta) -> Result<(), Impossible> {
         match delta {
             LedgerDelta::Operation(_) | LedgerDelta::Alike(_) => {
-                self.apply_operations(delta.operations());
+                self.apply_operations(delta.operations().to_vec());
             }
             LedgerDelta::Forgotten(id) => {
                 if !self.ledger.forget(*id) && !self.catching_up {
@@ -59,8 +59,9 @@ impl State {
         Ok(())
     }
 
-    fn apply_operations(&mut self, operations: &[Arc<Operation>]) {
-        for operation in operations {
+    /// Applies the operations of one record.
+    pub(in crate::broker) fn apply_operations(&mut self, operations: Vec<Arc<Operation>>) {
+        for operation in &operations {
             let times = operation.times;
             self.note_stamp(times.received.max(times.reserved).max(times.effect).max(times.settled));
             self.ledger.touch_for_change(operation, &mut self.touched);

@@ -346,11 +346,11 @@ impl Ledger {
 
     /// An operation is as it says from now on.
     pub fn apply(&mut self, operation: Arc<Operation>) {
-        self.apply_all(&[operation]);
+        self.apply_all(vec![operation]);
     }
 
     /// Applies operations in order. Those of consecutive messages are found without a search for each.
-    pub(super) fn apply_all(&mut self, operations: &[Arc<Operation>]) {
+    pub(super) fn apply_all(&mut self, operations: Vec<Arc<Operation>>) {
         let message = |operation: Option<&Arc<Operation>>| {
             let (operation, last) = operation.and_then(|known| Some((known, known.deliveries.last()?)))?;
             Some((operation.group, last.partition, last.offset))
@@ -361,31 +361,23 @@ impl Ledger {
             likely
                 .extend(self.tables.places.range(first..=last).take(operations.len()).map(|(_, row, _)| row));
         }
-        for (index, operation) in operations.iter().enumerate() {
-            let is_it = |row: &Row| self.operations.at(*row).is_some_and(|known| known.id == operation.id);
-            let row = likely.get(index).copied().filter(is_it).or_else(|| self.operations.row(operation.id));
-            match row.and_then(|row| Some((row, self.operations.at_mut(row)?))) {
-                Some((row, known)) => {
-                    let before = std::mem::replace(known, Arc::clone(operation));
-                    self.reindex((operation.id, row), Some(&before), Some(operation));
-                }
-                None => {
-                    let row = self.operations.insert(Arc::clone(operation));
-                    self.reindex((operation.id, row), None, Some(operation));
-                }
-            }
+        for (index, operation) in operations.into_iter().enumerate() {
+            let id = operation.id;
+            let is_it = |row: &Row| self.operations.at(*row).is_some_and(|known| known.id == id);
+            let row = likely.get(index).copied().filter(is_it).or_else(|| self.operations.row(id));
+            let (row, before) = match row.and_then(|row| Some((row, self.operations.at_mut(row)?))) {
+                Some((row, known)) => (row, Some(std::mem::replace(known, operation))),
+                None => (self.operations.insert(operation), None),
+            };
+            self.reindex((id, row), before.as_deref());
         }
         self.tables.settled.flush();
     }
 
     /// Updates the indexes after the content of a row changed. The caller flushes `settled`.
     #[inline(always)]
-    fn reindex(
-        &mut self,
-        (id, row): (OperationId, Row),
-        before: Option<&Operation>,
-        after: Option<&Operation>,
-    ) {
+    fn reindex(&mut self, (id, row): (OperationId, Row), before: Option<&Operation>) {
+        let after = self.operations.at(row).map(|known| &**known);
         self.tables.places.update(row, before, after);
         self.originals.update(row, before, after);
         let before = if let Some(before) = before { Marks::of(before) } else { Marks::default() };
@@ -396,7 +388,7 @@ impl Ledger {
     /// An operation leaves memory; whether it was there.
     pub fn forget(&mut self, id: OperationId) -> bool {
         let Some((row, known)) = self.operations.remove(id) else { return false };
-        self.reindex((id, row), Some(&known), None);
+        self.reindex((id, row), Some(&known));
         if self.operations.is_empty() {
             self.tables.open = OpenRows::default(); // frees its memory
         }
