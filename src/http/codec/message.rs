@@ -154,7 +154,7 @@ mod tests {
                     .as_deref()
                     .filter(|items| items.len() == 1)
                     .and_then(|items| items.first().copied());
-                assert_eq!(scan_single_push(text.as_bytes(), depth), single, "{text}");
+                assert_eq!(format!("{:?}", scan_single_push(text.as_bytes(), depth)), format!("{single:?}"));
                 let Some(scanned) = scanned else { continue };
                 let parsed = parse::<PushRequest<'_>>(text.as_bytes(), depth, "push").expect(&text);
                 assert_eq!(

@@ -41,12 +41,12 @@ fn results_equal_those_of_ordinary_pushes_in_the_same_order() {
             let CombinedPush { pushes, results } = combined.run_task(CombinedPush::new(pushes));
             let mut rest = Vec::new();
             for ((push, result), copy) in pushes.into_iter().zip(results).zip(copies) {
-                let Some(verdicts) = result else {
+                let Some(verdict) = result else {
                     rest.push((push, copy));
                     continue;
                 };
-                duplicates += usize::from(verdicts[0].duplicate);
-                assert_eq!(verdicts, ordinary(&mut separate, copy), "seed {seed}");
+                duplicates += usize::from(verdict.duplicate);
+                assert_eq!(ordinary(&mut separate, copy), [verdict], "seed {seed}");
             }
             for (push, copy) in rest {
                 untouched += 1;
