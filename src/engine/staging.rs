@@ -11,6 +11,7 @@ use bytes::Bytes;
 use super::commit::{CURSOR_GROUP_BYTES, Engine, LOAD};
 use super::lookup::Unpack;
 use super::space::Relief;
+use crate::format::alike::Batch;
 use crate::format::attribute::AttributeRecord;
 use crate::format::delta::Delta;
 use crate::format::frame::FRAME_HEADER_BYTES;
@@ -134,6 +135,11 @@ impl<R: Ring> Engine<R> {
     /// Stages one record.
     pub fn stage(&mut self, delta: &Delta<'_>) {
         delta.encode(&mut self.open.deltas);
+        self.open.records += 1;
+    }
+
+    pub(crate) fn stage_batch(&mut self, batch: &Batch) {
+        batch.encode_record(&mut self.open.deltas);
         self.open.records += 1;
     }
 

@@ -8,10 +8,14 @@
 //!
 //! Must not: lose anything. An operation is read back as it was.
 
+mod batch;
+
 use std::sync::Arc;
 
 use smol_str::SmolStr;
 
+pub use self::batch::Batch;
+pub(crate) use self::batch::{Member, Stored};
 use super::DecodeError;
 use super::ledger::{Evidence, LedgerDelta, Operation};
 use super::wire::{Reader, put_varint, put_varint_text};
@@ -109,12 +113,25 @@ pub(super) fn encode(operations: &[Arc<Operation>], out: &mut Vec<u8>) {
     first.encode(out);
     for pair in operations.windows(2) {
         let [one, next] = pair else { return };
-        out.extend_from_slice(&next.id.0.to_le_bytes());
-        out.extend_from_slice(&next.fingerprint);
-        put_varint(out, offset(next).0 - offset(one).0);
-        if let Some(evidence) = &next.evidence {
-            put_varint_text(out, &evidence.result);
-        }
+        let result = next.evidence.as_ref().map(|evidence| evidence.result.as_str());
+        encode_next(next.id, &next.fingerprint, offset(next).0 - offset(one).0, result, out);
+    }
+}
+
+/// Appends the fields of an operation after the first. `distance` is that of its message from the previous one.
+#[inline]
+fn encode_next(
+    id: OperationId,
+    fingerprint: &[u8; 32],
+    distance: u64,
+    result: Option<&str>,
+    out: &mut Vec<u8>,
+) {
+    out.extend_from_slice(&id.0.to_le_bytes());
+    out.extend_from_slice(fingerprint);
+    put_varint(out, distance);
+    if let Some(result) = result {
+        put_varint_text(out, result);
     }
 }
 

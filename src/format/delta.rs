@@ -310,6 +310,26 @@ impl Cause {
     }
 }
 
+/// Appends a record: its kind, the length of its fields, and the fields.
+#[inline]
+pub(super) fn encode_record(kind: u8, out: &mut Vec<u8>, fields: impl FnOnce(&mut Vec<u8>)) {
+    out.push(kind);
+    let length_at = out.len();
+    // Nearly every record is shorter than 128 bytes, so that its length takes the one byte left here.
+    out.push(0);
+    let start = out.len();
+    fields(out);
+    let length = out.len() - start;
+    match (u8::try_from(length), out.get_mut(length_at)) {
+        (Ok(short @ 0..=0x7f), Some(cell)) => *cell = short,
+        _ => {
+            let mut spelled = Vec::with_capacity(VARINT_MAX_BYTES);
+            put_varint(&mut spelled, length as u64);
+            out.splice(length_at..start, spelled);
+        }
+    }
+}
+
 impl<'a> Delta<'a> {
     /// The number of its kind.
     #[must_use]
@@ -337,21 +357,7 @@ impl<'a> Delta<'a> {
 
     /// Appends the record: kind, varint length of the rest, fields.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        out.push(self.kind());
-        let length_at = out.len();
-        // Nearly every record is shorter than 128 bytes, so that its length takes the one byte left here.
-        out.push(0);
-        let start = out.len();
-        self.encode_fields(out);
-        let length = out.len() - start;
-        match (u8::try_from(length), out.get_mut(length_at)) {
-            (Ok(short @ 0..=0x7f), Some(cell)) => *cell = short,
-            _ => {
-                let mut spelled = Vec::with_capacity(VARINT_MAX_BYTES);
-                put_varint(&mut spelled, length as u64);
-                out.splice(length_at..start, spelled);
-            }
-        }
+        encode_record(self.kind(), out, |out| self.encode_fields(out));
     }
 
     fn encode_fields(&self, out: &mut Vec<u8>) {

@@ -251,7 +251,7 @@ pub enum LedgerDelta {
 }
 
 /// Kinds of records, in the numbers of `format::delta`.
-mod kind {
+pub(super) mod kind {
     pub(super) const OPERATION: u8 = 32;
     pub(super) const FORGOTTEN: u8 = 48;
     pub(super) const CONTRACT: u8 = 49;
@@ -260,7 +260,7 @@ mod kind {
     pub(super) const LEASE_ENDED: u8 = 52;
     pub(super) const LEASE_USE: u8 = 53;
     pub(super) const FLOOR: u8 = 54;
-    pub(super) const ALIKE: u8 = 55;
+    pub(in crate::format) const ALIKE: u8 = 55;
 }
 
 /// Whether a record of this kind is one of the ledger's.
@@ -407,6 +407,11 @@ fn settlement_of(code: u8) -> Option<Settlement> {
 impl Operation {
     /// Appends the fields: flags, the two states, identity, and then whatever the flags say is there.
     pub fn encode(&self, out: &mut Vec<u8>) {
+        self.encode_as(None, out);
+    }
+
+    /// Like `encode`, with the fields of a member of its batch instead of its own.
+    pub(super) fn encode_as(&self, member: Option<&alike::Member>, out: &mut Vec<u8>) {
         let owner_lease = self.owner.and_then(|owner| owner.lease);
         let flags = [
             (self.conflicting, CONFLICTING),
@@ -419,8 +424,8 @@ impl Operation {
         ];
         out.push(flags.iter().fold(0, |flags, (is_set, flag)| if *is_set { flags | flag } else { flags }));
         out.push(effect_code(self.effect) << 4 | settlement_code(self.settlement));
-        out.extend_from_slice(&self.id.0.to_le_bytes());
-        out.extend_from_slice(&self.fingerprint);
+        out.extend_from_slice(&member.map_or(self.id, |member| member.id).0.to_le_bytes());
+        out.extend_from_slice(member.map_or(&self.fingerprint, |member| &member.fingerprint));
         for number in [
             self.queue.0,
             self.group.0,
@@ -451,7 +456,7 @@ impl Operation {
             put_varint_text(out, handoff);
         }
         if let Some(evidence) = &self.evidence {
-            encode_evidence(evidence, out);
+            encode_evidence(member.map_or(&evidence.result, |member| &member.result), evidence, out);
         }
         if let Some(lane) = self.lane {
             put_varint(out, lane.0);
@@ -460,11 +465,11 @@ impl Operation {
         put_varint_text(out, &self.reason);
         put_varint_text(out, &self.decided_by);
         put_varint(out, self.anomalies.len() as u64);
-        self.anomalies.iter().for_each(|evidence| encode_evidence(evidence, out));
+        self.anomalies.iter().for_each(|evidence| encode_evidence(&evidence.result, evidence, out));
         put_varint(out, self.deliveries.len() as u64);
         for delivery in &self.deliveries {
             put_varint(out, delivery.partition.0);
-            put_varint(out, delivery.offset.0);
+            put_varint(out, member.map_or(delivery.offset, |member| member.offset).0);
             put_varint(out, u64::from(delivery.count));
             out.extend_from_slice(&delivery.lease.0.to_le_bytes());
             out.push(match delivery.place {
@@ -575,8 +580,8 @@ impl Operation {
     }
 }
 
-fn encode_evidence(evidence: &Evidence, out: &mut Vec<u8>) {
-    put_varint_text(out, &evidence.result);
+fn encode_evidence(result: &str, evidence: &Evidence, out: &mut Vec<u8>) {
+    put_varint_text(out, result);
     put_varint_text(out, &evidence.source);
     put_varint(out, evidence.observed.0);
     put_varint(out, evidence.recorded.0);

@@ -19,7 +19,7 @@ use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::acks::{Addressed, Ahead, Judged, contract_over};
 use crate::broker::evidence::lane::stage_lane;
 use crate::broker::evidence::perform::{close_hole, hand_unknown_back, stage_evidence, stage_operations};
-use crate::broker::evidence::view::record_bytes;
+use crate::broker::evidence::view::{batch_bytes, record_bytes};
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::protocol::{AckCall, AckItem, AckRefusal, AckVerdict, DeliveredAt, Reference};
 use crate::broker::rules::dead_letter::stage_dead_letter;
@@ -31,6 +31,7 @@ use crate::broker::staging::task::Task;
 use crate::broker::state::Partition;
 use crate::broker::state::cursors::{CursorKey, live_lease};
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::format::alike::Batch;
 use crate::format::attribute::policy::RetryScope;
 use crate::format::delta::{CursorDelta, CursorState, Delta};
 use crate::format::ledger::Settlement;
@@ -136,6 +137,8 @@ impl AckWork {
 pub(in crate::broker) struct Unit {
     pub(in crate::broker) cursors: HashMap<CursorKey, CursorState>,
     pub(in crate::broker) operations: Ahead,
+    /// It has one group, which is staged as soon as it is planned.
+    pub(in crate::broker) is_alone: bool,
 }
 
 /// A group of acknowledgements, decided, with everything at hand to carry it out.
@@ -151,6 +154,8 @@ pub(in crate::broker) struct AckPlan<'a> {
     nack: Option<Nack>,
     /// Under a contract: operations that change with it.
     operations: Ahead,
+    /// More of them, if its unit `is_alone`.
+    batch: Option<Box<Batch>>,
     /// The one of them whose message goes to the lane, not to the dead letters.
     parked: Option<OperationId>,
     /// Cursors with an acknowledgement that may have waited for this.
@@ -191,6 +196,7 @@ impl AckPlan<'_> {
     /// Bytes of runs and of records that staging it takes, with the end of the lease behind it.
     pub(in crate::broker) fn cost(&self) -> (u64, u64) {
         let operations: u64 = self.operations.values().map(|operation| record_bytes(operation)).sum();
+        let operations = operations + self.batch.as_deref().map_or(0, batch_bytes);
         let operations =
             operations + self.held_up.len() as u64 * DELTA_BYTES + self.nack.map_or(0, |_| DELTA_BYTES);
         match (&self.copy, self.decision.fate) {
@@ -235,7 +241,8 @@ impl Dispatcher {
         while let Some(group) = groups.get(*done) {
             let items: Vec<&AckItem> =
                 group.items.iter().filter_map(|index| call.items.get(*index)).collect();
-            match plan_ack(cx, keeper, &call.group, group, &items, &Unit::default(), true) {
+            let unit = Unit { is_alone: true, ..Unit::default() };
+            match plan_ack(cx, keeper, &call.group, group, &items, &unit, true) {
                 AckOutcome::Load(block) => return Err(block.into()),
                 AckOutcome::Refused(refusal) => {
                     for index in &group.items {
@@ -299,6 +306,9 @@ impl Dispatcher {
         let parked = plan.parked.and_then(|id| changed.shift_remove(&id));
         // Nothing holds them when the cursor passes their messages: they are changed where they are.
         stage_operations(cx, changed.into_values().collect());
+        if let Some(batch) = plan.batch.take() {
+            cx.stage_batch(*batch);
+        }
         match (plan.decision.fate, &plan.copy, parked) {
             (Fate::Filed { offset, .. }, Some(copy), Some(operation)) => {
                 stage_lane(cx, &operation, plan.key, offset, copy);
@@ -433,11 +443,11 @@ pub(in crate::broker) fn plan_ack<'a>(
         }
         None => Ok(Judged::plain(decide::decide(&before, group.lease, &items, rules, cx.now))),
         Some(contract) => {
-            let addressed = Addressed { key, cursor: before, lease: group.lease };
+            let addressed = Addressed { key, cursor: before, lease: group.lease, is_alone: unit.is_alone };
             keeper.judge_acks(cx, &addressed, contract, &items, calls, &unit.operations)
         }
     };
-    let Judged { decision, operations, parked, held_up } = match judged {
+    let Judged { decision, operations, batch, parked, held_up } = match judged {
         Ok(judged) => judged,
         Err(block) => return AckOutcome::Load(block),
     };
@@ -453,6 +463,7 @@ pub(in crate::broker) fn plan_ack<'a>(
         copy: None,
         nack,
         operations,
+        batch,
         parked,
         held_up,
     });

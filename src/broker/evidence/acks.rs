@@ -31,6 +31,7 @@ use crate::broker::staging::{Staging, View};
 use crate::broker::state::cursors::{CursorKey, live_lease};
 use crate::broker::state::journal::Journal;
 use crate::broker::state::{State, Table};
+use crate::format::alike::Batch;
 use crate::format::contract::{Contract, Route};
 use crate::format::delta::{Cause, CursorState};
 use crate::format::ledger::{Operation, Place, Settlement};
@@ -51,15 +52,19 @@ pub(in crate::broker) struct Addressed {
     pub(in crate::broker) cursor: CursorState,
     /// The lease that its items name.
     pub(in crate::broker) lease: Reference<LeaseId>,
+    /// Whether the decision is staged before anything else looks at its operations, so that they may be in `Judged::batch`.
+    pub(in crate::broker) is_alone: bool,
 }
 
 /// What a group of acknowledgements under a contract comes to.
-#[derive(Debug, PartialEq)]
+#[derive(Debug)]
 pub(in crate::broker) struct Judged<'a> {
     /// The cursor, and what each item is answered.
     pub(in crate::broker) decision: Decision<'a>,
     /// Operations that change with it.
     pub(in crate::broker) operations: Ahead,
+    /// More of them.
+    pub(in crate::broker) batch: Option<Box<Batch>>,
     /// The operation of the message that is given up, if it goes to the lane and not to the dead letters.
     pub(in crate::broker) parked: Option<OperationId>,
     /// Cursors with an acknowledgement that may have waited for this.
@@ -69,7 +74,15 @@ pub(in crate::broker) struct Judged<'a> {
 impl<'a> Judged<'a> {
     /// A decision without a contract.
     pub(in crate::broker) fn plain(decision: Decision<'a>) -> Judged<'a> {
-        Judged { decision, operations: Ahead::default(), parked: None, held_up: Vec::new() }
+        Judged { decision, operations: Ahead::default(), batch: None, parked: None, held_up: Vec::new() }
+    }
+
+    /// Whether it equals a decision that has no batch.
+    fn agrees_with(&self, general: &Judged<'a>) -> bool {
+        let members = self.batch.iter().flat_map(|batch| batch.operations());
+        self.operations.values().cloned().chain(members).eq(general.operations.values().cloned())
+            && (&self.decision, self.parked, &self.held_up)
+                == (&general.decision, general.parked, &general.held_up)
     }
 }
 
@@ -162,7 +175,7 @@ impl EvidenceKeeper {
         if ahead.is_empty()
             && let Some(judged) = self.judge_in_order(cx, addressed, items, calls)
         {
-            debug_assert_eq!(Some(&judged), general().ok().as_ref());
+            debug_assert!(general().is_ok_and(|general| judged.agrees_with(&general)), "{judged:?}");
             return Ok(judged);
         }
         general()
@@ -171,7 +184,7 @@ impl EvidenceKeeper {
     fn judge_each<'a>(
         &self,
         cx: &Staging<'_, impl Journal>,
-        &Addressed { key, ref cursor, lease }: &Addressed,
+        &Addressed { key, ref cursor, lease, .. }: &Addressed,
         contract: &Contract,
         items: &[Item<'a>],
         calls: &[&'a AckItem],
@@ -193,7 +206,7 @@ impl EvidenceKeeper {
             changes.note_ack_attempts(items, Offset(0));
             let (decision, operations) = (refuse(cursor, lease, items), changes.changed);
             let held_up = held_up_by(cx.state, operations.values());
-            return Ok(Judged { decision, operations, parked: None, held_up });
+            return Ok(Judged { decision, operations, batch: None, parked: None, held_up });
         };
         let waiting = cx.state.ledger.last_intended(key.1, key.0);
         let named = judged.iter().filter_map(|item| match item.found {
@@ -254,7 +267,7 @@ impl EvidenceKeeper {
         });
         let decision = Decision { state, cause, fate, verdicts: verdicts.collect() };
         let held_up = held_up_by(cx.state, changes.changed.values());
-        Ok(Judged { decision, operations: changes.changed, parked, held_up })
+        Ok(Judged { decision, operations: changes.changed, batch: None, parked, held_up })
     }
 }
 

@@ -17,9 +17,10 @@
 
 use std::sync::Arc;
 
-use hashbrown::{DefaultHashBuilder, HashMap};
+use hashbrown::{HashMap, HashSet};
 use indexmap::map::Entry;
 use sha2::{Digest, Sha256};
+use smallvec::SmallVec;
 use smol_str::SmolStr;
 
 use super::EvidenceKeeper;
@@ -39,12 +40,16 @@ use crate::broker::staging::task::Task;
 use crate::broker::state::State;
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::broker::state::ledger::places::{self, PassedMessages};
+use crate::format::alike::{Batch, Member, Stored};
 use crate::format::ledger::{Delivery, Effect, Operation, Place, Times};
 use crate::format::note::{self, Event, EventKind};
 use crate::types::{GroupId, LeaseId, Offset, OperationId, OwnerToken, PartitionId, QueueId, WallTime};
 
 /// Messages admitted in one step.
 const ADMITTED_PER_STEP: usize = 2048;
+
+/// Batches up to this size are selected without growing a table.
+const USUAL_BATCH: usize = 128;
 
 /// List entries of known operations that one step of an admission copies before it yields.
 const COPIED_PER_STEP: usize = 16_384;
@@ -104,8 +109,7 @@ impl EvidenceKeeper {
         done: &mut Vec<Admitted>,
     ) -> Result<bool, Block> {
         done.reserve(admit.messages.len() - done.len());
-        let step = (admit.messages.len() - done.len()).min(ADMITTED_PER_STEP);
-        let mut entering = Ahead::with_capacity_and_hasher(step, DefaultHashBuilder::default());
+        let mut entering = Ahead::default();
         let first = done.len();
         let outcome = self.enter(cx, admit, schema_versions, done, &mut entering);
         // A view shares the operation, so taking it earlier would copy the list for every further message.
@@ -128,10 +132,11 @@ impl EvidenceKeeper {
         }
     }
 
-    /// Decides as many messages as can be staged together. `entering`: what becomes of their operations.
+    /// Decides as many messages as can be staged together. `entering`: what becomes of their operations. Batches of new
+    /// operations are staged at once instead.
     fn enter(
         &self,
-        cx: &Staging<'_, impl Journal>,
+        cx: &mut Staging<'_, impl Journal>,
         admit: &Admit,
         schema_versions: &[SmolStr],
         done: &mut Vec<Admitted>,
@@ -190,6 +195,7 @@ impl EvidenceKeeper {
                 note::SCHEMA_VERSION.set(Arc::make_mut(&mut operation), version, WallTime(0));
             }
             let is_acknowledged = Standing::of(&operation) == Standing::Acknowledged;
+            let bytes_before = bytes;
             bytes += u64::from(is_acknowledged) * DELTA_BYTES; // for its notes
             bytes += match entering.contains_key(&operation.id) {
                 true => DELIVERY_BYTES,
@@ -233,7 +239,11 @@ impl EvidenceKeeper {
                     (!is_archived && schema_versions.get(index) == schema_versions.get(at - 1))
                         .then_some(next)
                 });
-                enter_copies(cx, &self.tokens, &model, similar, &mut bytes, done, entering);
+                if let Some(batch) = admit_copies(cx, &self.tokens, &model, similar, bytes, done, entering) {
+                    entering.pop(); // the model
+                    bytes = bytes_before;
+                    cx.stage_batch(batch);
+                }
             }
         }
         Ok(Entered::All)
@@ -306,7 +316,7 @@ impl EvidenceKeeper {
                 let is_taken = |id| operation.conflicting && before.intent.keyed() == Some(id);
                 let alias = seems
                     .filter(|seems| *seems != operation.id && !is_taken(*seems))
-                    .map(|seems| encode_archived(cx, &[(seems, &operation)]));
+                    .map(|seems| encode_archived(cx, &[(seems, Stored::of(&operation))]));
                 let name = cx.state.groups.get(group).map(|group| &*group.name);
                 let event = Event {
                     subject: cx.subject().unwrap_or_default().into(),
@@ -379,49 +389,42 @@ fn is_unknown(state: &State, message: &Admission, entering: &Ahead) -> bool {
 }
 
 /// Admits messages as copies of `model`, the new operation of the message before them, until one is not new or does not fit.
+/// Returns the batch of the model and its copies, if there are any. `bytes` is the room that the model and `entering` need.
 ///
 /// The model is not in doubt after a seek or a restore, so no later message of its partition is.
-fn enter_copies<'a>(
+fn admit_copies<'a>(
     cx: &Staging<'_, impl Journal>,
     tokens: &RecentTokens,
     model: &Operation,
     messages: impl Iterator<Item = &'a Admission>,
-    bytes: &mut u64,
+    mut bytes: u64,
     done: &mut Vec<Admitted>,
-    entering: &mut Ahead,
-) {
-    let [mut delivery] = *model.deliveries else { return };
-    let bound =
-        cx.state.ledger.within(model.group, delivery.partition, delivery.offset..Offset(u64::MAX)).next();
+    entering: &Ahead,
+) -> Option<Batch> {
+    let [Delivery { partition, offset: mut last, .. }] = *model.deliveries else { return None };
+    let bound = cx.state.ledger.within(model.group, partition, last..Offset(u64::MAX)).next();
     let (end, cost) = (bound.map_or(Offset(u64::MAX), |(offset, _)| offset), record_bytes(model));
-    for message in messages {
-        if message.partition != delivery.partition
-            || !(delivery.offset.next()..end).contains(&message.offset)
-            || !is_unknown(cx.state, message, entering)
-            || cx.journal.fits(0, *bytes + cost) != Fit::Now
-        {
-            return;
-        }
-        (delivery.offset, *bytes) = (message.offset, *bytes + cost);
-        let Intent { operation: id, fingerprint, .. } = message.intent;
-        let operation = Operation {
-            id,
-            fingerprint,
-            deliveries: [delivery].into(),
-            anomalies: model.anomalies.clone(),
-            attempt: None,
-            handoff: None,
-            evidence: None,
-            reason: SmolStr::default(),
-            decided_by: SmolStr::default(),
-            ..*model
-        };
-        entering.insert(id, Arc::new(operation));
-        let token = model
-            .owner
-            .map(|_| tokens.get(cx.state.log(), (message.partition, message.offset), id, model.fence));
+    let mut ids = HashSet::with_capacity(USUAL_BATCH);
+    let mut copies = SmallVec::<[&Admission; USUAL_BATCH]>::new();
+    copies.extend(messages.take_while(|message| {
+        let follows = message.partition == partition && (last.next()..end).contains(&message.offset);
+        (last, bytes) = (message.offset, bytes + cost);
+        follows
+            && is_unknown(cx.state, message, entering)
+            && cx.journal.fits(0, bytes) == Fit::Now
+            && ids.insert(message.intent.operation)
+    }));
+    if copies.is_empty() {
+        return None;
+    }
+    let mut members = Vec::with_capacity(1 + copies.len());
+    members.push(Member::of(model));
+    for &Admission { offset, intent: Intent { operation: id, fingerprint, .. }, .. } in copies {
+        members.push(Member { id, fingerprint, offset, result: SmolStr::default() });
+        let token = model.owner.map(|_| tokens.get(cx.state.log(), (partition, offset), id, model.fence));
         done.push(Admitted { operation: id, ..admitted(model, token, false) });
     }
+    Some(Batch { first: model.clone(), members })
 }
 
 /// Keeps the statement of an acknowledged operation as it is, and records an anomaly if the group had passed this message.

@@ -25,6 +25,7 @@ use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::broker::state::ledger::rows::prefetch;
 use crate::broker::state::ledger::unresolved::is_parked;
 use crate::broker::state::{Partition, State};
+use crate::format::alike::Stored;
 use crate::format::delta::{Delta, PartitionDef, QueueDef};
 use crate::format::entry::Entry;
 use crate::format::ledger::{Delivery, Effect, LedgerDelta, Operation, Place};
@@ -71,7 +72,7 @@ struct Leaving {
 }
 
 impl Leaving {
-    fn of(&Operation { id, horizon_seconds, fence, group, lane, .. }: &Operation) -> Leaving {
+    fn of(id: OperationId, &Operation { horizon_seconds, fence, group, lane, .. }: &Operation) -> Leaving {
         Leaving { id, horizon_seconds, fence, group, lane }
     }
 }
@@ -200,17 +201,20 @@ impl EvidenceKeeper {
         let now = cx.moment();
         let mut leaving = Vec::new();
         let (mut last, mut looked_at) = (self.archived, 0);
-        let oldest: Vec<_> = cx.state.ledger.settled_after(last).take(LOOKED_AT_PER_STEP).collect();
-        prefetch(oldest.iter().map(|(_, operation)| *operation));
-        for (settled, operation) in oldest {
+        let oldest: Vec<_> = cx.state.ledger.peek_settled_after(last).take(LOOKED_AT_PER_STEP).collect();
+        prefetch(
+            oldest.iter().filter(|(_, stored)| stored.member.is_none()).map(|(_, stored)| stored.shared),
+        );
+        for ((settled, id), stored) in oldest {
+            let operation = stored.shared;
             if settled.0 + self.rests_us(operation) > now.0 || looked_at >= LOOKED_AT_PER_STEP {
                 break;
             }
-            (last, looked_at) = ((settled, operation.id), looked_at + operation.deliveries.len().max(1));
+            (last, looked_at) = ((settled, id), looked_at + operation.deliveries.len().max(1));
             let is_needed = is_awaited(cx, operation) || is_to_be_passed(cx.state, operation);
             if !is_needed && !waits_for_a_word(cx.state, operation) {
-                leaving.push(Leaving::of(operation));
-                operation.evidence.iter().for_each(|known| Region::of(known.result.as_str()).prefetch());
+                leaving.push(Leaving::of(id, operation));
+                stored.result().into_iter().map(Region::of).for_each(Region::prefetch);
             }
         }
         for operations in leaving.chunk_by(|one, other| one.horizon_seconds == other.horizon_seconds) {
@@ -227,10 +231,12 @@ impl EvidenceKeeper {
     /// Stages that operations with one horizon leave memory, and their place in the archive. There it is log time that ends
     /// them: a wall clock that was set ahead takes no evidence away.
     fn let_go(&mut self, cx: &mut Staging<'_, impl Journal>, operations: &[Leaving]) -> Result<(), NoRoom> {
-        let stored = |id| cx.state.ledger.operations.get(&id).expect("only this walk removes operations");
+        let rows = &cx.state.ledger.operations;
+        let stored =
+            |id| rows.row(id).and_then(|row| rows.peek(row)).expect("only this walk removes operations");
         let mut kept: Vec<_> = operations.iter().map(|leaving| (leaving.id, stored(leaving.id))).collect();
-        let aliases = kept.iter().filter_map(|(_, operation)| {
-            Some((conflict_alias(note::CONFLICTS_WITH.get(operation)?), *operation))
+        let aliases = kept.iter().filter_map(|(_, stored)| {
+            Some((conflict_alias(note::CONFLICTS_WITH.get(stored.shared)?), *stored))
         });
         kept.extend(aliases.collect::<Vec<_>>());
         let archived = encode_archived(cx, &kept);
@@ -317,7 +323,7 @@ fn is_to_be_passed(state: &State, operation: &Operation) -> bool {
 /// Operations as an archive has them, each under an id: its own, or one that is to lead to it.
 pub(super) fn encode_archived(
     cx: &Staging<'_, impl Journal>,
-    operations: &[(OperationId, &Arc<Operation>)],
+    operations: &[(OperationId, Stored<'_>)],
 ) -> Archived {
     let entries = Vec::with_capacity(operations.len() * ENTRY_BYTES);
     let mut archived = Archived { entries, ids: Vec::with_capacity(operations.len()) };

@@ -2,6 +2,7 @@
 //!
 //! What they share is checked once. Anything else is left to `acks`, and debug builds assert that both agree.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::EvidenceKeeper;
@@ -9,16 +10,19 @@ use super::acks::{Addressed, Ahead, Judged};
 use super::perform::contract_for;
 use super::privacy;
 use super::tokens::RecentTokens;
+use super::view::batch_bytes;
 use crate::broker::operation::history;
 use crate::broker::operation::steps::{self, Context, Standing};
 use crate::broker::protocol::{AckItem, AckStatus, AckVerdict, Reference};
 use crate::broker::rules::decide::{Decision, Fate, Found, Item};
 use crate::broker::staging::Staging;
-use crate::broker::state::cursors::live_lease;
-use crate::broker::state::journal::Journal;
+use crate::broker::state::cursors::{CursorKey, live_lease};
+use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::broker::state::ledger::rows::prefetch;
+use crate::format::alike::{Batch, Member};
 use crate::format::delta::{Cause, CursorState};
-use crate::format::ledger::{Operation, Place};
+use crate::format::ledger::{Evidence, Operation, Place};
+use crate::format::note;
 use crate::types::Offset;
 
 impl EvidenceKeeper {
@@ -26,7 +30,7 @@ impl EvidenceKeeper {
     pub(super) fn judge_in_order<'a>(
         &self,
         cx: &Staging<'_, impl Journal>,
-        &Addressed { key: (partition, group), ref cursor, lease }: &Addressed,
+        &Addressed { key: (partition, group), ref cursor, lease, is_alone }: &Addressed,
         items: &[Item<'_>],
         calls: &[&AckItem],
     ) -> Option<Judged<'a>> {
@@ -44,12 +48,39 @@ impl EvidenceKeeper {
             return None;
         }
         let next = Offset(cursor.next.0 + items.len() as u64);
-        let mut known = Vec::with_capacity(items.len());
-        known.extend(ledger.within(group, partition, cursor.next..next).map(|(_, known)| known));
-        let first = known.first().filter(|_| known.len() == items.len())?;
-        prefetch(known.iter().copied());
         let results = calls.iter().filter_map(|call| call.evidence.as_ref()?.evidence.result.bytes().last());
         std::hint::black_box(results.fold(0, |sum, byte| sum | byte)); // loads them, as `prefetch` does
+        let batch =
+            is_alone.then(|| self.confirm_batch(cx, (partition, group), cursor.next, calls)).flatten();
+        let operations = match batch {
+            Some(_) => Ahead::default(),
+            None => self.confirm_each(cx, (partition, group), cursor.next..next, calls)?,
+        };
+        let lease_released = next > live.end;
+        let state = match lease_released {
+            true => CursorState { next, settled: Some(live.id), ..CursorState::default() },
+            false => CursorState { next, ..*cursor },
+        };
+        let verdicts = items.iter().map(|_| AckVerdict { lease_released, ..AckVerdict::default() }).collect();
+        Some(Judged {
+            operations,
+            batch,
+            ..Judged::plain(Decision { state, cause: Cause::Ack, fate: Fate::Kept, verdicts })
+        })
+    }
+
+    /// The operations of a span of messages, each with the evidence of its ack.
+    fn confirm_each(
+        &self,
+        cx: &Staging<'_, impl Journal>,
+        (partition, group): CursorKey,
+        span: Range<Offset>,
+        calls: &[&AckItem],
+    ) -> Option<Ahead> {
+        let mut known = Vec::with_capacity(calls.len());
+        known.extend(cx.state.ledger.within(group, partition, span).map(|(_, known)| &**known));
+        let first = known.first().filter(|_| known.len() == calls.len())?;
+        prefetch(known.iter().copied());
         let context = self.step_context(cx, contract_for(cx.state, first), first, None);
         let mut operations = Ahead::default();
         operations.reserve(known.len());
@@ -59,16 +90,44 @@ impl EvidenceKeeper {
             }
             operations.insert(known.id, confirmed(cx, &self.tokens, known, call, &context)?);
         }
-        let lease_released = next > live.end;
-        let state = match lease_released {
-            true => CursorState { next, settled: Some(live.id), ..CursorState::default() },
-            false => CursorState { next, ..*cursor },
-        };
-        let verdicts = items.iter().map(|_| AckVerdict { lease_released, ..AckVerdict::default() }).collect();
-        Some(Judged {
-            operations,
-            ..Judged::plain(Decision { state, cause: Cause::Ack, fate: Fate::Kept, verdicts })
-        })
+        Some(operations)
+    }
+
+    /// Like `confirm_each`, if the acks are those of one complete batch and leave its operations alike. The first operation
+    /// takes the step. For the others, everything that the step reads of an ack is checked.
+    fn confirm_batch(
+        &self,
+        cx: &Staging<'_, impl Journal>,
+        (partition, group): CursorKey,
+        start: Offset,
+        calls: &[&AckItem],
+    ) -> Option<Box<Batch>> {
+        let known = cx.state.ledger.batch_at(group, partition, start)?;
+        if !known.members.iter().map(|member| member.offset.0).eq((start.0..).take(calls.len())) {
+            return None;
+        }
+        let context = self.step_context(cx, contract_for(cx.state, &known.first), &known.first, None);
+        let first =
+            Arc::unwrap_or_clone(confirmed(cx, &self.tokens, &known.first, calls.first()?, &context)?);
+        // A stored history names the result.
+        let shared = first.evidence.as_ref().filter(|_| !note::HISTORY.is_on(&first))?;
+        let mut members = Vec::with_capacity(calls.len());
+        for (&Member { id, fingerprint, offset, .. }, call) in known.members.iter().zip(calls) {
+            let sent =
+                call.evidence.as_ref().filter(|sent| sent.operation.is_none_or(|named| named == id))?;
+            let token = self.tokens.get(cx.state.log(), (partition, offset), id, first.fence);
+            sent.owner.filter(|owner| (owner.fence, owner.token) == (first.fence, token))?;
+            privacy::check_evidence(context.contract, &sent.evidence).ok()?;
+            let Evidence { result, source, observed, .. } = steps::attested(&sent.evidence, &context).ok()?;
+            if (&source, observed) != (&shared.source, shared.observed) {
+                return None;
+            }
+            members.push(Member { id, fingerprint, offset, result });
+        }
+        let batch = Box::new(Batch { first, members });
+        // Evidence that exceeds a group commit is staged in parts.
+        let fit = cx.journal.fits(0, batch_bytes(&batch) + 2 * DELTA_BYTES);
+        (!matches!(fit, Fit::TooLarge { .. })).then_some(batch)
     }
 }
 

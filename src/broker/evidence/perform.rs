@@ -367,7 +367,7 @@ pub(in crate::broker) fn stage_operations(
     operations: Vec<Arc<Operation>>,
 ) {
     cx.alert_on_changes(&operations);
-    alike::into_records(operations).into_iter().for_each(|record| cx.stage_ledger(record));
+    alike::into_records(operations).into_iter().for_each(|record| cx.stage_one(&Delta::Ledger(record)));
 }
 
 /// Stages some of the evidence that came with acknowledgements, more than a group commit holds, ahead of their cursor;

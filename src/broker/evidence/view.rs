@@ -10,6 +10,7 @@ use crate::broker::protocol::evidence::{OperationPage, OperationQuery, Operation
 use crate::broker::protocol::step::Block;
 use crate::broker::staging::Staging;
 use crate::broker::state::journal::Journal;
+use crate::format::alike::Batch;
 use crate::format::ledger::{Evidence, Operation};
 use crate::types::{GroupId, QueueId, WallTime};
 
@@ -25,6 +26,13 @@ pub(in crate::broker) fn record_bytes(operation: &Operation) -> u64 {
         + operation.attempt.as_ref().map_or(0, |attempt| attempt.id.len());
     let known = operation.evidence.iter().chain(&operation.anomalies).map(evidence).sum::<usize>();
     (256 + texts + known + 48 * (operation.deliveries.len() + 1)) as u64
+}
+
+/// The sum of `record_bytes` over the operations of a batch.
+pub(in crate::broker) fn batch_bytes(batch: &Batch) -> u64 {
+    let first = batch.members.first().map_or(0, |member| member.result.len() as u64);
+    let shared = record_bytes(&batch.first) - first;
+    batch.members.iter().map(|member| shared + member.result.len() as u64).sum()
 }
 
 /// Operations of which it is asked whether they have been unknown for too long.

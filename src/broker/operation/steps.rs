@@ -529,7 +529,7 @@ fn settle(operation: &mut Operation, settlement: Settlement, context: &Context<'
 }
 
 /// Evidence as it is recorded, if it is what the contract asks for. A source that was not named stays empty.
-fn attested(evidence: &Evidence, context: &Context<'_>) -> Result<Evidence, Refusal> {
+pub(in crate::broker) fn attested(evidence: &Evidence, context: &Context<'_>) -> Result<Evidence, Refusal> {
     let contract = context.contract;
     if contract.require_result && evidence.result.is_empty() {
         return Err(Refusal::ResultRequired);

@@ -9,6 +9,7 @@ use crate::broker::protocol::step::NoRoom;
 use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::journal::{Fit, Journal};
 use crate::engine::machine::Machine;
+use crate::format::alike::Batch;
 use crate::format::attribute::policy::{Isolation, Retries};
 use crate::format::attribute::{Attribute, AttributeRecord, Key, Owner};
 use crate::format::delta::{Cause, CursorDelta, Delta};
@@ -37,24 +38,15 @@ impl<J: Journal> Staging<'_, J> {
     pub(in crate::broker) fn stage_one(&mut self, delta: &Delta<'_>) {
         self.follow_policies(delta);
         self.journal.stage(delta);
-        self.apply_staged(delta);
-    }
-
-    /// Like `stage_one`. The operations of a batch move into the state, which saves two atomic instructions for each.
-    pub(in crate::broker) fn stage_ledger(&mut self, record: LedgerDelta) {
-        let delta = Delta::Ledger(record);
-        self.follow_policies(&delta);
-        self.journal.stage(&delta);
-        match delta {
-            Delta::Ledger(LedgerDelta::Alike(operations)) => self.state.apply_operations(operations),
-            delta => self.apply_staged(&delta),
-        }
-    }
-
-    fn apply_staged(&mut self, delta: &Delta<'_>) {
         if let Err(error) = self.state.apply(delta) {
             unreachable!("a staged record must apply: {error}: {delta:?}");
         }
+    }
+
+    /// Stages the record of a batch and applies it. Its operations must not be in a state that raises an alert.
+    pub(in crate::broker) fn stage_batch(&mut self, batch: Batch) {
+        self.journal.stage_batch(&batch);
+        self.state.apply_batch(batch);
     }
 
     /// Stages messages at the end of a partition and applies them; the offset of the first. `parts` are their entries,

@@ -14,6 +14,7 @@ use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::pop::Source;
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::state::journal::{Fit, Journal};
+use crate::format::alike::Batch;
 use crate::format::attribute::AttributeRecord;
 use crate::format::delta::Delta;
 use crate::format::row::RowRecord;
@@ -123,6 +124,10 @@ impl Journal for ErasedJournal<'_> {
 
     fn stage(&mut self, delta: &Delta<'_>) {
         self.0.stage(delta);
+    }
+
+    fn stage_batch(&mut self, batch: &Batch) {
+        self.0.stage_batch(batch);
     }
 
     fn stage_attribute(&mut self, record: &AttributeRecord) {

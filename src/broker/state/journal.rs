@@ -3,6 +3,7 @@
 use crate::broker::protocol::pop::Source;
 use crate::engine::commit::Engine;
 use crate::engine::staging::Bytesource;
+use crate::format::alike::Batch;
 use crate::format::attribute::AttributeRecord;
 use crate::format::delta::Delta;
 use crate::format::row::RowRecord;
@@ -21,6 +22,11 @@ pub trait Journal {
 
     /// Stages one record into the open group.
     fn stage(&mut self, delta: &Delta<'_>);
+
+    /// Stages the record of a batch of operations into the open group.
+    fn stage_batch(&mut self, batch: &Batch) {
+        self.stage(&Delta::Ledger(batch.record()));
+    }
 
     /// Stages an attribute record into the open group. The default does not persist it.
     fn stage_attribute(&mut self, _record: &AttributeRecord) {}
@@ -48,6 +54,10 @@ impl<R: Ring> Journal for Engine<R> {
 
     fn stage(&mut self, delta: &Delta<'_>) {
         Engine::stage(self, delta);
+    }
+
+    fn stage_batch(&mut self, batch: &Batch) {
+        Engine::stage_batch(self, batch);
     }
 
     fn stage_attribute(&mut self, record: &AttributeRecord) {

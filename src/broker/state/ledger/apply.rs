@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use crate::broker::state::{State, Touched, impossible};
 use crate::engine::machine::Impossible;
+use crate::format::alike::Batch;
 use crate::format::ledger::{LedgerDelta, Operation};
 
 impl State {
@@ -13,7 +14,7 @@ impl State {
     pub(in crate::broker::state) fn apply_ledger(&mut self, delta: &LedgerDelta) -> Result<(), Impossible> {
         match delta {
             LedgerDelta::Operation(_) | LedgerDelta::Alike(_) => {
-                self.apply_operations(delta.operations().to_vec());
+                self.apply_operations(delta.operations());
             }
             LedgerDelta::Forgotten(id) => {
                 if !self.ledger.forget(*id) && !self.catching_up {
@@ -59,13 +60,21 @@ impl State {
         Ok(())
     }
 
-    /// Applies the operations of one record.
-    pub(in crate::broker) fn apply_operations(&mut self, operations: Vec<Arc<Operation>>) {
-        for operation in &operations {
-            let times = operation.times;
-            self.note_stamp(times.received.max(times.reserved).max(times.effect).max(times.settled));
-            self.ledger.touch_for_change(operation, &mut self.touched);
-        }
+    fn apply_operations(&mut self, operations: &[Arc<Operation>]) {
+        operations.iter().for_each(|operation| self.note_change(operation));
         self.ledger.apply_all(operations);
+    }
+
+    /// Applies the record of a batch.
+    pub(in crate::broker) fn apply_batch(&mut self, batch: Batch) {
+        // The members have the same times, and their messages the same cursor.
+        self.note_change(&batch.first);
+        self.ledger.apply_batch(batch);
+    }
+
+    fn note_change(&mut self, operation: &Operation) {
+        let times = operation.times;
+        self.note_stamp(times.received.max(times.reserved).max(times.effect).max(times.settled));
+        self.ledger.touch_for_change(operation, &mut self.touched);
     }
 }

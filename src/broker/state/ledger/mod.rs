@@ -8,6 +8,7 @@
 //! Must not: decide anything.
 
 mod apply;
+mod batches;
 pub(in crate::broker) mod fanout;
 mod message_map;
 mod open;
@@ -35,6 +36,7 @@ use self::unresolved::Originals;
 use super::{Partition, Table, Touched};
 use crate::broker::operation::budget;
 use crate::broker::operation::steps::{self, Standing};
+use crate::format::alike::Stored;
 use crate::format::contract::Contract;
 use crate::format::ledger::{ContractDef, Delivery, LeaseUse, Operation, Place, Settlement};
 use crate::format::note;
@@ -85,6 +87,31 @@ fn pass(operation: &mut Operation, at: usize) -> bool {
     let place =
         operation.deliveries.get_mut(at).map(|known| std::mem::replace(&mut known.place, Place::Passed));
     place == Some(Place::Waiting)
+}
+
+/// Like `pass`. An operation whose message was passed as completed is settled.
+fn acknowledge(operation: &mut Operation, at: usize, time: WallTime) {
+    if pass(operation, at) && matches!(operation.settlement, Settlement::Open | Settlement::Intended) {
+        let by_lane = operation.lane.is_some();
+        operation.settlement = if by_lane { Settlement::ByLane } else { Settlement::Acknowledged };
+        operation.times.settled = time;
+    }
+}
+
+/// Updates the indexes for a change of a row's content. The caller flushes `settled`.
+#[inline(always)]
+fn reindex(
+    tables: &mut Tables,
+    originals: &mut Originals,
+    (id, row): (OperationId, Row),
+    before: Option<&Operation>,
+    after: Option<&Operation>,
+) {
+    tables.places.update(row, before, after);
+    originals.update(row, before, after);
+    let before = if let Some(before) = before { Marks::of(before) } else { Marks::default() };
+    let after = if let Some(after) = after { Marks::of(after) } else { Marks::default() };
+    tables.follow((id, row), before, after);
 }
 
 /// Notes the cursors that have yet to pass these messages.
@@ -272,6 +299,14 @@ impl Ledger {
         self.tables.settled.after(key).filter_map(|((time, _), row)| Some((time, self.operations.at(row)?)))
     }
 
+    /// Like `settled_after`, without expanding members of batches; see `Rows::peek`.
+    pub(in crate::broker) fn peek_settled_after(
+        &self,
+        key: (WallTime, OperationId),
+    ) -> impl Iterator<Item = ((WallTime, OperationId), Stored<'_>)> {
+        self.tables.settled.after(key).filter_map(|(key, row)| Some((key, self.operations.peek(row)?)))
+    }
+
     /// The operations in memory that conflict with this one.
     pub(in crate::broker) fn conflicts(&self, first: OperationId) -> impl Iterator<Item = OperationId> {
         self.tables
@@ -346,11 +381,11 @@ impl Ledger {
 
     /// An operation is as it says from now on.
     pub fn apply(&mut self, operation: Arc<Operation>) {
-        self.apply_all(vec![operation]);
+        self.apply_all(&[operation]);
     }
 
     /// Applies operations in order. Those of consecutive messages are found without a search for each.
-    pub(super) fn apply_all(&mut self, operations: Vec<Arc<Operation>>) {
+    pub(super) fn apply_all(&mut self, operations: &[Arc<Operation>]) {
         let message = |operation: Option<&Arc<Operation>>| {
             let (operation, last) = operation.and_then(|known| Some((known, known.deliveries.last()?)))?;
             Some((operation.group, last.partition, last.offset))
@@ -361,34 +396,33 @@ impl Ledger {
             likely
                 .extend(self.tables.places.range(first..=last).take(operations.len()).map(|(_, row, _)| row));
         }
-        for (index, operation) in operations.into_iter().enumerate() {
-            let id = operation.id;
-            let is_it = |row: &Row| self.operations.at(*row).is_some_and(|known| known.id == id);
-            let row = likely.get(index).copied().filter(is_it).or_else(|| self.operations.row(id));
+        for (index, operation) in operations.iter().enumerate() {
+            let is_it = |row: &Row| self.operations.at(*row).is_some_and(|known| known.id == operation.id);
+            let row = likely.get(index).copied().filter(is_it).or_else(|| self.operations.row(operation.id));
             let (row, before) = match row.and_then(|row| Some((row, self.operations.at_mut(row)?))) {
-                Some((row, known)) => (row, Some(std::mem::replace(known, operation))),
-                None => (self.operations.insert(operation), None),
+                Some((row, known)) => (row, Some(std::mem::replace(known, Arc::clone(operation)))),
+                None => (self.operations.insert(Arc::clone(operation)), None),
             };
-            self.reindex((id, row), before.as_deref());
+            reindex(
+                &mut self.tables,
+                &mut self.originals,
+                (operation.id, row),
+                before.as_deref(),
+                Some(operation),
+            );
         }
         self.tables.settled.flush();
     }
 
-    /// Updates the indexes after the content of a row changed. The caller flushes `settled`.
-    #[inline(always)]
-    fn reindex(&mut self, (id, row): (OperationId, Row), before: Option<&Operation>) {
-        let after = self.operations.at(row).map(|known| &**known);
-        self.tables.places.update(row, before, after);
-        self.originals.update(row, before, after);
-        let before = if let Some(before) = before { Marks::of(before) } else { Marks::default() };
-        let after = if let Some(after) = after { Marks::of(after) } else { Marks::default() };
-        self.tables.follow((id, row), before, after);
-    }
-
     /// An operation leaves memory; whether it was there.
     pub fn forget(&mut self, id: OperationId) -> bool {
-        let Some((row, known)) = self.operations.remove(id) else { return false };
-        self.reindex((id, row), Some(&known));
+        let Some((row, known)) =
+            self.operations.row(id).and_then(|row| Some((row, self.operations.peek(row)?)))
+        else {
+            return false;
+        };
+        reindex(&mut self.tables, &mut self.originals, (id, row), Some(known.shared), None);
+        self.operations.remove(id);
         if self.operations.is_empty() {
             self.tables.open = OpenRows::default(); // frees its memory
         }
@@ -421,19 +455,8 @@ impl Ledger {
     pub fn passed(&mut self, (partition, group): (PartitionId, GroupId), next: Offset, time: WallTime) {
         let Some(last) = next.0.checked_sub(1).map(Offset) else { return };
         let passed = self.tables.places.remove_through((group, partition, last));
-        self.change(
-            passed,
-            |_| true,
-            |_, operation, at| {
-                let completes = pass(operation, at);
-                if completes && matches!(operation.settlement, Settlement::Open | Settlement::Intended) {
-                    let by_lane = operation.lane.is_some();
-                    operation.settlement =
-                        if by_lane { Settlement::ByLane } else { Settlement::Acknowledged };
-                    operation.times.settled = time;
-                }
-            },
-        );
+        let others = self.acknowledge_batches(&passed, time);
+        self.change(others, |_| true, |_, operation, at| acknowledge(operation, at, time));
     }
 
     /// A lease over a partition ended: what was being attempted under it is unknown, and no acknowledgement waits any more.

@@ -144,6 +144,12 @@ impl Places {
         }
     }
 
+    /// Indexes the only message of a new operation.
+    pub(super) fn insert_only(&mut self, key: MessageKey, row: Row) {
+        visit(1);
+        self.entries.insert(key, (row, 0));
+    }
+
     pub(in crate::broker) fn remove(&mut self, key: &MessageKey) {
         visit(1);
         self.entries.remove(key);

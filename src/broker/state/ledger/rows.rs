@@ -2,12 +2,16 @@
 //!
 //! An id is a hash. Among many operations the way to one by its id leads over memory that nobody has touched for long, and
 //! whoever delivers, proves and passes messages comes to the same operation several times in a row.
+//!
+//! The row of a batch's member is expanded to an operation when it is first read, and leaves the batch when it is changed
+//! (`docs/adr/0048`). Only `peek` and the functions for batches show the difference.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use hashbrown::HashMap;
 
-use crate::format::ledger::Operation;
+use crate::format::alike::{Batch, Member, Stored};
+use crate::format::ledger::{Operation, Place};
 use crate::types::OperationId;
 
 /// Where an operation is for as long as it is in memory.
@@ -21,7 +25,7 @@ impl Row {
 }
 
 /// Loads operations into the processor's cache. In a loop this short, the cache misses overlap.
-pub(in crate::broker) fn prefetch<'a>(operations: impl Iterator<Item = &'a Arc<Operation>>) {
+pub(in crate::broker) fn prefetch<'a>(operations: impl Iterator<Item = &'a Operation>) {
     let fields = operations.map(|known| {
         let present = [
             known.owner.is_some(),
@@ -29,7 +33,7 @@ pub(in crate::broker) fn prefetch<'a>(operations: impl Iterator<Item = &'a Arc<O
             known.evidence.is_some(),
             known.handoff.is_some(),
         ];
-        let lengths = Arc::strong_count(known) ^ known.deliveries.len() ^ known.anomalies.len();
+        let lengths = known.deliveries.len() ^ known.anomalies.len();
         (present, lengths, known.id, known.times.settled, known.effect)
     });
     fields.for_each(|fields| _ = std::hint::black_box(fields));
@@ -38,12 +42,32 @@ pub(in crate::broker) fn prefetch<'a>(operations: impl Iterator<Item = &'a Arc<O
 /// The id table does not shrink below this capacity.
 const IDS_MIN: usize = 4096;
 
+/// A row. Both fields are empty if it is free.
+#[derive(Debug, Default)]
+struct Slot {
+    /// For a member, a copy that is made on demand.
+    operation: OnceLock<Arc<Operation>>,
+    /// The number of its batch, and its position there.
+    member: Option<(u32, u32)>,
+}
+
+#[derive(Debug)]
+struct Kept {
+    batch: Batch,
+    /// The row that each member was given.
+    rows: Vec<Row>,
+    /// Members that have not left. The batch is freed with the last.
+    remaining: usize,
+}
+
 /// Operations by id and by row.
 #[derive(Debug, Default)]
 pub struct Rows {
-    rows: Vec<Option<Arc<Operation>>>,
+    rows: Vec<Slot>,
     free: Vec<Row>,
     ids: HashMap<OperationId, Row>,
+    batches: Vec<Option<Box<Kept>>>,
+    free_batches: Vec<u32>,
 }
 
 impl Rows {
@@ -68,14 +92,20 @@ impl Rows {
     /// All of them.
     #[cfg(test)]
     pub fn values(&self) -> impl Iterator<Item = &Arc<Operation>> {
-        self.rows.iter().flatten()
+        self.from(0).map(|(_, operation)| operation)
+    }
+
+    /// The number of members that each batch still has.
+    #[cfg(test)]
+    pub(in crate::broker) fn members_by_batch(&self) -> Vec<usize> {
+        self.batches.iter().flatten().map(|kept| kept.remaining).collect()
     }
 
     /// Those in this row and in the ones behind it, each with the number of the next row. Whoever walks on from there meets every
     /// operation once that was there all the time.
     pub fn from(&self, row: u32) -> impl Iterator<Item = (u32, &Arc<Operation>)> {
         let rows = self.rows.get(row as usize..).unwrap_or_default();
-        (row + 1..).zip(rows).filter_map(|(next, operation)| Some((next, operation.as_ref()?)))
+        (row + 1..).zip(rows).filter_map(|(next, slot)| Some((next, self.expand(slot)?)))
     }
 
     pub(in crate::broker) fn row(&self, id: OperationId) -> Option<Row> {
@@ -87,31 +117,110 @@ impl Rows {
         std::hint::black_box(ids.filter(|id| self.ids.contains_key(id)).count());
     }
 
-    pub(in crate::broker) fn at(&self, Row(row): Row) -> Option<&Arc<Operation>> {
-        self.rows.get(row as usize)?.as_ref()
+    #[inline]
+    pub(in crate::broker) fn at(&self, row: Row) -> Option<&Arc<Operation>> {
+        self.expand(self.rows.get(row.index())?)
     }
 
-    pub(in crate::broker::state) fn at_mut(&mut self, Row(row): Row) -> Option<&mut Arc<Operation>> {
-        self.rows.get_mut(row as usize)?.as_mut()
+    #[inline]
+    fn expand<'a>(&self, slot: &'a Slot) -> Option<&'a Arc<Operation>> {
+        slot.operation.get().or_else(|| {
+            let (batch, member) = self.member(slot)?;
+            Some(slot.operation.get_or_init(|| Arc::new(batch.operation(member))))
+        })
+    }
+
+    fn member(&self, slot: &Slot) -> Option<(&Batch, &Member)> {
+        let (number, index) = slot.member?;
+        let batch = &self.batches.get(number as usize)?.as_ref()?.batch;
+        Some((batch, batch.members.get(index as usize)?))
+    }
+
+    /// Like `at`, but a member whose message was passed is not expanded: no index and no rule depends on its offset any more.
+    #[inline]
+    pub(in crate::broker) fn peek(&self, row: Row) -> Option<Stored<'_>> {
+        let slot = self.rows.get(row.index())?;
+        match self.member(slot) {
+            Some((Batch { first, .. }, member))
+                if first.deliveries.iter().all(|known| known.place == Place::Passed) =>
+            {
+                Some(Stored { shared: first, member: Some(member) })
+            }
+            _ => self.expand(slot).map(|operation| Stored::of(operation)),
+        }
+    }
+
+    pub(in crate::broker::state) fn at_mut(&mut self, row: Row) -> Option<&mut Arc<Operation>> {
+        self.at(row)?;
+        self.leave_batch(row);
+        self.rows.get_mut(row.index())?.operation.get_mut()
+    }
+
+    fn leave_batch(&mut self, row: Row) {
+        let Some((number, _)) = self.rows.get_mut(row.index()).and_then(|slot| slot.member.take()) else {
+            return;
+        };
+        let is_last = |kept: &mut Box<Kept>| {
+            kept.remaining -= 1;
+            kept.remaining == 0
+        };
+        if self.batches.get_mut(number as usize).and_then(|kept| kept.take_if(is_last)).is_some() {
+            self.free_batches.push(number);
+        }
+    }
+
+    /// The batch whose first member is in this row, and the rows of its members, unless one has left.
+    pub(super) fn batch_from(&self, row: Row) -> Option<(&Batch, &[Row])> {
+        let (number, 0) = self.rows.get(row.index())?.member? else { return None };
+        let kept = self.batches.get(number as usize)?.as_ref()?;
+        (kept.remaining == kept.rows.len()).then_some((&kept.batch, &kept.rows))
+    }
+
+    /// Like `batch_from`, and drops the expanded copies. The ids of the members must not be changed.
+    pub(super) fn batch_from_mut(&mut self, row: Row) -> Option<(&mut Batch, &[Row])> {
+        self.batch_from(row)?;
+        let (number, _) = self.rows.get(row.index())?.member?;
+        let Kept { batch, rows, .. } = &mut **self.batches.get_mut(number as usize)?.as_mut()?;
+        for row in &*rows {
+            self.rows.get_mut(row.index())?.operation.take();
+        }
+        Some((batch, rows))
     }
 
     /// Takes one in that is not there.
     pub(in crate::broker) fn insert(&mut self, operation: Arc<Operation>) -> Row {
-        let row = self.free.pop().unwrap_or_else(|| {
-            let row = u32::try_from(self.rows.len()).expect("operations in memory are counted in 32 bits");
-            self.rows.push(None);
-            Row(row)
-        });
-        self.ids.insert(operation.id, row);
-        if let Some(place) = self.rows.get_mut(row.0 as usize) {
-            *place = Some(operation);
+        self.occupy(operation.id, Slot { operation: operation.into(), member: None })
+    }
+
+    /// Adds a batch of which no member is there, and returns it with the rows of its members.
+    pub(super) fn insert_batch(&mut self, batch: Batch) -> (&Batch, &[Row]) {
+        let number = self.free_batches.pop().unwrap_or_else(|| append(&mut self.batches));
+        let slot = |index| Slot { operation: OnceLock::new(), member: Some((number, index)) };
+        let rows: Vec<Row> = batch
+            .members
+            .iter()
+            .zip(0..)
+            .map(|(member, index)| self.occupy(member.id, slot(index)))
+            .collect();
+        let kept = self.batches.get_mut(number as usize).expect("the number is that of an entry");
+        let kept = kept.insert(Box::new(Kept { batch, remaining: rows.len(), rows }));
+        (&kept.batch, &kept.rows)
+    }
+
+    #[inline]
+    fn occupy(&mut self, id: OperationId, slot: Slot) -> Row {
+        let row = self.free.pop().unwrap_or_else(|| Row(append(&mut self.rows)));
+        self.ids.insert(id, row);
+        if let Some(place) = self.rows.get_mut(row.index()) {
+            *place = slot;
         }
         row
     }
 
-    pub(in crate::broker) fn remove(&mut self, id: OperationId) -> Option<(Row, Arc<Operation>)> {
-        let row = self.ids.remove(&id)?;
-        let operation = self.rows.get_mut(row.0 as usize)?.take()?;
+    pub(in crate::broker) fn remove(&mut self, id: OperationId) {
+        let Some(row) = self.ids.remove(&id) else { return };
+        self.leave_batch(row);
+        self.rows.get_mut(row.index()).map(std::mem::take);
         self.free.push(row);
         if self.ids.is_empty() {
             *self = Rows::default(); // what many of them took goes with the last one
@@ -119,6 +228,11 @@ impl Rows {
             // In a sparse table, every lookup misses the processor's cache.
             self.ids.shrink_to(IDS_MIN.max(2 * self.ids.len()));
         }
-        Some((row, operation))
     }
+}
+
+/// Appends an empty entry and returns its number.
+fn append<T: Default>(entries: &mut Vec<T>) -> u32 {
+    entries.push(T::default());
+    u32::try_from(entries.len() - 1).expect("operations in memory are counted in 32 bits")
 }
