@@ -410,8 +410,9 @@ impl Operation {
         self.encode_as(None, out);
     }
 
-    /// Like `encode`, with the fields of a member of its batch instead of its own.
-    pub(super) fn encode_as(&self, member: Option<&alike::Member>, out: &mut Vec<u8>) {
+    /// Like `encode`, with the fields and the result of a member of its batch instead of its own.
+    pub(super) fn encode_as(&self, member: Option<(&alike::Member, &str)>, out: &mut Vec<u8>) {
+        let (member, result) = member.unzip();
         let owner_lease = self.owner.and_then(|owner| owner.lease);
         let flags = [
             (self.conflicting, CONFLICTING),
@@ -456,7 +457,7 @@ impl Operation {
             put_varint_text(out, handoff);
         }
         if let Some(evidence) = &self.evidence {
-            encode_evidence(member.map_or(&evidence.result, |member| &member.result), evidence, out);
+            encode_evidence(result.unwrap_or(&evidence.result), evidence, out);
         }
         if let Some(lane) = self.lane {
             put_varint(out, lane.0);

@@ -40,7 +40,7 @@ use crate::broker::staging::task::Task;
 use crate::broker::state::State;
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::broker::state::ledger::places::{self, PassedMessages};
-use crate::format::alike::{Batch, Member, Stored};
+use crate::format::alike::{Batch, Stored};
 use crate::format::ledger::{Delivery, Effect, Operation, Place, Times};
 use crate::format::note::{self, Event, EventKind};
 use crate::types::{GroupId, LeaseId, Offset, OperationId, OwnerToken, PartitionId, QueueId, WallTime};
@@ -316,7 +316,7 @@ impl EvidenceKeeper {
                 let is_taken = |id| operation.conflicting && before.intent.keyed() == Some(id);
                 let alias = seems
                     .filter(|seems| *seems != operation.id && !is_taken(*seems))
-                    .map(|seems| encode_archived(cx, &[(seems, Stored::of(&operation))]));
+                    .map(|seems| encode_archived(cx, &[(seems, Stored::Whole(&operation))]));
                 let name = cx.state.groups.get(group).map(|group| &*group.name);
                 let event = Event {
                     subject: cx.subject().unwrap_or_default().into(),
@@ -417,14 +417,13 @@ fn admit_copies<'a>(
     if copies.is_empty() {
         return None;
     }
-    let mut members = Vec::with_capacity(1 + copies.len());
-    members.push(Member::of(model));
+    let mut batch = Batch::new(model.clone(), 1 + copies.len());
     for &Admission { offset, intent: Intent { operation: id, fingerprint, .. }, .. } in copies {
-        members.push(Member { id, fingerprint, offset, result: SmolStr::default() });
+        batch.push(id, fingerprint, offset, "");
         let token = model.owner.map(|_| tokens.get(cx.state.log(), (partition, offset), id, model.fence));
         done.push(Admitted { operation: id, ..admitted(model, token, false) });
     }
-    Some(Batch { first: model.clone(), members })
+    Some(batch)
 }
 
 /// Keeps the statement of an acknowledged operation as it is, and records an anomaly if the group had passed this message.

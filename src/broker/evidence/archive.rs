@@ -22,7 +22,7 @@ use crate::broker::protocol::step::{Block, NoRoom};
 use crate::broker::staging::messages::Fetched;
 use crate::broker::staging::{Staging, View};
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
-use crate::broker::state::ledger::rows::prefetch;
+use crate::broker::state::ledger::rows::Row;
 use crate::broker::state::ledger::unresolved::is_parked;
 use crate::broker::state::{Partition, State};
 use crate::format::alike::Stored;
@@ -62,9 +62,10 @@ impl Archived {
     }
 }
 
-/// What is needed of an operation after it has left memory.
+/// An operation that is to leave memory, and what is needed of it afterwards.
 struct Leaving {
     id: OperationId,
+    row: Row,
     horizon_seconds: u32,
     fence: u64,
     group: GroupId,
@@ -72,8 +73,12 @@ struct Leaving {
 }
 
 impl Leaving {
-    fn of(id: OperationId, &Operation { horizon_seconds, fence, group, lane, .. }: &Operation) -> Leaving {
-        Leaving { id, horizon_seconds, fence, group, lane }
+    fn of(
+        id: OperationId,
+        row: Row,
+        &Operation { horizon_seconds, fence, group, lane, .. }: &Operation,
+    ) -> Leaving {
+        Leaving { id, row, horizon_seconds, fence, group, lane }
     }
 }
 
@@ -201,20 +206,19 @@ impl EvidenceKeeper {
         let now = cx.moment();
         let mut leaving = Vec::new();
         let (mut last, mut looked_at) = (self.archived, 0);
-        let oldest: Vec<_> = cx.state.ledger.peek_settled_after(last).take(LOOKED_AT_PER_STEP).collect();
-        prefetch(
-            oldest.iter().filter(|(_, stored)| stored.member.is_none()).map(|(_, stored)| stored.shared),
-        );
-        for ((settled, id), stored) in oldest {
-            let operation = stored.shared;
+        let (keys, rows): (Vec<_>, Vec<_>) =
+            cx.state.ledger.settled_rows_after(last).take(LOOKED_AT_PER_STEP).unzip();
+        let oldest = cx.state.ledger.operations.peek_all(&rows);
+        for (((settled, id), row), stored) in keys.into_iter().zip(rows).zip(oldest) {
+            let operation = stored.shared();
             if settled.0 + self.rests_us(operation) > now.0 || looked_at >= LOOKED_AT_PER_STEP {
                 break;
             }
             (last, looked_at) = ((settled, id), looked_at + operation.deliveries.len().max(1));
             let is_needed = is_awaited(cx, operation) || is_to_be_passed(cx.state, operation);
             if !is_needed && !waits_for_a_word(cx.state, operation) {
-                leaving.push(Leaving::of(id, operation));
-                stored.result().into_iter().map(Region::of).for_each(Region::prefetch);
+                leaving.push(Leaving::of(id, row, operation));
+                Region::of(stored.result()).prefetch();
             }
         }
         for operations in leaving.chunk_by(|one, other| one.horizon_seconds == other.horizon_seconds) {
@@ -231,12 +235,10 @@ impl EvidenceKeeper {
     /// Stages that operations with one horizon leave memory, and their place in the archive. There it is log time that ends
     /// them: a wall clock that was set ahead takes no evidence away.
     fn let_go(&mut self, cx: &mut Staging<'_, impl Journal>, operations: &[Leaving]) -> Result<(), NoRoom> {
-        let rows = &cx.state.ledger.operations;
-        let stored =
-            |id| rows.row(id).and_then(|row| rows.peek(row)).expect("only this walk removes operations");
-        let mut kept: Vec<_> = operations.iter().map(|leaving| (leaving.id, stored(leaving.id))).collect();
+        let stored = |row| cx.state.ledger.operations.peek(row).expect("only this walk removes operations");
+        let mut kept: Vec<_> = operations.iter().map(|leaving| (leaving.id, stored(leaving.row))).collect();
         let aliases = kept.iter().filter_map(|(_, stored)| {
-            Some((conflict_alias(note::CONFLICTS_WITH.get(stored.shared)?), *stored))
+            Some((conflict_alias(note::CONFLICTS_WITH.get(stored.shared())?), *stored))
         });
         kept.extend(aliases.collect::<Vec<_>>());
         let archived = encode_archived(cx, &kept);
@@ -254,6 +256,7 @@ impl EvidenceKeeper {
         if let Some(first) = operations.first() {
             stage_archived(cx, first.horizon_seconds, &archived);
         }
+        cx.state.ledger.operations.prefetch_ids(operations.iter().map(|operation| operation.id));
         for operation in operations {
             cx.stage_one(&Delta::Ledger(LedgerDelta::Forgotten(operation.id)));
             self.fence_left = self.fence_left.max(operation.fence);

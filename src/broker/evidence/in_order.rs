@@ -18,11 +18,11 @@ use crate::broker::rules::decide::{Decision, Fate, Found, Item};
 use crate::broker::staging::Staging;
 use crate::broker::state::cursors::{CursorKey, live_lease};
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
-use crate::broker::state::ledger::rows::prefetch;
 use crate::format::alike::{Batch, Member};
 use crate::format::delta::{Cause, CursorState};
 use crate::format::ledger::{Evidence, Operation, Place};
 use crate::format::note;
+use crate::io::prefetch::Region;
 use crate::types::Offset;
 
 impl EvidenceKeeper {
@@ -48,8 +48,8 @@ impl EvidenceKeeper {
             return None;
         }
         let next = Offset(cursor.next.0 + items.len() as u64);
-        let results = calls.iter().filter_map(|call| call.evidence.as_ref()?.evidence.result.bytes().last());
-        std::hint::black_box(results.fold(0, |sum, byte| sum | byte)); // loads them, as `prefetch` does
+        let sent = calls.iter().filter_map(|call| call.evidence.as_ref());
+        sent.for_each(|sent| Region::of(sent.evidence.result.as_str()).prefetch());
         let batch =
             is_alone.then(|| self.confirm_batch(cx, (partition, group), cursor.next, calls)).flatten();
         let operations = match batch {
@@ -80,7 +80,7 @@ impl EvidenceKeeper {
         let mut known = Vec::with_capacity(calls.len());
         known.extend(cx.state.ledger.within(group, partition, span).map(|(_, known)| &**known));
         let first = known.first().filter(|_| known.len() == calls.len())?;
-        prefetch(known.iter().copied());
+        known.iter().for_each(|known| Region::of(*known).prefetch());
         let context = self.step_context(cx, contract_for(cx.state, first), first, None);
         let mut operations = Ahead::default();
         operations.reserve(known.len());
@@ -103,28 +103,28 @@ impl EvidenceKeeper {
         calls: &[&AckItem],
     ) -> Option<Box<Batch>> {
         let known = cx.state.ledger.batch_at(group, partition, start)?;
-        if !known.members.iter().map(|member| member.offset.0).eq((start.0..).take(calls.len())) {
+        if !known.members().iter().map(|member| member.offset.0).eq((start.0..).take(calls.len())) {
             return None;
         }
         let context = self.step_context(cx, contract_for(cx.state, &known.first), &known.first, None);
         let first =
             Arc::unwrap_or_clone(confirmed(cx, &self.tokens, &known.first, calls.first()?, &context)?);
         // A stored history names the result.
-        let shared = first.evidence.as_ref().filter(|_| !note::HISTORY.is_on(&first))?;
-        let mut members = Vec::with_capacity(calls.len());
-        for (&Member { id, fingerprint, offset, .. }, call) in known.members.iter().zip(calls) {
+        let (shared, fence) = (first.evidence.clone().filter(|_| !note::HISTORY.is_on(&first))?, first.fence);
+        let mut batch = Box::new(Batch::new(first, calls.len()));
+        for (&Member { id, fingerprint, offset, .. }, call) in known.members().iter().zip(calls).skip(1) {
             let sent =
                 call.evidence.as_ref().filter(|sent| sent.operation.is_none_or(|named| named == id))?;
-            let token = self.tokens.get(cx.state.log(), (partition, offset), id, first.fence);
-            sent.owner.filter(|owner| (owner.fence, owner.token) == (first.fence, token))?;
-            privacy::check_evidence(context.contract, &sent.evidence).ok()?;
-            let Evidence { result, source, observed, .. } = steps::attested(&sent.evidence, &context).ok()?;
-            if (&source, observed) != (&shared.source, shared.observed) {
+            let token = self.tokens.get(cx.state.log(), (partition, offset), id, fence);
+            sent.owner.filter(|owner| (owner.fence, owner.token) == (fence, token))?;
+            let Evidence { result, source, observed, recorded: _ } = &sent.evidence;
+            if (source, *observed) != (&shared.source, shared.observed) {
                 return None;
             }
-            members.push(Member { id, fingerprint, offset, result });
+            privacy::check_evidence(context.contract, &sent.evidence).ok()?;
+            steps::check_attested(&sent.evidence, context.contract).ok()?;
+            batch.push(id, fingerprint, offset, result);
         }
-        let batch = Box::new(Batch { first, members });
         // Evidence that exceeds a group commit is staged in parts.
         let fit = cx.journal.fits(0, batch_bytes(&batch) + 2 * DELTA_BYTES);
         (!matches!(fit, Fit::TooLarge { .. })).then_some(batch)

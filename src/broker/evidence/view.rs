@@ -10,7 +10,7 @@ use crate::broker::protocol::evidence::{OperationPage, OperationQuery, Operation
 use crate::broker::protocol::step::Block;
 use crate::broker::staging::Staging;
 use crate::broker::state::journal::Journal;
-use crate::format::alike::Batch;
+use crate::format::alike::{Batch, Stored};
 use crate::format::ledger::{Evidence, Operation};
 use crate::types::{GroupId, QueueId, WallTime};
 
@@ -30,9 +30,8 @@ pub(in crate::broker) fn record_bytes(operation: &Operation) -> u64 {
 
 /// The sum of `record_bytes` over the operations of a batch.
 pub(in crate::broker) fn batch_bytes(batch: &Batch) -> u64 {
-    let first = batch.members.first().map_or(0, |member| member.result.len() as u64);
-    let shared = record_bytes(&batch.first) - first;
-    batch.members.iter().map(|member| shared + member.result.len() as u64).sum()
+    let shared = record_bytes(&batch.first) - Stored::Whole(&batch.first).result().len() as u64;
+    batch.members().iter().map(|member| shared + batch.result(member).len() as u64).sum()
 }
 
 /// Operations of which it is asked whether they have been unknown for too long.

@@ -528,17 +528,23 @@ fn settle(operation: &mut Operation, settlement: Settlement, context: &Context<'
     operation.times.settled = context.stamp;
 }
 
-/// Evidence as it is recorded, if it is what the contract asks for. A source that was not named stays empty.
-pub(in crate::broker) fn attested(evidence: &Evidence, context: &Context<'_>) -> Result<Evidence, Refusal> {
-    let contract = context.contract;
+/// Whether evidence is what the contract asks for.
+pub(in crate::broker) fn check_attested(evidence: &Evidence, contract: &Contract) -> Result<(), Refusal> {
     if contract.require_result && evidence.result.is_empty() {
         return Err(Refusal::ResultRequired);
     }
     let authority = &contract.evidence_source;
-    let source = evidence.source.clone();
-    if note::is_reserved(&source) || (!authority.is_empty() && !source.is_empty() && source != *authority) {
+    let source = &evidence.source;
+    if note::is_reserved(source) || (!authority.is_empty() && !source.is_empty() && *source != *authority) {
         return Err(Refusal::NotAuthoritative);
     }
+    Ok(())
+}
+
+/// Evidence as it is recorded, if it is what the contract asks for. A source that was not named stays empty.
+fn attested(evidence: &Evidence, context: &Context<'_>) -> Result<Evidence, Refusal> {
+    check_attested(evidence, context.contract)?;
+    let source = evidence.source.clone();
     // A copy, because sharing a long text with the thread that parsed it costs more.
     let (result, observed) = (evidence.result.as_str().into(), evidence.observed);
     Ok(Evidence { result, source, observed, recorded: context.stamp })

@@ -1,34 +1,20 @@
-//! Alike operations in the form of their record: what they share once, and what differs for each.
+//! Alike operations in the form of their record: what they share once, and what differs for each (`docs/adr/0048`).
 
 use std::sync::Arc;
-
-use smol_str::SmolStr;
 
 use crate::format::delta::encode_record;
 use crate::format::ledger::{Delivery, Evidence, LedgerDelta, Operation, kind};
 use crate::types::{Offset, OperationId};
 
 /// The fields in which alike operations differ.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Member {
     pub(crate) id: OperationId,
     pub(crate) fingerprint: [u8; 32],
     /// The offset of its only message.
     pub(crate) offset: Offset,
-    /// The result that its evidence names; empty without evidence.
-    pub(crate) result: SmolStr,
-}
-
-impl Member {
-    pub(crate) fn of(operation: &Operation) -> Member {
-        let result = operation.evidence.as_ref().map(|known| known.result.clone()).unwrap_or_default();
-        Member {
-            id: operation.id,
-            fingerprint: operation.fingerprint,
-            offset: super::offset(operation),
-            result,
-        }
-    }
+    /// The start and end of its result in `Batch::results`.
+    result: (u32, u32),
 }
 
 /// The content of a [`LedgerDelta::Alike`], without an [`Operation`] for each member.
@@ -36,17 +22,48 @@ impl Member {
 pub struct Batch {
     /// The first operation. It has exactly one message.
     pub(crate) first: Operation,
-    /// At least two, including the first, with distinct ids and ascending offsets.
-    pub(crate) members: Vec<Member>,
+    members: Vec<Member>,
+    /// The results that the members' evidence names.
+    results: String,
 }
 
 impl Batch {
+    /// A batch of only its first operation, with room for this many members. A record needs at least two.
+    pub(crate) fn new(first: Operation, members: usize) -> Batch {
+        let (id, fingerprint, offset) = (first.id, first.fingerprint, super::offset(&first));
+        let result = first.evidence.as_ref().map(|known| known.result.clone()).unwrap_or_default();
+        let results = String::with_capacity(members * result.len());
+        let mut batch = Batch { first, members: Vec::with_capacity(members), results };
+        batch.push(id, fingerprint, offset, &result);
+        batch
+    }
+
+    /// Adds a member with a new id and a higher offset. The result is empty unless the first operation has evidence.
+    #[inline]
+    pub(crate) fn push(&mut self, id: OperationId, fingerprint: [u8; 32], offset: Offset, result: &str) {
+        let length =
+            |results: &String| u32::try_from(results.len()).expect("a request is shorter than 4 GiB");
+        let start = length(&self.results);
+        self.results.push_str(result);
+        self.members.push(Member { id, fingerprint, offset, result: (start, length(&self.results)) });
+    }
+
+    /// All members, including the first operation.
+    pub(crate) fn members(&self) -> &[Member] {
+        &self.members
+    }
+
+    #[inline]
+    pub(crate) fn result(&self, &Member { result: (start, end), .. }: &Member) -> &str {
+        self.results.get(start as usize..end as usize).expect("the member belongs to this batch")
+    }
+
     /// The operation of one member.
     pub(crate) fn operation(&self, member: &Member) -> Operation {
-        let Member { id, fingerprint, offset, ref result } = *member;
+        let Member { id, fingerprint, offset, .. } = *member;
         let first = &self.first;
         let with_result = |Evidence { source, observed, recorded, .. }: &Evidence| Evidence {
-            result: result.clone(),
+            result: self.result(member).into(),
             source: source.clone(),
             observed: *observed,
             recorded: *recorded,
@@ -79,14 +96,9 @@ impl Batch {
         encode_record(kind::ALIKE, out, |out| {
             self.first.encode(out);
             for (before, member) in self.members.iter().zip(self.members.iter().skip(1)) {
-                let result = self.first.evidence.as_ref().map(|_| member.result.as_str());
-                super::encode_next(
-                    member.id,
-                    &member.fingerprint,
-                    member.offset.0 - before.offset.0,
-                    result,
-                    out,
-                );
+                let result = self.first.evidence.as_ref().map(|_| self.result(member));
+                let distance = member.offset.0 - before.offset.0;
+                super::encode_next(member.id, &member.fingerprint, distance, result, out);
             }
         });
     }
@@ -94,28 +106,34 @@ impl Batch {
 
 /// An operation, or a member of a batch.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Stored<'a> {
-    /// For a member, this is the first operation of its batch, so the fields of [`Member`] do not apply.
-    pub(crate) shared: &'a Operation,
-    pub(crate) member: Option<&'a Member>,
+pub(crate) enum Stored<'a> {
+    Whole(&'a Operation),
+    Member(&'a Batch, &'a Member),
 }
 
 impl<'a> Stored<'a> {
-    pub(crate) fn of(operation: &'a Operation) -> Stored<'a> {
-        Stored { shared: operation, member: None }
+    /// For a member, this is the first operation of its batch, so the fields of [`Member`] do not apply.
+    pub(crate) fn shared(self) -> &'a Operation {
+        match self {
+            Stored::Whole(operation) => operation,
+            Stored::Member(batch, _) => &batch.first,
+        }
     }
 
     /// Appends the same bytes as `Operation::encode`.
     pub(crate) fn encode(self, out: &mut Vec<u8>) {
-        self.shared.encode_as(self.member, out);
+        match self {
+            Stored::Whole(operation) => operation.encode(out),
+            Stored::Member(batch, member) => batch.first.encode_as(Some((member, batch.result(member))), out),
+        }
     }
 
-    /// The result that its evidence names.
-    pub(crate) fn result(self) -> Option<&'a str> {
-        self.shared
-            .evidence
-            .as_ref()
-            .map(|known| self.member.map_or(&known.result, |member| &member.result).as_str())
+    /// The result that its evidence names; empty without evidence.
+    pub(crate) fn result(self) -> &'a str {
+        match self {
+            Stored::Whole(operation) => operation.evidence.as_ref().map_or("", |known| &known.result),
+            Stored::Member(batch, member) => batch.result(member),
+        }
     }
 }
 
@@ -130,7 +148,7 @@ mod tests {
     fn operations(count: u8, has_evidence: bool) -> Vec<Arc<Operation>> {
         let operation = |number: u8| {
             let (offset, place) = (Offset(u64::from(number).pow(2)), Place::Waiting);
-            let result = "r".repeat(usize::from(number)).into();
+            let result = "é".repeat(usize::from(number)).into();
             let evidence =
                 Evidence { result, source: "bank".into(), observed: WallTime(1), recorded: WallTime(2) };
             Arc::new(Operation {
@@ -160,15 +178,22 @@ mod tests {
             out
         };
         for operations in [operations(2, false), operations(2, true), operations(200, true)] {
-            let members = operations.iter().map(|operation| Member::of(operation)).collect();
-            let batch = Batch { first: Operation::clone(&operations[0]), members };
+            let mut batch = Batch::new(Operation::clone(&operations[0]), 0);
+            for next in &operations[1..] {
+                batch.push(
+                    next.id,
+                    next.fingerprint,
+                    next.deliveries[0].offset,
+                    Stored::Whole(next).result(),
+                );
+            }
             assert_eq!(batch.record(), LedgerDelta::Alike(operations.clone()));
             assert_eq!(
                 encoded(&|out| batch.encode_record(out)),
                 encoded(&|out| Delta::Ledger(batch.record()).encode(out))
             );
             for (member, operation) in batch.members.iter().zip(&operations) {
-                let stored = Stored { shared: &batch.first, member: Some(member) };
+                let stored = Stored::Member(&batch, member);
                 assert_eq!(encoded(&|out| stored.encode(out)), encoded(&|out| operation.encode(out)));
             }
         }

@@ -35,12 +35,12 @@ impl Ledger {
             messages(known) == messages(&batch)
                 && is_plain(&known.first)
                 && known
-                    .members
+                    .members()
                     .iter()
                     .map(|member| (member.id, member.offset))
-                    .eq(batch.members.iter().map(|member| (member.id, member.offset)))
+                    .eq(batch.members().iter().map(|member| (member.id, member.offset)))
         };
-        let is_new = || batch.members.iter().all(|member| self.operations.row(member.id).is_none());
+        let is_new = || batch.members().iter().all(|member| self.operations.row(member.id).is_none());
         match row
             .filter(|row| self.operations.batch_from(*row).is_some_and(|(known, _)| is_next_version(known)))
         {
@@ -54,7 +54,7 @@ impl Ledger {
         let (batch, rows) = self.operations.insert_batch(batch);
         let marks = Marks::of(&batch.first);
         for delivery in &batch.first.deliveries {
-            for (member, &row) in batch.members.iter().zip(rows) {
+            for (member, &row) in batch.members().iter().zip(rows) {
                 self.tables.places.insert_only((batch.first.group, delivery.partition, member.offset), row);
                 self.tables.follow((member.id, row), Marks::default(), marks);
             }
@@ -67,7 +67,7 @@ impl Ledger {
         let before = Marks::of(&batch.first);
         change(batch);
         let after = Marks::of(&batch.first);
-        for (member, &row) in batch.members.iter().zip(rows) {
+        for (member, &row) in batch.members().iter().zip(rows) {
             self.tables.follow((member.id, row), before, after);
         }
     }

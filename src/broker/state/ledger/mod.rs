@@ -36,7 +36,6 @@ use self::unresolved::Originals;
 use super::{Partition, Table, Touched};
 use crate::broker::operation::budget;
 use crate::broker::operation::steps::{self, Standing};
-use crate::format::alike::Stored;
 use crate::format::contract::Contract;
 use crate::format::ledger::{ContractDef, Delivery, LeaseUse, Operation, Place, Settlement};
 use crate::format::note;
@@ -299,12 +298,12 @@ impl Ledger {
         self.tables.settled.after(key).filter_map(|((time, _), row)| Some((time, self.operations.at(row)?)))
     }
 
-    /// Like `settled_after`, without expanding members of batches; see `Rows::peek`.
-    pub(in crate::broker) fn peek_settled_after(
+    /// Like `settled_after`, with the key and the row of each.
+    pub(in crate::broker) fn settled_rows_after(
         &self,
         key: (WallTime, OperationId),
-    ) -> impl Iterator<Item = ((WallTime, OperationId), Stored<'_>)> {
-        self.tables.settled.after(key).filter_map(|(key, row)| Some((key, self.operations.peek(row)?)))
+    ) -> impl Iterator<Item = ((WallTime, OperationId), Row)> {
+        self.tables.settled.after(key)
     }
 
     /// The operations in memory that conflict with this one.
@@ -421,7 +420,7 @@ impl Ledger {
         else {
             return false;
         };
-        reindex(&mut self.tables, &mut self.originals, (id, row), Some(known.shared), None);
+        reindex(&mut self.tables, &mut self.originals, (id, row), Some(known.shared()), None);
         self.operations.remove(id);
         if self.operations.is_empty() {
             self.tables.open = OpenRows::default(); // frees its memory

@@ -12,6 +12,7 @@ use hashbrown::HashMap;
 
 use crate::format::alike::{Batch, Member, Stored};
 use crate::format::ledger::{Operation, Place};
+use crate::io::prefetch::Region;
 use crate::types::OperationId;
 
 /// Where an operation is for as long as it is in memory.
@@ -22,21 +23,6 @@ impl Row {
     pub(super) fn index(self) -> usize {
         self.0 as usize
     }
-}
-
-/// Loads operations into the processor's cache. In a loop this short, the cache misses overlap.
-pub(in crate::broker) fn prefetch<'a>(operations: impl Iterator<Item = &'a Operation>) {
-    let fields = operations.map(|known| {
-        let present = [
-            known.owner.is_some(),
-            known.attempt.is_some(),
-            known.evidence.is_some(),
-            known.handoff.is_some(),
-        ];
-        let lengths = known.deliveries.len() ^ known.anomalies.len();
-        (present, lengths, known.id, known.times.settled, known.effect)
-    });
-    fields.for_each(|fields| _ = std::hint::black_box(fields));
 }
 
 /// The id table does not shrink below this capacity.
@@ -112,7 +98,7 @@ impl Rows {
         self.ids.get(&id).copied()
     }
 
-    /// Loads the table entries of these ids into the processor's cache, like [`prefetch`].
+    /// Loads the table entries of these ids into the processor's cache. In a loop this short, the cache misses overlap.
     pub(in crate::broker) fn prefetch_ids(&self, ids: impl Iterator<Item = OperationId>) {
         std::hint::black_box(ids.filter(|id| self.ids.contains_key(id)).count());
     }
@@ -133,7 +119,7 @@ impl Rows {
     fn member(&self, slot: &Slot) -> Option<(&Batch, &Member)> {
         let (number, index) = slot.member?;
         let batch = &self.batches.get(number as usize)?.as_ref()?.batch;
-        Some((batch, batch.members.get(index as usize)?))
+        Some((batch, batch.members().get(index as usize)?))
     }
 
     /// Like `at`, but a member whose message was passed is not expanded: no index and no rule depends on its offset any more.
@@ -141,13 +127,32 @@ impl Rows {
     pub(in crate::broker) fn peek(&self, row: Row) -> Option<Stored<'_>> {
         let slot = self.rows.get(row.index())?;
         match self.member(slot) {
-            Some((Batch { first, .. }, member))
-                if first.deliveries.iter().all(|known| known.place == Place::Passed) =>
+            Some((batch, member))
+                if batch.first.deliveries.iter().all(|known| known.place == Place::Passed) =>
             {
-                Some(Stored { shared: first, member: Some(member) })
+                Some(Stored::Member(batch, member))
             }
-            _ => self.expand(slot).map(|operation| Stored::of(operation)),
+            _ => self.expand(slot).map(|operation| Stored::Whole(operation)),
         }
+    }
+
+    /// Loads these rows into the processor's cache, without what they point to.
+    fn prefetch_rows<'a>(&self, rows: impl Iterator<Item = &'a Row>) {
+        rows.filter_map(|row| self.rows.get(row.index()))
+            .for_each(|slot| Region::of(slot).prefetch_for_write());
+    }
+
+    /// `peek` for many rows, whose cache misses overlap.
+    pub(in crate::broker) fn peek_all(&self, rows: &[Row]) -> Vec<Stored<'_>> {
+        self.prefetch_rows(rows.iter());
+        let all: Vec<_> = rows.iter().map(|row| self.peek(*row).expect("the row is in use")).collect();
+        for stored in &all {
+            match stored {
+                Stored::Whole(operation) => Region::of(*operation).prefetch(),
+                Stored::Member(_, member) => Region::of(*member).prefetch(),
+            }
+        }
+        all
     }
 
     pub(in crate::broker::state) fn at_mut(&mut self, row: Row) -> Option<&mut Arc<Operation>> {
@@ -194,10 +199,11 @@ impl Rows {
 
     /// Adds a batch of which no member is there, and returns it with the rows of its members.
     pub(super) fn insert_batch(&mut self, batch: Batch) -> (&Batch, &[Row]) {
+        self.prefetch_rows(self.free.iter().rev().take(batch.members().len()));
         let number = self.free_batches.pop().unwrap_or_else(|| append(&mut self.batches));
         let slot = |index| Slot { operation: OnceLock::new(), member: Some((number, index)) };
         let rows: Vec<Row> = batch
-            .members
+            .members()
             .iter()
             .zip(0..)
             .map(|(member, index)| self.occupy(member.id, slot(index)))
