@@ -72,6 +72,7 @@ unsafe impl<A: GlobalAlloc> GlobalAlloc for PrefetchingAllocator<A> {
         block
     }
 
+    // SAFETY: as for `alloc`. Zeroed memory has no link to read.
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         // SAFETY: as in `alloc`.
