@@ -8,6 +8,8 @@ import chart
 from harness import PAGE, RESULTS, ROOT, Json, caption, markdown, median_range, update_block
 
 RUN = RESULTS / "compare.jsonl"
+# Longer rounds against Redis alone, for the loads that vary most in RUN. docs/PERFORMANCE.md has the command.
+SINGLE_PUSHES = RESULTS / "single-pushes.jsonl"
 CHART = ROOT / "docs" / "comparison.svg"
 COMB, HTTP = "comb", "HTTP alone"
 QUEUES = ("queen on PostgreSQL", "redis streams", "valkey streams", "nats jetstream", "postgresql table")
@@ -116,6 +118,15 @@ class Comparison:
                 rows.append([title, *(median_range(values) if values else "–" for values in ratios)])
         return markdown(["Comb relative to", *QUEUES], rows)
 
+    def pair_table(self, peer: str) -> str:
+        """Comb beside one peer, for the shapes that both ran."""
+        rows = [
+            [title, self.cell(COMB, shape), self.cell(peer, shape), median_range(ratios)]
+            for shape, title in TITLES.items()
+            if (ratios := self.ratios(peer, shape))
+        ]
+        return f"{markdown(['load', COMB, peer, 'ratio (range)'], rows)}\n\n{caption(self.lines[0]['build'])}"
+
     def svg(self) -> str:
         panels: chart.Panels = {}
         for shape in CHARTED:
@@ -145,6 +156,7 @@ def publish(check: bool = False) -> None:
     comparison = Comparison.read(RUN)
     update_block(PAGE, "compare", comparison.table(), check)
     update_block(PAGE, "ratios", comparison.ratio_table(), check)
+    update_block(PAGE, "single-pushes", Comparison.read(SINGLE_PUSHES).pair_table("redis streams"), check)
     update_block(ROOT / "README.md", "headline", comparison.headline(), check)
     if not check:
         CHART.write_text(comparison.svg())
