@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::broker::protocol::BrokerError;
+use crate::broker::protocol::rejection::Rejection;
 use crate::broker::queue::dead_letters::bulk::ReplayError;
 use crate::broker::staging::backlog::BacklogFull;
 use crate::encryption::EncryptionError;
@@ -207,9 +208,14 @@ impl From<ReplayError> for Error {
 
 impl From<BrokerError> for Error {
     fn from(error: BrokerError) -> Error {
-        if let Some(cause) = error.as_missing_key() {
-            return Error::new(ErrorKind::Unavailable, EncryptionError::NoKey.code(), cause)
-                .retry_in(Some(5));
+        if let Some((rejection, text)) = error.as_rejection() {
+            let (kind, code, retry_seconds) = match rejection {
+                Rejection::MissingKey => (ErrorKind::Unavailable, EncryptionError::NoKey.code(), Some(5)),
+                Rejection::MemoryFull => (ErrorKind::Overloaded, "memory_full", Some(1)),
+                Rejection::LimitReached => (ErrorKind::Overloaded, "limit_reached", Some(5)),
+                Rejection::UpgradePending => (ErrorKind::Conflict, "cluster_upgrade_pending", None),
+            };
+            return Error::new(kind, code, text).retry_in(retry_seconds);
         }
         let (kind, code, retry_seconds) = match &error {
             BrokerError::Starting(_) | BrokerError::Stopping => (ErrorKind::Unavailable, "retry", Some(1)),

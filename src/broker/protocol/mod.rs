@@ -6,8 +6,8 @@
 //! Must not: know HTTP or JSON.
 
 pub(crate) mod evidence;
-mod missing_key;
 pub(crate) mod pop;
+pub(crate) mod rejection;
 pub(crate) mod settings;
 pub(crate) mod step;
 
