@@ -74,9 +74,10 @@ impl<J: Journal> Core<J> {
     ) -> Core<J> {
         state.age = AgeClock::start(&state, &clock, epoch, now);
         state.touched.clear();
-        let stamps = Stamps::new(clock, epoch);
+        let shared = Shared::new(Stamps::new(clock, epoch), ids);
+        let (stamps, memory) = (&shared.stamps, &shared.memory);
         let features =
-            Features::open(View { state: &state, settings: &settings, now, wanted: &[], stamps: &stamps });
+            Features::open(View { state: &state, settings: &settings, now, wanted: &[], stamps, memory });
         let mut core = Core {
             state,
             journal,
@@ -87,7 +88,7 @@ impl<J: Journal> Core<J> {
             loaded: HashMap::new(),
             finds: HashMap::new(),
             wanted: Vec::new(),
-            shared: Shared::new(stamps, ids),
+            shared,
             features,
             sweep_stalled: false,
         };
@@ -236,7 +237,7 @@ impl<J: Journal> Core<J> {
 
     pub(in crate::broker) fn view(&self) -> View<'_> {
         let Core { state, settings, now, wanted, shared, .. } = self;
-        View { state, settings, now: *now, wanted, stamps: &shared.stamps }
+        View { state, settings, now: *now, wanted, stamps: &shared.stamps, memory: &shared.memory }
     }
 
     /// Lends the staging context and the features to one step.

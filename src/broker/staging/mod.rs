@@ -12,6 +12,7 @@ pub(crate) mod feature;
 pub(crate) mod group_meters;
 mod id_search;
 mod inflated;
+pub(crate) mod memory;
 pub(super) mod messages;
 pub(super) mod metering;
 mod records;
@@ -29,6 +30,7 @@ use hashbrown::HashMap;
 use self::backlog::Backlogs;
 use self::id_search::RepeatedIds;
 use self::inflated::InflatedRuns;
+use self::memory::Admission;
 use self::metering::Metering;
 use self::stamps::Stamps;
 use self::task::{AnyTask, Call, Task};
@@ -56,6 +58,7 @@ pub(crate) struct View<'a> {
     /// Background lookups that have not been submitted yet.
     pub(super) wanted: &'a [Lookup],
     pub(super) stamps: &'a Stamps,
+    pub(super) memory: &'a Admission,
 }
 
 impl View<'_> {
@@ -90,6 +93,7 @@ pub(super) struct Shared {
     pub(super) identity: Option<Arc<Identity>>,
     pub(super) meters: Metering,
     pub(super) stamps: Stamps,
+    pub(super) memory: Admission,
     pub(super) encryption: Arc<Encryption>,
     pub(super) signals: Vec<Signal>,
     /// Background tasks that the storage thread has not started yet.
@@ -108,6 +112,7 @@ impl Shared {
             meters: Metering::default(),
             encryption: Arc::default(),
             stamps,
+            memory: Admission::default(),
             signals: Vec::new(),
             spawned: VecDeque::new(),
             ids,
@@ -146,6 +151,7 @@ pub(crate) struct Staging<'a, J> {
     pub(super) identity: Option<&'a Identity>,
     loaded: &'a HashMap<(PartitionId, Offset), Result<Bytes, String>>,
     stamps: &'a mut Stamps,
+    memory: &'a Admission,
     signals: &'a mut Vec<Signal>,
     spawned: &'a mut VecDeque<AnyTask>,
     repeated_ids: &'a mut RepeatedIds,
@@ -166,6 +172,7 @@ impl<'a, J: Journal> Staging<'a, J> {
             meters,
             encryption,
             stamps,
+            memory,
             signals,
             spawned,
             ids,
@@ -189,6 +196,7 @@ impl<'a, J: Journal> Staging<'a, J> {
             finds,
             loaded,
             stamps,
+            memory,
             signals,
             spawned,
             repeated_ids,
@@ -203,6 +211,7 @@ impl<'a, J: Journal> Staging<'a, J> {
             now: self.now,
             wanted: self.wanted,
             stamps: self.stamps,
+            memory: self.memory,
         }
     }
 
