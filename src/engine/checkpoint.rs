@@ -246,7 +246,13 @@ impl<R: Ring> Engine<R> {
         let full = encoder.bytes() + SLICE_BYTES;
         let mut records = 0;
         let done = loop {
-            let done = cursor.slice(machine, STRIDE, &mut |record| encoder.push_record(record));
+            let done = cursor.slice(machine, STRIDE, &mut |record| {
+                assert!(
+                    record.format_version() <= machine.format_version(),
+                    "too new for the cluster: {record:?}"
+                );
+                encoder.push_record(record);
+            });
             records += STRIDE;
             if done || records >= SLICE_RECORDS || encoder.bytes() >= full {
                 break done;

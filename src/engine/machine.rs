@@ -2,6 +2,7 @@
 
 use thiserror::Error;
 
+use crate::format::FORMAT_VERSION;
 use crate::format::attribute::AttributeRecord;
 use crate::format::delta::Delta;
 use crate::format::index::{IndexInfo, SpanRow};
@@ -93,6 +94,12 @@ pub trait Machine {
     /// The log that it is the state of, before anything is applied. Its id is a secret of the daemon, and the same at
     /// every start.
     fn set_log(&mut self, _log: LogId) {}
+
+    /// The newest format version that its checkpoints may use. It is lower than this build's only in a cluster that
+    /// still has older members.
+    fn format_version(&self) -> u16 {
+        FORMAT_VERSION
+    }
 
     /// Forgets what `apply` noted for waiters: recovery has none, and calls this after each group.
     fn forget_notes(&mut self);

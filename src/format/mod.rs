@@ -41,7 +41,10 @@ use thiserror::Error;
 use crate::types::{IdHash, LogId, Offset, PartitionId};
 
 /// Version of the data directory, stored in the superblock. A file with a newer one is refused and nothing is written.
-pub const FORMAT_VERSION: u16 = 3;
+pub const FORMAT_VERSION: u16 = 4;
+
+/// The format version of the first release with clusters. A member writes it until its cluster commits a newer one.
+pub(crate) const FIRST_CLUSTER_VERSION: u16 = 3;
 
 /// Version in file, index and frame headers: the last format version that changed their layout.
 const LAYOUT_VERSION: u16 = 1;

@@ -18,6 +18,15 @@ pub enum Record<'a> {
 }
 
 impl<'a> Record<'a> {
+    /// The format version that introduced its kind.
+    pub(crate) fn format_version(&self) -> u16 {
+        match self {
+            Record::Delta(_) => 1,
+            Record::Attribute(attribute) => attribute.format_version(),
+            Record::Row(row) => row.space.format_version(),
+        }
+    }
+
     /// Appends the encoded record.
     pub fn encode(&self, out: &mut Vec<u8>) {
         match self {

@@ -33,6 +33,13 @@ impl Space {
     /// Every table, in the order of a checkpoint.
     pub const ALL: &[Space] = &[Space::KeyValue, Space::Timers, Space::Streams];
 
+    /// The format version that introduced it.
+    pub(crate) fn format_version(self) -> u16 {
+        match self {
+            Space::KeyValue | Space::Timers | Space::Streams => 3,
+        }
+    }
+
     /// Its name in settings, metrics and `combctl`.
     #[must_use]
     pub fn name(self) -> &'static str {

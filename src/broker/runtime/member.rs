@@ -53,6 +53,7 @@ impl<R: Ring> Follower<R> {
         let waker = seams.ring.waker();
         let (mut opened, workers) = open(seams, settings, options, &status)?;
         opened.engine.follow();
+        opened.state.set_format_version(crate::format::FIRST_CLUSTER_VERSION);
         upkeep::resume(&opened.state, &mut opened.engine);
         let follower = Follower { opened, status, waker, inbox: VecDeque::new(), has_started: false };
         follower.report();

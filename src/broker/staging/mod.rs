@@ -20,6 +20,7 @@ pub(crate) mod rows;
 pub(super) mod span;
 pub(super) mod stamps;
 pub(crate) mod task;
+mod version;
 
 use std::collections::VecDeque;
 use std::sync::Arc;

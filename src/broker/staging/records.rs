@@ -168,6 +168,7 @@ impl<J: Journal> Staging<'_, J> {
     }
 
     fn stage_attribute(&mut self, record: &AttributeRecord) {
+        self.assert_format(record.format_version(), record.name());
         self.journal.stage_attribute(record);
         if let Err(error) = self.state.store_attribute(record) {
             unreachable!("a staged record must apply: {error}");

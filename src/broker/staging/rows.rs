@@ -58,6 +58,7 @@ impl<J: Journal> Staging<'_, J> {
 
     /// Stages and applies a row. The caller has checked the memory limit and `Journal::fits`.
     pub(in crate::broker) fn put_row(&mut self, space: Space, row: Row) {
+        self.assert_format(space.format_version(), space.name());
         self.journal.stage_row(&row.record(space));
         self.state.store_row(space, row);
         self.table_meters(space).writes.add(1);

@@ -162,6 +162,10 @@ impl Machine for State {
         Ok(())
     }
 
+    fn format_version(&self) -> u16 {
+        self.format_version
+    }
+
     fn set_log(&mut self, log: LogId) {
         self.log = log;
         self.seed = (log.0 >> 64) as u64 ^ log.0 as u64;

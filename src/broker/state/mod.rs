@@ -27,6 +27,7 @@ pub(super) mod slack;
 mod snapshot;
 mod streams;
 mod subscriptions;
+mod version;
 
 #[doc(hidden)]
 pub use super::released::state_paths::*;
@@ -278,6 +279,8 @@ pub struct State {
     pub touched: Vec<Touched>,
     /// Whether records of a checkpoint, or groups that its records may know of, are being applied.
     catching_up: bool,
+    /// The newest format version that may be written; not derived from records.
+    format_version: u16,
     /// Identity of the log.
     log: LogId,
     /// For hashes of names.
@@ -318,6 +321,7 @@ impl Default for State {
             last_stamp: WallTime(0),
             touched: Vec::new(),
             catching_up: false,
+            format_version: crate::format::FORMAT_VERSION,
             log: LogId(0),
             seed: 0,
             graveyard: Vec::new(),

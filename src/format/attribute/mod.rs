@@ -22,26 +22,27 @@ use super::DecodeError;
 use super::wire::{Reader, put_varint};
 use crate::types::{GroupId, PartitionId, QueueId};
 
-/// Every kind of attribute. `docs/FORMAT.md` describes their values.
+/// Every kind of attribute, with the format version that introduced it. `docs/FORMAT.md` describes their values.
+/// The encoding of a released kind never changes, because older cluster members must be able to read it.
 const KINDS: &[Kind] = &[
-    Kind::of::<policy::QueuePolicy>(),
-    Kind::of::<policy::Retries>(),
-    Kind::of::<policy::Isolation>(),
-    Kind::of::<policy::Audience>(),
-    Kind::of::<lost_interval::LostInterval>(),
-    Kind::of::<lost_interval::RestoredTimers>(),
-    Kind::of::<catalog::ContractVersion>(),
-    Kind::of::<catalog::HistorySince>(),
-    Kind::of::<timeline::Timeline>(),
-    Kind::of::<delivery::Subscriber>(),
-    Kind::of::<delivery::Downtime>(),
-    Kind::of::<encryption::KeyChange>(),
-    Kind::of::<encryption::KeyRequired>(),
-    Kind::of::<timer_clock::ClockAnchor>(),
-    Kind::of::<position::PositionMetadata>(),
-    Kind::of::<ephemeral::Declaration>(),
+    Kind::of::<policy::QueuePolicy>(2),
+    Kind::of::<policy::Retries>(2),
+    Kind::of::<policy::Isolation>(2),
+    Kind::of::<policy::Audience>(2),
+    Kind::of::<lost_interval::LostInterval>(2),
+    Kind::of::<lost_interval::RestoredTimers>(3),
+    Kind::of::<catalog::ContractVersion>(3),
+    Kind::of::<catalog::HistorySince>(3),
+    Kind::of::<timeline::Timeline>(2),
+    Kind::of::<delivery::Subscriber>(2),
+    Kind::of::<delivery::Downtime>(2),
+    Kind::of::<encryption::KeyChange>(3),
+    Kind::of::<encryption::KeyRequired>(3),
+    Kind::of::<timer_clock::ClockAnchor>(3),
+    Kind::of::<position::PositionMetadata>(3),
+    Kind::of::<ephemeral::Declaration>(3),
     #[cfg(test)]
-    Kind::of::<tests::Label>(),
+    Kind::of::<tests::Label>(super::FORMAT_VERSION),
 ];
 
 /// The value of an attribute.
@@ -77,12 +78,18 @@ type Decode = fn(&[u8]) -> Result<Arc<dyn Value>, DecodeError>;
 struct Kind {
     number: u8,
     name: &'static str,
+    format_version: u16,
     decode: Decode,
 }
 
 impl Kind {
-    const fn of<A: Attribute>() -> Kind {
-        Kind { number: A::KIND, name: A::NAME, decode: |bytes| Ok(Arc::new(A::decode(bytes)?)) }
+    const fn of<A: Attribute>(format_version: u16) -> Kind {
+        Kind {
+            number: A::KIND,
+            name: A::NAME,
+            format_version,
+            decode: |bytes| Ok(Arc::new(A::decode(bytes)?)),
+        }
     }
 
     fn find(number: u8) -> Option<&'static Kind> {
@@ -186,6 +193,11 @@ impl AttributeRecord {
     #[must_use]
     pub fn name(&self) -> &'static str {
         Kind::find(self.kind).map_or("attribute", |kind| kind.name)
+    }
+
+    /// The format version that introduced its kind.
+    pub(crate) fn format_version(&self) -> u16 {
+        Kind::find(self.kind).map_or(super::FORMAT_VERSION, |kind| kind.format_version)
     }
 
     /// The attribute that it changes.

@@ -49,6 +49,18 @@ fn kinds_are_unique_and_documented() {
 }
 
 #[test]
+fn released_format_versions_gain_no_kinds() {
+    let up_to = |version| {
+        let mut numbers: Vec<u8> =
+            KINDS.iter().filter(|kind| kind.format_version <= version).map(|kind| kind.number).collect();
+        numbers.sort_unstable();
+        numbers
+    };
+    assert_eq!(up_to(3), [64, 65, 66, 67, 72, 73, 74, 80, 81, 88, 96, 97, 108, 109, 110, 120]);
+    assert_eq!(up_to(crate::format::FORMAT_VERSION).len(), KINDS.len());
+}
+
+#[test]
 fn records_round_trip_and_delta_readers_skip_them() {
     let key = Key::new(Owner::Cursor(PartitionId(5), GroupId(6)), 1 << 64 | 2);
     let mut bytes = Vec::new();
