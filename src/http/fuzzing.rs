@@ -1,9 +1,8 @@
 //! Gives the fuzz targets in `tools/fuzz` access to private parsers. This is not a stable API.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::LazyLock;
 
 use bytes::Bytes;
-use tokio::sync::Semaphore;
 
 use super::codec::binary::Room;
 use super::codec::binary::push::Push;
@@ -13,6 +12,7 @@ use super::server::head::Scan;
 use crate::config::{Config, Limits};
 use crate::service::batch::Part;
 use crate::service::evidence::canonical;
+use crate::service::inflight::{Pool, Priority};
 
 /// Scans a connection in reads of `read_size` bytes. For each head, returns the bytes read so far and whether it is ambiguous.
 pub fn scan_heads(connection: &[u8], read_size: usize) -> Vec<(usize, bool)> {
@@ -45,8 +45,8 @@ pub fn read_binary(body: &[u8]) -> Result<Vec<BinaryMessage>, u16> {
         inflight_bytes: 1 << 18,
         ..Config::defaults().limits
     });
-    let inflight = Arc::new(Semaphore::new(LIMITS.inflight_bytes as usize));
-    let room = Room::new(&LIMITS, &inflight, body.len());
+    let charge = Pool::new(LIMITS.inflight_bytes.into()).charge(Priority::Normal);
+    let room = Room::new(&LIMITS, &charge);
     messages(&Bytes::copy_from_slice(body), room).map_err(|error| error.into_response().status().as_u16())
 }
 

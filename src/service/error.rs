@@ -152,13 +152,6 @@ impl Error {
         Error::new(ErrorKind::Overloaded, "overloaded", text).retry_in(Some(1))
     }
 
-    /// The memory for requests in flight is used up.
-    pub(crate) fn too_many_bytes(limit: u32) -> Error {
-        Error::overloaded(format!(
-            "request and response bodies have reached the memory limit of {limit} bytes (limits.inflight_bytes)"
-        ))
-    }
-
     pub(crate) fn is_internal(&self) -> bool {
         self.kind() == ErrorKind::Internal
     }

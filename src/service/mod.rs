@@ -18,6 +18,7 @@ mod corruption;
 pub(crate) mod ephemeral;
 pub(crate) mod error;
 pub(crate) mod evidence;
+pub(crate) mod inflight;
 pub(crate) mod json;
 pub(crate) mod kv;
 pub(crate) mod lease;
@@ -38,11 +39,11 @@ use std::future::Future;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tokio::time::error::Elapsed;
 
 pub use self::error::{Error, ErrorKind};
+use self::inflight::{Charge, Pool, Priority};
 use crate::auth::Identity;
 use crate::broker::protocol::BrokerError;
 use crate::broker::runtime::handle::Handle;
@@ -57,8 +58,8 @@ pub struct Service {
     pub(crate) config: Arc<Config>,
     caller: Option<Arc<Identity>>,
     pub(crate) status: Arc<Status>,
-    /// One permit per byte of `limits.inflight_bytes`.
-    pub(crate) inflight: Arc<Semaphore>,
+    /// The memory of requests and responses.
+    pub(crate) inflight: Arc<Pool>,
     handle: OnceLock<Handle>,
     timed_out: Arc<resend::TimedOutTransactions>,
     schema_pointers: Arc<evidence::schema_version::PointerCache>,
@@ -67,8 +68,7 @@ pub struct Service {
 impl Service {
     /// A service that is unavailable until [`Service::attach`].
     pub(crate) fn new(config: Config, status: Arc<Status>) -> Service {
-        let bytes = usize::try_from(config.limits.inflight_bytes).unwrap_or(usize::MAX);
-        let inflight = Arc::new(Semaphore::new(bytes.min(Semaphore::MAX_PERMITS)));
+        let inflight = Pool::new(config.limits.inflight_bytes.into());
         Service {
             config: Arc::new(config),
             caller: None,
@@ -165,25 +165,19 @@ impl Service {
         }
     }
 
-    /// Waits for room for so many bytes of a request that has done something already, as consumed messages that nobody would get
-    /// again: it is never too late for it.
-    pub(crate) async fn room_for_done(&self, bytes: u64) -> Result<OwnedSemaphorePermit, Error> {
-        let limit = self.config.limits.inflight_bytes;
-        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(limit);
-        let acquire = Arc::clone(&self.inflight).acquire_many_owned(bytes);
-        acquire.await.map_err(|_| Error::too_many_bytes(limit))
+    /// Charges the response to a request that has already taken effect, such as consumed messages. It waits without a timeout.
+    pub(crate) async fn room_for_done(&self, bytes: u64) -> Charge {
+        self.inflight.wait_for(bytes, Priority::Drain).await
     }
 
-    /// Waits for room for an answer of so many bytes.
-    ///
-    /// Waits rather than refusing, because what is to be read was claimed already.
-    pub(crate) async fn room(&self, bytes: u64) -> Result<OwnedSemaphorePermit, Error> {
-        let limit = self.config.limits.inflight_bytes;
-        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(limit);
-        let acquire = Arc::clone(&self.inflight).acquire_many_owned(bytes);
-        match tokio::time::timeout(self.patience(), acquire).await {
-            Ok(Ok(permit)) => Ok(permit),
-            _ => Err(Error::too_many_bytes(limit)),
-        }
+    /// Charges a response that only reads. It waits for at most `limits.request_seconds`.
+    pub(crate) async fn room(&self, bytes: u64) -> Result<Charge, Error> {
+        self.room_as(bytes, Priority::Normal).await
+    }
+
+    /// Like `room`, with a priority.
+    pub(crate) async fn room_as(&self, bytes: u64, priority: Priority) -> Result<Charge, Error> {
+        let waiting = self.inflight.wait_for(bytes, priority);
+        tokio::time::timeout(self.patience(), waiting).await.map_err(|_| self.inflight.full())
     }
 }

@@ -4,11 +4,11 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use super::corruption::{Depth, leave_out, messages};
 use super::evidence::admission::{Operations, admit};
+use super::inflight::{Charge, Priority};
 use super::names::check_names;
 use super::{Error, Service, read};
 use crate::broker::delivery::deliveries::Delivered;
@@ -173,7 +173,7 @@ pub(crate) enum Popped<T> {
         /// Returns the claims unless the caller confirms the delivery.
         guard: DeliveryGuard,
         /// The messages' share of `limits.inflight_bytes`.
-        permit: OwnedSemaphorePermit,
+        permit: Charge,
     },
 }
 
@@ -213,8 +213,11 @@ impl Service {
             return Ok(Popped::Empty(reply));
         }
         let bytes = read::bytes(reply.claims.iter().flat_map(|claim| &claim.pieces));
-        let permit =
-            if request.auto_ack { self.room_for_done(bytes).await? } else { self.room(bytes).await? };
+        let permit = if request.auto_ack {
+            self.room_for_done(bytes).await
+        } else {
+            self.room_as(bytes, Priority::Drain).await?
+        };
         let pieces = reply.claims.iter().flat_map(|claim| claim.pieces.iter().cloned()).collect();
         let mut loaded = leave_out(self, &mut reply, read::load(pieces).await?, Depth::Runs).await?;
         let rendered = match self.deliver(request, &reply, &loaded, &render).await {

@@ -6,6 +6,7 @@ mod cached;
 use bytes::{Buf as _, Bytes, BytesMut};
 
 use self::batch::Batch;
+use super::inflight::Priority;
 use super::{Error, Service};
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::pop::{Piece, Source};
@@ -35,7 +36,7 @@ pub(crate) async fn one<T>(
     mut each: impl FnMut(&Entry<'_>) -> T,
 ) -> Result<T, Error> {
     let seconds = service.config.limits.request_seconds;
-    let room = service.room(bytes([&piece].into_iter())).await;
+    let room = service.room_as(bytes([&piece].into_iter()), Priority::Drain).await;
     let _room = room.map_err(|_| BrokerError::Timeout { seconds })?;
     let mut made = None;
     for (piece, bytes) in load(vec![piece]).await? {

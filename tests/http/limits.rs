@@ -35,8 +35,7 @@ async fn bytes_in_memory() {
     let body = format!("{}{}", r#"{"items":[]}"#, " ".repeat(100_000 - 12));
     assert_eq!(client.push(&body).await.status, 201);
     let answer = client.push(format!("{body} ")).await;
-    assert!(answer.fault(429, "overloaded").contains("limits.inflight_bytes"));
-    assert_eq!(answer.header("retry-after"), Some("1"));
+    assert!(answer.fault(413, "body_too_large").contains("limits.inflight_bytes"));
     assert_eq!(client.push(&body).await.status, 201, "what was taken came back");
 }
 

@@ -4,7 +4,6 @@
 
 use hyper::{Response, StatusCode};
 use serde::Serialize;
-use tokio::sync::OwnedSemaphorePermit;
 
 use super::parameters::parameters;
 use super::response::json_response;
@@ -14,6 +13,7 @@ use crate::format::entry::Entry;
 use crate::http::App;
 use crate::http::routing::ApiError;
 use crate::http::server::body::Answer;
+use crate::service::inflight::Charge;
 use crate::service::json::{put_json, put_payload, put_text};
 use crate::service::read;
 use crate::service::read::Loaded;
@@ -46,7 +46,7 @@ pub(crate) async fn load(
     app: &App,
     pieces: Vec<Piece>,
     copies: u64,
-) -> Result<(Vec<Loaded>, OwnedSemaphorePermit), ApiError> {
+) -> Result<(Vec<Loaded>, Charge), ApiError> {
     let rows: u64 = pieces.iter().map(|piece| piece.last.0 - piece.first.0 + 1).sum();
     let bytes = read::bytes(pieces.iter()).saturating_mul(1 + copies) + rows * ROW_BYTES;
     let room = app.room(bytes).await?;
@@ -105,7 +105,7 @@ pub(crate) fn put_end(out: &mut Vec<u8>, fields: &impl Serialize) {
 }
 
 /// The answer with a page.
-pub(crate) fn respond(body: Vec<u8>, room: OwnedSemaphorePermit) -> Response<Answer> {
+pub(crate) fn respond(body: Vec<u8>, room: Charge) -> Response<Answer> {
     let mut response = json_response(StatusCode::OK, Vec::new());
     *response.body_mut() = Answer::in_room(body.into(), room);
     response

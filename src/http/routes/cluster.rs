@@ -27,6 +27,7 @@ pub(super) fn routes() -> Vec<Route> {
             .id("removeClusterMember")
             .summary("Remove the member with this id or peer address"),
         Route::post("/api/v1/raft/transfer", Level::Admin, transfer)
+            .drains()
             .id("transferLeadership")
             .summary("Make another member the leader")
             .optional_body::<TransferRequest>()

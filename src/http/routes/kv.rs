@@ -259,7 +259,7 @@ async fn run(app: &App, ops: Vec<Op>, form: Form, body: impl Send) -> Reply {
     drop(body);
     let bytes = outcomes.iter().map(response_bytes).sum();
     let permit = if bytes > SMALL_RESPONSE_BYTES {
-        Some(Box::pin(app.room_for_done(bytes as u64)).await?)
+        Some(Box::pin(app.room_for_done(bytes as u64)).await)
     } else {
         None
     };

@@ -26,7 +26,7 @@ const TEXT_BYTES_MAX: usize = 256;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::post("/api/v1/locks", Level::ReadWrite, locks)
+        Route::post("/api/v1/locks", Level::ReadWrite, locks).drains()
             .id("locks")
             .summary("Acquire, renew, release or inspect locks and semaphores")
             .body::<LockRequest>()

@@ -137,15 +137,6 @@ impl ApiError {
         ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "body_too_large", text)
     }
 
-    /// The messages of the body take more memory than there is for all requests together.
-    pub(crate) fn takes_too_much(bytes: u64, limit: u32) -> ApiError {
-        let text = format!(
-            "the body and its messages take {bytes} bytes of memory or more, the limit is {limit} \
-             (limits.inflight_bytes); send it in parts"
-        );
-        ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "body_too_large", text)
-    }
-
     /// A name or an id of a trace is longer than allowed.
     pub(crate) fn trace_key_too_long(field: &str, bytes: usize, limit: usize) -> ApiError {
         let text = format!("{field} of a trace takes {bytes} bytes, the limit is {limit}");
@@ -182,11 +173,6 @@ impl ApiError {
     pub(crate) fn encoding() -> ApiError {
         let text = "encoded request bodies are not supported; send the body without Content-Encoding";
         ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "bad_request", text)
-    }
-
-    /// See [`Error::too_many_bytes`].
-    pub(crate) fn too_many_bytes(limit: u32) -> ApiError {
-        Error::too_many_bytes(limit).into()
     }
 
     /// Others have their lists made.

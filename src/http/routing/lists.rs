@@ -35,7 +35,7 @@ pub(super) async fn run(request: &mut Request, route: &'static Route) -> Reply {
         runtime.block_on(async move {
             let making = async {
                 let mut answer = (route.handler)(&mut request).await?;
-                answer.body_mut().take_room(&app.inflight, &app.config.limits)?;
+                answer.body_mut().take_room(&app.inflight)?;
                 Ok(answer)
             };
             let made = tokio::select! {

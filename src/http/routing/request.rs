@@ -8,12 +8,14 @@ use hyper::header::HeaderValue;
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Uri};
 
+use super::router::find_route;
 use super::{ApiError, Route};
 use crate::http::App;
 use crate::http::audit::Audit;
 use crate::http::codec::binary::{Kind, is_binary};
 use crate::http::codec::query::{Query, decode};
 use crate::http::server::body::{Received, receive};
+use crate::service::inflight::Priority;
 
 /// A request in progress.
 pub(crate) struct Request {
@@ -104,8 +106,10 @@ impl Request {
 
     /// Reads the body for forwarding. It stays available for another attempt, and for a local handler.
     pub(crate) async fn hold_body(&mut self) -> Result<Bytes, ApiError> {
+        let priority = find_route(self).map_or(Priority::Normal, |route| route.priority);
         if let Some(incoming) = self.body.as_mut() {
-            let received = receive(incoming, &self.app.config.limits, &self.app.inflight).await?;
+            let received =
+                receive(incoming, &self.app.config.limits, self.app.inflight.charge(priority)).await?;
             (self.body, self.held) = (None, Some(Box::new(received)));
         }
         Ok(self.held.as_ref().map(|held| held.bytes.clone()).unwrap_or_default())
@@ -144,8 +148,11 @@ impl Request {
         if let Some(received) = self.peeked.take() {
             return Ok(received);
         }
+        let priority = self.route.map_or(Priority::Normal, |route| route.priority);
         let mut received = match self.body.as_mut() {
-            Some(incoming) => receive(incoming, &self.app.config.limits, &self.app.inflight).await?,
+            Some(incoming) => {
+                receive(incoming, &self.app.config.limits, self.app.inflight.charge(priority)).await?
+            }
             None => *self.held.take().ok_or_else(|| ApiError::internal("the body was read twice"))?,
         };
         self.body = None;

@@ -8,6 +8,7 @@ use super::{Request, Strictness};
 use crate::http::audit;
 use crate::http::codec::response::Reply;
 use crate::http::server::conn::Closed;
+use crate::service::inflight::Priority;
 
 /// Who may call a route where authentication is on. Levels are sets of roles, not a ladder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,6 +78,7 @@ pub(crate) struct Route {
     pub(crate) placement: Placement,
     pub(super) is_listing: bool,
     pub(super) claims: bool,
+    pub(super) priority: Priority,
 }
 
 impl Route {
@@ -102,6 +104,7 @@ impl Route {
             placement: Placement::Leader,
             is_listing: false,
             claims: false,
+            priority: if method == "DELETE" { Priority::Drain } else { Priority::Normal },
         }
     }
 
@@ -156,8 +159,14 @@ impl Route {
         Route { is_listing: true, when_closed: Closed::Soon, ..self }
     }
 
+    /// The route finishes work or frees memory, so its small requests may use the reserve of `limits.inflight_bytes`.
+    /// This is the default for DELETE and for routes that claim messages.
+    pub(crate) fn drains(self) -> Route {
+        Route { priority: Priority::Drain, ..self }
+    }
+
     /// The handler claims messages: HEAD and OPTIONS are rejected, and the request ends when its client leaves.
     pub(crate) fn claims(self) -> Route {
-        Route { claims: true, when_closed: Closed::Ended, ..self }
+        Route { claims: true, when_closed: Closed::Ended, ..self.drains() }
     }
 }

@@ -10,7 +10,6 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt as _;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use super::conn::Conn;
@@ -18,6 +17,7 @@ use super::waker;
 use crate::broker::runtime::handle::DeliveryGuard;
 use crate::config::Limits;
 use crate::http::routing::ApiError;
+use crate::service::inflight::{Charge, Pool, Priority};
 
 /// A body must bring so many bytes, or its end, within each progress timeout.
 const PROGRESS_BYTES: usize = 1024;
@@ -29,15 +29,14 @@ const FRAME_BYTES: usize = 64 * 1024;
 #[derive(Debug)]
 pub(crate) struct Received {
     pub(crate) bytes: Bytes,
-    permit: Option<OwnedSemaphorePermit>,
+    pub(crate) charge: Charge,
 }
 
 impl Received {
     /// Drops the body and keeps its room, at most so many bytes of it, for what was made of it.
-    pub(crate) fn into_room(self, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        let mut permit = self.permit?;
-        let kept = bytes.min(permit.num_permits());
-        permit.split(kept)
+    pub(crate) fn into_room(self, bytes: usize) -> Charge {
+        self.charge.shrink_to(bytes as u64);
+        self.charge
     }
 }
 
@@ -48,14 +47,13 @@ impl Received {
 pub(crate) async fn receive(
     incoming: &mut Incoming,
     limits: &Limits,
-    inflight: &Arc<Semaphore>,
+    charge: Charge,
 ) -> Result<Received, ApiError> {
     // Announced too long: refused before a byte is asked for.
     let announced = incoming.size_hint().exact();
     if announced.is_some_and(|bytes| bytes > limits.body_bytes) {
         return Err(ApiError::body_too_large(limits.body_bytes));
     }
-    let mut permit: Option<OwnedSemaphorePermit> = None;
     let mut whole: Option<BytesMut> = None;
     let mut first = Bytes::new();
     let mut total = 0_usize;
@@ -78,10 +76,9 @@ pub(crate) async fn receive(
                         if total as u64 > limits.body_bytes {
                             return Err(ApiError::body_too_large(limits.body_bytes));
                         }
-                        let more = take(inflight, data.len(), limits)?;
-                        match permit.as_mut() {
-                            Some(permit) => permit.merge(more),
-                            None => permit = Some(more),
+                        match announced == Some(total as u64) {
+                            true => charge.add(data.len() as u64)?,
+                            false => charge.add_incomplete(data.len() as u64)?,
                         }
                         if first.is_empty() && whole.is_none() {
                             first = data;
@@ -112,22 +109,7 @@ pub(crate) async fn receive(
             Err(_) => return Err(ApiError::body_timeout(limits.body_timeout_ms)),
         }
     }
-    Ok(Received { bytes: whole.map_or(first, BytesMut::freeze), permit })
-}
-
-/// Takes room for so many bytes, or none.
-///
-/// # Errors
-/// 429.
-pub(crate) fn take(
-    inflight: &Arc<Semaphore>,
-    bytes: usize,
-    limits: &Limits,
-) -> Result<OwnedSemaphorePermit, ApiError> {
-    let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
-    Arc::clone(inflight)
-        .try_acquire_many_owned(bytes)
-        .map_err(|_| ApiError::too_many_bytes(limits.inflight_bytes))
+    Ok(Received { bytes: whole.map_or(first, BytesMut::freeze), charge })
 }
 
 /// Reads the rest of a refused body and throws it away. True when it ended, and the connection can be used on; false
@@ -155,7 +137,7 @@ pub(crate) async fn discard(incoming: &mut Incoming, bytes: usize, within: Durat
 pub(crate) struct Answer {
     rest: Bytes,
     guard: Option<DeliveryGuard>,
-    permit: Option<OwnedSemaphorePermit>,
+    permit: Option<Charge>,
     conn: Option<Arc<Conn>>,
 }
 
@@ -166,16 +148,12 @@ impl Answer {
     }
 
     /// A body that holds room in memory until it left.
-    pub(crate) fn in_room(bytes: Bytes, permit: OwnedSemaphorePermit) -> Answer {
+    pub(crate) fn in_room(bytes: Bytes, permit: Charge) -> Answer {
         Answer { rest: bytes, guard: None, permit: Some(permit), conn: None }
     }
 
     /// A body that carries claims.
-    pub(crate) fn with_claims(
-        bytes: Bytes,
-        guard: DeliveryGuard,
-        permit: Option<OwnedSemaphorePermit>,
-    ) -> Answer {
+    pub(crate) fn with_claims(bytes: Bytes, guard: DeliveryGuard, permit: Option<Charge>) -> Answer {
         Answer { rest: bytes, guard: Some(guard), permit, conn: None }
     }
 
@@ -186,9 +164,8 @@ impl Answer {
     ///
     /// # Errors
     /// 429.
-    pub(crate) fn take_room(&mut self, inflight: &Arc<Semaphore>, limits: &Limits) -> Result<(), ApiError> {
-        let most = usize::try_from(limits.inflight_bytes).unwrap_or(usize::MAX);
-        self.permit = Some(take(inflight, self.rest.len().min(most), limits)?);
+    pub(crate) fn take_room(&mut self, pool: &Arc<Pool>) -> Result<(), ApiError> {
+        self.permit = Some(pool.try_response(self.rest.len() as u64, Priority::Normal)?);
         Ok(())
     }
 

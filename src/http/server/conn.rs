@@ -19,7 +19,6 @@ use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::footprint::{Part, note};
@@ -28,6 +27,7 @@ use crate::broker::runtime::handle::DeliveryGuard;
 use crate::config::Limits;
 use crate::http::routing::ApiError;
 use crate::io::prefetch::Region;
+use crate::service::inflight::Charge;
 
 const IDLE: u8 = 0;
 const HEAD: u8 = 1;
@@ -79,7 +79,7 @@ pub(crate) struct Conn {
 
 struct Carried {
     guard: Option<DeliveryGuard>,
-    _permit: Option<OwnedSemaphorePermit>,
+    _permit: Option<Charge>,
 }
 
 impl Conn {
@@ -112,7 +112,7 @@ impl Conn {
     }
 
     /// An answer's last frame was taken, or it has none.
-    pub(crate) fn last_frame(&self, guard: Option<DeliveryGuard>, permit: Option<OwnedSemaphorePermit>) {
+    pub(crate) fn last_frame(&self, guard: Option<DeliveryGuard>, permit: Option<Charge>) {
         if guard.is_none() && permit.is_none() {
             // What an earlier response carries is still released by the next flush.
             self.leaving.fetch_max(LEAVING, Ordering::AcqRel);

@@ -1,12 +1,8 @@
 //! Room in memory for what a binary body becomes: bounded by the configuration, admitted before it is used.
 
-use std::sync::Arc;
-
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-
 use crate::config::Limits;
 use crate::http::routing::ApiError;
-use crate::http::server::body::take;
+use crate::service::inflight::Charge;
 use crate::service::json::payload_depth;
 
 /// What one message costs beside its bytes until it is answered: its places in the lists of the request and of the
@@ -15,22 +11,18 @@ pub(super) const MESSAGE_BYTES: u64 = 512;
 /// The same for a group of messages.
 pub(super) const GROUP_BYTES: u64 = 512;
 
-/// Counts against `limits.inflight_bytes` until it is dropped.
+/// Adds to the charge of the request.
 #[derive(Debug)]
 pub(crate) struct Room<'a> {
     limits: &'a Limits,
-    inflight: &'a Arc<Semaphore>,
-    /// Bytes held, the body's included.
-    held: u64,
+    charge: &'a Charge,
     /// Bytes that the body inflates to, so far.
     inflated: u64,
-    permit: Option<OwnedSemaphorePermit>,
 }
 
 impl<'a> Room<'a> {
-    /// Room beside a body of so many bytes, which has a permit of its own.
-    pub(crate) fn new(limits: &'a Limits, inflight: &'a Arc<Semaphore>, body: usize) -> Room<'a> {
-        Room { limits, inflight, held: body as u64, inflated: 0, permit: None }
+    pub(crate) fn new(limits: &'a Limits, charge: &'a Charge) -> Room<'a> {
+        Room { limits, charge, inflated: 0 }
     }
 
     pub(super) fn payload_depth(&self) -> u32 {
@@ -58,17 +50,6 @@ impl<'a> Room<'a> {
     }
 
     fn take(&mut self, bytes: u64) -> Result<(), ApiError> {
-        self.held = self.held.saturating_add(bytes);
-        let limit = self.limits.inflight_bytes;
-        if self.held > u64::from(limit) {
-            return Err(ApiError::takes_too_much(self.held, limit));
-        }
-        // Bounded by a 32-bit limit a line above.
-        let more = take(self.inflight, usize::try_from(bytes).unwrap_or(usize::MAX), self.limits)?;
-        match self.permit.as_mut() {
-            Some(permit) => permit.merge(more),
-            None => self.permit = Some(more),
-        }
-        Ok(())
+        Ok(self.charge.add(bytes)?)
     }
 }

@@ -2,12 +2,9 @@
 
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use proptest::prelude::*;
 use serde::de::IgnoredAny;
-use tokio::sync::Semaphore;
 
 use super::push::Push;
 use super::room::{GROUP_BYTES, MESSAGE_BYTES};
@@ -15,6 +12,7 @@ use super::transaction::Transaction;
 use super::*;
 use crate::config::{Config, Limits};
 use crate::service::batch::Part;
+use crate::service::inflight::{Pool, Priority};
 
 const BUDGET: usize = 1 << 20;
 const SMALL: u32 = 1 << 18;
@@ -128,9 +126,9 @@ fn collected(section: &section::Section<'_>) -> Result<Vec<Group>, ApiError> {
 
 /// Reads a body to its end, and checks that whatever room it took is there again.
 fn read(limits: &Limits, body: &[u8]) -> Result<(bool, String, Vec<Group>), (u16, String)> {
-    let inflight = Arc::new(Semaphore::new(BUDGET));
+    let charge = Pool::new(BUDGET as u64).charge(Priority::Normal);
     let bytes = Bytes::copy_from_slice(body);
-    let room = Room::new(limits, &inflight, bytes.len());
+    let room = Room::new(limits, &charge);
     let read = || match body.starts_with(b"QTB1") {
         true => {
             let read = Transaction::read(&bytes, room)?;
@@ -142,12 +140,10 @@ fn read(limits: &Limits, body: &[u8]) -> Result<(bool, String, Vec<Group>), (u16
             Ok((read.short, String::new(), collected(&read.section)?))
         }
     };
-    let result = read().map_err(|error: ApiError| {
+    read().map_err(|error: ApiError| {
         let text = format!("{error:?}");
         (error.into_response().status().as_u16(), text)
-    });
-    assert_eq!(inflight.available_permits(), BUDGET, "all room is given back");
-    result
+    })
 }
 
 /// What a body becomes when it is read: without transaction ids where the form has none, without ids where it mints.
@@ -432,23 +428,18 @@ fn room_is_taken_before_anything_is_made_and_held_while_it_is_used() {
     let groups = [("q".to_owned(), "p".to_owned(), vec![(1, "a".to_owned(), "1".to_owned()); 100])];
     let bytes = Bytes::from(body(&groups, 8));
     let inflated = frames(&groups[0].2).len();
-    let cost = inflated + usize::try_from(GROUP_BYTES + 100 * MESSAGE_BYTES).unwrap();
-    let inflight = Arc::new(Semaphore::new(cost));
-    let room = || Room::new(&limits, &inflight, bytes.len());
-    let first = Push::read(&bytes, room()).ok().unwrap();
-    assert_eq!(inflight.available_permits(), 0);
-    for _ in 0..2 {
-        let error = Push::read(&bytes, room()).err().unwrap();
-        assert_eq!(error.into_response().status().as_u16(), 429);
-    }
-    assert_eq!(inflight.available_permits(), 0, "what was taken in vain is given back only once");
-    drop(first);
-    assert_eq!(inflight.available_permits(), cost);
+    let cost = inflated as u64 + GROUP_BYTES + 100 * MESSAGE_BYTES;
+    let pool = Pool::new(cost);
+    let read = || {
+        let charge = pool.charge(Priority::Normal);
+        let read = Push::read(&bytes, Room::new(&limits, &charge)).map(drop);
+        read.map(|()| charge).map_err(|error| error.into_response().status().as_u16())
+    };
+    let first = read().unwrap();
+    assert_eq!((pool.used_bytes(), read().unwrap_err()), (cost, 429));
     // A byte less is too little.
-    let held = Arc::clone(&inflight).try_acquire_owned().unwrap();
-    assert_eq!(Push::read(&bytes, room()).err().unwrap().into_response().status().as_u16(), 429);
-    assert_eq!(inflight.available_permits(), cost - 1);
-    drop(held);
+    first.shrink_to(1);
+    assert_eq!((read().unwrap_err(), pool.used_bytes()), (429, 1));
 }
 
 #[test]

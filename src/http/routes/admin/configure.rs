@@ -13,6 +13,7 @@ use crate::service::names::check_names;
 pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::post("/api/v1/configure", Level::ReadWrite, configure)
+            .drains()
             .id("configureQueue")
             .summary("Create or change a queue")
             .body::<ConfigureRequest>()

@@ -38,6 +38,7 @@ pub(super) fn routes() -> Vec<Route> {
             .example_query(POP_EXAMPLE)
             .claims(),
         Route::post("/api/v1/ephemeral/ack", Level::ReadWrite, ack)
+            .drains()
             .id("ephemeralAck")
             .summary("Acknowledge ephemeral messages")
             .body::<EphemeralAckRequest>()
@@ -161,7 +162,7 @@ async fn pop(request: &mut Request) -> Reply {
     let sizes =
         delivered.iter().map(|message| message.payload.len() + 2 * message.partition.len() + ENVELOPE_BYTES);
     let bytes = sizes.sum::<usize>();
-    let permit = app.room_for_done(bytes as u64).await?;
+    let permit = app.room_for_done(bytes as u64).await;
     let messages = delivered.iter().map(|message| EphemeralMessage {
         id: ephemeral.message_id(message),
         partition: &message.partition,

@@ -45,6 +45,7 @@ pub(super) fn routes() -> Vec<Route> {
             .summary("End a contract")
             .returns::<ContractDeleted>(),
         Route::post("/api/v1/contracts/{queue}/{group}/release", Level::Admin, release)
+            .drains()
             .id("releaseLostInterval")
             .summary("Release the work that a restore left in doubt")
             .body::<ReleaseRequest>()

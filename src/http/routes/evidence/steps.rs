@@ -12,6 +12,7 @@ use crate::service::json::{Items, envelope, parse};
 pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::post("/api/v1/operations/batch", Level::ReadWrite, batch)
+            .drains()
             .id("takeSteps")
             .summary("Take steps of many operations at once")
             .body::<StepBatch>()
@@ -19,6 +20,7 @@ pub(super) fn routes() -> Vec<Route> {
             .example_body(BATCH_EXAMPLE)
             .strictness(Strictness::DryRun),
         Route::post("/api/v1/operations/{id}/reserve", Level::ReadWrite, take)
+            .drains()
             .id("reserveOperation")
             .summary("Own an operation whose message is leased")
             .partial_body::<EvidenceStep>(&["leaseId"])
@@ -26,6 +28,7 @@ pub(super) fn routes() -> Vec<Route> {
             .example_body(r#"{"leaseId":"0193aaaa-0000-4000-8000-000000000003"}"#)
             .strictness(Strictness::DryRun),
         Route::post("/api/v1/operations/{id}/claim", Level::ReadWrite, take)
+            .drains()
             .id("claimOperation")
             .summary("Own an operation without its message")
             .partial_body::<EvidenceStep>(&[])
@@ -33,6 +36,7 @@ pub(super) fn routes() -> Vec<Route> {
             .example_body(r#"{"seconds":60}"#)
             .strictness(Strictness::DryRun),
         Route::post("/api/v1/operations/{id}/handoff", Level::ReadWrite, take)
+            .drains()
             .id("handoffOperation")
             .summary("Record that the data needed to resume is durable elsewhere")
             .partial_body::<EvidenceStep>(&["ownerToken", "fence", "reference"])
@@ -40,6 +44,7 @@ pub(super) fn routes() -> Vec<Route> {
             .example_body(HANDOFF_EXAMPLE)
             .strictness(Strictness::DryRun),
         Route::post("/api/v1/operations/{id}/attempt", Level::ReadWrite, take)
+            .drains()
             .id("attemptOperation")
             .summary("Announce a call to the provider")
             .partial_body::<EvidenceStep>(&["ownerToken", "fence", "attemptId"])
@@ -47,6 +52,7 @@ pub(super) fn routes() -> Vec<Route> {
             .example_body(ATTEMPT_EXAMPLE)
             .strictness(Strictness::DryRun),
         Route::post("/api/v1/operations/{id}/confirm", Level::ReadWrite, take)
+            .drains()
             .id("confirmOperation")
             .summary("Report that the effect happened")
             .partial_body::<EvidenceStep>(&["ownerToken", "fence"])
@@ -54,6 +60,7 @@ pub(super) fn routes() -> Vec<Route> {
             .example_body(CONFIRM_EXAMPLE)
             .strictness(Strictness::DryRun),
         Route::post("/api/v1/operations/{id}/deny", Level::ReadWrite, take)
+            .drains()
             .id("denyOperation")
             .summary("Report that the attempt had no effect")
             .partial_body::<EvidenceStep>(&["ownerToken", "fence", "attemptId"])
@@ -61,6 +68,7 @@ pub(super) fn routes() -> Vec<Route> {
             .example_body(DENY_EXAMPLE)
             .strictness(Strictness::DryRun),
         Route::post("/api/v1/operations/{id}/unknown", Level::ReadWrite, take)
+            .drains()
             .id("markOperationUnknown")
             .summary("Report that the outcome of the attempt is unknown")
             .partial_body::<EvidenceStep>(&["ownerToken", "fence", "attemptId"])
@@ -68,6 +76,7 @@ pub(super) fn routes() -> Vec<Route> {
             .example_body(UNKNOWN_EXAMPLE)
             .strictness(Strictness::DryRun),
         Route::post("/api/v1/operations/{id}/reconcile", Level::ReadWrite, take)
+            .drains()
             .id("reconcileOperation")
             .summary("Record the real outcome")
             .partial_body::<EvidenceStep>(&["outcome", "reconciler"])
@@ -75,6 +84,7 @@ pub(super) fn routes() -> Vec<Route> {
             .example_body(RECONCILE_EXAMPLE)
             .strictness(Strictness::DryRun),
         Route::post("/api/v1/operations/{id}/heartbeat", Level::ReadWrite, take)
+            .drains()
             .id("heartbeatOperation")
             .summary("Report progress during slow work")
             .partial_body::<EvidenceStep>(&["ownerToken", "fence"])
@@ -82,6 +92,7 @@ pub(super) fn routes() -> Vec<Route> {
             .example_body(HEARTBEAT_EXAMPLE)
             .strictness(Strictness::DryRun),
         Route::post("/api/v1/operations/{id}/compensate", Level::ReadWrite, take)
+            .drains()
             .id("compensateOperation")
             .summary("Record the compensation of a terminal failure or a double effect")
             .partial_body::<EvidenceStep>(&["resultId", "by"])
@@ -89,6 +100,7 @@ pub(super) fn routes() -> Vec<Route> {
             .example_body(COMPENSATE_EXAMPLE)
             .strictness(Strictness::DryRun),
         Route::post("/api/v1/operations/{id}/terminate", Level::ReadWrite, take)
+            .drains()
             .id("terminateOperation")
             .summary("Forbid further attempts")
             .partial_body::<EvidenceStep>(&["reason", "by"])
@@ -96,6 +108,7 @@ pub(super) fn routes() -> Vec<Route> {
             .example_body(TERMINATE_EXAMPLE)
             .strictness(Strictness::Query),
         Route::post("/api/v1/operations/{id}/reopen", Level::ReadWrite, take)
+            .drains()
             .id("reopenOperation")
             .summary("Allow attempts at a terminated operation")
             .partial_body::<EvidenceStep>(&["reason", "by"])

@@ -27,6 +27,7 @@ use crate::types::QUEUE_MODE_GROUP;
 pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::post("/api/v1/ack", Level::ReadWrite, ack)
+            .drains()
             .id("ack")
             .summary("Acknowledge messages")
             .body::<AckRequest>()
@@ -34,6 +35,7 @@ pub(super) fn routes() -> Vec<Route> {
             .example_body(ACK_EXAMPLE)
             .strictness(Strictness::Lenient),
         Route::post("/api/v1/ack/batch", Level::ReadWrite, ack)
+            .drains()
             .id("ackBatch")
             .summary("Acknowledge messages")
             .body::<AckRequest>()

@@ -14,6 +14,7 @@ use crate::service::names::lease_reference;
 pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::post("/api/v1/lease/{id}/extend", Level::ReadWrite, extend)
+            .drains()
             .id("extendLease")
             .summary("Extend a lease")
             .optional_body::<ExtendRequest>()

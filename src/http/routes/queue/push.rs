@@ -74,7 +74,7 @@ async fn push_json(app: &App, received: Received) -> Reply {
 
 async fn push_binary(app: &App, received: &Received) -> Reply {
     let (handle, limits) = (app.handle()?, &app.config.limits);
-    let room = Room::new(limits, &app.inflight, received.bytes.len());
+    let room = Room::new(limits, &received.charge);
     let push = Push::read(&received.bytes, room)?;
     let mut groups = PushBatch::new(handle, limits);
     groups.reserve(push.section.messages());

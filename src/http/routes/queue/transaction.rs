@@ -158,7 +158,7 @@ async fn transaction(request: &mut Request) -> Reply {
     let handle = app.handle()?;
     let limits = &app.config.limits;
     let packed = match binary {
-        true => Some(Packed::read(&received.bytes, Room::new(limits, &app.inflight, received.bytes.len()))?),
+        true => Some(Packed::read(&received.bytes, Room::new(limits, &received.charge))?),
         false => None,
     };
     let body: TransactionRequest<'_> = match &packed {

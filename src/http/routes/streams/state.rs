@@ -181,7 +181,7 @@ async fn get(request: &mut Request) -> Reply {
     let respond = move || {
         let mut response = render(&app, &rows, limit, ripe)?;
         drop(permit);
-        response.body_mut().take_room(&app.inflight, &app.config.limits)?;
+        response.body_mut().take_room(&app.inflight)?;
         Ok(response)
     };
     if bytes <= INLINE_BYTES {

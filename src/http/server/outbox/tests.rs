@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::*;
+use crate::service::inflight::{Pool, Priority};
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -18,7 +18,7 @@ async fn connect(holds_permit: bool) -> (impl AsyncWrite + Unpin, TcpStream) {
     let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     let (server, conn) = (listener.accept().await.unwrap().0, Arc::new(Conn::default()));
     server.set_nodelay(true).unwrap();
-    conn.last_frame(None, holds_permit.then(|| Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap()));
+    conn.last_frame(None, holds_permit.then(|| Pool::new(1).charge(Priority::Drain)));
     (attach(server, conn), client)
 }
 

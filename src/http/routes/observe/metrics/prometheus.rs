@@ -165,11 +165,10 @@ fn process(page: &mut Page, app: &App) {
         "Requests that were refused with 429 because too much was under way.",
         by("outcome", [("refused", requests.overloaded.get() as f64)]),
     );
-    let limit = u64::from(app.config.limits.inflight_bytes);
     page.gauge(
         "queen_raft_admit_bytes",
         "Bytes of bodies and answers in memory, of limits.inflight_bytes.",
-        limit.saturating_sub(app.inflight.available_permits() as u64) as f64,
+        app.inflight.used_bytes() as f64,
     );
     page.counter(
         "queen_raft_slow_commands",
