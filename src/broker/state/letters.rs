@@ -12,7 +12,27 @@ use crate::types::{DeadLetterId, Offset, PartitionId, QueueId, WallTime};
 /// Orders dead letters by when they failed.
 pub type LetterKey = (WallTime, DeadLetterId);
 
+/// The B-tree entries of one dead letter, in `dead_letters`, `Queue::letters`, `letters_at` and `copies`. Keys mostly
+/// arrive in ascending order, which leaves the nodes half full.
+const TREE_BYTES: usize = 2
+    * (size_of::<(LetterKey, DeadLetter)>()
+        + size_of::<LetterKey>()
+        + size_of::<(PartitionId, Offset, DeadLetterId)>()
+        + size_of::<((PartitionId, Offset), LetterKey)>());
+
+/// The allocation of an `Arc<str>`: two counters and the text.
+fn text_bytes(text: &str) -> usize {
+    (2 * size_of::<usize>() + text.len()).next_multiple_of(16)
+}
+
 impl State {
+    /// Estimates the heap bytes of all dead-letter tables and of the reasons in them, in constant time.
+    #[allow(dead_code, reason = "for the memory budget")]
+    pub(in crate::broker) fn letter_bytes(&self) -> u64 {
+        let hashed = self.dead_letter_times.allocation_size() + self.letters_from.allocation_size();
+        (self.dead_letters.len() * TREE_BYTES + hashed + self.reason_bytes) as u64
+    }
+
     pub(super) fn apply_dead_letter(&mut self, def: &DeadLetterDef<'_>) -> Result<(), Impossible> {
         self.note_stamp(def.failed);
         let queue = self
@@ -45,7 +65,10 @@ impl State {
         self.copies.insert((def.copy_partition, def.copy_offset), (def.failed, def.id));
         let known = self.dead_letters.insert((def.failed, def.id), letter);
         self.dead_letter_times.insert(def.id, def.failed);
-        if known.is_none() {
+        self.reason_bytes += text_bytes(def.error);
+        if let Some(known) = known {
+            self.reason_bytes -= text_bytes(&known.error);
+        } else {
             self.letters_at.insert((def.partition, def.offset, def.id));
             *self.letters_from.entry(def.partition).or_default() += 1;
             if let Some(group) = self.group_mut(def.group) {
@@ -76,6 +99,7 @@ impl State {
     pub(super) fn take_letter(&mut self, key: LetterKey) -> Option<DeadLetter> {
         self.dead_letter_times.remove(&key.1);
         let letter = self.dead_letters.remove(&key)?;
+        self.reason_bytes -= text_bytes(&letter.error);
         self.copies.remove(&(letter.copy_partition, letter.copy_offset));
         self.letters_at.remove(&(letter.partition, letter.offset, letter.id));
         if let Entry::Occupied(mut count) = self.letters_from.entry(letter.partition) {

@@ -257,6 +257,8 @@ pub struct State {
     pub copies: BTreeMap<(PartitionId, Offset), (WallTime, DeadLetterId)>,
     /// Time of failure by id.
     pub dead_letter_times: HashMap<DeadLetterId, WallTime>,
+    /// Heap bytes of the `error` texts in `dead_letters`.
+    reason_bytes: usize,
     /// What consumers said about messages.
     pub traces: Traces,
     /// Since when groups ask for queues that they are not registered in.
@@ -309,6 +311,7 @@ impl Default for State {
             letters_at: BTreeSet::new(),
             copies: BTreeMap::new(),
             dead_letter_times: HashMap::new(),
+            reason_bytes: 0,
             traces: Traces::default(),
             subscriptions: BTreeMap::new(),
             ledger: Ledger::default(),
