@@ -1,5 +1,11 @@
-//! Compiles only while the library has the public API of the last release; see `docs/COMPATIBILITY.md`.
+//! Compiles only while the library has the public API of every release; see `docs/COMPATIBILITY.md`.
 
 #![allow(warnings, unsafe_op_in_unsafe_fn, clippy::all, reason = "generated code that is never run")]
 
-include!("../fixtures/release/public_api.in");
+mod v0_1_0 {
+    include!("../fixtures/release/0.1.0/public_api.in");
+}
+
+mod v0_2_0 {
+    include!("../fixtures/release/0.2.0/public_api.in");
+}

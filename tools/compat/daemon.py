@@ -29,11 +29,16 @@ class Daemon:
             return json.loads(response.read() or "null")
 
 
+def free_port() -> int:
+    """Return a loopback port that nothing listens on."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return int(listener.getsockname()[1])
+
+
 @contextmanager
 def running(combd: Path, data: Path, *flags: str) -> Iterator[Daemon]:
     """Start combd, wait until it is ready, and kill it on exit if it is still running."""
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        port = listener.getsockname()[1]
+    port = free_port()
     command = [str(combd), f"--data={data}", f"--port={port}", "--log-filter=error", *flags]
     with subprocess.Popen(command, env={}) as process:
         try:

@@ -1,4 +1,4 @@
-"""List the flags, settings and routes of combd and combctl, or check that a recorded list still holds."""
+"""List the flags, settings and routes of combd and combctl, or check that recorded lists still hold."""
 
 import argparse
 import re
@@ -57,16 +57,16 @@ def main() -> None:
     """Print the interface, or the recorded lines that it lacks."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binaries", type=Path, help="the directory that contains combd and combctl")
-    parser.add_argument("--check", type=Path, metavar="FILE", help="the list that a release printed")
+    parser.add_argument("--check", type=Path, nargs="+", metavar="FILE", help="the lists that releases printed")
     arguments = parser.parse_args()
     combd, combctl = arguments.binaries / "combd", arguments.binaries / "combctl"
     current = {*flags(combd), *flags(combctl), *settings(combd), *routes(combd)}
     if arguments.check is None:
         print("\n".join(sorted(current)))
         return
-    released = set(arguments.check.read_text().splitlines())
+    released = {line for file in arguments.check for line in file.read_text().splitlines()}
     if missing := sorted(released - current):
-        raise SystemExit("removed or changed since the release:\n  " + "\n  ".join(missing))
+        raise SystemExit("removed or changed since a release:\n  " + "\n  ".join(missing))
     print(f"all {len(released)} released flags, settings and routes are present")
 
 

@@ -6,6 +6,7 @@ and requires trait implementations. The input is rustdoc's JSON output; see docs
 
 import argparse
 import json
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -26,12 +27,19 @@ IGNORED_TRAITS = {
 }
 
 
+def is_explicit(parameter: Any) -> bool:
+    """Return whether a caller can name this generic parameter; lifetimes and `impl Trait` are inferred."""
+    kind, detail = tagged(parameter["kind"])
+    return kind != "lifetime" and not detail.get("is_synthetic")
+
+
 class Api:
     """The public items of a crate."""
 
     def __init__(self, document: Any) -> None:
         self.items = {int(key): item for key, item in document["index"].items()}
-        self.exports = sorted(self.walk(document["root"], "comb"))
+        crate = self.items[document["root"]]["name"]
+        self.exports = sorted(self.walk(document["root"], crate))
         self.public = {item: path for path, item in sorted(self.exports, key=lambda export: -len(export[0]))}
         self.syntax = Syntax(document["paths"], self.public)
 
@@ -73,6 +81,10 @@ class Api:
             binding = "_" if "impl " in result or result == "!" else f"_: {result}"
             is_async = function["header"]["is_async"]
             parameters = ", ".join(f"{name}: {value}" for name, value in inputs.items())
+            own = [it["name"] for it in function["generics"]["params"] if is_explicit(it)]
+            # The compiler cannot infer a parameter that no argument mentions.
+            if not set(own) <= set(re.findall(r"\w+", parameters + binding + where)):
+                path += f"::{angled(own)}"
             call = f"{path}({', '.join(inputs)}){'.await' * is_async}"
             prefix = "async " * is_async + "unsafe " * function["header"]["is_unsafe"]
             yield f"{prefix}fn f{generics}({parameters}){where} {{ let {binding} = {call}; }}"

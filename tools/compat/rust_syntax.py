@@ -4,6 +4,7 @@ from typing import Any
 
 # External types whose public path cannot be derived from the path of their definition.
 REEXPORTS = {"clap_builder": "clap", "alloc": "std", "core": "std", "serde_core": "serde"}
+PUBLIC_PATHS = {"DeserializeOwned": "serde::de::DeserializeOwned"}
 PUBLIC_NESTED_MODULES = {"atomic", "mpsc", "fd"}
 
 
@@ -38,12 +39,12 @@ class Syntax:
         if item in self.public:
             return self.public[item]
         crate, *modules, name = self.definitions[str(item)]["path"]
-        if crate == "comb":
+        if self.definitions[str(item)]["crate_id"] == 0:
             raise UnnameableError(name)
         if crate in ("std", "alloc", "core", "tokio", "tracing_appender"):
             nested = (module for module in modules[1:] if module in PUBLIC_NESTED_MODULES)
             return "::".join([REEXPORTS.get(crate, crate), modules[0], *nested, name])
-        return f"{REEXPORTS.get(crate, crate)}::{name}"
+        return PUBLIC_PATHS.get(name, f"{REEXPORTS.get(crate, crate)}::{name}")
 
     def path(self, path: Any) -> str:
         """Render a path with its generic arguments."""

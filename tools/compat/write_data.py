@@ -2,7 +2,8 @@
 
 Each has sealed segments, a checkpoint, leases, dead letters, open operations, keys, timers, locks and streams.
 Files are compressed with the zstd command. expected.json records the responses of the release;
-tests/process/crash/upgrade.rs checks them.
+tests/process/crash/upgrade.rs checks them. With --member, it writes one fixture instead: the killed only member of a
+cluster, with its Raft log.
 """
 
 import argparse
@@ -14,7 +15,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from daemon import Daemon, running
+from daemon import Daemon, free_port, running
 
 SMALL_FILES = [
     "--log-segment-bytes=1048576",
@@ -148,11 +149,24 @@ def populate(daemon: Daemon, data: Path) -> dict[str, Any]:
     return {"options": options, "backlog": backlog, "work": work, "deadLetters": dead_letters}
 
 
-def write_fixture(combd: Path, target: Path, stop: signal.Signals) -> None:
+def create_cluster(combctl: Path, data: Path) -> list[str]:
+    """Make a directory the only member of a new cluster, and return the daemon's cluster flags."""
+    certificates, config = data.with_name("certificates"), data.with_name("comb.toml")
+    subprocess.run([combctl, "cluster", "certificates", certificates, "127.0.0.1"], env={}, check=True)
+    files = "".join(f'{name}_file = "{certificates}/127.0.0.1/{name}.pem"\n' for name in ("ca", "cert", "key"))
+    log = "".join(flag.removeprefix("--log-").replace("-", "_") + "\n" for flag in SMALL_FILES)
+    cluster = f'address = "127.0.0.1:{free_port()}"\nretained_bytes = 1048576\n{files}'
+    config.write_text(f'data = "{data}"\n[log]\n{log}[cluster]\n{cluster}')
+    subprocess.run([combctl, "cluster", "init", "--config", config], env={}, check=True)
+    return [f"--config={config}"]
+
+
+def write_fixture(combd: Path, target: Path, stop: signal.Signals, *, is_member: bool = False) -> None:
     """Populate a directory, stop the daemon with a signal, and store the compressed files."""
     with tempfile.TemporaryDirectory() as scratch:
-        data = Path(scratch)
-        with running(combd, data, *SMALL_FILES) as daemon:
+        data = Path(scratch) / "data"
+        flags = create_cluster(combd.with_name("combctl"), data) if is_member else SMALL_FILES
+        with running(combd, data, *flags) as daemon:
             expected = populate(daemon, data)
             daemon.process.send_signal(stop)
             daemon.process.wait()
@@ -166,11 +180,15 @@ def write_fixture(combd: Path, target: Path, stop: signal.Signals) -> None:
 
 
 def main() -> None:
-    """Write both fixtures."""
+    """Write the fixtures."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("combd", type=Path, help="the released binary")
-    parser.add_argument("target", type=Path, help="a new directory in tests/fixtures/upgrade")
+    parser.add_argument("target", type=Path, help="a new directory in tests/fixtures")
+    parser.add_argument("--member", action="store_true", help="write a cluster member; combctl must be beside combd")
     arguments = parser.parse_args()
+    if arguments.member:
+        write_fixture(arguments.combd, arguments.target, signal.SIGKILL, is_member=True)
+        return
     write_fixture(arguments.combd, arguments.target / "stopped", signal.SIGTERM)
     write_fixture(arguments.combd, arguments.target / "killed", signal.SIGKILL)
 

@@ -1,0 +1,7 @@
+//! Compiles only while the library has the public API of every release; see `docs/COMPATIBILITY.md`.
+
+#![allow(warnings, clippy::all, reason = "generated code that is never run")]
+
+mod v0_2_0 {
+    include!("../../../../tests/fixtures/release/0.2.0/worker_api.in");
+}
