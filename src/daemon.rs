@@ -125,6 +125,7 @@ where
 
 /// Runs the daemon to its end: as a cluster node if `cluster.address` is set, and otherwise as a single node.
 pub fn run_node(settings: Settings, options: BrokerOptions) -> ExitCode {
+    let settings = crate::wiring::follow_memory_limit(settings);
     let Some(cluster) = settings.cluster() else {
         return run_with(settings, |config, status| {
             crate::wiring::start_storage_with(config, options, status)

@@ -77,6 +77,7 @@ pub mod index;
 pub mod io;
 #[doc(hidden)]
 pub mod log;
+mod memory;
 #[doc(hidden)]
 pub mod meters;
 #[doc(hidden)]

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use comb::config::{ConfigError, Startup};
 use comb::daemon::run_node;
 use comb::telemetry;
-use comb::wiring::{broker_options, fit_memory, fit_node_connections};
+use comb::wiring::{broker_options, fit_node_connections};
 
 #[cfg(not(feature = "system-allocator"))]
 #[global_allocator]
@@ -31,7 +31,7 @@ fn main() -> ExitCode {
     comb::io::set_memory_release(|| mimalloc::collect(true));
     let loaded = Startup::load(std::env::args_os(), std::env::vars_os())
         .and_then(|startup| Ok((broker_options(&startup.settings)?, startup)));
-    let (options, Startup { mut settings, print, without_effect, warnings, .. }) = match loaded {
+    let (options, Startup { settings, print, without_effect, warnings, .. }) = match loaded {
         Ok(loaded) => loaded,
         Err(ConfigError::Usage(usage)) => {
             // Help and version go to standard output, errors to standard error.
@@ -57,6 +57,5 @@ fn main() -> ExitCode {
     for variable in without_effect {
         tracing::warn!(variable, "this variable has no effect: combd does not support the feature");
     }
-    settings.config = fit_memory(settings.config);
     run_node(fit_node_connections(settings), options)
 }

@@ -13,6 +13,7 @@ use crate::daemon::{Running, StartFailure};
 use crate::encryption::Keyring;
 use crate::engine::{EngineOptions, EngineSettings, IndexReads};
 use crate::io::Backend;
+use crate::memory::{LIMIT_MIN, Limit, mib};
 
 /// The broker's settings.
 #[must_use]
@@ -76,9 +77,18 @@ pub fn broker_options(settings: &Settings) -> Result<BrokerOptions, ConfigError>
         value: format!("unusable ({error})"),
         allowed: "corrected or removed".to_owned(),
     })?;
+    if let Some(bytes) = settings.memory_limit().filter(|bytes| *bytes < LIMIT_MIN) {
+        return Err(ConfigError::Value {
+            key: "memory.limit".to_owned(),
+            value: format!("{bytes} bytes"),
+            allowed: format!("0 or at least {}, with a unit, such as 512MiB", mib(LIMIT_MIN)),
+        });
+    }
+    let memory_limit = memory_limit(settings);
     Ok(BrokerOptions {
+        memory_limit,
         keys: Arc::new(keys),
-        row_limits: row_limits(settings, crate::io::memory_limit().unwrap_or(u64::MAX)),
+        row_limits: row_limits(settings, memory_limit.map_or(u64::MAX, |limit| limit.bytes)),
         queue_defaults,
         engine: EngineOptions {
             index_reads: if settings.maps_index_files() {
@@ -89,6 +99,32 @@ pub fn broker_options(settings: &Settings) -> Result<BrokerOptions, ConfigError>
             recovery_window_seconds: settings.recovery_window_seconds(),
         },
     })
+}
+
+/// The lower of `memory.limit` and what the cgroup or the machine allows.
+fn memory_limit(settings: &Settings) -> Option<Limit> {
+    let available = crate::io::memory_limit().map(|bytes| Limit {
+        bytes,
+        source: if crate::io::machine_memory() == Some(bytes) { "machine" } else { "cgroup" },
+    });
+    let set = settings.memory_limit().map(|bytes| Limit { bytes, source: "setting" });
+    set.into_iter().chain(available).min_by_key(|limit| limit.bytes)
+}
+
+/// Derives the defaults of the individual limits from `memory.limit`.
+pub(crate) fn follow_memory_limit(mut settings: Settings) -> Settings {
+    let Some(limit) = memory_limit(&settings) else { return settings };
+    if let Some(bytes) = settings.memory_limit().filter(|bytes| *bytes > limit.bytes) {
+        tracing::warn!(
+            "memory.limit is {}, but {} is {}; using that",
+            mib(bytes),
+            limit.origin(),
+            mib(limit.bytes)
+        );
+    }
+    tracing::info!(bytes = limit.bytes, source = limit.source, "memory limit");
+    settings.config.follow_memory_limit(limit.bytes);
+    settings
 }
 
 /// With little memory the defaults shrink, so that the three tables together take at most half of it.

@@ -17,7 +17,7 @@ const HEADINGS: &[(&str, &[&str])] = &[
     ("Cluster", &["cluster."]),
     ("Storage", &["log.", "io."]),
     ("Continuous archive", &["archive."]),
-    ("Request and memory limits", &["limits."]),
+    ("Request and memory limits", &["limits.", "memory."]),
     ("Admin queries", &["limits.page_", "limits.list_"]),
     ("Metrics and traces", &["metrics.", "limits.trace", "log.trace_"]),
 ];

@@ -1,11 +1,18 @@
-//! Defaults for a machine or a container with little memory.
+//! `memory.limit`, and the defaults that follow from it.
 //!
-//! Must not: touch what somebody chose, unless it is the default.
+//! A setting that differs from its default is never changed.
 
-use super::Config;
+use super::{Config, Settings};
 
-/// The defaults are made for so much memory.
+/// The defaults of caches and buffers are made for so much memory.
 const ENOUGH_BYTES: u64 = 1 << 30;
+
+impl Settings {
+    /// `memory.limit`, unless it is derived from the cgroup or the machine.
+    pub(crate) fn memory_limit(&self) -> Option<u64> {
+        Some(self.values.number("memory.limit")).filter(|bytes| *bytes > 0)
+    }
+}
 
 impl Config {
     /// With less memory than the defaults are made for, those that fill it shrink in proportion. Whether any did.
@@ -23,12 +30,21 @@ impl Config {
         };
         shrink(&mut self.log.tail_cache_bytes, usual.log.tail_cache_bytes);
         shrink(&mut self.log.resident_index_bytes, usual.log.resident_index_bytes);
+        shrink(&mut self.log.group_bytes, usual.log.group_bytes);
         shrink(&mut self.limits.traces_kept_bytes, usual.limits.traces_kept_bytes);
         shrink(&mut self.metrics.history_bytes, usual.metrics.history_bytes);
         let limits = &mut self.limits;
-        if limits.connections == usual.limits.connections {
-            limits.connections = u32::try_from(part(u64::from(limits.connections)).max(1)).unwrap_or(1);
-        }
+        let lower = |setting: &mut u32, usual: u32, to: u64| {
+            if *setting == usual {
+                *setting = u32::try_from(to.max(1)).unwrap_or(usual).min(usual);
+            }
+        };
+        lower(&mut limits.connections, usual.limits.connections, part(usual.limits.connections.into()));
+        let remembered = usual.limits.remembered_messages;
+        lower(&mut limits.remembered_messages, remembered, part(remembered.into()));
+        // A smaller response is only a shorter batch or page.
+        lower(&mut limits.pop_bytes_max, usual.limits.pop_bytes_max, memory_bytes / 16);
+        lower(&mut limits.page_bytes, usual.limits.page_bytes, memory_bytes / 16);
         if limits.inflight_bytes == usual.limits.inflight_bytes {
             // What may be one body or one answer must fit, however little memory there is.
             let largest =
@@ -38,6 +54,24 @@ impl Config {
             limits.inflight_bytes = u32::try_from(fitting).unwrap_or(limits.inflight_bytes);
         }
         *self != before
+    }
+
+    /// Like [`Config::fit_memory`], for a process whose budget lends requests only the memory that is free. The default of
+    /// `limits.inflight_bytes` is then half of the limit.
+    pub(crate) fn follow_memory_limit(&mut self, limit_bytes: u64) {
+        let usual = Config::defaults().limits;
+        let is_default = self.limits.inflight_bytes == usual.inflight_bytes;
+        let (limits, half) = (&mut self.limits, u32::try_from(limit_bytes / 2).unwrap_or(u32::MAX));
+        if limits.body_bytes == usual.body_bytes {
+            limits.body_bytes = limits.body_bytes.min(half.into());
+        }
+        if limits.inflate_bytes == usual.inflate_bytes {
+            limits.inflate_bytes = limits.inflate_bytes.min(half);
+        }
+        self.fit_memory(limit_bytes);
+        if is_default {
+            self.limits.inflight_bytes = self.limits.inflight_bytes.max(half);
+        }
     }
 }
 
@@ -64,5 +98,23 @@ mod tests {
         assert!(config.fit_memory(64 << 20));
         assert_eq!(u64::from(config.limits.inflight_bytes), config.limits.body_bytes);
         assert!(config.check().is_ok());
+    }
+
+    #[test]
+    fn the_limits_of_requests_follow_the_memory_limit_unless_they_are_set() {
+        let follow = |mut config: Config, mib: u64| {
+            config.follow_memory_limit(mib << 20);
+            assert!(config.check().is_ok());
+            let limits = config.limits;
+            [limits.inflight_bytes.into(), limits.body_bytes, limits.pop_bytes_max.into()]
+                .map(|bytes| bytes >> 20)
+        };
+        assert_eq!(
+            [32, 64, 256, 4096, 65_536].map(|mib| follow(Config::defaults(), mib)),
+            [[32, 16, 2], [32, 32, 4], [128, 64, 16], [2048, 64, 64], [4095, 64, 64]]
+        );
+        let mut config = Config::defaults();
+        config.limits.inflight_bytes = 100 << 20;
+        assert_eq!(follow(config, 4096), [100, 64, 64]);
     }
 }

@@ -70,7 +70,7 @@ impl Setting {
     /// The unit that the key names: `limits.poll_ms_max` is in milliseconds.
     pub(super) fn unit(&self) -> Option<Unit> {
         self.key.split('_').find_map(|word| match word {
-            "bytes" => Some(Unit::Bytes),
+            "bytes" | "memory.limit" => Some(Unit::Bytes),
             "us" => Some(Unit::Time(Duration::from_micros(1))),
             "ms" => Some(Unit::Time(Duration::from_millis(1))),
             "seconds" => Some(Unit::Time(Duration::from_secs(1))),
@@ -356,6 +356,13 @@ pub(super) const SETTINGS: &[Setting] = &[
         kind: Kind::Word(&["new", "all"]),
         help: "Start position of a new consumer group if its first pop specifies none",
     },
+    number(
+        "memory.limit",
+        0,
+        64 * TIB,
+        0,
+        "Maximum memory of the process; 0 uses the limit of the cgroup, or the memory of the machine",
+    ),
     number("kv.memory_bytes", 0, TIB, GIB, "Maximum memory for key-value entries and locks"),
     number("timers.memory_bytes", 0, TIB, 512 * MIB, "Maximum memory for pending timers"),
     number("streams.memory_bytes", 0, TIB, 512 * MIB, "Maximum memory for stream state"),

@@ -14,7 +14,7 @@ use crate::broker::runtime::status::Status;
 use crate::config::{ConfigError, Settings, Startup};
 use crate::daemon::{Running, StartFailure};
 use crate::service::{Error, ErrorKind, Service};
-use crate::wiring::{broker_options, fit_memory, start_storage_with};
+use crate::wiring::{broker_options, follow_memory_limit, start_storage_with};
 
 /// Opens a [`Comb`] with the settings of `combd`. Environment variables are not read.
 ///
@@ -58,7 +58,7 @@ impl Builder {
     pub fn open(self) -> Result<Comb, Error> {
         let settings = self.load()?;
         let options = broker_options(&settings).map_err(invalid_setting)?;
-        let (config, status) = (fit_memory(settings.config), Arc::new(Status::default()));
+        let (config, status) = (follow_memory_limit(settings).config, Arc::new(Status::default()));
         let executor = Executor::new().map_err(|error| open_failed(StartFailure(error.into())))?;
         let Running { handle, answers, stop, join } =
             start_storage_with(&config, options, Arc::clone(&status)).map_err(open_failed)?;

@@ -5,6 +5,7 @@
 //! watermark. Positions in the segment are assigned while a group is open, so a group that has messages stays in the
 //! segment it began in.
 
+mod memory;
 mod outcomes;
 mod replicate;
 
@@ -153,6 +154,7 @@ pub struct Engine<R: Ring> {
     pub(super) cursors: Lane<R::File>,
     pub(super) readers: Readers<R::File>,
     pub(super) tail: TailCache,
+    resident_bytes_max: u64,
     pub(super) open: Group,
     pub(super) flights: VecDeque<Flight>,
     pub(super) next_ticket: u64,
@@ -224,6 +226,7 @@ impl<R: Ring> Engine<R> {
             cursors: parts.cursors,
             readers: parts.readers,
             tail: TailCache::new(settings.tail_cache_bytes),
+            resident_bytes_max: settings.resident_index_bytes,
             settings,
             open: Group::default(),
             flights: VecDeque::new(),
@@ -678,7 +681,7 @@ impl<R: Ring> Engine<R> {
     /// Bytes of rows that may stay in memory once index files know them.
     #[must_use]
     pub fn resident_bytes_max(&self) -> u64 {
-        self.settings.resident_index_bytes
+        self.resident_bytes_max
     }
 
     /// Name of the io back end.

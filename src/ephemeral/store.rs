@@ -6,6 +6,9 @@ use std::sync::Arc;
 
 use super::{Ack, Contents, Counters, Limits, Name, Options, Outcome, Pop, Popped, Queue, Rejection};
 
+/// Consumers may always exceed the allowance of producers by this much.
+const CONSUMER_BYTES_MIN: u64 = 1 << 20;
+
 struct Entry {
     name: Name,
     queue: Queue,
@@ -19,6 +22,8 @@ pub(crate) struct Store {
     schedule: BTreeSet<(u64, Name)>,
     next_seq: u64,
     memory: u64,
+    /// What `memory` may grow to, as far as the memory budget of the process is concerned.
+    allowed: u64,
     counters: Counters,
 }
 
@@ -30,6 +35,7 @@ impl Store {
             schedule: BTreeSet::new(),
             next_seq: 0,
             memory: 0,
+            allowed: u64::MAX,
             counters: Counters::default(),
         }
     }
@@ -37,6 +43,11 @@ impl Store {
     /// The estimated memory of all queues.
     pub(crate) fn memory(&self) -> u64 {
         self.memory
+    }
+
+    /// Lets producers add so many bytes until the next call.
+    pub(crate) fn allow_growth(&mut self, bytes: u64) {
+        self.allowed = self.memory.saturating_add(bytes);
     }
 
     pub(crate) fn counters(&self) -> Counters {
@@ -58,7 +69,12 @@ impl Store {
 
     /// The memory for messages and new queues. The last eighth is kept for consumers, so that they can drain queues.
     fn free_for_producers(&self) -> u64 {
-        (self.limits.memory_bytes / 8 * 7).saturating_sub(self.memory)
+        (self.limits.memory_bytes / 8 * 7).min(self.allowed).saturating_sub(self.memory)
+    }
+
+    fn free_for_consumers(&self) -> u64 {
+        let allowed = self.allowed.saturating_add(self.allowed / 8).saturating_add(CONSUMER_BYTES_MIN);
+        self.limits.memory_bytes.min(allowed).saturating_sub(self.memory)
     }
 
     /// Checks that the queue exists or can be created.
@@ -132,7 +148,7 @@ impl Store {
 
     pub(crate) fn pop(&mut self, name: &str, pop: &Pop, now: u64) -> Result<Popped, Rejection> {
         self.creating(name, now, |store| {
-            let free = store.limits.memory_bytes.saturating_sub(store.memory);
+            let free = store.free_for_consumers();
             store.update(name, |queue| queue.pop(pop, free, now))
         })
     }

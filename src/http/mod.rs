@@ -73,6 +73,7 @@ pub struct App {
     history: Arc<Mutex<History>>,
     recent: Arc<Recent>,
     combiner: Arc<Combiner>,
+    connections: Arc<server::memory::Connections>,
     surveys: Arc<Surveys>,
     ephemeral: Arc<LazyEphemeral>,
     browsers: Arc<browser::BrowserPolicy>,
@@ -116,6 +117,7 @@ impl App {
         app.cluster.clone_from(&self.cluster);
         app.lock_history().continue_uptime(&self.lock_history());
         app.lists = Arc::clone(&self.lists);
+        app.connections = Arc::clone(&self.connections);
         app.service.inflight = Arc::clone(&self.service.inflight);
         Arc::new(app)
     }
@@ -124,9 +126,10 @@ impl App {
         self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Samples the meters until it is dropped.
+    /// Samples the meters and the memory until it is dropped.
     pub(crate) async fn sample(self: Arc<App>) {
-        routes::observe::metrics::sample(self, Clock::system()).await;
+        let memory = server::memory::watch(Arc::clone(&self));
+        tokio::join!(routes::observe::metrics::sample(self, Clock::system()), memory);
     }
 
     fn build(security: Security, settings: Settings, status: Arc<Status>) -> App {
@@ -149,6 +152,7 @@ impl App {
             ephemeral,
             recent: Arc::default(),
             combiner: Arc::default(),
+            connections: Arc::default(),
             surveys: Arc::default(),
             cluster: None,
         }

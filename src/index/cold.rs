@@ -11,7 +11,7 @@ use super::runs::Run;
 use crate::types::{FileNumber, Offset, PartitionId};
 
 /// Maximum size of the cache.
-const BYTES_MAX: usize = 16 << 20;
+pub(crate) const BYTES_MAX: u64 = 16 << 20;
 
 /// Runs of a partition in offset order, without a gap. They may lie in several segments.
 #[derive(Debug)]
@@ -28,6 +28,8 @@ pub struct ColdRows {
     ages: VecDeque<(u64, PartitionId)>,
     last_age: u64,
     bytes: usize,
+    /// How much of `BYTES_MAX` the memory budget withholds.
+    withheld: u64,
 }
 
 impl ColdRows {
@@ -41,10 +43,24 @@ impl ColdRows {
         self.ages.push_back((self.last_age, partition));
         let windows = self.windows.entry(partition).or_default();
         windows.push(window);
-        while self.bytes > BYTES_MAX && self.ages.len() > 1 {
+        self.evict();
+    }
+
+    fn evict(&mut self) {
+        while self.bytes() > BYTES_MAX - self.withheld && self.ages.len() > 1 {
             let Some((age, partition)) = self.ages.pop_front() else { break };
             self.remove(partition, |window| window.age == age);
         }
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes as u64
+    }
+
+    /// Lowers the capacity, or raises it again up to `BYTES_MAX`. It stays large enough for the pops in progress.
+    pub(crate) fn limit(&mut self, bytes: u64) {
+        self.withheld = BYTES_MAX - bytes.clamp(BYTES_MAX / 8, BYTES_MAX);
+        self.evict();
     }
 
     /// Forgets a segment's rows of a partition.

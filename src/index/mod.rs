@@ -16,6 +16,7 @@
 
 pub mod cold;
 pub(crate) mod id_query;
+pub(crate) mod memory;
 mod row_lists;
 pub mod rows;
 pub mod runs;

@@ -205,6 +205,11 @@ impl Spans {
         died
     }
 
+    /// Bytes that are allocated outside the partition.
+    pub(crate) fn heap_bytes(&self) -> usize {
+        if self.0.spilled() { self.0.capacity() * size_of::<Span>() } else { 0 }
+    }
+
     /// All of them, in order.
     pub fn iter(&self) -> std::slice::Iter<'_, Span> {
         self.0.iter()

@@ -56,6 +56,7 @@ pub use lock::{LockGuard, lock_holder};
 pub(crate) use memory::release_thread_memory;
 pub use memory::{free_kept_blocks, keep_large_blocks_apart, set_memory_release, trim_heap};
 pub use prefetch::PrefetchingAllocator;
+pub(crate) use process::machine_memory;
 pub use process::{Usage, disk_usage, host_name, memory_limit};
 pub use spawn::{create_data_dir, raise_file_limit, spawn};
 pub use wake::Waker;

@@ -70,6 +70,16 @@ impl TailCache {
         while self.bytes > self.bytes_max && self.drop_oldest() > 0 {}
     }
 
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Changes the capacity.
+    pub(crate) fn limit(&mut self, bytes_max: u64) {
+        self.bytes_max = bytes_max;
+        while self.bytes > self.bytes_max && self.drop_oldest() > 0 {}
+    }
+
     /// Drops the oldest frame; the bytes that it took.
     fn drop_oldest(&mut self) -> u64 {
         let bytes = self.frames.pop_first().map_or(0, |(_, oldest)| oldest.bytes);

@@ -232,6 +232,11 @@ pub struct History {
 }
 
 impl History {
+    /// Bytes of the time series. The meters of each queue count with the queue.
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        (self.row_bytes + self.minutes.len() * size_of::<Minute>()) as u64
+    }
+
     /// A history that begins now. `minutes`: how many it keeps. `bytes`: room for what happened to single queues.
     #[must_use]
     pub fn new(meters: Arc<Meters>, clock: Clock, minutes: u32, bytes: u64) -> History {

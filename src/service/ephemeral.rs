@@ -26,6 +26,8 @@ const FREE_INLINE: u64 = 1024;
 pub(crate) struct LazyEphemeral {
     pub(crate) limits: Limits,
     started: OnceLock<Arc<Ephemeral>>,
+    /// The last value of `allow_growth`, for a store that starts later.
+    growth: AtomicU64,
 }
 
 impl LazyEphemeral {
@@ -40,7 +42,17 @@ impl LazyEphemeral {
         };
         let limits =
             Limits { memory_bytes: settings.max_bytes, idle_ms: settings.idle_seconds * 1000, defaults };
-        LazyEphemeral { limits, started: OnceLock::new() }
+        LazyEphemeral { limits, started: OnceLock::new(), growth: AtomicU64::new(u64::MAX) }
+    }
+
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        self.started.get().map_or(0, |ephemeral| ephemeral.lock().memory())
+    }
+
+    /// Applies the memory budget of the process.
+    pub(crate) fn allow_growth(&self, bytes: u64) {
+        self.growth.store(bytes, Ordering::Relaxed);
+        self.started.get().inspect(|ephemeral| ephemeral.lock().allow_growth(bytes));
     }
 
     /// Gives every long poll its empty response.
@@ -59,6 +71,7 @@ impl LazyEphemeral {
             for declaration in service.status.recovered_ephemeral.get().into_iter().flatten() {
                 store.declare(&declaration.queue, declaration.options, 0);
             }
+            store.allow_growth(self.growth.load(Ordering::Relaxed));
             Arc::new(Ephemeral {
                 store: Mutex::new(store),
                 handle: handle.acting_as(None),
@@ -295,7 +308,7 @@ impl From<Rejection> for Error {
             ),
             Rejection::Memory => {
                 let text = "ephemeral queues have reached their memory limit: \
-                            acknowledge messages, delete queues, or raise ephemeral.max_bytes";
+                            acknowledge messages, delete queues, or raise ephemeral.max_bytes or memory.limit";
                 Error::new(ErrorKind::Unavailable, "ephemeral_unavailable", text).retry_in(Some(1))
             }
         }

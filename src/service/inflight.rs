@@ -54,7 +54,6 @@ impl Pool {
     }
 
     /// Moves the ceiling for new charges. A value above `limits.inflight_bytes` is clamped.
-    #[cfg_attr(not(test), allow(dead_code))]
     pub(crate) fn set_available(&self, bytes: u64) {
         let bytes = bytes.min(self.limit);
         if self.ceiling.swap(bytes, SeqCst) < bytes {

@@ -254,7 +254,7 @@ impl Dispatcher {
                 AckOutcome::Plan(mut plan) => {
                     let (run_bytes, delta_bytes) = plan.cost();
                     if delta_bytes > 0 {
-                        match cx.journal.fits(run_bytes, delta_bytes) {
+                        match cx.ack_fits(run_bytes, delta_bytes) {
                             // What an ack takes is held in reserve.
                             Fit::Now | Fit::Full { copies: true, .. } => {
                                 self.stage_ack(cx, &mut plan);
@@ -264,7 +264,7 @@ impl Dispatcher {
                                 tracing::error!(
                                     free_bytes,
                                     run_bytes,
-                                    "no space for the copy of a dead letter; the message stays with its lease"
+                                    "no disk space or memory for a dead letter; the message stays with its lease"
                                 );
                                 take_back(cx, &mut plan, &items, AckRefusal::CopyWithoutSpace);
                             }

@@ -84,6 +84,14 @@ impl Dispatcher {
             cx,
             contract_bytes(contract) + catalog::stored_bytes(cx, contract) + 2 * DELTA_BYTES + names,
         )?;
+        let admitted = match (cx.state.queue_named(queue).map(|known| known.id), id) {
+            (None, _) => cx.admit_queue_for(queue, group),
+            (Some(known), None) => cx.admit_group(known, group, true),
+            (Some(_), Some(_)) => Ok(()),
+        };
+        if let Err(error) = admitted {
+            return Ok(Err(error));
+        }
         let queue = queue_on_use(cx, queue);
         let id = match id {
             Some(id) => id,

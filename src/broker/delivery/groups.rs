@@ -99,6 +99,13 @@ impl Dispatcher {
         work: &mut GroupWork,
     ) -> Result<GroupReply, Interrupt> {
         if work.left.is_none() {
+            if let GroupChange::Seek { group, queue, .. } = &work.change
+                && work.partitions.is_empty()
+                && let Some(queue) =
+                    cx.state.queue_named(queue).filter(|queue| !queue.groups.contains_key(group.as_str()))
+            {
+                cx.admit_group(queue.id, group, true)?;
+            }
             work.left = Some(self.group_targets(cx, keeper, work)?);
         }
         for _ in 0..TARGETS_PER_STEP {
@@ -129,6 +136,11 @@ impl Dispatcher {
         }
         if !work.is_decided {
             refuse_unproven(cx, &work.change, left)?;
+            if let (GroupChange::Seek { to: SeekTo::Time(_), .. }, Some(Target::Cursor(_, group, _))) =
+                (&work.change, left.first())
+            {
+                cx.admit_rewind(left.len().saturating_sub(self.pending_for(*group)) as u64)?;
+            }
             if let GroupChange::Delete { group, queue: None, forget: true, .. } = &work.change
                 && cx.scope().is_none()
             {

@@ -138,10 +138,10 @@ fn retire_poison(cx: &mut Staging<'_, impl Journal>, key: CursorKey) -> Result<R
         Some(Fetched::Unreadable(cause)) => return Ok(Err(cause)),
         Some(Fetched::Expired) | None => None,
     };
-    match cx.journal.fits(copy.as_ref().map_or(0, |copy| copy.run_bytes()), 4 * DELTA_BYTES) {
+    match cx.ack_fits(copy.as_ref().map_or(0, |copy| copy.run_bytes()), 4 * DELTA_BYTES) {
         Fit::Now | Fit::Full { copies: true, .. } => {}
         Fit::Later => return Err(Block::Room),
-        Fit::Full { .. } => return Ok(Err("the disk is full".to_owned())),
+        Fit::Full { .. } => return Ok(Err("the disk is full, or the memory (memory.limit)".to_owned())),
         Fit::TooLarge { .. } => return Ok(Err("it exceeds limits.atomic_group_bytes".to_owned())),
     }
     tracing::warn!(

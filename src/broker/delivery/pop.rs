@@ -31,7 +31,7 @@ use crate::broker::reclaim::retention::Retention;
 use crate::broker::rules::create::queue_on_use;
 use crate::broker::staging::{Signal, Staging, View};
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
-use crate::format::delta::{Delta, GroupDef};
+use crate::format::delta::{Delta, GroupDef, StartPolicy};
 use crate::index::Lookup;
 use crate::types::{GroupId, LogTime, PartitionId, QUEUE_MODE_GROUP, QueueId, name_bytes};
 
@@ -89,6 +89,7 @@ impl Dispatcher {
         if bytes > limit {
             return Err(BrokerError::NameTooLong { bytes, limit }.into());
         }
+        cx.admit_pop()?;
         // Settled once: what waits for room or for its queue keeps the instant at which it arrived.
         if pop.group == QUEUE_MODE_GROUP {
             pop.start = StartRequest::All;
@@ -277,18 +278,19 @@ impl Dispatcher {
     }
 
     /// The groups that a pop claims for, registered where they are not yet.
-    pub(in crate::broker) fn groups_of(
+    pub(super) fn groups_of(
         &mut self,
         cx: &mut Staging<'_, impl Journal>,
         keeper: &mut EvidenceKeeper,
         pop: &Pop,
-    ) -> Result<Groups, NoRoom> {
+    ) -> Result<Groups, Stop> {
         let queues = match &pop.target {
             PopTarget::Queue(name) => match cx.state.queue_named(name) {
                 Some(queue) => smallvec![queue.id],
                 None => {
                     // Both records at once, so that no queue is created for a pop that then waits.
                     cx.room(2 * DELTA_BYTES + 3 * name.len() as u64 + pop.group.len() as u64)?;
+                    cx.admit_queue_for(name, &pop.group).map_err(Stop::Refused)?;
                     smallvec![queue_on_use(cx, name)]
                 }
             },
@@ -325,7 +327,7 @@ impl Dispatcher {
         keeper: &mut EvidenceKeeper,
         queue: QueueId,
         pop: &Pop,
-    ) -> Result<Option<GroupId>, NoRoom> {
+    ) -> Result<Option<GroupId>, Stop> {
         let Some(known) = cx.state.queues.get(&queue) else { return Ok(None) };
         if pop.presence.scope.as_ref().is_some_and(|scope| !scope.contains(&known.name)) {
             return Ok(None);
@@ -338,6 +340,8 @@ impl Dispatcher {
         }
         cx.room(DELTA_BYTES + pop.group.len() as u64)?;
         let start = start_in(cx, queue, pop);
+        let only_new = matches!((pop.start, start), (StartRequest::Arrived(arrived), StartPolicy::From(from)) if from >= arrived);
+        cx.admit_group(queue, &pop.group, !only_new).map_err(Stop::Refused)?;
         let (group, created) = (cx.state.next_group, cx.stamp());
         cx.stage(&Delta::Group(GroupDef {
             group,
@@ -361,7 +365,10 @@ impl Dispatcher {
         while let Some(queue) = self.parked.unregistered.front().copied() {
             let pops = cx.state.queues.get(&queue).map(|queue| self.parked.first_by_group(queue));
             for pop in pops.into_iter().flatten() {
-                self.register(cx, keeper, queue, &pop)?;
+                // Without memory the poll stays subscribed, and its next pop gets the rejection.
+                if self.register(cx, keeper, queue, &pop) == Err(Stop::NoRoom) {
+                    return Err(NoRoom);
+                }
             }
             self.parked.unregistered.pop_front();
         }

@@ -6,6 +6,7 @@ use hashbrown::HashMap;
 
 use super::Dispatcher;
 use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::step::Block;
 use crate::broker::staging::Staging;
 use crate::broker::state::cursors::CursorKey;
@@ -91,6 +92,22 @@ pub(in crate::broker) fn plan(
         }
     }
     if lookups.is_empty() { Ok(Ok((moves, bytes))) } else { Err(Block::Index(lookups)) }
+}
+
+/// Admits the memory of the groups, cursors and metadata that the moves create.
+pub(in crate::broker) fn admit(
+    cx: &Staging<'_, impl Journal>,
+    positions: &[Position],
+    moves: &[Move],
+) -> Result<(), BrokerError> {
+    let mut new_groups = hashbrown::HashSet::new();
+    positions.iter().zip(moves).try_for_each(|(position, planned)| {
+        if planned.group.is_none() && new_groups.insert((planned.queue, &position.group)) {
+            cx.admit_group(planned.queue, &position.group, !position.only_new)?;
+        }
+        cx.admit_rewind(1)?;
+        cx.admit_memory(position.metadata.as_ref().map_or(0, |text| text.len() as u64))
+    })
 }
 
 fn plan_one(

@@ -200,6 +200,9 @@ impl EvidenceKeeper {
     /// Lets settled operations out of memory. One whose message is yet to be passed is looked at again with the next walk.
     pub(super) fn archive_some(&mut self, cx: &mut Staging<'_, impl Journal>) -> Result<(), NoRoom> {
         self.scan_backlogs(cx);
+        if cx.memory_pressure() {
+            self.pace.hurry();
+        }
         if !self.pace.walks(cx.state.ledger.settled_len(), cx.now) {
             return Ok(());
         }

@@ -40,6 +40,11 @@ impl Pace {
         self.is_walking
     }
 
+    /// Memory is short: archives early, as if too many had settled.
+    pub(super) fn hurry(&mut self) {
+        self.is_early = true;
+    }
+
     pub(super) fn end_walk(&mut self, kept: usize, now: LogTime) {
         (self.is_walking, self.kept, self.next_walk) = (false, kept, now.plus_us(WALK_US));
     }

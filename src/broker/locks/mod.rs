@@ -150,6 +150,7 @@ impl Task for LockCall {
                 _ => {}
             }
         }
+        cx.serve_consumer();
         if let Err(full) = cx.check_row_memory(Space::KeyValue, added, freed) {
             return Ok(Err(full));
         }

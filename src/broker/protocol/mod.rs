@@ -210,7 +210,9 @@ pub enum AckRefusal {
     #[error("dlq rejected: the message expired by the retention of its queue; nothing is left to keep")]
     PayloadExpired,
     /// The reserve for copies is used up.
-    #[error("dlq rejected: no disk space is left for the message's copy; free some and send this again")]
+    #[error(
+        "dlq rejected: no disk space is left for the message's copy, or no memory for the dead letter (memory.limit); free some and send this again"
+    )]
     CopyWithoutSpace,
     /// Under a contract: no lease was sent.
     #[error(

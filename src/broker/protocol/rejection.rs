@@ -45,6 +45,7 @@ impl BrokerError {
     }
 
     /// The cause, if [`BrokerError::missing_key`] made this error.
+    #[cfg(test)]
     pub(crate) fn as_missing_key(&self) -> Option<&str> {
         self.as_rejection().filter(|(kind, _)| *kind == Rejection::MissingKey).map(|(_, text)| text)
     }

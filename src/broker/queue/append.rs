@@ -1,6 +1,7 @@
 //! Appends messages that were accepted earlier and have no client to reject them to.
 
 use super::backpressure::admit_pushes;
+use super::growth::admit_growth;
 use super::push::{plan_push, stage_push};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::step::{Block, Interrupt};
@@ -29,6 +30,8 @@ pub(in crate::broker) fn append_deferred(
     {
         return Ok(Err(full));
     }
+    cx.serve_consumer();
+    admit_growth(cx, batches)?;
     let (mut plans, mut lookups, mut run_bytes) = (Vec::with_capacity(batches.len()), Vec::new(), 0);
     for batch in batches.iter() {
         let mut plan = plan_push(cx, batch);

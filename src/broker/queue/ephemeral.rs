@@ -5,6 +5,7 @@ use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::State;
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::memory::queue_bytes;
 use crate::format::attribute::Owner;
 use crate::format::attribute::ephemeral::{Declaration, Options};
 
@@ -29,6 +30,7 @@ impl Task for Declare {
         }
         if let Some(options) = self.options {
             cx.reserve(DELTA_BYTES + self.queue.len() as u64)?;
+            cx.admit_memory(queue_bytes(self.queue.len()))?;
             cx.set_attribute(key, Declaration { queue: self.queue.clone(), options });
         } else {
             cx.room(DELTA_BYTES)?;

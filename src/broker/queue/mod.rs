@@ -4,6 +4,7 @@ pub(super) mod append;
 mod backpressure;
 pub(crate) mod dead_letters;
 pub(crate) mod ephemeral;
+mod growth;
 pub(crate) mod import;
 mod metering;
 pub(crate) mod push;

@@ -16,9 +16,13 @@ use crate::broker::protocol::{BrokerError, Configure, ConfigureReply};
 use crate::broker::rules::policy::stage_policy;
 use crate::broker::staging::Staging;
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::memory::queue_bytes;
 use crate::format::delta::{Delta, QueueDef};
 use crate::meters::Event;
 use crate::types::{GroupId, QueueOptions, name_bytes};
+
+/// The record of a queue with ordinary texts is smaller than this.
+const SMALL_RECORD_BYTES: u64 = 2048;
 
 /// Creates a queue or changes one.
 pub(in crate::broker) fn configure(
@@ -72,6 +76,10 @@ pub(in crate::broker) fn configure(
         Fit::TooLarge { limit } => {
             return Err(BrokerError::GroupTooLarge { bytes, limit }.into());
         }
+    }
+    // Changing the options of a queue, such as its retention, must work when the memory is full.
+    if before.is_none() || bytes > SMALL_RECORD_BYTES {
+        cx.admit_memory(queue_bytes(bytes as usize))?;
     }
     let created = created.unwrap_or_else(|| cx.stamp());
     cx.stage(&Delta::Queue(QueueDef {

@@ -17,6 +17,7 @@ use hashbrown::HashMap;
 
 use self::rider::{Decided, Footprint, Rider};
 use super::backpressure::admit_pushes;
+use super::growth::admit_growth;
 use super::metering::count_transaction;
 use super::push::{PushPlan, plan_push, refuse_names, stage_push};
 use crate::broker::delivery::Dispatcher;
@@ -165,6 +166,9 @@ pub(in crate::broker) fn transaction_with<R: Rider>(
 ) -> Result<Decided<R::Output, R::Rejection>, Interrupt> {
     let TransactionWork { transaction, groups, malformed, skips_duplicates } = work;
     cx.encrypt_overtaken(&mut transaction.pushes)?;
+    if !transaction.acks.is_empty() {
+        cx.serve_consumer();
+    }
     let ack_of = |group: &AckGroup| transaction.acks.get(*group.items.first()?);
     join_unnamed(cx, groups, |group| ack_of(group).map_or("", |ack| &ack.group));
     let planned = match *malformed {
@@ -178,6 +182,7 @@ pub(in crate::broker) fn transaction_with<R: Rider>(
         if rider_plan.is_ok() {
             check_capacity(cx, transaction, &planned, &footprint)?;
             admit_pushes(cx, keeper, retention, &transaction.pushes, footprint.cursors)?;
+            admit_growth(cx, &transaction.pushes)?;
         }
         Ok((planned, rider_plan))
     });
@@ -288,6 +293,7 @@ fn check_capacity(
         run_bytes += run;
         delta_bytes += delta;
     }
+    acks.iter().map(|plan| plan.cost()).try_for_each(|(run, delta)| cx.admit_letters(run, delta))?;
     delta_bytes += steps.values().map(|operation| step_bytes(operation)).sum::<u64>();
     if delta_bytes > 0 {
         match cx.journal.fits(run_bytes, delta_bytes) {

@@ -227,7 +227,7 @@ impl Space {
             return;
         }
         self.left.retain(|_, left| left.until > now);
-        let engine = &mut cx.journal;
+        let (engine, rows_max) = (&mut cx.journal, cx.memory.segment_rows_max());
         let horizons = cx.state.queues.values().map(|queue| queue.options.id_horizon_seconds());
         let horizon = horizons.max().unwrap_or(0);
         let mut due: Option<LogTime> = None;
@@ -264,8 +264,10 @@ impl Space {
                 wait(free);
             }
             let file_bytes = engine.file_bytes(number);
-            let is_sparse = |bytes: u64| bytes * SPARSE < file_bytes;
-            let is_padded = segment.packed_bytes() * PADDED < file_bytes;
+            // With little memory, segments are sealed by the size of their index. A copy of such a segment is no fuller.
+            let is_dense = |parts: u64| segment.live_peak_bytes() * parts >= rows_max;
+            let is_sparse = |bytes: u64| bytes * SPARSE < file_bytes && !is_dense(SPARSE);
+            let is_padded = segment.packed_bytes() * PADDED < file_bytes && !is_dense(PADDED);
             let settles = segment.last_logged().plus_us(PADDED_US);
             if is_padded && settles > now {
                 wait(settles);

@@ -104,6 +104,7 @@ impl<'a> Rider for Combined<'a> {
             Ok(planned) => planned,
             Err((index, error)) => return Ok(Err(RiderRejection::Position(index, error))),
         };
+        positions::admit(cx, self.positions, &moves)?;
         let kv = match kv::plan(cx, self.kv) {
             Ok(plan) => plan,
             Err(kv::Rejection::Precondition(failed)) => return Ok(Err(RiderRejection::Precondition(failed))),

@@ -11,6 +11,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 
 use super::handle::{Answers, Handle};
+use super::memory::Accountant;
 use super::start::{BrokerOptions, BrokerSettings, Opened, Seams, StartError, Workers, open};
 use super::status::{Phase, Status};
 use super::storage::{Ended, Storage};
@@ -40,6 +41,7 @@ pub(crate) struct Follower<R: Ring> {
     inbox: VecDeque<(Commit, Epoch)>,
     /// The first step does not wait: recovery leaves work that no event announces.
     has_started: bool,
+    accountant: Accountant,
 }
 
 impl<R: Ring> Follower<R> {
@@ -55,7 +57,9 @@ impl<R: Ring> Follower<R> {
         opened.engine.follow();
         opened.state.set_format_version(crate::format::FIRST_CLUSTER_VERSION);
         upkeep::resume(&opened.state, &mut opened.engine);
-        let follower = Follower { opened, status, waker, inbox: VecDeque::new(), has_started: false };
+        let accountant = Accountant::new(Arc::clone(&status.memory));
+        let follower =
+            Follower { opened, status, waker, inbox: VecDeque::new(), has_started: false, accountant };
         follower.report();
         follower.status.recovered();
         Ok((follower, workers))
@@ -73,7 +77,10 @@ impl<R: Ring> Follower<R> {
     /// Waits for a completion or the waker.
     pub(crate) fn wait(&mut self) {
         let engine = &mut self.opened.engine;
-        engine.poll(if self.has_started { engine.idle_timeout() } else { Some(Duration::ZERO) });
+        let measures =
+            self.accountant.due().map(|due| Duration::from_micros(due.0.saturating_sub(engine.log_time().0)));
+        let timeout = engine.idle_timeout().into_iter().chain(measures).min();
+        engine.poll(if self.has_started { timeout } else { Some(Duration::ZERO) });
     }
 
     /// Applies as many groups as the pipeline takes.
@@ -89,6 +96,7 @@ impl<R: Ring> Follower<R> {
         engine.submit();
         engine.hurry_removal();
         engine.checkpoint(state, state.last_stamp);
+        self.accountant.follow(state, engine);
         self.has_started = true;
         self.report();
         Ok(())

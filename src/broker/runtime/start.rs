@@ -10,6 +10,7 @@ use tokio::sync::mpsc;
 
 use super::core::Core;
 use super::handle::{Answers, Handle, Request};
+use super::start_memory::recover;
 use super::status::Status;
 use super::storage::{Ended, Storage};
 use crate::broker::protocol::settings::{CoreSettings, QueueDefaults};
@@ -21,11 +22,12 @@ use crate::engine::commit::{Channels, Engine};
 use crate::engine::history::History;
 use crate::engine::lookup::{Ask, LookedUp, LookupWorker, Lookups};
 use crate::engine::maintenance::{Job, Maintenance, Outcome};
-use crate::engine::recovery::{RecoveryError, recover};
+use crate::engine::recovery::RecoveryError;
 use crate::engine::removal::Removal;
 use crate::engine::{EngineOptions, EngineSettings, Layout};
 use crate::io as seam;
 use crate::io::{AnyRing, Backend, Clock, Fs, IdSource, LockGuard, OsFs, Ring, SyncMode, Waker};
+use crate::memory::Limit;
 use crate::types::{Epoch, LogId};
 
 /// Operations that may be unfinished at once: a few groups in flight and the loads of blocked commands.
@@ -60,6 +62,16 @@ pub struct BrokerOptions {
     pub keys: Arc<Keyring>,
     /// Memory limits of key-value entries, timers and stream state.
     pub row_limits: RowLimits,
+    /// `None`: memory is neither measured nor limited.
+    pub(crate) memory_limit: Option<Limit>,
+}
+
+#[cfg(feature = "sim")]
+impl BrokerOptions {
+    /// Sets `memory.limit` for a simulation.
+    pub fn limit_memory(&mut self, bytes: u64) {
+        self.memory_limit = Some(Limit { bytes, source: "setting" });
+    }
 }
 
 /// Why the broker did not start.
@@ -256,7 +268,9 @@ pub(super) fn open<F: Fs, R: Ring<File = F::File>>(
     let layout = Layout::new(&settings.data);
     let began_us = clock.boot_us();
     let progress = |done, all| status.set_progress(done, all);
-    let recovered = recover::<State, F>(&fs, &layout, &settings.engine, LogId(ids.random_u128()), &progress)?;
+    options.memory_limit.inspect(|limit| status.memory.set_limit(*limit));
+    let recovered =
+        recover(&fs, &layout, &settings.engine, LogId(ids.random_u128()), &progress, &status.memory)?;
     let report = recovered.report;
     tracing::info!(
         checkpoint = report.checkpoint.0,

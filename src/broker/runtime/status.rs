@@ -9,6 +9,7 @@ use super::task_queue::TaskQueue;
 use crate::encryption::Encryption;
 use crate::engine::export::Pins;
 use crate::format::attribute::ephemeral::Declaration;
+use crate::memory::Budget;
 use crate::meters::Meters;
 
 /// Where the daemon is in its life.
@@ -54,6 +55,7 @@ pub struct Status {
     backend: Mutex<&'static str>,
     meters: Arc<Meters>,
     pins: Pins,
+    pub(crate) memory: Arc<Budget>,
     pub(crate) encryption: Arc<Encryption>,
     /// The ephemeral queues that were declared when the process started.
     pub(crate) recovered_ephemeral: OnceLock<Vec<Declaration>>,

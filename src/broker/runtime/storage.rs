@@ -13,6 +13,7 @@ use super::command::Reply;
 use super::core::Core;
 use super::handle::{Answers, ReplySlot, Request};
 use super::hold::Hold;
+use super::memory::Accountant;
 use super::shrink::Looks;
 use super::status::{Phase, Status};
 use super::task_queue::Queued;
@@ -132,6 +133,7 @@ pub struct Storage<R: Ring> {
     pub(super) core: Core<Engine<R>>,
     pub(super) space: Space,
     pub(super) looks: Looks,
+    pub(super) accountant: Accountant,
     requests: mpsc::Receiver<Request>,
     tasks: mpsc::Receiver<Queued>,
     /// Whether the last job came from `tasks`.
@@ -179,6 +181,7 @@ impl<R: Ring> Storage<R> {
             core,
             space: Space::default(),
             looks: Looks::default(),
+            accountant: Accountant::new(Arc::clone(&status.memory)),
             tasks: status.tasks.open(requests.max_capacity()),
             took_task: false,
             completions: VecDeque::new(),
@@ -244,6 +247,7 @@ impl<R: Ring> Storage<R> {
             self.core.release_all_parked();
         }
         upkeep::tend_index(&mut self.core.state, &mut self.core.journal);
+        self.account();
         self.finish_loads();
         self.finish_lookups();
         self.go_on();
@@ -276,6 +280,7 @@ impl<R: Ring> Storage<R> {
         self.publish();
         self.send_batch();
         self.report();
+        self.accountant.note_step(self.core.journal.staged(), self.core.shared.memory.has_rejections());
         self.last_step_us = self.step_us();
         self.status.meters().steps.duration_us.note(self.last_step_us);
         self.closing = stopping && drained && self.is_done();
@@ -340,7 +345,7 @@ impl<R: Ring> Storage<R> {
         let space = self.space.next_due(self.core.state.index.changes());
         // Nothing is swept while it stops, so that is not due either.
         let core = if stopping { self.core.tick_due() } else { self.core.next_due() };
-        let due = core.into_iter().chain(space).chain(self.looks.due()).min();
+        let due = core.into_iter().chain(space).chain(self.looks.due()).chain(self.accountant.due()).min();
         let due = due.map(|due| Duration::from_micros(due.0.saturating_sub(self.core.now.0)).max(pause));
         // Blocked work with nothing in flight waits for maintenance, which wakes; the cap only bounds the wait.
         let retry = can_retry.then_some(Duration::from_millis(100));

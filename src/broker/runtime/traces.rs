@@ -11,7 +11,7 @@ use crate::broker::staging::{Staging, View};
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::broker::traces::Host;
 use crate::broker::traces::commands::{expire_traces, traces_due};
-use crate::broker::traces::store::Traces;
+use crate::broker::traces::store::{Traces, cost_at_most};
 use crate::format::delta::Delta;
 use crate::types::{LogTime, PartitionId, WallTime};
 
@@ -34,7 +34,8 @@ impl<J: Journal> Host for Staging<'_, J> {
     }
 
     fn reserve(&self, bytes: u64) -> Result<(), Interrupt> {
-        Staging::reserve(self, bytes)
+        Staging::reserve(self, bytes)?;
+        Ok(self.admit_memory(cost_at_most(bytes, 1))?)
     }
 
     fn reserve_removal(&self) -> Result<(), NoRoom> {

@@ -33,10 +33,5 @@ pub(super) fn tend_index(state: &mut State, engine: &mut Engine<impl Ring>) {
         let replaced = state.index.set_tiers(filters);
         engine.drop_filters(replaced);
     }
-    let partitions = &mut state.partitions;
-    state.index.evict(engine.resident_bytes_max(), |partition, see| {
-        if let Some(partition) = partitions.get_mut(&partition) {
-            see(&mut partition.spans);
-        }
-    });
+    state.evict_rows(engine.resident_bytes_max());
 }

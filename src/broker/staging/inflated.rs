@@ -22,7 +22,7 @@ use crate::types::{Offset, PartitionId};
 const RUNS_MAX: usize = 64;
 
 /// Most bytes that they inflate to together.
-const BYTES_MAX: u64 = 16 << 20;
+pub(in crate::broker) const BYTES_MAX: u64 = 16 << 20;
 
 #[derive(Debug)]
 struct Known {
@@ -33,7 +33,11 @@ struct Known {
 
 /// The places, the one asked for last at the end.
 #[derive(Debug, Default)]
-pub(in crate::broker) struct InflatedRuns(RefCell<VecDeque<Known>>);
+pub(in crate::broker) struct InflatedRuns {
+    known: RefCell<VecDeque<Known>>,
+    /// How much of `BYTES_MAX` the memory budget withholds.
+    withheld: u64,
+}
 
 impl InflatedRuns {
     /// Where a run is to be had inflated, if it is read in parts as small as this one.
@@ -47,7 +51,7 @@ impl InflatedRuns {
         if !run.packing.is_packed() || run.is_mostly(first, last) {
             return None;
         }
-        let mut known = self.0.borrow_mut();
+        let mut known = self.known.borrow_mut();
         let key = (partition, run.base);
         let at = known.iter().position(|known| known.run == key);
         let entry = at.and_then(|at| known.remove(at)).unwrap_or_else(|| Known {
@@ -58,11 +62,24 @@ impl InflatedRuns {
         let place = Arc::clone(&entry.place);
         known.push_back(entry);
         while known.len() > 1
-            && (known.len() > RUNS_MAX || known.iter().map(|known| known.bytes).sum::<u64>() > BYTES_MAX)
+            && (known.len() > RUNS_MAX
+                || known.iter().map(|known| known.bytes).sum::<u64>() > BYTES_MAX - self.withheld)
         {
             known.pop_front();
         }
         Some(place)
+    }
+
+    pub(in crate::broker) fn bytes(&self) -> u64 {
+        self.known.borrow().iter().map(|known| known.bytes).sum()
+    }
+
+    /// Lowers the capacity, or raises it again up to `BYTES_MAX`.
+    pub(in crate::broker) fn limit(&mut self, bytes: u64) {
+        self.withheld = BYTES_MAX.saturating_sub(bytes);
+        while self.bytes() > bytes && self.known.get_mut().len() > 1 {
+            self.known.get_mut().pop_front();
+        }
     }
 }
 
@@ -115,7 +132,7 @@ mod tests {
         assert!(!Arc::ptr_eq(&next, &ask(100, 1).unwrap()));
         let large = ask(10_000, 60_000).unwrap();
         assert!(Arc::ptr_eq(&large, &ask(10_000, 60_000).unwrap()), "one is kept whatever its size");
-        assert_eq!(runs.0.borrow().len(), 1);
+        assert_eq!(runs.known.borrow().len(), 1);
         assert_eq!(Arc::strong_count(&old), 1);
     }
 }

@@ -11,7 +11,7 @@ mod encryption;
 pub(crate) mod feature;
 pub(crate) mod group_meters;
 mod id_search;
-mod inflated;
+pub(super) mod inflated;
 pub(crate) mod memory;
 pub(super) mod messages;
 pub(super) mod metering;
@@ -47,6 +47,7 @@ use crate::broker::state::slack::Slack;
 use crate::encryption::Encryption;
 use crate::index::{Found, Lookup};
 use crate::io::IdSource;
+use crate::memory::Priority;
 use crate::types::{LogTime, Offset, PartitionId, WallTime};
 
 /// Read-only access to the state and the time.
@@ -103,7 +104,7 @@ pub(super) struct Shared {
     defaults: QueueDefaults,
     backlogs: Backlogs,
     repeated_ids: RepeatedIds,
-    inflated: InflatedRuns,
+    pub(super) inflated: InflatedRuns,
 }
 
 impl Shared {
@@ -152,7 +153,9 @@ pub(crate) struct Staging<'a, J> {
     pub(super) identity: Option<&'a Identity>,
     loaded: &'a HashMap<(PartitionId, Offset), Result<Bytes, String>>,
     stamps: &'a mut Stamps,
-    memory: &'a Admission,
+    pub(super) memory: &'a Admission,
+    /// Which share of the memory this step may use.
+    priority: Priority,
     signals: &'a mut Vec<Signal>,
     spawned: &'a mut VecDeque<AnyTask>,
     repeated_ids: &'a mut RepeatedIds,
@@ -198,6 +201,7 @@ impl<'a, J: Journal> Staging<'a, J> {
             loaded,
             stamps,
             memory,
+            priority: Priority::default(),
             signals,
             spawned,
             repeated_ids,

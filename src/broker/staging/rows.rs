@@ -1,6 +1,7 @@
 //! Stages rows and enforces the memory limits of their tables.
 
 use super::{Staging, View};
+use crate::broker::protocol::BrokerError;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::rows::{Row, RowLimits};
 use crate::engine::machine::Machine;
@@ -11,8 +12,8 @@ use crate::types::LogTime;
 /// Deadlines are wall times, so a waiting storage thread checks this often whether the clock was set.
 const CLOCK_CHECK_US: u64 = 1_000_000;
 
-/// A write would exceed the memory limit of its table.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+/// A write would exceed the memory limit of its table, or that of the process.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the {table} table uses {used} bytes, and this write would exceed its limit of {limit}; nothing was changed: \
      delete entries, or raise {table}.memory_bytes",
@@ -22,6 +23,8 @@ pub(crate) struct TableFull {
     pub(crate) space: Space,
     pub(crate) used: u64,
     pub(crate) limit: u64,
+    /// The rejection by `memory.limit`, if the table itself has capacity.
+    pub(crate) process: Option<BrokerError>,
 }
 
 impl View<'_> {
@@ -49,11 +52,19 @@ impl<J: Journal> Staging<'_, J> {
         freed: u64,
     ) -> Result<(), TableFull> {
         let (used, limit) = (self.state.rows(space).memory_bytes(), self.state.row_tables.limits.of(space));
-        if added <= freed || used + (added - freed) <= limit {
+        if added <= freed {
             return Ok(());
         }
+        if used + (added - freed) <= limit {
+            return self.admit_memory(added - freed).map_err(|error| TableFull {
+                space,
+                used,
+                limit,
+                process: Some(error),
+            });
+        }
         self.table_meters(space).rejections.add(1);
-        Err(TableFull { space, used, limit })
+        Err(TableFull { space, used, limit, process: None })
     }
 
     /// Stages and applies a row. The caller has checked the memory limit and `Journal::fits`.

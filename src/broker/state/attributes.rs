@@ -56,6 +56,11 @@ impl Attributes {
         self.tables.get(&A::KIND).map_or(0, BTreeMap::len)
     }
 
+    /// The number of all attributes.
+    pub(super) fn total(&self) -> usize {
+        self.tables.values().map(BTreeMap::len).sum()
+    }
+
     /// The attribute that follows `previous`, ordered by kind and key.
     pub(in crate::broker) fn after(&self, previous: Option<&AttributeRecord>) -> Option<AttributeRecord> {
         self.tables.range(previous.map_or(0, |record| record.kind)..).find_map(|(kind, table)| {

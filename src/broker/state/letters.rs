@@ -27,7 +27,6 @@ fn text_bytes(text: &str) -> usize {
 
 impl State {
     /// Estimates the heap bytes of all dead-letter tables and of the reasons in them, in constant time.
-    #[allow(dead_code, reason = "for the memory budget")]
     pub(in crate::broker) fn letter_bytes(&self) -> u64 {
         let hashed = self.dead_letter_times.allocation_size() + self.letters_from.allocation_size();
         (self.dead_letters.len() * TREE_BYTES + hashed + self.reason_bytes) as u64

@@ -20,6 +20,7 @@ pub(super) mod key_ranges;
 pub(crate) mod ledger;
 pub(crate) mod letters;
 mod machine;
+pub(super) mod memory;
 pub(crate) mod names;
 pub(super) mod policies;
 pub mod rows;
@@ -412,6 +413,16 @@ impl State {
         // While a start position needs a lookup, nothing is forgotten.
         offset >= self.first_needed(queue, partition).unwrap_or(Offset(0))
             || queue.groups.values().any(is_leased)
+    }
+
+    /// Drops some index rows that index files also hold, if the rows take more than `most` bytes. Whether there is more to do.
+    pub(super) fn evict_rows(&mut self, most: u64) -> bool {
+        let partitions = &mut self.partitions;
+        self.index.evict(most, |partition, see| {
+            if let Some(partition) = partitions.get_mut(&partition) {
+                see(&mut partition.spans);
+            }
+        })
     }
 
     fn note_stamp(&mut self, stamp: WallTime) {

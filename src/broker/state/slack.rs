@@ -66,7 +66,6 @@ impl Slack for State {
             || self.partitions.give_back()
             || self.groups.give_back()
             || self.retired.give_back()
-            || self.cursors.give_back()
             || self.leases.give_back()
             || self.seeds.give_back()
             || self.letters_from.give_back()

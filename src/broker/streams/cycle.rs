@@ -167,6 +167,7 @@ impl Task for Cycle {
         cx: &mut Staging<'_, impl Journal>,
         (dispatcher, keeper, retention): Self::Uses<'_>,
     ) -> Result<Self::Output, Interrupt> {
+        cx.serve_consumer();
         let partition = self.partition;
         let Some(stream) = Stream::with_id(cx, self.query) else { return Ok(Err(Rejection::UnknownQuery)) };
         let Some((_, queue)) = source(cx, partition) else { return Ok(Err(Rejection::UnknownPartition)) };

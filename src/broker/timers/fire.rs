@@ -143,7 +143,7 @@ impl Batch {
                 Ok(Err(format!("the queue is full; consume from it or raise maxBacklog.{}", full.unit)))
             }
             Err(Interrupt::Failed(error)) => {
-                Ok(Err(error.as_missing_key().map_or_else(|| error.to_string(), Into::into)))
+                Ok(Err(error.as_rejection().map_or_else(|| error.to_string(), |(_, text)| text.into())))
             }
             Err(Interrupt::Blocked(block)) => Err(block),
         }

@@ -9,10 +9,12 @@
 //! Memory and descriptors: one window and one open file for each file that is being read, besides the state itself and
 //! the files that go on.
 
+pub(crate) mod bounded;
 mod error;
 pub mod marks;
 mod repair;
 
+use std::collections::VecDeque;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -35,6 +37,7 @@ use crate::log::files::Layout;
 use crate::log::sealed::{IndexError, Sealed};
 use crate::log::tail::Verdict;
 use crate::log::walk::{Found, Walk};
+use bounded::{Checks, MemoryGuard, Unbounded};
 use error::LoadError;
 pub use error::RecoveryError;
 use marks::{Mark, hit};
@@ -88,9 +91,21 @@ pub fn recover<M: Machine + Default, F: Fs>(
     new_log: LogId,
     progress: Progress<'_>,
 ) -> Result<Recovered<M, F::File>, RecoveryError> {
+    recover_within(fs, layout, settings, new_log, progress, &mut Unbounded)
+}
+
+/// Like [`recover`]. It fails with `io::ErrorKind::OutOfMemory` if the guard stops it.
+pub(crate) fn recover_within<M: Machine + Default, F: Fs>(
+    fs: &F,
+    layout: &Layout,
+    settings: &EngineSettings,
+    new_log: LogId,
+    progress: Progress<'_>,
+    guard: &mut dyn MemoryGuard<M>,
+) -> Result<Recovered<M, F::File>, RecoveryError> {
     layout.create(fs)?;
     let superblock = open_superblock(fs, layout, new_log)?;
-    let mut recovery = Recovery::<M, F>::begin(fs, layout, settings, superblock, progress)?;
+    let mut recovery = Recovery::<M, F>::begin(fs, layout, settings, superblock, progress, guard)?;
     recovery.restore_checkpoint()?;
     // Files in front of the checkpoint are on their way out, and a crash may take the later one of two first.
     let first = recovery.checkpoint.map_or(FileNumber(1), |info| FileNumber(info.cursor_file));
@@ -105,6 +120,7 @@ pub fn recover<M: Machine + Default, F: Fs>(
     if let Err(error) = recovery.machine.verify() {
         return Err(recovery.incomplete(error));
     }
+    recovery.checks.complete(&recovery.machine)?;
     recovery.judge_tail()?;
     recovery.finish()
 }
@@ -226,6 +242,11 @@ struct Recovery<'a, M, F: Fs> {
     unindexed: Vec<FileNumber>,
     /// Segments whose index files were built anew.
     rebuilt: Vec<FileNumber>,
+    checks: Checks<'a, M>,
+    /// Segments that replay has left, each with the first commit after it.
+    left: VecDeque<(FileNumber, Seq)>,
+    /// Replayed segments that have an index file instead of rows in memory.
+    shed: Vec<FileNumber>,
     report: Report,
 }
 
@@ -236,6 +257,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
         settings: &'a EngineSettings,
         superblock: (Superblock, usize),
         progress: Progress<'a>,
+        guard: &'a mut dyn MemoryGuard<M>,
     ) -> Result<Recovery<'a, M, F>, RecoveryError> {
         let log = superblock.0.log;
         let mut recovery = Recovery {
@@ -266,6 +288,9 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
             ids: Vec::new(),
             unindexed: Vec::new(),
             rebuilt: Vec::new(),
+            checks: Checks::new(guard),
+            left: VecDeque::new(),
+            shed: Vec::new(),
             report: Report::default(),
         };
         recovery.machine.set_log(log);
@@ -344,7 +369,9 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
                 continue;
             }
             let path = self.layout.checkpoint(seq);
-            match self.load_checkpoint(&path, seq) {
+            let loaded = self.load_checkpoint(&path, seq);
+            self.checks.result()?;
+            match loaded {
                 Ok(info) => {
                     if self.checkpoint.is_none() {
                         let newest = seq == block.checkpoint;
@@ -385,6 +412,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
             // Its records are of different moments; replay of the groups up to `until` makes them one state.
             machine.set_catching_up(true);
             decoder.for_each_record(|record| {
+                self.checks.check(&machine)?;
                 machine.apply_record(record)?;
                 machine.forget_notes();
                 Ok(())
@@ -447,6 +475,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
                 self.index_frames(&info)?;
                 self.unindexed.push(number);
             }
+            self.checks.result()?;
             self.next_segment()?;
         }
     }
@@ -479,8 +508,12 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
         // Checked as a whole before anything of it is taken in.
         sealed.spans(&mut |_| ())?;
         self.machine.attach_segment(sealed.info());
-        let machine = &mut self.machine;
-        sealed.spans(&mut |span| machine.attach_span(segment, &span))
+        let (machine, checks) = (&mut self.machine, &mut self.checks);
+        sealed.spans(&mut |span| {
+            if checks.allows(machine) {
+                machine.attach_span(segment, &span);
+            }
+        })
     }
 
     /// Takes in the frames of the present segment that the checkpoint covers.
@@ -554,6 +587,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
         let mut ids = std::mem::take(&mut self.ids);
         for item in Runs::new(&found.body) {
             let item = item.map_err(|error| Self::impossible(path, found, &error))?;
+            self.checks.check(&self.machine)?;
             ids.clear();
             item.ids(&mut ids).map_err(|error| Self::impossible(path, found, &error))?;
             let position =
@@ -669,6 +703,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
         let mut records = 0;
         for record in deltas.records() {
             let record = record.map_err(|error| Self::impossible(path, found, &error))?;
+            self.checks.check(&self.machine)?;
             self.machine.apply_record(&record).map_err(|error| Self::impossible(path, found, &error))?;
             records += 1;
         }
@@ -689,6 +724,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
         self.end_catching_up();
         self.cursor_bytes += found.header.frame_bytes();
         self.report.groups += 1;
+        self.shed_rows();
         Ok(true)
     }
 
@@ -710,6 +746,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
                     }
                 }
                 hit(Mark::SegmentLeft);
+                self.left.push_back((open.number, seq));
                 self.next_segment()?;
                 continue;
             }

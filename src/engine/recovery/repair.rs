@@ -309,7 +309,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
         let machine = &self.machine;
         let numbers = self.segments.iter().map(|open| open.number);
         let dropped: Vec<FileNumber> = numbers.filter(|number| machine.is_dropped(*number)).collect();
-        unindexed.retain(|number| !dropped.contains(number));
+        unindexed.retain(|number| !dropped.contains(number) && !self.shed.contains(number));
         Ok(Recovered {
             machine: self.machine,
             parts: Parts {

@@ -150,5 +150,5 @@ const RULES: &[(ScopeRule, &[&str])] = &[
             "POST /api/v1/dlq/replay",
         ],
     ),
-    (ScopeRule::NoQueueData, &["GET /status", "POST /api/v1/stats/refresh"]),
+    (ScopeRule::NoQueueData, &["GET /status", "GET /api/v1/status/memory", "POST /api/v1/stats/refresh"]),
 ];

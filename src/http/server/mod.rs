@@ -11,6 +11,7 @@ pub(crate) mod cluster;
 pub(super) mod conn;
 pub(super) mod footprint;
 pub(super) mod head;
+pub(super) mod memory;
 pub(super) mod outbox;
 mod screen;
 pub(crate) mod security;
@@ -41,6 +42,7 @@ use self::body::{Answer, discard};
 use self::browser::Cors;
 use self::conn::{Conn, Watched};
 use self::footprint::{Part, note, noted};
+use self::memory::Connections;
 use self::screen::{HeaderSummary, screen};
 use self::security::Security;
 use self::tls::Tls;
@@ -73,7 +75,7 @@ const DRAIN: Duration = Duration::from_secs(4);
 /// when all connections are closed or four seconds have passed.
 pub async fn serve(listener: TcpListener, app: Arc<App>, shutdown: impl Future<Output = ()>) {
     let sampling = tokio::spawn(Arc::clone(&app).sample());
-    let open = accept(listener, Arc::clone(&app), app.security.clone(), app.config.limits, shutdown).await;
+    let open = accept(listener, Arc::clone(&app), Listening::of(&app), shutdown).await;
     sampling.abort();
     open.drain(DRAIN).await;
 }
@@ -139,16 +141,32 @@ impl OpenConnections {
     }
 }
 
+/// What a listener needs of the application. It outlives the terms of a cluster node.
+struct Listening {
+    security: Security,
+    limits: Limits,
+    connections: Arc<Connections>,
+}
+
+impl Listening {
+    fn of(app: &App) -> Listening {
+        Listening {
+            security: app.security.clone(),
+            limits: app.config.limits,
+            connections: Arc::clone(&app.connections),
+        }
+    }
+}
+
 /// Accepts connections until `shutdown` ends.
 async fn accept(
     listener: TcpListener,
     responder: impl Responder,
-    security: Security,
-    limits: Limits,
+    Listening { security, limits, connections }: Listening,
     shutdown: impl Future<Output = ()>,
 ) -> OpenConnections {
-    let connections = usize::try_from(limits.connections).unwrap_or(usize::MAX);
-    let permits = Arc::new(Semaphore::new(connections.min(Semaphore::MAX_PERMITS)));
+    let permits = usize::try_from(limits.connections).unwrap_or(usize::MAX);
+    let permits = Arc::new(Semaphore::new(permits.min(Semaphore::MAX_PERMITS)));
     let (stop, stopping) = watch::channel(false);
     let mut shutdown = pin!(shutdown);
     let mut pause = PAUSE.0;
@@ -156,7 +174,8 @@ async fn accept(
     let start = |socket: TcpStream, peer, permit: Option<OwnedSemaphorePermit>| {
         // Answers are small and complete; waiting to fill a packet only delays them.
         let _ = socket.set_nodelay(true);
-        let (responder, stopping) = (responder.clone(), stopping.clone());
+        let (responder, stopping, permit) =
+            (responder.clone(), stopping.clone(), (permit, connections.count()));
         // Separate tasks, so that a plain connection does not allocate the TLS state.
         match security.tls.clone() {
             None => tokio::spawn(noted(Part::Task, async move {
@@ -175,6 +194,7 @@ async fn accept(
         let accepted = async {
             // Never closed, so this cannot fail; if it did, accepting without a permit is the lesser evil.
             let permit = Arc::clone(&permits).acquire_owned().await.ok();
+            connections.wait_for_memory().await;
             (listener.accept().await, permit)
         };
         let (accepted, permit) = tokio::select! {

@@ -28,6 +28,9 @@ pub(crate) fn invalid(code: &'static str, text: impl Into<String>) -> Error {
 
 impl From<TableFull> for Error {
     fn from(full: TableFull) -> Error {
+        if let Some(error) = full.process {
+            return error.into();
+        }
         let code = match full.space {
             Space::KeyValue => "kv_quota_exceeded",
             Space::Timers => "timers_quota_exceeded",

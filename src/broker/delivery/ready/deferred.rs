@@ -123,6 +123,26 @@ impl Deferred {
         self.changes
     }
 
+    pub(super) fn is_scanning(&self, group: GroupId) -> bool {
+        self.scans.contains_key(&group)
+    }
+
+    /// An upper bound of the pairs that scans and fan-outs have yet to evaluate.
+    pub(super) fn unevaluated(&self, state: &State) -> u64 {
+        let scans = self.scans.values().filter_map(|scan| {
+            let partitions = state.queues.get(&scan.queue)?.partitions.len() as u64;
+            Some(if scan.repeat {
+                partitions
+            } else {
+                partitions.min(scan.end.0.saturating_sub(scan.after.0))
+            })
+        });
+        let fan_outs = self.fan_outs.iter().filter_map(|(queue, fan_out)| {
+            Some((state.queues.get(queue)?.groups.len() * fan_out.newest.len()) as u64)
+        });
+        scans.chain(fan_outs).sum()
+    }
+
     /// Cancels the scan of a deleted group and frees its list, in slices unless it is tiny.
     pub(super) fn discard(&mut self, group: GroupId, list: Option<List>) {
         self.scans.remove(&group);

@@ -120,6 +120,8 @@ pub(in crate::broker) struct Ready {
     timers: BTreeSet<(LogTime, GroupId)>,
     deferred: Deferred,
     last_place: u64,
+    /// Entries of all lists.
+    listed: usize,
     /// Pairs that became claimable while polls were parked and that no waiter was looked for yet.
     pub(super) fresh: VecDeque<(PartitionId, GroupId)>,
     /// Queues by namespace and task.
@@ -160,11 +162,12 @@ impl Ready {
         }
         let list = self.lists.entry(group).or_default();
         let first_timer = |list: &List| list.first_timer().map(|(time, _)| (time, group));
-        let before = first_timer(list);
+        let (before, entries) = (first_timer(list), list.len());
         if !list.set(partition, visibility, self.last_place + 1) {
             return false;
         }
         self.last_place += 1;
+        self.listed = self.listed + list.len() - entries;
         views::replace(&mut self.timers, before, first_timer(list));
         self.views.list_changed(group, list);
         visibility == Visibility::Now
@@ -217,6 +220,7 @@ impl Ready {
     /// Forgets a group.
     fn drop_group(&mut self, group: GroupId) {
         let list = self.lists.remove(&group);
+        self.listed -= list.as_ref().map_or(0, List::len);
         if let Some((time, _)) = list.as_ref().and_then(List::first_timer) {
             self.timers.remove(&(time, group));
         }
@@ -243,7 +247,27 @@ impl Ready {
     }
 }
 
+/// Pairs of a partition and a group that have work, and will therefore need a cursor.
+pub(in crate::broker) struct Pending {
+    pub(in crate::broker) listed: u64,
+    /// Pairs that deferred work has yet to evaluate.
+    pub(in crate::broker) unevaluated: u64,
+}
+
 impl Dispatcher {
+    pub(in crate::broker) fn pending(&self, state: &State) -> Pending {
+        Pending { listed: self.ready.listed as u64, unevaluated: self.ready.deferred.unevaluated(state) }
+    }
+
+    /// The number of partitions for which memory is reserved because they have work for this group.
+    pub(super) fn pending_for(&self, group: GroupId) -> usize {
+        if self.ready.deferred.is_scanning(group) {
+            usize::MAX
+        } else {
+            self.ready.lists.get(&group).map_or(0, List::len)
+        }
+    }
+
     /// Starts building every list and timer from the state; large queues are scanned while requests are served.
     pub(in crate::broker) fn rebuild_ready(
         &mut self,

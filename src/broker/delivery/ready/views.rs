@@ -16,11 +16,11 @@ use super::deferred::{Freshness, spend};
 use super::list::List;
 use crate::broker::delivery::Dispatcher;
 use crate::broker::delivery::autopilot::{Drain, Load, partitions_wanted};
+use crate::broker::delivery::claim::Stop;
 use crate::broker::delivery::matching::Labels;
 use crate::broker::delivery::pop::Groups;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::pop::Pop;
-use crate::broker::protocol::step::NoRoom;
 use crate::broker::staging::Staging;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::{Group, Queue};
@@ -265,7 +265,7 @@ impl Dispatcher {
         filter: &Labels,
         pop: &Pop,
         units: &mut usize,
-    ) -> Result<bool, NoRoom> {
+    ) -> Result<bool, Stop> {
         let views = &mut self.ready.views;
         let id = views.id_of(pop).unwrap_or_else(|| views.create(filter.clone(), pop));
         while let Some(view) = self.ready.views.by_id.get_mut(&id) {

@@ -11,6 +11,7 @@ use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::protocol::{BrokerError, PushGroup, PushVerdict};
 use crate::broker::query::dead_letters::{LetterFilter, Walk, origin, walk_letters};
 use crate::broker::queue::backpressure::admit_pushes;
+use crate::broker::queue::growth::admit_growth;
 use crate::broker::queue::metering::count_push;
 use crate::broker::queue::push::{plan_push, refuse_names, stage_push};
 use crate::broker::reclaim::retention::Retention;
@@ -136,6 +137,11 @@ pub(in crate::broker) fn replay_letter(
         return Ok(Replayed::Duplicate(verdict));
     }
     admit_pushes(cx, keeper, retention, std::slice::from_ref(group), [])?;
+    // A replay frees a dead letter, so it must work when dead letters have filled the memory.
+    if plan.creates_partition() {
+        cx.serve_consumer();
+        admit_growth(cx, std::slice::from_ref(group))?;
+    }
     let operations = keeper.operations_of(cx, asked, audience.as_deref())?;
     let costs = operations.iter().map(Again::cost);
     let (runs, records) = costs.fold(plan.cost(group), |sum, cost| (sum.0 + cost.0, sum.1 + cost.1));

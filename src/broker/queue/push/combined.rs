@@ -1,6 +1,6 @@
 //! Stores the pushes of several requests in one task (`docs/adr/0045`).
 //!
-//! Each push is stored completely or left untouched. One that needs an index read, a backlog check or an error of its own is
+//! Each push is stored completely or left untouched. One that needs an index read, a backlog or memory check, or an error of its own is
 //! left to an ordinary push, so that it neither delays nor fails the others.
 
 use std::slice;
@@ -8,6 +8,7 @@ use std::slice;
 use super::{PushPlan, plan_push, plan_unseen, probe, refuse_names, spare, stage_push};
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::protocol::{PushGroup, PushVerdict};
+use crate::broker::queue::growth::admit_if_ample;
 use crate::broker::queue::metering::count_push;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
@@ -37,6 +38,7 @@ impl Task for CombinedPush {
         let CombinedPush { pushes, results } = self;
         let has_backlog_limits = cx.meters.all.policies.any_backlog_limit.get() > 0;
         pushes.iter().skip(results.len()).flat_map(spare::regions).for_each(Region::prefetch);
+        let has_memory = admit_if_ample(cx, pushes.get(results.len()..).unwrap_or_default()).is_some();
         let mut probes = Vec::new().into_iter();
         while let Some(rest) = pushes.get_mut(results.len()..) {
             if probes.len() == 0 {
@@ -44,6 +46,7 @@ impl Task for CombinedPush {
             }
             let (Some(push), unseen) = (rest.first_mut(), probes.next().flatten()) else { break };
             if has_backlog_limits
+                || !has_memory
                 || cx.encrypt_overtaken([&mut *push]).is_err()
                 || refuse_names(cx, slice::from_ref(push)).is_some()
             {

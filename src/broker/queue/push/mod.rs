@@ -18,6 +18,7 @@ use smallvec::SmallVec;
 
 use self::probe::Unseen;
 use super::backpressure::admit_pushes;
+use super::growth::admit_growth;
 use super::metering::count_push;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::step::{Block, Interrupt};
@@ -26,6 +27,7 @@ use crate::broker::reclaim::retention::Retention;
 use crate::broker::rules::create::partition_on_use;
 use crate::broker::staging::Staging;
 use crate::broker::staging::backlog::{Reservation, Size};
+use crate::broker::staging::memory::Promise;
 use crate::broker::state::State;
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::format::run::{Packing, RUN_HEADER_BYTES};
@@ -41,6 +43,7 @@ pub struct PushWork {
     groups: Vec<PushGroup>,
     checked: bool,
     reservation: Option<Reservation>,
+    memory: Option<Promise>,
     /// Of the groups that are done.
     verdicts: Vec<Vec<PushVerdict>>,
 }
@@ -49,7 +52,13 @@ impl PushWork {
     /// Work for these groups.
     #[must_use]
     pub fn new(groups: Vec<PushGroup>) -> PushWork {
-        PushWork { verdicts: Vec::with_capacity(groups.len()), groups, checked: false, reservation: None }
+        PushWork {
+            verdicts: Vec::with_capacity(groups.len()),
+            groups,
+            checked: false,
+            reservation: None,
+            memory: None,
+        }
     }
 
     /// Keeps its buffers for later pushes.
@@ -86,6 +95,10 @@ impl PushPlan {
     /// Whether nothing is to be stored.
     pub(super) fn idle(&self) -> bool {
         self.fresh == 0
+    }
+
+    pub(super) fn creates_partition(&self) -> bool {
+        self.partition.is_none()
     }
 
     /// The size of its new messages.
@@ -131,6 +144,8 @@ pub(in crate::broker) fn push(
             return Err(cx.storage_full(free_bytes).into());
         }
         work.reservation = admit_pushes(cx, keeper, retention, &work.groups, [])?;
+        let growth = admit_growth(cx, &work.groups).inspect_err(|_| work.reservation = None)?;
+        work.memory = (work.groups.len() > PARTITIONS_PER_STEP).then(|| cx.promise_memory(growth));
         work.checked = true;
     }
     let step_end = work.verdicts.len() + PARTITIONS_PER_STEP;
@@ -161,7 +176,7 @@ pub(in crate::broker) fn push(
             };
             if let Some(refusal) = refusal {
                 count_push(cx, &work.groups, &work.verdicts); // what was stored stays
-                work.reservation = None;
+                (work.reservation, work.memory) = (None, None);
                 return Err(refusal.into());
             }
         }
@@ -169,7 +184,7 @@ pub(in crate::broker) fn push(
         work.verdicts.push(verdicts);
     }
     count_push(cx, &work.groups, &work.verdicts);
-    work.reservation = None;
+    (work.reservation, work.memory) = (None, None);
     Ok(std::mem::take(&mut work.verdicts))
 }
 

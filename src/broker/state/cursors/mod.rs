@@ -8,12 +8,13 @@
 //! - Both have positions as `state::Table` has: a walk downwards over first one, then the other meets every cursor
 //!   that did not change meanwhile.
 
+mod chunked;
 pub(in crate::broker) mod sharded;
 
 use xxhash_rust::xxh3::xxh3_64;
 
+use self::chunked::Chunked;
 use self::sharded::ShardedTable;
-use super::slack::Slack;
 use crate::format::delta::{CursorState, Lease};
 use crate::types::{GroupId, LogTime, Offset, PartitionId};
 
@@ -49,11 +50,11 @@ impl Row for (CursorKey, CursorState) {
 /// Rows by position and by key. The index is sharded, so growth never rehashes all of it at once.
 #[derive(Debug, Default)]
 struct Rows<R> {
-    rows: Vec<R>,
+    rows: Chunked<R>,
     index: ShardedTable<u32>,
 }
 
-fn key_at<R: Row>(rows: &[R], position: u32) -> Option<CursorKey> {
+fn key_at<R: Row>(rows: &Chunked<R>, position: u32) -> Option<CursorKey> {
     rows.get(position as usize).map(Row::key)
 }
 
@@ -83,7 +84,7 @@ impl<R: Row> Rows<R> {
             |at| stored(at) == Some(key),
             |at| stored(at).map_or(0, hash_of),
         )?;
-        let row = self.rows.swap_remove(at as usize);
+        let row = self.rows.swap_remove(at as usize)?;
         // The last row has taken its position.
         if let Some(moved) = key_at(&self.rows, at)
             && let Some(position) =
@@ -125,7 +126,18 @@ fn hash_of((partition, group): CursorKey) -> u64 {
     xxh3_64(&bytes)
 }
 
+/// A cursor's share of the index.
+const SLOT_BYTES: u64 = 10;
+
 impl Cursors {
+    /// The memory of a cursor that has a lease, a failure or a settled batch.
+    pub(in crate::broker) const FULL_BYTES: u64 = size_of::<(CursorKey, CursorState)>() as u64 + SLOT_BYTES;
+
+    pub(super) fn memory_bytes(&self) -> u64 {
+        self.full_len() as u64 * Self::FULL_BYTES
+            + self.idle_len() as u64 * (size_of::<Idle>() as u64 + SLOT_BYTES)
+    }
+
     /// A cursor.
     #[must_use]
     pub fn get(&self, key: &CursorKey) -> Option<CursorState> {
@@ -194,12 +206,6 @@ impl Cursors {
     #[must_use]
     pub fn full_at(&self, position: usize) -> Option<(CursorKey, CursorState)> {
         self.full.rows.get(position).copied()
-    }
-}
-
-impl Slack for Cursors {
-    fn give_back(&mut self) -> bool {
-        self.idle.rows.give_back() || self.full.rows.give_back()
     }
 }
 

@@ -3,6 +3,7 @@
 pub(crate) mod analytics;
 pub(crate) mod archive;
 mod health;
+mod memory;
 pub(crate) mod metrics;
 pub(crate) mod scrub;
 mod traces;
@@ -10,7 +11,7 @@ mod traces;
 use crate::http::routing::Route;
 
 pub(super) fn routes() -> Vec<Route> {
-    [health::routes(), metrics::routes(), analytics::routes(), traces::routes()]
+    [health::routes(), memory::routes(), metrics::routes(), analytics::routes(), traces::routes()]
         .into_iter()
         .flatten()
         .collect()

@@ -23,7 +23,7 @@ use crate::http::routing::router::{dispatch, find_route};
 use crate::http::routing::{ApiError, Placement, Request};
 use crate::http::server::body::Answer;
 use crate::http::server::conn::Conn;
-use crate::http::server::{Exchange, Responder, accept, close};
+use crate::http::server::{Exchange, Listening, Responder, accept, close};
 
 /// How long a request waits for a leader.
 const HOLD: Duration = Duration::from_secs(5);
@@ -56,10 +56,8 @@ pub(crate) async fn serve_clients(
     gateway: Arc<Gateway>,
     shutdown: impl Future<Output = ()>,
 ) {
-    let app = gateway.app();
-    let (security, limits) = (app.security.clone(), app.config.limits);
-    drop(app);
-    let open = accept(listener, FromClient(Arc::clone(&gateway)), security, limits, shutdown).await;
+    let listening = Listening::of(&gateway.app());
+    let open = accept(listener, FromClient(Arc::clone(&gateway)), listening, shutdown).await;
     gateway.is_draining.store(true, Ordering::Relaxed);
     let _ = timeout(LINGER, open.closed()).await;
     let end_polls = async {

@@ -8,6 +8,7 @@ mod cluster;
 pub(crate) mod counts;
 mod ephemeral;
 mod groups;
+mod memory;
 mod page;
 mod prometheus;
 mod streams;

@@ -93,6 +93,7 @@ pub(super) async fn prometheus(request: &mut Request) -> Reply {
         streams::write(&mut page, app.meters());
         tables::write(&mut page, &app.meters().tables);
         super::ephemeral::write(&mut page, &app);
+        super::memory::write(&mut page, &app);
         app.cluster.iter().for_each(|cluster| super::cluster::write(&mut page, cluster));
         let in_scope = |queue: &str| app.scope().is_none_or(|scope| scope.contains(queue));
         if let Some(stored) = &stored {

@@ -1,0 +1,160 @@
+//! Publishes the memory of storage to the budget, and sizes the caches by what is left. A follower does this too.
+
+use std::sync::Arc;
+
+use super::storage::Storage;
+use crate::broker::delivery::ready::Pending;
+use crate::broker::state::State;
+use crate::broker::state::cursors::Cursors;
+use crate::broker::state::memory::{Footprint, Meter, PAIR_BYTES, READY_BYTES};
+use crate::engine::commit::Engine;
+use crate::index::cold;
+use crate::io::{Ring, release_thread_memory};
+use crate::memory::{Budget, Part, Priority, Shares};
+use crate::types::{LogTime, Seq};
+
+/// Time between two measurements, in microseconds.
+const INTERVAL_US: u64 = 50_000;
+
+/// The daemon counts as rejecting for this long after a rejection, in microseconds.
+const REJECTING_US: u64 = 10_000_000;
+
+/// Measures at intervals while anything happens.
+#[derive(Debug, Default)]
+pub(super) struct Accountant {
+    budget: Arc<Budget>,
+    meter: Meter,
+    due: LogTime,
+    /// The seq of the last measurement.
+    seq: Seq,
+    /// A step has run since the last measurement, or that one was incomplete.
+    is_behind: bool,
+    /// The capacity of the partition table at the last measurement.
+    capacity: usize,
+    rejecting_until: Option<LogTime>,
+}
+
+impl Accountant {
+    pub(super) fn new(budget: Arc<Budget>) -> Accountant {
+        Accountant { budget, ..Accountant::default() }
+    }
+
+    /// When an idle thread has to wake up.
+    pub(super) fn due(&self) -> Option<LogTime> {
+        self.is_behind.then_some(self.due).or(self.rejecting_until)
+    }
+
+    /// Whether this step measures. If it does not, a later one will.
+    fn is_due(&mut self, now: LogTime) -> bool {
+        self.is_behind = self.budget.limit().is_some();
+        self.is_behind && self.due <= now
+    }
+
+    /// The step that measured may have gone on to change or reject something.
+    pub(super) fn note_step(&mut self, seq: Seq, has_rejections: bool) {
+        self.is_behind |= (seq != self.seq || has_rejections) && self.budget.limit().is_some();
+    }
+
+    /// One step of a follower, which has no ready lists. It reserves their memory, because it may have to lead.
+    pub(super) fn follow(&mut self, state: &mut State, engine: &mut Engine<impl Ring>) {
+        if self.is_due(engine.log_time()) {
+            let mut footprint = self.measure(state, engine);
+            footprint.reserve.cursors += state.partitions.len() as u64 * READY_BYTES;
+            let is_full = self
+                .publish(&footprint, state, engine, 0)
+                .is_some_and(|(shares, _)| shares.headroom(Priority::Finish) == 0);
+            if is_full && self.rejecting_until.is_none() {
+                tracing::warn!(
+                    "this follower is nearly out of memory and cannot reject what the leader accepts; \
+                     give every node the same memory.limit"
+                );
+                self.rejecting_until = Some(engine.log_time().plus_us(REJECTING_US));
+            }
+            self.rejecting_until.take_if(|until| *until <= engine.log_time());
+        }
+    }
+
+    fn measure(&mut self, state: &State, engine: &Engine<impl Ring>) -> Footprint {
+        let has_changed =
+            std::mem::replace(&mut self.seq, engine.staged()) != engine.staged() || state.has_remains();
+        let footprint = self.meter.measure(state, has_changed);
+        self.due = engine.log_time().plus_us(INTERVAL_US);
+        self.is_behind = has_changed || !self.meter.is_current();
+        // The allocator would keep the old copy of the table for a while.
+        if std::mem::replace(&mut self.capacity, state.partitions.capacity())
+            < state.partitions.capacity() * 2 / 3
+            && self.budget.shares().is_some_and(|shares| shares.fullness() > 0.25)
+        {
+            release_thread_memory();
+        }
+        footprint
+    }
+
+    /// Returns the new shares, and the capacity for the cache of decompressed runs.
+    fn publish(
+        &mut self,
+        footprint: &Footprint,
+        state: &mut State,
+        engine: &mut Engine<impl Ring>,
+        inflated_max: u64,
+    ) -> Option<(Shares, u64)> {
+        let mut sizes = footprint.sizes;
+        sizes.add(Part::Commits, engine.commit_bytes());
+        sizes.add(Part::Caches, engine.tail_bytes());
+        self.budget.set_storage(&sizes, footprint.reserve);
+        let shares = self.budget.shares()?;
+        // All caches shrink in proportion to their configured sizes.
+        let wanted = engine.cache_bytes_configured() + cold::BYTES_MAX + inflated_max;
+        let allowed = shares.for_caches().min(wanted);
+        let share = |bytes: u64| (u128::from(bytes) * u128::from(allowed) / u128::from(wanted)) as u64;
+        engine.limit_caches(share);
+        state.index.cold.limit(share(cold::BYTES_MAX));
+        Some((shares, share(inflated_max)))
+    }
+
+    fn note_rejections(&mut self, count: u64, shares: &Shares, now: LogTime) {
+        let budget = &self.budget;
+        if count > 0 {
+            budget.rejections.set(budget.rejections.get() + count);
+            if self.rejecting_until.replace(now.plus_us(REJECTING_US)).is_none() {
+                tracing::warn!("rejecting requests that grow the state: {}", shares.summary());
+            }
+        } else if self.rejecting_until.take_if(|until| *until <= now).is_some() {
+            tracing::info!(
+                "no request has been rejected for memory in the last {} s",
+                REJECTING_US / 1_000_000
+            );
+        }
+        budget.rejecting.set(self.rejecting_until.is_some().into());
+    }
+}
+
+impl<R: Ring> Storage<R> {
+    /// Measures the memory if that is due, and updates what may be admitted.
+    pub(super) fn account(&mut self) {
+        let (core, accountant) = (&mut self.core, &mut self.accountant);
+        if !accountant.is_due(core.now) && !core.shared.memory.is_outdated() {
+            return;
+        }
+        let mut footprint = accountant.measure(&core.state, &core.journal);
+        let Pending { listed, unevaluated } = core.features.dispatcher.pending(&core.state);
+        footprint.sizes.add(Part::Cursors, listed * READY_BYTES);
+        footprint.sizes.add(Part::Caches, core.shared.inflated.bytes());
+        footprint.reserve.cursors += listed * Cursors::FULL_BYTES;
+        footprint.reserve.scans = unevaluated * PAIR_BYTES;
+        accountant.is_behind |= unevaluated > 0;
+        let inflated_max = crate::broker::staging::inflated::BYTES_MAX;
+        let published = accountant.publish(&footprint, &mut core.state, &mut core.journal, inflated_max);
+        let Some((shares, inflated_bytes)) = published else { return };
+        core.shared.inflated.limit(inflated_bytes);
+        let admission = &mut core.shared.memory;
+        admission.update(shares, footprint.groups_max);
+        accountant.note_rejections(admission.take_rejections(), &shares, core.now);
+        let active = core.state.index.segment(core.journal.active_segment());
+        if admission.pressure
+            && active.is_some_and(|segment| segment.peak_bytes() >= admission.segment_rows_max())
+        {
+            core.journal.roll_soon();
+        }
+    }
+}

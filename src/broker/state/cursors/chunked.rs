@@ -1,0 +1,71 @@
+//! A list in chunks of a fixed size. Unlike a `Vec`, it needs no second copy of itself to grow, and it shrinks by itself.
+
+const CHUNK: usize = 1024;
+
+#[derive(Debug)]
+pub(super) struct Chunked<T> {
+    /// All chunks before the one that holds the last entry are full. At most one empty chunk follows.
+    chunks: Vec<Vec<T>>,
+    len: usize,
+}
+
+impl<T> Default for Chunked<T> {
+    fn default() -> Self {
+        Chunked { chunks: Vec::new(), len: 0 }
+    }
+}
+
+impl<T> Chunked<T> {
+    pub(super) fn len(&self) -> usize {
+        self.len
+    }
+
+    pub(super) fn get(&self, position: usize) -> Option<&T> {
+        self.chunks.get(position / CHUNK)?.get(position % CHUNK)
+    }
+
+    pub(super) fn get_mut(&mut self, position: usize) -> Option<&mut T> {
+        self.chunks.get_mut(position / CHUNK)?.get_mut(position % CHUNK)
+    }
+
+    pub(super) fn push(&mut self, value: T) {
+        match self.chunks.get_mut(self.len / CHUNK) {
+            Some(chunk) => chunk.push(value),
+            None => self.chunks.push(vec![value]),
+        }
+        self.len += 1;
+    }
+
+    /// Removes an entry; the last one takes its position.
+    pub(super) fn swap_remove(&mut self, position: usize) -> Option<T> {
+        self.get(position)?;
+        self.len -= 1;
+        let last = self.chunks.get_mut(self.len / CHUNK)?.pop()?;
+        self.chunks.truncate(self.len / CHUNK + 1);
+        Some(match self.get_mut(position) {
+            Some(entry) => std::mem::replace(entry, last),
+            None => last,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn it_behaves_like_a_vector_and_frees_its_chunks() {
+        let (mut list, mut model) = (Chunked::default(), Vec::new());
+        for value in 0..3 * CHUNK + 5 {
+            list.push(value);
+            model.push(value);
+        }
+        assert_eq!(list.swap_remove(model.len()), None);
+        while !model.is_empty() {
+            let position = 7919 % model.len();
+            assert_eq!(list.swap_remove(position), Some(model.swap_remove(position)));
+            assert_eq!((list.len(), list.get(position)), (model.len(), model.get(position)));
+            assert!(list.chunks.len() <= model.len() / CHUNK + 1);
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! Estimates the memory of the state from the sizes of its tables (`docs/adr/0054`).
+//!
+//! The constants include each entry's share of the indexes and of the features' tables. `tests/process/budget.rs` compares
+//! the estimate with the memory of a real daemon.
+
+mod census;
+pub(in crate::broker) mod sizer;
+
+use self::census::{Census, Tally};
+use super::cursors::Cursors;
+use super::{Partition, Queue, State};
+use crate::format::ledger::Operation;
+use crate::format::row::Space;
+use crate::index::spans::Span;
+use crate::memory::{Part, Reserve, Sizes};
+
+/// A partition's entry in the table: its hash, id and value.
+const PARTITION_ENTRY_BYTES: u64 = 16 + size_of::<Partition>() as u64;
+
+/// A partition with a short name and one span, including its slots in the tables by id and by name.
+const PARTITION_BYTES: u64 = PARTITION_ENTRY_BYTES + 40;
+
+/// A queue without its texts, including its meters and its entries in the index of namespaces.
+const QUEUE_BYTES: u64 = size_of::<Queue>() as u64 + 1100;
+
+/// A consumer group without its name, including its empty ready list and its meters.
+const GROUP_BYTES: u64 = 900;
+
+/// A partition in the ready list of one group.
+pub(in crate::broker) const READY_BYTES: u64 = 68;
+
+/// Everything that a partition takes for one group that consumes it.
+pub(in crate::broker) const PAIR_BYTES: u64 = READY_BYTES + Cursors::FULL_BYTES;
+
+/// A lease's entry, and its entry among the remembered deliveries.
+const LEASE_BYTES: u64 = 250;
+
+const ATTRIBUTE_BYTES: u64 = 150;
+const SUBSCRIPTION_BYTES: u64 = 60;
+const OPERATION_BYTES: u64 = size_of::<Operation>() as u64 + 200;
+const CONTRACT_BYTES: u64 = 2048;
+
+/// A dead letter, as far as admission is concerned.
+pub(in crate::broker) const LETTER_BYTES: u64 = 700;
+
+/// A message's share of the Bloom filters, rounded up.
+const FILTER_BYTES: u64 = 5;
+
+/// The longest name that needs no allocation.
+const INLINE_NAME_BYTES: usize = 23;
+
+/// What the allocator takes for a block.
+fn block(bytes: usize) -> u64 {
+    (bytes + bytes / 16).next_multiple_of(16) as u64
+}
+
+fn name_bytes(name: &str) -> u64 {
+    if name.len() > INLINE_NAME_BYTES { block(16 + name.len()) } else { 0 }
+}
+
+/// A new partition with this name.
+pub(in crate::broker) fn partition_bytes(name: &str) -> u64 {
+    PARTITION_BYTES + name_bytes(name)
+}
+
+/// A new queue whose name, namespace and task are this long together.
+pub(in crate::broker) fn queue_bytes(text_bytes: usize) -> u64 {
+    QUEUE_BYTES + 2 * text_bytes as u64
+}
+
+/// A new consumer group with this name, without its cursors.
+pub(in crate::broker) fn group_bytes(name: &str) -> u64 {
+    GROUP_BYTES + 2 * name.len() as u64
+}
+
+/// A run of so many messages: its span, its filter bits, and its index rows until its segment has an index file.
+pub(in crate::broker) fn run_bytes(messages: u64) -> u64 {
+    size_of::<Span>() as u64 + FILTER_BYTES * messages + crate::index::memory::unindexed_bytes(1, messages)
+}
+
+/// What the census of the queues finds.
+#[derive(Clone, Copy, Debug, Default)]
+struct QueueTally {
+    bytes: u64,
+    /// Partitions of queues that have no consumer group.
+    unread: u64,
+    /// Partitions, once for each group of their queue.
+    pairs: u64,
+    groups_max: u64,
+}
+
+impl Tally for QueueTally {
+    fn and(self, other: QueueTally) -> QueueTally {
+        QueueTally {
+            bytes: self.bytes + other.bytes,
+            unread: self.unread + other.unread,
+            pairs: self.pairs + other.pairs,
+            groups_max: self.groups_max.max(other.groups_max),
+        }
+    }
+}
+
+impl QueueTally {
+    fn of(queue: &Queue) -> QueueTally {
+        let (partitions, groups) = (queue.partitions.len() as u64, queue.groups.len() as u64);
+        let texts = [&*queue.name, &queue.namespace, &queue.task, &queue.options.retention_sink_hold];
+        QueueTally {
+            bytes: queue_bytes(texts.iter().map(|text| text.len()).sum()),
+            unread: if groups == 0 { partitions } else { 0 },
+            pairs: partitions * groups,
+            groups_max: groups,
+        }
+    }
+}
+
+/// The memory of the state at one moment.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::broker) struct Footprint {
+    pub(in crate::broker) sizes: Sizes,
+    pub(in crate::broker) reserve: Reserve,
+    /// Partitions, once for each group of their queue.
+    pub(in crate::broker) pairs: u64,
+    /// The largest number of consumer groups in one queue.
+    pub(in crate::broker) groups_max: u64,
+}
+
+/// Measures the state. Its cost is bounded by the entries that were added since the last measurement.
+#[derive(Debug, Default)]
+pub(in crate::broker) struct Meter {
+    partitions: Census<u64>,
+    queues: Census<QueueTally>,
+    groups: Census<u64>,
+}
+
+impl Meter {
+    /// `has_changed`: records were applied since the last call.
+    pub(in crate::broker) fn measure(&mut self, state: &State, has_changed: bool) -> Footprint {
+        let partitions = self.partitions.update(state.partitions.len(), has_changed, |position| {
+            let Some((_, partition)) = state.partitions.get_index(position) else { return 0 };
+            partition_bytes(&partition.name) + block(partition.spans.heap_bytes())
+        });
+        let queues = self.queues.update(state.queues.len(), has_changed, |position| {
+            state.queues.get_index(position).map(|(_, queue)| QueueTally::of(queue)).unwrap_or_default()
+        });
+        let groups = self.groups.update(state.groups.len(), has_changed, |position| {
+            state.groups.get_index(position).map_or(0, |(_, group)| group_bytes(&group.name))
+        });
+        let (index, ledger) = (state.index.memory(), &state.ledger);
+        let count = |entries: usize, bytes: u64| entries as u64 * bytes;
+        let mut sizes = Sizes::default();
+        for (part, bytes) in [
+            (Part::Partitions, partitions),
+            (Part::Cursors, state.cursors.memory_bytes() + count(state.leases.len(), LEASE_BYTES)),
+            (Part::Cursors, state.seeds.allocation_size() as u64),
+            (Part::Queues, queues.bytes + groups + count(state.retired.len(), GROUP_BYTES)),
+            (Part::DeadLetters, state.letter_bytes()),
+            (Part::Evidence, count(ledger.operations.len(), OPERATION_BYTES)),
+            (Part::Evidence, count(ledger.contracts.len(), CONTRACT_BYTES)),
+            (Part::Evidence, count(ledger.uses.len() + ledger.floors.len() + ledger.lanes.len(), 80)),
+            (Part::Index, index.filters + index.unindexed),
+            (Part::Attributes, count(state.attributes.total(), ATTRIBUTE_BYTES)),
+            (Part::Attributes, count(state.subscriptions.len(), SUBSCRIPTION_BYTES)),
+            (Part::Keys, state.rows(Space::KeyValue).memory_bytes()),
+            (Part::Timers, state.rows(Space::Timers).memory_bytes()),
+            (Part::Streams, state.rows(Space::Streams).memory_bytes()),
+            (Part::Traces, state.traces.bytes()),
+            (Part::Caches, index.cached),
+        ] {
+            sizes.add(part, bytes);
+        }
+        let reserve = Reserve {
+            cursors: queues.unread * PAIR_BYTES,
+            scans: 0,
+            next_group: count(state.partitions.len(), PAIR_BYTES),
+            rebuild: index.build + state.resize_bytes(0),
+        };
+        Footprint { sizes, reserve, pairs: queues.pairs, groups_max: queues.groups_max }
+    }
+
+    /// Whether the last measurement included every change.
+    pub(in crate::broker) fn is_current(&self) -> bool {
+        self.partitions.is_current() && self.queues.is_current() && self.groups.is_current()
+    }
+}
+
+impl State {
+    /// The temporary memory for copying the tables that would soon be full with so many more partitions.
+    pub(in crate::broker) fn resize_bytes(&self, partitions: usize) -> u64 {
+        let copy = |len: usize, capacity: usize, entry_bytes: u64| {
+            // The new index has twice as many slots.
+            if len + len / 16 >= capacity { capacity as u64 * (entry_bytes + 21) } else { 0 }
+        };
+        copy(self.partitions.len() + partitions, self.partitions.capacity(), PARTITION_ENTRY_BYTES)
+            + copy(self.queues.len(), self.queues.capacity(), 16 + size_of::<Queue>() as u64)
+    }
+}

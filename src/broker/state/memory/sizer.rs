@@ -1,0 +1,165 @@
+//! Estimates the memory that a data directory needs, by counting its records instead of applying them.
+
+use hashbrown::{HashMap, HashSet};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{
+    ATTRIBUTE_BYTES, FILTER_BYTES, LETTER_BYTES, OPERATION_BYTES, PAIR_BYTES, PARTITION_BYTES,
+    PARTITION_ENTRY_BYTES, group_bytes, partition_bytes, queue_bytes,
+};
+use crate::broker::state::rows;
+use crate::engine::machine::{Impossible, Machine, SnapshotCursor};
+use crate::format::attribute::AttributeRecord;
+use crate::format::delta::Delta;
+use crate::format::index::{IndexInfo, SpanRow};
+use crate::format::ledger::LedgerDelta;
+use crate::format::row::RowRecord;
+use crate::format::run::RunHeader;
+use crate::index::memory::unindexed_bytes;
+use crate::index::runs::Place;
+use crate::index::spans::Span;
+use crate::types::{FileNumber, IdHash, MessageId, QueueId};
+
+/// Keys that are remembered, so that an entry that is written repeatedly counts once.
+const KEYS_MAX: usize = 400_000;
+
+/// A machine that only counts. Where a record does not show what it replaces, the estimate is too high.
+#[derive(Default)]
+pub(in crate::broker) struct Sizer {
+    bytes: u64,
+    peak: u64,
+    /// Partitions and groups.
+    queues: HashMap<QueueId, (u64, u64)>,
+    keys: HashSet<u64>,
+    partitions: u64,
+    spans: u64,
+    /// The segment that is being replayed, with its runs and messages.
+    segment: (FileNumber, u64, u64),
+    /// The most that the rows of one segment take.
+    rows_max: u64,
+    dropped: Vec<(FileNumber, FileNumber)>,
+}
+
+impl Sizer {
+    /// The peak of the state, and the reserve for draining it.
+    pub(in crate::broker) fn needed_bytes(&self) -> u64 {
+        let spans = self.spans.saturating_sub(self.partitions) * 2 * size_of::<Span>() as u64;
+        self.peak + spans + self.rows_max + self.partitions * PARTITION_ENTRY_BYTES
+    }
+
+    fn add(&mut self, bytes: u64) {
+        self.bytes += bytes;
+        self.peak = self.peak.max(self.bytes);
+    }
+
+    fn remove(&mut self, bytes: u64) {
+        self.bytes = self.bytes.saturating_sub(bytes);
+    }
+
+    /// Counts an entry unless its key is known to have been counted.
+    fn add_once(&mut self, key: u64, bytes: u64) {
+        if !self.keys.contains(&key) {
+            self.keys.extend((self.keys.len() < KEYS_MAX).then_some(key));
+            self.add(bytes);
+        }
+    }
+
+    fn count_ledger(&mut self, delta: &LedgerDelta) {
+        for operation in delta.operations() {
+            self.add_once(operation.id.0 as u64, OPERATION_BYTES);
+        }
+        if let LedgerDelta::Forgotten(id) = delta {
+            self.keys.remove(&(id.0 as u64));
+            self.remove(OPERATION_BYTES);
+        }
+    }
+}
+
+impl Machine for Sizer {
+    fn apply(&mut self, delta: &Delta<'_>) -> Result<(), Impossible> {
+        match delta {
+            Delta::Queue(def) if !self.queues.contains_key(&def.queue) => {
+                self.queues.insert(def.queue, (0, 0));
+                self.add(queue_bytes(def.name.len() + def.namespace.len() + def.task.len()));
+            }
+            Delta::QueueDeleted(queue) => {
+                let (partitions, groups) = self.queues.remove(queue).unwrap_or_default();
+                self.remove(queue_bytes(0) + partitions * (PARTITION_BYTES + groups.max(1) * PAIR_BYTES));
+            }
+            Delta::Partition(def) => {
+                let (partitions, groups) = self.queues.entry(def.queue).or_default();
+                *partitions += 1;
+                let pairs = (*groups).max(1);
+                self.partitions += 1;
+                self.add(partition_bytes(def.name) + pairs * PAIR_BYTES);
+            }
+            Delta::PartitionDeleted(_) => {
+                self.partitions = self.partitions.saturating_sub(1);
+                self.remove(PARTITION_BYTES + PAIR_BYTES);
+            }
+            Delta::Group(def) => {
+                let (partitions, groups) = self.queues.entry(def.queue).or_default();
+                let pairs = if *groups == 0 { 0 } else { *partitions };
+                *groups += 1;
+                self.add(group_bytes(def.name) + pairs * PAIR_BYTES);
+            }
+            Delta::DeadLetter(_) => self.add(LETTER_BYTES),
+            Delta::DeadLetterRemoved(_) => self.remove(LETTER_BYTES),
+            Delta::SegmentsDropped { first, last } => self.dropped.push((*first, *last)),
+            Delta::Ledger(delta) => self.count_ledger(delta),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn apply_attribute(&mut self, record: &AttributeRecord) -> Result<(), Impossible> {
+        let hasher = std::hash::BuildHasherDefault::<xxhash_rust::xxh3::Xxh3>::default();
+        self.add_once(std::hash::BuildHasher::hash_one(&hasher, (record.kind, record.key)), ATTRIBUTE_BYTES);
+        Ok(())
+    }
+
+    fn apply_row(&mut self, record: &RowRecord<'_>) {
+        if let Some(value) = record.value {
+            self.add_once(xxh3_64(record.key), rows::memory_bytes(record.key.len(), value.len()));
+        }
+    }
+
+    fn apply_run(
+        &mut self,
+        _: &RunHeader,
+        ids: &[(IdHash, MessageId)],
+        place: Place,
+    ) -> Result<(), Impossible> {
+        let (segment, runs, messages) = self.segment;
+        let (runs, messages) = if segment == place.segment { (runs, messages) } else { (0, 0) };
+        self.segment = (place.segment, runs + 1, messages + ids.len() as u64);
+        self.rows_max = self.rows_max.max(unindexed_bytes(self.segment.1, self.segment.2));
+        self.spans += u64::from(runs < self.partitions);
+        self.add(FILTER_BYTES * ids.len() as u64);
+        Ok(())
+    }
+
+    fn attach_segment(&mut self, info: &IndexInfo) {
+        self.add(FILTER_BYTES * u64::from(info.messages));
+    }
+
+    fn attach_span(&mut self, _: FileNumber, _: &SpanRow) {
+        self.spans += 1;
+    }
+
+    fn is_dropped(&self, segment: FileNumber) -> bool {
+        self.dropped.iter().any(|(first, last)| (*first..=*last).contains(&segment))
+    }
+
+    fn forget_notes(&mut self) {}
+
+    fn verify(&self) -> Result<(), Impossible> {
+        Ok(())
+    }
+
+    fn set_catching_up(&mut self, _: bool) {}
+
+    fn snapshot_slice(&self, _: &mut SnapshotCursor, _: usize, _: &mut dyn FnMut(&Delta<'_>)) -> bool {
+        true
+    }
+}

@@ -1,0 +1,135 @@
+//! Bounds the memory of recovery: it stops before the state outgrows its limit, and does not keep every replayed index row.
+
+use std::io;
+use std::sync::Arc;
+
+use super::{Recovery, RecoveryError, open_superblock};
+use crate::engine::machine::Machine;
+use crate::engine::{EngineSettings, index_file};
+use crate::index::rows::SegmentRows;
+use crate::io::{Fs, OpenMode};
+use crate::log::files::Layout;
+use crate::log::sealed::Sealed;
+use crate::types::{FileNumber, LogId};
+
+/// Records, runs and spans between two checks.
+const CHECK_EVERY: u32 = 1024;
+
+/// What knows the memory of a machine.
+pub(crate) trait MemoryGuard<M> {
+    /// Whether recovery may go on. `is_complete`: everything has been applied.
+    fn fits(&mut self, machine: &M, is_complete: bool) -> bool;
+
+    /// The rows of a finished segment, if they should leave memory.
+    fn surplus_rows(&self, machine: &M, segment: FileNumber) -> Option<Arc<SegmentRows>>;
+
+    /// The segment has an index file now.
+    fn forget_rows(&mut self, machine: &mut M, segment: FileNumber);
+}
+
+/// No limit.
+pub(super) struct Unbounded;
+
+impl<M> MemoryGuard<M> for Unbounded {
+    fn fits(&mut self, _: &M, _: bool) -> bool {
+        true
+    }
+
+    fn surplus_rows(&self, _: &M, _: FileNumber) -> Option<Arc<SegmentRows>> {
+        None
+    }
+
+    fn forget_rows(&mut self, _: &mut M, _: FileNumber) {}
+}
+
+/// Asks a guard at intervals.
+pub(super) struct Checks<'a, M> {
+    pub(super) guard: &'a mut dyn MemoryGuard<M>,
+    unchecked: u32,
+    has_failed: bool,
+}
+
+impl<'a, M> Checks<'a, M> {
+    pub(super) fn new(guard: &'a mut dyn MemoryGuard<M>) -> Checks<'a, M> {
+        Checks { guard, unchecked: 0, has_failed: false }
+    }
+
+    /// Counts one entry that is about to be applied, and returns whether it may be. After `false`, recovery must fail.
+    pub(super) fn allows(&mut self, machine: &M) -> bool {
+        self.unchecked += 1;
+        if self.unchecked >= CHECK_EVERY && !self.has_failed {
+            self.unchecked = 0;
+            self.has_failed = !self.guard.fits(machine, false);
+        }
+        !self.has_failed
+    }
+
+    /// Fails if any entry was not allowed.
+    pub(super) fn result(&self) -> io::Result<()> {
+        if self.has_failed { Err(io::ErrorKind::OutOfMemory.into()) } else { Ok(()) }
+    }
+
+    pub(super) fn check(&mut self, machine: &M) -> io::Result<()> {
+        self.allows(machine);
+        self.result()
+    }
+
+    pub(super) fn complete(&mut self, machine: &M) -> io::Result<()> {
+        self.has_failed = !self.guard.fits(machine, true);
+        self.result()
+    }
+}
+
+/// Applies the checkpoint and the log to a machine, without repairing the tail or starting an epoch.
+pub(crate) fn read_only<M: Machine + Default, F: Fs>(
+    fs: &F,
+    layout: &Layout,
+    settings: &EngineSettings,
+) -> Result<M, RecoveryError> {
+    let (superblock, mut guard) = (open_superblock(fs, layout, LogId(0))?, Unbounded);
+    let mut recovery = Recovery::<M, F>::begin(fs, layout, settings, superblock, &|_, _| (), &mut guard)?;
+    recovery.restore_checkpoint()?;
+    recovery.index_segments()?;
+    recovery.replay()?;
+    Ok(recovery.machine)
+}
+
+impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
+    /// Replaces the rows of segments that replay has left by their index files, if the guard asks for it.
+    ///
+    /// A later start could append to such a segment again until the commit that left it is durable, so this waits for a
+    /// watermark that covers that commit.
+    pub(super) fn shed_rows(&mut self) {
+        while let Some((segment, _)) = self.left.front().copied().filter(|(_, seq)| *seq <= self.vouched) {
+            if self.machine.is_dropped(segment) {
+                self.left.pop_front();
+                continue;
+            }
+            let Some(rows) = self.checks.guard.surplus_rows(&self.machine, segment) else { return };
+            self.left.pop_front();
+            if let Err(error) = self.ensure_index(segment, &rows) {
+                tracing::warn!("the index of segment {segment} stays in memory: {error}");
+                continue;
+            }
+            drop(rows);
+            self.checks.guard.forget_rows(&mut self.machine, segment);
+            self.shed.push(segment);
+        }
+    }
+
+    fn ensure_index(&self, segment: FileNumber, rows: &SegmentRows) -> io::Result<()> {
+        let log = self.superblock.0.log;
+        let file = self.fs.open(&self.layout.index(segment), OpenMode::Read).ok();
+        let sealed = file.and_then(|file| Sealed::open(file, log, segment).ok());
+        let is_complete = sealed.is_some_and(|sealed| {
+            let info = sealed.info();
+            (info.runs as usize, info.messages as usize, info.last_logged)
+                == (rows.runs(), rows.ids(), rows.last_logged())
+        });
+        if is_complete {
+            Ok(())
+        } else {
+            index_file::write(self.fs, self.layout, log, segment, rows).map(drop)
+        }
+    }
+}

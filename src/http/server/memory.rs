@@ -1,0 +1,117 @@
+//! Publishes the memory of the HTTP layer and of the process to the budget, and applies what the budget leaves.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use crate::http::App;
+use crate::io::{Usage, trim_heap};
+use crate::memory::{Budget, Part, Priority, Shares};
+
+const INTERVAL: Duration = Duration::from_millis(100);
+
+/// The interval while at least `AMPLE_BYTES` are free.
+const AMPLE_INTERVAL: Duration = Duration::from_secs(1);
+const AMPLE_BYTES: u64 = 2 << 30;
+
+/// Unexplained memory counts once it has lasted for this many samples. Most of it is free memory after a burst.
+const SAMPLES: usize = 10;
+
+/// An idle connection, and one that has sent a large body.
+const CONNECTION_BYTES: (u64, u64) = (28 << 10, 160 << 10);
+
+/// One connection is always allowed for this many bytes of the limit.
+const LIMIT_PER_CONNECTION: u64 = 1 << 20;
+
+/// The open client connections, and how many the memory allows.
+#[derive(Debug)]
+pub(in crate::http) struct Connections {
+    open: AtomicU64,
+    allowed: AtomicU64,
+}
+
+impl Default for Connections {
+    fn default() -> Connections {
+        Connections { open: AtomicU64::new(0), allowed: AtomicU64::new(u64::MAX) }
+    }
+}
+
+/// Counts a connection until it is dropped.
+pub(super) struct Counted(Arc<Connections>);
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        self.0.open.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl Connections {
+    /// Waits until there is memory for one more. As at `limits.connections`, clients wait in the kernel's backlog.
+    pub(super) async fn wait_for_memory(&self) {
+        while self.open.load(Ordering::Relaxed) >= self.allowed.load(Ordering::Relaxed) {
+            tokio::time::sleep(INTERVAL / 10).await;
+        }
+    }
+
+    pub(super) fn count(self: &Arc<Self>) -> Counted {
+        self.open.fetch_add(1, Ordering::Relaxed);
+        Counted(Arc::clone(self))
+    }
+}
+
+/// Publishes the parts that the HTTP layer owns, and returns the anonymous memory of the process.
+pub(in crate::http) fn publish(app: &App) -> u64 {
+    let budget = &app.status.memory;
+    budget.set(Part::Base, Shares::BASE_BYTES);
+    budget.set(Part::Requests, app.inflight.used_bytes());
+    budget.set(Part::Connections, app.connections.open.load(Ordering::Relaxed) * CONNECTION_BYTES.0);
+    budget.set(Part::Ephemeral, app.ephemeral.memory_bytes());
+    // A long query holds the history. Its size changes once a minute.
+    if let Ok(history) = app.history.try_lock() {
+        budget.set(Part::Metrics, history.memory_bytes());
+    }
+    let anonymous = Usage::now().anonymous_bytes;
+    budget.anonymous.set(anonymous);
+    anonymous
+}
+
+/// Runs until it is dropped.
+pub(in crate::http) async fn watch(app: Arc<App>) {
+    let (budget, mut unexplained) = (&app.status.memory, VecDeque::from([0; SAMPLES]));
+    let mut is_short = false;
+    for round in 0_usize.. {
+        let anonymous = publish(&app);
+        let mut interval = INTERVAL;
+        if let Some(shares) = budget.shares() {
+            let bytes = anonymous.saturating_sub(shares.sizes.total());
+            unexplained.pop_front();
+            unexplained.push_back(bytes);
+            budget.other.set(unexplained.iter().copied().min().unwrap_or(0));
+            apply(&app, budget, &mut is_short);
+            let limit = shares.limit.bytes;
+            if anonymous > limit / 4 * 3 || (bytes > limit / 16 && round % (SAMPLES / 2) == 0) {
+                // It fails only while the runtime shuts down.
+                let _ = tokio::task::spawn_blocking(trim_heap).await;
+            }
+            if shares.headroom(Priority::Produce) >= AMPLE_BYTES {
+                interval = AMPLE_INTERVAL;
+            }
+        }
+        tokio::time::sleep(interval).await;
+    }
+}
+
+/// Tells the request pool, the ephemeral queues and the listener what they may use.
+fn apply(app: &App, budget: &Budget, is_short: &mut bool) {
+    let Some(shares) = budget.shares() else { return };
+    app.inflight.set_available(shares.for_requests());
+    app.ephemeral.allow_growth(shares.headroom(Priority::Produce));
+    let open = app.connections.open.load(Ordering::Relaxed);
+    let more = shares.headroom(Priority::Consume) / CONNECTION_BYTES.1;
+    let allowed = (open + more).max(shares.limit.bytes / LIMIT_PER_CONNECTION);
+    app.connections.allowed.store(allowed, Ordering::Relaxed);
+    if !std::mem::replace(is_short, open >= allowed) && *is_short {
+        tracing::warn!(open, "new connections have to wait for memory: {}", shares.summary());
+    }
+}

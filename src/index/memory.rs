@@ -1,0 +1,68 @@
+//! The memory of the index.
+
+use super::{Index, Segment};
+use crate::types::FileNumber;
+
+/// Resident rows: bytes per run and per message.
+const ROWS: (u64, u64) = (64, 48);
+
+/// What building an index file needs in addition, per run and per message.
+const BUILD: (u64, u64) = (220, 64);
+
+/// An entry in the table of segments.
+const SEGMENT_BYTES: u64 = 200;
+
+/// The peak memory for the rows of so many runs and messages, which is reached while their index file is built.
+pub(crate) fn unindexed_bytes(runs: u64, messages: u64) -> u64 {
+    runs * (ROWS.0 + BUILD.0) + messages * (ROWS.1 + BUILD.1)
+}
+
+/// Bytes by purpose.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct IndexMemory {
+    /// Bloom filters, including those that are still to be loaded.
+    pub(crate) filters: u64,
+    /// Rows of segments that have no index file.
+    pub(crate) unindexed: u64,
+    /// Rows that can be read again from index files.
+    pub(crate) cached: u64,
+    /// What building the largest of the missing index files will need.
+    pub(crate) build: u64,
+}
+
+impl Segment {
+    /// [`unindexed_bytes`] of this segment.
+    pub(crate) fn peak_bytes(&self) -> u64 {
+        unindexed_bytes(self.runs, self.messages + self.bare)
+    }
+
+    /// The same for a copy of its live messages and of the ids that have already lost their messages.
+    pub(crate) fn live_peak_bytes(&self) -> u64 {
+        let (kept, all) = (self.live + self.bare, self.messages + self.bare);
+        (u128::from(self.peak_bytes()) * u128::from(kept.min(all)) / u128::from(all.max(1))) as u64
+    }
+}
+
+impl Index {
+    pub(crate) fn segment(&self, number: FileNumber) -> Option<&Segment> {
+        self.segments.get(&number)
+    }
+
+    pub(crate) fn memory(&self) -> IndexMemory {
+        let mut memory = IndexMemory { cached: self.cold.bytes(), ..IndexMemory::default() };
+        for segment in self.with_rows.iter().filter_map(|number| self.segments.get(number)) {
+            let rows = segment.rows.as_ref().map_or(0, |rows| rows.bytes());
+            if segment.indexed {
+                memory.cached += rows;
+            } else {
+                memory.unindexed += rows;
+                memory.build =
+                    memory.build.max(segment.runs * BUILD.0 + (segment.messages + segment.bare) * BUILD.1);
+            }
+        }
+        let unknown = self.unknown.iter().filter_map(|number| self.segments.get(number));
+        let unloaded: u64 = unknown.map(|segment| (segment.messages + segment.bare) * 9 / 2).sum();
+        memory.filters = self.tiers.bytes() + unloaded + self.segments.len() as u64 * SEGMENT_BYTES;
+        memory
+    }
+}

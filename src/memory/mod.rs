@@ -1,0 +1,226 @@
+//! The memory budget of the process: what each part uses, and how much more each kind of request may take (`docs/adr/0054`).
+//!
+//! The owner of each part publishes its size here. The budget only does arithmetic: it reads no clock and no file, so the
+//! simulator runs it unchanged.
+
+mod shares;
+#[cfg(test)]
+mod tests;
+
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+pub(crate) use self::shares::{Priority, Reserve, Shares};
+
+/// The smallest limit under which a daemon is useful.
+pub(crate) const LIMIT_MIN: u64 = 32 << 20;
+
+/// Declares the parts with their names in the API and their kinds.
+macro_rules! parts {
+    ($($(#[$doc:meta])* $part:ident $name:literal $kind:ident,)*) => {
+        /// A use of memory.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub(crate) enum Part {
+            $($(#[$doc])* $part,)*
+        }
+
+        impl Part {
+            pub(crate) const ALL: &[Part] = &[$(Part::$part,)*];
+
+            pub(crate) fn name(self) -> &'static str {
+                match self {
+                    $(Part::$part => $name,)*
+                }
+            }
+
+            fn kind(self) -> Kind {
+                match self {
+                    $(Part::$part => Kind::$kind,)*
+                }
+            }
+        }
+    };
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    /// A restart loads it again.
+    State,
+    /// It cannot be freed on demand, but a restart frees it.
+    Process,
+    /// It is freed when its requests end.
+    Transient,
+    /// It shrinks on demand.
+    Cache,
+}
+
+parts! {
+    /// With their names and spans.
+    Partitions "partitions" State,
+    /// With leases and ready lists.
+    Cursors "cursors" State,
+    /// With consumer groups.
+    Queues "queues" State,
+    DeadLetters "dead_letters" State,
+    Evidence "evidence" State,
+    /// Bloom filters, and the rows of segments that have no index file yet.
+    Index "index" State,
+    /// Options, subscriptions and retry state.
+    Attributes "attributes" State,
+    Keys "kv" State,
+    Timers "timers" State,
+    Streams "streams" State,
+    Traces "traces" State,
+    Ephemeral "ephemeral" Process,
+    Connections "connections" Process,
+    Metrics "metrics" Process,
+    /// What an idle daemon uses.
+    Base "base" Process,
+    Requests "requests" Transient,
+    Commits "commits" Transient,
+    Caches "caches" Cache,
+}
+
+impl Part {
+    /// What an operator can do to make this part smaller.
+    fn remedy(self) -> &'static str {
+        match self {
+            Part::Partitions | Part::Cursors => {
+                "consume the backlog, let finished partitions expire (completedRetentionSeconds), delete queues or groups"
+            }
+            Part::Queues | Part::Attributes => "delete unused queues and consumer groups",
+            Part::DeadLetters => "purge or replay dead letters",
+            Part::Evidence => "settle open operations",
+            Part::Index => "let messages expire (retentionSeconds, completedRetentionSeconds), delete queues",
+            Part::Keys => "delete keys",
+            Part::Timers => "cancel timers",
+            Part::Streams => "delete stream queries",
+            Part::Traces => "lower limits.traces_kept_bytes",
+            Part::Ephemeral => "consume or delete ephemeral queues",
+            Part::Connections => "close connections",
+            Part::Metrics => "lower metrics.history_bytes",
+            Part::Base | Part::Requests | Part::Commits | Part::Caches => "send fewer or smaller requests",
+        }
+    }
+}
+
+/// Bytes by part.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Sizes([u64; Part::ALL.len()]);
+
+impl Sizes {
+    pub(crate) fn get(&self, part: Part) -> u64 {
+        self.0.get(part as usize).copied().unwrap_or(0)
+    }
+
+    pub(crate) fn add(&mut self, part: Part, bytes: u64) {
+        if let Some(size) = self.0.get_mut(part as usize) {
+            *size += bytes;
+        }
+    }
+
+    pub(crate) fn total(&self) -> u64 {
+        self.0.iter().sum()
+    }
+
+    fn of_kind(&self, kind: Kind) -> u64 {
+        Part::ALL.iter().filter(|part| part.kind() == kind).map(|part| self.get(*part)).sum()
+    }
+
+    /// The largest part that does not shrink by itself.
+    fn largest(&self) -> Part {
+        let parts = Part::ALL.iter().copied().filter(|part| part.kind() != Kind::Cache);
+        parts.max_by_key(|part| self.get(*part)).unwrap_or(Part::Base)
+    }
+}
+
+/// The memory that the process may use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Limit {
+    pub(crate) bytes: u64,
+    /// `setting`, `cgroup` or `machine`.
+    pub(crate) source: &'static str,
+}
+
+impl Limit {
+    /// What an operator changes to raise it.
+    pub(crate) fn origin(self) -> &'static str {
+        match self.source {
+            "cgroup" => "the memory limit of the container or service",
+            "machine" => "the memory of the machine",
+            _ => "memory.limit",
+        }
+    }
+}
+
+/// A number that one thread writes and any thread reads.
+#[derive(Debug, Default)]
+pub(crate) struct Gauge(AtomicU64);
+
+impl Gauge {
+    pub(crate) fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set(&self, value: u64) {
+        self.0.store(value, Ordering::Relaxed);
+    }
+}
+
+/// The budget. Without a limit nothing is measured or rejected.
+#[derive(Debug, Default)]
+pub(crate) struct Budget {
+    limit: OnceLock<Limit>,
+    parts: [Gauge; Part::ALL.len()],
+    reserve: [Gauge; 4],
+    /// The anonymous memory of the process; 0 if it also belongs to a program that embeds Comb.
+    pub(crate) anonymous: Gauge,
+    /// Anonymous memory that no part explains: small tables, fragmentation and free memory of the allocator.
+    pub(crate) other: Gauge,
+    /// Requests that were rejected for memory.
+    pub(crate) rejections: Gauge,
+    /// 1 from a rejection until there has been none for some seconds.
+    pub(crate) rejecting: Gauge,
+}
+
+impl Budget {
+    /// Only the first call has an effect.
+    pub(crate) fn set_limit(&self, limit: Limit) {
+        self.limit.get_or_init(|| limit);
+    }
+
+    pub(crate) fn limit(&self) -> Option<Limit> {
+        self.limit.get().copied()
+    }
+
+    pub(crate) fn set(&self, part: Part, bytes: u64) {
+        self.parts.get(part as usize).inspect(|gauge| gauge.set(bytes));
+    }
+
+    /// Publishes the parts that the storage thread owns.
+    pub(crate) fn set_storage(&self, sizes: &Sizes, reserve: Reserve) {
+        let state = Part::ALL.iter().copied().filter(|part| part.kind() == Kind::State);
+        state.chain([Part::Commits, Part::Caches]).for_each(|part| self.set(part, sizes.get(part)));
+        let Reserve { cursors, scans, next_group, rebuild } = reserve;
+        self.reserve
+            .iter()
+            .zip([cursors, scans, next_group, rebuild])
+            .for_each(|(gauge, bytes)| gauge.set(bytes));
+    }
+
+    /// The current numbers, if there is a limit.
+    pub(crate) fn shares(&self) -> Option<Shares> {
+        let [cursors, scans, next_group, rebuild] = self.reserve.each_ref().map(Gauge::get);
+        Some(Shares {
+            limit: self.limit()?,
+            sizes: Sizes(self.parts.each_ref().map(Gauge::get)),
+            other: self.other.get(),
+            reserve: Reserve { cursors, scans, next_group, rebuild },
+        })
+    }
+}
+
+/// A size for people, rounded up.
+pub(crate) fn mib(bytes: u64) -> String {
+    format!("{} MiB", bytes.div_ceil(1 << 20))
+}
