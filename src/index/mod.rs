@@ -181,6 +181,11 @@ impl Segment {
         self.messages
     }
 
+    /// Ids without a message.
+    pub(crate) fn bare(&self) -> u64 {
+        self.bare
+    }
+
     /// When its messages were weighed last, if they ever were.
     #[must_use]
     pub fn weighed(&self) -> Option<LogTime> {
@@ -249,10 +254,16 @@ pub struct Index {
     changes: u64,
     /// The segment whose rows are being dropped, and how many of its partitions were seen to.
     evicting: Option<(FileNumber, usize)>,
+    /// `changes` when the last search for resident rows of finished segments found none.
+    searched: u64,
 }
 
 /// Partitions seen to in one step of an eviction: some ten microseconds.
 const EVICTED_PER_STEP: usize = 256;
+
+/// Rows are evicted whatever the cache size if a segment has this many ids, and at most one in `FINISHED_SHARE` is live.
+const FINISHED_IDS: u64 = 10_000;
+const FINISHED_SHARE: u64 = 16;
 
 impl Index {
     /// Adds a run that was appended to a segment. Its ids count in any case; a span names its messages if `readable`.
@@ -460,6 +471,10 @@ impl Index {
             let is_indexed = |number: &&FileNumber| self.segments.get(*number).is_some_and(|it| it.indexed);
             self.evicting = self.with_rows.iter().find(is_indexed).map(|number| (*number, 0));
         }
+        if self.evicting.is_none() && self.searched != self.changes {
+            self.evicting = self.finished_with_rows().map(|number| (number, 0));
+            self.searched = if self.evicting.is_none() { self.changes } else { self.searched };
+        }
         let Some((number, done)) = self.evicting else { return false };
         let Some(rows) = self.rows(number) else {
             self.evicting = None;
@@ -485,6 +500,14 @@ impl Index {
             }
         }
         true
+    }
+
+    /// A segment whose many rows serve only to recognize duplicates, which its filter and index file can do as well.
+    fn finished_with_rows(&self) -> Option<FileNumber> {
+        let is_finished = |it: &Segment| it.indexed && it.live * FINISHED_SHARE <= it.messages + it.bare;
+        let is_large = |it: &Segment| it.messages + it.bare >= FINISHED_IDS;
+        let mut numbers = self.with_rows.iter().copied();
+        numbers.find(|number| self.segments.get(number).is_some_and(|it| is_finished(it) && is_large(it)))
     }
 
     /// What has to be looked up before so many messages from `from` on can be handed out. Empty: they are at hand.

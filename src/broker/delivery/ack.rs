@@ -15,6 +15,7 @@ use hashbrown::HashMap;
 
 use super::Dispatcher;
 use super::metering::count_acks;
+use super::removed::ack_removed;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::acks::{Addressed, Ahead, Judged, contract_over};
 use crate::broker::evidence::lane::stage_lane;
@@ -245,9 +246,15 @@ impl Dispatcher {
             match plan_ack(cx, keeper, &call.group, group, &items, &unit, true) {
                 AckOutcome::Load(block) => return Err(block.into()),
                 AckOutcome::Refused(refusal) => {
-                    for index in &group.items {
-                        if let Some(verdict) = verdicts.get_mut(*index) {
-                            verdict.refusal = Some(refusal);
+                    let late = match refusal {
+                        AckRefusal::NoPartition(_) => ack_removed(cx, &call.group, group, &items)?,
+                        _ => None,
+                    };
+                    let refused = AckVerdict { refusal: Some(refusal), ..AckVerdict::default() };
+                    let results = late.into_iter().flatten().chain(std::iter::repeat(refused));
+                    for (index, verdict) in group.items.iter().zip(results) {
+                        if let Some(slot) = verdicts.get_mut(*index) {
+                            *slot = verdict;
                         }
                     }
                 }

@@ -9,6 +9,7 @@ use crate::broker::evidence::contracts::{contract_bytes, contract_view, redelive
 use crate::broker::evidence::perform::ledger_room;
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::evidence::{ContractRefusal, ContractView};
+use crate::broker::protocol::rejection::Rejection;
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::rules::create::queue_on_use;
 use crate::broker::staging::Staging;
@@ -73,6 +74,12 @@ impl Dispatcher {
             }
             if open > 0 && !recognise_alike(&before.contract, contract) {
                 return Ok(Ok(Err(ContractRefusal::OperationsOpen { open })));
+            }
+            if let Some(version) = cx.state.ledger.displaced_version(id) {
+                return Ok(Err(Rejection::LimitReached.because(format_args!(
+                    "another version of this contract would displace version {version}, under which operations are still \
+                     open; settle or terminate those operations first"
+                ))));
             }
         }
         let limit = cx.settings.contracts;

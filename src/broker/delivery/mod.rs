@@ -18,7 +18,8 @@ pub(crate) mod positions;
 mod read_ahead;
 pub(super) mod ready;
 pub(crate) mod registration;
-pub(super) mod subscriptions;
+mod removed;
+pub(crate) mod subscriptions;
 pub(crate) mod unreadable;
 
 use hashbrown::HashSet;

@@ -55,6 +55,7 @@ pub struct PolicyPatch {
     pub retry_scope: Patch<RetryScope>,
     pub max_deliveries: Patch<u32>,
     pub max_backlog: Patch<BacklogLimit>,
+    pub partition_idle_seconds: Patch<Option<u32>>,
 }
 
 impl PolicyPatch {
@@ -69,6 +70,12 @@ impl PolicyPatch {
                 replace,
             ),
             max_backlog: merged(&self.max_backlog, current.max_backlog, default.max_backlog, replace),
+            partition_idle_seconds: merged(
+                &self.partition_idle_seconds,
+                current.partition_idle_seconds,
+                default.partition_idle_seconds,
+                replace,
+            ),
         }
     }
 }

@@ -48,9 +48,20 @@ impl Import {
         let Some(queue) = cx.state.queue_named(&self.queue) else { return Ok(None) };
         let window = u64::from(queue.options.dedup_window_seconds);
         let partition = queue.partitions.get(&cx.state.partitions, &self.partition);
-        let Some(partition) = partition.filter(|_| window > 0) else { return Ok(None) };
         let offset = |hits: &Ids| hits.iter().find(|hit| hit.id == self.id).map(|hit| hit.offset);
         let (since, mut lookups) = (cx.now.minus_seconds(window), Vec::new());
+        let predecessors = cx.predecessors(queue, &self.partition, partition, &mut lookups);
+        let in_removed = predecessors.since(since).find_map(|removed| {
+            let all = IdQuery { since, limit: usize::MAX, ..IdQuery::newest(removed, self.hash) };
+            offset(&cx.query_ids(&all, |hits| offset(hits).is_some(), &mut lookups))
+        });
+        let Some(partition) = partition.filter(|_| window > 0 && in_removed.is_none()) else {
+            return if in_removed.is_some() || lookups.is_empty() {
+                Ok(in_removed)
+            } else {
+                Err(Block::Index(lookups))
+            };
+        };
         let offsets = self.searched..Offset(u64::MAX);
         let query =
             IdQuery { partition, hash: self.hash, since, offsets, newest_first: false, limit: HITS_PER_STEP };

@@ -12,11 +12,12 @@ use crate::broker::delivery::subscriptions::remember_groups;
 use crate::broker::evidence::contracts::end_operations;
 use crate::broker::protocol::settings::{PolicyPatch, merged, merged_options};
 use crate::broker::protocol::step::{Block, Interrupt};
-use crate::broker::protocol::{BrokerError, Configure, ConfigureReply};
+use crate::broker::protocol::{BrokerError, Configure, ConfigureReply, Patch};
 use crate::broker::rules::policy::stage_policy;
 use crate::broker::staging::Staging;
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::broker::state::memory::queue_bytes;
+use crate::format::attribute::partitions::SINCE_FORMAT;
 use crate::format::delta::{Delta, QueueDef};
 use crate::meters::Event;
 use crate::types::{GroupId, QueueOptions, name_bytes};
@@ -34,6 +35,9 @@ pub(in crate::broker) fn configure(
     let bytes = name_bytes(&change.queue, "", "");
     if bytes > limit {
         return Err(BrokerError::NameTooLong { bytes, limit }.into());
+    }
+    if matches!(policy.partition_idle_seconds, Patch::Set(Some(_))) {
+        cx.require_format(SINCE_FORMAT, "the option partitionIdleSeconds")?;
     }
     let known = cx.state.queue_named(&change.queue);
     let before = known.map(|queue| ConfigureReply {

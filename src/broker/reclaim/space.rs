@@ -49,6 +49,10 @@ const QUIET_US: u64 = 5_000_000;
 /// So it is when hardly anything in it counts and so many messages do not: their rows take a megabyte of memory and more.
 const DEAD_MANY: u64 = 10_000;
 
+/// A segment with this many ids without messages is sealed too, so that their rows leave memory. It is not rewritten
+/// only to move them, which would bring them back.
+const BARE_MANY: u64 = 50_000;
+
 /// Bytes that one step moves, about: a fraction of a group commit.
 const MOVED_PER_STEP: u64 = 256 << 10;
 
@@ -240,7 +244,8 @@ impl Space {
                 let is_empty = live == 0 && messages > 0;
                 let is_waste = live * SPARSE < messages && messages - live >= DEAD_MANY;
                 let quiet = segment.last_logged().plus_us(QUIET_US);
-                match is_empty || is_waste {
+                let is_ids = segment.bare() >= BARE_MANY.max(live * SPARSE) && !engine.is_full();
+                match is_empty || is_waste || is_ids {
                     true if quiet <= now => engine.roll_soon(),
                     true => wait(quiet),
                     false => {}
@@ -265,7 +270,12 @@ impl Space {
             }
             let file_bytes = engine.file_bytes(number);
             // With little memory, segments are sealed by the size of their index. A copy of such a segment is no fuller.
-            let is_dense = |parts: u64| segment.live_peak_bytes() * parts >= rows_max;
+            let is_ids =
+                segment.bare() >= BARE_MANY && live == segment.messages() && free > now && !engine.is_full();
+            if is_ids {
+                wait(free);
+            }
+            let is_dense = |parts: u64| is_ids || segment.live_peak_bytes() * parts >= rows_max;
             let is_sparse = |bytes: u64| bytes * SPARSE < file_bytes && !is_dense(SPARSE);
             let is_padded = segment.packed_bytes() * PADDED < file_bytes && !is_dense(PADDED);
             let settles = segment.last_logged().plus_us(PADDED_US);
@@ -458,7 +468,11 @@ impl Space {
 
     fn fate(&self, cx: &Staging<'_, Engine<impl Ring>>, segment: FileNumber, run: &RunHeader) -> Fate {
         let state = &*cx.state;
-        let Some(partition) = state.partitions.get(&run.partition) else { return Fate::Gone };
+        let Some(partition) = state.partitions.get(&run.partition) else {
+            // Tombstones, and the ids that they lead to. Those of a deleted queue cannot be told from them.
+            let is_needed = cx.tombstones_since().is_some_and(|since| run.logged >= since);
+            return if is_needed { Fate::Bare } else { Fate::Gone };
+        };
         let Some(queue) = state.queues.get(&partition.queue) else { return Fate::Gone };
         // Elsewhere is a later copy.
         let is_here = partition.spans.overlap(segment, run.base, run.end()) > 0;

@@ -7,6 +7,7 @@ use crate::broker::protocol::settings::QueueDefaults;
 use crate::broker::staging::Staging;
 use crate::broker::state::journal::Journal;
 use crate::format::attribute::Owner;
+use crate::format::attribute::partitions::{PartitionIdle, SINCE_FORMAT};
 use crate::format::attribute::policy::{BacklogLimit, QueuePolicy};
 use crate::types::QueueId;
 
@@ -14,20 +15,28 @@ use crate::types::QueueId;
 pub(in crate::broker) fn set_queue_defaults(cx: &mut Staging<'_, impl Journal>, defaults: QueueDefaults) {
     let stored = cx.state.attributes.range::<QueuePolicy>(..).map(|(_, policy)| policy);
     stored.chain([&defaults.policy]).for_each(|policy| announce_policy(cx, policy));
+    cx.meters.all.policies.any_policy.raise((cx.state.attributes.count::<PartitionIdle>() > 0).into());
     *cx.defaults = defaults;
 }
 
-/// Stages a queue's policy if it changes. The record is smaller than 80 bytes.
+/// Stages a queue's policy if it changes. The records are smaller than 100 bytes. A default for
+/// `partitionIdleSeconds` is left out while a member of the cluster cannot read it.
 pub(in crate::broker) fn stage_policy(
     cx: &mut Staging<'_, impl Journal>,
     queue: QueueId,
     policy: QueuePolicy,
 ) {
     let before = cx.state.policy(queue);
+    announce_policy(cx, &policy);
+    match policy.partition_idle_seconds.filter(|_| cx.allows_format(SINCE_FORMAT)) {
+        idle if idle == before.partition_idle_seconds => {}
+        Some(seconds) => cx.set_attribute(Owner::Queue(queue), PartitionIdle(seconds)),
+        None => cx.remove_attribute::<PartitionIdle>(Owner::Queue(queue)),
+    }
+    let [policy, before] = [policy, before].map(|all| QueuePolicy { partition_idle_seconds: None, ..all });
     if policy == QueuePolicy::default() {
         cx.remove_attribute::<QueuePolicy>(Owner::Queue(queue));
     } else if policy != before {
-        announce_policy(cx, &policy);
         cx.set_attribute(Owner::Queue(queue), policy);
     }
     if policy.max_backlog != before.max_backlog {

@@ -4,6 +4,7 @@ use std::any::Any;
 
 use super::traces::TraceExpiry;
 use crate::broker::delivery::Dispatcher;
+use crate::broker::delivery::subscriptions::expiry::SubscriptionExpiry;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::kv::expiry::KeyExpiry;
 use crate::broker::protocol::step::NoRoom;
@@ -71,4 +72,5 @@ features! {
     keeper: EvidenceKeeper,
     streams: StreamSweep,
     key_expiry: KeyExpiry,
+    subscriptions: SubscriptionExpiry,
 }

@@ -261,7 +261,11 @@ impl<R: Ring> Storage<R> {
             self.carry_on(Job::new(caller, Action::Command(work)));
         }
         if !stopping {
+            let before = self.core.state.swept_entries();
             self.core.sweep();
+            if self.core.state.swept_entries() < before {
+                self.looks.note(self.core.now);
+            }
         }
         self.core.tick();
         self.core.settle();

@@ -8,7 +8,7 @@ use super::Staging;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::slack::Slack;
 use crate::index::id_query::IdQuery;
-use crate::index::{Found, Ids, Lookup};
+use crate::index::{Found, IdHit, Ids, Lookup};
 use crate::types::{IdHash, LogTime, PartitionId};
 
 /// A lookup result with at least this many hits is cached.
@@ -66,6 +66,18 @@ impl<J: Journal> Staging<'_, J> {
         asked: &mut Vec<Lookup>,
     ) -> Ids {
         self.query_ids(&IdQuery { since, ..IdQuery::newest(partition, hash) }, enough, asked)
+    }
+
+    /// A message with this id that was appended at or after `since`, from the first partition that has one.
+    pub(in crate::broker) fn find_in_any(
+        &self,
+        mut partitions: impl Iterator<Item = PartitionId>,
+        hash: IdHash,
+        since: LogTime,
+        asked: &mut Vec<Lookup>,
+    ) -> Option<IdHit> {
+        let any = |hits: &Ids| !hits.is_empty();
+        partitions.find_map(|partition| self.find_ids(partition, hash, since, any, asked).first().copied())
     }
 
     /// Releases a lookup result when its command is done.

@@ -20,6 +20,7 @@ pub(crate) mod rows;
 pub(super) mod span;
 pub(super) mod stamps;
 pub(crate) mod task;
+pub(super) mod tombstones;
 mod version;
 
 use std::collections::VecDeque;

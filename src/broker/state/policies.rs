@@ -3,6 +3,7 @@
 use super::cursors::CursorKey;
 use super::{Group, State};
 use crate::format::attribute::Owner;
+use crate::format::attribute::partitions::PartitionIdle;
 use crate::format::attribute::policy::{Isolation, QueuePolicy, Retries};
 use crate::format::delta::CursorState;
 use crate::types::{LogTime, Offset, PartitionId, QueueId};
@@ -22,7 +23,9 @@ impl State {
     /// The policy of a queue.
     #[must_use]
     pub fn policy(&self, queue: QueueId) -> QueuePolicy {
-        self.attributes.get(Owner::Queue(queue)).copied().unwrap_or_default()
+        let idle = self.attributes.get::<PartitionIdle>(Owner::Queue(queue));
+        let stored: QueuePolicy = self.attributes.get(Owner::Queue(queue)).copied().unwrap_or_default();
+        QueuePolicy { partition_idle_seconds: idle.map(|idle| idle.0), ..stored }
     }
 
     /// The time until which a policy withholds a partition that has no live lease.

@@ -59,6 +59,13 @@ impl<T> Slack for Vec<T> {
     }
 }
 
+impl State {
+    /// The entries of the tables that timed work shrinks without any request.
+    pub(in crate::broker) fn swept_entries(&self) -> usize {
+        self.partitions.len() + self.cursors.full_len()
+    }
+}
+
 impl Slack for State {
     fn give_back(&mut self) -> bool {
         self.queues.give_back()

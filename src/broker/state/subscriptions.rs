@@ -38,8 +38,7 @@ impl State {
             !ends(*subscription, *since)
         });
         if let Some(group) = group {
-            let kept = self.subscribers_of_deleted_queues().map(|(_, key)| key);
-            ended.extend(kept.filter(|key| Subscriber::subscription(*key).group == group));
+            ended.extend(self.deleted_queues_of(group));
         }
         for key in ended {
             self.store_subscriber(&AttributeRecord::remove::<Subscriber>(key));
@@ -66,11 +65,12 @@ impl State {
         self.store_attribute(record).expect("the owner of a subscriber is the log, which always exists");
     }
 
-    /// The groups that wait for a deleted queue to be created again, with the time of the deletion.
-    pub(in crate::broker) fn subscribers_of_deleted_queues(&self) -> impl Iterator<Item = (WallTime, Key)> {
-        self.attributes
-            .range::<Subscriber>(..)
-            .filter_map(|(key, subscriber)| Some((subscriber.queue_deleted?, key)))
+    /// A group's subscriptions to deleted queues, which have no `subscribed` record.
+    fn deleted_queues_of(&self, group: u64) -> impl Iterator<Item = Key> {
+        self.attributes.range::<Subscriber>(..).map(|(key, _)| key).filter(move |key| {
+            let subscription = Subscriber::subscription(*key);
+            subscription.group == group && !self.subscriptions.contains_key(&subscription)
+        })
     }
 
     /// The subscription that determines where a group starts in a queue with these `targets`, and its start time.
@@ -82,7 +82,7 @@ impl State {
     ) -> Option<(WallTime, Subscription)> {
         let find = |wanted| {
             let subscription = Subscription { group, wanted };
-            let deleted = || self.attributes.get::<Subscriber>(Subscriber::key(subscription))?.queue_deleted;
+            let deleted = || self.attributes.get::<Subscriber>(Subscriber::key(subscription))?.last_used;
             // The wall clock may have been set back since the deletion.
             let whole_queue = || deleted().map(|time| time.min(queue.created));
             Some((self.subscriptions.get(&subscription).copied().or_else(whole_queue)?, subscription))
@@ -105,8 +105,6 @@ impl State {
     pub fn is_subscribed(&self, group: u64) -> bool {
         let first = Subscription { group, wanted: 0 };
         self.subscriptions.range(first..).next().is_some_and(|(known, _)| known.group == group)
-            || self
-                .subscribers_of_deleted_queues()
-                .any(|(_, key)| Subscriber::subscription(key).group == group)
+            || self.deleted_queues_of(group).next().is_some()
     }
 }

@@ -91,7 +91,7 @@ pub struct NameRow {
 #[derive(Debug, Default)]
 pub struct Traces {
     kept: BTreeMap<WallTime, Kept>,
-    messages: HashMap<Message, VecDeque<WallTime>>,
+    messages: BTreeMap<Message, VecDeque<WallTime>>,
     names: HashMap<Arc<str>, Name>,
     /// Names by their newest trace.
     recent: BTreeSet<(WallTime, Arc<str>)>,
@@ -170,6 +170,11 @@ impl Traces {
         from: usize,
     ) -> (usize, impl Iterator<Item = &Trace>) {
         self.list(self.messages.get(&(partition, id_hash(self.log, transaction_id))), from)
+    }
+
+    /// Whether any trace is about a message of this partition.
+    pub(in crate::broker) fn mentions(&self, partition: PartitionId) -> bool {
+        self.messages.range((partition, IdHash(0))..).next().is_some_and(|((id, _), _)| *id == partition)
     }
 
     /// Traces with a name, oldest first, from one on; and how many there are.

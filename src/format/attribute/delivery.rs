@@ -13,9 +13,9 @@ use crate::types::{Epoch, LogTime, WallTime};
 pub(crate) struct Subscriber {
     /// The group's name. Empty if only its hash is known, as in format version 1.
     pub(crate) group: Arc<str>,
-    /// Set if the group was registered in a queue that was deleted at this time. Otherwise a `subscribed` record
-    /// holds the start time.
-    pub(crate) queue_deleted: Option<WallTime>,
+    /// When the group's queue was deleted, or a pop last asked for this. Without a `subscribed` record, which holds the
+    /// start time, the group reads the next queue of that name from its first message.
+    pub(crate) last_used: Option<WallTime>,
 }
 
 impl Subscriber {
@@ -36,14 +36,14 @@ impl Attribute for Subscriber {
 
     fn encode(&self, out: &mut Vec<u8>) {
         put_varint_text(out, &self.group);
-        put_varint(out, self.queue_deleted.map_or(0, |time| time.0));
+        put_varint(out, self.last_used.map_or(0, |time| time.0));
     }
 
     fn decode(bytes: &[u8]) -> Result<Subscriber, DecodeError> {
         let mut reader = Reader::new(Self::NAME, bytes);
-        let (group, deleted) = (reader.varint_text("group")?.into(), reader.varint()?);
+        let (group, used) = (reader.varint_text("group")?.into(), reader.varint()?);
         reader.end()?;
-        Ok(Subscriber { group, queue_deleted: (deleted > 0).then_some(WallTime(deleted)) })
+        Ok(Subscriber { group, last_used: (used > 0).then_some(WallTime(used)) })
     }
 }
 
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn values_have_a_fixed_encoding_and_truncation_is_detected() {
-        check(Subscriber { group: "g".into(), queue_deleted: Some(WallTime(7)) }, b"\x01g\x07");
+        check(Subscriber { group: "g".into(), last_used: Some(WallTime(7)) }, b"\x01g\x07");
         check(Subscriber::default(), &[0, 0]);
         let gaps = vec![(LogTime(5), 6)];
         let downtime =

@@ -8,6 +8,7 @@ pub(crate) mod delivery;
 pub(crate) mod encryption;
 pub(crate) mod ephemeral;
 pub(crate) mod lost_interval;
+pub(crate) mod partitions;
 pub(crate) mod position;
 pub mod timeline;
 pub(crate) mod timer_clock;
@@ -41,6 +42,9 @@ const KINDS: &[Kind] = &[
     Kind::of::<timer_clock::ClockAnchor>(3),
     Kind::of::<position::PositionMetadata>(3),
     Kind::of::<ephemeral::Declaration>(3),
+    Kind::of::<partitions::PartitionIdle>(partitions::SINCE_FORMAT),
+    Kind::of::<partitions::TombstonesUntil>(partitions::SINCE_FORMAT),
+    Kind::of::<partitions::Predecessors>(partitions::SINCE_FORMAT),
     #[cfg(test)]
     Kind::of::<tests::Label>(super::FORMAT_VERSION),
 ];

@@ -49,7 +49,7 @@ pub struct BacklogLimit {
     pub bytes: u64,
 }
 
-/// The queue options for failure handling and backpressure. A queue with the default policy has no attribute.
+/// The queue options that Comb adds to the protocol. A queue with the default policy has no attribute.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct QueuePolicy {
@@ -61,6 +61,9 @@ pub struct QueuePolicy {
     pub max_deliveries: u32,
     /// `maxBacklog`.
     pub max_backlog: BacklogLimit,
+    /// `partitionIdleSeconds`; 0 means never, and `None` the default. It is stored in an attribute of its own, and is
+    /// not part of this one's encoding.
+    pub partition_idle_seconds: Option<u32>,
 }
 
 const HAS_BACKOFF: u8 = 1;
@@ -93,6 +96,7 @@ impl Attribute for QueuePolicy {
             retry_scope: if flags & MESSAGE_SCOPE == 0 { RetryScope::Batch } else { RetryScope::Message },
             max_deliveries: reader.varint32("maximum deliveries")?,
             max_backlog: BacklogLimit { messages: reader.varint()?, bytes: reader.varint()? },
+            partition_idle_seconds: None,
             backoff: match flags & HAS_BACKOFF {
                 0 => None,
                 _ => Some(Backoff {
@@ -219,6 +223,7 @@ mod tests {
             retry_scope: RetryScope::Message,
             max_deliveries: 4,
             max_backlog: BacklogLimit { messages: 5, bytes: 6 },
+            partition_idle_seconds: None,
         };
         check(policy, &[3, 4, 5, 6, 7, 8, 0xd0, 0x0f, 9]);
         check(QueuePolicy::default(), &[0; 4]);

@@ -42,6 +42,7 @@ const ACTIONS: &[(&str, &str)] = &[
     ("POST consumer-groups/{group}/subscription", "group.subscribe"),
     ("POST consumer-groups/{group}/queues/{queue}/seek", "group.seek"),
     ("POST consumer-groups/{group}/queues/{queue}/partitions/{partition}/seek", "group.seek"),
+    ("DELETE subscriptions", "group.unsubscribe"),
     ("DELETE dlq", "dlq.purge"),
     ("DELETE messages/{partition}/{transaction}", "dlq.delete"),
     ("POST dlq/replay", "dlq.replay"),

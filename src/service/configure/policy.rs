@@ -1,4 +1,4 @@
-//! The JSON form of `retryBackoff`, `retryScope`, `maxDeliveries` and `maxBacklog`.
+//! The JSON form of `retryBackoff`, `retryScope`, `maxDeliveries`, `maxBacklog` and `partitionIdleSeconds`.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -16,7 +16,8 @@ use crate::service::json::schema::to_value;
 use crate::service::json::{Object, envelope, parse as parse_json};
 use crate::types::QueueOptions;
 
-pub(super) const NAMES: [&str; 4] = ["retryBackoff", "retryScope", "maxDeliveries", "maxBacklog"];
+pub(super) const NAMES: [&str; 5] =
+    ["retryBackoff", "retryScope", "maxDeliveries", "maxBacklog", "partitionIdleSeconds"];
 
 /// Maximum delay of a redelivery: seven days.
 const MAX_DELAY_MS: u32 = 604_800_000;
@@ -138,6 +139,11 @@ impl Fields {
             retry_scope: self.patch("retryScope", retry_scope)?,
             max_deliveries: self.range("maxDeliveries", 0, i32::MAX as u32)?,
             max_backlog: self.patch("maxBacklog", max_backlog)?,
+            partition_idle_seconds: match self.range("partitionIdleSeconds", 0, i32::MAX as u32)? {
+                Patch::Keep => Patch::Keep,
+                Patch::Reset => Patch::Reset,
+                Patch::Set(seconds) => Patch::Set(Some(seconds)),
+            },
         })
     }
 

@@ -11,7 +11,8 @@ use crate::format::attribute::policy::{BacklogLimit, QueuePolicy, RetryScope};
 use crate::service::json::schema::NumberOrDuration;
 use crate::types::QueueOptions;
 
-/// The options of a queue. `retryBackoff`, `retryScope`, `maxDeliveries` and `maxBacklog` appear only when in use.
+/// The options of a queue. `retryBackoff`, `retryScope`, `maxDeliveries`, `maxBacklog` and `partitionIdleSeconds`
+/// appear only when in use.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct QueueSettings<'a> {
@@ -71,6 +72,10 @@ pub(crate) struct QueueSettings<'a> {
     max_deliveries: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     max_backlog: Option<MaxBacklog>,
+    /// An empty partition is removed this long after its last push, or earlier under memory pressure. The default is 30
+    /// days. 0 never removes it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    partition_idle_seconds: Option<u32>,
 }
 
 /// The delay before a redelivery after a `failed` ack.
@@ -151,6 +156,7 @@ impl<'a> QueueSettings<'a> {
                 messages: limit(policy.max_backlog.messages),
                 bytes: limit(policy.max_backlog.bytes),
             }),
+            partition_idle_seconds: policy.partition_idle_seconds,
         }
     }
 }

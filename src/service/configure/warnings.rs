@@ -78,6 +78,14 @@ fn overridden(options: &QueueOptions, policy: &QueuePolicy) -> impl Iterator<Ite
             policy.max_deliveries > 0 && !options.dead_letters(),
             "messages that reach maxDeliveries are dropped; set deadLetterQueue to true to keep them",
         ),
+        (
+            policy.partition_idle_seconds > Some(0) && options.max_wait_seconds == 0 && !(enabled && all.max(completed) > 0),
+            "partitionIdleSeconds removes only empty partitions, and this queue keeps its messages; set retentionEnabled and completedRetentionSeconds",
+        ),
+        (
+            policy.partition_idle_seconds == Some(0),
+            "partitionIdleSeconds 0 keeps empty partitions forever, even under memory pressure; set 1 to remove them as early as possible",
+        ),
     ]
     .into_iter()
     .filter_map(|(applies, warning)| applies.then_some(warning))

@@ -132,16 +132,25 @@ fn a_group_can_be_deleted_after_its_queue() {
 }
 
 #[test]
-fn groups_of_deleted_queues_are_bounded_and_evict_no_other_subscription() {
+fn temporary_queues_stay_deletable_and_evict_no_subscription() {
     let mut bench = Bench::new();
-    bench.pop(new(discovery(Some("n"), None)));
-    for queue in (0..87).map(|number| format!("temporary{number}")) {
-        (0..600).for_each(|group| _ = bench.pop(named(&group.to_string(), pop(&queue))));
-        bench.delete(&queue);
-    }
-    assert!(bench.core.state.attributes.count::<Subscriber>() <= 50_600);
-    for (queue, group, claims) in [("temporary0", "0", 0), ("temporary86", "599", 1), (QUEUE, GROUP, 1)] {
-        bench.push(queue, "p", 1);
-        assert_eq!(bench.spans(new(named(group, pop(queue)))).len(), claims, "{queue}");
-    }
+    let mut queues = (0..).map(|number| format!("temporary{number}"));
+    let mut create_and_delete = |bench: &mut Bench, count, start: fn(Pop) -> Pop| {
+        for queue in queues.by_ref().take(count) {
+            (0..600).for_each(|group| _ = bench.pop(start(named(&group.to_string(), pop(&queue)))));
+            bench.delete(&queue);
+        }
+        bench.core.state.attributes.count::<Subscriber>()
+    };
+    assert_eq!(create_and_delete(&mut bench, 43, |request| request), 25_000);
+    assert_eq!(create_and_delete(&mut bench, 43, new), 50_000);
+    assert!(bench.core.state.queues.is_empty());
+    bench.push("temporary0", "p", 1);
+    bench.pass_ms(8 * 86_400_000);
+    assert_eq!(
+        create_and_delete(&mut bench, 1, new),
+        2 * 600,
+        "those of the recreated queue, and the new ones"
+    );
+    assert_eq!(bench.spans(new(named("0", pop("temporary0")))), span("p", 0, 0));
 }

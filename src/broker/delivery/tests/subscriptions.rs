@@ -1,8 +1,10 @@
 //! Queues that are born between two pops of a group that asks for them.
 
+use crate::broker::delivery::subscriptions::admin::{CountSubscriptions, DeleteSubscriptions, Selection};
 use crate::broker::protocol::pop::{Pop, PopTarget, StartRequest};
+use crate::broker::protocol::rejection::Rejection;
 use crate::broker::protocol::{GroupChange, Patch};
-use crate::broker::runtime::command::Command;
+use crate::broker::runtime::command::{Command, Reply};
 use crate::broker::tests::bench::{Bench, GROUP, Spans, discovery, named, pinned, pop, span, waiting};
 use crate::types::{QUEUE_MODE_GROUP, WallTime};
 
@@ -148,17 +150,52 @@ fn a_group_that_is_deleted_in_one_queue_begins_anew_there_and_nowhere_else() {
     assert_eq!(seen, [span("p", 2, 2), span("q", 0, 0)].concat());
 }
 
+fn rejection(bench: &mut Bench, request: Pop) -> Option<Rejection> {
+    match bench.done(Command::Pop(request)) {
+        Reply::Failed(error) => error.as_rejection().map(|(kind, _)| kind),
+        _ => None,
+    }
+}
+
 #[test]
-fn names_that_never_become_queues_do_not_fill_the_memory() {
+fn pops_of_absent_queues_are_rejected_at_the_limit_and_drop_no_subscription() {
     let mut bench = Bench::new();
-    let most = 100_000;
-    for number in 0..=most {
-        bench.pop(new(pinned(&format!("q{number}"), "p")));
+    let team = named("team", new(discovery(Some("n"), None)));
+    bench.pop(team.clone());
+    let absent = |number: u32| new(pinned(&format!("q{number}"), "p"));
+    let rejected = (0..100_100).filter_map(|number| rejection(&mut bench, absent(number)));
+    assert_eq!(rejected.collect::<Vec<_>>(), [Rejection::LimitReached; 10_101]);
+    bench.push("n.t", "p", 1);
+    assert_eq!(bench.spans(team), span("p", 0, 0));
+    assert_eq!(rejection(&mut bench, absent(0)), None, "it is subscribed already");
+    assert_eq!(rejection(&mut bench, named("next", discovery(Some("m"), None))), None);
+
+    let counts = bench.run_task(CountSubscriptions::new(Selection::default()));
+    assert_eq!(counts.values().map(|(usage, _)| usage.subscriptions).collect::<Vec<_>>(), [89_999, 1, 1]);
+    assert_eq!(
+        bench.run_task(DeleteSubscriptions::new(Selection::new(Some(GROUP.to_owned()), None))),
+        89_999
+    );
+    assert_eq!(rejection(&mut bench, absent(200_000)), None);
+    assert_eq!(bench.recover().core.state.subscriptions.len(), 3);
+}
+
+#[test]
+fn a_crowded_table_loses_only_abandoned_subscriptions() {
+    const DAY_MS: u64 = 86_400_000;
+    let mut bench = Bench::new();
+    let [active, waited_for] = ["active", "n"].map(|name| named(name, new(discovery(Some(name), None))));
+    bench.pop(waited_for.clone());
+    bench.push("n.t", "p", 1);
+    bench.pop(active.clone());
+    bench.pass_ms(400 * DAY_MS);
+    assert_eq!(bench.core.state.subscriptions.len(), 2, "nothing expires while there is capacity");
+    (0..50_000).for_each(|number| _ = bench.pop(new(pinned(&format!("q{number}"), "p"))));
+    for left in [50_002, 2] {
+        bench.pop(active.clone());
+        bench.pass_ms(30 * DAY_MS);
+        assert_eq!(bench.core.state.subscriptions.len(), left);
     }
-    assert_eq!(bench.records_of("Unsubscribed"), 1);
-    assert_eq!(bench.core.state.subscriptions.len(), most - most / 10);
-    for (queue, seen) in [("q0", nothing()), ("q99999", span("p", 0, 0))] {
-        bench.push(queue, "p", 1);
-        assert_eq!(bench.spans(new(pinned(queue, "p"))), seen, "the oldest ones are gone");
-    }
+    bench.push("active.t", "p", 1);
+    assert_eq!([active, waited_for].map(|request| bench.spans(request)), [span("p", 0, 0), span("p", 0, 0)]);
 }

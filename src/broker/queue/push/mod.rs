@@ -30,8 +30,10 @@ use crate::broker::staging::backlog::{Reservation, Size};
 use crate::broker::staging::memory::Promise;
 use crate::broker::state::State;
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::format::attribute::Owner;
+use crate::format::attribute::partitions::Predecessors;
 use crate::format::run::{Packing, RUN_HEADER_BYTES};
-use crate::index::{Ids, Lookup};
+use crate::index::Lookup;
 use crate::types::{IdHash, MessageId, Offset, PartitionId, name_bytes};
 
 /// Partitions that a push appends to before it lets other requests run.
@@ -79,6 +81,8 @@ pub(in crate::broker) struct PushPlan {
     verdicts: Vec<PushVerdict>,
     /// The partition, if it exists.
     partition: Option<PartitionId>,
+    /// If it does not, the removed partitions from which it inherits transaction ids.
+    predecessors: Option<Box<Predecessors>>,
     /// Offset of the first new message.
     base: Offset,
     /// New messages.
@@ -114,7 +118,9 @@ impl PushPlan {
     /// Bytes of runs and of records that staging it takes.
     pub(super) fn cost(&self, group: &PushGroup) -> (u64, u64) {
         let bytes = self.packed(group).map_or(self.bytes, PackedMessages::bytes);
-        if self.idle() { (0, 0) } else { cost(group, bytes) }
+        let (run_bytes, record_bytes) = cost(group, bytes);
+        let inherited = self.predecessors.as_ref().map_or(0, |_| DELTA_BYTES);
+        if self.idle() { (0, 0) } else { (run_bytes, record_bytes + inherited) }
     }
 
     /// The group's messages as their client packed them: only where all of them are stored.
@@ -243,6 +249,7 @@ fn plan_unseen(state: &State, group: &PushGroup, Unseen { partition, next }: Uns
     Some(PushPlan {
         verdicts: verdicts.collect(),
         partition: Some(partition),
+        predecessors: None,
         base: next,
         fresh: group.items.len(),
         bytes: group.items.last().map_or(0, |item| u64::from(item.end)),
@@ -271,12 +278,16 @@ pub(super) fn plan_push(cx: &Staging<'_, impl Journal>, group: &PushGroup) -> Pu
     let mut plan = PushPlan {
         verdicts: Vec::with_capacity(group.items.len()),
         partition: partition.map(|partition| partition.id),
+        predecessors: None,
         base,
         fresh: 0,
         bytes: 0,
         stored: None,
         asked: Vec::new(),
     };
+    let predecessors =
+        queue.map(|queue| cx.predecessors(queue, &group.partition, plan.partition, &mut plan.asked));
+    let predecessors = predecessors.filter(|removed| !removed.0.is_empty());
     let hashes = group.items.iter().map(|item| item.hash);
     let is_looked_for = window > 0 && group.items.iter().any(|item| !item.minted);
     let known = match partition.filter(|_| is_looked_for) {
@@ -289,19 +300,19 @@ pub(super) fn plan_push(cx: &Staging<'_, impl Journal>, group: &PushGroup) -> Pu
         start = item.end;
         let first =
             item.repeat_of.and_then(|first| plan.verdicts.get(usize::try_from(first).unwrap_or(usize::MAX)));
-        let original = match (first, partition) {
-            (Some(first), _) => Some((first.id, first.offset)),
-            (None, Some(partition)) if !item.minted && known.get(index) == Some(&true) => {
-                // With the window kept there is one at most; it decides.
-                let one = |hits: &Ids| !hits.is_empty();
-                let hits = cx.find_ids(partition.id, item.hash, since, one, &mut plan.asked);
-                let original = hits.first().map(|hit| (hit.id, hit.offset));
-                if original.is_some() && plan.stored.is_none() {
+        let current = plan.partition.filter(|_| known.get(index) == Some(&true));
+        let original = match first {
+            Some(first) => Some((first.id, first.offset)),
+            None if !item.minted && (current.is_some() || predecessors.is_some()) => {
+                let removed = predecessors.iter().flat_map(|removed| removed.since(since));
+                let hit =
+                    cx.find_in_any(current.into_iter().chain(removed), item.hash, since, &mut plan.asked);
+                if hit.is_some() && plan.stored.is_none() {
                     plan.stored = Some(index);
                 }
-                original
+                hit.map(|hit| (hit.id, hit.offset))
             }
-            _ => None,
+            None => None,
         };
         plan.verdicts.push(match original {
             Some((id, offset)) => PushVerdict { id, offset, duplicate: true, contracted: *contracted },
@@ -313,6 +324,7 @@ pub(super) fn plan_push(cx: &Staging<'_, impl Journal>, group: &PushGroup) -> Pu
             }
         });
     }
+    plan.predecessors = predecessors.filter(|_| partition.is_none()).map(Box::new);
     plan
 }
 
@@ -341,6 +353,9 @@ pub(super) fn stage_push(
         }
     }
     let partition = plan.partition.unwrap_or_else(|| partition_on_use(cx, &group.queue, &group.partition));
+    if let Some(predecessors) = plan.predecessors {
+        cx.set_attribute(Owner::Partition(partition), *predecessors);
+    }
     let base = match packed {
         Some(packed) => cx.stage_run(partition, packed.packing(), &packed.parts(), &ids),
         None => cx.stage_run(partition, Packing::NONE, &entries, &ids),

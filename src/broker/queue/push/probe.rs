@@ -5,6 +5,8 @@
 
 use crate::broker::protocol::PushGroup;
 use crate::broker::state::State;
+use crate::format::attribute::Owner;
+use crate::format::attribute::partitions::Predecessors;
 use crate::types::{LogTime, Offset, PartitionId};
 
 /// Maximum partitions that are probed together: their table entries must stay in the cache until they are used.
@@ -29,8 +31,13 @@ pub(super) fn probe(state: &State, now: LogTime, batches: &[PushGroup]) -> Vec<O
     let Some(queue) = state.queue_named(&first.queue) else { return Vec::new() };
     let candidates = queue.partitions.candidates(batches.iter().map(|batch| batch.partition.as_str()));
     let partitions: Vec<_> = candidates.into_iter().map(|id| state.partitions.get(&id?)).collect();
+    // The ids of a predecessor are under another partition id.
+    let has_successors = state.attributes.count::<Predecessors>() > 0;
+    let is_successor =
+        |id| has_successors && state.attributes.get::<Predecessors>(Owner::Partition(id)).is_some();
     let verified = partitions.iter().zip(batches).map(|(partition, batch)| {
-        let partition = partition.filter(|partition| partition.name == batch.partition)?;
+        let partition =
+            partition.filter(|partition| partition.name == batch.partition && !is_successor(partition.id))?;
         Some(Unseen { partition: partition.id, next: partition.next })
     });
     let mut probes: Vec<Option<Unseen>> = verified.collect();

@@ -1,7 +1,8 @@
-//! Retention: raises the first kept offset of partitions whose messages are too old, and deletes partitions that have
-//! been empty for long.
+//! Retention: raises the first kept offset of partitions whose messages are too old, and removes empty
+//! partitions (`idle`).
 //!
 //! Purpose: a sweep walks over all partitions about once in `retention_sweep_us`, a little in each step of storage.
+//! Under memory pressure, sweeps follow each other within seconds.
 //! What it decides is one record per partition; the space is freed by whoever removes segments.
 //!
 //! Invariants:
@@ -14,6 +15,7 @@
 //!
 //! Must not: free space, touch dead letters or their copies.
 
+mod idle;
 pub(in crate::broker) mod on_demand;
 mod settled;
 
@@ -27,9 +29,8 @@ use crate::broker::evidence::expiry::record_expiry;
 use crate::broker::protocol::step::NoRoom;
 use crate::broker::staging::feature::Feature;
 use crate::broker::staging::{Staging, View};
-use crate::broker::state::cursors::live_lease;
 use crate::broker::state::expiry::{Cutoffs, depends_on_age, is_limited, is_swept};
-use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::journal::{Fit, Journal};
 use crate::broker::state::slack::Slack;
 use crate::broker::state::{Partition, Queue, State};
 use crate::format::attribute::Owner;
@@ -59,11 +60,11 @@ const NOTED_PER_STEP: u64 = 1024;
 /// Partitions of which the age of the first message is remembered, because it took a lookup. 32 bytes each.
 const FIRSTS_MAX: usize = 100_000;
 
-/// An empty partition is deleted when nothing was pushed to it for so long.
-const EMPTY_SECONDS: u64 = 30 * 86_400;
+/// Under memory pressure, the pause after a sweep that freed something. It doubles after each that did not.
+const HURRY_PAUSE_US: u64 = 1_000_000;
 
-/// An empty partition that something refers to is looked at again after this.
-const HELD_SECONDS: u64 = 86_400;
+/// Maximum of that pause.
+const HURRY_PAUSE_MAX_US: u64 = 4_000_000;
 
 /// Queues that a sweep logs by name.
 const LOGGED_QUEUES: usize = 10;
@@ -90,6 +91,18 @@ struct Walk {
     write: usize,
 }
 
+/// The schedule of sweeps under memory pressure.
+#[derive(Clone, Copy, Debug, Default)]
+struct Hurry {
+    /// The earliest start of the next sweep.
+    next: LogTime,
+    pause_us: u64,
+    /// The current sweep has removed messages or partitions.
+    has_freed: bool,
+    /// Expired messages are not logged before this time.
+    next_log: LogTime,
+}
+
 /// Where the sweep is, and what it knows.
 #[derive(Debug, Default)]
 pub(crate) struct Retention {
@@ -112,6 +125,9 @@ pub(crate) struct Retention {
     next_empty: Option<LogTime>,
     /// What this sweep took, by queue.
     taken: BTreeMap<QueueId, Expired>,
+    /// Empty partitions that this step removes.
+    idle: Vec<PartitionId>,
+    hurry: Hurry,
     settled: Settled,
 }
 
@@ -298,14 +314,24 @@ impl Retention {
         keeper: &mut EvidenceKeeper,
     ) -> Result<(), NoRoom> {
         save_downtime(cx);
-        if self.due.is_some_and(|due| due <= cx.now) && self.walk.is_none() {
+        if self.walk.is_none() && self.next_sweep(cx.view()).is_some_and(|due| due <= cx.now) {
             self.walk = Some(Walk::default());
             self.next_empty = None;
             self.due = Some(cx.now.plus_us(cx.settings.retention_sweep_us));
         }
         let mut units = UNITS_PER_STEP;
-        self.sweep_step(cx, keeper, &mut units)?;
+        let swept = self.sweep_step(cx, keeper, &mut units);
+        if !self.idle.is_empty() {
+            self.remove_idle(cx)?;
+        }
+        if swept? && self.again.is_empty() {
+            self.end_sweep(cx.view());
+        }
         self.forget_settled(cx, &mut units)
+    }
+
+    fn next_sweep(&self, cx: View<'_>) -> Option<LogTime> {
+        self.due.map(|due| if cx.memory_pressure() { due.min(self.hurry.next) } else { due })
     }
 
     /// When `sweep` has something to do next, if nothing happens before.
@@ -313,7 +339,7 @@ impl Retention {
         let swept = match self.walk {
             _ if !self.again.is_empty() => Some(cx.now),
             Some(_) => (self.waiting.len() < WAITING_MAX).then_some(cx.now),
-            None => self.due,
+            None => self.next_sweep(cx),
         };
         swept.into_iter().chain(self.forget_due(cx)).min()
     }
@@ -327,18 +353,18 @@ impl Retention {
     /// A queue was created, deleted or changed: it may have limits now, or none.
     pub(in crate::broker) fn note_limits(&mut self, cx: &mut Staging<'_, impl Journal>, queue: QueueId) {
         cx.state.age.is_used |= cx.state.queues.get(&queue).is_some_and(depends_on_age);
-        match cx.state.queues.get(&queue) {
-            Some(known) if is_limited(&known.options) => {
-                self.limited.insert(queue);
-                let latest = cx.now.plus_us(cx.settings.retention_sweep_us);
-                self.due = Some(self.due.map_or(latest, |due| due.min(latest)));
-            }
-            Some(_) => {
-                self.limited.remove(&queue);
-            }
-            None => {
-                self.limited.remove(&queue);
-            }
+        let known = cx.state.queues.get(&queue);
+        let has_limit = known.is_some_and(|known| is_limited(&known.options));
+        if has_limit {
+            self.limited.insert(queue);
+        } else {
+            self.limited.remove(&queue);
+        }
+        // If a sweep is scheduled there may be empty partitions, and `partitionIdleSeconds` may have changed.
+        if has_limit || (known.is_some() && self.due.is_some()) {
+            let latest = cx.now.plus_us(cx.settings.retention_sweep_us);
+            self.due = Some(self.due.map_or(latest, |due| due.min(latest)));
+            self.schedule_empty_check(latest);
         }
     }
 
@@ -354,29 +380,30 @@ impl Retention {
         self.waiting.remove(&partition);
     }
 
+    /// Returns whether the walk has reached its end.
     fn sweep_step(
         &mut self,
         cx: &mut Staging<'_, impl Journal>,
         keeper: &mut EvidenceKeeper,
         units: &mut usize,
-    ) -> Result<(), NoRoom> {
+    ) -> Result<bool, NoRoom> {
         while *units > 0
             && let Some((partition, answered)) = self.again.front().copied()
         {
             self.look_for_expired(cx, keeper, partition, Offset(0), answered, units)?;
+            self.check_idle(cx, partition, units);
             self.again.pop_front();
         }
-        let Some(mut walk) = self.walk else { return Ok(()) };
+        let Some(mut walk) = self.walk else { return Ok(false) };
         self.note_new_partitions(cx.state);
         while *units > 0 && self.waiting.len() < WAITING_MAX {
             let Some(partition) = self.partitions.get(walk.read).copied() else {
-                if self.unnoted >= cx.state.next_partition {
-                    self.end_sweep(cx.state, walk);
-                }
-                return Ok(());
+                return Ok(self.unnoted >= cx.state.next_partition);
             };
             if cx.state.partitions.contains_key(&partition) {
                 self.look_for_expired(cx, keeper, partition, Offset(0), None, units)?;
+                idle::forget_predecessors(cx, partition)?;
+                self.check_idle(cx, partition, units);
                 if let Some(cell) = self.partitions.get_mut(walk.write) {
                     *cell = partition;
                     walk.write += 1;
@@ -387,17 +414,28 @@ impl Retention {
             walk.read += 1;
             self.walk = Some(walk);
         }
-        Ok(())
+        Ok(false)
     }
 
-    fn end_sweep(&mut self, state: &State, walk: Walk) {
+    fn end_sweep(&mut self, cx: View<'_>) {
+        let Some(walk) = self.walk.take() else { return };
         self.partitions.truncate(walk.write);
-        self.walk = None;
+        let is_fruitless = !std::mem::take(&mut self.hurry.has_freed) && cx.memory_pressure();
+        let doubled = if is_fruitless { 2 * self.hurry.pause_us } else { 0 };
+        self.hurry.pause_us = doubled.clamp(HURRY_PAUSE_US, HURRY_PAUSE_MAX_US);
+        self.hurry.next = cx.now.plus_us(self.hurry.pause_us);
         if self.limited.is_empty() {
             self.firsts = HashMap::new();
             let next = self.due; // no earlier than this
             self.due = self.next_empty.max(next).filter(|_| self.next_empty.is_some());
         }
+        if !cx.memory_pressure() || self.hurry.next_log <= cx.now {
+            self.hurry.next_log = cx.now.plus_us(cx.settings.retention_sweep_us);
+            self.log_expired(cx.state);
+        }
+    }
+
+    fn log_expired(&mut self, state: &State) {
         let taken = std::mem::take(&mut self.taken);
         if taken.len() > LOGGED_QUEUES {
             let mut sum = Expired::default();
@@ -436,7 +474,7 @@ impl Retention {
         let Some(partition) = cx.state.partitions.get(&id) else { return Ok(()) };
         let Some(queue) = cx.state.queues.get(&partition.queue) else { return Ok(()) };
         if partition.start >= partition.next {
-            return self.look_at_empty(cx, id, units);
+            return Ok(());
         }
         let cutoffs = Cutoffs::of(cx.state, queue, cx.now);
         let Some(latest) = cutoffs.latest() else { return Ok(()) };
@@ -475,6 +513,7 @@ impl Retention {
                 cx.meters.count(cx.state, queue.id, &events);
             }
             cx.stage(&Delta::PartitionStart { partition: id, start: found.start });
+            self.hurry.has_freed = true;
         }
         for (group, offset) in parks {
             keeper.park_soon(cx, (id, group), offset);
@@ -498,46 +537,6 @@ impl Retention {
         if found.more {
             self.again.push_back((id, None));
         }
-        self.look_at_empty(cx, id, units)
-    }
-
-    /// Deletes a partition without messages to which nothing was pushed for long. Not one that somebody holds a lease
-    /// of, that dead letters came from, that has stream state, or whose ids are still to be known.
-    fn look_at_empty(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        id: PartitionId,
-        units: &mut usize,
-    ) -> Result<(), NoRoom> {
-        let Some(partition) = cx.state.partitions.get(&id) else { return Ok(()) };
-        let Some(queue) = cx.state.queues.get(&partition.queue) else { return Ok(()) };
-        if partition.start < partition.next || partition.next == Offset(0) {
-            return Ok(());
-        }
-        let until = partition.last_logged.plus_seconds(EMPTY_SECONDS.max(queue.options.id_horizon_seconds()));
-        if until >= cx.now {
-            self.schedule_empty_check(until.plus_us(1));
-            return Ok(());
-        }
-        *units = units.saturating_sub(UNITS_PER_RECORD + queue.groups.len());
-        let is_leased = |group: &GroupId| {
-            let cursor = cx.state.cursors.get(&(id, *group));
-            cursor.is_some_and(|cursor| live_lease(&cursor, cx.now).is_some())
-        };
-        if cx.state.letters_from.contains_key(&id)
-            || queue.groups.values().any(is_leased)
-            || cx.state.has_stream_state(id, units)
-        {
-            self.schedule_empty_check(cx.now.plus_seconds(HELD_SECONDS));
-            return Ok(());
-        }
-        if cx.journal.fits(0, DELTA_BYTES) == Fit::Later {
-            return Err(NoRoom);
-        }
-        let queue = queue.id;
-        cx.stage(&Delta::PartitionDeleted(id));
-        cx.meters.count(cx.state, queue, &[(Event::PartitionsDeleted, 1)]);
-        cx.meters.follow_queue(cx.state, queue);
         Ok(())
     }
 }

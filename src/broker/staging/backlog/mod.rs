@@ -236,6 +236,11 @@ impl Backlogs {
         self.queues.remove(&queue);
     }
 
+    /// Notes that subscriptions end, which can shrink any backlog.
+    pub(in crate::broker) fn measure_again(&mut self) {
+        self.queues.values_mut().for_each(|backlog| backlog.scanned = PartitionId(0));
+    }
+
     /// Notes that a partition's messages or cursors change.
     pub(super) fn touch(&mut self, state: &State, id: PartitionId) {
         if !self.queues.is_empty()
@@ -253,9 +258,7 @@ impl Backlogs {
             }
             Delta::PartitionStart { partition, .. } => return self.touch(state, *partition),
             Delta::QueueDeleted(queue) => return self.forget(*queue),
-            Delta::Unsubscribed { .. } => {
-                return self.queues.values_mut().for_each(|backlog| backlog.scanned = PartitionId(0));
-            }
+            Delta::Unsubscribed { .. } => return self.measure_again(),
             // Its namespace and task decide which subscriptions cover it.
             Delta::Queue(queue) => Some(queue.queue),
             Delta::Group(group) => Some(group.queue),

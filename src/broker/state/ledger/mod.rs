@@ -41,7 +41,7 @@ use crate::format::ledger::{ContractDef, Delivery, LeaseUse, Operation, Place, S
 use crate::format::note;
 use crate::types::{GroupId, LeaseId, LogTime, Offset, OperationId, PartitionId, QueueId, WallTime};
 
-/// Versions of one contract that are remembered. Operations that run under an older one are judged by the oldest of them.
+/// Versions of one contract that are remembered. A reopened operation of an older one is judged by the oldest of them.
 const VERSIONS_MAX: usize = 64;
 
 /// The contract of a group.
@@ -156,6 +156,13 @@ impl Ledger {
         // Versions begin anew with a contract that was deleted, and with a group.
         let known = versions.range(operation.version..).next().or_else(|| versions.last_key_value());
         known.map(|(_, def)| &def.contract)
+    }
+
+    /// The version that another one would displace from a group's contract, if an open operation runs under it.
+    pub(in crate::broker) fn displaced_version(&self, group: GroupId) -> Option<u32> {
+        let versions = &self.contract(group)?.versions;
+        let oldest = *versions.keys().next().filter(|_| versions.len() >= VERSIONS_MAX)?;
+        self.all_open(group).any(|operation| operation.version == oldest).then_some(oldest)
     }
 
     /// Operations of a group that are not settled.

@@ -5,13 +5,21 @@ mod consumer_groups;
 mod dlq;
 mod messages;
 pub(crate) mod resources;
+mod subscriptions;
 
 use crate::http::routing::Route;
 
 /// `Allow` lists the methods of a path in this order, so reads come before deletions.
 pub(super) fn routes() -> Vec<Route> {
-    [resources::routes(), configure::routes(), consumer_groups::routes(), messages::routes(), dlq::routes()]
-        .into_iter()
-        .flatten()
-        .collect()
+    [
+        resources::routes(),
+        configure::routes(),
+        consumer_groups::routes(),
+        subscriptions::routes(),
+        messages::routes(),
+        dlq::routes(),
+    ]
+    .into_iter()
+    .flatten()
+    .collect()
 }

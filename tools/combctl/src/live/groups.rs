@@ -12,6 +12,7 @@ use super::confirm::{Confirm, PREVIEW_ROWS, Plan, preview};
 use super::input::{name, time};
 use super::partitions::{Partitions, Position};
 use super::print::{self, Column, count, number, plain, rows, seconds, text};
+use super::subscriptions::Selection;
 use super::{Client, Route, Session, contracts, queues};
 use crate::failure::Failure;
 
@@ -77,6 +78,23 @@ Examples:
         #[command(flatten)]
         confirm: Confirm,
     },
+    /// Count each group's subscriptions to queues that do not exist yet, or no longer exist.
+    Subscriptions(Selection),
+    /// Delete such subscriptions. Registrations and cursors stay.
+    ///
+    /// A group without a subscription starts in a new queue at its next pop.
+    #[command(
+        group(ArgGroup::new("selection").args(["group", "unused_since"]).multiple(true).required(true)),
+        after_help = "\
+Example:
+  combctl groups unsubscribe --unused-since 3d --dry-run"
+    )]
+    Unsubscribe {
+        #[command(flatten)]
+        selection: Selection,
+        #[command(flatten)]
+        confirm: Confirm,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -131,6 +149,8 @@ impl Command {
             Command::Delete { group, queue, force, confirm } => {
                 delete(session, queue.as_deref(), group, *force, *confirm)
             }
+            Command::Subscriptions(selection) => selection.list(session),
+            Command::Unsubscribe { selection, confirm } => selection.delete(session, *confirm),
         }
     }
 }

@@ -26,6 +26,7 @@ mod queues;
 mod record;
 mod status;
 mod streams;
+mod subscriptions;
 mod timers;
 
 use clap::Subcommand;

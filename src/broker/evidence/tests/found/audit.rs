@@ -3,8 +3,11 @@
 use super::{GROUP, World, contract, world};
 use crate::broker::evidence::audit::{Audit, AuditCursor, Filter};
 use crate::broker::evidence::catalog::{FORMER_VERSIONS_MAX, Versions};
+use crate::broker::evidence::tests::world::QUEUE;
 use crate::broker::protocol::AckStatus;
-use crate::broker::protocol::evidence::ContractQuery;
+use crate::broker::protocol::evidence::{ContractQuery, LedgerCall};
+use crate::broker::protocol::rejection::Rejection;
+use crate::broker::runtime::command::{Command, Reply};
 use crate::io::sim::Chance;
 use crate::types::OperationId;
 
@@ -67,6 +70,22 @@ fn a_double_effect_is_counted_once_although_its_operation_returns_from_the_archi
     world.push_one("b", "t1");
     world.take_messages(1);
     assert!(meters.evidence.counts().any(|count| count == ("double_effect", 1.0)));
+}
+
+#[test]
+fn a_contract_version_with_open_operations_is_not_displaced() {
+    let mut world = world(|_| {});
+    let version = |number: u32| contract(|contract| contract.terminal_after = number);
+    world.push_one("a", "t1");
+    let held = world.take_messages(1).remove(0);
+    (2..=64).for_each(|number| world.give_contract(GROUP, version(number)));
+    let (queue, group) = (QUEUE.to_owned(), GROUP.to_owned());
+    let put = LedgerCall::PutContract { queue, group, contract: Box::new(version(65)) };
+    let Reply::Failed(error) = world.bench.done(Command::Ledger(put)) else { panic!("accepted") };
+    assert_eq!(error.as_rejection().unwrap().0, Rejection::LimitReached);
+    world.confirm(&held);
+    assert!(world.say(&held, AckStatus::Completed).success());
+    world.give_contract(GROUP, version(65));
 }
 
 #[test]

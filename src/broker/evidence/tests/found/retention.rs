@@ -25,6 +25,25 @@ fn stored_messages(world: &World) -> u64 {
 }
 
 #[test]
+fn evidence_outlives_its_partition_and_applies_to_the_successor() {
+    let mut world = world(|contract| contract.horizon_seconds = 86_400);
+    expire_after_a_second(&mut world, true);
+    world.bench.core.shared.memory.pressure = true;
+    world.push_one("a", "t1");
+    let first = finish_next(&mut world);
+    (0..3).for_each(|_| world.pass(1000));
+    assert_eq!(world.bench.records_of("PartitionDeleted"), 0, "a late ack is still recorded");
+    (0..3).for_each(|_| world.pass(1000));
+    assert_eq!(world.bench.records_of("PartitionDeleted"), 1, "the archive stays");
+    world.restart();
+    world.push_one("a", "t1");
+    let second = world.take_messages(1).remove(0);
+    assert_ne!(second.partition, first.partition);
+    assert_eq!((second.operation, second.proof), (first.operation, None));
+    assert_eq!(world.standing(first.operation), Standing::Acknowledged);
+}
+
+#[test]
 fn evidence_outlives_a_duplicate_that_was_pushed_within_the_horizon() {
     for pushed_after in [None, Some(90)] {
         let mut world = world(|_| {});

@@ -183,3 +183,14 @@ async fn a_prompt_defaults_to_no_and_purges_only_what_it_showed() {
         assert_eq!(lane.dead_letters().await.len(), remaining);
     }
 }
+
+#[tokio::test]
+async fn unsubscribe_frees_a_groups_subscriptions() {
+    let lane = Lane::new("unsubscribe");
+    let (cli, group) = (Cli::of(&lane), testkit::unique("waiting"));
+    lane.api.pop(&format!("/queue/{}/partition/p", lane.queue), &[("consumerGroup", &group)]).await;
+    cli.fails("groups unsubscribe --yes", 2, "--unused-since");
+    let affected =
+        cli.destroy(&format!("groups unsubscribe {group}"), &format!("groups subscriptions {group}"));
+    assert_eq!(affected["subscriptions"], 1);
+}

@@ -12,31 +12,61 @@
 //! Invariants:
 //! - Every such pop leaves a subscription, whatever its start position, because retention has to wait for its group.
 //! - Deleting a queue subscribes its groups to the next queue of that name.
-//! - What a pop asks for is written once. Later ones look it up.
+//! - What a pop asks for is written once, and its last use once a day.
+//! - A full table rejects new entries. Only `expiry` and `admin` remove entries of other groups.
+
+pub(crate) mod admin;
+pub(in crate::broker) mod expiry;
 
 use super::Dispatcher;
+use super::claim::Stop;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::pop::{Pop, PopTarget, StartRequest};
+use crate::broker::protocol::rejection::Rejection;
 use crate::broker::protocol::step::{Block, NoRoom};
 use crate::broker::staging::Staging;
+use crate::broker::state::State;
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::format::attribute::delivery::Subscriber;
 use crate::format::delta::{Delta, StartPolicy};
 use crate::format::subscription::{Subscription, Wanted, group_hash};
 use crate::types::{QueueId, WallTime};
 
-/// Maximum number of subscriptions, about 250 bytes each. Bounds the memory used by pops of queues that never exist.
-const SUBSCRIPTIONS_MAX: usize = 100_000;
+/// Approximate memory of a subscription, without its group's name.
+const SUBSCRIPTION_BYTES: u64 = 250;
 
-/// Of so many the oldest one goes when there are too many.
-const FORGOTTEN_SHARE: usize = 10;
+/// Maximum number of subscriptions.
+pub(crate) const SUBSCRIPTIONS_MAX: usize = 100_000;
 
-/// Maximum number of remembered groups of deleted queues. The limit is separate, so that temporary queues cannot evict
-/// the subscriptions of pops.
-const DELETED_QUEUE_GROUPS_MAX: usize = 50_000;
+/// Pops of absent queues are rejected from this number on, which leaves capacity for pops by namespace or task.
+const BY_NAME_MAX: usize = 90_000;
 
-/// Records that the deletion of a queue stages in one step.
+/// Maximum number of remembered groups of deleted queues. Groups that start at the first message get only half of it:
+/// they miss nothing by registering late, and most temporary queues have only such groups.
+pub(crate) const DELETED_QUEUE_GROUPS_MAX: usize = 50_000;
+
+/// A pop records the use of a subscription if the last record is older than this.
+const REFRESH_US: u64 = 86_400_000_000;
+
+/// Records that one step stages or examines.
 const RECORDS_PER_STEP: usize = 512;
+
+/// Numbers of subscriptions, by the limit that they count against.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Usage {
+    pub(crate) subscriptions: usize,
+    pub(crate) deleted_queues: usize,
+}
+
+impl Usage {
+    fn of(state: &State) -> Usage {
+        let subscriptions = state.subscriptions.len();
+        Usage {
+            subscriptions,
+            deleted_queues: state.attributes.count::<Subscriber>().saturating_sub(subscriptions),
+        }
+    }
+}
 
 impl Dispatcher {
     /// Deletes a group from a queue in which it is only subscribed, or from a deleted queue.
@@ -69,7 +99,7 @@ impl Dispatcher {
 }
 
 /// Remembers what a pop asks for that may not be there yet.
-pub(super) fn subscribe_to_wanted(cx: &mut Staging<'_, impl Journal>, pop: &Pop) -> Result<(), NoRoom> {
+pub(super) fn subscribe_to_wanted(cx: &mut Staging<'_, impl Journal>, pop: &Pop) -> Result<(), Stop> {
     let wanted = match &pop.target {
         PopTarget::Queue(queue) | PopTarget::Partition { queue, .. } => Wanted::Queue(queue),
         PopTarget::Discovery { namespace, task } => {
@@ -79,21 +109,32 @@ pub(super) fn subscribe_to_wanted(cx: &mut Staging<'_, impl Journal>, pop: &Pop)
     let subscription =
         scoped_subscription(cx, pop).unwrap_or_else(|| Subscription::new(cx.state.log(), &pop.group, wanted));
     let known = cx.state.attributes.get::<Subscriber>(Subscriber::key(subscription));
-    if known.is_some_and(|subscriber| *subscriber.group == *pop.group) {
-        return Ok(());
-    }
-    cx.room(3 * DELTA_BYTES + pop.group.len() as u64)?;
-    let since = match (cx.state.subscriptions.get(&subscription), pop.start) {
-        (Some(since), _) => *since, // only the name is missing
-        (None, StartRequest::Arrived(time)) => time,
-        (None, _) => cx.stamp(),
+    let now = cx.moment();
+    let is_current = |subscriber: &Subscriber| {
+        *subscriber.group == *pop.group
+            && subscriber.last_used.is_some_and(|used| used.0.abs_diff(now.0) < REFRESH_US)
     };
-    if cx.state.subscriptions.len() >= SUBSCRIPTIONS_MAX {
-        let mut times: Vec<_> = cx.state.subscriptions.values().copied().collect();
-        let (_, until, _) = times.select_nth_unstable(SUBSCRIPTIONS_MAX / FORGOTTEN_SHARE);
-        cx.stage(&Delta::Unsubscribed { group: None, until: *until });
+    let is_new = match known {
+        Some(subscriber) if is_current(subscriber) => return Ok(()),
+        known => known.is_none(),
+    };
+    let limit = if matches!(wanted, Wanted::Queue(_)) { BY_NAME_MAX } else { SUBSCRIPTIONS_MAX };
+    if is_new && cx.state.subscriptions.len() >= limit {
+        return Err(Stop::Refused(Rejection::LimitReached.because(format_args!(
+            "this pop would subscribe its consumer group to queues that do not exist yet, and the limit of {limit} \
+             subscriptions is reached; create the queue and pop it by name, or find unused subscriptions with \
+             `combctl groups subscriptions` and delete them with `combctl groups unsubscribe`"
+        ))));
     }
-    stage_subscription(cx, subscription, &pop.group, since);
+    cx.room(2 * DELTA_BYTES + pop.group.len() as u64)?;
+    if is_new {
+        cx.serve_consumer();
+        cx.admit_memory(SUBSCRIPTION_BYTES + pop.group.len() as u64).map_err(Stop::Refused)?;
+        let since = if let StartRequest::Arrived(time) = pop.start { time } else { cx.stamp() };
+        cx.stage(&Delta::Subscribed { subscription, since });
+    }
+    let subscriber = Subscriber { group: pop.group.as_str().into(), last_used: Some(now) };
+    cx.set_attribute(Subscriber::key(subscription), subscriber);
     Ok(())
 }
 
@@ -117,10 +158,14 @@ fn stage_subscription(
     since: WallTime,
 ) {
     cx.stage(&Delta::Subscribed { subscription, since });
-    cx.set_attribute(Subscriber::key(subscription), Subscriber { group: group.into(), queue_deleted: None });
+    cx.set_attribute(
+        Subscriber::key(subscription),
+        Subscriber { group: group.into(), last_used: Some(since) },
+    );
 }
 
 /// Subscribes the groups of a queue that is about to be deleted to its name. Continues where an earlier call stopped.
+/// A deletion must always succeed, so groups that exceed the limit are not subscribed.
 pub(in crate::broker) fn remember_groups(
     cx: &mut Staging<'_, impl Journal>,
     queue: QueueId,
@@ -128,36 +173,36 @@ pub(in crate::broker) fn remember_groups(
     let Some(queue) = cx.state.queues.get(&queue) else { return Ok(()) };
     let key =
         |group: &str| Subscriber::key(Subscription::new(cx.state.log(), group, Wanted::Queue(&queue.name)));
-    let groups = queue.groups.iter().map(|(name, id)| (*id, key(name)));
-    let mut missing: Vec<_> =
-        groups.filter(|(_, key)| cx.state.attributes.get::<Subscriber>(*key).is_none()).collect();
+    let groups = queue.groups.values().filter_map(|id| cx.state.groups.get(id));
+    let mut missing: Vec<_> = groups
+        .map(|group| (group.start == StartPolicy::All, group.id, key(&group.name), group.name.clone()))
+        .filter(|(_, _, key, _)| cx.state.attributes.get::<Subscriber>(*key).is_none())
+        .collect();
     missing.sort_unstable(); // the log must not depend on hash order
-    if missing.len() == queue.groups.len() {
-        evict_groups_of_deleted_queues(cx)?;
-    }
-    for (id, key) in missing.iter().take(RECORDS_PER_STEP) {
-        let Some(group) = cx.state.groups.get(id).map(|group| group.name.clone()) else { continue };
+    let (name, count) = (queue.name.clone(), missing.len());
+    for (done, (starts_at_first, _, key, group)) in missing.into_iter().enumerate() {
+        if Usage::of(cx.state).deleted_queues
+            >= DELETED_QUEUE_GROUPS_MAX / if starts_at_first { 2 } else { 1 }
+        {
+            if !starts_at_first {
+                tracing::warn!(
+                    queue = &*name,
+                    group = &*group,
+                    groups = count - done,
+                    "the limit of {DELETED_QUEUE_GROUPS_MAX} remembered groups of deleted queues is reached, so if this \
+                     queue is created again, these groups start at their next pop; free entries with `combctl groups unsubscribe`"
+                );
+            }
+            break;
+        }
+        if done == RECORDS_PER_STEP {
+            return Err(Block::Yield);
+        }
         cx.room(DELTA_BYTES + group.len() as u64).map_err(|NoRoom| Block::Room)?;
-        let queue_deleted = Some(cx.stamp());
-        cx.set_attribute(*key, Subscriber { group, queue_deleted });
+        let last_used = Some(cx.stamp());
+        cx.set_attribute(key, Subscriber { group, last_used });
     }
-    if missing.len() > RECORDS_PER_STEP { Err(Block::Yield) } else { Ok(()) }
-}
-
-/// Removes the oldest of them, a batch per step, until they are within their limit.
-fn evict_groups_of_deleted_queues(cx: &mut Staging<'_, impl Journal>) -> Result<(), Block> {
-    if cx.state.attributes.count::<Subscriber>() < cx.state.subscriptions.len() + DELETED_QUEUE_GROUPS_MAX {
-        return Ok(());
-    }
-    let mut all: Vec<_> = cx.state.subscribers_of_deleted_queues().collect();
-    if all.len() < DELETED_QUEUE_GROUPS_MAX {
-        return Ok(());
-    }
-    for (_, key) in all.select_nth_unstable(RECORDS_PER_STEP).0 {
-        cx.room(DELTA_BYTES).map_err(|NoRoom| Block::Room)?;
-        cx.remove_attribute::<Subscriber>(*key);
-    }
-    Err(Block::Yield)
+    Ok(())
 }
 
 /// Where the group of a pop begins in a queue that it is registered in now.

@@ -1,0 +1,139 @@
+//! Attributes for the removal of empty partitions, and the tombstones that a removal leaves in the index.
+
+use smallvec::SmallVec;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
+
+use super::Attribute;
+use crate::format::DecodeError;
+use crate::format::wire::{Reader, put_varint};
+use crate::types::{IdHash, LeaseId, LogId, LogTime, MessageId, PartitionId, QueueId};
+
+/// The format version that introduced everything in this file.
+pub(crate) const SINCE_FORMAT: u16 = 4;
+
+/// The queue option `partitionIdleSeconds`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct PartitionIdle(pub(crate) u32);
+
+impl Attribute for PartitionIdle {
+    const KIND: u8 = 121;
+    const NAME: &'static str = "partitionIdle";
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.0.into());
+    }
+
+    fn decode(bytes: &[u8]) -> Result<PartitionIdle, DecodeError> {
+        let mut reader = Reader::new(Self::NAME, bytes);
+        let seconds = reader.varint32("seconds")?;
+        reader.end().map(|()| PartitionIdle(seconds))
+    }
+}
+
+/// Until this time, tombstones and the ids of removed partitions are needed. The id of the key is their maximum age in
+/// seconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct TombstonesUntil(pub(crate) LogTime);
+
+impl Attribute for TombstonesUntil {
+    const KIND: u8 = 122;
+    const NAME: &'static str = "tombstonesUntil";
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.0.0);
+    }
+
+    fn decode(bytes: &[u8]) -> Result<TombstonesUntil, DecodeError> {
+        let mut reader = Reader::new(Self::NAME, bytes);
+        let until = LogTime(reader.varint()?);
+        reader.end().map(|()| TombstonesUntil(until))
+    }
+}
+
+/// Removed partitions that had the owner's name, newest first, each with the time of its last push.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Predecessors(pub(crate) SmallVec<[(PartitionId, LogTime); 1]>);
+
+impl Predecessors {
+    /// Those that received a push at or after `since`.
+    pub(crate) fn since(&self, since: LogTime) -> impl Iterator<Item = PartitionId> {
+        self.0.iter().filter(move |(_, pushed)| *pushed >= since).map(|(id, _)| *id)
+    }
+}
+
+impl Attribute for Predecessors {
+    const KIND: u8 = 123;
+    const NAME: &'static str = "predecessors";
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        self.0.iter().flat_map(|(id, pushed)| [id.0, pushed.0]).for_each(|number| put_varint(out, number));
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Predecessors, DecodeError> {
+        let (mut reader, mut predecessors) = (Reader::new(Self::NAME, bytes), Predecessors::default());
+        while predecessors.0.is_empty() || !reader.rest().is_empty() {
+            predecessors.0.push((PartitionId(reader.varint()?), LogTime(reader.varint()?)));
+        }
+        Ok(predecessors)
+    }
+}
+
+/// An entry of a bare run of [`Tombstone::PARTITION`]. It has a key in place of the hash of a transaction id, and two
+/// numbers in place of a message id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Tombstone {
+    pub(crate) key: IdHash,
+    pub(crate) value: (u64, u64),
+}
+
+impl Tombstone {
+    /// No partition has this id.
+    pub(crate) const PARTITION: PartitionId = PartitionId(0);
+
+    /// The key of a partition's name. The value is the partition and the time of its last push.
+    pub(crate) fn name_key(log: LogId, queue: QueueId, partition: &str) -> IdHash {
+        key(log, queue.0 << 1, partition)
+    }
+
+    /// The key of a cursor. The value is the queue and the `lease_digest` of the last completed batch.
+    pub(crate) fn cursor_key(log: LogId, partition: PartitionId, group: &str) -> IdHash {
+        key(log, partition.0 << 1 | 1, group)
+    }
+
+    pub(crate) fn lease_digest(lease: Option<LeaseId>) -> u64 {
+        lease.map_or(0, |lease| xxh3_64(&lease.0.to_le_bytes()) | 1)
+    }
+
+    pub(crate) fn entry(self) -> (IdHash, MessageId) {
+        (self.key, MessageId(u128::from(self.value.0) << 64 | u128::from(self.value.1)))
+    }
+
+    pub(crate) fn value_of(id: MessageId) -> (u64, u64) {
+        ((id.0 >> 64) as u64, id.0 as u64)
+    }
+}
+
+fn key(log: LogId, owner: u64, name: &str) -> IdHash {
+    let mut bytes: SmallVec<[u8; 128]> = SmallVec::from_slice(&owner.to_le_bytes());
+    bytes.extend_from_slice(name.as_bytes());
+    IdHash(xxh3_128_with_seed(&bytes, log.0 as u64))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::format::attribute::tests::check;
+    use crate::format::id_hash;
+
+    #[test]
+    fn attributes_and_tombstones_have_a_stable_encoding() {
+        check(PartitionIdle(5), &[5]);
+        check(TombstonesUntil(LogTime(6)), &[6]);
+        check(Predecessors([(PartitionId(3), LogTime(4))].into()), &[3, 4]);
+        let log = LogId(9);
+        assert_eq!(Tombstone::name_key(log, QueueId(2), "p"), id_hash(log, "\x04\0\0\0\0\0\0\0p"));
+        assert_eq!(Tombstone::cursor_key(log, PartitionId(2), "g"), id_hash(log, "\x05\0\0\0\0\0\0\0g"));
+        let (_, id) = Tombstone { key: IdHash(0), value: (1, 2) }.entry();
+        assert_eq!((id, Tombstone::value_of(id)), (MessageId(1 << 64 | 2), (1, 2)));
+    }
+}

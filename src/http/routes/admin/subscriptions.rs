@@ -1,0 +1,111 @@
+//! Lists and deletes the subscriptions of consumer groups to queues in which they are not registered.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use crate::broker::delivery::subscriptions::admin::{CountSubscriptions, DeleteSubscriptions, Selection};
+use crate::broker::delivery::subscriptions::{DELETED_QUEUE_GROUPS_MAX, SUBSCRIPTIONS_MAX};
+use crate::http::codec::parameters::{Time, parameters};
+use crate::http::codec::response::{Reply, json_value};
+use crate::http::routing::{Level, Request, Route};
+use crate::service::Error;
+use crate::service::json::schema::Timestamp;
+
+/// Maximum groups in a response.
+const GROUPS_MAX: usize = 1000;
+
+const EXAMPLE: &str = "consumerGroup=billing&unusedSince=2026-11-30T12:00:00Z";
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::get("/api/v1/subscriptions", Level::ReadOnly, list)
+            .id("listSubscriptions")
+            .summary("Count each consumer group's subscriptions to future queues")
+            .query::<SubscriptionQuery>()
+            .returns::<Subscriptions>()
+            .example_query(EXAMPLE)
+            .listing(),
+        Route::delete("/api/v1/subscriptions", Level::Admin, delete)
+            .id("deleteSubscriptions")
+            .summary("Delete subscriptions to future queues; registrations and cursors stay")
+            .query::<SubscriptionQuery>()
+            .returns::<SubscriptionsDeleted>()
+            .example_query(EXAMPLE),
+    ]
+}
+
+parameters!(SubscriptionQuery {
+    /// Only this consumer group.
+    "consumerGroup" consumer_group: Option<String>,
+    /// Only subscriptions whose last recorded use is before this time. Use is recorded once a day.
+    "unusedSince" unused_since: Time,
+});
+
+/// The subscriptions that match the query.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct Subscriptions {
+    /// Subscriptions made by pops.
+    subscriptions: usize,
+    subscriptions_limit: usize,
+    /// Subscriptions made by the deletion of a queue.
+    deleted_queues: usize,
+    deleted_queues_limit: usize,
+    /// The 1000 groups that have the most.
+    groups: Vec<GroupSubscriptions>,
+}
+
+/// The subscriptions of one consumer group.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct GroupSubscriptions {
+    consumer_group: String,
+    subscriptions: usize,
+    deleted_queues: usize,
+    /// The last recorded use of any of them.
+    last_used_at: Timestamp,
+}
+
+/// The result of deleting subscriptions.
+#[derive(Serialize, JsonSchema)]
+struct SubscriptionsDeleted {
+    success: bool,
+    deleted: u64,
+}
+
+async fn list(request: &mut Request) -> Reply {
+    let (app, query) = (&*request.app, SubscriptionQuery::read(&request.query()?)?);
+    let count = CountSubscriptions::new(Selection::new(query.consumer_group, query.unused_since.0));
+    let mut groups: Vec<_> =
+        app.within(Duration::ZERO, app.handle()?.run(count)).await?.into_iter().collect();
+    groups.sort_by_key(|(_, (usage, _))| Reverse(usage.subscriptions + usage.deleted_queues));
+    let rows = groups.iter().take(GROUPS_MAX).map(|(name, (usage, last_used))| GroupSubscriptions {
+        consumer_group: name.to_string(),
+        subscriptions: usage.subscriptions,
+        deleted_queues: usage.deleted_queues,
+        last_used_at: Timestamp(*last_used),
+    });
+    Ok(json_value(&Subscriptions {
+        subscriptions: groups.iter().map(|(_, (usage, _))| usage.subscriptions).sum(),
+        subscriptions_limit: SUBSCRIPTIONS_MAX,
+        deleted_queues: groups.iter().map(|(_, (usage, _))| usage.deleted_queues).sum(),
+        deleted_queues_limit: DELETED_QUEUE_GROUPS_MAX,
+        groups: rows.collect(),
+    }))
+}
+
+async fn delete(request: &mut Request) -> Reply {
+    let (app, query) = (&*request.app, SubscriptionQuery::read(&request.query()?)?);
+    if query.consumer_group.is_none() && query.unused_since.0.is_none() {
+        return Err(Error::bad_request(
+            "give consumerGroup, unusedSince or both to select the subscriptions",
+        )
+        .into());
+    }
+    let delete = DeleteSubscriptions::new(Selection::new(query.consumer_group, query.unused_since.0));
+    let deleted = app.within(Duration::ZERO, app.handle()?.run(delete)).await?;
+    Ok(json_value(&SubscriptionsDeleted { success: true, deleted }))
+}
