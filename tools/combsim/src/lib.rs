@@ -11,6 +11,7 @@ pub mod damage;
 pub mod failure;
 pub mod mutilation;
 pub mod oracle;
+pub mod orders;
 pub mod payload;
 pub mod policies;
 pub mod process;
@@ -25,6 +26,7 @@ mod ending;
 pub mod evidence;
 pub mod history;
 mod letters;
+mod sequential;
 
 use std::error::Error;
 use std::path::Path;

@@ -2,49 +2,21 @@
 //! requests. `oracle::policies` checks them.
 
 use std::collections::BTreeMap;
-use std::pin::pin;
-use std::task::{Context, Poll, Waker};
 
-use comb::broker::command::{
-    AckCall, AckItem, AckStatus, BrokerError, Claim, Configure, Open, Patch, Pop, PopTarget, PushGroup,
-    PushItem, Reference, StartRequest,
-};
+use comb::broker::command::{AckCall, AckStatus, BrokerError, Claim, Configure, Patch, PushGroup};
 use comb::broker::dead_letters::{DeadLetterQuery, Replay, ReplayScope};
-use comb::broker::handle::Handle;
 use comb::broker::policy::{BacklogLimit, Backoff, PolicyPatch, RetryScope};
-use comb::broker::start::BrokerSettings;
-use comb::format::entry::Entry;
-use comb::format::id_hash;
-use comb::io::sim::{Crash, Faults, SimDisk};
-use comb::io::{Clock, ManualClock};
 use comb::types::DeadLetterId;
 
-use crate::chance::Chance;
 use crate::failure::{Failure, Invariant, check};
 use crate::oracle::policies::{
     Behavior, Delivery, GROUPS, INITIAL_MS, MAX_BACKLOG, MAX_DELIVERIES, PolicyOracle, RETRY_LIMIT,
 };
-use crate::process::Process;
-use crate::profile::Profile;
+use crate::sequential::{LEASE_SECONDS, QUEUE, Sequential, unexpected};
 
-const QUEUE: &str = "jobs";
-const LEASE_SECONDS: u32 = 30;
 const LEASE_OVER_US: u64 = (LEASE_SECONDS as u64 + 1) * 1_000_000;
 
-struct Simulation {
-    random: Chance,
-    settings: BrokerSettings,
-    disk: SimDisk,
-    clock: Clock,
-    hands: ManualClock,
-    process: Process,
-    oracle: PolicyOracle,
-}
-
-#[track_caller]
-fn unexpected(error: impl ToString) -> Failure {
-    Failure::new(Invariant::Progress, error.to_string())
-}
+type Simulation = Sequential<PolicyOracle>;
 
 fn accepted<T>(result: Result<T, BrokerError>) -> Result<bool, Failure> {
     match result {
@@ -68,12 +40,7 @@ fn deliveries(group: &'static str, claim: &Claim) -> Vec<Delivery> {
 /// # Errors
 /// The first violated invariant.
 pub fn run(seed: u64) -> Result<(), Failure> {
-    let (clock, hands) = Clock::manual(1_000_000, 1_700_000_000_000_000);
-    let (disk, mut settings) = (SimDisk::new(seed, Faults::crashes_only()), Profile::new(seed).settings);
-    settings.core.pages.bytes = 1 << 20;
-    let process = Process::start(&disk, &clock, &hands, seed, &settings).map_err(unexpected)?;
-    let (random, oracle) = (Chance::new(seed, 9), PolicyOracle::default());
-    let mut sim = Simulation { random, settings, disk, clock, hands, process, oracle };
+    let mut sim = Simulation::start(seed, PolicyOracle::default())?;
     sim.configure()?;
     for _ in 0..100 {
         let (group, pause_us) = (sim.random.pick(&GROUPS), sim.random.below(5_000_000));
@@ -96,43 +63,6 @@ pub fn run(seed: u64) -> Result<(), Failure> {
 }
 
 impl Simulation {
-    fn step(&mut self) {
-        self.hands.advance_us(500);
-        self.process.step_awake();
-        self.process.maintain();
-        self.process.take_answers(|| {});
-    }
-
-    /// Advances the clock and lets background work finish.
-    fn idle(&mut self, us: u64) {
-        self.hands.advance_us(us);
-        (0..60).for_each(|_| self.step());
-    }
-
-    fn call<T>(
-        &mut self,
-        call: impl AsyncFnOnce(Handle) -> Result<T, BrokerError>,
-    ) -> Result<T, BrokerError> {
-        let mut future = pin!(call(self.process.handle.clone()));
-        for _ in 0..10_000 {
-            if let Poll::Ready(result) = future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-                return result;
-            }
-            self.step();
-        }
-        Err(BrokerError::Timeout { seconds: 5 })
-    }
-
-    fn crash(&mut self) -> Result<(), Failure> {
-        self.disk.crash();
-        self.disk.settle(self.random.pick(&[Crash::Kill, Crash::Power]));
-        let started =
-            Process::start(&self.disk, &self.clock, &self.hands, self.random.bits(), &self.settings);
-        self.process = started.map_err(|error| Failure::new(Invariant::Recovery, error.to_string()))?;
-        self.idle(0);
-        Ok(())
-    }
-
     fn configure(&mut self) -> Result<(), Failure> {
         let (mut backoff, mut limit, mut policy) =
             (Backoff::default(), BacklogLimit::default(), PolicyPatch::default());
@@ -151,22 +81,7 @@ impl Simulation {
 
     /// The next messages of a partition. Each has its offset as its transaction id.
     fn messages(&self, partition: u64, count: usize) -> PushGroup {
-        let handle = &self.process.handle;
-        let mut push =
-            PushGroup { queue: QUEUE.to_owned(), partition: partition.to_string(), ..PushGroup::default() };
-        for name in (self.oracle.next_offset(partition)..).take(count).map(|offset| offset.to_string()) {
-            let (id, hash) = (handle.ids().message_id(), id_hash(handle.log(), &name));
-            Entry { id, hash, transaction_id: (&*name).into(), trace: None, producer: None, payload: b"1" }
-                .encode(&mut push.entries);
-            push.items.push(PushItem {
-                id,
-                hash,
-                minted: false,
-                repeat_of: None,
-                end: push.entries.len() as u32,
-            });
-        }
-        push
+        self.batch(partition, (self.oracle.next_offset(partition)..).take(count), b"1")
     }
 
     fn push(&mut self) -> Result<(), Failure> {
@@ -209,24 +124,7 @@ impl Simulation {
 
     /// Pops, then processes each claim up to its first failure, or dies.
     fn work(&mut self, group: &'static str) -> Result<(), Failure> {
-        let (ticket, presence) = self.process.handle.pop_identity();
-        let pop = Pop {
-            ticket,
-            presence,
-            target: PopTarget::Queue(QUEUE.to_owned()),
-            group: group.to_owned(),
-            batch: self.random.pick(&[1, 3, 20]),
-            partitions: self.random.pick(&[1, 3]),
-            lease_seconds: Some(LEASE_SECONDS),
-            start: StartRequest::All,
-            open: Open::default(),
-            conflation: false,
-            auto_ack: false,
-            wait_us: 0,
-            looks: 0,
-        };
-        let (reply, guard) = self.call(async |handle| handle.pop(pop).await).map_err(unexpected)?.split();
-        guard.delivered();
+        let reply = self.pop(group)?;
         let Some(lease) = reply.lease else { return Ok(()) };
         let mut dies = false;
         for claim in &reply.claims {
@@ -243,15 +141,8 @@ impl Simulation {
         for claim in &reply.claims {
             for at in deliveries(group, claim) {
                 let succeeds = self.oracle.process(at, self.clock.boot_us(), delay);
-                items.push(AckItem {
-                    hash: Some(id_hash(self.process.handle.log(), &at.2.to_string())),
-                    partition: Reference::Id(claim.partition),
-                    status: if succeeds { AckStatus::Completed } else { AckStatus::Failed },
-                    lease: Reference::Id(lease),
-                    error: None,
-                    evidence: None,
-                    delivered: None,
-                });
+                let status = if succeeds { AckStatus::Completed } else { AckStatus::Failed };
+                items.push(self.ack_item(claim.partition, at.2, lease, status));
                 if !succeeds {
                     break;
                 }

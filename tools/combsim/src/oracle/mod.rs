@@ -14,6 +14,7 @@ pub mod letters;
 pub mod model;
 pub mod moves;
 pub mod newest;
+pub(crate) mod orders;
 pub(crate) mod policies;
 pub mod pushes;
 pub(crate) mod state;

@@ -117,6 +117,16 @@ fn queue_policies_hold_across_crashes() {
 }
 
 #[test]
+fn removed_partitions_keep_their_duplicates_and_acks_across_crashes() {
+    let run =
+        |seed| combsim::orders::run(seed).unwrap_or_else(|failure| panic!("order history {seed}: {failure}"));
+    let histories: Vec<_> = (0..seeds().div_ceil(20).max(10)).map(run).collect();
+    let is_complete =
+        |it: &combsim::orders::Coverage| it.reused_names * it.inherited_duplicates * it.late_acks > 0;
+    assert!(histories.iter().any(is_complete), "{histories:?}");
+}
+
+#[test]
 fn keys_locks_timers_and_streams_hold_across_crashes() {
     let run =
         |seed| combsim::state::run(seed).unwrap_or_else(|failure| panic!("state history {seed}: {failure}"));
