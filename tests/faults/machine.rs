@@ -111,7 +111,7 @@ pub(crate) struct SmallMemory(PathBuf);
 
 impl SmallMemory {
     pub(crate) fn new(bytes: u64) -> SmallMemory {
-        let name = format!("combd-test-{}", std::process::id());
+        let name = testkit::unique("combd-test");
         let first = Path::new("/sys/fs/cgroup/memory");
         let (group, limit) = if first.is_dir() {
             (first.join(name), "memory.limit_in_bytes")
@@ -125,6 +125,13 @@ impl SmallMemory {
             .unwrap_or_else(|error| panic!("this test needs to make {}: {error}", group.display()));
         std::fs::write(group.join(limit), bytes.to_string()).unwrap();
         SmallMemory(group)
+    }
+
+    /// Processes that the kernel has killed in the group for lack of memory.
+    pub(crate) fn oom_kills(&self) -> u64 {
+        let read = |name| std::fs::read_to_string(self.0.join(name));
+        let events = read("memory.events").or_else(|_| read("memory.oom_control")).unwrap();
+        events.lines().find_map(|line| line.strip_prefix("oom_kill ")).unwrap().parse().unwrap()
     }
 
     /// The script that a shell runs to put what follows it into the group.

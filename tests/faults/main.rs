@@ -10,3 +10,4 @@ mod disks;
 mod filesystems;
 mod limits;
 mod machine;
+mod orders;

@@ -57,6 +57,10 @@ pub(crate) enum Command {
     Plot(Plot),
     /// Start a daemon, overload it and check that its memory stays within bounds.
     Abuse(Abuse),
+    /// Create a partition per order faster than consumers finish, then drain the queue and check for loss.
+    ///
+    /// The daemon may be restarted meanwhile. The run includes dead letters with large reasons, and oversized requests.
+    Orders(crate::orders::Options),
 }
 
 impl Command {
@@ -74,6 +78,7 @@ impl Command {
             Command::Server204(_) => "server204",
             Command::Plot(_) => "plot",
             Command::Abuse(_) => "abuse",
+            Command::Orders(_) => "orders",
         }
     }
 }
@@ -383,14 +388,14 @@ fn exponent(text: &str) -> Result<f64, String> {
     number.ok_or_else(|| "expected a number from 0 to 10".to_owned())
 }
 
-fn one_to(most: usize) -> impl Fn(&str) -> Result<usize, String> + Clone + Send + Sync + 'static {
+pub(crate) fn one_to(most: usize) -> impl Fn(&str) -> Result<usize, String> + Clone + Send + Sync + 'static {
     move |text| match text.parse() {
         Ok(number) if (1..=most).contains(&number) => Ok(number),
         _ => Err(format!("a whole number from 1 to {most} is needed")),
     }
 }
 
-fn seconds(text: &str) -> Result<f64, String> {
+pub(crate) fn seconds(text: &str) -> Result<f64, String> {
     match text.parse::<f64>() {
         Ok(number) if number > 0.0 && number <= 86_400.0 => Ok(number),
         _ => Err("seconds above 0 and up to 86400 are needed".to_owned()),
@@ -405,7 +410,7 @@ fn rate(text: &str) -> Result<f64, String> {
 }
 
 /// Names go into paths, queries and JSON as they are, so only characters that need no escape anywhere.
-fn name(text: &str) -> Result<String, String> {
+pub(crate) fn name(text: &str) -> Result<String, String> {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
     if !text.is_empty() && text.len() <= 200 && text.bytes().all(plain) {
         Ok(text.to_owned())

@@ -5,7 +5,7 @@
 //!
 //! Invariants:
 //! - Memory is bounded by the options: connections, batch and payload; `verify` and `pipeline` add one bit per
-//!   message and 56 bytes per request, or per message with `--spread`.
+//!   message and 56 bytes per request, or per message with `--spread`, and `orders` one byte per order.
 //! - Every latency of a paced run counts from the moment at which the request was due, so that a stalled server
 //!   cannot hide requests that were never sent.
 //! - A run that met any error ends with a failing exit code.
@@ -21,6 +21,7 @@ mod consume;
 mod keyed;
 mod keys;
 mod ledger;
+mod orders;
 mod pipeline;
 mod plot;
 mod push;
@@ -157,6 +158,7 @@ async fn run(args: &Args) -> Result<bool, LoadError> {
         Command::Verify(options) => verify::run(args, options).await?,
         Command::Server204(options) => bare::run(options).await?,
         Command::Plot(options) => return plot::run(options).map(|()| true),
+        Command::Orders(options) => return orders::run(&args.address, options).await,
         Command::Abuse(options) => return abuse::run(options).await,
     };
     println!("{}", report.line(args.command.name(), &args.command));

@@ -130,6 +130,11 @@ impl Daemon {
     /// Kills the daemon and starts it at the same address, for clients that reconnect.
     pub fn kill_and_restart_in_place(&self) {
         self.kill();
+        self.restart_in_place();
+    }
+
+    /// Starts the stopped daemon at the same address and waits until it is ready.
+    pub fn restart_in_place(&self) {
         let mut child = self.spawn(self.address());
         assert!(self.wait_ready(&mut child, self.address()), "combd does not start\n{}", self.log_tail());
         *self.child.lock().unwrap() = Some(child);

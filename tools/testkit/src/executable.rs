@@ -1,4 +1,4 @@
-//! Finds `combd`. Cargo builds it for the tests of the root package, but not for those of the tools.
+//! Finds `combd` and `combload`. Cargo builds a binary only for the tests of its own package.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -11,19 +11,26 @@ use crate::fixtures::children;
 /// The `combd` of the running test's build profile. It is built first if it is missing or older than its sources.
 pub fn combd_path() -> &'static Path {
     static PATH: OnceLock<PathBuf> = OnceLock::new();
-    PATH.get_or_init(|| {
-        let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-        // A test runs as `TARGET/PROFILE/deps/NAME`.
-        let test = env::current_exe().unwrap();
-        let directory = test.ancestors().nth(2).unwrap();
-        let path = directory.join("combd");
-        let built_by_cargo = env::var("CARGO_PKG_NAME").is_ok_and(|package| package == "comb");
-        let is_newer = |source| last_change(&workspace.join(source)) > last_change(&path);
-        if !built_by_cargo && ["src", "Cargo.lock"].into_iter().any(is_newer) {
-            build(&workspace, directory);
-        }
-        path
-    })
+    let built_by_cargo = env::var("CARGO_PKG_NAME").is_ok_and(|package| package == "comb");
+    PATH.get_or_init(|| locate("combd", if built_by_cargo { &[] } else { &["src", "Cargo.lock"] }, "tidy"))
+}
+
+/// The same for `combload`.
+pub fn combload_path() -> PathBuf {
+    locate("combload", &["tools/combload/src"], "load")
+}
+
+/// `suite` is a test of the binary's package, with which Cargo builds the binary.
+fn locate(binary: &str, sources: &[&str], suite: &str) -> PathBuf {
+    let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    // A test runs as `TARGET/PROFILE/deps/NAME`.
+    let test = env::current_exe().unwrap();
+    let directory = test.ancestors().nth(2).unwrap();
+    let path = directory.join(binary);
+    if sources.iter().any(|source| last_change(&workspace.join(source)) > last_change(&path)) {
+        build(&workspace, directory, suite);
+    }
+    path
 }
 
 /// The latest modification time of a file, or of the files under a directory.
@@ -34,10 +41,10 @@ fn last_change(path: &Path) -> Option<SystemTime> {
     path.metadata().ok()?.modified().ok()
 }
 
-fn build(workspace: &Path, directory: &Path) {
+fn build(workspace: &Path, directory: &Path, suite: &str) {
     let mut cargo = Command::new(env!("CARGO"));
     // Unlike `cargo build`, this reuses the dependencies that `cargo test --workspace` compiled.
-    cargo.current_dir(workspace).args(["test", "--quiet", "--workspace", "--no-run", "--test=tidy"]);
+    cargo.current_dir(workspace).args(["test", "--quiet", "--workspace", "--no-run", "--test", suite]);
     cargo.arg("--target-dir").arg(directory.parent().unwrap());
     if !directory.ends_with("debug") {
         cargo.arg("--profile").arg(directory.file_name().unwrap());
@@ -48,5 +55,5 @@ fn build(workspace: &Path, directory: &Path) {
             cargo.env_remove(name);
         }
     }
-    assert!(cargo.status().unwrap().success(), "cannot build combd with {cargo:?}");
+    assert!(cargo.status().unwrap().success(), "cannot build with {cargo:?}");
 }

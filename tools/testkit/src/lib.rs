@@ -23,4 +23,4 @@ pub mod provider;
 pub mod storm;
 
 pub use daemon::{Daemon, SHARED, SMALL_FILES, run, unique};
-pub use executable::combd_path;
+pub use executable::{combd_path, combload_path};
