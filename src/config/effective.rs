@@ -70,6 +70,10 @@ impl Settings {
         }
     }
 
+    pub(crate) fn consumed_warning_bytes(&self) -> u64 {
+        self.values.number("log.consumed_warning_bytes")
+    }
+
     /// `log.recovery_window_seconds`.
     #[must_use]
     pub fn recovery_window_seconds(&self) -> u64 {

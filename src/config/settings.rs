@@ -289,6 +289,13 @@ pub(super) const SETTINGS: &[Setting] = &[
         "Message bytes written between checkpoints",
     ),
     number("log.retention_sweep_ms", 10, 86_400_000, 60_000, "Interval between retention sweeps"),
+    number(
+        "log.consumed_warning_bytes",
+        0,
+        1024 * TIB,
+        64 * MIB,
+        "Warn when a queue without retention keeps this much consumed data; 0 disables the warning",
+    ),
     number("log.trace_retention_seconds", 1, 31_536_000, 604_800, "Trace retention period"),
     number(
         "log.recovery_window_seconds",

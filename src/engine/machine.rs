@@ -10,7 +10,7 @@ use crate::format::record::Record;
 use crate::format::row::{RowRecord, Space};
 use crate::format::run::RunHeader;
 use crate::index::runs::Place;
-use crate::types::{FileNumber, IdHash, LogId, MessageId, WallTime};
+use crate::types::{FileNumber, IdHash, LogId, MessageId, Offset, WallTime};
 
 /// A record that no writer writes: a bug or tampering. Recovery refuses.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -87,6 +87,16 @@ pub trait Machine {
     /// Takes in what the index file of a segment says about a stretch of a partition, in place of its runs. One of a
     /// deleted partition is passed over.
     fn attach_span(&mut self, segment: FileNumber, span: &SpanRow);
+
+    /// Like `attach_span`. `bytes_from` gives the size of the span's runs from the one that holds an offset, if it is known.
+    fn attach_sized_span(
+        &mut self,
+        segment: FileNumber,
+        span: &SpanRow,
+        _bytes_from: &dyn Fn(Offset) -> Option<u64>,
+    ) {
+        self.attach_span(segment, span);
+    }
 
     /// Whether a record said that a segment holds nothing that counts any more: its files may be gone.
     fn is_dropped(&self, segment: FileNumber) -> bool;

@@ -47,6 +47,7 @@ use crate::service::Service;
 pub use crate::service::configure::{options_value, options_with_policy};
 use crate::service::ephemeral::LazyEphemeral;
 pub use crate::service::json::wire_time;
+use crate::service::disk_use::ConsumedWarning;
 use crate::service::surveys::Surveys;
 
 /// The JSON forms of contracts and operations.
@@ -75,6 +76,7 @@ pub struct App {
     combiner: Arc<Combiner>,
     connections: Arc<server::memory::Connections>,
     surveys: Arc<Surveys>,
+    consumed_warning: ConsumedWarning,
     ephemeral: Arc<LazyEphemeral>,
     browsers: Arc<browser::BrowserPolicy>,
     security: Security,
@@ -129,11 +131,13 @@ impl App {
     /// Samples the meters and the memory until it is dropped.
     pub(crate) async fn sample(self: Arc<App>) {
         let memory = server::memory::watch(Arc::clone(&self));
-        tokio::join!(routes::observe::metrics::sample(self, Clock::system()), memory);
+        let metrics = routes::observe::metrics::sample(Arc::clone(&self), Clock::system());
+        tokio::join!(metrics, memory, self.consumed_warning.log(&self.service));
     }
 
     fn build(security: Security, settings: Settings, status: Arc<Status>) -> App {
         let scrapes = Scrapes::new(&settings);
+        let consumed_warning = ConsumedWarning::new(&settings);
         let browsers = Arc::new(browser::BrowserPolicy::new(&settings));
         let ephemeral = Arc::new(LazyEphemeral::new(&settings));
         let config = settings.config;
@@ -146,6 +150,7 @@ impl App {
             router: &ROUTER,
             lists,
             scrapes,
+            consumed_warning,
             browsers,
             security,
             history,

@@ -20,6 +20,7 @@ pub(crate) mod memory;
 mod row_lists;
 pub mod rows;
 pub mod runs;
+pub(crate) mod sizes;
 pub mod spans;
 pub mod tiers;
 
@@ -129,6 +130,8 @@ pub struct Segment {
     rows: Option<Arc<SegmentRows>>,
     /// Its index file is there and answers.
     indexed: bool,
+    /// A lookup in it has failed.
+    is_unreadable: bool,
     /// Newest append in it.
     last_logged: LogTime,
     /// Messages with payloads in it, as they were appended.
@@ -210,14 +213,20 @@ impl Segment {
     pub fn useful_bytes(&self) -> u64 {
         let (live, bytes) = self.last_weighed();
         let left = u128::from(bytes) * u128::from(self.live) / u128::from(live.max(1));
-        u64::try_from(left).unwrap_or(u64::MAX) + self.bare * BARE_BYTES as u64
+        u64::try_from(left).unwrap_or(u64::MAX) + self.bare_bytes()
+    }
+
+    /// Bytes of the ids that are kept without their messages.
+    #[must_use]
+    pub fn bare_bytes(&self) -> u64 {
+        self.bare * BARE_BYTES as u64
     }
 
     /// As `useful_bytes`, but never too few.
     #[must_use]
     pub fn useful_bytes_max(&self) -> u64 {
         let messages = if self.live == 0 { 0 } else { self.last_weighed().1 };
-        messages + self.bare * BARE_BYTES as u64
+        messages + self.bare_bytes()
     }
 
     /// Bytes that the ids of messages that do not count take at most, once they are without them.
@@ -229,7 +238,7 @@ impl Segment {
     /// Bytes of everything in it, whether it counts or not: the rest of the file is padding.
     #[must_use]
     pub fn packed_bytes(&self) -> u64 {
-        self.entry_bytes + self.runs * RUN_HEADER_BYTES as u64 + self.bare * BARE_BYTES as u64
+        self.entry_bytes + self.runs * RUN_HEADER_BYTES as u64 + self.bare_bytes()
     }
 }
 

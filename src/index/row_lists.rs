@@ -1,52 +1,61 @@
 //! The rows that belong to each span of a resident segment.
 //!
-//! With one partition per customer, most spans have one or two runs. Their row numbers fit into the span, so appending
-//! allocates nothing. Longer lists belong to the segment and are freed with its rows.
+//! With one partition per customer, most spans have one or two runs. One row number fits into the span, and pairs share one
+//! vector, so appending seldom allocates. Pairs and longer lists belong to the segment and are freed with its rows.
 
-/// Marks an unused half of a `RowList`. A segment has fewer rows.
-const UNUSED: u32 = u32::MAX;
+/// Marks an index into `RowLists::pairs`. A run has more than 64 bytes, so a segment has fewer rows than this.
+const PAIR: u32 = 1 << 30;
+/// Marks an index into `RowLists::long`.
+const LONG: u32 = 1 << 31;
 
-/// One row number and `UNUSED`, two row numbers, or `UNUSED` and an index into `RowLists`.
+/// One row number, or a marked index into `RowLists`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct RowList([u32; 2]);
+pub(super) struct RowList(u32);
 
 impl RowList {
     /// The list of a span that only an index file knows.
-    pub(super) const NONE: RowList = RowList([UNUSED; 2]);
+    pub(super) const NONE: RowList = RowList(u32::MAX);
 
     pub(super) fn of(row: u32) -> RowList {
-        RowList([row, UNUSED])
+        RowList(row)
     }
 }
 
-/// The lists of one segment that have more than two rows.
+/// The lists of one segment that have more than one row.
 #[derive(Debug, Default)]
-pub(super) struct RowLists(Vec<Vec<u32>>);
+pub(super) struct RowLists {
+    pairs: Vec<[u32; 2]>,
+    long: Vec<Vec<u32>>,
+}
 
 impl RowLists {
     pub(super) fn push(&mut self, list: &mut RowList, row: u32) {
         match list.0 {
-            [UNUSED, index] => self.0.get_mut(index as usize).into_iter().for_each(|rows| rows.push(row)),
-            [first, UNUSED] => list.0 = [first, row],
-            [first, second] => {
-                list.0 = [UNUSED, self.0.len() as u32];
-                let mut rows = Vec::with_capacity(6);
-                rows.extend([first, second, row]);
-                self.0.push(rows);
+            ..PAIR => {
+                self.pairs.push([list.0, row]);
+                list.0 = PAIR + (self.pairs.len() - 1) as u32;
             }
+            PAIR..LONG => {
+                let mut rows = Vec::with_capacity(6);
+                rows.extend_from_slice(self.get(list).unwrap_or_default());
+                rows.push(row);
+                list.0 = LONG + self.long.len() as u32;
+                self.long.push(rows);
+            }
+            LONG.. => self.long.get_mut((list.0 - LONG) as usize).into_iter().for_each(|rows| rows.push(row)),
         }
     }
 
     pub(super) fn get<'a>(&'a self, list: &'a RowList) -> Option<&'a [u32]> {
-        match &list.0 {
-            [UNUSED, index] => self.0.get(*index as usize).map(Vec::as_slice),
-            [first, UNUSED] => Some(std::slice::from_ref(first)),
-            both => Some(both),
+        match list.0 {
+            ..PAIR => Some(std::slice::from_ref(&list.0)),
+            PAIR..LONG => self.pairs.get((list.0 - PAIR) as usize).map(<[u32; 2]>::as_slice),
+            LONG.. => self.long.get((list.0 - LONG) as usize).map(Vec::as_slice),
         }
     }
 
-    /// Approximate memory, without the row numbers.
+    /// Approximate memory, without the row numbers of long lists.
     pub(super) fn bytes(&self) -> usize {
-        self.0.len() * 48
+        self.pairs.len() * size_of::<[u32; 2]>() + self.long.len() * 48
     }
 }

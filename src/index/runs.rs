@@ -1,6 +1,6 @@
 //! A run and its place in the log.
 
-use crate::format::run::{Packing, RunForm, RunHeader};
+use crate::format::run::{Packing, RUN_HEADER_BYTES, RunForm, RunHeader};
 use crate::types::{FileNumber, LogTime, Offset, PartitionId, WallTime};
 
 /// Where a run is in the log.
@@ -48,6 +48,11 @@ impl Run {
     #[must_use]
     pub fn read_bytes(&self) -> u64 {
         self.packing.read_bytes(self.bytes)
+    }
+
+    /// Its size in the segment, with its header.
+    pub(crate) fn stored_bytes(&self) -> u64 {
+        RUN_HEADER_BYTES as u64 + u64::from(self.bytes)
     }
 
     /// Its header.

@@ -19,9 +19,14 @@ pub struct Span {
     pub last_logged: LogTime,
     count: u32,
     segment: u32,
+    /// See `stored_bytes`.
+    bytes: u32,
     /// Numbers of its runs among the rows of the segment, while those are resident.
     pub(super) rows: RowList,
 }
+
+/// Stands for an unknown size; a segment is smaller.
+const UNKNOWN: u32 = u32::MAX;
 
 fn narrow(number: u64) -> u32 {
     u32::try_from(number)
@@ -38,8 +43,20 @@ impl Span {
             last_logged: logged,
             count: narrow(end.0 - base.0),
             segment: narrow(segment.0),
+            bytes: UNKNOWN,
             rows: RowList::NONE,
         }
+    }
+
+    /// The size of its runs in the segment, with their headers. It is unknown after some changes, until a
+    /// [`Tally`](crate::broker::state::usage::Tally) has measured it.
+    #[must_use]
+    pub fn stored_bytes(&self) -> Option<u64> {
+        (self.bytes != UNKNOWN).then_some(self.bytes.into())
+    }
+
+    pub(crate) fn with_bytes(self, bytes: Option<u64>) -> Span {
+        Span { bytes: bytes.and_then(|bytes| bytes.try_into().ok()).unwrap_or(UNKNOWN), ..self }
     }
 
     /// Offset behind the last.
@@ -63,7 +80,7 @@ impl Span {
     /// The part of it from `base` to before `end`. Its first message's time is that of the whole: an earlier one only
     /// makes a search look closer.
     fn part(&self, base: Offset, end: Offset) -> Span {
-        Span { base, count: narrow(end.0 - base.0), ..self.clone() }
+        Span { base, count: narrow(end.0 - base.0), bytes: UNKNOWN, ..self.clone() }
     }
 
     /// Takes in a span that continues this one in the same segment, if the rows of neither are resident; whether it did.
@@ -73,6 +90,7 @@ impl Span {
             return false;
         }
         self.count += next.count;
+        self.bytes = self.bytes.saturating_add(next.bytes);
         self.last_logged = next.last_logged;
         true
     }
@@ -97,11 +115,12 @@ impl Spans {
             lists.push(&mut last.rows, row);
             last.count = narrow(run.end().0 - last.base.0);
             last.last_logged = run.logged;
+            last.bytes = last.bytes.saturating_add(narrow(run.stored_bytes()));
             return None;
         }
         let rows = RowList::of(row);
         let cold = Span::cold(run.place.segment, run.base, run.end(), run.created, run.logged);
-        Some(self.attach(Span { rows, ..cold }))
+        Some(self.attach(Span { rows, bytes: narrow(run.stored_bytes()), ..cold }))
     }
 
     /// Puts a span in its place, over whatever is there.
@@ -148,7 +167,7 @@ impl Spans {
     }
 
     /// The spans from the one that holds `offset`, or the first one behind it.
-    pub(super) fn from(&self, offset: Offset) -> std::slice::Iter<'_, Span> {
+    pub(crate) fn from(&self, offset: Offset) -> std::slice::Iter<'_, Span> {
         let first = self.0.partition_point(|span| span.end() <= offset);
         self.0.get(first..).unwrap_or_default().iter()
     }
@@ -167,6 +186,14 @@ impl Spans {
     #[must_use]
     pub fn holding(&self, offset: Offset) -> Option<&Span> {
         self.from(offset).next().filter(|span| span.base <= offset)
+    }
+
+    /// Sets or forgets the size of the span that holds an offset.
+    pub(crate) fn set_bytes(&mut self, offset: Offset, bytes: Option<u64>) {
+        let at = self.0.partition_point(|span| span.end() <= offset);
+        if let Some(span) = self.0.get_mut(at).filter(|span| span.base <= offset) {
+            *span = span.clone().with_bytes(bytes);
+        }
     }
 
     /// How many of the messages from `base` to before `end` are in a segment.
@@ -247,6 +274,11 @@ mod tests {
 
     fn span(segment: u64, base: u64, end: u64) -> Span {
         Span::cold(FileNumber(segment), Offset(base), Offset(end), WallTime(0), LogTime(0))
+    }
+
+    #[test]
+    fn a_span_takes_40_bytes() {
+        assert_eq!(size_of::<Span>(), 40);
     }
 
     #[test]

@@ -172,15 +172,24 @@ impl Error {
 }
 
 impl From<BacklogFull> for Error {
-    fn from(BacklogFull { queue, unit, backlog, incoming, limit }: BacklogFull) -> Error {
-        let remedy =
-            if incoming > limit { "send smaller requests" } else { "wait for its slowest consumer group" };
+    fn from(BacklogFull { queue, unit, backlog, incoming, limit, group }: BacklogFull) -> Error {
+        let remedy = match &group {
+            _ if incoming > limit => "send smaller requests".to_owned(),
+            Some(group) => {
+                format!("wait for its slowest consumer group, {group:?}, delete that group if it is abandoned")
+            }
+            None => "wait until a consumer group has processed the backlog".to_owned(),
+        };
         let text = format!(
             "queue {queue:?} has a backlog of {backlog} {unit}, and {incoming} more would exceed its limit of {limit}; \
              they were not stored: {remedy}, or raise maxBacklog.{unit}"
         );
         let error = Error::new(ErrorKind::Overloaded, "backlog_full", text);
-        error.with("queue", queue).retry_in(Some(1))
+        let error = error.with("queue", queue).retry_in(Some(1));
+        match group {
+            Some(group) => error.with("group", &*group),
+            None => error,
+        }
     }
 }
 

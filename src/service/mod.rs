@@ -15,6 +15,7 @@ pub(crate) mod ack_and_pop;
 pub(crate) mod batch;
 pub(crate) mod configure;
 mod corruption;
+pub(crate) mod disk_use;
 pub(crate) mod ephemeral;
 pub(crate) mod error;
 pub(crate) mod evidence;

@@ -12,8 +12,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::broker::protocol::BrokerError;
-use crate::broker::query::survey::{Survey, SurveyQuery};
-use crate::broker::query::survey_slice::SurveySlice;
+use crate::broker::query::survey::SurveyQuery;
+use crate::broker::query::survey_slice::{FullSurvey, SurveySlice};
 use crate::broker::runtime::handle::Handle;
 
 /// A survey that needs more storage steps is cached. A step covers about 1,000 partitions and cursors.
@@ -55,7 +55,7 @@ impl Subject {
     }
 }
 
-type Latest = Option<Arc<Survey>>;
+type Latest = Option<Arc<FullSurvey>>;
 
 /// Dropping an entry ends its background task.
 #[derive(Clone)]

@@ -3,6 +3,8 @@
 pub(crate) mod browse;
 pub(crate) mod catalog;
 pub(crate) mod dead_letters;
+pub(crate) mod disk_use;
+pub(crate) mod evidence_bytes;
 pub(crate) mod group_health;
 pub(crate) mod links;
 pub(crate) mod reads;

@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 use smol_str::SmolStr;
 
+use super::disk_use::{DiskUse, Weighing};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::view::{LedgerCounts, count_ledger};
 use crate::broker::protocol::step::{Block, Interrupt};
@@ -136,7 +137,7 @@ pub struct QueueRow {
     pub leases: u64,
     /// Parts of segments that hold its messages.
     pub spans: u64,
-    /// Bytes of its messages, from the mean size of a message in each segment.
+    /// Bytes that its messages, dead letters and messages under review take in segments.
     pub bytes: u64,
     /// Whether the group of the query is registered and gets newest messages only.
     pub conflating: bool,
@@ -226,6 +227,8 @@ pub struct SurveyWork {
     timed: (usize, usize),
     /// Rows of unregistered groups without unread messages, which are left out at the end.
     idle_subscribers: BTreeSet<usize>,
+    /// For the queues that have consumed messages or dead letters.
+    pub(super) disk_use: BTreeMap<QueueId, DiskUse>,
 }
 
 /// The first unread message of a group in a partition.
@@ -248,6 +251,7 @@ struct Open {
     /// All of them are there.
     collected: bool,
     groups: BTreeMap<Consumer, GroupRow>,
+    weighing: Weighing,
 }
 
 impl SurveyWork {
@@ -262,13 +266,14 @@ impl SurveyWork {
             unsure: Vec::new(),
             timed: (0, 0),
             idle_subscribers: BTreeSet::new(),
+            disk_use: BTreeMap::new(),
         }
     }
 }
 
 /// Carries a survey on.
 pub(in crate::broker) fn survey(
-    cx: &Staging<'_, impl Journal>,
+    cx: &mut Staging<'_, impl Journal>,
     keeper: &EvidenceKeeper,
     retention: &Retention,
     work: &mut SurveyWork,
@@ -281,6 +286,7 @@ pub(in crate::broker) fn survey(
     let mut left = PAIRS_PER_STEP;
     while left > 0 {
         if let Some(open) = &mut work.open {
+            open.weighing.finish_partition(cx.state, &open.partitions, &mut left)?;
             if !open.collected {
                 let queue = cx.state.queues.get(&open.row.id);
                 open.collected = queue.is_none_or(|queue| queue.partitions.collect(&mut open.partitions));
@@ -307,8 +313,13 @@ pub(in crate::broker) fn survey(
                 left = left.saturating_sub(1 + looks);
                 open.partitions.pop();
                 trim(&mut work.survey, &work.query, 2);
-            } else if let Some(Open { row, groups, .. }) = work.open.take() {
-                work.survey.queues.push(row);
+            } else if open.weighing.begin_internal(cx.state) {
+                left = left.saturating_sub(2);
+            } else if let Some(Open { row, groups, weighing, .. }) = work.open.take() {
+                if weighing.parts != DiskUse::default() {
+                    work.disk_use.insert(row.id, weighing.parts);
+                }
+                work.survey.queues.push(QueueRow { bytes: weighing.bytes, ..row });
                 if work.query.groups {
                     for (consumer, row) in groups {
                         if consumer.id().is_none() && row.lag == 0 {
@@ -398,6 +409,7 @@ fn open_queue(state: &State, queue: &Queue, query: &SurveyQuery) -> Open {
         partitions: Vec::new(),
         collected: false,
         groups,
+        weighing: Weighing::new(state, queue),
     }
 }
 
@@ -516,10 +528,8 @@ fn count_partition(
         Counts { total, pending: unread - processing, processing, dead_letters: u64::from(dead_letters) };
     open.row.counts.add(&Counts { dead_letters: 0, ..counts });
     open.row.partitions_pending += u64::from(counts.pending > 0);
-    for span in partition.spans.iter() {
-        open.row.spans += 1;
-        open.row.bytes += cx.state.index.mean_bytes(span.segment()).saturating_mul(span.messages());
-    }
+    open.row.spans += partition.spans.iter().len() as u64;
+    open.weighing.begin(partition.id, slowest);
     if query.partitions > 0 {
         survey.partitions.push(PartitionRow {
             id: partition.id,

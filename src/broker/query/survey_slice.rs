@@ -1,21 +1,68 @@
 //! A survey that returns to its caller between slices, so that the caller sets its pace.
 
-use std::ops::ControlFlow;
+use std::collections::BTreeMap;
+use std::ops::{ControlFlow, Deref};
 
+use super::disk_use::DiskUse;
 use super::survey::{Survey, SurveyQuery, SurveyWork, survey};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::{Staging, task::Task};
 use crate::broker::state::journal::Journal;
-use crate::types::WallTime;
+use crate::types::{QueueId, WallTime};
 
 /// This many index lookups count as one step.
 const LOOKUPS_PER_STEP: usize = 64;
 
+/// A survey, with the results for which that released type has no fields.
+#[derive(Debug, Default)]
+pub(crate) struct FullSurvey {
+    pub(crate) survey: Survey,
+    disk_use: BTreeMap<QueueId, DiskUse>,
+}
+
+impl FullSurvey {
+    pub(crate) fn disk_use(&self, queue: QueueId) -> DiskUse {
+        self.disk_use.get(&queue).copied().unwrap_or_default()
+    }
+}
+
+impl Deref for FullSurvey {
+    type Target = Survey;
+
+    fn deref(&self) -> &Survey {
+        &self.survey
+    }
+}
+
+/// Takes a whole survey at full speed.
+pub(crate) struct TakeSurvey(Box<SurveyWork>);
+
+impl TakeSurvey {
+    pub(crate) fn new(query: SurveyQuery) -> TakeSurvey {
+        TakeSurvey(Box::new(SurveyWork::new(query)))
+    }
+}
+
+impl Task for TakeSurvey {
+    type Output = FullSurvey;
+    type Uses<'a> = (&'a mut EvidenceKeeper, &'a mut Retention);
+    const READ_ONLY: bool = true;
+
+    fn step(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        (keeper, retention): Self::Uses<'_>,
+    ) -> Result<FullSurvey, Interrupt> {
+        let survey = *survey(cx, keeper, retention, &mut self.0)?;
+        Ok(FullSurvey { survey, disk_use: std::mem::take(&mut self.0.disk_use) })
+    }
+}
+
 /// Continues a survey for some steps. In the finished survey, `now` is the time of the first step.
 pub(crate) struct SurveySlice {
-    work: Box<SurveyWork>,
+    work: TakeSurvey,
     began: Option<WallTime>,
     /// In index lookups.
     budget: usize,
@@ -23,7 +70,7 @@ pub(crate) struct SurveySlice {
 
 impl SurveySlice {
     pub(crate) fn new(query: SurveyQuery) -> SurveySlice {
-        SurveySlice { work: Box::new(SurveyWork::new(query)), began: None, budget: 0 }
+        SurveySlice { work: TakeSurvey::new(query), began: None, budget: 0 }
     }
 
     pub(crate) fn steps(self, steps: usize) -> SurveySlice {
@@ -32,19 +79,23 @@ impl SurveySlice {
 }
 
 impl Task for SurveySlice {
-    type Output = ControlFlow<Survey, SurveySlice>;
+    type Output = ControlFlow<FullSurvey, SurveySlice>;
     type Uses<'a> = (&'a mut EvidenceKeeper, &'a mut Retention);
     const READ_ONLY: bool = true;
 
     fn step(
         &mut self,
         cx: &mut Staging<'_, impl Journal>,
-        (keeper, retention): Self::Uses<'_>,
+        uses: Self::Uses<'_>,
     ) -> Result<Self::Output, Interrupt> {
         let began = *self.began.get_or_insert(cx.moment());
-        let block = match survey(cx, keeper, retention, &mut self.work) {
+        let block = match self.work.step(cx, uses) {
             Err(Interrupt::Blocked(block)) => block,
-            finished => return Ok(ControlFlow::Break(Survey { now: began, ..*finished? })),
+            finished => {
+                let mut finished = finished?;
+                finished.survey.now = began;
+                return Ok(ControlFlow::Break(finished));
+            }
         };
         let cost = if matches!(block, Block::Yield) { LOOKUPS_PER_STEP } else { 1 };
         self.budget = self.budget.saturating_sub(cost);

@@ -31,6 +31,7 @@ fn exceeded(queue: &str, limit: BacklogLimit, backlog: Size, incoming: Size) -> 
         backlog,
         incoming,
         limit,
+        group: None,
     })
 }
 
@@ -67,8 +68,9 @@ pub(super) fn admit_pushes(
         if exceeded(name, limit, used, incoming).is_some() {
             incoming = without_duplicates(cx, &pushes)?;
         }
-        if let Some(full) = exceeded(name, limit, used, incoming) {
+        if let Some(mut full) = exceeded(name, limit, used, incoming) {
             if let Some(queue) = queue {
+                full.group = cx.backlogs.holder(cx.state, queue.id, full.unit == "bytes");
                 expire_backlog(cx, keeper, retention, queue.id)?;
             }
             cx.backlogs.reject(full);

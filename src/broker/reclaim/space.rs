@@ -69,6 +69,9 @@ const PADDED: u64 = 2;
 /// That can wait until what is consumed soon is gone: so long after the last append, in microseconds.
 const PADDED_US: u64 = 600_000_000;
 
+/// For this long after the disk was full, in microseconds, a segment is compacted as soon as that frees one part in `SPARSE`.
+const SHORTAGE_US: u64 = 600_000_000;
+
 /// What is being done.
 #[derive(Debug, Default)]
 enum Task {
@@ -148,6 +151,8 @@ pub(in crate::broker) struct Space {
     changes: u64,
     /// When something is known to become free.
     due: Option<LogTime>,
+    /// When the shortage that a full disk began ends.
+    shortage_end: LogTime,
 }
 
 impl Space {
@@ -225,6 +230,13 @@ impl Space {
     fn look_for_work(&mut self, cx: &mut Staging<'_, Engine<impl Ring>>) {
         let now = cx.now;
         let changes = cx.state.index.changes();
+        if cx.journal.is_full() {
+            if self.shortage_end <= now {
+                self.due = Some(now);
+            }
+            self.shortage_end = now.plus_us(SHORTAGE_US);
+        }
+        let is_short = now < self.shortage_end;
         let is_due = self.due.is_some_and(|due| due <= now)
             || (changes != self.changes && self.looked.plus_us(LOOK_US) <= now);
         if !is_due {
@@ -238,6 +250,8 @@ impl Space {
         let mut wait = |time: LogTime| due = Some(due.map_or(time, |due| due.min(time)));
         // Weighing comes last: it gives nothing back by itself.
         let mut unknown = None;
+        // In a shortage: the segment whose compaction frees the most.
+        let mut best: Option<(u64, FileNumber, u64)> = None;
         for (number, segment) in cx.state.index.segments() {
             if number == engine.active_segment() {
                 let (live, messages) = (segment.live(), segment.messages());
@@ -285,7 +299,7 @@ impl Space {
             let is_light = is_sparse(segment.useful_bytes_max()) || (is_padded && settles <= now);
             let mut is_unknown = live > 0 && segment.is_lighter() && !is_light;
             if is_unknown {
-                let pause_us = if engine.is_full() { FULL_WEIGH_US } else { WEIGH_US };
+                let pause_us = if is_short { FULL_WEIGH_US } else { WEIGH_US };
                 let again = segment.weighed().map_or(now, |at| at.plus_us(pause_us));
                 is_unknown = again <= now || is_sparse(segment.useful_bytes());
                 wait(again);
@@ -298,24 +312,18 @@ impl Space {
             if is_unknown {
                 unknown.get_or_insert((number, live));
             }
+            let ids_bytes = if free > now { segment.ids_bytes_max() } else { 0 };
+            let moved = segment.useful_bytes_max() + ids_bytes;
+            let freed = segment.packed_bytes().saturating_sub(moved);
+            if is_short && live > 0 && !is_light && freed * SPARSE >= file_bytes {
+                best = best.max(Some((freed, number, moved)));
+            }
             if is_light {
-                let ids_bytes = if free > now { segment.ids_bytes_max() } else { 0 };
-                if !engine.can_move(segment.useful_bytes_max() + ids_bytes) {
+                if !engine.can_move(moved) {
                     wait(now.plus_us(LOOK_US));
                     continue;
                 }
-                engine.collect(number, true);
-                self.task = Task::Rewriting(Box::new(Rewriting {
-                    segment: number,
-                    frames: VecDeque::new(),
-                    done: 0,
-                    asked: true,
-                    waits: false,
-                    more: true,
-                    runs: 0,
-                    moved: 0,
-                    bare: 0,
-                }));
+                self.task = begin_rewrite(engine, number);
                 return;
             }
         }
@@ -323,6 +331,13 @@ impl Space {
             engine.list(segment);
             self.task = Task::Listing(Weighing { segment, known, live: 0, bytes: 0 });
             return;
+        }
+        if let Some((_, number, moved)) = best {
+            if engine.can_move(moved) {
+                self.task = begin_rewrite(engine, number);
+                return;
+            }
+            wait(now.plus_us(LOOK_US));
         }
         self.looked = now;
         self.changes = changes;
@@ -524,6 +539,21 @@ impl Space {
         }
         Ok((fate, bytes))
     }
+}
+
+fn begin_rewrite(engine: &mut Engine<impl Ring>, segment: FileNumber) -> Task {
+    engine.collect(segment, true);
+    Task::Rewriting(Box::new(Rewriting {
+        segment,
+        frames: VecDeque::new(),
+        done: 0,
+        asked: true,
+        waits: false,
+        more: true,
+        runs: 0,
+        moved: 0,
+        bare: 0,
+    }))
 }
 
 fn bare_entries(ids: &[(crate::types::IdHash, crate::types::MessageId)]) -> Vec<u8> {

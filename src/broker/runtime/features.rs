@@ -8,6 +8,7 @@ use crate::broker::delivery::subscriptions::expiry::SubscriptionExpiry;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::kv::expiry::KeyExpiry;
 use crate::broker::protocol::step::NoRoom;
+use crate::broker::query::evidence_bytes::EvidenceShares;
 use crate::broker::query::reads::waiting::Waiting;
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::feature::{Feature, Registered, Uses};
@@ -73,4 +74,5 @@ features! {
     streams: StreamSweep,
     key_expiry: KeyExpiry,
     subscriptions: SubscriptionExpiry,
+    evidence_shares: EvidenceShares,
 }

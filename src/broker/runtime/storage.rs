@@ -544,6 +544,7 @@ impl<R: Ring> Storage<R> {
                     }
                     Err(error) => {
                         tracing::error!("cannot read an index: {error}");
+                        self.core.state.index.set_unreadable(lookup.segment());
                         self.core.features.retention.expiry_unknown(lookup.partition());
                         failure = Some(error);
                     }

@@ -48,18 +48,11 @@ impl<J: Journal> Staging<'_, J> {
             Some(Err(lookup)) => return Fetched::Load(Block::Index(vec![lookup])),
             _ => return Fetched::Unreadable("it is not in the index".to_owned()),
         };
-        // Out of a packed run comes the entry alone, and never at once: nothing is inflated here.
-        let (first, source) = match run.packing.is_packed() {
-            true => (offset, None),
-            false => (run.base, Some(self.journal.source(partition.id, &run))),
-        };
-        let entries = match source {
-            Some(Source::Memory(entries)) => entries,
-            _ => match self.loaded.get(&(partition.id, first)) {
-                None => return Fetched::Load(Block::Load { partition: partition.id, offset }),
-                Some(Ok(entries)) => entries.clone(),
-                Some(Err(cause)) => return Fetched::Unreadable(cause.clone()),
-            },
+        let first = if run.packing.is_packed() { offset } else { run.base };
+        let entries = match self.entries(partition.id, &run, offset) {
+            Ok(Ok(entries)) => entries,
+            Ok(Err(cause)) => return Fetched::Unreadable(cause),
+            Err(block) => return Fetched::Load(block),
         };
         let mut start = 0;
         for _ in first.0..offset.0 {
@@ -81,6 +74,23 @@ impl<J: Journal> Staging<'_, J> {
                 })
             }
         }
+    }
+
+    /// The entries of a run, or why they cannot be read. A compressed run yields only the entry at `offset`, and always needs
+    /// a load, because the storage thread does not decompress.
+    pub(in crate::broker) fn entries(
+        &self,
+        partition: PartitionId,
+        run: &Run,
+        offset: Offset,
+    ) -> Result<Result<Bytes, String>, Block> {
+        if !run.packing.is_packed()
+            && let Source::Memory(entries) = self.journal.source(partition, run)
+        {
+            return Ok(Ok(entries));
+        }
+        let first = if run.packing.is_packed() { offset } else { run.base };
+        self.loaded.get(&(partition, first)).cloned().ok_or(Block::Load { partition, offset })
     }
 
     /// The run that holds a message, for whoever goes on with older ones: a look-up begins below it.

@@ -8,7 +8,7 @@ pub(in crate::broker) fn is_swept(partition: &Partition) -> bool {
     partition.dead_letters_of().is_none() && partition.lane_of().is_none()
 }
 
-pub(in crate::broker) fn is_limited(options: &QueueOptions) -> bool {
+pub(crate) fn is_limited(options: &QueueOptions) -> bool {
     let gated = options.retention_seconds.max(options.completed_retention_seconds) > 0;
     options.max_wait_seconds > 0 || (options.retention_enabled && gated)
 }

@@ -81,9 +81,11 @@ impl State {
     pub(super) fn remove_dead_letter(&mut self, id: DeadLetterId) {
         let Some(time) = self.dead_letter_times.get(&id).copied() else { return };
         let Some(letter) = self.take_letter((time, id)) else { return };
-        let copies = self.partitions.get(&letter.copy_partition);
-        if let Some(span) = copies.and_then(|copies| copies.spans.holding(letter.copy_offset)) {
+        if let Some(copies) = self.partitions.get_mut(&letter.copy_partition)
+            && let Some(span) = copies.spans.holding(letter.copy_offset)
+        {
             self.index.died(span.segment(), 1);
+            copies.spans.set_bytes(letter.copy_offset, None);
         }
         if let Some(group) = self.group_mut(letter.group) {
             group.letters -= 1;

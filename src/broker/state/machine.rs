@@ -108,6 +108,13 @@ impl Machine for State {
         // Ids outlive the messages.
         let readable = run.form != RunForm::Bare && end > partition.start;
         self.index.add(&mut partition.spans, run, ids, place, readable);
+        if readable && partition.dead_letters_of().is_some() {
+            // Only the copies of existing dead letters count, and a tally finds out which those are.
+            partition.spans.set_bytes(run.base, None);
+            if self.catching_up {
+                self.discount_copies(run.partition, place.segment, run.base, end);
+            }
+        }
         Ok(())
     }
 
@@ -121,13 +128,22 @@ impl Machine for State {
     }
 
     fn attach_span(&mut self, segment: FileNumber, row: &SpanRow) {
+        self.attach_sized_span(segment, row, &|_| None);
+    }
+
+    fn attach_sized_span(&mut self, segment: FileNumber, row: &SpanRow, bytes_from: &dyn Fn(Offset) -> Option<u64>) {
         let Some(partition) = self.partitions.get_mut(&row.partition) else { return };
         if row.bare || row.end <= partition.start {
             return;
         }
         let base = row.base.max(partition.start); // retention took what is in front
         let span = Span::cold(segment, base, row.end, row.first_created, row.last_logged);
-        self.index.attach(&mut partition.spans, span);
+        if partition.dead_letters_of().is_some() {
+            self.index.attach(&mut partition.spans, span);
+            self.discount_copies(row.partition, segment, base, row.end);
+        } else {
+            self.index.attach(&mut partition.spans, span.with_bytes(bytes_from(base)));
+        }
     }
 
     fn forget_notes(&mut self) {
@@ -159,6 +175,8 @@ impl Machine for State {
                 )));
             }
         }
+        // A wrong size is no reason to refuse a start.
+        debug_assert_eq!(self.verify_sizes(), Ok(()));
         Ok(())
     }
 

@@ -8,11 +8,12 @@
 //! Must not: decide anything.
 
 pub(super) mod age;
+pub mod archive_shares;
 pub(crate) mod attributes;
 pub(super) mod audiences;
 pub(super) mod consumers;
 pub(crate) mod cursors;
-pub(super) mod expiry;
+pub(crate) mod expiry;
 mod graveyard;
 mod groups;
 pub(crate) mod journal;
@@ -29,6 +30,7 @@ mod snapshot;
 mod streams;
 mod subscriptions;
 mod version;
+pub mod usage;
 
 #[doc(hidden)]
 pub use super::released::state_paths::*;
@@ -574,9 +576,7 @@ impl State {
         if start <= partition.start {
             return Ok(());
         }
-        for (segment, messages) in partition.spans.trim(partition.start, start) {
-            self.index.died(segment, messages);
-        }
+        self.index.trim(id, &mut partition.spans, partition.start, start);
         partition.start = start;
         self.touched.push(Touched::Start(id));
         self.touch_cursors(id);

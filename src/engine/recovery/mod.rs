@@ -31,6 +31,7 @@ use crate::format::frame::{FrameKind, MessageRef, SealBody};
 use crate::format::run::Runs;
 use crate::format::superblock::Superblock;
 use crate::index::runs::Place;
+use crate::index::sizes::RunSizes;
 use crate::io::{Fs, FsFile, OpenMode, ReadAt};
 use crate::log::appender::Resume;
 use crate::log::files::Layout;
@@ -508,10 +509,15 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
         // Checked as a whole before anything of it is taken in.
         sealed.spans(&mut |_| ())?;
         self.machine.attach_segment(sealed.info());
+        let mut sizes = RunSizes::default();
+        if sealed.each_run(&mut |run| sizes.push(&run)).is_err() {
+            // The start does not depend on these rows. The first lookup that needs them rebuilds the file.
+            sizes = RunSizes::default();
+        }
         let (machine, checks) = (&mut self.machine, &mut self.checks);
         sealed.spans(&mut |span| {
             if checks.allows(machine) {
-                machine.attach_span(segment, &span);
+                machine.attach_sized_span(segment, &span, &|from| sizes.of(&span, from));
             }
         })
     }

@@ -88,17 +88,18 @@ impl<'a> From<&'a QueueRow> for QueueSummary<'a> {
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct QueueStorage {
+    /// Bytes that its messages and dead letters take in segments. Deleting the queue releases them.
     pub(crate) retained_bytes: u64,
+    /// The part of `retainedBytes` that every consumer group has consumed.
+    pub(crate) consumed_bytes: u64,
+    /// The part of `retainedBytes` that its dead letters take.
+    pub(crate) dead_letter_bytes: u64,
+    /// Bytes of its settled operations, which are kept until their horizon. Not part of `retainedBytes`.
+    pub(crate) evidence_bytes: u64,
+    /// Present if the queue has no retention and keeps much consumed data. It names the remedy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) warning: Option<String>,
     pub(crate) segments: SegmentCounts,
-}
-
-impl From<&QueueRow> for QueueStorage {
-    fn from(row: &QueueRow) -> Self {
-        QueueStorage {
-            retained_bytes: row.bytes,
-            segments: SegmentCounts { segments: row.spans, messages: row.counts.total },
-        }
-    }
 }
 
 /// Stored ranges of consecutive messages, and the messages in them.
@@ -209,6 +210,9 @@ pub(crate) struct Overview {
     pub(crate) timestamp: Timestamp,
     /// Always 0: the figures are counted for each request.
     pub(crate) stats_age: u64,
+    /// Warnings about the ten queues without retention that keep the most consumed data.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) warnings: Vec<String>,
 }
 
 /// The lag of all consumer groups.

@@ -16,6 +16,7 @@ use comb::types::{FileNumber, PartitionId, QueueId, Seq};
 use serde_json::{Value, json};
 
 use crate::directory::{Directory, checkpoint_info, identify};
+use crate::disk_use::{DiskUse, partition_bytes};
 use crate::failure::Failure;
 use crate::output::Output;
 use crate::table::{Table, lines};
@@ -33,8 +34,9 @@ pub(crate) fn run(path: &Path, queue: Option<&str>, output: &Output) -> Result<b
         add(&mut document, "log", output.about(directory));
         add(&mut document, "checkpoints", checkpoints(directory));
         add(&mut document, "recovery", recovery(directory)?);
-        add(&mut document, "segments", segments(directory));
-        state(directory, queue, &mut document)
+        let used = DiskUse::measure(&mut directory.messages(), &mut directory.state)?;
+        add(&mut document, "segments", segments(directory, &used));
+        state(directory, &used, queue, &mut document)
     });
     let is_sound = match looked {
         Ok(()) => true,
@@ -119,7 +121,7 @@ fn checkpoints(directory: &Directory) -> Value {
     named.map(describe).collect()
 }
 
-fn segments(directory: &Directory) -> Value {
+fn segments(directory: &Directory, used: &DiskUse) -> Value {
     let describe = |(number, segment): (FileNumber, &comb::index::Segment)| {
         let ratio = segment.live() as f64 / segment.messages().max(1) as f64;
         json!({
@@ -127,7 +129,7 @@ fn segments(directory: &Directory) -> Value {
             "messages": segment.messages(),
             "live": segment.live(),
             "liveRatio": (ratio * 1000.0).round() / 1000.0,
-            "usefulBytes": segment.useful_bytes(),
+            "usefulBytes": used.segments.get(&number).unwrap_or(&0) + segment.bare_bytes(),
             "indexed": segment.is_indexed(),
         })
     };
@@ -135,7 +137,7 @@ fn segments(directory: &Directory) -> Value {
 }
 
 /// Adds everything that needs the state.
-fn state(directory: &mut Directory, only: Option<&str>, document: &mut Value) -> Result<(), Failure> {
+fn state(directory: &mut Directory, used: &DiskUse, only: Option<&str>, document: &mut Value) -> Result<(), Failure> {
     let mut messages = directory.messages();
     let state = &mut directory.state;
     let mut ids: Vec<QueueId> = match only {
@@ -157,7 +159,7 @@ fn state(directory: &mut Directory, only: Option<&str>, document: &mut Value) ->
         let count: u64 = stored.map(|known| known.next.0.saturating_sub(known.start.0)).sum();
         let letters = members.iter().map(|group| u64::from(group.letters)).sum::<u64>();
         let name = queue.name.to_string();
-        queues.push(queue_row(queue, own.len(), members.len(), count, letters));
+        queues.push(queue_row(queue, used, own.len(), members.len(), count, letters));
         for group in &members {
             let (mut waiting, mut leased) = (0, 0_u64);
             for partition in &own {
@@ -188,12 +190,15 @@ fn state(directory: &mut Directory, only: Option<&str>, document: &mut Value) ->
                 "openOperations": state.ledger.open(group.id),
             }));
         }
-        for partition in own.iter().filter_map(|id| state.partitions.get(id)).filter(|_| only.is_some()) {
+        for id in own.iter().filter(|_| only.is_some()) {
+            let bytes = partition_bytes(&mut messages, state, *id)?;
+            let Some(partition) = state.partitions.get(id) else { continue };
             partitions.push(json!({
                 "partition": &*partition.name,
                 "id": partition.id.0,
                 "first": partition.start.0,
                 "next": partition.next.0,
+                "bytes": bytes,
                 "newest": (partition.last_created.0 > 0).then(|| wire_time(partition.last_created)),
             }));
         }
@@ -214,13 +219,16 @@ fn state(directory: &mut Directory, only: Option<&str>, document: &mut Value) ->
     Ok(())
 }
 
-fn queue_row(queue: &Queue, partitions: usize, groups: usize, messages: u64, letters: u64) -> Value {
+fn queue_row(queue: &Queue, used: &DiskUse, partitions: usize, groups: usize, messages: u64, letters: u64) -> Value {
     json!({
         "queue": &*queue.name,
         "partitions": partitions,
         "messages": messages,
         "groups": groups,
         "deadLetters": letters,
+        "bytes": used.queues.get(&queue.id).unwrap_or(&0),
+        "deadLetterBytes": used.dead_letters.get(&queue.id).unwrap_or(&0),
+        "evidenceBytes": used.evidence.get(&queue.id).unwrap_or(&0),
         "created": wire_time(queue.created),
     })
 }
@@ -246,12 +254,12 @@ fn text(document: &Value) -> String {
         ("files", &["kind", "files", "bytes"]),
         ("checkpoints", &["seq", "until", "records", "replayFrom", "usable", "error"]),
         ("segments", &["segment", "messages", "live", "liveRatio", "usefulBytes", "indexed"]),
-        ("queues", &["queue", "partitions", "messages", "groups", "deadLetters", "created"]),
+        ("queues", &["queue", "partitions", "messages", "groups", "deadLetters", "bytes", "deadLetterBytes", "evidenceBytes", "created"]),
         (
             "groups",
             &["queue", "group", "waiting", "leases", "deadLetters", "contractVersion", "openOperations"],
         ),
-        ("partitions", &["partition", "id", "first", "next", "newest"]),
+        ("partitions", &["partition", "id", "first", "next", "bytes", "newest"]),
         ("cursors", &["partition", "group", "next", "waiting", "retriesUsed", "leaseId", "leasedTo"]),
         ("operations", &["state", "operations"]),
         ("tables", &["table", "rows", "memoryBytes"]),

@@ -18,6 +18,7 @@ mod arguments;
 mod cluster;
 mod copy;
 mod directory;
+mod disk_use;
 mod dump;
 mod evidence;
 mod export;

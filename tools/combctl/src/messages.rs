@@ -69,10 +69,28 @@ impl Messages {
                 Some(Ok(run)) => return Ok(Some(run)),
                 Some(Err(lookup)) => lookup,
             };
-            if let Found::Runs(runs) = self.look(lookup)? {
-                state.index.cold.insert(lookup.segment(), partition, runs);
-            }
+            self.cache_runs(state, lookup)?;
         }
+    }
+
+    /// Looks up runs and adds them to the state's cache.
+    ///
+    /// # Errors
+    /// As `run`.
+    pub(crate) fn cache_runs(&mut self, state: &mut State, lookup: Lookup) -> Result<(), Failure> {
+        if let Found::Runs(runs) = self.look(lookup)? {
+            state.index.cold.insert(lookup.segment(), lookup.partition(), runs);
+        }
+        Ok(())
+    }
+
+    /// The bytes after a run's header, unverified.
+    ///
+    /// # Errors
+    /// The segment cannot be read.
+    pub(crate) fn stored_entries(&mut self, run: &Run) -> Result<bytes::Bytes, Failure> {
+        let position = run.place.position + RUN_HEADER_BYTES as u64;
+        Ok(self.segment(run.place.segment)?.read_at(position, run.bytes as usize)?)
     }
 
     /// Where a group stands in a partition, also where it has yet to begin.

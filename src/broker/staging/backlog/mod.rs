@@ -3,12 +3,14 @@
 //! The size is derived state. Records mark partitions as stale, and a push measures those in bounded steps before it is
 //! admitted. An admitted push reserves its size until it is stored, so concurrent pushes cannot overshoot the limit.
 
+mod holders;
 mod window;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Add, Sub};
 use std::sync::{Arc, Weak};
 
+use self::holders::Holders;
 use self::window::Window;
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::step::{Block, Interrupt};
@@ -71,6 +73,8 @@ pub(crate) struct BacklogFull {
     pub(crate) backlog: u64,
     pub(crate) incoming: u64,
     pub(crate) limit: u64,
+    /// The consumer group that holds most of the backlog; none if the backlog is empty or the queue has no group.
+    pub(crate) group: Option<Arc<str>>,
 }
 
 /// The capacity, by queue name, that an admitted push holds until this is dropped.
@@ -80,6 +84,7 @@ pub(in crate::broker) type Reservation = Arc<BTreeMap<String, Size>>;
 #[derive(Debug, Default)]
 struct Backlog {
     total: Size,
+    holders: Holders,
     /// Partitions with a backlog.
     windows: BTreeMap<PartitionId, Window>,
     stale: BTreeSet<PartitionId>,
@@ -137,6 +142,7 @@ impl Backlog {
         {
             let mut window = self.windows.remove(&id).unwrap_or_default();
             let before = window.size();
+            self.holders.remove(&mut window);
             match measure(&mut window, state, queue, id, budget) {
                 Ok(true) => {}
                 Ok(false) => drop(self.stale.insert(id)),
@@ -145,6 +151,7 @@ impl Backlog {
             *budget = budget.saturating_sub(1 + queue.groups.len());
             self.total = self.total - before + window.size();
             if window.size().messages > 0 {
+                self.holders.add(state, queue, id, &mut window);
                 self.windows.insert(id, window);
             }
         }
@@ -192,6 +199,11 @@ impl Backlogs {
         let backlog = self.queues.entry(queue.id).or_default();
         backlog.refresh(state, queue, budget)?;
         Ok((backlog.total, backlog.freed_by(state, queue, moved)))
+    }
+
+    /// The consumer group that holds most of a measured backlog, by `bytes` or by messages.
+    pub(in crate::broker) fn holder(&self, state: &State, queue: QueueId, bytes: bool) -> Option<Arc<str>> {
+        self.queues.get(&queue)?.holders.largest(state, |size| if bytes { size.bytes } else { size.messages })
     }
 
     /// Counts admitted messages until the reservation is dropped.

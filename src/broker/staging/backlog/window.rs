@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 
 use super::Size;
+use super::holders::Slowest;
 use crate::types::Offset;
 
 #[derive(Debug, Default)]
@@ -13,6 +14,8 @@ pub(super) struct Window {
     start: Offset,
     size: Size,
     chunks: VecDeque<Size>,
+    /// The groups that `Holders` has charged for it.
+    pub(super) slowest: Option<Slowest>,
 }
 
 impl Window {

@@ -12,7 +12,9 @@ use hyper::Response;
 use hyper::header::HeaderValue;
 use serde::Serialize;
 
+use crate::broker::query::evidence_bytes::MeasureEvidence;
 use crate::broker::query::survey::{Counts, QueueRow, Survey, SurveyQuery};
+use crate::broker::query::survey_slice::{FullSurvey, TakeSurvey};
 use crate::http::App;
 use crate::http::codec::page::{PageQuery, QueueFilter};
 use crate::http::codec::parameters::parameters;
@@ -21,7 +23,7 @@ use crate::http::model::Pagination;
 use crate::http::model::resources::{
     ConsumedCounts, GroupLag, LabelTotals, ListedPartition, ListedQueue, MessageStats, NamespaceList,
     NamespaceSummary, Overview, PartitionDepth, PartitionDetail, PartitionList, PartitionStatus, QueueDepth,
-    QueueDetail, QueueList, QueuePage, QueueStatus, QueueSummary, QueueWithConfig, TaskList, TaskSummary,
+    QueueDetail, QueueList, QueuePage, QueueStatus, QueueStorage, QueueSummary, QueueWithConfig, SegmentCounts, TaskList, TaskSummary,
     Throughput,
 };
 use crate::http::routes::observe::analytics::rate;
@@ -33,7 +35,7 @@ use crate::meters::Event;
 use crate::service::configure::QueueSettings;
 use crate::service::json::schema::Timestamp;
 use crate::service::names::check_names;
-use crate::types::WallTime;
+use crate::types::{QueueId, WallTime};
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
@@ -105,6 +107,28 @@ pub(crate) async fn survey(app: &App, query: SurveyQuery) -> Result<Survey, ApiE
     Ok(app.within(Duration::ZERO, app.handle()?.survey(query)).await?)
 }
 
+/// Like `survey`, with the parts of each queue's size.
+async fn full_survey(app: &App, query: SurveyQuery) -> Result<FullSurvey, ApiError> {
+    Ok(app.within(Duration::ZERO, app.handle()?.run(TakeSurvey::new(query))).await?)
+}
+
+/// The bytes of each queue's settled operations.
+pub(crate) async fn evidence_bytes(app: &App) -> Result<BTreeMap<QueueId, u64>, ApiError> {
+    Ok(app.within(Duration::ZERO, app.handle()?.run(MeasureEvidence::default())).await?)
+}
+
+fn storage(app: &App, survey: &FullSurvey, evidence: &BTreeMap<QueueId, u64>, row: &QueueRow) -> QueueStorage {
+    let parts = survey.disk_use(row.id);
+    QueueStorage {
+        retained_bytes: row.bytes,
+        consumed_bytes: parts.consumed,
+        dead_letter_bytes: parts.dead_letters,
+        evidence_bytes: evidence.get(&row.id).copied().unwrap_or(0),
+        warning: app.consumed_warning.text(survey, row),
+        segments: SegmentCounts { segments: row.spans, messages: row.counts.total },
+    }
+}
+
 /// An answer from a survey; says so when rows were left out.
 pub(crate) fn rendered(survey: &Survey, body: &impl Serialize) -> Response<Answer> {
     bounded(survey.truncated, body)
@@ -131,9 +155,9 @@ fn rows(app: &App) -> usize {
 /// `GET /api/v1/resources/queues`. Parameters are ignored, as the contract has it.
 async fn queues(request: &mut Request) -> Reply {
     let app = &*request.app;
-    let survey = survey(app, SurveyQuery::default()).await?;
-    let queues =
-        Rows(|| survey.queues.iter().map(|row| ListedQueue { summary: row.into(), storage: row.into() }));
+    let (survey, evidence) = tokio::try_join!(full_survey(app, SurveyQuery::default()), evidence_bytes(app))?;
+    let listed = |row| ListedQueue { summary: QueueSummary::from(row), storage: storage(app, &survey, &evidence, row) };
+    let queues = Rows(|| survey.queues.iter().map(listed));
     Ok(rendered(&survey, &QueueList { queues }))
 }
 
@@ -148,12 +172,12 @@ async fn options<'a>(app: &App, row: &'a QueueRow) -> Result<QueueSettings<'a>, 
 }
 
 /// One queue with rows of its partitions, by name.
-async fn one(app: &App, queue: String) -> Result<Survey, ApiError> {
+async fn one(app: &App, queue: String) -> Result<FullSurvey, ApiError> {
     check_names(&queue, "", "", app.config.limits.name_bytes)?;
     let query = SurveyQuery { queue: Some(queue), partitions: rows(app), ..SurveyQuery::default() };
-    let mut survey = survey(app, query).await?;
-    survey.partitions.sort_by_key(|row| row.id);
-    Ok(survey)
+    let mut full = full_survey(app, query).await?;
+    full.survey.partitions.sort_by_key(|row| row.id);
+    Ok(full)
 }
 
 /// `GET /api/v1/resources/queues/{queue}`
@@ -179,7 +203,7 @@ async fn queue(request: &mut Request) -> Reply {
         options: options(app, row).await?,
         partitions,
         totals: (&row.counts).into(),
-        storage: row.into(),
+        storage: storage(app, &survey, &evidence_bytes(app).await?, row),
     };
     Ok(rendered(&survey, &body))
 }
@@ -250,7 +274,7 @@ async fn overview(request: &mut Request) -> Reply {
     let app = &*request.app;
     let scope = app.scope().cloned();
     let (lately, measured_us) = app.history(move |history| lately(history, scope.as_ref())).await?;
-    let survey = survey(app, SurveyQuery { groups: true, ..SurveyQuery::default() }).await?;
+    let survey = full_survey(app, SurveyQuery { groups: true, ..SurveyQuery::default() }).await?;
     let mut counts = Counts::default();
     let mut partitions = 0;
     for row in &survey.queues {
@@ -277,6 +301,7 @@ async fn overview(request: &mut Request) -> Reply {
         },
         timestamp: Timestamp(survey.now),
         stats_age: 0,
+        warnings: app.consumed_warning.largest(&survey),
     };
     Ok(rendered(&survey, &body))
 }

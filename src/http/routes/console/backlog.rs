@@ -9,9 +9,10 @@ use serde::Serialize;
 
 use super::is_visible;
 use crate::broker::query::catalog::{Catalog, ListCatalog};
-use crate::broker::query::survey::Survey;
+use crate::broker::query::survey_slice::FullSurvey;
 use crate::http::App;
 use crate::http::routing::ApiError;
+use crate::service::disk_use::ConsumedWarning;
 use crate::service::surveys::Subject;
 use crate::types::WallTime;
 
@@ -27,7 +28,10 @@ pub(super) struct QueueFigures {
     pub(super) stored: Option<u64>,
     pub(super) pending: Option<u64>,
     pub(super) processing: Option<u64>,
+    /// The size of messages and dead letters in segments.
     pub(super) bytes: Option<u64>,
+    /// The part of `bytes` that every consumer group has consumed.
+    pub(super) consumed_bytes: Option<u64>,
     /// The longest lag of any consumer group.
     pub(super) lag_seconds: Option<u64>,
 }
@@ -38,6 +42,8 @@ pub(super) struct QueueBacklog<'a> {
     pub(super) name: &'a str,
     /// Age of the oldest indeterminate outcome.
     pub(super) indeterminate_seconds: Option<u64>,
+    /// Whether it has no retention, and its consumed bytes reach `log.consumed_warning_bytes`.
+    pub(super) needs_retention: bool,
     #[serde(flatten)]
     pub(super) figures: QueueFigures,
 }
@@ -60,7 +66,8 @@ pub(super) struct GroupBacklog<'a> {
 pub(super) struct Backlog {
     pub(super) catalog: Catalog,
     /// Not limited to the caller's scope.
-    pub(super) survey: Option<Arc<Survey>>,
+    pub(super) survey: Option<Arc<FullSurvey>>,
+    consumed_warning: ConsumedWarning,
 }
 
 impl Backlog {
@@ -69,7 +76,7 @@ impl Backlog {
         let both = async { tokio::try_join!(handle.run(list), app.surveys.get(handle, subject)) };
         let (mut catalog, survey) = app.within(Duration::ZERO, both).await?;
         catalog.queues.retain(|_, queue| is_visible(app, &queue.name));
-        Ok(Backlog { catalog, survey })
+        Ok(Backlog { catalog, survey, consumed_warning: app.consumed_warning })
     }
 
     /// Seconds since the messages were counted.
@@ -84,7 +91,7 @@ impl Backlog {
 
     /// The queues and the groups, unordered.
     pub(super) fn rows(&self) -> (Vec<QueueBacklog<'_>>, Vec<GroupBacklog<'_>>) {
-        let empty = Survey::default();
+        let empty = FullSurvey::default();
         let survey = self.survey.as_deref().unwrap_or(&empty);
         // By id, so that a queue does not inherit the counts of a deleted one with the same name.
         let counts: HashMap<_, _> = survey.queues.iter().map(|row| (row.id, row)).collect();
@@ -115,11 +122,13 @@ impl Backlog {
                 pending: counted.map(|row| row.counts.pending),
                 processing: counted.map(|row| row.counts.processing),
                 bytes: counted.map(|row| row.bytes),
+                consumed_bytes: counted.map(|row| survey.disk_use(row.id).consumed),
                 lag_seconds: groups.iter().skip(first_group).filter_map(|group| group.lag_seconds).max(),
             };
             let indeterminate_seconds =
                 queue.indeterminate_since.map(|since| seconds(since, self.catalog.now));
-            queues.push(QueueBacklog { name: &queue.name, indeterminate_seconds, figures });
+            let needs_retention = counted.is_some_and(|row| self.consumed_warning.bytes(survey, row).is_some());
+            queues.push(QueueBacklog { name: &queue.name, indeterminate_seconds, needs_retention, figures });
         }
         (queues, groups)
     }

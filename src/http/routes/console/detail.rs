@@ -10,6 +10,7 @@ use super::backlog::{Backlog, GroupBacklog, QueueBacklog, keep_first};
 use crate::http::codec::page::ROWS_MAX;
 use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
+use crate::http::routes::admin::resources::evidence_bytes;
 use crate::http::routing::{ApiError, Request};
 use crate::service::configure::QueueSettings;
 use crate::service::json::wire_time;
@@ -21,6 +22,8 @@ pub(super) struct BacklogDetail<'a> {
     /// Age of the message counts; null while the first count is in progress.
     count_age_seconds: Option<u64>,
     queue: QueueBacklog<'a>,
+    /// Bytes of its settled operations, which are not part of the queue's `bytes`.
+    evidence_bytes: u64,
     options: QueueSettings<'a>,
     groups: Vec<GroupBacklog<'a>>,
     /// Without `group`: the partitions with the most pending messages.
@@ -82,6 +85,7 @@ pub(super) async fn queue(request: &mut Request) -> Reply {
     }
     keep_first(&mut groups, ROWS_MAX as usize, |group| (Reverse(group.lag), group.name));
     let policy = app.within(Duration::ZERO, app.handle()?.policy(name)).await?;
+    let evidence = evidence_bytes(app).await?;
     let survey = backlog.survey.clone().filter(|_| queue.figures.stored.is_some()).unwrap_or_default();
     let partitions = survey.partitions.iter().map(|row| PartitionBacklog {
         name: &row.name,
@@ -102,6 +106,7 @@ pub(super) async fn queue(request: &mut Request) -> Reply {
     Ok(json_value(&BacklogDetail {
         count_age_seconds: backlog.count_age(),
         queue,
+        evidence_bytes: backlog.catalog.queues.keys().filter_map(|id| evidence.get(id)).sum(),
         options: QueueSettings::new(namespace, task, options, &policy),
         groups,
         partitions: partitions.collect(),

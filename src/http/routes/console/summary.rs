@@ -42,6 +42,7 @@ enum IssueKind {
     Indeterminate,
     Lag,
     DeadLetters,
+    NoRetention,
     NoConsumer,
 }
 
@@ -51,7 +52,7 @@ struct Issue<'a> {
     kind: IssueKind,
     queue: &'a str,
     group: Option<&'a str>,
-    /// The operations or messages affected.
+    /// The operations or messages affected; bytes for `no_retention`.
     count: u64,
     /// Age of the oldest of them.
     seconds: Option<u64>,
@@ -99,6 +100,7 @@ fn queue_issues<'a>(queue: &QueueBacklog<'a>) -> impl Iterator<Item = Issue<'a>>
     let candidates = [
         (unknown, figures.indeterminate, queue.indeterminate_seconds),
         (IssueKind::DeadLetters, figures.dead_letters, None),
+        (IssueKind::NoRetention, figures.consumed_bytes.filter(|_| queue.needs_retention).unwrap_or(0), None),
         (IssueKind::NoConsumer, figures.pending.filter(|_| figures.groups == 0).unwrap_or(0), None),
     ];
     let issues = candidates.map(|(kind, count, seconds)| Issue {
@@ -135,6 +137,7 @@ fn totals(queues: &[QueueBacklog<'_>], is_counted: bool) -> QueueFigures {
         pending: counted(|queue| queue.pending),
         processing: counted(|queue| queue.processing),
         bytes: counted(|queue| queue.bytes),
+        consumed_bytes: counted(|queue| queue.consumed_bytes),
         lag_seconds: all().filter_map(|queue| queue.lag_seconds).max(),
     }
 }

@@ -21,6 +21,8 @@ const LIST: &[Column] = &[
     (">LEASED", "/messages/processing", plain),
     (">DEAD LETTERS", "/messages/deadLetter", plain),
     (">SIZE", "/retainedBytes", size),
+    (">CONSUMED", "/consumedBytes", size),
+    (">EVIDENCE", "/evidenceBytes", size),
 ];
 
 const SUMMARY: &[Column] = &[
@@ -31,6 +33,9 @@ const SUMMARY: &[Column] = &[
     ("leased", "/totals/processing", plain),
     ("dead letters", "/totals/deadLetter", plain),
     ("size", "/retainedBytes", size),
+    ("size consumed", "/consumedBytes", size),
+    ("size of dead letters", "/deadLetterBytes", size),
+    ("evidence", "/evidenceBytes", size),
 ];
 
 const PARTITIONS: &[Column] = &[
@@ -107,7 +112,9 @@ impl Command {
                     namespace.as_ref().is_none_or(|namespace| queue["namespace"] == *namespace)
                 });
                 queues.sort_by(|a, b| text(&a["name"]).cmp(text(&b["name"])));
-                print::list(session.output, "queues", LIST, &queues)
+                let printed = print::list(session.output, "queues", LIST, &queues);
+                queues.iter().filter_map(|queue| queue["warning"].as_str()).for_each(warn);
+                printed
             }
             Command::Show { queue, all } => {
                 let queue = get(&session.client, queue)?;
@@ -117,11 +124,10 @@ impl Command {
                 } else {
                     preview(PARTITIONS, partitions, partitions.len())
                 };
-                print::result(
-                    session.output,
-                    &queue,
-                    &[print::summary(SUMMARY, &queue), print::fields(&queue["options"]), partitions],
-                )
+                let parts = [print::summary(SUMMARY, &queue), print::fields(&queue["options"]), partitions];
+                let printed = print::result(session.output, &queue, &parts);
+                queue["warning"].as_str().into_iter().for_each(warn);
+                printed
             }
             Command::Configure { queue, edits, replace, confirm } => {
                 configure(session, queue, edits, *replace, *confirm)

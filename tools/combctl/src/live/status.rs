@@ -89,6 +89,7 @@ impl Status {
             warn(cause);
         }
         rows(&health["encryptionErrors"]).iter().map(text).for_each(warn);
+        rows(&report["overview"]["warnings"]).iter().map(text).for_each(warn);
         overview.map(|_| is_ready)
     }
 }

@@ -8,6 +8,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::broker::query::group_health::{GroupHealth, ListGroupHealth};
 use crate::broker::query::survey::Survey;
+use crate::broker::query::survey_slice::{FullSurvey, TakeSurvey};
 use crate::config::Settings;
 use crate::http::App;
 use crate::service::surveys::Subject;
@@ -34,7 +35,7 @@ impl Scrapes {
 
 /// Numbers of all queues, whatever the caller's scope.
 pub(super) struct Counted {
-    pub(super) survey: Option<Arc<Survey>>,
+    pub(super) survey: Option<Arc<FullSurvey>>,
     pub(super) groups: Option<(Vec<GroupHealth>, LogTime)>,
     _turn: OwnedMutexGuard<bool>,
 }
@@ -45,7 +46,7 @@ pub(super) async fn count(app: &App) -> Option<Counted> {
     let mut is_large = timeout_at(deadline, Arc::clone(&app.scrapes.is_large).lock_owned()).await.ok()?;
     let survey = async {
         if !*is_large {
-            return handle.survey(Subject::All.query()).await.ok().map(Arc::from);
+            return handle.run(TakeSurvey::new(Subject::All.query())).await.ok().map(Arc::new);
         }
         loop {
             if let Some(survey) = app.surveys.get(&handle, Subject::All).await.ok()? {
@@ -56,7 +57,7 @@ pub(super) async fn count(app: &App) -> Option<Counted> {
     };
     let groups = handle.run(ListGroupHealth::default());
     let (survey, groups) = tokio::join!(timeout_at(deadline, survey), timeout_at(deadline, groups));
-    let survey: Option<Arc<Survey>> = survey.ok().flatten();
+    let survey: Option<Arc<FullSurvey>> = survey.ok().flatten();
     *is_large = survey.as_deref().is_none_or(|survey| size(survey) > MAX_LIVE_SIZE);
     let groups = groups.ok().and_then(Result::ok).map(|(groups, now)| (groups.into_values().collect(), now));
     Some(Counted { survey, groups, _turn: is_large })

@@ -15,6 +15,7 @@ use super::{background, counts, groups, streams, tables};
 use crate::auth::Rejection;
 use crate::broker::operation::steps::Standing;
 use crate::broker::query::survey::{Counts, QueueRow, Survey};
+use crate::broker::query::survey_slice::FullSurvey;
 use crate::broker::runtime::status::Phase;
 use crate::http::App;
 use crate::http::codec::query::Query;
@@ -106,6 +107,7 @@ pub(super) async fn prometheus(request: &mut Request) -> Reply {
         }
         if let Some(survey) = stored.as_ref().and_then(|stored| stored.survey.as_deref()) {
             state(&mut page, survey, most, in_scope);
+            disk_use(&mut page, &app, survey, in_scope);
             let rows: Vec<&QueueRow> = survey
                 .queues
                 .iter()
@@ -399,6 +401,22 @@ fn state(page: &mut Page, survey: &Survey, most: usize, in_scope: impl Fn(&str) 
         largest(&survey.queues, most, |row| if in_scope(&row.name) { row.counts.dead_letters } else { 0 });
     let letters = letters.into_iter().map(|row| (&*row.name, row.counts.dead_letters as f64));
     page.gauges("queen_dlq_depth_by_queue", "Dead letters of a queue.", by("queue", letters));
+}
+
+/// The sizes of the largest queues, and the consumed data that calls for a warning.
+fn disk_use(page: &mut Page, app: &App, survey: &FullSurvey, in_scope: impl Fn(&str) -> bool) {
+    let unexpiring = |row: &QueueRow| app.consumed_warning.bytes(survey, row).unwrap_or(0);
+    let mut family = |name, help, bytes: &dyn Fn(&QueueRow) -> u64| {
+        let most = app.config.metrics.queues as usize;
+        let rows = largest(&survey.queues, most, |row| if in_scope(&row.name) { bytes(row) } else { 0 });
+        page.gauges(name, help, by("queue", rows.into_iter().map(|row| (&*row.name, bytes(row) as f64))));
+    };
+    family("queen_queue_stored_bytes", "Bytes of a queue's messages and dead letters.", &|row| row.bytes);
+    family(
+        "queen_queue_unexpiring_bytes",
+        "Consumed bytes of a queue without retention, once they reach log.consumed_warning_bytes.",
+        &unexpiring,
+    );
 }
 
 /// Contracts and operations.

@@ -72,11 +72,7 @@ impl Cli {
 
     /// Checks that a command changes what `probe` prints only when it is confirmed. Returns its dry run's `affected`.
     pub(crate) fn destroy(&self, line: &str, probe: &str) -> Value {
-        // A queue's size is estimated from its segments, so it changes when another test pushes to the same daemon.
-        let state = || {
-            let printed = String::from_utf8(self.command(probe).output().unwrap().stdout).unwrap();
-            printed.lines().filter(|line| !line.starts_with("size ")).collect::<Vec<_>>().join("\n")
-        };
+        let state = || String::from_utf8(self.command(probe).output().unwrap().stdout).unwrap();
         let before = state();
         assert!(self.feed(line, "y\n", 2).error.contains("--yes"), "{line}");
         let plan = self.json(&format!("{line} --dry-run --yes"));

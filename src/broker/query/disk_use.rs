@@ -1,0 +1,95 @@
+//! The part of a survey that adds up the stored bytes of a queue (ADR 51).
+
+use std::ops::Bound::{Excluded, Unbounded};
+
+use smol_str::SmolStr;
+
+use crate::broker::protocol::step::Block;
+use crate::broker::state::usage::Tally;
+use crate::broker::state::{Queue, State};
+use crate::types::{GroupId, Offset, PartitionId};
+
+/// When a partition needs a lookup, those of this many following partitions are requested with it.
+const LOOKED_AHEAD: usize = 128;
+
+/// Parts of a queue's stored bytes, for which the released `QueueRow` has no fields.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct DiskUse {
+    /// Messages that every consumer group has passed.
+    pub(crate) consumed: u64,
+    /// The copies of its dead letters.
+    pub(crate) dead_letters: u64,
+}
+
+/// The count of one queue's bytes.
+#[derive(Debug, Default)]
+pub(super) struct Weighing {
+    pub(super) bytes: u64,
+    pub(super) parts: DiskUse,
+    /// The partition in progress, and whether it holds dead-letter copies.
+    tally: Option<(Tally, bool)>,
+    /// Partitions of dead-letter copies that remain.
+    copies: Vec<PartitionId>,
+    /// Groups whose review partitions remain, and the last such partition that was counted.
+    reviewing: Vec<GroupId>,
+    last_lane: Option<(GroupId, SmolStr, PartitionId)>,
+}
+
+impl Weighing {
+    pub(super) fn new(state: &State, queue: &Queue) -> Weighing {
+        let mut weighing = Weighing::default();
+        if !queue.letters.is_empty() {
+            let groups = state.groups_with_letters(Some(queue.id));
+            weighing.copies.extend(groups.filter_map(|group| group.dead_letter_partition));
+        }
+        let groups = queue.groups.values().copied();
+        weighing.reviewing.extend(groups.filter(|group| state.ledger.lanes_of(*group).next().is_some()));
+        weighing
+    }
+
+    /// Begins a partition in which every group has passed the messages before `consumed_end`.
+    pub(super) fn begin(&mut self, partition: PartitionId, consumed_end: Offset) {
+        self.tally = Some((Tally::new(partition, consumed_end), false));
+    }
+
+    /// Begins the next internal partition of the queue. Returns whether there is one.
+    pub(super) fn begin_internal(&mut self, state: &State) -> bool {
+        if let Some(copies) = self.copies.pop() {
+            self.tally = Some((Tally::new(copies, Offset(0)), true));
+            return true;
+        }
+        while let Some(group) = self.reviewing.last().copied() {
+            let after = self.last_lane.take().unwrap_or((group, SmolStr::default(), PartitionId(0)));
+            let next = state.ledger.lanes.range((Excluded(after), Unbounded)).next();
+            self.last_lane = next.filter(|(owner, ..)| *owner == group).cloned();
+            if let Some((.., lane)) = self.last_lane {
+                self.begin(lane, Offset(0));
+                return true;
+            }
+            self.reviewing.pop();
+        }
+        false
+    }
+
+    /// Finishes the partition in progress. The last of the `upcoming` partitions is next.
+    pub(super) fn finish_partition(
+        &mut self,
+        state: &mut State,
+        upcoming: &[PartitionId],
+        budget: &mut usize,
+    ) -> Result<(), Block> {
+        let Some((tally, is_copies)) = &mut self.tally else { return Ok(()) };
+        let is_complete = tally.advance(state, budget).map_err(|lookup| {
+            let ahead = upcoming.iter().rev().take(LOOKED_AHEAD).filter_map(|id| state.tally_lookup(*id));
+            Block::Index(std::iter::once(lookup).chain(ahead).collect())
+        })?;
+        if !is_complete {
+            return Err(Block::Yield);
+        }
+        self.bytes += tally.bytes();
+        self.parts.consumed += tally.consumed_bytes();
+        self.parts.dead_letters += if *is_copies { tally.bytes() } else { 0 };
+        self.tally = None;
+        Ok(())
+    }
+}

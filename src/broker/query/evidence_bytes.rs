@@ -1,0 +1,82 @@
+//! Measures the bytes that each queue's settled operations take in the evidence archives.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::staging::feature::Feature;
+use crate::broker::staging::task::Task;
+use crate::broker::staging::{Staging, View};
+use crate::broker::state::archive_shares::{ArchiveShares, Round};
+use crate::broker::state::journal::Journal;
+use crate::broker::state::usage::Tally;
+use crate::types::{Offset, PartitionId, QueueId};
+
+/// Entries that one step decodes, and its budget for a tally.
+const UNITS_PER_STEP: usize = 512;
+
+/// What earlier measurements have read of each archive.
+#[derive(Default)]
+pub(crate) struct EvidenceShares(BTreeMap<PartitionId, ArchiveShares>);
+
+impl Feature for EvidenceShares {
+    type Uses<'a> = ();
+
+    fn open(_: View<'_>) -> EvidenceShares {
+        EvidenceShares::default()
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct MeasureEvidence {
+    /// The archives that remain; listed in the first step.
+    archives: Option<Vec<(PartitionId, Round, Tally)>>,
+    totals: BTreeMap<QueueId, u64>,
+}
+
+impl Task for MeasureEvidence {
+    type Output = BTreeMap<QueueId, u64>;
+    type Uses<'a> = &'a mut EvidenceShares;
+    const READ_ONLY: bool = true;
+
+    fn step(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        known: Self::Uses<'_>,
+    ) -> Result<Self::Output, Interrupt> {
+        let archives = self.archives.get_or_insert_with(|| {
+            let queues = cx.state.ledger.archives.iter().filter_map(|id| cx.state.queues.get(id));
+            let partitions = queues.filter_map(|queue| cx.state.partitions.get(&queue.partitions.values().next()?));
+            partitions.map(|it| (it.id, Round::new(it.start, it.next), Tally::new(it.id, Offset(0)))).collect()
+        });
+        known.0.retain(|id, _| cx.state.partitions.contains_key(id));
+        let mut budget = UNITS_PER_STEP;
+        while let Some((id, round, tally)) = archives.last_mut() {
+            if !tally.advance(cx.state, &mut budget).map_err(|lookup| Block::Index(vec![lookup]))? {
+                return Err(Block::Yield.into());
+            }
+            if let Some(archive) = cx.state.partitions.get(id) {
+                let shares = known.0.entry(*id).or_default();
+                while let Some(offset) = shares.wanted(round, archive.start) {
+                    if budget == 0 {
+                        return Err(Block::Yield.into());
+                    }
+                    let run = match cx.state.runs(archive, offset).next() {
+                        Some(Ok(run)) => run,
+                        Some(Err(lookup)) if !cx.state.index.is_unreadable(lookup.segment()) => {
+                            return Err(Block::Index(vec![lookup]).into());
+                        }
+                        _ => break,
+                    };
+                    let entries = cx.entries(*id, &run, offset)?.unwrap_or_else(|_| Bytes::new());
+                    shares.add(round, &run, *id, &entries);
+                    budget = budget.saturating_sub(run.count as usize);
+                }
+                shares.divide(archive.start, tally.bytes(), &mut self.totals);
+            }
+            archives.pop();
+        }
+        Ok(std::mem::take(&mut self.totals))
+    }
+}

@@ -1,0 +1,95 @@
+//! Warnings about queues that keep much consumed data because they have no retention (ADR 51).
+
+use std::cmp::Reverse;
+use std::ops::ControlFlow::{Break, Continue};
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::Service;
+use crate::broker::query::survey::{QueueRow, SurveyQuery};
+use crate::broker::query::survey_slice::{FullSurvey, SurveySlice};
+use crate::broker::state::expiry::is_limited;
+use crate::config::Settings;
+
+/// Maximum queues in a list of warnings.
+const WARNINGS_MAX: usize = 10;
+
+/// The check for the log runs once in this many retention sweep intervals, and takes `CHECK_STEPS` per `CHECK_PAUSE`.
+const SWEEPS_PER_CHECK: u32 = 5;
+const CHECK_STEPS: usize = 8;
+const CHECK_PAUSE: Duration = Duration::from_millis(160);
+
+/// Minimum time between two rounds of warnings in the log.
+const LOG_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// Decides which queues get a warning.
+#[derive(Clone, Copy)]
+pub(crate) struct ConsumedWarning {
+    /// `log.consumed_warning_bytes`.
+    threshold: u64,
+}
+
+impl ConsumedWarning {
+    pub(crate) fn new(settings: &Settings) -> ConsumedWarning {
+        ConsumedWarning { threshold: settings.consumed_warning_bytes() }
+    }
+
+    /// The consumed bytes of a queue, if they will never expire and call for a warning.
+    pub(crate) fn bytes(self, survey: &FullSurvey, queue: &QueueRow) -> Option<u64> {
+        let consumed = survey.disk_use(queue.id).consumed;
+        (self.threshold > 0 && consumed >= self.threshold && !is_limited(&queue.options)).then_some(consumed)
+    }
+
+    /// The warning for a queue, with the remedy.
+    pub(crate) fn text(self, survey: &FullSurvey, queue: &QueueRow) -> Option<String> {
+        let mib = self.bytes(survey, queue)? as f64 / f64::from(1 << 20);
+        let side_effect = match queue.options.retention_seconds {
+            0 => String::new(),
+            seconds => format!("; that also activates its retentionSeconds of {seconds}, which expires unread messages"),
+        };
+        Some(format!(
+            "queue {:?} has no retention and keeps {mib:.1} MiB of messages that every consumer group has consumed; \
+             to free them, set completedRetentionSeconds and retentionEnabled=true{side_effect}",
+            queue.name
+        ))
+    }
+
+    /// The warnings for the queues with the most such data.
+    pub(crate) fn largest(self, survey: &FullSurvey) -> Vec<String> {
+        let mut queues: Vec<_> =
+            survey.queues.iter().filter_map(|queue| Some((self.bytes(survey, queue)?, queue))).collect();
+        queues.sort_by_key(|(bytes, _)| Reverse(*bytes));
+        queues.iter().take(WARNINGS_MAX).filter_map(|(_, queue)| self.text(survey, queue)).collect()
+    }
+
+    /// Logs the warnings from time to time, until the future is dropped.
+    pub(crate) async fn log(self, service: &Service) {
+        if self.threshold == 0 {
+            return;
+        }
+        let sweep = Duration::from_millis(service.config.log.retention_sweep_ms.into());
+        loop {
+            sleep((sweep * SWEEPS_PER_CHECK).max(Duration::from_secs(1))).await;
+            let warnings = paced_survey(service).await.map(|survey| self.largest(&survey)).unwrap_or_default();
+            for warning in &warnings {
+                tracing::warn!("{warning}");
+            }
+            if !warnings.is_empty() {
+                sleep(LOG_INTERVAL).await;
+            }
+        }
+    }
+}
+
+/// `None` while the node does not serve, such as during recovery or on a follower.
+async fn paced_survey(service: &Service) -> Option<FullSurvey> {
+    let (handle, mut slice) = (service.handle().ok()?, SurveySlice::new(SurveyQuery::default()));
+    loop {
+        match handle.run(slice.steps(CHECK_STEPS)).await.ok()? {
+            Break(survey) => return Some(survey),
+            Continue(rest) => slice = rest,
+        }
+        sleep(CHECK_PAUSE).await;
+    }
+}

@@ -1,0 +1,74 @@
+//! The bytes that queues and partitions take in the segments of a recovered directory, measured as the daemon does.
+
+use std::collections::BTreeMap;
+
+use comb::broker::state::State;
+use comb::broker::state::archive_shares::{ArchiveShares, Round};
+use comb::broker::state::usage::Tally;
+use comb::types::{FileNumber, Offset, PartitionId, QueueId};
+
+use crate::failure::Failure;
+use crate::messages::Messages;
+
+/// Stored bytes by owner.
+#[derive(Default)]
+pub(crate) struct DiskUse {
+    /// Messages, dead letters and messages under review.
+    pub(crate) queues: BTreeMap<QueueId, u64>,
+    pub(crate) dead_letters: BTreeMap<QueueId, u64>,
+    /// Settled operations in the evidence archives.
+    pub(crate) evidence: BTreeMap<QueueId, u64>,
+    pub(crate) segments: BTreeMap<FileNumber, u64>,
+}
+
+/// The stored bytes of a partition.
+///
+/// # Errors
+/// An index file is corrupt, and so is its segment.
+pub(crate) fn partition_bytes(
+    messages: &mut Messages,
+    state: &mut State,
+    id: PartitionId,
+) -> Result<u64, Failure> {
+    let mut tally = Tally::new(id, Offset(0));
+    loop {
+        match tally.advance(state, &mut { usize::MAX }) {
+            Ok(true) => return Ok(tally.bytes()),
+            Ok(false) => {}
+            Err(lookup) => messages.cache_runs(state, lookup)?,
+        }
+    }
+}
+
+impl DiskUse {
+    /// Measures every partition.
+    ///
+    /// # Errors
+    /// As `partition_bytes`.
+    pub(crate) fn measure(messages: &mut Messages, state: &mut State) -> Result<DiskUse, Failure> {
+        let mut used = DiskUse::default();
+        for id in state.partitions.keys().copied().collect::<Vec<_>>() {
+            let bytes = partition_bytes(messages, state, id)?;
+            let Some(partition) = state.partitions.get(&id) else { continue };
+            *used.queues.entry(partition.queue).or_default() += bytes;
+            if partition.dead_letters_of().is_some() {
+                *used.dead_letters.entry(partition.queue).or_default() += bytes;
+            }
+            for span in partition.spans.iter() {
+                *used.segments.entry(span.segment()).or_default() += span.stored_bytes().unwrap_or(0);
+            }
+            if state.ledger.archives.contains(&partition.queue) {
+                let (start, end) = (partition.start, partition.next);
+                let (mut shares, mut round) = (ArchiveShares::default(), Round::new(start, end));
+                while let Some(offset) = shares.wanted(&round, start)
+                    && let Some(run) = messages.run(state, id, offset)?
+                {
+                    // Reporting corruption is the job of `verify`.
+                    shares.add(&mut round, &run, id, &messages.stored_entries(&run).unwrap_or_default());
+                }
+                shares.divide(start, bytes, &mut used.evidence);
+            }
+        }
+        Ok(used)
+    }
+}
