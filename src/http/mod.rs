@@ -45,9 +45,9 @@ use crate::io::Clock;
 use crate::meters::history::History;
 use crate::service::Service;
 pub use crate::service::configure::{options_value, options_with_policy};
+use crate::service::disk_use::ConsumedWarning;
 use crate::service::ephemeral::LazyEphemeral;
 pub use crate::service::json::wire_time;
-use crate::service::disk_use::ConsumedWarning;
 use crate::service::surveys::Surveys;
 
 /// The JSON forms of contracts and operations.

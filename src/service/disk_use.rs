@@ -46,7 +46,9 @@ impl ConsumedWarning {
         let mib = self.bytes(survey, queue)? as f64 / f64::from(1 << 20);
         let side_effect = match queue.options.retention_seconds {
             0 => String::new(),
-            seconds => format!("; that also activates its retentionSeconds of {seconds}, which expires unread messages"),
+            seconds => format!(
+                "; that also activates its retentionSeconds of {seconds}, which expires unread messages"
+            ),
         };
         Some(format!(
             "queue {:?} has no retention and keeps {mib:.1} MiB of messages that every consumer group has consumed; \
@@ -71,7 +73,8 @@ impl ConsumedWarning {
         let sweep = Duration::from_millis(service.config.log.retention_sweep_ms.into());
         loop {
             sleep((sweep * SWEEPS_PER_CHECK).max(Duration::from_secs(1))).await;
-            let warnings = paced_survey(service).await.map(|survey| self.largest(&survey)).unwrap_or_default();
+            let warnings =
+                paced_survey(service).await.map(|survey| self.largest(&survey)).unwrap_or_default();
             for warning in &warnings {
                 tracing::warn!("{warning}");
             }

@@ -176,7 +176,9 @@ impl From<BacklogFull> for Error {
         let remedy = match &group {
             _ if incoming > limit => "send smaller requests".to_owned(),
             Some(group) => {
-                format!("wait for its slowest consumer group, {group:?}, delete that group if it is abandoned")
+                format!(
+                    "wait for its slowest consumer group, {group:?}, delete that group if it is abandoned"
+                )
             }
             None => "wait until a consumer group has processed the backlog".to_owned(),
         };

@@ -47,8 +47,11 @@ impl Task for MeasureEvidence {
     ) -> Result<Self::Output, Interrupt> {
         let archives = self.archives.get_or_insert_with(|| {
             let queues = cx.state.ledger.archives.iter().filter_map(|id| cx.state.queues.get(id));
-            let partitions = queues.filter_map(|queue| cx.state.partitions.get(&queue.partitions.values().next()?));
-            partitions.map(|it| (it.id, Round::new(it.start, it.next), Tally::new(it.id, Offset(0)))).collect()
+            let partitions =
+                queues.filter_map(|queue| cx.state.partitions.get(&queue.partitions.values().next()?));
+            partitions
+                .map(|it| (it.id, Round::new(it.start, it.next), Tally::new(it.id, Offset(0))))
+                .collect()
         });
         known.0.retain(|id, _| cx.state.partitions.contains_key(id));
         let mut budget = UNITS_PER_STEP;

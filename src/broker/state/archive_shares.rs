@@ -119,3 +119,66 @@ impl ArchiveShares {
         }
     }
 }
+
+#[cfg(test)]
+#[expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
+mod tests {
+    use super::*;
+    use crate::format::run::Packing;
+    use crate::index::runs::Place;
+    use crate::io::sim::Chance;
+    use crate::types::{FileNumber, IdHash, LogTime, MessageId, WallTime};
+
+    const PER_RUN: u64 = 20;
+
+    /// Queue 1 has the first half of the archive to itself, and then a quarter of the entries. Those of queue 2 are larger.
+    fn archive(runs: u64) -> Vec<(Run, Vec<u8>, [u64; 2])> {
+        let mut chance = Chance(7);
+        let run = |number: u64| {
+            let (mut entries, mut sizes) = (Vec::new(), [0; 2]);
+            for _ in 0..PER_RUN {
+                let second = number >= runs / 2 && !chance.one_in(4);
+                let reason = "x".repeat(if second { 200 } else { 0 }).into();
+                let operation =
+                    Operation { queue: QueueId(1 + u64::from(second)), reason, ..Default::default() };
+                let (mut payload, before) = (Vec::new(), entries.len());
+                operation.encode(&mut payload);
+                Entry::encode_unnamed(MessageId(1), IdHash(1), &payload, &mut entries);
+                sizes[usize::from(second)] += (entries.len() - before) as u64;
+            }
+            let run = Run {
+                base: Offset(number * PER_RUN),
+                count: PER_RUN as u32,
+                bytes: entries.len().try_into().unwrap(),
+                packing: Packing::NONE,
+                created: WallTime(0),
+                logged: LogTime(0),
+                place: Place { segment: FileNumber(1), position: 0 },
+            };
+            (run, entries, sizes)
+        };
+        (0..runs).map(run).collect()
+    }
+
+    #[test]
+    fn a_bounded_sample_divides_a_large_archive_also_as_it_expires() {
+        let (runs, mut shares, mut reads) = (archive(6000), ArchiveShares::default(), 0);
+        for first in [0, 1500, 4000] {
+            let start = Offset(first * PER_RUN);
+            let mut round = Round::new(start, Offset(6000 * PER_RUN));
+            while let Some(offset) = shares.wanted(&round, start) {
+                let (run, entries, _) = &runs[(offset.0 / PER_RUN) as usize];
+                shares.add(&mut round, run, PartitionId(1), entries);
+                reads += 1;
+            }
+            let sizes =
+                [0, 1].map(|queue| runs[first as usize..].iter().map(|run| run.2[queue]).sum::<u64>());
+            let mut totals = BTreeMap::new();
+            shares.divide(start, sizes.iter().sum(), &mut totals);
+            for (queue, size) in (1..).zip(sizes) {
+                assert!(totals[&QueueId(queue)].abs_diff(size) < size / 20, "{totals:?} for {sizes:?}");
+            }
+        }
+        assert!(reads <= ROUND_RUNS, "{reads}");
+    }
+}

@@ -131,7 +131,12 @@ impl Machine for State {
         self.attach_sized_span(segment, row, &|_| None);
     }
 
-    fn attach_sized_span(&mut self, segment: FileNumber, row: &SpanRow, bytes_from: &dyn Fn(Offset) -> Option<u64>) {
+    fn attach_sized_span(
+        &mut self,
+        segment: FileNumber,
+        row: &SpanRow,
+        bytes_from: &dyn Fn(Offset) -> Option<u64>,
+    ) {
         let Some(partition) = self.partitions.get_mut(&row.partition) else { return };
         if row.bare || row.end <= partition.start {
             return;

@@ -29,8 +29,8 @@ pub(super) mod slack;
 mod snapshot;
 mod streams;
 mod subscriptions;
-mod version;
 pub mod usage;
+mod version;
 
 #[doc(hidden)]
 pub use super::released::state_paths::*;

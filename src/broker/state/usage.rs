@@ -73,8 +73,12 @@ impl Tally {
                 }
                 *rows -= 1;
                 let Some(bytes) = span.stored_bytes().filter(|_| self.next <= span.base) else { break span };
-                let (consumed, visited) =
-                    state.index.bytes_before(partition.id, &partition.spans, (span, bytes), self.consumed_end);
+                let (consumed, visited) = state.index.bytes_before(
+                    partition.id,
+                    &partition.spans,
+                    (span, bytes),
+                    self.consumed_end,
+                );
                 *rows = rows.saturating_sub(visited);
                 self.add(bytes, consumed, span.end());
             };
@@ -153,7 +157,13 @@ impl State {
 
     /// Recovery has added these offsets of a partition to a segment. If they are dead-letter copies, those of removed dead
     /// letters do not keep the segment alive.
-    pub(super) fn discount_copies(&mut self, id: PartitionId, segment: FileNumber, base: Offset, end: Offset) {
+    pub(super) fn discount_copies(
+        &mut self,
+        id: PartitionId,
+        segment: FileNumber,
+        base: Offset,
+        end: Offset,
+    ) {
         let live = self.copies.range((id, base)..(id, end)).count() as u64;
         self.index.died(segment, end.0 - base.0 - live);
     }

@@ -69,6 +69,33 @@ async fn policies_and_delays_survive_sigkill() {
 }
 
 #[tokio::test]
+async fn backlog_full_names_the_group_that_holds_most_of_the_backlog() {
+    let lane = Lane::new("holder");
+    lane.configure(json!({"maxBacklog": {"messages": 5}})).await;
+    let (large, small) = (lane.partition("large"), lane.partition("small"));
+    large.push(&["a", "b", "c"]).await;
+    small.push(&["d", "e"]).await;
+    let reject = async || {
+        let item = json!({"queue": lane.queue, "payload": 1});
+        let error = lane.api.post("/api/v1/push", &json!({"items": [item, item, item, item]})).await.json();
+        assert_eq!(error["code"], "backlog_full");
+        error
+    };
+    assert_eq!(reject().await.get("group"), None);
+    // Both groups need the large partition, but only `late` needs the small one.
+    let (early, late) = (large.group("early"), large.group("late"));
+    let held = [early.pop(3).await, late.pop(3).await];
+    small.group("early").complete(&small.group("early").pop(2).await).await;
+    let error = reject().await;
+    assert_eq!(error["group"], "late");
+    assert!(error["error"].as_str().unwrap().contains("slowest consumer group, \"late\""), "{error}");
+    late.complete(&held[1]).await;
+    assert_eq!(reject().await["group"], "early");
+    early.complete(&held[0]).await;
+    assert_eq!(reject().await["group"], "late");
+}
+
+#[tokio::test]
 async fn a_long_poll_gets_the_message_after_one_that_reached_max_deliveries() {
     let lane = Lane::new("poison");
     lane.configure(json!({"maxDeliveries": 1})).await;

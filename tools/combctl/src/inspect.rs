@@ -137,7 +137,12 @@ fn segments(directory: &Directory, used: &DiskUse) -> Value {
 }
 
 /// Adds everything that needs the state.
-fn state(directory: &mut Directory, used: &DiskUse, only: Option<&str>, document: &mut Value) -> Result<(), Failure> {
+fn state(
+    directory: &mut Directory,
+    used: &DiskUse,
+    only: Option<&str>,
+    document: &mut Value,
+) -> Result<(), Failure> {
     let mut messages = directory.messages();
     let state = &mut directory.state;
     let mut ids: Vec<QueueId> = match only {
@@ -219,7 +224,14 @@ fn state(directory: &mut Directory, used: &DiskUse, only: Option<&str>, document
     Ok(())
 }
 
-fn queue_row(queue: &Queue, used: &DiskUse, partitions: usize, groups: usize, messages: u64, letters: u64) -> Value {
+fn queue_row(
+    queue: &Queue,
+    used: &DiskUse,
+    partitions: usize,
+    groups: usize,
+    messages: u64,
+    letters: u64,
+) -> Value {
     json!({
         "queue": &*queue.name,
         "partitions": partitions,
@@ -254,7 +266,20 @@ fn text(document: &Value) -> String {
         ("files", &["kind", "files", "bytes"]),
         ("checkpoints", &["seq", "until", "records", "replayFrom", "usable", "error"]),
         ("segments", &["segment", "messages", "live", "liveRatio", "usefulBytes", "indexed"]),
-        ("queues", &["queue", "partitions", "messages", "groups", "deadLetters", "bytes", "deadLetterBytes", "evidenceBytes", "created"]),
+        (
+            "queues",
+            &[
+                "queue",
+                "partitions",
+                "messages",
+                "groups",
+                "deadLetters",
+                "bytes",
+                "deadLetterBytes",
+                "evidenceBytes",
+                "created",
+            ],
+        ),
         (
             "groups",
             &["queue", "group", "waiting", "leases", "deadLetters", "contractVersion", "openOperations"],

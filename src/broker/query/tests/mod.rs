@@ -4,4 +4,5 @@
 
 mod browse;
 mod counters;
+mod disk_use;
 mod reads;

@@ -29,8 +29,9 @@ impl Holders {
     pub(super) fn add(&mut self, state: &State, queue: &Queue, id: PartitionId, window: &mut Window) {
         let Some(partition) = state.partitions.get(&id) else { return };
         let start = Offset(window.end().0 - window.size().messages);
-        let is_slowest =
-            |consumer: &Consumer| state.position(partition, *consumer).is_ok_and(|cursor| cursor.next <= start);
+        let is_slowest = |consumer: &Consumer| {
+            state.position(partition, *consumer).is_ok_and(|cursor| cursor.next <= start)
+        };
         let mut groups: SmallVec<[Consumer; 4]> = state.consumers(queue).filter(is_slowest).collect();
         groups.sort_unstable();
         let known = self.0.get_key_value(groups.as_slice()).map(|(known, _)| Arc::clone(known));
@@ -57,7 +58,8 @@ impl Holders {
         for (groups, size) in self.0.iter().take(SETS_MAX) {
             groups.iter().for_each(|group| *held.entry(*group).or_default() += amount(*size));
         }
-        let named = held.into_iter().filter_map(|(group, held)| Some((Reverse(held), state.describe(group)?.0)));
+        let named =
+            held.into_iter().filter_map(|(group, held)| Some((Reverse(held), state.describe(group)?.0)));
         named.min().map(|(_, name)| name)
     }
 }

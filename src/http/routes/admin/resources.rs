@@ -23,8 +23,8 @@ use crate::http::model::Pagination;
 use crate::http::model::resources::{
     ConsumedCounts, GroupLag, LabelTotals, ListedPartition, ListedQueue, MessageStats, NamespaceList,
     NamespaceSummary, Overview, PartitionDepth, PartitionDetail, PartitionList, PartitionStatus, QueueDepth,
-    QueueDetail, QueueList, QueuePage, QueueStatus, QueueStorage, QueueSummary, QueueWithConfig, SegmentCounts, TaskList, TaskSummary,
-    Throughput,
+    QueueDetail, QueueList, QueuePage, QueueStatus, QueueStorage, QueueSummary, QueueWithConfig,
+    SegmentCounts, TaskList, TaskSummary, Throughput,
 };
 use crate::http::routes::observe::analytics::rate;
 use crate::http::routes::observe::metrics::lately;
@@ -117,7 +117,12 @@ pub(crate) async fn evidence_bytes(app: &App) -> Result<BTreeMap<QueueId, u64>, 
     Ok(app.within(Duration::ZERO, app.handle()?.run(MeasureEvidence::default())).await?)
 }
 
-fn storage(app: &App, survey: &FullSurvey, evidence: &BTreeMap<QueueId, u64>, row: &QueueRow) -> QueueStorage {
+fn storage(
+    app: &App,
+    survey: &FullSurvey,
+    evidence: &BTreeMap<QueueId, u64>,
+    row: &QueueRow,
+) -> QueueStorage {
     let parts = survey.disk_use(row.id);
     QueueStorage {
         retained_bytes: row.bytes,
@@ -156,7 +161,10 @@ fn rows(app: &App) -> usize {
 async fn queues(request: &mut Request) -> Reply {
     let app = &*request.app;
     let (survey, evidence) = tokio::try_join!(full_survey(app, SurveyQuery::default()), evidence_bytes(app))?;
-    let listed = |row| ListedQueue { summary: QueueSummary::from(row), storage: storage(app, &survey, &evidence, row) };
+    let listed = |row| ListedQueue {
+        summary: QueueSummary::from(row),
+        storage: storage(app, &survey, &evidence, row),
+    };
     let queues = Rows(|| survey.queues.iter().map(listed));
     Ok(rendered(&survey, &QueueList { queues }))
 }

@@ -127,7 +127,8 @@ impl Backlog {
             };
             let indeterminate_seconds =
                 queue.indeterminate_since.map(|since| seconds(since, self.catalog.now));
-            let needs_retention = counted.is_some_and(|row| self.consumed_warning.bytes(survey, row).is_some());
+            let needs_retention =
+                counted.is_some_and(|row| self.consumed_warning.bytes(survey, row).is_some());
             queues.push(QueueBacklog { name: &queue.name, indeterminate_seconds, needs_retention, figures });
         }
         (queues, groups)

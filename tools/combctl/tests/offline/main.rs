@@ -9,6 +9,7 @@ mod cluster;
 mod copies;
 mod ctl;
 mod diagnosis;
+mod disk_use;
 mod encryption;
 mod evidence;
 mod fencing;
