@@ -302,6 +302,8 @@ pub(crate) struct ErrorDetails {
     detail: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     queue: Option<String>,
+    /// With `backlog_full`: the consumer group that holds most of the backlog.
+    group: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     partition: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]

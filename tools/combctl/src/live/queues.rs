@@ -125,9 +125,7 @@ impl Command {
                     preview(PARTITIONS, partitions, partitions.len())
                 };
                 let parts = [print::summary(SUMMARY, &queue), print::fields(&queue["options"]), partitions];
-                let printed = print::result(session.output, &queue, &parts);
-                queue["warning"].as_str().into_iter().for_each(warn);
-                printed
+                print::result(session.output, &queue, &parts)
             }
             Command::Configure { queue, edits, replace, confirm } => {
                 configure(session, queue, edits, *replace, *confirm)

@@ -81,7 +81,7 @@ async fn assert_size(lane: &Lane, bytes: u64) {
         inspected(&api.daemon, queue)["bytes"].clone(),
     ];
     assert_eq!(views, [bytes; 4].map(Value::from), "{queue}");
-    let sample = format!("queen_queue_stored_bytes{{queue=\"{queue}\"}} {bytes}\n");
+    let sample = format!("queen_queue_stored_bytes{{queue=\"{queue}\"}} {bytes}.0\n");
     eventually(async || api.get("/metrics/prometheus").await.text.contains(&sample).then_some(())).await;
 }
 
@@ -168,7 +168,7 @@ async fn consumed_data_is_reported_with_the_option_that_frees_it() {
     daemon.expect_log("has no retention");
     let issues = &scans.api.get("/api/v1/console/summary").await.json()["issues"];
     assert_eq!(find(issues, "kind", "no_retention")["count"], large);
-    let sample = format!("queen_queue_unexpiring_bytes{{queue=\"scans\"}} {large}\n");
+    let sample = format!("queen_queue_unexpiring_bytes{{queue=\"scans\"}} {large}.0\n");
     eventually(async || scans.api.get("/metrics/prometheus").await.text.contains(&sample).then_some(()))
         .await;
 
