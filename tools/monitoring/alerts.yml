@@ -79,6 +79,14 @@ groups:
           summary: "{{ $labels.instance }} has under 1 GiB or 4 hours of disk space left"
           runbook: docs/RUNBOOKS.md#full-disk
 
+      - alert: CombConsumedDataKept
+        expr: queen_queue_unexpiring_bytes > on (job, instance) group_left () queen_disk_free_bytes / 10
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.queue }} has no retention and keeps much consumed data; set completedRetentionSeconds and retentionEnabled"
+          runbook: docs/RUNBOOKS.md#full-disk
+
       - alert: CombSlowFsync
         expr: histogram_quantile(0.99, rate(queen_raft_log_fsync_seconds_bucket[5m])) > 0.25
         for: 10m

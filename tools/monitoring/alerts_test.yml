@@ -338,3 +338,18 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: comb, instance: a, queue: orders, group: billing, event: ack_without_evidence}
             exp_annotations: {summary: "billing on orders recorded ack_without_evidence", runbook: "docs/RUNBOOKS.md#operations-need-attention"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_queue_unexpiring_bytes{job="comb",instance="a",queue="scans"}', values: '500x9 2000x70'}
+      - {series: 'queen_queue_unexpiring_bytes{job="comb",instance="a",queue="orders"}', values: '500x80'}
+      - {series: 'queen_disk_free_bytes{job="comb",instance="a"}', values: '10000x80'}
+    alert_rule_test:
+      - {alertname: CombConsumedDataKept, eval_time: 69m, exp_alerts: []}
+      - alertname: CombConsumedDataKept
+        eval_time: 71m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: comb, instance: a, queue: scans}
+            exp_annotations:
+              summary: "scans has no retention and keeps much consumed data; set completedRetentionSeconds and retentionEnabled"
+              runbook: docs/RUNBOOKS.md#full-disk

@@ -14,6 +14,6 @@ fi
 promtool check rules "$root/tools/monitoring/alerts.yml"
 promtool test rules "$root/tools/monitoring/alerts_test.yml"
 
-with_daemon --archive "$scratch/archive"
+with_daemon --archive "$scratch/archive" --log-consumed-warning-bytes 1
 with_cluster
 python3 "$root/tools/monitoring/check_queries.py" "$url" "$leader_url" "$COMBCTL" "$(free_port)" "$scratch"

@@ -14,12 +14,12 @@ const BIN = process.env.COMB_BIN ?? join(import.meta.dirname, "../../../target/d
 /** @param {string[]} args */
 const combctl = (args) => execFileSync(join(BIN, "combctl"), args, { encoding: "utf8", env: {} }).trim();
 
-export async function startDaemon({ authenticated = true } = {}) {
+export async function startDaemon({ authenticated = true, settings = /** @type {string[]} */ ([]) } = {}) {
   const home = mkdtempSync(join(tmpdir(), "comb-console-"));
   const secret = join(home, "secret");
   writeFileSync(secret, randomBytes(32).toString("hex"), { mode: 0o600 });
   const flags = ["--data", join(home, "data"), "--port", "0", ...(authenticated ? ["--auth-secret-file", secret] : [])];
-  const child = spawn(join(BIN, "combd"), flags, { env: {} });
+  const child = spawn(join(BIN, "combd"), [...flags, ...settings], { env: {} });
   const exited = once(child, "exit");
   process.on("exit", () => child.kill("SIGKILL"));
   let log = "";

@@ -38,6 +38,8 @@ export interface Queue {
   pending: number | null;
   processing: number | null;
   bytes: number | null;
+  consumedBytes: number | null;
+  needsRetention: boolean;
   lagSeconds: number | null;
 }
 
@@ -53,7 +55,7 @@ export interface Group {
 }
 
 export interface Issue {
-  kind: "overdue" | "indeterminate" | "lag" | "dead_letters" | "no_consumer";
+  kind: "overdue" | "indeterminate" | "lag" | "dead_letters" | "no_retention" | "no_consumer";
   queue: string;
   group: string | null;
   count: number;
@@ -67,7 +69,7 @@ export interface Disk {
 }
 
 export interface Summary extends Counted {
-  totals: Omit<Queue, "name">;
+  totals: Omit<Queue, "name" | "needsRetention">;
   queues: number;
   issues: Issue[];
   issueCount: number;
@@ -102,6 +104,7 @@ export interface Cursor {
 
 export interface QueueDetail extends Counted {
   queue: Queue;
+  evidenceBytes: number;
   options: Record<string, unknown>;
   groups: Group[];
   partitions: Partition[];

@@ -63,6 +63,19 @@ function describe({ kind, queue, group, count, seconds }: Issue): Item {
         action: "Review errors",
         href: links.deadLetters({ queue }),
       };
+    case "no_retention":
+      return {
+        tone: "warn",
+        label: "No retention",
+        text: (
+          <>
+            {name} keeps {bytes(count)} of consumed messages; set <code>completedRetentionSeconds</code> and{" "}
+            <code>retentionEnabled</code> to free them
+          </>
+        ),
+        action: "Inspect queue",
+        href: links.queue(queue),
+      };
     case "no_consumer":
       return {
         tone: "info",

@@ -4,7 +4,7 @@ import type { Partition, QueueDetail } from "../api/types";
 import { Activity } from "../components/chart";
 import { Action } from "../components/dialog";
 import { groupTable } from "../components/groups";
-import { Card, Empty, Loaded, Page, Stat, Tabs } from "../components/layout";
+import { Card, Empty, Loaded, Notice, Page, Stat, Tabs } from "../components/layout";
 import { PagedTable, Table, type Column } from "../components/table";
 import { Code, countAge, Lag, Link, Time } from "../components/text";
 import { DeleteQueue, EditOptions, OPTIONS, optionText, PushMessage } from "../dialogs/queue";
@@ -14,6 +14,9 @@ import { usePermissions } from "../session";
 
 const TABS = { activity: "Activity", partitions: "Partitions", options: "Options" };
 const UNENFORCED = ["maxSize", "retryDelay", "ttl", "priority", "minPopWaitTime"];
+
+const size = ({ queue, evidenceBytes }: QueueDetail) =>
+  bytes(queue.bytes) + (evidenceBytes ? `, and ${bytes(evidenceBytes)} of evidence` : "");
 
 function Partitions({ detail }: { detail: QueueDetail }) {
   const columns: Column<Partition>[] = [
@@ -110,10 +113,21 @@ export function QueuePage({ name }: { name: string }) {
       <Loaded from={resource}>
         {(detail) => (
           <>
+            {detail.queue.needsRetention && (
+              <Notice tone="warn">
+                <p>
+                  This queue has no retention and keeps {bytes(detail.queue.consumedBytes)} of messages that every
+                  consumer group has consumed. To free them, set <code>completedRetentionSeconds</code> and{" "}
+                  <code>retentionEnabled</code> under Options.
+                  {Boolean(detail.options.retentionSeconds) &&
+                    " That also activates its retentionSeconds, which expires unread messages."}
+                </p>
+              </Notice>
+            )}
             <div class="stats">
               <Stat label="Pending" value={count(detail.queue.pending)} note={countAge(detail)} />
               <Stat label="In progress" value={count(detail.queue.processing)} />
-              <Stat label="Stored" value={count(detail.queue.stored)} note={bytes(detail.queue.bytes)} />
+              <Stat label="Stored" value={count(detail.queue.stored)} note={size(detail)} />
               <Stat label="Partitions" value={count(detail.queue.partitions)} />
               <Stat
                 label="Dead letters"

@@ -5,7 +5,7 @@ import { Action } from "../components/dialog";
 import { Field, Filters } from "../components/forms";
 import { Card, Empty, Loaded, Page } from "../components/layout";
 import { PAGE_ROWS, pageOffset, Pager, Table, type Column } from "../components/table";
-import { countAge, CountLink, Lag, QueueLink } from "../components/text";
+import { Badge, countAge, CountLink, Lag, QueueLink } from "../components/text";
 import { CreateQueue } from "../dialogs/queue";
 import { bytes, count } from "../format";
 import { links, params } from "../router";
@@ -24,7 +24,16 @@ const COLUMNS: Column<Queue>[] = [
   },
   { title: "Partitions", sort: "partitions", right: true, cell: (row) => count(row.partitions) },
   { title: "Groups", right: true, cell: (row) => count(row.groups) },
-  { title: "Estimated size", sort: "bytes", right: true, cell: (row) => bytes(row.bytes) },
+  { title: "Size", sort: "bytes", right: true, cell: (row) => bytes(row.bytes) },
+  {
+    title: "Consumed",
+    right: true,
+    cell: (row) => (
+      <>
+        {row.needsRetention && <Badge tone="warn">No retention</Badge>} {bytes(row.consumedBytes)}
+      </>
+    ),
+  },
 ];
 
 export function Queues() {
