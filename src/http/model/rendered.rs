@@ -303,6 +303,7 @@ pub(crate) struct ErrorDetails {
     #[serde(skip_serializing_if = "Option::is_none")]
     queue: Option<String>,
     /// With `backlog_full`: the consumer group that holds most of the backlog.
+    #[serde(skip_serializing_if = "Option::is_none")]
     group: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     partition: Option<String>,

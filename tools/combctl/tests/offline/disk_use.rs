@@ -100,7 +100,7 @@ async fn large_and_tiny_messages_in_shared_segments_keep_their_sizes() {
             if is_killed {
                 daemon.kill()
             } else {
-                drop(daemon.terminate(STOP))
+                daemon.terminate(STOP);
             }
             daemon.restart();
         }
