@@ -87,6 +87,21 @@ groups:
           summary: "{{ $labels.queue }} has no retention and keeps much consumed data; set completedRetentionSeconds and retentionEnabled"
           runbook: docs/RUNBOOKS.md#full-disk
 
+      - alert: CombMemoryNearLimit
+        expr: queen_memory_fullness_ratio > 0.8
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has used over 80% of the memory that producers may fill"
+          runbook: docs/RUNBOOKS.md#memory-is-full
+
+      - alert: CombMemoryRejections
+        expr: increase(queen_memory_rejections_total[5m]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} rejects requests because of memory.limit"
+          runbook: docs/RUNBOOKS.md#memory-is-full
+
       - alert: CombSlowFsync
         expr: histogram_quantile(0.99, rate(queen_raft_log_fsync_seconds_bucket[5m])) > 0.25
         for: 10m

@@ -353,3 +353,26 @@ tests:
             exp_annotations:
               summary: "scans has no retention and keeps much consumed data; set completedRetentionSeconds and retentionEnabled"
               runbook: docs/RUNBOOKS.md#full-disk
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_memory_fullness_ratio{job="comb",instance="a"}', values: '0.7x14 0.9x20'}
+    alert_rule_test:
+      - {alertname: CombMemoryNearLimit, eval_time: 24m, exp_alerts: []}
+      - alertname: CombMemoryNearLimit
+        eval_time: 26m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: comb, instance: a}
+            exp_annotations: {summary: "a has used over 80% of the memory that producers may fill", runbook: "docs/RUNBOOKS.md#memory-is-full"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_memory_rejections_total{job="comb",instance="a"}', values: '3x9 4x20'}
+    alert_rule_test:
+      - {alertname: CombMemoryRejections, eval_time: 9m, exp_alerts: []}
+      - alertname: CombMemoryRejections
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: comb, instance: a}
+            exp_annotations: {summary: "a rejects requests because of memory.limit", runbook: "docs/RUNBOOKS.md#memory-is-full"}
+      - {alertname: CombMemoryRejections, eval_time: 20m, exp_alerts: []}

@@ -16,9 +16,32 @@ test("queues show their own size, and consumed data without retention needs atte
   await page.goto(`${own.url}/queues?sort=bytes`);
   await see("No retention");
   const rows = await page.locator("tbody tr").allTextContents();
-  assert.match(rows[0] ?? "", /^scans.*2(\.0)? MiBNo retention 2(\.0)? MiB$/);
+  assert.match(rows[0] ?? "", /^scans.*2 MiBNo retention 2 MiB$/);
   assert.match(rows[1] ?? "", /^orders.*8\.4 KiB 0 B$/);
   await follow("Overview");
-  await page.getByRole("link", { name: /scans keeps 2(\.0)? MiB of consumed messages/ }).click();
+  await page.getByRole("link", { name: /scans keeps 2 MiB of consumed messages/ }).click();
   await see("To free them, set completedRetentionSeconds and retentionEnabled");
+});
+
+test("memory is shown with its parts, and rejections need attention", async (context) => {
+  const own = await startDaemon({ authenticated: false, settings: ["--memory-limit=64MiB"] });
+  context.after(() => own.stop());
+  await page.goto(own.url);
+  await see("of 64 MiB (setting)");
+  assert.equal(await page.getByText("Memory full").count(), 0);
+
+  const fill = async () => {
+    for (let round = 0; ; round++) {
+      const partitions = Array.from({ length: 500 }, (_, index) => `${round}-${index}`.padEnd(200, "x"));
+      await own.call("push", { items: partitions.map((partition) => ({ queue: "orders", partition, payload: 1 })) });
+    }
+  };
+  await assert.rejects(fill, /memory\.limit/);
+  await page.goto(own.url);
+  await page.getByRole("link", { name: /Memory full.*being rejected.*memory\.limit/ }).click();
+  await page.getByRole("alert").getByText("being rejected").waitFor();
+  await page
+    .getByRole("region", { name: "Memory" })
+    .getByRole("row", { name: /Partitions.*MiB/ })
+    .waitFor();
 });

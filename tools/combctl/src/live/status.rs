@@ -7,7 +7,8 @@ use clap::Args;
 use hyper::Method;
 use serde_json::{Value, json};
 
-use super::print::{self, Column, plain, rows, seconds, text};
+use super::client::found;
+use super::print::{self, Column, number, plain, rows, seconds, size, text};
 use super::{Client, Route, Session, input};
 use crate::failure::Failure;
 use crate::output::warn;
@@ -31,6 +32,41 @@ const OVERVIEW: &[Column] = &[
     ("pushed", "/throughput/ingestedPerSecond", rate),
     ("processed", "/throughput/processedPerSecond", rate),
 ];
+
+const MEMORY: &[Column] = &[
+    ("memory limit", "", limit),
+    ("memory in use", "/anonymousBytes", size),
+    ("memory accounted", "/accountedBytes", size),
+    ("memory reserved", "/reservedBytes", size),
+];
+
+const MEMORY_PARTS: &[Column] = &[("MEMORY PART", "/name", plain), (">SIZE", "/bytes", size)];
+
+fn limit(memory: &Value) -> String {
+    match number(&memory["limitBytes"]) {
+        0 => "none".to_owned(),
+        _ => format!("{} ({})", size(&memory["limitBytes"]), plain(&memory["limitSource"])),
+    }
+}
+
+/// The memory limit with its use, and the parts that are not empty, largest first.
+fn memory_sections(memory: &Value) -> [String; 2] {
+    let mut parts = rows(&memory["parts"]).to_vec();
+    parts.retain(|part| number(&part["bytes"]) > 0);
+    parts.sort_by_key(|part| std::cmp::Reverse(number(&part["bytes"])));
+    [print::summary(MEMORY, memory), print::table(MEMORY_PARTS, &parts)]
+}
+
+fn memory_warning(memory: &Value) -> Option<String> {
+    let advice = memory["advice"].as_str();
+    match memory["rejecting"] == true {
+        true => Some(format!(
+            "memory is full, so requests that add data are being rejected: {}",
+            advice.unwrap_or("raise memory.limit")
+        )),
+        false => advice.map(|advice| format!("memory is nearly full: {advice}")),
+    }
+}
 
 fn rate(value: &Value) -> String {
     value.as_f64().map_or_else(|| "-".into(), |rate| format!("{rate:.1}/s"))
@@ -76,20 +112,29 @@ impl Status {
             .transpose();
         // The health report is public, so it is printed even if the statistics are denied.
         let numbers = overview.as_ref().ok().and_then(Option::as_ref);
+        // An older daemon does not have this route.
+        let memory = match numbers {
+            Some(_) => found(client.get::<Value>(&Route::api(&["status", "memory"]))),
+            None => Ok(None),
+        };
+        let used = memory.as_ref().ok().and_then(Option::as_ref);
         let report = json!({
             "url": client.url,
             "ready": is_ready,
             "state": state(&health),
             "health": health,
             "overview": numbers,
+            "memory": used,
         });
         let numbers = numbers.map(|numbers| print::summary(OVERVIEW, numbers)).unwrap_or_default();
-        print::result(*output, &report, &[print::summary(HEALTH, &report), numbers])?;
+        let [limit, parts] = used.map(memory_sections).unwrap_or_default();
+        print::result(*output, &report, &[print::summary(HEALTH, &report), numbers, limit, parts])?;
+        used.and_then(memory_warning).as_deref().into_iter().for_each(warn);
         if let Some(cause) = health["cause"].as_str() {
             warn(cause);
         }
         rows(&health["encryptionErrors"]).iter().map(text).for_each(warn);
         rows(&report["overview"]["warnings"]).iter().map(text).for_each(warn);
-        overview.map(|_| is_ready)
+        overview.and(memory).map(|_| is_ready)
     }
 }

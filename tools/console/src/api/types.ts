@@ -68,6 +68,19 @@ export interface Disk {
   reserveBytes: number;
 }
 
+export interface Memory {
+  /** 0 if there is no limit. */
+  limitBytes: number;
+  limitSource: string;
+  accountedBytes: number;
+  anonymousBytes: number;
+  reservedBytes: number;
+  rejecting: boolean;
+  /** What fills the memory and what to do, if it is nearly full. */
+  advice: string | null;
+  parts: { name: string; bytes: number }[];
+}
+
 export interface Summary extends Counted {
   totals: Omit<Queue, "name" | "needsRetention">;
   queues: number;

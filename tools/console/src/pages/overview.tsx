@@ -1,10 +1,11 @@
 // What needs attention, followed by totals, throughput and lag.
 import type { ComponentChildren } from "preact";
 import type { Resource } from "../api/resource";
-import type { Disk, Health, Issue, Summary } from "../api/types";
+import type { Disk, Health, Issue, Memory, Summary } from "../api/types";
 import { Activity } from "../components/chart";
 import { groupTable } from "../components/groups";
 import { Card, Empty, Loaded, Page, Stat } from "../components/layout";
+import { memoryLimit, memoryProblem, useMemory } from "../components/memory";
 import { pageOffset, Pager, Table } from "../components/table";
 import { Badge, Code, countAge, type Tone } from "../components/text";
 import { bytes, count, duration, groupName, plural } from "../format";
@@ -91,11 +92,13 @@ function describe({ kind, queue, group, count, seconds }: Issue): Item {
   }
 }
 
-function nodeItems({ node }: Summary, health?: Health): Item[] {
+function nodeItems({ node }: Summary, health?: Health, memory?: Memory): Item[] {
   const items: Item[] = [];
   const add = (label: string, text: string, action = "Inspect storage", href = "/storage") =>
     items.push({ tone: "bad", label, text, action, href });
   if (health && health.phase !== "ready") add("Not ready", "The daemon is not storing new messages");
+  const problem = node && memory && memoryProblem(memory);
+  if (problem) items.push({ ...problem, action: "Inspect memory", href: "/storage" });
   if (node?.doubleEffects)
     add(
       "Double effect",
@@ -112,8 +115,8 @@ function nodeItems({ node }: Summary, health?: Health): Item[] {
   return items;
 }
 
-function Attention({ summary, health }: { summary: Summary; health?: Health }) {
-  const items = [...nodeItems(summary, health), ...summary.issues.map(describe)];
+function Attention({ summary, health, memory }: { summary: Summary; health?: Health; memory?: Memory }) {
+  const items = [...nodeItems(summary, health, memory), ...summary.issues.map(describe)];
   const shown = items.slice(pageOffset()).slice(0, ITEMS_PER_PAGE);
   const omitted = summary.issueCount - summary.issues.length;
   const empty = !summary.queues ? (
@@ -149,7 +152,7 @@ function Attention({ summary, health }: { summary: Summary; health?: Health }) {
   );
 }
 
-function Totals({ summary }: { summary: Summary }) {
+function Totals({ summary, memory }: { summary: Summary; memory?: Memory }) {
   const { totals, node } = summary;
   return (
     <div class="stats">
@@ -176,12 +179,16 @@ function Totals({ summary }: { summary: Summary }) {
           href="/storage"
         />
       )}
+      {node && memory && (
+        <Stat label="Memory" value={bytes(memory.anonymousBytes)} note={memoryLimit(memory)} href="/storage" />
+      )}
     </div>
   );
 }
 
 export function Overview({ summary, health }: { summary: Resource<Summary>; health?: Health }) {
   const { data } = summary;
+  const memory = useMemory().data;
   return (
     <Page
       title="Overview"
@@ -190,8 +197,8 @@ export function Overview({ summary, health }: { summary: Resource<Summary>; heal
       <Loaded from={summary}>
         {(data) => (
           <>
-            <Attention summary={data} health={health} />
-            <Totals summary={data} />
+            <Attention summary={data} health={health} memory={memory} />
+            <Totals summary={data} memory={memory} />
           </>
         )}
       </Loaded>

@@ -1,8 +1,9 @@
-// Disk use, commit latency, segments and checkpoints.
+// Disk and memory use, commit latency, segments and checkpoints.
 import { useConsole } from "../api/resource";
 import type { FileSet, Health, Point, Storage, StoredFile } from "../api/types";
 import { Chart } from "../components/chart";
 import { Bar, Card, Empty, Loaded, Notice, Page, Stat } from "../components/layout";
+import { MemoryUse } from "../components/memory";
 import { PagedTable, Table, type Column } from "../components/table";
 import { Code, Time } from "../components/text";
 import { bytes, compact, count, DASH, milliseconds, plural, words } from "../format";
@@ -103,7 +104,7 @@ function Details({ storage }: { storage: Storage }) {
 export function StoragePage({ health }: { health?: Health }) {
   const storage = useConsole<Storage>("storage");
   return (
-    <Page title="Storage" note="The log and the disk that holds it.">
+    <Page title="Storage" note="The log, the disk that holds it, and memory.">
       {health?.scrub?.findings?.map(({ file, problem, remedy }) => (
         <Notice tone="bad">
           <p>
@@ -113,6 +114,7 @@ export function StoragePage({ health }: { health?: Health }) {
         </Notice>
       ))}
       <Loaded from={storage}>{(data) => <Details storage={data} />}</Loaded>
+      {storage.data && <MemoryUse />}
     </Page>
   );
 }

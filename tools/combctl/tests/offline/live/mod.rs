@@ -2,6 +2,7 @@
 
 mod administration;
 mod connection;
+mod memory;
 mod messages;
 mod migrate;
 mod operations;

@@ -1,0 +1,33 @@
+//! The memory budget in `combctl status`.
+
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+use testkit::lane::Lane;
+use testkit::{Daemon, SMALL_FILES};
+
+use super::Cli;
+
+#[tokio::test]
+async fn status_shows_the_memory_parts_and_says_when_growth_is_rejected() {
+    let daemon = Arc::new(Daemon::start(&[SMALL_FILES, &["--memory-limit=64MiB"]].concat()));
+    let lane = Lane::on(daemon, "memory");
+    let cli = Cli::of(&lane);
+    let idle = cli.feed("status", "", 0);
+    assert!(idle.out.contains("MiB (setting)") && idle.out.contains("MEMORY PART"), "{idle:?}");
+    assert_eq!(idle.error, "");
+    assert_eq!(cli.json("status")["memory"]["limitBytes"], 64 << 20);
+
+    for round in 0.. {
+        let item = |n| json!({"queue": lane.queue, "partition": format!("{round}-{n:0200}"), "payload": 1});
+        let response =
+            lane.api.post("/api/v1/push", &json!({"items": (0..500).map(item).collect::<Value>()})).await;
+        if response.status != 201 {
+            assert!(response.text.contains("memory.limit"), "{response:?}");
+            break;
+        }
+    }
+    let full = cli.feed("status", "", 0);
+    assert!(full.error.contains("being rejected") && full.error.contains("memory.limit"), "{full:?}");
+    assert!(full.out.split("MEMORY PART").nth(1).unwrap().contains("partitions"), "{full:?}");
+}
