@@ -10,7 +10,7 @@ use crate::broker::state::{Queue, State};
 use crate::types::{GroupId, Offset, PartitionId};
 
 /// When a partition needs a lookup, those of this many following partitions are requested with it.
-const LOOKED_AHEAD: usize = 128;
+const LOOKED_AHEAD: usize = 64;
 
 /// Parts of a queue's stored bytes, for which the released `QueueRow` has no fields.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -81,7 +81,8 @@ impl Weighing {
         let Some((tally, is_copies)) = &mut self.tally else { return Ok(()) };
         let is_complete = tally.advance(state, budget).map_err(|lookup| {
             let ahead = upcoming.iter().rev().take(LOOKED_AHEAD).filter_map(|id| state.tally_lookup(*id));
-            Block::Index(std::iter::once(lookup).chain(ahead).collect())
+            // The needed rows come last, so that the others cannot push them out of the cache.
+            Block::Index(ahead.chain([lookup]).collect())
         })?;
         if !is_complete {
             return Err(Block::Yield);

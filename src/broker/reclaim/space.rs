@@ -315,7 +315,9 @@ impl Space {
             let ids_bytes = if free > now { segment.ids_bytes_max() } else { 0 };
             let moved = segment.useful_bytes_max() + ids_bytes;
             let freed = segment.packed_bytes().saturating_sub(moved);
-            if is_short && live > 0 && !is_light && freed * SPARSE >= file_bytes {
+            let pays =
+                freed * SPARSE >= file_bytes && segment.live_peak_bytes() <= rows_max - rows_max / SPARSE;
+            if is_short && live > 0 && !is_light && pays {
                 best = best.max(Some((freed, number, moved)));
             }
             if is_light {
