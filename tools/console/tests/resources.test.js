@@ -26,9 +26,9 @@ test("queues show their own size, and consumed data without retention needs atte
 test("memory is shown with its parts, and rejections need attention", async (context) => {
   const own = await startDaemon({ authenticated: false, settings: ["--memory-limit=64MiB"] });
   context.after(() => own.stop());
-  await page.goto(own.url);
+  await page.goto(`${own.url}/storage`);
   await see("of 64 MiB (setting)");
-  assert.equal(await page.getByText("Memory full").count(), 0);
+  assert.equal(await page.getByText("being rejected").count(), 0);
 
   const fill = async () => {
     for (let round = 0; ; round++) {

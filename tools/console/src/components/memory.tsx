@@ -11,7 +11,7 @@ type Part = Memory["parts"][number];
 
 export const useMemory = () => useResource<Memory>(api(["status", "memory"]));
 
-export const memoryLimit = ({ limitBytes, limitSource }: Memory) =>
+const memoryLimit = ({ limitBytes, limitSource }: Memory) =>
   limitBytes ? `of ${bytes(limitBytes)} (${limitSource})` : "no limit";
 
 /** The problem, if memory is full or nearly full. */

@@ -5,7 +5,7 @@ import type { Disk, Health, Issue, Memory, Summary } from "../api/types";
 import { Activity } from "../components/chart";
 import { groupTable } from "../components/groups";
 import { Card, Empty, Loaded, Page, Stat } from "../components/layout";
-import { memoryLimit, memoryProblem, useMemory } from "../components/memory";
+import { memoryProblem, useMemory } from "../components/memory";
 import { pageOffset, Pager, Table } from "../components/table";
 import { Badge, Code, countAge, type Tone } from "../components/text";
 import { bytes, count, duration, groupName, plural } from "../format";
@@ -152,7 +152,7 @@ function Attention({ summary, health, memory }: { summary: Summary; health?: Hea
   );
 }
 
-function Totals({ summary, memory }: { summary: Summary; memory?: Memory }) {
+function Totals({ summary }: { summary: Summary }) {
   const { totals, node } = summary;
   return (
     <div class="stats">
@@ -179,9 +179,6 @@ function Totals({ summary, memory }: { summary: Summary; memory?: Memory }) {
           href="/storage"
         />
       )}
-      {node && memory && (
-        <Stat label="Memory" value={bytes(memory.anonymousBytes)} note={memoryLimit(memory)} href="/storage" />
-      )}
     </div>
   );
 }
@@ -198,7 +195,7 @@ export function Overview({ summary, health }: { summary: Resource<Summary>; heal
         {(data) => (
           <>
             <Attention summary={data} health={health} memory={memory} />
-            <Totals summary={data} memory={memory} />
+            <Totals summary={data} />
           </>
         )}
       </Loaded>
