@@ -186,6 +186,7 @@ async fn every_counter_moves_by_what_happened() {
         "queen_groups_omitted",      // moved by groups.rs
         "queen_scrub_",              // moved by scrub.rs
         "queen_long_polls",
+        "queen_memory_", // moved only near memory.limit
         "queen_raft_admit_bytes",
         "queen_raft_inflight",
         "queen_raft_slow_commands_total",
