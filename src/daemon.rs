@@ -126,6 +126,7 @@ where
 /// Runs the daemon to its end: as a cluster node if `cluster.address` is set, and otherwise as a single node.
 pub fn run_node(settings: Settings, options: BrokerOptions) -> ExitCode {
     let settings = crate::wiring::follow_memory_limit(settings);
+    options.memory_limit.into_iter().for_each(crate::memory::scale_buffers_to);
     let Some(cluster) = settings.cluster() else {
         return run_with(settings, |config, status| {
             crate::wiring::start_storage_with(config, options, status)

@@ -123,7 +123,7 @@ pub(crate) fn follow_memory_limit(mut settings: Settings) -> Settings {
         );
     }
     tracing::info!(bytes = limit.bytes, source = limit.source, "memory limit");
-    settings.config.follow_memory_limit(limit.bytes);
+    settings.follow_memory_limit(limit.bytes);
     settings
 }
 

@@ -108,7 +108,7 @@ impl LogFiles {
         let mut walk = self.open(FileKind::Cursor, at.cursor_file)?;
         walk.rewind(at.resume.unwrap_or(walk.beginning()));
         let (mut commits, mut bytes) = (Vec::new(), 0);
-        while at.seq < watermark && bytes < BATCH_BYTES {
+        while at.seq < watermark && bytes < crate::memory::buffer_bytes(BATCH_BYTES) {
             let Some(commit) = next_commit(&mut walk)? else {
                 at.cursor_file = at.cursor_file.next();
                 walk = self.open(FileKind::Cursor, at.cursor_file)?;

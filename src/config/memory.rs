@@ -12,6 +12,12 @@ impl Settings {
     pub(crate) fn memory_limit(&self) -> Option<u64> {
         Some(self.values.number("memory.limit")).filter(|bytes| *bytes > 0)
     }
+
+    /// Derives the defaults of the individual limits from the effective memory limit.
+    pub(crate) fn follow_memory_limit(&mut self, limit_bytes: u64) {
+        self.config.follow_memory_limit(limit_bytes);
+        self.values.lower_default("ephemeral.max_bytes", limit_bytes / 4);
+    }
 }
 
 impl Config {
@@ -58,7 +64,7 @@ impl Config {
 
     /// Like [`Config::fit_memory`], for a process whose budget lends requests only the memory that is free. The default of
     /// `limits.inflight_bytes` is then half of the limit.
-    pub(crate) fn follow_memory_limit(&mut self, limit_bytes: u64) {
+    fn follow_memory_limit(&mut self, limit_bytes: u64) {
         let usual = Config::defaults().limits;
         let is_default = self.limits.inflight_bytes == usual.inflight_bytes;
         let (limits, half) = (&mut self.limits, u32::try_from(limit_bytes / 2).unwrap_or(u32::MAX));

@@ -67,6 +67,14 @@ impl Values {
         }
     }
 
+    /// Lowers a number to `most` if it has its default.
+    pub(super) fn lower_default(&mut self, key: &'static str, most: u64) {
+        let number = self.number(key);
+        if number == Values::defaults().number(key) {
+            self.0.insert(key, Value::Number(number.min(most)));
+        }
+    }
+
     /// A number whose range in the table fits 32 bits.
     pub(super) fn number32(&self, key: &str) -> u32 {
         u32::try_from(self.number(key)).expect("the table bounds it to 32 bits")

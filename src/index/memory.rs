@@ -26,7 +26,7 @@ pub(crate) struct IndexMemory {
     pub(crate) unindexed: u64,
     /// Rows that can be read again from index files.
     pub(crate) cached: u64,
-    /// What building the largest of the missing index files will need.
+    /// What building the largest of the missing index files and a shared filter will need.
     pub(crate) build: u64,
 }
 
@@ -63,6 +63,8 @@ impl Index {
         let unknown = self.unknown.iter().filter_map(|number| self.segments.get(number));
         let unloaded: u64 = unknown.map(|segment| (segment.messages + segment.bare) * 9 / 2).sum();
         memory.filters = self.tiers.bytes() + unloaded + self.segments.len() as u64 * SEGMENT_BYTES;
+        // A filter that several segments share is built beside their own.
+        memory.build += memory.filters / 3;
         memory
     }
 }

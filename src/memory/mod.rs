@@ -220,6 +220,21 @@ impl Budget {
     }
 }
 
+/// The fixed buffers of replication, the archive and disk reads are made for so much memory.
+const BUFFERS_MADE_FOR: u64 = 2 << 30;
+
+/// The daemon's limit, up to `BUFFERS_MADE_FOR`. Those buffers outlive the budget of one opening of the data directory.
+static BUFFER_SCALE: AtomicU64 = AtomicU64::new(BUFFERS_MADE_FOR);
+
+pub(crate) fn scale_buffers_to(limit: Limit) {
+    BUFFER_SCALE.store(limit.bytes.clamp(BUFFERS_MADE_FOR / 32, BUFFERS_MADE_FOR), Ordering::Relaxed);
+}
+
+/// The size of a buffer that has no setting and no part of its own, given its size with plenty of memory.
+pub(crate) fn buffer_bytes(usual: u64) -> u64 {
+    usual * BUFFER_SCALE.load(Ordering::Relaxed) / BUFFERS_MADE_FOR
+}
+
 /// A size for people, rounded up.
 pub(crate) fn mib(bytes: u64) -> String {
     format!("{} MiB", bytes.div_ceil(1 << 20))

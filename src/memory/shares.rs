@@ -1,6 +1,6 @@
 //! How the limit is divided. All levels are sixteenths of the limit.
 
-use super::{Kind, Limit, Sizes, mib};
+use super::{Kind, Limit, Part, Sizes, mib};
 
 /// What Comb's own memory stays below. The rest is for the kernel, the program's code and the allocator.
 const USABLE: u64 = 14;
@@ -105,7 +105,7 @@ impl Shares {
 
     /// Whether even a pop could exceed the limit. Only state that was written under a higher limit gets this large.
     pub(crate) fn is_exhausted(&self) -> bool {
-        self.sizes.of_kind(Kind::State) + BASE_BYTES > self.level(USABLE)
+        self.sizes.of_kind(Kind::State) + self.sizes.get(Part::Base) > self.level(USABLE)
     }
 
     /// The memory for requests and responses.

@@ -22,7 +22,7 @@ fn caches_shrink_first_then_producers_stop_then_consumers() {
     assert_eq!([160, 176, 192, 208].map(headroom), [[16, 32, 48], [0, 16, 32], [0, 0, 16], [0, 0, 0]]);
     assert_eq!([100, 208, 250].map(|state| at(state).for_requests() / MIB), [124, 16, 16]);
     assert_eq!([140, 141].map(|state| at(state).is_under_pressure()), [false, true]);
-    assert_eq!([216, 217].map(|state| at(state).is_exhausted()), [false, true]);
+    assert_eq!([224, 225].map(|state| at(state).is_exhausted()), [false, true]);
 }
 
 #[test]

@@ -21,7 +21,7 @@ use crate::engine::Layout;
 use crate::io::{AnyRing, Backend, Clock, IdSource, LockGuard, OsFs, Waker, create_data_dir, spawn};
 
 /// Size of the waiting packets above which further ones are dropped.
-const INBOX_BYTES: usize = 128 << 20;
+const INBOX_BYTES: u64 = 128 << 20;
 
 /// What a waiting packet takes besides its bytes.
 const PACKET_OVERHEAD_BYTES: usize = 256;
@@ -126,7 +126,7 @@ impl Node {
 
     /// Takes a packet from an authenticated peer. It is dropped if too many are waiting.
     pub fn receive(&self, packet: Bytes) {
-        if self.inbox_bytes.load(Ordering::Relaxed) < INBOX_BYTES {
+        if (self.inbox_bytes.load(Ordering::Relaxed) as u64) < crate::memory::buffer_bytes(INBOX_BYTES) {
             self.inbox_bytes.fetch_add(packet.len() + PACKET_OVERHEAD_BYTES, Ordering::Relaxed);
             (self.outlets.consensus)(Input::Packet(packet));
         }

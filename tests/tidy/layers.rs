@@ -21,9 +21,12 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("auth", &["types", "io", "config"]),
     ("encryption", &["types", "format", "io", "config", "auth"]),
     ("scrub", &["types", "format", "io", "meters", "config", "log", "engine", "broker"]),
-    ("replication", &["types", "format", "io", "engine", "broker"]),
+    ("replication", &["types", "format", "io", "memory", "engine", "broker"]),
     ("cluster", &["io", "meters", "config", "auth", "replication"]),
-    ("archive", &["types", "format", "io", "meters", "config", "auth", "cursor", "log", "engine", "broker"]),
+    (
+        "archive",
+        &["types", "format", "io", "memory", "meters", "config", "auth", "cursor", "log", "engine", "broker"],
+    ),
     ("telemetry", &["config"]),
     (
         "service",

@@ -6,7 +6,7 @@ use super::storage::Storage;
 use crate::broker::delivery::ready::Pending;
 use crate::broker::state::State;
 use crate::broker::state::cursors::Cursors;
-use crate::broker::state::memory::{Footprint, Meter, PAIR_BYTES, READY_BYTES};
+use crate::broker::state::memory::{Footprint, Meter, READY_BYTES};
 use crate::engine::commit::Engine;
 use crate::index::cold;
 use crate::io::{Ring, release_thread_memory};
@@ -140,8 +140,12 @@ impl<R: Ring> Storage<R> {
         let Pending { listed, unevaluated } = core.features.dispatcher.pending(&core.state);
         footprint.sizes.add(Part::Cursors, listed * READY_BYTES);
         footprint.sizes.add(Part::Caches, core.shared.inflated.bytes());
-        footprint.reserve.cursors += listed * Cursors::FULL_BYTES;
-        footprint.reserve.scans = unevaluated * PAIR_BYTES;
+        footprint.sizes.add(Part::Commits, self.load_bytes);
+        // A pair that has a full cursor already needs no second one.
+        let missing = footprint.pairs_max.saturating_sub(core.state.cursors.full_len() as u64);
+        footprint.reserve.cursors += listed.min(missing) * Cursors::FULL_BYTES;
+        footprint.reserve.scans =
+            unevaluated * READY_BYTES + unevaluated.min(missing.saturating_sub(listed)) * Cursors::FULL_BYTES;
         accountant.is_behind |= unevaluated > 0;
         let inflated_max = crate::broker::staging::inflated::BYTES_MAX;
         let published = accountant.publish(&footprint, &mut core.state, &mut core.journal, inflated_max);

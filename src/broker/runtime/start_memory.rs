@@ -11,7 +11,7 @@ use crate::engine::recovery::{Progress, Recovered, RecoveryError, recover_within
 use crate::engine::{EngineSettings, Layout};
 use crate::index::rows::SegmentRows;
 use crate::io::{Fs, Usage, release_thread_memory};
-use crate::memory::{Budget, Limit, Part, Priority, Shares, mib};
+use crate::memory::{Budget, Limit, Part, Priority, mib};
 use crate::types::{FileNumber, LogId};
 
 /// Like `recover`, within the limit of the budget.
@@ -75,7 +75,8 @@ impl MemoryGuard<State> for Guard<'_> {
             let unread = footprint.pairs.saturating_sub(state.cursors.len() as u64);
             extra += unread.min(state.partitions.len() as u64) * READY_BYTES;
         }
-        let needed = self.in_use(footprint.sizes.total() + Shares::BASE_BYTES, extra, limit) + extra;
+        let base = self.budget.shares().map_or(0, |shares| shares.sizes.get(Part::Base));
+        let needed = self.in_use(footprint.sizes.total() + base, extra, limit) + extra;
         self.refused = (!limit.starts_with(needed)).then_some(needed);
         if is_complete
             && self.refused.is_none()

@@ -30,6 +30,7 @@ use crate::engine::commit::Engine;
 use crate::engine::machine::Machine;
 use crate::index::Lookup;
 use crate::io::Ring;
+use crate::memory::buffer_bytes;
 use crate::types::{FileNumber, Offset, PartitionId, Seq};
 
 /// Reads for blocked commands that may be under way at once.
@@ -152,7 +153,7 @@ pub struct Storage<R: Ring> {
     /// Lookups for parked polls that are under way.
     looking: Option<u64>,
     /// Bytes of runs held for blocked commands.
-    load_bytes: u64,
+    pub(super) load_bytes: u64,
     next_id: u64,
     batch: Answers,
     /// Whether completed tasks wait in the relay for this batch.
@@ -488,7 +489,7 @@ impl<R: Ring> Storage<R> {
             return;
         };
         let bytes = run.read_bytes();
-        if self.load_bytes > 0 && job.bytes == 0 && self.load_bytes + bytes > LOAD_BYTES_MAX {
+        if self.load_bytes > 0 && job.bytes == 0 && self.load_bytes + bytes > buffer_bytes(LOAD_BYTES_MAX) {
             self.blocked.push_front(job);
             return;
         }

@@ -160,7 +160,11 @@ impl Data {
 
     /// A node without data must not acknowledge entries: it could become the only electable node.
     pub(super) fn accepts_entries(&self, raft: &Raft<impl Fs>) -> bool {
-        let limit = if raft.log().is_low_on_space() { READ_BYTES } else { BACKLOG_BYTES_MAX };
+        let limit = if raft.log().is_low_on_space() {
+            READ_BYTES
+        } else {
+            crate::memory::buffer_bytes(BACKLOG_BYTES_MAX)
+        };
         !self.is_missing() && self.backlog_bytes(raft) <= limit
     }
 

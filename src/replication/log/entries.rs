@@ -153,7 +153,7 @@ impl Entries {
 
     /// Drops the cached contents up to `index`, and further ones while the cache is too large.
     pub(in crate::replication) fn evict(&mut self, index: u64) {
-        while self.evicted < index || self.cached_bytes > CACHE_BYTES {
+        while self.evicted < index || self.cached_bytes > crate::memory::buffer_bytes(CACHE_BYTES) {
             let Some(slot) = self.offset(self.evicted + 1).and_then(|offset| self.slots.get_mut(offset))
             else {
                 return;

@@ -80,7 +80,10 @@ impl World {
                 self.oracle.abandoned(id);
                 Ok(())
             }
-            (asked, Reply::Failed(_)) => self.not_sent(id, asked),
+            (asked, Reply::Failed(error)) => {
+                self.stats.memory_rejections += u64::from(error.to_string().contains("memory.limit"));
+                self.not_sent(id, asked)
+            }
             (Asked::Push(groups), Reply::Push(verdicts)) => self.oracle.push_answered(groups, &verdicts, now),
             (Asked::Pop { .. }, Reply::Pop(reply)) => self.popped(outstanding, &reply, guard),
             (Asked::Ack(acks), Reply::Ack(verdicts)) => {

@@ -6,7 +6,7 @@
 use std::sync::{Arc, mpsc as std_mpsc};
 
 use comb::broker::handle::{Answers, Handle, deliver};
-use comb::broker::start::{Assembled, BrokerSettings, Seams, StartError, assemble};
+use comb::broker::start::{Assembled, BrokerOptions, BrokerSettings, Seams, StartError, assemble_with};
 use comb::broker::status::{Phase, Status};
 use comb::broker::storage::{Ended, Storage};
 use comb::engine::lookup::{Ask, LookedUp, LookupWorker};
@@ -44,6 +44,20 @@ impl Process {
         ids_seed: u64,
         settings: &BrokerSettings,
     ) -> Result<Process, StartError> {
+        Process::start_within(disk, clock, hands, ids_seed, settings, None)
+    }
+
+    /// Like `start`, with a memory limit in bytes.
+    pub(crate) fn start_within(
+        disk: &SimDisk,
+        clock: &Clock,
+        hands: &ManualClock,
+        ids_seed: u64,
+        settings: &BrokerSettings,
+        memory_limit: Option<u64>,
+    ) -> Result<Process, StartError> {
+        let mut options = BrokerOptions::default();
+        memory_limit.inspect(|bytes| options.limit_memory(*bytes));
         let status = Arc::new(Status::default());
         let ids = IdSource::seeded(clock.clone(), ids_seed);
         let ring = disk.ring(hands.clone());
@@ -52,7 +66,7 @@ impl Process {
         let (answers_sender, answers) = mpsc::unbounded_channel();
         let seams = Seams { fs: disk.fs(), ring, clock: clock.clone(), ids: ids.clone() };
         let Assembled { storage, maintenance, jobs, outcomes, lookups, asks, looked_up, log } =
-            assemble(seams, settings, requests_receiver, answers_sender, Arc::clone(&status))?;
+            assemble_with(seams, settings, &options, requests_receiver, answers_sender, Arc::clone(&status))?;
         let handle = Handle::new(requests, waker.clone(), Arc::clone(&status), ids, log, 1000);
         Ok(Process {
             storage,

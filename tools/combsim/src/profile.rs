@@ -12,6 +12,9 @@ use comb::io::Backend;
 
 use crate::chance::Chance;
 
+/// Histories from this seed on run with a memory limit that they soon reach.
+pub const SMALL_MEMORY: u64 = 1 << 40;
+
 /// Queues of a history. Their names share a namespace, for discovery.
 pub const QUEUES: [&str; 3] = ["sim.a", "sim.b", "other"];
 /// Partitions of each queue.
@@ -89,6 +92,8 @@ pub struct Profile {
     pub weather: Weather,
     /// Options of each queue at the beginning; `None`: created on use.
     pub options: Vec<Option<Options>>,
+    /// `memory.limit` in bytes. Every start must succeed under it, and a rejected request must change nothing.
+    pub(crate) memory_limit: Option<u64>,
 }
 
 impl Options {
@@ -183,6 +188,7 @@ impl Profile {
             resettled: chance.one_in(4),
             weather: if chance.one_in(3) { Weather::Stormy } else { Weather::Calm },
             options,
+            memory_limit: (seed >= SMALL_MEMORY).then(|| chance.pick(&[16 << 10, 24 << 10, 40 << 10])),
         }
     }
 }

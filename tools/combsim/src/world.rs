@@ -124,6 +124,8 @@ pub struct Holding {
 /// What a history was made of.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
+    /// Commands that were rejected for memory.
+    pub memory_rejections: u64,
     /// Commands sent.
     pub commands: u64,
     /// Commands answered.
@@ -606,8 +608,15 @@ impl World {
 
     pub(crate) fn start_once(&mut self) -> Result<(), StartError> {
         self.ids_seed = self.ids_seed.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
-        let process =
-            Process::start(&self.disk, &self.clock, &self.hands, self.ids_seed, &self.profile.settings)?;
+        let Profile { settings, memory_limit, .. } = &self.profile;
+        let process = Process::start_within(
+            &self.disk,
+            &self.clock,
+            &self.hands,
+            self.ids_seed,
+            settings,
+            *memory_limit,
+        )?;
         self.log = process.handle.log();
         self.process = Some(process);
         Ok(())

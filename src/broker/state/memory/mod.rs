@@ -120,6 +120,8 @@ pub(in crate::broker) struct Footprint {
     pub(in crate::broker) reserve: Reserve,
     /// Partitions, once for each group of their queue.
     pub(in crate::broker) pairs: u64,
+    /// An upper bound of `pairs`, which can be out of date if there are many queues.
+    pub(in crate::broker) pairs_max: u64,
     /// The largest number of consumer groups in one queue.
     pub(in crate::broker) groups_max: u64,
 }
@@ -174,7 +176,8 @@ impl Meter {
             next_group: count(state.partitions.len(), PAIR_BYTES),
             rebuild: index.build + state.resize_bytes(0),
         };
-        Footprint { sizes, reserve, pairs: queues.pairs, groups_max: queues.groups_max }
+        let pairs_max = if self.queues.is_current() { queues.pairs } else { u64::MAX };
+        Footprint { sizes, reserve, pairs: queues.pairs, pairs_max, groups_max: queues.groups_max }
     }
 
     /// Whether the last measurement included every change.

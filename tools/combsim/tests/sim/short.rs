@@ -11,6 +11,7 @@ use combsim::audit::Kinds;
 use combsim::damage::Hurt;
 use combsim::failure::{Failure, Invariant};
 use combsim::history::{Broken, History};
+use combsim::profile::SMALL_MEMORY;
 use combsim::world::Finished;
 
 /// Decisions that one history in some thousands reaches.
@@ -75,6 +76,20 @@ fn histories_keep_every_rule_and_reach_every_decision_and_kind_of_record() {
     let all = records.chain(runs).chain(frames).chain([("packed run", 1)]);
     let missed: Vec<_> = all.filter(|kind| !kinds.contains(kind)).collect();
     assert!(missed.is_empty(), "no history wrote any of {missed:?}; docs/FORMAT.md names the kinds");
+}
+
+#[test]
+fn histories_with_little_memory_are_rejected_without_loss_and_always_restart() {
+    let (mut rejected, mut failures) = (0, Vec::new());
+    let count = seeds() / 10;
+    for seed in SMALL_MEMORY..SMALL_MEMORY + count {
+        match (History { seed, hurt: None, steps: None }).run() {
+            Ok(finished) => rejected += u64::from(finished.stats.memory_rejections > 0),
+            Err(broken) => failures.push(format!("{seed}: {}", broken.failure)),
+        }
+    }
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+    assert!(rejected >= count / 5, "{rejected} of {count} reached their limit");
 }
 
 /// Plays a history under a rule that does not hold: nobody gets a message once a process has died.

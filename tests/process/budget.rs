@@ -1,0 +1,270 @@
+//! `memory.limit`: a real daemon is filled until it rejects, and is then drained, restarted and compared with its estimate.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use testkit::api::{Answer, Api};
+use testkit::{Daemon, run};
+
+const MIB: u64 = 1 << 20;
+const LIMIT: u64 = 48 * MIB;
+const BATCH: usize = 500;
+
+fn start() -> Api {
+    Api::of(Arc::new(Daemon::start(&["--memory-limit=48Mi", "--log-segment-bytes=16MiB"])))
+}
+
+/// The most that the process has ever had, without the pages of its program.
+fn peak_bytes(api: &Api) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", api.daemon.pid())).unwrap();
+    let kib = |key: &str| -> u64 {
+        let line = status.lines().find_map(|line| line.strip_prefix(key)).unwrap();
+        line.trim().trim_end_matches(" kB").parse().unwrap()
+    };
+    (kib("VmHWM:") - kib("RssFile:")) << 10
+}
+
+async fn memory(api: &Api) -> Value {
+    api.get("/api/v1/status/memory").await.json()
+}
+
+/// Waits until the status satisfies a condition. Measurements and the release of free memory run in the background.
+async fn eventually(api: &Api, holds: impl Fn(&Value) -> bool) -> Value {
+    for _ in 0..600 {
+        let status = memory(api).await;
+        if holds(&status) {
+            return status;
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    panic!("{:#}", memory(api).await);
+}
+
+fn number(status: &Value, key: &str) -> u64 {
+    status[key].as_u64().unwrap()
+}
+
+async fn assert_estimate_is_close(api: &Api) {
+    eventually(api, |status| {
+        let (accounted, anonymous) = (number(status, "accountedBytes"), number(status, "anonymousBytes"));
+        accounted.abs_diff(anonymous) * 5 <= anonymous
+    })
+    .await;
+}
+
+fn assert_memory_full(answer: &Answer, words: &str) {
+    assert_eq!((answer.status.as_u16(), &answer.json()["code"]), (429, &json!("memory_full")), "{answer:?}");
+    assert!(answer.text.contains("memory.limit") && answer.text.contains(words), "{answer:?}");
+}
+
+fn order(number: usize) -> Value {
+    json!({"queue": "orders", "partition": format!("order-{number}"), "transactionId": "t", "payload": number})
+}
+
+/// A push whose response is not checked against the schema, which would take most of the test's time.
+async fn push(api: &Api, items: impl Iterator<Item = Value>) -> Answer {
+    let body = json!({ "items": items.collect::<Vec<_>>() }).to_string();
+    api.post_bytes("/api/v1/push", "application/json; charset=utf-8", body).await
+}
+
+/// Pushes batches until the rejections last. Returns the number of stored items and the last rejection.
+async fn fill(api: &Api, item: impl Fn(usize) -> Value) -> (usize, Answer) {
+    let (mut stored, mut rejections) = (0, 0);
+    loop {
+        let answer = push(api, (stored..stored + BATCH).map(&item)).await;
+        if answer.status == 201 {
+            (stored, rejections) = (stored + BATCH, 0);
+            assert!(stored < 2_000_000, "nothing is rejected");
+        } else if rejections == 15 {
+            return (stored, answer);
+        } else {
+            rejections += 1;
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    }
+}
+
+/// Pops and acks until the queue is empty. Returns the number of acks that succeeded, and stops at the first that fails.
+async fn drain(api: &Api, group: &str, status: &str) -> (usize, Option<String>) {
+    let query =
+        [("consumerGroup", group), ("subscriptionMode", "all"), ("batch", "64"), ("partitions", "64")];
+    let mut acked = 0;
+    loop {
+        let popped = api.pop("/queue/orders", &query).await;
+        let ack = |message: &testkit::api::Message| {
+            json!({"transactionId": message.transaction_id, "partitionId": message.partition_id,
+                   "leaseId": message.lease_id, "status": status, "error": "declined"})
+        };
+        let acks: Vec<Value> = popped.messages.iter().map(ack).collect();
+        if acks.is_empty() {
+            return (acked, None);
+        }
+        for verdict in
+            api.ack("/api/v1/ack/batch", &json!({"consumerGroup": group, "acknowledgments": acks})).await
+        {
+            if !verdict.success {
+                return (acked, verdict.error);
+            }
+            acked += 1;
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_backlog_that_fills_the_memory_is_drained_by_two_groups_and_survives_restarts() {
+    let api = start();
+    let (stored, rejection) = fill(&api, order).await;
+    assert!(stored >= 15_000, "{stored}");
+    assert_memory_full(&rejection, "reserved for draining");
+    let status = memory(&api).await;
+    assert_eq!((number(&status, "limitBytes"), &status["limitSource"]), (LIMIT, &json!("setting")));
+    assert_eq!(status["rejecting"], true);
+    assert_estimate_is_close(&api).await;
+    assert_eq!(api.push_items(json!([order(7)])).await[0].status, "duplicate");
+    api.configure("orders", json!({"leaseTime": 600})).await;
+    let metrics = api.get("/metrics/prometheus").await.text;
+    assert!(metrics.contains("queen_memory_rejecting 1") && metrics.contains(r#"part="partitions""#));
+    api.daemon.expect_log("rejecting requests that grow the state");
+
+    for group in ["billing", "mail"] {
+        assert!(peak_bytes(&api) < LIMIT);
+        api.daemon.kill();
+        api.daemon.restart();
+        assert_eq!(drain(&api, group, "completed").await, (stored, None));
+    }
+    assert_estimate_is_close(&api).await;
+    let mut refused = None;
+    for group in 0..20 {
+        let answer =
+            api.get(&format!("/api/v1/pop/queue/orders?consumerGroup=g{group}&subscriptionMode=all")).await;
+        refused = refused.or((answer.status == 429).then_some(answer));
+    }
+    assert!(refused.unwrap().text.contains("not enough memory"));
+    assert!(peak_bytes(&api) < LIMIT);
+
+    assert_eq!(api.delete("/api/v1/resources/queues/orders").await.status, 200);
+    eventually(&api, |status| status["fullness"].as_f64() < Some(0.7)).await;
+    assert_eq!(api.push_items(json!([order(7)])).await[0].status, "queued");
+}
+
+#[tokio::test]
+async fn everything_that_grows_is_rejected_when_queues_have_filled_the_memory() {
+    let api = start();
+    let (stored, rejection) = fill(&api, |number| json!({"queue": format!("q{number}"), "payload": 1})).await;
+    assert_memory_full(&rejection, "delete unused queues");
+    assert_estimate_is_close(&api).await;
+    let large = "x".repeat(30_000);
+    let timer = |key: String| {
+        json!({"operations": [{"op": "schedule", "queue": "later", "timerKey": key, "delayMs": 3_600_000,
+                               "txn": key, "payload": "MTEx".repeat(10_000)}]})
+    };
+    let requests: [(&str, &dyn Fn(String) -> Value); 4] = [
+        (
+            "/api/v1/kv",
+            &|key| json!({"operations": [{"op": "put", "ns": "n", "key": key, "value": large, "ttlSeconds": 3600}]}),
+        ),
+        ("/api/v1/timers", &timer),
+        ("/api/v1/configure", &|key| json!({"queue": key, "options": {}})),
+        (
+            "/api/v1/transaction",
+            &|key| json!({"operations": [{"type": "push", "items": [{"queue": key, "payload": 1}]}]}),
+        ),
+    ];
+    for (route, (path, body)) in requests.into_iter().enumerate() {
+        let mut number = 0;
+        let rejection = loop {
+            let answer = api.post(path, &body(format!("k{route}-{number}"))).await;
+            if !answer.status.is_success() {
+                break answer;
+            }
+            number += 1;
+            assert!(number < 5000, "{path} is never rejected");
+        };
+        assert_eq!(rejection.status, 429, "{rejection:?}");
+        assert!(rejection.text.contains("memory"), "{rejection:?}");
+    }
+    let ephemeral = json!({"queue": "e", "messages": [{"payload": "x".repeat(500_000)}]});
+    let mut statuses = Vec::new();
+    for _ in 0..20 {
+        statuses.push(api.post("/api/v1/ephemeral/push", &ephemeral).await.status.as_u16());
+    }
+    assert!(statuses.contains(&503), "{statuses:?}");
+    api.daemon.kill();
+    api.daemon.restart();
+    for number in [0, stored - 1] {
+        assert_eq!(api.pop(&format!("/queue/q{number}"), &[]).await.messages.len(), 1);
+        assert_eq!(api.delete(&format!("/api/v1/resources/queues/q{number}")).await.status, 200);
+    }
+    assert!(peak_bytes(&api) < LIMIT);
+}
+
+#[tokio::test]
+async fn dead_letters_stop_at_the_limit_and_a_purge_lets_them_continue() {
+    let api = start();
+    let (stored, _) = fill(&api, order).await;
+    let (dead, error) = drain(&api, "billing", "dlq").await;
+    assert!(dead > 3000 && dead < stored, "{dead} of {stored}");
+    assert!(error.unwrap().contains("memory.limit"));
+    assert_estimate_is_close(&api).await;
+    assert!(peak_bytes(&api) < LIMIT);
+    api.daemon.kill();
+    api.daemon.restart();
+    assert_eq!(api.delete("/api/v1/dlq?queue=orders").await.status, 200);
+    eventually(&api, |status| status["parts"][3]["bytes"].as_u64() < Some(2 * MIB)).await;
+    assert!(drain(&api, "billing", "dlq").await.0 > 1000);
+    assert!(peak_bytes(&api) < LIMIT);
+}
+
+#[tokio::test]
+async fn a_start_that_does_not_fit_names_a_limit_that_works() {
+    const ORDERS: usize = 120_000;
+    let api = Api::of(Arc::new(Daemon::start(&[
+        "--log-segment-bytes=4MiB",
+        "--log-checkpoint-message-bytes=12MiB",
+    ])));
+    for first in (0..ORDERS).step_by(5000) {
+        assert_eq!(push(&api, (first..first + 5000).map(order)).await.status, 201);
+    }
+    api.daemon.kill();
+    let data = api.daemon.data();
+    let refused = run(&[&format!("--data={}", data.display()), "--port=0", "--memory-limit=32MiB"], &data);
+    let text = String::from_utf8(refused.stderr).unwrap();
+    assert_eq!(refused.status.code(), Some(1), "{text}");
+    assert!(text.contains("not enough memory to start") && text.contains("the limit is 32 MiB"), "{text}");
+    let needed: u64 =
+        text.split("needs a limit of about ").nth(1).unwrap().split(' ').next().unwrap().parse().unwrap();
+    assert!(needed <= 192, "{text}");
+    api.daemon.add_flag(&format!("--memory-limit={needed}MiB"));
+    api.daemon.restart();
+    assert_eq!(api.push_items(json!([order(0), order(ORDERS - 1)])).await[1].status, "duplicate");
+    assert_eq!(api.pop("/queue/orders", &[("batch", "1")]).await.messages.len(), 1);
+    assert!(peak_bytes(&api) < needed * MIB);
+}
+
+#[tokio::test]
+async fn a_start_does_not_keep_the_index_rows_of_everything_that_it_replays() {
+    const MESSAGES: u64 = 600_000;
+    let api = Api::of(Arc::new(Daemon::start(&["--log-segment-bytes=2MiB"])));
+    let id = |number: u64| json!({"queue": "q", "transactionId": number.to_string(), "payload": 0});
+    for first in (0..MESSAGES).step_by(10_000) {
+        assert_eq!(push(&api, (first..first + 10_000).map(id)).await.status, 201);
+    }
+    api.daemon.kill();
+    // The rows alone would take 28 MiB.
+    api.daemon.add_flag("--memory-limit=32MiB");
+    api.daemon.restart();
+    let resent = api.push_items(json!([id(1), id(MESSAGES / 2), id(MESSAGES - 1)])).await;
+    let found: Vec<_> = resent.iter().map(|item| (item.status.as_str(), item.offset)).collect();
+    assert_eq!(found, [("duplicate", 1), ("duplicate", MESSAGES / 2), ("duplicate", MESSAGES - 1)]);
+    assert_eq!(api.pop("/queue/q", &[("batch", "2")]).await.ids(), ["0", "1"]);
+    assert!(peak_bytes(&api) < 32 * MIB);
+}
+
+#[test]
+fn a_limit_without_a_unit_is_rejected() {
+    let output = run(&["--memory-limit=256", "--print-config"], &std::env::temp_dir());
+    let text = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(output.status.code(), Some(2));
+    assert!(text.contains("memory.limit") && text.contains("such as 512MiB"), "{text}");
+}
