@@ -84,6 +84,8 @@ pub struct Export {
     pub files: Vec<ImageFile>,
     /// The segment that holds the last messages of the image. Earlier segments receive no more messages.
     pub last_segment: FileNumber,
+    /// The format version of the image.
+    pub(crate) format: u16,
     layout: Layout,
 }
 
@@ -99,9 +101,12 @@ impl Export {
         watermark: impl Fn() -> Seq,
     ) -> io::Result<Export> {
         let pin = pins.pin();
-        let (block, _) = superblock::read(fs, layout)
-            .map_err(io::Error::other)?
-            .ok_or_else(|| invalid(&layout.superblock(), "the file is missing"))?;
+        let read_superblock = || {
+            superblock::read_with_version(fs, layout)
+                .map_err(io::Error::other)?
+                .ok_or_else(|| invalid(&layout.superblock(), "the file is missing"))
+        };
+        let ((block, _), _) = read_superblock()?;
         // A segment with an index no longer changes, and its seal cannot vouch for more than a watermark read afterwards.
         let finished = layout.indexes(fs)?;
         let mut source = Source { fs, layout, log: block.log, seq: watermark(), files: Vec::new() };
@@ -110,11 +115,14 @@ impl Export {
         source.add_segments(&start, &end, &finished)?;
         let (seq, checkpoint) = (source.seq, start.info.seq);
         let block = Superblock { checkpoint, previous_checkpoint: Seq(0), clean_seq: seq, ..block };
+        // Read after the watermark: a cluster member raises its version before it writes a record of that version.
+        let (_, format) = read_superblock()?;
         let export = Export {
+            format,
             pin,
             seq,
             log_time: end.log_time,
-            superblock: block.encode().to_vec(),
+            superblock: block.encode_as(format).to_vec(),
             files: source.files,
             last_segment: end.segment,
             layout: layout.clone(),
@@ -409,7 +417,8 @@ impl<F: Fs> Import<F> {
         for directory in directories(&self.layout) {
             self.fs.sync_dir(&directory)?;
         }
-        superblock::create(&self.fs, &self.layout, &block)
+        let version = Superblock::version(superblock).unwrap_or(crate::format::FORMAT_VERSION);
+        superblock::create_as(&self.fs, &self.layout, &block, version)
     }
 }
 

@@ -14,7 +14,6 @@ use crate::engine::lane::Prepared;
 use crate::engine::preparation::FrameSizes;
 use crate::engine::removal::{Dropped, Frames, Obsolete, Removal};
 use crate::engine::space::Stretch;
-use crate::engine::superblock;
 use crate::format::checkpoint::Ending;
 use crate::format::file_header::FileKind;
 use crate::format::superblock::Superblock;
@@ -297,9 +296,10 @@ impl<F: Fs> Maintenance<F> {
                 if let Some(unended) = self.writing.take() {
                     unended.abandon(&self.fs);
                 }
-                let written = superblock::write(&self.fs, &self.layout, &mut self.superblock, |block| {
-                    block.clean_seq = seq;
-                });
+                let written =
+                    self.removal.version.write(&self.fs, &self.layout, &mut self.superblock, |block| {
+                        block.clean_seq = seq;
+                    });
                 match written {
                     Ok(()) => Outcome::Closed,
                     Err(error) => Outcome::SuperblockFailed(error),
@@ -385,7 +385,7 @@ impl<F: Fs> Maintenance<F> {
         writing.end(&self.fs, &self.layout, ending)?;
         // The one before is the last that is known to be whole: a damaged one is not kept by name.
         let previous = self.checkpoints.last().map_or(Seq(0), |(seq, _)| *seq);
-        superblock::write(&self.fs, &self.layout, &mut self.superblock, |block| {
+        self.removal.version.write(&self.fs, &self.layout, &mut self.superblock, |block| {
             block.previous_checkpoint = previous;
             block.checkpoint = seq;
         })?;

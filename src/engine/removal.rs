@@ -18,6 +18,7 @@ use crate::engine::maintenance::Maintenance;
 use crate::engine::preparation::FrameSizes;
 use crate::engine::readers::Reader;
 use crate::engine::space::Stretch;
+use crate::engine::superblock::WrittenVersion;
 use crate::format::file_header::{FileHeader, FileKind};
 use crate::format::frame::FRAME_HEADER_BYTES;
 use crate::format::run::RUN_HEADER_BYTES;
@@ -85,6 +86,8 @@ pub struct Removal<File> {
     pub(super) history: History,
     pub(super) frame_sizes: FrameSizes,
     pub(super) headroom: Arc<Headroom>,
+    /// For the superblock writes that release files.
+    pub(super) version: WrittenVersion,
     pins: Pins,
     /// Obsolete files that wait for a pin, with their sizes.
     held: Vec<(Obsolete<File>, u64)>,
@@ -92,7 +95,7 @@ pub struct Removal<File> {
 
 impl<File> Default for Removal<File> {
     fn default() -> Removal<File> {
-        Removal::new(History::default(), Pins::default())
+        Removal::new(History::default(), Pins::default(), WrittenVersion::default())
     }
 }
 
@@ -101,8 +104,9 @@ impl<File> Removal<File> {
         self.held.iter().any(|(file, _)| matches!(file, Obsolete::Checkpoint(_)))
     }
 
-    pub(crate) fn new(history: History, pins: Pins) -> Removal<File> {
+    pub(crate) fn new(history: History, pins: Pins, version: WrittenVersion) -> Removal<File> {
         Removal {
+            version,
             history,
             pins,
             held: Vec::new(),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::format::DecodeError;
 use crate::format::delta::{Delta, Deltas};
 use crate::format::frame::FRAME_HEADER_BYTES;
 use crate::format::record::Record;
@@ -39,9 +40,17 @@ pub(crate) struct Commit {
 }
 
 impl Commit {
+    /// Why this build cannot decode the commit, if it cannot.
+    pub(crate) fn decode_error(&self) -> Option<DecodeError> {
+        let in_runs = || {
+            Runs::new(&self.messages).find_map(|item| item.and_then(|item| item.ids(&mut Vec::new())).err())
+        };
+        Deltas::new(&self.deltas).records().find_map(Result::err).or_else(in_runs)
+    }
+
     /// Applies the records and then the runs, as recovery does. Returns the segments that the commit drops.
     pub(crate) fn apply(&self, machine: &mut impl Machine) -> Result<Vec<FileNumber>, Impossible> {
-        let invalid = |error: crate::format::DecodeError| Impossible(error.to_string());
+        let invalid = |error: DecodeError| Impossible(error.to_string());
         let (mut dropped, mut ids) = (Vec::new(), Vec::new());
         for record in Deltas::new(&self.deltas).records() {
             let record = record.map_err(invalid)?;

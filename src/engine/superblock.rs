@@ -1,11 +1,12 @@
 //! Reading, creating and updating the superblock file.
 
 use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use thiserror::Error;
 
-use crate::format::DecodeError;
 use crate::format::superblock::Superblock;
+use crate::format::{DecodeError, FORMAT_VERSION};
 use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, ReadAt};
 use crate::log::files::Layout;
 
@@ -25,6 +26,16 @@ pub enum SuperblockError {
 /// # Errors
 /// It is there and cannot be used.
 pub fn read<F: Fs>(fs: &F, layout: &Layout) -> Result<Option<(Superblock, usize)>, SuperblockError> {
+    Ok(read_with_version(fs, layout)?.map(|(current, _)| current))
+}
+
+/// The superblock with its slot, and the directory's format version.
+type Versioned = ((Superblock, usize), u16);
+
+pub(super) fn read_with_version<F: Fs>(
+    fs: &F,
+    layout: &Layout,
+) -> Result<Option<Versioned>, SuperblockError> {
     let file = match fs.open(&layout.superblock(), OpenMode::Read) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -33,7 +44,8 @@ pub fn read<F: Fs>(fs: &F, layout: &Layout) -> Result<Option<(Superblock, usize)
     let bytes = usize::try_from(file.bytes()?).unwrap_or(usize::MAX).min(2 * BLOCK_BYTES);
     let data = file.read_at(0, bytes)?;
     let (first, second) = data.split_at(bytes.min(BLOCK_BYTES));
-    Ok(Some(Superblock::pick(first, second)?))
+    let current = Superblock::pick(first, second)?;
+    Ok(Superblock::version(first).max(Superblock::version(second)).map(|version| (current, version)))
 }
 
 /// Creates it: both slots, synced, renamed in, directory synced.
@@ -41,6 +53,15 @@ pub fn read<F: Fs>(fs: &F, layout: &Layout) -> Result<Option<(Superblock, usize)
 /// # Errors
 /// What the operating system said.
 pub fn create<F: Fs>(fs: &F, layout: &Layout, superblock: &Superblock) -> io::Result<()> {
+    create_as(fs, layout, superblock, FORMAT_VERSION)
+}
+
+pub(super) fn create_as<F: Fs>(
+    fs: &F,
+    layout: &Layout,
+    superblock: &Superblock,
+    version: u16,
+) -> io::Result<()> {
     let temporary = layout.spare_dir().join("SUPERBLOCK.tmp");
     match fs.remove(&temporary) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -48,8 +69,8 @@ pub fn create<F: Fs>(fs: &F, layout: &Layout, superblock: &Superblock) -> io::Re
     }
     let file = fs.open(&temporary, OpenMode::Create)?;
     let mut data = AlignedBuf::with_capacity(2 * BLOCK_BYTES);
-    data.extend_from_slice(&superblock.encode()[..]);
-    data.extend_from_slice(&superblock.encode()[..]);
+    data.extend_from_slice(&superblock.encode_as(version)[..]);
+    data.extend_from_slice(&superblock.encode_as(version)[..]);
     file.write_at(0, &data)?;
     file.sync_data()?;
     fs.rename(&temporary, &layout.superblock())?;
@@ -66,15 +87,63 @@ pub fn write<F: Fs>(
     current: &mut (Superblock, usize),
     change: impl FnOnce(&mut Superblock),
 ) -> io::Result<()> {
-    let mut next = current.0;
-    change(&mut next);
-    next.generation += 1;
-    let slot = 1 - current.1.min(1);
+    WrittenVersion::default().write(fs, layout, current, change)
+}
+
+/// Writes the slot other than `current`, synced. Returns that slot.
+fn write_other<F: Fs>(fs: &F, layout: &Layout, current: usize, bytes: &[u8]) -> io::Result<usize> {
+    let slot = 1 - current.min(1);
     let file = fs.open(&layout.superblock(), OpenMode::Write)?;
-    let mut data = AlignedBuf::with_capacity(BLOCK_BYTES);
-    data.extend_from_slice(&next.encode()[..]);
-    file.write_at((slot * BLOCK_BYTES) as u64, &data)?;
+    file.write_at((slot * BLOCK_BYTES) as u64, &AlignedBuf::from(bytes))?;
     file.sync_data()?;
-    *current = (next, slot);
-    Ok(())
+    Ok(slot)
+}
+
+/// The format version in which an open directory is written: the newest, or the one that its cluster has committed.
+/// Its lock orders the superblock writes of the maintenance thread and of the storage thread.
+#[derive(Clone, Debug)]
+pub(crate) struct WrittenVersion(Arc<Mutex<u16>>);
+
+impl Default for WrittenVersion {
+    fn default() -> WrittenVersion {
+        WrittenVersion::new(FORMAT_VERSION)
+    }
+}
+
+impl WrittenVersion {
+    pub(crate) fn new(version: u16) -> WrittenVersion {
+        WrittenVersion(Arc::new(Mutex::new(version)))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, u16> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn get(&self) -> u16 {
+        *self.lock()
+    }
+
+    /// Like [`write`], in this version.
+    pub(super) fn write<F: Fs>(
+        &self,
+        fs: &F,
+        layout: &Layout,
+        current: &mut (Superblock, usize),
+        change: impl FnOnce(&mut Superblock),
+    ) -> io::Result<()> {
+        let (version, mut next) = (self.lock(), current.0);
+        change(&mut next);
+        next.generation += 1;
+        *current = (next, write_other(fs, layout, current.1, &next.encode_as(*version))?);
+        Ok(())
+    }
+
+    /// Copies the current slot over the other one, in a newer version. The generation stays the same, so the
+    /// maintenance thread's copy of the superblock remains valid.
+    pub(crate) fn raise<F: Fs>(&self, fs: &F, layout: &Layout, newer: u16) -> io::Result<()> {
+        let mut version = self.lock();
+        let (block, slot) = read(fs, layout).map_err(io::Error::other)?.ok_or(io::ErrorKind::NotFound)?;
+        *version = newer.max(*version);
+        write_other(fs, layout, slot, &block.encode_as(*version)).map(drop)
+    }
 }

@@ -73,7 +73,7 @@ impl CheckpointInfo {
     }
 
     fn decode(bytes: &[u8]) -> Result<CheckpointInfo, DecodeError> {
-        let mut reader = Reader::new("checkpoint footer", bytes);
+        let mut reader = Reader::new(FOOTER, bytes);
         let info = CheckpointInfo {
             seq: Seq(reader.u64()?),
             log_time: LogTime(reader.u64()?),
@@ -242,6 +242,16 @@ impl Encoder {
 
 const WHAT: &str = "checkpoint";
 const CHUNK: &str = "checkpoint chunk";
+const FOOTER: &str = "checkpoint footer";
+
+/// Whether an error of [`Decoder`] means a newer version, or an unknown record in a chunk whose hash matches.
+pub(crate) fn is_from_newer_build(error: &DecodeError) -> bool {
+    match error {
+        DecodeError::Version { .. } => true,
+        DecodeError::Field { what, .. } => ![WHAT, CHUNK, FOOTER, super::file_header::WHAT].contains(what),
+        _ => false,
+    }
+}
 
 fn wrong(what: &'static str, field: &'static str, got: u64) -> DecodeError {
     DecodeError::Field { what, field, got }

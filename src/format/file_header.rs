@@ -40,7 +40,7 @@ pub struct FileHeader {
     pub after_seq: Seq,
 }
 
-const WHAT: &str = "file header";
+pub(super) const WHAT: &str = "file header";
 
 /// Recorded in every header; this version writes and reads one size only.
 const BLOCK: u32 = BLOCK_BYTES as u32;

@@ -39,9 +39,14 @@ impl Superblock {
     /// A slot's bytes.
     #[must_use]
     pub fn encode(&self) -> [u8; BLOCK_BYTES] {
+        self.encode_as(FORMAT_VERSION)
+    }
+
+    /// A slot's bytes in a directory of this format version.
+    pub(crate) fn encode_as(&self, version: u16) -> [u8; BLOCK_BYTES] {
         let mut block = [0; BLOCK_BYTES];
         let mut cells = Cells::new(&mut block);
-        Prefix { magic: SUPERBLOCK_MAGIC, version: FORMAT_VERSION, kind: KIND }.put(&mut cells);
+        Prefix { magic: SUPERBLOCK_MAGIC, version, kind: KIND }.put(&mut cells);
         cells.put(BLOCK.to_le_bytes());
         cells.put(self.log.0.to_le_bytes());
         cells.put(self.generation.to_le_bytes());
@@ -95,6 +100,12 @@ impl Superblock {
         }
         reader.zeros("reserved")?;
         Ok(superblock)
+    }
+
+    /// The format version of a slot, if the slot is valid.
+    pub(crate) fn version(slot: &[u8]) -> Option<u16> {
+        Superblock::decode(slot).ok()?;
+        Some(u16::from_le_bytes(*slot.get(4..)?.first_chunk()?))
     }
 
     /// The slot that counts, and which one it is (0 or 1): the valid one of the higher generation.

@@ -86,6 +86,8 @@ pub struct MemberStatus {
     pub matched_index: Option<u64>,
     /// Whether it responded within the election timeout. Only the leader knows it.
     pub is_reachable: Option<bool>,
+    /// The newest format version that it reads. Only the leader knows it, and only while the member responds.
+    pub format_version: Option<u16>,
 }
 
 /// This node's view of the cluster.
@@ -114,6 +116,8 @@ pub struct ClusterStatus {
     pub snapshot: Option<(u64, u64)>,
     /// Whether the node has a leader and its data is close to the leader's.
     pub is_current: bool,
+    /// The format version that the cluster has committed, as far as this node knows; `None` while it waits to be added.
+    pub format_version: Option<u16>,
     /// The members, ordered by address.
     pub members: Vec<MemberStatus>,
 }
@@ -202,6 +206,8 @@ pub struct NodeSettings {
     pub election_ms: u64,
     /// Bytes of applied entries that the Raft log keeps for lagging followers.
     pub retained_bytes: u64,
+    /// The newest format version that the node reads. Only the simulator lowers it.
+    pub(crate) newest_format: u16,
 }
 
 impl NodeSettings {
@@ -213,6 +219,7 @@ impl NodeSettings {
             heartbeat_ms: 100,
             election_ms: 1000,
             retained_bytes: 256 << 20,
+            newest_format: crate::format::FORMAT_VERSION,
         }
     }
 }

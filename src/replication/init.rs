@@ -7,9 +7,10 @@ use super::api::{Exit, NodeId};
 use super::log::{LogError, Place, RaftLog};
 use super::membership::{Base, Geometry, Member, Members};
 use crate::broker::state::State;
-use crate::engine::recovery::recover;
+use crate::engine::recovery::recover_as;
 use crate::engine::replicated::Mark;
 use crate::engine::{EngineSettings, Layout};
+use crate::format::FORMAT_VERSION;
 use crate::io::{Clock, Fs, IdSource, LockGuard, OpenMode, OsFs, create_data_dir};
 use crate::types::LogId;
 
@@ -31,13 +32,16 @@ pub fn init(data: &Path, address: &str, engine: &EngineSettings) -> io::Result<(
         Place { fs: OsFs::new(data)?, layout: Layout::new(data), ids, retained_bytes: u64::MAX },
         address,
         engine,
+        FORMAT_VERSION,
     )
 }
 
+/// The cluster begins at `format`. That is the newest version, because a single node may have written any record.
 pub(super) fn init_at<F: Fs>(
     place: Place<F>,
     address: &str,
     engine: &EngineSettings,
+    format: u16,
 ) -> io::Result<(u128, NodeId)> {
     match RaftLog::open(place.clone()) {
         Ok(Some(log)) if !log.entries.base().is_blank() => {
@@ -51,11 +55,11 @@ pub(super) fn init_at<F: Fs>(
         Err(error) => return Err(io::Error::other(error)),
     }
     let log_id = LogId(place.ids.random_u128());
-    let parts = recover::<State, F>(&place.fs, &place.layout, engine, log_id, &|_, _| ())
+    let parts = recover_as::<State, F>(&place.fs, &place.layout, engine, log_id, &|_, _| (), format)
         .map_err(io::Error::other)?
         .parts;
     let cluster = place.ids.random_u128().max(1);
-    let log = RaftLog::create(place, |id| Base {
+    let log = RaftLog::create(place, format, |id| Base {
         cluster,
         index: 1,
         // A leader's epoch is twice its term, and must exceed every epoch of the single node.
@@ -97,10 +101,10 @@ pub(super) fn open_log<F: Fs>(
                  or use an empty directory to join a cluster"
             )));
         }
-        Ok(None) => RaftLog::create(place, |_| Base::default()).map_err(refused)?,
+        Ok(None) => RaftLog::create_blank(place).map_err(refused)?,
         Err(error @ LogError::Corrupt { .. }) => {
             report_lost_log(&error);
-            RaftLog::create(place, |_| Base::default()).map_err(refused)?
+            RaftLog::create_blank(place).map_err(refused)?
         }
         Err(error) => return Err(Exit::Refused(error.to_string())),
     };

@@ -58,7 +58,10 @@ pub(super) enum Report {
 
 /// For the replica. It ignores an order that is meant for a state that it has left.
 pub(super) enum Order {
-    Open(Geometry),
+    /// Recovers the directory, which is written in this format version.
+    Open(Geometry, u16),
+    /// The cluster has committed this format version. The order precedes every group that needs it.
+    Upgrade(u16),
     /// Replaces the data directory with an image that includes `seq`, from one of these nodes.
     Fetch {
         me: Sender,

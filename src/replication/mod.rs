@@ -9,6 +9,8 @@
 //!
 //! Invariants:
 //! - The data directory holds only committed groups.
+//! - A node holds records of a format version only after its Raft log states that version. From then on, older builds
+//!   neither open its directory nor read its packets (`docs/adr/0049`).
 //! - A broker serves one term. Its proposals and its responses are valid in no other.
 
 mod api;

@@ -8,13 +8,13 @@ use super::init::has_data;
 use super::membership::Geometry;
 use super::messages::{Input, OpenData, Order, Outlets, Report};
 use super::snapshot::Fetcher;
-use crate::broker::runtime::member::{Closing, Follower, Leader};
+use crate::broker::runtime::member::{Closing, Follower, Leader, NotApplied};
 use crate::broker::runtime::start::{BrokerOptions, BrokerSettings, Seams, StartError, Workers};
 use crate::broker::runtime::status::Status;
 use crate::broker::runtime::storage::Ended;
 use crate::engine::Layout;
-use crate::engine::recovery::RecoveryError;
 use crate::engine::replicated::Mark;
+use crate::engine::superblock::WrittenVersion;
 use crate::io::{Clock, Fs, IdSource, Ring, Waker};
 use crate::types::Epoch;
 
@@ -76,11 +76,20 @@ pub(super) struct Replica<P: Platform> {
     outlets: Outlets,
     state: State<P>,
     data: Option<Arc<OpenData>>,
+    /// The format version of the open directory.
+    version: WrittenVersion,
 }
 
 impl<P: Platform> Replica<P> {
     pub(super) fn new(platform: P, setup: Setup, outlets: Outlets) -> Replica<P> {
-        Replica { platform, setup, outlets, state: State::Idle, data: None }
+        Replica {
+            platform,
+            setup,
+            outlets,
+            state: State::Idle,
+            data: None,
+            version: WrittenVersion::default(),
+        }
     }
 
     /// Waits for I/O or the waker. Returns `false` at once if there is no engine; the caller then waits for orders.
@@ -106,16 +115,17 @@ impl<P: Platform> Replica<P> {
 
     pub(super) fn handle(&mut self, order: Order) {
         match (order, &mut self.state) {
-            (Order::Open(geometry), State::Idle) => {
+            (Order::Open(geometry, format), State::Idle) => {
+                self.version = WrittenVersion::new(format);
                 let report = self.open(geometry).unwrap_or_else(|error| match error {
-                    StartError::Io(_)
-                    | StartError::Recovery(RecoveryError::Io(_) | RecoveryError::Newer { .. }) => {
-                        Report::Exit(Exit::Refused(error.to_string()))
+                    StartError::Recovery(error) if error.is_corruption() => {
+                        Report::Unusable(Some(error.to_string()))
                     }
-                    StartError::Recovery(error) => Report::Unusable(Some(error.to_string())),
+                    error => Report::Exit(Exit::Refused(error.to_string())),
                 });
                 self.report(report);
             }
+            (Order::Upgrade(format), State::Following { .. } | State::Leading { .. }) => self.upgrade(format),
             (Order::Fetch { me, donors, seq, is_corrupt }, State::Idle) => {
                 let Setup { settings, election_ms, clock, ids, .. } = &self.setup;
                 let (fs, layout, outlets) =
@@ -165,11 +175,23 @@ impl<P: Platform> Replica<P> {
         }
         let seams =
             Seams { fs, ring: self.platform.open_ring(&status)?, clock: clock.clone(), ids: ids.clone() };
-        let (follower, workers) = Follower::open(seams, settings, options, Arc::clone(&status))?;
+        let (follower, workers) =
+            Follower::open(seams, settings, options, Arc::clone(&status), &self.version)?;
         self.platform.attach(workers, follower.waker())?;
         let report = Report::Opened(follower.seq(), Arc::clone(self.data.insert(OpenData::new(status))));
         self.state = State::Following { follower: Box::new(follower), lead: None };
         Ok(report)
+    }
+
+    /// Marks the open directory with a newer format version, and only then allows records of that version.
+    fn upgrade(&mut self, format: u16) {
+        let layout = Layout::new(&self.setup.settings.data);
+        match (self.version.raise(&self.platform.fs(), &layout, format), &mut self.state) {
+            (Err(error), _) => self.fail(format!("superblock: {error}")),
+            (Ok(()), State::Following { follower, .. }) => follower.allow_format(format),
+            (Ok(()), State::Leading { leader, .. }) => leader.allow_format(format),
+            (Ok(()), _) => {}
+        }
     }
 
     /// Leaves the current state, and sends `report` when nothing writes to the directory any more.
@@ -197,7 +219,11 @@ impl<P: Platform> Replica<P> {
             State::Fetching(fetcher) => fetcher.retry(),
             State::Following { follower, lead } => match (follower.work(), follower.failure(), *lead) {
                 (_, Some(cause), _) => self.fail(cause),
-                (Err(error), ..) => {
+                (Err(NotApplied::Unknown(seq, error)), ..) => self.close(Report::Exit(Exit::Refused(format!(
+                    "the cluster committed a record at seq {seq} that this build does not know ({error}); start the \
+                     build that the other members run, nothing was changed"
+                )))),
+                (Err(NotApplied::Contradiction(error)), ..) => {
                     self.close(Report::Unusable(Some(format!("a committed group does not apply: {error}"))));
                 }
                 (Ok(()), None, Some((term, mark))) if follower.reach(mark) => self.lead(term, mark),

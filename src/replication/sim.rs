@@ -74,9 +74,22 @@ impl SimNode {
     /// # Errors
     /// The directory cannot be recovered, or already belongs to a cluster.
     pub fn init(disk: &SimDisk, ids: IdSource, address: &str, settings: &BrokerSettings) -> io::Result<()> {
+        SimNode::init_as(disk, ids, &NodeSettings::new(address), settings)
+    }
+
+    /// Like [`SimNode::init`], by the build that `node` describes; see [`set_newest_format`].
+    ///
+    /// # Errors
+    /// The directory cannot be recovered, or already belongs to a cluster.
+    pub fn init_as(
+        disk: &SimDisk,
+        ids: IdSource,
+        node: &NodeSettings,
+        settings: &BrokerSettings,
+    ) -> io::Result<()> {
         let place =
             Place { fs: disk.fs(), layout: Layout::new(&settings.data), ids, retained_bytes: u64::MAX };
-        super::init::init_at(place, address, &settings.engine).map(drop)
+        super::init::init_at(place, &node.address, &settings.engine, node.newest_format).map(drop)
     }
 
     /// Opens the Raft log. The data directory is opened by later steps.
@@ -181,6 +194,32 @@ impl SimNode {
     pub fn take_event(&self) -> Option<Event> {
         self.events.try_recv().ok()
     }
+}
+
+/// Makes a node behave like a build whose newest format version is `version`.
+pub fn set_newest_format(node: &mut NodeSettings, version: u16) {
+    node.newest_format = version;
+}
+
+/// The format version that a node must read to use a packet; `None` if the packet is malformed.
+#[must_use]
+pub fn required_format(packet: Bytes) -> Option<u16> {
+    Some(Envelope::from_packet(packet).ok()?.from.format)
+}
+
+/// The packet with `record` appended to each group in it, as a leader that knows more kinds would send it.
+#[must_use]
+pub fn with_record(packet: Bytes, record: &[u8]) -> Bytes {
+    let Ok(mut envelope) = Envelope::from_packet(packet.clone()) else { return packet };
+    if let Body::Raft(message) = &mut envelope.body {
+        for entry in &mut message.entries {
+            if let Payload::Commit(commit) = &mut entry.payload {
+                (commit.deltas, commit.records) =
+                    ([&*commit.deltas, record].concat().into(), commit.records + 1);
+            }
+        }
+    }
+    envelope.into_packet("".into(), super::Channel::Bulk).parts.concat().into()
 }
 
 /// What a packet contains, for tests that drop or count particular ones.

@@ -10,10 +10,17 @@ use super::api::{Channel, NodeId, Packet};
 use super::membership::{Base, Geometry, Member, Members, Step};
 use crate::engine::export::ImageFile;
 use crate::engine::replicated::{Commit, Mark};
+use crate::format::FIRST_CLUSTER_VERSION;
 use crate::types::{FileNumber, LogTime, Seq};
 
-/// The version of the peer protocol.
-const VERSION: u8 = 1;
+/// The peer protocol of a node at [`FIRST_CLUSTER_VERSION`]. Release 0.2.0 ignores packets of any other.
+const FIRST_PROTOCOL: u8 = 1;
+
+/// The peer protocol of a node at a later format version, which follows this byte as a `u16`.
+const VERSION: u8 = 2;
+
+/// The `probe` of a `Hello` that is really a [`Body::announcement`]. Release 0.2.0 drops it as a stale response.
+const ANNOUNCEMENT: u64 = u64::MAX;
 
 /// Larger byte strings become a part of their own instead of being copied.
 const INLINE_BYTES: usize = 4096;
@@ -100,7 +107,7 @@ macro_rules! numbers {
         }
     )*};
 }
-numbers!(u8: try_get_u8, u32: try_get_u32_le, u64: try_get_u64_le, u128: try_get_u128_le);
+numbers!(u8: try_get_u8, u16: try_get_u16_le, u32: try_get_u32_le, u64: try_get_u64_le, u128: try_get_u128_le);
 
 /// Encodes a struct as its fields in this order.
 macro_rules! fields {
@@ -309,6 +316,26 @@ pub(super) enum Body {
     },
 }
 
+impl Body {
+    /// Tells the recipient the newest format version that this build reads, in a form that any release accepts.
+    pub(super) fn announcement(version: u16) -> Body {
+        Body::Hello { probe: ANNOUNCEMENT, expected: NodeId(version.into()) }
+    }
+
+    /// The version, if this is an announcement.
+    pub(super) fn announced(&self) -> Option<u16> {
+        match self {
+            Body::Hello { probe: ANNOUNCEMENT, expected } => expected.0.try_into().ok(),
+            _ => None,
+        }
+    }
+
+    /// Whether it carries no data and must reach a node of any release.
+    fn is_for_any_release(&self) -> bool {
+        matches!(self, Body::Probe { .. } | Body::Hello { .. } | Body::Removed)
+    }
+}
+
 /// What every packet says about its sender.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Sender {
@@ -319,6 +346,29 @@ pub(super) struct Sender {
     pub(super) commit: u64,
     /// Whether its data directory is open and keeps up with its log.
     pub(super) is_ready: bool,
+    /// The format version that it has committed. It travels before the envelope.
+    pub(super) format: u16,
+}
+
+impl Wire for Sender {
+    fn put(&self, out: &mut impl Sink) {
+        self.cluster.put(out);
+        self.id.put(out);
+        self.address.put(out);
+        self.commit.put(out);
+        self.is_ready.put(out);
+    }
+
+    fn take(input: &mut Bytes) -> Result<Sender, Malformed> {
+        Ok(Sender {
+            cluster: Wire::take(input)?,
+            id: Wire::take(input)?,
+            address: Wire::take(input)?,
+            commit: Wire::take(input)?,
+            is_ready: Wire::take(input)?,
+            format: FIRST_CLUSTER_VERSION,
+        })
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -341,7 +391,6 @@ fields! {
     Base { cluster, index, term, mark, members, geometry }
     Entry { index, term, payload }
     RaftMessage { kind, term, log_term, index, commit, commit_term, reject, reject_hint, context, entries, snapshot }
-    Sender { cluster, id, address, commit, is_ready }
     Envelope { from, to, body }
 }
 
@@ -362,7 +411,12 @@ variants!(Body {
 impl Envelope {
     pub(super) fn into_packet(self, address: Arc<str>, channel: Channel) -> Packet {
         let mut parts = Parts::default();
-        VERSION.put(&mut parts);
+        if self.from.format == FIRST_CLUSTER_VERSION || self.body.is_for_any_release() {
+            FIRST_PROTOCOL.put(&mut parts);
+        } else {
+            VERSION.put(&mut parts);
+            self.from.format.put(&mut parts);
+        }
         self.put(&mut parts);
         parts.done.push(parts.open.freeze());
         Packet { to: address, channel, parts: parts.done }
@@ -370,7 +424,12 @@ impl Envelope {
 
     pub(super) fn from_packet(mut packet: Bytes) -> Result<Envelope, Malformed> {
         match packet.try_get_u8()? {
-            VERSION => Envelope::decode(packet),
+            FIRST_PROTOCOL => Envelope::decode(packet),
+            VERSION => {
+                let (format, mut envelope) = (packet.try_get_u16_le()?, Envelope::decode(packet)?);
+                envelope.from.format = format;
+                Ok(envelope)
+            }
             other => Err(Malformed::Version(other)),
         }
     }
@@ -380,6 +439,28 @@ impl Envelope {
 mod tests {
     use super::*;
 
+    fn sender(format: u16) -> Sender {
+        Sender { cluster: 5, id: NodeId(1), address: "a:1".into(), commit: 9, is_ready: true, format }
+    }
+
+    #[test]
+    fn only_a_committed_upgrade_changes_the_protocol() {
+        let packet = |format, body| {
+            let envelope = Envelope { from: sender(format), to: NodeId(2), body };
+            envelope.into_packet("b:1".into(), Channel::Control).parts.concat()
+        };
+        let number = u64::to_le_bytes;
+        let head =
+            [&5_u128.to_le_bytes()[..], &number(1), b"\x03\0\0\0a:1", &number(9), &[1], &number(2)].concat();
+        let abdicated = [&head[..], &[7], &number(6)].concat();
+        assert_eq!(packet(3, Body::Abdicated { term: 6 }), [&[1], &abdicated[..]].concat());
+        assert_eq!(packet(4, Body::Abdicated { term: 6 }), [&[2, 4, 0], &abdicated[..]].concat());
+        assert_eq!(
+            packet(4, Body::announcement(5)),
+            [&[1], &head[..], &[3], &[0xff; 8], &number(5)].concat()
+        );
+    }
+
     #[test]
     fn a_packet_round_trips_and_every_truncation_is_rejected() {
         let commit =
@@ -388,8 +469,7 @@ mod tests {
         let entries = payloads.into_iter().map(|payload| Entry { index: 3, term: 2, payload }).collect();
         let message =
             RaftMessage { term: 2, entries, snapshot: Some(Base::default()), ..RaftMessage::default() };
-        let from = Sender { cluster: 5, id: NodeId(1), address: "a:1".into(), commit: 9, is_ready: true };
-        let envelope = Envelope { from, to: NodeId(2), body: Body::Raft(message) };
+        let envelope = Envelope { from: sender(4), to: NodeId(2), body: Body::Raft(message) };
         let parts = envelope.clone().into_packet("b:1".into(), Channel::Bulk).parts;
         assert_eq!(parts.len(), 3, "the messages are a part of their own");
         let mut packet = parts.concat();

@@ -19,6 +19,8 @@ use super::upkeep;
 use crate::engine::commit::Engine;
 use crate::engine::machine::Impossible;
 use crate::engine::replicated::{Commit, Mark};
+use crate::engine::superblock::WrittenVersion;
+use crate::format::DecodeError;
 use crate::io::{Fs, Ring, Waker};
 use crate::types::{Epoch, LogTime, Seq};
 
@@ -31,6 +33,14 @@ const TIME_IDLE_US: u64 = 60_000_000;
 
 /// Maximum wait of a step while an engine is closed or abandoned.
 const CLOSING_WAIT: Duration = Duration::from_millis(10);
+
+/// Why a follower cannot apply a committed group.
+pub(crate) enum NotApplied {
+    /// This build cannot decode the group. A copy from another member would contain the same record.
+    Unknown(Seq, DecodeError),
+    /// The group contradicts the local data.
+    Contradiction(Impossible),
+}
 
 /// A member that applies committed groups.
 pub(crate) struct Follower<R: Ring> {
@@ -51,11 +61,12 @@ impl<R: Ring> Follower<R> {
         settings: &BrokerSettings,
         options: &BrokerOptions,
         status: Arc<Status>,
+        version: &WrittenVersion,
     ) -> Result<(Follower<R>, Workers<F>), StartError> {
         let waker = seams.ring.waker();
-        let (mut opened, workers) = open(seams, settings, options, &status)?;
+        let (mut opened, workers) = open(seams, settings, options, &status, version)?;
         opened.engine.follow();
-        opened.state.set_format_version(crate::format::FIRST_CLUSTER_VERSION);
+        opened.state.set_format_version(version.get());
         upkeep::resume(&opened.state, &mut opened.engine);
         let accountant = Accountant::new(Arc::clone(&status.memory));
         let follower =
@@ -67,6 +78,11 @@ impl<R: Ring> Follower<R> {
 
     pub(crate) fn waker(&self) -> &Waker {
         &self.waker
+    }
+
+    /// The cluster has committed this format version.
+    pub(crate) fn allow_format(&mut self, version: u16) {
+        self.opened.state.set_format_version(version);
     }
 
     /// Queues the next committed group.
@@ -84,12 +100,15 @@ impl<R: Ring> Follower<R> {
     }
 
     /// Applies as many groups as the pipeline takes.
-    pub(crate) fn work(&mut self) -> Result<(), Impossible> {
+    pub(crate) fn work(&mut self) -> Result<(), NotApplied> {
         let Opened { state, engine, .. } = &mut self.opened;
         upkeep::tend_index(state, engine);
         while let Some((commit, epoch)) = self.inbox.front()
             && engine.poison().is_none()
-            && engine.append(commit, *epoch, state)?
+            && engine.append(commit, *epoch, state).map_err(|error| match commit.decode_error() {
+                Some(unknown) => NotApplied::Unknown(commit.mark.seq, unknown),
+                None => NotApplied::Contradiction(error),
+            })?
         {
             self.inbox.pop_front();
         }
@@ -179,6 +198,11 @@ impl<R: Ring> Leader<R> {
     /// The cluster has committed this term's groups up to `seq`.
     pub(crate) fn set_committed(&mut self, seq: Seq) {
         self.storage.core.journal.set_committed(seq);
+    }
+
+    /// The cluster has committed this format version.
+    pub(crate) fn allow_format(&mut self, version: u16) {
+        self.storage.core.state.set_format_version(version);
     }
 
     /// One turn of the broker. Returns the groups to propose, and how it ended if it has.

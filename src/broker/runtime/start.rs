@@ -24,6 +24,7 @@ use crate::engine::lookup::{Ask, LookedUp, LookupWorker, Lookups};
 use crate::engine::maintenance::{Job, Maintenance, Outcome};
 use crate::engine::recovery::RecoveryError;
 use crate::engine::removal::Removal;
+use crate::engine::superblock::WrittenVersion;
 use crate::engine::{EngineOptions, EngineSettings, Layout};
 use crate::io as seam;
 use crate::io::{AnyRing, Backend, Clock, Fs, IdSource, LockGuard, OsFs, Ring, SyncMode, Waker};
@@ -213,7 +214,7 @@ pub fn assemble_with<F: Fs, R: Ring<File = F::File>>(
     answers: mpsc::UnboundedSender<Answers>,
     status: Arc<Status>,
 ) -> Result<Assembled<F, R>, StartError> {
-    let (recovered, workers) = open(seams, settings, options, &status)?;
+    let (recovered, workers) = open(seams, settings, options, &status, &WrittenVersion::default())?;
     let (epoch, log) = (recovered.engine.epoch(), recovered.state.log());
     let storage = recovered.serve(epoch, settings, options, (requests, answers), status)?;
     let Workers { maintenance, jobs, outcomes, lookups, asks, looked_up } = workers;
@@ -262,6 +263,7 @@ pub(super) fn open<F: Fs, R: Ring<File = F::File>>(
     settings: &BrokerSettings,
     options: &BrokerOptions,
     status: &Status,
+    version: &WrittenVersion,
 ) -> Result<(Opened<R>, Workers<F>), StartError> {
     tracing::debug!(?options, "opening storage");
     let Seams { fs, ring, clock, ids } = seams;
@@ -269,8 +271,15 @@ pub(super) fn open<F: Fs, R: Ring<File = F::File>>(
     let began_us = clock.boot_us();
     let progress = |done, all| status.set_progress(done, all);
     options.memory_limit.inspect(|limit| status.memory.set_limit(*limit));
-    let recovered =
-        recover(&fs, &layout, &settings.engine, LogId(ids.random_u128()), &progress, &status.memory)?;
+    let recovered = recover(
+        &fs,
+        &layout,
+        &settings.engine,
+        LogId(ids.random_u128()),
+        &progress,
+        &status.memory,
+        version.get(),
+    )?;
     let report = recovered.report;
     tracing::info!(
         checkpoint = report.checkpoint.0,
@@ -305,7 +314,7 @@ pub(super) fn open<F: Fs, R: Ring<File = F::File>>(
         superblock: recovered.superblock,
         checkpoints: recovered.checkpoints,
         writing: None,
-        removal: Removal::new(history, status.pins().clone()),
+        removal: Removal::new(history, status.pins().clone(), version.clone()),
         filters: crate::index::tiers::Builder::default(),
     };
     let channels =
@@ -394,7 +403,7 @@ impl Start {
         let ring = open_ring(&fs, settings.backend, &status)?;
         let waker = ring.waker();
         let seams = Seams { fs, ring, clock, ids };
-        let (opened, workers) = open(seams, &settings, &options, &status)?;
+        let (opened, workers) = open(seams, &settings, &options, &status, &WrittenVersion::default())?;
         let (epoch, log) = (opened.engine.epoch(), opened.state.log());
         let storage = opened.serve(epoch, &settings, &options, (requests, answers), status)?;
         let join_workers = workers.spawn(&waker)?;

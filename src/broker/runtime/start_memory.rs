@@ -22,9 +22,10 @@ pub(super) fn recover<F: Fs>(
     new_log: LogId,
     progress: Progress<'_>,
     budget: &Budget,
+    version: u16,
 ) -> Result<Recovered<State, F::File>, RecoveryError> {
     let mut guard = Guard { budget, meter: Meter::default(), refused: None };
-    let recovered = recover_within(fs, layout, settings, new_log, progress, &mut guard);
+    let recovered = recover_within(fs, layout, settings, new_log, progress, &mut guard, version);
     let (Some(reached), Some(limit)) = (guard.refused, budget.limit()) else { return recovered };
     release_thread_memory();
     let sizer: Sizer = read_only(fs, layout, settings)?;

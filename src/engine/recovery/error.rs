@@ -11,7 +11,7 @@ use crate::engine::superblock::SuperblockError;
 use crate::format::DecodeError;
 use crate::log::sealed::IndexError;
 use crate::log::tail::Verdict;
-use crate::log::walk::OpenError;
+use crate::log::walk::{Found, OpenError};
 use crate::types::Seq;
 
 /// What to do about corrupt or missing files.
@@ -54,7 +54,7 @@ pub enum RecoveryError {
         error: OpenError,
     },
     /// A newer build wrote to the directory.
-    #[error("{path}: {error}; start a build that reads it, nothing was changed")]
+    #[error("{path}: {}; start a build that reads it, nothing was changed", newer_cause(.error))]
     Newer {
         /// The file.
         path: PathBuf,
@@ -118,6 +118,32 @@ pub enum RecoveryError {
     },
 }
 
+pub(super) fn impossible(path: &Path, found: &Found, error: &impl ToString) -> RecoveryError {
+    RecoveryError::Impossible {
+        path: path.to_owned(),
+        position: found.position,
+        seq: found.header.seq,
+        error: error.to_string(),
+    }
+}
+
+/// The frame's hash matches, so an unknown value in it is as it was written, and no copy would be different.
+pub(super) fn undecodable(path: &Path, found: &Found, error: DecodeError) -> RecoveryError {
+    match error {
+        DecodeError::Field { .. } => RecoveryError::Newer { path: path.to_owned(), error },
+        error => impossible(path, found, &error),
+    }
+}
+
+fn newer_cause(error: &DecodeError) -> String {
+    match error {
+        DecodeError::Field { what, field, got } => {
+            format!("it contains a record that this build does not know ({what}: {field} is {got})")
+        }
+        error => error.to_string(),
+    }
+}
+
 fn superblock_remedy(error: &DecodeError) -> &'static str {
     match error {
         DecodeError::Version { .. } => "start a build that reads it, nothing was changed",
@@ -129,6 +155,16 @@ fn superblock_remedy(error: &DecodeError) -> &'static str {
 }
 
 impl RecoveryError {
+    /// Whether the files are damaged or missing, so that a cluster member may replace them with another member's.
+    pub(crate) fn is_corruption(&self) -> bool {
+        !matches!(
+            self,
+            RecoveryError::Io(_)
+                | RecoveryError::Newer { .. }
+                | RecoveryError::Superblock(DecodeError::Version { .. })
+        )
+    }
+
     pub(super) fn file(path: &Path, error: OpenError) -> RecoveryError {
         match error {
             OpenError::Io(error) => RecoveryError::Io(error),
@@ -161,6 +197,10 @@ impl From<IndexFileError> for RecoveryError {
     fn from(error: IndexFileError) -> RecoveryError {
         match error {
             IndexFileError::Io(error) => RecoveryError::Io(error),
+            IndexFileError::Segment {
+                path,
+                error: error @ OpenError::Header(DecodeError::Version { .. }),
+            } => RecoveryError::file(&path, error),
             error => RecoveryError::Segment(error),
         }
     }

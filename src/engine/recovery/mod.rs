@@ -39,8 +39,8 @@ use crate::log::sealed::{IndexError, Sealed};
 use crate::log::tail::Verdict;
 use crate::log::walk::{Found, Walk};
 use bounded::{Checks, MemoryGuard, Unbounded};
-use error::LoadError;
 pub use error::RecoveryError;
+use error::{LoadError, impossible, undecodable};
 use marks::{Mark, hit};
 
 use crate::types::{Epoch, FileNumber, IdHash, LogId, LogTime, MessageId, Seq, WallTime};
@@ -92,10 +92,22 @@ pub fn recover<M: Machine + Default, F: Fs>(
     new_log: LogId,
     progress: Progress<'_>,
 ) -> Result<Recovered<M, F::File>, RecoveryError> {
-    recover_within(fs, layout, settings, new_log, progress, &mut Unbounded)
+    recover_as(fs, layout, settings, new_log, progress, crate::format::FORMAT_VERSION)
 }
 
-/// Like [`recover`]. It fails with `io::ErrorKind::OutOfMemory` if the guard stops it.
+/// Like [`recover`], and leaves the directory at format `version`.
+pub(crate) fn recover_as<M: Machine + Default, F: Fs>(
+    fs: &F,
+    layout: &Layout,
+    settings: &EngineSettings,
+    new_log: LogId,
+    progress: Progress<'_>,
+    version: u16,
+) -> Result<Recovered<M, F::File>, RecoveryError> {
+    recover_within(fs, layout, settings, new_log, progress, &mut Unbounded, version)
+}
+
+/// Like [`recover_as`]. It fails with `io::ErrorKind::OutOfMemory` if the guard stops it.
 pub(crate) fn recover_within<M: Machine + Default, F: Fs>(
     fs: &F,
     layout: &Layout,
@@ -103,9 +115,10 @@ pub(crate) fn recover_within<M: Machine + Default, F: Fs>(
     new_log: LogId,
     progress: Progress<'_>,
     guard: &mut dyn MemoryGuard<M>,
+    version: u16,
 ) -> Result<Recovered<M, F::File>, RecoveryError> {
     layout.create(fs)?;
-    let superblock = open_superblock(fs, layout, new_log)?;
+    let superblock = open_superblock(fs, layout, new_log, version)?;
     let mut recovery = Recovery::<M, F>::begin(fs, layout, settings, superblock, progress, guard)?;
     recovery.restore_checkpoint()?;
     // Files in front of the checkpoint are on their way out, and a crash may take the later one of two first.
@@ -117,19 +130,22 @@ pub(crate) fn recover_within<M: Machine + Default, F: Fs>(
     recovery.check_numbers(FileKind::Segment, FileNumber(1), &segments)?;
     recovery.index_segments()?;
     recovery.replay()?;
-    recovery.check_caught_up()?;
-    if let Err(error) = recovery.machine.verify() {
-        return Err(recovery.incomplete(error));
+    let is_complete = recovery
+        .check_caught_up()
+        .and_then(|()| recovery.machine.verify().map_err(|error| recovery.incomplete(error)));
+    if let Err(error) = is_complete {
+        return Err(recovery.reject_newer_frames().err().filter(|it| !it.is_corruption()).unwrap_or(error));
     }
     recovery.checks.complete(&recovery.machine)?;
     recovery.judge_tail()?;
-    recovery.finish()
+    recovery.finish(version)
 }
 
 fn open_superblock<F: Fs>(
     fs: &F,
     layout: &Layout,
     new_log: LogId,
+    version: u16,
 ) -> Result<(Superblock, usize), RecoveryError> {
     if let Some(found) = superblock::read(fs, layout)? {
         return Ok(found);
@@ -152,7 +168,7 @@ fn open_superblock<F: Fs>(
         clean_seq: Seq(0),
     };
     hit(Mark::FreshDirectory);
-    superblock::create(fs, layout, &fresh)?;
+    superblock::create_as(fs, layout, &fresh, version)?;
     Ok((fresh, 0))
 }
 
@@ -385,7 +401,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
                     }
                     self.checkpoints.insert(0, (seq, FileNumber(info.cursor_file)));
                 }
-                Err(LoadError::Decode(error @ DecodeError::Version { .. })) => {
+                Err(LoadError::Decode(error)) if crate::format::checkpoint::is_from_newer_build(&error) => {
                     return Err(RecoveryError::Newer { path, error });
                 }
                 Err(error) => {
@@ -548,7 +564,12 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
                     hit(Mark::SegmentUnsealed);
                     return Ok(());
                 }
-                None => return Err(Self::covered(path, resume, info)),
+                None => {
+                    return Err(match walk.newer_frame()? {
+                        Some(error) => RecoveryError::Newer { path, error },
+                        None => Self::covered(path, resume, info),
+                    });
+                }
             }
         }
     }
@@ -580,27 +601,18 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
         Ok(())
     }
 
-    fn impossible(path: &Path, found: &Found, error: &impl ToString) -> RecoveryError {
-        RecoveryError::Impossible {
-            path: path.to_owned(),
-            position: found.position,
-            seq: found.header.seq,
-            error: error.to_string(),
-        }
-    }
-
     fn apply_runs(&mut self, path: &Path, segment: FileNumber, found: &Found) -> Result<(), RecoveryError> {
         let mut ids = std::mem::take(&mut self.ids);
         for item in Runs::new(&found.body) {
-            let item = item.map_err(|error| Self::impossible(path, found, &error))?;
+            let item = item.map_err(|error| undecodable(path, found, error))?;
             self.checks.check(&self.machine)?;
             ids.clear();
-            item.ids(&mut ids).map_err(|error| Self::impossible(path, found, &error))?;
+            item.ids(&mut ids).map_err(|error| undecodable(path, found, error))?;
             let position =
                 found.position + crate::format::frame::FRAME_HEADER_BYTES as u64 + u64::from(item.position);
             self.machine
                 .apply_run(&item.header, &ids, Place { segment, position })
-                .map_err(|error| Self::impossible(path, found, &error))?;
+                .map_err(|error| impossible(path, found, &error))?;
             self.report.runs += 1;
         }
         self.ids = ids;
@@ -649,11 +661,11 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
                 }
                 FrameKind::Noop => hit(Mark::Noop),
                 FrameKind::Rewrite => {
-                    return Err(Self::impossible(&path, &found, &"a rewrite frame in a cursor file"));
+                    return Err(impossible(&path, &found, &"a rewrite frame in a cursor file"));
                 }
                 FrameKind::Seal => {
-                    let seal = SealBody::decode(&found.body)
-                        .map_err(|error| Self::impossible(&path, &found, &error))?;
+                    let seal =
+                        SealBody::decode(&found.body).map_err(|error| impossible(&path, &found, &error))?;
                     hit(Mark::CursorSealed);
                     self.cursor_end = Some((self.cursor_at, before));
                     self.next_cursor()?;
@@ -691,10 +703,9 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
         let seq = found.header.seq;
         if seq != self.last_seq.next() {
             let error = format!("the group after {} is {seq}", self.last_seq);
-            return Err(Self::impossible(path, found, &error));
+            return Err(impossible(path, found, &error));
         }
-        let (reference, deltas) =
-            read_body(&found.body).map_err(|error| Self::impossible(path, found, &error))?;
+        let (reference, deltas) = read_body(&found.body).map_err(|error| impossible(path, found, &error))?;
         let messages = match &reference {
             None => None,
             Some(reference) => match self.message_frame(seq, reference)? {
@@ -708,14 +719,14 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
         };
         let mut records = 0;
         for record in deltas.records() {
-            let record = record.map_err(|error| Self::impossible(path, found, &error))?;
+            let record = record.map_err(|error| undecodable(path, found, error))?;
             self.checks.check(&self.machine)?;
-            self.machine.apply_record(&record).map_err(|error| Self::impossible(path, found, &error))?;
+            self.machine.apply_record(&record).map_err(|error| impossible(path, found, &error))?;
             records += 1;
         }
         if records != found.header.records {
             let error = format!("{records} records where the header says {}", found.header.records);
-            return Err(Self::impossible(path, found, &error));
+            return Err(impossible(path, found, &error));
         }
         if let Some((path, segment, messages)) = messages {
             self.count(messages.body.len() as u64);

@@ -20,9 +20,8 @@ use crate::log::tail::{Findings, Verdict, decide};
 use crate::types::{Epoch, FileNumber, Seq, WallTime};
 
 impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
-    /// Collects what stands behind the last whole group in both lanes, decides, and repairs.
-    pub(super) fn judge_tail(&mut self) -> Result<(), RecoveryError> {
-        let stop = self.last_seq.next();
+    /// Fails if replay stopped at a frame of a newer version. Returns the ends of the segment and cursor lanes.
+    pub(super) fn reject_newer_frames(&mut self) -> Result<[(usize, u64); 2], RecoveryError> {
         // A group that was not whole moved the segment's walk past it: go back to the end of the last whole one.
         let (segment_at, segment_from) = self.lane_end(FileKind::Segment)?;
         let (cursor_at, cursor_from) = self.lane_end(FileKind::Cursor)?;
@@ -31,6 +30,13 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
                 return Err(RecoveryError::Newer { path: open.path.clone(), error });
             }
         }
+        Ok([(segment_at, segment_from), (cursor_at, cursor_from)])
+    }
+
+    /// Collects what stands behind the last whole group in both lanes, decides, and repairs.
+    pub(super) fn judge_tail(&mut self) -> Result<(), RecoveryError> {
+        let stop = self.last_seq.next();
+        let [(segment_at, segment_from), (cursor_at, cursor_from)] = self.reject_newer_frames()?;
         let mut found = Findings { vouched: self.vouched, ..Findings::default() };
         let mut depth = self.settings.pipeline_depth;
         let mut dirty = Vec::new();
@@ -267,7 +273,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
     }
 
     /// Makes what was read durable, raises the epoch, and opens the lanes.
-    pub(super) fn finish(mut self) -> Result<Recovered<M, F::File>, RecoveryError> {
+    pub(super) fn finish(mut self, version: u16) -> Result<Recovered<M, F::File>, RecoveryError> {
         let log = self.superblock.0.log;
         for kind in [FileKind::Segment, FileKind::Cursor] {
             let empty = match kind {
@@ -290,10 +296,15 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
             self.fs.sync_dir(&self.layout.dir(kind))?;
         }
         let epoch = Epoch(self.epoch.0 + 1);
-        superblock::write(self.fs, self.layout, &mut self.superblock, |block| {
-            block.epoch = epoch;
-            block.clean_seq = Seq(0);
-        })?;
+        superblock::WrittenVersion::new(version).write(
+            self.fs,
+            self.layout,
+            &mut self.superblock,
+            |block| {
+                block.epoch = epoch;
+                block.clean_seq = Seq(0);
+            },
+        )?;
         let segments = self.open_lane(FileKind::Segment)?;
         let cursors = self.open_lane(FileKind::Cursor)?;
         let mut readers = Readers::new(self.fs, self.layout);

@@ -9,6 +9,7 @@ use serde::Serialize;
 use tokio::sync::oneshot;
 
 use crate::config::cluster::peer_address;
+use crate::format::FORMAT_VERSION;
 use crate::http::App;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{ApiError, Level, Placement, Request, Route};
@@ -88,6 +89,11 @@ struct ClusterView {
     current: bool,
     /// Set while the node receives a snapshot.
     snapshot: Option<SnapshotProgress>,
+    /// The data format version in use. A cluster commits a newer one when every member reads it. Null until the node
+    /// is a member.
+    format_version: Option<u16>,
+    /// The newest data format version that this node reads.
+    newest_format_version: u16,
     members: Vec<ClusterMember>,
 }
 
@@ -119,6 +125,8 @@ struct ClusterMember {
     matched_index: Option<u64>,
     /// Whether it responded within the election timeout. Only the leader knows it.
     reachable: Option<bool>,
+    /// The newest data format version that it reads. Only the leader knows it, and only while the member responds.
+    newest_format_version: Option<u16>,
 }
 
 impl ClusterView {
@@ -132,6 +140,8 @@ impl ClusterView {
                 commit_index: durable,
                 applied_index: durable,
                 current: app.handle().is_ok(),
+                format_version: Some(FORMAT_VERSION),
+                newest_format_version: FORMAT_VERSION,
                 ..ClusterView::default()
             };
         };
@@ -144,6 +154,7 @@ impl ClusterView {
             leader: leader == Some(member.id),
             matched_index: member.matched_index,
             reachable: member.is_reachable,
+            newest_format_version: member.format_version,
         });
         ClusterView {
             enabled: true,
@@ -160,6 +171,8 @@ impl ClusterView {
             snapshot: status
                 .snapshot
                 .map(|(received_bytes, total_bytes)| SnapshotProgress { received_bytes, total_bytes }),
+            format_version: status.format_version,
+            newest_format_version: FORMAT_VERSION,
             members: members.collect(),
             leader: status
                 .leader

@@ -26,6 +26,8 @@ enum Goal {
     Identify {
         address: Arc<str>,
         probe: u64,
+        /// The format version of a node that responded but is too old for the cluster.
+        outdated: Option<u16>,
     },
     Propose(Step),
     Commit(Step),
@@ -93,7 +95,8 @@ impl Changes {
         }
         let goal = Goal::Identify {
             address: address.trim().into(),
-            probe: raft.log().place().ids.random_u64().max(1),
+            probe: raft.log().place().ids.random_u64().clamp(1, u64::MAX - 1),
+            outdated: None,
         };
         self.request = Some(Request { goal, deadline: peers.after(TIMEOUTS), done });
     }
@@ -106,21 +109,35 @@ impl Changes {
     /// The address to probe, and the number of the probe.
     pub(super) fn probe(&self) -> Option<(&Arc<str>, u64)> {
         match &self.request.as_ref()?.goal {
-            Goal::Identify { address, probe } => Some((address, *probe)),
+            Goal::Identify { address, probe, .. } => Some((address, *probe)),
             _ => None,
         }
     }
 
     /// A node has identified itself, in response to a probe or to a packet for `expected`.
-    pub(super) fn hello(&mut self, members: &Members, sender: &Sender, probe: u64, expected: NodeId) {
+    pub(super) fn hello(
+        &mut self,
+        raft: &Raft<impl Fs>,
+        peers: &Peers,
+        sender: &Sender,
+        probe: u64,
+        expected: NodeId,
+    ) {
+        let format = peers.format(sender.id).unwrap_or(sender.format);
         let learner = Member { id: sender.id, address: Arc::clone(&sender.address), is_voter: false };
         if probe == 0 {
             if sender.cluster == 0 {
                 self.replacement = Some((expected, learner));
             }
         } else if self.probe().is_some_and(|(_, asked)| asked == probe) {
-            match (&mut self.request, members.get(sender.id)) {
+            match (&mut self.request, raft.members().get(sender.id)) {
                 (_, Some(_)) => self.finish(Ok(())),
+                // Its announcement may be late, so probing continues for a while.
+                (Some(Request { goal: Goal::Identify { outdated, .. }, deadline, .. }), None)
+                    if format < raft.log().format() =>
+                {
+                    (*outdated, *deadline) = (Some(format), peers.after(1).min(*deadline));
+                }
                 (Some(request), None) if sender.cluster == 0 => request.goal = Goal::Propose(Step::Set(learner)),
                 _ => self.finish(Err(ChangeError::Rejected(format!(
                     "the node at {} already belongs to a cluster, or was removed from this one; restart it with an empty data directory",
@@ -149,6 +166,11 @@ impl Changes {
             Goal::Propose(_) => {
                 Err(ChangeError::Rejected("another change is in progress; repeat the request".to_owned()))
             }
+            Goal::Identify { address, outdated: Some(format), .. } => Err(ChangeError::Rejected(format!(
+                "the node at {address} reads format versions up to {format}, and the cluster has committed version {}; \
+                 install the release that the members run on it, then add it again",
+                raft.log().format()
+            ))),
             Goal::Identify { address, .. } => Err(ChangeError::Rejected(format!(
                 "no node responded at {address:?}; use its cluster.address, check that both nodes can reach each other's \
                  peer port, and look for certificate errors in their logs"

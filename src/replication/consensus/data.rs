@@ -183,7 +183,7 @@ impl Data {
         match &mut self.state {
             State::Closed if intent != Intent::Close => match (base.geometry, self.lack.take()) {
                 (None, _) => {}
-                (Some(geometry), None) => self.order(Order::Open(geometry), State::Opening),
+                (Some(geometry), None) => self.order(Order::Open(geometry, me.format), State::Opening),
                 (Some(_), Some(lack)) => {
                     // A member that this node replaces has its address, and would never respond.
                     let is_other =

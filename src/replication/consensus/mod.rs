@@ -7,6 +7,7 @@ mod handover;
 mod library;
 mod peers;
 mod status;
+mod upgrade;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,10 +20,11 @@ use self::handover::{Handover, successor};
 use self::library::{Raft, Timing};
 use self::peers::Peers;
 pub(super) use self::status::SharedStatus;
+use self::upgrade::Formats;
 use super::api::{Change, ChangeError, Channel, Event, Exit, NodeId, NodeSettings};
 use super::init::open_log;
 use super::log::{LogError, Place, RaftLog};
-use super::membership::{Base, Geometry, Members};
+use super::membership::{Geometry, Members};
 use super::messages::{Done, Input, Order, Outlets, Report, Request};
 use super::wire::{Body, Envelope, Payload, RaftMessage, Sender};
 use crate::io::{Clock, Fs};
@@ -64,6 +66,7 @@ pub(super) struct Consensus<F: Fs> {
     data: Data,
     peers: Peers,
     changes: Changes,
+    formats: Formats,
     handover: Option<Handover>,
     clock: Clock,
     timing: Timing,
@@ -101,6 +104,7 @@ impl<F: Fs> Consensus<F> {
             status,
             peers: Peers::new(election),
             changes: Changes::default(),
+            formats: Formats { newest: settings.newest_format, due: None },
             handover: None,
             timing,
             tick_us,
@@ -154,8 +158,10 @@ impl<F: Fs> Consensus<F> {
             Err(error @ LogError::Corrupt { .. }) => self.start_over(&error).map_err(LogError::Io),
             other => other,
         };
-        if let Err(error) = survived {
-            self.exit = Some(Exit::Failed(error.to_string()));
+        match survived {
+            Ok(()) => {}
+            Err(error @ LogError::Newer { .. }) => self.exit = Some(Exit::Refused(error.to_string())),
+            Err(error) => self.exit = Some(Exit::Failed(error.to_string())),
         }
         if self.is_stopping && self.handover.is_none() && self.data.is_at_rest() {
             self.exit.get_or_insert(Exit::Stopped);
@@ -167,6 +173,7 @@ impl<F: Fs> Consensus<F> {
     }
 
     fn advance(&mut self) -> Result<(), LogError> {
+        self.commit_format()?;
         let has_ticked = self.tick();
         self.review_leadership();
         if has_ticked {
@@ -299,6 +306,7 @@ impl<F: Fs> Consensus<F> {
             address: Arc::clone(&self.address),
             commit: raft.committed(),
             is_ready: self.may_campaign(),
+            format: self.format(),
         }
     }
 
@@ -351,6 +359,7 @@ impl<F: Fs> Consensus<F> {
         if let Some((address, probe)) = self.changes.probe() {
             self.send(NodeId(0), address, Body::Probe { probe });
         }
+        self.review_format();
         let last_index = self.me.raft.last_index();
         if std::mem::replace(&mut self.quiet_index, last_index) == last_index {
             self.me.raft.persist_commit()?;
@@ -362,7 +371,8 @@ impl<F: Fs> Consensus<F> {
     fn start_over(&mut self, error: &LogError) -> std::io::Result<()> {
         super::init::report_lost_log(error);
         self.data.close();
-        let log = RaftLog::create(self.me.raft.log().place().clone(), |_| Base::default())?;
+        let log = RaftLog::create_blank(self.me.raft.log().place().clone())?;
+        self.formats.due = None;
         self.me = Identity::new(log, self.timing);
         Ok(())
     }
@@ -381,13 +391,23 @@ impl<F: Fs> Consensus<F> {
         };
         let raft = &self.me.raft;
         let cluster = raft.log().entries.base().cluster;
+        if to == raft.id() && (cluster == 0 || from.cluster == cluster) && !self.adopt_format(&from, &body) {
+            return;
+        }
+        if let Some(version) = body.announced() {
+            return self.peers.note_announcement(from.id, version);
+        }
+        let raft = &self.me.raft;
         match body {
-            Body::Probe { probe } => self.send(from.id, &from.address, Body::Hello { probe, expected: to }),
+            Body::Probe { probe } => {
+                self.send(from.id, &from.address, Body::announcement(self.formats.newest));
+                self.send(from.id, &from.address, Body::Hello { probe, expected: to });
+            }
             // The leader takes this address for a node that no longer exists.
             Body::Raft(message) if to != raft.id() && cluster == 0 && message.is_heartbeat() => {
                 self.send(from.id, &from.address, Body::Hello { probe: 0, expected: to });
             }
-            Body::Hello { probe, expected } if to == raft.id() => self.changes.hello(raft.members(), &from, probe, expected),
+            Body::Hello { probe, expected } if to == raft.id() => self.changes.hello(raft, &self.peers, &from, probe, expected),
             _ if cluster != 0 && from.cluster != 0 && from.cluster != cluster => self.warn(format_args!(
                 "ignoring {:?}, which belongs to another cluster; run `combctl cluster init` on one node only",
                 from.address

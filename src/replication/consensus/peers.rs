@@ -13,6 +13,8 @@ const PEERS_MAX: usize = 64;
 pub(super) struct Peers {
     /// The last packet of each node, and its tick.
     heard: BTreeMap<NodeId, (Sender, u64)>,
+    /// The newest format version that each node has announced within the election timeout, and the tick.
+    announced: BTreeMap<NodeId, (u16, u64)>,
     /// The election timeout, in ticks.
     timeout: u64,
     now: u64,
@@ -20,7 +22,7 @@ pub(super) struct Peers {
 
 impl Peers {
     pub(super) fn new(timeout: u64) -> Peers {
-        Peers { heard: BTreeMap::new(), timeout, now: 0 }
+        Peers { heard: BTreeMap::new(), announced: BTreeMap::new(), timeout, now: 0 }
     }
 
     /// Ticks since the start.
@@ -35,6 +37,8 @@ impl Peers {
 
     pub(super) fn tick(&mut self) {
         self.now += 1;
+        // The node may have gone back to an older build.
+        self.announced.retain(|_, (_, tick)| self.now - *tick < self.timeout);
     }
 
     pub(super) fn note(&mut self, sender: Sender) {
@@ -44,6 +48,17 @@ impl Peers {
         {
             self.heard.remove(&oldest);
         }
+    }
+
+    pub(super) fn note_announcement(&mut self, id: NodeId, version: u16) {
+        if self.announced.len() < PEERS_MAX || self.announced.contains_key(&id) {
+            self.announced.insert(id, (version, self.now));
+        }
+    }
+
+    /// The newest format version that a node has announced or used within the election timeout.
+    pub(super) fn format(&self, id: NodeId) -> Option<u16> {
+        self.announced.get(&id).map(|(version, _)| *version).max(self.recent(id).map(|sender| sender.format))
     }
 
     pub(super) fn address(&self, id: NodeId) -> Option<&Arc<str>> {

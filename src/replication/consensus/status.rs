@@ -66,6 +66,7 @@ impl<F: Fs> Consensus<F> {
                 is_reachable: raft
                     .is_leader()
                     .then(|| member.id == raft.id() || self.peers.recent(member.id).is_some()),
+                format_version: self.format_of(member.id).filter(|_| raft.is_leader()),
             })
             .collect();
         members.sort_by(|a, b| a.address.cmp(&b.address));
@@ -85,6 +86,7 @@ impl<F: Fs> Consensus<F> {
             snapshot: self.data.snapshot_progress(),
             is_current: self.data.is_ready(raft)
                 && leader_commit.is_some_and(|commit| raft.last_index() + CURRENT_LAG >= commit),
+            format_version: (!base.is_blank()).then(|| self.format()),
             members,
         };
         has_changed

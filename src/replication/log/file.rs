@@ -6,14 +6,20 @@ use std::path::{Path, PathBuf};
 use bytes::{Buf, Bytes};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
+use crate::format::{FIRST_CLUSTER_VERSION, FORMAT_VERSION};
 use crate::io::{AlignedBuf, BLOCK_BYTES, FsFile};
 use crate::replication::api::NodeId;
 use crate::replication::membership::Base;
-use crate::replication::wire::{Entry, Malformed, Sink, Wire, fields};
+use crate::replication::wire::{Entry, Sink, Wire, fields};
 use crate::types::FileNumber;
 
 const MAGIC: &[u8; 4] = b"CbRf";
-const VERSION: u32 = 1;
+
+/// The version of the files at [`FIRST_CLUSTER_VERSION`]. Release 0.2.0 does not start on any other.
+const FIRST_VERSION: u32 = 1;
+
+/// The version of the files at a later format version, which precedes the header's fields as a `u16`.
+const VERSION: u32 = 2;
 
 /// A record is a hash (8 bytes), the length of its contents (4 bytes) and the contents.
 const RECORD_HEADER_BYTES: usize = 12;
@@ -30,8 +36,19 @@ pub(in crate::replication) enum LogError {
     Io(#[from] io::Error),
     #[error("{}: {problem}", path.display())]
     Corrupt { path: PathBuf, problem: String },
-    #[error("{} has version {version}, and this build reads version {VERSION}; start a newer build", path.display())]
-    Newer { path: PathBuf, version: u32 },
+    #[error("{}: {problem}; start a newer build, nothing was changed", path.display())]
+    Newer { path: PathBuf, problem: String },
+}
+
+fn newer(path: &Path, problem: String) -> LogError {
+    LogError::Newer { path: path.to_owned(), problem }
+}
+
+/// Decodes a record whose hash matches. It is as it was written, so a failure is not corruption.
+fn decode<T: Wire>(path: &Path, position: u64, contents: Bytes) -> Result<T, LogError> {
+    T::decode(contents).map_err(|error| {
+        newer(path, format!("this build does not know the record at byte {position}: {error}"))
+    })
 }
 
 pub(super) fn corrupt(path: &Path, problem: impl ToString) -> LogError {
@@ -62,6 +79,12 @@ pub(super) struct Header {
     pub(super) base: Base,
 }
 
+/// A header, and the format version that the node had committed.
+struct VersionedHeader {
+    format: u16,
+    header: Header,
+}
+
 /// The first record of a batch. One record per entry follows.
 struct BatchHeader {
     hard: Hard,
@@ -71,6 +94,7 @@ struct BatchHeader {
 fields! {
     Hard { term, vote, commit }
     Header { number, salt, node, first_file, previous_end, hard, base }
+    VersionedHeader { format, header }
     BatchHeader { hard, entries }
 }
 
@@ -104,32 +128,46 @@ fn from(bytes: &Bytes, position: u64) -> Bytes {
 }
 
 impl Header {
-    pub(super) fn to_blocks(&self) -> AlignedBuf {
+    pub(super) fn to_blocks(&self, format: u16) -> AlignedBuf {
         let mut out = AlignedBuf::with_capacity(BLOCK_BYTES);
         out.extend_from_slice(MAGIC);
-        out.extend_from_slice(&VERSION.to_le_bytes());
+        let is_first = format == FIRST_CLUSTER_VERSION;
+        out.extend_from_slice(&if is_first { FIRST_VERSION } else { VERSION }.to_le_bytes());
         let seed = xxh3_64(out.as_slice());
-        put_record(&mut out, seed, self);
+        match is_first {
+            true => put_record(&mut out, seed, self),
+            false => put_record(&mut out, seed, &VersionedHeader { format, header: self.clone() }),
+        }
         out.pad_to_block();
         out
     }
 
-    /// The header of a file, and the position of the first batch.
-    pub(super) fn parse(path: &Path, bytes: &Bytes) -> Result<(Header, u64), LogError> {
+    /// The header of a file, the committed format version, and the position of the first batch.
+    pub(super) fn parse(path: &Path, bytes: &Bytes) -> Result<(Header, u16, u64), LogError> {
         let prefix = bytes.get(..PREFIX_BYTES).filter(|prefix| prefix.starts_with(MAGIC));
         let checked = prefix.and_then(|prefix| {
             let contents = record(&from(bytes, PREFIX_BYTES as u64), xxh3_64(prefix))?;
             Some((prefix.get(MAGIC.len()..)?.get_u32_le(), contents))
         });
-        match checked {
-            None => Err(corrupt(path, "the file header is invalid")),
-            Some((VERSION, contents)) => {
-                let end = (PREFIX_BYTES + RECORD_HEADER_BYTES + contents.len()) as u64;
-                let header = Header::decode(contents).map_err(|error| corrupt(path, error))?;
-                Ok((header, end.next_multiple_of(BLOCK)))
+        let (version, mut contents) = checked.ok_or_else(|| corrupt(path, "the file header is invalid"))?;
+        let end = (PREFIX_BYTES + RECORD_HEADER_BYTES + contents.len()) as u64;
+        let format = match version {
+            FIRST_VERSION => FIRST_CLUSTER_VERSION,
+            VERSION => u16::take(&mut contents).map_err(|error| corrupt(path, error))?,
+            _ => {
+                return Err(newer(
+                    path,
+                    format!("it has version {version}, and this build reads up to {VERSION}"),
+                ));
             }
-            Some((version, _)) => Err(LogError::Newer { path: path.to_owned(), version }),
+        };
+        if format > FORMAT_VERSION {
+            let problem = format!(
+                "the cluster uses format version {format}, and this build reads up to {FORMAT_VERSION}"
+            );
+            return Err(newer(path, problem));
         }
+        Ok((decode(path, PREFIX_BYTES as u64, contents)?, format, end.next_multiple_of(BLOCK)))
     }
 }
 
@@ -202,8 +240,9 @@ impl<File: FsFile> LogFile<File> {
         let entry = |extent: &Extent| {
             let contents =
                 record(&from(&bytes, extent.position - first.position), self.seed(extent.position));
-            let entry = contents.ok_or(Malformed::Field("hash")).and_then(Entry::decode);
-            entry.map_err(|error| corrupt(self.file.path(), format!("byte {}: {error}", extent.position)))
+            let invalid =
+                || corrupt(self.file.path(), format!("byte {}: it has an invalid hash", extent.position));
+            decode(self.file.path(), extent.position, contents.ok_or_else(invalid)?)
         };
         extents.iter().map(entry).collect()
     }
@@ -223,15 +262,15 @@ impl<File: FsFile> LogFile<File> {
     }
 
     /// The batch at this position of the file's contents, if it is complete.
-    pub(super) fn batch(&self, contents: &Bytes, position: u64) -> Option<Batch> {
-        let (header, mut position) = self.batch_header(contents, position)?;
+    pub(super) fn batch(&self, contents: &Bytes, position: u64) -> Result<Option<Batch>, LogError> {
+        let Some((header, mut position)) = self.batch_header(contents, position) else { return Ok(None) };
         let mut entries = Vec::new();
         for _ in 0..header.entries {
-            let entry = record(&from(contents, position), self.seed(position))?;
+            let Some(entry) = record(&from(contents, position), self.seed(position)) else { return Ok(None) };
             let extent = Extent { position, bytes: (RECORD_HEADER_BYTES + entry.len()) as u64 };
-            entries.push((Entry::decode(entry).ok()?, extent));
+            entries.push((decode(self.file.path(), position, entry)?, extent));
             position = extent.end();
         }
-        Some(Batch { hard: header.hard, entries, end: position.next_multiple_of(BLOCK) })
+        Ok(Some(Batch { hard: header.hard, entries, end: position.next_multiple_of(BLOCK) }))
     }
 }

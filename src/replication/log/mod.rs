@@ -25,6 +25,7 @@ use super::membership::{Base, Geometry};
 use super::wire::Entry;
 use crate::engine::Layout;
 use crate::engine::index_file::remove_if_there;
+use crate::format::FIRST_CLUSTER_VERSION;
 use crate::io::{AlignedBuf, Fs, FsFile, IdSource, OpenMode};
 use crate::types::FileNumber;
 
@@ -73,7 +74,7 @@ impl<F: Fs> Place<F> {
         file_bytes(self.retained_bytes)
     }
 
-    fn create_file(&self, header: &Header) -> io::Result<LogFile<F::File>> {
+    fn create_file(&self, header: &Header, format: u16) -> io::Result<LogFile<F::File>> {
         let (spare, path) = (self.spare(), self.path(header.number));
         let file = match self.fs.open(&spare, OpenMode::Write) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -81,7 +82,7 @@ impl<F: Fs> Place<F> {
             }
             file => file?,
         };
-        let blocks = header.to_blocks();
+        let blocks = header.to_blocks(format);
         file.write_at(0, &blocks)?;
         file.sync_data()?;
         self.fs.rename(&spare, &path)?;
@@ -105,6 +106,8 @@ impl<F: Fs> Place<F> {
 pub(super) struct RaftLog<F: Fs> {
     place: Place<F>,
     node: NodeId,
+    /// The committed format version. Every file header states it.
+    format: u16,
     /// As of the last batch.
     hard: Hard,
     pub(super) entries: Entries,
@@ -117,8 +120,17 @@ pub(super) struct RaftLog<F: Fs> {
 }
 
 impl<F: Fs> RaftLog<F> {
+    /// Starts the log of a node that belongs to no cluster.
+    pub(super) fn create_blank(place: Place<F>) -> io::Result<RaftLog<F>> {
+        RaftLog::create(place, FIRST_CLUSTER_VERSION, |_| Base::default())
+    }
+
     /// Starts a log with a new node id. It supersedes any files that exist, which move to the quarantine.
-    pub(super) fn create(place: Place<F>, base: impl FnOnce(NodeId) -> Base) -> io::Result<RaftLog<F>> {
+    pub(super) fn create(
+        place: Place<F>,
+        format: u16,
+        base: impl FnOnce(NodeId) -> Base,
+    ) -> io::Result<RaftLog<F>> {
         let (fs, layout) = (&place.fs, &place.layout);
         layout.create(fs)?;
         fs.create_dir(&layout.raft_dir())?;
@@ -131,24 +143,25 @@ impl<F: Fs> RaftLog<F> {
         let salt = place.ids.random_u64();
         let header = Header { number, salt, node, first_file: number, previous_end: 0, hard, base };
         remove_if_there(fs, &place.spare())?;
-        let file = place.create_file(&header)?;
+        let file = place.create_file(&header, format)?;
         for number in old {
             let name = format!("raft.{:016}.log.replaced-by-{node}", number.0);
             fs.rename(&place.path(number), &layout.quarantine_dir().join(name))?;
         }
         fs.sync_dir(&layout.raft_dir())?;
-        Ok(RaftLog::new(place, node, hard, Entries::new(header.base), [file].into()))
+        Ok(RaftLog::new(place, node, format, hard, Entries::new(header.base), [file].into()))
     }
 
     fn new(
         place: Place<F>,
         node: NodeId,
+        format: u16,
         hard: Hard,
         entries: Entries,
         files: VecDeque<LogFile<F::File>>,
     ) -> Self {
         let buffer = AlignedBuf::new();
-        RaftLog { place, node, hard, entries, files, buffer, purgeable: 0, is_low_on_space: false }
+        RaftLog { place, node, format, hard, entries, files, buffer, purgeable: 0, is_low_on_space: false }
     }
 
     pub(super) fn place(&self) -> &Place<F> {
@@ -157,6 +170,16 @@ impl<F: Fs> RaftLog<F> {
 
     pub(super) fn node(&self) -> NodeId {
         self.node
+    }
+
+    pub(super) fn format(&self) -> u16 {
+        self.format
+    }
+
+    /// Commits a newer format version. Once this returns, no build that lacks the version starts on the directory.
+    pub(super) fn raise_format(&mut self, format: u16) -> io::Result<()> {
+        self.format = self.format.max(format);
+        self.roll()
     }
 
     pub(super) fn hard(&self) -> Hard {
@@ -243,7 +266,7 @@ impl<F: Fs> RaftLog<F> {
         let salt = self.place.ids.random_u64();
         let header =
             Header { number, salt, node: self.node, first_file, previous_end, hard: self.hard, base };
-        self.files.push_back(self.place.create_file(&header)?);
+        self.files.push_back(self.place.create_file(&header, self.format)?);
         self.files.drain(..obsolete);
         self.place.remove_before(first_file)
     }

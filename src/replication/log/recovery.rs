@@ -8,11 +8,13 @@ use bytes::Bytes;
 use super::file::{BLOCK, Header, LogFile, corrupt};
 use super::{Entries, LogError, Place, RaftLog};
 use crate::engine::index_file::remove_if_there;
+use crate::format::FIRST_CLUSTER_VERSION;
 use crate::io::{Fs, FsFile, OpenMode, ReadAt};
 use crate::types::FileNumber;
 
 struct Loaded<File> {
     header: Header,
+    format: u16,
     file: LogFile<File>,
     contents: Bytes,
 }
@@ -29,11 +31,16 @@ fn load<F: Fs>(place: &Place<F>, number: FileNumber) -> Result<Loaded<F::File>, 
     let contents = file.read_at(0, file_bytes as usize)?;
     // The last process may have died between a write and its fsync.
     file.sync_data()?;
-    let (header, end) = Header::parse(&path, &contents)?;
+    let (header, format, end) = Header::parse(&path, &contents)?;
     if header.number != number {
         return Err(corrupt(&path, format!("the header is that of file {}", header.number)));
     }
-    Ok(Loaded { file: LogFile { number, file, salt: header.salt, end, file_bytes }, header, contents })
+    Ok(Loaded {
+        file: LogFile { number, file, salt: header.salt, end, file_bytes },
+        header,
+        format,
+        contents,
+    })
 }
 
 impl<F: Fs> RaftLog<F> {
@@ -45,13 +52,15 @@ impl<F: Fs> RaftLog<F> {
         place.fs.sync_dir(&place.layout.raft_dir())?;
         let newest = load(&place, last)?;
         let Header { node, first_file, mut hard, .. } = newest.header;
+        // A node outside any cluster must not bring a version into the one that adds it.
+        let format = if newest.header.base.is_blank() { FIRST_CLUSTER_VERSION } else { newest.format };
         let mut entries = Entries::new(newest.header.base.clone());
         let mut files: VecDeque<LogFile<F::File>> = VecDeque::new();
         // A file can begin with entries that followed replaced ones in a purged file. They were replaced later too.
         let mut has_gap = false;
         let earlier = (first_file.0..last.0).map(|number| load(&place, FileNumber(number)));
         for loaded in earlier.chain([Ok(newest)]) {
-            let Loaded { header, mut file, contents } = loaded?;
+            let Loaded { header, mut file, contents, .. } = loaded?;
             if let Some(previous) = files.back().filter(|previous| previous.end != header.previous_end) {
                 return Err(corrupt(
                     previous.file.path(),
@@ -62,7 +71,7 @@ impl<F: Fs> RaftLog<F> {
                 return Err(corrupt(file.file.path(), "it belongs to another node"));
             }
             hard = header.hard;
-            while let Some(batch) = file.batch(&contents, file.end) {
+            while let Some(batch) = file.batch(&contents, file.end)? {
                 for (entry, extent) in batch.entries {
                     has_gap = !entries.push(entry, file.number, extent);
                 }
@@ -78,7 +87,7 @@ impl<F: Fs> RaftLog<F> {
         if has_gap || hard.commit > entries.last_index() {
             return Err(corrupt(&place.path(last), format!("entry {} is missing", entries.last_index() + 1)));
         }
-        let mut log = RaftLog::new(place, node, hard, entries, files);
+        let mut log = RaftLog::new(place, node, format, hard, entries, files);
         log.roll()?;
         Ok(Some(log))
     }

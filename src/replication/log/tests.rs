@@ -58,7 +58,7 @@ fn a_crash_at_any_operation_keeps_the_state_before_or_after_the_last_batch() {
     let mut purged = 0;
     for seed in 0..40 {
         let (disk, mut chance) = (SimDisk::new(seed, Faults::crashes_only()), Chance::new(seed, 1));
-        let mut log = RaftLog::create(place(&disk, chance.draw()), base).unwrap();
+        let mut log = RaftLog::create(place(&disk, chance.draw()), 3, base).unwrap();
         let (node, mut durable) = (log.node(), (log.hard(), Vec::<Entry>::new()));
         for _ in 0..12 {
             disk.crash_after(chance.below(40));
@@ -105,7 +105,7 @@ fn no_corrupt_block_makes_a_node_forget_its_vote() {
     let (mut kept, mut detected) = (0, 0);
     for block in 0..4 {
         let disk = SimDisk::new(1, Faults::none());
-        let mut log = RaftLog::create(place(&disk, 1), base).unwrap();
+        let mut log = RaftLog::create(place(&disk, 1), 3, base).unwrap();
         log.append(Hard { term: 1, vote: 0, commit: 1 }, vec![entry(2, 1, 10)]).unwrap();
         log.append(voted, Vec::new()).unwrap();
         zero_block(&disk, &log.place.path(FileNumber(1)), block * file::BLOCK);
@@ -121,7 +121,7 @@ fn no_corrupt_block_makes_a_node_forget_its_vote() {
 fn corruption_at_the_end_of_an_earlier_file_and_a_missing_file_are_named() {
     for is_missing in [false, true] {
         let disk = SimDisk::new(1, Faults::none());
-        let mut log = RaftLog::create(place(&disk, 1), base).unwrap();
+        let mut log = RaftLog::create(place(&disk, 1), 3, base).unwrap();
         log.append(log.hard(), vec![entry(2, 1, 10)]).unwrap();
         let path = reopen(&disk, Crash::Kill, 2).unwrap().place.path(FileNumber(1));
         match is_missing {
@@ -137,7 +137,7 @@ fn corruption_at_the_end_of_an_earlier_file_and_a_missing_file_are_named() {
 fn version_1_is_written_and_read_as_in_its_fixture() {
     const FIXTURE: &[u8] = include_bytes!("../../../tests/fixtures/raft/v1/0000000000000001.log");
     let disk = SimDisk::new(1, Faults::none());
-    let mut log = RaftLog::create(place(&disk, 1), base).unwrap();
+    let mut log = RaftLog::create(place(&disk, 1), 3, base).unwrap();
     let learner = Member { id: NodeId(4), address: "b:2".into(), is_voter: false };
     let others =
         [Payload::Empty, Payload::Members(Step::Set(learner)), Payload::Members(Step::Remove(NodeId(4)))];
@@ -151,4 +151,53 @@ fn version_1_is_written_and_read_as_in_its_fixture() {
     let mut log = reopen(&disk, Crash::Power, 2).unwrap();
     assert_eq!((log.hard(), log.entries.base()), (hard, &base(node)));
     assert_eq!(contents(&mut log), entries);
+}
+
+#[test]
+fn version_2_is_read_and_written_as_in_its_fixture() {
+    const FIXTURE: &[u8] = include_bytes!("../../../tests/fixtures/raft/v2/0000000000000001.log");
+    let (header, format, _) =
+        Header::parse(Path::new("fixture"), &bytes::Bytes::from_static(FIXTURE)).unwrap();
+    assert_eq!((format, header.base.members.0.len()), (4, 1));
+    assert!(header.to_blocks(format).as_slice() == FIXTURE, "the format changed; raise its version");
+}
+
+#[test]
+fn a_raised_format_version_survives_a_power_cut() {
+    let disk = SimDisk::new(1, Faults::none());
+    let mut log = RaftLog::create(place(&disk, 1), 3, base).unwrap();
+    log.append(log.hard(), vec![entry(2, 1, 20)]).unwrap();
+    log.raise_format(4).unwrap();
+    let mut log = reopen(&disk, Crash::Power, 2).unwrap();
+    assert_eq!((log.format(), contents(&mut log)), (4, vec![entry(2, 1, 20)]));
+}
+
+#[test]
+fn a_node_outside_any_cluster_forgets_the_format_version() {
+    let disk = SimDisk::new(1, Faults::none());
+    RaftLog::create_blank(place(&disk, 1)).unwrap().raise_format(4).unwrap();
+    assert_eq!(reopen(&disk, Crash::Power, 2).unwrap().format(), 3);
+}
+
+#[test]
+fn a_newer_format_version_or_an_unknown_entry_is_not_corruption() {
+    for has_unknown_entry in [false, true] {
+        let disk = SimDisk::new(1, Faults::none());
+        let mut log = RaftLog::create(place(&disk, 1), 3, base).unwrap();
+        if has_unknown_entry {
+            log.append(log.hard(), vec![Entry { index: 2, term: 1, payload: Payload::Empty }]).unwrap();
+            let (file, extent) = (log.files.back().unwrap(), log.entries.slot(2).unwrap().extent);
+            let mut bytes = disk.contents(&log.place.path(file.number)).unwrap().to_vec();
+            let record = bytes.get_mut(extent.position as usize..extent.end() as usize).unwrap();
+            let (hash, hashed) = record.split_at_mut(8);
+            *hashed.last_mut().unwrap() = 99;
+            let seed = file.salt.wrapping_add(extent.position);
+            hash.copy_from_slice(&xxhash_rust::xxh3::xxh3_64_with_seed(hashed, seed).to_le_bytes());
+            file.file.write_at(0, &AlignedBuf::from(&bytes[..])).unwrap();
+        } else {
+            log.raise_format(crate::format::FORMAT_VERSION + 1).unwrap();
+        }
+        let error = reopen(&disk, Crash::Kill, 2).err().unwrap();
+        assert!(matches!(error, LogError::Newer { .. }), "{error}");
+    }
 }

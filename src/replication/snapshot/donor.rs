@@ -10,7 +10,7 @@ use crate::engine::export::Export;
 use crate::io::{Clock, Fs, IdSource};
 use crate::replication::api::{Channel, NodeId};
 use crate::replication::messages::{OpenData, Outlets, Request};
-use crate::replication::wire::{Body, Fetch, Image};
+use crate::replication::wire::{Body, Fetch, Image, Sender};
 
 struct Session {
     id: u64,
@@ -67,7 +67,10 @@ impl<F: Fs> Donor<F> {
             None
         });
         let body = Body::Image { session: *session, response: response.unwrap_or(Image::Unavailable) };
-        self.outlets.send(me, from.id, &from.address, Channel::Bulk, body);
+        // The cluster may have committed a newer version since the request was queued.
+        let format =
+            self.sessions.get(&from.id).map_or(me.format, |session| session.export.format.max(me.format));
+        self.outlets.send(&Sender { format, ..me.clone() }, from.id, &from.address, Channel::Bulk, body);
     }
 
     fn respond(

@@ -148,6 +148,8 @@ impl<F: Fs> Fetcher<F> {
                 return Ok(false);
             }
             (Image::Listing { image, superblock, files }, None) => {
+                // Nothing is deleted for an image that this build cannot open.
+                Superblock::decode(&superblock).map_err(io::Error::other)?;
                 self.transfer = Some(self.begin(image, superblock, files)?);
                 self.ask();
             }

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use testkit::api::{Api, Popped};
+use testkit::cluster::{Authority, Node};
 use testkit::fixtures::{children, decompress};
 use testkit::{Daemon, SMALL_FILES};
 
@@ -117,10 +118,10 @@ async fn check_record(api: &Api, operation: &Value) {
 }
 
 /// Checks the state, finishes the work in progress, and checks the result after a crash.
-async fn check_and_continue(daemon: Daemon, fixture: &Path) {
+async fn check_and_continue(daemon: Arc<Daemon>, fixture: &Path) {
     eprintln!("checking {}", fixture.display());
     let expected: Value = serde_json::from_slice(&fs::read(fixture.join("expected.json")).unwrap()).unwrap();
-    let api = Api::of(Arc::new(daemon));
+    let api = Api::of(daemon);
     check_backlog(&api, &expected).await;
     for work in expected["work"].as_array().unwrap() {
         if let Some(queue) = work["attributes"]["queue"].as_str() {
@@ -161,7 +162,7 @@ fn start(fixture: &Path) -> Daemon {
 #[tokio::test]
 async fn released_directories_open_and_their_work_continues() {
     for fixture in fixtures() {
-        check_and_continue(start(&fixture), &fixture).await;
+        check_and_continue(Arc::new(start(&fixture)), &fixture).await;
     }
 }
 
@@ -177,6 +178,16 @@ async fn released_directories_survive_kills_during_the_first_start() {
         decompress(&fixture.join("files"), &daemon.data());
         (1..=KILLS).for_each(|n| daemon.start_and_kill(startup * n / KILLS));
         daemon.restart();
-        check_and_continue(daemon, &fixture).await;
+        check_and_continue(Arc::new(daemon), &fixture).await;
     }
+}
+
+#[tokio::test]
+async fn the_directory_of_a_released_cluster_member_opens_and_its_cluster_is_upgraded() {
+    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/release/0.2.0/member");
+    let node = Node::new(&Authority::default(), &[]);
+    decompress(&fixture.join("files"), &node.daemon.data());
+    node.rejoin().await;
+    node.wait_for(|status| status["formatVersion"] == comb::format::FORMAT_VERSION).await;
+    check_and_continue(Arc::clone(&node.daemon), &fixture).await;
 }

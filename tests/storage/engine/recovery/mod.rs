@@ -5,6 +5,7 @@
 
 mod checkpoints;
 mod descriptors;
+mod unknown_records;
 
 use std::collections::VecDeque;
 use std::fs;

@@ -24,6 +24,7 @@ const SUMMARY: &[Column] = &[
     ("leader", "/leader/address", plain),
     ("term", "/term", plain),
     ("commit index", "/commitIndex", plain),
+    ("format version", "", format_version),
 ];
 
 const NODE: &[Column] = &[
@@ -39,11 +40,27 @@ const MEMBERS: &[Column] = &[
     ("ROLE", "", role),
     ("REACHABLE", "/reachable", yes_or_no),
     (">BEHIND", "/behind", plain),
+    (">FORMAT", "/newestFormatVersion", plain),
 ];
 
 fn role(member: &Value) -> String {
     let role = if member["voter"] == true { "voter" } else { "learner" };
     if member["leader"] == true { "leader" } else { role }.into()
+}
+
+/// The committed version, and the members that keep the cluster from a newer one.
+fn format_version(view: &Value) -> String {
+    let Some(committed) = view["formatVersion"].as_u64() else {
+        return if view["leader"].is_object() { "3; the leader runs 0.2.0" } else { "-" }.into();
+    };
+    let (members, newest) = (rows(&view["members"]), |member: &Value| number(&member["newestFormatVersion"]));
+    let target = members.iter().map(newest).fold(committed, u64::max);
+    let older: Vec<&str> =
+        members.iter().filter(|it| newest(it) < target).map(|it| text(&it["address"])).collect();
+    match target > committed && !older.is_empty() {
+        true => format!("{committed}; version {target} waits for {}", older.join(", ")),
+        false => committed.to_string(),
+    }
 }
 
 fn yes_or_no(value: &Value) -> String {
@@ -61,8 +78,9 @@ fn snapshot(value: &Value) -> String {
 pub(crate) enum Command {
     /// Show the leader and the members.
     ///
-    /// BEHIND is the number of committed log entries that a member lacks. Without a leader, the command shows
-    /// what the node at --url knows.
+    /// BEHIND is the number of committed log entries that a member lacks. FORMAT is the newest data format
+    /// version that it reads; the cluster commits a version when all members read it. Without a leader, the command
+    /// shows what the node at --url knows.
     #[command(after_help = "\
 Exit status: 0 healthy, 1 degraded or without a leader, 2 not a cluster, 5 unreachable.")]
     Status {

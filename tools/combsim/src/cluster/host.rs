@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use comb::broker::handle::{Answers, Handle, deliver};
 use comb::broker::start::BrokerSettings;
+use comb::format::FORMAT_VERSION;
 use comb::io::sim::{Crash, Faults, SimDisk};
 use comb::io::{Clock, IdSource, ManualClock};
-use comb::replication::sim::SimNode;
+use comb::replication::sim::{SimNode, set_newest_format};
 use comb::replication::{ClusterStatus, Event, Exit, Leadership, NodeSettings};
 use tokio::sync::mpsc;
 
@@ -31,6 +32,10 @@ pub struct Host {
     pub settings: BrokerSettings,
     /// The cluster settings of the next start.
     pub node_settings: NodeSettings,
+    /// The newest format version that the build of the next start reads.
+    pub installed_format: u16,
+    /// The same for the build that was started last.
+    pub(super) running_format: u16,
     pub(super) hands: ManualClock,
     /// The broker that serves here, and its term.
     pub(super) broker: Option<(u64, Handle, mpsc::UnboundedReceiver<Answers>)>,
@@ -58,6 +63,8 @@ impl Host {
             is_stormy: false,
             settings,
             node_settings,
+            installed_format: FORMAT_VERSION,
+            running_format: FORMAT_VERSION,
             hands,
             broker: None,
             clock,
@@ -87,7 +94,14 @@ impl Host {
         self.broker.as_ref().map(|(term, handle, _)| (*term, handle))
     }
 
+    /// Applies `installed_format`, before `init` or a start.
+    pub(super) fn load_build(&mut self) {
+        self.running_format = self.installed_format;
+        set_newest_format(&mut self.node_settings, self.running_format);
+    }
+
     pub(super) fn start(&mut self) -> Result<(), Exit> {
+        self.load_build();
         let ids = self.ids();
         self.node =
             Some(SimNode::start(&self.disk, &self.clock, ids, &self.node_settings, self.settings.clone())?);

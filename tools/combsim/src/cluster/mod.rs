@@ -10,6 +10,7 @@ mod host;
 mod network;
 mod nodes;
 mod queue;
+mod upgrade;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -21,6 +22,7 @@ use self::faults::Nemesis;
 pub use self::host::Host;
 pub use self::network::Network;
 pub use self::nodes::{Cluster, ELECTION_ROUNDS, Pending, ROUND_US};
+use self::upgrade::Upgrade;
 use crate::chance::Chance;
 use crate::failure::{Failure, Invariant};
 
@@ -36,6 +38,7 @@ pub fn run(seed: u64) -> Result<Counts, Failure> {
         let mut chance = Chance::new(seed, 20);
         let mut cluster = Cluster::new(seed, chance.pick(&[3, 3, 3, 5]));
         let (mut clients, mut nemesis) = (Clients::new(seed), Nemesis::new(seed));
+        let mut upgrade = Upgrade::new(seed, &mut cluster);
         cluster.found()?;
         // In the other histories, faults also hit the cluster while it forms.
         if !chance.one_in(4) {
@@ -43,10 +46,13 @@ pub fn run(seed: u64) -> Result<Counts, Failure> {
         }
         for _ in 0..chance.pick(&[100, 200, 300]) {
             nemesis.act(&mut cluster)?;
+            upgrade.act(&mut cluster)?;
             clients.act(&mut cluster)?;
             cluster.round()?;
         }
+        Upgrade::finish(&mut cluster);
         nemesis.finish(&mut cluster)?;
+        Upgrade::confirm(&mut cluster)?;
         clients.finish(&mut cluster)?;
         cluster.compare_states()?;
         Ok(cluster.counts)

@@ -9,8 +9,9 @@ use comb::broker::state::State;
 use comb::engine::Layout;
 use comb::engine::machine::Snapshot;
 use comb::engine::recovery::recover;
+use comb::format::FORMAT_VERSION;
 use comb::io::sim::Crash;
-use comb::replication::sim::{SimNode, outline};
+use comb::replication::sim::{SimNode, outline, required_format};
 use comb::replication::{Change, ClusterStatus, Exit, NodeId, Role};
 use comb::types::{LogId, Seq};
 use tokio::sync::oneshot;
@@ -108,7 +109,8 @@ impl Cluster {
     pub fn found(&mut self) -> Result<(), Failure> {
         let first = self.host(0);
         let ids = first.ids();
-        SimNode::init(&first.disk, ids, first.address(), &first.settings)
+        first.load_build();
+        SimNode::init_as(&first.disk, ids, &first.node_settings, &first.settings)
             .map_err(|error| Failure::new(Invariant::Recovery, format!("init: {error}")))?;
         (0..self.hosts.len()).try_for_each(|index| self.start(index))
     }
@@ -144,7 +146,13 @@ impl Cluster {
         for index in 0..self.hosts.len() {
             let _span = tracing::info_span!("node", index, round = self.round).entered();
             while let Some((to, packet)) = self.network.arrival(self.round) {
-                self.host(to).node.iter().for_each(|node| node.receive(packet.clone()));
+                // Release 0.2.0 ignores the packets of a newer format version.
+                let host = self.host(to);
+                if host.running_format == FORMAT_VERSION
+                    || required_format(packet.clone()) <= Some(host.running_format)
+                {
+                    host.node.iter().for_each(|node| node.receive(packet.clone()));
+                }
             }
             let (exit, serves) = self.host(index).step();
             if let Some(term) = serves {

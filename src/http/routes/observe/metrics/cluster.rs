@@ -1,7 +1,10 @@
 //! Metrics of a cluster node.
 
+use std::collections::BTreeMap;
+
 use super::page::{Page, by};
 use crate::cluster::Cluster;
+use crate::format::FORMAT_VERSION;
 use crate::http::routes::cluster::role_name;
 use crate::replication::{MemberStatus, Role};
 
@@ -28,7 +31,22 @@ pub(super) fn write(page: &mut Page, cluster: &Cluster) {
     let count = |is: fn(&&MemberStatus) -> bool| status.members.iter().filter(is).count() as f64;
     let members = [("voter", count(|it| it.is_voter)), ("learner", count(|it| !it.is_voter))];
     page.gauges("queen_cluster_members", "Members of the cluster.", by("kind", members));
+    let versions = [("committed", status.format_version), ("newest", Some(FORMAT_VERSION))];
+    page.gauges(
+        "queen_cluster_format_version",
+        "The data format version that the cluster has committed, and the newest that this node reads.",
+        by("kind", versions.into_iter().filter_map(|(kind, version)| Some((kind, f64::from(version?))))),
+    );
     if status.role == Role::Leader {
+        // While a member is being replaced, two have the same address.
+        let versions: BTreeMap<&str, f64> = (status.members.iter())
+            .filter_map(|member| Some((&*member.address, f64::from(member.format_version?))))
+            .collect();
+        page.gauges(
+            "queen_cluster_member_format_version",
+            "The newest data format version that each reachable member reads.",
+            by("member", versions),
+        );
         page.gauge(
             "queen_cluster_unreachable_members",
             "Members that did not respond within the election timeout.",

@@ -2,6 +2,7 @@
 
 mod counterexamples;
 mod snapshots;
+mod versions;
 
 use comb::broker::command::Reply;
 use comb::format::frame::FrameHeader;
@@ -15,6 +16,11 @@ const QUEUE: (&str, &str) = ("q", "p");
 
 /// Three whole nodes with 64 KiB segments. Returns the leader, and the followers.
 fn three(seed: u64, retained_bytes: u64) -> (Cluster, usize, [usize; 2]) {
+    three_at(seed, retained_bytes, comb::format::FORMAT_VERSION)
+}
+
+/// The same, with builds whose newest format version is `format`.
+fn three_at(seed: u64, retained_bytes: u64, format: u16) -> (Cluster, usize, [usize; 2]) {
     let mut cluster = Cluster::new(seed, 3);
     for host in &mut cluster.hosts {
         let engine = &mut host.settings.engine;
@@ -22,6 +28,7 @@ fn three(seed: u64, retained_bytes: u64) -> (Cluster, usize, [usize; 2]) {
             (64 << 10, 64 << 10, 48 << 10);
         (engine.pipeline_depth, engine.checkpoint_cursor_bytes, engine.noop_idle_us) = (3, 4 << 10, 1000);
         host.node_settings.retained_bytes = retained_bytes;
+        host.installed_format = format;
     }
     cluster.found().unwrap();
     let leader = cluster.heal().unwrap();
@@ -111,9 +118,15 @@ fn random_histories_keep_every_rule() {
     let seeds = std::env::var("COMBSIM_CLUSTER_SEEDS").map_or(100, |text| text.parse().unwrap());
     let (counts, failures) = combsim::cluster::run_many(0..seeds, 2);
     assert!(failures.is_empty(), "{failures:#?}");
-    for event in
-        ["wiped disks", "corruptions", "removals", "one-way partitions", "unknown outcomes", "proven effects"]
-    {
+    for event in [
+        "wiped disks",
+        "corruptions",
+        "removals",
+        "one-way partitions",
+        "unknown outcomes",
+        "proven effects",
+        "upgrades",
+    ] {
         assert!(counts.contains_key(event), "no history has {event}: {counts:?}");
     }
 }
@@ -130,10 +143,13 @@ fn followers_that_hear_a_deaf_leader_elect_another_within_two_timeouts() {
     for seed in 0..5 {
         let (mut cluster, deaf, followers) = three(seed, 0);
         cluster.network.blocked.extend(followers.map(|follower| (follower, deaf)));
-        let began = cluster.now();
+        let term = |cluster: &Cluster| cluster.hosts[cluster.leader().unwrap()].broker().unwrap().0;
+        let (began, old_term) = (cluster.now(), term(&cluster));
         elect_other_than(&mut cluster, deaf);
+        // A split vote costs a term, and less than a timeout.
+        let split_votes = term(&cluster) - old_term - 1;
         assert!(
-            cluster.now() - began <= 2 * ELECTION_ROUNDS * ROUND_US,
+            split_votes <= 1 && cluster.now() - began <= (2 + split_votes) * ELECTION_ROUNDS * ROUND_US,
             "seed {seed}: {}",
             cluster.now() - began
         );
