@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,6 +13,7 @@ use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use serde_json::Value;
 use testkit::Daemon;
 use testkit::api::Api;
+use testkit::cluster::eventually;
 
 use crate::network::{self, address, execute, name};
 
@@ -22,7 +23,7 @@ pub(crate) const PEER_PORT: u16 = 6732;
 /// Maximum time for the cluster to recover from a fault.
 pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Small files, so that a light load rolls segments, writes checkpoints and purges the Raft log. Timeouts are the defaults.
+/// Small files, so that a light load rolls segments and writes checkpoints. Timeouts are the defaults.
 const LOG_SETTINGS: &str = "[log]
 segment_bytes = 1048576
 cursor_file_bytes = 262144
@@ -31,7 +32,6 @@ checkpoint_message_bytes = 4194304
 group_bytes = 131072
 tail_cache_bytes = 1048576
 resident_index_bytes = 0";
-const RETAINED_BYTES: u64 = 1 << 20;
 
 /// The leader of a cluster in which every node is current and votes.
 #[derive(Clone, Copy)]
@@ -41,14 +41,15 @@ pub(crate) struct Leader {
 }
 
 pub(crate) struct Cluster {
-    bin: PathBuf,
+    /// The directory of the programs that are started from now on.
+    pub(crate) bin: PathBuf,
     home: PathBuf,
     processes: Vec<Option<Child>>,
     pub(crate) nodes: Vec<Api>,
 }
 
 impl Cluster {
-    pub(crate) fn create(bin: &Path, home: &Path, size: usize) -> Cluster {
+    pub(crate) fn create(bin: &Path, home: &Path, size: usize, retained_bytes: u64) -> Cluster {
         network::create(size);
         let api =
             |node| Api::of(Arc::new(Daemon::elsewhere(SocketAddr::from((address(node), HTTP_PORT)), home)));
@@ -66,7 +67,7 @@ impl Cluster {
                 ["ca.pem", "cert.pem", "key.pem"].map(|name| certificates.join(&host).join(name));
             let settings = format!(
                 "data = {data:?}\nbind = \"{host}\"\nport = {HTTP_PORT}\n{LOG_SETTINGS}\n[cluster]\n\
-                 address = \"{host}:{PEER_PORT}\"\nretained_bytes = {RETAINED_BYTES}\n\
+                 address = \"{host}:{PEER_PORT}\"\nretained_bytes = {retained_bytes}\n\
                  ca_file = {ca:?}\ncert_file = {cert:?}\nkey_file = {key:?}\n"
             );
             fs::write(cluster.path(node, "toml"), settings).unwrap();
@@ -91,7 +92,7 @@ impl Cluster {
     }
 
     /// A node's data directory, or a file beside it.
-    fn path(&self, node: usize, extension: &str) -> PathBuf {
+    pub(crate) fn path(&self, node: usize, extension: &str) -> PathBuf {
         self.home.join(name(node)).with_extension(extension)
     }
 
@@ -128,6 +129,12 @@ impl Cluster {
         self.check_processes();
         self.signal(node, Signal::KILL);
         self.processes[node].take().unwrap().wait().unwrap();
+    }
+
+    /// Waits until a daemon exits.
+    pub(crate) async fn exit_status(&mut self, node: usize) -> ExitStatus {
+        let mut process = self.processes[node].take().unwrap();
+        eventually(async || process.try_wait().unwrap()).await
     }
 
     pub(crate) fn wipe(&self, node: usize) {

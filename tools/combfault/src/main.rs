@@ -10,6 +10,7 @@ mod cluster;
 mod fault;
 mod network;
 mod run;
+mod upgrade;
 
 use std::io::Read as _;
 use std::path::PathBuf;
@@ -32,6 +33,9 @@ struct Args {
     /// Directory with combd and combctl [default: that of this program]
     #[arg(long, value_name = "DIR")]
     bin: Option<PathBuf>,
+    /// Instead of forcing failovers, upgrade three nodes one by one from the combd and combctl in this directory.
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["failovers", "nodes", "faults"])]
+    upgrade_from: Option<PathBuf>,
     /// Number of failovers.
     #[arg(long, default_value_t = 14, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     failovers: u32,
@@ -57,10 +61,14 @@ async fn main() -> ExitCode {
     let args = Args::parse();
     let bin = args.bin.clone().unwrap_or_else(|| std::env::current_exe().unwrap().with_file_name(""));
     let Some(home) = &args.inside else {
-        let missing =
-            ["combd", "combctl"].map(|name| bin.join(name)).into_iter().find(|path| !path.is_file());
+        let directories = args.upgrade_from.iter().chain([&bin]);
+        let mut programs =
+            directories.flat_map(|directory| ["combd", "combctl"].map(|name| directory.join(name)));
+        let missing = programs.find(|path| !path.is_file());
         let result = match missing {
-            Some(path) => Err(format!("{} does not exist; build it, or pass --bin", path.display())),
+            Some(path) => {
+                Err(format!("{} does not exist; build it, or name another directory", path.display()))
+            }
             None => supervise(&args).await,
         };
         return result
@@ -78,7 +86,11 @@ async fn main() -> ExitCode {
         let _ = std::io::stdin().read(&mut [0]);
         std::process::exit(1);
     });
-    println!("{}", run::run(&args, &bin, home).await);
+    let report = match &args.upgrade_from {
+        Some(released) => upgrade::run(args.seed, released, &bin, home).await,
+        None => run::run(&args, &bin, home).await,
+    };
+    println!("{report}");
     ExitCode::SUCCESS
 }
 

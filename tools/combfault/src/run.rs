@@ -22,13 +22,16 @@ use crate::network::name;
 
 const FAILOVERS_PER_ROUND: usize = 21;
 
+/// A light load purges a Raft log of this size.
+const RETAINED_BYTES: u64 = 1 << 20;
+
 /// Slows the workload under a contract, so that the load does not distort the failover times.
-const STORM_PACE: Duration = Duration::from_millis(200);
+pub(crate) const STORM_PACE: Duration = Duration::from_millis(200);
 
 /// Returns the report.
 pub(crate) async fn run(args: &Args, bin: &Path, home: &Path) -> Value {
     let mut chance = Chance::new(args.seed);
-    let mut cluster = Cluster::create(bin, home, args.nodes);
+    let mut cluster = Cluster::create(bin, home, args.nodes, RETAINED_BYTES);
     let nodes = cluster.nodes.clone();
     let mut check = Check::new(&nodes[0]);
     check.prepare().await;
