@@ -6,7 +6,6 @@ use crate::broker::protocol::rejection::Rejection;
 use crate::broker::state::journal::Journal;
 use crate::engine::machine::Machine;
 
-#[cfg_attr(not(test), allow(dead_code, reason = "no attribute kind has the newest version yet"))]
 impl<J: Journal> Staging<'_, J> {
     /// Whether records of this format version may be staged. It is always true on a single node, and never becomes
     /// false again. Code that only has the state calls `State::allows_format`.
