@@ -1,4 +1,4 @@
-//! Gives the fuzz targets in `tools/fuzz` access to private parsers. This is not a stable API.
+//! Gives the fuzz targets in `tools/fuzz` and `tests/allocation` access to private items. This is not a stable API.
 
 use std::sync::LazyLock;
 
@@ -12,7 +12,11 @@ use super::server::head::Scan;
 use crate::config::{Config, Limits};
 use crate::service::batch::Part;
 use crate::service::evidence::canonical;
-use crate::service::inflight::{Pool, Priority};
+
+/// The maximum bytes charged to `limits.inflight_bytes` since the last call.
+pub fn take_peak_charge() -> u64 {
+    crate::service::inflight::PEAK.swap(0, std::sync::atomic::Ordering::Relaxed)
+}
 
 /// Scans a connection in reads of `read_size` bytes. For each head, returns the bytes read so far and whether it is ambiguous.
 pub fn scan_heads(connection: &[u8], read_size: usize) -> Vec<(usize, bool)> {
@@ -40,13 +44,9 @@ pub struct BinaryMessage {
 /// # Errors
 /// The HTTP status of the rejection.
 pub fn read_binary(body: &[u8]) -> Result<Vec<BinaryMessage>, u16> {
-    static LIMITS: LazyLock<Limits> = LazyLock::new(|| Limits {
-        inflate_bytes: 1 << 16,
-        inflight_bytes: 1 << 18,
-        ..Config::defaults().limits
-    });
-    let charge = Pool::new(LIMITS.inflight_bytes.into()).charge(Priority::Normal);
-    let room = Room::new(&LIMITS, &charge);
+    static LIMITS: LazyLock<Limits> =
+        LazyLock::new(|| Limits { inflate_bytes: 1 << 16, ..Config::defaults().limits });
+    let room = Room::new(&LIMITS);
     messages(&Bytes::copy_from_slice(body), room).map_err(|error| error.into_response().status().as_u16())
 }
 

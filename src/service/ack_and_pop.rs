@@ -41,7 +41,7 @@ impl Service {
             queue: pop.queue().into(),
             group: pop.group.as_str().into(),
         });
-        let command = (!skip_pop).then(|| Pop { wait_us: 0, ..pop.command(handle) });
+        let command = (!skip_pop).then(|| Pop { wait_us: 0, ..pop.command(handle, &self.inflight) });
         let (reporting, claiming) =
             handle.report_and_pop(Report { steps, acks: call, delays, release }, command)?;
         let reporting = pin!(reporting);

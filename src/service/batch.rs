@@ -6,13 +6,15 @@ use bytes::Bytes;
 use hashbrown::HashMap;
 
 use super::Error;
+use super::inflight::account::{charge, reserve};
+use super::json::text_bytes;
 use super::names::check_names;
 use crate::broker::protocol::{BrokerError, PackedMessages, PushGroup, PushItem};
 use crate::broker::queue::push::spare;
 use crate::broker::runtime::handle::Handle;
 use crate::config::Limits;
 use crate::encryption::{Encryptor, KeyId};
-use crate::format::entry::{Entry, TransactionId};
+use crate::format::entry::{ENTRY_MIN_BYTES, Entry, TransactionId};
 use crate::format::zstd_frame::is_common;
 use crate::format::{id_hash, packed};
 use crate::types::{DEFAULT_PARTITION, IdHash, MessageId};
@@ -22,6 +24,19 @@ const PACKED_GAIN: u64 = 8;
 
 /// Maximum space that is reserved for entries on the basis of the first one.
 const RESERVED_BYTES_MAX: usize = 64 << 10;
+
+/// The memory of a message apart from its entry and its names: its slots in the lists and tables of the batch as they
+/// grow, the storage thread's work on it, its verdict and its element of the response.
+const MESSAGE_BYTES: usize = 576;
+
+/// The same for the messages of one partition together.
+const GROUP_BYTES: usize = 1024;
+
+/// A name up to this length is not searched for escapes.
+const SHORT_NAME_BYTES: usize = 40;
+
+/// An upper bound of what an entry takes beside its texts and its payload, even if it is encrypted.
+const ENTRY_BYTES: usize = ENTRY_MIN_BYTES + 128;
 
 /// One message, whatever form it came in.
 #[derive(Clone, Copy, Debug)]
@@ -78,6 +93,16 @@ impl Place<'_> {
     }
 }
 
+/// The size of the elements of a response that repeat these places. Escapes in short names are not counted.
+pub(crate) fn results_bytes(places: &[Place<'_>], fields: usize) -> usize {
+    places.iter().map(|place| fields + name_bytes(&place.queue) + name_bytes(&place.transaction_id)).sum()
+}
+
+#[inline]
+fn name_bytes(name: &str) -> usize {
+    if name.len() <= SHORT_NAME_BYTES { name.len() } else { text_bytes(name) }
+}
+
 /// Collects the items of one request.
 pub(crate) struct PushBatch<'a> {
     handle: &'a Handle,
@@ -96,6 +121,14 @@ pub(crate) struct PushBatch<'a> {
     /// Groups by queue and partition, but for the last one.
     by_name: HashMap<(&'a str, &'a str), usize>,
     last: Option<(&'a str, &'a str, usize)>,
+    /// What the queue name of the last group adds to the charge of a message.
+    name_bytes: usize,
+    /// The number of items for which `reserve` has charged.
+    prepaid: usize,
+    /// The caller frees the body before the commit copies the entries, and keeps its charge for that copy.
+    pub(crate) replaces_body: bool,
+    /// The encryptor copies the largest payload.
+    largest: usize,
     /// Where every item went, in request order.
     places: Vec<Place<'a>>,
 }
@@ -113,13 +146,20 @@ impl<'a> PushBatch<'a> {
             seen: HashMap::new(),
             by_name: HashMap::new(),
             last: None,
+            name_bytes: 0,
+            prepaid: 0,
+            replaces_body: false,
+            largest: 0,
             places: Vec::new(),
         }
     }
 
     /// Announces the number of items, so that buffers need not grow.
-    pub(crate) fn reserve(&mut self, items: usize) {
+    pub(crate) fn reserve(&mut self, items: usize) -> Result<(), Error> {
+        charge(items.saturating_mul(MESSAGE_BYTES))?;
         self.places.reserve_exact(items);
+        self.prepaid = items;
+        Ok(())
     }
 
     /// Adds a part of a binary body; `at` names it in errors.
@@ -153,6 +193,7 @@ impl<'a> PushBatch<'a> {
             )));
         }
         let index = self.group(queue, partition)?;
+        let entry_bytes = self.charge(&item)?;
         let Some(group) = self.groups.get_mut(index) else { unreachable!("`group` returns an index of it") };
         let id = item.id.unwrap_or_else(|| self.handle.ids().message_id_at(self.now_us));
         let transaction_id = if sent.is_empty() { TransactionId::of_uuid(id.0) } else { sent.into() };
@@ -164,7 +205,8 @@ impl<'a> PushBatch<'a> {
             // The first two items share a partition, so the others probably do.
             let others = self.places.capacity() - 1;
             group.items.reserve_exact(others);
-            group.entries.reserve_exact(others.saturating_mul(group.entries.len()).min(RESERVED_BYTES_MAX));
+            let bytes = others.saturating_mul(group.entries.len()).min(RESERVED_BYTES_MAX);
+            reserve(&mut group.entries, bytes + ENTRY_BYTES)?;
             self.seen.reserve(if minted { 0 } else { others + 1 });
         }
         if let [first] = group.items.as_slice()
@@ -191,10 +233,15 @@ impl<'a> PushBatch<'a> {
                 producer: self.producer,
                 payload: item.payload.as_bytes(),
             };
+            let limit = u64::from(self.limits.atomic_group_bytes);
+            if item.payload.len() as u64 > limit {
+                let bytes = (group.entries.len() + entry.encoded_bytes()) as u64;
+                return Err(BrokerError::GroupTooLarge { bytes, limit }.into());
+            }
+            reserve(&mut group.entries, entry_bytes)?;
             let appended = self.encryptor.append(queue, &entry, &mut group.entries);
             appended.map_err(|error| Error::from(error).with("queue", queue))?;
             let bytes = group.entries.len() as u64;
-            let limit = u64::from(self.limits.atomic_group_bytes);
             if bytes > limit {
                 return Err(BrokerError::GroupTooLarge { bytes, limit }.into());
             }
@@ -207,6 +254,27 @@ impl<'a> PushBatch<'a> {
         group.packed = None; // it would hold one message less than the group
         group.items.push(PushItem { id, hash, minted, repeat_of, end });
         Ok(())
+    }
+
+    /// Charges an item, except for the buffer of its group. Returns an upper bound of the size of its entry.
+    #[inline]
+    fn charge(&mut self, item: &Item<'_>) -> Result<usize, Error> {
+        // A payload that no commit can hold is never copied.
+        let payload =
+            Some(item.payload.len()).filter(|bytes| *bytes <= self.limits.atomic_group_bytes as usize);
+        let (id, payload) = (item.transaction_id, payload.unwrap_or(0));
+        let entry = id.len() + self.producer.map_or(0, str::len) + payload;
+        // The commit copies the entry into a buffer that grows by doubling. The id is copied for the result, and the
+        // response repeats it with escapes.
+        let copy = 2 * entry - if self.replaces_body { payload } else { 0 };
+        let mut bytes = copy + self.name_bytes + id.len() + name_bytes(id);
+        if self.places.len() >= self.prepaid {
+            bytes += MESSAGE_BYTES;
+        }
+        if payload > self.largest && !self.handle.status().encryption.keys().is_empty() {
+            bytes += 3 * (payload - std::mem::replace(&mut self.largest, payload));
+        }
+        charge(bytes).map(|()| entry + ENTRY_BYTES)
     }
 
     /// Encodes a push of one message into an empty `buffer`. The batch must be empty, and is so again afterwards.
@@ -261,6 +329,7 @@ impl<'a> PushBatch<'a> {
             None => {
                 super::permissions::check_queue(self.handle.caller(), queue)?;
                 check_names(queue, partition, "", self.limits.name_bytes)?;
+                charge(GROUP_BYTES + 3 * (queue.len() + partition.len()))?;
                 let index = self.groups.len();
                 if index + 1 == spare::WIDE {
                     self.spare = spare::take();
@@ -268,6 +337,9 @@ impl<'a> PushBatch<'a> {
                     self.groups.reserve(self.spare.len());
                 }
                 let mut group = self.spare.pop().unwrap_or_default();
+                if group.entries.capacity() > 0 {
+                    charge(group.entries.capacity())?;
+                }
                 group.queue.push_str(queue);
                 group.partition.push_str(partition);
                 self.groups.push(group);
@@ -275,6 +347,7 @@ impl<'a> PushBatch<'a> {
             }
         };
         self.last = Some((queue, partition, index));
+        self.name_bytes = queue.len() + name_bytes(queue);
         Ok(index)
     }
 

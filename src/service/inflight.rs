@@ -5,6 +5,8 @@
 //! - Producers and large requests leave a quarter of the pool to the requests that drain queues.
 //! - Lowering the ceiling never revokes a charge.
 
+pub(crate) mod account;
+
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -13,6 +15,7 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use tokio::sync::Notify;
 
 use super::{Error, ErrorKind};
+use crate::broker::protocol::pop::ResponseMemory;
 
 /// How full a charge may make the pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,6 +27,10 @@ pub(crate) enum Priority {
     /// All of it: pops, acks, lease extensions and deletions.
     Drain,
 }
+
+/// The maximum of `Pool::used_bytes`, which `tests/allocation` reads and resets.
+#[cfg(feature = "sim")]
+pub(crate) static PEAK: AtomicU64 = AtomicU64::new(0);
 
 /// The bytes in flight, and their limit.
 #[derive(Debug)]
@@ -69,23 +76,16 @@ impl Pool {
     /// Waits until a response of this size fits.
     ///
     /// Stored messages must stay readable whatever the limit is, so a response that exceeds three quarters of the pool is
-    /// admitted when that much is free. It is charged in full.
+    /// admitted when that much is free. It is charged in full. It never waits for the memory of its own request.
     pub(crate) async fn wait_for(self: &Arc<Pool>, bytes: u64, priority: Priority) -> Charge {
-        if !self.admit_response(bytes, priority) {
-            Box::pin(self.wait(bytes, priority)).await;
+        let held = account::held_bytes();
+        if !self.admit_response(held, bytes, priority) {
+            Box::pin(self.wait(held, bytes, priority)).await;
         }
         Charge { pool: Arc::clone(self), bytes: AtomicU64::new(bytes), priority }
     }
 
-    /// Like `wait_for`, but rejects instead of waiting.
-    pub(crate) fn try_response(self: &Arc<Pool>, bytes: u64, priority: Priority) -> Result<Charge, Error> {
-        match self.admit_response(bytes, priority) {
-            true => Ok(Charge { pool: Arc::clone(self), bytes: AtomicU64::new(bytes), priority }),
-            false => Err(self.full()),
-        }
-    }
-
-    async fn wait(&self, bytes: u64, priority: Priority) {
+    async fn wait(&self, held: u64, bytes: u64, priority: Priority) {
         struct Wanted<'a>(&'a AtomicU64, u64);
         impl Drop for Wanted<'_> {
             fn drop(&mut self) {
@@ -98,19 +98,21 @@ impl Pool {
         loop {
             let mut released = pin!(self.released.notified());
             released.as_mut().enable();
-            if self.admit_response(bytes, priority) {
+            if self.admit_response(held, bytes, priority) {
                 return;
             }
             released.await;
         }
     }
 
-    fn admit_response(&self, bytes: u64, priority: Priority) -> bool {
+    /// Adds `bytes` to a response that already holds `held`.
+    fn admit_response(&self, held: u64, bytes: u64, priority: Priority) -> bool {
         let ceiling = self.ceiling.load(SeqCst);
         let shared = ceiling - ceiling / 4;
         let full = if priority == Priority::Drain { ceiling } else { shared };
         self.add_if(bytes, |used| {
-            used + bytes.min(shared) <= full || used <= ceiling / 16 && bytes > ceiling / 2
+            let others = used.saturating_sub(held);
+            others + (held + bytes).min(shared) <= full || others <= ceiling / 16
         })
     }
 
@@ -119,7 +121,7 @@ impl Pool {
         let ceiling = self.ceiling.load(Relaxed);
         let small = ceiling / 16;
         let full = match priority {
-            Priority::Drain if held + bytes <= small => ceiling,
+            Priority::Drain if held + bytes <= ceiling / 4 => ceiling,
             Priority::Upload if held + bytes <= small => ceiling - ceiling / 8,
             _ => (ceiling - ceiling / 4).saturating_sub(self.wanted.load(Relaxed)),
         };
@@ -130,7 +132,10 @@ impl Pool {
     }
 
     fn add_if(&self, bytes: u64, fits: impl Fn(u64) -> bool) -> bool {
-        self.used.fetch_update(SeqCst, SeqCst, |used| fits(used).then(|| used + bytes)).is_ok()
+        let before = self.used.fetch_update(SeqCst, SeqCst, |used| fits(used).then(|| used + bytes));
+        #[cfg(feature = "sim")]
+        PEAK.fetch_max(before.map_or(0, |used| used + bytes), Relaxed);
+        before.is_ok()
     }
 
     fn release(&self, bytes: u64) {
@@ -168,7 +173,15 @@ impl Pool {
     }
 }
 
-/// A share of the pool. It grows through a shared reference, because parsed values borrow the body that it belongs to.
+impl ResponseMemory for Pool {
+    fn free_bytes(&self) -> u64 {
+        let ceiling = self.ceiling.load(Relaxed);
+        // In a full pool, a small pop waits for the next release.
+        ceiling.saturating_sub(self.used.load(Relaxed)).max(ceiling / 16)
+    }
+}
+
+/// A share of the pool, which is released when it is dropped.
 #[derive(Debug)]
 pub(crate) struct Charge {
     pool: Arc<Pool>,
@@ -205,6 +218,32 @@ impl Charge {
         }
         self.bytes.fetch_add(bytes, Relaxed);
         Ok(())
+    }
+
+    /// Waits until `bytes` more fit, as for [`Pool::wait_for`]. The bytes already held do not count against them, so a
+    /// response never waits for itself.
+    pub(crate) async fn extend(&self, bytes: u64) {
+        if !self.pool.admit_response(self.bytes(), bytes, self.priority) {
+            self.pool.wait(self.bytes(), bytes, self.priority).await;
+        }
+        self.bytes.fetch_add(bytes, Relaxed);
+    }
+
+    /// Sets the charge to the size of memory that is in use, even if the pool is full.
+    pub(crate) fn resize(&self, bytes: u64) {
+        match bytes.checked_sub(self.bytes()) {
+            Some(more) => {
+                self.pool.add_if(more, |_| true);
+                self.bytes.fetch_add(more, Relaxed);
+            }
+            None => self.shrink_to(bytes),
+        }
+    }
+
+    /// Moves all bytes to a new charge.
+    fn take(&self) -> Charge {
+        let bytes = AtomicU64::new(self.bytes.swap(0, Relaxed));
+        Charge { pool: Arc::clone(&self.pool), bytes, priority: self.priority }
     }
 
     /// Releases whatever exceeds `bytes`.

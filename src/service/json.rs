@@ -2,9 +2,12 @@
 //!
 //! Invariants:
 //! - Duplicate keys of an envelope are an error; unknown keys are ignored where it is not strict.
+//! - Whatever grows with a body is charged to its request before it is allocated.
 //! - An error names the item and the field it is about.
 //! - Nothing here recurses with the input: nesting is bounded by `check_depth` before anything is parsed.
 
+pub(crate) mod bounded;
+mod object;
 pub(crate) mod scan;
 pub(crate) mod schema;
 
@@ -12,10 +15,13 @@ use std::borrow::Cow;
 use std::fmt;
 
 use serde::de;
-use serde::de::{Deserialize, Deserializer, SeqAccess, Visitor};
+use serde::de::{Deserialize, DeserializeSeed as _, Deserializer, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
+use self::bounded::at_most;
+pub(crate) use self::object::{Members, Object, tree};
 use super::Error;
+use super::inflight::account::{charge, refund, reserve};
 use crate::config::Limits;
 use crate::format::entry::TransactionId;
 use crate::format::uuid_text;
@@ -28,6 +34,11 @@ pub(crate) struct Text<'a>(pub(crate) Cow<'a, str>);
 impl Text<'_> {
     pub(crate) fn as_str(&self) -> &str {
         &self.0
+    }
+
+    fn copied<E: de::Error>(text: &str) -> Result<Self, E> {
+        charge(text.len()).map_err(E::custom)?;
+        Ok(Text(Cow::Owned(text.to_owned())))
     }
 }
 
@@ -43,7 +54,7 @@ impl<'de: 'a, 'a> Deserialize<'de> for Text<'a> {
                 Ok(Text(Cow::Borrowed(text)))
             }
             fn visit_str<E: de::Error>(self, text: &str) -> Result<Text<'de>, E> {
-                Ok(Text(Cow::Owned(text.to_owned())))
+                Text::copied(text)
             }
         }
         deserializer.deserialize_str(TextVisitor)
@@ -94,7 +105,7 @@ impl<'de: 'a, 'a> Deserialize<'de> for Scalar<'a> {
                 Ok(Scalar { text: Text(text.into()), is_number: false })
             }
             fn visit_str<E: de::Error>(self, text: &str) -> Result<Scalar<'de>, E> {
-                Ok(Scalar { text: Text(text.to_owned().into()), is_number: false })
+                Ok(Scalar { text: Text::copied(text)?, is_number: false })
             }
             fn visit_u64<E: de::Error>(self, number: u64) -> Result<Scalar<'de>, E> {
                 Ok(Scalar { text: Text(number.to_string().into()), is_number: true })
@@ -103,6 +114,10 @@ impl<'de: 'a, 'a> Deserialize<'de> for Scalar<'a> {
         deserializer.deserialize_any(ScalarVisitor)
     }
 }
+
+/// What a handler may make of one element of a list, apart from its text: its part of a command, of the storage thread's
+/// work, of the result and of the response. A handler that needs more charges it.
+pub(crate) const ITEM_BYTES: usize = 512;
 
 /// An array whose errors name the index.
 #[derive(Debug, Default)]
@@ -119,8 +134,13 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Items<T> {
             fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Items<T>, A::Error> {
                 let mut items = Vec::new();
                 loop {
-                    match seq.next_element() {
-                        Ok(Some(item)) => items.push(item),
+                    match seq.next_element_seed(at_most(usize::MAX)) {
+                        Ok(Some(item)) => {
+                            charge(ITEM_BYTES)
+                                .and_then(|()| reserve(&mut items, 1))
+                                .map_err(de::Error::custom)?;
+                            items.push(item);
+                        }
                         Ok(None) => return Ok(Items(items)),
                         Err(error) => {
                             return Err(de::Error::custom(format_args!("[{}] {error}", items.len())));
@@ -137,8 +157,11 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Items<T> {
 /// field in its errors. A null is an error unless the field's own type is an `Option`. One that is `strict` refuses
 /// unknown keys, too, unless they are null.
 ///
+/// A list whose first keyword is `maxItems` is parsed only up to the first element beyond that limit, and the handler must
+/// reject it then.
+///
 /// It also derives the JSON Schema, with the doc comments as descriptions. Three optional suffixes of a field affect
-/// only the schema: `as Type` documents it as another type, `[required]` states that the handler needs it, and
+/// the schema: `as Type` documents it as another type, `[required]` states that the handler needs it, and
 /// `=> {"minimum": 1}` adds keywords.
 macro_rules! envelope {
     ($(#[doc = $doc:literal])* strict $name:ident $fields:tt) => {
@@ -188,7 +211,8 @@ macro_rules! envelope {
                                     if envelope.$field.is_some() {
                                         return Err(serde::de::Error::custom(concat!($key, " is there twice")));
                                     }
-                                    let value = map.next_value::<$kind>().map_err(|error| {
+                                    use $crate::service::json::bounded::{at_most, max_items};
+                                    let value = map.next_value_seed(at_most::<$kind>(max_items!($($keywords)?))).map_err(|error| {
                                         serde::de::Error::custom(format_args!(concat!($key, ": {}"), error))
                                     })?;
                                     envelope.$field = Some(value);
@@ -197,7 +221,8 @@ macro_rules! envelope {
                                     let value = map.next_value::<Option<serde::de::IgnoredAny>>()?;
                                     if $strict && value.is_some() {
                                         return Err(serde::de::Error::custom(format_args!(
-                                            "{unknown} is not supported by this broker"
+                                            "{} is not supported by this broker",
+                                            $crate::service::error::clip(unknown, 100)
                                         )));
                                     }
                                 }
@@ -213,57 +238,89 @@ macro_rules! envelope {
 }
 pub(crate) use envelope;
 
-/// An object whose keys are not known beforehand, in order; duplicate keys are an error.
-#[derive(Debug, Default)]
-pub(crate) struct Object(pub(crate) Vec<(String, serde_json::Value)>);
-
-impl Object {
-    pub(crate) fn get(&self, key: &str) -> Option<&serde_json::Value> {
-        self.0.iter().find(|(name, _)| name == key).map(|(_, value)| value)
-    }
-}
-
-impl<'de> Deserialize<'de> for Object {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct ObjectVisitor;
-        impl<'de> Visitor<'de> for ObjectVisitor {
-            type Value = Object;
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("an object")
-            }
-            fn visit_map<A: de::MapAccess<'de>>(self, mut map: A) -> Result<Object, A::Error> {
-                let mut object = Object::default();
-                // A body may hold millions of keys: each is looked up, never searched for.
-                let mut known = hashbrown::HashSet::new();
-                while let Some(key) = map.next_key::<String>()? {
-                    if !known.insert(key.clone()) {
-                        return Err(de::Error::custom(format_args!("{key} is there twice")));
-                    }
-                    let value = map
-                        .next_value()
-                        .map_err(|error| de::Error::custom(format_args!("{key}: {error}")))?;
-                    object.0.push((key, value));
-                }
-                Ok(object)
-            }
-        }
-        deserializer.deserialize_map(ObjectVisitor)
-    }
-}
-
 /// Parses a body: UTF-8, nesting, then the envelope. `what` names the body in errors.
 ///
+/// The request is charged for the result, and for what a handler usually makes of it: [`ITEM_BYTES`] for each element
+/// of a list, and copies of the text in a command, in a commit and in the response.
+///
 /// # Errors
-/// `bad_body`.
+/// `bad_body`, or the rejection of a charge.
 pub(crate) fn parse<'a, T: Deserialize<'a>>(bytes: &'a [u8], depth: u32, what: &str) -> Result<T, Error> {
+    parse_list(bytes, depth, what, usize::MAX)
+}
+
+/// Like [`parse`], for a body that is an array with a count limit. The caller must reject a longer one.
+pub(crate) fn parse_list<'a, T: Deserialize<'a>>(
+    bytes: &'a [u8],
+    depth: u32,
+    what: &str,
+    max_items: usize,
+) -> Result<T, Error> {
+    let parsed = parse_within(bytes, depth, what, max_items)?;
+    charge_copies(bytes.trim_ascii().len())?;
+    Ok(parsed)
+}
+
+/// Like [`parse`], but charges no copies of the text. This is for payloads, which `PushBatch` charges exactly.
+pub(crate) fn parse_borrowed<'a, T: Deserialize<'a>>(
+    bytes: &'a [u8],
+    depth: u32,
+    what: &str,
+) -> Result<T, Error> {
+    parse_within(bytes, depth, what, usize::MAX)
+}
+
+/// Charges the copies that a handler makes of so many bytes of its body.
+pub(crate) fn charge_copies(bytes: usize) -> Result<(), Error> {
+    charge(3 * bytes)
+}
+
+fn parse_within<'a, T: Deserialize<'a>>(
+    bytes: &'a [u8],
+    depth: u32,
+    what: &str,
+    max_items: usize,
+) -> Result<T, Error> {
     let text = std::str::from_utf8(bytes).map_err(|error| {
         Error::bad_body(format!("bad {what} body: not UTF-8 after byte {}", error.valid_up_to()))
     })?;
     check_depth(bytes, depth, what)?;
-    serde_json::from_str(text).map_err(|error| {
+    // The parser unescapes strings in one buffer, which grows by doubling.
+    let scratch = 3 * longest_escaped_string(bytes);
+    charge(scratch)?;
+    let parsed = from_text(text, max_items).map_err(|error| {
         let hint = syntax_hint(text).unwrap_or_default();
         Error::bad_body(format!("bad {what} body: {error}{hint}"))
-    })
+    });
+    if scratch > 0 {
+        refund(scratch);
+    }
+    parsed
+}
+
+/// Parses a part of a body that an envelope left as a `RawValue`.
+pub(crate) fn from_text<'a, T: Deserialize<'a>>(text: &'a str, max_items: usize) -> serde_json::Result<T> {
+    let mut deserializer = serde_json::Deserializer::from_str(text);
+    let value = at_most(max_items).deserialize(&mut deserializer)?;
+    deserializer.end().map(|()| value)
+}
+
+fn longest_escaped_string(body: &[u8]) -> usize {
+    if memchr::memchr(b'\\', body).is_none() {
+        return 0;
+    }
+    if body.len() <= 16 << 10 {
+        return body.len();
+    }
+    let (mut rest, mut longest) = (body, 0);
+    while let Some(string) = memchr::memchr(b'"', rest).and_then(|at| rest.get(at + 1..)) {
+        rest = behind_string(string);
+        let string = string.split_at(string.len() - rest.len()).0;
+        if string.len() > longest && string.contains(&b'\\') {
+            longest = string.len();
+        }
+    }
+    longest
 }
 
 /// Names a common cause of a syntax error that the parser reports only by position.
@@ -406,6 +463,13 @@ fn unescape(text: &str) -> String {
     }
     out.extend(char::decode_utf16(units.drain(..)).map(|unit| unit.unwrap_or(char::REPLACEMENT_CHARACTER)));
     out
+}
+
+/// An upper bound of the bytes that `put_text` appends, without the quotes.
+#[inline]
+pub(crate) fn text_bytes(text: &str) -> usize {
+    let escaped = text.as_bytes().get(scan::plain_bytes(text.as_bytes())..).unwrap_or_default();
+    text.len() + 5 * escaped.iter().filter(|byte| matches!(byte, ..0x20 | b'"' | b'\\')).count()
 }
 
 /// Appends a JSON string.

@@ -44,9 +44,11 @@ use tokio::time::Instant;
 use tokio::time::error::Elapsed;
 
 pub use self::error::{Error, ErrorKind};
+use self::inflight::account::Account;
 use self::inflight::{Charge, Pool, Priority};
 use crate::auth::Identity;
 use crate::broker::protocol::BrokerError;
+use crate::broker::protocol::evidence::ContractQuery;
 use crate::broker::runtime::handle::Handle;
 use crate::broker::runtime::status::{Phase, Status};
 use crate::config::Config;
@@ -164,6 +166,16 @@ impl Service {
         if took > Duration::from_millis(u64::from(self.config.metrics.slow_ms)) {
             self.meters().requests.slow.add_shared(1);
         }
+    }
+
+    /// Keeps the charges of a large request that timed out, because its command is still queued. They are released when
+    /// storage responds to a later read. On a stalled disk, resent requests therefore fill the pool and not the process.
+    pub(crate) fn hold_until_storage_responds(&self, account: Account) {
+        let Some(handle) = self.handle.get().filter(|_| account.bytes() > 64 << 10).cloned() else { return };
+        tokio::spawn(async move {
+            let _ = handle.contracts(ContractQuery { queue: Some(String::new()), group: None }).await;
+            drop(account);
+        });
     }
 
     /// Charges the response to a request that has already taken effect, such as consumed messages. It waits without a timeout.

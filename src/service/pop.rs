@@ -1,6 +1,7 @@
 //! Claims messages, reads them, admits them to the ledger and passes them to the caller's renderer.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -8,13 +9,14 @@ use tokio::time::Instant;
 
 use super::corruption::{Depth, leave_out, messages};
 use super::evidence::admission::{Operations, admit};
-use super::inflight::{Charge, Priority};
+use super::inflight::{Charge, Pool, Priority};
+use super::json::text_bytes;
 use super::names::check_names;
 use super::{Error, Service, read};
 use crate::broker::delivery::deliveries::Delivered;
 use crate::broker::delivery::registration::IsRegistered;
 use crate::broker::protocol::BrokerError;
-use crate::broker::protocol::pop::{Open, Piece, Pop, PopReply, PopTarget, StartRequest};
+use crate::broker::protocol::pop::{Claim, Open, Piece, Pop, PopReply, PopTarget, StartRequest};
 use crate::broker::runtime::handle::{Delivery, DeliveryGuard, Handle};
 use crate::config::Limits;
 use crate::encryption::Keyring;
@@ -115,8 +117,8 @@ impl PopRequest {
         }
     }
 
-    pub(super) fn command(&self, handle: &Handle) -> Pop {
-        let (ticket, presence) = handle.pop_identity();
+    pub(super) fn command(&self, handle: &Handle, pool: &Arc<Pool>) -> Pop {
+        let (ticket, presence) = handle.pop_identity_within(Some(Arc::<Pool>::clone(pool)));
         let PopRequest {
             batch, partitions, open, conflation, auto_ack, wait_us, lease_seconds, start, ..
         } = *self;
@@ -150,6 +152,34 @@ fn lease_seconds(wish: Option<i64>, limit: u32) -> Result<Option<u32>, String> {
             format!("leaseSeconds is {seconds}, it must be from 1 to {limit} (limits.lease_seconds_max), or 0 for the queue's own")
         }),
     }
+}
+
+/// The fields of a delivered message in JSON, without its names, and those of its operation under a contract.
+const FIELD_BYTES: u64 = 400;
+const OPERATION_BYTES: u64 = 400;
+/// What a message needs outside the response: its remembered offset, and under a contract its admission.
+const DELIVERY_BYTES: u64 = 192;
+const ADMISSION_BYTES: u64 = 1024;
+/// The copies of a piece while it is read.
+const PIECE_BYTES: u64 = 512;
+
+/// The expected size of the response with these claims. Only escapes in ids and long evidence make it larger.
+pub(crate) fn response_bytes(group: &str, reply: &PopReply) -> u64 {
+    let fields = FIELD_BYTES + text_bytes(group) as u64;
+    let claim_bytes = |claim: &Claim| {
+        let operation = if claim.contract.is_some() { OPERATION_BYTES } else { 0 };
+        let fields = fields + operation + text_bytes(&claim.partition_name) as u64;
+        read::bytes(claim.pieces.iter()) + (read::messages(claim.pieces.iter()) + 1) * fields
+    };
+    fields + reply.claims.iter().map(claim_bytes).sum::<u64>()
+}
+
+fn bookkeeping_bytes(reply: &PopReply) -> u64 {
+    let claim_bytes = |claim: &Claim| {
+        let message = DELIVERY_BYTES + if claim.contract.is_some() { ADMISSION_BYTES } else { 0 };
+        read::messages(claim.pieces.iter()) * message + claim.pieces.len() as u64 * PIECE_BYTES
+    };
+    reply.claims.iter().map(claim_bytes).sum()
 }
 
 /// What a renderer gets.
@@ -193,7 +223,7 @@ impl Service {
                 return Err(Error::bad_request(error));
             }
         }
-        self.finish_pop(request, pin!(handle.pop(request.command(handle))), render).await
+        self.finish_pop(request, pin!(handle.pop(request.command(handle, &self.inflight))), render).await
     }
 
     /// Waits for the claims of a pop, then reads, admits and renders their messages.
@@ -212,7 +242,9 @@ impl Service {
         if reply.claims.is_empty() {
             return Ok(Popped::Empty(reply));
         }
-        let bytes = read::bytes(reply.claims.iter().flat_map(|claim| &claim.pieces));
+        let bytes = read::memory_bytes(self.keys(), reply.claims.iter().flat_map(|claim| &claim.pieces))
+            + response_bytes(&request.group, &reply)
+            + bookkeeping_bytes(&reply);
         let permit = if request.auto_ack {
             self.room_for_done(bytes).await
         } else {
@@ -220,7 +252,7 @@ impl Service {
         };
         let pieces = reply.claims.iter().flat_map(|claim| claim.pieces.iter().cloned()).collect();
         let mut loaded = leave_out(self, &mut reply, read::load(pieces).await?, Depth::Runs).await?;
-        let rendered = match self.deliver(request, &reply, &loaded, &render).await {
+        let rendered = match self.deliver(request, &reply, &loaded, &permit, &render).await {
             Ok(rendered) => rendered,
             Err(error) => {
                 // Some corruption shows only when each message is decoded.
@@ -230,7 +262,7 @@ impl Service {
                 if messages(&loaded) == before {
                     return Err(error);
                 }
-                self.deliver(request, &reply, &loaded, &render).await?
+                self.deliver(request, &reply, &loaded, &permit, &render).await?
             }
         };
         Ok(match rendered {
@@ -245,9 +277,11 @@ impl Service {
         request: &PopRequest,
         reply: &PopReply,
         loaded: &[(Piece, Bytes)],
+        permit: &Charge,
         render: &impl Fn(Claimed<'_>) -> Result<T, Error>,
     ) -> Result<Option<T>, Error> {
-        let Some(operations) = admit(self, &request.group, reply, loaded, request.reserve).await? else {
+        let Some(operations) = admit(self, &request.group, reply, loaded, request.reserve, permit).await?
+        else {
             return Ok(None);
         };
         let mut delivered = Vec::new();

@@ -7,6 +7,7 @@ use super::json::{Count, Text, envelope, given};
 use super::names::check_names;
 use super::{Error, Service};
 use crate::broker::delivery::positions::Position;
+use crate::service::json::from_text;
 use crate::types::{DEFAULT_PARTITION, Offset, QUEUE_MODE_GROUP};
 
 const POSITIONS_MAX: usize = 16_384;
@@ -31,7 +32,7 @@ envelope!(
 );
 
 fn position(raw: &RawValue) -> Result<Position, String> {
-    let sent: PositionOperation<'_> = serde_json::from_str(raw.get()).map_err(|error| error.to_string())?;
+    let sent: PositionOperation<'_> = from_text(raw.get(), usize::MAX).map_err(|error| error.to_string())?;
     let required = |text: Option<Text<'_>>, name| {
         text.map(|text| text.0.into_owned())
             .filter(|text| !text.is_empty())
@@ -57,8 +58,7 @@ impl Service {
     pub(crate) fn positions(&self, list: &[&RawValue]) -> Result<Vec<Position>, Error> {
         if list.len() > POSITIONS_MAX {
             return Err(Error::bad_request(format!(
-                "positions has {} entries, the maximum is {POSITIONS_MAX}",
-                list.len()
+                "positions has too many entries, the maximum is {POSITIONS_MAX}"
             )));
         }
         let invalid = |index, why: &str| Error::bad_request(format!("positions[{index}]: {why}"));

@@ -25,6 +25,28 @@ pub(crate) fn bytes<'a>(pieces: impl Iterator<Item = &'a Piece>) -> u64 {
     pieces.map(|piece| piece.run.read_bytes()).sum()
 }
 
+/// The number of wanted messages.
+pub(crate) fn messages<'a>(pieces: impl Iterator<Item = &'a Piece>) -> u64 {
+    pieces.map(|piece| piece.last.0 - piece.first.0 + 1).sum()
+}
+
+/// The memory that reading and decoding the pieces takes: all stored runs, and the largest one again for decompression
+/// and for decryption.
+pub(crate) fn memory_bytes<'a>(keys: &Keyring, pieces: impl Iterator<Item = &'a Piece>) -> u64 {
+    let (mut held, mut scratch) = (0, 0);
+    for piece in pieces {
+        let (stored, read) = (u64::from(piece.run.bytes), piece.run.read_bytes());
+        // A run that is read in parts stays decompressed.
+        held += stored + if piece.inflated.is_some() { read } else { 0 };
+        scratch = scratch.max(match piece.run.packing.is_packed() {
+            true => read,
+            false if keys.is_empty() => stored.min(WINDOW_BYTES.into()),
+            false => stored,
+        });
+    }
+    held + scratch
+}
+
 /// What `each` makes of the message of a piece that has one. Whoever asks has done something already, so where there is no room in time
 /// the outcome is called unknown: `Overloaded` would deny it.
 ///
@@ -36,7 +58,9 @@ pub(crate) async fn one<T>(
     mut each: impl FnMut(&Entry<'_>) -> T,
 ) -> Result<T, Error> {
     let seconds = service.config.limits.request_seconds;
-    let room = service.room_as(bytes([&piece].into_iter()), Priority::Drain).await;
+    let room = service
+        .room_as(memory_bytes(service.keys(), [&piece].into_iter()) + piece.run.read_bytes(), Priority::Drain)
+        .await;
     let _room = room.map_err(|_| BrokerError::Timeout { seconds })?;
     let mut made = None;
     for (piece, bytes) in load(vec![piece]).await? {
@@ -117,6 +141,10 @@ fn read_file(piece: &Piece) -> Result<Bytes, Error> {
         if whole {
             return Ok(got);
         }
+        if read.is_empty() && entries_end(&got, wanted).is_some() {
+            return Ok(got);
+        }
+        read.reserve(rest as usize);
         read.extend_from_slice(&got);
         while entries < wanted
             && let Some(rest) = read.get(walked..)
@@ -132,6 +160,11 @@ fn read_file(piece: &Piece) -> Result<Bytes, Error> {
             return Err(unreadable(piece, u64::from(done), "ends early"));
         }
     }
+}
+
+/// The position after the first `count` entries, if they are complete.
+fn entries_end(bytes: &[u8], count: u64) -> Option<usize> {
+    (0..count).try_fold(0, |at, _| Some(at + entry::skip(bytes.get(at..)?).ok()?))
 }
 
 /// Calls `each` with the offset and the decrypted entry of every wanted message.

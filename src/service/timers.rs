@@ -1,13 +1,12 @@
 //! Validates timer operations and encodes their messages, so that firing only copies bytes.
 
-use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hashbrown::HashSet;
-use serde::de::IgnoredAny;
+use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
 use super::batch::{Item, PushBatch};
@@ -16,6 +15,8 @@ use super::json::{Text, document, envelope, given, payload_depth};
 use super::names::check_names;
 use super::{Error, ErrorKind, Service};
 use crate::broker::timers::schedule::{ChangeTimers, Schedule, TimerOp, TimerOutcome};
+use crate::service::inflight::account::{charge, temporarily};
+use crate::service::json::from_text;
 
 const KEY_BYTES_MAX: usize = 512;
 const PAYLOAD_BYTES_MAX: usize = 1 << 20;
@@ -26,6 +27,9 @@ const WINDOW_LOG_MAX: u32 = 23;
 /// Fields that only the daemon sets, in lower case and without underscores.
 const SERVER_OWNED: [&str; 7] =
     ["producersub", "messageid", "deliverat", "delayseconds", "attempts", "claimtoken", "claimeduntil"];
+
+/// The memory of a validated operation and of its result, without its message.
+const TIMER_BYTES: usize = 1536;
 
 /// The limits that depend on the route.
 #[derive(Clone, Copy)]
@@ -70,16 +74,13 @@ envelope!(
 impl<'a> TimerOperation<'a> {
     fn parse(raw: &'a RawValue) -> Result<TimerOperation<'a>, Error> {
         let malformed = |error: serde_json::Error| invalid("timers_bad_shape", clip(&error.to_string(), 300));
-        let operation = serde_json::from_str(raw.get()).map_err(malformed)?;
-        let fields: BTreeMap<String, IgnoredAny> = serde_json::from_str(raw.get()).map_err(malformed)?;
-        match fields.keys().find(|name| is_server_owned(name)) {
+        let operation = from_text(raw.get(), usize::MAX).map_err(malformed)?;
+        let ServerOwnedField(name) = serde_json::from_str(raw.get()).map_err(malformed)?;
+        match name {
             None => Ok(operation),
             Some(name) => Err(invalid(
                 "timers_server_owned_field",
-                format!(
-                    "{:?} is set by the daemon; remove it, and give the time as delayMs",
-                    clip(name, 100)
-                ),
+                format!("{:?} is set by the daemon; remove it, and give the time as delayMs", name),
             )),
         }
     }
@@ -99,7 +100,8 @@ impl<'a> TimerOperation<'a> {
         let text = given(&self.payload).ok_or_else(|| bad("is required".to_owned()))?;
         let mut bytes = STANDARD.decode(text).map_err(|error| bad(format!("is not base64 ({error})")))?;
         if self.compressed.flatten() == Some(true) {
-            bytes = decompress(&bytes)
+            // The window of the decoder is freed before the next timer, and only as much of it as the payload is touched.
+            bytes = temporarily(|| charge(4 * PAYLOAD_BYTES_MAX).map(|()| decompress(&bytes)))??
                 .map_err(|error| bad(format!("is not zstd, although payloadZstd is set ({error})")))?;
         }
         if bytes.len() > PAYLOAD_BYTES_MAX {
@@ -108,6 +110,32 @@ impl<'a> TimerOperation<'a> {
             )));
         }
         Ok(bytes)
+    }
+}
+
+/// The start of the first field of an object that only the daemon may set.
+struct ServerOwnedField(Option<String>);
+
+impl<'de> Deserialize<'de> for ServerOwnedField {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(ServerOwnedField(None))
+    }
+}
+
+impl<'de> Visitor<'de> for ServerOwnedField {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
+        while let Some((name, IgnoredAny)) = map.next_entry::<Text<'de>, _>()? {
+            if self.0.is_none() && is_server_owned(name.as_str()) {
+                self.0 = Some(clip(name.as_str(), 100).to_owned());
+            }
+        }
+        Ok(self)
     }
 }
 
@@ -144,7 +172,7 @@ impl Service {
         let TimerLimits { list: name, operations: maximum, .. } = limits;
         if list.len() > maximum {
             let text =
-                format!("{name} has {} entries, the maximum is {maximum}; send several requests", list.len());
+                format!("{name} has too many entries, the maximum is {maximum}; send several requests");
             return Err(invalid("timers_too_many_ops", text));
         }
         let (mut sent, mut ops, mut bytes) = (Vec::new(), Vec::new(), 0);
@@ -163,6 +191,7 @@ impl Service {
                     "the timers exceed {limit} bytes, a quarter of log.cursor_file_bytes; send several requests"
                 )));
             }
+            charge(TIMER_BYTES)?;
             sent.push(operation);
             ops.push(op);
         }

@@ -198,7 +198,7 @@ async fn a_refused_body_reaches_nobody() {
 #[tokio::test]
 async fn what_bodies_inflate_to_counts_as_bytes_in_memory() {
     let mut config = Config::defaults();
-    config.limits.inflight_bytes = 100_000;
+    config.limits.inflight_bytes = 360_000;
     config.limits.inflate_bytes = 70_000;
     let mut server = scripted(config, |_| Act::Hold).await;
     let payload = format!("\"{}\"", "1".repeat(60_000));
@@ -226,7 +226,7 @@ async fn what_bodies_inflate_to_counts_as_bytes_in_memory() {
         .await;
     second.write(&body).await;
     assert!(matches!(server.command().await, Command::Push(_)));
-    let many = push(1, &[("q", "p", vec![(0, "", "1"); 300])]);
+    let many = push(1, &[("q", "p", vec![(0, "", "1"); 700])]);
     let fault = server.client().await.push(many).await.fault(413, "body_too_large");
     assert!(fault.contains("limits.inflight_bytes"), "{fault}");
 }

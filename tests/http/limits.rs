@@ -27,19 +27,6 @@ async fn the_body() {
 }
 
 #[tokio::test]
-async fn bytes_in_memory() {
-    let mut config = Config::defaults();
-    config.limits.inflight_bytes = 100_000;
-    let server = start(config).await;
-    let mut client = server.client().await;
-    let body = format!("{}{}", r#"{"items":[]}"#, " ".repeat(100_000 - 12));
-    assert_eq!(client.push(&body).await.status, 201);
-    let answer = client.push(format!("{body} ")).await;
-    assert!(answer.fault(413, "body_too_large").contains("limits.inflight_bytes"));
-    assert_eq!(client.push(&body).await.status, 201, "what was taken came back");
-}
-
-#[tokio::test]
 async fn nesting() {
     let server = start(Config::defaults()).await;
     for (depth, status) in [(116, 201), (117, 201), (118, 400)] {

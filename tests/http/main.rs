@@ -13,6 +13,7 @@ mod hostile;
 mod json;
 mod limits;
 mod lists;
+mod memory;
 mod metrics;
 mod parameters;
 mod reads;

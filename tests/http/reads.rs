@@ -50,7 +50,7 @@ async fn an_answer_takes_room_until_the_client_has_read_it() {
 
 #[tokio::test]
 async fn a_fetch_that_waits_keeps_no_more_than_its_entries() {
-    let mut server = scripted(config(100_000), |command| match command {
+    let mut server = scripted(config(150_000), |command| match command {
         Command::Read(_) => Act::Hold,
         _ => Act::Usual,
     })

@@ -117,7 +117,9 @@ impl Dispatcher {
         {
             return Err(Stop::Refused(refusal));
         }
-        let size = self.size(cx, pop, &groups, conflation.applied);
+        let mut size = self.size(cx, pop, &groups, conflation.applied);
+        let bytes;
+        (size.batch, bytes) = pop.presence.clamp(size.batch, cx.settings.pop_bytes);
         let mut reply = PopReply { conflation, autopilot: size.said, ..PopReply::default() };
         let partitions = size.partitions.min(most).max(1);
         let asked = self.rows_missing(cx, pop, &groups, partitions, size.batch);
@@ -132,7 +134,7 @@ impl Dispatcher {
             lease: None,
             claims: Vec::new(),
             batch: size.batch,
-            bytes: cx.settings.pop_bytes,
+            bytes,
             partitions,
             asked,
             locked: None,

@@ -99,11 +99,39 @@ pub struct Presence {
     has_left: std::sync::atomic::AtomicBool,
     /// The queues that a pop by namespace or task may match. `None` allows all.
     pub(in crate::broker) scope: Option<QueueScope>,
+    /// Bounds the claims when they are made, which for a long poll is long after the request.
+    memory: Option<Arc<dyn ResponseMemory>>,
+}
+
+/// The memory from which responses are made.
+pub(crate) trait ResponseMemory: std::fmt::Debug + Send + Sync + std::panic::RefUnwindSafe {
+    /// The bytes that a response can get now.
+    fn free_bytes(&self) -> u64;
+
+    /// Maximum stored bytes of the messages in one response. They are read and then copied, and acks need memory too.
+    fn message_bytes(&self) -> u64 {
+        self.free_bytes() / 4
+    }
+
+    /// Maximum messages in one response, so that the batch of their acks fits in a quarter of the free memory.
+    fn messages(&self) -> u32 {
+        u32::try_from(self.message_bytes() / 2048).unwrap_or(u32::MAX).max(1)
+    }
 }
 
 impl Presence {
-    pub(in crate::broker) fn new(scope: Option<QueueScope>) -> Presence {
-        Presence { scope, ..Presence::default() }
+    pub(in crate::broker) fn new(
+        scope: Option<QueueScope>,
+        memory: Option<Arc<dyn ResponseMemory>>,
+    ) -> Presence {
+        Presence { scope, memory, ..Presence::default() }
+    }
+
+    /// Lowers the messages and bytes of a pop to what its response has memory for.
+    pub(in crate::broker) fn clamp(&self, messages: u32, bytes: u64) -> (u32, u64) {
+        self.memory.as_ref().map_or((messages, bytes), |memory| {
+            (messages.min(memory.messages()), bytes.min(memory.message_bytes()))
+        })
     }
 
     /// The client left: nothing may be claimed for it any more.

@@ -3,16 +3,19 @@
 
 use std::collections::BTreeMap;
 
+use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
 use crate::broker::delivery::positions::Position;
 use crate::http::codec::query::Query;
 use crate::http::routing::{Request, Route};
 use crate::service::error::clip;
-use crate::service::json::{Object, parse};
+use crate::service::json::{Members, parse_borrowed, tree};
 
 /// Longer than any valid name.
 const MAX_TEXT_BYTES: usize = 512;
+
+const OMITTED: &str = "[omitted]";
 
 /// Fields that name what is changed.
 const TARGETS: &[&str] = &["queue", "partition", "consumerGroup", "transactionId", "name", "address"];
@@ -109,31 +112,51 @@ impl Change {
 
     /// The body names the target only if the head does not: in a replay, its `queue` is the destination.
     pub(super) fn add_body(&mut self, route: &Route, body: &[u8], depth: u32) {
-        let Ok(Object(fields)) = parse(body, depth, "request") else { return };
+        let Ok(Members(fields)) = parse_borrowed(body, depth, "request") else { return };
         let example: Value = serde_json::from_str(route.example_body).unwrap_or_default();
         let needs_target = self.target.is_empty();
         for (name, value) in fields {
+            let name = name.as_str();
             // `configure` also accepts options at the top level.
-            let known = example.get(&name).or_else(|| example.get("options")?.get(&name));
-            if known.is_some() || PLAIN.contains(&name.as_str()) {
-                let value = redact(&name, &value, known.unwrap_or(&Value::Null));
-                let is_target = needs_target && TARGETS.contains(&name.as_str());
-                if is_target { &mut self.target } else { &mut self.parameters }.insert(name, value);
+            let known = example.get(name).or_else(|| example.get("options")?.get(name));
+            if known.is_some() || PLAIN.contains(&name) {
+                let value = redact_json(name, value, known.unwrap_or(&Value::Null));
+                let is_target = needs_target && TARGETS.contains(&name);
+                if is_target { &mut self.target } else { &mut self.parameters }
+                    .insert(name.to_owned(), value);
             }
         }
     }
 }
 
+/// Parses only the parts of a value that can be logged.
+fn redact_json(name: &str, value: &RawValue, example: &Value) -> Value {
+    let redacted = match (value.get().as_bytes().first(), example) {
+        (Some(b'{'), Value::Object(known)) => {
+            serde_json::from_str(value.get()).ok().map(|fields: Members<'_>| {
+                let redact = |(name, example): (&String, _)| {
+                    Some((name.clone(), redact_json(name, fields.get(name)?, example)))
+                };
+                known.iter().filter_map(redact).collect()
+            })
+        }
+        (Some(b'{' | b'['), _) => None,
+        (Some(b'"'), _) if !is_plain(name) => None,
+        _ => tree(value).ok().map(|value| redact(name, &value, example)),
+    };
+    redacted.unwrap_or_else(|| OMITTED.into())
+}
+
+fn is_plain(name: &str) -> bool {
+    PLAIN.contains(&name) || TARGETS.contains(&name)
+}
+
 fn redact(name: &str, value: &Value, example: &Value) -> Value {
-    let is_plain = PLAIN.contains(&name) || TARGETS.contains(&name);
+    let is_plain = is_plain(name);
     match (value, example) {
         (Value::Null | Value::Bool(_), _) | (Value::Number(_), Value::Number(_)) => value.clone(),
         (Value::Number(_), _) if is_plain => value.clone(),
         (Value::String(value), _) if is_plain => text(value),
-        (Value::Object(fields), Value::Object(known)) => known
-            .iter()
-            .filter_map(|(name, example)| Some((name, redact(name, fields.get(name)?, example))))
-            .collect(),
-        _ => "[omitted]".into(),
+        _ => OMITTED.into(),
     }
 }

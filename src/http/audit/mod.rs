@@ -11,6 +11,7 @@ use std::sync::OnceLock;
 
 use hyper::Response;
 use serde::Deserialize;
+use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
@@ -20,6 +21,7 @@ use super::routing::{ApiError, Request};
 use super::server::body::Answer;
 use crate::broker::delivery::positions::Position;
 use crate::service::evidence::steps::EvidenceStep;
+use crate::service::inflight::account::{charge, temporarily};
 use crate::service::json::Items;
 
 /// The audit state of a request.
@@ -53,9 +55,20 @@ struct Verdict {
     deleted: Value,
     replayed: Value,
     version: Value,
-    steps: Vec<Verdict>,
-    results: Vec<Verdict>,
 }
+
+/// The results of a response's steps. They stay unparsed, because few of them are logged.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Results<'a> {
+    #[serde(borrow)]
+    steps: Vec<&'a RawValue>,
+    #[serde(borrow)]
+    results: Vec<&'a RawValue>,
+}
+
+/// The memory of a change and of its line.
+const CHANGE_BYTES: usize = 4096;
 
 impl Verdict {
     fn outcome(&self, status: Option<u16>) -> &'static str {
@@ -85,12 +98,11 @@ impl Verdict {
 }
 
 impl Entry {
-    fn write(&mut self, status: Option<u16>, whole: &Verdict) -> oneshot::Receiver<()> {
+    fn write(&mut self, status: Option<u16>, whole: &Verdict, parts: &Results<'_>) -> oneshot::Receiver<()> {
         let lines = std::mem::take(&mut self.changes).into_iter().map(|change| {
-            let verdict = change
-                .step
-                .and_then(|index| whole.steps.get(index).or(whole.results.get(index)))
-                .unwrap_or(whole);
+            let own = change.step.and_then(|index| parts.steps.get(index).or(parts.results.get(index)));
+            let own: Option<Verdict> = own.and_then(|json| serde_json::from_str(json.get()).ok());
+            let verdict = own.as_ref().unwrap_or(whole);
             vec![
                 ("action", change.action.into()),
                 ("outcome", verdict.outcome(status).into()),
@@ -111,7 +123,11 @@ impl Entry {
 impl Drop for Entry {
     fn drop(&mut self) {
         if !self.changes.is_empty() {
-            drop(self.write(None, &Verdict { code: Some("disconnected".to_owned()), ..Verdict::default() }));
+            drop(self.write(
+                None,
+                &Verdict { code: Some("disconnected".to_owned()), ..Verdict::default() },
+                &Results::default(),
+            ));
         }
     }
 }
@@ -139,6 +155,9 @@ impl Request {
         steps: &Option<Option<Items<EvidenceStep<'_>>>>,
         positions: &[Position],
     ) -> Result<(), ApiError> {
+        if AuditLog::get().is_none() {
+            return Ok(());
+        }
         let steps = steps.iter().flatten().flat_map(|Items(steps)| steps);
         // A longer list is rejected.
         let steps = steps.take(self.app.config.limits.pop_batch_max as usize);
@@ -146,7 +165,10 @@ impl Request {
             let (step, operation, outcome) = asked.summary()?;
             (!rules::WORKER_STEPS.contains(&step)).then(|| Change::of_step(index, step, operation, outcome))
         });
-        self.open_entry(decisions.chain(Change::of_positions(positions)).collect())
+        let changes = decisions.chain(Change::of_positions(positions));
+        self.open_entry(
+            changes.map(|change| charge(CHANGE_BYTES).map(|()| change)).collect::<Result<_, _>>()?,
+        )
     }
 
     fn open_entry(&self, changes: Vec<Change>) -> Result<(), ApiError> {
@@ -178,19 +200,25 @@ impl Request {
         }
     }
 
-    pub(super) fn audit_body(&mut self, body: &[u8]) {
+    pub(super) fn audit_body(&mut self, body: &[u8]) -> Result<(), ApiError> {
         if let Some((change, route)) =
             self.audit.entry.get_mut().and_then(|entry| entry.changes.first_mut()).zip(self.route)
         {
-            change.add_body(route, body, self.app.config.limits.json_depth);
+            temporarily(|| change.add_body(route, body, self.app.config.limits.json_depth))?;
         }
+        Ok(())
     }
 
     /// Writes the entry. Await the result before sending the response, so that a crash cannot lose the line of a confirmed change.
     pub(super) async fn finish_audit(&mut self, response: &Response<Answer>) {
         let Some(mut entry) = self.audit.entry.take() else { return };
-        let verdict = serde_json::from_slice(response.body().bytes()).unwrap_or_default();
-        let written = entry.write(Some(response.status().as_u16()), &verdict);
+        let body = response.body().bytes();
+        let (verdict, results) = (serde_json::from_slice(&body), serde_json::from_slice(&body));
+        let written = entry.write(
+            Some(response.status().as_u16()),
+            &verdict.unwrap_or_default(),
+            &results.unwrap_or_default(),
+        );
         entry.log.wait(written).await;
     }
 }

@@ -96,3 +96,15 @@ fn put_version(out: &mut Vec<u8>, row: Option<&Row>) {
     out.extend_from_slice(br#","version":"#);
     put_number(out, row.map_or(0, Row::version));
 }
+
+/// The expected size of a result.
+pub(crate) fn outcome_bytes(outcome: &Outcome) -> usize {
+    /// The fields of a row, without its key and value.
+    const FIELD_BYTES: usize = 160;
+    let has_values = !matches!(outcome, Outcome::Page(Page { keys_only: true, .. }));
+    let rows = outcome
+        .rows()
+        .iter()
+        .map(|row| FIELD_BYTES + row.key().len() + if has_values { row.value().len() } else { 0 });
+    rows.sum::<usize>().max(FIELD_BYTES)
+}

@@ -4,6 +4,7 @@ use serde_json::value::RawValue;
 
 use crate::service::Error;
 use crate::service::batch::{Item, PushBatch};
+use crate::service::inflight::account::{refund, reserve};
 use crate::service::json::scan::Scanner;
 use crate::service::json::{Items, Text, envelope, given};
 use crate::service::names::uuid;
@@ -75,13 +76,18 @@ impl PushRequest<'_> {
 
 /// The items of a valid push that has no unknown fields and no escapes outside its payloads. Any other body has to be
 /// parsed as a [`PushRequest`].
-pub(crate) fn scan_push(body: &[u8], depth: u32) -> Option<Vec<Item<'_>>> {
-    let mut items = Vec::with_capacity(body.len().div_ceil(256).min(128));
-    scan_items(body, depth, |item| {
+pub(crate) fn scan_push(body: &[u8], depth: u32) -> Result<Option<Vec<Item<'_>>>, Error> {
+    let (mut items, mut charged) = (Vec::new(), Ok(()));
+    reserve(&mut items, body.len().div_ceil(256).min(128))?;
+    let scanned = scan_items(body, depth, |item| {
+        reserve(&mut items, 1).map_err(|error| charged = Err(error)).ok()?;
         items.push(item);
         Some(())
-    })?;
-    Some(items)
+    });
+    if scanned.is_none() {
+        refund(items.capacity() * size_of::<Item<'_>>());
+    }
+    charged.map(|()| scanned.map(|()| items))
 }
 
 /// Like [`scan_push`], for a push of exactly one item.
@@ -130,7 +136,9 @@ fn scan_item<'a>(scanner: &mut Scanner<'a>, depth: u32) -> Option<Item<'a>> {
 
 /// A trace id that is a UUID; anything else is dropped.
 fn trace_id(raw: &RawValue) -> Option<u128> {
-    serde_json::from_str::<Text<'_>>(raw.get()).ok().and_then(|text| uuid(text.as_str()))
+    // A UUID with every character escaped is shorter.
+    let json = Some(raw.get()).filter(|json| json.len() < 512)?;
+    serde_json::from_str::<Text<'_>>(json).ok().and_then(|text| uuid(text.as_str()))
 }
 
 #[cfg(test)]
@@ -146,10 +154,10 @@ mod tests {
 
     #[test]
     fn a_scanned_push_has_the_items_of_the_parsed_one() {
-        assert!(PUSHES.iter().all(|text| scan_push(text.as_bytes(), 5).is_some()));
+        assert!(PUSHES.iter().all(|text| matches!(scan_push(text.as_bytes(), 5), Ok(Some(_)))));
         for text in PUSHES.into_iter().flat_map(edits) {
             for depth in [2, 4, 5] {
-                let scanned = scan_push(text.as_bytes(), depth);
+                let scanned = scan_push(text.as_bytes(), depth).expect("nothing is charged");
                 let single = scanned
                     .as_deref()
                     .filter(|items| items.len() == 1)

@@ -14,7 +14,8 @@ use crate::http::App;
 use crate::http::routing::ApiError;
 use crate::http::server::body::Answer;
 use crate::service::inflight::Charge;
-use crate::service::json::{put_json, put_payload, put_text};
+use crate::service::inflight::account::grow;
+use crate::service::json::{put_json, put_payload, put_text, text_bytes};
 use crate::service::read;
 use crate::service::read::Loaded;
 
@@ -47,10 +48,23 @@ pub(crate) async fn load(
     pieces: Vec<Piece>,
     copies: u64,
 ) -> Result<(Vec<Loaded>, Charge), ApiError> {
-    let rows: u64 = pieces.iter().map(|piece| piece.last.0 - piece.first.0 + 1).sum();
-    let bytes = read::bytes(pieces.iter()).saturating_mul(1 + copies) + rows * ROW_BYTES;
+    let bytes = read::memory_bytes(app.keys(), pieces.iter()) + page_bytes(pieces.iter(), copies);
     let room = app.room(bytes).await?;
     Ok((read::load(pieces).await?, room))
+}
+
+/// The expected size of a page that shows each payload `copies` times.
+pub(crate) fn page_bytes<'a>(pieces: impl Iterator<Item = &'a Piece> + Clone, copies: u64) -> u64 {
+    read::bytes(pieces.clone()).saturating_mul(copies) + read::messages(pieces) * ROW_BYTES
+}
+
+/// Makes sure that a message fits in a response, with `extra` bytes of fields. Escapes can make it exceed its estimate.
+#[inline]
+pub(crate) fn reserve_entry(out: &mut Vec<u8>, entry: &Entry<'_>, extra: usize) {
+    let (id, rest) = (&*entry.transaction_id, entry.payload.len() + extra + 256);
+    if out.capacity() - out.len() < rest + 6 * id.len() {
+        grow(out, rest + text_bytes(id));
+    }
 }
 
 /// How the payload of a row is stored.
@@ -85,8 +99,11 @@ pub(crate) fn rows(
 
 /// Appends an object with these fields, and the payload under each of these keys; null if it cannot be read.
 pub(crate) fn put_row(out: &mut Vec<u8>, fields: &impl Serialize, keys: &[&str], payload: Option<&[u8]>) {
-    put_json(out, fields);
-    out.pop();
+    let mut head = Vec::new();
+    put_json(&mut head, fields);
+    head.pop();
+    grow(out, head.len() + 2 + keys.len() * (payload.unwrap_or_default().len() + 32));
+    out.extend_from_slice(&head);
     for key in keys {
         out.push(b',');
         put_text(out, key);
@@ -107,6 +124,6 @@ pub(crate) fn put_end(out: &mut Vec<u8>, fields: &impl Serialize) {
 /// The answer with a page.
 pub(crate) fn respond(body: Vec<u8>, room: Charge) -> Response<Answer> {
     let mut response = json_response(StatusCode::OK, Vec::new());
-    *response.body_mut() = Answer::in_room(body.into(), room);
+    *response.body_mut() = Answer::in_room(body, room);
     response
 }

@@ -9,15 +9,17 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 
 use crate::broker::kv::namespaces::ListNamespaces;
-use crate::broker::kv::{Entry, Op, Outcome, Page};
+use crate::broker::kv::{Entry, Op, Outcome};
 use crate::http::App;
-use crate::http::codec::kv::{put_outcome, put_page, put_precondition};
+use crate::http::codec::kv::{outcome_bytes, put_outcome, put_page, put_precondition};
 use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_response, json_value};
 use crate::http::model::kv::{KvPage, KvResponse, KvResult, KvWriteResponse};
 use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
 use crate::http::server::body::Answer;
 use crate::service::Error;
+use crate::service::inflight::account::keep_only;
+use crate::service::json::parse_list;
 use crate::service::json::{Count, Items, Text, envelope, given, parse, put_number};
 use crate::service::kv::{KvOperation, Origin, invalid};
 
@@ -25,9 +27,6 @@ const KEY_PATH: &str = "/api/v1/kv/{namespace}/{*key}";
 
 /// A larger response counts against `limits.inflight_bytes`.
 const SMALL_RESPONSE_BYTES: usize = 8 << 10;
-
-/// The approximate size of a rendered row or result without its key and value.
-const FIELD_BYTES: usize = 160;
 
 pub(super) fn routes() -> Vec<Route> {
     // The handlers reject query strings and unknown body fields themselves, in this feature's error format.
@@ -186,7 +185,7 @@ async fn batch(request: &mut Request) -> Reply {
 fn parse_batch(app: &App, body: &[u8]) -> Result<Vec<Op>, Error> {
     let depth = app.config.limits.json_depth;
     let Items(operations) = if body.trim_ascii_start().starts_with(b"[") {
-        parse(body, depth, "kv")?
+        parse_list(body, depth, "kv", 256)?
     } else {
         let KvRequest { operations } = parse(body, depth, "kv")?;
         operations.ok_or_else(|| Error::bad_body("bad kv body: operations is required"))?
@@ -257,7 +256,8 @@ async fn run(app: &App, ops: Vec<Op>, form: Form, body: impl Send) -> Reply {
         }
     };
     drop(body);
-    let bytes = outcomes.iter().map(response_bytes).sum();
+    keep_only(0);
+    let bytes = outcomes.iter().map(outcome_bytes).sum();
     let permit = if bytes > SMALL_RESPONSE_BYTES {
         Some(Box::pin(app.room_for_done(bytes as u64)).await)
     } else {
@@ -265,9 +265,7 @@ async fn run(app: &App, ops: Vec<Op>, form: Form, body: impl Send) -> Reply {
     };
     let json = object(bytes, |out| render(out, &outcomes, form));
     let mut response = match permit {
-        Some(permit) => {
-            json_response(StatusCode::OK, Vec::new()).map(|_| Answer::in_room(json.into(), permit))
-        }
+        Some(permit) => json_response(StatusCode::OK, Vec::new()).map(|_| Answer::in_room(json, permit)),
         None => json_response(StatusCode::OK, json),
     };
     if let (Form::Single, [Outcome::Get(Entry::Found(row))]) = (form, outcomes.as_slice())
@@ -276,15 +274,6 @@ async fn run(app: &App, ops: Vec<Op>, form: Form, body: impl Send) -> Reply {
         response.headers_mut().insert(ETAG, tag);
     }
     Ok(response)
-}
-
-fn response_bytes(outcome: &Outcome) -> usize {
-    let has_values = !matches!(outcome, Outcome::Page(Page { keys_only: true, .. }));
-    let rows = outcome
-        .rows()
-        .iter()
-        .map(|row| FIELD_BYTES + row.key().len() + if has_values { row.value().len() } else { 0 });
-    rows.sum::<usize>().max(FIELD_BYTES)
 }
 
 /// A JSON object of members that each start with a comma.

@@ -12,6 +12,7 @@ use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{Level, Request, Route, Strictness};
 use crate::service::error::clip;
+use crate::service::json::parse_list;
 use crate::service::json::schema::ExactTimestamp;
 use crate::service::json::{Count, Items, Text, envelope, exact_time, given, parse};
 use crate::service::time::instant;
@@ -281,7 +282,7 @@ impl LockOperation<'_> {
 
 fn validate(sent: &[LockOperation<'_>]) -> Result<LockCall, Error> {
     if sent.len() > OPERATIONS_MAX {
-        let text = format!("operations has {} elements, the maximum is {OPERATIONS_MAX}", sent.len());
+        let text = format!("operations has too many elements, the maximum is {OPERATIONS_MAX}");
         return Err(invalid("locks_too_many_ops", text));
     }
     let (mut operations, mut slots) = (Vec::with_capacity(sent.len()), 0);
@@ -310,7 +311,7 @@ async fn apply(request: &mut Request) -> Reply {
     let app = &*request.app;
     let (body, limits) = (&received.bytes, &app.config.limits);
     let operations = match body.trim_ascii_start().starts_with(b"[") {
-        true => parse(body, limits.json_depth, "locks")?,
+        true => parse_list(body, limits.json_depth, "locks", OPERATIONS_MAX)?,
         false => parse::<LockRequest<'_>>(body, limits.json_depth, "locks")?.operations,
     };
     let Items(operations) =

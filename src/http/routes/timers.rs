@@ -14,6 +14,7 @@ use crate::http::model::timers::{
 };
 use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
 use crate::service::Error;
+use crate::service::json::parse_list;
 use crate::service::json::{Items, Text, envelope, parse};
 use crate::service::timers::{TimerLimits, TimerOperation};
 
@@ -106,7 +107,7 @@ async fn change(request: &mut Request) -> Reply {
     let (app, body) = (&request.app, &received.bytes);
     let depth = app.config.limits.json_depth;
     let operations = match body.trim_ascii_start().starts_with(b"[") {
-        true => parse(body, depth, "timers"),
+        true => parse_list(body, depth, "timers", 256),
         false => parse::<TimerRequest<'_>>(body, depth, "timers")
             .and_then(|body| body.operations.ok_or_else(|| Error::bad_body("operations is required"))),
     };

@@ -197,6 +197,11 @@ impl ApiError {
         self.status == StatusCode::MISDIRECTED_REQUEST
     }
 
+    /// See [`Error::is_timeout`].
+    pub(crate) fn is_timeout(&self) -> bool {
+        self.error.is_timeout()
+    }
+
     /// The request may or may not have taken effect.
     pub(crate) fn outcome_unknown(text: String) -> ApiError {
         Error::new(ErrorKind::Unavailable, "outcome_unknown", text).retry_in(Some(1)).into()

@@ -17,6 +17,7 @@ use tokio::time::timeout;
 
 use super::{ApiError, Request, Route};
 use crate::http::codec::response::Reply;
+use crate::service::inflight::account;
 
 /// So many are made at the same time: a short one need not wait for a long one, and no more than two are in memory as
 /// more than their text.
@@ -30,13 +31,16 @@ pub(super) async fn run(request: &mut Request, route: &'static Route) -> Reply {
     let seat = timeout(app.patience(), Arc::clone(&app.lists).acquire_owned()).await;
     let Ok(Ok(seat)) = seat else { return Err(ApiError::too_many_lists(AT_ONCE)) };
     let (mut answer, answered) = oneshot::channel();
+    let account = account::detach().unwrap_or_else(|| request.open_account(Some(route)));
     let runtime = Handle::current();
     spawn_blocking(move || {
         runtime.block_on(async move {
             let making = async {
-                let mut answer = (route.handler)(&mut request).await?;
-                answer.body_mut().take_room(&app.inflight)?;
-                Ok(answer)
+                let (reply, mut account) = account.run((route.handler)(&mut request)).await;
+                let mut response =
+                    reply.map_err(|error| account.take_rejection().map_or(error, ApiError::from))?;
+                response.body_mut().settle(account);
+                Ok(response)
             };
             let made = tokio::select! {
                 biased;

@@ -1,5 +1,6 @@
 //! The value that a handler receives.
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -9,13 +10,14 @@ use hyper::http::request::Parts;
 use hyper::{HeaderMap, Uri};
 
 use super::router::find_route;
-use super::{ApiError, Route};
+use super::{ApiError, Level, Route};
 use crate::http::App;
 use crate::http::audit::Audit;
 use crate::http::codec::binary::{Kind, is_binary};
 use crate::http::codec::query::{Query, decode};
 use crate::http::server::body::{Received, receive};
 use crate::service::inflight::Priority;
+use crate::service::inflight::account::Account;
 
 /// A request in progress.
 pub(crate) struct Request {
@@ -24,6 +26,8 @@ pub(crate) struct Request {
     /// Set by the router before it calls the handler.
     pub(crate) route: Option<&'static Route>,
     pub(crate) audit: Audit,
+    /// The memory of the request, except while a handler runs inside it.
+    pub(crate) account: Option<Account>,
     body: Option<Incoming>,
     peeked: Option<Received>,
     /// The body as it arrived, if it was read for forwarding.
@@ -38,6 +42,7 @@ impl Request {
             parts,
             route: None,
             audit: Audit::default(),
+            account: None,
             body: Some(body),
             peeked: None,
             held: None,
@@ -51,10 +56,21 @@ impl Request {
             parts: self.parts.clone(),
             route: self.route,
             audit: Audit::default(),
+            account: None,
             body: None,
             peeked: body,
             held: None,
         }
+    }
+
+    /// Takes the account of the request, which is opened on first use.
+    pub(super) fn open_account(&mut self, route: Option<&Route>) -> Account {
+        self.account.take().unwrap_or_else(|| {
+            let reads =
+                |route: &Route| !route.claims && (route.method == "GET" || route.level == Level::ReadOnly);
+            let charge = self.app.inflight.charge(route.map_or(Priority::Normal, |route| route.priority));
+            Account::new(charge, route.is_some_and(reads))
+        })
     }
 
     /// Parses the query string.
@@ -106,11 +122,12 @@ impl Request {
 
     /// Reads the body for forwarding. It stays available for another attempt, and for a local handler.
     pub(crate) async fn hold_body(&mut self) -> Result<Bytes, ApiError> {
-        let priority = find_route(self).map_or(Priority::Normal, |route| route.priority);
-        if let Some(incoming) = self.body.as_mut() {
-            let received =
-                receive(incoming, &self.app.config.limits, self.app.inflight.charge(priority)).await?;
-            (self.body, self.held) = (None, Some(Box::new(received)));
+        if let Some(mut incoming) = self.body.take() {
+            let account = self.open_account(find_route(self));
+            let (received, account) =
+                account.run(pin!(receive(&mut incoming, &self.app.config.limits))).await;
+            self.account = Some(account);
+            self.held = Some(Box::new(received.inspect_err(|_| self.body = Some(incoming))?));
         }
         Ok(self.held.as_ref().map(|held| held.bytes.clone()).unwrap_or_default())
     }
@@ -148,18 +165,15 @@ impl Request {
         if let Some(received) = self.peeked.take() {
             return Ok(received);
         }
-        let priority = self.route.map_or(Priority::Normal, |route| route.priority);
         let mut received = match self.body.as_mut() {
-            Some(incoming) => {
-                receive(incoming, &self.app.config.limits, self.app.inflight.charge(priority)).await?
-            }
+            Some(incoming) => receive(incoming, &self.app.config.limits).await?,
             None => *self.held.take().ok_or_else(|| ApiError::internal("the body was read twice"))?,
         };
         self.body = None;
         if let Some(rest) = received.bytes.strip_prefix("\u{feff}".as_bytes()) {
             received.bytes = received.bytes.slice_ref(rest);
         }
-        self.audit_body(&received.bytes);
+        self.audit_body(&received.bytes)?;
         Ok(received)
     }
 }
@@ -200,6 +214,7 @@ mod tests {
             parts,
             route: None,
             audit: Audit::default(),
+            account: None,
             body: None,
             peeked: None,
             held: None,

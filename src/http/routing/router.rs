@@ -3,6 +3,7 @@
 //! A path is split and matched raw; each matched segment is decoded afterwards, once.
 
 use std::collections::BTreeSet;
+use std::pin::pin;
 
 use hyper::Method;
 use hyper::header::{ALLOW, HeaderValue};
@@ -96,6 +97,16 @@ pub(crate) async fn dispatch(request: &mut Request, conn: &Conn) -> Reply {
         request.query()?;
         decode(request.parts.uri.path())?;
     }
+    let (reply, mut account) = request.open_account(Some(route)).run(pin!(call(request, route))).await;
+    let reply = reply.map_err(|error| account.take_rejection().map_or(error, ApiError::from));
+    match &reply {
+        Err(error) if error.is_timeout() => request.app.hold_until_storage_responds(account),
+        _ => request.account = Some(account),
+    }
+    reply
+}
+
+async fn call(request: &mut Request, route: &'static Route) -> Reply {
     if route.strictness != Strictness::Lenient {
         Box::pin(strict::check(request, route)).await?;
     }

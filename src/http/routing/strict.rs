@@ -7,7 +7,8 @@
 use super::{ApiError, Request, Route};
 use crate::http::codec::query::Query;
 use crate::service::error::clip;
-use crate::service::json::{Object, parse};
+use crate::service::inflight::account::temporarily;
+use crate::service::json::{Members, parse_borrowed};
 
 /// The part of a request that is checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,13 +55,17 @@ pub(super) async fn check(request: &mut Request, route: &Route) -> Result<(), Ap
         return Ok(());
     }
     let action = path.rsplit('/').find(|segment| !segment.starts_with('{')).unwrap_or_default();
-    let Object(fields) = parse(body, depth, action)?;
-    let known: Object = serde_json::from_str(example_body).unwrap_or_default();
+    let known: Members<'_> = serde_json::from_str(example_body).unwrap_or_default();
     let is_rejected = |name: &str| if is_strict { known.get(name).is_none() } else { is_dry_run(name) };
-    match fields.iter().find(|(name, value)| !value.is_null() && is_rejected(name)) {
-        Some((name, _)) => Err(unknown("body field", name, known.0.iter().map(|(name, _)| name.as_str()))),
-        None => Ok(()),
-    }
+    temporarily(|| {
+        let Members(fields) = parse_borrowed(body, depth, action)?;
+        match fields.iter().find(|(name, value)| value.get() != "null" && is_rejected(name.as_str())) {
+            Some((name, _)) => {
+                Err(unknown("body field", name.as_str(), known.0.iter().map(|(name, _)| name.as_str())))
+            }
+            None => Ok(()),
+        }
+    })?
 }
 
 fn check_query(query: &Query<'_>, known: &Query<'_>) -> Result<(), ApiError> {

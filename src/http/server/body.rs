@@ -1,5 +1,6 @@
 //! Bodies: reading a request's within its bounds, writing an answer's and knowing that it went out.
 
+use std::borrow::Cow;
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -7,7 +8,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::time::timeout;
@@ -17,45 +18,33 @@ use super::waker;
 use crate::broker::runtime::handle::DeliveryGuard;
 use crate::config::Limits;
 use crate::http::routing::ApiError;
-use crate::service::inflight::{Charge, Pool, Priority};
+use crate::service::inflight::Charge;
+use crate::service::inflight::account::{Account, charge, charge_upload, reallocate, refund};
 
 /// A body must bring so many bytes, or its end, within each progress timeout.
 const PROGRESS_BYTES: usize = 1024;
-/// Reserved at once for an announced body; the rest as it comes.
-const RESERVE_BYTES: u64 = 1 << 20;
 /// Frames of an answer.
-const FRAME_BYTES: usize = 64 * 1024;
-/// A request's body in memory; counts against `limits.inflight_bytes` until it is dropped.
+pub(crate) const FRAME_BYTES: usize = 64 * 1024;
+/// A smaller response holds no charge while it is sent, so that it can leave together with others.
+const UNCHARGED_BYTES: usize = 16 << 10;
+
+/// A request's body in memory. Its request is charged for it.
 #[derive(Debug)]
 pub(crate) struct Received {
     pub(crate) bytes: Bytes,
-    pub(crate) charge: Charge,
-}
-
-impl Received {
-    /// Drops the body and keeps its room, at most so many bytes of it, for what was made of it.
-    pub(crate) fn into_room(self, bytes: usize) -> Charge {
-        self.charge.shrink_to(bytes as u64);
-        self.charge
-    }
 }
 
 /// Reads a body. On an error `incoming` still holds what was not read.
 ///
 /// # Errors
 /// 413, 408, 429, or 400 when the client's framing is broken.
-pub(crate) async fn receive(
-    incoming: &mut Incoming,
-    limits: &Limits,
-    charge: Charge,
-) -> Result<Received, ApiError> {
+pub(crate) async fn receive(incoming: &mut Incoming, limits: &Limits) -> Result<Received, ApiError> {
     // Announced too long: refused before a byte is asked for.
     let announced = incoming.size_hint().exact();
     if announced.is_some_and(|bytes| bytes > limits.body_bytes) {
         return Err(ApiError::body_too_large(limits.body_bytes));
     }
-    let mut whole: Option<BytesMut> = None;
-    let mut first = Bytes::new();
+    let mut buffer = Buffer { first: Bytes::new(), whole: Vec::new() };
     let mut total = 0_usize;
     'window: loop {
         let window = async {
@@ -76,21 +65,7 @@ pub(crate) async fn receive(
                         if total as u64 > limits.body_bytes {
                             return Err(ApiError::body_too_large(limits.body_bytes));
                         }
-                        match announced == Some(total as u64) {
-                            true => charge.add(data.len() as u64)?,
-                            false => charge.add_incomplete(data.len() as u64)?,
-                        }
-                        if first.is_empty() && whole.is_none() {
-                            first = data;
-                            continue;
-                        }
-                        let whole = whole.get_or_insert_with(|| {
-                            let reserve = announced.unwrap_or(0).min(RESERVE_BYTES);
-                            let mut whole = BytesMut::with_capacity(usize::try_from(reserve).unwrap_or(0));
-                            whole.extend_from_slice(&first);
-                            whole
-                        });
-                        whole.extend_from_slice(&data);
+                        buffer.push(data, announced, limits.body_bytes)?;
                     }
                 }
             }
@@ -109,7 +84,40 @@ pub(crate) async fn receive(
             Err(_) => return Err(ApiError::body_timeout(limits.body_timeout_ms)),
         }
     }
-    Ok(Received { bytes: whole.map_or(first, BytesMut::freeze), charge })
+    Ok(Received { bytes: if buffer.whole.is_empty() { buffer.first } else { buffer.whole.into() } })
+}
+
+/// A body so far. One that arrives in a single frame is not copied.
+struct Buffer {
+    first: Bytes,
+    whole: Vec<u8>,
+}
+
+impl Buffer {
+    /// Appends a frame. The buffer grows with what has arrived, so a slow client cannot hold memory by announcing it.
+    fn push(&mut self, data: Bytes, announced: Option<u64>, limit: u64) -> Result<(), ApiError> {
+        let total = self.first.len() + self.whole.len() + data.len();
+        let charge = if announced == Some(total as u64) { charge } else { charge_upload };
+        if total == data.len() {
+            charge(total)?;
+            self.first = data;
+            return Ok(());
+        }
+        if total > self.whole.capacity() {
+            // The last step is at least a doubling, so the old and the new buffer together take 1.5 times the body.
+            let capacity = match announced.map(|bytes| bytes as usize) {
+                Some(announced) if announced / 4 <= total => announced,
+                _ => (2 * total).min(limit as usize),
+            };
+            reallocate(&mut self.whole, capacity, charge)?;
+        }
+        if !self.first.is_empty() {
+            self.whole.extend_from_slice(&self.first);
+            refund(std::mem::take(&mut self.first).len());
+        }
+        self.whole.extend_from_slice(&data);
+        Ok(())
+    }
 }
 
 /// Reads the rest of a refused body and throws it away. True when it ended, and the connection can be used on; false
@@ -135,7 +143,10 @@ pub(crate) async fn discard(incoming: &mut Incoming, bytes: usize, within: Durat
 /// disarms it when everything was flushed. Dropped before, it stays armed and the claims go back.
 #[derive(Default)]
 pub(crate) struct Answer {
+    /// Empty only if `later` is.
     rest: Bytes,
+    /// The frames after `rest`, in reverse order.
+    later: Vec<Bytes>,
     guard: Option<DeliveryGuard>,
     permit: Option<Charge>,
     conn: Option<Arc<Conn>>,
@@ -144,34 +155,64 @@ pub(crate) struct Answer {
 impl Answer {
     /// A body without claims.
     pub(crate) fn new(bytes: Bytes) -> Answer {
-        Answer { rest: bytes, guard: None, permit: None, conn: None }
+        Answer { rest: bytes, later: Vec::new(), guard: None, permit: None, conn: None }
     }
 
-    /// A body that holds room in memory until it left.
-    pub(crate) fn in_room(bytes: Bytes, permit: Charge) -> Answer {
-        Answer { rest: bytes, guard: None, permit: Some(permit), conn: None }
+    /// A body of several frames, none of which is empty.
+    pub(crate) fn from_frames(mut frames: Vec<Bytes>, last: Bytes) -> Answer {
+        if frames.is_empty() {
+            return Answer::new(last);
+        }
+        frames.push(last);
+        frames.reverse();
+        let mut answer = Answer::new(frames.pop().unwrap_or_default());
+        answer.later = frames;
+        answer
     }
 
-    /// A body that carries claims.
-    pub(crate) fn with_claims(bytes: Bytes, guard: DeliveryGuard, permit: Option<Charge>) -> Answer {
-        Answer { rest: bytes, guard: Some(guard), permit, conn: None }
+    fn len(&self) -> usize {
+        self.rest.len() + self.later.iter().map(Bytes::len).sum::<usize>()
     }
 
-    /// Takes room in memory, and holds it until the body left.
-    ///
-    /// Refuses rather than waiting: nothing was consumed for it, and who waits for much room keeps the little that is left
-    /// from everybody else.
-    ///
-    /// # Errors
-    /// 429.
-    pub(crate) fn take_room(&mut self, pool: &Arc<Pool>) -> Result<(), ApiError> {
-        self.permit = Some(pool.try_response(self.rest.len() as u64, Priority::Normal)?);
-        Ok(())
+    /// Holds a charge of the body's size until it has been sent.
+    pub(crate) fn hold(&mut self, permit: Charge) {
+        permit.resize(self.len() as u64);
+        self.permit = Some(permit);
+    }
+
+    /// A body that was charged in advance. The charge is set to its real size, and held until it has been sent.
+    pub(crate) fn in_room(mut body: Vec<u8>, permit: Charge) -> Answer {
+        if body.capacity() > UNCHARGED_BYTES.max(4 * body.len()) {
+            body.shrink_to_fit();
+        }
+        permit.resize(body.capacity() as u64);
+        Answer { rest: body.into(), later: Vec::new(), guard: None, permit: Some(permit), conn: None }
+    }
+
+    /// Like `in_room`, for a body that carries claims.
+    pub(crate) fn with_claims(body: Vec<u8>, guard: DeliveryGuard, permit: Charge) -> Answer {
+        let mut answer = Answer::in_room(body, permit);
+        answer.guard = Some(guard);
+        answer
+    }
+
+    /// Closes the account of the request. A large body without a charge of its own keeps its share until it has been sent.
+    pub(crate) fn settle(&mut self, account: Account) {
+        if self.permit.is_none() && self.len() > UNCHARGED_BYTES {
+            self.hold(account.into_charge());
+        }
     }
 
     /// What has not been sent yet.
-    pub(crate) fn bytes(&self) -> &[u8] {
-        &self.rest
+    pub(crate) fn bytes(&self) -> Cow<'_, [u8]> {
+        if self.later.is_empty() {
+            return Cow::Borrowed(&self.rest);
+        }
+        let mut whole = Vec::with_capacity(self.len());
+        std::iter::once(&self.rest)
+            .chain(self.later.iter().rev())
+            .for_each(|frame| whole.extend_from_slice(frame));
+        Cow::Owned(whole)
     }
 
     /// Names the connection it goes out on.
@@ -194,7 +235,7 @@ impl Body for Answer {
         }
         // Splitting allocates a reference count.
         let frame = match this.rest.len() {
-            ..=FRAME_BYTES => std::mem::take(&mut this.rest),
+            ..=FRAME_BYTES => std::mem::replace(&mut this.rest, this.later.pop().unwrap_or_default()),
             _ => this.rest.split_to(FRAME_BYTES),
         };
         if this.rest.is_empty()
@@ -210,7 +251,7 @@ impl Body for Answer {
     }
 
     fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.rest.len() as u64)
+        SizeHint::with_exact(self.len() as u64)
     }
 }
 

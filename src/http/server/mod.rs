@@ -354,6 +354,9 @@ impl Exchange {
         if response.headers().contains_key(CONNECTION) {
             conn.end();
         }
+        if let Some(account) = request.account.take() {
+            response.body_mut().settle(account);
+        }
         conn.answered();
         response.body_mut().attach(conn);
     }

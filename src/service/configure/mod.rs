@@ -9,12 +9,14 @@ use std::time::Duration;
 pub(crate) use policy::delay_ms;
 pub use policy::options_with_policy;
 use serde_json::Value;
+use serde_json::value::RawValue;
 use tracing::warn;
 
 pub(crate) use self::settings::QueueSettings;
 use self::settings::QueueSettingsPatch;
 use self::warnings::warnings;
 use super::error::clip;
+use super::inflight::account::temporarily;
 use super::json::schema::to_value;
 use super::json::{Object, Text, envelope, parse};
 use super::names::check_names;
@@ -33,11 +35,11 @@ envelope!(
         /// The queue's name.
         "queue" queue: Text<'a> [required] => {"minLength": 1},
         /// A label by which pops can select queues.
-        "namespace" namespace: Value as Option<String>,
+        "namespace" namespace: &'a RawValue as Option<String>,
         /// A label by which pops can select queues.
-        "task" task: Value as Option<String>,
+        "task" task: &'a RawValue as Option<String>,
         /// `merge` (default) keeps the options that are not given, and `replace` resets them.
-        "mode" mode: Value as Option<String> => {"enum": ["merge", "replace"]},
+        "mode" mode: &'a RawValue as Option<String> => {"enum": ["merge", "replace"]},
         /// Options are also accepted at the top level of the body.
         "options" options: Option<Object> as Option<QueueSettingsPatch>,
     }
@@ -70,7 +72,7 @@ impl Service {
 }
 
 fn read(document: &[u8], limits: &Limits) -> Result<(Configure, PolicyPatch), Error> {
-    policy::check_nested(document, limits.json_depth)?;
+    temporarily(|| policy::check_nested(document, limits.json_depth))??;
     // Read twice, so that a key that is there twice is refused and a wrong value is named in the options, too. Values are
     // parsed recursively, which serde_json bounds by itself at 128.
     let parts: ConfigureRequest<'_> = parse(document, limits.json_depth, "configure")?;
@@ -83,7 +85,7 @@ fn read(document: &[u8], limits: &Limits) -> Result<(Configure, PolicyPatch), Er
         return Err(Error::bad_request("queue is empty"));
     }
     check_names(&queue, "", "", limits.name_bytes)?;
-    let replace = match &parts.mode {
+    let replace = match body.get("mode") {
         None | Some(Value::Null) => false,
         Some(Value::String(mode)) if mode == "merge" => false,
         Some(Value::String(mode)) if mode == "replace" => true,

@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use smol_str::SmolStr;
 
+use super::canonical;
 use super::identity::{Asker, Asking};
 use super::record::put_delivered;
 use super::schema_version::{self, Pointer};
@@ -20,11 +21,12 @@ use crate::broker::protocol::evidence::{Admission, Admit, Admitted, ContractQuer
 use crate::broker::protocol::pop::{Claim, Piece, PopReply};
 use crate::broker::query::dead_letters::list::DeadLetterRow;
 use crate::encryption::Keyring;
+use crate::service::inflight::Charge;
 use crate::service::{Error, Service, read};
 use crate::types::Offset;
 
 /// Payload bytes that are hashed on the spot. More are hashed where they hold up no other request.
-const AT_ONCE_BYTES: usize = 1 << 18;
+const AT_ONCE_BYTES: u64 = 1 << 18;
 
 /// What the ledger said about the messages of a pop, in the order of its answer.
 #[derive(Debug, Default)]
@@ -57,6 +59,7 @@ pub(crate) async fn admit(
     reply: &PopReply,
     loaded: &[(Piece, Bytes)],
     reserve: bool,
+    permit: &Charge,
 ) -> Result<Option<Operations>, Error> {
     let contracted = reply.claims.iter().filter(|claim| claim.contract.is_some()).count();
     if reserve && contracted < reply.claims.len() {
@@ -66,7 +69,7 @@ pub(crate) async fn admit(
         return Err(Error::conflict("no_contract", text));
     }
     let Some(lease) = reply.lease.filter(|_| contracted > 0) else { return Ok(Some(Operations::default())) };
-    let bytes: usize = loaded.iter().map(|(_, bytes)| bytes.len()).sum();
+    let bytes = read::bytes(loaded.iter().map(|(piece, _)| piece));
     let versions = reply
         .claims
         .iter()
@@ -77,6 +80,7 @@ pub(crate) async fn admit(
     let (messages, schema_versions) = if bytes <= AT_ONCE_BYTES {
         admissions(service.keys(), group, &reply.claims, loaded, &pointers)?
     } else {
+        Box::pin(charge_fingerprints(service, &reply.claims, loaded, permit)).await?;
         // Clones of names and of handles to bytes.
         let (group, claims, loaded) = (group.to_owned(), reply.claims.clone(), loaded.to_vec());
         let encryption = Arc::clone(&service.status.encryption);
@@ -99,6 +103,46 @@ pub(crate) async fn admit(
     }
     let is_empty = contracted == reply.claims.len() && admitted.iter().all(|admitted| admitted.aside);
     Ok((!is_empty).then(|| Operations(admitted.into_iter())))
+}
+
+/// Charges the canonical text of the largest payload. Payloads are hashed one after the other.
+async fn charge_fingerprints(
+    service: &Service,
+    claims: &[Claim],
+    loaded: &[(Piece, Bytes)],
+    permit: &Charge,
+) -> Result<(), Error> {
+    let is_large = |(piece, _): &&(Piece, Bytes)| piece.run.read_bytes() > AT_ONCE_BYTES;
+    let large: Vec<_> = loaded.iter().filter(is_large).cloned().collect();
+    if large.is_empty() {
+        return Ok(());
+    }
+    let encryption = Arc::clone(&service.status.encryption);
+    let measure = move || {
+        let mut largest = 0;
+        for (piece, bytes) in &large {
+            // Hashing meets the same error and reports it.
+            let _ = read::entries(encryption.keys(), piece, bytes, |_, entry| {
+                largest = canonical::memory_bytes(entry.payload).max(largest);
+            });
+        }
+        largest
+    };
+    let largest =
+        tokio::task::spawn_blocking(measure).await.map_err(|error| Error::internal(error.to_string()))?;
+    let contracts = claims.iter().flat_map(|claim| &claim.contract);
+    let copies = contracts.map(|known| overlap(&known.contract.fingerprint_fields)).max().unwrap_or(1);
+    let waiting = permit.extend(largest * copies as u64);
+    tokio::time::timeout(service.patience(), waiting).await.map_err(|_| service.inflight.full())
+}
+
+/// How many of these pointers can contain the same value.
+fn overlap(pointers: &[String]) -> usize {
+    let around = |inner: &String| {
+        let contains = |outer: &&String| inner.strip_prefix(*outer).is_some_and(|rest| rest.starts_with('/'));
+        1 + pointers.iter().filter(contains).count()
+    };
+    pointers.iter().map(around).max().unwrap_or(1)
 }
 
 /// What a dead letter's message asks for in each contracted group of its queue: the same as before it failed, although its

@@ -32,6 +32,15 @@ pub(crate) fn put(value: &str, out: &mut Vec<u8>) -> Result<(), Unclear> {
     reader.put(token, out)
 }
 
+/// An upper bound of the memory that `put` takes, including the growth of its output.
+pub(crate) fn memory_bytes(value: &[u8]) -> u64 {
+    // The output grows by doubling, and an object is copied to sort it.
+    const COPIES: usize = 6;
+    let (values, keys) = (memchr::memchr_iter(b',', value).count(), memchr::memchr_iter(b':', value).count());
+    // A number gains at most an exponent.
+    (COPIES * (value.len() + 2 * values) + 3 * size_of::<Written<'_>>() * keys) as u64
+}
+
 /// A list that usually needs no allocation.
 pub(crate) type Few<T> = SmallVec<[T; 4]>;
 

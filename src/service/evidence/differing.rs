@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use super::canonical;
 use super::identity::{Asker, Asking};
-use crate::broker::protocol::PushVerdict;
 use crate::broker::protocol::evidence::{ContractQuery, DifferingPush};
+use crate::broker::protocol::{BrokerError, PushVerdict};
 use crate::format::id_hash;
+use crate::service::inflight::Priority;
 use crate::service::{Error, Service, read};
 use crate::types::PartitionId;
 
@@ -51,6 +52,14 @@ pub(crate) async fn differing(service: &Service, repeated: &[Repeated<'_>]) -> R
             stored => stored?,
         };
         let stored = std::str::from_utf8(&stored).unwrap_or_default();
+        if stored == push.payload {
+            continue;
+        }
+        let bytes = [stored, push.payload].map(|payload| canonical::memory_bytes(payload.as_bytes()));
+        // The push has been stored, so a rejection must not say that nothing happened.
+        let seconds = service.config.limits.request_seconds;
+        let room = service.room_as(stored.len() as u64 + bytes.iter().sum::<u64>(), Priority::Drain).await;
+        let _room = room.map_err(|_| BrokerError::Timeout { seconds })?;
         if canonical(stored) == canonical(push.payload) {
             continue;
         }

@@ -28,9 +28,11 @@ fn a_charge_that_can_never_fit_is_too_large_and_one_that_must_wait_is_overloaded
 #[test]
 fn producers_large_requests_and_slow_uploads_leave_a_reserve() {
     let pool = Pool::new(1600);
-    let _producers = [take(&pool, 600, Normal).unwrap(), take(&pool, 600, Normal).unwrap()];
+    let _producer = take(&pool, 900, Normal).unwrap();
+    assert_eq!([400, 401].map(|bytes| take(&pool, bytes, Drain).is_ok()), [true, false]);
+    let _second = take(&pool, 300, Normal).unwrap();
     assert_eq!(take(&pool, 1, Normal).unwrap_err(), "overloaded");
-    assert_eq!(take(&pool, 101, Drain).unwrap_err(), "overloaded");
+    assert!(pool.charge(Drain).add_incomplete(101).is_err());
     let uploads = [(); 3].map(|()| pool.charge(Drain));
     assert_eq!(uploads.each_ref().map(|upload| upload.add_incomplete(100).is_ok()), [true, true, false]);
     let _ack = take(&pool, 100, Drain).unwrap();
@@ -73,4 +75,20 @@ fn a_response_larger_than_the_pool_is_admitted_and_charged_in_full() {
         assert_eq!(pool.used_bytes(), 5050);
         assert!(pool.wait_for(5000, priority).now_or_never().is_none());
     }
+}
+
+#[tokio::test]
+async fn an_account_charges_both_buffers_of_a_growing_list_and_keeps_an_ignored_rejection() {
+    let pool = Pool::new(1600);
+    let work = pin!(async {
+        let mut list = Vec::<u8>::new();
+        account::reserve(&mut list, 600).unwrap();
+        assert_eq!(account::reserve(&mut list, 601).unwrap_err().code(), "body_too_large");
+        assert_eq!(list.capacity(), 600);
+        assert!(account::temporarily(|| ()).is_err());
+    });
+    let ((), mut account) = account::Account::new(pool.charge(Normal), false).run(work).await;
+    assert_eq!((pool.used_bytes(), account.take_rejection().is_some()), (600, true));
+    drop(account);
+    assert_eq!(pool.used_bytes(), 0);
 }

@@ -45,10 +45,7 @@ impl Service {
     pub(crate) fn kv_ops(&self, operations: &[KvOperation<'_>], origin: Origin) -> Result<Vec<Op>, Error> {
         let (ops_max, keys_max) = if origin == Origin::Transaction { (64, 256) } else { (256, 1024) };
         if operations.len() > ops_max {
-            let text = format!(
-                "{} key-value operations exceed the maximum of {ops_max}; split the request",
-                operations.len()
-            );
+            let text = format!("the key-value operations exceed the maximum of {ops_max}; split the request");
             return Err(invalid("kv_too_many_ops", text));
         }
         let (mut ops, mut keys_left) = (Vec::with_capacity(operations.len()), keys_max);

@@ -24,7 +24,7 @@ envelope!(
         /// 1 to 512 bytes without NUL. Not used by `getMany` and `getPrefix`.
         "key" key: Option<Text<'a>>,
         /// The keys of a `getMany`.
-        "keys" keys: Option<Items<Text<'a>>>,
+        "keys" keys: Option<Items<Text<'a>>> => {"maxItems": 1024},
         /// The literal, non-empty prefix of a `getPrefix`.
         "prefix" prefix: Option<Text<'a>>,
         /// The `nextAfter` of the previous page.

@@ -23,6 +23,7 @@ use super::task_queue::{Queued, enqueue};
 use super::work::Work;
 use crate::auth::{Identity, QueueScope};
 use crate::broker::delivery::deliveries::Deliveries;
+use crate::broker::protocol::pop::ResponseMemory;
 use crate::broker::protocol::pop::{Pop, PopReply, PopTicket, Presence};
 use crate::broker::protocol::{
     AckCall, AckVerdict, BrokerError, Configure, ConfigureReply, ExtendReply, GroupChange, GroupReply,
@@ -264,9 +265,17 @@ impl Handle {
     /// A ticket and presence for a new pop or fetch.
     #[must_use]
     pub fn pop_identity(&self) -> (PopTicket, Arc<Presence>) {
+        self.pop_identity_within(None)
+    }
+
+    /// Like `pop_identity`, for a pop that claims only what fits in `memory`.
+    pub(crate) fn pop_identity_within(
+        &self,
+        memory: Option<Arc<dyn ResponseMemory>>,
+    ) -> (PopTicket, Arc<Presence>) {
         (
             PopTicket(self.inner.next_ticket.fetch_add(1, Ordering::Relaxed)),
-            Arc::new(Presence::new(self.scope().cloned())),
+            Arc::new(Presence::new(self.scope().cloned(), memory)),
         )
     }
 

@@ -33,8 +33,6 @@ const FRAME_TRACE: u8 = 1;
 const FRAME_PRODUCER: u8 = 2;
 /// Bytes of a frame beside its texts and its payload, rounded up, to reserve once.
 const FRAME_BYTES: usize = 64;
-/// Reserved at most; the rest as it comes.
-const RESERVE_BYTES: usize = 1 << 26;
 
 /// The body of an answer with messages. `head` is a JSON object of what the answer says beside them (`autopilot`, and
 /// whatever else a JSON answer has next to `messages`), if it says anything. `delivered` gets what stands where, or nothing where messages
@@ -52,10 +50,16 @@ pub(crate) fn answer(
     delivered: &mut Vec<Delivered>,
 ) -> Result<Vec<u8>, Error> {
     let lease = reply.lease.map(|lease| lease.text()).unwrap_or_default();
-    let bytes: usize = loaded.iter().map(|(_, bytes)| bytes.len()).sum();
+    // A run that is not passed on as it is stored is decompressed.
+    let size = |(piece, bytes): &(Piece, Bytes)| match piece.inflated {
+        Some(_) => piece.run.read_bytes() as usize,
+        None => bytes.len(),
+    };
+    let names = reply.claims.iter().map(|claim| FRAME_BYTES + claim.partition_name.len());
+    let bytes = loaded.iter().map(size).chain(names).sum::<usize>() + queue.len() + group.len() + 256;
     let messages: u64 = loaded.iter().map(|(piece, _)| piece.last.0 - piece.first.0 + 1).sum();
     let frames = usize::try_from(messages).unwrap_or(usize::MAX).saturating_mul(FRAME_BYTES);
-    let mut out = Vec::with_capacity(bytes.saturating_add(frames).min(RESERVE_BYTES));
+    let mut out = Vec::with_capacity(bytes.saturating_add(frames));
     out.extend_from_slice(MAGIC);
     match head {
         None => out.push(VERSION_PLAIN),

@@ -69,7 +69,6 @@ struct Parts<'a> {
 /// What a walk found.
 #[derive(Default)]
 struct Totals {
-    groups: u64,
     messages: u64,
     inflated: u64,
 }
@@ -87,7 +86,6 @@ impl<'l> Section<'l> {
     ) -> Result<Section<'l>, ApiError> {
         let totals = measure(&bytes, form).map_err(|text| bad(what, &text))?;
         room.inflate(totals.inflated)?;
-        room.list(totals.groups, totals.messages)?;
         let mut inflated = vec![0; usize::try_from(totals.inflated).unwrap_or(usize::MAX)];
         if form == Form::Framed {
             inflate(&bytes, &mut inflated).map_err(|text| bad(what, &text))?;
@@ -178,7 +176,6 @@ fn measure(bytes: &[u8], form: Form) -> Result<Totals, String> {
                 plain(&mut reader, ids).map_err(|text| in_group(format!("items[{message}]: {text}")))?;
             }
         }
-        totals.groups += 1;
         totals.messages += u64::from(head.messages);
         totals.inflated = totals.inflated.saturating_add(head.inflated as u64);
     }

@@ -7,14 +7,11 @@ use proptest::prelude::*;
 use serde::de::IgnoredAny;
 
 use super::push::Push;
-use super::room::{GROUP_BYTES, MESSAGE_BYTES};
 use super::transaction::Transaction;
 use super::*;
 use crate::config::{Config, Limits};
 use crate::service::batch::Part;
-use crate::service::inflight::{Pool, Priority};
 
-const BUDGET: usize = 1 << 20;
 const SMALL: u32 = 1 << 18;
 
 /// A message: id, transaction id, payload.
@@ -93,7 +90,6 @@ fn bundle(flags: u8, head: &str, section: &[u8]) -> Vec<u8> {
 fn limits() -> Limits {
     let mut limits = Config::defaults().limits;
     limits.inflate_bytes = SMALL;
-    limits.inflight_bytes = u32::try_from(BUDGET).unwrap();
     limits
 }
 
@@ -124,11 +120,10 @@ fn collected(section: &section::Section<'_>) -> Result<Vec<Group>, ApiError> {
     Ok(groups)
 }
 
-/// Reads a body to its end, and checks that whatever room it took is there again.
+/// Reads a body to its end.
 fn read(limits: &Limits, body: &[u8]) -> Result<(bool, String, Vec<Group>), (u16, String)> {
-    let charge = Pool::new(BUDGET as u64).charge(Priority::Normal);
     let bytes = Bytes::copy_from_slice(body);
-    let room = Room::new(limits, &charge);
+    let room = Room::new(limits);
     let read = || match body.starts_with(b"QTB1") {
         true => {
             let read = Transaction::read(&bytes, room)?;
@@ -420,37 +415,6 @@ fn bombs_are_refused_before_they_inflate() {
     }
     // Right below the limit it is inflated, and is no frame then.
     assert_eq!(read(&limits(), &wrap(8, &packed(1, &zstd(&vec![b'1'; big - 1])))).unwrap_err().0, 400);
-}
-
-#[test]
-fn room_is_taken_before_anything_is_made_and_held_while_it_is_used() {
-    let limits = limits();
-    let groups = [("q".to_owned(), "p".to_owned(), vec![(1, "a".to_owned(), "1".to_owned()); 100])];
-    let bytes = Bytes::from(body(&groups, 8));
-    let inflated = frames(&groups[0].2).len();
-    let cost = inflated as u64 + GROUP_BYTES + 100 * MESSAGE_BYTES;
-    let pool = Pool::new(cost);
-    let read = || {
-        let charge = pool.charge(Priority::Normal);
-        let read = Push::read(&bytes, Room::new(&limits, &charge)).map(drop);
-        read.map(|()| charge).map_err(|error| error.into_response().status().as_u16())
-    };
-    let first = read().unwrap();
-    assert_eq!((pool.used_bytes(), read().unwrap_err()), (cost, 429));
-    // A byte less is too little.
-    first.shrink_to(1);
-    assert_eq!((read().unwrap_err(), pool.used_bytes()), (429, 1));
-}
-
-#[test]
-fn many_tiny_messages_need_room_for_their_lists() {
-    let messages = vec![(0, String::new(), "1".to_owned()); BUDGET / 512 + 1];
-    let (status, text) =
-        read(&limits(), &body(&[("q".to_owned(), "p".to_owned(), messages)], 1)).unwrap_err();
-    assert!(status == 413 && text.contains("limits.inflight_bytes"), "{status} {text}");
-    let group = ("q".to_owned(), String::new(), Vec::new());
-    let (status, text) = read(&limits(), &body(&vec![group; BUDGET / 512 + 1], 0)).unwrap_err();
-    assert!(status == 413 && text.contains("limits.inflight_bytes"), "{status} {text}");
 }
 
 #[test]

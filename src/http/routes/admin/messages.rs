@@ -24,6 +24,7 @@ use crate::http::routes::evidence::operations::unresolved;
 use crate::http::routing::{ApiError, Level, Request, Route};
 use crate::service::configure::QueueSettings;
 use crate::service::error::clip;
+use crate::service::inflight::account::grow;
 use crate::service::json::schema::Timestamp;
 use crate::service::names::partition_reference;
 use crate::service::read;
@@ -117,8 +118,12 @@ async fn list(request: &mut Request) -> Reply {
     };
     let found = app.within(Duration::ZERO, app.handle()?.browse(asked)).await?;
     let pieces = found.slices.iter().map(|slice| slice.piece.clone()).collect();
-    let (loaded, room) = page::load(app, pieces, PAYLOAD.len() as u64).await?;
-    let mut out = b"{\"messages\":[".to_vec();
+    // The rows of a piece are rendered apart and then copied in reverse order.
+    let copies = PAYLOAD.len() as u64;
+    let (loaded, room) = page::load(app, pieces, 2 * copies).await?;
+    let mut out =
+        Vec::with_capacity(page::page_bytes(loaded.iter().map(|(piece, _)| piece), copies) as usize);
+    out.extend_from_slice(b"{\"messages\":[");
     let mut total = 0;
     for (slice, loaded) in found.slices.iter().zip(&loaded) {
         let mut rows: Vec<Vec<u8>> = Vec::new();
@@ -132,6 +137,7 @@ async fn list(request: &mut Request) -> Reply {
             );
             rows.push(row);
         });
+        grow(&mut out, rows.iter().map(|row| row.len() + 1).sum::<usize>() + 256);
         for row in rows.iter().rev() {
             if total > 0 {
                 out.push(b',');

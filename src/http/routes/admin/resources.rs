@@ -33,6 +33,7 @@ use crate::http::routing::{ApiError, Level, Request, Route};
 use crate::http::server::body::Answer;
 use crate::meters::Event;
 use crate::service::configure::QueueSettings;
+use crate::service::inflight::account::charge_read;
 use crate::service::json::schema::Timestamp;
 use crate::service::names::check_names;
 use crate::types::{QueueId, WallTime};
@@ -104,12 +105,22 @@ const PAGE_DEFAULT: u64 = 100;
 
 /// Takes a survey within the request's deadline.
 pub(crate) async fn survey(app: &App, query: SurveyQuery) -> Result<Survey, ApiError> {
-    Ok(app.within(Duration::ZERO, app.handle()?.survey(query)).await?)
+    let survey = app.within(Duration::ZERO, app.handle()?.survey(query)).await?;
+    charge_rows(&survey).map(|()| survey)
+}
+
+/// Only the storage thread knows the number of rows. Until they are charged, the limit on concurrent listings bounds them.
+fn charge_rows(survey: &Survey) -> Result<(), ApiError> {
+    /// A row with its names and sizes, and its share of what the handler sorts and groups.
+    const ROW_BYTES: usize = 640;
+    let rows = survey.queues.len() + survey.partitions.len() + survey.groups.len() + survey.pairs.len();
+    Ok(charge_read(ROW_BYTES * rows)?)
 }
 
 /// Like `survey`, with the parts of each queue's size.
 async fn full_survey(app: &App, query: SurveyQuery) -> Result<FullSurvey, ApiError> {
-    Ok(app.within(Duration::ZERO, app.handle()?.run(TakeSurvey::new(query))).await?)
+    let full = app.within(Duration::ZERO, app.handle()?.run(TakeSurvey::new(query))).await?;
+    charge_rows(&full.survey).map(|()| full)
 }
 
 /// The bytes of each queue's settled operations.

@@ -6,12 +6,14 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 
 use super::{checked_queue, invalid, parse_body, required};
+use crate::broker::protocol::pop::ResponseMemory as _;
 use crate::ephemeral::{Name, Outcome, Pop};
 use crate::http::codec::parameters::{Milliseconds, non_negative, parameters};
 use crate::http::codec::response::{Reply, json_response, json_status, json_value};
 use crate::http::routing::{Level, Request, Route, Strictness};
 use crate::http::server::body::Answer;
 use crate::service::Error;
+use crate::service::json::{ITEM_BYTES, text_bytes};
 use crate::service::json::{Items, Text, envelope, given, put_json};
 use crate::types::{DEFAULT_PARTITION, QUEUE_MODE_GROUP};
 
@@ -55,10 +57,7 @@ const ACK_EXAMPLE: &str =
 fn batch<'a, T>(field: &str, items: Option<&'a Items<T>>) -> Result<&'a [T], Error> {
     let Items(items) = required(field, items)?;
     if items.len() > MAX_BATCH {
-        return Err(invalid(format!(
-            "{field} has {} items: send at most {MAX_BATCH} per request",
-            items.len()
-        )));
+        return Err(invalid(format!("{field} has too many items: send at most {MAX_BATCH} per request")));
     }
     Ok(items)
 }
@@ -152,17 +151,18 @@ async fn pop(request: &mut Request) -> Reply {
     let pop = Pop {
         partition: query.partition.map(Name::from),
         group: query.group.unwrap_or(QUEUE_MODE_GROUP).into(),
-        batch: query.batch.unwrap_or(1).clamp(1, MAX_BATCH as u64),
-        bytes: limits.pop_bytes_max.into(),
+        batch: query.batch.unwrap_or(1).clamp(1, MAX_BATCH as u64).min(app.inflight.messages().into()),
+        bytes: app.inflight.message_bytes().clamp(1, limits.pop_bytes_max.into()),
         auto_ack: query.auto_ack || query.commit_on_delivery,
         // The clock rounds down, and a poll must not end early.
         deadline: if query.wait { ephemeral.now() + timeout + 1 } else { 0 },
     };
     let delivered = ephemeral.pop(queue, &pop).await?;
-    let sizes =
-        delivered.iter().map(|message| message.payload.len() + 2 * message.partition.len() + ENVELOPE_BYTES);
+    let sizes = delivered
+        .iter()
+        .map(|message| message.payload.len() + 2 * text_bytes(&message.partition) + ENVELOPE_BYTES);
     let bytes = sizes.sum::<usize>();
-    let permit = app.room_for_done(bytes as u64).await;
+    let permit = app.room_for_done((bytes + delivered.len() * ITEM_BYTES) as u64).await;
     let messages = delivered.iter().map(|message| EphemeralMessage {
         id: ephemeral.message_id(message),
         partition: &message.partition,
@@ -171,7 +171,7 @@ async fn pop(request: &mut Request) -> Reply {
     });
     let mut body = Vec::with_capacity(bytes);
     put_json(&mut body, &EphemeralPopResponse { queue, messages: messages.collect() });
-    Ok(json_response(StatusCode::OK, Vec::new()).map(|_| Answer::in_room(body.into(), permit)))
+    Ok(json_response(StatusCode::OK, Vec::new()).map(|_| Answer::in_room(body, permit)))
 }
 
 envelope!(

@@ -17,7 +17,7 @@ use crate::http::model::rendered::TracePage;
 use crate::http::model::{PageInfo, Pagination};
 use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
 use crate::service::json::schema::Timestamp;
-use crate::service::json::{Items, Text, envelope, given, parse};
+use crate::service::json::{Items, Text, envelope, from_text, given, parse};
 use crate::service::names::{check_names, partition_reference};
 use crate::types::{PartitionId, QUEUE_MODE_GROUP, TraceId};
 
@@ -87,6 +87,9 @@ envelope!(
     }
 );
 
+/// The fields of a listed trace, apart from what it stores.
+const ROW_BYTES: u64 = 1024;
+
 /// Keeps a trace: 201 with its id.
 async fn record(request: &mut Request) -> Reply {
     let received = request.json_body().await?;
@@ -147,7 +150,7 @@ fn names(raw: &RawValue) -> Result<Vec<String>, ApiError> {
     let mut names: Vec<String> = match text.as_bytes().first() {
         Some(b'[') => {
             let Items(names) =
-                serde_json::from_str::<Items<Text<'_>>>(text).map_err(|error| refused(error.to_string()))?;
+                from_text::<Items<Text<'_>>>(text, NAMES_MAX).map_err(|error| refused(error.to_string()))?;
             names.into_iter().map(|name| name.0.into_owned()).collect()
         }
         _ => {
@@ -157,7 +160,7 @@ fn names(raw: &RawValue) -> Result<Vec<String>, ApiError> {
         }
     };
     if names.len() > NAMES_MAX {
-        return Err(refused(format!("there are {}, the limit is {NAMES_MAX}", names.len())));
+        return Err(refused(format!("there are {} or more, the limit is {NAMES_MAX}", names.len())));
     }
     for (index, name) in names.iter().enumerate() {
         if name.is_empty() {
@@ -197,8 +200,10 @@ fn page_info(limit: usize, offset: usize, total: usize) -> PageInfo {
 async fn list(app: &App, of: TracesOf, query: &Query<'_>, default: u32) -> Reply {
     let (limit, offset) = page(query, default)?;
     let page = app.within(Duration::ZERO, app.handle()?.traces(TraceQuery { of, limit, offset })).await?;
-    let room = app.room(page.rows.iter().map(|row| row.trace.bytes()).sum()).await?;
-    let mut out = b"{\"traces\":[".to_vec();
+    let bytes = page.rows.iter().map(|row| row.trace.bytes() + ROW_BYTES).sum::<u64>() + ROW_BYTES;
+    let room = app.room(bytes).await?;
+    let mut out = Vec::with_capacity(bytes as usize);
+    out.extend_from_slice(b"{\"traces\":[");
     for (index, row) in page.rows.iter().enumerate() {
         if index > 0 {
             out.push(b',');

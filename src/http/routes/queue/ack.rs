@@ -19,6 +19,7 @@ use crate::service::ack::AckSource;
 use crate::service::configure::delay_ms;
 use crate::service::error::clip;
 use crate::service::evidence::proof::Proof;
+use crate::service::inflight::account::grow;
 use crate::service::json::schema::NumberOrDuration;
 use crate::service::json::{Items, Text, envelope, given, lossy_text, parse, put_flag, put_number, put_text};
 use crate::service::names::{lease_reference, partition_reference};
@@ -183,7 +184,7 @@ async fn ack(request: &mut Request) -> Reply {
     let received = request.json_body().await?;
     let app = &*request.app;
     let (bytes, depth) = (&received.bytes, app.config.limits.json_depth);
-    let body = scan::batch(bytes, depth).map_or_else(|| parse(bytes, depth, "ack"), Ok)?;
+    let body = scan::batch(bytes, depth)?.map_or_else(|| parse(bytes, depth, "ack"), Ok)?;
     Ok(json_response(StatusCode::OK, acknowledge(app, body).await?))
 }
 
@@ -213,9 +214,17 @@ pub(super) async fn acknowledge(app: &App, body: AckRequest<'_>) -> Result<Vec<u
         }
     }
     let verdicts = app.ack(group, &list).await?;
-    let mut out = Vec::with_capacity(2 + list.len() * 160);
+    let mut out = Vec::with_capacity(results_bytes(&list));
     put_results(&mut out, &list, &verdicts);
     Ok(out)
+}
+
+/// The size of a result without its transaction id, error and warning.
+const RESULT_BYTES: usize = 128;
+
+/// The expected size of the results.
+pub(super) fn results_bytes(list: &[Acknowledgement<'_>]) -> usize {
+    2 + list.iter().map(|ack| RESULT_BYTES + ack.transaction_id().len()).sum::<usize>()
 }
 
 pub(super) fn put_results(out: &mut Vec<u8>, list: &[Acknowledgement<'_>], verdicts: &[AckVerdict]) {
@@ -224,6 +233,7 @@ pub(super) fn put_results(out: &mut Vec<u8>, list: &[Acknowledgement<'_>], verdi
         if index > 0 {
             out.push(b',');
         }
+        grow(out, RESULT_BYTES + item.transaction_id().len());
         element(out, index, item, verdict);
     }
     out.push(b']');

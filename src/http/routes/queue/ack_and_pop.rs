@@ -2,7 +2,7 @@
 
 use hyper::StatusCode;
 
-use super::ack::{Acknowledgement, put_results};
+use super::ack::{Acknowledgement, put_results, results_bytes};
 use super::pop::{Asked, PopQuery, target};
 use crate::broker::evidence::annotation::Outcome;
 use crate::http::codec::response::{Reply, json_response};
@@ -13,6 +13,7 @@ use crate::http::server::body::Answer;
 use crate::service::Error;
 use crate::service::ack_and_pop::AckAndPop;
 use crate::service::evidence::steps;
+use crate::service::inflight::account::{grow, keep_only};
 use crate::service::json::{Items, Text, envelope, given, parse, put_json};
 use crate::service::names::uuid;
 use crate::service::pop::Popped;
@@ -96,6 +97,7 @@ async fn ack_and_pop(request: &mut Request) -> Reply {
     // Only a request without results may long-poll.
     if steps.is_empty() && acks.is_empty() && release.is_none() && !skip_pop {
         drop(received);
+        keep_only(0);
         let popped = app.pop(&asked.pop, |claimed| asked.render(claimed)).await?;
         return respond(&asked, br#"{"steps":[],"acks":[]"#.to_vec(), Ok(popped));
     }
@@ -103,7 +105,7 @@ async fn ack_and_pop(request: &mut Request) -> Reply {
     let call = AckAndPop { steps, acks: &acks, release, pop: &asked.pop, skip_pop };
     let (reported, popped) = app.ack_and_pop(call, |claimed| asked.render(claimed)).await?;
     let pop_bytes = if let Ok(Popped::Messages { rendered: (pop, _), .. }) = &popped { pop.len() } else { 0 };
-    let mut out = Vec::with_capacity(64 + acks.len() * 160 + pop_bytes);
+    let mut out = Vec::with_capacity(64 + results_bytes(&acks) + pop_bytes);
     let outcomes = reported.steps.into_iter().zip(kinds).map(|(verdict, kind)| Outcome::of(verdict, kind));
     out.extend_from_slice(b"{\"steps\":");
     put_json(&mut out, &outcomes.map(|outcome| steps::batch_result(&outcome)).collect::<Vec<_>>());
@@ -117,10 +119,10 @@ fn respond(asked: &Asked, mut out: Vec<u8>, popped: Result<Popped<(Vec<u8>, &str
     out.extend_from_slice(b",\"pop\":");
     match popped {
         Ok(Popped::Messages { rendered: (pop, _), guard, permit }) => {
-            out.reserve_exact(pop.len() + 1);
+            grow(&mut out, pop.len() + 1);
             out.extend_from_slice(&pop);
             out.push(b'}');
-            let body = Answer::with_claims(out.into(), guard, Some(permit));
+            let body = Answer::with_claims(out, guard, permit);
             return Ok(json_response(StatusCode::OK, Vec::new()).map(|_| body));
         }
         Ok(Popped::Empty(reply)) => {

@@ -8,7 +8,7 @@ use crate::http::codec::response::{Reply, json_status};
 use crate::http::model::queue::PushResult;
 use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
 use crate::service::batch::Item;
-use crate::service::json::{Text, envelope, given, parse};
+use crate::service::json::{Text, envelope, given, parse_borrowed};
 use crate::service::names::uuid;
 use crate::types::MessageId;
 
@@ -48,7 +48,7 @@ async fn import(request: &mut Request) -> Reply {
     let received = request.json_body().await?;
     let app = &*request.app;
     let limits = &app.config.limits;
-    let body: ImportRequest<'_> = parse(&received.bytes, limits.json_depth, "import")?;
+    let body: ImportRequest<'_> = parse_borrowed(&received.bytes, limits.json_depth, "import")?;
     let required = |field: &str| ApiError::bad_body(format!("bad import body: {field} is required"));
     let id =
         MessageId(given(&body.message_id).and_then(uuid).ok_or_else(|| required("a UUID as messageId"))?);

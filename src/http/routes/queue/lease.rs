@@ -6,8 +6,9 @@ use serde_json::Value;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::model::queue::LeaseExtension;
 use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
-use crate::service::json::Object;
+use crate::service::inflight::account::temporarily;
 use crate::service::json::schema::{NumberOrDuration, Timestamp};
+use crate::service::json::{Members, parse_borrowed, tree};
 use crate::service::lease::extension_seconds;
 use crate::service::names::lease_reference;
 
@@ -26,6 +27,9 @@ pub(super) fn routes() -> Vec<Route> {
 
 /// Seconds of an extension that does not say.
 const SECONDS_DEFAULT: u32 = 60;
+
+/// A body that is nested more deeply counts as unreadable.
+const DEPTH_MAX: u32 = 127;
 
 /// Extends a lease. A lease is never shortened.
 #[derive(JsonSchema)]
@@ -61,8 +65,12 @@ async fn extend(request: &mut Request) -> Reply {
 /// The contract wants 60 for a body that is absent, unreadable or silent about it, and 1 at least: an extension never
 /// shortens, so less than that asks for nothing. Whatever else is there is checked.
 fn seconds(body: &[u8], limit: u32) -> Result<u32, ApiError> {
-    let Ok(object) = serde_json::from_slice::<Object>(body) else { return Ok(SECONDS_DEFAULT) };
-    let request = ExtendRequest { seconds: object.get("seconds") };
+    let members = || parse_borrowed::<Members<'_>>(body, DEPTH_MAX, "extend").ok()?.get("seconds");
+    let value = match temporarily(members)?.map(tree) {
+        Some(Err(error)) if error.code() != "bad_body" => return Err(error.into()),
+        value => value.and_then(Result::ok),
+    };
+    let request = ExtendRequest { seconds: value.as_ref() };
     match request.seconds {
         None | Some(Value::Null) => Ok(SECONDS_DEFAULT),
         Some(value) => Ok(extension_seconds(value, limit)?),

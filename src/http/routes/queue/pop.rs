@@ -18,6 +18,7 @@ use crate::config::Config;
 use crate::encryption::Keyring;
 use crate::http::App;
 use crate::http::codec::binary;
+use crate::http::codec::page::reserve_entry;
 use crate::http::codec::parameters::{Milliseconds, Seconds, Verbatim, parameters};
 use crate::http::codec::query::Query;
 use crate::http::codec::response::{Reply, json_response, no_content};
@@ -28,6 +29,7 @@ use crate::service::evidence::admission::Operations;
 use crate::service::json::{
     put_flag, put_number, put_optional, put_payload, put_text, put_transaction_id, put_uuid, wire_time,
 };
+use crate::service::pop::response_bytes;
 use crate::service::pop::{Claimed, PopParams, PopRequest, Popped, clamp};
 use crate::service::{Error, read};
 use crate::types::{Offset, QUEUE_MODE_GROUP};
@@ -231,7 +233,7 @@ pub(super) async fn respond(app: &App, asked: &Asked) -> Reply {
     };
     match popped.map_err(ApiError::of_pop)? {
         Popped::Messages { rendered: (body, content_type), guard, permit } => {
-            let mut response = Response::new(Answer::with_claims(body.into(), guard, Some(permit)));
+            let mut response = Response::new(Answer::with_claims(body, guard, permit));
             response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
             Ok(response)
         }
@@ -252,11 +254,7 @@ fn answer(
     delivered: &mut Vec<Delivered>,
 ) -> Result<Vec<u8>, Error> {
     let lease = reply.lease.map(|lease| lease.text()).unwrap_or_default();
-    let payloads: usize = loaded.iter().map(|(_, bytes)| bytes.len()).sum();
-    let messages: u64 = loaded.iter().map(|(piece, _)| piece.last.0 - piece.first.0 + 1).sum();
-    let head = if reply.claims.iter().any(|claim| claim.contract.is_some()) { 700 } else { 400 };
-    let heads = usize::try_from(messages).unwrap_or(usize::MAX).saturating_mul(head);
-    let mut out = Vec::with_capacity(payloads.saturating_add(heads).min(1 << 26));
+    let mut out = Vec::with_capacity(response_bytes(group, reply) as usize);
     let (name, id) = reply
         .claims
         .first()
@@ -298,6 +296,7 @@ fn answer(
                         operation => operation,
                     },
                 };
+                reserve_entry(&mut out, entry, tail.len());
                 if !std::mem::take(&mut first) {
                     out.push(b',');
                 }

@@ -16,8 +16,11 @@ use crate::http::codec::response::{Reply, json_response, json_response_in};
 use crate::http::model::queue::{PushCounts, PushResult};
 use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
 use crate::http::server::body::Received;
-use crate::service::batch::{Item, Part, Place, PushBatch};
-use crate::service::json::{parse, put_flag, put_json, put_number, put_text, put_transaction_id, put_uuid};
+use crate::service::batch::{Item, Part, Place, PushBatch, results_bytes};
+use crate::service::inflight::account::{grow, refund};
+use crate::service::json::{
+    parse_borrowed, put_flag, put_json, put_number, put_text, put_transaction_id, put_uuid,
+};
 use crate::service::push::{Stored, verdict};
 
 pub(super) fn routes() -> Vec<Route> {
@@ -38,8 +41,8 @@ const PUSH_EXAMPLE: &str = r#"{"items":[{"queue":"orders","partition":"eu","payl
 /// A body that is at least so long goes once its messages are encoded: they may wait for the disk for long.
 const LONG_BYTES: usize = 256 << 10;
 
-/// Expected size of one element of the response.
-const RESULT_BYTES: usize = 200;
+/// Size of one element of the response without its names.
+const RESULT_BYTES: usize = 160;
 
 /// Stores messages: 201 with one element per item or with counts, or an error and nothing is stored.
 async fn push(request: &mut Request) -> Reply {
@@ -59,25 +62,28 @@ async fn push_json(app: &App, received: Received) -> Reply {
     let limits = &app.config.limits;
     let mut parsed = None;
     let items = items(&received.bytes, limits, &mut parsed)?;
-    let (groups, places) = encoded(&items, handle, limits)?;
     // Under a contract a repeated message is compared with the stored one, so its body stays.
-    if received.bytes.len() < LONG_BYTES || app.meters().contracts.get() > 0 {
+    let frees_body = received.bytes.len() >= LONG_BYTES && app.meters().contracts.get() == 0;
+    let (groups, places) = encoded(&items, handle, limits, frees_body)?;
+    if !frees_body {
         let payloads = || Ok(items.iter().map(|item| item.payload).collect());
         return created(&places, &app.push(groups, &places, payloads).await?, false);
     }
     let places: Vec<Place<'static>> = places.into_iter().map(Place::detached).collect();
+    let freed = size_of_val(items.as_slice());
     drop(items);
     drop(parsed);
-    let _room = received.into_room(groups.iter().map(|group| group.entries.len()).sum());
+    drop(received);
+    refund(freed);
     created(&places, &app.push(groups, &places, || Ok(Vec::new())).await?, false)
 }
 
 async fn push_binary(app: &App, received: &Received) -> Reply {
     let (handle, limits) = (app.handle()?, &app.config.limits);
-    let room = Room::new(limits, &received.charge);
+    let room = Room::new(limits);
     let push = Push::read(&received.bytes, room)?;
     let mut groups = PushBatch::new(handle, limits);
-    groups.reserve(push.section.messages());
+    groups.reserve(push.section.messages())?;
     push.section.each(|part, at| groups.take(part, at))?;
     let payloads = || {
         let mut payloads = Vec::new();
@@ -99,9 +105,9 @@ fn items<'a, 'b>(
     limits: &Limits,
     parsed: &'a mut Option<PushRequest<'b>>,
 ) -> Result<Vec<Item<'a>>, ApiError> {
-    match scan_push(body, limits.json_depth) {
+    match scan_push(body, limits.json_depth)? {
         Some(items) => Ok(items),
-        None => Ok(parsed.insert(parse(body, limits.json_depth, "push")?).to_items()?),
+        None => Ok(parsed.insert(parse_borrowed(body, limits.json_depth, "push")?).to_items()?),
     }
 }
 
@@ -110,9 +116,11 @@ fn encoded<'a>(
     items: &[Item<'a>],
     handle: &'a Handle,
     limits: &'a Limits,
+    frees_body: bool,
 ) -> Result<(Vec<PushGroup>, Vec<Place<'a>>), ApiError> {
     let mut groups = PushBatch::new(handle, limits);
-    groups.reserve(items.len());
+    groups.replaces_body = frees_body;
+    groups.reserve(items.len())?;
     for (index, item) in items.iter().enumerate() {
         groups.put(*item, format_args!("items[{index}]"))?;
     }
@@ -130,7 +138,7 @@ impl JsonPush {
     pub fn read(handle: &Handle, limits: &Limits, body: &[u8]) -> Vec<PushGroup> {
         let mut parsed = None;
         let items = items(body, limits, &mut parsed).unwrap_or_default();
-        encoded(&items, handle, limits).map(|(groups, _)| groups).unwrap_or_default()
+        encoded(&items, handle, limits, false).map(|(groups, _)| groups).unwrap_or_default()
     }
 
     /// Renders the answer to one partition's messages.
@@ -167,14 +175,15 @@ fn answer(
     verdicts: &[Vec<PushVerdict>],
     differ: &[usize],
 ) -> Result<Vec<u8>, ApiError> {
-    let mut out = Vec::with_capacity(2 + places.len() * RESULT_BYTES);
+    let mut out = Vec::with_capacity(2 + results_bytes(places, RESULT_BYTES));
     out.push(b'[');
     for (index, place) in places.iter().enumerate() {
         if index > 0 {
             out.push(b',');
         }
         let names = (&*place.queue, &place.transaction_id);
-        put_result(&mut out, index, names, &verdict(verdicts, place)?, differ.contains(&index));
+        grow(&mut out, RESULT_BYTES / 2);
+        put_result(&mut out, index, names, &verdict(verdicts, place)?, differ.binary_search(&index).is_ok());
     }
     out.push(b']');
     Ok(out)

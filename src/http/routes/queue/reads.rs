@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::pop::before_client_gives_up;
 use crate::broker::protocol::Reference;
 use crate::broker::protocol::pop::PopTicket;
+use crate::broker::protocol::pop::ResponseMemory as _;
 use crate::broker::query::reads::changed::{ChangedEntry, ChangedPartition, ChangedQuery};
 use crate::broker::query::reads::fetch::{Fetch, FetchEntry, Fetched};
 use crate::broker::query::reads::times::TimeQuery;
@@ -21,7 +22,9 @@ use crate::http::model::queue::{
 use crate::http::model::rendered::FetchResponse;
 use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
 use crate::http::server::conn::Closed;
+use crate::service::inflight::account::keep_only;
 use crate::service::json::schema::ExactTimestamp;
+use crate::service::json::text_bytes;
 use crate::service::json::{
     Count, Items, Scalar, Text, envelope, exact_time, given, parse, put_number, put_payload, put_text,
 };
@@ -159,8 +162,10 @@ fn entries<T>(entries: Option<Items<T>>, what: &str) -> Result<Vec<T>, ApiError>
         return Err(ApiError::bad_body(format!("bad {what} body: entries is required")));
     };
     if entries.len() > ENTRIES_MAX {
-        let count = entries.len();
-        return Err(ApiError::bad_request(format!("there are {count} entries, the limit is {ENTRIES_MAX}")));
+        return Err(ApiError::bad_request(format!(
+            "there are {} entries or more, the limit is {ENTRIES_MAX}",
+            entries.len()
+        )));
     }
     Ok(entries)
 }
@@ -187,19 +192,25 @@ async fn fetch(request: &mut Request) -> Reply {
     let received = request.json_body().await?;
     let app = &*request.app;
     let handle = app.handle()?;
-    let fetch = read_fetch(&received.bytes, handle.pop_identity().0, &app.config.limits)?;
+    let mut fetch = read_fetch(&received.bytes, handle.pop_identity().0, &app.config.limits)?;
+    fetch.bytes = fetch.bytes.min(app.inflight.message_bytes()).max(1);
+    fetch.messages = fetch.messages.min(app.inflight.messages());
     let entries = Arc::clone(&fetch.entries);
     entries.iter().try_for_each(|entry| app.check_queue(&entry.queue))?;
     let names = |entry: &FetchEntry| ENTRY_BYTES + entry.queue.len() + entry.partition.len();
-    let _room = received.into_room(entries.iter().map(names).sum());
+    drop(received);
+    keep_only(entries.iter().map(names).sum());
     let wait = Duration::from_micros(fetch.wait_us);
     let call = std::pin::pin!(app.within(wait, handle.fetch(fetch)));
     let found = if wait.is_zero() { call.await? } else { before_client_gives_up(wait, call).await? };
     let pieces = || found.iter().flat_map(|found| &found.pieces);
-    let records: u64 = pieces().map(|piece| piece.last.0 - piece.first.0 + 1).sum();
-    let permit = app.room(read::bytes(pieces()).saturating_add(records * RECORD_BYTES)).await?;
+    let heads =
+        entries.iter().map(|entry| 4 * ENTRY_BYTES + text_bytes(&entry.queue) + text_bytes(&entry.partition));
+    let bytes =
+        read::bytes(pieces()) + (read::messages(pieces()) + 1) * RECORD_BYTES + heads.sum::<usize>() as u64;
+    let permit = app.room(read::memory_bytes(app.keys(), pieces()) + bytes).await?;
     let loaded = read::load(pieces().cloned().collect()).await?;
-    let body = fetched(app, &entries, &found, loaded);
+    let body = fetched(app, &entries, &found, loaded, bytes as usize);
     Ok(page::respond(body, permit))
 }
 
@@ -236,8 +247,15 @@ fn fault_word(fault: ReadFault) -> &'static str {
 }
 
 /// The body of an answer with messages.
-fn fetched(app: &App, entries: &[FetchEntry], found: &[Fetched], loaded: Vec<Loaded>) -> Vec<u8> {
-    let mut out = b"{\"entries\":[".to_vec();
+fn fetched(
+    app: &App,
+    entries: &[FetchEntry],
+    found: &[Fetched],
+    loaded: Vec<Loaded>,
+    bytes: usize,
+) -> Vec<u8> {
+    let mut out = Vec::with_capacity(bytes);
+    out.extend_from_slice(b"{\"entries\":[");
     let mut loaded = loaded.into_iter();
     for (index, (entry, found)) in entries.iter().zip(found).enumerate() {
         if index > 0 {
@@ -255,6 +273,7 @@ fn fetched(app: &App, entries: &[FetchEntry], found: &[Fetched], loaded: Vec<Loa
             }
             let stored = exact_time(piece.run.created);
             let mut put = |offset, entry: &Entry<'_>| {
+                page::reserve_entry(&mut out, entry, 0);
                 if !std::mem::take(&mut first) {
                     out.push(b',');
                 }

@@ -5,6 +5,7 @@ mod riders;
 use hyper::{Response, StatusCode};
 use serde_json::value::RawValue;
 
+use self::riders::items;
 use super::ack::{Acknowledgement, put_error};
 use crate::broker::protocol::evidence::StepVerdict;
 use crate::broker::protocol::{AckVerdict, PushVerdict, Reference, TransactionReply};
@@ -17,13 +18,15 @@ use crate::http::model::rendered::TransactionResponse;
 use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
 use crate::http::server::body::Answer;
 use crate::service::ack::AckSource as _;
-use crate::service::batch::Place;
+use crate::service::batch::{Place, results_bytes};
 use crate::service::error::clip;
 use crate::service::evidence::proof::Proof;
 use crate::service::evidence::steps::{EvidenceStep, requests, result};
+use crate::service::inflight::account::{grow, reserve};
 use crate::service::json::schema::NumberOrDuration;
 use crate::service::json::{
-    Items, Text, envelope, given, parse, put_flag, put_json, put_number, put_text, put_uuid,
+    Items, Text, charge_copies, envelope, given, parse, parse_borrowed, put_flag, put_json, put_number,
+    put_text, put_uuid,
 };
 use crate::service::kv::KvOperation;
 use crate::service::names::lease_reference;
@@ -103,6 +106,19 @@ envelope!(
     }
 );
 
+impl TransactionRequest<'_> {
+    /// The bytes of its payloads, which `PushBatch` charges.
+    fn payload_bytes(&self) -> usize {
+        let payloads = items(&self.operations).iter().flat_map(|operation| {
+            items(&operation.items).iter().map(|message| message.payload).chain([operation.payload])
+        });
+        payloads.flatten().map(|payload| payload.get().len()).sum()
+    }
+}
+
+/// The size of a result without its names.
+const RESULT_BYTES: usize = 160;
+
 /// An operation of known kind.
 #[expect(clippy::large_enum_variant, reason = "boxing would add an allocation to every ack")]
 enum Step<'a> {
@@ -158,18 +174,24 @@ async fn transaction(request: &mut Request) -> Reply {
     let handle = app.handle()?;
     let limits = &app.config.limits;
     let packed = match binary {
-        true => Some(Packed::read(&received.bytes, Room::new(limits, &received.charge))?),
+        true => Some(Packed::read(&received.bytes, Room::new(limits))?),
         false => None,
     };
     let body: TransactionRequest<'_> = match &packed {
-        None => parse(&received.bytes, limits.json_depth, "transaction")?,
+        None => {
+            let body: TransactionRequest<'_> =
+                parse_borrowed(&received.bytes, limits.json_depth, "transaction")?;
+            charge_copies(received.bytes.trim_ascii().len() - body.payload_bytes())?;
+            body
+        }
         Some(packed) if packed.head.is_empty() => TransactionRequest::default(),
         Some(packed) => parse(&packed.head, limits.json_depth, "transaction")?,
     };
     let own_id = handle.ids().message_id().text();
     let (riders, sent) = riders::read(app, &body).map_err(|error| riders::invalid(&own_id, error))?;
-    let mut steps = Vec::new();
-    for (index, operation) in body.operations.flatten().unwrap_or_default().0.into_iter().enumerate() {
+    let (Items(operations), mut steps) = (body.operations.flatten().unwrap_or_default(), Vec::new());
+    reserve(&mut steps, operations.len())?;
+    for (index, operation) in operations.into_iter().enumerate() {
         steps.push(operation.step(index)?);
     }
     let mut batch = TransactionBatch::new(app)?;
@@ -276,7 +298,8 @@ fn committed(
     taken: &[StepVerdict],
     rider_results: &[u8],
 ) -> Result<Vec<u8>, ApiError> {
-    let mut out = b"{\"transactionId\":".to_vec();
+    let mut out = Vec::with_capacity(results_bytes(places, RESULT_BYTES) + RESULT_BYTES * (1 + acks.len()));
+    out.extend_from_slice(b"{\"transactionId\":");
     put_text(&mut out, own_id);
     out.extend_from_slice(b",\"success\":true,\"results\":[");
     let (mut places, mut acks) = (places.iter(), acks.iter());
@@ -308,6 +331,7 @@ fn committed(
     if index > 0 && !rider_results.is_empty() {
         out.push(b',');
     }
+    grow(&mut out, rider_results.len() + 2);
     out.extend_from_slice(rider_results);
     out.push(b']');
     if !taken.is_empty() {
@@ -333,6 +357,7 @@ fn put_pushed(out: &mut Vec<u8>, index: &mut u64, place: &Place<'_>, verdict: Pu
 }
 
 fn begin(out: &mut Vec<u8>, index: &mut u64, kind: &str, success: bool, transaction_id: &str) {
+    grow(out, RESULT_BYTES / 2 + transaction_id.len());
     if *index > 0 {
         out.push(b',');
     }

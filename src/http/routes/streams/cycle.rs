@@ -56,7 +56,7 @@ envelope!(
         /// The default is `streams.` followed by the query's name.
         "consumer_group" group: Option<Text<'a>>,
         /// State changes, applied in order.
-        "state_ops" state_ops: Option<Items<CycleStateOperation<'a>>>,
+        "state_ops" state_ops: Option<Items<CycleStateOperation<'a>>> => {"maxItems": STATE_OPS_MAX},
         /// Messages for the sink.
         "push_items" push_items: Option<Items<CycleMessage<'a>>>,
         /// Without an ack, the cycle needs no lease and moves no cursor.

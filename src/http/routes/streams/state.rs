@@ -15,6 +15,7 @@ use crate::broker::streams::read::{ListPartitions, ReadState, Selection};
 use crate::format::stream::StateId;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{Level, Request, Route, Strictness};
+use crate::service::json::ITEM_BYTES;
 use crate::service::json::schema::ExactTimestamp;
 use crate::service::json::{Count, Items, Text, envelope, given, parse};
 use crate::service::{Error, Service};
@@ -174,14 +175,13 @@ async fn get(request: &mut Request) -> Reply {
         after: body.after.flatten().map(|after| after.0.into_owned()),
         limit: limit + 1,
     };
-    drop(received); // its permit could keep the response from getting one
     let rows = run(app, ReadState::new(selection)).await?;
-    let bytes = rows.iter().map(Row::memory_bytes).sum();
-    let (permit, app) = (app.room(bytes).await?, Arc::clone(app));
+    let bytes: u64 = rows.iter().map(Row::memory_bytes).sum();
+    // Each row is copied once as a value, and once into the response.
+    let (permit, app) = (app.room(2 * bytes + (rows.len() * ITEM_BYTES) as u64).await?, Arc::clone(app));
     let respond = move || {
         let mut response = render(&app, &rows, limit, ripe)?;
-        drop(permit);
-        response.body_mut().take_room(&app.inflight)?;
+        response.body_mut().hold(permit);
         Ok(response)
     };
     if bytes <= INLINE_BYTES {

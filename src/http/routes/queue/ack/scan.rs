@@ -1,9 +1,11 @@
 //! Reads a batch of ordinary acks in one pass. Any other body is left to `serde_json`, which also names every fault.
 
 use super::{AckRequest, Acknowledgement};
+use crate::service::Error;
 use crate::service::evidence::proof::Proof;
+use crate::service::inflight::account::{charge, reserve, temporarily};
 use crate::service::json::scan::Scanner;
-use crate::service::json::{Count, Items, Text};
+use crate::service::json::{Count, ITEM_BYTES, Items, Text, charge_copies};
 
 /// The nesting of the evidence in a batch.
 const DEPTH: u32 = 4;
@@ -12,22 +14,33 @@ const DEPTH: u32 = 4;
 const RESERVED_MAX: usize = 1000;
 
 /// The request, if it has only `consumerGroup` and `acknowledgments`, and no escapes, nulls, reasons or delays.
-pub(in crate::http::routes::queue) fn batch(body: &[u8], depth_max: u32) -> Option<AckRequest<'_>> {
+pub(in crate::http::routes::queue) fn batch(
+    body: &[u8],
+    depth_max: u32,
+) -> Result<Option<AckRequest<'_>>, Error> {
+    // What an abandoned scan took is returned. The list of a finished one is charged again with its items.
+    let Some(request) = temporarily(|| scan(body, depth_max))? else { return Ok(None) };
+    if let Some(Some(Items(acks))) = &request.acknowledgments {
+        charge(acks.capacity() * size_of::<Acknowledgement<'_>>() + acks.len() * ITEM_BYTES)?;
+    }
+    charge_copies(body.len()).map(|()| Some(request))
+}
+
+fn scan(body: &[u8], depth_max: u32) -> Option<AckRequest<'_>> {
     let (mut scanner, mut request) =
         (Scanner::new(simdutf8::basic::from_utf8(body).ok()?), AckRequest::default());
     scanner.object(|scanner| match () {
         () if scanner.key("consumerGroup") => text(&mut request.group, scanner),
         () if scanner.key("acknowledgments") => {
-            let (mut acks, start) = (Vec::with_capacity(1), scanner.position());
+            let (mut acks, start) = (Vec::new(), scanner.position());
             scanner.array(|scanner| {
+                reserve(&mut acks, 1).ok()?;
                 acks.push(Acknowledgement::default());
                 ack(acks.last_mut()?, scanner)?;
                 if acks.len() == 1 {
                     // The others are probably as long as the first.
-                    acks.reserve_exact(
-                        ((body.len() - scanner.position()) / (scanner.position() - start - 1))
-                            .min(RESERVED_MAX),
-                    );
+                    let others = (body.len() - scanner.position()) / (scanner.position() - start - 1);
+                    reserve(&mut acks, others.min(RESERVED_MAX)).ok()?;
                 }
                 Some(())
             })?;
@@ -86,11 +99,11 @@ mod tests {
 
     #[test]
     fn a_scanned_batch_equals_the_parsed_one() {
-        assert!(batch(BODY.as_bytes(), DEPTH).is_some() && batch(BODY.as_bytes(), DEPTH - 1).is_none());
+        assert!(scan(BODY.as_bytes(), DEPTH).is_some() && scan(BODY.as_bytes(), DEPTH - 1).is_none());
         let duplicates =
             [("status", "leaseId"), ("source", "resultId"), (r#"status":"""#, r#"evidence":{}"#)];
         for body in edits(BODY).chain(duplicates.map(|(old, new)| BODY.replace(old, new))) {
-            if let scanned @ Some(_) = batch(body.as_bytes(), DEPTH) {
+            if let scanned @ Some(_) = scan(body.as_bytes(), DEPTH) {
                 let parsed = parse::<AckRequest<'_>>(body.as_bytes(), DEPTH, "ack").ok();
                 assert_eq!(format!("{scanned:?}"), format!("{parsed:?}"), "{body}");
             }

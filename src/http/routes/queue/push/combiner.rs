@@ -19,6 +19,7 @@ use crate::http::server::outbox;
 use crate::http::{App, SOCKETS_PER_POLL};
 use crate::service::Error;
 use crate::service::batch::PushBatch;
+use crate::service::inflight::account::charge;
 
 /// Maximum size of a body that is combined.
 const BODY_BYTES_MAX: usize = 2048;
@@ -94,6 +95,8 @@ pub(super) async fn try_push(app: &Arc<App>, body: &Bytes) -> Outcome {
     {
         return Ok(None);
     }
+    // Its entry and its response are made by another task.
+    charge(2 * body.len() + RESULT_BYTES)?;
     let (outcome, receiver) = oneshot::channel();
     enqueue(app, Waiting { app: Arc::clone(app), body: body.clone(), outcome });
     receiver
@@ -168,7 +171,7 @@ fn encode(waiting: &[Waiting]) -> (Vec<PushGroup>, Vec<Option<TransactionId<'sta
 
 fn respond(stored: CombinedPush, callers: Vec<(TransactionId<'_>, oneshot::Sender<Outcome>)>) {
     // The bodies share one allocation.
-    let mut out = Vec::with_capacity(callers.len() * RESULT_BYTES);
+    let mut out = Vec::with_capacity(callers.len() * (RESULT_BYTES + 64));
     let results = stored.pushes.iter().zip(&stored.results).zip(&callers);
     let rendered = results.map(|((push, verdict), (transaction_id, _))| {
         let (verdict, start) = (verdict.as_ref()?, out.len());

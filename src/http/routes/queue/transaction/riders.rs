@@ -6,9 +6,10 @@ use serde_json::json;
 use super::{TransactionRequest, rolled_back};
 use crate::broker::delivery::positions::PositionError;
 use crate::broker::riders::{RiderRejection, RiderResults, Riders};
-use crate::http::codec::kv::{put_outcome, put_precondition};
+use crate::http::codec::kv::{outcome_bytes, put_outcome, put_precondition};
 use crate::http::codec::response::{Reply, json_response};
 use crate::http::model::timers::TimerResult;
+use crate::service::inflight::account::grow;
 use crate::service::json::{Items, put_flag, put_json, put_number, put_text};
 use crate::service::kv::Origin;
 use crate::service::timers::{TimerLimits, TimerOperation};
@@ -20,7 +21,7 @@ pub(super) struct Sent<'a> {
     positions: usize,
 }
 
-fn items<T>(field: &Option<Option<Items<T>>>) -> &[T] {
+pub(super) fn items<T>(field: &Option<Option<Items<T>>>) -> &[T] {
     field.as_ref().and_then(Option::as_ref).map_or(&[], |Items(items)| items)
 }
 
@@ -100,6 +101,7 @@ pub(super) fn results(sent: &Sent<'_>, results: &RiderResults, first_index: usiz
         index += 1;
     };
     for (op_index, outcome) in results.kv.iter().enumerate() {
+        grow(&mut out, outcome_bytes(outcome));
         begin(&mut out, "kv", op_index);
         put_outcome(&mut out, outcome);
         out.push(b'}');
