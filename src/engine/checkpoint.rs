@@ -23,6 +23,8 @@ use crate::engine::commit::{AGAIN_US, Engine, Parts};
 use crate::engine::headroom::Headroom;
 use crate::engine::machine::{Machine, Snapshot};
 use crate::engine::maintenance::{Job, Maintenance};
+use crate::engine::reasons::Reasons;
+use crate::engine::reasons::copy::{Copied, Copier};
 use crate::format::checkpoint::{CheckpointInfo, Encoder, Ending};
 use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, Ring};
 use crate::log::files::Layout;
@@ -55,6 +57,8 @@ pub(super) struct Checkpointing {
     requested: bool,
     chunks_in_flight: usize,
     stage: Stage,
+    /// The long reasons in the checkpoint that is being ended.
+    copied: Copied,
     /// One failed: until then nothing hurries another.
     pub(super) hurries_at_us: u64,
     pub(super) headroom: Arc<Headroom>,
@@ -79,6 +83,9 @@ struct Scanning {
     info: CheckpointInfo,
     cursor: Snapshot,
     encoder: Encoder,
+    copier: Copier,
+    /// All records are taken, though the copier may still hold some.
+    is_taken: bool,
 }
 
 impl Checkpointing {
@@ -91,6 +98,7 @@ impl Checkpointing {
             requested: false,
             chunks_in_flight: 0,
             stage: Stage::Idle,
+            copied: Copied::default(),
             hurries_at_us: 0,
             headroom: Arc::default(),
         }
@@ -125,11 +133,13 @@ impl Checkpointing {
 
     /// Whether the next step can take a slice right away.
     pub(super) fn can_go_on(&self) -> bool {
-        matches!(self.stage, Stage::Scanning(_)) && self.chunks_in_flight < CHUNKS_IN_FLIGHT
+        matches!(&self.stage, Stage::Scanning(scanning) if !scanning.copier.is_reading())
+            && self.chunks_in_flight < CHUNKS_IN_FLIGHT
     }
 
     /// The checkpoint has its name.
-    pub(super) fn ended(&mut self, seq: Seq) {
+    pub(super) fn ended(&mut self, seq: Seq, reasons: &mut Reasons) {
+        reasons.note_checkpoint(seq, self.file_bytes, std::mem::take(&mut self.copied));
         self.newest = seq;
         self.stage = Stage::Idle;
     }
@@ -138,6 +148,7 @@ impl Checkpointing {
     pub(super) fn failed(&mut self, error: &io::Error, now_us: u64) {
         tracing::error!("cannot write a checkpoint, the older one still counts: {error}");
         self.stage = Stage::Idle;
+        self.copied = Copied::default();
         self.hurries_at_us = now_us + AGAIN_US;
     }
 }
@@ -207,7 +218,7 @@ impl<R: Ring> Engine<R> {
     }
 
     fn begin_checkpoint(&mut self) {
-        if !self.wants_checkpoint() || !self.can_begin_checkpoint() {
+        if !self.wants_checkpoint() || !self.can_begin_checkpoint() || self.reasons.is_moving() {
             return;
         }
         self.checkpointing.requested = false;
@@ -228,7 +239,8 @@ impl<R: Ring> Engine<R> {
         self.checkpointing.cursor_bytes = 0;
         self.checkpointing.message_bytes = 0;
         let encoder = Encoder::new(self.log, seq);
-        let scanning = Scanning { info, cursor: Snapshot::default(), encoder };
+        let copier = Copier::new(&self.reasons);
+        let scanning = Scanning { info, cursor: Snapshot::default(), encoder, copier, is_taken: false };
         self.checkpointing.stage = Stage::Scanning(Box::new(scanning));
         self.send_checkpoint(Job::CheckpointBegin { seq });
     }
@@ -239,25 +251,25 @@ impl<R: Ring> Engine<R> {
         machine: &M,
         last_stamp: WallTime,
     ) -> Stage {
-        if self.checkpointing.chunks_in_flight >= CHUNKS_IN_FLIGHT {
+        if self.checkpointing.chunks_in_flight >= CHUNKS_IN_FLIGHT || scanning.copier.is_reading() {
             return Stage::Scanning(scanning);
         }
-        let Scanning { cursor, encoder, .. } = &mut *scanning;
+        let Scanning { cursor, encoder, copier, is_taken, .. } = &mut *scanning;
+        if let Err(error) = copier.release(encoder) {
+            self.checkpointing.failed(&error, self.clock.boot_us());
+            return Stage::Idle;
+        }
         let full = encoder.bytes() + SLICE_BYTES;
         let mut records = 0;
-        let done = loop {
-            let done = cursor.slice(machine, STRIDE, &mut |record| {
-                assert!(
-                    record.format_version() <= machine.format_version(),
-                    "too new for the cluster: {record:?}"
-                );
-                encoder.push_record(record);
-            });
+        while !*is_taken && records < SLICE_RECORDS && encoder.bytes() + copier.held_bytes() < full {
+            *is_taken = cursor.slice(machine, STRIDE, &mut |record| copier.push(encoder, machine, record));
             records += STRIDE;
-            if done || records >= SLICE_RECORDS || encoder.bytes() >= full {
-                break done;
-            }
-        };
+        }
+        let read = copier.end_slice();
+        let done = *is_taken && read.is_none();
+        if let Some(read) = read {
+            self.read_reasons(read, None);
+        }
         if let Some(bytes) = encoder.take_closed() {
             self.checkpointing.chunks_in_flight += 1;
             self.send_checkpoint(Job::CheckpointChunk { seq: scanning.info.seq, bytes });
@@ -265,7 +277,8 @@ impl<R: Ring> Engine<R> {
         if !done {
             return Stage::Scanning(scanning);
         }
-        let Scanning { info, encoder, .. } = *scanning;
+        let Scanning { info, encoder, copier, .. } = *scanning;
+        self.checkpointing.copied = copier.finish();
         let until = self.staged();
         let info = CheckpointInfo { until, last_stamp, ..info };
         let ending = Box::new(encoder.finish(info, self.epoch()));

@@ -26,6 +26,7 @@ use crate::engine::lookup::{Answer, Lookups};
 use crate::engine::maintenance::{Job, Outcome};
 use crate::engine::preparation::FrameSizes;
 use crate::engine::readers::Readers;
+use crate::engine::reasons::Reasons;
 use crate::engine::replicated::Replication;
 use crate::engine::space::{Relief, SegmentNews};
 use crate::format::file_header::FileKind;
@@ -175,6 +176,7 @@ pub struct Engine<R: Ring> {
     no_cursor_file_bytes: Option<u64>,
     pub(super) relief: Relief,
     pub(super) checkpointing: Checkpointing,
+    pub(super) reasons: Reasons,
     close_sent: bool,
     closed: bool,
     pub(super) loads: HashMap<u64, u64>,
@@ -247,6 +249,7 @@ impl<R: Ring> Engine<R> {
             no_cursor_file_bytes: None,
             relief: Relief::None,
             checkpointing,
+            reasons: Reasons::default(),
             close_sent: false,
             closed: false,
             loads: HashMap::new(),
@@ -464,6 +467,7 @@ impl<R: Ring> Engine<R> {
         cursor::write_body(&mut data, messages.as_ref(), &group.deltas);
         let frame = self.cursors.active.frame(FrameKind::Commit, seq, group.records, stamp, data);
         self.checkpointing.cursor_bytes += frame.data.len() as u64;
+        self.reasons.note_frame(seq, self.cursors.active.number(), &frame, &group.deltas);
         self.write_group(Arc::clone(self.cursors.active.slot(slot)), frame, ticket);
         if let Some((replication, proposal)) = self.replication.as_mut().zip(proposal) {
             replication.propose(proposal);
@@ -633,7 +637,7 @@ impl<R: Ring> Engine<R> {
     /// How long `poll` may wait when nothing else is to be done.
     #[must_use]
     pub fn idle_timeout(&self) -> Option<Duration> {
-        if self.checkpointing.can_go_on() {
+        if self.checkpointing.can_go_on() || self.reasons.is_due(self.watermark) {
             return Some(Duration::ZERO);
         }
         let now = self.clock.boot_us();

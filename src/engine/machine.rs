@@ -2,6 +2,7 @@
 
 use thiserror::Error;
 
+use super::reasons::{ReasonPlace, StoredReason};
 use crate::format::FORMAT_VERSION;
 use crate::format::attribute::AttributeRecord;
 use crate::format::delta::Delta;
@@ -10,7 +11,7 @@ use crate::format::record::Record;
 use crate::format::row::{RowRecord, Space};
 use crate::format::run::RunHeader;
 use crate::index::runs::Place;
-use crate::types::{FileNumber, IdHash, LogId, MessageId, Offset, WallTime};
+use crate::types::{DeadLetterId, FileNumber, IdHash, LogId, MessageId, Offset, WallTime};
 
 /// A record that no writer writes: a bug or tampering. Recovery refuses.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -47,6 +48,17 @@ pub trait Machine {
     /// The approximate size of all rows in a checkpoint.
     fn row_bytes(&self) -> u64 {
         0
+    }
+
+    /// Records where the long reason of a dead letter is on disk. Only the daemon calls it. From then on, snapshots
+    /// have only a prefix of that reason.
+    #[doc(hidden)]
+    fn place_reason(&mut self, _id: DeadLetterId, _place: ReasonPlace) {}
+
+    /// The location of a reason that `place_reason` has truncated.
+    #[doc(hidden)]
+    fn stored_reason(&self, _id: DeadLetterId) -> Option<StoredReason> {
+        None
     }
 
     /// Applies a record of any kind.

@@ -390,7 +390,15 @@ impl<F: Fs> Maintenance<F> {
             block.checkpoint = seq;
         })?;
         self.checkpoints.push((seq, cursor_file));
-        // Two checkpoints are kept, and the cursor files from the older one on.
+        // The checkpoint counts from here on, and the engine must learn that: it moves the reasons of dead letters.
+        if let Err(error) = self.retire_superseded() {
+            tracing::error!("cannot remove the files that a checkpoint made obsolete: {error}");
+        }
+        Ok(())
+    }
+
+    /// Two checkpoints are kept, and the cursor files from the older one on.
+    fn retire_superseded(&mut self) -> io::Result<()> {
         while self.checkpoints.len() > 2 {
             let (old, _) = self.checkpoints.remove(0);
             self.retire(Obsolete::Checkpoint(old))?;

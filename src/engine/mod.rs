@@ -23,6 +23,7 @@ mod options;
 mod pins;
 mod preparation;
 pub mod readers;
+pub(crate) mod reasons;
 pub mod recovery;
 pub mod removal;
 pub(crate) mod replicated;

@@ -121,13 +121,14 @@ impl<R: Ring> Engine<R> {
     }
 
     /// Asks for checkpoints while they pay: when dropped segments that wait take twice as many bytes as a checkpoint,
-    /// or when there is no space. Whether that takes a group more, because nothing was written since the last one.
+    /// or the reasons of removed dead letters do, or when there is no space. Whether that takes a group more, because nothing was written since the last one.
     pub fn hurry_removal(&mut self) -> bool {
+        let is_wasteful = self.reasons.is_wasteful(self.settings.cursor_file_bytes);
         let is_soon = self.clock.boot_us() < self.checkpointing.hurries_at_us;
-        if self.waiting == 0 || self.is_checkpointing() || self.has_open() || is_soon {
+        if (self.waiting == 0 && !is_wasteful) || self.is_checkpointing() || self.has_open() || is_soon {
             return false;
         }
-        let pays = self.waiting * self.settings.segment_bytes >= 2 * self.checkpoint_bytes();
+        let pays = is_wasteful || self.waiting * self.settings.segment_bytes >= 2 * self.checkpoint_bytes();
         if !pays && !self.is_full() {
             return false;
         }

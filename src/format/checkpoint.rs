@@ -147,13 +147,20 @@ impl Encoder {
 
     /// Adds a record of any kind.
     pub fn push_record(&mut self, record: &Record<'_>) {
+        self.push_located(record);
+    }
+
+    /// Adds a record and returns the position in the file at which it ends.
+    pub(crate) fn push_located(&mut self, record: &Record<'_>) -> u64 {
         if self.chunk_records > 0
             && matches!(record, Record::Row(row) if row.body_bytes() > CHUNK_TARGET_BYTES / 2)
         {
             self.close(CHUNK_MAGIC);
         }
         record.encode(&mut self.out);
+        let end = self.taken + self.out.len() as u64;
         self.count_record();
+        end
     }
 
     fn count_record(&mut self) {
@@ -324,7 +331,7 @@ where
         if header.file_bytes != file_bytes {
             return Err(wrong(WHAT, "file bytes", header.file_bytes).into());
         }
-        let info = walk(&mut read, &header, &mut |_| Ok(()))?;
+        let info = walk(&mut read, &header, &mut |_, _| Ok(()))?;
         Ok(Decoder { read, header, info })
     }
 
@@ -356,6 +363,14 @@ where
     /// # Errors
     /// As `for_each`.
     pub fn for_each_record(&mut self, mut each: impl FnMut(&Record<'_>) -> Result<(), E>) -> Result<(), E> {
+        self.for_each_located(|record, _| each(record))
+    }
+
+    /// Like `for_each_record`, with the position in the file at which each record ends.
+    pub(crate) fn for_each_located(
+        &mut self,
+        mut each: impl FnMut(&Record<'_>, u64) -> Result<(), E>,
+    ) -> Result<(), E> {
         walk(&mut self.read, &self.header, &mut each).map(|_| ())
     }
 }
@@ -364,7 +379,7 @@ where
 fn walk<B: AsRef<[u8]>, E: From<DecodeError>>(
     read: &mut impl FnMut(u64, usize) -> Result<B, E>,
     header: &FileHeader,
-    each: &mut dyn FnMut(&Record<'_>) -> Result<(), E>,
+    each: &mut impl FnMut(&Record<'_>, u64) -> Result<(), E>,
 ) -> Result<CheckpointInfo, E> {
     let (log, seq) = (header.log, Seq(header.number.0));
     let mut position = BLOCK_BYTES as u64;
@@ -397,8 +412,8 @@ fn walk<B: AsRef<[u8]>, E: From<DecodeError>>(
             break (CheckpointInfo::decode(contents)?, left);
         }
         let mut counted = 0_u64;
-        for record in Deltas::new(contents).records() {
-            each(&record?)?;
+        for (record, end) in Deltas::new(contents).records().with_ends(header.file_bytes - left) {
+            each(&record?, end)?;
             counted += 1;
         }
         if counted != u64::from(chunk.records) {

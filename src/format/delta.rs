@@ -240,13 +240,13 @@ pub enum Delta<'a> {
 pub use kind::is_known;
 
 /// Kinds of records.
-mod kind {
+pub(super) mod kind {
     pub(super) const QUEUE: u8 = 1;
     pub(super) const QUEUE_DELETED: u8 = 2;
     pub(super) const PARTITION: u8 = 3;
     pub(super) const GROUP: u8 = 4;
     pub(super) const CURSOR: u8 = 5;
-    pub(super) const DEAD_LETTER: u8 = 6;
+    pub(in crate::format) const DEAD_LETTER: u8 = 6;
     pub(super) const DEAD_LETTER_REMOVED: u8 = 7;
     pub(super) const NEXT_IDS: u8 = 8;
     pub(super) const PARTITION_START: u8 = 36;

@@ -24,6 +24,7 @@ pub mod ledger;
 pub(crate) mod note;
 mod options;
 pub mod packed;
+pub(crate) mod reason;
 pub mod record;
 pub mod row;
 pub mod run;

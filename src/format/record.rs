@@ -57,6 +57,16 @@ pub struct Records<'a> {
     pub(super) rest: &'a [u8],
 }
 
+impl<'a> Records<'a> {
+    /// Pairs each record with the file position at which it ends, given the position at which the last one ends.
+    pub(crate) fn with_ends(
+        mut self,
+        end: u64,
+    ) -> impl Iterator<Item = (Result<Record<'a>, DecodeError>, u64)> {
+        std::iter::from_fn(move || Some((self.next()?, end - self.rest.len() as u64)))
+    }
+}
+
 impl<'a> Iterator for Records<'a> {
     type Item = Result<Record<'a>, DecodeError>;
 

@@ -9,6 +9,7 @@ use serde_json::json;
 use testkit::desk::Desk;
 use testkit::keys::KeyFile;
 use testkit::lane::all_succeed;
+use testkit::letters;
 
 use super::*;
 
@@ -205,4 +206,20 @@ async fn keys_that_a_follower_reloaded_are_used_when_it_leads() {
     queue.push(&["secret"]).await;
     transfer(leader, follower).await;
     assert_eq!(queue.pop(1).await.messages[0].data, json!({"id": "secret"}));
+}
+
+#[tokio::test]
+async fn a_new_leader_reads_long_reasons_from_its_own_files() {
+    let cluster = start(3, &[]).await;
+    let [leader, follower, _] = cluster.roles().await;
+    let queue = lane(follower);
+    letters::fail(&queue, 0..300).await;
+    leader.daemon.kill();
+    cluster.leader().await;
+    letters::assert_whole(&queue, "", 0..300).await;
+
+    letters::fail(&queue, 300..400).await;
+    leader.rejoin().await;
+    transfer(follower, leader).await;
+    letters::assert_whole(&through(leader, &queue), "", 0..400).await;
 }

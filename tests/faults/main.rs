@@ -8,6 +8,7 @@
 
 mod disks;
 mod filesystems;
+mod letters;
 mod limits;
 mod machine;
 mod orders;

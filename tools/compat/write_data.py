@@ -149,6 +149,15 @@ def populate(daemon: Daemon, data: Path) -> dict[str, Any]:
     return {"options": options, "backlog": backlog, "work": work, "deadLetters": dead_letters}
 
 
+def compress(data: Path, target: Path) -> None:
+    """Store a compressed copy of each file of a data directory."""
+    for file in data.rglob("*"):
+        if file.is_file() and file.name != "LOCK":
+            compressed = target / f"{file.relative_to(data)}.zst"
+            compressed.parent.mkdir(parents=True, exist_ok=True)
+            subprocess.run(["zstd", "--quiet", "-19", file, "-o", compressed], check=True)
+
+
 def create_cluster(combctl: Path, data: Path) -> list[str]:
     """Make a directory the only member of a new cluster, and return the daemon's cluster flags."""
     certificates, config = data.with_name("certificates"), data.with_name("comb.toml")
@@ -172,11 +181,7 @@ def write_fixture(combd: Path, target: Path, stop: signal.Signals, *, is_member:
             daemon.process.wait()
         target.mkdir(parents=True)
         (target / "expected.json").write_text(json.dumps(expected) + "\n")
-        for file in data.rglob("*"):
-            if file.is_file() and file.name != "LOCK":
-                compressed = target / "files" / f"{file.relative_to(data)}.zst"
-                compressed.parent.mkdir(parents=True, exist_ok=True)
-                subprocess.run(["zstd", "--quiet", "-19", file, "-o", compressed], check=True)
+        compress(data, target / "files")
 
 
 def main() -> None:

@@ -103,6 +103,7 @@ impl<R: Ring> Follower<R> {
     pub(crate) fn work(&mut self) -> Result<(), NotApplied> {
         let Opened { state, engine, .. } = &mut self.opened;
         upkeep::tend_index(state, engine);
+        upkeep::tend_reasons(state, engine);
         while let Some((commit, epoch)) = self.inbox.front()
             && engine.poison().is_none()
             && engine.append(commit, *epoch, state).map_err(|error| match commit.decode_error() {

@@ -324,6 +324,7 @@ pub(super) fn open<F: Fs, R: Ring<File = F::File>>(
     engine.watch_disk(&maintenance);
     engine.meters = Arc::clone(status.meters());
     let mut state = recovered.machine;
+    engine.keep_reasons_on_disk(maintenance.fs.clone(), maintenance.layout.clone(), state.reasons.totals());
     state.last_stamp = state.last_stamp.max(recovered.last_stamp);
     let workers =
         Workers { maintenance, jobs: jobs_receiver, outcomes, lookups, asks: asks_receiver, looked_up };

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use crate::broker::state::State;
 use crate::broker::state::memory::sizer::Sizer;
 use crate::broker::state::memory::{Meter, READY_BYTES};
+use crate::engine::reasons::LongReasons;
 use crate::engine::recovery::bounded::{MemoryGuard, read_only};
 use crate::engine::recovery::{Progress, Recovered, RecoveryError, recover_within};
 use crate::engine::{EngineSettings, Layout};
@@ -14,7 +15,7 @@ use crate::io::{Fs, Usage, release_thread_memory};
 use crate::memory::{Budget, Limit, Part, Priority, mib};
 use crate::types::{FileNumber, LogId};
 
-/// Like `recover`, within the limit of the budget.
+/// Like `recover`, within the limit of the budget. Long reasons of dead letters stay on disk.
 pub(super) fn recover<F: Fs>(
     fs: &F,
     layout: &Layout,
@@ -86,6 +87,10 @@ impl MemoryGuard<State> for Guard<'_> {
             tracing::warn!("the stored state is too large for the memory limit: {}", shares.summary());
         }
         self.refused.is_none()
+    }
+
+    fn long_reasons(&self) -> LongReasons {
+        LongReasons::OnDisk
     }
 
     fn surplus_rows(&self, state: &State, segment: FileNumber) -> Option<Arc<SegmentRows>> {

@@ -248,6 +248,7 @@ impl<R: Ring> Storage<R> {
             self.core.release_all_parked();
         }
         upkeep::tend_index(&mut self.core.state, &mut self.core.journal);
+        upkeep::tend_reasons(&mut self.core.state, &mut self.core.journal);
         self.account();
         self.finish_loads();
         self.finish_lookups();
@@ -472,7 +473,7 @@ impl<R: Ring> Storage<R> {
             Step::Blocked(Block::Index(lookups)) if self.loading.len() < LOADS_MAX => {
                 self.look_up(job, lookups);
             }
-            Step::Blocked(Block::Yield) => self.yielded.push_back(job),
+            Step::Blocked(Block::Yield) => self.yield_or_read(job),
             Step::Blocked(_) => self.blocked.push_front(job),
         }
         self.core.settle();
@@ -503,6 +504,19 @@ impl<R: Ring> Storage<R> {
             self.core.journal.unpack(partition, &run, offset, key);
         } else {
             self.core.journal.load(&run, key);
+        }
+    }
+
+    /// Suspends a job until the reasons that it requested are read, or else until its next turn.
+    fn yield_or_read(&mut self, job: Job) {
+        // While too many reads are under way, the job repeats its request.
+        match self.core.shared.wanted_reasons.take().filter(|_| self.loading.len() < LOOKS_MAX) {
+            Some(read) => {
+                self.next_id += 1;
+                self.loading.insert(self.next_id, job);
+                self.core.journal.read_reasons(read, Some(self.next_id));
+            }
+            None => self.yielded.push_back(job),
         }
     }
 

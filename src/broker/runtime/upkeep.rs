@@ -16,6 +16,11 @@ pub(super) fn resume(state: &State, engine: &mut Engine<impl Ring>) {
     engine.load_filters(state.index.unknown().collect());
 }
 
+/// Frees the long reasons of dead letters that are now on disk, and follows them into a new checkpoint.
+pub(super) fn tend_reasons(state: &mut State, engine: &mut Engine<impl Ring>) {
+    engine.place_reasons(state, state.reasons.totals());
+}
+
 /// Has index files written for sealed segments, and evicts the rows that such files hold.
 pub(super) fn tend_index(state: &mut State, engine: &mut Engine<impl Ring>) {
     for segment in engine.take_sealed() {

@@ -24,7 +24,7 @@ pub(super) mod tombstones;
 mod version;
 
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use hashbrown::HashMap;
@@ -46,6 +46,7 @@ use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::broker::state::slack::Slack;
 use crate::encryption::Encryption;
+use crate::engine::reasons::read::ReasonRead;
 use crate::index::{Found, Lookup};
 use crate::io::IdSource;
 use crate::memory::Priority;
@@ -101,6 +102,8 @@ pub(super) struct Shared {
     pub(super) signals: Vec<Signal>,
     /// Background tasks that the storage thread has not started yet.
     pub(super) spawned: VecDeque<AnyTask>,
+    /// The reasons of dead letters that the command which just yielded waits for.
+    pub(super) wanted_reasons: OnceLock<Arc<ReasonRead>>,
     ids: IdSource,
     defaults: QueueDefaults,
     backlogs: Backlogs,
@@ -118,6 +121,7 @@ impl Shared {
             memory: Admission::default(),
             signals: Vec::new(),
             spawned: VecDeque::new(),
+            wanted_reasons: OnceLock::new(),
             ids,
             defaults: QueueDefaults::default(),
             backlogs: Backlogs::default(),
@@ -159,6 +163,7 @@ pub(crate) struct Staging<'a, J> {
     priority: Priority,
     signals: &'a mut Vec<Signal>,
     spawned: &'a mut VecDeque<AnyTask>,
+    wanted_reasons: &'a OnceLock<Arc<ReasonRead>>,
     repeated_ids: &'a mut RepeatedIds,
     inflated: &'a InflatedRuns,
 }
@@ -180,6 +185,7 @@ impl<'a, J: Journal> Staging<'a, J> {
             memory,
             signals,
             spawned,
+            wanted_reasons,
             ids,
             defaults,
             backlogs,
@@ -205,6 +211,7 @@ impl<'a, J: Journal> Staging<'a, J> {
             priority: Priority::default(),
             signals,
             spawned,
+            wanted_reasons,
             repeated_ids,
             inflated,
         }
@@ -232,6 +239,12 @@ impl<'a, J: Journal> Staging<'a, J> {
             Fit::Later => Err(Block::Room.into()),
             Fit::TooLarge { limit } => Err(BrokerError::GroupTooLarge { bytes, limit }.into()),
         }
+    }
+
+    /// Suspends the command until these reasons of dead letters are read. It must return the block.
+    pub(super) fn wait_for_reasons(&self, read: &Arc<ReasonRead>) -> Block {
+        self.wanted_reasons.get_or_init(|| Arc::clone(read));
+        Block::Yield
     }
 
     /// Schedules a task that has no caller.

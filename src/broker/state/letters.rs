@@ -20,16 +20,11 @@ const TREE_BYTES: usize = 2
         + size_of::<(PartitionId, Offset, DeadLetterId)>()
         + size_of::<((PartitionId, Offset), LetterKey)>());
 
-/// The allocation of an `Arc<str>`: two counters and the text.
-fn text_bytes(text: &str) -> usize {
-    (2 * size_of::<usize>() + text.len()).next_multiple_of(16)
-}
-
 impl State {
     /// Estimates the heap bytes of all dead-letter tables and of the reasons in them, in constant time.
     pub(in crate::broker) fn letter_bytes(&self) -> u64 {
         let hashed = self.dead_letter_times.allocation_size() + self.letters_from.allocation_size();
-        (self.dead_letters.len() * TREE_BYTES + hashed + self.reason_bytes) as u64
+        (self.dead_letters.len() * TREE_BYTES + hashed + self.reasons.heap_bytes()) as u64
     }
 
     pub(super) fn apply_dead_letter(&mut self, def: &DeadLetterDef<'_>) -> Result<(), Impossible> {
@@ -64,9 +59,9 @@ impl State {
         self.copies.insert((def.copy_partition, def.copy_offset), (def.failed, def.id));
         let known = self.dead_letters.insert((def.failed, def.id), letter);
         self.dead_letter_times.insert(def.id, def.failed);
-        self.reason_bytes += text_bytes(def.error);
+        self.reasons.add(def.error);
         if let Some(known) = known {
-            self.reason_bytes -= text_bytes(&known.error);
+            self.reasons.remove(&known);
         } else {
             self.letters_at.insert((def.partition, def.offset, def.id));
             *self.letters_from.entry(def.partition).or_default() += 1;
@@ -100,7 +95,7 @@ impl State {
     pub(super) fn take_letter(&mut self, key: LetterKey) -> Option<DeadLetter> {
         self.dead_letter_times.remove(&key.1);
         let letter = self.dead_letters.remove(&key)?;
-        self.reason_bytes -= text_bytes(&letter.error);
+        self.reasons.remove(&letter);
         self.copies.remove(&(letter.copy_partition, letter.copy_offset));
         self.letters_at.remove(&(letter.partition, letter.offset, letter.id));
         if let Entry::Occupied(mut count) = self.letters_from.entry(letter.partition) {

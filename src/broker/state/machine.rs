@@ -2,6 +2,7 @@
 
 use super::{State, Touched, impossible, snapshot};
 use crate::engine::machine::{Impossible, Machine, SnapshotCursor};
+use crate::engine::reasons::{ReasonPlace, StoredReason};
 use crate::format::attribute::AttributeRecord;
 use crate::format::delta::Delta;
 use crate::format::index::{IndexInfo, SpanRow};
@@ -9,7 +10,7 @@ use crate::format::row::{RowRecord, Space};
 use crate::format::run::{RunForm, RunHeader};
 use crate::index::runs::Place;
 use crate::index::spans::{Span, Spans};
-use crate::types::{FileNumber, IdHash, LogId, MessageId, Offset};
+use crate::types::{DeadLetterId, FileNumber, IdHash, LogId, MessageId, Offset};
 
 impl Machine for State {
     fn apply(&mut self, delta: &Delta<'_>) -> Result<(), Impossible> {
@@ -52,6 +53,17 @@ impl Machine for State {
 
     fn apply_row(&mut self, record: &RowRecord<'_>) {
         self.store_row_record(record);
+    }
+
+    fn place_reason(&mut self, id: DeadLetterId, place: ReasonPlace) {
+        let failed = self.dead_letter_times.get(&id);
+        if let Some(letter) = failed.and_then(|failed| self.dead_letters.get_mut(&(*failed, id))) {
+            self.reasons.place(letter, place);
+        }
+    }
+
+    fn stored_reason(&self, id: DeadLetterId) -> Option<StoredReason> {
+        self.reasons.get(id).copied()
     }
 
     fn row_bytes(&self) -> u64 {

@@ -24,6 +24,7 @@ mod machine;
 pub(super) mod memory;
 pub(crate) mod names;
 pub(super) mod policies;
+mod reasons;
 pub mod rows;
 pub(super) mod slack;
 mod snapshot;
@@ -200,7 +201,7 @@ pub struct DeadLetter {
     pub copy_offset: Offset,
     /// Retry budget used at that moment.
     pub retries_used: u32,
-    /// Why.
+    /// Why. Inside the daemon, a long reason is on disk and this is its prefix.
     pub error: Arc<str>,
     /// When the message was created.
     pub created: WallTime,
@@ -260,8 +261,8 @@ pub struct State {
     pub copies: BTreeMap<(PartitionId, Offset), (WallTime, DeadLetterId)>,
     /// Time of failure by id.
     pub dead_letter_times: HashMap<DeadLetterId, WallTime>,
-    /// Heap bytes of the `error` texts in `dead_letters`.
-    reason_bytes: usize,
+    /// The reasons of dead letters that are on disk.
+    pub(super) reasons: reasons::ReasonTable,
     /// What consumers said about messages.
     pub traces: Traces,
     /// Since when groups ask for queues that they are not registered in.
@@ -314,7 +315,7 @@ impl Default for State {
             letters_at: BTreeSet::new(),
             copies: BTreeMap::new(),
             dead_letter_times: HashMap::new(),
-            reason_bytes: 0,
+            reasons: reasons::ReasonTable::default(),
             traces: Traces::default(),
             subscriptions: BTreeMap::new(),
             ledger: Ledger::default(),

@@ -77,6 +77,7 @@ impl Slack for State {
             || self.seeds.give_back()
             || self.letters_from.give_back()
             || self.dead_letter_times.give_back()
+            || self.reasons.give_back()
             || self.graveyard.give_back()
     }
 }

@@ -90,7 +90,7 @@ impl<R: Ring> Engine<R> {
                 Outcome::Waiting(segments) => self.waiting = segments as u64,
                 Outcome::Checkpointed { seq, waiting } => {
                     tracing::info!(seq = seq.0, "checkpoint written");
-                    self.checkpointing.ended(seq);
+                    self.checkpointing.ended(seq, &mut self.reasons);
                     self.waiting = waiting as u64;
                     if self.full_free_bytes.is_some() {
                         self.segments.again_at_us = 0; // there may be space now

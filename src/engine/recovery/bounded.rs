@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::{Recovery, RecoveryError, open_superblock};
 use crate::engine::machine::Machine;
+use crate::engine::reasons::LongReasons;
 use crate::engine::{EngineSettings, index_file};
 use crate::index::rows::SegmentRows;
 use crate::io::{Fs, OpenMode};
@@ -17,6 +18,11 @@ const CHECK_EVERY: u32 = 1024;
 
 /// What knows the memory of a machine.
 pub(crate) trait MemoryGuard<M> {
+    /// A state with reasons on disk needs an engine that reads them: `Engine::keep_reasons_on_disk`.
+    fn long_reasons(&self) -> LongReasons {
+        LongReasons::InMemory
+    }
+
     /// Whether recovery may go on. `is_complete`: everything has been applied.
     fn fits(&mut self, machine: &M, is_complete: bool) -> bool;
 

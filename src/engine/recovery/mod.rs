@@ -23,11 +23,12 @@ use crate::engine::EngineSettings;
 use crate::engine::commit::Parts;
 use crate::engine::index_file::{self, IndexFileError};
 use crate::engine::machine::Machine;
+use crate::engine::reasons::RecordFile;
 use crate::engine::superblock;
 use crate::format::DecodeError;
 use crate::format::checkpoint::{CheckpointInfo, Decoder};
 use crate::format::file_header::{FileHeader, FileKind};
-use crate::format::frame::{FrameKind, MessageRef, SealBody};
+use crate::format::frame::{FRAME_HEADER_BYTES, FrameKind, MessageRef, SealBody};
 use crate::format::run::Runs;
 use crate::format::superblock::Superblock;
 use crate::index::runs::Place;
@@ -428,9 +429,11 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
             machine.set_log(self.superblock.0.log);
             // Its records are of different moments; replay of the groups up to `until` makes them one state.
             machine.set_catching_up(true);
-            decoder.for_each_record(|record| {
+            let reasons = self.checks.guard.long_reasons();
+            decoder.for_each_located(|record, end| {
                 self.checks.check(&machine)?;
                 machine.apply_record(record)?;
+                reasons.place(&mut machine, record, RecordFile::Checkpoint(seq), end);
                 machine.forget_notes();
                 Ok(())
             })?;
@@ -608,8 +611,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
             self.checks.check(&self.machine)?;
             ids.clear();
             item.ids(&mut ids).map_err(|error| undecodable(path, found, error))?;
-            let position =
-                found.position + crate::format::frame::FRAME_HEADER_BYTES as u64 + u64::from(item.position);
+            let position = found.position + FRAME_HEADER_BYTES as u64 + u64::from(item.position);
             self.machine
                 .apply_run(&item.header, &ids, Place { segment, position })
                 .map_err(|error| impossible(path, found, &error))?;
@@ -718,10 +720,13 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
             },
         };
         let mut records = 0;
-        for record in deltas.records() {
+        let file = RecordFile::Cursor(found.header.file);
+        let body_end = found.position + (FRAME_HEADER_BYTES + found.body.len()) as u64;
+        for (record, end) in deltas.records().with_ends(body_end) {
             let record = record.map_err(|error| undecodable(path, found, error))?;
             self.checks.check(&self.machine)?;
             self.machine.apply_record(&record).map_err(|error| impossible(path, found, &error))?;
+            self.checks.guard.long_reasons().place(&mut self.machine, &record, file, end);
             records += 1;
         }
         if records != found.header.records {

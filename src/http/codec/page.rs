@@ -48,7 +48,19 @@ pub(crate) async fn load(
     pieces: Vec<Piece>,
     copies: u64,
 ) -> Result<(Vec<Loaded>, Charge), ApiError> {
-    let bytes = read::memory_bytes(app.keys(), pieces.iter()) + page_bytes(pieces.iter(), copies);
+    load_with_texts(app, pieces, copies, 0).await
+}
+
+/// Like [`load`], for a page that also shows texts of this total size.
+pub(crate) async fn load_with_texts(
+    app: &App,
+    pieces: Vec<Piece>,
+    copies: u64,
+    text_bytes: u64,
+) -> Result<(Vec<Loaded>, Charge), ApiError> {
+    let bytes = read::memory_bytes(app.keys(), pieces.iter())
+        + page_bytes(pieces.iter(), copies)
+        + text_bytes * (1 + copies);
     let room = app.room(bytes).await?;
     Ok((read::load(pieces).await?, room))
 }

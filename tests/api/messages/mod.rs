@@ -6,6 +6,7 @@ mod damage;
 mod kills;
 mod letters;
 mod pages;
+mod reasons;
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;

@@ -13,6 +13,7 @@ use comb::types::Offset;
 use crate::failure::{Failure, Invariant, check};
 use crate::oracle::claims::Claimed;
 use crate::oracle::model::{CommandId, Lane, Letter};
+use crate::oracle::reasons;
 use crate::payload;
 use crate::profile::{NEWEST, Options, Weather};
 use crate::world::{Asked, Holding, Outstanding, World};
@@ -118,7 +119,7 @@ impl World {
                 self.old_holdings.retain(|holding| !model.facts(holding.lane).gone);
                 Ok(())
             }
-            (Asked::DeadLetters, Reply::DeadLetters(page)) => self.listed(id, &page),
+            (Asked::DeadLetters, Reply::DeadLetters(page)) => self.listed(id, &page, unreadable),
             (Asked::RemoveLetters(places), Reply::LettersRemoved(removed)) => {
                 self.oracle.letters_are(id, places, Letter::Gone);
                 // A purge also takes those that nobody is certain of.
@@ -150,9 +151,10 @@ impl World {
         }
     }
 
-    fn listed(&mut self, id: CommandId, page: &DeadLetterPage) -> Result<(), Failure> {
+    fn listed(&mut self, id: CommandId, page: &DeadLetterPage, unreadable: bool) -> Result<(), Failure> {
         self.note(format_args!("{id} answered {} of {} dead letters", page.rows.len(), page.total));
         self.remember_letters(page);
+        page.rows.iter().try_for_each(|row| reasons::judge(row, unreadable))?;
         check(page.rows.len() as u64 <= page.total, Invariant::DeadLetter, || {
             format!("{} rows of {}", page.rows.len(), page.total)
         })

@@ -13,6 +13,7 @@ use comb::types::LeaseId;
 
 use crate::failure::Failure;
 use crate::oracle::model::CommandId;
+use crate::oracle::reasons;
 use crate::oracle::{Named, SentAck, SentGroup, SentItem, Word};
 use crate::payload::{self, Label};
 use crate::profile::{GROUPS, LATE, NEWEST, Options, PARTITIONS, QUEUES};
@@ -333,7 +334,7 @@ impl World {
             partition: Reference::Id(partition),
             status: status(*word),
             lease: reference(ack.lease),
-            error: (*word == Word::DeadLetter).then(|| format!("gave {text} up")),
+            error: (*word == Word::DeadLetter).then(|| reasons::of(text)),
             evidence: None,
             delivered: None,
         });

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use comb::broker::command::{
     AckCall, Command, Open, Pop, PopReply, PopTarget, Presence, Reply, StartRequest,
 };
-use comb::broker::dead_letters::DeadLetterQuery;
+use comb::broker::dead_letters::{DeadLetterQuery, LetterFilter};
 use comb::format::entry::Entry;
 use comb::types::QUEUE_MODE_GROUP;
 
@@ -17,7 +17,7 @@ use crate::changes::command;
 use crate::failure::{Failure, Invariant, check};
 use crate::oracle::claims::Claimed;
 use crate::oracle::model::Lane;
-use crate::oracle::{Named, SentAck, Word};
+use crate::oracle::{Named, SentAck, Word, reasons};
 use crate::profile::{GROUPS, LATE, NEWEST, QUEUES};
 use crate::world::World;
 
@@ -277,8 +277,17 @@ impl World {
                 break;
             }
         }
+        let filter = LetterFilter { error: Some(reasons::LONG_END.to_owned()), ..LetterFilter::default() };
+        let (found, _) = self.call(Command::DeadLetters(DeadLetterQuery { filter, limit: 0, offset: 0 }))?;
+        let long = all.iter().filter(|row| row.error.ends_with(reasons::LONG_END)).count() as u64;
+        check(
+            matches!(&found, Reply::DeadLetters(page) if page.total == long),
+            Invariant::DeadLetter,
+            || format!("{long} reasons are long, and a search for their end was answered {found:?}"),
+        )?;
         let mut rows = Vec::new();
         for row in &all {
+            reasons::judge(row, false)?;
             let queue = QUEUES.iter().position(|name| **name == *row.queue);
             let group = GROUPS.iter().position(|name| **name == *row.group);
             let (Some(queue), Some(group)) = (queue, group) else {

@@ -18,6 +18,7 @@ pub mod frames;
 pub mod history;
 pub mod keys;
 pub mod lane;
+pub mod letters;
 pub mod openapi;
 pub mod provider;
 pub mod storm;

@@ -8,12 +8,13 @@ use super::standing::{Standing, Status, standing_of};
 use crate::broker::protocol::pop::Piece;
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::query::dead_letters::list::copy_of;
+use crate::broker::query::dead_letters::reasons::Reasons;
 use crate::broker::query::dead_letters::{LetterFilter, Walk, walk_letters};
 use crate::broker::rules::create::dotted;
 use crate::broker::staging::Staging;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::letters::LetterKey;
-use crate::broker::state::{Partition, Queue};
+use crate::broker::state::{DeadLetter, Partition, Queue};
 use crate::types::{DeadLetterId, IdHash, LogTime, Offset, PartitionId, QueueOptions, WallTime};
 
 /// A message with everything that is known about it.
@@ -52,6 +53,7 @@ pub struct MessageWork {
     walk: Walk,
     /// The newest of them.
     found: Option<LetterKey>,
+    reasons: Reasons,
 }
 
 impl MessageWork {
@@ -60,7 +62,7 @@ impl MessageWork {
     pub fn new(partition: PartitionId, hash: IdHash) -> MessageWork {
         let filter =
             LetterFilter { transaction: Some(hash), place: Some(partition), ..LetterFilter::default() };
-        MessageWork { partition, hash, walk: Walk::new(filter), found: None }
+        MessageWork { partition, hash, walk: Walk::new(filter), found: None, reasons: Reasons::default() }
     }
 }
 
@@ -123,6 +125,11 @@ fn find_message(
         }
     };
     let standing = standing_of(cx, queue, partition).map_err(index)?;
+    let with_reason = |letter: &DeadLetter| match work.reasons.get(cx.state, letter) {
+        Some(reason) => Ok((reason, letter.retries_used)),
+        None => Err(work.reasons.read(cx, [letter])),
+    };
+    let letter = letter.map(with_reason).transpose()?;
     let (namespace, task) = dotted(&queue.name);
     let given =
         |label: &String, derived: &str| if label.is_empty() { derived.to_owned() } else { label.clone() };
@@ -136,7 +143,7 @@ fn find_message(
         created,
         status: if letter.is_some() { Status::DeadLetter } else { standing.status(offset) },
         standing,
-        letter: letter.map(|letter| (Arc::clone(&letter.error), letter.retries_used)),
+        letter,
         piece,
     }))
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use smol_str::SmolStr;
 
-use super::{LetterFilter, Walk, letters_counted, origin, walk_letters};
+use super::{LetterFilter, UNITS_PER_STEP, Walk, letters_counted, origin, walk_letters};
 use crate::broker::protocol::pop::Piece;
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::staging::Staging;
@@ -132,14 +132,21 @@ pub(in crate::broker) fn dead_letters(
     }
     let Some(page) = &mut work.page else { unreachable!("the loop ends with it") };
     while let Some(key) = work.picked.get(work.done) {
-        // A page ends early where its copies grow too large, and shows one row at least.
+        // A page ends early where its copies and reasons grow too large, and shows one row at least.
         if !page.rows.is_empty() && work.bytes >= cx.settings.pages.bytes {
             break;
         }
         match letter_row(cx, *key) {
             Ok(row) => {
-                work.bytes += row.as_ref().map_or(0, |row| row.copy.run.read_bytes());
-                page.rows.extend(row);
+                if let Some((row, letter)) = row.zip(cx.state.dead_letters.get(key)) {
+                    let Some(error) = work.walk.reasons.get(cx.state, letter) else {
+                        let next = work.picked.iter().skip(work.done).take(UNITS_PER_STEP);
+                        let next = next.filter_map(|key| cx.state.dead_letters.get(key));
+                        return Err(work.walk.reasons.read(cx, next).into());
+                    };
+                    work.bytes += row.copy.run.read_bytes() + error.len() as u64;
+                    page.rows.push(DeadLetterRow { error, ..row });
+                }
                 work.done += 1;
             }
             Err(_) => {
@@ -154,7 +161,7 @@ pub(in crate::broker) fn dead_letters(
     Ok(std::mem::take(page))
 }
 
-/// A row; nothing if the letter is gone by now.
+/// A row with the part of the reason that is in memory; nothing if the letter is gone by now.
 pub(in crate::broker) fn letter_row(
     cx: &Staging<'_, impl Journal>,
     key: LetterKey,

@@ -10,9 +10,11 @@
 
 pub(crate) mod by_error;
 pub(crate) mod list;
+pub(super) mod reasons;
 
 use std::collections::BTreeSet;
 
+use self::reasons::Reasons;
 use crate::broker::protocol::step::Block;
 use crate::broker::staging::Staging;
 use crate::broker::state::journal::Journal;
@@ -65,11 +67,22 @@ pub(in crate::broker) struct Walk {
     named: Option<BTreeSet<LetterKey>>,
     /// There are no more.
     over: bool,
+    /// The units of all its steps.
+    units: usize,
+    reasons: Reasons,
 }
 
 impl Walk {
     pub(in crate::broker) fn new(filter: LetterFilter) -> Walk {
-        Walk { filter, below: None, unsearched: Vec::new(), named: None, over: false }
+        Walk {
+            filter,
+            below: None,
+            unsearched: Vec::new(),
+            named: None,
+            over: false,
+            units: 0,
+            reasons: Reasons::default(),
+        }
     }
 
     /// Whether it took its first step.
@@ -111,19 +124,29 @@ pub(in crate::broker) fn walk_letters(
             letters.take(UNITS_PER_STEP).map(|(key, _)| *key).collect()
         }
     };
-    let mut left = UNITS_PER_STEP;
-    let mut matching = Vec::new();
-    for key in &keys {
-        walk.below = Some(*key);
+    let candidate = |key: &LetterKey| {
         let letter = cx.state.dead_letters.get(key);
-        if letter.is_some_and(|letter| {
-            is_meant(cx.state, letter, &walk.filter) && cx.sees_partition(letter.partition)
-        }) {
-            matching.push(*key);
-        }
-        let searched = letter.filter(|_| walk.filter.error.is_some()).map_or(0, |letter| letter.error.len());
-        left = left.saturating_sub(1 + searched / TEXT_PER_UNIT);
-        if left == 0 {
+        letter
+            .filter(|letter| is_meant(cx.state, letter, &walk.filter) && cx.sees_partition(letter.partition))
+    };
+    let full = walk.units + UNITS_PER_STEP;
+    let mut matching = Vec::new();
+    for (at, key) in keys.iter().enumerate() {
+        let (is_match, searched) = match (candidate(key), &walk.filter.error) {
+            (Some(letter), Some(text)) => match walk.reasons.search(cx.state, letter, text) {
+                Some(result) => result,
+                None if matching.is_empty() => {
+                    let next = keys.iter().skip(at).filter_map(candidate);
+                    return Err(walk.reasons.read(cx, next.filter(|letter| !letter.error.contains(text))));
+                }
+                None => return Ok(matching),
+            },
+            (letter, _) => (letter.is_some(), 0),
+        };
+        walk.below = Some(*key);
+        matching.extend(is_match.then_some(*key));
+        walk.units += 1 + searched / TEXT_PER_UNIT;
+        if walk.units >= full {
             return Ok(matching);
         }
     }
@@ -182,6 +205,7 @@ fn search_copies(cx: &Staging<'_, impl Journal>, walk: &mut Walk) -> Result<(), 
     Ok(())
 }
 
+/// Whether a dead letter matches the names in a filter.
 fn is_meant(state: &State, letter: &DeadLetter, filter: &LetterFilter) -> bool {
     let Some((queue, partition, group)) = origin(state, letter) else { return false };
     let fits = |asked: &Option<String>, known: &str| asked.as_deref().is_none_or(|asked| asked == known);
@@ -189,7 +213,6 @@ fn is_meant(state: &State, letter: &DeadLetter, filter: &LetterFilter) -> bool {
         && fits(&filter.group, &group.name)
         && fits(&filter.partition, &partition.name)
         && filter.place.is_none_or(|place| place == letter.partition)
-        && filter.error.as_deref().is_none_or(|text| letter.error.contains(text))
 }
 
 /// Where a letter comes from; nothing once its queue is deleted.

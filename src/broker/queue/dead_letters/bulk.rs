@@ -8,7 +8,6 @@ use super::removal::{Replay, Replayed, replay_letter};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::step::{Block, Interrupt};
-use crate::broker::query::dead_letters::by_error::error_hash;
 use crate::broker::query::dead_letters::list::{DeadLetterRow, letter_row};
 use crate::broker::query::dead_letters::{LetterFilter, Walk, walk_letters};
 use crate::broker::reclaim::retention::Retention;
@@ -56,7 +55,7 @@ impl SelectLetters {
 
     /// Selects only dead letters whose whole error text has this hash.
     pub(crate) fn with_error_hash(self, hash: u128) -> SelectLetters {
-        SelectLetters { walk: self.walk.reading_errors(), error_hash: Some(hash), ..self }
+        SelectLetters { error_hash: Some(hash), ..self }
     }
 }
 
@@ -68,7 +67,7 @@ impl Task for SelectLetters {
     fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
         for key in walk_letters(cx, &mut self.walk)? {
             if let Some(hash) = self.error_hash
-                && cx.state.dead_letters.get(&key).is_none_or(|letter| error_hash(&letter.error) != hash)
+                && cx.state.dead_letters.get(&key).is_none_or(|letter| cx.state.reasons.hash(letter) != hash)
             {
                 continue;
             }
@@ -85,6 +84,7 @@ impl Task for SelectLetters {
 }
 
 /// Describes the next batch of selected dead letters, and returns the keys that are left. Letters that are gone are skipped.
+/// Long reasons are not read, so a row may have only a prefix.
 #[derive(Default)]
 pub(crate) struct LocateLetters {
     keys: VecDeque<LetterKey>,

@@ -7,7 +7,7 @@ use super::{
     ATTRIBUTE_BYTES, FILTER_BYTES, LETTER_BYTES, OPERATION_BYTES, PAIR_BYTES, PARTITION_BYTES,
     PARTITION_ENTRY_BYTES, group_bytes, partition_bytes, queue_bytes,
 };
-use crate::broker::state::rows;
+use crate::broker::state::{reasons, rows};
 use crate::engine::machine::{Impossible, Machine, SnapshotCursor};
 use crate::format::attribute::AttributeRecord;
 use crate::format::delta::Delta;
@@ -103,7 +103,7 @@ impl Machine for Sizer {
                 *groups += 1;
                 self.add(group_bytes(def.name) + pairs * PAIR_BYTES);
             }
-            Delta::DeadLetter(_) => self.add(LETTER_BYTES),
+            Delta::DeadLetter(def) => self.add(LETTER_BYTES + reasons::long_bytes(def.error)),
             Delta::DeadLetterRemoved(_) => self.remove(LETTER_BYTES),
             Delta::SegmentsDropped { first, last } => self.dropped.push((*first, *last)),
             Delta::Ledger(delta) => self.count_ledger(delta),

@@ -151,7 +151,8 @@ async fn list(request: &mut Request) -> Reply {
     };
     let found = app.within(Duration::ZERO, app.handle()?.dead_letters(asked)).await?;
     let pieces = found.rows.iter().map(|row| row.copy.clone()).collect();
-    let (loaded, room) = page::load(app, pieces, 1).await?;
+    let reason_bytes = found.rows.iter().map(|row| row.error.len() as u64).sum();
+    let (loaded, room) = page::load_with_texts(app, pieces, 1, reason_bytes).await?;
     let links = LetterLinks::find(app, &found.rows, &loaded).await?;
     let mut out = b"{\"messages\":[".to_vec();
     for (index, (row, loaded)) in found.rows.iter().zip(&loaded).enumerate() {

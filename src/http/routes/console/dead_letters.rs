@@ -10,13 +10,13 @@ use super::backlog::keep_first;
 use super::is_visible;
 use crate::broker::query::dead_letters::LetterFilter;
 use crate::broker::query::dead_letters::by_error::CountByError;
+use crate::format::reason::PREFIX_CHARACTERS;
 use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::Request;
 use crate::service::json::wire_time;
 
 const MAX_ROWS: usize = 200;
-const MAX_ERROR_CHARACTERS: usize = 200;
 
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
@@ -60,7 +60,7 @@ pub(super) async fn by_error(request: &mut Request) -> Reply {
     let rows = groups.into_iter().map(|(key, error)| ErrorGroup {
         queue: &key.queue,
         group: &key.group,
-        error: error.text.chars().take(MAX_ERROR_CHARACTERS).collect(),
+        error: error.text.chars().take(PREFIX_CHARACTERS).collect(),
         error_hash: format!("{:032x}", key.hash),
         count: error.count,
         last_failed_at: wire_time(error.last_failed),

@@ -17,6 +17,7 @@ pub mod newest;
 pub(crate) mod orders;
 pub(crate) mod policies;
 pub mod pushes;
+pub(crate) mod reasons;
 pub(crate) mod state;
 mod subscribers;
 

@@ -1,0 +1,48 @@
+//! The whole reasons of dead letters for one command, which is suspended while they are read from disk.
+
+use std::sync::Arc;
+
+use crate::broker::protocol::step::Block;
+use crate::broker::staging::Staging;
+use crate::broker::state::journal::Journal;
+use crate::broker::state::{DeadLetter, State};
+use crate::engine::reasons::read::ReasonRead;
+use crate::format::reason;
+
+/// Holds the batch of reasons that the command read last.
+#[derive(Debug, Default)]
+pub(in crate::broker) struct Reasons {
+    batch: Option<Arc<ReasonRead>>,
+}
+
+impl Reasons {
+    /// The whole reason, or a placeholder if it is unreadable. `None` if it has to be read first.
+    pub(in crate::broker) fn get(&self, state: &State, letter: &DeadLetter) -> Option<Arc<str>> {
+        let Some(stored) = state.reasons.get(letter.id) else { return Some(Arc::clone(&letter.error)) };
+        Some(match self.batch.as_ref()?.get(stored)? {
+            Ok(text) => Arc::clone(text),
+            Err(_) => reason::placeholder(&letter.error).into(),
+        })
+    }
+
+    /// Whether a reason contains a text, and the bytes that were searched. Of an unreadable reason only the prefix is
+    /// searched. `None` if the reason has to be read first.
+    pub(super) fn search(&self, state: &State, letter: &DeadLetter, text: &str) -> Option<(bool, usize)> {
+        let is_in_prefix = letter.error.contains(text);
+        let Some(stored) = state.reasons.get(letter.id).filter(|_| !is_in_prefix) else {
+            return Some((is_in_prefix, letter.error.len()));
+        };
+        let whole = self.batch.as_ref()?.get(stored)?;
+        Some((whole.as_ref().is_ok_and(|whole| whole.contains(text)), stored.bytes()))
+    }
+
+    /// Requests the reasons of the first of these dead letters, as many as fit a batch. The command must return the block.
+    pub(in crate::broker) fn read<'a>(
+        &mut self,
+        cx: &Staging<'_, impl Journal>,
+        letters: impl IntoIterator<Item = &'a DeadLetter>,
+    ) -> Block {
+        let stored = letters.into_iter().filter_map(|letter| cx.state.reasons.get(letter.id));
+        cx.wait_for_reasons(self.batch.insert(ReasonRead::of_first(stored.copied())))
+    }
+}

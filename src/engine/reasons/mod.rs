@@ -1,0 +1,187 @@
+//! Long reasons of dead letters, which the state leaves in the cursor files and checkpoints that already hold them.
+//!
+//! When a record with a long reason is durable, the engine tells the state where it is, and the state keeps only a
+//! prefix and a [`StoredReason`]. Each checkpoint copies the reasons and becomes their new location.
+//!
+//! Invariant: the newest location of a reason is in a file that is kept. A file is removed only when two later
+//! checkpoints exist, and a checkpoint begins only after the state has learned the locations in the previous one.
+
+pub(super) mod copy;
+pub(crate) mod read;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use self::read::{Files, ReasonRead};
+use super::Layout;
+use super::commit::{Engine, LOAD};
+use super::machine::Machine;
+use crate::format::frame::FRAME_HEADER_BYTES;
+use crate::format::reason;
+use crate::format::record::Record;
+use crate::io::{Fs, Ring};
+use crate::log::appender::Frame;
+use crate::types::{DeadLetterId, FileNumber, Seq};
+
+/// Locations that the state learns in one step. The first one of a reason takes a hash of up to 8 KiB.
+const PLACED_PER_STEP: usize = 256;
+
+/// A file that holds records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum RecordFile {
+    Cursor(FileNumber),
+    Checkpoint(Seq),
+}
+
+/// The location of a reason.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ReasonPlace {
+    pub(super) file: RecordFile,
+    /// The position after its last byte.
+    pub(super) end: u64,
+}
+
+/// What the state keeps to read a reason back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StoredReason {
+    hash: u128,
+    bytes: usize,
+    place: ReasonPlace,
+    /// The location before that. Its file is kept until the next checkpoint, so it stands in for a corrupt copy.
+    previous: Option<ReasonPlace>,
+}
+
+impl StoredReason {
+    pub(crate) fn new(text: &str, place: ReasonPlace) -> StoredReason {
+        StoredReason { hash: reason::hash(text.as_bytes()), bytes: text.len(), place, previous: None }
+    }
+
+    pub(crate) fn move_to(&mut self, place: ReasonPlace) {
+        self.previous = Some(std::mem::replace(&mut self.place, place));
+    }
+
+    pub(crate) fn hash(&self) -> u128 {
+        self.hash
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+}
+
+/// The total size of the reasons that a state has left on disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ReasonTotals {
+    pub(crate) live_bytes: u64,
+    /// Of dead letters that were removed. It never decreases.
+    pub(crate) removed_bytes: u64,
+}
+
+/// Where recovery leaves long reasons.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LongReasons {
+    InMemory,
+    OnDisk,
+}
+
+impl LongReasons {
+    /// Call it after applying a record that ends at `end` in `file`.
+    pub(super) fn place(self, machine: &mut impl Machine, record: &Record<'_>, file: RecordFile, end: u64) {
+        if let (LongReasons::OnDisk, Some(def)) = (self, reason::long_in(record)) {
+            machine.place_reason(def.id, ReasonPlace { file, end });
+        }
+    }
+}
+
+/// The reasons in one cursor frame or checkpoint.
+#[derive(Debug)]
+struct Written {
+    /// They can be read when this commit is durable.
+    seq: Seq,
+    file: RecordFile,
+    ends: Vec<(DeadLetterId, u64)>,
+}
+
+/// The engine's part. Without `files` it is off, and the state keeps whole reasons.
+#[derive(Default)]
+pub(super) struct Reasons {
+    files: Option<Arc<dyn Files>>,
+    /// Locations that the state has not learned yet, oldest first.
+    written: VecDeque<Written>,
+    totals: ReasonTotals,
+    /// `removed_bytes` at the start of the older and the newer kept checkpoint.
+    removed_before: [u64; 2],
+    /// The size of the newest checkpoint without its long reasons.
+    other_bytes: u64,
+}
+
+impl Reasons {
+    /// Notes the reasons of a cursor frame, whose body ends with `records`.
+    pub(super) fn note_frame(&mut self, seq: Seq, file: FileNumber, frame: &Frame, records: &[u8]) {
+        let mut ends = reason::long_ends(records);
+        if ends.is_empty() || self.files.is_none() {
+            return;
+        }
+        let body_end = frame.position + FRAME_HEADER_BYTES as u64 + u64::from(frame.body_bytes);
+        ends.iter_mut().for_each(|(_, end)| *end += body_end - records.len() as u64);
+        self.written.push_back(Written { seq, file: RecordFile::Cursor(file), ends });
+    }
+
+    /// Notes the reasons of a checkpoint that is now durable.
+    pub(super) fn note_checkpoint(&mut self, seq: Seq, file_bytes: u64, copied: copy::Copied) {
+        self.removed_before = [self.removed_before[1], copied.removed_before];
+        self.other_bytes = file_bytes.saturating_sub(copied.bytes);
+        if self.files.is_some() && !copied.ends.is_empty() {
+            self.written.push_back(Written { seq, file: RecordFile::Checkpoint(seq), ends: copied.ends });
+        }
+    }
+
+    /// Whether the state has yet to learn the locations in the newest checkpoint.
+    pub(super) fn is_moving(&self) -> bool {
+        self.written.iter().any(|written| matches!(written.file, RecordFile::Checkpoint(_)))
+    }
+
+    /// Whether `Engine::place_reasons` has work.
+    pub(super) fn is_due(&self, watermark: Seq) -> bool {
+        self.written.front().is_some_and(|written| written.seq <= watermark)
+    }
+
+    /// Whether the kept files hold at least `minimum_bytes` of removed reasons, and more than the two checkpoints that
+    /// free them would write.
+    pub(super) fn is_wasteful(&self, minimum_bytes: u64) -> bool {
+        let waste = self.totals.removed_bytes - self.removed_before[0];
+        waste >= minimum_bytes.max(2 * (self.other_bytes + self.totals.live_bytes))
+    }
+}
+
+impl<R: Ring> Engine<R> {
+    /// Makes the engine report the locations of long reasons, and read them from this directory. `totals` are those of
+    /// the recovered state.
+    pub(crate) fn keep_reasons_on_disk(&mut self, fs: impl Fs, layout: Layout, totals: ReasonTotals) {
+        let other_bytes = self.checkpoint_bytes().saturating_sub(totals.live_bytes + totals.removed_bytes);
+        self.reasons = Reasons { files: Some(Arc::new((fs, layout))), other_bytes, ..Reasons::default() };
+    }
+
+    /// Tells the state a bounded number of new locations.
+    pub(crate) fn place_reasons(&mut self, machine: &mut impl Machine, totals: ReasonTotals) {
+        self.reasons.totals = totals;
+        let watermark = self.watermark();
+        for _ in 0..PLACED_PER_STEP {
+            let Some(next) = self.reasons.written.front_mut().filter(|next| next.seq <= watermark) else {
+                return;
+            };
+            match next.ends.pop() {
+                Some((id, end)) => machine.place_reason(id, ReasonPlace { file: next.file, end }),
+                None => drop(self.reasons.written.pop_front()),
+            }
+        }
+    }
+
+    /// Starts a read on an I/O thread. `take_loaded` reports its end under `key`, if there is one.
+    pub(crate) fn read_reasons(&mut self, read: Arc<ReasonRead>, key: Option<u64>) {
+        let files = self.reasons.files.clone().expect("only this engine gives reasons a location");
+        self.next_ticket += 1;
+        self.loads.extend(key.map(|key| (self.next_ticket, key)));
+        self.ring.read(&read::job(files, read), 0, 0, self.next_ticket << 1 | LOAD);
+    }
+}
