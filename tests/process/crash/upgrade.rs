@@ -118,7 +118,7 @@ async fn check_record(api: &Api, operation: &Value) {
 }
 
 /// Checks the state, finishes the work in progress, and checks the result after a crash.
-async fn check_and_continue(daemon: Arc<Daemon>, fixture: &Path) {
+async fn check_and_continue(daemon: Arc<Daemon>, restart: fn(&Daemon), fixture: &Path) {
     eprintln!("checking {}", fixture.display());
     let expected: Value = serde_json::from_slice(&fs::read(fixture.join("expected.json")).unwrap()).unwrap();
     let api = Api::of(daemon);
@@ -135,7 +135,8 @@ async fn check_and_continue(daemon: Arc<Daemon>, fixture: &Path) {
         }
     }
     api.daemon.kill();
-    api.daemon.restart();
+    restart(&api.daemon);
+    let api = Api::of(Arc::clone(&api.daemon));
     assert_contains(
         &api.get("/api/v1/dlq?queue=jobs").await.json()["messages"],
         &expected["deadLetters"],
@@ -162,7 +163,7 @@ fn start(fixture: &Path) -> Daemon {
 #[tokio::test]
 async fn released_directories_open_and_their_work_continues() {
     for fixture in fixtures() {
-        check_and_continue(Arc::new(start(&fixture)), &fixture).await;
+        check_and_continue(Arc::new(start(&fixture)), Daemon::restart, &fixture).await;
     }
 }
 
@@ -178,7 +179,7 @@ async fn released_directories_survive_kills_during_the_first_start() {
         decompress(&fixture.join("files"), &daemon.data());
         (1..=KILLS).for_each(|n| daemon.start_and_kill(startup * n / KILLS));
         daemon.restart();
-        check_and_continue(Arc::new(daemon), &fixture).await;
+        check_and_continue(Arc::new(daemon), Daemon::restart, &fixture).await;
     }
 }
 
@@ -189,5 +190,5 @@ async fn the_directory_of_a_released_cluster_member_opens_and_its_cluster_is_upg
     decompress(&fixture.join("files"), &node.daemon.data());
     node.rejoin().await;
     node.wait_for(|status| status["formatVersion"] == comb::format::FORMAT_VERSION).await;
-    check_and_continue(Arc::clone(&node.daemon), &fixture).await;
+    check_and_continue(Arc::clone(&node.daemon), Daemon::restart_in_place, &fixture).await;
 }
