@@ -175,7 +175,7 @@ impl<F: Fs> Consensus<F> {
     fn advance(&mut self) -> Result<(), LogError> {
         self.commit_format()?;
         let has_ticked = self.tick();
-        self.review_leadership();
+        self.review_leadership()?;
         if has_ticked {
             self.review_data();
         }
@@ -224,14 +224,14 @@ impl<F: Fs> Consensus<F> {
     }
 
     /// Ends a leadership that cannot serve, and starts one that needs no election.
-    fn review_leadership(&mut self) {
+    fn review_leadership(&mut self) -> Result<(), LogError> {
         let may_campaign = self.may_campaign();
         let (Identity { raft, tenure, is_removed, .. }, peers) = (&mut self.me, &self.peers);
         if !raft.is_leader() {
             if may_campaign && raft.members().voters().map(|voter| voter.id).eq([raft.id()]) {
                 raft.campaign();
             }
-            return;
+            return Ok(());
         }
         let durable = self.data.durable();
         let is_new = tenure.is_none_or(|(term, _)| term != raft.term());
@@ -258,15 +258,18 @@ impl<F: Fs> Consensus<F> {
             if self.is_stopping && self.handover.is_none() {
                 self.handover = Some(Handover::new(raft, None, Box::new(drop)));
             }
-            return;
+            return Ok(());
         };
         tracing::warn!(term = raft.term(), "stepping down as leader: {reason}");
         raft.step_down();
+        // A heartbeat of this tick would renew the followers' lease if it arrived after the notice.
+        self.flush()?;
         // Followers that still hear this node need not wait a whole election timeout.
         let (raft, term) = (&self.me.raft, self.me.raft.term());
         for member in raft.members().0.iter().filter(|member| member.id != raft.id()) {
             self.send(member.id, &member.address, Body::Abdicated { term });
         }
+        Ok(())
     }
 
     /// Has missing or corrupt data fetched, if there is another member.

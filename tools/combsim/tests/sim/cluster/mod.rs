@@ -143,13 +143,10 @@ fn followers_that_hear_a_deaf_leader_elect_another_within_two_timeouts() {
     for seed in 0..5 {
         let (mut cluster, deaf, followers) = three(seed, 0);
         cluster.network.blocked.extend(followers.map(|follower| (follower, deaf)));
-        let term = |cluster: &Cluster| cluster.hosts[cluster.leader().unwrap()].broker().unwrap().0;
-        let (began, old_term) = (cluster.now(), term(&cluster));
+        let began = cluster.now();
         elect_other_than(&mut cluster, deaf);
-        // A split vote costs a term, and less than a timeout.
-        let split_votes = term(&cluster) - old_term - 1;
         assert!(
-            split_votes <= 1 && cluster.now() - began <= (2 + split_votes) * ELECTION_ROUNDS * ROUND_US,
+            cluster.now() - began <= 2 * ELECTION_ROUNDS * ROUND_US,
             "seed {seed}: {}",
             cluster.now() - began
         );
