@@ -30,6 +30,8 @@ pub struct ColdRows {
     bytes: usize,
     /// How much of `BYTES_MAX` the memory budget withholds.
     withheld: u64,
+    /// Partitions that were forgotten since `ages` was last cleaned.
+    forgotten: usize,
 }
 
 impl ColdRows {
@@ -66,6 +68,19 @@ impl ColdRows {
     /// Forgets a segment's rows of a partition.
     pub fn forget(&mut self, segment: FileNumber, partition: PartitionId) {
         self.remove(partition, |window| window.runs.iter().any(|run| run.place.segment == segment));
+    }
+
+    /// Forgets a partition that was removed, and shrinks the tables when many have been.
+    pub(crate) fn forget_partition(&mut self, partition: PartitionId) {
+        let Some(windows) = self.windows.remove(&partition) else { return };
+        self.bytes -= windows.iter().map(bytes_of).sum::<usize>();
+        self.forgotten += 1;
+        if self.forgotten > self.windows.len() {
+            self.forgotten = 0;
+            self.ages.retain(|(_, partition)| self.windows.contains_key(partition));
+            self.ages.shrink_to_fit();
+            self.windows.shrink_to_fit();
+        }
     }
 
     fn remove(&mut self, partition: PartitionId, which: impl Fn(&Window) -> bool) {

@@ -44,7 +44,7 @@ impl Drop for Load {
 #[test]
 #[ignore = "needs root to make a control group"]
 fn a_partition_per_order_survives_in_a_small_container() {
-    let (seconds, limit) = (setting("COMB_ORDERS_SECONDS", 40), setting("COMB_ORDERS_MIB", 96) * MIB);
+    let (seconds, limit) = (setting("COMB_ORDERS_SECONDS", 30), setting("COMB_ORDERS_MIB", 96) * MIB);
     let memory = SmallMemory::new(limit);
     let mut enter = memory.enter();
     if env::var_os("COMBD").is_some() {

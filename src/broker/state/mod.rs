@@ -600,6 +600,7 @@ impl State {
         }
         let Some(partition) = self.partitions.swap_remove(&id) else { return Ok(()) };
         self.attributes.release_partition(id);
+        self.index.cold.forget_partition(id);
         if let Some(group) = partition.lane_of() {
             self.ledger.lanes.remove(&(group, partition.name.clone(), id));
         }

@@ -330,6 +330,7 @@ fn finished_partitions_leave_no_table_large() {
     bench.pass_us(SWEEP_US);
     let state = &mut bench.core.state;
     while state.give_back() {}
+    assert_eq!(state.index.cold.bytes(), 0);
     assert!(state.cursors.is_empty() && state.partitions.capacity() <= 256 && state.leases.capacity() <= 256);
     assert_eq!(bench.core.features.dispatcher.ready().kept().0, 0);
 }
