@@ -25,6 +25,7 @@ export const OPTIONS: Record<string, string> = {
   retentionSeconds: "Maximum age of any message; 0 is unlimited",
   completedRetentionSeconds: "Maximum age of an acknowledged message",
   maxWaitTimeSeconds: "Maximum age, regardless of retentionEnabled",
+  partitionIdleSeconds: "Seconds until an empty partition is removed; 0 is never",
   encryptionEnabled: "Encrypts new payloads if the daemon has a key",
   namespace: "Label for pops by namespace",
   task: "Label for pops by task",
