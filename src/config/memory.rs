@@ -15,7 +15,11 @@ impl Settings {
 
     /// Derives the defaults of the individual limits from the effective memory limit.
     pub(crate) fn follow_memory_limit(&mut self, limit_bytes: u64) {
+        let given = self.config.limits;
         self.config.follow_memory_limit(limit_bytes);
+        if self.values.is_explicit("limits.inflight_bytes") {
+            self.config.limits.inflight_bytes = given.inflight_bytes;
+        }
         self.values.lower_default("ephemeral.max_bytes", limit_bytes / 4);
     }
 }
@@ -67,12 +71,13 @@ impl Config {
     fn follow_memory_limit(&mut self, limit_bytes: u64) {
         let usual = Config::defaults().limits;
         let is_default = self.limits.inflight_bytes == usual.inflight_bytes;
-        let (limits, half) = (&mut self.limits, u32::try_from(limit_bytes / 2).unwrap_or(u32::MAX));
+        let part = |divisor: u64| u32::try_from(limit_bytes / divisor).unwrap_or(u32::MAX);
+        let (limits, half, quarter) = (&mut self.limits, part(2), part(4));
         if limits.body_bytes == usual.body_bytes {
-            limits.body_bytes = limits.body_bytes.min(half.into());
+            limits.body_bytes = limits.body_bytes.min(quarter.into());
         }
         if limits.inflate_bytes == usual.inflate_bytes {
-            limits.inflate_bytes = limits.inflate_bytes.min(half);
+            limits.inflate_bytes = limits.inflate_bytes.min(quarter);
         }
         self.fit_memory(limit_bytes);
         if is_default {
@@ -117,10 +122,15 @@ mod tests {
         };
         assert_eq!(
             [32, 64, 256, 4096, 65_536].map(|mib| follow(Config::defaults(), mib)),
-            [[32, 16, 2], [32, 32, 4], [128, 64, 16], [2048, 64, 64], [4095, 64, 64]]
+            [[32, 8, 2], [32, 16, 4], [128, 64, 16], [2048, 64, 64], [4095, 64, 64]]
         );
         let mut config = Config::defaults();
         config.limits.inflight_bytes = 100 << 20;
         assert_eq!(follow(config, 4096), [100, 64, 64]);
+        let arguments = ["combd", "--limits-inflight-bytes=256MiB"].into_iter().map(Into::into);
+        let mut settings =
+            crate::config::Startup::load(arguments, std::iter::empty()).expect("valid").settings;
+        settings.follow_memory_limit(4096 << 20);
+        assert_eq!(settings.config.limits.inflight_bytes, 256 << 20);
     }
 }

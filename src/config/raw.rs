@@ -24,13 +24,13 @@ pub(super) enum Value {
     List(Vec<String>),
 }
 
-/// The value of every setting, by key.
+/// The value of every setting, by key, and the keys that a flag or a variable gives.
 #[derive(Clone, Debug)]
-pub(super) struct Values(HashMap<&'static str, Value>);
+pub(super) struct Values(HashMap<&'static str, Value>, Vec<&'static str>);
 
 impl Values {
     pub(super) fn defaults() -> Values {
-        Values(SETTINGS.iter().map(|setting| (setting.key, default(setting))).collect())
+        Values(SETTINGS.iter().map(|setting| (setting.key, default(setting))).collect(), Vec::new())
     }
 
     /// One setting as a TOML value.
@@ -67,10 +67,15 @@ impl Values {
         }
     }
 
+    /// Whether a flag or a variable gives the setting. A file may list every default, so it does not count.
+    pub(super) fn is_explicit(&self, key: &str) -> bool {
+        self.1.contains(&key)
+    }
+
     /// Lowers a number to `most` if it has its default.
     pub(super) fn lower_default(&mut self, key: &'static str, most: u64) {
         let number = self.number(key);
-        if number == Values::defaults().number(key) {
+        if number == Values::defaults().number(key) && !self.is_explicit(key) {
             self.0.insert(key, Value::Number(number.min(most)));
         }
     }
@@ -154,6 +159,9 @@ pub(super) fn read(
             other => other,
         };
         values.0.insert(setting.key, value);
+        if source != Source::File {
+            values.1.push(setting.key);
+        }
         sources.insert(setting.key, source);
     }
     security::validate(&values)?;

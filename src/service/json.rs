@@ -21,7 +21,7 @@ use serde_json::value::RawValue;
 use self::bounded::at_most;
 pub(crate) use self::object::{Members, Object, tree};
 use super::Error;
-use super::inflight::account::{charge, refund, reserve};
+use super::inflight::account::{self, charge, refund, reserve};
 use crate::config::Limits;
 use crate::format::entry::TransactionId;
 use crate::format::uuid_text;
@@ -119,6 +119,19 @@ impl<'de: 'a, 'a> Deserialize<'de> for Scalar<'a> {
 /// work, of the result and of the response. A handler that needs more charges it.
 pub(crate) const ITEM_BYTES: usize = 512;
 
+/// A list of objects may have this many elements whatever their size.
+const SHORT_OBJECTS_MAX: usize = 65_536;
+
+/// No valid element of a list of objects is shorter than this.
+const OBJECT_BYTES_MIN: usize = 20;
+
+/// Whether a list has more objects than a valid body of this size can have. They would cost 150 times their text.
+#[inline]
+fn has_empty_objects(count: usize) -> bool {
+    count >= SHORT_OBJECTS_MAX
+        && account::parsed_bytes().is_some_and(|bytes| count > bytes / OBJECT_BYTES_MIN)
+}
+
 /// An array whose errors name the index.
 #[derive(Debug, Default)]
 pub(crate) struct Items<T>(pub(crate) Vec<T>);
@@ -135,6 +148,14 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Items<T> {
                 let mut items = Vec::new();
                 loop {
                     match seq.next_element_seed(at_most(usize::MAX)) {
+                        Ok(Some(_))
+                            if size_of::<T>() > size_of::<Scalar<'_>>() && has_empty_objects(items.len()) =>
+                        {
+                            return Err(de::Error::custom(format_args!(
+                                "more than {} items are too short to have their required fields",
+                                items.len()
+                            )));
+                        }
                         Ok(Some(item)) => {
                             charge(ITEM_BYTES)
                                 .and_then(|()| reserve(&mut items, 1))
@@ -285,6 +306,9 @@ fn parse_within<'a, T: Deserialize<'a>>(
         Error::bad_body(format!("bad {what} body: not UTF-8 after byte {}", error.valid_up_to()))
     })?;
     check_depth(bytes, depth, what)?;
+    if bytes.len() > SHORT_OBJECTS_MAX {
+        account::note_parsed(bytes.len());
+    }
     // The parser unescapes strings in one buffer, which grows by doubling.
     let scratch = 3 * longest_escaped_string(bytes);
     charge(scratch)?;

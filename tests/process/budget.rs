@@ -261,6 +261,17 @@ async fn a_start_does_not_keep_the_index_rows_of_everything_that_it_replays() {
     assert!(peak_bytes(&api) < 32 * MIB);
 }
 
+#[tokio::test]
+async fn empty_items_cost_no_more_than_valid_ones_however_much_memory_there_is() {
+    let api = Api::of(Arc::new(Daemon::start(&["--limits-inflight-bytes=2GiB"])));
+    let items = "{},".repeat((2 << 20) / 3);
+    for (path, field) in [("/api/v1/ack/batch", "acknowledgments"), ("/api/v1/transaction", "operations")] {
+        let answer = api.post_text(path, format!(r#"{{"{field}":[{items}{{}}]}}"#)).await;
+        assert!(answer.status == 400 && answer.text.contains("too short"), "{}", answer.status);
+    }
+    assert!(peak_bytes(&api) < 150 * MIB, "{}", peak_bytes(&api));
+}
+
 #[test]
 fn a_limit_without_a_unit_is_rejected() {
     let output = run(&["--memory-limit=256", "--print-config"], &std::env::temp_dir());

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::http::App;
 use crate::io::{Usage, trim_heap};
-use crate::memory::{Budget, Part, Priority, Shares};
+use crate::memory::{Part, Priority, Shares};
 
 const INTERVAL: Duration = Duration::from_millis(100);
 
@@ -19,7 +19,7 @@ const AMPLE_BYTES: u64 = 2 << 30;
 const SAMPLES: usize = 10;
 
 /// An idle connection, and one that has sent a large body.
-const CONNECTION_BYTES: (u64, u64) = (28 << 10, 160 << 10);
+const CONNECTION_BYTES: (u64, u64) = (28 << 10, 384 << 10);
 
 /// One connection is always allowed for this many bytes of the limit.
 const LIMIT_PER_CONNECTION: u64 = 1 << 20;
@@ -88,8 +88,10 @@ pub(in crate::http) async fn watch(app: Arc<App>) {
             unexplained.pop_front();
             unexplained.push_back(bytes);
             budget.other.set(unexplained.iter().copied().min().unwrap_or(0));
-            apply(&app, budget, &mut is_short);
             let limit = shares.limit.bytes;
+            // Near the limit, requests cannot wait for that: the buffers of their connections grow at once.
+            let other = if anonymous > limit / 8 * 5 { bytes } else { budget.other.get() };
+            apply(&app, &Shares { other, ..shares }, &mut is_short);
             if anonymous > limit / 4 * 3 || (bytes > limit / 16 && round % (SAMPLES / 2) == 0) {
                 // It fails only while the runtime shuts down.
                 let _ = tokio::task::spawn_blocking(trim_heap).await;
@@ -103,8 +105,7 @@ pub(in crate::http) async fn watch(app: Arc<App>) {
 }
 
 /// Tells the request pool, the ephemeral queues and the listener what they may use.
-fn apply(app: &App, budget: &Budget, is_short: &mut bool) {
-    let Some(shares) = budget.shares() else { return };
+fn apply(app: &App, shares: &Shares, is_short: &mut bool) {
     app.inflight.set_available(shares.for_requests());
     app.ephemeral.allow_growth(shares.headroom(Priority::Produce));
     let open = app.connections.open.load(Ordering::Relaxed);

@@ -29,6 +29,8 @@ pub(crate) struct Account {
     spent: AtomicU64,
     /// The capacity that `grow` charged last.
     grown: AtomicUsize,
+    /// The size of the largest JSON text that has been parsed.
+    parsed: AtomicUsize,
     rejection: OnceLock<Error>,
     /// The request changes nothing, so it can still be rejected while its response is made.
     is_read_only: bool,
@@ -40,6 +42,7 @@ impl Account {
             spent: AtomicU64::new(held.bytes()),
             held,
             grown: AtomicUsize::new(0),
+            parsed: AtomicUsize::new(0),
             rejection: OnceLock::new(),
             is_read_only,
         }
@@ -110,6 +113,16 @@ pub(crate) fn charge_upload(bytes: usize) -> Result<(), Error> {
 /// Charges the response to a read. Does nothing for a request that may have changed something.
 pub(crate) fn charge_read(bytes: usize) -> Result<(), Error> {
     if CURRENT.try_with(|account| account.is_read_only).unwrap_or(false) { charge(bytes) } else { Ok(()) }
+}
+
+/// Notes the size of a JSON text before it is parsed.
+pub(crate) fn note_parsed(bytes: usize) {
+    let _ = CURRENT.try_with(|account| account.parsed.fetch_max(bytes, Relaxed));
+}
+
+/// The largest size that [`note_parsed`] got in this request.
+pub(crate) fn parsed_bytes() -> Option<usize> {
+    CURRENT.try_with(|account| account.parsed.load(Relaxed)).ok().filter(|bytes| *bytes > 0)
 }
 
 /// What the current request holds of the pool.
