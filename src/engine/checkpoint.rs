@@ -262,7 +262,13 @@ impl<R: Ring> Engine<R> {
         let full = encoder.bytes() + SLICE_BYTES;
         let mut records = 0;
         while !*is_taken && records < SLICE_RECORDS && encoder.bytes() + copier.held_bytes() < full {
-            *is_taken = cursor.slice(machine, STRIDE, &mut |record| copier.push(encoder, machine, record));
+            *is_taken = cursor.slice(machine, STRIDE, &mut |record| {
+                assert!(
+                    record.format_version() <= machine.format_version(),
+                    "too new for the cluster: {record:?}"
+                );
+                copier.push(encoder, machine, record);
+            });
             records += STRIDE;
         }
         let read = copier.end_slice();

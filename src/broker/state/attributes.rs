@@ -23,6 +23,14 @@ pub struct Attributes {
     tables: BTreeMap<u8, BTreeMap<Key, Arc<dyn Value>>>,
     /// Keys of deleted owners that still have to be freed. Owner ids are never reused.
     orphans: Vec<RangeInclusive<Key>>,
+    /// The encoded size of all values, which is about what they allocate.
+    pub(super) text_bytes: u64,
+}
+
+fn encoded_bytes(value: Option<&Arc<dyn Value>>) -> u64 {
+    let mut bytes = Vec::new();
+    value.inspect(|value| value.append_to(&mut bytes));
+    bytes.len() as u64
 }
 
 fn keys(first: Owner, last: Owner) -> RangeInclusive<Key> {
@@ -102,7 +110,7 @@ impl Attributes {
                     return self.orphans.push(keys);
                 }
                 left -= 1;
-                table.remove(&key);
+                self.text_bytes -= encoded_bytes(table.remove(&key).as_ref());
             }
         }
     }
@@ -124,12 +132,14 @@ impl State {
     pub(in crate::broker) fn store_attribute(&mut self, record: &AttributeRecord) -> Result<(), Impossible> {
         let (key, has_owner) = (record.key, self.has_owner(record.key.owner));
         let table = self.attributes.tables.entry(record.kind).or_default();
-        match &record.value {
-            None => drop(table.remove(&key)),
-            Some(value) if has_owner => drop(table.insert(key, Arc::clone(value))),
-            Some(_) if self.catching_up => {}
+        let (old, new) = match &record.value {
+            None => (table.remove(&key), None),
+            Some(value) if has_owner => (table.insert(key, Arc::clone(value)), Some(value)),
+            Some(_) if self.catching_up => (None, None),
             Some(_) => return Err(impossible(format!("{} of unknown {:?}", record.name(), key.owner))),
-        }
+        };
+        self.attributes.text_bytes =
+            self.attributes.text_bytes + encoded_bytes(new) - encoded_bytes(old.as_ref());
         if record.kind == Subscriber::KIND && record.value.is_none() {
             self.subscriptions.remove(&Subscriber::subscription(key));
         }

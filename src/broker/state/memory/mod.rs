@@ -41,7 +41,7 @@ const OPERATION_BYTES: u64 = size_of::<Operation>() as u64 + 200;
 const CONTRACT_BYTES: u64 = 2048;
 
 /// A dead letter, as far as admission is concerned.
-pub(in crate::broker) const LETTER_BYTES: u64 = 700;
+pub(in crate::broker) const LETTER_BYTES: u64 = 1000;
 
 /// A message's share of the Bloom filters, rounded up.
 const FILTER_BYTES: u64 = 5;
@@ -160,7 +160,10 @@ impl Meter {
             (Part::Evidence, count(ledger.contracts.len(), CONTRACT_BYTES)),
             (Part::Evidence, count(ledger.uses.len() + ledger.floors.len() + ledger.lanes.len(), 80)),
             (Part::Index, index.filters + index.unindexed),
-            (Part::Attributes, count(state.attributes.total(), ATTRIBUTE_BYTES)),
+            (
+                Part::Attributes,
+                count(state.attributes.total(), ATTRIBUTE_BYTES) + state.attributes.text_bytes,
+            ),
             (Part::Attributes, count(state.subscriptions.len(), SUBSCRIPTION_BYTES)),
             (Part::Keys, state.rows(Space::KeyValue).memory_bytes()),
             (Part::Timers, state.rows(Space::Timers).memory_bytes()),

@@ -1,5 +1,7 @@
 //! Estimates the memory that a data directory needs, by counting its records instead of applying them.
 
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+
 use hashbrown::{HashMap, HashSet};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -113,8 +115,9 @@ impl Machine for Sizer {
     }
 
     fn apply_attribute(&mut self, record: &AttributeRecord) -> Result<(), Impossible> {
-        let hasher = std::hash::BuildHasherDefault::<xxhash_rust::xxh3::Xxh3>::default();
-        self.add_once(std::hash::BuildHasher::hash_one(&hasher, (record.kind, record.key)), ATTRIBUTE_BYTES);
+        let (hasher, mut text) = (BuildHasherDefault::<DefaultHasher>::default(), Vec::new());
+        record.value.iter().for_each(|value| value.append_to(&mut text));
+        self.add_once(hasher.hash_one((record.kind, record.key)), ATTRIBUTE_BYTES + text.len() as u64);
         Ok(())
     }
 
