@@ -75,7 +75,9 @@ def write_operation(daemon: Daemon, key: str, steps: list[str]) -> dict[str, Any
 def write_attributes(daemon: Daemon, queue: str) -> dict[str, Any] | None:
     """Leave a backoff, an isolated message, a replay for one group and a subscriber; None for format version 1."""
     options = {"retryBackoff": {"initialMs": 60_000, "maxMs": 90_000}, "retryScope": "message", "maxDeliveries": 2}
-    configured = daemon.call("POST", "/api/v1/configure", {"queue": queue, "options": options})
+    newer = {"partitionIdleSeconds": TEN_YEARS}  # format version 4
+    configured = daemon.call("POST", "/api/v1/configure", {"queue": queue, "options": options | newer})
+    options |= {name: value for name, value in newer.items() if name in configured["options"]}
     if "maxDeliveries" not in configured["options"]:
         return None
     for partition, status in (("failed", "failed"), ("replayed", "dlq")):
