@@ -14,6 +14,7 @@ echo "== released names and signatures of the Python worker library"
 with_python "$root/tools/sdk/python"
 "$python" "$root/tools/compat/python_api.py" --check "$recorded"/*/worker_api.txt
 
+crate_targets=(--test offline)
 while read -r -u 3 version commit; do
     released="$scratch/$version"
     mkdir "$released"
