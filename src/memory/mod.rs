@@ -172,7 +172,7 @@ impl Gauge {
 pub(crate) struct Budget {
     limit: OnceLock<Limit>,
     parts: [Gauge; Part::ALL.len()],
-    reserve: [Gauge; 4],
+    reserve: [Gauge; 5],
     /// The anonymous memory of the process; 0 if it also belongs to a program that embeds Comb.
     pub(crate) anonymous: Gauge,
     /// Anonymous memory that no part explains: small tables, fragmentation and free memory of the allocator.
@@ -201,21 +201,21 @@ impl Budget {
     pub(crate) fn set_storage(&self, sizes: &Sizes, reserve: Reserve) {
         let state = Part::ALL.iter().copied().filter(|part| part.kind() == Kind::State);
         state.chain([Part::Commits, Part::Caches]).for_each(|part| self.set(part, sizes.get(part)));
-        let Reserve { cursors, scans, next_group, rebuild } = reserve;
+        let Reserve { cursors, scans, next_group, rebuild, resize } = reserve;
         self.reserve
             .iter()
-            .zip([cursors, scans, next_group, rebuild])
+            .zip([cursors, scans, next_group, rebuild, resize])
             .for_each(|(gauge, bytes)| gauge.set(bytes));
     }
 
     /// The current numbers, if there is a limit.
     pub(crate) fn shares(&self) -> Option<Shares> {
-        let [cursors, scans, next_group, rebuild] = self.reserve.each_ref().map(Gauge::get);
+        let [cursors, scans, next_group, rebuild, resize] = self.reserve.each_ref().map(Gauge::get);
         Some(Shares {
             limit: self.limit()?,
             sizes: Sizes(self.parts.each_ref().map(Gauge::get)),
             other: self.other.get(),
-            reserve: Reserve { cursors, scans, next_group, rebuild },
+            reserve: Reserve { cursors, scans, next_group, rebuild, resize },
         })
     }
 }

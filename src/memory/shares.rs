@@ -38,8 +38,10 @@ pub(crate) struct Reserve {
     pub(crate) scans: u64,
     /// Cursors for one more consumer group in every queue. Only producers have to leave this free.
     pub(crate) next_group: u64,
-    /// The temporary memory for building an index file and for growing a table.
+    /// The temporary memory for building an index file.
     pub(crate) rebuild: u64,
+    /// The temporary copy of a table that is nearly full. It borrows from caches and requests, not from the state.
+    pub(crate) resize: u64,
 }
 
 /// The budget at one moment.
@@ -66,7 +68,7 @@ impl Shares {
 
     /// The reserved memory that a request of this priority must leave free.
     pub(crate) fn reserved(&self, priority: Priority) -> u64 {
-        let Reserve { cursors, scans, next_group, rebuild } = self.reserve;
+        let Reserve { cursors, scans, next_group, rebuild, .. } = self.reserve;
         match priority {
             Priority::Produce => cursors + rebuild + scans + next_group,
             Priority::Consume => cursors + rebuild + scans,
@@ -85,17 +87,26 @@ impl Shares {
     /// By how much requests of this priority may still grow the state.
     pub(crate) fn headroom(&self, priority: Priority) -> u64 {
         let headroom = self.threshold(priority).saturating_sub(self.fixed() + self.reserved(priority));
-        if priority != Priority::Produce {
-            return headroom;
+        match priority {
+            // Large requests borrow the memory that the state does not use yet.
+            Priority::Produce => {
+                headroom.min(self.unused().saturating_sub(self.sizes.of_kind(Kind::Transient)))
+            }
+            Priority::Consume => headroom.min(self.unused()),
+            Priority::Finish => headroom,
         }
-        // Large requests borrow the memory that the state does not use yet.
-        let busy = self.fixed() + self.reserve.rebuild + self.sizes.of_kind(Kind::Transient);
-        headroom.min(self.level(USABLE).saturating_sub(busy))
+    }
+
+    /// What is left for requests, caches and further temporary copies.
+    pub(crate) fn unused(&self) -> u64 {
+        self.level(USABLE).saturating_sub(self.fixed() + self.reserve.rebuild + self.reserve.resize)
     }
 
     /// How much of what producers may fill is used or reserved. They are rejected at 1.
     pub(crate) fn fullness(&self) -> f64 {
-        (self.fixed() + self.reserved(Priority::Produce)) as f64 / self.threshold(Priority::Produce) as f64
+        let share = |bytes: u64, of: u64| (self.fixed() + bytes) as f64 / of as f64;
+        share(self.reserved(Priority::Produce), self.threshold(Priority::Produce))
+            .max(share(self.reserve.rebuild + self.reserve.resize, self.level(USABLE)))
     }
 
     /// Whether state that can be removed early should be removed now.
@@ -110,15 +121,13 @@ impl Shares {
 
     /// The memory for requests and responses.
     pub(crate) fn for_requests(&self) -> u64 {
-        let taken = self.fixed() + self.reserve.rebuild + self.sizes.of_kind(Kind::Cache);
-        self.level(USABLE).saturating_sub(taken).max(self.level(REQUESTS_MIN))
+        self.unused().saturating_sub(self.sizes.of_kind(Kind::Cache)).max(self.level(REQUESTS_MIN))
     }
 
     /// The memory for all caches together.
     pub(crate) fn for_caches(&self) -> u64 {
         let requests = self.level(REQUESTS_WANTED).max(self.sizes.of_kind(Kind::Transient));
-        let taken = self.fixed() + self.reserved(Priority::Finish) + requests;
-        self.level(USABLE).saturating_sub(taken).max(self.limit.bytes / 64)
+        self.unused().saturating_sub(self.reserve.cursors + requests).max(self.limit.bytes / 64)
     }
 
     /// What fills the memory, and what to do.
@@ -144,7 +153,7 @@ impl Shares {
     /// Why `growth` bytes were not admitted, and what to do.
     pub(crate) fn explain(&self, priority: Priority, growth: u64) -> String {
         let remedy = match growth > self.level(1) {
-            true if priority == Priority::Produce => "send smaller requests",
+            true if priority == Priority::Produce && !self.is_under_pressure() => "send smaller requests",
             _ => self.sizes.largest().remedy(),
         };
         format!(

@@ -27,10 +27,20 @@ fn caches_shrink_first_then_producers_stop_then_consumers() {
 
 #[test]
 fn only_producers_leave_memory_for_another_group_and_for_large_requests() {
-    let reserve = Reserve { cursors: 10 * MIB, scans: 5 * MIB, next_group: 20 * MIB, rebuild: MIB };
+    let reserve =
+        Reserve { cursors: 10 * MIB, scans: 5 * MIB, next_group: 20 * MIB, rebuild: MIB, resize: 0 };
     let headroom = |parts| PRIORITIES.map(|priority| shares(parts, reserve).headroom(priority) / MIB);
     assert_eq!(headroom(&[(Part::Partitions, 100)]), [40, 76, 97]);
     assert_eq!(headroom(&[(Part::Partitions, 100), (Part::Requests, 120)]), [3, 76, 97]);
+}
+
+#[test]
+fn the_copy_of_a_table_stops_producers_only_if_it_would_not_fit() {
+    let at =
+        |resize| shares(&[(Part::Partitions, 150)], Reserve { resize: resize * MIB, ..Reserve::default() });
+    assert_eq!([0, 40, 70, 80].map(|resize| at(resize).headroom(Priority::Produce) / MIB), [26, 26, 4, 0]);
+    assert!(at(70).fullness() < 1.0 && at(80).fullness() > 1.0);
+    assert_eq!(at(40).for_requests() / MIB, 34);
 }
 
 #[test]

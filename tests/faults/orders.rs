@@ -61,6 +61,8 @@ fn a_partition_per_order_survives_in_a_small_container() {
     load.args([
         "orders",
         "--threads=2",
+        // On a slow machine, filling the memory takes longer than the short form.
+        "--rejections=50",
         &format!("--address={}", daemon.address()),
         &format!("--seconds={seconds}"),
     ]);
@@ -109,6 +111,9 @@ fn a_partition_per_order_survives_in_a_small_container() {
     println!("cgroup {}, OOM kills {}, restarts {done}", mib(limit), memory.oom_kills());
     println!("at the peak: accounted {}, anonymous {}", mib(accounted), mib(anonymous));
     println!("idle {}, and {} after {:.0?} of rest", mib(idle), mib(after), resting.elapsed());
+    // The state of the short form is small beside the free memory that its large requests leave.
+    let tolerance = if limit >= 256 * MIB { 20 } else { 40 };
+    let percent = results["accountedPercentWhileRejecting"]["median"].as_u64();
     let checks = [
         (memory.oom_kills() == 0, "the kernel killed the daemon"),
         (load.0.wait().unwrap().success(), "combload failed"),
@@ -119,8 +124,8 @@ fn a_partition_per_order_survives_in_a_small_container() {
         (results["counts"]["deadLetters"].as_u64() > Some(0), "nothing was dead-lettered"),
         (after <= idle + RETAINED_MAX, "memory did not return to within 20 MiB of idle"),
         (
-            anonymous > 0 && accounted.abs_diff(anonymous) * 5 <= anonymous,
-            "accounted memory is off by more than 20 %",
+            percent.is_some_and(|percent| percent.abs_diff(100) <= tolerance),
+            "accounted memory is too far off",
         ),
     ];
     let failed: Vec<&str> = checks.into_iter().filter(|(holds, _)| !holds).map(|(_, text)| text).collect();

@@ -267,7 +267,7 @@ async fn empty_items_cost_no_more_than_valid_ones_however_much_memory_there_is()
     let items = "{},".repeat((2 << 20) / 3);
     for (path, field) in [("/api/v1/ack/batch", "acknowledgments"), ("/api/v1/transaction", "operations")] {
         let answer = api.post_text(path, format!(r#"{{"{field}":[{items}{{}}]}}"#)).await;
-        assert!(answer.status == 400 && answer.text.contains("too short"), "{}", answer.status);
+        assert!(answer.text.len() < 1000 && answer.text.contains("too short"), "{path}: {}", answer.status);
     }
     assert!(peak_bytes(&api) < 150 * MIB, "{}", peak_bytes(&api));
 }

@@ -52,7 +52,7 @@ pub(super) fn admit_growth(cx: &Staging<'_, impl Journal>, pushes: &[PushGroup])
     if !lookups.is_empty() {
         return Err(Block::Index(lookups).into());
     }
-    bytes += resize_bytes(cx, partitions);
+    cx.admit_copy(bytes, resize_bytes(cx, partitions))?;
     cx.admit_memory(bytes)?;
     Ok(bytes)
 }

@@ -3,12 +3,13 @@
 use std::io;
 use std::sync::Arc;
 
+use super::start::StartError;
 use crate::broker::state::State;
 use crate::broker::state::memory::sizer::Sizer;
 use crate::broker::state::memory::{Meter, READY_BYTES};
 use crate::engine::reasons::LongReasons;
 use crate::engine::recovery::bounded::{MemoryGuard, read_only};
-use crate::engine::recovery::{Progress, Recovered, RecoveryError, recover_within};
+use crate::engine::recovery::{Progress, Recovered, recover_within};
 use crate::engine::{EngineSettings, Layout};
 use crate::index::rows::SegmentRows;
 use crate::io::{Fs, Usage, release_thread_memory};
@@ -24,10 +25,10 @@ pub(super) fn recover<F: Fs>(
     progress: Progress<'_>,
     budget: &Budget,
     version: u16,
-) -> Result<Recovered<State, F::File>, RecoveryError> {
+) -> Result<Recovered<State, F::File>, StartError> {
     let mut guard = Guard { budget, meter: Meter::default(), refused: None };
     let recovered = recover_within(fs, layout, settings, new_log, progress, &mut guard, version);
-    let (Some(reached), Some(limit)) = (guard.refused, budget.limit()) else { return recovered };
+    let (Some(reached), Some(limit)) = (guard.refused, budget.limit()) else { return Ok(recovered?) };
     release_thread_memory();
     let sizer: Sizer = read_only(fs, layout, settings)?;
     let needed = Limit::needed_for(sizer.needed_bytes().max(reached));
@@ -71,7 +72,7 @@ impl MemoryGuard<State> for Guard<'_> {
         }
         let footprint = self.meter.measure(state, true);
         self.budget.set_storage(&footprint.sizes, footprint.reserve);
-        let mut extra = footprint.reserve.rebuild;
+        let mut extra = footprint.reserve.rebuild.max(footprint.reserve.resize);
         if is_complete {
             // Ready lists are built next. A group that has finished a partition needs no entry for it.
             let unread = footprint.pairs.saturating_sub(state.cursors.len() as u64);

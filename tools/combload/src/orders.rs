@@ -32,6 +32,10 @@ pub(crate) struct Options {
     /// Maximum time for draining the backlog afterwards, in seconds.
     #[arg(long, default_value_t = 600.0, value_parser = seconds)]
     drain_seconds: f64,
+    /// Producers go on after `--seconds` until this many pushes have been rejected for memory, but not after
+    /// half of `--drain-seconds`.
+    #[arg(long, default_value_t = 0)]
+    rejections: u64,
     /// Orders per second that consumers finish while producers run. Producers run at full speed.
     #[arg(long, default_value_t = 1000, value_parser = one_to(10_000_000))]
     consume_rate: usize,
@@ -60,7 +64,10 @@ impl Run {
     }
 
     fn is_producing(&self) -> bool {
-        self.started.elapsed().as_secs_f64() < self.options.seconds
+        let (elapsed, Options { seconds, drain_seconds, rejections, .. }) =
+            (self.started.elapsed().as_secs_f64(), &self.options);
+        elapsed < *seconds
+            || (elapsed < seconds + drain_seconds / 2.0 && self.book().rejected_pushes() < *rejections)
     }
 
     /// Whether the backlog has drained, or the time for that is up.

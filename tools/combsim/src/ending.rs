@@ -33,6 +33,10 @@ const READER: &str = "reader";
 impl World {
     pub(crate) fn finish(&mut self) -> Result<(), Failure> {
         self.note(format_args!("the end"));
+        if self.profile.memory_limit.take().is_some() {
+            // The checks register further groups, which a full daemon rejects.
+            self.die_and_start("the memory limit is lifted")?;
+        }
         self.quiet_down()?;
         self.judge_all()?;
         self.audit()?;

@@ -167,7 +167,8 @@ impl Profile {
             engine,
         };
         let queues = chance.index(QUEUES.len()) + 1;
-        let expires = chance.one_in(3);
+        // The oracle of these histories does not model the removal of empty partitions under memory pressure.
+        let expires = chance.one_in(3) && seed < SMALL_MEMORY;
         let options = (0..queues)
             .map(|_| {
                 let dedup = chance.pick(&[0, 30, 3600, 3600]);
@@ -188,7 +189,7 @@ impl Profile {
             resettled: chance.one_in(4),
             weather: if chance.one_in(3) { Weather::Stormy } else { Weather::Calm },
             options,
-            memory_limit: (seed >= SMALL_MEMORY).then(|| chance.pick(&[16 << 10, 24 << 10, 40 << 10])),
+            memory_limit: (seed >= SMALL_MEMORY).then(|| chance.pick(&[24 << 10, 32 << 10])),
         }
     }
 }

@@ -177,7 +177,8 @@ impl Meter {
             cursors: queues.unread * PAIR_BYTES,
             scans: 0,
             next_group: count(state.partitions.len(), PAIR_BYTES),
-            rebuild: index.build + state.resize_bytes(0),
+            rebuild: index.build,
+            resize: state.resize_bytes(0),
         };
         let pairs_max = if self.queues.is_current() { queues.pairs } else { u64::MAX };
         Footprint { sizes, reserve, pairs: queues.pairs, pairs_max, groups_max: queues.groups_max }

@@ -76,6 +76,14 @@ impl Book {
         *self.rejections.entry(request).or_default().entry(response).or_default() += 1;
     }
 
+    pub(super) fn rejected_pushes(&self) -> u64 {
+        self.rejections
+            .get("push")
+            .and_then(|responses| responses.get("429 memory_full"))
+            .copied()
+            .unwrap_or(0)
+    }
+
     pub(super) fn observe(&mut self, memory: Memory) {
         self.anonymous_bytes_max = self.anonymous_bytes_max.max(memory.anonymous_bytes);
         if memory.rejecting {

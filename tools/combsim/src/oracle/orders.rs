@@ -148,7 +148,11 @@ impl OrderOracle {
         let newest = self.names.get(&batch.name).and_then(|name| name.newest);
         self.coverage.late_acks +=
             u64::from(is_known && newest.is_some_and(|it| it.incarnation > batch.oldest.incarnation));
-        let is_valid = |verdict: &AckVerdict| if verdict.success() { verdict.noop } else { !is_known };
+        // Outside the deduplication window an id can be stored again. The ack then names that message, and is rejected.
+        let unread = self.names.get(&batch.name).and_then(|name| name.unread.get(batch.group));
+        let is_reused = unread.into_iter().flatten().any(|message| batch.ids.contains(&message.id));
+        let is_valid =
+            |verdict: &AckVerdict| if verdict.success() { verdict.noop } else { !is_known || is_reused };
         check(verdicts.iter().all(is_valid), Invariant::Lease, || {
             format!("the repeat of {batch:?} at {now}: {verdicts:?}")
         })
