@@ -120,10 +120,10 @@ impl<'de: 'a, 'a> Deserialize<'de> for Scalar<'a> {
 pub(crate) const ITEM_BYTES: usize = 512;
 
 /// A list of objects may have this many elements whatever their size.
-const SHORT_OBJECTS_MAX: usize = 65_536;
+pub(crate) const SHORT_OBJECTS_MAX: usize = 65_536;
 
 /// No valid element of a list of objects is shorter than this.
-const OBJECT_BYTES_MIN: usize = 20;
+pub(crate) const OBJECT_BYTES_MIN: usize = 20;
 
 /// Whether a list has more objects than a valid body of this size can have. They would cost 150 times their text.
 #[inline]

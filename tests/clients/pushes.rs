@@ -178,21 +178,21 @@ async fn a_push_that_finds_no_room_is_repeated_until_there_is_some() {
         "page-bytes",
         "inflight-bytes",
     ];
-    let flags = limits.map(|limit| format!("--limits-{limit}=65536"));
+    let flags = limits.map(|limit| format!("--limits-{limit}=1MiB"));
     let daemon = Arc::new(Daemon::start(&flags.each_ref().map(String::as_str)));
     let queen = Queen::connect_to(daemon.url()).unwrap();
     let api = Api::of(Arc::clone(&daemon));
-    let payload = json!("x".repeat(40_000));
+    let payload = json!("x".repeat(100_000));
     // Another client sends most of a body and stops.
     let mut slow = TcpStream::connect(daemon.address()).unwrap();
-    slow.write_all(b"POST /api/v1/push HTTP/1.1\r\nhost: x\r\ncontent-length: 60000\r\n\r\n").unwrap();
-    slow.write_all(&[b' '; 50_000]).unwrap();
+    slow.write_all(b"POST /api/v1/push HTTP/1.1\r\nhost: x\r\ncontent-length: 600000\r\n\r\n").unwrap();
+    slow.write_all(&vec![b' '; 590_000]).unwrap();
     let admitted = async || {
         let metrics = api.get("/metrics/prometheus").await.text;
         let line = metrics.lines().find_map(|line| line.strip_prefix("queen_raft_admit_bytes "));
         line.unwrap().parse::<f64>().unwrap()
     };
-    while admitted().await < 50_000.0 {}
+    while admitted().await < 590_000.0 {}
 
     let queue = queen.queue("q");
     let mut push = std::pin::pin!(queue.push(&payload));

@@ -28,6 +28,12 @@ impl FullSurvey {
     }
 }
 
+impl From<Survey> for FullSurvey {
+    fn from(survey: Survey) -> FullSurvey {
+        FullSurvey { survey, disk_use: BTreeMap::new() }
+    }
+}
+
 impl Deref for FullSurvey {
     type Target = Survey;
 

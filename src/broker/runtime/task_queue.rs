@@ -41,6 +41,10 @@ impl TaskQueue {
         receiver
     }
 
+    pub(super) fn is_open(&self) -> bool {
+        self.sender.lock().unwrap_or_else(PoisonError::into_inner).is_some()
+    }
+
     pub(super) fn send(&self, task: Queued) -> Result<(), BrokerError> {
         match &*self.sender.lock().unwrap_or_else(PoisonError::into_inner) {
             Some(sender) => enqueue(sender, task),

@@ -138,6 +138,11 @@ async fn a_corrupt_reason_hides_no_dead_letter_and_stops_no_checkpoint_or_purge(
     // The purges are followed by checkpoints. After the last one, no cursor file holds a purged reason.
     let is_settled = || copies_of(&daemon, "failure 63:").is_empty() && checkpoints(&daemon).len() == 2;
     eventually(async || is_settled().then_some(())).await;
+    // Dropping the segments of the purged messages causes further checkpoints, five seconds after the last append.
+    let mut last = Vec::new();
+    while std::mem::replace(&mut last, checkpoints(&daemon)) != last {
+        tokio::time::sleep(std::time::Duration::from_secs(8)).await;
+    }
     let copies = copies_of(&daemon, &reason(1));
     assert_eq!(copies.len(), 2, "{copies:?}");
     corrupt(&copies[1]);

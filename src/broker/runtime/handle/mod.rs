@@ -23,8 +23,7 @@ use super::task_queue::{Queued, enqueue};
 use super::work::Work;
 use crate::auth::{Identity, QueueScope};
 use crate::broker::delivery::deliveries::Deliveries;
-use crate::broker::protocol::pop::ResponseMemory;
-use crate::broker::protocol::pop::{Pop, PopReply, PopTicket, Presence};
+use crate::broker::protocol::pop::{Pop, PopReply, PopTicket, Presence, ResponseMemory};
 use crate::broker::protocol::{
     AckCall, AckVerdict, BrokerError, Configure, ConfigureReply, ExtendReply, GroupChange, GroupReply,
     PushGroup, PushVerdict, Reference, Transaction, TransactionReply,
@@ -38,6 +37,7 @@ use crate::broker::query::reads::fetch::{Fetch, Fetched};
 use crate::broker::query::reads::times::{TimeFound, TimeQuery};
 use crate::broker::query::scoped_traces::{ScanTraces, count_names};
 use crate::broker::query::survey::{Survey, SurveyQuery};
+use crate::broker::query::survey_slice::{FullSurvey, TakeSurvey};
 use crate::broker::queue::dead_letters::removal::{Replay, Replayed};
 use crate::broker::staging::task::{Call, Task};
 use crate::broker::traces::{NamesPage, NamesWork, NewTrace, TracePage, TraceQuery, TracesOf};
@@ -367,6 +367,20 @@ impl Handle {
     /// An index cannot be read, or as `ack`.
     pub async fn survey(&self, query: SurveyQuery) -> Result<Survey, BrokerError> {
         Ok(*self.call(pairs::SurveyRequest { query }).await?)
+    }
+
+    /// A program that serves commands itself, instead of the storage thread, runs no tasks.
+    pub(crate) fn runs_tasks(&self) -> bool {
+        self.status().tasks.is_open()
+    }
+
+    /// Like `survey`, with the disk use of each queue if tasks are run.
+    pub(crate) async fn full_survey(&self, query: SurveyQuery) -> Result<FullSurvey, BrokerError> {
+        if self.runs_tasks() {
+            self.run(TakeSurvey::new(query)).await
+        } else {
+            self.survey(query).await.map(FullSurvey::from)
+        }
     }
 
     /// Keeps a trace.

@@ -14,7 +14,7 @@ use serde::Serialize;
 
 use crate::broker::query::evidence_bytes::MeasureEvidence;
 use crate::broker::query::survey::{Counts, QueueRow, Survey, SurveyQuery};
-use crate::broker::query::survey_slice::{FullSurvey, TakeSurvey};
+use crate::broker::query::survey_slice::FullSurvey;
 use crate::http::App;
 use crate::http::codec::page::{PageQuery, QueueFilter};
 use crate::http::codec::parameters::parameters;
@@ -119,12 +119,15 @@ fn charge_rows(survey: &Survey) -> Result<(), ApiError> {
 
 /// Like `survey`, with the parts of each queue's size.
 async fn full_survey(app: &App, query: SurveyQuery) -> Result<FullSurvey, ApiError> {
-    let full = app.within(Duration::ZERO, app.handle()?.run(TakeSurvey::new(query))).await?;
+    let full = app.within(Duration::ZERO, app.handle()?.full_survey(query)).await?;
     charge_rows(&full.survey).map(|()| full)
 }
 
 /// The bytes of each queue's settled operations.
 pub(crate) async fn evidence_bytes(app: &App) -> Result<BTreeMap<QueueId, u64>, ApiError> {
+    if !app.handle()?.runs_tasks() {
+        return Ok(BTreeMap::new());
+    }
     Ok(app.within(Duration::ZERO, app.handle()?.run(MeasureEvidence::default())).await?)
 }
 

@@ -25,6 +25,11 @@ fn seeds() -> u64 {
     std::env::var("COMBSIM_SEEDS").map_or(1_000, |text| text.parse().unwrap())
 }
 
+/// The same for the histories with little memory and with removed partitions, from `COMBSIM_ORDER_SEEDS`. They are slower.
+fn order_seeds() -> u64 {
+    std::env::var("COMBSIM_ORDER_SEEDS").map_or(50, |text| text.parse().unwrap())
+}
+
 /// Runs histories in two threads; what kinds of things they left on their disks, and the marks.
 fn run(histories: &[History]) -> (Kinds, BTreeMap<Mark, u64>) {
     let next = AtomicUsize::new(0);
@@ -81,7 +86,7 @@ fn histories_keep_every_rule_and_reach_every_decision_and_kind_of_record() {
 #[test]
 fn histories_with_little_memory_are_rejected_without_loss_and_always_restart() {
     let (mut rejected, mut failures) = (0, Vec::new());
-    let count = seeds() / 10;
+    let count = 2 * order_seeds();
     for seed in SMALL_MEMORY..SMALL_MEMORY + count {
         match (History { seed, hurt: None, steps: None }).run() {
             Ok(finished) => rejected += u64::from(finished.stats.memory_rejections > 0),
@@ -135,7 +140,7 @@ fn queue_policies_hold_across_crashes() {
 fn removed_partitions_keep_their_duplicates_and_acks_across_crashes() {
     let run =
         |seed| combsim::orders::run(seed).unwrap_or_else(|failure| panic!("order history {seed}: {failure}"));
-    let histories: Vec<_> = (0..seeds().div_ceil(20).max(10)).map(run).collect();
+    let histories: Vec<_> = (0..order_seeds().max(10)).map(run).collect();
     let is_complete =
         |it: &combsim::orders::Coverage| it.reused_names * it.inherited_duplicates * it.late_acks > 0;
     assert!(histories.iter().any(is_complete), "{histories:?}");

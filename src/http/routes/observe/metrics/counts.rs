@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::broker::query::group_health::{GroupHealth, ListGroupHealth};
 use crate::broker::query::survey::Survey;
-use crate::broker::query::survey_slice::{FullSurvey, TakeSurvey};
+use crate::broker::query::survey_slice::FullSurvey;
 use crate::config::Settings;
 use crate::http::App;
 use crate::service::surveys::Subject;
@@ -46,7 +46,7 @@ pub(super) async fn count(app: &App) -> Option<Counted> {
     let mut is_large = timeout_at(deadline, Arc::clone(&app.scrapes.is_large).lock_owned()).await.ok()?;
     let survey = async {
         if !*is_large {
-            return handle.run(TakeSurvey::new(Subject::All.query())).await.ok().map(Arc::new);
+            return handle.full_survey(Subject::All.query()).await.ok().map(Arc::new);
         }
         loop {
             if let Some(survey) = app.surveys.get(&handle, Subject::All).await.ok()? {

@@ -5,7 +5,9 @@ use crate::service::Error;
 use crate::service::evidence::proof::Proof;
 use crate::service::inflight::account::{charge, reserve, temporarily};
 use crate::service::json::scan::Scanner;
-use crate::service::json::{Count, ITEM_BYTES, Items, Text, charge_copies};
+use crate::service::json::{
+    Count, ITEM_BYTES, Items, OBJECT_BYTES_MIN, SHORT_OBJECTS_MAX, Text, charge_copies,
+};
 
 /// The nesting of the evidence in a batch.
 const DEPTH: u32 = 4;
@@ -34,6 +36,9 @@ fn scan(body: &[u8], depth_max: u32) -> Option<AckRequest<'_>> {
         () if scanner.key("acknowledgments") => {
             let (mut acks, start) = (Vec::new(), scanner.position());
             scanner.array(|scanner| {
+                if acks.len() >= SHORT_OBJECTS_MAX && acks.len() > body.len() / OBJECT_BYTES_MIN {
+                    return None;
+                }
                 reserve(&mut acks, 1).ok()?;
                 acks.push(Acknowledgement::default());
                 ack(acks.last_mut()?, scanner)?;
