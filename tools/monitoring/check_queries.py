@@ -70,8 +70,12 @@ def rule_problems(prometheus: Prometheus, rule: dict[str, Any]) -> Iterator[str]
     if anchor not in [heading.lower().replace(" ", "-") for heading in headings]:
         yield f"{name}: {page} has no section {anchor}"
     # A silent alert returns nothing, and so does a misspelled one. Its selectors must match.
-    for selector in SELECTOR.findall(rule["query"]) or [rule["query"]]:
+    labelled, _, threshold = rule["query"].partition("group_left")
+    for selector in SELECTOR.findall(labelled) or [rule["query"]]:
         yield from prometheus.problems(selector, rule["annotations"]["summary"])
+    # The right side of a many-to-one match adds no labels to the alert.
+    for selector in SELECTOR.findall(threshold):
+        yield from prometheus.problems(selector, "")
 
 
 def check(prometheus: Prometheus, instance: str) -> list[str]:

@@ -138,6 +138,7 @@ impl<R: Ring> Storage<R> {
         }
         let mut footprint = accountant.measure(&core.state, &core.journal);
         let Pending { listed, unevaluated } = core.features.dispatcher.pending(&core.state);
+        footprint.sizes.add(Part::Partitions, core.features.retention.memory_bytes());
         footprint.sizes.add(Part::Cursors, listed * READY_BYTES);
         footprint.sizes.add(Part::Caches, core.shared.inflated.bytes());
         footprint.sizes.add(Part::Commits, self.load_bytes);

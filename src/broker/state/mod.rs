@@ -289,6 +289,8 @@ pub struct State {
     format_version: u16,
     /// Identity of the log.
     log: LogId,
+    /// The most entries that `partitions` has had since it was last shrunk. Their memory is still in use.
+    partitions_peak: usize,
     /// For hashes of names.
     seed: u64,
     /// What deleted queues left.
@@ -330,6 +332,7 @@ impl Default for State {
             catching_up: false,
             format_version: crate::format::FORMAT_VERSION,
             log: LogId(0),
+            partitions_peak: 0,
             seed: 0,
             graveyard: Vec::new(),
             age: AgeClock::default(),
@@ -547,6 +550,7 @@ impl State {
                 }
             }
         }
+        self.partitions_peak = self.partitions_peak.max(self.partitions.len() + 1);
         self.partitions.insert(
             def.partition,
             Partition {

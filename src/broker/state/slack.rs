@@ -60,6 +60,14 @@ impl<T> Slack for Vec<T> {
 }
 
 impl State {
+    fn shrink_partitions(&mut self) -> bool {
+        let has_shrunk = self.partitions.give_back();
+        if has_shrunk {
+            self.partitions_peak = self.partitions.len();
+        }
+        has_shrunk
+    }
+
     /// The entries of the tables that timed work shrinks without any request.
     pub(in crate::broker) fn swept_entries(&self) -> usize {
         self.partitions.len() + self.cursors.full_len()
@@ -70,7 +78,7 @@ impl Slack for State {
     fn give_back(&mut self) -> bool {
         self.queues.give_back()
             || self.queue_names.give_back()
-            || self.partitions.give_back()
+            || self.shrink_partitions()
             || self.groups.give_back()
             || self.retired.give_back()
             || self.leases.give_back()

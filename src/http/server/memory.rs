@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::http::App;
-use crate::io::{Usage, trim_heap};
+use crate::io::{Usage, release_thread_memory, trim_heap};
 use crate::memory::{Part, Priority, Shares};
 
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -92,7 +92,10 @@ pub(in crate::http) async fn watch(app: Arc<App>) {
             // Near the limit, requests cannot wait for that: the buffers of their connections grow at once.
             let other = if anonymous > limit / 8 * 5 { bytes } else { budget.other.get() };
             apply(&app, &Shares { other, ..shares }, &mut is_short);
-            if anonymous > limit / 4 * 3 || (bytes > limit / 16 && round % (SAMPLES / 2) == 0) {
+            if bytes > limit / 16 && (anonymous > limit / 4 * 3 || round % 2 == 0) {
+                // Each thread has free memory of its own.
+                release_thread_memory();
+                app.handle().into_iter().for_each(|handle| handle.release_memory());
                 // It fails only while the runtime shuts down.
                 let _ = tokio::task::spawn_blocking(trim_heap).await;
             }

@@ -23,7 +23,7 @@ use crate::args::{name, one_to, seconds};
 /// Options of `orders`.
 #[derive(Clone, Debug, Serialize, clap::Args)]
 pub(crate) struct Options {
-    /// Queue. It must be new or empty, and gets a `completedRetentionSeconds` of 1.
+    /// Queue. It must be new or empty, and gets a `completedRetentionSeconds` of 1 and a `partitionIdleSeconds` of 5.
     #[arg(long, default_value = "orders", value_parser = name)]
     queue: String,
     /// How long producers run, in seconds.
@@ -85,7 +85,8 @@ impl Run {
 pub(crate) async fn run(address: &str, options: &Options) -> Result<bool, LoadError> {
     let (options, address) = (options.clone(), address.to_owned());
     let run = Arc::new(Run { options, address, started: Instant::now(), book: Mutex::default() });
-    let retention = json!({"retentionEnabled": true, "completedRetentionSeconds": 1});
+    let retention =
+        json!({"retentionEnabled": true, "completedRetentionSeconds": 1, "partitionIdleSeconds": 5});
     let body = json!({"queue": run.options.queue, "options": retention}).to_string();
     let mut setup = Connection::new(&run);
     setup.until_accepted("configure", "POST", "/api/v1/configure", body.as_bytes()).await?;

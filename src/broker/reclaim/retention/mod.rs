@@ -131,6 +131,13 @@ pub(crate) struct Retention {
     settled: Settled,
 }
 
+impl Retention {
+    /// The memory of the tables that have an entry per partition.
+    pub(in crate::broker) fn memory_bytes(&self) -> u64 {
+        (self.firsts.allocation_size() + self.partitions.capacity() * size_of::<PartitionId>()) as u64
+    }
+}
+
 impl Feature for Retention {
     type Uses<'a> = &'a mut EvidenceKeeper;
 

@@ -152,6 +152,14 @@ impl Meter {
         let mut sizes = Sizes::default();
         for (part, bytes) in [
             (Part::Partitions, partitions),
+            // The entries of removed partitions, and their slots in the index.
+            (
+                Part::Partitions,
+                count(
+                    state.partitions_peak.saturating_sub(state.partitions.len()),
+                    PARTITION_ENTRY_BYTES + 16,
+                ),
+            ),
             (Part::Cursors, state.cursors.memory_bytes() + count(state.leases.len(), LEASE_BYTES)),
             (Part::Cursors, state.seeds.allocation_size() as u64),
             (Part::Queues, queues.bytes + groups + count(state.retired.len(), GROUP_BYTES)),
