@@ -50,7 +50,7 @@ pub mod cursors {
 
 #[doc(hidden)]
 pub mod dead_letters {
-    pub use crate::broker::evidence::admit::AskedAgain;
+    pub use crate::broker::evidence::replay::AskedAgain;
     pub use crate::broker::query::dead_letters::LetterFilter;
     pub use crate::broker::query::dead_letters::list::{DeadLetterPage, DeadLetterQuery, DeadLetterRow};
     pub use crate::broker::queue::dead_letters::bulk::ReplayScope;

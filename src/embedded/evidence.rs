@@ -11,12 +11,11 @@ use super::{Comb, Message, seconds};
 use crate::broker::protocol::evidence::{ContractQuery, ContractView};
 use crate::service::Error;
 use crate::service::evidence::admission::Told;
-use crate::service::evidence::contract::show;
 use crate::service::evidence::lookup::{Links, Lookup};
 use crate::service::evidence::record::full_record;
 use crate::service::evidence::statement::full_statement;
 use crate::service::json::parse;
-use crate::service::json::schema::to_map;
+use crate::service::json::schema::{to_map, to_value};
 
 /// What a consumer group must prove before its acks are accepted.
 #[derive(Clone, Debug)]
@@ -30,13 +29,8 @@ pub struct Contract {
     pub gaps: Vec<String>,
     /// The number of operations that are not settled.
     pub open_operations: u64,
-}
-
-impl Contract {
-    fn new(view: ContractView) -> Contract {
-        let gaps = view.gaps.iter().map(ToString::to_string).collect();
-        Contract { version: view.version, terms: show(&view.contract), gaps, open_operations: view.open }
-    }
+    /// Consequences of [`Comb::put_contract`] that may not be intended.
+    pub warnings: Vec<String>,
 }
 
 /// A snapshot of one intended effect, such as a charge, however often its message is delivered.
@@ -240,6 +234,18 @@ impl Step {
 }
 
 impl Comb {
+    fn described(&self, view: &ContractView, warnings: Vec<String>) -> Result<Contract, Error> {
+        let terms = self.executor.run(self.service.contract_documents(std::slice::from_ref(view)))?.pop();
+        let gaps = self.service.contract_gaps(view).into_iter().map(|gap| gap.detail).collect();
+        Ok(Contract {
+            version: view.version,
+            terms: to_value(&terms),
+            gaps,
+            open_operations: view.open,
+            warnings,
+        })
+    }
+
     /// Creates or replaces a consumer group's contract. `docs/EVIDENCE.md` lists the fields of `terms`.
     ///
     /// # Errors
@@ -249,9 +255,9 @@ impl Comb {
             return Err(Error::bad_request("the name of the queue or consumer group is empty"));
         }
         let terms = terms.to_string();
-        self.executor
-            .run(self.service.put_contract(queue.to_owned(), group.to_owned(), terms.as_bytes()))
-            .map(Contract::new)
+        let put = self.service.put_contract(queue.to_owned(), group.to_owned(), terms.as_bytes());
+        let (view, warnings) = self.executor.run(put)?;
+        self.described(&view, warnings)
     }
 
     /// Reads a consumer group's contract.
@@ -259,7 +265,10 @@ impl Comb {
     /// # Errors
     /// `not_found` if it has none.
     pub fn contract(&self, queue: &str, group: &str) -> Result<Contract, Error> {
-        self.executor.run(self.service.contract(queue.to_owned(), group.to_owned())).map(Contract::new)
+        self.described(
+            &self.executor.run(self.service.contract(queue.to_owned(), group.to_owned()))?,
+            Vec::new(),
+        )
     }
 
     /// Ends a contract, and returns whether it existed.

@@ -218,6 +218,7 @@ impl From<BrokerError> for Error {
                 Rejection::MemoryFull => (ErrorKind::Overloaded, "memory_full", Some(1)),
                 Rejection::LimitReached => (ErrorKind::Overloaded, "limit_reached", Some(5)),
                 Rejection::UpgradePending => (ErrorKind::Conflict, "cluster_upgrade_pending", None),
+                Rejection::GroupRenamed => (ErrorKind::Conflict, "group_renamed", None),
             };
             return Error::new(kind, code, text).retry_in(retry_seconds);
         }

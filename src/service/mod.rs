@@ -65,7 +65,7 @@ pub struct Service {
     pub(crate) inflight: Arc<Pool>,
     handle: OnceLock<Handle>,
     timed_out: Arc<resend::TimedOutTransactions>,
-    schema_pointers: Arc<evidence::schema_version::PointerCache>,
+    contract_versions: Arc<evidence::reader::VersionCache>,
 }
 
 impl Service {
@@ -79,7 +79,7 @@ impl Service {
             inflight,
             handle: OnceLock::new(),
             timed_out: Arc::default(),
-            schema_pointers: Arc::default(),
+            contract_versions: Arc::default(),
         }
     }
 

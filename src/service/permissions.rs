@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::error::clip;
-use super::evidence::schema_version::Pointer;
 use super::{Error, Service};
 use crate::auth::{Identity, QueueScope};
 use crate::broker::evidence::access::GoverningContracts;
 use crate::broker::evidence::decisions::is_decision;
 use crate::broker::protocol::evidence::{ContractQuery, ContractView, StepRequest};
+use crate::broker::state::ledger::versions::Additions;
 use crate::format::contract::Contract;
 use crate::types::OperationId;
 
@@ -93,13 +93,13 @@ impl Service {
         &self,
         queue: &str,
         group: &str,
-        new: (&Contract, &Pointer),
+        new: (&Contract, &Additions),
     ) -> Result<(), Error> {
         let Some(current) = self.guarded_contracts(Some(queue), Some(group)).await?.pop() else {
             return Ok(());
         };
-        let pointer = self.schema_pointers(vec![(current.ids.0, current.changed)]).await?.pop().flatten();
-        if (&*current.contract, &pointer) == new {
+        let additions = self.additions_of(std::slice::from_ref(&current)).await?.pop().unwrap_or_default();
+        if (&*current.contract, &additions) == new {
             Ok(())
         } else {
             self.check_reconciler(&current.contract.reconciler)

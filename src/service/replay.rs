@@ -54,11 +54,7 @@ pub(crate) async fn prepare(
     let end = u32::try_from(group.entries.len())
         .map_err(|_| Error::internal("a stored message exceeds the maximum message size"))?;
     group.items.push(PushItem { id, hash, minted: false, repeat_of: None, end });
-    let asked = if *row.queue == *queue {
-        asked_before(service, row, (&original, &transaction), &payload).await?
-    } else {
-        Vec::new()
-    };
+    let asked = asked_before(service, row, (&original, &transaction), &payload).await?;
     Ok(Prepared { replay: Replay { letter: row.id, group, asked }, original, transaction })
 }
 

@@ -9,7 +9,7 @@ use testkit::{Daemon, SHARED};
 use crate::repeats::get;
 
 /// The ids on all pages of a list, sorted.
-async fn ids(desk: &Desk, query: &str) -> Vec<String> {
+pub(crate) async fn ids(desk: &Desk, query: &str) -> Vec<String> {
     let (mut ids, mut after) = (Vec::new(), String::new());
     loop {
         let page = get(desk, &format!("operations?{query}&after={after}")).await;
@@ -28,21 +28,21 @@ fn sorted(ids: impl IntoIterator<Item = impl ToString>) -> Vec<String> {
     ids
 }
 
-async fn complete(desk: &Desk, transaction: &str, payload: Value) -> String {
+pub(crate) async fn complete(desk: &Desk, transaction: &str, payload: Value) -> String {
     desk.push(transaction, payload).await;
     let job = desk.reserve().await;
     assert!(desk.ack_proven(&job, "charge").await.success);
     job.id().to_owned()
 }
 
-async fn fail(desk: &Desk, transaction: &str, payload: Value) -> String {
+pub(crate) async fn fail(desk: &Desk, transaction: &str, payload: Value) -> String {
     desk.push(transaction, payload).await;
     let job = desk.reserve().await;
     assert!(desk.ack(&job, "dlq").await.success);
     job.id().to_owned()
 }
 
-async fn own_daemon(changes: Value) -> Desk {
+pub(crate) async fn own_daemon(changes: Value) -> Desk {
     Desk::on(Arc::new(Daemon::start(SHARED)), "lookup", changes).await
 }
 

@@ -6,6 +6,7 @@ use super::Dispatcher;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::catalog;
 use crate::broker::evidence::contracts::{contract_bytes, contract_view, redelivery_seconds};
+use crate::broker::evidence::details::same_fingerprint;
 use crate::broker::evidence::perform::ledger_room;
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::evidence::{ContractRefusal, ContractView};
@@ -16,22 +17,64 @@ use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::broker::state::ledger::Bound;
+use crate::broker::state::ledger::versions::Additions;
+use crate::broker::state::{Queue, State};
+use crate::format::attribute::catalog::ContractVersion;
+use crate::format::attribute::contract_options::{ContractOptions, IdOrigin, SINCE_FORMAT};
 use crate::format::contract::Contract;
-use crate::format::delta::Delta;
+use crate::format::delta::{Delta, StartPolicy};
 use crate::format::ledger::{ContractDef, LedgerDelta};
-use crate::types::{QueueOptions, name_bytes};
+use crate::types::{GroupId, QueueOptions, name_bytes};
+
+/// Partitions that are examined for the history of a new group.
+const COUNTED_PARTITIONS_MAX: usize = 16_384;
+
+/// Where a group starts if its contract registers it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Start {
+    /// At the oldest retained message.
+    #[default]
+    All,
+    /// At the messages that are pushed from now on.
+    New,
+}
 
 /// Whether two contracts recognise the same operations.
 fn recognise_alike(one: &Contract, other: &Contract) -> bool {
-    let identity = |contract: &Contract| {
-        (
-            contract.scope.clone(),
-            contract.key.clone(),
-            contract.fingerprint_version,
-            contract.fingerprint_fields.clone(),
-        )
-    };
-    identity(one) == identity(other)
+    one.scope == other.scope && one.key == other.key && same_fingerprint(one, other)
+}
+
+/// Rejects a contract whose operation ids would be those of another group. Only a rename leads there.
+fn check_distinct(
+    state: &State,
+    queue: &Queue,
+    group: &str,
+    (origin, scope): (&IdOrigin, &str),
+) -> Result<(), BrokerError> {
+    let others = queue.groups.iter().filter(|(name, _)| ***name != *group);
+    let sharing = others.filter(|(_, id)| {
+        state
+            .current_version(**id)
+            .is_some_and(|version| version.def.contract.scope == scope && state.id_origin(version) == *origin)
+    });
+    let Some(other) = sharing.map(|(name, _)| name).min() else { return Ok(()) };
+    Err(Rejection::GroupRenamed.because(format_args!(
+        "the groups {group:?} and {other:?} are two names of one renamed group, and {other:?} has its contract and \
+         evidence; use that name, or set another operationScope for a different effect"
+    )))
+}
+
+/// How many retained messages a group will receive, at least. 0 if it has passed any, or does not start at the first.
+fn history_of(state: &State, group: GroupId) -> u64 {
+    let known = state.groups.get(&group).filter(|group| group.start == StartPolicy::All);
+    let ids = known.and_then(|group| state.queues.get(&group.queue)).into_iter();
+    let ids = ids.flat_map(|queue| queue.partitions.values()).take(COUNTED_PARTITIONS_MAX);
+    let unread = ids.filter_map(|id| state.partitions.get(&id)).map(|partition| {
+        let has_passed =
+            state.cursors.get(&(partition.id, group)).is_some_and(|cursor| cursor.next > partition.start);
+        (!has_passed).then(|| partition.next.0.saturating_sub(partition.start.0))
+    });
+    unread.sum::<Option<u64>>().unwrap_or(0)
 }
 
 impl Dispatcher {
@@ -40,14 +83,20 @@ impl Dispatcher {
         &mut self,
         cx: &mut Staging<'_, impl Journal>,
         keeper: &mut EvidenceKeeper,
-        queue: &str,
-        group: &str,
+        (queue, group): (&str, &str),
         contract: &Contract,
-        schema_pointer: Option<Arc<str>>,
+        Additions { schema_pointer, options: more }: &Additions,
+        start: Start,
     ) -> Result<Result<Result<Box<ContractView>, ContractRefusal>, BrokerError>, Block> {
         let (bytes, limit) = (name_bytes(queue, "", group), cx.settings.name_bytes);
         if bytes > limit {
             return Ok(Err(BrokerError::NameTooLong { bytes, limit }));
+        }
+        let has_options = *more != ContractOptions::default();
+        let what =
+            "a contract with localCommit, postponement, retryWithinProviderWindow or supportedSchemaVersions";
+        if has_options && let Err(error) = cx.require_format(SINCE_FORMAT, what) {
+            return Ok(Err(error));
         }
         let known = cx.state.queue_named(queue);
         let options = known.map_or_else(QueueOptions::created_on_use, |known| known.options.clone());
@@ -66,7 +115,10 @@ impl Dispatcher {
         if let (Some(before), Some(id)) = (&before, id) {
             let open = cx.state.ledger.open(id);
             let pointer = known.and_then(|queue| catalog::schema_pointer(cx.state, queue.id, before.changed));
-            if *before.contract == *contract && pointer == schema_pointer {
+            if *before.contract == *contract
+                && pointer == *schema_pointer
+                && cx.state.contract_options(before) == more
+            {
                 return Ok(Ok(Ok(Box::new(contract_view(cx.state, id, before)))));
             }
             if let Err(error) = cx.recheck_contract_owner(id) {
@@ -82,15 +134,19 @@ impl Dispatcher {
                 ))));
             }
         }
+        let origin = catalog::next_origin(cx.state, queue, group, id);
+        if let Some(known) = known
+            && let Err(error) = check_distinct(cx.state, known, group, (&origin, &contract.scope))
+        {
+            return Ok(Err(error));
+        }
         let limit = cx.settings.contracts;
         if before.is_none() && cx.state.ledger.contracts.len() as u64 >= u64::from(limit) {
             return Ok(Ok(Err(ContractRefusal::TooMany { limit })));
         }
         let names = 3 * queue.len() as u64 + group.len() as u64;
-        ledger_room(
-            cx,
-            contract_bytes(contract) + catalog::stored_bytes(cx, contract) + 2 * DELTA_BYTES + names,
-        )?;
+        let stored = catalog::stored_bytes(cx, contract) + catalog::options_bytes(more);
+        ledger_room(cx, contract_bytes(contract) + stored + 2 * DELTA_BYTES + names)?;
         let admitted = match (cx.state.queue_named(queue).map(|known| known.id), id) {
             (None, _) => cx.admit_queue_for(queue, group),
             (Some(known), None) => cx.admit_group(known, group, true),
@@ -102,7 +158,14 @@ impl Dispatcher {
         let queue = queue_on_use(cx, queue);
         let id = match id {
             Some(id) => id,
-            None => self.register_at_first(cx, keeper, queue, group)?,
+            None if start == Start::All => self.register_at_first(cx, keeper, queue, group)?,
+            None => {
+                // The group of a deleted queue is still subscribed, and must not miss what was pushed since.
+                let since =
+                    cx.state.queues.get(&queue).and_then(|queue| cx.state.subscribed_since(group, queue));
+                let since = since.unwrap_or_else(|| cx.stamp());
+                self.register_at(cx, keeper, queue, group, StartPolicy::From(since))?
+            }
         };
         let def = ContractDef {
             group: id,
@@ -115,7 +178,11 @@ impl Dispatcher {
             contract: Arc::new(contract.clone()),
         };
         cx.stage_one(&Delta::Ledger(LedgerDelta::Contract(def.clone())));
-        catalog::store(cx, &def, schema_pointer, def.changed);
+        catalog::store(cx, &def, schema_pointer.clone(), def.changed);
+        catalog::store_origin(cx, (queue, def.changed), origin);
+        if has_options {
+            cx.set_attribute(ContractVersion::key(queue, def.changed), more.clone());
+        }
         // Deletions read this gauge, so it has to be current before the response is sent.
         cx.meters.all.contracts.set(cx.state.ledger.contracts.len() as u64);
         if before.is_some() {
@@ -125,16 +192,18 @@ impl Dispatcher {
     }
 }
 
-/// Puts a contract with a pointer to the schema version, for which the released command has no field.
+/// Puts a contract with the fields that the released command lacks.
 pub(crate) struct PutContract {
     pub(crate) queue: String,
     pub(crate) group: String,
     pub(crate) contract: Contract,
-    pub(crate) schema_pointer: Arc<str>,
+    pub(crate) additions: Additions,
+    pub(crate) start: Start,
 }
 
 impl Task for PutContract {
-    type Output = Result<ContractView, ContractRefusal>;
+    /// With the number of retained messages that a newly contracted group begins with.
+    type Output = Result<(ContractView, u64), ContractRefusal>;
     type Uses<'a> = (&'a mut Dispatcher, &'a mut EvidenceKeeper);
 
     fn step(
@@ -142,9 +211,13 @@ impl Task for PutContract {
         cx: &mut Staging<'_, impl Journal>,
         (dispatcher, keeper): Self::Uses<'_>,
     ) -> Result<Self::Output, Interrupt> {
-        let pointer = Some(Arc::clone(&self.schema_pointer));
-        let outcome =
-            dispatcher.put_contract(cx, keeper, &self.queue, &self.group, &self.contract, pointer)??;
-        Ok(outcome.map(|view| *view))
+        let PutContract { queue, group, contract, additions, start } = &*self;
+        let id = cx.state.queue_named(queue).and_then(|queue| queue.groups.get(group.as_str()));
+        let is_first = id.is_none_or(|id| cx.state.ledger.contract(*id).is_none());
+        let outcome = dispatcher.put_contract(cx, keeper, (queue, group), contract, additions, *start)??;
+        Ok(outcome.map(|view| {
+            let history = if is_first { history_of(cx.state, view.ids.1) } else { 0 };
+            (*view, history)
+        }))
     }
 }

@@ -248,6 +248,18 @@ impl Dispatcher {
         queue: QueueId,
         name: &str,
     ) -> Result<GroupId, Block> {
+        self.register_at(cx, keeper, queue, name, StartPolicy::All)
+    }
+
+    /// Registers a group with this start position.
+    pub(super) fn register_at(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        queue: QueueId,
+        name: &str,
+        start: StartPolicy,
+    ) -> Result<GroupId, Block> {
         group_room(cx, 1, name)?;
         let created = cx.stamp();
         let group = cx.state.next_group;
@@ -255,7 +267,7 @@ impl Dispatcher {
             group,
             queue,
             name,
-            start: StartPolicy::All,
+            start,
             conflating: false,
             retired: false,
             created,

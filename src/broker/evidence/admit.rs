@@ -9,6 +9,7 @@
 //! Invariants:
 //! - A message that is bound stays bound, whatever its contract says by now.
 //! - The same key with another fingerprint is another operation, which inherits nothing and can only be given up.
+//!   Fingerprints are compared under the contract version that the known operation cites.
 //! - A message that had an operation once, which is beyond its horizon by now, comes back as "unknown", never as new. Also
 //!   where a newer message has begun that operation anew.
 //! - What messages ask for was found out under the contract that the group still has.
@@ -21,11 +22,11 @@ use hashbrown::{HashMap, HashSet};
 use indexmap::map::Entry;
 use sha2::{Digest, Sha256};
 use smallvec::SmallVec;
-use smol_str::SmolStr;
 
 use super::EvidenceKeeper;
 use super::acks::Ahead;
-use super::archive::{Archived, UNREADABLE, encode_archived, may_be_archived, stage_archived};
+use super::archive::{UNREADABLE, may_be_archived};
+use super::details::MessageDetails;
 use super::overflow::{can_list, end_batch_before};
 use super::perform::{holds, ledger_room, stage_operation, stage_operations};
 use super::restore::doubt_if_restored;
@@ -39,10 +40,11 @@ use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::State;
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
-use crate::broker::state::ledger::places::{self, PassedMessages};
-use crate::format::alike::{Batch, Stored};
+use crate::broker::state::ledger::places::PassedMessages;
+use crate::format::alike::Batch;
+use crate::format::attribute::contract_options::SINCE_FORMAT;
 use crate::format::ledger::{Delivery, Effect, Operation, Place, Times};
-use crate::format::note::{self, Event, EventKind};
+use crate::format::note;
 use crate::types::{GroupId, LeaseId, Offset, OperationId, OwnerToken, PartitionId, QueueId, WallTime};
 
 /// Messages admitted in one step.
@@ -56,6 +58,9 @@ const COPIED_PER_STEP: usize = 16_384;
 
 /// What one more message of an operation takes in its record at most.
 pub(super) const DELIVERY_BYTES: u64 = 48;
+
+const UNSUPPORTED: &str =
+    "unsupported_schema_version: the message has none of the contract's supportedSchemaVersions";
 
 /// What one step of an admission computes once per operation instead of once per message.
 #[derive(Default)]
@@ -82,36 +87,19 @@ pub(super) struct Asked {
     pub(super) conflicting: bool,
 }
 
-/// An operation that a message asks for again which comes back out of the dead letters.
-pub(in crate::broker) struct Again {
-    operation: Arc<Operation>,
-    /// What leads to it from the message's new transaction id, for as long as evidence is kept.
-    alias: Option<Archived>,
-    /// Whether the group receives the message. If not, it still needs the alias: a later replay may be for all groups.
-    is_addressed: bool,
-}
-
-impl Again {
-    /// Bytes of runs and of records that staging it takes.
-    pub(in crate::broker) fn cost(&self) -> (u64, u64) {
-        let run_bytes = self.alias.as_ref().map_or(0, Archived::run_bytes);
-        (run_bytes, record_bytes(&self.operation) + 2 * DELTA_BYTES)
-    }
-}
-
 impl EvidenceKeeper {
     /// Carries an admission on; whether lease and contracts were the same all the time.
     pub(in crate::broker) fn admit(
         &self,
         cx: &mut Staging<'_, impl Journal>,
         admit: &Admit,
-        schema_versions: &[SmolStr],
+        details: &[MessageDetails],
         done: &mut Vec<Admitted>,
     ) -> Result<bool, Block> {
         done.reserve(admit.messages.len() - done.len());
         let mut entering = Ahead::default();
         let first = done.len();
-        let outcome = self.enter(cx, admit, schema_versions, done, &mut entering);
+        let outcome = self.enter(cx, admit, details, done, &mut entering);
         // A view shares the operation, so taking it earlier would copy the list for every further message.
         for admitted in done.iter_mut().skip(first).filter(|admitted| !admitted.aside) {
             let known = entering.get(&admitted.operation).filter(|known| has_past(known));
@@ -138,7 +126,7 @@ impl EvidenceKeeper {
         &self,
         cx: &mut Staging<'_, impl Journal>,
         admit: &Admit,
-        schema_versions: &[SmolStr],
+        details: &[MessageDetails],
         done: &mut Vec<Admitted>,
         entering: &mut Ahead,
     ) -> Result<Entered, Block> {
@@ -149,7 +137,10 @@ impl EvidenceKeeper {
         let archived = may_be_archived(cx.state, ids);
         let (mut held, mut bytes, mut copied) = (None, 0, 0);
         let mut seen: HashMap<OperationId, Seen> = HashMap::new();
+        let usual = MessageDetails::default();
+        let details_at = |index: usize| details.get(index).unwrap_or(&usual);
         while let Some(message) = admit.messages.get(done.len()) {
+            let details = details_at(done.len());
             let partition = message.partition;
             if held.is_none_or(|(known, _)| known != partition) {
                 let group = holder(cx, admit.lease, partition);
@@ -163,7 +154,7 @@ impl EvidenceKeeper {
             let Some(is_archived) = archived.get(done.len() - first).copied() else {
                 return Err(Block::Yield);
             };
-            let mut operation = self.operation_for(cx, group, message, is_archived, entering)?;
+            let mut operation = self.operation_for(cx, group, (message, details), is_archived, entering)?;
             let is_new =
                 !is_archived && is_unknown(cx.state, message, entering) && operation.deliveries.is_empty();
             let mut new = Seen::default();
@@ -189,10 +180,11 @@ impl EvidenceKeeper {
             {
                 seen.is_owner = None;
             }
-            if let Some(version) = schema_versions.get(done.len()).filter(|version| !version.is_empty())
-                && !note::SCHEMA_VERSION.is_on(&operation)
-            {
-                note::SCHEMA_VERSION.set(Arc::make_mut(&mut operation), version, WallTime(0));
+            if !details.schema_version.is_empty() && !note::SCHEMA_VERSION.is_on(&operation) {
+                note::SCHEMA_VERSION.set(Arc::make_mut(&mut operation), &details.schema_version, WallTime(0));
+            }
+            if details.is_unsupported && is_untouched(&operation) {
+                give_up(Arc::make_mut(&mut operation), UNSUPPORTED, "", cx.moment());
             }
             let is_acknowledged = Standing::of(&operation) == Standing::Acknowledged;
             let bytes_before = bytes;
@@ -236,8 +228,7 @@ impl EvidenceKeeper {
                 let (model, at) = (Arc::clone(operation), done.len());
                 let rest = admit.messages.iter().enumerate().skip(at).zip(archived.iter().skip(at - first));
                 let similar = rest.map_while(|((index, next), is_archived)| {
-                    (!is_archived && schema_versions.get(index) == schema_versions.get(at - 1))
-                        .then_some(next)
+                    (!is_archived && details_at(index).admits_alike(details)).then_some(next)
                 });
                 if let Some(batch) = admit_copies(cx, &self.tokens, &model, similar, bytes, done, entering) {
                     entering.pop(); // the model
@@ -251,11 +242,11 @@ impl EvidenceKeeper {
 
     /// The operation that a message asks for: as it is known, or a new one. `may_be_archived`: not if that is `false`.
     /// `ahead`: operations as they will be in a moment.
-    fn operation_for(
+    pub(super) fn operation_for(
         &self,
         cx: &Staging<'_, impl Journal>,
         group: GroupId,
-        message: &Admission,
+        (message, details): (&Admission, &MessageDetails),
         may_be_archived: bool,
         ahead: &Ahead,
     ) -> Result<Arc<Operation>, Block> {
@@ -268,86 +259,35 @@ impl EvidenceKeeper {
             None => Ok(cx.state.ledger.operations.get(&id).cloned()),
         };
         let Intent { operation: asked, is_keyed, fingerprint } = message.intent;
+        let queue = || cx.state.groups.get(&group).map_or(QueueId(0), |known| known.queue);
         let (id, conflicting) = match is_keyed {
             false => (asked, true),
             true => match known(asked, may_be_archived)? {
-                Some(known) if known.fingerprint == fingerprint => return Ok(taken_over(known, group)),
                 Some(known) if known.fingerprint == UNREADABLE => {
-                    let queue = cx.state.partitions.get(&message.partition).map(|known| known.queue);
-                    let queue = queue.unwrap_or_default();
-                    let asked = Asked { id: asked, queue, group, fingerprint, conflicting: false };
+                    let asked = Asked { id: asked, queue: queue(), group, fingerprint, conflicting: false };
                     let (effect, times) = (known.effect, known.times);
                     let reason = known.reason.clone();
                     return Ok(Arc::new(Operation { effect, times, reason, ..new_operation(cx, &asked) }));
+                }
+                Some(known)
+                    if details.repeats(message, &known, || cx.state.operation_view(&known).contract) =>
+                {
+                    return Ok(taken_over(cx, known, group));
                 }
                 Some(_) => (another(&message.intent), true),
                 None => (asked, false),
             },
         };
         if conflicting && let Some(known) = known(id, true)? {
-            return Ok(taken_over(known, group));
+            return Ok(taken_over(cx, known, group));
         }
-        let queue = cx.state.partitions.get(&message.partition).map_or(QueueId(0), |known| known.queue);
-        let mut operation = new_operation(cx, &Asked { id, queue, group, fingerprint, conflicting });
+        let mut operation = new_operation(cx, &Asked { id, queue: queue(), group, fingerprint, conflicting });
         if !is_keyed {
             operation.reason = "the message has no operation key, or says one of its fields twice".into();
         } else if conflicting {
             note::CONFLICTS_WITH.set(&mut operation, &asked, cx.moment());
         }
         Ok(Arc::new(operation))
-    }
-
-    /// The operations that a message asks for which comes back out of the dead letters.
-    pub(in crate::broker) fn operations_of(
-        &self,
-        cx: &Staging<'_, impl Journal>,
-        asked: &[AskedAgain],
-        audience: Option<&str>,
-    ) -> Result<Vec<Again>, Block> {
-        let mut all = Vec::new();
-        for AskedAgain { group, before, seems } in asked {
-            if cx.state.ledger.contract(*group).is_some() {
-                let mut operation = self.operation_of_letter(cx, *group, before)?;
-                if places::search(&operation, before.partition, before.offset).is_none() {
-                    check_unlisted(cx, &mut operation, before);
-                    doubt_if_restored(cx, &mut operation, before)?;
-                }
-                // The key of a conflicting message has to keep leading to the operation that used it first.
-                let is_taken = |id| operation.conflicting && before.intent.keyed() == Some(id);
-                let alias = seems
-                    .filter(|seems| *seems != operation.id && !is_taken(*seems))
-                    .map(|seems| encode_archived(cx, &[(seems, Stored::Whole(&operation))]));
-                let name = cx.state.groups.get(group).map(|group| &*group.name);
-                let event = Event {
-                    subject: cx.subject().unwrap_or_default().into(),
-                    ..Event::new(EventKind::Replayed, cx.moment())
-                };
-                history::record(Arc::make_mut(&mut operation), event);
-                all.push(Again { operation, alias, is_addressed: audience.is_none() || audience == name });
-            }
-        }
-        Ok(all)
-    }
-
-    /// The operation of a dead letter's message, which may itself be a replay that this group skipped.
-    fn operation_of_letter(
-        &self,
-        cx: &Staging<'_, impl Journal>,
-        group: GroupId,
-        message: &Admission,
-    ) -> Result<Arc<Operation>, Block> {
-        let mut operation = self.operation_for(cx, group, message, true, &Ahead::default())?;
-        if self.recall(cx, operation.id)?.is_none()
-            && let Some(target) = self.archive_entry(cx, operation.id)?
-        {
-            // The alias leads nowhere: the group has not received the original yet, or its evidence has expired.
-            let operation = Arc::make_mut(&mut operation);
-            (operation.id, operation.conflicting) = (target.id, target.conflicting);
-            if !target.deliveries.is_empty() || !may_be_attempted(&target) {
-                lose_evidence(cx, operation);
-            }
-        }
-        Ok(operation)
     }
 
     /// Records pushes that were taken for repeats of a message and say something else: intents that nobody will see.
@@ -378,6 +318,12 @@ impl EvidenceKeeper {
         }
         Ok(())
     }
+}
+
+/// Whether no worker has received an operation yet. One that has started continues under its own contract version.
+fn is_untouched(operation: &Operation) -> bool {
+    matches!(Standing::of(operation), Standing::Received | Standing::Indeterminate)
+        && operation.deliveries.iter().all(|delivery| delivery.count == 0)
 }
 
 /// Whether a message has a key that no operation in memory has.
@@ -452,7 +398,7 @@ fn note_delivery_after_ack(
 
 /// Handles a message that its operation does not list. If the group passed it before, its evidence has expired and the
 /// effect is unknown. Returns whether the operation changed.
-fn check_unlisted(
+pub(super) fn check_unlisted(
     cx: &Staging<'_, impl Journal>,
     operation: &mut Arc<Operation>,
     message: &Admission,
@@ -480,7 +426,7 @@ fn was_passed(state: &State, group: GroupId, message: &Admission) -> bool {
 }
 
 /// One of its messages was passed once, and nobody knows any more what was done for it.
-fn lose_evidence(cx: &Staging<'_, impl Journal>, operation: &mut Operation) {
+pub(super) fn lose_evidence(cx: &Staging<'_, impl Journal>, operation: &mut Operation) {
     let reason =
         "evidence_expired: the message was passed once, and what was known of it is beyond its horizon";
     history::doubt(operation, reason, cx.moment());
@@ -506,32 +452,6 @@ pub(super) fn new_operation(cx: &Staging<'_, impl Journal>, asked: &Asked) -> Op
     }
 }
 
-/// Binds those operations to the message's new place: its new transaction id must not make a new effect of it.
-pub(in crate::broker) fn stage_replayed(
-    cx: &mut Staging<'_, impl Journal>,
-    queue: &str,
-    partition: &str,
-    offset: Offset,
-    operations: Vec<Again>,
-) {
-    let queue = cx.state.queue_named(queue).filter(|_| !operations.is_empty());
-    let Some(partition) = queue.and_then(|queue| queue.partitions.get(&cx.state.partitions, partition))
-    else {
-        return;
-    };
-    for Again { mut operation, alias, is_addressed } in operations {
-        if let Some(alias) = alias {
-            stage_archived(cx, operation.horizon_seconds, &alias);
-        }
-        if !is_addressed {
-            continue;
-        }
-        let delivery = Delivery { partition, offset, count: 0, lease: LeaseId(0), place: Place::Waiting };
-        Arc::make_mut(&mut operation).deliveries.push(delivery);
-        stage_operation(cx, operation);
-    }
-}
-
 fn admitted(operation: &Operation, token: Option<OwnerToken>, aside: bool) -> Admitted {
     let standing = Standing::of(operation);
     Admitted { operation: operation.id, standing, fence: operation.fence, token, aside, past: None }
@@ -546,7 +466,7 @@ fn has_past(operation: &Operation) -> bool {
 }
 
 /// Whether somebody may cause the effect of an operation, now or as soon as an open attempt is denied.
-fn may_be_attempted(operation: &Operation) -> bool {
+pub(super) fn may_be_attempted(operation: &Operation) -> bool {
     use Standing::{AttemptOpen, PendingEffect, Received, Reserved};
     matches!(Standing::of(operation), Received | Reserved | PendingEffect | AttemptOpen)
 }
@@ -559,32 +479,29 @@ pub(super) fn another(intent: &Intent) -> OperationId {
     OperationId(hash.first_chunk().map_or(0, |half| u128::from_be_bytes(*half)))
 }
 
-/// A group that was deleted and made anew finds its operations by its name: they are the new one's from then on, and it has
-/// passed no message of theirs.
-fn taken_over(mut operation: Arc<Operation>, group: GroupId) -> Arc<Operation> {
+/// A group that was deleted and created again, alone or with its queue, finds its operations by name. They belong to the new
+/// group from then on, and it has passed none of their messages.
+fn taken_over(
+    cx: &Staging<'_, impl Journal>,
+    mut operation: Arc<Operation>,
+    group: GroupId,
+) -> Arc<Operation> {
     if operation.group != group {
         let operation = Arc::make_mut(&mut operation);
+        if let Some(cited) = cx.state.cited_version(operation).filter(|_| cx.allows_format(SINCE_FORMAT)) {
+            note::CITED_VERSION.set(operation, &vec![cited.queue_id.0, cited.def.changed.0], WallTime(0));
+        }
+        operation.queue = cx.state.groups.get(&group).map_or(operation.queue, |known| known.queue);
         (operation.group, operation.lane) = (group, None);
         operation.deliveries.iter_mut().for_each(|delivery| delivery.place = Place::Passed);
     }
     operation
 }
 
-/// What a dead letter's message asks for in a contracted group.
-#[derive(Clone, Copy, Debug)]
-pub struct AskedAgain {
-    /// The group.
-    pub group: GroupId,
-    /// What it asked for at its old place.
-    pub before: Admission,
-    /// What would be taken for its operation by its new transaction id.
-    pub seems: Option<OperationId>,
-}
-
-/// An admission with the schema version of each message, for which the released command has no field.
+/// An admission with the details of its first messages, for which the released command has no field.
 pub(crate) struct AdmitVersioned {
     pub(crate) admit: Admit,
-    pub(crate) schema_versions: Vec<SmolStr>,
+    pub(crate) details: Vec<MessageDetails>,
     pub(crate) done: Vec<Admitted>,
 }
 
@@ -597,7 +514,7 @@ impl Task for AdmitVersioned {
         cx: &mut Staging<'_, impl Journal>,
         keeper: Self::Uses<'_>,
     ) -> Result<Self::Output, Interrupt> {
-        let AdmitVersioned { admit, schema_versions, done } = self;
-        Ok(keeper.admit(cx, admit, schema_versions, done)?.then(|| std::mem::take(done)))
+        let AdmitVersioned { admit, details, done } = self;
+        Ok(keeper.admit(cx, admit, details, done)?.then(|| std::mem::take(done)))
     }
 }

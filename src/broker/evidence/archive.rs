@@ -178,7 +178,7 @@ impl EvidenceKeeper {
     ) -> bool {
         let Some(Ok(run)) = cx.state.runs(archive, offset).next() else { return false };
         run.logged.plus_us(horizon_us(operation)) < cx.now
-            && !self.backlog_needs(operation.queue, run.created, operation.horizon_seconds)
+            && !self.backlog_needs(cx.state, operation.queue, run.created, operation.horizon_seconds)
     }
 
     /// When `archive_some` has work to do.

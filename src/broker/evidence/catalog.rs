@@ -1,8 +1,10 @@
 //! Keeps contract versions after they are replaced or ended, so that their operations can still be found and explained.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::contracts::contract_bytes;
+use super::details::same_fingerprint;
 use super::perform::ledger_room;
 use crate::broker::protocol::evidence::ContractQuery;
 use crate::broker::protocol::step::{Block, Interrupt};
@@ -10,8 +12,10 @@ use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::State;
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::ledger::versions::{Additions, RetainedVersion};
 use crate::format::attribute::Owner;
 use crate::format::attribute::catalog::{ContractVersion, HistorySince};
+use crate::format::attribute::contract_options::{ContractOptions, IdOrigin, SINCE_FORMAT};
 use crate::format::contract::Contract;
 use crate::format::ledger::ContractDef;
 use crate::types::{GroupId, QueueId, WallTime};
@@ -19,12 +23,20 @@ use crate::types::{GroupId, QueueId, WallTime};
 /// Versions that are kept in addition to the current ones.
 pub(super) const FORMER_VERSIONS_MAX: usize = 4096;
 
+/// Earlier definitions of a fingerprint that a message is also hashed under.
+const FORMER_FINGERPRINTS_MAX: usize = 8;
+
 /// Maximum length of a pointer to the schema version.
 const POINTER_BYTES: u64 = 255;
 
-/// Upper bound on the bytes that `store` stages.
+/// Upper bound on the bytes that `store` and `store_origin` stage.
 pub(in crate::broker) fn stored_bytes(cx: &Staging<'_, impl Journal>, contract: &Contract) -> u64 {
-    contract_bytes(contract) + cx.settings.name_bytes + POINTER_BYTES + DELTA_BYTES
+    contract_bytes(contract) + 2 * cx.settings.name_bytes + POINTER_BYTES + 3 * DELTA_BYTES
+}
+
+/// Upper bound on the bytes of the options' record.
+pub(in crate::broker) fn options_bytes(options: &ContractOptions) -> u64 {
+    DELTA_BYTES + options.supported_schema_versions.iter().map(|text| text.len() as u64 + 5).sum::<u64>()
 }
 
 /// Stores a version that applies to its group from this time on.
@@ -41,19 +53,61 @@ pub(in crate::broker) fn store(
     let version = ContractVersion { queue_id, queue, group, schema_pointer, def: def.clone() };
     cx.set_attribute(ContractVersion::key(queue_id, from), version);
     publish_count(cx);
-    let State { attributes, ledger, .. } = &*cx.state;
-    if attributes.count::<ContractVersion>() > ledger.contracts.len() + FORMER_VERSIONS_MAX {
-        let is_former = |def: &ContractDef| {
-            ledger
-                .contract(def.group)
-                .and_then(|bound| bound.current())
-                .is_none_or(|current| current.changed != def.changed)
-        };
-        let former =
-            attributes.of::<ContractVersion>(Owner::Log).filter(|(_, version)| is_former(&version.def));
-        if let Some((oldest, _)) = former.min_by_key(|(_, version)| version.def.changed) {
-            cx.remove_attribute::<ContractVersion>(oldest);
-        }
+    if cx.state.attributes.count::<ContractVersion>() > cx.state.ledger.contracts.len() + FORMER_VERSIONS_MAX
+    {
+        drop_oldest(cx);
+    }
+}
+
+/// Removes the oldest version that no new or open operation can run under.
+fn drop_oldest(cx: &mut Staging<'_, impl Journal>) {
+    let State { attributes, ledger, groups, .. } = &*cx.state;
+    let is_needed = |ContractVersion { def, group, .. }: &ContractVersion| {
+        ledger.contract(def.group).is_some_and(|bound| {
+            bound.versions.get(&def.version).is_some_and(|live| live.changed == def.changed)
+                && match def.version == bound.version {
+                    // A rename stores the current version again.
+                    true => groups.get(&def.group).is_some_and(|live| live.name == *group),
+                    false => ledger.open(def.group) > 0,
+                }
+        })
+    };
+    let former = attributes.of::<ContractVersion>(Owner::Log).filter(|(_, version)| !is_needed(version));
+    let Some((oldest, version)) = former.min_by_key(|(_, version)| version.def.changed) else { return };
+    let (queue, changed) = (version.queue_id, version.def.changed);
+    cx.remove_attribute::<ContractVersion>(oldest);
+    if cx.state.contract_version(queue, changed).is_none() {
+        cx.remove_attribute::<ContractOptions>(ContractVersion::key(queue, changed));
+        cx.remove_attribute::<IdOrigin>(ContractVersion::key(queue, changed));
+    }
+}
+
+/// Stores the origin of a version's operation ids, unless the cluster cannot read that yet.
+pub(in crate::broker) fn store_origin(
+    cx: &mut Staging<'_, impl Journal>,
+    (queue, changed): (QueueId, WallTime),
+    origin: IdOrigin,
+) {
+    if cx.allows_format(SINCE_FORMAT) {
+        cx.set_attribute(ContractVersion::key(queue, changed), origin);
+    }
+}
+
+/// The origin of the ids under a group's next contract version. It is inherited from the group's latest version, even
+/// if that has ended or its queue was deleted, so that the same key keeps leading to the same operation.
+pub(in crate::broker) fn next_origin(
+    state: &State,
+    queue: &str,
+    group: &str,
+    id: Option<GroupId>,
+) -> IdOrigin {
+    let latest = || {
+        let own = state.versions_in(queue).rfind(|version| Some(version.def.group) == id);
+        own.or_else(|| state.versions_in(queue).rfind(|version| *version.group == *group))
+    };
+    match id.and_then(|id| state.current_version(id)).or_else(latest) {
+        Some(version) => state.id_origin(version),
+        None => IdOrigin { queue: None, group: group.into() },
     }
 }
 
@@ -138,32 +192,73 @@ pub(in crate::broker) fn room_to_hand_on(
     ledger_room(cx, bytes + contract_bytes(&def.contract) + stored_bytes(cx, &def.contract))
 }
 
-/// Lists the retained versions by queue, oldest first.
+/// Lists the retained versions by queue, oldest first. Each has the latest name of its group.
 pub(crate) struct Versions(pub(crate) ContractQuery);
 
 impl Task for Versions {
-    type Output = Vec<ContractVersion>;
+    type Output = Vec<RetainedVersion>;
     type Uses<'a> = ();
     const READ_ONLY: bool = true;
 
     fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
         let all = cx.state.attributes.of::<ContractVersion>(Owner::Log).map(|(_, version)| version);
-        Ok(all
-            .filter(|version| self.0.matches(&version.queue, &version.group) && cx.sees(&version.queue))
-            .cloned()
-            .collect())
+        let is_wanted =
+            |queue: &str| self.0.queue.as_deref().is_none_or(|name| name == queue) && cx.sees(queue);
+        let (mut names, mut found) = (BTreeMap::new(), Vec::new());
+        for version in all.rev().filter(|version| is_wanted(&version.queue)) {
+            let group = *names.entry(version.def.group).or_insert(&version.group);
+            if self.0.matches(&version.queue, group) {
+                found.push(RetainedVersion { group: Arc::clone(group), ..cx.state.retained(version) });
+            }
+        }
+        found.reverse();
+        Ok(found)
     }
 }
 
-/// Runs `schema_pointer` for each pair.
-pub(crate) struct SchemaPointers(pub(crate) Vec<(QueueId, WallTime)>);
+/// Reads the further fields of contract versions, each given by its queue and creation time.
+pub(crate) struct AdditionsOf(pub(crate) Vec<(QueueId, WallTime)>);
 
-impl Task for SchemaPointers {
-    type Output = Vec<Option<Arc<str>>>;
+impl Task for AdditionsOf {
+    type Output = Vec<Additions>;
     type Uses<'a> = ();
     const READ_ONLY: bool = true;
 
     fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
-        Ok(self.0.iter().map(|(queue, changed)| schema_pointer(cx.state, *queue, *changed)).collect())
+        let versions = self.0.iter().map(|(queue, changed)| cx.state.contract_version(*queue, *changed));
+        Ok(versions
+            .map(|found| found.map(|found| cx.state.retained(found).additions).unwrap_or_default())
+            .collect())
+    }
+}
+
+/// Reads a version, and the latest earlier ones that have the same operation ids but other fingerprints.
+pub(crate) struct Lineage(pub(crate) QueueId, pub(crate) WallTime);
+
+impl Task for Lineage {
+    type Output = Option<(RetainedVersion, Vec<Arc<Contract>>)>;
+    type Uses<'a> = ();
+    const READ_ONLY: bool = true;
+
+    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
+        let state = &*cx.state;
+        let Some(version) = state.contract_version(self.0, self.1).map(|found| state.retained(found)) else {
+            return Ok(None);
+        };
+        let (current, mut former) = (&version.def.contract, Vec::new());
+        for other in state.versions_in(&version.queue).rev() {
+            let contract = &other.def.contract;
+            if former.len() < FORMER_FINGERPRINTS_MAX
+                && (&contract.scope, &contract.key) == (&current.scope, &current.key)
+                && !former
+                    .iter()
+                    .chain([current])
+                    .any(|known: &Arc<Contract>| same_fingerprint(known, contract))
+                && state.id_origin(other) == version.origin
+            {
+                former.push(Arc::clone(contract));
+            }
+        }
+        Ok(Some((version, former)))
     }
 }

@@ -12,6 +12,7 @@ use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::journal::Journal;
+use crate::broker::state::ledger::places;
 use crate::format::ledger::Operation;
 use crate::index::id_query::IdQuery;
 use crate::types::{GroupId, IdHash, OperationId};
@@ -73,23 +74,35 @@ impl Task for Find {
 
 impl EvidenceKeeper {
     fn of_key(&self, cx: &Staging<'_, impl Journal>, id: OperationId) -> Result<Vec<Arc<Operation>>, Block> {
-        let mut ids: BTreeSet<OperationId> =
-            cx.state.ledger.conflicts(id).take(CONFLICTS_MAX).chain([id]).collect();
+        let archived = self.listed_under(cx, conflict_alias(id), CONFLICTS_MAX)?;
+        let conflicts = cx.state.ledger.conflicts(id).take(CONFLICTS_MAX);
+        let ids: BTreeSet<OperationId> =
+            conflicts.chain(archived.iter().map(|known| known.id)).chain([id]).collect();
+        ids.into_iter().filter_map(|id| self.recall(cx, id).transpose()).collect()
+    }
+
+    /// The newest entries under an id in each archive, as they were when they were written.
+    pub(super) fn listed_under(
+        &self,
+        cx: &Staging<'_, impl Journal>,
+        id: OperationId,
+        limit: usize,
+    ) -> Result<Vec<Arc<Operation>>, Block> {
+        let mut found = Vec::new();
         for archive in archive_partitions(cx.state).filter_map(|id| cx.state.partitions.get(&id)) {
-            let query =
-                IdQuery { limit: CONFLICTS_MAX, ..IdQuery::newest(archive.id, IdHash(conflict_alias(id).0)) };
+            let query = IdQuery { limit, ..IdQuery::newest(archive.id, IdHash(id.0)) };
             let mut asked = Vec::new();
             let hits = cx.query_ids(&query, |_| false, &mut asked);
             if !asked.is_empty() {
                 return Err(Block::Index(asked));
             }
             for hit in hits {
-                if let Ok(Some((_, conflict))) = self.read_archived(cx, archive, hit.offset)? {
-                    ids.insert(conflict.id);
+                if let Ok(Some((_, operation))) = self.read_archived(cx, archive, hit.offset)? {
+                    found.push(operation);
                 }
             }
         }
-        ids.into_iter().filter_map(|id| self.recall(cx, id).transpose()).collect()
+        Ok(found)
     }
 
     fn of_message(
@@ -102,7 +115,10 @@ impl EvidenceKeeper {
             return Ok(Some(Arc::clone(bound)));
         }
         match self.recall(cx, message.intent.operation)? {
-            Some(known) if [message.intent.fingerprint, UNREADABLE].contains(&known.fingerprint) => {
+            Some(known)
+                if [message.intent.fingerprint, UNREADABLE].contains(&known.fingerprint)
+                    || places::search(&known, message.partition, message.offset).is_some() =>
+            {
                 Ok(Some(known))
             }
             _ => self.recall(cx, another(&message.intent)),

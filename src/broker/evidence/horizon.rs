@@ -59,11 +59,21 @@ fn horizon_before(time: WallTime, horizon_seconds: u32) -> WallTime {
 }
 
 impl EvidenceKeeper {
-    /// Whether a waiting message of this queue may need evidence that was archived at this time.
-    pub(super) fn backlog_needs(&self, queue: QueueId, archived: WallTime, horizon_seconds: u32) -> bool {
+    /// Whether a waiting message may need evidence of this queue that was archived at this time.
+    pub(super) fn backlog_needs(
+        &self,
+        state: &State,
+        queue: QueueId,
+        archived: WallTime,
+        horizon_seconds: u32,
+    ) -> bool {
         let oldest = &self.backlogs.oldest;
-        archived
-            >= horizon_before(oldest.by_queue.get(&queue).copied().unwrap_or(oldest.scanned), horizon_seconds)
+        // A new queue of the same name inherits the evidence of a deleted one.
+        let since = match state.queues.contains_key(&queue) {
+            true => oldest.by_queue.get(&queue),
+            false => oldest.by_horizon.get(&horizon_seconds),
+        };
+        archived >= horizon_before(since.copied().unwrap_or(oldest.scanned), horizon_seconds)
     }
 
     /// The first offset of an archive that a waiting message may need.

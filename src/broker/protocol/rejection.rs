@@ -16,13 +16,16 @@ pub(crate) enum Rejection {
     LimitReached,
     /// The request needs a record that some member of the cluster cannot read yet.
     UpgradePending,
+    /// A contract would share its operations with that of a renamed consumer group.
+    GroupRenamed,
 }
 
-const PREFIXES: [(Rejection, &str); 4] = [
+const PREFIXES: [(Rejection, &str); 5] = [
     (Rejection::MissingKey, "waiting for an encryption key: "),
     (Rejection::MemoryFull, "waiting for memory: "),
     (Rejection::LimitReached, "waiting for capacity: "),
     (Rejection::UpgradePending, "waiting for the cluster upgrade: "),
+    (Rejection::GroupRenamed, "waiting for a renamed group's contract to end: "),
 ];
 
 impl Rejection {

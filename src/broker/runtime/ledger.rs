@@ -55,7 +55,9 @@ pub(super) fn call_ledger(
     let LedgerWork { call, admitted, verdicts, page, is_fanning_out } = work;
     Ok(match call {
         LedgerCall::PutContract { queue, group, contract } => {
-            let outcome = dispatcher.put_contract(cx, keeper, queue, group, contract, None)??;
+            let (additions, start) = Default::default();
+            let outcome =
+                dispatcher.put_contract(cx, keeper, (queue, group), contract, &additions, start)??;
             pairs::PutContractRequest::reply(outcome)
         }
         LedgerCall::Contracts(query) => {

@@ -8,7 +8,7 @@ use crate::format::ledger::ContractDef;
 use crate::format::wire::{Reader, put_varint, put_varint_text};
 use crate::types::{QueueId, WallTime};
 
-/// One version of a contract, with the names that its operations' ids were computed from.
+/// One version of a contract, with the names of its queue and group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ContractVersion {
     pub(crate) queue_id: QueueId,

@@ -4,6 +4,7 @@
 //! feature only implements [`Attribute`] and adds it to `KINDS`.
 
 pub(crate) mod catalog;
+pub(crate) mod contract_options;
 pub(crate) mod delivery;
 pub(crate) mod encryption;
 pub(crate) mod ephemeral;
@@ -34,6 +35,8 @@ const KINDS: &[Kind] = &[
     Kind::of::<lost_interval::RestoredTimers>(3),
     Kind::of::<catalog::ContractVersion>(3),
     Kind::of::<catalog::HistorySince>(3),
+    Kind::of::<contract_options::ContractOptions>(contract_options::SINCE_FORMAT),
+    Kind::of::<contract_options::IdOrigin>(contract_options::SINCE_FORMAT),
     Kind::of::<timeline::Timeline>(2),
     Kind::of::<delivery::Subscriber>(2),
     Kind::of::<delivery::Downtime>(2),

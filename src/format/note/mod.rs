@@ -35,6 +35,8 @@ pub(crate) const WORKER: Note<SmolStr> = Note::new("\0worker");
 pub(crate) const ACK_ATTEMPT: Note<()> = Note::new("\0ack_attempt");
 /// The schema version of the first message that had one.
 pub(crate) const SCHEMA_VERSION: Note<SmolStr> = Note::new("\0schema_version");
+/// The queue and creation time of the contract version that the operation cites, once another group has taken it over.
+pub(crate) const CITED_VERSION: Note<Vec<u64>> = Note::new("\0cited_version");
 /// The latest heartbeat.
 pub(crate) const HEARTBEAT: Note<Heartbeat> = Note::new("\0heartbeat");
 /// Evidence of compensation, oldest first.

@@ -9,18 +9,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use smol_str::SmolStr;
 
 use super::canonical;
-use super::identity::{Asker, Asking};
+use super::identity::Asking;
+use super::lookup::REPLAY_PREFIX;
+use super::reader::ActiveVersion;
 use super::record::put_delivered;
-use super::schema_version::{self, Pointer};
 use crate::broker::evidence::admit::AdmitVersioned;
-use crate::broker::evidence::admit::AskedAgain;
-use crate::broker::protocol::evidence::{Admission, Admit, Admitted, ContractQuery};
+use crate::broker::evidence::details::MessageDetails;
+use crate::broker::evidence::find::Probe;
+use crate::broker::evidence::replay::{AskedAgain, GroupsOfLetter};
+use crate::broker::protocol::evidence::{Admission, Admit, Admitted};
 use crate::broker::protocol::pop::{Claim, Piece, PopReply};
 use crate::broker::query::dead_letters::list::DeadLetterRow;
 use crate::encryption::Keyring;
+use crate::format::id_hash;
 use crate::service::inflight::Charge;
 use crate::service::{Error, Service, read};
 use crate::types::Offset;
@@ -70,31 +73,27 @@ pub(crate) async fn admit(
     }
     let Some(lease) = reply.lease.filter(|_| contracted > 0) else { return Ok(Some(Operations::default())) };
     let bytes = read::bytes(loaded.iter().map(|(piece, _)| piece));
-    let versions = reply
-        .claims
-        .iter()
-        .flat_map(|claim| &claim.contract)
-        .map(|known| (known.queue, known.changed))
-        .collect();
-    let pointers = service.schema_pointers(versions).await?;
-    let (messages, schema_versions) = if bytes <= AT_ONCE_BYTES {
-        admissions(service.keys(), group, &reply.claims, loaded, &pointers)?
+    let mut versions = Vec::with_capacity(contracted);
+    for known in reply.claims.iter().flat_map(|claim| &claim.contract) {
+        versions.push(service.active_version((known.queue, known.changed)).await?);
+    }
+    let (messages, details) = if bytes <= AT_ONCE_BYTES {
+        admissions(service.keys(), &reply.claims, loaded, &versions)?
     } else {
-        Box::pin(charge_fingerprints(service, &reply.claims, loaded, permit)).await?;
+        Box::pin(charge_fingerprints(service, &versions, loaded, permit)).await?;
         // Clones of names and of handles to bytes.
-        let (group, claims, loaded) = (group.to_owned(), reply.claims.clone(), loaded.to_vec());
+        let (claims, loaded) = (reply.claims.clone(), loaded.to_vec());
         let encryption = Arc::clone(&service.status.encryption);
-        let work = tokio::task::spawn_blocking(move || {
-            admissions(encryption.keys(), &group, &claims, &loaded, &pointers)
-        });
+        let work =
+            tokio::task::spawn_blocking(move || admissions(encryption.keys(), &claims, &loaded, &versions));
         work.await.map_err(|error| Error::internal(format!("hashing messages was cut short: {error}")))??
     };
     let asked = messages.len();
     let admit = Admit { lease, contracted: reply.contracted(), reserve, messages };
-    let admitted = if schema_versions.is_empty() {
+    let admitted = if details.is_empty() {
         service.within(Duration::ZERO, Box::pin(service.handle()?.admit(admit))).await?
     } else {
-        let task = AdmitVersioned { admit, schema_versions, done: Vec::new() };
+        let task = AdmitVersioned { admit, details, done: Vec::new() };
         service.within(Duration::ZERO, Box::pin(service.handle()?.run(task))).await?
     };
     let Some(admitted) = admitted else { return Ok(None) };
@@ -108,7 +107,7 @@ pub(crate) async fn admit(
 /// Charges the canonical text of the largest payload. Payloads are hashed one after the other.
 async fn charge_fingerprints(
     service: &Service,
-    claims: &[Claim],
+    versions: &[Arc<ActiveVersion>],
     loaded: &[(Piece, Bytes)],
     permit: &Charge,
 ) -> Result<(), Error> {
@@ -130,8 +129,11 @@ async fn charge_fingerprints(
     };
     let largest =
         tokio::task::spawn_blocking(measure).await.map_err(|error| Error::internal(error.to_string()))?;
-    let contracts = claims.iter().flat_map(|claim| &claim.contract);
-    let copies = contracts.map(|known| overlap(&known.contract.fingerprint_fields)).max().unwrap_or(1);
+    // Each definition of a fingerprint has a text of its own.
+    let copies = |active: &Arc<ActiveVersion>| {
+        active.contracts().map(|known| overlap(&known.fingerprint_fields)).sum()
+    };
+    let copies: usize = versions.iter().map(copies).max().unwrap_or(1);
     let waiting = permit.extend(largest * copies as u64);
     tokio::time::timeout(service.patience(), waiting).await.map_err(|_| service.inflight.full())
 }
@@ -145,7 +147,7 @@ fn overlap(pointers: &[String]) -> usize {
     pointers.iter().map(around).max().unwrap_or(1)
 }
 
-/// What a dead letter's message asks for in each contracted group of its queue: the same as before it failed, although its
+/// What a dead letter's message asks for in each contracted group that it has reached: the same as before it failed, although its
 /// transaction id was one thing `before` and is another one `now`.
 ///
 /// # Errors
@@ -156,52 +158,64 @@ pub(crate) async fn asked_before(
     (before, now): (&str, &str),
     payload: &[u8],
 ) -> Result<Vec<AskedAgain>, Error> {
-    let query = ContractQuery { queue: Some(row.queue.to_string()), group: None };
-    let contracts = service.within(Duration::ZERO, service.handle()?.contracts(query)).await?;
-    let asked = contracts.iter().map(|view| {
-        let mut asker = Asker::new(view.ids.0, &view.group, &view.contract);
-        let (partition, offset) = (row.partition, row.offset);
-        let mut identify =
-            |id: &str| asker.identify(&Asking { partition, offset, transaction_id: &id.into(), payload });
-        let before = Admission { partition, offset, intent: identify(before) };
-        let seems = identify(now).keyed().unwrap_or_else(|| asker.keyless_replay(now));
-        AskedAgain { group: view.ids.1, before, seems: Some(seems) }
-    });
-    Ok(asked.collect())
+    let handle = service.handle()?;
+    let trail = before.starts_with(REPLAY_PREFIX).then(|| id_hash(handle.log(), before));
+    let task = GroupsOfLetter { queue: Arc::clone(&row.queue), trail };
+    let (partition, offset, mut asked) = (row.partition, row.offset, Vec::new());
+    let [before, renamed] = [before, now].map(Into::into);
+    for (group, version) in service.within(Duration::ZERO, handle.run(task)).await? {
+        let active = service.active_version(version).await?;
+        let mut reader = active.reader();
+        let message = Asking { partition, offset, transaction_id: &before, payload };
+        let (intent, details) = reader.read(&message);
+        let seems = reader.asker.identify(&Asking { transaction_id: &renamed, ..message }).keyed();
+        let seems = seems.unwrap_or_else(|| reader.asker.keyless_replay(now));
+        let mut before = Admission { partition, offset, intent };
+        // The released command has no field for the details, so the fingerprints are compared here.
+        if let Some(details) = details.filter(|details| details.lacks_fields || !details.former.is_empty()) {
+            let found = service.probe(&[Probe::Key(intent.operation)]).await?;
+            if let Some(known) = found.iter().flatten().find(|view| !view.operation.conflicting)
+                && details.repeats(&before, &known.operation, || Arc::clone(&known.contract))
+            {
+                before.intent.fingerprint = known.operation.fingerprint;
+            }
+        }
+        asked.push(AskedAgain { group, before, seems: Some(seems) });
+    }
+    Ok(asked)
 }
 
-/// What the messages of contracted claims ask for, and their schema versions up to the last one that has a pointer.
+/// What the messages of contracted claims ask for, and their details up to the last one that has any.
 fn admissions(
     keys: &Keyring,
-    group: &str,
     claims: &[Claim],
     loaded: &[(Piece, Bytes)],
-    pointers: &[Pointer],
-) -> Result<(Vec<Admission>, Vec<SmolStr>), Error> {
+    versions: &[Arc<ActiveVersion>],
+) -> Result<(Vec<Admission>, Vec<MessageDetails>), Error> {
     let count: u64 = loaded.iter().map(|(piece, _)| piece.last.0 - piece.first.0 + 1).sum();
     let mut admissions = Vec::with_capacity(usize::try_from(count).unwrap_or(0));
-    let (mut versions, mut pointers) = (Vec::new(), pointers.iter());
+    let (mut all_details, mut versions) = (Vec::new(), versions.iter());
     let mut loaded = loaded.iter();
     for claim in claims {
         let pieces = loaded.by_ref().take(claim.pieces.len());
-        let Some(contracted) = &claim.contract else {
+        let Some(active) = claim.contract.as_ref().and_then(|_| versions.next()) else {
             pieces.for_each(drop);
             continue;
         };
-        let pointer = pointers.next().and_then(Option::as_deref);
-        let mut asker = Asker::new(contracted.queue, group, &contracted.contract);
+        let mut reader = active.reader();
         for (piece, bytes) in pieces {
             read::entries(keys, piece, bytes, |offset, entry| {
                 let (partition, offset) = (claim.partition, Offset(offset));
                 let (transaction_id, payload) = (&entry.transaction_id, entry.payload);
-                let intent = asker.identify(&Asking { partition, offset, transaction_id, payload });
-                if let Some(pointer) = pointer {
-                    versions.resize(admissions.len(), SmolStr::default());
-                    versions.push(schema_version::read(payload, pointer, &contracted.contract));
+                let (intent, details) = reader.read(&Asking { partition, offset, transaction_id, payload });
+                if let Some(details) = details {
+                    all_details.resize_with(admissions.len(), MessageDetails::default);
+                    all_details.push(details);
                 }
                 admissions.push(Admission { partition, offset, intent });
             })?;
         }
+        reader.note_delivery();
     }
-    Ok((admissions, versions))
+    Ok((admissions, all_details))
 }

@@ -14,9 +14,10 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::model::VersionedContract;
-use super::schema_version::Pointer;
+use crate::broker::delivery::contracts::Start;
+use crate::broker::state::ledger::versions::{Additions, RetainedVersion};
 use crate::config::parse::duration_in;
-use crate::format::attribute::catalog::ContractVersion;
+use crate::format::attribute::contract_options::ContractOptions;
 use crate::format::contract::{Attempts, Boundary, Contract, Order, Route};
 use crate::service::Error;
 use crate::service::error::clip;
@@ -37,7 +38,7 @@ const SECONDS_MAX: u32 = 315_360_000;
 const TRANSACTION_ID: &str = "transactionId";
 
 envelope!(
-    /// The terms of a contract. A response has every field and can be sent back unchanged.
+    /// The terms of a contract. A response can be sent back unchanged; it may omit fields that have their default.
     strict ContractDocument {
         /// The namespace of the operation keys.
         "operationScope" scope: Option<Text<'a>>,
@@ -45,6 +46,11 @@ envelope!(
         "operationKey" key: Option<Text<'a>> => {"pattern": "^(transactionId$|/)"},
         /// A JSON pointer to the payload's schema version.
         "schemaVersion" schema_version: Option<Text<'a>> => {"pattern": "^/"},
+        /// The schema versions that may be processed. A message with none of them is terminated.
+        "supportedSchemaVersions" schema_versions: Option<Items<&'a RawValue>> as Option<Vec<Value>>
+            => {"minItems": 1, "items": {"type": ["string", "number"]}},
+        /// Where the group starts if this request registers it. It is not stored.
+        "start" start: Option<Text<'a>> => {"enum": STARTS.map(|(word, _)| word)},
         /// The payload fields that must be equal when a key is repeated.
         "fingerprint" fingerprint: Option<ContractFingerprint<'a>>,
         /// The effect in words, for statements.
@@ -57,6 +63,10 @@ envelope!(
         "attemptMaxSeconds" attempt_seconds: &'a RawValue as Option<NumberOrDuration> => {"minimum": 1},
         /// The state that allows a `completed` ack.
         "commitBoundary" boundary: Option<Text<'a>> => {"enum": BOUNDARIES.map(|(word, _)| word)},
+        /// Whether a `completed` ack also needs a `commit` step after the effect is confirmed.
+        "localCommit" local_commit: Option<Text<'a>> => {"enum": LOCAL_COMMITS.map(|(word, _)| word)},
+        /// The limit on postponements.
+        "postponement" postponement: Option<ContractPostponement<'a>>,
         /// Limits on lease extensions.
         "lease" lease: Option<ContractLease<'a>>,
         /// Which failures are retried.
@@ -67,6 +77,8 @@ envelope!(
         "indeterminate" unknown: Option<ContractIndeterminate<'a>>,
         /// How long the provider deduplicates by idempotency key.
         "providerDedupSeconds" dedup_seconds: &'a RawValue as Option<NumberOrDuration> => {"minimum": 0},
+        /// Attempt an unknown outcome again while the provider deduplicates its key.
+        "retryWithinProviderWindow" retry_within_window: &'a RawValue as Option<bool>,
         /// How long a settled operation is kept.
         "retentionHorizonSeconds" horizon_seconds: &'a RawValue as Option<NumberOrDuration> => {"minimum": 1},
         /// Let retention delete the messages of unsettled operations.
@@ -102,6 +114,13 @@ envelope!(
         "maxTotalSeconds" seconds: &'a RawValue as Option<NumberOrDuration> => {"minimum": 1},
         /// Allow an extension only after recorded progress.
         "requireProgress" progress: &'a RawValue as Option<bool>,
+    }
+);
+envelope!(
+    /// The `postponement` section of a contract.
+    strict ContractPostponement {
+        /// Maximum time from the first postponement of an operation to its last. The default is a day.
+        "maxSeconds" seconds: &'a RawValue as Option<NumberOrDuration> => {"minimum": 1},
     }
 );
 envelope!(
@@ -147,7 +166,7 @@ envelope!(
 ///
 /// # Errors
 /// `bad_body` for malformed JSON, or `invalid_contract` with the name of an invalid field.
-pub(super) fn read(body: &[u8], depth: u32) -> Result<(Contract, Pointer), Error> {
+pub(super) fn read(body: &[u8], depth: u32) -> Result<(Contract, Additions, Start), Error> {
     let body: ContractDocument<'_> = parse(body, depth, "contract")?;
     let fingerprint = body.fingerprint.flatten().unwrap_or_default();
     let evidence = body.evidence.flatten().unwrap_or_default();
@@ -196,10 +215,59 @@ pub(super) fn read(body: &[u8], depth: u32) -> Result<(Contract, Pointer), Error
     let schema_pointer =
         given(&body.schema_version).map(|text| pointer("schemaVersion", text)).transpose()?;
     check_privacy(&contract, schema_pointer.as_ref())?;
-    Ok((contract, schema_pointer.map(Into::into)))
+    let postponement = body.postponement.flatten().unwrap_or_default();
+    let options = ContractOptions {
+        local_commit: word("localCommit", &body.local_commit, &LOCAL_COMMITS)?,
+        postponement_max_seconds: number("postponement.maxSeconds", postponement.seconds, 1..=SECONDS_MAX)?,
+        retry_within_provider_window: flag("retryWithinProviderWindow", body.retry_within_window)?,
+        supported_schema_versions: schema_versions(body.schema_versions.flatten())?,
+    };
+    let additions = Additions { schema_pointer: schema_pointer.map(Into::into), options };
+    check_options(&contract, &additions)?;
+    Ok((contract, additions, word("start", &body.start, &STARTS)?))
+}
+
+/// Rejects an option that would have no effect, or that contradicts another field.
+fn check_options(
+    contract: &Contract,
+    Additions { schema_pointer, options }: &Additions,
+) -> Result<(), Error> {
+    if options.local_commit && contract.boundary == Boundary::Handoff {
+        let fault = "follows a confirmed effect, so it cannot be required with commitBoundary pending_effect";
+        return Err(invalid("localCommit", fault));
+    }
+    if options.retry_within_provider_window && contract.provider_dedup_seconds == 0 {
+        return Err(invalid("retryWithinProviderWindow", "needs providerDedupSeconds above 0"));
+    }
+    if !options.supported_schema_versions.is_empty() && schema_pointer.is_none() {
+        return Err(invalid(
+            "supportedSchemaVersions",
+            "needs schemaVersion, the JSON pointer to the version",
+        ));
+    }
+    Ok(())
+}
+
+/// Strings and numbers as JSON text, in the order given.
+fn schema_versions(versions: Option<Items<&RawValue>>) -> Result<Vec<String>, Error> {
+    const FIELD: &str = "supportedSchemaVersions";
+    let Some(Items(versions)) = versions else { return Ok(Vec::new()) };
+    if !(1..=LIST_MAX).contains(&versions.len()) {
+        return Err(invalid(FIELD, format!("has {} elements, it must have 1 to {LIST_MAX}", versions.len())));
+    }
+    let read = |raw: &RawValue| match serde_json::from_str(&bounded(FIELD, raw.get(), NAME_BYTES)?) {
+        Ok(value @ (Value::String(_) | Value::Number(_))) => Ok(value.to_string()),
+        _ => Err(invalid(
+            FIELD,
+            format!("has {}, which is neither a string nor a number", clip(raw.get(), 100)),
+        )),
+    };
+    versions.into_iter().map(read).collect()
 }
 
 /// A contract in a response. It is documented as [`ContractDocument`], so that clients can send it back.
+///
+/// Fields that older daemons reject are omitted while they have their default.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ContractTerms {
@@ -207,17 +275,25 @@ pub(crate) struct ContractTerms {
     operation_key: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     schema_version: Option<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    supported_schema_versions: Vec<Value>,
     fingerprint: FingerprintTerms,
     required_effect: String,
     evidence: EvidenceTerms,
     attempt: &'static str,
     attempt_max_seconds: u32,
     commit_boundary: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    local_commit: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    postponement: Option<PostponementTerms>,
     lease: LeaseTerms,
     negative_ack: NegativeAckTerms,
     terminal: TerminalTerms,
     indeterminate: IndeterminateTerms,
     provider_dedup_seconds: u32,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    retry_within_provider_window: bool,
     retention_horizon_seconds: u32,
     retention_overrides_evidence: bool,
     privacy: PrivacyTerms,
@@ -234,6 +310,12 @@ struct FingerprintTerms {
 struct EvidenceTerms {
     source: String,
     require_result_id: bool,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct PostponementTerms {
+    max_seconds: u32,
 }
 
 #[derive(Serialize)]
@@ -276,12 +358,20 @@ struct PrivacyTerms {
 /// Writes a contract, every field of it.
 #[must_use]
 pub fn show(contract: &Contract) -> Value {
-    to_value(&show_with(contract, &None))
+    to_value(&show_with(contract, &Additions::default()))
 }
 
-/// Like `show`, with `schemaVersion` if it is set.
-pub(crate) fn show_with(contract: &Contract, schema_pointer: &Pointer) -> ContractTerms {
+/// Like `show`, with the further fields that are set.
+pub(crate) fn show_with(
+    contract: &Contract,
+    Additions { schema_pointer, options }: &Additions,
+) -> ContractTerms {
+    let versions = options.supported_schema_versions.iter();
     ContractTerms {
+        supported_schema_versions: versions.filter_map(|text| serde_json::from_str(text).ok()).collect(),
+        local_commit: options.local_commit.then(|| word_of(&LOCAL_COMMITS, true)),
+        postponement: options.postponement_max_seconds.map(|max_seconds| PostponementTerms { max_seconds }),
+        retry_within_provider_window: options.retry_within_provider_window,
         schema_version: schema_pointer.as_deref().map(str::to_owned),
         operation_scope: contract.scope.clone(),
         operation_key: contract.key.as_deref().unwrap_or(TRANSACTION_ID).to_owned(),
@@ -324,13 +414,13 @@ pub(crate) fn show_with(contract: &Contract, schema_pointer: &Pointer) -> Contra
 }
 
 /// A current or former version.
-pub(crate) fn show_version(version: &ContractVersion) -> VersionedContract {
+pub(crate) fn show_version(version: &RetainedVersion) -> VersionedContract {
     VersionedContract {
         queue: version.queue.to_string(),
         group: version.group.to_string(),
         version: version.def.version,
         changed_at: Timestamp(version.def.changed),
-        contract: show_with(&version.def.contract, &version.schema_pointer),
+        contract: show_with(&version.def.contract, &version.additions),
     }
 }
 
@@ -340,6 +430,8 @@ type Words<T> = [(&'static str, T); 2];
 const ATTEMPTS: Words<Attempts> = [("required", Attempts::Required), ("optional", Attempts::Optional)];
 const BOUNDARIES: Words<Boundary> =
     [("effect_confirmed", Boundary::Confirmed), ("pending_effect", Boundary::Handoff)];
+const LOCAL_COMMITS: Words<bool> = [("none", false), ("required", true)];
+const STARTS: Words<Start> = [("all", Start::All), ("new", Start::New)];
 const ROUTES: Words<Route> = [("dlq", Route::DeadLetter), ("park", Route::Park)];
 const ORDERS: Words<Order> = [("block", Order::Block), ("park", Order::Park)];
 
@@ -522,6 +614,14 @@ mod tests {
             ),
             (r#"{"privacy":{"forbid":["email"]},"operationKey":"/customer/email"}"#, "operationKey has"),
             (r#"{"negativeAck":{"retryableReasons":[""]}}"#, "empty"),
+            (r#"{"localCommit":"yes"}"#, "none or required"),
+            (r#"{"localCommit":"required","commitBoundary":"pending_effect"}"#, "localCommit follows"),
+            (r#"{"postponement":{"maxSeconds":0}}"#, "postponement.maxSeconds is 0"),
+            (r#"{"retryWithinProviderWindow":true}"#, "needs providerDedupSeconds"),
+            (r#"{"supportedSchemaVersions":[1]}"#, "needs schemaVersion"),
+            (r#"{"schemaVersion":"/v","supportedSchemaVersions":[]}"#, "has 0 elements"),
+            (r#"{"schemaVersion":"/v","supportedSchemaVersions":[null]}"#, "neither a string nor a number"),
+            (r#"{"start":"latest"}"#, "all or new"),
         ] {
             let fault = fault(body);
             assert!(fault.contains(words), "{body}: {fault}");

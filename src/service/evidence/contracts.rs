@@ -3,33 +3,51 @@
 use std::time::Duration;
 
 use super::contract;
-use super::model::VersionedContract;
+use super::model::{ContractGap, VersionedContract};
 use crate::broker::delivery::contracts::PutContract;
-use crate::broker::evidence::catalog::Versions;
+use crate::broker::evidence::catalog::{AdditionsOf, Versions};
 use crate::broker::protocol::evidence::{ContractQuery, ContractRefusal, ContractView};
+use crate::broker::state::ledger::versions::Additions;
 use crate::service::names::check_names;
 use crate::service::{Error, Service};
 
 impl Service {
-    /// Gives a consumer group the contract that a JSON document describes.
+    /// Gives a consumer group the contract that a JSON document describes. Returns it with warnings, which are also logged.
     pub(crate) async fn put_contract(
         &self,
         queue: String,
         group: String,
         document: &[u8],
-    ) -> Result<ContractView, Error> {
+    ) -> Result<(ContractView, Vec<String>), Error> {
         let limits = &self.config.limits;
         check_names(&queue, "", &group, limits.name_bytes)?;
-        let (contract, schema_pointer) = contract::read(document, limits.json_depth)?;
-        self.check_contract_change(&queue, &group, (&contract, &schema_pointer)).await?;
-        let outcome = match schema_pointer {
-            None => self.within(Duration::ZERO, self.handle()?.put_contract(queue, group, contract)).await?,
-            Some(schema_pointer) => {
-                let task = PutContract { queue, group, contract, schema_pointer };
-                self.within(Duration::ZERO, self.handle()?.run(task)).await?
-            }
-        };
-        outcome.map_err(refused)
+        let (contract, additions, start) = contract::read(document, limits.json_depth)?;
+        self.check_contract_change(&queue, &group, (&contract, &additions)).await?;
+        let task = PutContract { queue, group, contract, additions, start };
+        let (view, history) =
+            self.within(Duration::ZERO, self.handle()?.run(task)).await?.map_err(refused)?;
+        let warning = (history > 0).then(|| {
+            format!(
+                "the group {:?} begins with the history of queue {:?}: it will receive at least {history} retained \
+                 message(s), and effects that were caused under another group name will be repeated. If that is not \
+                 intended, stop its workers and delete the group; then use `combctl groups rename`, or create the \
+                 contract with \"start\": \"new\"",
+                view.group, view.queue
+            )
+        });
+        if let Some(text) = &warning {
+            tracing::warn!(queue = ?view.queue, group = ?view.group, messages = history, "{text}");
+        }
+        Ok((view, Vec::from_iter(warning)))
+    }
+
+    /// The further fields of each contract.
+    pub(crate) async fn additions_of(&self, views: &[ContractView]) -> Result<Vec<Additions>, Error> {
+        if views.is_empty() {
+            return Ok(Vec::new());
+        }
+        let task = AdditionsOf(views.iter().map(|view| (view.ids.0, view.changed)).collect());
+        self.within(Duration::ZERO, self.handle()?.run(task)).await
     }
 
     pub(crate) async fn contract(&self, queue: String, group: String) -> Result<ContractView, Error> {
@@ -43,13 +61,16 @@ impl Service {
         &self,
         views: &[ContractView],
     ) -> Result<Vec<contract::ContractTerms>, Error> {
-        let pointers =
-            self.schema_pointers(views.iter().map(|view| (view.ids.0, view.changed)).collect()).await?;
-        Ok(views
-            .iter()
-            .zip(&pointers)
-            .map(|(view, pointer)| contract::show_with(&view.contract, pointer))
-            .collect())
+        let all = views.iter().zip(self.additions_of(views).await?);
+        Ok(all.map(|(view, additions)| contract::show_with(&view.contract, &additions)).collect())
+    }
+
+    /// The limits of a contract's guarantee.
+    pub(crate) fn contract_gaps(&self, view: &ContractView) -> Vec<ContractGap> {
+        let gaps = view.gaps.iter().map(|gap| ContractGap { name: gap.name(), detail: gap.to_string() });
+        let missing =
+            self.missing_fields(view).map(|detail| ContractGap { name: "fingerprint_field_missing", detail });
+        gaps.chain(missing).collect()
     }
 
     /// The newest retained version that has this number.

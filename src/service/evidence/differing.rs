@@ -66,7 +66,8 @@ pub(crate) async fn differing(service: &Service, repeated: &[Repeated<'_>]) -> R
         differ.push(push.index);
         let query = ContractQuery { queue: Some(push.queue.to_owned()), group: None };
         for view in service.within(Duration::ZERO, handle.contracts(query)).await? {
-            let mut asker = Asker::new(view.ids.0, &view.group, &view.contract);
+            let active = service.active_version((view.ids.0, view.changed)).await?;
+            let mut asker = Asker::new(&active.version);
             let mut ask = |payload: &str| {
                 let (partition, offset) = (push.partition, push.verdict.offset);
                 let (transaction_id, payload) = (&push.transaction_id.into(), payload.as_bytes());

@@ -5,6 +5,7 @@
 //!
 //! Invariants:
 //! - A field that is missing differs from one that is null.
+//! - A payload without any of the fingerprint's fields never matches a different payload.
 //! - Where nobody can say which of two values is meant, there is no operation, and never somebody else's.
 //! - Nothing of a payload leaves this module but hashes.
 
@@ -16,13 +17,14 @@ use sha2::{Digest, Sha256};
 use super::canonical;
 use super::canonical::{Few, Place, Unclear};
 use crate::broker::protocol::evidence::Intent;
+use crate::broker::state::ledger::versions::RetainedVersion;
+use crate::format::attribute::contract_options::IdOrigin;
 use crate::format::contract::Contract;
 use crate::format::entry::TransactionId;
 use crate::service::json::{put_number, put_text, put_transaction_id};
-use crate::types::{Offset, OperationId, PartitionId, QueueId};
+use crate::types::{Offset, OperationId, PartitionId};
 
-/// Whose operations they are. Their identity has the group's name in it, not its number: a group that is made anew finds
-/// its evidence.
+/// Computes the ids and fingerprints of one contract's operations.
 pub(super) struct Asker<'a> {
     contract: &'a Contract,
     /// What the hash of every id begins with.
@@ -40,16 +42,36 @@ pub(super) struct Asking<'a> {
     pub(super) payload: &'a [u8],
 }
 
+/// Which of the fingerprint's fields a payload has.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Fields {
+    /// One bit for each, in the order of the contract.
+    pub(super) present: u32,
+    /// It has none that could tell two messages with the same key apart.
+    pub(super) are_lacking: bool,
+}
+
 impl<'a> Asker<'a> {
-    /// Whoever carries out what this group is handed.
-    pub(super) fn new(queue: QueueId, group: &str, contract: &'a Contract) -> Asker<'a> {
-        let mut head = queue.0.to_le_bytes().to_vec();
-        [group.as_bytes(), contract.scope.as_bytes()].iter().for_each(|part| put_part(&mut head, part));
+    pub(super) fn new(version: &'a RetainedVersion) -> Asker<'a> {
+        Asker::under(&version.origin, &version.queue, &version.def.contract)
+    }
+
+    pub(super) fn under(origin: &IdOrigin, queue: &str, contract: &'a Contract) -> Asker<'a> {
+        // No queue has the number 0.
+        let mut head = origin.queue.map_or(0, |queue| queue.0).to_le_bytes().to_vec();
+        let names =
+            origin.queue.is_none().then_some(queue).into_iter().chain([&*origin.group, &*contract.scope]);
+        names.for_each(|name| put_part(&mut head, name.as_bytes()));
         Asker { contract, head, scratch: Default::default() }
     }
 
     /// What a message asks for.
     pub(super) fn identify(&mut self, message: &Asking<'_>) -> Intent {
+        self.examine(message).0
+    }
+
+    /// Like `identify`, with the fields that the fingerprint covers.
+    pub(super) fn examine(&mut self, message: &Asking<'_>) -> (Intent, Fields) {
         let (mut key, mut text) = std::mem::take(&mut self.scratch);
         key.clear();
         text.clear();
@@ -58,7 +80,11 @@ impl<'a> Asker<'a> {
         let (has_key, fields) = self.look(payload, message.transaction_id, &mut key);
         text.push(b'[');
         put_number(&mut text, u64::from(self.contract.fingerprint_version));
-        let clear = self.fields_into(&mut text, payload, &fields);
+        let mut clear = self.fields_into(&mut text, payload, &fields);
+        let fields = self.coverage(&fields);
+        if fields.are_lacking {
+            clear = clear.and_then(|()| self.substitute_into(&mut text, payload, message));
+        }
         text.push(b']');
         let (is_keyed, end) = (has_key && clear.is_ok(), text.len());
         match is_keyed {
@@ -71,7 +97,31 @@ impl<'a> Asker<'a> {
         let (canonical, input) = text.split_at(end);
         let (fingerprint, operation) = (Sha256::digest(canonical).into(), id_of(input));
         self.scratch = (key, text);
-        Intent { operation, is_keyed, fingerprint }
+        (Intent { operation, is_keyed, fingerprint }, fields)
+    }
+
+    fn coverage(&self, places: &[Place<'_>]) -> Fields {
+        let (mut present, mut telling, mut missing) = (0, false, false);
+        for (index, (pointer, place)) in self.contract.fingerprint_fields.iter().zip(places).enumerate() {
+            let is_present = !matches!(place, Ok(None));
+            present |= u32::from(is_present).wrapping_shl(index as u32);
+            telling |= is_present && self.contract.key.as_ref() != Some(pointer);
+            missing |= !is_present;
+        }
+        Fields { present, are_lacking: missing && !telling }
+    }
+
+    /// Appends what is compared instead of the missing fields: the whole payload. If parts of that must not be hashed,
+    /// it is the message's place, so that no other message matches.
+    fn substitute_into(&self, out: &mut Vec<u8>, payload: &str, message: &Asking<'_>) -> Result<(), Unclear> {
+        out.push(b',');
+        if self.contract.forbidden.is_empty() {
+            return canonical::put(payload, out);
+        }
+        put_number(out, message.partition.0);
+        out.push(b',');
+        put_number(out, message.offset.0);
+        Ok(())
     }
 
     /// The operations that a key may name: as a string and, if the contract allows it, as a number.
@@ -185,6 +235,11 @@ pub(super) fn scalar_at<'a>(payload: &'a [u8], pointer: &str) -> Option<Cow<'a, 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::types::QueueId;
+
+    fn origin(queue: Option<u64>, group: &str) -> IdOrigin {
+        IdOrigin { queue: queue.map(QueueId), group: group.into() }
+    }
 
     fn contract(key: Option<&str>, fields: &[&str]) -> Contract {
         Contract {
@@ -196,7 +251,7 @@ mod tests {
     }
 
     fn ask(contract: &Contract, offset: u64, transaction_id: &str, payload: &str) -> Intent {
-        let mut asker = Asker::new(QueueId(1), "g", contract);
+        let mut asker = Asker::under(&origin(Some(1), "g"), "q", contract);
         let (partition, offset) = (PartitionId(1), Offset(offset));
         let asking =
             Asking { partition, offset, transaction_id: &transaction_id.into(), payload: payload.as_bytes() };
@@ -243,6 +298,26 @@ mod tests {
     }
 
     #[test]
+    fn a_payload_without_the_fields_matches_only_itself() {
+        for fields in [&["/ammount"][..], &["/ammount", "/id"]] {
+            let mut contract = contract(Some("/id"), fields);
+            let five = ask(&contract, 0, "t", r#"{"id":1,"amount":5}"#);
+            assert_eq!(five, ask(&contract, 1, "u", r#"{"amount":5.0,"id":1}"#));
+            assert_ne!(five.fingerprint, ask(&contract, 0, "t", r#"{"id":1,"amount":500}"#).fingerprint);
+            contract.forbidden.push("card".to_owned());
+            let at = |offset, payload| ask(&contract, offset, "t", payload).fingerprint;
+            assert_eq!(
+                at(0, r#"{"id":1,"card":1}"#),
+                at(0, r#"{"id":1,"card":2}"#),
+                "the card is not hashed"
+            );
+            assert_ne!(at(0, r#"{"id":1}"#), at(1, r#"{"id":1}"#));
+        }
+        let only_key = contract(Some("/id"), &["/id"]);
+        assert_eq!(ask(&only_key, 0, "t", r#"{"id":1,"a":1}"#), ask(&only_key, 1, "u", r#"{"id":1,"a":2}"#));
+    }
+
+    #[test]
     fn an_unclear_message_asks_for_an_operation_of_its_own() {
         let contract = contract(None, &["/a"]);
         for unclear in [r#"{"a":1,"a":2}"#, r#"{"a":{"b":1,"b":1}}"#] {
@@ -277,7 +352,7 @@ mod tests {
 
     #[test]
     fn queue_group_and_scope_tell_operations_apart() {
-        let of = |scope: &str, queue: u64, group: &str| {
+        let of = |scope: &str, (number, queue): (Option<u64>, &str), group: &str| {
             let contract = Contract { scope: scope.to_owned(), ..contract(None, &[]) };
             let message = Asking {
                 partition: PartitionId(1),
@@ -285,15 +360,18 @@ mod tests {
                 transaction_id: &"t".into(),
                 payload: b"1",
             };
-            Asker::new(QueueId(queue), group, &contract).identify(&message).operation
+            Asker::under(&origin(number, group), queue, &contract).identify(&message).operation
         };
         let all = [
-            of("s", 1, "g"),
-            of("z", 1, "g"),
-            of("s", 2, "g"),
-            of("s", 1, "h"),
-            of("gs", 1, ""),
-            of("", 1, "gs"),
+            of("s", (Some(1), "q"), "g"),
+            of("s", (Some(2), "q"), "g"),
+            of("s", (None, "q"), "g"),
+            of("z", (None, "q"), "g"),
+            of("s", (None, "r"), "g"),
+            of("s", (None, "q"), "h"),
+            of("gs", (None, "q"), ""),
+            of("", (None, "q"), "gs"),
+            of("s", (None, "qg"), ""),
         ];
         for (index, one) in all.iter().enumerate() {
             assert!(all.iter().skip(index + 1).all(|other| other != one));

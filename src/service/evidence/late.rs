@@ -36,7 +36,8 @@ pub(crate) async fn keep(service: &Service, group: &str, refused: Vec<(&str, Ack
             }
         };
         if let Some(view) = &contract {
-            let mut asker = Asker::new(view.ids.0, &view.group, &view.contract);
+            let active = service.active_version((view.ids.0, view.changed)).await?;
+            let mut asker = Asker::new(&active.version);
             let intent = read::one(service, known.piece, |entry| {
                 let (offset, payload) = (known.offset, entry.payload);
                 asker.identify(&Asking { partition, offset, transaction_id: &transaction_id.into(), payload })

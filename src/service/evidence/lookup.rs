@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::identity::{Asker, Asking, scalar_at};
+use super::identity::{Asker, Asking, Fields, scalar_at};
 use super::model::{MessageLink, OperationDetail};
 use super::record::detail;
 use crate::broker::evidence::catalog::Versions;
@@ -13,7 +13,7 @@ use crate::broker::evidence::find::{Find, Probe};
 use crate::broker::protocol::evidence::{Admission, ContractQuery, Intent, OperationView};
 use crate::broker::query::links::{Describe, Located, WithTransactionId};
 use crate::broker::state::ledger::report::OperationReport;
-use crate::format::attribute::catalog::ContractVersion;
+use crate::broker::state::ledger::versions::RetainedVersion;
 use crate::format::entry::Entry;
 use crate::format::id_hash;
 use crate::service::error::clip;
@@ -21,7 +21,7 @@ use crate::service::{Error, Service, read};
 use crate::types::{Offset, PartitionId, QueueId};
 
 /// The transaction id of a replayed dead letter starts with this.
-const REPLAY_PREFIX: &str = "dlq:";
+pub(super) const REPLAY_PREFIX: &str = "dlq:";
 
 /// Longer keys are shown truncated.
 const KEY_BYTES_MAX: usize = 1024;
@@ -48,16 +48,12 @@ pub(crate) enum Links {
     MessagesAndKey,
 }
 
-fn asker(version: &ContractVersion) -> Asker<'_> {
-    Asker::new(version.queue_id, &version.group, &version.def.contract)
-}
-
 fn identify(
-    version: &ContractVersion,
+    version: &RetainedVersion,
     (partition, offset): (PartitionId, Offset),
     entry: &Entry<'_>,
-) -> Intent {
-    asker(version).identify(&Asking {
+) -> (Intent, Fields) {
+    Asker::new(version).examine(&Asking {
         partition,
         offset,
         transaction_id: &entry.transaction_id,
@@ -67,16 +63,16 @@ fn identify(
 
 /// The probes for the operations of a message under these contract versions.
 pub(crate) fn message_probes<'a>(
-    versions: impl Iterator<Item = &'a ContractVersion>,
+    versions: impl Iterator<Item = &'a RetainedVersion>,
     place @ (partition, offset): (PartitionId, Offset),
     entry: &Entry<'_>,
 ) -> Vec<Probe> {
     let mut probes = Vec::new();
     for version in versions {
-        let intent = identify(version, place, entry);
+        let (intent, _) = identify(version, place, entry);
         probes.push(Probe::Message(version.def.group, Admission { partition, offset, intent }));
         if !intent.is_keyed && entry.transaction_id.starts_with(REPLAY_PREFIX) {
-            probes.push(Probe::Key(asker(version).keyless_replay(&entry.transaction_id)));
+            probes.push(Probe::Key(Asker::new(version).keyless_replay(&entry.transaction_id)));
         }
     }
     probes
@@ -93,13 +89,20 @@ pub(crate) fn distinct(found: Vec<Vec<OperationView>>) -> Vec<OperationView> {
 
 impl Service {
     /// One contract version for each way in which operations were identified, newest first.
-    pub(crate) async fn identities(&self, names: ContractQuery) -> Result<Vec<ContractVersion>, Error> {
+    pub(crate) async fn identities(&self, names: ContractQuery) -> Result<Vec<RetainedVersion>, Error> {
         let versions = self.within(Duration::ZERO, self.handle()?.run(Versions(names))).await?;
         let mut seen = BTreeSet::new();
         let identities = versions.iter().rev().filter(|&version| {
             let contract = &*version.def.contract;
             let fingerprint = (contract.fingerprint_version, &contract.fingerprint_fields);
-            seen.insert((version.queue_id, &version.group, &contract.scope, &contract.key, fingerprint))
+            seen.insert((
+                version.queue_id,
+                &version.group,
+                &version.origin,
+                &contract.scope,
+                &contract.key,
+                fingerprint,
+            ))
         });
         Ok(identities.cloned().collect())
     }
@@ -124,7 +127,7 @@ impl Service {
         let (mut probes, mut searched) = (Vec::new(), BTreeSet::<QueueId>::new());
         for version in &versions {
             if matches!(lookup, Lookup::Key(_)) || version.def.contract.key.is_none() {
-                probes.extend(asker(version).ids_of_key(text).map(Probe::Key));
+                probes.extend(Asker::new(version).ids_of_key(text).map(Probe::Key));
             } else {
                 searched.insert(version.queue_id);
             }
@@ -207,10 +210,10 @@ fn link(
     links: Links,
 ) -> Option<(MessageLink, Option<String>)> {
     let (operation, version) = (&report.view.operation, report.cited.as_ref()?);
-    let intent = identify(version, (message.partition, message.offset), entry);
+    let (intent, fields) = identify(version, (message.partition, message.offset), entry);
     let is_replay = intent.operation != operation.id && entry.transaction_id.starts_with(REPLAY_PREFIX);
     let is_bound = intent.operation == operation.id || operation.conflicting || is_replay;
-    if !is_bound || intent.fingerprint != operation.fingerprint {
+    if !is_bound || (intent.fingerprint != operation.fingerprint && !fields.are_lacking) {
         return None;
     }
     let key = match &version.def.contract.key {

@@ -18,7 +18,7 @@ pub(super) mod late;
 pub(crate) mod lookup;
 pub(crate) mod model;
 pub(crate) mod proof;
+pub(crate) mod reader;
 pub(crate) mod record;
-pub(crate) mod schema_version;
 pub(crate) mod statement;
 pub(crate) mod steps;

@@ -43,6 +43,9 @@ pub(crate) struct ContractResponse {
     /// A restore left the work since this time in doubt.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) lost_interval_since: Option<Timestamp>,
+    /// Consequences of a `PUT` that may not be intended.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) warnings: Option<Box<[String]>>,
 }
 
 /// A risk that the contract leaves open.

@@ -1,8 +1,8 @@
 //! What relays, reconcilers and operators do, and time.
 
 use super::world::{GROUPS, Held, PARTITIONS, QUEUE, World, identify};
-use crate::broker::evidence::admit::AskedAgain;
 use crate::broker::evidence::decisions::Subject;
+use crate::broker::evidence::replay::AskedAgain;
 use crate::broker::operation::steps::{Standing, Step};
 use crate::broker::protocol::evidence::{
     ContractQuery, DifferingPush, LedgerCall, LedgerReply, OwnerProof, StepRequest,

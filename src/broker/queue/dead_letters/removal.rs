@@ -6,7 +6,7 @@ use super::bulk::ReplayScope;
 use crate::broker::delivery::audience::restrict_message;
 use crate::broker::delivery::subscriptions::subscribe_recipient;
 use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::evidence::admit::{Again, AskedAgain, stage_replayed};
+use crate::broker::evidence::replay::{Again, AskedAgain, stage_replayed};
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::protocol::{BrokerError, PushGroup, PushVerdict};
 use crate::broker::query::dead_letters::{LetterFilter, Walk, origin, walk_letters};
@@ -142,7 +142,7 @@ pub(in crate::broker) fn replay_letter(
         cx.serve_consumer();
         admit_growth(cx, std::slice::from_ref(group))?;
     }
-    let operations = keeper.operations_of(cx, asked, audience.as_deref())?;
+    let operations = keeper.operations_of(cx, asked, group, audience.as_deref())?;
     let costs = operations.iter().map(Again::cost);
     let (runs, records) = costs.fold(plan.cost(group), |sum, cost| (sum.0 + cost.0, sum.1 + cost.1));
     let run_bytes = runs;

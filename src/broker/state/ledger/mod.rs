@@ -18,6 +18,7 @@ pub(crate) mod rows;
 mod settled;
 mod tables;
 pub(crate) mod unresolved;
+pub(crate) mod versions;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -152,10 +153,15 @@ impl Ledger {
     /// The contract that an operation runs under.
     #[must_use]
     pub fn contract_of(&self, operation: &Operation) -> Option<&Arc<Contract>> {
+        self.version_of(operation).map(|def| &def.contract)
+    }
+
+    /// The version of its group's contract that an operation runs under.
+    pub(in crate::broker) fn version_of(&self, operation: &Operation) -> Option<&ContractDef> {
         let versions = &self.contracts.get(&operation.group)?.versions;
         // Versions begin anew with a contract that was deleted, and with a group.
         let known = versions.range(operation.version..).next().or_else(|| versions.last_key_value());
-        known.map(|(_, def)| &def.contract)
+        known.map(|(_, def)| def)
     }
 
     /// The version that another one would displace from a group's contract, if an open operation runs under it.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::versions::RetainedVersion;
 use crate::broker::protocol::evidence::OperationView;
 use crate::broker::state::{DeadLetter, State};
 use crate::format::attribute::Owner;
@@ -20,7 +21,7 @@ pub struct OperationReport {
     /// The operation.
     pub view: OperationView,
     /// `None` if that version is not retained.
-    pub(crate) cited: Option<ContractVersion>,
+    pub(crate) cited: Option<RetainedVersion>,
     /// Earlier events were handled by a version of Comb that recorded less.
     pub(crate) history_since: WallTime,
     pub(crate) letters: Vec<DeadLetter>,
@@ -53,7 +54,7 @@ impl State {
             Some(ContractVersion { queue_id: operation.queue, queue, group, schema_pointer: None, def })
         };
         OperationReport {
-            cited: self.cited_version(operation).cloned().or_else(live),
+            cited: self.cited_version(operation).cloned().or_else(live).map(|cited| self.retained(&cited)),
             history_since: self
                 .attributes
                 .get::<HistorySince>(Owner::Log)
@@ -76,7 +77,7 @@ impl State {
     }
 
     /// The contract versions of a queue that took effect between two times, oldest first.
-    fn versions(
+    pub(in crate::broker) fn versions(
         &self,
         queue: QueueId,
         from: WallTime,
@@ -102,7 +103,10 @@ impl State {
     }
 
     /// The version under which an operation was received. Its number alone is ambiguous, because a new contract starts at 1.
-    pub(super) fn cited_version(&self, operation: &Operation) -> Option<&ContractVersion> {
+    pub(in crate::broker) fn cited_version(&self, operation: &Operation) -> Option<&ContractVersion> {
+        if let Some(&[queue, changed]) = note::CITED_VERSION.get(operation).as_deref() {
+            return self.contract_version(QueueId(queue), WallTime(changed));
+        }
         if let Some(def) = self.live_version(operation) {
             return self.contract_version(operation.queue, def.changed);
         }
@@ -112,7 +116,8 @@ impl State {
             Some(group) => &group.name,
             None => &until(WallTime(u64::MAX)).find(|version| version.def.group == operation.group)?.group,
         };
-        let latest = until(operation.times.received).rfind(|version| version.group == *name);
+        let latest = until(operation.times.received)
+            .rfind(|version| version.def.group == operation.group || version.group == *name);
         latest.filter(|version| version.def.version == operation.version)
     }
 }

@@ -13,7 +13,7 @@ use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
 use crate::service::evidence::contract::{ContractDocument, ContractTerms};
-use crate::service::evidence::model::{ContractGap, ContractResponse, VersionedContract};
+use crate::service::evidence::model::{ContractResponse, VersionedContract};
 use crate::service::evidence::steps;
 use crate::service::json::schema::Timestamp;
 use crate::service::json::{Text, envelope, given, parse};
@@ -61,7 +61,9 @@ const CONTRACT_EXAMPLE: &str = r#"{"operationScope":"shop/billing","operationKey
     "negativeAck":{"retryableReasons":["timeout"]},"terminal":{"afterAttempts":4,"route":"dlq"},
     "indeterminate":{"owner":"billing-ops","lookup":"the payment by its idempotency key","order":"block",
     "maxAgeSeconds":3600},"providerDedupSeconds":86400,"retentionHorizonSeconds":1209600,
-    "retentionOverridesEvidence":false,"schemaVersion":"/v","privacy":{"forbid":["/card","email"],"maxValueBytes":128}}"#;
+    "retentionOverridesEvidence":false,"schemaVersion":"/v","supportedSchemaVersions":[1,"2-beta"],"start":"all",
+    "localCommit":"none","postponement":{"maxSeconds":86400},"retryWithinProviderWindow":false,
+    "privacy":{"forbid":["/card","email"],"maxValueBytes":128}}"#;
 
 parameters!(ListQuery {
     /// Only this queue.
@@ -96,8 +98,7 @@ pub(crate) struct IntervalReleased {
     released_operations: u64,
 }
 
-fn shown((view, contract): (&ContractView, ContractTerms)) -> ContractResponse {
-    let gaps = view.gaps.iter().map(|gap| ContractGap { name: gap.name(), detail: gap.to_string() });
+fn shown(app: &App, view: &ContractView, contract: ContractTerms) -> ContractResponse {
     ContractResponse {
         version: VersionedContract {
             queue: view.queue.to_string(),
@@ -106,9 +107,10 @@ fn shown((view, contract): (&ContractView, ContractTerms)) -> ContractResponse {
             changed_at: Timestamp(view.changed),
             contract,
         },
-        gaps: Some(gaps.collect()),
+        gaps: Some(app.contract_gaps(view).into()),
         open_operations: Some(view.open),
         lost_interval_since: None,
+        warnings: None,
     }
 }
 
@@ -117,8 +119,10 @@ async fn put(request: &mut Request) -> Reply {
     let received = request.json_body().await?;
     let app = &*request.app;
     let (queue, group) = (request.param("queue")?, request.param("group")?);
-    let view = app.put_contract(queue, group, &received.bytes).await?;
-    Ok(json_value(&shown_with_lost_intervals(app, &[view]).await?.pop()))
+    let (view, warnings) = app.put_contract(queue, group, &received.bytes).await?;
+    let warnings = (!warnings.is_empty()).then(|| warnings.into());
+    let response = shown_with_lost_intervals(app, &[view]).await?.pop();
+    Ok(json_value(&response.map(|response| ContractResponse { warnings, ..response })))
 }
 
 /// `GET /api/v1/contracts/{queue}/{group}`
@@ -132,6 +136,7 @@ async fn get(request: &mut Request) -> Reply {
             gaps: None,
             open_operations: None,
             lost_interval_since: None,
+            warnings: None,
         }));
     }
     let view = app.contract(queue, group).await?;
@@ -143,8 +148,11 @@ async fn shown_with_lost_intervals(
     app: &App,
     views: &[ContractView],
 ) -> Result<Vec<ContractResponse>, ApiError> {
-    let mut all: Vec<ContractResponse> =
-        views.iter().zip(app.contract_documents(views).await?).map(shown).collect();
+    let mut all: Vec<ContractResponse> = views
+        .iter()
+        .zip(app.contract_documents(views).await?)
+        .map(|(view, terms)| shown(app, view, terms))
+        .collect();
     if !views.is_empty() {
         let task = LostIntervals(views.iter().map(|view| view.ids.1).collect());
         let lost = app.within(Duration::ZERO, app.handle()?.run(task)).await?;

@@ -3,7 +3,7 @@
 use crate::broker::operation::steps::Standing;
 use crate::broker::protocol::evidence::{ContractQuery, OperationView};
 use crate::broker::query::dead_letters::list::DeadLetterRow;
-use crate::format::attribute::catalog::ContractVersion;
+use crate::broker::state::ledger::versions::RetainedVersion;
 use crate::http::App;
 use crate::http::codec::page;
 use crate::http::routing::ApiError;
@@ -31,7 +31,7 @@ async fn operations(
     let versions = app.identities(ContractQuery::default()).await?;
     let mut probes = Vec::new();
     for (source, loaded) in sources.iter().zip(loaded) {
-        let applies = |version: &&ContractVersion| {
+        let applies = |version: &&RetainedVersion| {
             *version.queue == *source.queue && source.group.is_none_or(|group| *version.group == *group)
         };
         page::rows(app.keys(), loaded, |_, entry, stored| {
@@ -44,16 +44,16 @@ async fn operations(
     let mut found = app.probe(&probes.concat()).await?.into_iter();
     let each = sources.iter().zip(&probes).map(|(source, probes)| {
         let mut views = distinct(found.by_ref().take(probes.len()).collect());
-        // The same key under another contract version, or in a deleted queue of this name, is another operation.
+        // The same key under another scope, or under ids from before a deletion, is another operation.
         views.retain(|view| {
             let deliveries = &view.operation.deliveries;
-            let is_current = versions
+            let mut named = versions
                 .iter()
-                .find(|version| *version.queue == *source.queue && version.group == view.group)
-                .is_some_and(|newest| {
-                    newest.queue_id == view.operation.queue
-                        && newest.def.contract.scope == view.contract.scope
-                });
+                .filter(|version| *version.queue == *source.queue && version.group == view.group);
+            let is_current = named.clone().next().is_some_and(|newest| {
+                newest.def.contract.scope == view.contract.scope
+                    && named.any(|own| own.queue_id == view.operation.queue && own.origin == newest.origin)
+            });
             is_current || deliveries.iter().any(|known| (known.partition, known.offset) == source.place)
         });
         views

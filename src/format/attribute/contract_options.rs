@@ -1,0 +1,119 @@
+//! What a contract version stores besides the released `Contract` record, which cannot gain fields.
+//!
+//! Both attributes have the key `ContractVersion::key(queue, def.changed)`, and are removed with that version.
+
+use std::sync::Arc;
+
+use super::Attribute;
+use crate::format::DecodeError;
+use crate::format::wire::{Reader, put_varint, put_varint_text};
+use crate::types::QueueId;
+
+/// The format version that introduced these attributes.
+pub(crate) const SINCE_FORMAT: u16 = 4;
+
+/// Further fields of a contract. They are stored only if one differs from its default.
+///
+/// Each is encoded as a tag and a value, so a new field takes the next tag and leaves stored values readable.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ContractOptions {
+    /// An ack needs a local commit after the effect is confirmed.
+    pub(crate) local_commit: bool,
+    /// For how long an operation may be postponed in total.
+    pub(crate) postponement_max_seconds: Option<u32>,
+    /// An unknown outcome may be attempted again while the provider deduplicates its key.
+    pub(crate) retry_within_provider_window: bool,
+    /// Strings and numbers as JSON text. Empty if every version is supported.
+    pub(crate) supported_schema_versions: Vec<String>,
+}
+
+const END: u8 = 0;
+const LOCAL_COMMIT: u8 = 1;
+const POSTPONEMENT_MAX_SECONDS: u8 = 2;
+const RETRY_WITHIN_PROVIDER_WINDOW: u8 = 3;
+const SUPPORTED_SCHEMA_VERSION: u8 = 4;
+
+impl Attribute for ContractOptions {
+    const KIND: u8 = 75;
+    const NAME: &'static str = "contractOptions";
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.extend(self.local_commit.then_some(LOCAL_COMMIT));
+        if let Some(seconds) = self.postponement_max_seconds {
+            out.push(POSTPONEMENT_MAX_SECONDS);
+            put_varint(out, seconds.into());
+        }
+        out.extend(self.retry_within_provider_window.then_some(RETRY_WITHIN_PROVIDER_WINDOW));
+        for version in &self.supported_schema_versions {
+            out.push(SUPPORTED_SCHEMA_VERSION);
+            put_varint_text(out, version);
+        }
+        out.push(END);
+    }
+
+    fn decode(bytes: &[u8]) -> Result<ContractOptions, DecodeError> {
+        let (mut reader, mut options) = (Reader::new(Self::NAME, bytes), ContractOptions::default());
+        loop {
+            match reader.u8()? {
+                END => return reader.end().map(|()| options),
+                LOCAL_COMMIT => options.local_commit = true,
+                POSTPONEMENT_MAX_SECONDS => {
+                    options.postponement_max_seconds = Some(reader.varint32("postponement seconds")?);
+                }
+                RETRY_WITHIN_PROVIDER_WINDOW => options.retry_within_provider_window = true,
+                SUPPORTED_SCHEMA_VERSION => {
+                    options.supported_schema_versions.push(reader.varint_text("schema version")?.to_owned());
+                }
+                other => return Err(reader.field("tag", other.into())),
+            }
+        }
+    }
+}
+
+/// What the ids of a contract's operations are computed from, besides the scope and the key. Later versions inherit it.
+///
+/// A version without this attribute uses the number of its queue and the group name that its `ContractVersion` has.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct IdOrigin {
+    /// The queue's number, for a contract that began before format version 4. Others use the queue's name.
+    pub(crate) queue: Option<QueueId>,
+    /// The name that the group had when it first got a contract.
+    pub(crate) group: Arc<str>,
+}
+
+impl Attribute for IdOrigin {
+    const KIND: u8 = 76;
+    const NAME: &'static str = "idOrigin";
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.queue.map_or(0, |queue| queue.0));
+        put_varint_text(out, &self.group);
+    }
+
+    fn decode(bytes: &[u8]) -> Result<IdOrigin, DecodeError> {
+        let mut reader = Reader::new(Self::NAME, bytes);
+        let queue = Some(QueueId(reader.varint()?)).filter(|queue| queue.0 > 0);
+        let group = reader.varint_text("group")?.into();
+        reader.end().map(|()| IdOrigin { queue, group })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::format::attribute::tests::check;
+
+    #[test]
+    fn contract_attributes_have_a_fixed_encoding() {
+        let options = ContractOptions {
+            local_commit: true,
+            postponement_max_seconds: Some(9),
+            retry_within_provider_window: true,
+            supported_schema_versions: vec!["1".to_owned(), "\"b\"".to_owned()],
+        };
+        check(options, b"\x01\x02\x09\x03\x04\x011\x04\x03\"b\"\x00");
+        assert!(ContractOptions::decode(&[5, 0]).is_err(), "an unknown tag");
+        check(IdOrigin { queue: Some(QueueId(7)), group: "g".into() }, b"\x07\x01g");
+        check(IdOrigin { queue: None, group: "g".into() }, b"\x00\x01g");
+    }
+}
