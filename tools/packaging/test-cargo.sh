@@ -30,4 +30,5 @@ if cargo tree >"$scratch/tree" 2>&1; then
     echo "the packaged combctl accepts the comb of crates.io" >&2
     exit 1
 fi
-grep queue-daemon "$scratch/tree"
+# The feature matters only if crates.io has this version too.
+grep -E 'queue-daemon|failed to select a version for the requirement `comb = ' "$scratch/tree" || { cat "$scratch/tree" >&2; exit 1; }
