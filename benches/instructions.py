@@ -87,7 +87,7 @@ def measure(combd: Path) -> dict[str, float]:
         port = listener.getsockname()[1]
     with tempfile.TemporaryDirectory() as home:
         valgrind = ["valgrind", "--quiet", "--tool=callgrind", f"--callgrind-out-file={home}/count"]
-        flags = [f"--data={home}/data", f"--port={port}", "--io-backend=threads", "--log-filter=error"]
+        flags = [f"--data={home}/data", f"--port={port}", "--io-backend=threads", "--io-spin-us=0", "--log-filter=error"]
         with subprocess.Popen([*valgrind, str(combd), *flags, "--log-scrub-bytes-per-second=0"]) as daemon:
             try:
                 client, results = connect(port, daemon), {}

@@ -201,6 +201,7 @@ pub struct Engine<R: Ring> {
     /// Where group commits are counted.
     pub meters: Arc<Meters>,
     pub(crate) frame_sizes: FrameSizes,
+    pub(crate) unwanted_filters: super::removal::UnwantedFilters,
     /// Bytes of runs that did not fit the active segment; the next `submit` rolls for them.
     pub(super) wanted: std::cell::Cell<u64>,
     /// `None` on a single node.
@@ -267,6 +268,7 @@ impl<R: Ring> Engine<R> {
             poison: None,
             meters: Arc::default(),
             frame_sizes: FrameSizes::default(),
+            unwanted_filters: Default::default(),
             wanted: std::cell::Cell::new(0),
             replication: None,
         }

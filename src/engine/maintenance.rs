@@ -192,6 +192,11 @@ impl<F: Fs> Maintenance<F> {
         self.removal.frame_sizes.clone()
     }
 
+    /// Where the engine names the filters to release.
+    pub(crate) fn unwanted_filters(&self) -> super::removal::UnwantedFilters {
+        self.removal.unwanted_filters.clone()
+    }
+
     /// Works until the other end is gone or `Close` was done.
     pub fn run(
         mut self,
@@ -309,6 +314,11 @@ impl<F: Fs> Maintenance<F> {
     }
 
     fn tend_filters(&mut self) -> Outcome<F::File> {
+        let unwanted = std::mem::take(&mut *self.removal.unwanted_filters.lock());
+        if !unwanted.is_empty() {
+            unwanted.into_iter().for_each(|segment| self.filters.remove(segment));
+            return Outcome::Filtered { filters: Some(self.filters.tiers()), more: true };
+        }
         match index_file::read_due(&self.fs, &self.layout, self.log, &mut self.filters) {
             Ok(None) => Outcome::Filtered { filters: None, more: false },
             Ok(Some(changed)) => {

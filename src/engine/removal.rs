@@ -10,7 +10,7 @@
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::engine::history::History;
 use crate::engine::index_file::remove_if_there;
@@ -75,6 +75,16 @@ impl<File> Obsolete<File> {
 /// Frames of a segment: where each one's body begins, and the body.
 pub type Frames = Vec<(u64, bytes::Bytes)>;
 
+/// Segments whose filters the next `Job::Filters` releases. `Job` is a released type and cannot gain a variant.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct UnwantedFilters(Arc<Mutex<Vec<FileNumber>>>);
+
+impl UnwantedFilters {
+    pub(super) fn lock(&self) -> MutexGuard<'_, Vec<FileNumber>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 /// What waits to be removed, and what may be written over.
 #[derive(Debug)]
 pub struct Removal<File> {
@@ -85,6 +95,7 @@ pub struct Removal<File> {
     pub(super) collecting: Option<(FileNumber, Walk<File>)>,
     pub(super) history: History,
     pub(super) frame_sizes: FrameSizes,
+    pub(super) unwanted_filters: UnwantedFilters,
     pub(super) headroom: Arc<Headroom>,
     /// For the superblock writes that release files.
     pub(super) version: WrittenVersion,
@@ -115,6 +126,7 @@ impl<File> Removal<File> {
             owes: false,
             collecting: None,
             frame_sizes: FrameSizes::default(),
+            unwanted_filters: UnwantedFilters::default(),
             headroom: Arc::default(),
         }
     }

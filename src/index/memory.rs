@@ -26,7 +26,7 @@ pub(crate) struct IndexMemory {
     pub(crate) unindexed: u64,
     /// Rows that can be read again from index files.
     pub(crate) cached: u64,
-    /// What building the largest of the missing index files and a shared filter will need.
+    /// What building the largest of the missing index files and a shared filter, and loading released filters, will need.
     pub(crate) build: u64,
 }
 
@@ -60,11 +60,15 @@ impl Index {
                     memory.build.max(segment.runs * BUILD.0 + (segment.messages + segment.bare) * BUILD.1);
             }
         }
-        let unknown = self.unknown.iter().filter_map(|number| self.segments.get(number));
-        let unloaded: u64 = unknown.map(|segment| (segment.messages + segment.bare) * 9 / 2).sum();
-        memory.filters = self.tiers.bytes() + unloaded + self.segments.len() as u64 * SEGMENT_BYTES;
+        memory.filters = self.tiers.bytes() + self.segments.len() as u64 * SEGMENT_BYTES;
+        let mut released = 0;
+        for (number, segment) in self.unknown.iter().filter_map(|it| self.segments.get_key_value(it)) {
+            let sum =
+                if self.resting.released.contains(number) { &mut released } else { &mut memory.filters };
+            *sum += (segment.messages + segment.bare) * 9 / 2;
+        }
         // A filter that several segments share is built beside their own.
-        memory.build += memory.filters / 3;
+        memory.build += released + (memory.filters + released) / 3;
         memory
     }
 }

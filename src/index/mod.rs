@@ -17,6 +17,7 @@
 pub mod cold;
 pub(crate) mod id_query;
 pub(crate) mod memory;
+pub(crate) mod resting;
 mod row_lists;
 pub mod rows;
 pub mod runs;
@@ -184,6 +185,11 @@ impl Segment {
         self.messages
     }
 
+    /// Whether it has an index file, and serves mostly to recognize duplicates.
+    fn is_finished(&self) -> bool {
+        self.indexed && self.live * FINISHED_SHARE <= self.messages + self.bare
+    }
+
     /// Ids without a message.
     pub(crate) fn bare(&self) -> u64 {
         self.bare
@@ -265,6 +271,7 @@ pub struct Index {
     evicting: Option<(FileNumber, usize)>,
     /// `changes` when the last search for resident rows of finished segments found none.
     searched: u64,
+    resting: resting::Resting,
 }
 
 /// Partitions seen to in one step of an eviction: some ten microseconds.
@@ -356,6 +363,7 @@ impl Index {
         let numbers: Vec<FileNumber> = self.segments.range(first..=last).map(|(number, _)| *number).collect();
         for number in numbers {
             self.unknown.remove(&number);
+            self.resting.released.remove(&number);
             self.with_rows.remove(&number);
             let known = self.segments.remove(&number);
             let rows = known.and_then(|known| known.rows);
@@ -421,8 +429,8 @@ impl Index {
 
     /// Takes new filters in; the ones before, which whoever has the time should drop.
     pub fn set_tiers(&mut self, tiers: Arc<Tiers>) -> Arc<Tiers> {
-        // Only a segment that was removed loses its filter.
-        self.unknown.retain(|segment| !tiers.knows(*segment) && self.segments.contains_key(segment));
+        let unknown = self.segments.iter().filter(|(number, it)| it.rows.is_none() && !tiers.knows(**number));
+        self.unknown = unknown.map(|(number, _)| *number).collect();
         std::mem::replace(&mut self.tiers, tiers)
     }
 
@@ -513,10 +521,9 @@ impl Index {
 
     /// A segment whose many rows serve only to recognize duplicates, which its filter and index file can do as well.
     fn finished_with_rows(&self) -> Option<FileNumber> {
-        let is_finished = |it: &Segment| it.indexed && it.live * FINISHED_SHARE <= it.messages + it.bare;
         let is_large = |it: &Segment| it.messages + it.bare >= FINISHED_IDS;
         let mut numbers = self.with_rows.iter().copied();
-        numbers.find(|number| self.segments.get(number).is_some_and(|it| is_finished(it) && is_large(it)))
+        numbers.find(|number| self.segments.get(number).is_some_and(|it| it.is_finished() && is_large(it)))
     }
 
     /// What has to be looked up before so many messages from `from` on can be handed out. Empty: they are at hand.
@@ -627,6 +634,7 @@ impl Index {
         not_before: LogTime,
     ) -> Vec<bool> {
         let is_recent = |number| self.segments.get(number).is_some_and(|it| it.last_logged >= not_before);
+        self.resting.count(hashes.size_hint().0.max(1));
         if self.unknown.iter().any(is_recent) {
             return hashes.map(|_| true).collect();
         }
@@ -669,6 +677,7 @@ impl Index {
     /// The other segments that may hold such messages, newest first. Those without a filter may.
     #[must_use]
     pub fn elsewhere(&self, partition: PartitionId, hash: IdHash, not_before: LogTime) -> Candidates {
+        self.resting.count(1);
         let mut candidates = self.tiers.candidates(Keys::of(partition, hash), not_before);
         candidates.extend(self.unknown.iter().copied());
         candidates.retain(|number| {

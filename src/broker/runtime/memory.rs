@@ -9,6 +9,7 @@ use crate::broker::state::cursors::Cursors;
 use crate::broker::state::memory::{Footprint, Meter, READY_BYTES};
 use crate::engine::commit::Engine;
 use crate::index::cold;
+use crate::index::resting::FilterChange;
 use crate::io::{Ring, release_thread_memory};
 use crate::memory::{Budget, Part, Priority, Shares};
 use crate::types::{LogTime, Seq};
@@ -18,6 +19,9 @@ const INTERVAL_US: u64 = 50_000;
 
 /// The daemon counts as rejecting for this long after a rejection, in microseconds.
 const REJECTING_US: u64 = 10_000_000;
+
+/// Filters are never released while they take at most this fraction of the limit.
+const KEPT_FILTERS_DIVISOR: u64 = 64;
 
 /// Measures at intervals while anything happens.
 #[derive(Debug, Default)]
@@ -32,6 +36,8 @@ pub(super) struct Accountant {
     /// The capacity of the partition table at the last measurement.
     capacity: usize,
     rejecting_until: Option<LogTime>,
+    /// When unused filters may be released.
+    filters_due: Option<LogTime>,
 }
 
 impl Accountant {
@@ -41,7 +47,10 @@ impl Accountant {
 
     /// When an idle thread has to wake up.
     pub(super) fn due(&self) -> Option<LogTime> {
-        self.is_behind.then_some(self.due).or(self.rejecting_until)
+        self.is_behind
+            .then_some(self.due)
+            .or(self.rejecting_until)
+            .or(self.filters_due.map(|due| due.max(self.due)))
     }
 
     /// Whether this step measures. If it does not, a later one will.
@@ -109,6 +118,13 @@ impl Accountant {
         let share = |bytes: u64| (u128::from(bytes) * u128::from(allowed) / u128::from(wanted)) as u64;
         engine.limit_caches(share);
         state.index.cold.limit(share(cold::BYTES_MAX));
+        let kept_bytes = shares.limit.bytes / KEPT_FILTERS_DIVISOR;
+        match state.index.tend_filters(engine.log_time(), kept_bytes) {
+            Some(FilterChange::Release(segments)) => engine.release_filters(segments),
+            Some(FilterChange::Load(segments)) => engine.load_filters(segments),
+            None => {}
+        }
+        self.filters_due = state.index.filters_due(kept_bytes);
         Some((shares, share(inflated_max)))
     }
 

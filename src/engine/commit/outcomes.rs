@@ -126,6 +126,14 @@ impl<R: Ring> Engine<R> {
         }
     }
 
+    /// Has the filters of these segments freed.
+    pub(crate) fn release_filters(&mut self, segments: Vec<FileNumber>) {
+        self.unwanted_filters.lock().extend(segments);
+        if self.jobs.send(Job::Filters(None)).is_ok() {
+            self.filter_steps += 1;
+        }
+    }
+
     /// Filters that are new.
     pub fn take_filters(&mut self) -> Option<Arc<Tiers>> {
         self.filters.take()

@@ -92,7 +92,7 @@ pub(in crate::http) async fn watch(app: Arc<App>) {
             // Near the limit, requests cannot wait for that: the buffers of their connections grow at once.
             let other = if anonymous > limit / 8 * 5 { bytes } else { budget.other.get() };
             apply(&app, &Shares { other, ..shares }, &mut is_short);
-            if bytes > limit / 16 && (anonymous > limit / 4 * 3 || round % 2 == 0) {
+            if bytes > limit / 32 && (anonymous > limit / 4 * 3 || round % 2 == 0) {
                 // Each thread has free memory of its own.
                 release_thread_memory();
                 app.handle().into_iter().for_each(|handle| handle.release_memory());

@@ -189,7 +189,8 @@ impl Profile {
             resettled: chance.one_in(4),
             weather: if chance.one_in(3) { Weather::Stormy } else { Weather::Calm },
             options,
-            memory_limit: (seed >= SMALL_MEMORY).then(|| chance.pick(&[24 << 10, 32 << 10])),
+            memory_limit: (seed >= SMALL_MEMORY)
+                .then(|| chance.pick(&[16 << 10, 24 << 10, 32 << 10, 40 << 10])),
         }
     }
 }
