@@ -90,6 +90,8 @@ pub struct Queue {
     pub groups: HashMap<Arc<str>, GroupId>,
     /// Keys of the dead letters of its partitions.
     pub(super) letters: Letters,
+    /// Whether a client has fetched from it since this process started. It is not stored.
+    pub(super) is_read_by_offset: bool,
 }
 
 /// A partition.
@@ -477,6 +479,7 @@ impl State {
                 partitions: Names::new(self.seed ^ def.queue.0),
                 groups: HashMap::new(),
                 letters: Letters::new(),
+                is_read_by_offset: false,
             },
         );
         self.touched.push(Touched::Queue(def.queue));

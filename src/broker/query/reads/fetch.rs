@@ -155,8 +155,12 @@ impl Waiting {
             if work.open.as_ref().is_none_or(|open| open.pieces.is_empty())
                 && let Some((_, Some(partition))) = find_partition(cx.state, &entry.queue, &entry.partition)
             {
+                let (queue, partition) = (partition.queue, partition.id);
+                if let Some(queue) = cx.state.queues.get_mut(&queue) {
+                    queue.is_read_by_offset = true;
+                }
                 work.open = None;
-                retention.expire_before_read(cx, keeper, partition.id, entry.offset)?;
+                retention.expire_before_read(cx, keeper, partition, entry.offset)?;
             }
             let mut open = work.open.take();
             match fetch_entry(cx, entry, &work.fetch, work.taken, &mut open) {

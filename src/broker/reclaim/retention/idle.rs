@@ -33,6 +33,8 @@ fn deadlines(state: &State, queue: &Queue, partition: &Partition) -> (LogTime, L
     let (idle, hurried) = match state.policy(queue.id).partition_idle_seconds {
         // An evidence archive is searched through its partition, however old the ids are.
         _ if queue.name.is_empty() => (DEFAULT_IDLE_SECONDS, DEFAULT_IDLE_SECONDS),
+        // A removal restarts the offsets, which a reader by offset has stored.
+        None if queue.is_read_by_offset => (DEFAULT_IDLE_SECONDS, DEFAULT_IDLE_SECONDS),
         None => (DEFAULT_IDLE_SECONDS, PRESSURE_IDLE_SECONDS),
         Some(0) => (u32::MAX.into(), u32::MAX.into()),
         Some(seconds) => (seconds.into(), PRESSURE_IDLE_SECONDS),

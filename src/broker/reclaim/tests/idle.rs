@@ -1,10 +1,12 @@
 //! The removal of empty partitions, and what must stay correct when their names are used again.
 
-use crate::broker::protocol::pop::Pop;
+use crate::broker::protocol::pop::{Pop, PopTicket};
 use crate::broker::protocol::rejection::Rejection;
 use crate::broker::protocol::settings::{PolicyPatch, QueueDefaults};
 use crate::broker::protocol::step::Interrupt;
 use crate::broker::protocol::{AckRefusal, AckStatus, Configure, Patch, PushGroup, PushVerdict};
+use crate::broker::query::reads::Read;
+use crate::broker::query::reads::fetch::{Fetch, FetchEntry};
 use crate::broker::queue::import::Import;
 use crate::broker::queue::queues::configure;
 use crate::broker::queue::tasks::ConfigurePolicy;
@@ -218,6 +220,21 @@ fn memory_pressure_expires_and_removes_within_seconds_unless_the_queue_opts_out(
             Some(bench.core.now.plus_seconds(4)),
             "fruitless sweeps slow down"
         );
+    }
+}
+
+#[test]
+fn memory_pressure_keeps_the_offsets_of_a_queue_that_is_fetched_unless_it_sets_the_option() {
+    for (idle_seconds, left) in [(None, 1), (Some(86_400), 0)] {
+        let mut bench = orders(idle_seconds);
+        finish(&mut bench, "p", "a");
+        let entry = FetchEntry { queue: "q".into(), partition: "p".into(), offset: Offset(1), bytes: 1 };
+        let (ticket, entries) = (PopTicket(0), [entry].into());
+        let fetch = Fetch { ticket, entries, messages: 1, bytes: 1, min_bytes: 1, wait_us: 0 };
+        bench.done(Command::Read(Read::Fetch(fetch)));
+        press(&mut bench);
+        bench.pass_ms(2000);
+        assert_eq!((bench.records_of("PartitionStart"), partitions(&bench)), (1, left));
     }
 }
 
