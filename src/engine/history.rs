@@ -71,7 +71,8 @@ pub(crate) struct History {
     directory: PathBuf,
     window_us: u64,
     clock: Clock,
-    files: VecDeque<Retired>,
+    /// Each with the time of the boot clock at which it expires, which a step of the wall clock does not move.
+    files: VecDeque<(Retired, u64)>,
 }
 
 impl History {
@@ -81,7 +82,12 @@ impl History {
         window_seconds: u64,
         clock: Clock,
     ) -> io::Result<History> {
-        let (files, window_us) = (list(fs, layout)?.into(), window_seconds.saturating_mul(1_000_000));
+        let window_us = window_seconds.saturating_mul(1_000_000);
+        let with_expiry = |file: Retired| {
+            let left_us = window_us.saturating_sub(clock.wall_us().saturating_sub(file.time.0));
+            (file, clock.boot_us().saturating_add(left_us))
+        };
+        let files = list(fs, layout)?.into_iter().map(with_expiry).collect();
         Ok(History { directory: directory(layout), window_us, clock, files })
     }
 
@@ -113,7 +119,7 @@ impl History {
     fn retire<F: Fs>(&mut self, fs: &F, original: &Path) -> io::Result<()> {
         // Names keep their order even if the wall clock is set back.
         let time = WallTime(
-            self.clock.wall_us().max(self.files.back().map_or(0, |last| last.time.0.saturating_add(1))),
+            self.clock.wall_us().max(self.files.back().map_or(0, |(last, _)| last.time.0.saturating_add(1))),
         );
         let name = original.file_name().unwrap_or_default().to_string_lossy();
         let path = self.directory.join(format!("{:020}-{name}", time.0));
@@ -122,13 +128,14 @@ impl History {
             fs.sync_dir(root)?;
         }
         fs.rename(original, &path)?;
-        self.files.push_back(Retired { time, path, original: original.to_owned() });
+        let expires_us = self.clock.boot_us().saturating_add(self.window_us);
+        self.files.push_back((Retired { time, path, original: original.to_owned() }, expires_us));
         fs.sync_dir(&self.directory)
     }
 
     /// Deletes a batch of files that are older than the window.
     pub(super) fn expire<F: Fs>(&mut self, fs: &F) {
-        let is_expired = |file: &&Retired| file.time.0.saturating_add(self.window_us) <= self.clock.wall_us();
+        let is_expired = |(_, expires_us): &&(Retired, u64)| *expires_us <= self.clock.boot_us();
         for _ in 0..self.files.iter().take(EXPIRY_BATCH).take_while(is_expired).count() {
             self.delete_oldest(fs);
         }
@@ -150,7 +157,7 @@ impl History {
 
     /// Returns `false` if the history is empty.
     fn delete_oldest<F: Fs>(&mut self, fs: &F) -> bool {
-        let Some(file) = self.files.pop_front() else { return false };
+        let Some((file, _)) = self.files.pop_front() else { return false };
         // Some file systems report the space as free only after the sync.
         if let Err(error) = remove_if_there(fs, &file.path).and_then(|()| fs.sync_dir(&self.directory)) {
             tracing::error!("cannot delete a history file; the next start tries again: {error}");
@@ -189,7 +196,10 @@ mod tests {
             discard(&mut open(10), seq);
         }
         assert_kept(&[1, 2, 3]);
+        let mut running = open(10);
         hands.set_wall_us(112_000_000);
+        running.expire(&fs);
+        assert_kept(&[1, 2, 3]);
         open(10).expire(&fs);
         open(10).make_space(&fs, 1);
         assert_kept(&[2, 3]);

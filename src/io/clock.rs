@@ -31,6 +31,7 @@ enum Source {
 
 #[derive(Debug)]
 struct Hands {
+    boot_id: AtomicU64,
     boot_us: AtomicU64,
     wall_us: AtomicU64,
 }
@@ -49,7 +50,11 @@ impl Clock {
     /// A clock that stands still until its hands are moved. Both times are in microseconds.
     #[must_use]
     pub fn manual(boot_us: u64, wall_us: u64) -> (Clock, ManualClock) {
-        let hands = Arc::new(Hands { boot_us: AtomicU64::new(boot_us), wall_us: AtomicU64::new(wall_us) });
+        let hands = Arc::new(Hands {
+            boot_id: AtomicU64::new(boot_us.rotate_left(32) ^ wall_us | 1),
+            boot_us: AtomicU64::new(boot_us),
+            wall_us: AtomicU64::new(wall_us),
+        });
         (Clock(Source::Manual(Arc::clone(&hands))), ManualClock(hands))
     }
 
@@ -59,6 +64,15 @@ impl Clock {
         match &self.0 {
             Source::System => read_us(ClockId::Boottime),
             Source::Manual(hands) => hands.boot_us.load(Ordering::Acquire),
+        }
+    }
+
+    /// Tells readings of `boot_us` apart that come from another machine or an earlier boot. 0 if it is unknown.
+    pub(crate) fn boot_id(&self) -> u64 {
+        match &self.0 {
+            Source::System => std::fs::read("/proc/sys/kernel/random/boot_id")
+                .map_or(0, |id| xxhash_rust::xxh3::xxh3_64(&id)),
+            Source::Manual(hands) => hands.boot_id.load(Ordering::Acquire),
         }
     }
 
@@ -92,6 +106,7 @@ impl ManualClock {
 
     /// Sets the boot clock alone, as a restart of the machine would.
     pub fn set_boot_us(&self, us: u64) {
+        self.0.boot_id.fetch_add(2, Ordering::AcqRel);
         self.0.boot_us.store(us, Ordering::Release);
     }
 }

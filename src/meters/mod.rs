@@ -9,6 +9,7 @@
 //! Must not: know requests, records or files.
 
 pub(crate) mod archive;
+mod clock;
 pub(crate) mod evidence;
 pub mod history;
 mod policies;
@@ -297,6 +298,7 @@ pub struct Meters {
     pub(crate) streams: streams::StreamMeters,
     pub(crate) timers: timers::TimerMeters,
     pub(crate) tables: tables::Tables,
+    pub(crate) clock: clock::ClockMeters,
     /// Queues that history does not know of yet.
     /// Storage steps and index lookups.
     pub steps: Steps,
@@ -319,6 +321,7 @@ impl Default for Meters {
     fn default() -> Meters {
         let times = || Histogram::new(Histogram::TIMES);
         Meters {
+            clock: clock::ClockMeters::default(),
             flow: Flow::default(),
             corrupt_reads: Number::default(),
             steps: Steps { duration_us: times(), lookups: Number::default(), index_pages: Number::default() },

@@ -395,8 +395,9 @@ impl Dispatcher {
         self.ready.set(partition, group, Visibility::Never);
         cx.stage(&Delta::Cursor(CursorDelta { partition, group, cause, state }));
         self.note_delivery(cx, (partition, group), &state, isolation);
-        let now = cx.wall_of(cx.now);
-        cx.meters.count_claim(cx.state, queue, &pieces, now, taking.pop.auto_ack);
+        let (now, steady) = (cx.wall_of(cx.now), &cx.stamps.steady);
+        let age_us = |created| now.0.saturating_sub(steady.corrected(created).0);
+        cx.meters.count_claim(cx.state, queue, &pieces, age_us, taking.pop.auto_ack);
         if let Some(expired) = cursor.lease {
             cx.count_redeliveries(group, first, expired.end);
         }

@@ -189,7 +189,7 @@ impl EvidenceKeeper {
     /// When something leaves memory.
     fn leaving_due(&self, cx: View<'_>) -> Option<LogTime> {
         let (settled, operation) = cx.state.ledger.settled_after((WallTime(0), OperationId(0))).next()?;
-        let left_us = (settled.0 + self.rests_us(operation)).saturating_sub(cx.moment().0);
+        let left_us = self.rests_us(operation).saturating_sub(cx.age_us(settled));
         Some(cx.now.plus_us(left_us).max(self.pace.next_walk()))
     }
 
@@ -206,7 +206,6 @@ impl EvidenceKeeper {
         if !self.pace.walks(cx.state.ledger.settled_len(), cx.now) {
             return Ok(());
         }
-        let now = cx.moment();
         let mut leaving = Vec::new();
         let (mut last, mut looked_at) = (self.archived, 0);
         let (keys, rows): (Vec<_>, Vec<_>) =
@@ -214,7 +213,7 @@ impl EvidenceKeeper {
         let oldest = cx.state.ledger.operations.peek_all(&rows);
         for (((settled, id), row), stored) in keys.into_iter().zip(rows).zip(oldest) {
             let operation = stored.shared();
-            if settled.0 + self.rests_us(operation) > now.0 || looked_at >= LOOKED_AT_PER_STEP {
+            if cx.view().age_us(settled) < self.rests_us(operation) || looked_at >= LOOKED_AT_PER_STEP {
                 break;
             }
             (last, looked_at) = ((settled, id), looked_at + operation.deliveries.len().max(1));

@@ -46,7 +46,7 @@ pub(in crate::broker) fn judge_extension(
     let known = cx.state.ledger.uses.get(&lease).copied();
     let used = known.unwrap_or(LeaseUse { lease, extensions: 0, extended: taken_at(lease) });
     let now = cx.moment();
-    let lasted_seconds = now.0.saturating_sub(taken_at(lease).0) / 1_000_000;
+    let lasted_seconds = cx.view().age_us(taken_at(lease)) / 1_000_000;
     let mut left = None;
     let (mut wants_progress, mut progressed) = (false, false);
     for (partition, group) in held {

@@ -52,15 +52,15 @@ pub struct LedgerCounts {
 
 /// Counts what the ledger has in memory.
 pub(in crate::broker) fn count_ledger(cx: &Staging<'_, impl Journal>) -> LedgerCounts {
-    let (ledger, now) = (&cx.state.ledger, cx.moment());
+    let ledger = &cx.state.ledger;
     let is_overdue = |(since, operation): &(WallTime, &Arc<Operation>)| {
         let limit_us = u64::from(contract_for(cx.state, operation).unknown_max_seconds) * 1_000_000;
-        since.0 + limit_us < now.0
+        cx.view().age_us(*since) > limit_us
     };
     LedgerCounts {
         contracts: ledger.contracts.len() as u64,
         operations: Standing::ALL.map(|standing| ledger.count(standing)),
-        oldest_unknown: ledger.unknown().next().map(|(since, _)| since),
+        oldest_unknown: ledger.unknown().next().map(|(since, _)| cx.view().corrected(since)),
         overdue: ledger.unknown().take(OVERDUE_MAX).filter(is_overdue).count() as u64,
     }
 }

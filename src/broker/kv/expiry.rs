@@ -35,7 +35,7 @@ impl Feature for KeyExpiry {
         }
         for _ in 0..BATCH {
             let first = cx.state.rows(Space::KeyValue).by_deadline().next();
-            let Some(row) = first.filter(|row| row.is_due(cx.moment())).cloned() else {
+            let Some(row) = first.filter(|row| row.is_due(cx.view().steady_now())).cloned() else {
                 self.paused_until = LogTime(cx.now.0 + PAUSE_US);
                 break;
             };

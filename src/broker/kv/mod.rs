@@ -1,7 +1,8 @@
 //! Key-value state: versioned JSON values with an expiry, stored as rows.
 //!
 //! A version is the wall time of its write in microseconds, raised above every timestamp in the log. It is therefore
-//! unique, and it keeps rising after a restore has discarded the newest writes (ADR 37).
+//! unique, and it keeps rising after a restore has discarded the newest writes (ADR 37). A deadline is a time of the steady
+//! clock (ADR 60), which becomes a wall time only in the rows of a result.
 
 pub(crate) mod decimal;
 pub(super) mod expiry;
@@ -14,9 +15,9 @@ mod tests;
 use self::decimal::Decimal;
 pub(crate) use self::planner::*;
 use crate::broker::protocol::step::Interrupt;
-use crate::broker::staging::Staging;
 use crate::broker::staging::rows::TableFull;
 use crate::broker::staging::task::Task;
+use crate::broker::staging::{Staging, View};
 use crate::broker::state::State;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::rows::{Row, namespace_of};
@@ -50,7 +51,7 @@ pub(crate) fn name_of(row: &Row) -> &str {
     name.and_then(|name| str::from_utf8(name).ok()).unwrap_or_default()
 }
 
-/// The entry with this key, unless it has expired.
+/// The entry with this key, unless it has expired at the steady time `now`.
 pub(crate) fn live<'a>(state: &'a State, key: &Key, now: WallTime) -> Option<&'a Row> {
     state.rows(Space::KeyValue).get(key.as_bytes()).filter(|row| !row.is_due(now))
 }
@@ -63,11 +64,14 @@ pub(crate) fn new_row(
     ttl_seconds: Option<u64>,
 ) -> Row {
     let version = cx.stamp().0;
-    Row::new(key.as_bytes(), json, version, expiry_of(version, ttl_seconds))
+    Row::new(key.as_bytes(), json, version, expiry_of(cx.view(), version, ttl_seconds))
 }
 
-fn expiry_of(version: u64, ttl_seconds: Option<u64>) -> Option<WallTime> {
-    ttl_seconds.map(|seconds| WallTime(version.saturating_add(seconds.saturating_mul(1_000_000))))
+/// The deadline, on the steady clock, of an entry that is written now.
+fn expiry_of(cx: View<'_>, version: u64, ttl_seconds: Option<u64>) -> Option<WallTime> {
+    let after_moment_us = version.saturating_sub(cx.moment().0);
+    let ttl_us = ttl_seconds?.saturating_mul(1_000_000);
+    Some(WallTime(cx.steady_now().0.saturating_add(after_moment_us).saturating_add(ttl_us)))
 }
 
 /// A validated operation.
@@ -202,6 +206,16 @@ impl Outcome {
             Outcome::Get(entry) | Outcome::Decided { entry, .. } => {
                 entry.row().map(std::slice::from_ref).unwrap_or_default()
             }
+            Outcome::Many { rows, .. } | Outcome::Page(Page { rows, .. }) => rows,
+        }
+    }
+
+    fn rows_mut(&mut self) -> &mut [Row] {
+        match self {
+            Outcome::Get(Entry::Found(row)) | Outcome::Decided { entry: Entry::Found(row), .. } => {
+                std::slice::from_mut(row)
+            }
+            Outcome::Get(_) | Outcome::Decided { .. } => &mut [],
             Outcome::Many { rows, .. } | Outcome::Page(Page { rows, .. }) => rows,
         }
     }

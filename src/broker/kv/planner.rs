@@ -21,9 +21,9 @@ pub(crate) struct Plan {
 
 /// Decides operations in order. Each key is written at most once.
 pub(crate) fn plan(cx: &Staging<'_, impl Journal>, ops: &[Op]) -> Result<Plan, Rejection> {
-    let (table, now) = (cx.state.rows(Space::KeyValue), cx.moment());
+    let (table, now) = (cx.state.rows(Space::KeyValue), cx.view().steady_now());
     let mut plan = Plan { outcomes: Vec::with_capacity(ops.len()), ..Plan::default() };
-    let (mut budget, mut version) = (ReadBudget::default(), now.0);
+    let (mut budget, mut version) = (ReadBudget::default(), cx.moment().0);
     for (index, Op { key, action, required }) in ops.iter().enumerate() {
         let reader = Reader { state: cx.state, earlier: &plan.outcomes, now };
         let stored = table.get(key.as_bytes());
@@ -33,7 +33,9 @@ pub(crate) fn plan(cx: &Staging<'_, impl Journal>, ops: &[Op]) -> Result<Plan, R
             other => Outcome::Decided { verb, entry: Entry::of(key, current), failure: other.err() },
         };
         let put = |verb, value: &[u8], ttl_seconds, expect| {
-            let row = |()| Some(Row::new(key.as_bytes(), value, version, expiry_of(version, ttl_seconds)));
+            let row = |()| {
+                Some(Row::new(key.as_bytes(), value, version, expiry_of(cx.view(), version, ttl_seconds)))
+            };
             decided(verb, current, compare(current, expect).map(row))
         };
         let outcome = match action {
@@ -59,7 +61,8 @@ pub(crate) fn plan(cx: &Staging<'_, impl Journal>, ops: &[Op]) -> Result<Plan, R
                 decided(Verb::Delete, current, result.map(|()| None))
             }
             Action::Incr(increment) => {
-                let expiry = current.map_or(expiry_of(version, increment.ttl_seconds), Row::deadline);
+                let expiry =
+                    current.map_or(expiry_of(cx.view(), version, increment.ttl_seconds), Row::deadline);
                 let row = |sum: Decimal| {
                     Some(Row::new(key.as_bytes(), sum.to_string().as_bytes(), version, expiry))
                 };
@@ -67,7 +70,8 @@ pub(crate) fn plan(cx: &Staging<'_, impl Journal>, ops: &[Op]) -> Result<Plan, R
             }
         };
         if *required && let Outcome::Decided { entry, failure: Some(reason), .. } = &outcome {
-            let failed = Precondition { index, reason: *reason, current: entry.row().cloned() };
+            let mut failed = Precondition { index, reason: *reason, current: entry.row().cloned() };
+            failed.current.iter_mut().for_each(|row| cx.view().shown(row));
             return Err(Rejection::Precondition(failed));
         }
         if let Some((key, new)) = outcome.effect() {
@@ -147,13 +151,14 @@ impl Plan {
     }
 
     /// Stages the effects and returns one outcome per operation.
-    pub(crate) fn stage(self, cx: &mut Staging<'_, impl Journal>) -> Vec<Outcome> {
+    pub(crate) fn stage(mut self, cx: &mut Staging<'_, impl Journal>) -> Vec<Outcome> {
         for (key, new) in self.outcomes.iter().filter_map(Outcome::effect) {
             match new {
                 Some(row) => cx.put_row(Space::KeyValue, row.clone()),
                 None => cx.remove_row(Space::KeyValue, key),
             }
         }
+        self.outcomes.iter_mut().flat_map(Outcome::rows_mut).for_each(|row| cx.view().shown(row));
         self.outcomes
     }
 }

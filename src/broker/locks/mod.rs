@@ -75,6 +75,19 @@ pub(crate) enum Outcome {
     Holders(Vec<Permit>),
 }
 
+impl Outcome {
+    fn permits(&mut self) -> &mut [Permit] {
+        match self {
+            Outcome::Acquired(permit)
+            | Outcome::AlreadyOwned(permit)
+            | Outcome::Renewed(permit)
+            | Outcome::Released(permit) => std::slice::from_mut(permit),
+            Outcome::Held(permits) | Outcome::Holders(permits) => permits,
+            Outcome::Lost { holder, .. } => holder.as_mut_slice(),
+        }
+    }
+}
+
 /// Operations on distinct locks.
 pub(crate) struct LockCall {
     pub(crate) operations: Vec<(String, Action)>,
@@ -84,7 +97,7 @@ pub(crate) struct LockCall {
 
 impl LockCall {
     fn decide(&self, cx: &mut Staging<'_, impl Journal>, name: &str, action: &Action) -> Outcome {
-        let now = cx.moment();
+        let now = cx.view().steady_now();
         let key = |slot: u32| Key::new(NAMESPACE, &format!("{name}#{slot}"));
         let holder = |slot| kv::live(cx.state, &key(slot), now).map(|row| Permit { slot, row: row.clone() });
         match *action {
@@ -98,7 +111,7 @@ impl LockCall {
                     }
                 }
                 let Some(slot) = free else { return Outcome::Held(holders) };
-                let value = owner.value(&(self.format_time)(now));
+                let value = owner.value(&(self.format_time)(cx.view().corrected(cx.moment())));
                 let row = kv::new_row(cx, &key(slot), value.as_bytes(), Some(ttl_seconds));
                 Outcome::Acquired(Permit { slot, row })
             }
@@ -132,7 +145,7 @@ impl Task for LockCall {
     type Uses<'a> = ();
 
     fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
-        let outcomes: Vec<_> =
+        let mut outcomes: Vec<_> =
             self.operations.iter().map(|(name, action)| self.decide(cx, name, action)).collect();
         let (mut added, mut freed, mut bytes) = (0, 0, 0);
         for outcome in &outcomes {
@@ -161,6 +174,7 @@ impl Task for LockCall {
             cx.room(bytes)?;
         }
         outcomes.iter().for_each(|outcome| stage(cx, outcome));
+        outcomes.iter_mut().flat_map(Outcome::permits).for_each(|permit| cx.view().shown(&mut permit.row));
         Ok(Ok(outcomes))
     }
 }
@@ -198,9 +212,10 @@ impl ListPermits {
         let after = self.after.as_ref().map(|after| Key::new(NAMESPACE, after));
         let mut rows =
             cx.state.rows(Space::KeyValue).scan(prefix.as_bytes(), after.as_ref().map(Key::as_bytes));
+        let now = cx.view().steady_now();
         let page: Vec<_> = rows.by_ref().take(self.limit).collect();
         let next = rows.next().and(page.last()).map(|row| kv::name_of(row).to_owned());
-        (page.into_iter().filter_map(|row| Permit::of(row, cx.moment())).collect(), next)
+        (page.into_iter().filter_map(|row| Permit::of(row, now)).collect(), next)
     }
 }
 
@@ -210,7 +225,9 @@ impl Task for ListPermits {
     const READ_ONLY: bool = true;
 
     fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
-        Ok(self.read(cx))
+        let (mut permits, next) = self.read(cx);
+        permits.iter_mut().for_each(|permit| cx.view().shown(&mut permit.row));
+        Ok((permits, next))
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 
 use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::staging::View;
 use crate::broker::staging::{Staging, task::Task};
 use crate::broker::state::journal::Journal;
 use crate::broker::state::{Queue, State};
@@ -116,7 +117,8 @@ impl ListCatalog {
         Ok(())
     }
 
-    fn count_operations(&mut self, state: &State) -> Result<(), Block> {
+    fn count_operations(&mut self, cx: View<'_>) -> Result<(), Block> {
+        let state = cx.state;
         let operations =
             state.ledger.unknown_after(self.last_operation).take(MAX_OPERATIONS - self.operations);
         for (index, (since, operation)) in operations.enumerate() {
@@ -127,6 +129,7 @@ impl ListCatalog {
             self.last_operation = (since, operation.id);
             let Some(queue) = self.catalog.queues.get_mut(&operation.queue) else { continue };
             let limit = state.ledger.contract_of(operation).map(|contract| contract.unknown_max_seconds);
+            let since = cx.corrected(since);
             let due = limit.map(|seconds| since.0 + u64::from(seconds) * 1_000_000);
             queue.indeterminate += 1;
             queue.overdue += u64::from(due.is_some_and(|due| due < self.catalog.now.0));
@@ -142,9 +145,9 @@ impl Task for ListCatalog {
     const READ_ONLY: bool = true;
 
     fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Catalog, Interrupt> {
-        self.catalog.now = cx.moment();
+        self.catalog.now = cx.view().corrected(cx.moment());
         self.list_queues(cx.state)?;
-        self.count_operations(cx.state)?;
+        self.count_operations(cx.view())?;
         Ok(std::mem::take(&mut self.catalog))
     }
 }

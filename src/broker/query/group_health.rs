@@ -67,7 +67,7 @@ impl Task for ListGroupHealth {
 
     fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
         self.list_groups(cx)?;
-        let (ledger, now) = (&cx.state.ledger, cx.moment());
+        let ledger = &cx.state.ledger;
         let mut unknown = ledger.unknown_after(self.last_operation.unwrap_or((WallTime(0), OperationId(0))));
         for (since, operation) in unknown.by_ref().take(ROWS_PER_STEP) {
             self.last_operation = Some((since, operation.id));
@@ -76,7 +76,8 @@ impl Task for ListGroupHealth {
                     .contract_of(operation)
                     .map(|contract| u64::from(contract.unknown_max_seconds) * 1_000_000);
                 health.indeterminate += 1;
-                health.overdue += u64::from(limit_us.is_some_and(|limit_us| since.0 + limit_us < now.0));
+                health.overdue +=
+                    u64::from(limit_us.is_some_and(|limit_us| cx.view().age_us(since) > limit_us));
             }
         }
         if unknown.next().is_some() {

@@ -503,7 +503,7 @@ fn count_partition(
                 .into_iter()
                 .chain(parked_since)
                 .min();
-            since.is_some_and(|since| cx.wall_of(cx.now).0.saturating_sub(since.0) >= least)
+            since.is_some_and(|since| cx.view().age_us(since) >= least)
         };
         if query.pairs > 0
             && (stored || lag > 0)
@@ -598,6 +598,13 @@ fn finish_survey(cx: &Staging<'_, impl Journal>, work: &mut SurveyWork) -> Resul
     work.survey.traces = (cx.state.traces.len() as u64, cx.state.traces.bytes());
     work.survey.ledger = count_ledger(cx);
     work.survey.now = cx.wall_of(cx.now);
+    // Callers subtract these from `now`.
+    let Survey { partitions, groups, pairs, .. } = &mut work.survey;
+    let times = partitions.iter_mut().map(|row| &mut row.unread_since);
+    let times = times.chain(groups.iter_mut().map(|row| &mut row.unread_since));
+    for since in times.chain(pairs.iter_mut().map(|row| &mut row.unread_since)).flatten() {
+        *since = cx.view().corrected(*since);
+    }
     Ok(Box::new(std::mem::take(&mut work.survey)))
 }
 

@@ -94,7 +94,7 @@ impl Task for SurveySlice {
         cx: &mut Staging<'_, impl Journal>,
         uses: Self::Uses<'_>,
     ) -> Result<Self::Output, Interrupt> {
-        let began = *self.began.get_or_insert(cx.moment());
+        let began = *self.began.get_or_insert(cx.view().corrected(cx.moment()));
         let block = match self.work.step(cx, uses) {
             Err(Interrupt::Blocked(block)) => block,
             finished => {

@@ -74,7 +74,7 @@ impl<J: Journal> Core<J> {
     ) -> Core<J> {
         state.age = AgeClock::start(&state, &clock, epoch, now);
         state.touched.clear();
-        let shared = Shared::new(Stamps::new(clock, epoch), ids);
+        let shared = Shared::new(Stamps::new(&state, clock, epoch, now), ids);
         let (stamps, memory) = (&shared.stamps, &shared.memory);
         let features =
             Features::open(View { state: &state, settings: &settings, now, wanted: &[], stamps, memory });
@@ -118,6 +118,11 @@ impl<J: Journal> Core<J> {
         self.with(|cx, Features { dispatcher, keeper, retention, fetches, .. }| {
             dispatcher.tick(cx, keeper, retention, fetches)
         });
+    }
+
+    /// Notices a step of the wall clock before any command of this step runs.
+    pub(super) fn observe_clocks(&mut self) {
+        self.with(|cx, features| features.clock_watch.observe(cx));
     }
 
     /// Runs one slice of each feature's timed work, such as retention.

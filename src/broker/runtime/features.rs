@@ -2,6 +2,7 @@
 
 use std::any::Any;
 
+use super::clock_watch::ClockWatch;
 use super::traces::TraceExpiry;
 use crate::broker::delivery::Dispatcher;
 use crate::broker::delivery::subscriptions::expiry::SubscriptionExpiry;
@@ -65,6 +66,7 @@ macro_rules! features {
 
 // Timed work runs in this order.
 features! {
+    clock_watch: ClockWatch,
     dispatcher: Dispatcher,
     fetches: Waiting,
     timers: Timers,

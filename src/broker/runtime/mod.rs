@@ -1,5 +1,6 @@
 //! The storage thread, its handle, and the dispatch of commands to features.
 
+mod clock_watch;
 pub(crate) mod command;
 pub(crate) mod core;
 mod dispatch;

@@ -236,6 +236,7 @@ impl<R: Ring> Storage<R> {
             return self.core.journal.close().then_some(Ended::Cleanly);
         }
         self.core.now = self.core.journal.log_time();
+        self.core.observe_clocks();
         if self.core.time_passed() {
             self.core.journal.time_passed();
         }

@@ -120,14 +120,14 @@ impl Metering {
         state: &State,
         queue: QueueId,
         pieces: &[Piece],
-        now: WallTime,
+        age_us: impl Fn(WallTime) -> u64,
         processed: bool,
     ) {
         let Some(known) = known(&mut self.queues, &self.all, state, queue) else { return };
         let mut messages = 0;
         for piece in pieces {
             let count = piece.last.0 - piece.first.0 + 1;
-            let lag_us = now.0.saturating_sub(piece.run.created.0);
+            let lag_us = age_us(piece.run.created);
             messages += count;
             known.meter.flow.lagged(count, lag_us);
             self.all.flow.lagged(count, lag_us);

@@ -19,6 +19,7 @@ mod records;
 pub(crate) mod rows;
 pub(super) mod span;
 pub(super) mod stamps;
+mod steady;
 pub(crate) mod task;
 pub(super) mod tombstones;
 mod version;
@@ -157,7 +158,7 @@ pub(crate) struct Staging<'a, J> {
     /// The authenticated caller of this step; see `access`.
     pub(super) identity: Option<&'a Identity>,
     loaded: &'a HashMap<(PartitionId, Offset), Result<Bytes, String>>,
-    stamps: &'a mut Stamps,
+    pub(super) stamps: &'a mut Stamps,
     pub(super) memory: &'a Admission,
     /// Which share of the memory this step may use.
     priority: Priority,

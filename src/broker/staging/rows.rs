@@ -9,9 +9,6 @@ use crate::format::row::{RowRecord, Space};
 use crate::meters::tables::TableMeters;
 use crate::types::LogTime;
 
-/// Deadlines are wall times, so a waiting storage thread checks this often whether the clock was set.
-const CLOCK_CHECK_US: u64 = 1_000_000;
-
 /// A write would exceed the memory limit of its table, or that of the process.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
@@ -28,10 +25,10 @@ pub(crate) struct TableFull {
 }
 
 impl View<'_> {
-    /// When to look at the earliest deadline of a table again.
+    /// When the earliest deadline of a table passes.
     pub(in crate::broker) fn next_row_deadline(self, space: Space) -> Option<LogTime> {
-        let wait_us = self.state.rows(space).next_deadline()?.0.saturating_sub(self.moment().0);
-        Some(LogTime(self.now.0 + wait_us.min(CLOCK_CHECK_US)))
+        let wait_us = self.state.rows(space).next_deadline()?.0.saturating_sub(self.steady_now().0);
+        Some(self.now.plus_us(wait_us))
     }
 }
 

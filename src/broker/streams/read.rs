@@ -118,8 +118,7 @@ impl Task for ListPartitions {
         let Some(state) = pinned(cx, self.query, &mut self.state) else { return Ok(Vec::new()) };
         let after = self.last_row.as_ref().map(|row| row.key().to_vec());
         let (prefix, after) = (state.prefix(), after.or_else(|| self.after.map(|id| state.end_of(id))));
-        let is_recent =
-            |found: &mut PartitionState| cx.moment().0.saturating_sub(found.updated.0) < self.idle_us;
+        let is_recent = |found: &mut PartitionState| cx.view().age_us(found.updated) < self.idle_us;
         for (index, row) in cx.state.rows(Space::Streams).scan(&prefix, after.as_deref()).enumerate() {
             if index == ROWS_PER_STEP {
                 return Err(Block::Yield.into());

@@ -46,7 +46,7 @@ impl Task for Fire {
         cx: &mut Staging<'_, impl Journal>,
         (timers, keeper, retention): Self::Uses<'_>,
     ) -> Result<(), Interrupt> {
-        let now_us = timers.clock.now_us();
+        let now_us = cx.stamps.steady.timer_us();
         timers.suspended = None;
         while self.units < STEP_UNITS
             && let Some((_, name)) = timers.agenda.next_ready().filter(|(ready_us, _)| *ready_us <= now_us)

@@ -6,7 +6,6 @@
 //! - Rows are read in the step that fires them, so a cancelled or replaced timer never fires.
 
 mod agenda;
-mod clock;
 mod fire;
 pub(crate) mod query;
 pub(crate) mod schedule;
@@ -16,25 +15,19 @@ mod tests;
 use std::sync::{Arc, Weak};
 
 use self::agenda::Agenda;
-use self::clock::TimerClock;
 use self::fire::Fire;
 use crate::broker::protocol::step::NoRoom;
 use crate::broker::staging::feature::Feature;
 use crate::broker::staging::{Staging, View};
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::Journal;
 use crate::broker::state::rows::Row;
 use crate::format::row::Space;
 use crate::format::timer::Timer;
 use crate::types::LogTime;
 
-/// While timers are pending, the wall clock is checked for steps at this interval.
-const CLOCK_CHECK_US: u64 = 1_000_000;
-
 /// Decides when timers fire.
 pub(crate) struct Timers {
     agenda: Agenda,
-    clock: TimerClock,
-    next_clock_check: LogTime,
     /// Alive while a [`Fire`] task exists.
     firing: Weak<()>,
     /// The queue for which that task is suspended.
@@ -64,18 +57,12 @@ impl Feature for Timers {
                 "timer rows are invalid and will not fire; inspect them with `combctl dump`"
             );
         }
-        Timers {
-            agenda,
-            clock: TimerClock::open(cx),
-            next_clock_check: cx.now,
-            firing: Weak::new(),
-            suspended: None,
-        }
+        Timers { agenda, firing: Weak::new(), suspended: None }
     }
 
     fn due(&self, cx: View<'_>) -> Option<LogTime> {
-        let wait_us = self.next_ready_us()?.saturating_sub(self.clock.now_us());
-        Some(cx.now.plus_us(wait_us).min(self.next_clock_check))
+        let wait_us = self.next_ready_us()?.saturating_sub(cx.stamps.steady.timer_us());
+        Some(cx.now.plus_us(wait_us))
     }
 
     fn maintain(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<(), NoRoom> {
@@ -85,7 +72,7 @@ impl Feature for Timers {
             meters.oldest_late_us.set(0);
             return Ok(());
         };
-        let now_us = self.clock.now_us();
+        let now_us = cx.stamps.steady.timer_us();
         meters.oldest_late_us.set(now_us.saturating_sub(oldest_us));
         // The runtime drops a suspended task if its index lookup fails.
         if let Some(queue) = self.suspended.take_if(|_| self.firing.strong_count() == 0) {
@@ -96,11 +83,6 @@ impl Feature for Timers {
             let alive = Arc::new(());
             self.firing = Arc::downgrade(&alive);
             cx.spawn(Fire::new(alive));
-        }
-        if self.next_clock_check <= cx.now {
-            cx.room(DELTA_BYTES)?;
-            self.clock.anchor(cx);
-            self.next_clock_check = cx.now.plus_us(CLOCK_CHECK_US);
         }
         Ok(())
     }

@@ -48,7 +48,7 @@ impl Task for ListTimers {
         let prefix = row_key(&self.queue, &self.prefix);
         let after = self.after.as_ref().map(|after| row_key(&self.queue, after));
         let (failure, now_us) =
-            (timers.agenda.queue(&self.queue).and_then(QueueTimers::failure), timers.clock.now_us());
+            (timers.agenda.queue(&self.queue).and_then(QueueTimers::failure), cx.stamps.steady.timer_us());
         let rows = cx.state.rows(Space::Timers).scan(&prefix, after.as_deref()).take(self.limit);
         let is_due = |row| timer_of(row).is_some_and(|timer| timer.due_us <= now_us);
         Ok(rows

@@ -98,11 +98,11 @@ impl Rider for TimerRider<'_> {
     }
 
     fn stage(self, cx: &mut Staging<'_, impl Journal>, plan: Self::Plan) -> Vec<TimerOutcome> {
-        let Timers { agenda, clock, .. } = self.timers;
+        let agenda = &mut self.timers.agenda;
         if self.ops.iter().any(|op| op.schedule.is_some()) {
-            clock.anchor(cx);
+            cx.anchor_timer_clock();
         }
-        let (wall, now_us) = (clock.wall(), clock.now_us());
+        let (wall, now_us) = (cx.wall_of(cx.now), cx.stamps.steady.timer_us());
         let outcomes = self.ops.iter().zip(plan).map(|(op, (key, current))| {
             if let Some(row) = &current {
                 agenda.remove(row);

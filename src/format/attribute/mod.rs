@@ -11,6 +11,7 @@ pub(crate) mod ephemeral;
 pub(crate) mod lost_interval;
 pub(crate) mod partitions;
 pub(crate) mod position;
+pub(crate) mod steady_clock;
 pub mod timeline;
 pub(crate) mod timer_clock;
 
@@ -38,6 +39,7 @@ const KINDS: &[Kind] = &[
     Kind::of::<contract_options::ContractOptions>(contract_options::SINCE_FORMAT),
     Kind::of::<contract_options::IdOrigin>(contract_options::SINCE_FORMAT),
     Kind::of::<timeline::Timeline>(2),
+    Kind::of::<steady_clock::SteadyAnchor>(steady_clock::SINCE_FORMAT),
     Kind::of::<delivery::Subscriber>(2),
     Kind::of::<delivery::Downtime>(2),
     Kind::of::<encryption::KeyChange>(3),

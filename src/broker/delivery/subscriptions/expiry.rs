@@ -107,7 +107,7 @@ impl Feature for SubscriptionExpiry {
             let subscription = Subscriber::subscription(key);
             let lifetime =
                 if cx.state.subscriptions.contains_key(&subscription) { UNUSED_US } else { DELETED_US };
-            if last_used.is_some_and(|used| cx.moment().0.saturating_sub(used.0) > lifetime)
+            if last_used.is_some_and(|used| cx.view().age_us(used) > lifetime)
                 && !pass.in_effect.contains(&subscription)
             {
                 cx.room(DELTA_BYTES)?;

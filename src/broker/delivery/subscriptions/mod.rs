@@ -109,10 +109,9 @@ pub(super) fn subscribe_to_wanted(cx: &mut Staging<'_, impl Journal>, pop: &Pop)
     let subscription =
         scoped_subscription(cx, pop).unwrap_or_else(|| Subscription::new(cx.state.log(), &pop.group, wanted));
     let known = cx.state.attributes.get::<Subscriber>(Subscriber::key(subscription));
-    let now = cx.moment();
     let is_current = |subscriber: &Subscriber| {
         *subscriber.group == *pop.group
-            && subscriber.last_used.is_some_and(|used| used.0.abs_diff(now.0) < REFRESH_US)
+            && subscriber.last_used.is_some_and(|used| cx.view().age_us(used) < REFRESH_US)
     };
     let is_new = match known {
         Some(subscriber) if is_current(subscriber) => return Ok(()),
@@ -133,7 +132,7 @@ pub(super) fn subscribe_to_wanted(cx: &mut Staging<'_, impl Journal>, pop: &Pop)
         let since = if let StartRequest::Arrived(time) = pop.start { time } else { cx.stamp() };
         cx.stage(&Delta::Subscribed { subscription, since });
     }
-    let subscriber = Subscriber { group: pop.group.as_str().into(), last_used: Some(now) };
+    let subscriber = Subscriber { group: pop.group.as_str().into(), last_used: Some(cx.moment()) };
     cx.set_attribute(Subscriber::key(subscription), subscriber);
     Ok(())
 }

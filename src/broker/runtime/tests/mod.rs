@@ -1,4 +1,5 @@
 //! Tests of dispatch and of the extension points.
 
 mod access;
+mod clocks;
 mod dispatch;

@@ -93,6 +93,13 @@ pub(super) async fn prometheus(request: &mut Request) -> Reply {
         super::archive::write(&mut page, &app.status);
         streams::write(&mut page, app.meters());
         tables::write(&mut page, &app.meters().tables);
+        let clock = &app.meters().clock;
+        page.counter("queen_clock_jumps", "Steps of the wall clock by a second or more.", clock.jumps.get());
+        page.gauge(
+            "queen_clock_ahead_seconds",
+            "How far new timestamps are ahead of the wall clock.",
+            clock.ahead_us.get() as f64 / 1e6,
+        );
         super::ephemeral::write(&mut page, &app);
         super::memory::write(&mut page, &app);
         app.cluster.iter().for_each(|cluster| super::cluster::write(&mut page, cluster));

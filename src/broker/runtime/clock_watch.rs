@@ -1,0 +1,82 @@
+//! Notices steps of the wall clock, reports them, and keeps the clocks' records current (`docs/adr/0060`).
+
+use crate::broker::protocol::step::NoRoom;
+use crate::broker::staging::feature::Feature;
+use crate::broker::staging::{Staging, View};
+use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::format::attribute::steady_clock::{RECORD_BYTES, SINCE_FORMAT};
+use crate::format::row::Space;
+use crate::types::LogTime;
+
+/// While a deadline is pending, an idle daemon compares the clocks at this interval.
+const CHECK_US: u64 = 1_000_000;
+
+/// Smaller steps and leads are not reported.
+const REPORTED_US: u64 = 1_000_000;
+
+pub(crate) struct ClockWatch {
+    next_check: LogTime,
+    /// The clocks were compared at the start of this step.
+    has_observed: bool,
+    is_ahead: bool,
+}
+
+fn has_deadlines(cx: View<'_>) -> bool {
+    cx.state.rows(Space::KeyValue).next_deadline().is_some() || !cx.state.rows(Space::Timers).is_empty()
+}
+
+impl ClockWatch {
+    /// Call it before the commands of a step, so that they compute no age across an unnoticed step.
+    pub(super) fn observe(&mut self, cx: &mut Staging<'_, impl Journal>) {
+        self.has_observed = true;
+        let ((step_us, ahead_us), meters) = (cx.observe_clocks(), &cx.meters.all.clock);
+        if step_us.unsigned_abs() >= REPORTED_US {
+            meters.jumps.add(1);
+            tracing::warn!(
+                seconds = step_us as f64 / 1e6,
+                "the wall clock jumped; TTLs, timers, leases and ages are not affected. If the jump was not intended, \
+                 check the time service"
+            );
+        }
+        meters.ahead_us.set(if ahead_us >= REPORTED_US { ahead_us } else { 0 });
+        if !self.is_ahead && ahead_us >= REPORTED_US {
+            tracing::warn!(
+                seconds = ahead_us / 1_000_000,
+                "timestamps in the log are ahead of the wall clock, which is wrong now or was wrong earlier. New timestamps \
+                 stay ahead until the clock catches up, so seeks and searches by time can return too much"
+            );
+        }
+        self.is_ahead = ahead_us >= if self.is_ahead { 1 } else { REPORTED_US };
+    }
+}
+
+impl Feature for ClockWatch {
+    type Uses<'a> = ();
+
+    fn open(cx: View<'_>) -> ClockWatch {
+        ClockWatch { next_check: cx.now, has_observed: false, is_ahead: false }
+    }
+
+    fn due(&self, cx: View<'_>) -> Option<LogTime> {
+        has_deadlines(cx).then_some(self.next_check)
+    }
+
+    fn maintain(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<(), NoRoom> {
+        if !self.has_observed {
+            self.observe(cx);
+        }
+        self.has_observed = false;
+        let is_check_due = self.next_check <= cx.now;
+        let steady = &cx.stamps.steady;
+        // An older format cannot store everything, so its record is compared at each check.
+        let is_unsaved = !steady.is_saved && (is_check_due || cx.allows_format(SINCE_FORMAT));
+        if is_unsaved && (steady.has_history || has_deadlines(cx.view())) {
+            cx.room(DELTA_BYTES + RECORD_BYTES)?;
+            cx.anchor_clocks();
+        }
+        if is_check_due {
+            self.next_check = cx.now.plus_us(CHECK_US);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,71 @@
+//! Relates timestamps to elapsed time (`docs/adr/0060`).
+
+use super::Attribute;
+use crate::format::DecodeError;
+use crate::format::wire::Reader;
+use crate::types::WallTime;
+
+/// The format version that introduced the attribute.
+pub(crate) const SINCE_FORMAT: u16 = 4;
+
+/// Maximum number of stretches.
+pub(crate) const STRETCHES_MAX: usize = 32;
+
+/// Maximum size of the record.
+pub(crate) const RECORD_BYTES: u64 = 64 + 17 * STRETCHES_MAX as u64;
+
+/// A period in which timestamps advanced at one rate. It lasts until the next one begins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Stretch {
+    pub(crate) steady_us: u64,
+    pub(crate) stamp: WallTime,
+    /// Timestamps were ahead of the wall clock, and advanced more slowly.
+    pub(crate) is_slow: bool,
+}
+
+/// Simultaneous readings of the clocks, and the latest stretches, oldest first.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct SteadyAnchor {
+    pub(crate) boot_id: u64,
+    pub(crate) boot_us: u64,
+    pub(crate) timer_us: u64,
+    pub(crate) steady_us: u64,
+    pub(crate) wall: WallTime,
+    pub(crate) stretches: Vec<Stretch>,
+}
+
+impl Attribute for SteadyAnchor {
+    const KIND: u8 = 89;
+    const NAME: &'static str = "steadyClock";
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        let readings = [self.boot_id, self.boot_us, self.timer_us, self.steady_us, self.wall.0];
+        out.extend(readings.into_iter().flat_map(u64::to_le_bytes));
+        for stretch in &self.stretches {
+            out.extend([stretch.steady_us, stretch.stamp.0].into_iter().flat_map(u64::to_le_bytes));
+            out.push(stretch.is_slow.into());
+        }
+    }
+
+    fn decode(bytes: &[u8]) -> Result<SteadyAnchor, DecodeError> {
+        let mut reader = Reader::new(Self::NAME, bytes);
+        let mut anchor = SteadyAnchor {
+            boot_id: reader.u64()?,
+            boot_us: reader.u64()?,
+            timer_us: reader.u64()?,
+            steady_us: reader.u64()?,
+            wall: WallTime(reader.u64()?),
+            stretches: Vec::new(),
+        };
+        while anchor.stretches.is_empty()
+            || (!reader.rest().is_empty() && anchor.stretches.len() < STRETCHES_MAX)
+        {
+            let (steady_us, stamp, rate) = (reader.u64()?, WallTime(reader.u64()?), reader.u8()?);
+            if rate > 1 {
+                return Err(reader.field("rate", rate.into()));
+            }
+            anchor.stretches.push(Stretch { steady_us, stamp, is_slow: rate == 1 });
+        }
+        reader.end().map(|()| anchor)
+    }
+}
