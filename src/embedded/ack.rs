@@ -27,7 +27,7 @@ pub struct Ack {
     reason: String,
     delay: Option<Duration>,
     /// The JSON form of the evidence and its owner.
-    proof: Option<String>,
+    proof: Map<String, Value>,
 }
 
 impl Ack {
@@ -39,7 +39,7 @@ impl Ack {
             status: AckStatus::Completed,
             reason: String::new(),
             delay: None,
-            proof: None,
+            proof: Map::new(),
         }
     }
 
@@ -64,11 +64,18 @@ impl Ack {
     }
 
     /// Confirms the effect of the message's operation in the same commit as the ack.
-    pub fn evidence(self, operation: &Operation, evidence: Evidence) -> Ack {
-        let mut proof: Map<String, Value> = evidence.0;
-        proof.extend(operation.ownership());
-        proof.insert("operationId".to_owned(), operation.id.as_str().into());
-        Ack { proof: Some(Value::Object(proof).to_string()), ..self }
+    pub fn evidence(mut self, operation: &Operation, evidence: Evidence) -> Ack {
+        self.proof.retain(|field, _| field == "localCommit");
+        self.proof.extend(evidence.0);
+        self.proof.extend(operation.ownership());
+        self.proof.insert("operationId".to_owned(), operation.id.as_str().into());
+        self
+    }
+
+    /// Records, in the same commit as the ack, that the application has stored the confirmed result.
+    pub fn local_commit(mut self) -> Ack {
+        self.proof.insert("localCommit".to_owned(), true.into());
+        self
     }
 }
 
@@ -78,7 +85,7 @@ impl AckSource for Ack {
     }
 
     fn has_evidence(&self) -> bool {
-        self.proof.is_some()
+        !self.proof.is_empty()
     }
 
     fn retry_after(&self) -> Result<Option<u32>, Error> {
@@ -90,10 +97,9 @@ impl AckSource for Ack {
     }
 
     fn item(&self, handle: &Handle, limits: &Limits, at: std::fmt::Arguments<'_>) -> Result<AckItem, Error> {
-        let evidence = self
-            .proof
-            .as_ref()
-            .map(|proof| parse::<Proof<'_>>(proof.as_bytes(), limits.json_depth, "ack")?.evidence(at));
+        let proof = self.has_evidence().then(|| Value::Object(self.proof.clone()).to_string());
+        let evidence =
+            proof.map(|proof| parse::<Proof<'_>>(proof.as_bytes(), limits.json_depth, "ack")?.evidence(at));
         let reason = clip(&self.reason, limits.error_bytes as usize);
         Ok(AckItem {
             hash: Some(id_hash(handle.log(), &self.transaction_id)),

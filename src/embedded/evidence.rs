@@ -192,6 +192,27 @@ impl Step {
         Step::named("compensate", &operation.id).field("by", by).fields(evidence.0)
     }
 
+    /// Records that the application has stored the confirmed result.
+    pub fn commit(operation: &Operation) -> Step {
+        let result = operation.record.pointer("/evidence/resultId").cloned();
+        Step::named("commit", &operation.id).field("resultId", result)
+    }
+
+    /// Like [`Step::deny`], but does not count against the failure budget. `attempt_id` is `None` if no attempt is open.
+    pub fn postpone(operation: &Operation, attempt_id: Option<&str>, reason: &str) -> Step {
+        Step::as_owner("postpone", operation).field("attemptId", attempt_id).field("reason", reason)
+    }
+
+    /// Claims the lookup of an unknown outcome, so that no other worker queries the provider meanwhile.
+    pub fn lookup(operation: &Operation, lookup_id: &str, duration: Duration) -> Step {
+        Step::named("lookup", &operation.id).field("lookupId", lookup_id).field("seconds", seconds(duration))
+    }
+
+    /// Records a result that a lookup found, in any state. A second result makes the verdict `double_effect`.
+    pub fn found(operation: &Operation, by: &str, evidence: Evidence) -> Step {
+        Step::named("found", &operation.id).field("reconciler", by).fields(evidence.0)
+    }
+
     /// Any step in `docs/EVIDENCE.md`, without fields.
     pub fn named(name: &str, operation_id: &str) -> Step {
         Step { name: name.to_owned(), operation: operation_id.to_owned(), fields: Map::new() }

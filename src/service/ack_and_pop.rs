@@ -4,11 +4,10 @@ use std::pin::pin;
 use std::time::Duration;
 
 use super::ack::AckSource;
-use super::permissions::decided_operation;
 use super::pop::{Claimed, PopRequest, Popped};
 use super::{Error, Service};
+use crate::broker::evidence::request::AnyStep;
 use crate::broker::protocol::BrokerError;
-use crate::broker::protocol::evidence::StepRequest;
 use crate::broker::protocol::pop::Pop;
 use crate::broker::runtime::handle::ack_and_pop::{ReleaseLease, Report, Reported};
 use crate::types::LeaseId;
@@ -18,7 +17,7 @@ const POP_GRACE_SECONDS: u32 = 4;
 
 /// A report, and the pop that follows it.
 pub(crate) struct AckAndPop<'a, A> {
-    pub(crate) steps: Vec<StepRequest>,
+    pub(crate) steps: Vec<AnyStep>,
     pub(crate) acks: &'a [A],
     pub(crate) release: Option<LeaseId>,
     /// Also names the queue and the consumer group of the report.
@@ -35,7 +34,7 @@ impl Service {
     ) -> Result<(Reported, Result<Popped<T>, Error>), Error> {
         let handle = self.handle()?;
         let (call, delays) = self.ack_call(&pop.group, acks)?;
-        self.check_decisions(steps.iter_mut().filter_map(decided_operation).collect()).await?;
+        self.check_decisions(&mut steps).await?;
         let release = release.map(|lease| ReleaseLease {
             lease,
             queue: pop.queue().into(),

@@ -7,8 +7,8 @@ use super::error::clip;
 use super::{Error, Service};
 use crate::auth::{Identity, QueueScope};
 use crate::broker::evidence::access::GoverningContracts;
-use crate::broker::evidence::decisions::is_decision;
-use crate::broker::protocol::evidence::{ContractQuery, ContractView, StepRequest};
+use crate::broker::evidence::request::AnyStep;
+use crate::broker::protocol::evidence::{ContractQuery, ContractView};
 use crate::broker::state::ledger::versions::Additions;
 use crate::format::contract::Contract;
 use crate::types::OperationId;
@@ -28,11 +28,6 @@ pub(crate) fn check_queue(caller: Option<&Arc<Identity>>, queue: &str) -> Result
         }
         _ => Ok(()),
     }
-}
-
-/// The operation of a step that needs the reconcile permission.
-pub(crate) fn decided_operation(request: &mut StepRequest) -> Option<&mut OperationId> {
-    is_decision(request.step.kind()).then_some(&mut request.operation)
 }
 
 impl Service {
@@ -62,9 +57,11 @@ impl Service {
         Err(denied("owner", detail))
     }
 
-    /// Checks that the caller may decide all of these operations. An unknown id is replaced by one that never exists,
+    /// Checks that the caller may take the decisions among these steps. An unknown id is replaced by one that never exists,
     /// so that the decision cannot apply to an operation that is created after this check.
-    pub(crate) async fn check_decisions(&self, operations: Vec<&mut OperationId>) -> Result<(), Error> {
+    pub(crate) async fn check_decisions(&self, steps: &mut [AnyStep]) -> Result<(), Error> {
+        let decisions = steps.iter_mut().filter(|step| step.is_decision());
+        let operations: Vec<_> = decisions.map(|step| &mut step.operation).collect();
         if self.caller().is_none() || operations.is_empty() {
             return Ok(());
         }

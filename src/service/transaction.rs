@@ -3,10 +3,9 @@
 use super::ack::AckSource;
 use super::batch::{Place, PushBatch};
 use super::names::check_names;
-use super::permissions::decided_operation;
 use super::resend::{Outcome, result_bytes};
 use super::{Error, Service};
-use crate::broker::protocol::evidence::StepRequest;
+use crate::broker::evidence::request::AnyStep;
 use crate::broker::protocol::{Reference, RollbackReason, Transaction, TransactionAck, TransactionReply};
 use crate::broker::riders::{RiderReply, RiderTransaction, Riders};
 use crate::types::LeaseId;
@@ -15,7 +14,7 @@ use crate::types::LeaseId;
 pub(crate) struct TransactionBatch<'a> {
     service: &'a Service,
     pub(crate) pushes: PushBatch<'a>,
-    pub(crate) steps: Vec<StepRequest>,
+    pub(crate) steps: Vec<AnyStep>,
     /// Leases that must be live at the commit.
     pub(crate) required: Vec<Reference<LeaseId>>,
     acks: Vec<TransactionAck>,
@@ -71,7 +70,7 @@ impl<'a> TransactionBatch<'a> {
         identity: impl FnOnce() -> I,
     ) -> Result<(RiderReply, Vec<Place<'a>>), Error> {
         let TransactionBatch { service, pushes, mut steps, required, acks, delays } = self;
-        service.check_decisions(steps.iter_mut().filter_map(decided_operation).collect()).await?;
+        service.check_decisions(&mut steps).await?;
         // The result of a timed-out attempt goes only to a caller with the same scope.
         let scope = service.scope();
         let (pushes, mut places) = pushes.finish();
@@ -83,14 +82,19 @@ impl<'a> TransactionBatch<'a> {
         }
         let result_bytes = result_bytes(results, &riders);
         let (handle, mut transaction) =
-            (service.handle()?.clone(), Transaction { acks, pushes, required, steps });
+            (service.handle()?.clone(), Transaction { acks, pushes, required, steps: Vec::new() });
         let mut outcome: Outcome = if riders.count() == 0 {
             Box::pin(async move {
-                Ok(handle.transaction_checked(transaction, &delays).await?.map(|reply| Ok((reply, None))))
+                Ok(handle
+                    .transaction_checked(transaction, steps, &delays)
+                    .await?
+                    .map(|reply| Ok((reply, None))))
             })
         } else {
             handle.deliveries().locate(transaction.acks.iter_mut().map(|ack| &mut ack.item));
-            Box::pin(async move { handle.run(RiderTransaction::new(transaction, &delays, riders)).await })
+            Box::pin(
+                async move { handle.run(RiderTransaction::new(transaction, steps, &delays, riders)).await },
+            )
         };
         let reply = match service.timed(&service.meters().requests.ack_us, &mut outcome).await {
             Err(error) if error.is_timeout() => {

@@ -109,9 +109,12 @@ async fn a_redelivered_operation_renders_every_documented_field() {
     desk.ack(&first, "retry").await;
     let second = desk.reserve().await;
     desk.take(&second, "attempt", json!({"attemptId": "2"})).await;
-    desk.take(&second, "confirm", json!({"resultId": "r"})).await;
+    desk.take(&second, "confirm", json!({"resultId": "r", "requireLocalCommit": true})).await;
+    desk.ack(&second, "failed").await;
+    let third = desk.reserve().await;
+    desk.taken(third.id(), "commit", &json!({})).await;
     let Lane { api, queue, group, .. } = &desk.lane;
-    let release = json!({"releaseLease": second.message.lease_id, "pop": false});
+    let release = json!({"releaseLease": third.message.lease_id, "pop": false});
     api.ask(&format!("/api/v1/ack-and-pop/queue/{queue}?consumerGroup={group}"), &release).await;
     assert_covers("DeliveredOperation", [&second.operation, &desk.reserve().await.operation]);
 }

@@ -11,12 +11,14 @@
 
 mod books;
 mod identity;
+mod local_commit;
 mod lookup;
 mod matrix;
 mod numbers;
 mod policies;
 mod record;
 mod repeats;
+mod reruns;
 mod rules;
 mod storm;
 mod worker;

@@ -202,6 +202,29 @@ fn a_contract_accepts_an_ack_only_with_evidence() {
 }
 
 #[test]
+fn a_found_result_is_delivered_until_its_local_commit() {
+    let (_directory, comb) = fresh();
+    let terms = json!({"localCommit": "required", "indeterminate": {"order": "park"}});
+    comb.put_contract("orders", "billing", terms).unwrap();
+    comb.push_batch(&[order("a")]).unwrap();
+    let next = || comb.pop(billing().reserve().lease(10 * MINUTE).wait(MINUTE)).unwrap().remove(0);
+    let message = next();
+    let operation = comb.step(Step::postpone(message.operation.as_ref().unwrap(), None, "busy")).unwrap();
+    assert_eq!(operation.record["postponements"], 1);
+    comb.step(Step::attempt(&operation, "1")).unwrap();
+    comb.step(Step::unknown(&operation, "1", "no response")).unwrap();
+    comb.step(Step::lookup(&operation, "worker", MINUTE)).unwrap();
+    comb.step(Step::found(&operation, "worker", Evidence::new("ch_1"))).unwrap();
+
+    let message = next();
+    let error = comb.ack(Ack::completed(&message)).unwrap_err();
+    assert!(error.to_string().contains("local_commit_missing"), "{error}");
+    comb.ack(Ack::completed(&message).local_commit()).unwrap();
+    let operation = comb.step(Step::commit(&comb.operation(&operation.id).unwrap())).unwrap();
+    assert_eq!(operation.record["verdict"], "complete");
+}
+
+#[test]
 fn an_unknown_outcome_blocks_attempts_until_it_is_reconciled_after_a_reopen() {
     let (directory, comb) = fresh();
     comb.put_contract("orders", "billing", json!({"attemptMaxSeconds": "10m"})).unwrap();

@@ -13,15 +13,18 @@
 use std::sync::Arc;
 
 use super::EvidenceKeeper;
+use super::extend::taken_at;
 use super::gate::{self, Passage};
 use super::lane::put_aside;
 use super::perform::{held_up_by, owner_lives};
 use super::privacy;
+use super::request::{Action, AnyStep};
 use crate::broker::operation::history;
 use crate::broker::operation::refusal::Refusal;
+use crate::broker::operation::rejection::Rejection;
 use crate::broker::operation::steps::{self, Standing, Step as Taking};
-use crate::broker::operation::{budget, unproven};
-use crate::broker::protocol::evidence::{AckEvidence, StepRequest};
+use crate::broker::operation::{budget, local_commit, no_effect, unproven, unresolved};
+use crate::broker::protocol::evidence::AckEvidence;
 use crate::broker::protocol::step::Block;
 use crate::broker::protocol::{AckItem, AckRefusal, AckStatus, AckVerdict, Reference};
 use crate::broker::rules::dead_letter::client_reason;
@@ -150,14 +153,27 @@ impl<J: Journal> Changes<'_, J> {
         };
         let known = known.filter(|known| super::access::sees_operation(self.cx, known));
         let Some(known) = known else { return Ok(Some(AckRefusal::Evidence(Refusal::NotReserved))) };
-        let step = Taking::Confirm { evidence: sent.evidence.clone() };
-        let request = StepRequest { operation: known.id, step, owner: sent.owner };
-        let taken = self.keeper.take_step(self.cx, &known, &request);
-        if let Some(operation) = taken.operation {
-            self.changed.insert(operation.id, operation);
+        let commits = sent.has_local_commit() && self.cx.allows_format(note::WORKFLOW_FORMAT);
+        let confirm = (!sent.has_local_commit() || sent.owner.is_some())
+            .then(|| Action::Transition(Taking::Confirm { evidence: sent.evidence.clone() }));
+        let commit = commits.then(|| Action::Commit(Box::new(commit_event(sent))));
+        for action in confirm.into_iter().chain(commit) {
+            let newest = self.newest(known.id).unwrap_or(&known);
+            let taken = self.keeper.take_step(self.cx, newest, &AnyStep::new(known.id, action, sent.owner));
+            self.changed.extend(taken.operation.map(|operation| (operation.id, operation)));
+            match taken.verdict {
+                // Without a confirmed effect, the gate names the cause.
+                Ok(()) | Err(Rejection::NotConfirmed) => {}
+                Err(rejection) => return Ok(Some(AckRefusal::Evidence(rejection.released()))),
+            }
         }
-        Ok(taken.verdict.err().map(AckRefusal::Evidence))
+        Ok(None)
     }
+}
+
+/// The local commit that an ack reports.
+pub(super) fn commit_event(sent: &AckEvidence) -> Event {
+    Event { kind: EventKind::LocalCommitted, result: sent.evidence.result.clone(), ..Event::default() }
 }
 
 impl EvidenceKeeper {
@@ -321,7 +337,7 @@ impl<J: Journal> Changes<'_, J> {
             let is_news = |known: &&Arc<Operation>| {
                 unproven::contradicts_completion(known)
                     && unproven::lease(known).is_none()
-                    && !was_denied_under(known, lease)
+                    && !matches!(lease, Reference::Id(id) if no_effect::is_reported(known, Some(id)))
             };
             let Some(known) = self.at(offset).filter(is_news) else { continue };
             // A worker whose lease has ended cannot add evidence, but it does not interrupt the current owner either.
@@ -380,7 +396,18 @@ impl<J: Journal> Changes<'_, J> {
             }
             return None;
         }
+        let lease = delivery.map(|delivery| delivery.lease);
+        if status == AckStatus::Failed && lease.is_some_and(|lease| no_effect::is_postponed(operation, lease))
+        {
+            return None;
+        }
+        let is_commit_failure = local_commit::is_awaited(operation);
         let is_counted = delivery.is_some_and(|delivery| budget::is_counted(operation, delivery));
+        let unannounced_run = lease.filter(|lease| {
+            !is_counted
+                && self.cx.allows_format(note::WORKFLOW_FORMAT)
+                && unresolved::may_have_run(operation, Some(*lease), contract)
+        });
         let failures = operation.failures.saturating_sub(u32::from(is_counted));
         let reasons = contract.retryable_reasons.as_ref();
         let gives_up = status == AckStatus::DeadLetter
@@ -391,12 +418,17 @@ impl<J: Journal> Changes<'_, J> {
         let reason = history::prefix(reason, contract.value_bytes_max as usize);
         let reason = privacy::check_value(contract, "error", reason).map_or(WITHHELD_REASON, |()| reason);
         let subject = self.cx.subject().unwrap_or_default().into();
-        let time = self.cx.moment();
+        let (now, time) = (self.cx.now, self.cx.moment());
+        let event = Event { subject, ..Event::new(EventKind::Failed, time).decided("", reason) };
+        if is_commit_failure {
+            self.change(offset, |operation| local_commit::count_failure(operation, event));
+            return None;
+        }
         self.change(offset, |operation| {
-            history::record(
-                operation,
-                Event { subject, ..Event::new(EventKind::Failed, time).decided("", reason) },
-            );
+            history::record(operation, event);
+            if let Some(lease) = unannounced_run {
+                unresolved::note_run(operation, taken_at(lease), now, time);
+            }
             operation.failures = failures.saturating_add(1);
             match gives_up {
                 // Who gave it up, when and why stays as it was said.
@@ -434,10 +466,4 @@ fn refuse<'a>(before: &CursorState, lease: Reference<LeaseId>, items: &[Item<'a>
         fate: Fate::Kept,
         verdicts: items.iter().map(verdict).collect(),
     }
-}
-
-/// Whether the holder of this lease already reported that its attempt had no effect.
-fn was_denied_under(operation: &Operation, lease: Reference<LeaseId>) -> bool {
-    operation.owner.and_then(|owner| owner.lease).map(Reference::Id) == Some(lease)
-        && operation.attempt.as_ref().is_some_and(|attempt| attempt.fence == operation.fence)
 }

@@ -28,12 +28,12 @@ use super::acks::Ahead;
 use super::archive::{UNREADABLE, may_be_archived};
 use super::details::MessageDetails;
 use super::overflow::{can_list, end_batch_before};
-use super::perform::{holds, ledger_room, stage_operation, stage_operations};
+use super::perform::{contract_for, holds, ledger_room, stage_operation, stage_operations};
 use super::restore::doubt_if_restored;
 use super::tokens::RecentTokens;
 use super::view::{record_bytes, view_of};
-use crate::broker::operation::history;
 use crate::broker::operation::steps::{Standing, Step as Taking, give_up};
+use crate::broker::operation::{history, unresolved};
 use crate::broker::protocol::evidence::{Admission, Admit, Admitted, DifferingPush, Intent};
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::staging::Staging;
@@ -185,6 +185,12 @@ impl EvidenceKeeper {
             }
             if details.is_unsupported && is_untouched(&operation) {
                 give_up(Arc::make_mut(&mut operation), UNSUPPORTED, "", cx.moment());
+            }
+            if note::UNRESOLVED_CALL.is_on(&operation) {
+                let context = self.step_context(cx, contract_for(cx.state, &operation), &operation, None);
+                if !context.owner_lives && unresolved::stop_after_window(&mut operation, &context) {
+                    seen.is_owner = None;
+                }
             }
             let is_acknowledged = Standing::of(&operation) == Standing::Acknowledged;
             let bytes_before = bytes;

@@ -18,6 +18,7 @@ use super::EvidenceKeeper;
 use super::admit::{Asked, new_operation};
 use super::lane::is_lane_of;
 use super::perform::holds;
+use crate::broker::operation::lookup::is_kept_for_recheck;
 use crate::broker::protocol::step::{Block, NoRoom};
 use crate::broker::staging::messages::Fetched;
 use crate::broker::staging::{Staging, View};
@@ -218,7 +219,10 @@ impl EvidenceKeeper {
             }
             (last, looked_at) = ((settled, id), looked_at + operation.deliveries.len().max(1));
             let is_needed = is_awaited(cx, operation) || is_to_be_passed(cx.state, operation);
-            if !is_needed && !waits_for_a_word(cx.state, operation) {
+            if !is_needed
+                && !waits_for_a_word(cx.state, operation)
+                && !is_kept_for_recheck(operation, cx.view().age_us(operation.times.settled))
+            {
                 leaving.push(Leaving::of(id, row, operation));
                 Region::of(stored.result()).prefetch();
             }

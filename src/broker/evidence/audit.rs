@@ -11,6 +11,7 @@ use super::archive::{archive_partitions, newest_entry};
 use super::view::{list_operations, view_of};
 use crate::broker::operation::steps::Standing;
 use crate::broker::operation::verdict::Verdict;
+use crate::broker::operation::{local_commit, lookup};
 use crate::broker::protocol::evidence::{ContractQuery, OperationPage, OperationQuery, OperationView};
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::staging::Staging;
@@ -28,12 +29,38 @@ const IN_MEMORY_PER_STEP: usize = 2048;
 /// A page ends after this many steps, even if it is empty. Each step may load a run that is held until then.
 const STEPS_PER_PAGE: usize = 256;
 
+/// Work that remains although the outcome is recorded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Awaiting {
+    LocalCommit,
+    Recheck,
+}
+
+impl Awaiting {
+    pub(crate) const ALL: [Awaiting; 2] = [Awaiting::LocalCommit, Awaiting::Recheck];
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Awaiting::LocalCommit => "local_commit",
+            Awaiting::Recheck => "recheck",
+        }
+    }
+
+    fn applies_to(self, operation: &Operation) -> bool {
+        match self {
+            Awaiting::LocalCommit => local_commit::is_missing(operation),
+            Awaiting::Recheck => lookup::awaits_recheck(operation),
+        }
+    }
+}
+
 /// Conditions on an operation; all that are set must hold.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Filter {
     pub(crate) state: Option<Standing>,
     pub(crate) settled: Option<bool>,
     pub(crate) verdict: Option<Verdict>,
+    pub(crate) awaiting: Option<Awaiting>,
     /// Settled at or after this time.
     pub(crate) from: Option<WallTime>,
     /// Settled before this time.
@@ -47,6 +74,7 @@ impl Filter {
             && self.settled.is_none_or(|wanted| wanted == state.is_settled())
             && self.from.is_none_or(|from| operation.times.settled >= from)
             && self.to.is_none_or(|to| operation.times.settled < to)
+            && self.awaiting.is_none_or(|wanted| wanted.applies_to(operation))
             && self.verdict.is_none_or(|wanted| wanted == Verdict::of(operation))
     }
 }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use super::MESSAGES_PER_TURN;
 use super::catalog;
+use super::judge::note_live_run;
 use super::perform::{ledger_room, stage_operation};
 use super::view::record_bytes;
 use crate::broker::operation::history;
@@ -139,6 +140,7 @@ pub(super) fn give_up_open(
         messages += operation.deliveries.len();
         let mut ended = Operation::clone(&operation);
         steps::give_up(&mut ended, reason, "", cx.moment());
+        note_live_run(cx, &operation, &mut ended);
         history::attribute(&operation, &mut ended, cx.subject());
         ledger_room(cx, record_bytes(&ended))?;
         stage_operation(cx, Arc::new(ended));

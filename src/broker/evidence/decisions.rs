@@ -5,9 +5,9 @@
 
 use sha2::{Digest, Sha256};
 
-use crate::broker::operation::refusal::Refusal;
+use crate::broker::operation::rejection::Rejection;
 use crate::broker::operation::steps::{Step, StepKind};
-use crate::broker::protocol::evidence::{OwnerProof, StepRequest};
+use crate::broker::protocol::evidence::OwnerProof;
 use crate::format::ledger::Operation;
 use crate::format::note;
 use crate::types::{OwnerToken, WallTime};
@@ -18,7 +18,7 @@ const DIGESTS_MAX: usize = 32;
 /// Upper half of a token that encodes a `Subject`. Bit 0 is set if it has a fence, bit 1 if it has an attempt.
 const SUBJECT_TAG: u64 = u64::from_be_bytes(*b"subject\0");
 
-fn digest(parts: &[&[u8]]) -> u64 {
+pub(super) fn digest(parts: &[&[u8]]) -> u64 {
     let mut hash = Sha256::new();
     for part in parts {
         hash.update((part.len() as u64).to_le_bytes());
@@ -71,13 +71,13 @@ pub(crate) fn is_decision(kind: StepKind) -> bool {
 }
 
 /// The digest of a request that allows another attempt.
-fn request_digest(request: &StepRequest) -> Option<u64> {
-    let (step, by, reason) = match &request.step {
+fn request_digest(step: &Step, named: Option<OwnerProof>) -> Option<u64> {
+    let (step, by, reason) = match step {
         Step::Reconcile { happened: None, by, reason } => ("reconcile", by, reason),
         Step::Reopen { reason, by } => ("reopen", by, reason),
         _ => return None,
     };
-    let subject = Subject::decode(request.owner).encode();
+    let subject = Subject::decode(named).encode();
     let (fence, token) = subject.map_or((0, 0), |subject| (subject.fence, subject.token.0));
     let parts =
         [step.as_bytes(), by.as_bytes(), reason.as_bytes(), &fence.to_le_bytes(), &token.to_le_bytes()];
@@ -88,47 +88,26 @@ fn applied(operation: &Operation) -> impl Iterator<Item = u64> {
     note::DECISIONS.get(operation).into_iter().flatten()
 }
 
-/// Rejects a decision that is not about the operation's current attempt. `explain` has the codes and texts.
-pub(super) fn check(operation: &Operation, request: &StepRequest) -> Result<(), Refusal> {
-    let (named, current) = (Subject::decode(request.owner), Subject::of(operation));
+/// Rejects a decision that is not about the operation's current attempt. `owner` is its encoded `Subject`.
+pub(super) fn check(operation: &Operation, step: &Step, owner: Option<OwnerProof>) -> Result<(), Rejection> {
+    let (named, current) = (Subject::decode(owner), Subject::of(operation));
     if named.attempt.is_some() && named.attempt != current.attempt {
-        return Err(Refusal::AttemptOver);
+        return Err(Rejection::StaleAttempt);
     }
     if named.fence.is_some() && named.fence != current.fence {
-        return Err(Refusal::StaleFence);
+        return Err(Rejection::StaleDecision);
     }
-    let Some(digest) = request_digest(request) else { return Ok(()) };
+    let Some(digest) = request_digest(step, owner) else { return Ok(()) };
     let may_be_forgotten = named == Subject::default() && applied(operation).count() >= DIGESTS_MAX;
     if may_be_forgotten || applied(operation).any(|known| known == digest) {
-        return Err(Refusal::AttemptRequired);
+        return Err(Rejection::RepeatedDecision);
     }
     Ok(())
 }
 
 /// Remembers an applied decision.
-pub(super) fn remember(operation: &mut Operation, request: &StepRequest, time: WallTime) {
-    let Some(digest) = request_digest(request) else { return };
+pub(super) fn remember(operation: &mut Operation, step: &Step, owner: Option<OwnerProof>, time: WallTime) {
+    let Some(digest) = request_digest(step, owner) else { return };
     let digests = [digest].into_iter().chain(applied(operation)).take(DIGESTS_MAX).collect();
     note::DECISIONS.set(operation, &digests, time);
-}
-
-/// The error code and text of a rejected step.
-pub(crate) fn explain(refusal: Refusal, kind: StepKind) -> (&'static str, String) {
-    let (code, text) = match is_decision(kind).then_some(refusal) {
-        Some(Refusal::AttemptOver) => (
-            "stale_attempt",
-            "attemptId is not the operation's latest attempt; read the operation and check the outcome of that attempt",
-        ),
-        Some(Refusal::StaleFence) => (
-            "stale_fence",
-            "fence is not the operation's current fence; read the operation and check the outcome of its latest attempt",
-        ),
-        Some(Refusal::AttemptRequired) => (
-            "repeated_decision",
-            "this request cannot be told apart from one that was already applied, and the effect may have happened since; \
-             check the latest attempt and name it with attemptId and fence, or give a new reason if neither has changed",
-        ),
-        _ => return (refusal.code(), refusal.to_string()),
-    };
-    (code, text.to_owned())
 }

@@ -15,12 +15,14 @@ use super::contracts::give_up_open;
 use super::extend::taken_at;
 use super::fanout::fan_out_some;
 use super::gate::Passage;
+use super::judge::retries_by_itself;
 use super::lane::is_bound_for_dead_letters;
 use super::perform::{contract_for, ledger_room, owner_lives, stage_operation, stage_operations};
 use super::view::record_bytes;
 use super::{EvidenceKeeper, MESSAGES_PER_TURN};
 use crate::broker::operation::budget::{self, charge};
 use crate::broker::operation::steps::{self, Standing};
+use crate::broker::operation::{local_commit, unresolved};
 use crate::broker::protocol::step::{Block, NoRoom};
 use crate::broker::staging::{Signal, Staging, View};
 use crate::broker::state::cursors::{CursorKey, live_lease};
@@ -29,7 +31,7 @@ use crate::broker::state::{Partition, State};
 use crate::format::contract::{Boundary, Order};
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, Lease};
 use crate::format::ledger::{Effect, Operation, Place};
-use crate::format::note;
+use crate::format::note::{self, Event, EventKind};
 use crate::types::{GroupId, LogTime, Offset};
 
 impl EvidenceKeeper {
@@ -52,14 +54,30 @@ impl EvidenceKeeper {
         let start = cx.state.partitions.get(&partition).map_or(Offset(0), |known| known.start);
         let next = cursor.next.max(start);
         let Some(operation) = ledger.at(group, partition, next) else { return };
-        if is_bound_for_dead_letters(cx.state, operation, partition, next) {
+        if self.retried(cx, key).is_some() {
+            self.lapsed.push_back(key);
+        } else if is_bound_for_dead_letters(cx.state, operation, partition, next) {
             self.move_soon(cx, key, next);
         } else if ledger.awaits_routing(operation, partition, next)
+            || local_commit::should_park(operation, &contract.contract)
             || (contract.contract.unknown_order == Order::Park
                 && Standing::of(operation) == Standing::Indeterminate)
         {
             self.park_soon(cx, key, next);
         }
+    }
+
+    /// The operation of a cursor's next message after a retry within the provider's window, if it is due for one.
+    fn retried(&self, cx: &Staging<'_, impl Journal>, key: CursorKey) -> Option<Arc<Operation>> {
+        let start = cx.state.partitions.get(&key.0)?.start;
+        let next = cx.state.cursors.get(&key).unwrap_or_default().next.max(start);
+        let known = cx.state.ledger.at(key.1, key.0, next).filter(|known| known.effect == Effect::Unknown)?;
+        let context = self.step_context(cx, contract_for(cx.state, known), known, None);
+        retries_by_itself(cx.state, known, &context).then(|| {
+            let mut retried = Operation::clone(known);
+            unresolved::retry(&mut retried, &context);
+            Arc::new(retried)
+        })
     }
 
     /// Has a message go to a lane, if it is not there or on its way.
@@ -81,10 +99,14 @@ impl EvidenceKeeper {
         }
     }
 
-    /// Records the ends of leases that ran out.
+    /// Records the ends of expired leases, and retries within the provider's window.
     pub(in crate::broker) fn end_lapsed(&mut self, cx: &mut Staging<'_, impl Journal>) -> Result<(), NoRoom> {
         while let Some(key) = self.lapsed.front().copied() {
             release_expired(cx, key)?;
+            if let Some(retried) = self.retried(cx, key) {
+                ledger_room(cx, record_bytes(&retried)).map_err(|_| NoRoom)?;
+                stage_operation(cx, retried);
+            }
             self.lapsed.pop_front();
         }
         Ok(())
@@ -177,12 +199,45 @@ fn release_expired(
     let cursor =
         cx.state.cursors.get(&key).filter(|_| cx.state.ledger.contract(group).is_some()).unwrap_or_default();
     let Some(lease) = cursor.lease.filter(|lease| lease.expires < cx.now) else { return Ok(()) };
+    note_unannounced_runs(cx, key, &lease)?;
     let charged = charged_for_expiry(cx, key, &lease);
     ledger_room(cx, DELTA_BYTES + charged.as_deref().map_or(0, record_bytes)).map_err(|_| NoRoom)?;
     stage_operations(cx, charged.into_iter().collect());
     let state = CursorState { lease: None, ..cursor };
     cx.stage(&Delta::Cursor(CursorDelta { partition, group, cause: Cause::Return, state }));
     Ok(())
+}
+
+/// Under `attempt: "optional"`, the worker of an expired lease may have run any of its messages. Call again after `NoRoom`.
+fn note_unannounced_runs(
+    cx: &mut Staging<'_, impl Journal>,
+    (partition, group): CursorKey,
+    lease: &Lease,
+) -> Result<(), NoRoom> {
+    let mut from = Offset(0);
+    while cx.allows_format(note::WORKFLOW_FORMAT) && lease.expires != LogTime(0) {
+        let ledger = &cx.state.ledger;
+        let found = ledger.within(group, partition, from..lease.end.next()).find(|(offset, known)| {
+            unresolved::may_have_run(known, Some(lease.id), contract_for(cx.state, known))
+                && ledger.delivery(known, partition, *offset).is_some_and(|own| own.lease == lease.id)
+                && !was_freed_during(known, lease)
+        });
+        let Some((offset, mut next)) = found.map(|(offset, known)| (offset, Operation::clone(known))) else {
+            break;
+        };
+        unresolved::note_run(&mut next, taken_at(lease.id), cx.now, cx.moment());
+        ledger_room(cx, record_bytes(&next)).map_err(|_| NoRoom)?;
+        stage_operation(cx, Arc::new(next));
+        from = offset.next();
+    }
+    Ok(())
+}
+
+/// Whether an operation was reopened, reconciled or released during a lease, whose worker was not allowed to act.
+fn was_freed_during(operation: &Operation, lease: &Lease) -> bool {
+    operation.effect == Effect::Pending
+        && operation.owner.is_none()
+        && operation.times.effect > taken_at(lease.id)
 }
 
 /// Records the end of a cursor's lease, if it ran out and something hung on it. Takes `DELTA_BYTES`.
@@ -210,6 +265,9 @@ fn try_to_end_claims(cx: &mut Staging<'_, impl Journal>) -> Result<(), NoRoom> {
         } else if contract.boundary == Boundary::Handoff && next.handoff.is_some() {
             next.owner = None; // the contract is already satisfied
         } else {
+            if cx.allows_format(note::WORKFLOW_FORMAT) && unresolved::may_have_run(next, None, contract) {
+                unresolved::note_run(next, known.times.reserved, cx.now, time);
+            }
             budget::charge(next, contract, "the claim expired", time);
         }
         cx.room(record_bytes(&ended))?;
@@ -237,8 +295,7 @@ fn charged_for_expiry(
     if delivery.lease != lease.id || note::UNPROVEN_ACK.is_on(known) || owner_lives(cx, known) {
         return None;
     }
-    // Reopened, reconciled or released during the lease: its worker was not allowed to act.
-    if known.effect == Effect::Pending && known.owner.is_none() && known.times.effect > taken_at(lease.id) {
+    if was_freed_during(known, lease) {
         return None;
     }
     // Duplicates that expire together are one failure.
@@ -248,6 +305,10 @@ fn charged_for_expiry(
     match Standing::of(known) {
         Standing::Received | Standing::Reserved | Standing::PendingEffect if is_new_failure => {
             charge(Arc::make_mut(&mut next), contract, "the lease expired", time);
+        }
+        Standing::Confirmed if local_commit::is_awaited(known) => {
+            let event = Event::new(EventKind::Failed, time).decided("", "the lease expired");
+            local_commit::count_failure(Arc::make_mut(&mut next), event);
         }
         Standing::Conflicting if is_new_failure => {
             charge(Arc::make_mut(&mut next), contract, &known.reason, time)

@@ -7,13 +7,14 @@
 //! - The cursor never passes a message whose operation the ledger does not let pass, whether it was mentioned or not.
 //! - An explicit signal is never passed by a completed item of the same call, not even a signal that is refused.
 //! - A failure is refused where the effect exists, may exist, or is being caused: then it would be untrue or come back as
-//!   a second effect.
+//!   a second effect. The exception is a missing local commit, which the next worker makes without repeating the effect.
 //! - Linear in the items and in the span that is passed.
 //!
 //! Must not: read the state, stage.
 
 use std::sync::Arc;
 
+use crate::broker::operation::local_commit;
 use crate::broker::protocol::{AckRefusal, AckStatus};
 use crate::broker::rules::decide::Found;
 use crate::format::contract::{Boundary, Contract};
@@ -29,6 +30,8 @@ pub(super) enum Passage {
     Aside,
     /// Nothing is known of an effect, so it can fail.
     Unproven,
+    /// Its effect is confirmed and its local commit is not, so it can only be given back.
+    Uncommitted,
     /// An attempt is open.
     Attempted,
     /// Nobody knows.
@@ -44,6 +47,7 @@ impl Passage {
             (Settlement::Acknowledged | Settlement::ByLane, _) => Passage::Proven,
             // Nothing proves it, and it can go to the dead letters.
             (Settlement::Terminal, _) => Passage::Unproven,
+            (_, Effect::Confirmed) if local_commit::is_missing(operation) => Passage::Uncommitted,
             (_, Effect::Confirmed) => Passage::Proven,
             (_, Effect::Pending) if by_handoff && operation.handoff.is_some() => Passage::Proven,
             (_, Effect::Attempted) => Passage::Attempted,
@@ -62,6 +66,7 @@ impl Passage {
         match self {
             Passage::Proven | Passage::Aside => None,
             Passage::Unproven => Some(AckRefusal::NoEvidence),
+            Passage::Uncommitted => Some(AckRefusal::LOCAL_COMMIT_MISSING),
             Passage::Attempted => Some(AckRefusal::AttemptOpen),
             Passage::Unknown => Some(AckRefusal::EffectUnknown),
         }
@@ -70,7 +75,7 @@ impl Passage {
     /// Why a message cannot fail.
     fn failure(self) -> Option<AckRefusal> {
         match self {
-            Passage::Unproven => None,
+            Passage::Unproven | Passage::Uncommitted => None,
             Passage::Proven => Some(AckRefusal::EffectExists),
             Passage::Aside => Some(AckRefusal::AlreadyCommitted),
             Passage::Attempted => Some(AckRefusal::AttemptOpen),

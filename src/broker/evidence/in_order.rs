@@ -6,13 +6,14 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::EvidenceKeeper;
-use super::acks::{Addressed, Ahead, Judged};
+use super::acks::{Addressed, Ahead, Judged, commit_event};
+use super::judge::{requires_local_commit, stamped};
 use super::perform::contract_for;
 use super::privacy;
 use super::tokens::RecentTokens;
 use super::view::batch_bytes;
-use crate::broker::operation::history;
 use crate::broker::operation::steps::{self, Context, Standing};
+use crate::broker::operation::{history, local_commit};
 use crate::broker::protocol::{AckItem, AckStatus, AckVerdict, Reference};
 use crate::broker::rules::decide::{Decision, Fate, Found, Item};
 use crate::broker::staging::Staging;
@@ -111,6 +112,7 @@ impl EvidenceKeeper {
             Arc::unwrap_or_clone(confirmed(cx, &self.tokens, &known.first, calls.first()?, &context)?);
         // A stored history names the result.
         let (shared, fence) = (first.evidence.clone().filter(|_| !note::HISTORY.is_on(&first))?, first.fence);
+        let has_local_commit = calls.first()?.evidence.as_ref()?.has_local_commit();
         let mut batch = Box::new(Batch::new(first, calls.len()));
         for (&Member { id, fingerprint, offset, .. }, call) in known.members().iter().zip(calls).skip(1) {
             let sent =
@@ -118,7 +120,9 @@ impl EvidenceKeeper {
             let token = self.tokens.get(cx.state.log(), (partition, offset), id, fence);
             sent.owner.filter(|owner| (owner.fence, owner.token) == (fence, token))?;
             let Evidence { result, source, observed, recorded: _ } = &sent.evidence;
-            if (source, *observed) != (&shared.source, shared.observed) {
+            if (source, *observed, sent.has_local_commit())
+                != (&shared.source, shared.observed, has_local_commit)
+            {
                 return None;
             }
             privacy::check_evidence(context.contract, &sent.evidence).ok()?;
@@ -131,7 +135,7 @@ impl EvidenceKeeper {
     }
 }
 
-/// The operation with the ack's evidence, if it has only this message and accepts the evidence.
+/// The operation with the ack's evidence, if it has only this message accepts the evidence and awaits no local commit.
 fn confirmed(
     cx: &Staging<'_, impl Journal>,
     tokens: &RecentTokens,
@@ -161,8 +165,14 @@ fn confirmed(
     let token = tokens.get(cx.state.log(), (only.partition, only.offset), known.id, owner.fence);
     let proved = (token == owner.token).then_some(owner.fence);
     steps::confirm(&mut next, standing, &sent.evidence, &Context { proved, ..*context }).ok()?;
+    if requires_local_commit(cx.state, known) {
+        local_commit::require(&mut next);
+    }
     if cx.subject().is_some() || !next.anomalies.is_empty() {
         history::attribute(known, Arc::make_mut(&mut next), cx.subject());
     }
-    Some(next)
+    if sent.has_local_commit() && cx.allows_format(note::WORKFLOW_FORMAT) {
+        local_commit::record(&mut next, stamped(cx, &commit_event(sent))).ok()?;
+    }
+    (!local_commit::is_missing(&next)).then_some(next)
 }

@@ -18,7 +18,7 @@
 pub(crate) mod access;
 pub(super) mod acks;
 pub(crate) mod admit;
-pub(crate) mod annotation;
+mod annotation;
 mod archive;
 pub(crate) mod audit;
 pub(crate) mod catalog;
@@ -33,13 +33,15 @@ pub(super) mod follow;
 mod gate;
 mod horizon;
 mod in_order;
+mod judge;
 pub(super) mod lane;
 mod overflow;
 mod pace;
-pub(super) mod perform;
+pub(crate) mod perform;
 mod privacy;
 pub(crate) mod release;
 pub(crate) mod replay;
+pub(crate) mod request;
 pub mod restore;
 mod tokens;
 pub(crate) mod view;
@@ -69,7 +71,7 @@ const MESSAGES_PER_TURN: usize = 1000;
 /// What follows from the state and is yet to be done.
 #[derive(Debug, Default)]
 pub(crate) struct EvidenceKeeper {
-    /// Cursors whose lease ran out while something hung on it.
+    /// Cursors with an expired lease to record, or with an attempt to retry within the provider's window.
     lapsed: VecDeque<CursorKey>,
     /// Messages on their way to a lane.
     parking: HashSet<(CursorKey, Offset)>,

@@ -11,20 +11,19 @@ use std::sync::{Arc, LazyLock};
 use smallvec::SmallVec;
 
 use super::acks::Ahead;
-use super::archive::{is_ahead, is_awaited};
 use super::fanout::await_fanout;
 use super::follow::end_lease;
 use super::gate::{self, Passage};
-use super::restore::doubt_reopened;
-use super::tokens::{owner_token, proved_fence};
+use super::request::{Action, AnyStep, Outcome};
+use super::tokens::owner_token;
 use super::view::{record_bytes, view_of};
-use super::{EvidenceKeeper, MESSAGES_PER_TURN, decisions, privacy};
-use crate::broker::operation::history;
+use super::{EvidenceKeeper, MESSAGES_PER_TURN};
 use crate::broker::operation::refusal::Refusal;
 use crate::broker::operation::steps::{self, Standing, Step as Taking};
-use crate::broker::protocol::evidence::{StepRequest, StepVerdict};
-use crate::broker::protocol::step::Block;
+use crate::broker::protocol::evidence::StepVerdict;
+use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::staging::Staging;
+use crate::broker::staging::task::Task;
 use crate::broker::state::State;
 use crate::broker::state::cursors::{CursorKey, live_lease};
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
@@ -32,26 +31,54 @@ use crate::broker::state::ledger::fanout::is_wide;
 use crate::format::alike;
 use crate::format::contract::{Contract, Order};
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta};
-use crate::format::ledger::{Effect, LedgerDelta, Operation, Place, Settlement};
+use crate::format::ledger::{LedgerDelta, Operation, Place, Settlement};
 use crate::types::{LeaseId, Offset};
 
-/// What comes of a step that somebody asks for.
-pub(in crate::broker) struct Taken {
-    /// The operation from now on, if it changes; it may by a step that is refused.
-    pub(in crate::broker) operation: Option<Arc<Operation>>,
-    /// Whether the step was taken, now or before.
-    pub(in crate::broker) verdict: Result<(), Refusal>,
+/// Takes steps in order.
+#[derive(Debug, Default)]
+pub(crate) struct TakeSteps {
+    steps: Vec<AnyStep>,
+    outcomes: Vec<Outcome>,
+    /// The last step is waiting for its fan-out.
+    is_fanning_out: bool,
+}
+
+impl TakeSteps {
+    pub(crate) fn new(steps: Vec<AnyStep>) -> TakeSteps {
+        TakeSteps { steps, ..TakeSteps::default() }
+    }
+}
+
+impl Task for TakeSteps {
+    type Output = Vec<Outcome>;
+    type Uses<'a> = &'a mut EvidenceKeeper;
+
+    fn step(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: Self::Uses<'_>,
+    ) -> Result<Vec<Outcome>, Interrupt> {
+        let TakeSteps { steps, outcomes, is_fanning_out } = self;
+        let mut messages = 0;
+        loop {
+            finish_step(cx, outcomes.last_mut().map(|outcome| &mut outcome.verdict), is_fanning_out)?;
+            let Some(request) = steps.get(outcomes.len()) else { return Ok(std::mem::take(outcomes)) };
+            if messages >= MESSAGES_PER_TURN {
+                return Err(Block::Yield.into());
+            }
+            let known = cx.state.ledger.operations.get(&request.operation);
+            messages += 1 + known.map_or(0, |operation| operation.deliveries.len());
+            outcomes.push(keeper.perform(cx, request)?);
+        }
+    }
 }
 
 impl EvidenceKeeper {
     /// Takes a step that somebody asks for.
-    fn perform(
-        &self,
-        cx: &mut Staging<'_, impl Journal>,
-        request: &StepRequest,
-    ) -> Result<StepVerdict, Block> {
+    fn perform(&self, cx: &mut Staging<'_, impl Journal>, request: &AnyStep) -> Result<Outcome, Block> {
         let Some(known) = self.recall_visible(cx, request.operation)? else {
-            return Ok(StepVerdict { view: None, token: None, refusal: None });
+            let verdict = StepVerdict { view: None, token: None, refusal: None };
+            return Ok(Outcome { verdict, rejection: None });
         };
         for key in leases_to_check(cx.state, &known) {
             ledger_room(cx, DELTA_BYTES)?;
@@ -68,62 +95,10 @@ impl EvidenceKeeper {
         // Its acknowledgement may have been committed with it.
         let now = cx.state.ledger.operations.get(&known.id).cloned().unwrap_or(known);
         let verdict = step_verdict(cx, &now, request);
-        Ok(match taken.verdict {
-            Ok(()) => verdict,
-            Err(refusal) => StepVerdict { token: None, refusal: Some(refusal), ..verdict },
-        })
-    }
-
-    /// Judges a request: what it says must be allowed into the ledger, and what its owner shows must be true.
-    pub(in crate::broker) fn take_step(
-        &self,
-        cx: &Staging<'_, impl Journal>,
-        operation: &Arc<Operation>,
-        request: &StepRequest,
-    ) -> Taken {
-        let contract = contract_for(cx.state, operation);
-        if let Err(refusal) = privacy::check(contract, &request.step) {
-            return Taken { operation: None, verdict: Err(refusal) };
-        }
-        if let Taking::Reserve { lease } = request.step
-            && !is_delivered_under(cx, operation, lease)
-        {
-            return Taken { operation: None, verdict: Err(Refusal::NotDelivered) };
-        }
-        if matches!(request.step, Taking::Reopen { .. })
-            && Standing::of(operation) == Standing::Terminal
-            && !cx.state.groups.contains_key(&operation.group)
-        {
-            return Taken { operation: None, verdict: Err(Refusal::GroupDeleted) };
-        }
-        let proved = request.owner.and_then(|owner| proved_fence(cx.state.log(), operation.id, &owner));
-        let mut next = Arc::clone(operation);
-        let verdict = match decisions::is_decision(request.step.kind()) {
-            true => self.judge_decision(cx, &mut next, request),
-            false => self.judge_step(cx, &mut next, &request.step, proved),
-        };
-        if Arc::ptr_eq(&next, operation) {
-            return Taken { operation: None, verdict };
-        }
-        if let Taking::Reopen { .. } = request.step {
-            doubt_reopened(cx, Arc::make_mut(&mut next), operation.times.settled);
-            // A message may have expired meanwhile. The cursor that comes to its place completes nothing by that.
-            let operation = Arc::make_mut(&mut next);
-            let group = operation.group;
-            let waiting = operation.deliveries.iter_mut().filter(|known| known.place == Place::Waiting);
-            let gone = waiting.filter(|known| !is_ahead(cx.state, group, known));
-            gone.for_each(|known| known.place = Place::Aside);
-        }
-        // Nobody has to acknowledge a message that went to the lane, or was passed, once its effect is known.
-        if (next.effect, next.settlement) == (Effect::Confirmed, Settlement::Open) && !is_awaited(cx, &next) {
-            let settled = Arc::make_mut(&mut next);
-            settled.settlement = Settlement::ByLane;
-            settled.times.settled = cx.moment();
-        }
-        if cx.subject().is_some() || !next.anomalies.is_empty() {
-            history::attribute(operation, Arc::make_mut(&mut next), cx.subject());
-        }
-        Taken { operation: Some(next), verdict }
+        let rejection = taken.verdict.err();
+        let token = verdict.token.filter(|_| rejection.is_none());
+        let refusal = rejection.map(|rejection| rejection.released());
+        Ok(Outcome { verdict: StepVerdict { token, refusal, ..verdict }, rejection })
     }
 
     /// Takes a step of an operation in the present state.
@@ -137,33 +112,6 @@ impl EvidenceKeeper {
         let contract = contract_for(cx.state, operation);
         let context = self.step_context(cx, contract, operation, proved);
         steps::take(operation, step, &context)
-    }
-
-    /// Takes a `reconcile`, `reopen` or `terminate` step unless it is stale.
-    fn judge_decision(
-        &self,
-        cx: &Staging<'_, impl Journal>,
-        operation: &mut Arc<Operation>,
-        request: &StepRequest,
-    ) -> Result<(), Refusal> {
-        let contract = contract_for(cx.state, operation);
-        // A token proves who the owner is, so `by` does not have to name it.
-        let without_owner = (cx.may_decide(operation.group) == Some(true))
-            .then(|| Contract { reconciler: String::new(), ..contract.clone() });
-        let context = self.step_context(cx, without_owner.as_ref().unwrap_or(contract), operation, None);
-        let mut next = Arc::clone(operation);
-        let verdict = steps::take(&mut next, &request.step, &context);
-        if matches!(verdict, Ok(()) | Err(Refusal::TooEarly))
-            && let Err(stale) = decisions::check(operation, request)
-        {
-            steps::keep_evidence(operation, &request.step, &context);
-            return Err(stale);
-        }
-        if verdict.is_ok() && !Arc::ptr_eq(&next, operation) {
-            decisions::remember(Arc::make_mut(&mut next), request, context.stamp);
-        }
-        *operation = next;
-        verdict
     }
 
     pub(super) fn step_context<'a>(
@@ -187,27 +135,6 @@ impl EvidenceKeeper {
     fn fence_min(&self, cx: &Staging<'_, impl Journal>) -> u64 {
         (cx.epoch().0 << 32).max(self.fence_left + 1)
     }
-
-    /// Takes the steps that have no verdict yet, in order.
-    pub(in crate::broker) fn take_steps(
-        &self,
-        cx: &mut Staging<'_, impl Journal>,
-        requests: &[StepRequest],
-        verdicts: &mut Vec<StepVerdict>,
-        is_fanning_out: &mut bool,
-    ) -> Result<Vec<StepVerdict>, Block> {
-        let mut messages = 0;
-        loop {
-            finish_step(cx, verdicts.last_mut(), is_fanning_out)?;
-            let Some(request) = requests.get(verdicts.len()) else { return Ok(std::mem::take(verdicts)) };
-            if messages >= MESSAGES_PER_TURN {
-                return Err(Block::Yield);
-            }
-            let known = cx.state.ledger.operations.get(&request.operation);
-            messages += 1 + known.map_or(0, |operation| operation.deliveries.len());
-            verdicts.push(self.perform(cx, request)?);
-        }
-    }
 }
 
 /// The cursors whose lease expiry is recorded before a step. For a wide operation these are the owner's only; timers
@@ -224,9 +151,10 @@ fn leases_to_check(state: &State, operation: &Operation) -> SmallVec<[CursorKey;
 pub(in crate::broker) fn step_verdict(
     cx: &Staging<'_, impl Journal>,
     operation: &Arc<Operation>,
-    request: &StepRequest,
+    request: &AnyStep,
 ) -> StepVerdict {
-    let is_owner = matches!(request.step, Taking::Claim { .. } | Taking::Reserve { .. });
+    let is_owner =
+        matches!(request.action, Action::Transition(Taking::Claim { .. } | Taking::Reserve { .. }));
     StepVerdict {
         view: Some(Box::new(view_of(cx, operation))),
         token: is_owner.then(|| owner_token(cx.state.log(), operation.id, operation.fence)),
@@ -275,7 +203,11 @@ pub(super) fn owner_lives(cx: &Staging<'_, impl Journal>, operation: &Operation)
 }
 
 /// Whether a message of an operation is under this lease, and the lease is live.
-fn is_delivered_under(cx: &Staging<'_, impl Journal>, operation: &Operation, lease: LeaseId) -> bool {
+pub(super) fn is_delivered_under(
+    cx: &Staging<'_, impl Journal>,
+    operation: &Operation,
+    lease: LeaseId,
+) -> bool {
     if is_wide(operation) {
         // The lease covers fewer messages than the operation lists.
         let (ledger, mut held) = (&cx.state.ledger, cx.state.leases.get(&lease).into_iter().flatten());

@@ -2,6 +2,7 @@
 //!
 //! Invariant: of what is refused nothing is stored. Must not: know payloads; whole documents were refused before.
 
+use super::request::Action;
 use crate::broker::operation::refusal::Refusal;
 use crate::broker::operation::steps::Step;
 use crate::format::contract::Contract;
@@ -30,6 +31,27 @@ pub(super) fn check(contract: &Contract, step: &Step) -> Result<(), Refusal> {
             value("reason", reason).and_then(|()| value("by", by))
         }
         Step::Reserve { .. } | Step::Claim { .. } | Step::LeaseEnd { .. } => Ok(()),
+    }
+}
+
+/// Like `check`, for any step.
+pub(super) fn check_action(contract: &Contract, action: &Action) -> Result<(), Refusal> {
+    let all = |texts: &[(&'static str, &str)]| {
+        texts.iter().try_for_each(|(field, text)| check_value(contract, field, text))
+    };
+    match action {
+        Action::Transition(step) => check(contract, step),
+        Action::NoEffect { attempt, reason, .. } => all(&[("attemptId", attempt), ("reason", reason)]),
+        Action::Found { evidence, by } => check_evidence(contract, evidence).and(all(&[("reconciler", by)])),
+        Action::Commit(event) | Action::Compensate(event) => all(&[
+            ("resultId", &event.result),
+            ("source", &event.source),
+            ("by", &event.by),
+            ("reason", &event.reason),
+        ]),
+        Action::Heartbeat { progress, .. } => all(&[("progress", progress)]),
+        // Only the digest of its id is stored.
+        Action::Lookup { .. } => Ok(()),
     }
 }
 

@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::gate::Passage;
-use crate::broker::operation::history;
 use crate::broker::operation::steps::{self, Standing};
 use crate::broker::operation::unproven;
 use crate::broker::operation::verdict::Verdict;
+use crate::broker::operation::{history, local_commit};
 use crate::broker::protocol::evidence::Admission;
 use crate::broker::protocol::step::Block;
 use crate::broker::staging::Staging;
@@ -146,7 +146,7 @@ fn merge(state: &State, now: LogTime, later: &Operation) -> Option<Operation> {
         .deliveries
         .iter()
         .any(|known| known.place == Place::Waiting && Some(known.partition) != merged.lane);
-    if Standing::of(&merged) == Standing::Confirmed && !is_awaited {
+    if Standing::of(&merged) == Standing::Confirmed && !is_awaited && !local_commit::is_missing(&merged) {
         let time = merged.times.effect;
         steps::give_up(&mut merged, RECOVERED, &later.decided_by, time); // settles a confirmed effect without an ack
     }

@@ -46,7 +46,8 @@ pub struct LedgerCounts {
     pub operations: [u64; Standing::ALL.len()],
     /// Since when the effect has been unknown of which that is true for longest.
     pub oldest_unknown: Option<WallTime>,
-    /// Operations that have been unknown for longer than their contract allows; at most 10,000 are looked at.
+    /// Operations that have been unknown, or have awaited their local commit, for longer than their contract allows.
+    /// At most 10,000 of each are looked at.
     pub overdue: u64,
 }
 
@@ -57,11 +58,12 @@ pub(in crate::broker) fn count_ledger(cx: &Staging<'_, impl Journal>) -> LedgerC
         let limit_us = u64::from(contract_for(cx.state, operation).unknown_max_seconds) * 1_000_000;
         cx.view().age_us(*since) > limit_us
     };
+    let uncommitted = ledger.uncommitted_after(Default::default()).take(OVERDUE_MAX);
     LedgerCounts {
         contracts: ledger.contracts.len() as u64,
         operations: Standing::ALL.map(|standing| ledger.count(standing)),
         oldest_unknown: ledger.unknown().next().map(|(since, _)| cx.view().corrected(since)),
-        overdue: ledger.unknown().take(OVERDUE_MAX).filter(is_overdue).count() as u64,
+        overdue: ledger.unknown().take(OVERDUE_MAX).chain(uncommitted).filter(is_overdue).count() as u64,
     }
 }
 

@@ -4,8 +4,7 @@
 //! An expired lease counts against the first unfinished message of its partition only, because the worker may never have
 //! reached the others. When the budget is used up the broker itself sends the message along the terminal route.
 
-use super::history;
-use super::steps;
+use super::{history, steps, unresolved};
 use crate::format::contract::Contract;
 use crate::format::ledger::{Delivery, Effect, Operation, Place, Settlement};
 use crate::format::note::{self, Event, EventKind};
@@ -31,12 +30,12 @@ pub(super) fn count_failure(operation: &mut Operation, contract: &Contract, caus
     }
 }
 
-/// Whether a reconciler already counted the failure that a worker now reports for this delivery.
+/// Whether a reconciler or a retry within the provider's window already counted the failure that a worker now reports for this delivery.
 pub(in crate::broker) fn is_counted(operation: &Operation, delivery: &Delivery) -> bool {
     let decided = note::DECISIONS.time(operation);
     operation.effect == Effect::Pending
         && operation.owner.is_none()
-        && decided == Some(operation.times.effect)
+        && (decided == Some(operation.times.effect) || unresolved::is_retrying(operation))
         && operation.failures >= delivery.count
 }
 

@@ -1,7 +1,8 @@
 //! The history of an operation.
 //!
 //! An operation that is reserved, attempted and confirmed once stores no history, because its fields tell all of it. The first other
-//! event stores what was derived so far, and later ones are appended. Acks, heartbeats and redeliveries are always derived.
+//! event stores what was derived so far, and later ones are appended. Acks, heartbeats, local commits and redeliveries are
+//! always derived.
 //!
 //! Record an event **before** changing the fields that it is about.
 
@@ -87,18 +88,20 @@ pub(crate) fn of(operation: &Operation) -> Events {
     let mut events = steps(operation);
     let progress = note::HEARTBEAT.get(operation).unwrap_or_default().progress;
     let settled = |settlement| (operation.settlement == settlement).then_some(operation.times.settled);
-    for (kind, time, reason) in [
-        (EventKind::Heartbeat, note::HEARTBEAT.time(operation), &*progress),
-        (EventKind::AckAttempted, note::ACK_ATTEMPT.time(operation), ""),
-        (EventKind::Acknowledged, settled(Settlement::Acknowledged), ""),
-        (EventKind::Settled, settled(Settlement::ByLane), ""),
-        (EventKind::Redelivered, note::REDELIVERED.time(operation), ""),
+    let commit = note::LOCAL_COMMIT.get(operation).unwrap_or_default().list.pop().unwrap_or_default();
+    for (kind, time, details) in [
+        (EventKind::Heartbeat, note::HEARTBEAT.time(operation), Event::default().decided("", &progress)),
+        (EventKind::LocalCommitted, note::LOCAL_COMMIT.time(operation), commit),
+        (EventKind::AckAttempted, note::ACK_ATTEMPT.time(operation), Event::default()),
+        (EventKind::Acknowledged, settled(Settlement::Acknowledged), Event::default()),
+        (EventKind::Settled, settled(Settlement::ByLane), Event::default()),
+        (EventKind::Redelivered, note::REDELIVERED.time(operation), Event::default()),
     ] {
-        let Some(time) = time.filter(|_| events.list.iter().all(|stored| stored.kind != kind)) else {
+        let Some(at) = time.filter(|_| events.list.iter().all(|stored| stored.kind != kind)) else {
             continue;
         };
-        let position = events.list.iter().rposition(|event| event.at <= time).map_or(0, |last| last + 1);
-        events.list.insert(position, Event::new(kind, time).decided("", reason));
+        let position = events.list.iter().rposition(|event| event.at <= at).map_or(0, |last| last + 1);
+        events.list.insert(position, Event { kind, at, ..details });
     }
     events
 }

@@ -2,7 +2,12 @@
 
 pub(super) mod budget;
 pub(crate) mod history;
+pub(crate) mod local_commit;
+pub(crate) mod lookup;
+pub(crate) mod no_effect;
 pub(crate) mod refusal;
+pub(crate) mod rejection;
 pub(crate) mod steps;
 pub(super) mod unproven;
+pub(crate) mod unresolved;
 pub(crate) mod verdict;

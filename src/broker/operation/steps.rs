@@ -15,7 +15,7 @@
 use std::sync::Arc;
 
 use super::refusal::Refusal;
-use super::{budget, history, unproven};
+use super::{budget, history, unproven, unresolved};
 use crate::format::contract::{Attempts, Contract};
 use crate::format::ledger::{Attempt, Effect, Evidence, Operation, Owner, Settlement};
 use crate::format::note::{self, Event, EventKind};
@@ -443,6 +443,7 @@ pub fn take(operation: &mut Arc<Operation>, step: &Step, context: &Context<'_>) 
             next.decided_by = by.into();
             next.failures = 0;
             note::EXHAUSTED.remove(next);
+            note::POSTPONED.remove(next);
             settle(next, Settlement::Open, context);
             if next.effect != Effect::Unknown {
                 rest(next, given_up, context);
@@ -575,7 +576,8 @@ pub(in crate::broker) fn confirm(
         Standing::Reserved | Standing::PendingEffect => {
             // What the present owner attempted, it said to have had no effect.
             let is_denied = operation.attempt.as_ref().is_some_and(|attempt| attempt.fence == fence);
-            is_current && contract.attempts == Attempts::Optional && !is_denied
+            let is_unannounced = contract.attempts == Attempts::Optional && !is_denied;
+            is_current && (is_unannounced || unresolved::is_retrying(operation))
         }
         _ => false,
     };
@@ -678,7 +680,7 @@ pub(in crate::broker) fn lease_end(operation: &mut Operation, time: WallTime) {
     }
 }
 
-fn reconcile(
+pub(super) fn reconcile(
     operation: &mut Arc<Operation>,
     standing: Standing,
     happened: Option<&Evidence>,
@@ -719,6 +721,7 @@ fn reconcile(
             // Doubt that came from a restore or a stray result is not a failed attempt.
             let was_attempted = (next.attempts > 0 || next.reason == unproven::REASON)
                 && next.reason != CONTESTED
+                && next.reason != unresolved::WINDOW_EXPIRED
                 && !note::RESTORED.is_on(next);
             (next.reason, next.decided_by, next.owner) = (reason.into(), by.into(), None);
             set_effect(next, Effect::Pending, context);

@@ -3,6 +3,7 @@
 use smallvec::SmallVec;
 
 use super::steps::Standing;
+use super::{local_commit, unresolved};
 use crate::format::ledger::{Effect, Operation};
 use crate::format::note;
 
@@ -35,12 +36,16 @@ impl Verdict {
         let settled = Some(operation.times.settled);
         match Standing::of(operation) {
             _ if result_ids(operation).len() > 1 => Verdict::DoubleEffect,
-            Standing::Acknowledged => Verdict::Complete,
+            Standing::Acknowledged if !local_commit::is_missing(operation) => Verdict::Complete,
             Standing::Indeterminate => Verdict::Indeterminate,
             Standing::Terminal if note::COMPENSATIONS.time(operation) >= settled.max(newest_result) => {
                 Verdict::Compensated
             }
-            Standing::Terminal if operation.effect == Effect::Unknown || newest_result >= settled => {
+            Standing::Terminal
+                if operation.effect == Effect::Unknown
+                    || newest_result >= settled
+                    || unresolved::since(operation).is_some() =>
+            {
                 Verdict::Indeterminate
             }
             Standing::Terminal => Verdict::Failed,

@@ -370,6 +370,22 @@ pub struct AckEvidence {
     pub owner: Option<OwnerProof>,
 }
 
+impl AckEvidence {
+    /// This type cannot gain fields, so the flag is kept in `evidence.recorded`, which a request does not otherwise use.
+    const LOCAL_COMMIT: WallTime = WallTime(u64::MAX);
+
+    /// Also reports the local commit. Without `owner`, it reports nothing else.
+    #[must_use]
+    pub fn with_local_commit(mut self) -> AckEvidence {
+        self.evidence.recorded = AckEvidence::LOCAL_COMMIT;
+        self
+    }
+
+    pub(in crate::broker) fn has_local_commit(&self) -> bool {
+        self.evidence.recorded == AckEvidence::LOCAL_COMMIT
+    }
+}
+
 /// What is left of a lease under a contract.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LeaseLeft {

@@ -220,7 +220,7 @@ pub enum AckRefusal {
     )]
     LeaseRequired,
     /// Under a contract: the evidence that came with it was refused.
-    #[error("the evidence was not taken: {0}")]
+    #[error("{}", evidence_text(*.0))]
     Evidence(Refusal),
     /// Under a contract: nothing proves the effect.
     #[error(
@@ -242,6 +242,21 @@ pub enum AckRefusal {
     /// The copy is larger than one group commit may be.
     #[error("dlq rejected: the message's copy does not fit a group commit; raise limits.atomic_group_bytes")]
     CopyTooLarge,
+}
+
+impl AckRefusal {
+    /// The effect is confirmed, but a required local commit is not recorded. This type cannot gain variants, so the value is one
+    /// that no evidence causes.
+    pub const LOCAL_COMMIT_MISSING: AckRefusal = AckRefusal::Evidence(Refusal::NothingPending);
+}
+
+fn evidence_text(refusal: Refusal) -> String {
+    if AckRefusal::Evidence(refusal) == AckRefusal::LOCAL_COMMIT_MISSING {
+        return "local_commit_missing: the effect is confirmed, but its local commit is not recorded; store the result, \
+                then send the step commit, or localCommit in the ack's evidence"
+            .to_owned();
+    }
+    format!("the evidence was not taken: {refusal}")
 }
 
 /// What became of one acknowledgement.

@@ -8,6 +8,7 @@ use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::staging::group_meters::{Failures, GroupMeter};
 use crate::broker::staging::{Staging, task::Task};
 use crate::broker::state::journal::Journal;
+use crate::format::ledger::Effect;
 use crate::types::{GroupId, LogTime, OperationId, WallTime};
 
 /// Groups or operations per step.
@@ -22,6 +23,8 @@ pub(crate) struct GroupHealth {
     /// Counts of ledger events. Empty for a group that has neither a contract nor such events.
     pub(crate) events: Vec<(&'static str, f64)>,
     pub(crate) indeterminate: u64,
+    /// Operations that await their local commit.
+    pub(crate) uncommitted: u64,
     pub(crate) overdue: u64,
 }
 
@@ -29,7 +32,8 @@ pub(crate) struct GroupHealth {
 pub(crate) struct ListGroupHealth {
     /// The table of groups is walked downwards, so that a deletion hides no other group.
     remaining: Option<usize>,
-    last_operation: Option<(WallTime, OperationId)>,
+    last_unknown: (WallTime, OperationId),
+    last_uncommitted: (WallTime, OperationId),
     groups: HashMap<GroupId, GroupHealth>,
 }
 
@@ -52,6 +56,7 @@ impl ListGroupHealth {
                 dead_letters: group.letters.into(),
                 events: if has_ledger { meter.events.counts().collect() } else { Vec::new() },
                 indeterminate: 0,
+                uncommitted: 0,
                 overdue: 0,
             };
             self.groups.insert(*id, health);
@@ -68,19 +73,23 @@ impl Task for ListGroupHealth {
     fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
         self.list_groups(cx)?;
         let ledger = &cx.state.ledger;
-        let mut unknown = ledger.unknown_after(self.last_operation.unwrap_or((WallTime(0), OperationId(0))));
-        for (since, operation) in unknown.by_ref().take(ROWS_PER_STEP) {
-            self.last_operation = Some((since, operation.id));
+        let mut waiting =
+            ledger.unknown_after(self.last_unknown).chain(ledger.uncommitted_after(self.last_uncommitted));
+        for (since, operation) in waiting.by_ref().take(ROWS_PER_STEP) {
+            let is_unknown = operation.effect == Effect::Unknown;
+            let last = if is_unknown { &mut self.last_unknown } else { &mut self.last_uncommitted };
+            *last = (since, operation.id);
             if let Some(health) = self.groups.get_mut(&operation.group) {
                 let limit_us = ledger
                     .contract_of(operation)
                     .map(|contract| u64::from(contract.unknown_max_seconds) * 1_000_000);
-                health.indeterminate += 1;
+                health.indeterminate += u64::from(is_unknown);
+                health.uncommitted += u64::from(!is_unknown);
                 health.overdue +=
                     u64::from(limit_us.is_some_and(|limit_us| cx.view().age_us(since) > limit_us));
             }
         }
-        if unknown.next().is_some() {
+        if waiting.next().is_some() {
             return Err(Block::Yield.into());
         }
         Ok((std::mem::take(&mut self.groups), cx.now))

@@ -26,10 +26,10 @@ use crate::broker::delivery::ack::{
 };
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::acks::{Ahead, follow_unit};
-use crate::broker::evidence::decisions::explain;
 use crate::broker::evidence::perform::{
     close_holes, ledger_room, stage_operation, stage_operations, step_bytes, step_verdict,
 };
+use crate::broker::evidence::request::AnyStep;
 use crate::broker::evidence::view::record_bytes;
 use crate::broker::operation::unproven::lease;
 use crate::broker::protocol::evidence::StepVerdict;
@@ -48,7 +48,9 @@ use crate::types::{LeaseId, PartitionId};
 /// A transaction being carried out.
 #[derive(Debug)]
 pub struct TransactionWork {
+    /// Without its steps.
     transaction: Transaction,
+    steps: Vec<AnyStep>,
     /// The acks by (partition, group, lease), in order of first appearance.
     groups: Vec<AckGroup>,
     /// First ack that cannot be addressed.
@@ -59,7 +61,8 @@ pub struct TransactionWork {
 impl TransactionWork {
     /// Groups the acks and finds the lease that each is held to.
     #[must_use]
-    pub fn new(transaction: Transaction) -> TransactionWork {
+    pub fn new(mut transaction: Transaction) -> TransactionWork {
+        let steps = transaction.steps.drain(..).map(AnyStep::from).collect();
         let common = common_lease(&transaction);
         let mut groups: Vec<AckGroup> = Vec::new();
         let mut malformed = None;
@@ -86,7 +89,13 @@ impl TransactionWork {
             }
         }
         drop(known);
-        TransactionWork { transaction, groups, malformed, skips_duplicates: false }
+        TransactionWork { transaction, steps, groups, malformed, skips_duplicates: false }
+    }
+
+    /// Adds steps that the released `Transaction` cannot hold.
+    pub(in crate::broker) fn with_steps(mut self, steps: Vec<AnyStep>) -> Self {
+        self.steps.extend(steps);
+        self
     }
 
     /// Reports a message that is already stored as a duplicate, as a push does, instead of rolling back.
@@ -97,7 +106,8 @@ impl TransactionWork {
     /// Replaces the acks, for a caller that derives them from the state in each step.
     pub(in crate::broker) fn set_acks(&mut self, acks: Vec<TransactionAck>) {
         let transaction = Transaction { acks, ..std::mem::take(&mut self.transaction) };
-        *self = Self { skips_duplicates: self.skips_duplicates, ..Self::new(transaction) };
+        let steps = std::mem::take(&mut self.steps);
+        *self = Self { steps, skips_duplicates: self.skips_duplicates, ..Self::new(transaction) };
     }
 
     /// Adds the `retryAfterMs` of each ack.
@@ -164,7 +174,7 @@ pub(in crate::broker) fn transaction_with<R: Rider>(
     work: &mut TransactionWork,
     rider: R,
 ) -> Result<Decided<R::Output, R::Rejection>, Interrupt> {
-    let TransactionWork { transaction, groups, malformed, skips_duplicates } = work;
+    let TransactionWork { transaction, steps: requests, groups, malformed, skips_duplicates } = work;
     cx.encrypt_overtaken(&mut transaction.pushes)?;
     if !transaction.acks.is_empty() {
         cx.serve_consumer();
@@ -173,7 +183,7 @@ pub(in crate::broker) fn transaction_with<R: Rider>(
     join_unnamed(cx, groups, |group| ack_of(group).map_or("", |ack| &ack.group));
     let planned = match *malformed {
         Some((index, refusal)) => Err(rejected(index, refusal)),
-        None => plan_transaction(cx, keeper, transaction, groups, *skips_duplicates),
+        None => plan_transaction(cx, keeper, transaction, requests, groups, *skips_duplicates),
     };
     let planned = planned.and_then(|planned| {
         let cursors = planned.acks.iter().map(|plan| (plan.key(), plan.state().next)).collect();
@@ -194,7 +204,9 @@ pub(in crate::broker) fn transaction_with<R: Rider>(
         }
         Err(Abort::Interrupted(blocked @ Interrupt::Blocked(_))) => return Err(blocked),
         Err(abort) => {
-            record_rolled_back_acks(cx, keeper, transaction, groups)?;
+            if requests.is_empty() {
+                record_rolled_back_acks(cx, keeper, transaction, groups)?;
+            }
             cx.meters.all.rolled_back.add(1);
             return match abort {
                 Abort::RolledBack { reason, error, ack } => {
@@ -209,7 +221,7 @@ pub(in crate::broker) fn transaction_with<R: Rider>(
             };
         }
     };
-    let (steps, changed) = stage_steps(cx, transaction, steps);
+    let (steps, changed) = stage_steps(cx, requests, steps);
     let moved: Vec<bool> = acks.iter().map(|plan| plan.cost().1 > 0).collect();
     let mut ack_verdicts = vec![AckVerdict::default(); transaction.acks.len()];
     for (group, plan) in groups.iter().zip(&mut acks) {
@@ -241,6 +253,7 @@ fn plan_transaction<'a>(
     cx: &Staging<'_, impl Journal>,
     keeper: &EvidenceKeeper,
     transaction: &'a Transaction,
+    requests: &[AnyStep],
     groups: &[AckGroup],
     skips_duplicates: bool,
 ) -> Result<Planned<'a>, Abort> {
@@ -248,7 +261,7 @@ fn plan_transaction<'a>(
         return Err(error.into());
     }
     check_required(cx, &transaction.required)?;
-    let steps = plan_steps(cx, keeper, transaction)?;
+    let steps = plan_steps(cx, keeper, requests)?;
     let acks = plan_acks(cx, keeper, transaction, groups, &steps)?;
     let mut pushes = Vec::with_capacity(transaction.pushes.len());
     let mut asked = Vec::new();
@@ -319,10 +332,10 @@ fn check_capacity(
 fn plan_steps(
     cx: &Staging<'_, impl Journal>,
     keeper: &EvidenceKeeper,
-    transaction: &Transaction,
+    requests: &[AnyStep],
 ) -> Result<Ahead, Abort> {
     let mut ahead = Ahead::default();
-    for (index, request) in transaction.steps.iter().enumerate() {
+    for (index, request) in requests.iter().enumerate() {
         let refused = |why: String| {
             rolled_back(RollbackReason::RejectedStep, &format!("step {index} was refused: {why}"))
         };
@@ -332,7 +345,7 @@ fn plan_steps(
         };
         let known = known.ok_or_else(|| refused("no such operation".to_owned()))?;
         let taken = keeper.take_step(cx, &known, request);
-        taken.verdict.map_err(|refusal| refused(explain(refusal, request.step.kind()).1))?;
+        taken.verdict.map_err(|rejection| refused(rejection.to_string()))?;
         ahead.insert(known.id, taken.operation.unwrap_or(known));
     }
     Ok(ahead)
@@ -341,10 +354,10 @@ fn plan_steps(
 /// Stages what steps made of operations; one verdict per step, and the operations.
 fn stage_steps(
     cx: &mut Staging<'_, impl Journal>,
-    transaction: &Transaction,
+    requests: &[AnyStep],
     steps: Ahead,
 ) -> (Vec<StepVerdict>, Vec<Arc<Operation>>) {
-    let verdicts = transaction.steps.iter().filter_map(|request| {
+    let verdicts = requests.iter().filter_map(|request| {
         let operation = steps.get(&request.operation)?;
         Some(step_verdict(cx, operation, request))
     });
@@ -465,7 +478,7 @@ fn record_rolled_back_acks(
     groups: &[AckGroup],
 ) -> Result<(), Block> {
     let has_evidence = || transaction.acks.iter().any(|ack| ack.item.evidence.is_some());
-    if cx.state.ledger.contracts.is_empty() || !transaction.steps.is_empty() || has_evidence() {
+    if cx.state.ledger.contracts.is_empty() || has_evidence() {
         return Ok(());
     }
     for group in groups {

@@ -3,6 +3,7 @@
 use crate::broker::delivery::Dispatcher;
 use crate::broker::delivery::positions::{self, Move, Position, PositionError};
 use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::evidence::request::AnyStep;
 use crate::broker::kv;
 use crate::broker::protocol::Transaction;
 use crate::broker::protocol::step::Interrupt;
@@ -54,10 +55,14 @@ pub(crate) struct RiderTransaction {
 impl RiderTransaction {
     pub(crate) fn new(
         transaction: Transaction,
+        steps: Vec<AnyStep>,
         retry_after_ms: &[Option<u32>],
         riders: Riders,
     ) -> RiderTransaction {
-        RiderTransaction { work: TransactionWork::new(transaction).with_delays(retry_after_ms), riders }
+        RiderTransaction {
+            work: TransactionWork::new(transaction).with_steps(steps).with_delays(retry_after_ms),
+            riders,
+        }
     }
 }
 

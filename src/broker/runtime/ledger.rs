@@ -5,10 +5,12 @@ use super::pairs::{self, Paired};
 use crate::broker::delivery::Dispatcher;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::contracts::{contracts, delete_contract};
+use crate::broker::evidence::perform::TakeSteps;
 use crate::broker::evidence::view::{list_operations, view_of};
-use crate::broker::protocol::evidence::{Admitted, LedgerCall, OperationPage, StepVerdict};
+use crate::broker::protocol::evidence::{Admitted, LedgerCall, OperationPage};
 use crate::broker::protocol::step::Interrupt;
 use crate::broker::staging::Staging;
+use crate::broker::staging::task::Task;
 use crate::broker::state::journal::Journal;
 
 /// A call about the ledger being carried out, and what is done of it.
@@ -16,22 +18,23 @@ use crate::broker::state::journal::Journal;
 pub struct LedgerWork {
     call: LedgerCall,
     admitted: Vec<Admitted>,
-    verdicts: Vec<StepVerdict>,
+    steps: TakeSteps,
     page: OperationPage,
-    /// The last step is waiting for its fan-out.
-    is_fanning_out: bool,
 }
 
 impl LedgerWork {
     /// Work for a call.
     #[must_use]
     pub fn new(call: LedgerCall) -> LedgerWork {
+        let steps = match &call {
+            LedgerCall::Steps(requests) => requests.iter().cloned().map(Into::into).collect(),
+            _ => Vec::new(),
+        };
         LedgerWork {
             call,
             admitted: Vec::new(),
-            verdicts: Vec::new(),
+            steps: TakeSteps::new(steps),
             page: OperationPage::default(),
-            is_fanning_out: false,
         }
     }
 
@@ -52,7 +55,7 @@ pub(super) fn call_ledger(
     keeper: &mut EvidenceKeeper,
     work: &mut LedgerWork,
 ) -> Result<Reply, Interrupt> {
-    let LedgerWork { call, admitted, verdicts, page, is_fanning_out } = work;
+    let LedgerWork { call, admitted, steps, page } = work;
     Ok(match call {
         LedgerCall::PutContract { queue, group, contract } => {
             let (additions, start) = Default::default();
@@ -74,8 +77,9 @@ pub(super) fn call_ledger(
         LedgerCall::Admit(admit) => pairs::AdmitRequest::reply(
             keeper.admit(cx, admit, &[], admitted)?.then(|| std::mem::take(admitted)),
         ),
-        LedgerCall::Steps(requests) => {
-            pairs::StepsRequest::reply(keeper.take_steps(cx, requests, verdicts, is_fanning_out)?)
+        LedgerCall::Steps(_) => {
+            let outcomes = steps.step(cx, keeper)?;
+            pairs::StepsRequest::reply(outcomes.into_iter().map(|outcome| outcome.verdict).collect())
         }
         LedgerCall::Operation(id) => pairs::OperationRequest::reply(
             keeper.recall_visible(cx, *id)?.map(|operation| Box::new(view_of(cx, &operation))),

@@ -30,7 +30,9 @@ fn message(event: EvidenceEvent) -> &'static str {
             "a worker acknowledged without evidence, so the operation is effect_indeterminate; reconcile it, and make the worker confirm before it acknowledges"
         }
         EvidenceEvent::OutcomeUnknown => "an operation is effect_indeterminate; reconcile it",
-        EvidenceEvent::AttemptsExhausted => "an operation reached terminal.afterAttempts and was given up",
+        EvidenceEvent::AttemptsExhausted => {
+            "an operation reached terminal.afterAttempts or postponement.maxSeconds and was given up"
+        }
         EvidenceEvent::Redelivered => "an acknowledged message was delivered again",
         EvidenceEvent::DoubleEffect => {
             "double effect: different results were reported for one operation; check them with the provider and compensate"

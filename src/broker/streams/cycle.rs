@@ -7,6 +7,7 @@ use super::{cipher_id, source};
 use crate::broker::delivery::Dispatcher;
 use crate::broker::delivery::ack::{AckGroup, AckOutcome, Unit, plan_ack};
 use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::evidence::request::AnyStep;
 use crate::broker::protocol::evidence::StepVerdict;
 use crate::broker::protocol::step::Interrupt;
 use crate::broker::protocol::{
@@ -146,7 +147,7 @@ impl SourceAck {
 }
 
 impl Cycle {
-    /// `output` has the pushes and evidence steps.
+    /// `output` has the pushes.
     pub(crate) fn new(
         query: u128,
         partition: PartitionId,
@@ -155,6 +156,11 @@ impl Cycle {
         output: Transaction,
     ) -> Cycle {
         Cycle { query, partition, changes, ack, work: TransactionWork::new(output).skipping_duplicates() }
+    }
+
+    /// Adds evidence steps.
+    pub(crate) fn with_steps(self, steps: Vec<AnyStep>) -> Cycle {
+        Cycle { work: self.work.with_steps(steps), ..self }
     }
 }
 

@@ -36,10 +36,12 @@ pub(crate) enum EventKind {
     Acknowledged,
     Settled,
     Redelivered,
+    Postponed,
+    LocalCommitted,
 }
 
 /// The name of each kind, on disk and on the wire.
-pub(super) const NAMES: [(EventKind, &str); 24] = [
+pub(super) const NAMES: [(EventKind, &str); 26] = [
     (EventKind::Received, "received"),
     (EventKind::Reserved, "reserved"),
     (EventKind::Claimed, "claimed"),
@@ -64,6 +66,8 @@ pub(super) const NAMES: [(EventKind, &str); 24] = [
     (EventKind::Acknowledged, "acknowledged"),
     (EventKind::Settled, "settled"),
     (EventKind::Redelivered, "redelivered"),
+    (EventKind::Postponed, "postponed"),
+    (EventKind::LocalCommitted, "local_committed"),
 ];
 
 impl EventKind {

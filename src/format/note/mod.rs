@@ -44,6 +44,25 @@ pub(crate) const COMPENSATIONS: Note<Events> = Note::new("\0compensations");
 /// On a conflicting operation: the operation that used its key first.
 pub(crate) const CONFLICTS_WITH: Note<OperationId> = Note::new("\0conflicts_with");
 
+/// The format version that introduced the notes below, and the event `postponed`.
+pub(crate) const WORKFLOW_FORMAT: u16 = 4;
+/// A local commit is required. The value is the number of its failures.
+pub(crate) const COMMIT_REQUIRED: Note<[u64; 1]> = Note::new("\0commit_required");
+/// The local commit. It has an event only if there is a name, reason or subject to keep.
+pub(crate) const LOCAL_COMMIT: Note<Events> = Note::new("\0local_commit");
+/// An attempt with a longer window than the contract's: its number, and the seconds.
+pub(crate) const ATTEMPT_WINDOW: Note<[u64; 2]> = Note::new("\0attempt_window");
+/// The latest run that was denied without an attempt: its fence, and the number of attempts.
+pub(crate) const NO_EFFECT: Note<[u64; 2]> = Note::new("\0no_effect");
+/// Postponements: the log time of the first, their count, and the fence and number of attempts of the latest.
+pub(crate) const POSTPONED: Note<[u64; 4]> = Note::new("\0postponed");
+/// The first call with an unknown outcome that another may follow: log time, wall time, and 1 if it was reconciled.
+pub(crate) const UNRESOLVED_CALL: Note<[u64; 3]> = Note::new("\0unresolved_call");
+/// The claim of a lookup: the digest of its id, the log times of its start and end, and the wall time of its end.
+pub(crate) const LOOKUP: Note<[u64; 4]> = Note::new("\0lookup");
+/// A lookup found nothing after this many attempts.
+pub(crate) const RECHECK: Note<[u64; 1]> = Note::new("\0recheck");
+
 /// The value of a note.
 pub(crate) trait NoteValue: Sized {
     fn encode(&self) -> SmolStr;
@@ -180,6 +199,20 @@ impl NoteValue for Vec<u64> {
 
     fn decode(text: &str) -> Option<Vec<u64>> {
         text.split(' ').map(|digest| u64::from_str_radix(digest, 16).ok()).collect()
+    }
+}
+
+impl<const N: usize> NoteValue for [u64; N] {
+    fn encode(&self) -> SmolStr {
+        self.map(|number| number.to_string()).join(" ").into()
+    }
+
+    fn decode(text: &str) -> Option<[u64; N]> {
+        let (mut words, mut numbers) = (text.split(' '), [0; N]);
+        for number in &mut numbers {
+            *number = words.next()?.parse().ok()?;
+        }
+        Some(numbers)
     }
 }
 

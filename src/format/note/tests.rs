@@ -33,6 +33,14 @@ fn stored_notes_do_not_change() {
     golden(&SCHEMA_VERSION, "schema_version", "2".into(), "2");
     golden(&HEARTBEAT, "heartbeat", Heartbeat { count: 3, progress: "4 of 9".into() }, "3 4 of 9");
     golden(&CONFLICTS_WITH, "conflicts_with", OperationId(0xdef), "def");
+    golden(&COMMIT_REQUIRED, "commit_required", [2], "2");
+    golden(&LOCAL_COMMIT, "local_commit", Events::default(), "0 ");
+    golden(&ATTEMPT_WINDOW, "attempt_window", [1, 90], "1 90");
+    golden(&NO_EFFECT, "no_effect", [7, 0], "7 0");
+    golden(&POSTPONED, "postponed", [10, 3, 7, 2], "10 3 7 2");
+    golden(&UNRESOLVED_CALL, "unresolved_call", [10, 20, 1], "10 20 1");
+    golden(&LOOKUP, "lookup", [u64::MAX, 1, 2, 3], "18446744073709551615 1 2 3");
+    golden(&RECHECK, "recheck", [1], "1");
     let event = Event {
         fence: 5,
         observed: WallTime(6),

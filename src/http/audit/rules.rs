@@ -28,8 +28,19 @@ const EXEMPT: &[&str] = &[
 ];
 
 /// The steps of workers, which the ledger records. Any other step is a decision.
-pub(super) const WORKER_STEPS: &[&str] =
-    &["reserve", "claim", "handoff", "attempt", "heartbeat", "confirm", "deny", "unknown"];
+pub(super) const WORKER_STEPS: &[&str] = &[
+    "reserve",
+    "claim",
+    "handoff",
+    "attempt",
+    "heartbeat",
+    "confirm",
+    "deny",
+    "unknown",
+    "postpone",
+    "commit",
+    "lookup",
+];
 
 const ACTIONS: &[(&str, &str)] = &[
     ("POST configure", "queue.configure"),

@@ -197,6 +197,7 @@ pub(crate) struct IntentFingerprint {
 }
 
 #[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
 pub(crate) struct Progress {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) handoff: Option<String>,
@@ -206,6 +207,15 @@ pub(crate) struct Progress {
     pub(crate) evidence: Option<RecordedEvidence>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) reason: Option<String>,
+    /// The operation is complete only with a local commit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) local_commit_required: Option<bool>,
+    /// When a worker or operator reported that the application has stored the result.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) local_committed_at: Option<Timestamp>,
+    /// Failure acks and expired leases while the local commit was awaited.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) local_commit_failures: Option<u64>,
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -231,6 +241,21 @@ pub(crate) struct OperationRecord {
     pub(crate) provider_key: String,
     pub(crate) attempts: u32,
     pub(crate) failures: u32,
+    /// Postponements since the operation was received or reopened.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) postponements: Option<u64>,
+    /// A call or run at this time may have had an effect.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) unresolved_call_at: Option<Timestamp>,
+    /// After this time only an operator can allow another call.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) provider_window_ends_at: Option<Timestamp>,
+    /// The end of the latest lookup's claim.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) lookup_until: Option<Timestamp>,
+    /// A result that a lookup missed may still appear.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) recheck: Option<bool>,
     #[serde(flatten)]
     pub(crate) progress: Progress,
     pub(crate) anomalies: Vec<Anomaly>,
@@ -361,6 +386,9 @@ pub(crate) struct StatementFields {
     pub(crate) commit_boundary: &'static str,
     pub(crate) handoff: Option<String>,
     pub(crate) evidence: Option<RecordedEvidence>,
+    /// When the application reported that it has stored the result.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) local_committed_at: Option<Timestamp>,
     pub(crate) acknowledged_at: Option<Timestamp>,
     pub(crate) ack_attempted_at: Option<Timestamp>,
     pub(crate) schema_version: Option<String>,

@@ -22,6 +22,8 @@ envelope!(
         "fence" fence: Option<Count>,
         /// Returned by `reserve`, `claim` and a pop with `reserve=true`.
         "ownerToken" token: Option<Text<'a>>,
+        /// The application has stored the result. Without `ownerToken`, the evidence reports nothing else.
+        "localCommit" local_commit: Option<bool>,
     }
 );
 
@@ -34,10 +36,11 @@ impl Proof<'_> {
                 .ok_or_else(|| Error::bad_request(format!("{at}evidence: operationId is not a valid id")))
         });
         let owner = given(&self.token).zip(self.fence.flatten());
-        Ok(AckEvidence {
+        let sent = AckEvidence {
             operation: operation.transpose()?,
             evidence: evidence(&format_args!("{at}evidence: "), &self.result, &self.source, &self.observed)?,
             owner: owner.and_then(|(token, Count(fence))| proof(token, fence)),
-        })
+        };
+        Ok(if self.local_commit.flatten() == Some(true) { sent.with_local_commit() } else { sent })
     }
 }

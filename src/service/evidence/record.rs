@@ -9,9 +9,9 @@ use super::model::{
     LastAttempt, LastHeartbeat, OperationDetail, OperationRecord, OperationState, OperationVerdict, Progress,
     RecordedEvidence,
 };
-use crate::broker::operation::history;
 use crate::broker::operation::steps::Standing;
 use crate::broker::operation::verdict::Verdict;
+use crate::broker::operation::{history, local_commit, lookup, no_effect, unresolved};
 use crate::broker::protocol::evidence::{Admitted, OperationView};
 use crate::broker::state::ledger::report::OperationReport;
 use crate::format::ledger::{Delivery, Evidence, Operation, Settlement};
@@ -187,6 +187,9 @@ fn progress(view: &OperationView) -> Progress {
         attempt: attempt(view),
         evidence: operation.evidence.as_ref().map(|known| evidence(view, known)),
         reason: text(&operation.reason),
+        local_commit_required: note::COMMIT_REQUIRED.is_on(operation).then_some(true),
+        local_committed_at: note::LOCAL_COMMIT.time(operation).and_then(time),
+        local_commit_failures: Some(local_commit::failures(operation)).filter(|count| *count > 0),
     }
 }
 
@@ -212,6 +215,11 @@ pub(super) fn summary(view: &OperationView) -> OperationRecord {
         provider_key: operation.id.text(),
         attempts: operation.attempts,
         failures: operation.failures,
+        postponements: Some(no_effect::postponements(operation)).filter(|count| *count > 0),
+        unresolved_call_at: unresolved::since(operation).and_then(time),
+        provider_window_ends_at: unresolved::window_end(operation, contract).and_then(time),
+        lookup_until: lookup::claimed_until(operation).and_then(time),
+        recheck: lookup::awaits_recheck(operation).then_some(true),
         progress: progress(view),
         anomalies: anomalies(view),
         schema_version: note::SCHEMA_VERSION.get(operation).map(String::from),

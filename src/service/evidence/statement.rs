@@ -12,6 +12,7 @@ use super::record::{
 use crate::broker::evidence::restore::RECOVERED;
 use crate::broker::operation::steps::Standing;
 use crate::broker::operation::verdict::{Verdict, result_ids};
+use crate::broker::operation::{local_commit, unresolved};
 use crate::broker::protocol::evidence::OperationView;
 use crate::broker::state::ledger::report::OperationReport;
 use crate::format::contract::Boundary;
@@ -61,6 +62,7 @@ pub(crate) fn compose(view: &OperationView, report: Option<&OperationReport>) ->
             },
             handoff: operation.handoff.as_deref().map(str::to_owned),
             evidence: operation.evidence.as_ref().map(|known| evidence(view, known)),
+            local_committed_at: note::LOCAL_COMMIT.time(operation).and_then(time),
             acknowledged_at: is_acknowledged(operation).then(|| time(operation.times.settled)).flatten(),
             ack_attempted_at: report.and_then(ack_attempted),
             schema_version: note::SCHEMA_VERSION.get(operation).map(String::from),
@@ -158,7 +160,10 @@ fn complete(name: &str, view: &OperationView) -> String {
         0 => String::new(),
         count => format!(" Results that contradict this were recorded, too: {count}."),
     };
-    format!("{name} {effect}; {acknowledged}.{contrary}")
+    let committed = note::LOCAL_COMMIT.time(operation).map_or_else(String::new, |committed| {
+        format!("; the application's local commit of that result was recorded at {}", at(committed))
+    });
+    format!("{name} {effect}{committed}; {acknowledged}.{contrary}")
 }
 
 /// What keeps the operation from being complete, in the order in which it has to come.
@@ -184,11 +189,20 @@ fn missing(view: &OperationView) -> Vec<String> {
     }
     let by_handoff = view.contract.boundary == Boundary::Handoff && operation.handoff.is_some();
     match operation.effect {
+        Effect::Confirmed if local_commit::is_missing(operation) => {
+            missing.push("the required local commit is not recorded".to_owned());
+        }
         Effect::Confirmed => {}
         Effect::None | Effect::Owned | Effect::Pending if note::UNPROVEN_ACK.get(operation).is_some() => {
             missing.push(
                 "there is no effect evidence, although a worker reported the message as completed".to_owned(),
             );
+        }
+        Effect::None | Effect::Owned | Effect::Pending
+            if unresolved::since(operation).is_some() && (is_over || !by_handoff) =>
+        {
+            missing
+                .push("it is unknown whether the effect happened: a run ended without an outcome".to_owned());
         }
         Effect::Pending if operation.attempts == 0 && operation.handoff.is_none() => {
             missing.push(because("there is no effect evidence: no attempt is recorded"));

@@ -13,11 +13,13 @@ use serde::de::IgnoredAny;
 use super::contract::VALUE_BYTES_MAX;
 use super::model::{StepResponse, StepResult};
 use super::record::summary;
-use crate::broker::evidence::annotation::{Annotation, AnyStep, Outcome, Rejection, TakeSteps};
-use crate::broker::evidence::decisions::{Subject, explain, is_decision};
+use crate::broker::evidence::decisions::{Subject, is_decision};
+use crate::broker::evidence::perform::TakeSteps;
+use crate::broker::evidence::request::{Action, AnyStep, Outcome};
 use crate::broker::operation::refusal::Refusal;
+use crate::broker::operation::rejection::Rejection;
 use crate::broker::operation::steps::{Step, StepKind};
-use crate::broker::protocol::evidence::{OperationView, OwnerProof, StepRequest, StepVerdict};
+use crate::broker::protocol::evidence::{OperationView, OwnerProof, StepVerdict};
 use crate::config::Limits;
 use crate::format::ledger::Evidence;
 use crate::format::note::{Event, EventKind};
@@ -25,13 +27,13 @@ use crate::service::error::clip;
 use crate::service::json::schema::{Timestamp, to_value};
 use crate::service::json::{Count, Items, Text, envelope, given};
 use crate::service::names::uuid;
-use crate::service::permissions::decided_operation;
 use crate::service::time::{bad_time, instant};
 use crate::service::{Error, Service};
 use crate::types::{LeaseId, OperationId, OwnerToken, WallTime};
 
 /// Seconds of a claim that does not say.
 const CLAIM_SECONDS: u32 = 60;
+const LOOKUP_SECONDS: u32 = 30;
 
 envelope!(
     /// An evidence step. Each step accepts only the fields listed for its own route.
@@ -46,7 +48,7 @@ envelope!(
         "fence" fence: Option<Count>,
         /// The lease on the operation's message.
         "leaseId" lease: Option<Text<'a>>,
-        /// The duration of a claim. The default is 60.
+        /// The duration of a claim. The default is 60, and 30 for `lookup`.
         "seconds" seconds: Option<Count> => {"minimum": 1},
         /// Where the data needed to resume is stored.
         "reference" reference: Option<Text<'a>>,
@@ -68,35 +70,73 @@ envelope!(
         "by" by: Option<Text<'a>>,
         /// A description of the progress so far.
         "progress" progress: Option<Text<'a>>,
+        /// The time from the attempt to `callBefore`, if it is longer than the contract's `attemptMaxSeconds`.
+        "attemptSeconds" attempt_seconds: Option<Count> => {"minimum": 1},
+        /// The id of the worker that looks the outcome up. An operator's `reconcile` has none.
+        "lookupId" lookup: Option<Text<'a>>,
+        /// Ends the lookup's claim and the recheck.
+        "finished" finished: Option<bool>,
+        /// Requires a local commit for this operation, even if the contract does not.
+        "requireLocalCommit" require_local_commit: Option<bool>,
     }
 );
 
-/// Steps that somebody can ask for, and the fields that each takes.
-const STEPS: [(&str, StepKind, &[&str]); 10] = [
-    ("reserve", StepKind::Reserve, &["leaseId"]),
-    ("claim", StepKind::Claim, &["seconds"]),
-    ("handoff", StepKind::Handoff, &["ownerToken", "fence", "reference"]),
-    ("attempt", StepKind::Attempt, &["ownerToken", "fence", "attemptId"]),
-    ("confirm", StepKind::Confirm, &["ownerToken", "fence", "resultId", "source", "observedAt"]),
-    ("deny", StepKind::Deny, &["ownerToken", "fence", "attemptId", "reason"]),
-    ("unknown", StepKind::Unknown, &["ownerToken", "fence", "attemptId", "reason"]),
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Transition(StepKind),
+    Heartbeat,
+    Compensate,
+    Commit,
+    Postpone,
+    Lookup,
+    Found,
+}
+
+/// The steps that a client can request, and the fields that each takes.
+const STEPS: [(&str, Kind, &[&str]); 16] = [
+    ("reserve", Kind::Transition(StepKind::Reserve), &["leaseId"]),
+    ("claim", Kind::Transition(StepKind::Claim), &["seconds"]),
+    ("handoff", Kind::Transition(StepKind::Handoff), &["ownerToken", "fence", "reference"]),
+    (
+        "attempt",
+        Kind::Transition(StepKind::Attempt),
+        &["ownerToken", "fence", "attemptId", "attemptSeconds", "requireLocalCommit"],
+    ),
+    (
+        "confirm",
+        Kind::Transition(StepKind::Confirm),
+        &["ownerToken", "fence", "resultId", "source", "observedAt", "requireLocalCommit"],
+    ),
+    ("deny", Kind::Transition(StepKind::Deny), &["ownerToken", "fence", "attemptId", "reason"]),
+    ("unknown", Kind::Transition(StepKind::Unknown), &["ownerToken", "fence", "attemptId", "reason"]),
     (
         "reconcile",
-        StepKind::Reconcile,
-        &["outcome", "reconciler", "reason", "resultId", "source", "observedAt", "attemptId", "fence"],
+        Kind::Transition(StepKind::Reconcile),
+        &[
+            "outcome",
+            "reconciler",
+            "reason",
+            "resultId",
+            "source",
+            "observedAt",
+            "attemptId",
+            "fence",
+            "lookupId",
+            "requireLocalCommit",
+        ],
     ),
-    ("terminate", StepKind::Terminate, &["reason", "by", "attemptId", "fence"]),
-    ("reopen", StepKind::Reopen, &["reason", "by", "attemptId", "fence"]),
-];
-
-/// The steps that change no state, and their fields.
-const ANNOTATIONS: [(&str, &[&str]); 2] = [
-    ("heartbeat", &["ownerToken", "fence", "attemptId", "progress"]),
-    ("compensate", &["resultId", "source", "observedAt", "by", "reason"]),
+    ("terminate", Kind::Transition(StepKind::Terminate), &["reason", "by", "attemptId", "fence"]),
+    ("reopen", Kind::Transition(StepKind::Reopen), &["reason", "by", "attemptId", "fence"]),
+    ("heartbeat", Kind::Heartbeat, &["ownerToken", "fence", "attemptId", "progress"]),
+    ("compensate", Kind::Compensate, &["resultId", "source", "observedAt", "by", "reason"]),
+    ("commit", Kind::Commit, &["resultId", "by", "reason", "ownerToken", "fence"]),
+    ("postpone", Kind::Postpone, &["ownerToken", "fence", "attemptId", "reason"]),
+    ("lookup", Kind::Lookup, &["lookupId", "seconds", "attemptSeconds", "requireLocalCommit", "finished"]),
+    ("found", Kind::Found, &["resultId", "source", "observedAt", "reconciler", "requireLocalCommit"]),
 ];
 
 fn step_names() -> Vec<&'static str> {
-    STEPS.iter().map(|(name, ..)| *name).chain(ANNOTATIONS.map(|(name, _)| name)).collect()
+    STEPS.iter().map(|(name, ..)| *name).collect()
 }
 
 /// A field that may be there.
@@ -139,20 +179,59 @@ impl Reader<'_, '_> {
         Ok(proof(token, fence))
     }
 
-    fn annotation(&self, name: &str) -> Result<Annotation, Error> {
+    /// A duration of at most the longest lease.
+    fn seconds(
+        &self,
+        name: &str,
+        field: Option<Option<Count>>,
+        limits: &Limits,
+    ) -> Result<Option<u32>, Error> {
+        let Some(Count(seconds)) = field.flatten() else { return Ok(None) };
+        let limit = limits.lease_seconds_max;
+        let seconds = u32::try_from(seconds).ok().filter(|seconds| (1..=limit).contains(seconds));
+        seconds.map(Some).ok_or_else(|| {
+            self.refuse(format_args!("{name} must be from 1 to {limit} (limits.lease_seconds_max)"))
+        })
+    }
+
+    fn action(&self, kind: Kind, limits: &Limits) -> Result<Action, Error> {
         let asked = self.asked;
-        if name == "heartbeat" {
-            let (attempt, progress) = (
-                self.text("attemptId", &asked.attempt)?.into(),
-                self.text("progress", &asked.progress)?.into(),
-            );
-            return Ok(Annotation::Heartbeat { owner: self.owner()?, attempt, progress });
+        let event = |kind, by: String| -> Result<Box<Event>, Error> {
+            let reason = self.text("reason", &asked.reason)?;
+            Ok(Box::new(Event::reporting(kind, &self.evidence()?).decided(&by, &reason)))
+        };
+        let no_effect = |is_postponement| {
+            let (attempt, reason) =
+                (self.text("attemptId", &asked.attempt)?, self.text("reason", &asked.reason)?);
+            Ok(Action::NoEffect { attempt, reason, is_postponement })
+        };
+        if matches!(kind, Kind::Compensate | Kind::Found) {
+            self.required("resultId", &asked.result)?;
         }
-        self.required("resultId", &asked.result)?;
-        let (by, reason) = (self.required("by", &asked.by)?, self.text("reason", &asked.reason)?);
-        Ok(Annotation::Compensate(Box::new(
-            Event::reporting(EventKind::Compensated, &self.evidence()?).decided(&by, &reason),
-        )))
+        Ok(match kind {
+            Kind::Transition(StepKind::Deny) if given(&asked.attempt).is_none() => return no_effect(false),
+            Kind::Postpone => return no_effect(true),
+            Kind::Transition(kind) => Action::Transition(self.step(kind, limits)?),
+            Kind::Heartbeat => Action::Heartbeat {
+                attempt: self.text("attemptId", &asked.attempt)?.into(),
+                progress: self.text("progress", &asked.progress)?.into(),
+            },
+            Kind::Compensate => {
+                Action::Compensate(event(EventKind::Compensated, self.required("by", &asked.by)?)?)
+            }
+            Kind::Commit => Action::Commit(event(EventKind::LocalCommitted, self.text("by", &asked.by)?)?),
+            Kind::Lookup => {
+                let seconds = self.seconds("seconds", asked.seconds, limits)?.unwrap_or(LOOKUP_SECONDS);
+                Action::Lookup {
+                    id: self.required("lookupId", &asked.lookup)?.into(),
+                    seconds: (asked.finished.flatten() != Some(true)).then_some(seconds),
+                }
+            }
+            Kind::Found => Action::Found {
+                evidence: self.evidence()?,
+                by: self.required("reconciler", &asked.reconciler)?,
+            },
+        })
     }
 
     fn step(&self, kind: StepKind, limits: &Limits) -> Result<Step, Error> {
@@ -163,19 +242,9 @@ impl Reader<'_, '_> {
                 // What is no id is as unknown as the lease that nobody has.
                 Step::Reserve { lease: LeaseId(uuid(&lease).unwrap_or_default()) }
             }
-            StepKind::Claim => {
-                let limit = limits.lease_seconds_max;
-                let seconds = match asked.seconds.flatten() {
-                    None => Some(CLAIM_SECONDS),
-                    Some(Count(seconds)) => {
-                        u32::try_from(seconds).ok().filter(|seconds| (1..=limit).contains(seconds))
-                    }
-                };
-                let seconds = seconds.ok_or_else(|| {
-                    self.refuse(format_args!("seconds must be from 1 to {limit} (limits.lease_seconds_max)"))
-                })?;
-                Step::Claim { seconds }
-            }
+            StepKind::Claim => Step::Claim {
+                seconds: self.seconds("seconds", asked.seconds, limits)?.unwrap_or(CLAIM_SECONDS),
+            },
             StepKind::Handoff => Step::Handoff { reference: self.required("reference", &asked.reference)? },
             StepKind::Attempt => Step::Attempt { id: self.required("attemptId", &asked.attempt)? },
             StepKind::Confirm => Step::Confirm { evidence: self.evidence()? },
@@ -276,11 +345,17 @@ impl EvidenceStep<'_> {
             ("reason", &self.reason),
             ("by", &self.by),
             ("progress", &self.progress),
+            ("lookupId", &self.lookup),
         ];
-        let numbers = [("fence", self.fence), ("seconds", self.seconds)];
-        let texts = texts.into_iter().filter(|(_, field)| field.as_ref().is_some_and(Option::is_some));
-        let numbers = numbers.into_iter().filter(|(_, field)| field.flatten().is_some());
-        texts.map(|(name, _)| name).chain(numbers.map(|(name, _)| name))
+        let others = [
+            ("fence", self.fence.flatten().is_some()),
+            ("seconds", self.seconds.flatten().is_some()),
+            ("attemptSeconds", self.attempt_seconds.flatten().is_some()),
+            ("finished", self.finished.flatten().is_some()),
+            ("requireLocalCommit", self.require_local_commit.flatten().is_some()),
+        ];
+        let texts = texts.map(|(name, field)| (name, field.as_ref().is_some_and(Option::is_some)));
+        texts.into_iter().chain(others).filter_map(|(name, is_given)| is_given.then_some(name))
     }
 
     /// The request for a step that a path names.
@@ -293,35 +368,31 @@ impl EvidenceStep<'_> {
         limits: &Limits,
     ) -> Result<AnyStep, Error> {
         let reader = Reader { asked: self, at };
-        let transitions = STEPS.into_iter().map(|(name, kind, takes)| (name, Some(kind), takes));
-        let all = transitions.chain(ANNOTATIONS.map(|(name, takes)| (name, None, takes)));
-        let Some((_, kind, takes)) = all.clone().find(|(known, ..)| *known == name) else {
-            let known: Vec<&str> = all.map(|(name, ..)| name).collect();
+        let Some((_, kind, takes)) = STEPS.into_iter().find(|(known, ..)| *known == name) else {
             return Err(reader.refuse(format_args!(
                 "step is {:?}, it must be one of {}",
                 clip(name, 100),
-                known.join(", ")
+                step_names().join(", ")
             )));
         };
         if let Some(field) = self.names().find(|field| !takes.contains(field) && !own.contains(field)) {
             return Err(reader.refuse(format_args!("{field} is not a field of {name}")));
         }
-        let Some(kind) = kind else {
-            return Ok(AnyStep::Annotation(operation_id(id), reader.annotation(name)?));
+        let owner = match kind {
+            Kind::Commit => None,
+            Kind::Transition(kind) if is_decision(kind) => {
+                Subject::new(given(&self.attempt), self.fence.flatten().map(|Count(fence)| fence)).encode()
+            }
+            _ if takes.contains(&"ownerToken") => reader.owner()?,
+            _ => None,
         };
-        let owner = if takes.contains(&"ownerToken") {
-            reader.owner()?
-        } else if is_decision(kind) {
-            Subject::new(given(&self.attempt), self.fence.flatten().map(|Count(fence)| fence)).encode()
-        } else {
-            None
-        };
-        // What is no id is as unknown as the id that no operation has.
-        Ok(AnyStep::Transition(StepRequest {
-            operation: operation_id(id),
-            step: reader.step(kind, limits)?,
-            owner,
-        }))
+        let lookup = reader.text("lookupId", &self.lookup)?;
+        Ok(AnyStep {
+            attempt_seconds: reader.seconds("attemptSeconds", self.attempt_seconds, limits)?,
+            lookup: (!lookup.is_empty()).then(|| lookup.into()),
+            requires_local_commit: self.require_local_commit.flatten() == Some(true),
+            ..AnyStep::new(operation_id(id), reader.action(kind, limits)?, owner)
+        })
     }
 }
 
@@ -330,18 +401,8 @@ pub(super) fn operation_id(text: &str) -> OperationId {
     OperationId(uuid(text).unwrap_or_default())
 }
 
-/// Like `any_requests`, where only steps that change the state are allowed.
-pub(crate) fn requests(steps: &Items<EvidenceStep<'_>>, limits: &Limits) -> Result<Vec<StepRequest>, Error> {
-    let transition = |(index, step): (usize, AnyStep)| {
-        step.into_transition().ok_or_else(|| {
-Error::bad_request(format!("steps[{index}]: heartbeat and compensate cannot be part of this request; send them separately"))
-})
-    };
-    any_requests(steps, limits)?.into_iter().enumerate().map(transition).collect()
-}
-
 /// The requests of a list of steps that name their operations.
-pub(crate) fn any_requests(
+pub(crate) fn requests(
     Items(steps): &Items<EvidenceStep<'_>>,
     limits: &Limits,
 ) -> Result<Vec<AnyStep>, Error> {
@@ -385,22 +446,8 @@ impl Service {
 
     /// Takes steps in order. If the caller may not take one of them, none is taken.
     pub(crate) async fn take_steps(&self, mut steps: Vec<AnyStep>) -> Result<Vec<Outcome>, Error> {
-        let decided = steps
-            .iter_mut()
-            .filter_map(|step| match step {
-                AnyStep::Transition(request) => decided_operation(request),
-                AnyStep::Annotation(id, Annotation::Compensate(_)) => Some(id),
-                AnyStep::Annotation(_, Annotation::Heartbeat { .. }) => None,
-            })
-            .collect();
-        self.check_decisions(decided).await?;
-        if steps.iter().any(|step| matches!(step, AnyStep::Annotation(..))) {
-            return self.within(Duration::ZERO, self.handle()?.run(TakeSteps::new(steps))).await;
-        }
-        let requests: Vec<StepRequest> = steps.into_iter().filter_map(AnyStep::into_transition).collect();
-        let kinds: Vec<StepKind> = requests.iter().map(|request| request.step.kind()).collect();
-        let verdicts = self.within(Duration::ZERO, self.handle()?.take_steps(requests)).await?;
-        Ok(verdicts.into_iter().zip(kinds).map(|(verdict, kind)| Outcome::of(verdict, kind)).collect())
+        self.check_decisions(&mut steps).await?;
+        self.within(Duration::ZERO, self.handle()?.run(TakeSteps::new(steps))).await
     }
 
     /// Looks up an operation.
@@ -446,29 +493,14 @@ pub(crate) fn told(verdict: &StepVerdict) -> Option<StepResponse> {
     })
 }
 
-pub(crate) fn refused(refusal: Refusal, kind: StepKind) -> Error {
-    let (code, text) = explain(refusal, kind);
-    match refusal {
+pub(crate) fn rejected(rejection: Rejection) -> Error {
+    let (code, text) = (rejection.code(), rejection.to_string());
+    match rejection {
         // What a contract keeps out of the ledger is wrong in every state.
-        Refusal::ValueForbidden { field } | Refusal::ValueTooLong { field, .. } => {
+        Rejection::Refused(Refusal::ValueForbidden { field } | Refusal::ValueTooLong { field, .. }) => {
             Error::unprocessable(code, text).with("invalid", field)
         }
         _ => Error::conflict(code, text),
-    }
-}
-
-fn rejected(rejection: Rejection) -> Error {
-    match rejection {
-        Rejection::Transition(refusal, kind) => refused(refusal, kind),
-        Rejection::Annotation(refusal) => refused(refusal, StepKind::Attempt),
-        Rejection::NothingToCompensate => Error::conflict(
-            "not_terminal",
-            "only a terminated operation or a double effect can be compensated",
-        ),
-        Rejection::TooManyCompensations => Error::conflict(
-            "too_many_compensations",
-            "the operation's list of compensations is full; record further ones in your own system",
-        ),
     }
 }
 

@@ -44,6 +44,9 @@ fn every_way_to_decide_needs_the_permission_and_the_owner() {
     requests.push((format!("POST operations/{id}/compensate"), json!({"resultId": "refund", "by": OWNER})));
     let compensate = json!({"operationId": id, "step": "compensate", "resultId": "refund", "by": OWNER});
     requests.push(("POST operations/batch".to_owned(), json!({"steps": [compensate]})));
+    requests.push((format!("POST operations/{id}/lookup"), json!({"lookupId": "worker"})));
+    requests
+        .push((format!("POST operations/{id}/found"), json!({"resultId": "charge", "reconciler": OWNER})));
     let before = orders.snapshot(&server);
     for (caller, reason) in
         [(token(json!({"sub": OWNER, "role": "admin"})), "reconcile"), (token(admin_claims()), "owner")]

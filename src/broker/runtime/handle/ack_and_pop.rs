@@ -7,7 +7,8 @@ use tokio::sync::oneshot;
 use super::{Answer, Delivery, DeliveryGuard, Handle, Pending, PopGuard, Request};
 use crate::broker::delivery::ack::AckWork;
 pub(crate) use crate::broker::delivery::lease::ReleaseLease;
-use crate::broker::protocol::evidence::{StepRequest, StepVerdict};
+use crate::broker::evidence::perform::TakeSteps;
+use crate::broker::evidence::request::{AnyStep, Outcome};
 use crate::broker::protocol::pop::Pop;
 use crate::broker::protocol::{AckCall, AckVerdict, BrokerError};
 use crate::broker::runtime::command::{Command, Reply};
@@ -17,7 +18,7 @@ use crate::broker::staging::task::{Call, Task};
 
 /// What a worker reports about its previous batch, in the order in which it is applied.
 pub(crate) struct Report {
-    pub(crate) steps: Vec<StepRequest>,
+    pub(crate) steps: Vec<AnyStep>,
     pub(crate) acks: AckCall,
     /// The redelivery delay of each ack, or empty.
     pub(crate) delays: Vec<Option<u32>>,
@@ -27,7 +28,7 @@ pub(crate) struct Report {
 /// The durable results of a [`Report`].
 #[derive(Default)]
 pub(crate) struct Reported {
-    pub(crate) steps: Vec<StepVerdict>,
+    pub(crate) steps: Vec<Outcome>,
     pub(crate) acks: Vec<AckVerdict>,
 }
 
@@ -64,7 +65,7 @@ impl<'a> Sequence<'a> {
         let Report { steps, acks: mut call, delays, release } = report;
         let deliveries = self.handle.deliveries();
         let leases = deliveries.locate(call.items.iter_mut());
-        let steps = (!steps.is_empty()).then(|| self.command(pairs::StepsRequest { steps }));
+        let steps = (!steps.is_empty()).then(|| self.task(TakeSteps::new(steps)));
         let (acks, delayed_acks) = match (call.items.is_empty(), delays.is_empty()) {
             (true, _) => (None, None),
             (false, true) => (Some(self.command(pairs::AckRequest { call })), None),
@@ -74,7 +75,7 @@ impl<'a> Sequence<'a> {
         async move {
             let mut reported = Reported::default();
             if let Some(steps) = steps {
-                reported.steps = steps.await?.0;
+                reported.steps = steps.await?;
             }
             if let Some(acks) = acks {
                 reported.acks = acks.await?.0;

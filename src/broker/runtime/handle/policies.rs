@@ -2,6 +2,7 @@
 
 use super::Handle;
 use crate::broker::delivery::ack::AckWork;
+use crate::broker::evidence::request::AnyStep;
 use crate::broker::protocol::settings::PolicyPatch;
 use crate::broker::protocol::{
     AckCall, AckVerdict, BrokerError, Configure, ConfigureReply, PushGroup, PushVerdict, Transaction,
@@ -103,16 +104,17 @@ impl Handle {
         }
     }
 
-    /// Like `transaction`, with the extensions of `ack_with_delays` and `push_checked`.
+    /// Like `transaction`, with any steps and the extensions of `ack_with_delays` and `push_checked`.
     pub(crate) async fn transaction_checked(
         &self,
         mut transaction: Transaction,
+        steps: Vec<AnyStep>,
         retry_after_ms: &[Option<u32>],
     ) -> Result<Result<TransactionReply, BacklogFull>, BrokerError> {
-        if retry_after_ms.iter().all(Option::is_none) && !self.has_backlog_limits() {
+        if steps.is_empty() && retry_after_ms.iter().all(Option::is_none) && !self.has_backlog_limits() {
             return self.transaction(transaction).await.map(Ok);
         }
         self.deliveries().locate(transaction.acks.iter_mut().map(|ack| &mut ack.item));
-        self.run(TransactionWork::new(transaction).with_delays(retry_after_ms)).await
+        self.run(TransactionWork::new(transaction).with_steps(steps).with_delays(retry_after_ms)).await
     }
 }

@@ -198,7 +198,23 @@ impl Ledger {
         &self,
         last: (WallTime, OperationId),
     ) -> impl Iterator<Item = (WallTime, &Arc<Operation>)> {
-        let rest = self.tables.unknown.range(last..).filter(move |entry| **entry != last);
+        self.listed_after(&self.tables.unknown, last)
+    }
+
+    /// Like `unknown_after`, for the operations that await their local commit.
+    pub(in crate::broker) fn uncommitted_after(
+        &self,
+        last: (WallTime, OperationId),
+    ) -> impl Iterator<Item = (WallTime, &Arc<Operation>)> {
+        self.listed_after(&self.tables.uncommitted, last)
+    }
+
+    fn listed_after<'a>(
+        &'a self,
+        table: &'a BTreeSet<(WallTime, OperationId)>,
+        last: (WallTime, OperationId),
+    ) -> impl Iterator<Item = (WallTime, &'a Arc<Operation>)> {
+        let rest = table.range(last..).filter(move |entry| **entry != last);
         rest.filter_map(|(since, id)| Some((*since, self.operations.get(id)?)))
     }
 
@@ -524,7 +540,8 @@ impl Ledger {
     /// What follows from the records and is in none, free of order.
     #[cfg(test)]
     pub(super) fn picture(&self) -> Vec<String> {
-        let Tables { places, claimed, settled, unknown, conflicts, open, standing } = &self.tables;
+        let Tables { places, claimed, settled, unknown, uncommitted, conflicts, open, standing } =
+            &self.tables;
         let id = |row: &Row| self.operations.at(*row).map(|known| known.id);
         let intended = places.intended();
         let settled: Vec<_> = settled.after(Default::default()).map(|(key, row)| (key, id(&row))).collect();
@@ -536,7 +553,7 @@ impl Ledger {
         vec![
             format!("places {places:?}"),
             format!("intended {intended:?} claimed {claimed:?}"),
-            format!("settled {settled:?} unknown {unknown:?} conflicts {conflicts:?}"),
+            format!("settled {settled:?} unknown {unknown:?} {uncommitted:?} conflicts {conflicts:?}"),
             format!("open {open:?} {standing:?}"),
             format!("lanes {:?} archives {:?}", self.lanes, self.archives),
         ]

@@ -7,6 +7,7 @@ use super::places::Places;
 use super::rests_from;
 use super::rows::Row;
 use super::settled::Settled;
+use crate::broker::operation::local_commit;
 use crate::broker::operation::steps::Standing;
 use crate::format::ledger::{Effect, Operation, Settlement};
 use crate::format::note;
@@ -23,6 +24,8 @@ pub(super) struct Tables {
     pub(super) settled: Settled,
     /// Operations whose effect nobody knows, the one that has been so for longest in front.
     pub(super) unknown: BTreeSet<(WallTime, OperationId)>,
+    /// Operations that await their local commit, by the time of their confirmation.
+    pub(super) uncommitted: BTreeSet<(WallTime, OperationId)>,
     /// Conflicting operations, after the operation that used their key first.
     pub(super) conflicts: BTreeSet<(OperationId, OperationId)>,
     /// Operations that are not settled, by group.
@@ -38,6 +41,7 @@ pub(super) struct Marks {
     claimed: Option<LogTime>,
     settled: Option<WallTime>,
     unknown: Option<WallTime>,
+    uncommitted: Option<WallTime>,
     conflict: Option<OperationId>,
     open: Option<GroupId>,
 }
@@ -52,6 +56,7 @@ impl Marks {
             claimed: claim_end(operation),
             settled: is_settled.then(|| rests_from(operation)),
             unknown: (standing == Standing::Indeterminate).then_some(operation.times.effect),
+            uncommitted: local_commit::is_awaited(operation).then_some(operation.times.effect),
             conflict: if operation.anomalies.is_empty() { None } else { note::CONFLICTS_WITH.get(operation) },
             open: (!is_settled).then_some(operation.group),
         }
@@ -90,6 +95,7 @@ impl Tables {
             }
         }
         follow(&mut self.unknown, id, before.unknown, after.unknown);
+        follow(&mut self.uncommitted, id, before.uncommitted, after.uncommitted);
         follow(&mut self.conflicts, id, before.conflict, after.conflict);
         if before.open != after.open {
             if let Some(group) = before.open {

@@ -6,7 +6,6 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::broker::evidence::release::{LostIntervals, Release};
-use crate::broker::operation::steps::StepKind;
 use crate::broker::protocol::evidence::{ContractQuery, ContractView};
 use crate::http::App;
 use crate::http::codec::parameters::parameters;
@@ -189,7 +188,7 @@ async fn release(request: &mut Request) -> Reply {
     app.check_reconciler(&view.contract.reconciler)?;
     let task = Release::new(view.ids.1, by.to_owned(), reason.to_owned());
     let released = app.within(Duration::ZERO, app.handle()?.run(task)).await?;
-    let released = released.map_err(|refusal| steps::refused(refusal, StepKind::Reopen))?;
+    let released = released.map_err(|refusal| steps::rejected(refusal.into()))?;
     tracing::warn!(queue = ?view.queue, group = ?view.group, ?by, ?reason, released, "the lost interval of a restore was released");
     Ok(json_value(&IntervalReleased { success: true, released_operations: released }))
 }

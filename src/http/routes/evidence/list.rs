@@ -5,7 +5,7 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::broker::evidence::audit::{Audit, AuditCursor, Filter, InMemory};
+use crate::broker::evidence::audit::{Audit, AuditCursor, Awaiting, Filter, InMemory};
 use crate::broker::operation::steps::Standing;
 use crate::broker::operation::verdict::Verdict;
 use crate::broker::protocol::evidence::{
@@ -24,7 +24,7 @@ use crate::service::evidence::model::OperationDetail;
 use crate::service::json::schema::inline_schema;
 use crate::types::{Epoch, Offset, OperationId, PartitionId, WallTime};
 
-const PARAMETERS: [&str; 13] = [
+const PARAMETERS: [&str; 14] = [
     "queue",
     "group",
     "state",
@@ -33,6 +33,7 @@ const PARAMETERS: [&str; 13] = [
     "settled",
     "archived",
     "verdict",
+    "awaiting",
     "from",
     "to",
     "keys",
@@ -49,6 +50,8 @@ parameters!(ListQuery<'a> {
     "state" state: Option<&'a str> => {"enum": Standing::ALL.map(Standing::name)},
     /// Only this verdict.
     "verdict" verdict: Option<&'a str> => {"enum": Verdict::ALL.map(Verdict::name)},
+    /// Only operations that await their local commit, or another lookup after a repeated attempt.
+    "awaiting" awaiting: Option<&'a str> => {"enum": Awaiting::ALL.map(Awaiting::name)},
     /// Find by operation key, also in the archive.
     "key" key: Option<&'a str> => {"minLength": 1},
     /// Find by transaction id. Cannot be combined with `key`.
@@ -166,7 +169,8 @@ fn filter(query: &ListQuery<'_>) -> Result<Filter, ApiError> {
         ));
     }
     let verdict = choice(query.verdict, "verdict", &Verdict::ALL, Verdict::name)?;
-    Ok(Filter { state, settled: implied.into_iter().flatten().next(), verdict, from, to })
+    let awaiting = choice(query.awaiting, "awaiting", &Awaiting::ALL, Awaiting::name)?;
+    Ok(Filter { state, settled: implied.into_iter().flatten().next(), verdict, awaiting, from, to })
 }
 
 struct Listing<'a> {

@@ -6,7 +6,7 @@ use serde::Serialize;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
 use crate::service::evidence::model::{StepResponse, StepResult};
-use crate::service::evidence::steps::{EvidenceStep, any_requests, batch_result};
+use crate::service::evidence::steps::{EvidenceStep, batch_result, requests};
 use crate::service::json::{Items, envelope, parse};
 
 pub(super) fn routes() -> Vec<Route> {
@@ -63,7 +63,7 @@ pub(super) fn routes() -> Vec<Route> {
             .drains()
             .id("denyOperation")
             .summary("Report that the attempt had no effect")
-            .partial_body::<EvidenceStep>(&["ownerToken", "fence", "attemptId"])
+            .partial_body::<EvidenceStep>(&["ownerToken", "fence"])
             .returns::<StepResponse>()
             .example_body(DENY_EXAMPLE)
             .strictness(Strictness::DryRun),
@@ -82,6 +82,38 @@ pub(super) fn routes() -> Vec<Route> {
             .partial_body::<EvidenceStep>(&["outcome", "reconciler"])
             .returns::<StepResponse>()
             .example_body(RECONCILE_EXAMPLE)
+            .strictness(Strictness::DryRun),
+        Route::post("/api/v1/operations/{id}/commit", Level::ReadWrite, take)
+            .drains()
+            .id("commitOperation")
+            .summary("Record the local commit of a confirmed effect")
+            .partial_body::<EvidenceStep>(&[])
+            .returns::<StepResponse>()
+            .example_body(COMMIT_EXAMPLE)
+            .strictness(Strictness::DryRun),
+        Route::post("/api/v1/operations/{id}/postpone", Level::ReadWrite, take)
+            .drains()
+            .id("postponeOperation")
+            .summary("Report no effect without counting a failure")
+            .partial_body::<EvidenceStep>(&["ownerToken", "fence"])
+            .returns::<StepResponse>()
+            .example_body(DENY_EXAMPLE)
+            .strictness(Strictness::DryRun),
+        Route::post("/api/v1/operations/{id}/lookup", Level::ReadWrite, take)
+            .drains()
+            .id("claimLookup")
+            .summary("Claim the lookup of an unknown outcome")
+            .partial_body::<EvidenceStep>(&["lookupId"])
+            .returns::<StepResponse>()
+            .example_body(LOOKUP_EXAMPLE)
+            .strictness(Strictness::DryRun),
+        Route::post("/api/v1/operations/{id}/found", Level::ReadWrite, take)
+            .drains()
+            .id("recordFoundResult")
+            .summary("Record a result that a lookup found")
+            .partial_body::<EvidenceStep>(&["resultId", "reconciler"])
+            .returns::<StepResponse>()
+            .example_body(FOUND_EXAMPLE)
             .strictness(Strictness::DryRun),
         Route::post("/api/v1/operations/{id}/heartbeat", Level::ReadWrite, take)
             .drains()
@@ -142,6 +174,14 @@ const RECONCILE_EXAMPLE: &str = r#"{"attemptId":"1","fence":4294967296,
     "outcome":"happened","reconciler":"billing-ops","reason":"found by its key","resultId":"ch_4711",
     "source":"payments","observedAt":"2026-11-30T12:00:00Z"}"#;
 
+const COMMIT_EXAMPLE: &str = r#"{"resultId":"ch_4711","by":"billing-ops","reason":"marked as paid by hand"}"#;
+
+const LOOKUP_EXAMPLE: &str =
+    r#"{"lookupId":"worker-7","seconds":30,"attemptSeconds":90,"requireLocalCommit":true,"finished":false}"#;
+
+const FOUND_EXAMPLE: &str = r#"{"resultId":"ch_4711","source":"payments","observedAt":"2026-11-30T12:00:00Z",
+    "reconciler":"billing-ops","requireLocalCommit":true}"#;
+
 const HEARTBEAT_EXAMPLE: &str = r#"{"ownerToken":"0193aaaa-0000-4000-8000-000000000001","fence":4294967297,
     "attemptId":"charge-1","progress":"3 of 10 parts"}"#;
 
@@ -181,7 +221,7 @@ async fn batch(request: &mut Request) -> Reply {
     let limits = &app.config.limits;
     let body: StepBatch<'_> = parse(&received.bytes, limits.json_depth, "batch")?;
     request.audit_decisions(&body.steps)?;
-    let requests = any_requests(&body.steps.flatten().unwrap_or_default(), limits)?;
+    let requests = requests(&body.steps.flatten().unwrap_or_default(), limits)?;
     if requests.is_empty() {
         return Err(ApiError::bad_request("steps is required: a list of steps, at least one"));
     }

@@ -4,7 +4,6 @@ use hyper::StatusCode;
 
 use super::ack::{Acknowledgement, put_results, results_bytes};
 use super::pop::{Asked, PopQuery, target};
-use crate::broker::evidence::annotation::Outcome;
 use crate::http::codec::response::{Reply, json_response};
 use crate::http::model::queue::PopFailure;
 use crate::http::model::rendered::AckAndPopResponse;
@@ -101,14 +100,12 @@ async fn ack_and_pop(request: &mut Request) -> Reply {
         let popped = app.pop(&asked.pop, |claimed| asked.render(claimed)).await?;
         return respond(&asked, br#"{"steps":[],"acks":[]"#.to_vec(), Ok(popped));
     }
-    let kinds: Vec<_> = steps.iter().map(|request| request.step.kind()).collect();
     let call = AckAndPop { steps, acks: &acks, release, pop: &asked.pop, skip_pop };
     let (reported, popped) = app.ack_and_pop(call, |claimed| asked.render(claimed)).await?;
     let pop_bytes = if let Ok(Popped::Messages { rendered: (pop, _), .. }) = &popped { pop.len() } else { 0 };
     let mut out = Vec::with_capacity(64 + results_bytes(&acks) + pop_bytes);
-    let outcomes = reported.steps.into_iter().zip(kinds).map(|(verdict, kind)| Outcome::of(verdict, kind));
     out.extend_from_slice(b"{\"steps\":");
-    put_json(&mut out, &outcomes.map(|outcome| steps::batch_result(&outcome)).collect::<Vec<_>>());
+    put_json(&mut out, &reported.steps.iter().map(steps::batch_result).collect::<Vec<_>>());
     out.extend_from_slice(b",\"acks\":");
     put_results(&mut out, &acks, &reported.acks);
     respond(&asked, out, popped)

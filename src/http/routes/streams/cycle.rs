@@ -18,7 +18,6 @@ use crate::service::evidence::model::StepResult;
 use crate::service::evidence::steps::{EvidenceStep, requests, result};
 use crate::service::json::{Count, Items, Text, envelope, given, parse};
 use crate::service::names::uuid;
-use crate::service::permissions::decided_operation;
 use crate::service::push::{repeated, verdict};
 use crate::service::transaction::rollback_code;
 use crate::service::{Error, Service};
@@ -274,7 +273,7 @@ async fn cycle(request: &mut Request) -> Reply {
     };
     request.audit_decisions(&body.steps)?;
     let mut steps = requests(&body.steps.take().flatten().unwrap_or_default(), limits)?;
-    app.check_decisions(steps.iter_mut().filter_map(decided_operation).collect()).await?;
+    app.check_decisions(&mut steps).await?;
     let mut batch = PushBatch::new(app.handle()?, limits);
     let (payloads, ack) = (body.add_messages(&mut batch)?, body.source_ack(app)?);
     let changes = match changes(list(&body.state_ops))? {
@@ -287,14 +286,15 @@ async fn cycle(request: &mut Request) -> Reply {
         }
     };
     let ((pushes, places), has_ack) = (batch.finish(), ack.is_some());
-    let output = Transaction { pushes, steps, ..Transaction::default() };
-    let committed = match run(app, Cycle::new(query, partition, changes, ack, output)).await? {
-        Ok(committed) => committed,
-        Err(rejection) => {
-            app.meters().streams.rejected.add_shared(1);
-            return Ok(rolled_back(explain(rejection)?));
-        }
-    };
+    let output = Transaction { pushes, ..Transaction::default() };
+    let committed =
+        match run(app, Cycle::new(query, partition, changes, ack, output).with_steps(steps)).await? {
+            Ok(committed) => committed,
+            Err(rejection) => {
+                app.meters().streams.rejected.add_shared(1);
+                return Ok(rolled_back(explain(rejection)?));
+            }
+        };
     app.meters().streams.committed.add_shared(1);
     // As in a push, a contract on the sink learns of duplicates whose payload differs.
     let duplicates = repeated(&places, &committed.pushes, &payloads)?;

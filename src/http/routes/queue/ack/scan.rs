@@ -78,6 +78,9 @@ fn proof<'a>(proof: &mut Proof<'a>, scanner: &mut Scanner<'a>) -> Option<()> {
         () if scanner.key("source") => text(&mut proof.source, scanner),
         () if scanner.key("observedAt") => text(&mut proof.observed, scanner),
         () if scanner.key("ownerToken") => text(&mut proof.token, scanner),
+        () if scanner.key("localCommit") => {
+            set_once(&mut proof.local_commit, scanner.value(0)?.parse().ok()?)
+        }
         () if scanner.key("fence") => set_once(&mut proof.fence, Count(scanner.count()?)),
         _ => None,
     })

@@ -1,0 +1,238 @@
+//! Decides what a requested step does to its operation. It stages nothing, so that a transaction can still roll back.
+
+use std::sync::Arc;
+
+use super::archive::{is_ahead, is_awaited};
+use super::perform::{contract_for, is_delivered_under, owner_lives};
+use super::request::{Action, AnyStep};
+use super::restore::doubt_reopened;
+use super::tokens::proved_fence;
+use super::{EvidenceKeeper, annotation, decisions, privacy};
+use crate::broker::operation::refusal::Refusal;
+use crate::broker::operation::rejection::Rejection;
+use crate::broker::operation::steps::{self, Context, Standing, Step};
+use crate::broker::operation::{history, local_commit, lookup, no_effect, unresolved};
+use crate::broker::staging::Staging;
+use crate::broker::state::State;
+use crate::broker::state::journal::Journal;
+use crate::format::attribute::contract_options::ContractOptions;
+use crate::format::contract::Contract;
+use crate::format::ledger::{Effect, Operation, Place, Settlement};
+use crate::format::note::{self, Event};
+
+/// The result of a requested step.
+pub(in crate::broker) struct Taken {
+    /// The new version of the operation, if it changes. A rejected step can change it too.
+    pub(in crate::broker) operation: Option<Arc<Operation>>,
+    /// Whether the step was taken, now or before.
+    pub(in crate::broker) verdict: Result<(), Rejection>,
+}
+
+/// Whether the operation's contract version, or the group's current one, requires a local commit.
+pub(super) fn requires_local_commit(state: &State, operation: &Operation) -> bool {
+    let current = state.ledger.contract(operation.group).and_then(|bound| bound.current());
+    current
+        .into_iter()
+        .chain(state.ledger.version_of(operation))
+        .any(|def| state.contract_options(def).local_commit)
+}
+
+fn options<'a>(state: &'a State, operation: &Operation) -> Option<&'a ContractOptions> {
+    state.ledger.version_of(operation).map(|def| state.contract_options(def))
+}
+
+/// Whether the broker allows another attempt at an indeterminate operation by itself.
+pub(super) fn retries_by_itself(state: &State, operation: &Operation, context: &Context<'_>) -> bool {
+    options(state, operation).is_some_and(|options| options.retry_within_provider_window)
+        && unresolved::may_retry(operation, context)
+}
+
+/// Under `attempt: "optional"`, the owner of an operation that is terminated may be causing the effect right now.
+pub(super) fn note_live_run(cx: &Staging<'_, impl Journal>, before: &Operation, terminated: &mut Operation) {
+    let lease = before.owner.and_then(|owner| owner.lease);
+    if cx.allows_format(note::WORKFLOW_FORMAT)
+        && owner_lives(cx, before)
+        && unresolved::may_have_run(before, lease, contract_for(cx.state, before))
+    {
+        unresolved::note_run(terminated, before.times.reserved, cx.now, cx.moment());
+    }
+}
+
+/// A client's event, with the time and the authenticated subject of its request.
+pub(super) fn stamped(cx: &Staging<'_, impl Journal>, event: &Event) -> Event {
+    Event { at: cx.moment(), subject: cx.subject().unwrap_or_default().into(), ..event.clone() }
+}
+
+impl EvidenceKeeper {
+    /// Decides a step.
+    pub(in crate::broker) fn take_step(
+        &self,
+        cx: &Staging<'_, impl Journal>,
+        operation: &Arc<Operation>,
+        request: &AnyStep,
+    ) -> Taken {
+        if request.needs_new_notes() && !cx.allows_format(note::WORKFLOW_FORMAT) {
+            return Taken { operation: None, verdict: Err(Rejection::UpgradePending) };
+        }
+        let proved = request.owner.and_then(|owner| proved_fence(cx.state.log(), operation.id, &owner));
+        let context = self.step_context(cx, contract_for(cx.state, operation), operation, proved);
+        let mut next = Arc::clone(operation);
+        let verdict = act(cx, &mut next, request, &context);
+        let has_changed = !Arc::ptr_eq(&next, operation);
+        let is_confirmed_now = next.effect == Effect::Confirmed && operation.effect != Effect::Confirmed;
+        if (request.requires_local_commit && (verdict.is_ok() || has_changed))
+            || (is_confirmed_now && requires_local_commit(cx.state, operation))
+        {
+            local_commit::require(&mut next);
+        }
+        if Arc::ptr_eq(&next, operation) {
+            return Taken { operation: None, verdict };
+        }
+        let changed = Arc::make_mut(&mut next);
+        if changed.effect != operation.effect {
+            note::LOOKUP.remove(changed);
+        }
+        // A message that was parked or passed needs no ack, unless a worker still has to commit its result.
+        if (changed.effect, changed.settlement) == (Effect::Confirmed, Settlement::Open)
+            && !local_commit::is_missing(changed)
+            && !is_awaited(cx, changed)
+        {
+            (changed.settlement, changed.times.settled) = (Settlement::ByLane, cx.moment());
+        }
+        let adds_events =
+            matches!(request.action, Action::Transition(_) | Action::NoEffect { .. } | Action::Found { .. });
+        if adds_events && (cx.subject().is_some() || !changed.anomalies.is_empty()) {
+            history::attribute(operation, changed, cx.subject());
+        }
+        Taken { operation: Some(next), verdict }
+    }
+}
+
+fn act(
+    cx: &Staging<'_, impl Journal>,
+    operation: &mut Arc<Operation>,
+    request: &AnyStep,
+    context: &Context<'_>,
+) -> Result<(), Rejection> {
+    privacy::check_action(context.contract, &request.action)?;
+    match &request.action {
+        Action::Transition(step) if decisions::is_decision(step.kind()) => {
+            decide(cx, operation, step, request, &Context { proved: None, ..*context })
+        }
+        Action::Transition(step) => advance(cx, operation, step, request.attempt_seconds, context),
+        Action::NoEffect { attempt, reason, is_postponement } => {
+            let limit = options(cx.state, operation).and_then(|options| options.postponement_max_seconds);
+            let limit = is_postponement.then(|| limit.unwrap_or(no_effect::POSTPONEMENT_SECONDS));
+            Ok(no_effect::report(operation, (attempt, reason), limit, context)?)
+        }
+        Action::Lookup { id, seconds } => {
+            if let Some(seconds) = request.attempt_seconds.filter(|_| lookup::is_needed(operation)) {
+                unresolved::extend_attempt(operation, seconds, true, context);
+            }
+            lookup::claim(operation, decisions::digest(&[id.as_bytes()]), *seconds, context)
+        }
+        Action::Found { evidence, by } => Ok(lookup::found(operation, evidence, by, context)?),
+        Action::Commit(event) => local_commit::record(operation, stamped(cx, event)),
+        Action::Heartbeat { attempt, progress } => {
+            Ok(annotation::heartbeat(operation, attempt, progress, context)?)
+        }
+        Action::Compensate(event) => annotation::compensate(operation, stamped(cx, event)),
+    }
+}
+
+/// Takes a step of a worker or relay.
+fn advance(
+    cx: &Staging<'_, impl Journal>,
+    operation: &mut Arc<Operation>,
+    step: &Step,
+    attempt_seconds: Option<u32>,
+    context: &Context<'_>,
+) -> Result<(), Rejection> {
+    match step {
+        Step::Reserve { lease } if !is_delivered_under(cx, operation, *lease) => {
+            return Err(Refusal::NotDelivered.into());
+        }
+        // The resend of a step that led to a retry.
+        Step::Unknown { id, .. }
+            if unresolved::is_retrying(operation)
+                && context.proved == Some(operation.fence)
+                && operation.attempt.as_ref().is_some_and(|attempt| attempt.id == *id) =>
+        {
+            return Ok(());
+        }
+        // Only a caller who could otherwise go on to call the provider stops the operation.
+        Step::Reserve { .. } | Step::Claim { .. } | Step::Attempt { .. }
+            if unresolved::is_window_closed(operation, context) =>
+        {
+            steps::take(&mut Arc::clone(operation), step, context)?;
+            if unresolved::stop_after_window(operation, context) {
+                return Err(Rejection::ProviderWindowExpired);
+            }
+        }
+        _ => {}
+    }
+    let attempts = operation.attempts;
+    steps::take(operation, step, context)?;
+    if let Some(seconds) = attempt_seconds.filter(|_| operation.attempts > attempts) {
+        unresolved::extend_attempt(operation, seconds, cx.allows_format(note::WORKFLOW_FORMAT), context);
+    }
+    if matches!(step, Step::Unknown { .. }) && retries_by_itself(cx.state, operation, context) {
+        unresolved::retry(Arc::make_mut(operation), context);
+    }
+    Ok(())
+}
+
+/// Takes a `reconcile`, `reopen` or `terminate` step unless it is stale.
+fn decide(
+    cx: &Staging<'_, impl Journal>,
+    operation: &mut Arc<Operation>,
+    step: &Step,
+    request: &AnyStep,
+    context: &Context<'_>,
+) -> Result<(), Rejection> {
+    let standing = Standing::of(operation);
+    let reopens = matches!(step, Step::Reopen { .. });
+    if reopens && standing == Standing::Terminal && !cx.state.groups.contains_key(&operation.group) {
+        return Err(Refusal::GroupDeleted.into());
+    }
+    // A token proves who the owner is, so `by` does not have to name it.
+    let without_owner = (cx.may_decide(operation.group) == Some(true))
+        .then(|| Contract { reconciler: String::new(), ..context.contract.clone() });
+    let context = &Context { contract: without_owner.as_ref().unwrap_or(context.contract), ..*context };
+    let mut next = Arc::clone(operation);
+    let verdict = steps::take(&mut next, step, context);
+    if matches!(verdict, Ok(()) | Err(Refusal::TooEarly))
+        && let Err(stale) = decisions::check(operation, step, request.owner)
+    {
+        steps::keep_evidence(operation, step, context);
+        return Err(stale);
+    }
+    if verdict.is_ok() && !Arc::ptr_eq(&next, operation) {
+        let next = Arc::make_mut(&mut next);
+        if matches!(step, Step::Reconcile { happened: None, .. }) {
+            if let Some(id) = &request.lookup {
+                lookup::check_absence(operation, decisions::digest(&[id.as_bytes()]))?;
+                if unresolved::is_window_closed(operation, context) {
+                    return Err(Rejection::ProviderWindowExpired);
+                }
+                lookup::record_absence(next, context.stamp);
+            }
+            if cx.allows_format(note::WORKFLOW_FORMAT) {
+                unresolved::reconciled(operation, next, context);
+            }
+        }
+        decisions::remember(next, step, request.owner, context.stamp);
+        if matches!(step, Step::Terminate { .. }) {
+            note_live_run(cx, operation, next);
+        }
+        if reopens {
+            doubt_reopened(cx, next, operation.times.settled);
+            // A message may have expired meanwhile. The cursor that reaches its offset completes nothing by that.
+            let waiting = next.deliveries.iter_mut().filter(|known| known.place == Place::Waiting);
+            let gone = waiting.filter(|known| !is_ahead(cx.state, operation.group, known));
+            gone.for_each(|known| known.place = Place::Aside);
+        }
+    }
+    *operation = next;
+    Ok(verdict?)
+}

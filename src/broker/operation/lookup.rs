@@ -1,0 +1,115 @@
+//! Automatic lookups: the claim that lets one worker at a time query the provider, and what a lookup reports.
+//!
+//! A lookup can lag behind the provider. If it finds nothing and the effect is then repeated or terminated, the operation is
+//! listed for a recheck, so that a double effect is found even if that worker dies.
+
+use std::sync::Arc;
+
+use super::refusal::Refusal;
+use super::rejection::Rejection;
+use super::steps::{self, Context, Standing, Step};
+use crate::format::ledger::{Effect, Evidence, Operation, Settlement};
+use crate::format::note;
+use crate::types::{LogTime, WallTime};
+
+/// How long a settled operation stays in memory for its recheck.
+const RECHECK_SECONDS: u32 = 3600;
+
+/// Whether a result that a lookup missed may still appear.
+pub(crate) fn awaits_recheck(operation: &Operation) -> bool {
+    note::RECHECK.get(operation).is_some_and(|[attempts]| {
+        operation.settlement == Settlement::Terminal
+            || (operation.effect == Effect::Confirmed && u64::from(operation.attempts) > attempts)
+    })
+}
+
+/// Whether an operation that settled `age_us` ago has to stay in memory, where workers list it.
+pub(in crate::broker) fn is_kept_for_recheck(operation: &Operation, age_us: u64) -> bool {
+    let kept_us = u64::from(RECHECK_SECONDS.min(operation.horizon_seconds)) * 1_000_000;
+    awaits_recheck(operation) && age_us < kept_us
+}
+
+struct Claim {
+    holder: u64,
+    taken: LogTime,
+    ends: LogTime,
+    /// For display.
+    until: WallTime,
+}
+
+/// The latest claim, unless the effect has changed since.
+fn latest_claim(operation: &Operation) -> Option<Claim> {
+    let is_current = note::LOOKUP.time(operation) >= Some(operation.times.effect);
+    let [holder, taken, ends, until] = note::LOOKUP.get(operation).filter(|_| is_current)?;
+    Some(Claim { holder, taken: LogTime(taken), ends: LogTime(ends), until: WallTime(until) })
+}
+
+/// When the latest claim ends or ended.
+pub(crate) fn claimed_until(operation: &Operation) -> Option<WallTime> {
+    latest_claim(operation).map(|claim| claim.until)
+}
+
+/// Whether there is anything to look up.
+pub(in crate::broker) fn is_needed(operation: &Operation) -> bool {
+    Standing::of(operation) == Standing::Indeterminate || awaits_recheck(operation)
+}
+
+/// Takes or renews the claim for `seconds`. Without them, it ends the claim and the recheck.
+pub(in crate::broker) fn claim(
+    operation: &mut Arc<Operation>,
+    holder: u64,
+    seconds: Option<u32>,
+    context: &Context<'_>,
+) -> Result<(), Rejection> {
+    if !is_needed(operation) {
+        return if seconds.is_some() { Err(Refusal::NotUnknown.into()) } else { Ok(()) };
+    }
+    if latest_claim(operation).is_some_and(|claim| claim.holder != holder && claim.ends >= context.now) {
+        return Err(Rejection::LookupClaimed);
+    }
+    let next = Arc::make_mut(operation);
+    if let Some(seconds) = seconds.map(u64::from) {
+        let (ends, until) = (context.now.plus_seconds(seconds), context.stamp.0 + seconds * 1_000_000);
+        note::LOOKUP.set(next, &[holder, context.now.0, ends.0, until], context.stamp);
+    } else {
+        note::LOOKUP.remove(next);
+        if awaits_recheck(next) {
+            note::RECHECK.remove(next);
+        }
+    }
+    Ok(())
+}
+
+/// Checks that an empty lookup proves something: it ran under the latest claim, after the call must have ended.
+pub(in crate::broker) fn check_absence(operation: &Operation, holder: u64) -> Result<(), Rejection> {
+    let claim = latest_claim(operation).filter(|claim| claim.holder == holder);
+    let taken = claim.ok_or(Rejection::LookupClaimed)?.taken;
+    match operation.attempt.as_ref().is_some_and(|attempt| taken <= attempt.call_before) {
+        true => Err(Refusal::TooEarly.into()),
+        false => Ok(()),
+    }
+}
+
+/// Remembers that a lookup, not an operator, decided that the effect did not happen.
+pub(in crate::broker) fn record_absence(operation: &mut Operation, time: WallTime) {
+    if !note::RECHECK.is_on(operation) {
+        note::RECHECK.set(operation, &[operation.attempts.into()], time);
+    }
+}
+
+/// Records a result that a lookup found. It confirms the effect if the state allows that, and is kept otherwise.
+pub(in crate::broker) fn found(
+    operation: &mut Arc<Operation>,
+    evidence: &Evidence,
+    by: &str,
+    context: &Context<'_>,
+) -> Result<(), Refusal> {
+    if matches!(Standing::of(operation), Standing::Received | Standing::Reserved | Standing::PendingEffect) {
+        return steps::reconcile(operation, Standing::Indeterminate, Some(evidence), by, "", context);
+    }
+    let step = Step::Reconcile { happened: Some(evidence.clone()), by: by.to_owned(), reason: String::new() };
+    match steps::take(operation, &step, context) {
+        Err(Refusal::EffectExists | Refusal::AttemptOpen | Refusal::Terminal) => Ok(()),
+        verdict => verdict,
+    }
+}

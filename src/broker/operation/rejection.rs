@@ -1,0 +1,81 @@
+//! Why a step is not taken. `Refusal` is a released type that cannot gain variants, so newer causes are listed here.
+
+use thiserror::Error;
+
+use super::refusal::Refusal;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+pub(crate) enum Rejection {
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+    #[error(
+        "attemptId is not the operation's latest attempt; read the operation and check the outcome of that attempt"
+    )]
+    StaleAttempt,
+    #[error(
+        "fence is not the operation's current fence; read the operation and check the outcome of its latest attempt"
+    )]
+    StaleDecision,
+    #[error(
+        "this request cannot be told apart from one that was already applied, and the effect may have happened since; \
+         check the latest attempt and name it with attemptId and fence, or give a new reason if neither has changed"
+    )]
+    RepeatedDecision,
+    #[error("only a terminated operation or a double effect can be compensated")]
+    NothingToCompensate,
+    #[error("the operation's list of compensations is full; record further ones in your own system")]
+    TooManyCompensations,
+    #[error("the effect is not confirmed; confirm or reconcile it before you record the local commit")]
+    NotConfirmed,
+    #[error("resultId is not the confirmed result; commit the one in the operation's evidence")]
+    ResultDiffers,
+    #[error(
+        "this lookupId does not hold the claim on the operation; take the step lookup when lookupUntil has passed"
+    )]
+    LookupClaimed,
+    #[error(
+        "the provider no longer deduplicates an earlier call whose outcome was unknown (providerDedupSeconds); \
+         an operator has to reconcile the operation"
+    )]
+    ProviderWindowExpired,
+    #[error(
+        "this step or field needs format version 4, and the cluster stays at version 3 until every member has been \
+         upgraded; upgrade or remove the older members that `combctl cluster status` lists"
+    )]
+    UpgradePending,
+}
+
+impl Rejection {
+    /// What clients compare.
+    pub(crate) fn code(self) -> &'static str {
+        match self {
+            Rejection::Refused(refusal) => refusal.code(),
+            Rejection::StaleAttempt => "stale_attempt",
+            Rejection::StaleDecision => "stale_fence",
+            Rejection::RepeatedDecision => "repeated_decision",
+            Rejection::NothingToCompensate => "not_terminal",
+            Rejection::TooManyCompensations => "too_many_compensations",
+            Rejection::NotConfirmed => "not_confirmed",
+            Rejection::ResultDiffers => "result_differs",
+            Rejection::LookupClaimed => "lookup_claimed",
+            Rejection::ProviderWindowExpired => "provider_window_expired",
+            Rejection::UpgradePending => "upgrade_pending",
+        }
+    }
+
+    /// The closest cause that the released API can report.
+    pub(in crate::broker) fn released(self) -> Refusal {
+        match self {
+            Rejection::Refused(refusal) => refusal,
+            Rejection::StaleAttempt => Refusal::AttemptOver,
+            Rejection::StaleDecision => Refusal::StaleFence,
+            Rejection::RepeatedDecision => Refusal::AttemptRequired,
+            Rejection::NothingToCompensate | Rejection::TooManyCompensations => Refusal::NotTerminal,
+            Rejection::ResultDiffers => Refusal::EffectExists,
+            Rejection::LookupClaimed => Refusal::Reserved,
+            Rejection::NotConfirmed | Rejection::ProviderWindowExpired | Rejection::UpgradePending => {
+                Refusal::EffectUnknown
+            }
+        }
+    }
+}
