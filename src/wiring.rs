@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use crate::broker::protocol::Patch;
 use crate::broker::protocol::settings::{CoreSettings, PageLimits};
 use crate::broker::runtime::start::{BrokerOptions, BrokerSettings, start_with};
 use crate::broker::runtime::status::{Phase, Status};
@@ -77,6 +78,15 @@ pub fn broker_options(settings: &Settings) -> Result<BrokerOptions, ConfigError>
         value: format!("unusable ({error})"),
         allowed: "corrected or removed".to_owned(),
     })?;
+    if queue_defaults.options.encryption_enabled == Patch::Set(true) && keys.is_empty() {
+        return Err(ConfigError::Value {
+            key: "encryption.key_file".to_owned(),
+            value: "not set, but queues.defaults has encryptionEnabled, so new queues would store plaintext"
+                .to_owned(),
+            allowed: "a file with a key, unless you set encryption.key or remove encryptionEnabled"
+                .to_owned(),
+        });
+    }
     if let Some(bytes) = settings.memory_limit().filter(|bytes| *bytes < LIMIT_MIN) {
         return Err(ConfigError::Value {
             key: "memory.limit".to_owned(),

@@ -20,6 +20,8 @@ pub(crate) enum Mode {
     Requested,
     /// Encrypted, or else rejected.
     Required,
+    /// Like `Required`, for the name of an encrypted queue that was deleted.
+    Inherited,
 }
 
 #[derive(Debug, Default)]
@@ -99,13 +101,18 @@ impl Encryption {
             .collect()
     }
 
+    /// Whether `queues.defaults` asks for encryption.
+    pub(crate) fn is_default(&self) -> bool {
+        self.modes.read().unwrap_or_else(PoisonError::into_inner).default != Mode::Plaintext
+    }
+
     /// Whether new messages of this queue must be encrypted.
     pub(crate) fn applies_to(&self, queue: &str) -> bool {
         let modes = self.modes.read().unwrap_or_else(PoisonError::into_inner);
         match modes.exceptions.get(queue).copied().unwrap_or(modes.default) {
             Mode::Plaintext => false,
             Mode::Requested => !self.keys.is_empty(),
-            Mode::Required => true,
+            Mode::Required | Mode::Inherited => true,
         }
     }
 

@@ -145,7 +145,8 @@ async fn a_replayed_dead_letter_is_stored_as_its_destination_requires() {
     for (from, to) in [("first", "second"), ("second", "plain"), ("plain", "third")] {
         let popped = lane(&api, from).pop(1).await;
         lane(&api, from).settle(&popped, &[(popped.ids()[0], "dlq")]).await;
-        api.post(&format!("/api/v1/dlq/replay?queue={from}"), &json!({"queue": to})).await;
+        let replayed = api.post(&format!("/api/v1/dlq/replay?queue={from}"), &json!({"queue": to})).await;
+        assert_eq!(replayed.text.contains("stored in plaintext"), to == "plain", "{replayed:?}");
         let row = &browse(&api, to).await[0];
         assert!(row["data"] == SECRET && row["isEncrypted"] == (to != "plain"), "{row}");
     }
@@ -251,6 +252,108 @@ async fn without_a_key_only_a_queue_that_never_had_one_stores_plaintext() {
         encrypt(&api, queue, false).await;
         assert!(api.push_items(items).await.iter().all(|pushed| pushed.status == "queued"));
     }
+}
+
+#[tokio::test]
+async fn turning_encryption_off_warns_in_the_response_and_the_log() {
+    let keys = KeyFile::new(&[1]);
+    let api = start(None, &[&keys.flag()]);
+    assert_eq!(encrypt(&api, "q", false).await["warnings"], Value::Null);
+    for mut request in [
+        json!({"options": {"encryptionEnabled": false}}),
+        json!({"options": {"encryptionEnabled": null}}),
+        json!({"mode": "replace"}),
+    ] {
+        encrypt(&api, "q", true).await;
+        request["queue"] = json!("q");
+        let response = api.post("/api/v1/configure", &request).await.json();
+        assert!(response["warnings"][0].as_str().unwrap().contains("stored in plaintext"), "{response}");
+    }
+    api.daemon.expect_log("encryption is turned off");
+    encrypt(&api, "source", true).await;
+    let stream = json!({"name": "s", "source_queue": "source", "sink_queue": "q", "config_hash": "1"});
+    let registered = api.post("/streams/v1/queries", &stream).await.json();
+    assert!(registered["warning"].as_str().unwrap().contains("stored in plaintext"), "{registered}");
+
+    api.daemon.kill();
+    api.daemon.add_flag(BY_DEFAULT);
+    api.daemon.restart();
+    api.daemon.expect_log("queues.defaults applies only to new queues");
+    for queue in ["new", "new", "q"] {
+        assert!(encrypt(&api, queue, false).await["warnings"].to_string().contains("queues.defaults"));
+    }
+    let unrelated = json!({"queue": "q", "options": {"leaseTime": 5}});
+    assert_eq!(api.post("/api/v1/configure", &unrelated).await.json()["warnings"], Value::Null);
+}
+
+#[tokio::test]
+async fn a_deleted_queue_is_encrypted_however_it_is_created_again() {
+    let keys = KeyFile::new(&[1]);
+    let api = start(None, &[&keys.flag()]);
+    let kept = ["pushed", "popped", "contracted", "configured", "timed"];
+    for queue in kept.iter().chain(&["turned-off", "keyless"]) {
+        encrypt(&api, queue, true).await;
+        let deleted = api.delete(&format!("/api/v1/resources/queues/{queue}")).await.json();
+        assert_eq!(deleted["encryptionKept"], true, "{deleted}");
+    }
+    api.daemon.kill();
+    api.daemon.restart();
+    api.get("/api/v1/pop/queue/popped").await;
+    api.put("/api/v1/contracts/contracted/g", &json!({})).await;
+    api.configure("configured", json!({"leaseTime": 5})).await;
+    let timer = json!({"op": "schedule", "queue": "timed", "timerKey": "t", "txn": "t", "delayMs": 1, "payload": "MQ=="});
+    assert!(api.post("/api/v1/timers", &json!({"operations": [timer]})).await.status.is_success());
+    while api.get("/api/v1/resources/queues/timed").await.status == 404 {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    for queue in kept {
+        api.push_items(json!([item(queue, "visible-id")])).await;
+        let options = api.get(&format!("/api/v1/resources/queues/{queue}")).await.json()["options"].take();
+        assert_eq!(options["encryptionEnabled"], true, "{queue}");
+    }
+    assert_no_plaintext(&api, "visible-id");
+
+    assert!(encrypt(&api, "turned-off", false).await["warnings"].to_string().contains("plaintext"));
+    let deleted = api.delete("/api/v1/resources/queues/turned-off").await.json();
+    assert_eq!(deleted, json!({"deleted": true, "queue": "turned-off", "existed": true}));
+    api.push_items(json!([item("turned-off", "a")])).await;
+    assert_eq!(browse(&api, "turned-off").await[0]["isEncrypted"], false);
+
+    api.daemon.kill();
+    let keyless = start(Some(&api.daemon.data()), &[]);
+    for _before_and_after_a_pop_creates_it in 0..2 {
+        assert_key_missing(&keyless.post("/api/v1/push", &json!({"items": [item("keyless", "a")]})).await);
+        keyless.get("/api/v1/pop/queue/keyless").await;
+    }
+}
+
+#[tokio::test]
+async fn a_deletion_reports_what_will_create_the_queue_again() {
+    let api = start(None, &[]);
+    api.get("/api/v1/pop/queue/q?consumerGroup=billing").await;
+    for (name, source, sink) in [("in", "other", "q"), ("out", "q", "other"), ("unrelated", "a", "b")] {
+        let stream = json!({"name": name, "source_queue": source, "sink_queue": sink, "config_hash": "1"});
+        assert!(api.post("/streams/v1/queries", &stream).await.status.is_success());
+    }
+    let timers = [("q", "1"), ("q", "2"), ("q2", "3")].map(|(queue, key)| {
+        json!({"op": "schedule", "queue": queue, "timerKey": key, "txn": key, "delayMs": 3_600_000, "payload": "MQ=="})
+    });
+    assert!(api.post("/api/v1/timers", &json!({"operations": timers})).await.status.is_success());
+    let deleted = api.delete("/api/v1/resources/queues/q").await.json();
+    let expected = json!({"timers": 2, "streams": ["in", "out"], "consumerGroups": ["billing"]});
+    assert_eq!(deleted["recreatedBy"], expected);
+    assert_eq!(deleted["warnings"].as_array().unwrap().len(), 3, "{deleted}");
+    api.daemon.expect_log("pending timers (2) will create the queue again");
+}
+
+#[test]
+fn encryption_by_default_needs_a_key_to_start() {
+    let data = TempDir::new().unwrap();
+    let output = testkit::run(&["--print-config", BY_DEFAULT], data.path());
+    assert_eq!(output.status.code(), Some(2), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("encryption.key_file is not set"), "{output:?}");
+    let embedded = Comb::builder(&data).set("queues.defaults", r#"{"encryptionEnabled":true}"#).open();
+    assert!(embedded.unwrap_err().to_string().contains("would store plaintext"));
 }
 
 #[tokio::test]

@@ -9,6 +9,7 @@ pub(crate) mod import;
 mod metering;
 pub(crate) mod push;
 pub(super) mod queues;
+pub(crate) mod recreation;
 pub(crate) mod tasks;
 pub(crate) mod transaction;
 

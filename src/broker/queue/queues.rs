@@ -54,7 +54,8 @@ pub(in crate::broker) fn configure(
         options: cx.defaults.over(QueueOptions::configured()),
     };
     let defaults = fresh();
-    let current = before.clone().unwrap_or_else(fresh);
+    let mut current = before.clone().unwrap_or_else(fresh);
+    current.options.encryption_enabled |= cx.inherits_encryption(&change.queue);
     let after = ConfigureReply {
         queue: current.queue,
         namespace: merged(&change.namespace, current.namespace, defaults.namespace, change.replace),
@@ -118,11 +119,11 @@ pub(in crate::broker) fn delete_queue(
         return Ok(false);
     };
     remember_groups(cx, queue)?;
-    if cx.journal.fits(0, DELTA_BYTES) == Fit::Later {
+    if cx.journal.fits(0, 2 * DELTA_BYTES + name.len() as u64) == Fit::Later {
         return Err(Block::Room.into());
     }
     cx.stage(&Delta::QueueDeleted(queue));
-    cx.encryption.set_mode(name, None);
+    cx.remember_encryption(name);
     cx.meters.all.flow.add(Event::PartitionsDeleted, partitions);
     cx.meters.follow_queue(cx.state, queue);
     Ok(true)

@@ -21,7 +21,8 @@ pub(in crate::broker) fn queue_on_use(cx: &mut Staging<'_, impl Journal>, name: 
     }
     let (namespace, task) = dotted(name);
     let (queue, created) = (cx.state.next_queue, cx.stamp());
-    let options = cx.defaults.over(QueueOptions::created_on_use());
+    let mut options = cx.defaults.over(QueueOptions::created_on_use());
+    options.encryption_enabled |= cx.inherits_encryption(name);
     cx.stage(&Delta::Queue(QueueDef { queue, name, namespace, task, created, options }));
     stage_policy(cx, queue, cx.defaults.policy);
     cx.apply_encryption_option(queue);

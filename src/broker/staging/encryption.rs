@@ -4,6 +4,7 @@
 //! The records staged here are small enough for the `DELTA_BYTES` of the queue or run that implies them.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use super::Staging;
 use crate::broker::protocol::{BrokerError, PushGroup};
@@ -12,10 +13,13 @@ use crate::broker::state::journal::Journal;
 use crate::broker::state::key_ranges::change_at;
 use crate::encryption::{Encryption, KeyId, Mode};
 use crate::format::attribute::Owner;
-use crate::format::attribute::encryption::{KeyChange, KeyRequired};
+use crate::format::attribute::encryption::{DeletedEncrypted, KeyChange, KeyRequired};
 use crate::format::entry::Entry;
 use crate::format::run::RunHeader;
 use crate::types::{Offset, PartitionId, QueueId, QueueOptions};
+
+/// Maximum number of deleted queues whose encryption is remembered. The oldest deletion is forgotten first.
+pub(in crate::broker) const DELETED_QUEUES_MAX: usize = 10_000;
 
 impl<J: Journal> Staging<'_, J> {
     /// Publishes the recovered queues and reports missing keys. It runs before the first request.
@@ -23,7 +27,16 @@ impl<J: Journal> Staging<'_, J> {
         let by_default = self.defaults.over(QueueOptions::created_on_use()).encryption_enabled;
         self.encryption.reset_modes(if by_default { Mode::Requested } else { Mode::Plaintext });
         self.state.queues.values().for_each(|queue| self.publish_mode(queue));
-        if self.state.attributes.count::<KeyChange>() + self.state.attributes.count::<KeyRequired>() == 0 {
+        let attributes = &self.state.attributes;
+        for (_, deleted) in attributes.of::<DeletedEncrypted>(Owner::Log) {
+            self.encryption.set_mode(&deleted.queue, Some(Mode::Inherited));
+        }
+        self.warn_about_plaintext_queues(by_default);
+        if attributes.count::<KeyChange>()
+            + attributes.count::<KeyRequired>()
+            + attributes.count::<DeletedEncrypted>()
+            == 0
+        {
             return;
         }
         self.encryption.activate();
@@ -42,6 +55,53 @@ impl<J: Journal> Staging<'_, J> {
         }
     }
 
+    /// Logs the queues that store plaintext although their options or the defaults ask for encryption.
+    fn warn_about_plaintext_queues(&self, by_default: bool) {
+        let mut plaintext = self.state.queues.values().filter(|queue| {
+            let is_expected = by_default || queue.options.encryption_enabled;
+            is_expected && !queue.name.is_empty() && !self.encryption.applies_to(&queue.name)
+        });
+        let Some(first) = plaintext.next() else { return };
+        let cause = match first.options.encryption_enabled {
+            true => "they have encryptionEnabled, but there is no key; set encryption.key_file",
+            false => "queues.defaults applies only to new queues; set encryptionEnabled on each",
+        };
+        let queues = 1 + plaintext.count();
+        tracing::warn!(queues, example = &*first.name, "some queues store plaintext: {cause}");
+    }
+
+    /// Whether the last queue of this name was encrypted when it was deleted.
+    pub(in crate::broker) fn inherits_encryption(&self, name: &str) -> bool {
+        self.state.attributes.get::<DeletedEncrypted>(DeletedEncrypted::key(name)).is_some()
+    }
+
+    /// Passes the encryption of a queue that was just deleted on to the next queue of its name. The records take less
+    /// than `DELTA_BYTES` and the name.
+    pub(in crate::broker) fn remember_encryption(&mut self, name: &str) {
+        let was_encrypted = self.encryption.is_active() && self.encryption.applies_to(name);
+        self.encryption.set_mode(name, None);
+        if !was_encrypted || !self.allows_format(DeletedEncrypted::SINCE_FORMAT) {
+            return;
+        }
+        let remembered = self.state.attributes.of::<DeletedEncrypted>(Owner::Log);
+        let is_full = self.state.attributes.count::<DeletedEncrypted>() >= DELETED_QUEUES_MAX;
+        let oldest = is_full.then(|| remembered.min_by_key(|(_, known)| known.deleted)).flatten();
+        if let Some((key, queue)) = oldest.map(|(key, known)| (key, Arc::clone(&known.queue))) {
+            self.remove_attribute::<DeletedEncrypted>(key);
+            self.encryption.set_mode(&queue, None);
+            if !self.encryption.is_default() {
+                tracing::warn!(
+                    queue = &*queue,
+                    "the limit of {DELETED_QUEUES_MAX} remembered encrypted queues is reached, so this deleted queue stores \
+                     plaintext if a push creates it again; set encryptionEnabled in queues.defaults"
+                );
+            }
+        }
+        let deleted = DeletedEncrypted { queue: name.into(), deleted: self.now };
+        self.set_attribute(DeletedEncrypted::key(name), deleted);
+        self.encryption.set_mode(name, Some(Mode::Inherited));
+    }
+
     fn requires_key(&self, queue: QueueId) -> bool {
         self.state.attributes.get::<KeyRequired>(Owner::Queue(queue)).is_some()
     }
@@ -57,11 +117,15 @@ impl<J: Journal> Staging<'_, J> {
 
     /// Makes a queue's `encryptionEnabled` take effect. Call it after the queue was created or configured.
     pub(in crate::broker) fn apply_encryption_option(&mut self, id: QueueId) {
-        if !self.state.queues.get(&id).is_some_and(|queue| queue.options.encryption_enabled) {
+        let Some(queue) = self.state.queues.get(&id) else { return };
+        let (is_inherited, predecessor) =
+            (self.inherits_encryption(&queue.name), DeletedEncrypted::key(&queue.name));
+        if !queue.options.encryption_enabled {
             self.remove_attribute::<KeyRequired>(Owner::Queue(id));
-        } else if !self.encryption.keys().is_empty() && !self.requires_key(id) {
+        } else if (is_inherited || !self.encryption.keys().is_empty()) && !self.requires_key(id) {
             self.set_attribute(Owner::Queue(id), KeyRequired);
         }
+        self.remove_attribute::<DeletedEncrypted>(predecessor);
         if let Some(queue) = self.state.queues.get(&id) {
             self.publish_mode(queue);
         }

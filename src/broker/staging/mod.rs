@@ -7,7 +7,7 @@ mod access;
 mod alerts;
 pub(crate) mod audiences;
 pub(crate) mod backlog;
-mod encryption;
+pub(super) mod encryption;
 pub(crate) mod feature;
 pub(crate) mod group_meters;
 mod id_search;

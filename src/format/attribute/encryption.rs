@@ -1,9 +1,14 @@
 //! Records where encryption keys are used, so that the broker knows it without reading a message.
 
-use super::Attribute;
+use std::sync::Arc;
+
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::{Attribute, Key, Owner};
 use crate::format::DecodeError;
 use crate::format::envelope::KeyId;
-use crate::format::wire::Reader;
+use crate::format::wire::{Reader, put_varint, put_varint_text};
+use crate::types::LogTime;
 
 /// The key of a partition's messages from the offset in the attribute's id up to the next change. `None` is plaintext.
 #[derive(Clone, Copy, Debug)]
@@ -36,5 +41,47 @@ impl Attribute for KeyRequired {
 
     fn decode(bytes: &[u8]) -> Result<KeyRequired, DecodeError> {
         Reader::new(Self::NAME, bytes).end().map(|()| KeyRequired)
+    }
+}
+
+/// An encrypted queue was deleted, so the next queue of its name is encrypted too.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct DeletedEncrypted {
+    pub(crate) queue: Arc<str>,
+    pub(crate) deleted: LogTime,
+}
+
+impl DeletedEncrypted {
+    pub(crate) const SINCE_FORMAT: u16 = 4;
+
+    pub(crate) fn key(queue: &str) -> Key {
+        Key::new(Owner::Log, xxh3_128(queue.as_bytes()))
+    }
+}
+
+impl Attribute for DeletedEncrypted {
+    const KIND: u8 = 98;
+    const NAME: &'static str = "deletedEncrypted";
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        put_varint_text(out, &self.queue);
+        put_varint(out, self.deleted.0);
+    }
+
+    fn decode(bytes: &[u8]) -> Result<DeletedEncrypted, DecodeError> {
+        let mut reader = Reader::new(Self::NAME, bytes);
+        let (queue, deleted) = (reader.varint_text("queue")?.into(), LogTime(reader.varint()?));
+        reader.end().map(|()| DeletedEncrypted { queue, deleted })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::format::attribute::tests::check;
+
+    #[test]
+    fn a_deleted_queue_has_a_fixed_encoding() {
+        check(DeletedEncrypted { queue: "q".into(), deleted: LogTime(7) }, b"\x01q\x07");
     }
 }

@@ -44,6 +44,7 @@ const KINDS: &[Kind] = &[
     Kind::of::<delivery::Downtime>(2),
     Kind::of::<encryption::KeyChange>(3),
     Kind::of::<encryption::KeyRequired>(3),
+    Kind::of::<encryption::DeletedEncrypted>(encryption::DeletedEncrypted::SINCE_FORMAT),
     Kind::of::<timer_clock::ClockAnchor>(3),
     Kind::of::<position::PositionMetadata>(3),
     Kind::of::<ephemeral::Declaration>(3),

@@ -85,6 +85,9 @@ pub(crate) struct DeadLetterReplayed<'a> {
     pub(crate) original_transaction_id: &'a str,
     pub(crate) replayed_as: PushResult<'a>,
     pub(crate) dlq_row_removed: bool,
+    /// Set if the source is encrypted and the destination is not.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) warning: Option<String>,
 }
 
 /// The result of replaying dead letters by filter.
@@ -103,4 +106,7 @@ pub(crate) struct DeadLettersReplayed {
     pub(crate) duplicates: u64,
     /// Matching dead letters that this request did not reach. Repeat it to continue.
     pub(crate) remaining: u64,
+    /// Set if the source is encrypted and the destination is not.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) warning: Option<String>,
 }

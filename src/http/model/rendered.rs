@@ -223,6 +223,10 @@ pub(crate) struct FetchedPartition {
 pub(crate) struct FetchedRecord {
     offset: u64,
     transaction_id: String,
+    /// Tells messages with the same transaction id apart.
+    message_id: String,
+    /// The subject of the producer's token.
+    producer_sub: Option<String>,
     payload: Value,
     /// When it was stored.
     ts: ExactTimestamp,

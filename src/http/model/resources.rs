@@ -362,4 +362,32 @@ pub(crate) struct QueueDeleted<'a> {
     pub(crate) message: Option<&'static str>,
     #[serde(flatten)]
     pub(crate) contracts: EndedContracts<'a>,
+    #[serde(flatten)]
+    pub(crate) recreation: Recreation,
+}
+
+/// What happens if a deleted queue is used again.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Recreation {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) recreated_by: Option<RecreatedBy>,
+    /// For an encrypted queue: whether the next queue of this name is encrypted too.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) encryption_kept: Option<bool>,
+    /// One sentence per problem, with its remedy.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) warnings: Vec<String>,
+}
+
+/// What creates a deleted queue again. Any push does too.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct RecreatedBy {
+    /// The number of pending timers for the queue.
+    pub(crate) timers: usize,
+    /// Up to 20 streams that have the queue as their source or sink.
+    pub(crate) streams: Vec<String>,
+    /// Up to 20 consumer groups that read the queue. A pop of its name creates it.
+    pub(crate) consumer_groups: Vec<String>,
 }

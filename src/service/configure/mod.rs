@@ -1,5 +1,6 @@
 //! Queue options: their JSON form, validation and warnings.
 
+mod plaintext;
 mod policy;
 mod settings;
 mod warnings;
@@ -60,9 +61,14 @@ impl Service {
         let (configure, policy) = read(document, &self.config.limits)?;
         let queue = configure.queue.clone();
         self.check_queue(&queue)?;
+        let was_encrypted = self.encrypts(&queue);
+        let sent_false = configure.options.encryption_enabled == Patch::Set(false);
         let (reply, policy) =
             self.within(Duration::ZERO, handle.configure_with_policy(configure, policy)).await?;
-        let warnings = warnings(&reply.options, &policy, self.keys());
+        let mut warnings = warnings(&reply.options, &policy, self.keys());
+        if !reply.options.encryption_enabled {
+            warnings.splice(..0, self.encryption_off_warning(was_encrypted, sent_false));
+        }
         if !warnings.is_empty() {
             // The published clients do not show the response to their users.
             warn!(queue, "{}", warnings.join(". "));

@@ -12,8 +12,10 @@ use crate::broker::protocol::{PackedMessages, Patch, PushItem, Transaction};
 use crate::broker::queue::push::combined::CombinedPush;
 use crate::broker::runtime::command::{Command, Reply};
 use crate::broker::runtime::work::{Step, Work};
+use crate::broker::staging::encryption::DELETED_QUEUES_MAX;
 use crate::broker::tests::bench::{Bench, entry_at, named, pinned, pop, span, waiting};
 use crate::encryption::{KeyId, Keyring};
+use crate::format::attribute::encryption::DeletedEncrypted;
 use crate::types::Offset;
 
 /// Replaces the keys, as a restart does, and returns the active one.
@@ -89,6 +91,37 @@ fn a_missing_key_blocks_only_its_partitions_and_stages_nothing() {
         );
     }
     assert_eq!(bench.records(), records);
+}
+
+#[test]
+fn the_oldest_deleted_queue_is_forgotten_at_the_limit() {
+    let mut bench = Bench::new();
+    use_keys(&mut bench, &[1]);
+    for number in 0..=DELETED_QUEUES_MAX {
+        bench.options(&number.to_string(), |change| change.options.encryption_enabled = Patch::Set(true));
+        bench.delete(&number.to_string());
+        bench.pass_us(1);
+    }
+    assert!(!bench.core.shared.encryption.applies_to("0"));
+    let mut bench = bench.recover();
+    use_keys(&mut bench, &[1]);
+    assert_eq!(bench.core.state.attributes.count::<DeletedEncrypted>(), DELETED_QUEUES_MAX);
+    for (queue, is_encrypted) in [("0", false), ("1", true)] {
+        bench.push(queue, "p", 1);
+        assert_eq!(bench.effective(queue).encryption_enabled, is_encrypted);
+    }
+    assert_eq!(bench.core.state.attributes.count::<DeletedEncrypted>(), DELETED_QUEUES_MAX - 1);
+}
+
+#[test]
+fn a_cluster_that_writes_format_3_deletes_an_encrypted_queue_without_a_new_record() {
+    let mut bench = Bench::new();
+    bench.core.state.set_format_version(3);
+    use_keys(&mut bench, &[1]);
+    encrypt(&mut bench, true);
+    bench.delete("q");
+    assert_eq!(bench.core.state.attributes.count::<DeletedEncrypted>(), 0);
+    assert!(!bench.core.shared.encryption.applies_to("q"));
 }
 
 proptest! {

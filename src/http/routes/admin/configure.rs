@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::recreation::BeforeDeletion;
 use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::model::resources::{QueueConfigured, QueueDeleted};
@@ -69,7 +70,9 @@ async fn delete(request: &mut Request) -> Reply {
     let DeleteQuery { force } = DeleteQuery::read(query)?;
     app.check_override(Some(&queue), None).await?;
     let ending = EndingContracts::find(app, Some(&queue), None).await?;
+    let before = BeforeDeletion::read(app, &queue).await?;
     let existed = app.within(Duration::ZERO, handle.delete_queue(queue.clone(), force)).await?;
     let message = (!existed).then_some("there was no such queue");
-    Ok(json_value(&QueueDeleted { deleted: true, queue, existed, message, contracts: ending.report() }))
+    let (contracts, recreation) = (ending.report(), before.report(app, &queue));
+    Ok(json_value(&QueueDeleted { deleted: true, queue, existed, message, contracts, recreation }))
 }

@@ -365,5 +365,6 @@ async fn move_one(
         original_transaction_id: &original,
         replayed_as: PushResult::single(&queue, &transaction, PushVerdict { duplicate: !moved, ..verdict }),
         dlq_row_removed: moved,
+        warning: app.warn_about_plaintext_copy(&row.queue, &queue),
     })))
 }

@@ -4,6 +4,7 @@ mod configure;
 mod consumer_groups;
 mod dlq;
 mod messages;
+mod recreation;
 pub(crate) mod resources;
 mod subscriptions;
 

@@ -26,7 +26,8 @@ use crate::service::inflight::account::keep_only;
 use crate::service::json::schema::ExactTimestamp;
 use crate::service::json::text_bytes;
 use crate::service::json::{
-    Count, Items, Scalar, Text, envelope, exact_time, given, parse, put_number, put_payload, put_text,
+    Count, Items, Scalar, Text, envelope, exact_time, given, parse, put_number, put_optional, put_payload,
+    put_text, put_uuid,
 };
 use crate::service::names::{check_names, partition_reference};
 use crate::service::read;
@@ -82,7 +83,7 @@ const WAIT_MS_MAX: u32 = 30_000;
 /// Partitions of a page that does not say; also the most.
 const PAGE_MAX: i64 = 1000;
 /// What an answer takes for a message beside its stored bytes.
-const RECORD_BYTES: u64 = 128;
+const RECORD_BYTES: u64 = 192;
 /// What is kept of an entry while it waits, beside its names.
 const ENTRY_BYTES: usize = 128;
 
@@ -273,7 +274,7 @@ fn fetched(
             }
             let stored = exact_time(piece.run.created);
             let mut put = |offset, entry: &Entry<'_>| {
-                page::reserve_entry(&mut out, entry, 0);
+                page::reserve_entry(&mut out, entry, entry.producer.map_or(0, text_bytes));
                 if !std::mem::take(&mut first) {
                     out.push(b',');
                 }
@@ -281,6 +282,10 @@ fn fetched(
                 put_number(&mut out, offset);
                 out.extend_from_slice(b",\"transactionId\":");
                 put_text(&mut out, &entry.transaction_id);
+                out.extend_from_slice(b",\"messageId\":");
+                put_uuid(&mut out, entry.id.0);
+                out.extend_from_slice(b",\"producerSub\":");
+                put_optional(&mut out, entry.producer);
                 out.extend_from_slice(b",\"payload\":");
                 put_payload(&mut out, entry.payload);
                 out.extend_from_slice(b",\"ts\":");

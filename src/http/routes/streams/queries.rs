@@ -84,6 +84,9 @@ struct StreamRegistered<'a> {
     fresh: bool,
     /// The state of an existing query was deleted.
     reset: bool,
+    /// Set if the source is encrypted and the sink is not.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    warning: Option<String>,
 }
 
 /// A registration that needs `reset`.
@@ -161,13 +164,22 @@ async fn register(request: &mut Request) -> Reply {
         app.check_queue(queue)?;
         check_names(queue, "", "", app.config.limits.name_bytes)?;
     }
+    let warning = sink.and_then(|sink| app.warn_about_plaintext_copy(source, sink));
     let (reset, sink) = (body.reset.flatten().unwrap_or(false), sink.unwrap_or_default().into());
     let task =
         Register { name: name.into(), source: source.into(), sink, config_hash: config_hash.into(), reset };
     match run(app, task).await? {
         Registration::Done { id, is_fresh: fresh } => {
             let (query_id, reset) = (id_text(id), reset && !fresh);
-            Ok(json_value(&StreamRegistered { success: true, query_id, name, config_hash, fresh, reset }))
+            Ok(json_value(&StreamRegistered {
+                success: true,
+                query_id,
+                name,
+                config_hash,
+                fresh,
+                reset,
+                warning,
+            }))
         }
         Registration::HashDiffers { id } => {
             let error = "config_hash mismatch: the state belongs to another operator chain; send reset: true to delete it, \

@@ -56,6 +56,7 @@ pub(super) async fn replay_matching(request: &mut Request) -> Reply {
             Err(error) => return Err(error.into()),
         }
     }
+    let warning = destination.queue.as_ref().and_then(|into| app.warn_about_plaintext_copy(&queue, into));
     Ok(json_value(&DeadLettersReplayed {
         success: stopped.is_none(),
         error: stopped,
@@ -66,5 +67,6 @@ pub(super) async fn replay_matching(request: &mut Request) -> Reply {
         replayed: progress.replayed,
         duplicates: progress.duplicates,
         remaining: matched - progress.replayed - progress.duplicates - progress.gone,
+        warning,
     }))
 }

@@ -1,0 +1,56 @@
+//! Finds what would create a queue again after its deletion.
+
+use crate::broker::protocol::step::Interrupt;
+use crate::broker::staging::Staging;
+use crate::broker::staging::task::Task;
+use crate::broker::state::journal::Journal;
+use crate::format::row::Space;
+use crate::format::stream::{QUERIES, Query};
+use crate::format::timer::row_key;
+
+/// Maximum number of names in each list.
+const NAMES_MAX: usize = 20;
+
+/// What uses a queue by its name. The lists are sorted, and have at most `NAMES_MAX` entries.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct QueueUsers {
+    pub(crate) has_timers: bool,
+    /// The streams that read the queue or write to it.
+    pub(crate) streams: Vec<String>,
+    pub(crate) groups: Vec<String>,
+}
+
+/// Finds the users of the queue with this name, which need not exist.
+pub(crate) struct FindQueueUsers(pub(crate) String);
+
+impl Task for FindQueueUsers {
+    type Output = QueueUsers;
+    type Uses<'a> = ();
+    const READ_ONLY: bool = true;
+
+    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<QueueUsers, Interrupt> {
+        let name = self.0.as_str();
+        let streams = cx.state.rows(Space::Streams).scan(QUERIES, None).filter(|row| {
+            Query::decode(row.value())
+                .is_ok_and(|query| (query.source == name || query.sink == name) && cx.sees(query.source))
+        });
+        let streams = streams.map(|row| String::from_utf8_lossy(row.key().split_at(QUERIES.len()).1).into());
+        let mut groups: Vec<&str> = cx
+            .state
+            .queue_named(name)
+            .iter()
+            .flat_map(|queue| queue.groups.keys())
+            .map(|name| &**name)
+            .collect();
+        if groups.len() > NAMES_MAX {
+            groups.select_nth_unstable(NAMES_MAX);
+            groups.truncate(NAMES_MAX);
+        }
+        groups.sort_unstable();
+        Ok(QueueUsers {
+            has_timers: cx.state.rows(Space::Timers).scan(&row_key(name, ""), None).next().is_some(),
+            streams: streams.take(NAMES_MAX).collect(),
+            groups: groups.into_iter().map(str::to_owned).collect(),
+        })
+    }
+}
