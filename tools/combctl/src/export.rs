@@ -1,7 +1,7 @@
 //! `combctl export`: messages of a queue, as lines that can be pushed again.
 
 use std::collections::HashMap;
-use std::io::IsTerminal as _;
+use std::io::{self, IsTerminal as _};
 use std::str::FromStr;
 
 use clap::Args;
@@ -13,6 +13,7 @@ use comb::format::run::{RunForm, Runs};
 use comb::http::wire_time;
 use comb::telemetry::escape;
 use comb::types::{FileNumber, Offset, PartitionId, Seq, WallTime};
+use serde::Serialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
@@ -32,30 +33,30 @@ pub(crate) struct Selection {
     pub(crate) queue: String,
     /// Only this partition.
     #[arg(long)]
-    partition: Option<String>,
+    pub(crate) partition: Option<String>,
     /// Only these offsets: 7, 7-9, 7- or -9 (inclusive).
     #[arg(long, default_value = "0-", value_name = "RANGE", allow_hyphen_values = true)]
-    offsets: Range,
+    pub(crate) offsets: Range,
     /// Only messages created at or after this time: 2026-01-31T08:00:00Z, "2026-01-31 08:00:00" (UTC), a date,
     /// or an age such as 1h.
     #[arg(long, value_name = "TIME", value_parser = crate::arguments::time)]
-    since: Option<WallTime>,
+    pub(crate) since: Option<WallTime>,
     /// Only messages created before this time.
     #[arg(long, value_name = "TIME", value_parser = crate::arguments::time)]
-    before: Option<WallTime>,
+    pub(crate) before: Option<WallTime>,
     /// Only messages of these commits, as shown by `dump`; available back to the oldest restore point.
     #[arg(long, value_name = "RANGE", allow_hyphen_values = true)]
-    seq: Option<Range>,
+    pub(crate) seq: Option<Range>,
     /// Resume after this message, in partition and offset order.
     #[arg(long, value_name = "PARTITION:OFFSET")]
-    after: Option<After>,
+    pub(crate) after: Option<After>,
 }
 
 /// A message that was had already.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct After {
-    partition: String,
-    offset: Offset,
+pub(crate) struct After {
+    pub(crate) partition: String,
+    pub(crate) offset: Offset,
 }
 
 impl FromStr for After {
@@ -87,28 +88,66 @@ impl Message<'_> {
     /// The message on one line. Its payload stays as it was pushed, but for line breaks between its parts.
     pub(crate) fn line(&self) -> String {
         let entry = self.entry;
-        let mut head = json!({
-            "queue": self.queue,
-            "partition": self.partition,
-            "offset": self.offset.0,
-            "transactionId": &*entry.transaction_id,
-            "messageId": entry.id.text(),
-            "createdAt": wire_time(self.created),
-            "producerSub": entry.producer,
-        });
-        if let Some(head) = head.as_object_mut().filter(|_| self.is_repeat) {
-            head.insert("repeatsId".to_owned(), true.into());
-        }
+        let head = Head {
+            queue: self.queue,
+            partition: self.partition,
+            offset: self.offset.0,
+            transaction_id: &entry.transaction_id,
+            message_id: Some(&entry.id.text()),
+            created_at: &wire_time(self.created),
+            producer_sub: entry.producer,
+            repeats_id: self.is_repeat,
+        };
         if let Some(field) = crate::keys::encrypted_field(entry.payload) {
-            return with_raw(&head, "encryptedPayload", &field.to_string());
+            return with_raw(&json!(head), "encryptedPayload", &field.to_string());
         }
         // What the broker keeps for itself is no JSON.
         match std::str::from_utf8(entry.payload) {
-            Ok(payload) if serde_json::from_str::<IgnoredAny>(payload).is_ok() => {
-                with_raw(&head, "payload", &payload.replace(['\n', '\r'], " "))
-            }
-            _ => with_raw(&head, "payloadBytes", &entry.payload.len().to_string()),
+            Ok(payload) if serde_json::from_str::<IgnoredAny>(payload).is_ok() => head.line(payload),
+            _ => with_raw(&json!(head), "payloadBytes", &entry.payload.len().to_string()),
         }
+    }
+}
+
+/// The fields of a line other than its payload.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Head<'a> {
+    pub(crate) queue: &'a str,
+    pub(crate) partition: &'a str,
+    pub(crate) offset: u64,
+    pub(crate) transaction_id: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) message_id: Option<&'a str>,
+    pub(crate) created_at: &'a str,
+    pub(crate) producer_sub: Option<&'a str>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) repeats_id: bool,
+}
+
+impl Head<'_> {
+    pub(crate) fn line(&self, payload: &str) -> String {
+        with_raw(&json!(self), "payload", &payload.replace(['\n', '\r'], " "))
+    }
+}
+
+/// Prints exported lines. A file or pipe gets payloads byte for byte, and a terminal gets them escaped.
+pub(crate) struct Printer {
+    lines: Lines,
+    is_terminal: bool,
+}
+
+impl Printer {
+    pub(crate) fn new() -> Printer {
+        Printer { lines: Lines::new(), is_terminal: io::stdout().is_terminal() }
+    }
+
+    pub(crate) fn put(&mut self, line: &str) -> io::Result<()> {
+        if self.is_terminal { self.lines.put(&escape::json(line)) } else { self.lines.put(line) }
+    }
+
+    pub(crate) fn end(self) -> io::Result<()> {
+        self.lines.end()
     }
 }
 
@@ -288,14 +327,12 @@ fn ids_before(
 /// # Errors
 /// As `each_message`.
 pub(crate) fn run(directory: &mut Directory, selection: &Selection, keys: &Keyring) -> Result<bool, Failure> {
-    let mut lines = Lines::new();
+    let mut lines = Printer::new();
     let progress = Progress::beside_output("exporting");
-    // A file or pipe gets payloads byte for byte.
-    let is_terminal = std::io::stdout().is_terminal();
     let mut decryptor = keys.decryptor();
     let lost = each_message(directory, selection, &progress, |message| {
         let line = Message { entry: &decryptor.entry(message.entry)?, ..*message }.line();
-        Ok(if is_terminal { lines.put(&escape::json(&line)) } else { lines.put(&line) }?)
+        Ok(lines.put(&line)?)
     })?;
     lines.end()?;
     Ok(lost == 0)

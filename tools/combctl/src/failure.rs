@@ -47,6 +47,9 @@ pub(crate) enum Failure {
     /// The daemon does not have the named item.
     #[error("{0}")]
     NotFound(String),
+    /// The daemon rejected a request because of its size, and changed nothing.
+    #[error("{0}")]
+    TooLarge(String),
     /// The daemon rejected the credentials.
     #[error("{0}")]
     Denied(String),
@@ -69,6 +72,7 @@ impl Failure {
     pub(crate) fn note(mut self, remark: impl Display) -> Failure {
         if let Failure::Plain(text)
         | Failure::NotFound(text)
+        | Failure::TooLarge(text)
         | Failure::Denied(text)
         | Failure::Unavailable(text) = &mut self
         {

@@ -16,7 +16,9 @@ use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 mod archive;
 mod arguments;
 mod cluster;
+mod conflicts;
 mod copy;
+mod destination;
 mod directory;
 mod disk_use;
 mod dump;
@@ -25,6 +27,7 @@ mod export;
 mod failure;
 mod groups;
 mod history;
+mod import_line;
 mod index;
 mod inside;
 mod inspect;
@@ -53,6 +56,7 @@ mod view;
 
 use directory::Directory;
 use failure::Failure;
+use live::Connection;
 use output::Output;
 
 /// Operate a Comb daemon, and inspect, back up and recover its data directory.
@@ -81,7 +85,7 @@ struct Args {
     #[command(subcommand)]
     command: Command,
     #[command(flatten)]
-    connection: live::Connection,
+    connection: Connection,
 }
 
 #[derive(Debug, Subcommand)]
@@ -233,11 +237,13 @@ Examples:
     /// Print the messages of a queue as NDJSON, for `import`.
     ///
     /// Output is ordered by partition and offset. Unreadable messages are skipped and reported on standard
-    /// error.
+    /// error. With --url instead of --data, the messages are read from that daemon.
     #[command(after_help = "\
 Exit status: 0 success, 1 unreadable messages skipped, 2 unknown queue or unreadable directory.
+With --url also: 3 not found, 4 access denied, 5 daemon unavailable.
 
 Examples:
+  combctl --url http://127.0.0.1:6632 export orders > orders.ndjson
   combctl --data /var/lib/comb export orders > orders.ndjson
   combctl --data /var/lib/comb export orders --partition customer-42 --since 2026-01-31T08:00:00Z")]
     Export {
@@ -249,9 +255,10 @@ Examples:
     /// Push exported messages to a daemon or an offline data directory.
     ///
     /// Messages are deduplicated by transaction id, so an interrupted import can be repeated within the queue's
-    /// dedupWindowSeconds. After that, resume with --skip.
+    /// dedupWindowSeconds. After that, resume with --skip. Requests that are too large for the target are split.
     #[command(after_help = "\
-Exit status: 0 success, 2 incomplete (standard error has the number of stored messages).
+Exit status: 0 success, 1 messages skipped because their transaction id has another payload,
+2 incomplete (standard error has the number of stored messages).
 
 Examples:
   combctl import orders.ndjson --to http://127.0.0.1:6632
@@ -272,7 +279,7 @@ Examples:
     /// An interrupted replay can be repeated like an import. A failed replay prints the --after value to resume
     /// with, which also works after the deduplication window.
     #[command(after_help = "\
-Exit status: 0 success, 1 unreadable messages skipped, 2 incomplete.
+Exit status: 0 success, 1 unreadable or conflicting messages skipped, 2 incomplete.
 
 Examples:
   combctl --data /backup/comb replay orders --offsets 100-199 --to http://127.0.0.1:6632 --into orders-again
@@ -309,7 +316,12 @@ fn main() -> ExitCode {
     let matches = Args::command().get_matches();
     let args = Args::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let has_data = matches.value_source("data") == Some(ValueSource::CommandLine);
-    match check_target(&args, has_data).and_then(|()| run(&args, has_data)) {
+    // `COMB_URL` must not redirect an export that has a directory to read.
+    let lacks_directory =
+        matches.value_source("data") == Some(ValueSource::DefaultValue) && !args.data.exists();
+    let exports_live =
+        !has_data && (args.connection.url.is_some() || (lacks_directory && Connection::is_in_environment()));
+    match check_target(&args, has_data).and_then(|()| run(&args, has_data, exports_live)) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(1),
         // Whoever reads the output has seen enough.
@@ -341,6 +353,7 @@ fn check_target(args: &Args, has_data: bool) -> Result<(), Failure> {
         Command::Import { target, .. } | Command::Replay { target, .. } => {
             (has_url && target.is_explicit()).then_some("use only one of --url, --to and --to-data")
         }
+        Command::Export { .. } => None,
         _ => (has_url && !has_data && !has_archive).then_some(
             "this command does not connect to a daemon; remove --url, or select a directory with --data",
         ),
@@ -348,7 +361,7 @@ fn check_target(args: &Args, has_data: bool) -> Result<(), Failure> {
     error.map_or(Ok(()), |error| Err(Failure::Plain(error.into())))
 }
 
-fn run(args: &Args, has_data: bool) -> Result<bool, Failure> {
+fn run(args: &Args, has_data: bool, exports_live: bool) -> Result<bool, Failure> {
     let output = Output { is_json: args.json };
     match &args.command {
         Command::Live(command) => command.run(&args.connection, output),
@@ -359,6 +372,9 @@ fn run(args: &Args, has_data: bool) -> Result<bool, Failure> {
             Directory::look(&args.data, |directory| evidence::run(directory, operation, &output))
         }
         Command::Dump(selection) => dump::run(&args.data, selection, &args.keys.load()?, &output),
+        Command::Export { selection, archive } if exports_live && archive.source.from.is_none() => {
+            live::export(&args.connection, selection)
+        }
         Command::Export { selection, archive } => {
             let keys = args.keys.load()?;
             archive.read(&args.data, |directory| export::run(directory, selection, &keys))

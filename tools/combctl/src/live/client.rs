@@ -223,6 +223,7 @@ impl Client {
             }
             (_, "operations_open") => Failure::Plain(message).note("see `combctl operations list`"),
             (404, _) if body["error"].is_string() => Failure::NotFound(message),
+            (413, _) => Failure::TooLarge(message),
             (429 | 500.., _) => Failure::Unavailable(message),
             _ => Failure::Plain(message),
         }

@@ -39,6 +39,15 @@ impl Confirm {
         Confirm { yes: self.yes || !is_destructive, ..self }
     }
 
+    pub(super) fn is_dry_run(self) -> bool {
+        self.dry_run
+    }
+
+    /// Whether the plan is shown before anything changes.
+    pub(super) fn previews(self) -> bool {
+        self.dry_run || !self.yes
+    }
+
     /// Calls `apply` unless this is a dry run or the user declines.
     pub(super) fn run(
         self,

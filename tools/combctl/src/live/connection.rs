@@ -91,6 +91,10 @@ impl Connection {
         Connection { timeout: Some(Duration::from_secs(5)), is_anonymous: true, ..Connection::default() }
     }
 
+    pub(crate) fn is_in_environment() -> bool {
+        variable("COMB_URL").is_some()
+    }
+
     /// The daemon of a live command.
     pub(super) fn live_url(&self) -> String {
         self.url.clone().or_else(|| variable("COMB_URL")).unwrap_or_else(|| DEFAULT_URL.into())

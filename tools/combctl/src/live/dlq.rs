@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::confirm::{Confirm, PREVIEW_ROWS, Plan, preview};
 use super::input::{name, time};
 use super::print::{self, Column, Listing, PAGE_ROWS, Paging, count, number, plain, short, text};
-use super::{Client, Route, Session, queues};
+use super::{Client, Route, Session, groups, queues};
 use crate::export::with_raw;
 use crate::failure::Failure;
 use crate::output::warn;
@@ -52,7 +52,9 @@ pub(crate) enum Command {
         queue: Option<String>,
     },
     /// Move dead letters back to a queue, oldest first.
-    #[command(after_help = "Example:\n  combctl dlq replay orders --error timeout --since 2h --scope group")]
+    #[command(
+        after_help = "Example:\n  combctl dlq replay orders --error timeout --since 2h --group billing"
+    )]
     Replay(Replay),
     /// Delete dead letters.
     #[command(after_help = "Example:\n  combctl dlq purge orders --before 30d --dry-run")]
@@ -102,9 +104,10 @@ pub(crate) struct Replay {
     /// Replay at most N dead letters.
     #[arg(long, value_name = "N")]
     limit: Option<NonZeroU64>,
-    /// Deliver to every group of the queue, or only to the group that failed.
-    #[arg(long, default_value = "queue", value_parser = ["queue", "group"])]
-    scope: String,
+    /// Deliver to every group of the queue, or only to the group that failed [default: group with --group, unless --into
+    /// names another queue; otherwise queue]
+    #[arg(long, value_parser = ["queue", "group"])]
+    scope: Option<String>,
     /// Destination queue, instead of the original one.
     #[arg(long, value_name = "QUEUE", value_parser = name)]
     into: Option<String>,
@@ -270,14 +273,35 @@ impl Command {
 }
 
 impl Replay {
+    fn is_into_source(&self) -> bool {
+        self.into.as_ref().is_none_or(|into| *into == self.queue)
+    }
+
+    /// No group of another queue has seen the message, and the group that failed may not even read that queue.
+    fn scope(&self) -> &str {
+        let default = if self.filter.group.is_some() && self.is_into_source() { "group" } else { "queue" };
+        self.scope.as_deref().unwrap_or(default)
+    }
+
     fn run(&self, session: &Session) -> Result<bool, Failure> {
         let client = &session.client;
-        let body = json!({"queue": self.into, "partition": self.into_partition, "scope": self.scope});
+        if self.scope.is_none()
+            && self.scope() == "queue"
+            && self.is_into_source()
+            && groups::matching(client, Some(&self.queue), None).is_ok_and(|groups| groups.len() > 1)
+        {
+            warn(
+                "this replay also reaches the groups that completed the messages; to avoid that, add --scope group",
+            );
+        }
+        let body = json!({"queue": self.into, "partition": self.into_partition, "scope": self.scope()});
         if let Some(id) = &self.id {
             let letter = find(client, Some(&self.queue), id)?;
             let route = Route::api(&["dlq", text(&letter.fields()["id"]), "replay"]);
             return self.confirm.run(session, self.plan(&[letter], 1), || {
-                let is_moved = client.change(Method::POST, &route, body)?["result"] == "moved";
+                let response = client.change(Method::POST, &route, body)?;
+                response["warning"].as_str().into_iter().for_each(warn);
+                let is_moved = response["result"] == "moved";
                 report(session, is_moved.into(), (!is_moved).into())
             });
         }
@@ -296,6 +320,7 @@ impl Replay {
                 let response = client
                     .change(Method::POST, &route, &body)
                     .map_err(|failure| stopped(failure, replayed))?;
+                response["warning"].as_str().filter(|_| replayed == 0).into_iter().for_each(warn);
                 replayed += number(&response["replayed"]);
                 // Duplicates are kept, so each request counts them again.
                 duplicates = number(&response["duplicates"]);
@@ -313,7 +338,7 @@ impl Replay {
     }
 
     fn plan(&self, sample: &[Letter], total: u64) -> Plan {
-        let receivers = match self.scope.as_str() {
+        let receivers = match self.scope() {
             "group" => "only the group that failed",
             _ => "every consumer group, including those that completed the original (see --scope)",
         };

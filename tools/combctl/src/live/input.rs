@@ -15,8 +15,11 @@ pub(super) fn name(text: &str) -> Result<String, &'static str> {
 }
 
 pub(super) fn time(text: &str) -> Result<Timestamp, comb::config::parse::ParseError> {
-    let micros = i64::try_from(crate::arguments::time(text)?.0).unwrap_or(i64::MAX);
-    Ok(Timestamp::from_microsecond(micros).unwrap_or(Timestamp::MAX))
+    crate::arguments::time(text).map(timestamp)
+}
+
+pub(super) fn timestamp(time: comb::types::WallTime) -> Timestamp {
+    Timestamp::from_microsecond(i64::try_from(time.0).unwrap_or(i64::MAX)).unwrap_or(Timestamp::MAX)
 }
 
 /// A duration with units, or a number of seconds.

@@ -8,19 +8,15 @@ use clap::Args;
 use comb::telemetry::escape;
 use jiff::Timestamp;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use serde::Deserialize;
-use serde_json::value::RawValue;
-use serde_json::{Value, json};
 
+use super::fetch::{self, Entry, RESPONSE_BYTES, Record};
 use super::input::{name, time};
 use super::partitions::{Partition, Partitions, Position};
-use super::{Route, Session, groups, print};
-use crate::export::with_raw;
+use super::{Session, groups, print};
 use crate::failure::Failure;
 use crate::output::{Lines, warn};
 
 const PEEK_LIMIT: u64 = 10;
-const FETCH_BYTES: u64 = 1 << 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Args)]
@@ -64,29 +60,6 @@ impl Selection {
     }
 }
 
-#[derive(Deserialize)]
-struct Fetched {
-    entries: Vec<Entry>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Entry {
-    partition: String,
-    records: Vec<Record>,
-    log_start_offset: u64,
-    error: Option<String>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Record {
-    offset: u64,
-    transaction_id: String,
-    ts: String,
-    payload: Box<RawValue>,
-}
-
 struct Reader<'a> {
     partitions: Partitions<'a>,
     is_json: bool,
@@ -121,74 +94,39 @@ impl<'a> Reader<'a> {
             if unread.is_empty() || self.fetched >= self.limit {
                 return Ok(());
             }
-            let entries: Value = unread
-                .iter()
-                .map(|at| json!({"queue": queue, "partition": at.name, "offset": at.next}))
-                .collect();
-            let response: Fetched = client
-                .query(&Route::api(&["fetch"]), &json!({"entries": entries, "maxBytes": FETCH_BYTES}))?;
+            let entries =
+                fetch::read(client, unread.iter().map(|at| (queue, &*at.name, at.next)), RESPONSE_BYTES)?;
             let mut has_advanced = false;
-            for (partition, entry) in unread.into_iter().zip(&response.entries) {
-                let next = self.next_offset(partition, entry)?;
+            for (partition, entry) in unread.into_iter().zip(&entries) {
+                let next = next_offset(partition, entry, &mut self.has_skipped)?;
                 has_advanced |= std::mem::replace(&mut partition.next, next) != next;
             }
-            self.print(&response.entries)?;
+            self.print(&entries)?;
             if !has_advanced {
                 return Ok(());
             }
         }
     }
 
-    fn next_offset(&mut self, partition: &Partition, entry: &Entry) -> Result<u64, Failure> {
-        let Partition { name, next, end, .. } = partition;
-        Ok(match (entry.records.last(), entry.error.as_deref()) {
-            (Some(last), _) => last.offset + 1,
-            _ if entry.log_start_offset > *next => {
-                warn(&format!(
-                    "offsets {next} to {} of partition {name:?} have expired",
-                    entry.log_start_offset - 1
-                ));
-                entry.log_start_offset
-            }
-            (_, None) => *next,
-            // The queue was deleted after the listing.
-            (_, Some("UNKNOWN_TOPIC_OR_PARTITION" | "OFFSET_OUT_OF_RANGE")) => *end,
-            (_, Some("CORRUPT_MESSAGE")) => {
-                warn(&format!("offset {next} of partition {name:?} is unreadable; run `combctl verify`"));
-                self.has_skipped = true;
-                next + 1
-            }
-            (_, Some(error)) => {
-                return Err(Failure::Plain(format!(
-                    "cannot read offset {next} of partition {name:?}: {error}; see the daemon's log"
-                )));
-            }
-        })
-    }
-
     fn print(&mut self, entries: &[Entry]) -> Result<(), Failure> {
-        let mut records: Vec<_> = entries
-            .iter()
-            .flat_map(|entry| entry.records.iter().map(|record| (&entry.partition, record)))
-            .collect();
-        // Times never decrease within a partition, so this preserves its order.
-        records.sort_by_key(|(_, record)| &record.ts);
+        let mut records = Vec::new();
+        for entry in entries {
+            // Sorting by the latest time so far keeps a partition in order even if the clock was set back.
+            let mut latest = "";
+            for record in &entry.records {
+                latest = latest.max(&record.ts);
+                records.push((latest, &entry.partition, record));
+            }
+        }
+        records.sort_by_key(|(latest, ..)| *latest);
         let mut lines = Lines::new();
-        for (_, (partition, Record { offset, transaction_id, ts, payload })) in
-            (self.fetched..self.limit).zip(&records)
-        {
-            let payload = print::one_line(payload.get());
+        for (_, (_, partition, record)) in (self.fetched..self.limit).zip(&records) {
+            let Record { offset, transaction_id, ts, .. } = record;
+            let payload = print::one_line(record.payload.get());
             let line = if self.is_raw {
                 payload
             } else if self.is_json {
-                let head = json!({
-                    "queue": self.partitions.queue,
-                    "partition": partition,
-                    "offset": offset,
-                    "transactionId": transaction_id,
-                    "createdAt": ts,
-                });
-                with_raw(&head, "payload", &payload)
+                record.head(self.partitions.queue, partition).line(&payload)
             } else {
                 format!("{ts}  {partition}:{offset}  {transaction_id}  {payload}")
             };
@@ -197,6 +135,38 @@ impl<'a> Reader<'a> {
         self.fetched += records.len() as u64;
         Ok(lines.end()?)
     }
+}
+
+/// Where to read after a response. It reports expired and unreadable messages.
+pub(super) fn next_offset(
+    partition: &Partition,
+    entry: &Entry,
+    has_skipped: &mut bool,
+) -> Result<u64, Failure> {
+    let Partition { name, next, end, .. } = partition;
+    Ok(match (entry.records.last(), entry.error.as_deref()) {
+        (Some(last), _) => last.offset + 1,
+        _ if entry.log_start_offset > *next => {
+            warn(&format!(
+                "offsets {next} to {} of partition {name:?} have expired",
+                entry.log_start_offset - 1
+            ));
+            entry.log_start_offset
+        }
+        (_, None) => *next,
+        // The queue was deleted after the listing.
+        (_, Some("UNKNOWN_TOPIC_OR_PARTITION" | "OFFSET_OUT_OF_RANGE")) => *end,
+        (_, Some("CORRUPT_MESSAGE")) => {
+            warn(&format!("offset {next} of partition {name:?} is unreadable; run `combctl verify`"));
+            *has_skipped = true;
+            next + 1
+        }
+        (_, Some(error)) => {
+            return Err(Failure::Plain(format!(
+                "cannot read offset {next} of partition {name:?}: {error}; see the daemon's log"
+            )));
+        }
+    })
 }
 
 pub(super) fn peek(session: &Session, selection: &Selection, all: bool) -> Result<bool, Failure> {

@@ -2,14 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, Subcommand};
 use hyper::Method;
 use jiff::Timestamp;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::client::found;
 use super::confirm::{Confirm, Plan};
 use super::connection::variable;
+use super::decisions::{Justified, Reconcile};
 use super::input::{name, time};
 use super::print::{self, Column, Listing, PAGE_ROWS, Paging, count, number, plain, rows, short, text};
 use super::{Client, Route, Session, queues};
@@ -63,13 +64,23 @@ pub(crate) enum Command {
     },
     /// Record whether an effect happened, after checking with the provider.
     #[command(after_help = "\
+Exit status 1 means that an operation is still indeterminate, or that one of several decisions was rejected.
+
 Examples:
   combctl operations reconcile ID --outcome happened --result-id ch_4711
-  combctl operations reconcile ID --outcome did-not-happen --attempt 1 --reason 'not in the list of charges'")]
+  combctl operations reconcile ID --outcome did-not-happen --attempt 1 --reason 'not in the list of charges'
+  combctl operations reconcile --queue orders --error KeyError --outcome did-not-happen --dry-run
+  combctl operations reconcile --file charges.txt --outcome happened")]
     Reconcile(Reconcile),
-    /// Forbid further attempts of an operation.
+    /// Forbid further attempts of operations.
+    #[command(
+        after_help = "Example:\n  combctl operations terminate --queue orders --state conflicting --reason 'test data'"
+    )]
     Terminate(Justified),
-    /// Allow attempts of a terminated operation again.
+    /// Allow attempts of terminated operations again.
+    #[command(
+        after_help = "Example:\n  combctl operations reopen --queue orders --received-since 2h --reason fixed --dry-run"
+    )]
     Reopen(Justified),
     /// Record a refund or other remedy for a terminated operation or a double effect.
     Compensate(Compensate),
@@ -86,14 +97,14 @@ Examples:
     },
 }
 
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub(crate) struct Scope {
     /// Only this queue.
     #[arg(short, long, value_parser = name)]
-    queue: Option<String>,
+    pub(super) queue: Option<String>,
     /// Only this consumer group.
     #[arg(short, long, value_parser = name)]
-    group: Option<String>,
+    pub(super) group: Option<String>,
 }
 
 impl Scope {
@@ -102,7 +113,7 @@ impl Scope {
     }
 
     /// Warns about a possible typo. It is not an error, because evidence outlives its queue.
-    fn check(&self, client: &Client) {
+    pub(super) fn check(&self, client: &Client) {
         if let Some(Err(Failure::NotFound(cause))) =
             self.queue.as_ref().map(|queue| queues::require(client, queue))
         {
@@ -111,7 +122,7 @@ impl Scope {
     }
 }
 
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub(crate) struct Filter {
     #[command(flatten)]
     scope: Scope,
@@ -135,12 +146,16 @@ pub(crate) struct Filter {
     before: Option<Timestamp>,
 }
 
-fn keyword(text: &str) -> Result<String, &'static str> {
+pub(super) fn keyword(text: &str) -> Result<String, &'static str> {
     name(&text.to_lowercase().replace('-', "_"))
 }
 
 impl Filter {
-    fn route(&self) -> Route {
+    pub(super) fn in_state(scope: Scope, state: &str) -> Filter {
+        Filter { scope, state: Some(state.to_owned()), ..Filter::default() }
+    }
+
+    pub(super) fn route(&self) -> Route {
         let state = self
             .state
             .as_deref()
@@ -161,7 +176,7 @@ impl Filter {
     }
 
     /// Visits each matching operation once, including archived ones, until `proceed` returns false.
-    fn search(
+    pub(super) fn search(
         &self,
         client: &Client,
         route: &Route,
@@ -242,57 +257,6 @@ impl Operator {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Decision {
-    /// Operation id.
-    #[arg(value_parser = operation_id)]
-    id: uuid::Uuid,
-    /// The attempt that you checked; fails if there is a newer one [default: the latest]
-    #[arg(long, value_name = "ID", value_parser = name)]
-    attempt: Option<String>,
-    #[command(flatten)]
-    operator: Operator,
-    #[command(flatten)]
-    confirm: Confirm,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct Justified {
-    /// Reason to record in the ledger.
-    #[arg(long, value_parser = name)]
-    reason: String,
-    #[command(flatten)]
-    decision: Decision,
-}
-
-#[derive(Clone, Copy, Debug, ValueEnum)]
-enum Outcome {
-    Happened,
-    #[value(alias = "did_not_happen")]
-    DidNotHappen,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct Reconcile {
-    /// What the provider's records show.
-    #[arg(long, ignore_case = true)]
-    outcome: Outcome,
-    /// The provider's id for the effect.
-    #[arg(long, value_name = "ID", value_parser = name)]
-    result_id: Option<String>,
-    /// The system in which you found the effect.
-    #[arg(long, value_parser = name)]
-    source: Option<String>,
-    /// When the effect was observed.
-    #[arg(long, value_name = "TIME", value_parser = time)]
-    observed_at: Option<Timestamp>,
-    /// Reason to record in the ledger.
-    #[arg(long, value_parser = name)]
-    reason: Option<String>,
-    #[command(flatten)]
-    decision: Decision,
-}
-
-#[derive(Debug, Args)]
 pub(crate) struct Compensate {
     /// Operation id.
     #[arg(value_parser = operation_id)]
@@ -349,18 +313,8 @@ impl Command {
             }
             Command::Show { id } => show(session, &id.to_string()),
             Command::Reconcile(reconcile) => reconcile.run(session),
-            Command::Terminate(Justified { reason, decision }) => decision.submit(
-                session,
-                "terminate",
-                "forbid further attempts",
-                vec![("reason", reason.as_str().into())],
-            ),
-            Command::Reopen(Justified { reason, decision }) => decision.submit(
-                session,
-                "reopen",
-                "allow attempts again",
-                vec![("reason", reason.as_str().into())],
-            ),
+            Command::Terminate(decision) => decision.run(session, "terminate", "forbid further attempts"),
+            Command::Reopen(decision) => decision.run(session, "reopen", "allow attempts again"),
             Command::Compensate(compensate) => compensate.run(session),
             Command::Export { filter, keys } => {
                 filter.scope.check(client);
@@ -380,7 +334,7 @@ impl Command {
     }
 }
 
-fn get(client: &Client, id: &str) -> Result<Value, Failure> {
+pub(super) fn get(client: &Client, id: &str) -> Result<Value, Failure> {
     found(client.get(&Route::api(&["operations", id]).with("keys", true)))?.ok_or_else(|| {
         Failure::NotFound(format!(
             "operation {id} is unknown or has expired; to search by key, use `combctl operations find`"
@@ -388,7 +342,7 @@ fn get(client: &Client, id: &str) -> Result<Value, Failure> {
     })
 }
 
-fn operation_id(text: &str) -> Result<uuid::Uuid, &'static str> {
+pub(super) fn operation_id(text: &str) -> Result<uuid::Uuid, &'static str> {
     text.trim().parse().map_err(|_| "expected a UUID; to search by key, use `combctl operations find`")
 }
 
@@ -411,7 +365,7 @@ fn find(Session { client, output }: &Session, key: &str, scope: &Scope) -> Resul
 }
 
 /// The record as text, with its history as a table.
-fn describe(operation: &Value) -> String {
+pub(super) fn describe(operation: &Value) -> String {
     let mut fields = operation.as_object().cloned().unwrap_or_default();
     fields.retain(|key, value| key != "history" && !value.as_array().is_some_and(Vec::is_empty));
     print::sections(&[print::fields(&fields.into()), print::table(HISTORY, rows(&operation["history"]))])
@@ -425,96 +379,4 @@ fn show(Session { client, output }: &Session, id: &str) -> Result<bool, Failure>
         operation.insert("statement".into(), statement);
     }
     print::result(*output, &operation, &parts)
-}
-
-impl Reconcile {
-    fn run(&self, session: &Session) -> Result<bool, Failure> {
-        let mut fields: Vec<(_, Value)> = vec![
-            ("resultId", self.result_id.clone().into()),
-            ("source", self.source.clone().into()),
-            ("observedAt", self.observed_at.map(|time| time.to_string()).into()),
-        ];
-        let (outcome, effect) = match self.outcome {
-            Outcome::Happened => ("happened", "record that its effect happened"),
-            Outcome::DidNotHappen if fields.iter().any(|(_, value)| !value.is_null()) => {
-                return Err(Failure::Plain(
-                    "--result-id, --source and --observed-at need --outcome happened".into(),
-                ));
-            }
-            Outcome::DidNotHappen => {
-                ("did_not_happen", "record that its effect did not happen, which allows another attempt")
-            }
-        };
-        fields.extend([("outcome", outcome.into()), ("reason", self.reason.clone().into())]);
-        self.decision.submit(session, "reconcile", effect, fields)
-    }
-}
-
-impl Decision {
-    /// The request names the attempt and fence that the user saw, so that it cannot apply to a later attempt.
-    fn submit(
-        &self,
-        session: &Session,
-        step: &str,
-        effect: &str,
-        mut fields: Vec<(&str, Value)>,
-    ) -> Result<bool, Failure> {
-        let (client, id) = (&session.client, self.id.to_string());
-        let operation = get(client, &id)?;
-        let by = self.operator.name(client)?;
-        fields.extend([
-            (if step == "reconcile" { "reconciler" } else { "by" }, by.as_str().into()),
-            ("attemptId", self.attempt.as_deref().or(operation["attempt"]["id"].as_str()).into()),
-            ("fence", operation["fence"].clone()),
-        ]);
-        let body: Map<_, _> = fields
-            .into_iter()
-            .filter(|(_, value)| !value.is_null())
-            .map(|(key, value)| (key.to_owned(), value))
-            .collect();
-        let needs_replay = step == "reopen" && !rows(&operation["deadLetters"]).is_empty();
-        let plan = Plan {
-            action: format!("{step} operation {id} as {by:?} and {effect}"),
-            details: describe(&operation),
-            affected: operation,
-        };
-        let result_id = body.get("resultId").cloned();
-        self.confirm.run(session, plan, || {
-            let response = client
-                .change(Method::POST, &Route::api(&["operations", &id, step]), Value::from(body))
-                .inspect_err(|_| warn_if_recorded(client, &id, result_id.as_ref()))?;
-            report_decision(session, &id, step, &response, needs_replay)
-        })
-    }
-}
-
-/// The ledger keeps a result that it rejects, which the rejection does not say.
-fn warn_if_recorded(client: &Client, id: &str, result_id: Option<&Value>) {
-    if let Some(result_id) = result_id
-        && let Ok(operation) = get(client, id)
-        && rows(&operation["anomalies"]).iter().any(|anomaly| anomaly["resultId"] == *result_id)
-    {
-        let verdict = plain(&operation["verdict"]);
-        warn(&format!("the result is recorded as an anomaly, and the verdict is {verdict}"));
-    }
-}
-
-fn report_decision(
-    session: &Session,
-    id: &str,
-    step: &str,
-    operation: &Value,
-    needs_replay: bool,
-) -> Result<bool, Failure> {
-    let is_unresolved = step == "reconcile" && operation["state"] == "effect_indeterminate";
-    if is_unresolved {
-        warn(
-            "the result contradicts the ledger and was recorded as an anomaly; reconcile again to confirm it",
-        );
-    }
-    let mut text = format!("Operation {id} is now {}.", plain(&operation["state"]));
-    if needs_replay {
-        text.push_str(" Its message is a dead letter; deliver it again with `combctl dlq replay`.");
-    }
-    print::result(session.output, operation, &[text]).map(|_| !is_unresolved)
 }

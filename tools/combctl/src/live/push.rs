@@ -16,7 +16,7 @@ use crate::export::with_raw;
 use crate::failure::Failure;
 use crate::progress::Progress;
 
-/// A request takes no more messages after it has reached this size.
+/// Maximum size of a request with more than one message, until the daemon rejects one as too large.
 const REQUEST_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Args)]
@@ -58,25 +58,31 @@ impl Push {
         let items = self.items()?;
         let progress = Progress::new("pushing");
         let (mut sent, mut duplicates, mut response) = (0, 0, Value::Null);
-        let mut rest = items.iter().skip(self.skip).peekable();
-        while rest.peek().is_some() {
+        let mut request_bytes = REQUEST_BYTES;
+        while self.skip + sent < items.len() {
             let (mut batch, mut bytes) = (Vec::new(), 0);
-            while let Some(item) = rest.next_if(|_| batch.len() < self.batch.into() && bytes < REQUEST_BYTES)
-            {
+            for item in items.iter().skip(self.skip + sent).take(self.batch.into()) {
+                if !batch.is_empty() && bytes + item.len() > request_bytes {
+                    break;
+                }
                 bytes += item.len();
                 batch.push(item.as_str());
             }
             let body = format!("{{\"items\":[{}]}}", batch.join(","));
-            response =
-                session.client.change(Method::POST, &Route::api(&["push"]), body).map_err(|failure| {
-                    match sent {
-                        0 => failure,
-                        _ => failure.note(format!(
-                            "earlier messages are stored, so resume with --skip {}",
-                            self.skip + sent
-                        )),
-                    }
-                })?;
+            response = match session.client.change(Method::POST, &Route::api(&["push"]), body) {
+                Ok(response) => response,
+                Err(Failure::TooLarge(_)) if batch.len() > 1 => {
+                    request_bytes = bytes / 2;
+                    continue;
+                }
+                Err(failure) if sent == 0 => return Err(failure),
+                Err(failure) => {
+                    let skip = self.skip + sent;
+                    return Err(
+                        failure.note(format!("earlier messages are stored, so resume with --skip {skip}"))
+                    );
+                }
+            };
             sent += batch.len();
             duplicates +=
                 rows(&response).iter().filter(|result| result["status"] == "duplicate").count() as u64;

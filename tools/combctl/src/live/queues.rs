@@ -206,11 +206,9 @@ fn delete(session: &Session, queue: &str, force: bool, confirm: Confirm) -> Resu
     let current = get(client, queue)?;
     let groups = groups::matching(client, Some(queue), None)?;
     let contracts = contracts::matching(client, Some(queue), None)?;
-    let timers: Option<Value> = found(client.get(&Route::api(&["timers", queue]).with("limit", 1)))?;
-    if timers.is_some_and(|page| !rows(&page["rows"]).is_empty()) {
-        warn(
-            "the queue has pending timers, which will create it again with default options and no contracts; cancel them with `combctl timers purge`",
-        );
+    // After the deletion, the daemon reports the same.
+    if confirm.previews() {
+        warn_about_recreation(client, queue)?;
     }
     let plan = Plan {
         action: format!(
@@ -229,4 +227,20 @@ fn delete(session: &Session, queue: &str, force: bool, confirm: Confirm) -> Resu
         let response = client.change(Method::DELETE, &route(queue).with("force", force), "")?;
         print::result(session.output, &response, &[format!("Deleted queue {queue:?}.")])
     })
+}
+
+fn warn_about_recreation(client: &Client, queue: &str) -> Result<(), Failure> {
+    const EFFECT: &str =
+        "will create the queue again, without its contracts and its options other than encryption";
+    let timers: Option<Value> = found(client.get(&Route::api(&["timers", queue]).with("limit", 1)))?;
+    if timers.is_some_and(|page| !rows(&page["rows"]).is_empty()) {
+        warn(&format!("pending timers {EFFECT}; cancel them with `combctl timers purge`"));
+    }
+    let page: Option<Value> = client.get(&Route::api(&["streams"]).with("limit", print::PAGE_ROWS)).ok();
+    for stream in page.iter().flat_map(|page| rows(&page["streams"])) {
+        if stream["sourceQueue"] == queue || stream["sinkQueue"] == queue {
+            warn(&format!("the stream {} {EFFECT}; stop its runners first", stream["name"]));
+        }
+    }
+    Ok(())
 }

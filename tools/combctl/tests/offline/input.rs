@@ -99,11 +99,24 @@ async fn times_and_paths_accept_common_spellings() {
 }
 
 #[tokio::test]
-async fn an_import_names_the_remedy_when_a_batch_exceeds_the_backlog_limit() {
+async fn an_import_splits_a_batch_that_exceeds_the_backlog_limit() {
     let ((daemon, lane), (_home, file)) = (small("bounded"), target());
     lane.api.configure(&lane.queue, json!({"maxBacklog": {"messages": 2}})).await;
-    let line = |id| json!({"queue": lane.queue, "transactionId": id, "payload": 1}).to_string();
+    let line = |id| {
+        json!({"queue": lane.queue, "partition": lane.partition, "transactionId": id, "payload": 1})
+            .to_string()
+    };
     fs::write(&file, ["a", "b", "c"].map(line).join("\n")).unwrap();
-    let said = ctl(&daemon.data(), &["import", file.to_str().unwrap(), "--to", &daemon.url()]);
-    assert!(said.error.contains("use a smaller --batch; 0 messages are stored"), "{said:?}");
+    let import = std::thread::spawn(move || {
+        ctl(&daemon.data(), &["import", file.to_str().unwrap(), "--to", &daemon.url()])
+    });
+    let mut received = Vec::new();
+    while received.len() < 3 {
+        let is_finished = import.is_finished();
+        let popped = lane.pop_with(&[("autoAck", "true"), ("wait", "true"), ("timeout", "200")]).await;
+        assert!(!is_finished || !popped.messages.is_empty(), "{:?}", import.join());
+        received.extend(popped.ids().into_iter().map(str::to_owned));
+    }
+    assert_eq!(received, ["a", "b", "c"]);
+    assert_eq!(import.join().unwrap().status, 0);
 }

@@ -76,7 +76,7 @@ impl Migrate {
             let mut outcome = Outcome { queue: queue.name.clone(), ..Outcome::default() };
             match self.copy_queue(queue, Target { client, queue: &queue.name }, &keys, &mut outcome) {
                 Ok(()) => {}
-                Err(Failure::Plain(error)) => {
+                Err(Failure::Plain(error) | Failure::TooLarge(error)) => {
                     warn(&format!("queue {:?}: {error}", queue.name));
                     outcome.error = Some(error);
                 }
@@ -223,7 +223,7 @@ fn copy_options(
     };
     for (name, value) in options {
         match target.configure(json!({name: value})) {
-            Err(Failure::Plain(error)) => {
+            Err(Failure::Plain(error) | Failure::TooLarge(error)) => {
                 warn(&format!("queue {:?}: {error}", queue.name));
                 outcome.omit(Kind::Options, 1);
             }

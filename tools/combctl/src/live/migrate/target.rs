@@ -5,7 +5,6 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use hyper::Method;
-use serde::Deserialize;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
@@ -13,6 +12,7 @@ use super::frames::{self, Placed};
 use super::source::Group;
 use crate::failure::Failure;
 use crate::live::client::found;
+use crate::live::fetch::{self, Entry};
 use crate::live::partitions::Partitions;
 use crate::live::print::{number, rows, text};
 use crate::live::{Client, Route};
@@ -21,26 +21,6 @@ use crate::live::{Client, Route};
 pub(super) struct Target<'a> {
     pub(super) client: &'a Client,
     pub(super) queue: &'a str,
-}
-
-/// A fetch response without the payloads, which `Value` cannot always represent.
-#[derive(Deserialize)]
-struct Fetched {
-    entries: Vec<Entry>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Entry {
-    records: Vec<Record>,
-    log_start_offset: u64,
-    high_watermark: u64,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Record {
-    transaction_id: String,
 }
 
 /// The partition is not as the migration left it.
@@ -63,9 +43,11 @@ impl Target<'_> {
     }
 
     fn fetch<'a>(self, from: impl IntoIterator<Item = (&'a str, u64)>) -> Result<Vec<Entry>, Failure> {
-        let entry = |(partition, offset)| json!({"queue": self.queue, "partition": partition, "offset": offset, "maxBytes": 1});
-        let entries: Value = from.into_iter().map(entry).collect();
-        Ok(self.client.query::<Fetched>(&Route::api(&["fetch"]), &json!({"entries": entries}))?.entries)
+        fetch::read(
+            self.client,
+            from.into_iter().map(|(partition, offset)| (self.queue, partition, offset)),
+            1,
+        )
     }
 
     /// Checks that the partitions have these ends, and returns their retained offsets.
@@ -129,7 +111,7 @@ impl Target<'_> {
         let body = frames::transaction(self.queue, batch)?;
         match self.client.post_bytes(&Route::api(&["transaction"]), body.into()) {
             Ok(response) => Ok(response["success"] == true),
-            Err(Failure::Plain(_)) => Ok(false),
+            Err(Failure::Plain(_) | Failure::TooLarge(_)) => Ok(false),
             Err(failure) => Err(failure),
         }
     }

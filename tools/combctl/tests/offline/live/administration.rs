@@ -118,6 +118,21 @@ async fn dead_letters_are_shown_replayed_and_purged_by_filter() {
 }
 
 #[tokio::test]
+async fn a_replay_for_one_group_reaches_only_that_group_unless_a_scope_is_given() {
+    let billing = Lane::new("replay-group").group("billing");
+    let (mail, cli) = (billing.group("mail"), Cli::of(&billing));
+    for (id, options, for_mail) in [("a", "-g G", 0), ("b", "-g G --scope queue", 1), ("c", "-p P", 1)] {
+        dead_letter(&billing, id).await;
+        mail.complete(&mail.pop(9).await).await;
+        let said = cli.feed(&format!("dlq replay Q {options} --yes"), "", 0);
+        assert_eq!(said.error.contains("add --scope group"), id == "c", "{said:?}");
+        for (lane, expected) in [(&billing, 1), (&mail, for_mail)] {
+            assert_eq!(lane.pop_with(&[("autoAck", "true")]).await.messages.len(), expected, "{options}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn long_lists_are_paged_without_gaps() {
     const COUNT: usize = 1100;
     let lane = Lane::on(Arc::new(Daemon::start(&[])), "paging");

@@ -2,12 +2,14 @@
 
 mod administration;
 mod connection;
+mod decisions;
 mod memory;
 mod messages;
 mod migrate;
 mod operations;
 mod security;
 mod state;
+mod transfer;
 
 use std::io::{Seek as _, Write as _};
 use std::process::{Command, Stdio};

@@ -1,0 +1,114 @@
+//! Finds the messages of an import that the target skipped as duplicates although it holds another payload.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+
+use crate::destination::{Destination, Item, Status, Verdict};
+use crate::live::fetch;
+use crate::output::warn;
+
+/// Skipped messages that are named on standard error.
+const NAMED_MAX: usize = 20;
+
+/// A message in the target: queue, partition and offset.
+type Position = (String, String, Option<u64>);
+
+#[derive(Default)]
+pub(crate) struct Conflicts {
+    /// The places in the input and their transaction id, by the stored message with which they conflict.
+    found: BTreeMap<Position, Vec<Conflict>>,
+    /// The target's messages cannot be read, for example with a write-only token.
+    is_unreadable: bool,
+}
+
+struct Conflict {
+    place: String,
+    transaction_id: String,
+    is_ambiguous: bool,
+}
+
+fn is_same_json(a: &str, b: &str) -> bool {
+    let parse = |text| serde_json::from_str::<Value>(text).ok();
+    // An export replaces line breaks between tokens.
+    a.replace(['\n', '\r'], " ") == b.replace(['\n', '\r'], " ")
+        || parse(a).is_some_and(|a| Some(a) == parse(b))
+}
+
+impl Conflicts {
+    /// Examines the duplicates of one request.
+    pub(crate) fn note(&mut self, destination: &Destination, items: &[Item], verdicts: &[Verdict]) {
+        let duplicates: Vec<_> =
+            items.iter().zip(verdicts).filter(|(_, verdict)| verdict.status == Status::Duplicate).collect();
+        let differs = self.compare(destination, &duplicates);
+        for ((item, verdict), differs) in duplicates.into_iter().zip(differs) {
+            let position = (item.queue.clone(), item.partition.clone(), verdict.offset);
+            if item.repeat_id.is_some() {
+                // A repeated import: the message that an earlier line met is this later one of the same input.
+                self.found.entry(position).and_modify(|found| found.retain(|conflict| conflict.is_ambiguous));
+            } else if differs.unwrap_or(item.is_ambiguous || verdict.payload_differs) {
+                let Item { place, transaction_id, is_ambiguous, .. } = item;
+                let conflict = Conflict {
+                    place: place.clone(),
+                    transaction_id: transaction_id.clone(),
+                    is_ambiguous: *is_ambiguous,
+                };
+                self.found.entry(position).or_default().push(conflict);
+            }
+        }
+    }
+
+    /// For each duplicate: whether the stored payload differs, if it can be read.
+    fn compare(&mut self, destination: &Destination, duplicates: &[(&Item, &Verdict)]) -> Vec<Option<bool>> {
+        let mut differs = vec![None; duplicates.len()];
+        let Destination::Running(client) = destination else { return differs };
+        let mut unread: Vec<_> = duplicates
+            .iter()
+            .zip(&mut differs)
+            .filter(|((item, _), _)| item.repeat_id.is_none())
+            .filter_map(|((item, verdict), differs)| Some((*item, verdict.offset?, differs)))
+            .collect();
+        while !unread.is_empty() && !self.is_unreadable {
+            let page: Vec<_> = unread.drain(..unread.len().min(fetch::ENTRIES_MAX)).collect();
+            let places = page.iter().map(|(item, offset, _)| (&*item.queue, &*item.partition, *offset));
+            let entries = match fetch::read(client, places, 1) {
+                Ok(entries) => entries,
+                Err(failure) => {
+                    warn(&format!("duplicates are skipped without comparing their payloads: {failure}"));
+                    self.is_unreadable = true;
+                    break;
+                }
+            };
+            let has_advanced = entries.iter().any(|entry| !entry.records.is_empty());
+            for ((item, offset, differs), entry) in page.into_iter().zip(entries) {
+                match entry.records.first() {
+                    Some(stored) => *differs = Some(!is_same_json(stored.payload.get(), &item.payload)),
+                    // The response was full.
+                    None if has_advanced && entry.error.is_none() => unread.push((item, offset, differs)),
+                    None => {}
+                }
+            }
+        }
+        differs
+    }
+
+    /// Names the conflicts on standard error, and returns their number. `unit` is what a place in the input is called.
+    pub(crate) fn report(&self, unit: &str) -> u64 {
+        let all =
+            || self.found.iter().flat_map(|(at, found)| found.iter().map(move |conflict| (at, conflict)));
+        for ((queue, partition, _), Conflict { place, transaction_id, .. }) in all().take(NAMED_MAX) {
+            warn(&format!(
+                "{unit} {place} is not stored: partition {partition:?} of queue {queue:?} has another payload with the \
+                 transaction id {transaction_id:?}"
+            ));
+        }
+        let count = all().count();
+        if count > 0 {
+            warn(&format!(
+                "messages that are not stored because of their transaction id: {count}; to store them, import their lines \
+                 with another transactionId, or with \"repeatsId\":true"
+            ));
+        }
+        count as u64
+    }
+}

@@ -1,0 +1,174 @@
+//! Where `import` and `replay` store messages: a running daemon, or an offline data directory.
+
+use std::thread;
+use std::time::Duration;
+
+use comb::{ErrorKind, Push};
+use hyper::Method;
+use serde::Deserialize;
+use serde_json::json;
+
+use crate::inside::Inside;
+use crate::live::{Client, Route};
+use crate::output::warn;
+
+/// Attempts of one request, and the pause between them, while the daemon restarts, is full or is overloaded.
+const ATTEMPTS: u32 = 60;
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// A message that waits to be stored.
+pub(crate) struct Item {
+    pub(crate) queue: String,
+    pub(crate) partition: String,
+    pub(crate) transaction_id: String,
+    pub(crate) payload: String,
+    /// Set if an earlier message has the same transaction id. Such an item is sent alone, and keeps this message id.
+    pub(crate) repeat_id: Option<String>,
+    /// An earlier line has the same transaction id and another payload, and neither says that they are two messages.
+    pub(crate) is_ambiguous: bool,
+    /// The value of `--skip` or `--after` that resumes after this item.
+    pub(crate) place: String,
+}
+
+impl Item {
+    pub(crate) fn bytes(&self) -> usize {
+        self.queue.len() + self.partition.len() + self.transaction_id.len() + self.payload.len() + 64
+    }
+
+    fn to_push(&self) -> Push {
+        Push::raw(&self.queue, &self.payload).partition(&self.partition).transaction_id(&self.transaction_id)
+    }
+
+    fn to_json(&self) -> String {
+        let mut item =
+            json!({"queue": self.queue, "partition": self.partition, "transactionId": self.transaction_id});
+        if let Some((item, id)) = item.as_object_mut().zip(self.repeat_id.as_deref()) {
+            item.insert("messageId".to_owned(), id.into());
+        }
+        crate::export::with_raw(&item, "payload", &self.payload)
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Status {
+    Queued,
+    Duplicate,
+}
+
+/// What became of an item.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Verdict {
+    pub(crate) status: Status,
+    /// Of a duplicate: where the message with its transaction id is.
+    pub(crate) offset: Option<u64>,
+    /// Reported only under a contract.
+    #[serde(default)]
+    pub(crate) payload_differs: bool,
+}
+
+/// Why a request failed.
+pub(crate) enum Rejection {
+    /// Nothing was stored, and a smaller request may succeed.
+    TooLarge(String),
+    Temporary(String),
+    Final(String),
+}
+
+impl Rejection {
+    /// Classifies a rejection for which the daemon advises a retry.
+    fn temporary(cause: String, items: usize) -> Rejection {
+        // A request that exceeds maxBacklog by itself never fits. One message that lacks memory may fit later.
+        if cause.contains("send smaller requests") && (items > 1 || cause.contains("backlog_full")) {
+            Rejection::TooLarge(cause)
+        } else if cause.contains("encryption_key_missing") {
+            Rejection::Final(cause)
+        } else {
+            Rejection::Temporary(cause)
+        }
+    }
+}
+
+pub(crate) enum Destination {
+    Running(Box<Client>),
+    Offline(Box<Inside>),
+}
+
+impl Destination {
+    /// Stores items in one request, and returns a verdict for each. It retries temporary failures, which transaction ids
+    /// make harmless.
+    pub(crate) fn store(&self, items: &[Item]) -> Result<Vec<Verdict>, Rejection> {
+        let mut attempt = 1;
+        loop {
+            let result = match self {
+                Destination::Running(client) => post(client, items),
+                Destination::Offline(inside) => write(inside, items),
+            };
+            match result {
+                Err(Rejection::Temporary(cause)) if attempt < ATTEMPTS => {
+                    if attempt == 1 {
+                        warn(&format!("{cause}; retrying"));
+                    }
+                    thread::sleep(PAUSE);
+                    attempt += 1;
+                }
+                result => return result,
+            }
+        }
+    }
+}
+
+fn post(client: &Client, items: &[Item]) -> Result<Vec<Verdict>, Rejection> {
+    let (route, body) = match items {
+        [item @ Item { repeat_id: Some(_), .. }] => ("import", item.to_json()),
+        _ => (
+            "push",
+            format!("{{\"items\":[{}]}}", items.iter().map(Item::to_json).collect::<Vec<_>>().join(",")),
+        ),
+    };
+    let response = client
+        .send(&Method::POST, &Route::api(&[route]), body.into())
+        .map_err(|error| Rejection::Temporary(error.to_string()))?;
+    let status = response.status().as_u16();
+    let cause = || format!("answered {status}: {}", String::from_utf8_lossy(response.body()));
+    match status {
+        201 => serde_json::from_slice(response.body())
+            .ok()
+            .filter(|verdicts: &Vec<Verdict>| verdicts.len() == items.len())
+            .ok_or_else(|| {
+                Rejection::Final("the response does not confirm every message of the request".into())
+            }),
+        404 if route == "import" => Err(Rejection::Final(
+            "this daemon cannot store two messages with one transaction id; upgrade it".into(),
+        )),
+        413 => Err(Rejection::TooLarge(cause())),
+        429 | 500.. => Err(Rejection::temporary(cause(), items.len())),
+        _ => Err(Rejection::Final(cause())),
+    }
+}
+
+fn write(Inside(comb): &Inside, items: &[Item]) -> Result<Vec<Verdict>, Rejection> {
+    let result = match items {
+        [item @ Item { repeat_id: Some(id), .. }] => {
+            comb.import(item.to_push(), id).map(|pushed| vec![pushed])
+        }
+        _ => comb.push_batch(&items.iter().map(Item::to_push).collect::<Vec<_>>()),
+    };
+    let results = result.map_err(|error| {
+        let cause = format!("{error} ({})", error.code());
+        match error.kind() {
+            ErrorKind::TooLarge => Rejection::TooLarge(cause),
+            kind if kind == ErrorKind::StorageFull || error.retry_after().is_some() => {
+                Rejection::temporary(cause, items.len())
+            }
+            _ => Rejection::Final(cause),
+        }
+    })?;
+    let verdicts = results.into_iter().map(|pushed| Verdict {
+        status: if pushed.duplicate { Status::Duplicate } else { Status::Queued },
+        offset: Some(pushed.offset),
+        payload_differs: pushed.payload_differs,
+    });
+    Ok(verdicts.collect())
+}

@@ -1,0 +1,272 @@
+//! One decision for many operations, which a list or a filter selects.
+
+use std::collections::HashMap;
+use std::num::NonZeroUsize;
+use std::path::PathBuf;
+
+use clap::Args;
+use hyper::Method;
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use super::Step;
+use super::list::{self, Named};
+use crate::failure::Failure;
+use crate::live::client::found;
+use crate::live::confirm::{Confirm, Plan, preview};
+use crate::live::input::{name, time};
+use crate::live::operations::{Filter, Scope, get, keyword};
+use crate::live::print::{self, Column, PAGE_ROWS, count, plain, short, text};
+use crate::live::{Client, Route, Session};
+use crate::output::warn;
+use crate::progress::Progress;
+
+/// Decisions per request.
+const BATCH_STEPS: usize = 100;
+
+const PLANNED: &[Column] = &[
+    ("ID", "/id", plain),
+    ("QUEUE", "/queue", plain),
+    ("GROUP", "/group", plain),
+    ("KEY", "/key", short),
+    ("STATE", "/state", plain),
+    ("ATTEMPT", "/attemptId", plain),
+    (">FENCE", "/fence", plain),
+    ("RESULT", "/resultId", short),
+    ("REASON", "/reason", short),
+];
+
+const DECIDED: &[Column] = &[
+    ("ID", "/id", plain),
+    ("ATTEMPT", "/attemptId", plain),
+    (">FENCE", "/fence", plain),
+    ("STATE", "/state", plain),
+    ("REJECTED", "/code", plain),
+    ("ERROR", "/error", plain),
+];
+
+/// Selects operations by their fields.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Filter")]
+#[group(id = "matching", conflicts_with_all = ["ids", "file"])]
+pub(super) struct Matching {
+    /// Only this queue.
+    #[arg(short, long, value_parser = name)]
+    queue: Option<String>,
+    /// Only this consumer group.
+    #[arg(short, long, value_parser = name)]
+    group: Option<String>,
+    /// Only this state [default: indeterminate, or terminal-failure for reopen]
+    #[arg(long, value_parser = keyword)]
+    state: Option<String>,
+    /// Only operations whose recorded reason contains this text (case-sensitive).
+    #[arg(long, value_name = "TEXT", value_parser = name)]
+    error: Option<String>,
+    /// Only those first delivered at or after a time, or an age such as 2h.
+    #[arg(long, value_name = "TIME", value_parser = time, allow_hyphen_values = true)]
+    received_since: Option<Timestamp>,
+    /// Only those first delivered before a time, or an age such as 10m.
+    #[arg(long, value_name = "TIME", value_parser = time, allow_hyphen_values = true)]
+    received_before: Option<Timestamp>,
+    /// Decide at most N operations.
+    #[arg(long, value_name = "N")]
+    limit: Option<NonZeroUsize>,
+}
+
+impl Matching {
+    fn operations(&self, client: &Client, step: &Step) -> Result<Vec<Value>, Failure> {
+        if self.queue.is_none() && self.group.is_none() && self.state.is_none() {
+            return Err(Failure::Plain(
+                "select the operations with their ids, --file, --queue, --group or --state".into(),
+            ));
+        }
+        let scope = Scope { queue: self.queue.clone(), group: self.group.clone() };
+        scope.check(client);
+        let filter = Filter::in_state(scope, self.state.as_deref().unwrap_or(step.usual_state()));
+        let (mut planned, limit) = (Vec::new(), self.limit.map_or(usize::MAX, NonZeroUsize::get));
+        let mut seen = std::collections::HashSet::new();
+        filter.search(client, &filter.route().with("keys", true).with("limit", PAGE_ROWS), |operation| {
+            // An operation that changes during the search can be listed twice.
+            if self.matches(operation) && seen.insert(text(&operation["id"]).to_owned()) {
+                planned.push(plan(operation, &Named::default()));
+            }
+            Ok(planned.len() < limit)
+        })?;
+        Ok(planned)
+    }
+
+    fn matches(&self, operation: &Value) -> bool {
+        let received = text(&operation["receivedAt"]).parse::<Timestamp>().ok();
+        self.error.as_ref().is_none_or(|error| text(&operation["reason"]).contains(error))
+            && self.received_since.is_none_or(|since| received.is_some_and(|received| received >= since))
+            && self.received_before.is_none_or(|before| received.is_some_and(|received| received < before))
+    }
+}
+
+/// The decision for one operation. It names the attempt and fence that the user checked, or else the current ones.
+fn plan(operation: &Value, named: &Named) -> Value {
+    json!({
+        "id": operation["id"],
+        "queue": operation["queue"],
+        "group": operation["group"],
+        "key": operation["key"],
+        "state": operation["state"],
+        "reason": operation["reason"],
+        "attemptId": named.attempt.as_deref().or(operation["attempt"]["id"].as_str()),
+        "fence": named.fence.or(operation["fence"].as_u64()),
+        "resultId": named.result_id,
+    })
+}
+
+/// The operations of a bulk decision.
+pub(super) struct Selected {
+    planned: Vec<Value>,
+    /// The results of the ids that the daemon does not know.
+    unknown: Vec<Value>,
+}
+
+impl Selected {
+    pub(super) fn read(
+        client: &Client,
+        step: &Step,
+        (ids, file, matching): (&[uuid::Uuid], Option<&PathBuf>, &Matching),
+    ) -> Result<Selected, Failure> {
+        let all = match file {
+            Some(path) => list::read(path)?,
+            None if ids.is_empty() => {
+                return Ok(Selected { planned: matching.operations(client, step)?, unknown: Vec::new() });
+            }
+            None => ids.iter().map(|id| Named { id: *id, ..Named::default() }).collect(),
+        };
+        let (mut selected, mut seen) =
+            (Selected { planned: Vec::new(), unknown: Vec::new() }, HashMap::new());
+        for named in &all {
+            let id = named.id.to_string();
+            if named.result_id.is_some() && !step.takes_result() {
+                return Err(Failure::Plain(format!(
+                    "operation {id} is listed with a result id, which contradicts this decision; remove it from the list"
+                )));
+            }
+            match seen.insert(named.id, named) {
+                Some(earlier) if earlier == named => {}
+                Some(_) => {
+                    return Err(Failure::Plain(format!(
+                        "operation {id} is listed twice with different values; decide it separately"
+                    )));
+                }
+                None => match found(get(client, &id))? {
+                    Some(operation) => selected.planned.push(plan(&operation, named)),
+                    None => selected.unknown.push(json!({
+                        "id": id, "applied": false, "code": "no_such_operation", "error": "it is unknown or has expired",
+                    })),
+                },
+            }
+        }
+        Ok(selected)
+    }
+
+    /// Shows or applies the decision. Returns false if it was rejected for any operation.
+    pub(super) fn decide(
+        self,
+        session: &Session,
+        step: &Step,
+        by: &str,
+        confirm: Confirm,
+    ) -> Result<bool, Failure> {
+        let Selected { planned, unknown } = self;
+        let is_complete = unknown.is_empty();
+        for result in &unknown {
+            warn(&format!("operation {} is unknown or has expired", text(&result["id"])));
+        }
+        let plan = Plan {
+            action: format!(
+                "{} {} as {by:?} and {}",
+                step.name,
+                count(planned.len() as u64, "operation"),
+                step.effect
+            ),
+            details: match confirm.is_dry_run() {
+                true => print::table(PLANNED, &planned),
+                false => preview(PLANNED, &planned, planned.len()),
+            },
+            affected: json!({"operations": planned}),
+        };
+        let is_applied = confirm.only_if(!planned.is_empty()).run(session, plan, || {
+            let mut results = unknown;
+            let sent = send(&session.client, step, by, &planned, &mut results);
+            let is_applied = report(session, step, &results)?;
+            sent.map(|()| is_applied)
+        })?;
+        Ok(is_applied && is_complete)
+    }
+}
+
+/// Sends the decisions in batches, and appends a result for each.
+fn send(
+    client: &Client,
+    step: &Step,
+    by: &str,
+    planned: &[Value],
+    results: &mut Vec<Value>,
+) -> Result<(), Failure> {
+    let progress = Progress::new("deciding");
+    for (batch, done) in planned.chunks(BATCH_STEPS).zip((0..).step_by(BATCH_STEPS)) {
+        progress.set(done as u64, planned.len() as u64);
+        let steps = batch.iter().map(|planned| {
+            let own = ["attemptId", "fence", "resultId"].map(|field| (field, planned[field].clone()));
+            let address = [("operationId", planned["id"].clone()), ("step", step.name.into())];
+            step.body(by, own.into_iter().chain(address))
+        });
+        let body = json!({"steps": steps.collect::<Vec<_>>()});
+        let response =
+            client.change(Method::POST, &Route::api(&["operations", "batch"]), body).map_err(|failure| {
+                failure.note(format!("the last {} of {} have no result", planned.len() - done, planned.len()))
+            })?;
+        results.extend(
+            batch
+                .iter()
+                .enumerate()
+                .map(|(index, planned)| result(step, planned, &response["results"][index])),
+        );
+    }
+    Ok(())
+}
+
+fn result(step: &Step, planned: &Value, response: &Value) -> Value {
+    let operation = &response["operation"];
+    let is_accepted = response["success"] == true;
+    let (code, error) = match step.contradiction(operation).filter(|_| is_accepted) {
+        Some(error) => (json!("contrary_result"), json!(error)),
+        None => (response["code"].clone(), response["error"].clone()),
+    };
+    json!({
+        "id": planned["id"],
+        "attemptId": planned["attemptId"],
+        "fence": planned["fence"],
+        "applied": is_accepted && code.is_null(),
+        "state": operation["state"],
+        "verdict": operation["verdict"],
+        "code": code,
+        "error": error,
+    })
+}
+
+/// Prints the results, and returns whether all were applied.
+fn report(session: &Session, step: &Step, results: &[Value]) -> Result<bool, Failure> {
+    let (applied, rejected): (Vec<_>, Vec<_>) = results.iter().partition(|result| result["applied"] == true);
+    let mut summary =
+        format!("Applied {}; {} rejected.", count(applied.len() as u64, "decision"), rejected.len());
+    let doubled = results.iter().filter(|result| result["verdict"] == "double_effect").count();
+    if doubled > 0 {
+        warn(&format!("the verdict of {} is double_effect", count(doubled as u64, "operation")));
+    }
+    if step.name == "reopen" && !applied.is_empty() {
+        summary
+            .push_str(" If their messages are dead letters, deliver them again with `combctl dlq replay`.");
+    }
+    // The rejected ones come last, next to the summary.
+    let ordered: Vec<Value> = applied.iter().chain(&rejected).map(|result| (*result).clone()).collect();
+    let response = json!({"applied": applied.len(), "rejected": rejected.len(), "results": results});
+    print::result(session.output, &response, &[print::table(DECIDED, &ordered), summary])?;
+    Ok(rejected.is_empty())
+}

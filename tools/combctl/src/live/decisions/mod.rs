@@ -1,0 +1,205 @@
+//! `combctl operations reconcile`, `terminate` and `reopen`, for one operation or many.
+
+mod bulk;
+mod list;
+
+use std::path::PathBuf;
+
+use clap::{Args, ValueEnum};
+use hyper::Method;
+use jiff::Timestamp;
+use serde_json::{Map, Value};
+
+use self::bulk::{Matching, Selected};
+use super::confirm::{Confirm, Plan};
+use super::input::{name, time};
+use super::operations::{Operator, describe, get, operation_id};
+use super::print::{self, plain, rows};
+use super::{Client, Route, Session};
+use crate::failure::Failure;
+use crate::output::warn;
+
+/// The operations that a decision is about, and who makes it.
+#[derive(Debug, Args)]
+struct Decision {
+    /// Operation ids. Without them, --file or a filter selects the operations.
+    #[arg(value_name = "ID", value_parser = operation_id)]
+    ids: Vec<uuid::Uuid>,
+    /// File with an operation id on each line, optionally followed by its result id; or the JSON of `list`, `export` or
+    /// a dry run, whose attempts and fences are kept. - reads standard input.
+    #[arg(short, long, conflicts_with = "ids", value_parser = crate::arguments::path())]
+    file: Option<PathBuf>,
+    /// The attempt that you checked; fails if there is a newer one [default: the latest]
+    #[arg(long, value_name = "ID", value_parser = name)]
+    attempt: Option<String>,
+    #[command(flatten)]
+    operator: Operator,
+    #[command(flatten)]
+    confirm: Confirm,
+    #[command(flatten)]
+    matching: Matching,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Justified {
+    /// Reason to record in the ledger.
+    #[arg(long, value_parser = name)]
+    reason: String,
+    #[command(flatten)]
+    decision: Decision,
+}
+
+impl Justified {
+    pub(super) fn run(
+        &self,
+        session: &Session,
+        name: &'static str,
+        effect: &'static str,
+    ) -> Result<bool, Failure> {
+        self.decision
+            .submit(session, &Step { name, effect, fields: vec![("reason", self.reason.as_str().into())] })
+    }
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Outcome {
+    Happened,
+    #[value(alias = "did_not_happen")]
+    DidNotHappen,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Reconcile {
+    /// What the provider's records show.
+    #[arg(long, ignore_case = true)]
+    outcome: Outcome,
+    /// The provider's id for the effect. For several operations, put these ids in --file.
+    #[arg(long, value_name = "ID", value_parser = name)]
+    result_id: Option<String>,
+    /// The system in which you found the effect.
+    #[arg(long, value_parser = name)]
+    source: Option<String>,
+    /// When the effect was observed.
+    #[arg(long, value_name = "TIME", value_parser = time)]
+    observed_at: Option<Timestamp>,
+    /// Reason to record in the ledger.
+    #[arg(long, value_parser = name)]
+    reason: Option<String>,
+    #[command(flatten)]
+    decision: Decision,
+}
+
+impl Reconcile {
+    pub(super) fn run(&self, session: &Session) -> Result<bool, Failure> {
+        let mut fields: Vec<(_, Value)> = vec![
+            ("resultId", self.result_id.clone().into()),
+            ("source", self.source.clone().into()),
+            ("observedAt", self.observed_at.map(|time| time.to_string()).into()),
+        ];
+        let (outcome, effect) = match self.outcome {
+            Outcome::Happened => ("happened", "record that the effect happened"),
+            Outcome::DidNotHappen if fields.iter().any(|(_, value)| !value.is_null()) => {
+                return Err(Failure::Plain(
+                    "--result-id, --source and --observed-at need --outcome happened".into(),
+                ));
+            }
+            Outcome::DidNotHappen => {
+                ("did_not_happen", "record that the effect did not happen, which allows another attempt")
+            }
+        };
+        fields.extend([("outcome", outcome.into()), ("reason", self.reason.clone().into())]);
+        self.decision.submit(session, &Step { name: "reconcile", effect, fields })
+    }
+}
+
+/// What a decision records.
+struct Step {
+    name: &'static str,
+    /// Completes the sentence "This will ... and ...".
+    effect: &'static str,
+    /// The fields that are the same for every operation.
+    fields: Vec<(&'static str, Value)>,
+}
+
+impl Step {
+    fn field(&self, name: &str) -> Option<&Value> {
+        self.fields.iter().find(|(key, value)| *key == name && !value.is_null()).map(|(_, value)| value)
+    }
+
+    /// The state that a filter selects unless it names one.
+    fn usual_state(&self) -> &'static str {
+        if self.name == "reopen" { "terminal_failure" } else { "indeterminate" }
+    }
+
+    fn takes_result(&self) -> bool {
+        self.field("outcome").is_some_and(|outcome| outcome == "happened")
+    }
+
+    /// The request for an operation, which has these fields of its own.
+    fn body(&self, by: &str, own: impl IntoIterator<Item = (&'static str, Value)>) -> Value {
+        let by = (if self.name == "reconcile" { "reconciler" } else { "by" }, by.into());
+        let fields = self.fields.iter().cloned().chain([by]).chain(own).filter(|(_, value)| !value.is_null());
+        fields.map(|(key, value)| (key.to_owned(), value)).collect::<Map<_, _>>().into()
+    }
+
+    /// Why an accepted step has left this operation undecided, if it has.
+    fn contradiction(&self, operation: &Value) -> Option<&'static str> {
+        (self.name == "reconcile" && operation["state"] == "effect_indeterminate").then_some(
+            "the result contradicts the ledger and was recorded as an anomaly; reconcile again to confirm it",
+        )
+    }
+}
+
+impl Decision {
+    fn submit(&self, session: &Session, step: &Step) -> Result<bool, Failure> {
+        if let [id] = self.ids.as_slice() {
+            return self.submit_one(session, step, &id.to_string());
+        }
+        if self.attempt.is_some() || step.field("resultId").is_some() {
+            return Err(Failure::Plain(
+                "--attempt and --result-id need exactly one operation id; for several, put the values in --file".into(),
+            ));
+        }
+        let by = self.operator.name(&session.client)?;
+        let selected =
+            Selected::read(&session.client, step, (&self.ids, self.file.as_ref(), &self.matching))?;
+        selected.decide(session, step, &by, self.confirm)
+    }
+
+    /// The request names the attempt and fence that the user saw, so that it cannot apply to a later attempt.
+    fn submit_one(&self, session: &Session, step: &Step, id: &str) -> Result<bool, Failure> {
+        let client = &session.client;
+        let operation = get(client, id)?;
+        let by = self.operator.name(client)?;
+        let attempt = self.attempt.as_deref().or(operation["attempt"]["id"].as_str());
+        let body = step.body(&by, [("attemptId", attempt.into()), ("fence", operation["fence"].clone())]);
+        let needs_replay = step.name == "reopen" && !rows(&operation["deadLetters"]).is_empty();
+        let plan = Plan {
+            action: format!("{} operation {id} as {by:?} and {}", step.name, step.effect),
+            details: describe(&operation),
+            affected: operation,
+        };
+        self.confirm.run(session, plan, || {
+            let response = client
+                .change(Method::POST, &Route::api(&["operations", id, step.name]), body)
+                .inspect_err(|_| warn_if_recorded(client, id, step.field("resultId")))?;
+            let contradiction = step.contradiction(&response).inspect(|text| warn(text));
+            let mut text = format!("Operation {id} is now {}.", plain(&response["state"]));
+            if needs_replay {
+                text.push_str(" Its message is a dead letter; deliver it again with `combctl dlq replay`.");
+            }
+            print::result(session.output, &response, &[text]).map(|_| contradiction.is_none())
+        })
+    }
+}
+
+/// The ledger keeps a result that it rejects, which the rejection does not say.
+fn warn_if_recorded(client: &Client, id: &str, result_id: Option<&Value>) {
+    if let Some(result_id) = result_id
+        && let Ok(operation) = get(client, id)
+        && rows(&operation["anomalies"]).iter().any(|anomaly| anomaly["resultId"] == *result_id)
+    {
+        let verdict = plain(&operation["verdict"]);
+        warn(&format!("the result is recorded as an anomaly, and the verdict is {verdict}"));
+    }
+}

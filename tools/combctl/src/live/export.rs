@@ -1,0 +1,104 @@
+//! `combctl export --url`: the same lines as from a data directory, read from a running daemon.
+
+use comb::http::wire_time;
+use comb::types::WallTime;
+
+use super::fetch::{self, RESPONSE_BYTES, Record};
+use super::messages::next_offset;
+use super::partitions::{Partition, Partitions, Position};
+use super::{Client, Connection, input};
+use crate::export::{Head, Printer, Selection};
+use crate::failure::Failure;
+use crate::repeats::Repeats;
+
+struct Exporter<'a> {
+    client: &'a Client,
+    selection: &'a Selection,
+    printer: Printer,
+    has_skipped: bool,
+}
+
+/// Runs the command, and returns whether every message could be read.
+pub(crate) fn export(connection: &Connection, selection: &Selection) -> Result<bool, Failure> {
+    if selection.seq.is_some() {
+        return Err(Failure::Plain(
+            "--seq reads the log's files; use --data, or select by --since or --offsets".into(),
+        ));
+    }
+    let client = &Client::new(&connection.live_url(), connection)?;
+    let (only, mut after) = (selection.partition.as_deref(), selection.after.as_ref());
+    let partitions = Partitions { client, queue: &selection.queue, only };
+    if let Some(after) = after {
+        // Each fails if its partition does not exist.
+        for name in only.into_iter().chain([&*after.partition]) {
+            Partitions { only: Some(name), ..partitions }.pages(None, |_| Ok(false))?;
+        }
+    }
+    let mut exporter = Exporter { client, selection, printer: Printer::new(), has_skipped: false };
+    // Partitions are listed in the order of their creation, to which `--after` refers.
+    Partitions { only: only.filter(|_| after.is_none()), ..partitions }.pages(None, |mut page| {
+        let starts: Vec<u64> = page.iter().map(|partition| partition.next).collect();
+        if let Some(since) = selection.since {
+            partitions.locate(&mut page, &Position::Time(input::timestamp(since)))?;
+        }
+        for (partition, start) in page.into_iter().zip(starts) {
+            let resumed = after.take_if(|after| after.partition == partition.name);
+            if after.is_none() && only.is_none_or(|name| name == partition.name) {
+                let first = partition.next.max(resumed.map_or(0, |after| after.offset.0.saturating_add(1)));
+                exporter.partition(Partition { next: start, ..partition }, first)?;
+            }
+        }
+        Ok(true)
+    })?;
+    exporter.printer.end()?;
+    Ok(!exporter.has_skipped)
+}
+
+impl Exporter<'_> {
+    /// Prints the selected messages from the offset `first` on. It reads the earlier ones too, to recognize repeated
+    /// transaction ids.
+    fn partition(&mut self, mut partition: Partition, first: u64) -> Result<(), Failure> {
+        let Selection { queue, offsets, before, .. } = self.selection;
+        let (first, mut repeats) = (offsets.first.max(first), Repeats::default());
+        partition.end = partition.end.min(offsets.last.saturating_add(1));
+        while partition.next.max(first) < partition.end {
+            let place = (queue.as_str(), partition.name.as_str(), partition.next);
+            let entry = fetch::read(self.client, [place], RESPONSE_BYTES)?.pop();
+            let is_gone = |entry: &fetch::Entry| {
+                entry.high_watermark <= partition.next || (entry.records.is_empty() && entry.error.is_none())
+            };
+            let Some(entry) = entry.filter(|entry| !is_gone(entry)) else {
+                return Err(Failure::Plain(format!(
+                    "partition {:?} has no message at offset {} any more, so the output is incomplete",
+                    partition.name, partition.next
+                )));
+            };
+            for record in entry.records.iter().take_while(|record| record.offset < partition.end) {
+                let identity = record.message_id.clone().unwrap_or_else(|| record.offset.to_string());
+                let repeats_id = repeats.note((), &record.transaction_id, &identity);
+                let created = created(record)?;
+                if before.is_some_and(|before| created >= before) {
+                    return Ok(());
+                }
+                if record.offset >= first {
+                    let created_at = &wire_time(created);
+                    let head = Head { created_at, repeats_id, ..record.head(queue, &partition.name) };
+                    self.printer.put(&head.line(record.payload.get()))?;
+                }
+            }
+            partition.next = match entry.error {
+                // An unreadable message before the selection is not an error of this export.
+                Some(_) if partition.next < first => entry.log_start_offset.max(partition.next + 1),
+                _ => next_offset(&partition, &entry, &mut self.has_skipped)?,
+            };
+        }
+        Ok(())
+    }
+}
+
+fn created(record: &Record) -> Result<WallTime, Failure> {
+    let time =
+        record.ts.parse::<jiff::Timestamp>().ok().and_then(|time| time.as_microsecond().try_into().ok());
+    time.map(WallTime)
+        .ok_or_else(|| Failure::Plain(format!("the daemon sent the invalid time {:?}", record.ts)))
+}

@@ -1,0 +1,71 @@
+//! Reads messages by offset, which takes no lease, moves no cursor and creates nothing.
+
+use serde::Deserialize;
+use serde_json::value::RawValue;
+use serde_json::{Value, json};
+
+use super::{Client, Route};
+use crate::export::Head;
+use crate::failure::Failure;
+
+/// Maximum entries of a request.
+pub(crate) const ENTRIES_MAX: usize = 1024;
+
+/// Maximum bytes of messages in a response.
+pub(super) const RESPONSE_BYTES: u64 = 1 << 20;
+
+#[derive(Deserialize)]
+struct Fetched {
+    entries: Vec<Entry>,
+}
+
+/// Consecutive messages of a partition.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Entry {
+    pub(super) partition: String,
+    pub(crate) records: Vec<Record>,
+    pub(super) log_start_offset: u64,
+    pub(super) high_watermark: u64,
+    pub(crate) error: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Record {
+    pub(super) offset: u64,
+    pub(super) transaction_id: String,
+    /// Daemons up to version 0.2.0 do not send it.
+    pub(super) message_id: Option<String>,
+    producer_sub: Option<String>,
+    pub(super) ts: String,
+    pub(crate) payload: Box<RawValue>,
+}
+
+impl Record {
+    pub(super) fn head<'a>(&'a self, queue: &'a str, partition: &'a str) -> Head<'a> {
+        Head {
+            queue,
+            partition,
+            offset: self.offset,
+            transaction_id: &self.transaction_id,
+            message_id: self.message_id.as_deref(),
+            created_at: &self.ts,
+            producer_sub: self.producer_sub.as_deref(),
+            repeats_id: false,
+        }
+    }
+}
+
+/// Reads from each queue, partition and offset up to `bytes`, or one message if that is larger. Later entries are empty
+/// if the response is full.
+pub(crate) fn read<'a>(
+    client: &Client,
+    places: impl IntoIterator<Item = (&'a str, &'a str, u64)>,
+    bytes: u64,
+) -> Result<Vec<Entry>, Failure> {
+    let entry = |(queue, partition, offset)| json!({"queue": queue, "partition": partition, "offset": offset, "maxBytes": bytes});
+    let entries: Value = places.into_iter().map(entry).collect();
+    let request = json!({"entries": entries, "maxBytes": RESPONSE_BYTES});
+    Ok(client.query::<Fetched>(&Route::api(&["fetch"]), &request)?.entries)
+}

@@ -1,0 +1,76 @@
+//! Decisions for many operations at once.
+
+use serde_json::json;
+use testkit::desk::{ATTEMPT_MAX, Desk, Job};
+
+use super::Cli;
+
+/// Makes this many operations indeterminate. The first has the reason `timeout`, and the others `KeyError`.
+async fn indeterminate(name: &str, count: usize) -> (Desk, Cli, Vec<Job>) {
+    let desk = Desk::new(name, json!({})).await;
+    let cli = Cli::of(&desk.lane);
+    cli.feed("push Q -p P", "{}\n".repeat(count), 0);
+    let jobs = desk.reserve_all(count).await;
+    let steps = jobs.iter().enumerate().flat_map(|(index, job)| {
+        let reason = if index == 0 { "timeout" } else { "KeyError: 'amount'" };
+        [json!({"step": "attempt"}), json!({"step": "unknown", "reason": reason})].map(|mut step| {
+            (step["operationId"], step["attemptId"]) = (job.id().into(), "1".into());
+            job.shown_with(step)
+        })
+    });
+    desk.lane.api.post("/api/v1/operations/batch", &json!({"steps": steps.collect::<Vec<_>>()})).await;
+    assert_eq!(cli.rows("operations list -q Q --state indeterminate --all").len(), count);
+    (desk, cli, jobs)
+}
+
+#[tokio::test]
+async fn a_filter_selects_the_operations_of_a_decision() {
+    let (desk, cli, jobs) = indeterminate("filtered", 131).await;
+    tokio::time::sleep(ATTEMPT_MAX).await;
+    let reconcile = "operations reconcile --by on-call --outcome did-not-happen";
+    cli.fails(&format!("{reconcile} --yes"), 2, "select the operations");
+    cli.fails(&format!("{reconcile} -q Q {} --yes", jobs[0].id()), 2, "cannot be used");
+    assert_eq!(cli.json(&format!("{reconcile} -q Q --received-before 1d"))["applied"], 0);
+    let line = format!("{reconcile} -q Q --error KeyError");
+    assert_eq!(cli.text(&format!("{line} --dry-run")).matches("KeyError").count(), 130);
+    let planned = cli.destroy(&line, "operations list -q Q --all")["operations"].take();
+    assert_eq!(planned.as_array().unwrap().len(), 130);
+    assert!(planned[0]["attemptId"] == "1" && planned[0]["fence"] == jobs[1].fence(), "{planned}");
+    assert_eq!(cli.rows("operations list -q Q --state pending-effect --all").len(), 130);
+    assert_eq!(desk.state(jobs[0].id()).await, "effect_indeterminate");
+
+    for (step, applied) in
+        [("terminate --state pending-effect --limit 5", 5), ("terminate", 1), ("reopen", 6)]
+    {
+        let summary = cli.json(&format!("operations {step} -q Q --by on-call --reason checked --yes"));
+        assert_eq!(json!([summary["applied"], summary["rejected"]]), json!([applied, 0]), "{step}");
+    }
+}
+
+#[tokio::test]
+async fn a_list_is_decided_as_far_as_possible_and_rejections_fail_the_command() {
+    let (desk, cli, jobs) = indeterminate("listed", 3).await;
+    let [a, b, c] = [0, 1, 2].map(|index| jobs[index].id());
+    let happened = "operations reconcile --by on-call --outcome happened --yes";
+    cli.fails(&format!("{happened} {a} {b} --result-id ch_1"), 2, "exactly one operation");
+    let denial = "operations reconcile --by on-call --outcome did-not-happen --yes -f -";
+    assert!(cli.feed(denial, format!("{a} ch_1"), 2).error.contains("contradicts"));
+    assert!(cli.feed(&format!("{happened} -f -"), format!("{a} ch_1\n{a} ch_2"), 2).error.contains("twice"));
+
+    let list = format!("\u{feff}{a},ch_1\r\n{b}\r\n{a},ch_1\r\n{}\r\n", uuid::Uuid::max());
+    let summary = cli.feed(&format!("{happened} -f - --json"), list, 1).json();
+    let codes: Vec<_> = summary["results"].as_array().unwrap().iter().map(|result| &result["code"]).collect();
+    assert_eq!(json!(codes), json!(["no_such_operation", null, "result_required"]), "{summary}");
+    assert_eq!(desk.operation(a).await["evidence"]["resultId"], "ch_1");
+
+    // A saved dry run applies only to the attempts that it names.
+    let terminate = "operations terminate --by on-call --reason checked";
+    let mut saved = cli.json(&format!("{terminate} {b} {c} --dry-run"));
+    saved["affected"]["operations"][0]["attemptId"] = json!("0");
+    let said = cli.feed(&format!("{terminate} -f - --yes"), saved.to_string(), 1);
+    assert!(
+        said.out.contains("stale_attempt") && said.out.contains("Applied 1 decision; 1 rejected."),
+        "{said:?}"
+    );
+    assert_eq!([desk.state(b).await, desk.state(c).await], ["effect_indeterminate", "terminal_failure"]);
+}

@@ -1,0 +1,110 @@
+//! Copying messages from and to a running daemon.
+
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+use testkit::lane::Lane;
+use testkit::{Daemon, SMALL_FILES};
+
+use super::Cli;
+use crate::ctl::ctl;
+
+/// A queue in which three messages of partition `p` share a transaction id, and two of them their payload.
+fn with_repeated_ids(name: &str) -> (Lane, Cli) {
+    let lane = Lane::on(Arc::new(Daemon::start(SMALL_FILES)), name);
+    let cli = Cli::of(&lane);
+    cli.text("queues configure Q dedupWindowSeconds=0");
+    for message in ["1 -p p --id a", "2 -p p --id b", "5 -p other --id a", "3 -p p --id a", "3 -p p --id a"] {
+        cli.text(&format!("push Q {message}"));
+    }
+    (lane, cli)
+}
+
+fn without(fields: &[&str], lines: &str) -> String {
+    let strip = |line| {
+        let mut line: Value = serde_json::from_str(line).unwrap();
+        line.as_object_mut().unwrap().retain(|field, _| !fields.contains(&field.as_str()));
+        format!("{line}\n")
+    };
+    lines.lines().map(strip).collect()
+}
+
+#[test]
+fn peeked_messages_that_share_an_id_are_all_imported_once() {
+    let (_lane, cli) = with_repeated_ids("peeked");
+    let peeked = cli.text("peek Q --all --json");
+    // Earlier versions print no message id.
+    for (into, lines) in [("new", peeked.clone()), ("old", without(&["messageId", "producerSub"], &peeked))] {
+        for stored in [5, 0] {
+            let said = cli.feed(&format!("import - --json --into {into} --url {}", cli.url), &lines, 0);
+            assert_eq!(said.json(), json!({"stored": stored, "duplicates": 5 - stored}));
+        }
+        assert_eq!(cli.text(&format!("peek {into} -p p --raw")), "1\n2\n3\n3\n");
+    }
+}
+
+#[test]
+fn a_skipped_message_with_another_payload_fails_the_import() {
+    let (lane, cli) = with_repeated_ids("conflicts");
+    let import = |into: &str| format!("import - --json --into {into} --url {}", cli.url);
+    let bare = without(&["messageId", "offset", "createdAt"], &cli.text("peek Q -p p --limit 3 --json"));
+    let said = cli.feed(&import("bare"), &bare, 1);
+    assert_eq!(said.json(), json!({"stored": 2, "duplicates": 0, "conflicts": 1}));
+    assert!(said.error.contains("line 3 is not stored"), "{said:?}");
+    let offline = lane.api.daemon.data().with_file_name("offline");
+    cli.feed(&format!("import - --to-data {}", offline.display()), &bare, 1);
+
+    let marked = bare.lines().nth(2).unwrap().replacen('{', "{\"repeatsId\":true,", 1);
+    for stored in [1, 0] {
+        assert_eq!(cli.feed(&import("bare"), &marked, 0).json()["stored"], stored);
+    }
+
+    // The two messages arrive in separate imports.
+    cli.feed(&import("parts"), cli.text("peek Q -p p --limit 2 --json"), 0);
+    let said = cli.feed(&import("parts"), cli.text("peek Q -p p --last 1 --json"), 1);
+    assert_eq!(said.json()["conflicts"], 1);
+}
+
+#[test]
+fn export_prints_the_same_from_a_daemon_as_from_its_directory() {
+    let (lane, cli) = with_repeated_ids("exported");
+    cli.feed("push Q -p large", format!("\"{}\"\n", "x".repeat(40_000)).repeat(30), 0);
+    let time = cli.json("peek Q -p p --offset 2 --limit 1")["createdAt"].as_str().unwrap().to_owned();
+    for (selection, count) in [
+        (vec![], 35),
+        (vec!["--partition", "p", "--offsets", "2-2"], 1),
+        (vec!["--after", "p:2"], 32),
+        (vec!["--after", "p:3", "--partition", "other"], 1),
+        (vec!["--since", &time], 32),
+        (vec!["--before", &time], 3),
+    ] {
+        let arguments = [&["export", lane.queue.as_str()], &selection[..]].concat();
+        let live = cli.text(&format!("{} --url {}", arguments.join(" "), cli.url));
+        assert_eq!(live.lines().count(), count, "{selection:?}");
+        assert!(live == ctl(&lane.api.daemon.data(), &arguments).out, "{selection:?}");
+    }
+    assert_eq!(cli.text("export Q --partition p").matches("repeatsId").count(), 2, "COMB_URL is used");
+    cli.fails("export typo", 3, "no queue");
+    cli.fails("export Q --after typo:1", 3, "no partition");
+    cli.fails("export Q --seq 1-", 2, "--data");
+}
+
+#[test]
+fn requests_that_are_too_large_are_split() {
+    let payloads: Vec<String> = (0..60).map(|number| format!("\"{number:01000}\"\n")).collect();
+    let line = |(id, payload): (usize, &String)| {
+        format!("{{\"queue\":\"q\",\"transactionId\":\"{id}\",\"payload\":{}}}\n", payload.trim())
+    };
+    let lines: String = payloads.iter().enumerate().map(line).collect();
+    for limit in ["--limits-body-bytes=8KiB", "--limits-atomic-group-bytes=8KiB"] {
+        let cli = Cli::of(&Lane::on(Arc::new(Daemon::start(&[SMALL_FILES, &[limit]].concat())), "split"));
+        let import = format!("import - --url {}", cli.url);
+        let oversized = line((60, &format!("\"{}\"", "x".repeat(9000))));
+        let error = cli.feed(&import, lines.clone() + &oversized, 2).error;
+        assert!(["line 61:", "413", "--skip 60"].iter().all(|part| error.contains(part)), "{error}");
+        cli.feed("push pushed", payloads.concat(), 0);
+        for queue in ["q", "pushed"] {
+            assert!(cli.text(&format!("peek {queue} --all --raw")) == payloads.concat(), "{limit} {queue}");
+        }
+    }
+}
