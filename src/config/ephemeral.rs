@@ -9,6 +9,7 @@ pub(crate) struct EphemeralSettings {
     pub(crate) queue_max_length: u64,
     pub(crate) lease_seconds: u64,
     pub(crate) retry_limit: u64,
+    pub(crate) subscription_idle_seconds: u64,
 }
 
 impl Settings {
@@ -20,6 +21,7 @@ impl Settings {
             queue_max_length: self.values.number("ephemeral.queue_max_length"),
             lease_seconds: self.values.number("ephemeral.lease_seconds"),
             retry_limit: self.values.number("ephemeral.retry_limit"),
+            subscription_idle_seconds: self.values.number("ephemeral.subscription_idle_seconds"),
         }
     }
 }

@@ -486,6 +486,13 @@ pub(super) const SETTINGS: &[Setting] = &[
     number("ephemeral.queue_max_length", 1, 1 << 32, 10_000, "Default maxLength of an ephemeral queue"),
     number("ephemeral.lease_seconds", 1, 31_536_000, 30, "Default leaseSeconds of an ephemeral queue"),
     number("ephemeral.retry_limit", 0, 1_000_000, 5, "Default retryLimit of an ephemeral queue"),
+    number(
+        "ephemeral.subscription_idle_seconds",
+        0,
+        31_536_000,
+        0,
+        "Default subscriptionIdleSeconds of an ephemeral queue; 0 disables it",
+    ),
 ];
 
 #[cfg(test)]

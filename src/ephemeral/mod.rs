@@ -33,14 +33,22 @@ pub(crate) struct Limits {
 }
 
 /// Why a request changed nothing.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Rejection {
     /// The push would exceed this option of the queue.
-    Full { option: &'static str, limit: u64 },
+    Full { option: &'static str, limit: u64, slowest: Option<Slowest> },
     /// The queue has the maximum number of these.
     Quota { what: &'static str, limit: u64 },
     /// The memory for all ephemeral queues is used up.
     Memory,
+}
+
+/// A consumer group that still needs the oldest message of a queue.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Slowest {
+    pub(crate) group: Name,
+    /// The time since its last pop.
+    pub(crate) idle_ms: u64,
 }
 
 /// What a consumer asks for.
@@ -91,7 +99,7 @@ pub(crate) enum Outcome {
     Unknown,
 }
 
-/// Numbers of messages since the queue was created, or the daemon started.
+/// Numbers of events since the queue was created, or the daemon started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Counters {
     pub(crate) pushed: u64,
@@ -100,6 +108,7 @@ pub(crate) struct Counters {
     pub(crate) dropped_bounds: u64,
     pub(crate) dropped_ttl: u64,
     pub(crate) dropped_retry: u64,
+    pub(crate) expired_subscriptions: u64,
 }
 
 impl Counters {
@@ -110,6 +119,7 @@ impl Counters {
         self.dropped_bounds += after.dropped_bounds - before.dropped_bounds;
         self.dropped_ttl += after.dropped_ttl - before.dropped_ttl;
         self.dropped_retry += after.dropped_retry - before.dropped_retry;
+        self.expired_subscriptions += after.expired_subscriptions - before.expired_subscriptions;
     }
 }
 

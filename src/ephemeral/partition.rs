@@ -76,7 +76,7 @@ impl Cursor {
     }
 
     /// All messages before this one are settled.
-    fn floor(&self) -> u64 {
+    pub(super) fn floor(&self) -> u64 {
         self.leased.keys().take(1).chain(self.returned.keys().take(1)).copied().fold(self.next, u64::min)
     }
 }

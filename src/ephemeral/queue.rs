@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use super::partition::{Cursor, Lease, Message, Partition};
 use super::subscriptions::{Signal, Subscriptions};
-use super::{Ack, Counters, Delivery, Name, Options, Outcome, Pop, Popped, Rejection, after_seconds};
+use super::{
+    Ack, Counters, Delivery, Name, Options, Outcome, Pop, Popped, Rejection, Slowest, after_seconds,
+};
 
 // Estimated memory of each structure with its index entries, without names and payloads.
 const QUEUE_BYTES: u64 = 4096;
@@ -21,6 +23,9 @@ const MAX_CURSORS: u64 = 100_000;
 
 /// Messages, cursors and leases that one step of expiry visits.
 pub(super) const EXPIRY_BUDGET: usize = 1024;
+
+/// Idle subscriptions are looked for this many times per `subscriptionIdleSeconds`.
+const SWEEPS_PER_IDLE_TIME: u64 = 4;
 
 #[derive(Default)]
 struct Group {
@@ -136,8 +141,8 @@ pub(crate) struct Queue {
     is_declared: bool,
     idle_ms: u64,
     used_at: u64,
-    /// When to look for idle subscriptions to empty partitions.
-    sweep_at: u64,
+    /// When it last looked for idle subscriptions.
+    swept_at: u64,
     counters: Counters,
     contents: Contents,
     groups: BTreeMap<Name, Group>,
@@ -151,7 +156,7 @@ impl Queue {
             is_declared: false,
             idle_ms,
             used_at: now,
-            sweep_at: now + idle_ms,
+            swept_at: now,
             counters: Counters::default(),
             contents: Contents::default(),
             groups: BTreeMap::new(),
@@ -204,12 +209,22 @@ impl Queue {
 
     fn check_bounds(&self, length: u64, bytes: u64) -> Result<(), Rejection> {
         if length > self.options.max_length {
-            Err(Rejection::Full { option: "maxLength", limit: self.options.max_length })
+            Err(Rejection::Full { option: "maxLength", limit: self.options.max_length, slowest: None })
         } else if bytes > self.options.max_bytes {
-            Err(Rejection::Full { option: "maxBytes", limit: self.options.max_bytes })
+            Err(Rejection::Full { option: "maxBytes", limit: self.options.max_bytes, slowest: None })
         } else {
             Ok(())
         }
+    }
+
+    /// Among the groups that need the oldest message, the one that has been idle for longest.
+    fn slowest(&self, now: u64) -> Option<Slowest> {
+        let (seq, name) = self.contents.heads.first_key_value()?;
+        let behind =
+            self.contents.partitions.get(name)?.cursors.iter().filter(|(_, cursor)| cursor.floor() <= *seq);
+        let (used_at, group) =
+            behind.filter_map(|(group, _)| Some((self.subscriptions.used_at(name, group)?, group))).min()?;
+        Some(Slowest { group: Name::clone(group), idle_ms: now.saturating_sub(used_at) })
     }
 
     /// Appends at least one message, using at most `free` bytes. With `dropOldest`, `expire` removes the excess.
@@ -225,8 +240,10 @@ impl Queue {
         let (count, bytes) = (payloads.len() as u64, sizes.clone().sum::<u64>());
         if self.options.drop_oldest {
             self.check_bounds(1, sizes.max().unwrap_or(0))?;
-        } else {
-            self.check_bounds(self.contents.length + count, self.contents.payload_bytes + bytes)?;
+        } else if let Err(Rejection::Full { option, limit, .. }) =
+            self.check_bounds(self.contents.length + count, self.contents.payload_bytes + bytes)
+        {
+            return Err(Rejection::Full { option, limit, slowest: self.slowest(now) });
         }
         let free = free.checked_sub(bytes + count * MESSAGE_BYTES).ok_or(Rejection::Memory)?;
         let name = match self.contents.name(partition) {
@@ -312,16 +329,41 @@ impl Queue {
 
     /// Removes subscriptions, selected by whether they are idle and whether they are to a single, empty partition.
     fn evict(&mut self, now: u64, select: fn(bool, bool) -> bool) {
-        let Queue { contents, groups, subscriptions, idle_ms, .. } = self;
-        let before = subscriptions.count();
-        subscriptions.evict(|partition, used_at| {
-            select(
-                used_at + *idle_ms <= now,
-                partition.is_some_and(|name| !contents.partitions.contains_key(name)),
-            )
+        let idle_ms = self.idle_ms;
+        self.unsubscribe(|subscriptions, contents| {
+            subscriptions.evict(|partition, used_at| {
+                select(
+                    used_at + idle_ms <= now,
+                    partition.is_some_and(|name| !contents.partitions.contains_key(name)),
+                )
+            });
         });
+    }
+
+    /// Applies `subscriptionIdleSeconds`. A group that holds a lease is still working.
+    fn expire_subscriptions(&mut self, now: u64) {
+        let seconds = self.options.subscription_idle_seconds;
+        self.counters.expired_subscriptions += self.unsubscribe(|subscriptions, contents| {
+            let cursors = contents.partitions.values().flat_map(|partition| &partition.cursors);
+            let working: BTreeSet<&Name> =
+                cursors.filter(|(_, cursor)| !cursor.leased.is_empty()).map(|(group, _)| group).collect();
+            subscriptions.renew_active(|group| working.contains(group), now);
+            subscriptions.evict(|_, used_at| after_seconds(used_at, seconds) <= now);
+        });
+    }
+
+    /// Returns whether the group existed.
+    pub(super) fn delete_group(&mut self, group: &str) -> bool {
+        self.unsubscribe(|subscriptions, _| subscriptions.remove_group(group)) > 0
+    }
+
+    /// Lets `remove` remove subscriptions, frees what only they needed, and returns their number.
+    fn unsubscribe(&mut self, remove: impl FnOnce(&mut Subscriptions, &Contents)) -> u64 {
+        let Queue { contents, groups, subscriptions, .. } = self;
+        let before = subscriptions.count();
+        remove(subscriptions, contents);
         if subscriptions.count() == before {
-            return;
+            return 0;
         }
         let mut changed = BTreeSet::new();
         for (name, partition) in &mut contents.partitions {
@@ -342,6 +384,7 @@ impl Queue {
         changed.iter().for_each(|name| contents.trim(name, 0));
         let remaining: BTreeSet<_> = subscriptions.groups().collect();
         groups.retain(|group, _| remaining.contains(group));
+        before - subscriptions.count()
     }
 
     /// The partitions that have messages for a pop, in the order in which it reads them.
@@ -493,12 +536,20 @@ impl Queue {
         self.contents.leases.keys().next().map_or(u64::MAX, |(deadline, ..)| *deadline)
     }
 
+    fn sweep_at(&self) -> u64 {
+        let interval = match self.options.subscription_idle_seconds {
+            0 => self.idle_ms,
+            seconds => (after_seconds(0, seconds) / SWEEPS_PER_IDLE_TIME).min(self.idle_ms),
+        };
+        self.swept_at + interval
+    }
+
     /// When `expire` has work, or the queue can be removed.
     pub(super) fn due(&self) -> u64 {
         if self.overflows() {
             0
         } else {
-            self.message_due().min(self.lease_due()).min(self.idle_at()).min(self.sweep_at)
+            self.message_due().min(self.lease_due()).min(self.idle_at()).min(self.sweep_at())
         }
     }
 
@@ -514,9 +565,12 @@ impl Queue {
         {
             self.used_at = now;
         }
-        if self.sweep_at <= now {
-            self.sweep_at = now + self.idle_ms;
+        if self.sweep_at() <= now {
+            self.swept_at = now;
             self.evict(now, |is_idle, is_empty| is_idle && is_empty);
+            if self.options.subscription_idle_seconds > 0 {
+                self.expire_subscriptions(now);
+            }
         }
         let mut work = 0;
         while work < EXPIRY_BUDGET {

@@ -169,6 +169,11 @@ impl Store {
         self.update(name, Queue::reset)
     }
 
+    /// Returns whether the group existed.
+    pub(crate) fn delete_group(&mut self, name: &str, group: &str) -> bool {
+        self.update(name, |queue| queue.delete_group(group)).unwrap_or(false)
+    }
+
     pub(crate) fn delete(&mut self, name: &str) -> Option<Queue> {
         let Entry { name, queue, scheduled } = *self.queues.remove(name)?;
         self.memory -= queue.memory(&name);

@@ -82,8 +82,12 @@ impl Subscriptions {
 
     /// The signals of the group's subscriptions that cover this partition.
     pub(super) fn signals(&self, partition: &Name, group: &Name) -> impl Iterator<Item = &Signal> {
+        self.covering(partition, group).map(|subscription| &subscription.signal)
+    }
+
+    fn covering(&self, partition: &Name, group: &Name) -> impl Iterator<Item = &Subscription> {
         let keys = [None, Some(Name::clone(partition))].map(|partition| (partition, Name::clone(group)));
-        keys.into_iter().filter_map(|key| Some(&self.entries.get(&key)?.signal))
+        keys.into_iter().filter_map(|key| self.entries.get(&key))
     }
 
     pub(super) fn wake(&self, partition: &Name, group: &Name) {
@@ -100,7 +104,30 @@ impl Subscriptions {
 
     /// Removes the subscriptions without a long poll that `is_unused` selects by partition and time of last use.
     pub(super) fn evict(&mut self, is_unused: impl Fn(Option<&Name>, u64) -> bool) {
-        self.entries.retain(|key, entry| entry.is_polled() || !is_unused(key.0.as_ref(), entry.used_at));
+        self.retain(|key, entry| entry.is_polled() || !is_unused(key.0.as_ref(), entry.used_at));
+    }
+
+    /// Removes a group's subscriptions. Its long polls wake up and subscribe again.
+    pub(super) fn remove_group(&mut self, group: &str) {
+        let own = self.entries.iter().filter(|((_, name), _)| **name == *group);
+        own.for_each(|(_, entry)| entry.signal.notify_one());
+        self.retain(|(_, name), _| **name != *group);
+    }
+
+    fn retain(&mut self, keep: impl Fn(&Key, &Subscription) -> bool) {
+        self.entries.retain(|key, entry| keep(key, entry));
         self.memory = self.entries.keys().map(memory).sum();
+    }
+
+    /// Marks the subscriptions that have a long poll, or whose group is working, as used.
+    pub(super) fn renew_active(&mut self, is_working: impl Fn(&Name) -> bool, now: u64) {
+        let active =
+            self.entries.iter_mut().filter(|((_, group), entry)| entry.is_polled() || is_working(group));
+        active.for_each(|(_, entry)| entry.used_at = now);
+    }
+
+    /// When the group last read this partition.
+    pub(super) fn used_at(&self, partition: &Name, group: &Name) -> Option<u64> {
+        self.covering(partition, group).map(|subscription| subscription.used_at).max()
     }
 }

@@ -340,3 +340,28 @@ fn a_reply_partition_leaves_nothing_behind() {
     while store.expire_next(IDLE_MS) {}
     assert_eq!(store.memory(), empty);
 }
+
+#[test]
+fn only_idle_subscriptions_expire() {
+    let mut store = store(1 << 30);
+    store.declare("q", Options { subscription_idle_seconds: 4, max_length: 2, ..options() }, 0);
+    let listen = |group| Pop { auto_ack: true, ..request(group, None, 10) };
+    let _poll = store.pop("q", &listen("polling"), 0).unwrap();
+    for group in ["departed", "working"] {
+        store.pop("q", &listen(group), 0).unwrap();
+    }
+    store.push("q", "p", payloads(2), 0).unwrap();
+    store.pop("q", &listen("polling"), 1).unwrap();
+    store.pop("q", &request("working", None, 1), 1).unwrap();
+    let slowest = Some(Slowest { group: "departed".into(), idle_ms: 3000 });
+    assert_eq!(
+        store.push("q", "p", payloads(1), 3000),
+        Err(Rejection::Full { option: "maxLength", limit: 2, slowest })
+    );
+    let mut groups_at = |now| {
+        while store.expire_next(now) {}
+        store.get("q").unwrap().groups()
+    };
+    assert_eq!([3999, 5000, 29_000, 40_000].map(&mut groups_at), [3, 2, 2, 2]);
+    assert_eq!((groups_at(45_000), length(&store), store.counters().expired_subscriptions), (1, 0, 2));
+}

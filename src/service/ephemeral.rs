@@ -14,13 +14,18 @@ use crate::broker::protocol::BrokerError;
 use crate::broker::queue::ephemeral::Declare;
 use crate::broker::runtime::handle::Handle;
 use crate::config::Settings;
-use crate::ephemeral::{Ack, Delivery, Limits, Options, Outcome, Pop, Queue, Rejection, Signal, Store};
+use crate::ephemeral::{
+    Ack, Delivery, Limits, Options, Outcome, Pop, Queue, Rejection, Signal, Slowest, Store,
+};
 
 /// Interval of background expiry. A request expires its own queue first, so this only delays long polls.
 const TICK: Duration = Duration::from_millis(100);
 
 /// Contents with more messages are freed on a blocking thread.
 const FREE_INLINE: u64 = 1024;
+
+/// A full queue is logged at most once in this time, and only if its slowest group has been idle for as long.
+const WARNING_MS: u64 = 10_000;
 
 /// Starts the ephemeral queues on first use.
 pub(crate) struct LazyEphemeral {
@@ -38,6 +43,7 @@ impl LazyEphemeral {
             max_length: settings.queue_max_length,
             lease_seconds: settings.lease_seconds,
             retry_limit: settings.retry_limit,
+            subscription_idle_seconds: settings.subscription_idle_seconds,
             ..Options::default()
         };
         let limits =
@@ -81,6 +87,7 @@ impl LazyEphemeral {
                 poll_round: AtomicU64::new(0),
                 declaring: Arc::default(),
                 expiry: std::sync::Once::new(),
+                next_warning: AtomicU64::new(0),
             })
         }))
     }
@@ -99,6 +106,7 @@ pub(crate) struct Ephemeral {
     /// Keeps the declarations in memory in the order of the log.
     declaring: Arc<tokio::sync::Mutex<()>>,
     expiry: std::sync::Once,
+    next_warning: AtomicU64,
 }
 
 /// A long poll's signal. Dropping it wakes the next poll, in case this one leaves messages behind.
@@ -152,7 +160,18 @@ impl Ephemeral {
         if !self.is_serving() {
             return Err(BrokerError::Stopping.into());
         }
-        Ok(self.with(queue, |store, now| store.push(queue, partition, payloads, now)).await?)
+        let pushed = self.with(queue, |store, now| store.push(queue, partition, payloads, now)).await;
+        if let Err(Rejection::Full { slowest: Some(Slowest { group, idle_ms: WARNING_MS.. }), .. }) = &pushed
+            && self.next_warning.load(Ordering::Relaxed) <= self.now()
+        {
+            self.next_warning.store(self.now() + WARNING_MS, Ordering::Relaxed);
+            tracing::warn!(
+                queue,
+                group = &**group,
+                "an ephemeral queue is full because a consumer group is idle; delete the group, or set subscriptionIdleSeconds"
+            );
+        }
+        Ok(pushed?)
     }
 
     /// Waits for messages until the pop's deadline, or until the daemon stops.
@@ -295,12 +314,21 @@ async fn expire_in_background(ephemeral: Weak<Ephemeral>) {
 impl From<Rejection> for Error {
     fn from(rejection: Rejection) -> Error {
         match rejection {
-            Rejection::Full { option, limit } => {
+            Rejection::Full { option, limit, slowest } => {
+                let remedy = match &slowest {
+                    Some(Slowest { group, idle_ms }) => format!(
+                        "wait for its slowest consumer group, {group:?}, which has been idle for {} s; if that group \
+                         has left, delete it or set subscriptionIdleSeconds; otherwise send less",
+                        idle_ms / 1000
+                    ),
+                    None => "wait for a consumer, send less".to_owned(),
+                };
                 let text = format!(
                     "the push would exceed the ephemeral queue's {option} of {limit}, so nothing was stored: \
-                     wait for its slowest consumer group, send less, or raise {option}"
+                     {remedy}, or raise {option}"
                 );
-                Error::new(ErrorKind::Overloaded, "queue_full", text).retry_in(Some(1))
+                let error = Error::new(ErrorKind::Overloaded, "queue_full", text).retry_in(Some(1));
+                slowest.into_iter().fold(error, |error, slowest| error.with("group", &*slowest.group))
             }
             Rejection::Quota { what, limit } => Error::forbidden(
                 "ephemeral_quota_exceeded",

@@ -191,3 +191,29 @@ async fn the_list_is_paged_by_name() {
         json!([format!("{name}.c"), 1, null])
     );
 }
+
+#[tokio::test]
+async fn a_departed_group_is_named_and_can_be_deleted_or_expire() {
+    let queue = Queue::alone(&[]);
+    queue.configure(json!({"maxLength": 2})).await;
+    queue.pop("group=departed").await;
+    queue.push(2).await;
+    queue.pop("group=present&batch=2&autoAck=true").await;
+    let full = queue.push(1).await.json();
+    assert_eq!([&full["code"], &full["group"]], ["queue_full", "departed"]);
+    let path = format!("/api/v1/ephemeral/queue/{}/groups/departed", queue.name);
+    for deleted in [true, false] {
+        assert_eq!(queue.api.delete(&path).await.json()["deleted"], deleted);
+    }
+    assert_eq!(queue.push(2).await.status, 201);
+
+    queue.configure(json!({"subscriptionIdleSeconds": 1})).await;
+    queue.api.daemon.kill();
+    queue.api.daemon.restart();
+    queue.pop("group=departed").await;
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while queue.depth().await.json()["groups"] != json!([]) {
+        assert!(Instant::now() < deadline, "the subscription did not expire");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}

@@ -6,11 +6,18 @@ use crate::broker::staging::task::Task;
 use crate::broker::state::State;
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::broker::state::memory::queue_bytes;
-use crate::format::attribute::Owner;
-use crate::format::attribute::ephemeral::{Declaration, Options};
+use crate::format::attribute::ephemeral::{Declaration, Options, SubscriptionIdle};
+use crate::format::attribute::{Key, Owner};
+
+fn stored(state: &State, key: Key) -> Option<Declaration> {
+    let mut declaration = state.attributes.get::<Declaration>(key)?.clone();
+    declaration.options.subscription_idle_seconds =
+        state.attributes.get::<SubscriptionIdle>(key).map_or(0, |idle| idle.0);
+    Some(declaration)
+}
 
 pub(in crate::broker) fn declarations(state: &State) -> Vec<Declaration> {
-    state.attributes.of::<Declaration>(Owner::Log).map(|(_, declaration)| declaration.clone()).collect()
+    state.attributes.of::<Declaration>(Owner::Log).filter_map(|(key, _)| stored(state, key)).collect()
 }
 
 /// Replaces a declaration, or removes it if there are no options.
@@ -25,16 +32,25 @@ impl Task for Declare {
 
     fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<(), Interrupt> {
         let key = Declaration::key(&self.queue);
-        if cx.state.attributes.get::<Declaration>(key).map(|stored| stored.options) == self.options {
+        if stored(cx.state, key).map(|stored| stored.options) == self.options {
             return Ok(());
         }
+        let idle_seconds = self.options.map_or(0, |options| options.subscription_idle_seconds);
+        if idle_seconds > 0 {
+            cx.require_format(SubscriptionIdle::SINCE_FORMAT, "the option subscriptionIdleSeconds")?;
+        }
         if let Some(options) = self.options {
-            cx.reserve(DELTA_BYTES + self.queue.len() as u64)?;
+            let options = Options { subscription_idle_seconds: 0, ..options };
+            cx.reserve(2 * DELTA_BYTES + self.queue.len() as u64)?;
             cx.admit_memory(queue_bytes(self.queue.len()))?;
             cx.set_attribute(key, Declaration { queue: self.queue.clone(), options });
         } else {
             cx.room(DELTA_BYTES)?;
             cx.remove_attribute::<Declaration>(key);
+        }
+        match idle_seconds {
+            0 => cx.remove_attribute::<SubscriptionIdle>(key),
+            seconds => cx.set_attribute(key, SubscriptionIdle(seconds)),
         }
         Ok(())
     }

@@ -19,6 +19,8 @@ pub(crate) struct Options {
     pub(crate) retry_limit: u64,
     pub(crate) window_ms: u64,
     pub(crate) window_count: u64,
+    /// 0 means that subscriptions do not expire. It is stored as [`SubscriptionIdle`], not in the declaration.
+    pub(crate) subscription_idle_seconds: u64,
 }
 
 #[derive(Clone, Debug)]
@@ -70,7 +72,31 @@ impl Attribute for Declaration {
             retry_limit: reader.varint()?,
             window_ms: reader.varint()?,
             window_count: reader.varint()?,
+            subscription_idle_seconds: 0,
         };
         reader.end().map(|()| Declaration { queue, options })
+    }
+}
+
+/// The option `subscriptionIdleSeconds`, under the key of its queue's declaration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct SubscriptionIdle(pub(crate) u64);
+
+impl SubscriptionIdle {
+    pub(crate) const SINCE_FORMAT: u16 = 4;
+}
+
+impl Attribute for SubscriptionIdle {
+    const KIND: u8 = 113;
+    const NAME: &'static str = "subscriptionIdle";
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.0);
+    }
+
+    fn decode(bytes: &[u8]) -> Result<SubscriptionIdle, DecodeError> {
+        let mut reader = Reader::new(Self::NAME, bytes);
+        let seconds = reader.varint()?;
+        reader.end().map(|()| SubscriptionIdle(seconds))
     }
 }

@@ -47,6 +47,7 @@ const KINDS: &[Kind] = &[
     Kind::of::<encryption::DeletedEncrypted>(encryption::DeletedEncrypted::SINCE_FORMAT),
     Kind::of::<timer_clock::ClockAnchor>(3),
     Kind::of::<position::PositionMetadata>(3),
+    Kind::of::<ephemeral::SubscriptionIdle>(ephemeral::SubscriptionIdle::SINCE_FORMAT),
     Kind::of::<ephemeral::Declaration>(3),
     Kind::of::<partitions::PartitionIdle>(partitions::SINCE_FORMAT),
     Kind::of::<partitions::TombstonesUntil>(partitions::SINCE_FORMAT),

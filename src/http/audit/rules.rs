@@ -48,6 +48,7 @@ const ACTIONS: &[(&str, &str)] = &[
     ("POST ephemeral/configure", "ephemeral.configure"),
     ("POST ephemeral/reset", "ephemeral.reset"),
     ("DELETE ephemeral/queue/{queue}", "ephemeral.delete"),
+    ("DELETE ephemeral/queue/{queue}/groups/{group}", "ephemeral.unsubscribe"),
     ("DELETE consumer-groups/{group}", "group.delete"),
     ("DELETE consumer-groups/{group}/queues/{queue}", "group.delete"),
     ("POST consumer-groups/{group}/subscription", "group.subscribe"),

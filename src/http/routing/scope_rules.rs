@@ -73,6 +73,7 @@ const RULES: &[(ScopeRule, &[&str])] = &[
             "POST /api/v1/ephemeral/configure",
             "POST /api/v1/ephemeral/reset",
             "DELETE /api/v1/ephemeral/queue/{queue}",
+            "DELETE /api/v1/ephemeral/queue/{queue}/groups/{group}",
             "GET /api/v1/ephemeral/queues/{queue}/depth",
         ],
     ),

@@ -1,4 +1,4 @@
-//! Declaring, resetting and deleting ephemeral queues.
+//! Declaring, resetting and deleting ephemeral queues, and deleting their consumer groups.
 
 use hyper::StatusCode;
 use schemars::JsonSchema;
@@ -32,11 +32,15 @@ pub(super) fn routes() -> Vec<Route> {
             .id("deleteEphemeralQueue")
             .summary("Delete an ephemeral queue")
             .returns::<EphemeralDeleteResponse>(),
+        Route::delete("/api/v1/ephemeral/queue/{queue}/groups/{group}", Level::ReadWrite, delete_group)
+            .id("deleteEphemeralGroup")
+            .summary("Delete a consumer group of an ephemeral queue")
+            .returns::<EphemeralGroupDeleted>(),
     ]
 }
 
 const CONFIGURE_EXAMPLE: &str = r#"{"queue":"orders","options":{"maxBytes":1048576,"maxLength":1000,"policy":"dropOldest",
-    "ttlSeconds":60,"leaseSeconds":30,"retryLimit":5,"windowBuffer":{"ms":20,"count":10}}}"#;
+    "ttlSeconds":60,"leaseSeconds":30,"retryLimit":5,"subscriptionIdleSeconds":300,"windowBuffer":{"ms":20,"count":10}}}"#;
 
 envelope!(
     /// Replaces the declaration of an ephemeral queue.
@@ -63,6 +67,8 @@ envelope!(
         "leaseSeconds" lease_seconds: &'a RawValue as Option<Count> => {"minimum": 1},
         /// Maximum redeliveries of a message to one group.
         "retryLimit" retry_limit: &'a RawValue as Option<Count>,
+        /// Time without a pop, a long poll or a lease after which a subscription is removed. 0 disables it.
+        "subscriptionIdleSeconds" subscription_idle_seconds: &'a RawValue as Option<Count>,
         /// Lets a long poll wait for a larger batch.
         "windowBuffer" window_buffer: Option<EphemeralWindowRequest<'a>>,
     }
@@ -100,6 +106,12 @@ impl EphemeralOptionsRequest<'_> {
             retry_limit: number("retryLimit", self.retry_limit, 0, defaults.retry_limit)?,
             window_ms: number("windowBuffer.ms", window.ms, 0, 0)?,
             window_count: number("windowBuffer.count", window.count, 0, 0)?,
+            subscription_idle_seconds: number(
+                "subscriptionIdleSeconds",
+                self.subscription_idle_seconds,
+                0,
+                defaults.subscription_idle_seconds,
+            )?,
         })
     }
 }
@@ -116,6 +128,9 @@ pub(super) struct EphemeralOptions {
     lease_seconds: u64,
     retry_limit: u64,
     window_buffer: EphemeralWindow,
+    /// Absent if subscriptions do not expire.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    subscription_idle_seconds: Option<u64>,
 }
 
 /// The window buffer of an ephemeral queue.
@@ -138,6 +153,7 @@ impl From<Options> for EphemeralOptions {
             lease_seconds,
             retry_limit,
             window_buffer,
+            subscription_idle_seconds: Some(options.subscription_idle_seconds).filter(|seconds| *seconds > 0),
         }
     }
 }
@@ -201,4 +217,19 @@ async fn delete(request: &mut Request) -> Reply {
         deleted: declared.is_some(),
         declared: declared == Some(true),
     }))
+}
+
+/// The result of deleting a consumer group.
+#[derive(Serialize, JsonSchema)]
+struct EphemeralGroupDeleted {
+    queue: String,
+    group: String,
+    /// Whether the group was subscribed.
+    deleted: bool,
+}
+
+async fn delete_group(request: &mut Request) -> Reply {
+    let (app, queue, group) = (&*request.app, request.param("queue")?, request.param("group")?);
+    let deleted = app.ephemeral.get(app)?.with(&queue, |store, _| store.delete_group(&queue, &group)).await;
+    Ok(json_value(&EphemeralGroupDeleted { queue, group, deleted }))
 }

@@ -48,10 +48,11 @@ const PARTITIONS: &[Column] =
     &[("PARTITION", "/partition", plain), (">PENDING", "/pending", plain), (">SIZE", "/bytes", size)];
 
 /// The options that accept a unit, with the unit of a duration.
-const QUANTITIES: [(&str, Option<Duration>); 4] = [
+const QUANTITIES: [(&str, Option<Duration>); 5] = [
     ("/maxBytes", None),
     ("/ttlSeconds", Some(Duration::from_secs(1))),
     ("/leaseSeconds", Some(Duration::from_secs(1))),
+    ("/subscriptionIdleSeconds", Some(Duration::from_secs(1))),
     ("/windowBuffer/ms", Some(Duration::from_millis(1))),
 ];
 
@@ -99,6 +100,16 @@ pub(crate) enum Command {
     /// Delete a queue with its messages and options.
     #[command(alias = "rm")]
     Delete(Removal),
+    /// Delete a consumer group, and free the messages that only it still needs.
+    Unsubscribe {
+        #[command(flatten)]
+        queue: Queue,
+        /// Name of the consumer group.
+        #[arg(value_parser = name)]
+        group: String,
+        #[command(flatten)]
+        confirm: Confirm,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -146,6 +157,7 @@ impl Command {
                     )
                 })
             }
+            Command::Unsubscribe { queue, group, confirm } => queue.unsubscribe(session, group, *confirm),
             Command::Delete(Removal { queue, confirm }) => {
                 confirm.run(session, queue.plan(session, "delete")?, || {
                     let response = client.change(
@@ -186,6 +198,27 @@ impl Queue {
         })
     }
 
+    fn unsubscribe(&self, session: &Session, group: &str, confirm: Confirm) -> Result<bool, Failure> {
+        let name = &self.name;
+        let depth: Value =
+            session.client.get(&Route::api(&["ephemeral", "queues", name, "depth"]).with("limit", 1))?;
+        let row = rows(&depth["groups"]).iter().find(|row| row["group"] == group).ok_or_else(|| {
+            Failure::NotFound(format!(
+                "ephemeral queue {name:?} has no group {group:?}; see `combctl ephemeral show`"
+            ))
+        })?;
+        let plan = Plan {
+            action: format!("delete group {group:?} of ephemeral queue {name:?}"),
+            details: print::table(GROUPS, std::slice::from_ref(row)),
+            affected: row.clone(),
+        };
+        confirm.run(session, plan, || {
+            let route = Route::api(&["ephemeral", "queue", name, "groups", group]);
+            let response = session.client.change(Method::DELETE, &route, "")?;
+            print::result(session.output, &response, &[format!("Deleted group {group:?}.")])
+        })
+    }
+
     fn show(&self, session: &Session) -> Result<bool, Failure> {
         let (mut queue, mut partitions) = (self.get(session)?, Vec::new());
         let route = Route::api(&["ephemeral", "queues", &self.name, "depth"]);
@@ -221,8 +254,9 @@ impl Queue {
                     .into();
             }
         }
-        let is_limit_changed =
-            ["maxBytes", "maxLength", "policy", "ttlSeconds"].iter().any(|key| old[key] != options[key]);
+        let is_limit_changed = ["maxBytes", "maxLength", "policy", "ttlSeconds", "subscriptionIdleSeconds"]
+            .iter()
+            .any(|key| old[key] != options[key]);
         let may_drop = is_limit_changed && number(&current["depth"]) > 0;
         let changes = edits::differences(old, &options);
         let consequence = if may_drop { ", which can drop its messages" } else { "" };

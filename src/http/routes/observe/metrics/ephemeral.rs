@@ -21,6 +21,11 @@ pub(super) fn write(page: &mut Page, app: &App) {
         "Ephemeral messages pushed, delivered and completed.",
         samples("verb", [("push", counters.pushed), ("pop", counters.popped), ("ack", counters.acked)]),
     );
+    page.counter(
+        "queen_ephemeral_expired_subscriptions",
+        "Ephemeral subscriptions removed after subscriptionIdleSeconds.",
+        counters.expired_subscriptions,
+    );
     page.counters(
         "queen_ephemeral_dropped",
         "Ephemeral messages dropped before they were completed.",

@@ -140,8 +140,8 @@ async fn stream_state_is_listed_reset_and_deleted() {
     cli.fails("streams reset Q --yes", 3, "no stream");
 }
 
-#[test]
-fn ephemeral_options_are_merged_and_dropping_messages_is_confirmed() {
+#[tokio::test]
+async fn ephemeral_options_are_merged_and_dropping_messages_is_confirmed() {
     let lane = Lane::new("ephemeral");
     let cli = Cli::of(&lane.group(&format!("{}/copy", lane.queue)));
     cli.text("ephemeral configure Q maxBytes=1MiB retryLimit=2 windowBuffer.count=3");
@@ -154,6 +154,10 @@ fn ephemeral_options_are_merged_and_dropping_messages_is_confirmed() {
     let copy = &cli.feed("ephemeral configure G --file - --json", shown.to_string(), 0).json()["options"];
     assert_eq!([&copy["maxBytes"], &copy["ttlSeconds"], &copy["retryLimit"]], [1 << 20, 7200, 5]);
     assert_eq!(copy["windowBuffer"], json!({"ms": 1000, "count": 3}));
+    cli.fails("ephemeral unsubscribe Q departed --yes", 3, "no group");
+    let pop = format!("/api/v1/ephemeral/pop?queue={}&group=departed", lane.queue);
+    assert_eq!(lane.api.get(&pop).await.status, 200);
+    cli.destroy("ephemeral unsubscribe Q departed", "ephemeral show Q");
     assert_eq!(cli.destroy("ephemeral reset Q", "ephemeral show Q")["depth"], 1);
     cli.destroy("ephemeral delete Q", "ephemeral list --prefix Q");
     cli.fails("ephemeral delete Q --yes", 3, "no ephemeral queue");
