@@ -7,6 +7,9 @@ use crate::types::WallTime;
 /// Separates the queue from the timer's key. It does not occur in UTF-8.
 const SEPARATOR: u8 = 0xFF;
 
+const CLIENT_ENCRYPTED: u8 = 1;
+const REPEATS_ID: u8 = 2;
+
 /// A pending timer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -23,6 +26,8 @@ pub struct Timer<'a> {
     pub created: WallTime,
     /// The client declared that it encrypted the payload itself.
     pub client_encrypted: bool,
+    /// Its message is stored even if the partition already has its transaction id.
+    pub(crate) repeats_id: bool,
     /// The destination partition.
     pub partition: &'a str,
     /// The message, as an encoded [`Entry`](super::entry::Entry).
@@ -38,12 +43,15 @@ impl<'a> Timer<'a> {
     /// Size of a value without its partition name and entry.
     pub(crate) const FIXED_BYTES: usize = 29;
 
+    /// The format version that introduced `repeats_id`.
+    pub(crate) const REPEATS_SINCE_FORMAT: u16 = 4;
+
     pub(crate) fn encode_value(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(Self::FIXED_BYTES + self.partition.len() + self.entry.len());
         for time in [self.due_us, self.deliver_at.0, self.created.0] {
             out.extend_from_slice(&time.to_le_bytes());
         }
-        out.push(self.client_encrypted.into());
+        out.push(u8::from(self.client_encrypted) * CLIENT_ENCRYPTED + u8::from(self.repeats_id) * REPEATS_ID);
         let length = u32::try_from(self.partition.len()).expect("names are bounded by limits.name_bytes");
         out.extend_from_slice(&length.to_le_bytes());
         out.extend_from_slice(self.partition.as_bytes());
@@ -62,14 +70,14 @@ impl<'a> Timer<'a> {
         let key = names.text("key", names.rest().len())?;
         let mut reader = Reader::new("timer", value);
         let (due_us, deliver_at, created) = (reader.u64()?, WallTime(reader.u64()?), WallTime(reader.u64()?));
-        let client_encrypted = match reader.u8()? {
-            flags @ 2.. => return Err(reader.field("flags", flags.into())),
-            flags => flags == 1,
+        let (client_encrypted, repeats_id) = match reader.u8()? {
+            flags @ 4.. => return Err(reader.field("flags", flags.into())),
+            flags => (flags & CLIENT_ENCRYPTED != 0, flags & REPEATS_ID != 0),
         };
         let length = reader.u32()?;
         let partition = reader.text("partition", length as usize)?;
         let entry = reader.bytes(super::entry::skip(reader.rest())?)?;
         reader.end()?;
-        Ok(Timer { queue, key, due_us, deliver_at, created, client_encrypted, partition, entry })
+        Ok(Timer { queue, key, due_us, deliver_at, created, client_encrypted, repeats_id, partition, entry })
     }
 }

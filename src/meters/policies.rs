@@ -24,7 +24,7 @@ impl PolicyMeters {
             ("queen_delayed_retries", "Nacks that delayed their redelivery.", &self.delayed_retries),
             (
                 "queen_isolated_deliveries",
-                "Messages delivered alone because of maxDeliveries.",
+                "Messages delivered alone to find the one that fails.",
                 &self.isolated_deliveries,
             ),
             (
@@ -34,7 +34,7 @@ impl PolicyMeters {
             ),
             (
                 "queen_repeated_deliveries",
-                "Fifth and later deliveries without an ack or failure, in queues without maxDeliveries.",
+                "Fifth and later deliveries without an ack or failure that maxDeliveries does not count.",
                 &self.repeated_deliveries,
             ),
             ("queen_backlog_rejections", "Requests rejected by maxBacklog.", &self.backlog_rejections),

@@ -172,7 +172,8 @@ impl Error {
 }
 
 impl From<BacklogFull> for Error {
-    fn from(BacklogFull { queue, unit, backlog, incoming, limit, group }: BacklogFull) -> Error {
+    fn from(full: BacklogFull) -> Error {
+        let BacklogFull { queue, unit, backlog, incoming, limit, group, yields_to_timers } = full;
         let remedy = match &group {
             _ if incoming > limit => "send smaller requests".to_owned(),
             Some(group) => {
@@ -182,8 +183,12 @@ impl From<BacklogFull> for Error {
             }
             None => "wait until a consumer group has processed the backlog".to_owned(),
         };
+        let taken = match yields_to_timers {
+            true => "due timers that get its free capacity first".to_owned(),
+            false => format!("a backlog of {backlog} {unit}"),
+        };
         let text = format!(
-            "queue {queue:?} has a backlog of {backlog} {unit}, and {incoming} more would exceed its limit of {limit}; \
+            "queue {queue:?} has {taken}, and {incoming} more would exceed its limit of {limit}; \
              they were not stored: {remedy}, or raise maxBacklog.{unit}"
         );
         let error = Error::new(ErrorKind::Overloaded, "backlog_full", text);

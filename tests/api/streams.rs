@@ -273,3 +273,45 @@ async fn the_state_of_an_encrypted_queue_is_encrypted() {
     daemon.expect_log("encryption_key_missing");
     assert_eq!(stream.post("state/get", json!({})).await["code"], "encryption_key_missing");
 }
+
+#[tokio::test]
+async fn a_cycle_on_changed_state_rolls_back() {
+    let (stream, batch) = Stream::on(Daemon::shared()).await;
+    let delete = json!({"type": "delete", "key": "window"});
+    let flush = json!({"state_ops": [delete], "ack": null,
+        "push_items": [{"queue": stream.sink.queue, "partition": stream.sink.partition, "payload": 21}]});
+    let write = async |operations: Value| stream.post("cycle", json!({"state_ops": operations})).await;
+    write(json!([upsert("window", json!(21))])).await;
+    assert_eq!(stream.post("cycle", flush.clone()).await["success"], true);
+    assert_eq!(stream.post("cycle", flush).await["reason"], "state_changed");
+    assert_eq!(stream.sink.ids().await.len(), 1);
+    assert_eq!(write(json!([upsert("window", json!(1)), delete])).await["success"], true);
+    assert_eq!(
+        write(json!([{"type": "delete", "key": "window", "missing_ok": true}])).await["success"],
+        true
+    );
+
+    let expecting =
+        |version: &Value| json!([{"type": "upsert", "key": "sum", "value": 1, "expect": version}]);
+    assert_eq!(write(expecting(&json!(0))).await["success"], true);
+    let version = stream.post("state/get", json!({})).await["rows"][0]["version"].take();
+    assert_eq!(write(expecting(&version)).await["success"], true);
+    for outdated in [json!(0), version] {
+        let mut body = ack(&batch.lease_id, "c");
+        body["state_ops"] = expecting(&outdated);
+        assert_eq!(stream.post("cycle", body).await["reason"], "state_changed");
+    }
+    assert_eq!(stream.post("cycle", ack(&batch.lease_id, "c")).await["success"], true);
+}
+
+#[tokio::test]
+async fn max_deliveries_on_a_source_queue_gets_a_warning() {
+    let (stream, _) = Stream::on(Daemon::shared()).await;
+    assert_eq!(stream.register("v1", false).await.json().get("warning"), None);
+    let options = json!({"queue": stream.source.queue, "options": {"maxDeliveries": 10}});
+    for response in
+        [stream.source.api.post("/api/v1/configure", &options).await, stream.register("v1", false).await]
+    {
+        assert!(response.text.contains("a stream's gate"), "{response:?}");
+    }
+}

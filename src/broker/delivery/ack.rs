@@ -22,7 +22,7 @@ use crate::broker::evidence::lane::stage_lane;
 use crate::broker::evidence::perform::{close_hole, hand_unknown_back, stage_evidence, stage_operations};
 use crate::broker::evidence::view::{batch_bytes, record_bytes};
 use crate::broker::protocol::step::{Block, Interrupt};
-use crate::broker::protocol::{AckCall, AckItem, AckRefusal, AckVerdict, DeliveredAt, Reference};
+use crate::broker::protocol::{AckCall, AckItem, AckRefusal, AckStatus, AckVerdict, DeliveredAt, Reference};
 use crate::broker::rules::dead_letter::stage_dead_letter;
 use crate::broker::rules::decide::{self, Decision, Fate, Found, Item, Meant, Rules, Span};
 use crate::broker::rules::retry::{Nack, earlier_failures, stage_nack};
@@ -32,14 +32,18 @@ use crate::broker::staging::task::Task;
 use crate::broker::state::Partition;
 use crate::broker::state::cursors::{CursorKey, live_lease};
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::policies::cursor_owner;
 use crate::format::alike::Batch;
-use crate::format::attribute::policy::RetryScope;
+use crate::format::attribute::policy::{Isolation, RetryScope};
 use crate::format::delta::{CursorDelta, CursorState, Delta};
 use crate::format::ledger::Settlement;
 use crate::index::id_query::IdQuery;
 use crate::index::{Ids, Lookup};
 use crate::meters::Event;
 use crate::types::{IdHash, LeaseId, Offset, OperationId, PartitionId, QueueId};
+
+/// The delay after a `failed` ack that follows a temporary rejection. It equals the rejection's `Retry-After`.
+const REJECTED_RETRY_MS: u32 = 1000;
 
 /// Items of one call that are decided together.
 #[derive(Debug)]
@@ -52,9 +56,29 @@ pub(in crate::broker) struct AckGroup {
     pub(in crate::broker) items: Vec<usize>,
     /// The `retryAfterMs` of every item in the call, if any item has one.
     pub(in crate::broker) retry_after_ms: Option<Arc<[Option<u32>]>>,
+    /// Whether the call fails several messages, so that it may not say which one is at fault.
+    fails_several: bool,
 }
 
 impl AckGroup {
+    pub(in crate::broker) fn new(
+        partition: PartitionId,
+        lease: Reference<LeaseId>,
+        first: usize,
+    ) -> AckGroup {
+        AckGroup { partition, lease, items: vec![first], retry_after_ms: None, fails_several: false }
+    }
+
+    /// Tells the groups of a call about the failures among all of its items.
+    pub(in crate::broker) fn share_failures<'a>(
+        groups: &mut [AckGroup],
+        items: impl Iterator<Item = &'a AckItem>,
+    ) {
+        if items.filter(|item| item.status == AckStatus::Failed).nth(1).is_some() {
+            groups.iter_mut().for_each(|group| group.fails_several = true);
+        }
+    }
+
     pub(in crate::broker) fn share_delays(groups: &mut [AckGroup], retry_after_ms: &[Option<u32>]) {
         let shared = Some(Arc::from(retry_after_ms));
         groups.iter_mut().for_each(|group| group.retry_after_ms.clone_from(&shared));
@@ -108,16 +132,12 @@ impl AckWork {
                     };
                     match groups.get_mut(at) {
                         Some(group) => group.items.push(index),
-                        None => groups.push(AckGroup {
-                            partition,
-                            lease: item.lease,
-                            items: vec![index],
-                            retry_after_ms: None,
-                        }),
+                        None => groups.push(AckGroup::new(partition, item.lease, index)),
                     }
                 }
             }
         }
+        AckGroup::share_failures(&mut groups, call.items.iter());
         AckWork { call, groups, done: 0, verdicts }
     }
 
@@ -153,6 +173,8 @@ pub(in crate::broker) struct AckPlan<'a> {
     decision: Decision<'a>,
     copy: Option<Copy>,
     nack: Option<Nack>,
+    /// Whether it removes the first of several failed messages, which may be healthy.
+    blames_first: bool,
     /// Under a contract: operations that change with it.
     operations: Ahead,
     /// More of them, if its unit `is_alone`.
@@ -199,7 +221,7 @@ impl AckPlan<'_> {
         let operations: u64 = self.operations.values().map(|operation| record_bytes(operation)).sum();
         let operations = operations + self.batch.as_deref().map_or(0, batch_bytes);
         let operations =
-            operations + self.held_up.len() as u64 * DELTA_BYTES + self.nack.map_or(0, |_| DELTA_BYTES);
+            operations + self.held_up.len() as u64 * DELTA_BYTES + self.nack.map_or(0, Nack::bytes);
         match (&self.copy, self.decision.fate) {
             (Some(copy), Fate::Filed { reason, .. }) => {
                 // The copies' partition and the dead letter as well.
@@ -347,6 +369,9 @@ impl Dispatcher {
         if let Some(nack) = plan.nack {
             stage_nack(cx, plan.key, nack);
         }
+        if plan.blames_first {
+            self.report_failed_batch(cx, plan.key);
+        }
     }
 }
 
@@ -382,7 +407,11 @@ pub(in crate::broker) fn join_unnamed<'a>(
 
 /// The live lease over a partition, unless its group is under a contract, or gets newest messages only: under its lease every
 /// id means the newest one.
-fn plain_lease(cx: &Staging<'_, impl Journal>, partition: PartitionId, consumer: &str) -> Option<LeaseId> {
+pub(in crate::broker) fn plain_lease(
+    cx: &Staging<'_, impl Journal>,
+    partition: PartitionId,
+    consumer: &str,
+) -> Option<LeaseId> {
     let queue = cx.state.partitions.get(&partition)?.queue;
     let key = (partition, *cx.state.queues.get(&queue)?.groups.get(consumer)?);
     let cursor = cx.state.cursors.get(&key)?;
@@ -420,11 +449,19 @@ pub(in crate::broker) fn plan_ack<'a>(
         return AckOutcome::Refused(AckRefusal::NoCursor);
     };
     let policy = cx.state.policy(queue.id);
-    let limited = (policy.max_deliveries > 0).then(|| cx.state.groups.get(consumer)).flatten();
+    let isolating = cx.state.groups.get(consumer).filter(|group| cx.state.isolating_policy(group).is_some());
     let is_last_delivery =
-        limited.is_some_and(|group| cx.state.exhausted_message(partition.id, group, &before).is_some());
+        isolating.is_some_and(|group| cx.state.exhausted_message(partition.id, group, &before).is_some());
+    // Only a failure that is certain to be a message's own may dead-letter it.
+    let is_ambiguous = group.fails_several
+        && isolating.is_some()
+        && cx.state.attributes.get::<Isolation>(cursor_owner(key)).is_none();
     let rules = Rules {
-        retry_limit: if is_last_delivery { 0 } else { queue.options.retry_limit },
+        retry_limit: match (is_last_delivery, is_ambiguous) {
+            (true, _) => 0,
+            (false, true) => u32::MAX,
+            (false, false) => queue.options.retry_limit,
+        },
         dead_letters: queue.options.dead_letters(),
         conflating: cx.state.groups.get(consumer).is_some_and(|consumer| consumer.conflating),
         repeats,
@@ -437,9 +474,16 @@ pub(in crate::broker) fn plan_ack<'a>(
     let calls = items;
     let holds = live_lease(&before, cx.now).is_some_and(|lease| group.lease == Reference::Id(lease.id));
     let is_remembered = holds && !rules.conflating;
-    let items = resolve(cx, partition, &span, calls, is_remembered, &mut asked);
+    let mut items = resolve(cx, partition, &span, calls, is_remembered, &mut asked);
     if !asked.is_empty() {
         return AckOutcome::Load(Block::Index(asked));
+    }
+    // A worker that fails after Comb rejected its transaction passes that rejection on.
+    let was_rejected = isolating.is_some()
+        && cx.state.excused_lease(key, &before).is_some_and(|excused| excused.covers_failure);
+    if was_rejected {
+        let failed = items.iter_mut().filter(|item| item.status == AckStatus::Failed);
+        failed.for_each(|item| item.status = AckStatus::Retry);
     }
     let judged = match contract_over(cx.view(), key, &before) {
         None if policy.retry_scope == RetryScope::Message => {
@@ -459,7 +503,16 @@ pub(in crate::broker) fn plan_ack<'a>(
         Err(block) => return AckOutcome::Load(block),
     };
     let fate = decision.fate;
-    let nack = Nack::find(&policy, &items, &decision, |item| group.delay_of(item));
+    let delay_of = |item| group.delay_of(item).or(was_rejected.then_some(REJECTED_RETRY_MS));
+    let mut nack = Nack::find(&policy, &before, &items, &decision, delay_of);
+    if let Some(nack) = nack.as_mut().filter(|_| is_ambiguous) {
+        nack.isolate(&items, &decision, queue.options.retry_limit);
+    }
+    let blames_first = fate != Fate::Kept
+        && items.len() > 1
+        && items.iter().all(|item| item.status == AckStatus::Failed)
+        && isolating.is_none()
+        && cx.state.ledger.contract(key.1).is_none();
     let mut plan = Box::new(AckPlan {
         key,
         queue: queue.id,
@@ -469,6 +522,7 @@ pub(in crate::broker) fn plan_ack<'a>(
         decision,
         copy: None,
         nack,
+        blames_first,
         operations,
         batch,
         parked,

@@ -393,6 +393,7 @@ impl Dispatcher {
         };
         // Out of the list: where more is visible it comes back at the end.
         self.ready.set(partition, group, Visibility::Never);
+        self.excuse_held_back(cx, (partition, group), &cursor);
         cx.stage(&Delta::Cursor(CursorDelta { partition, group, cause, state }));
         self.note_delivery(cx, (partition, group), &state, isolation);
         let (now, steady) = (cx.wall_of(cx.now), &cx.stamps.steady);

@@ -23,10 +23,10 @@ use crate::format::ledger::LedgerDelta;
 use crate::types::{GroupId, LeaseId, PartitionId};
 
 /// A cursor that holds a live lease.
-type Held = ((PartitionId, GroupId), CursorState, Lease);
+pub(super) type Held = ((PartitionId, GroupId), CursorState, Lease);
 
 /// The cursors that hold this lease, while it is live.
-fn held_by(cx: &Staging<'_, impl Journal>, lease: LeaseId) -> SmallVec<[Held; 4]> {
+pub(super) fn held_by(cx: &Staging<'_, impl Journal>, lease: LeaseId) -> SmallVec<[Held; 4]> {
     // A lease is one unit, so the caller must see all of its remaining queues.
     let is_allowed =
         |key: &(PartitionId, GroupId)| cx.sees_partition(key.0) || !cx.state.groups.contains_key(&key.1);
@@ -98,6 +98,28 @@ pub(in crate::broker) fn extend(
         left: contracted.map(|(_, left)| left),
         refusal: None,
     })
+}
+
+/// Lets a partition's live lease expire after at most `seconds`, because its holder is not expected to use it again.
+pub(in crate::broker) fn expire_soon(
+    cx: &mut Staging<'_, impl Journal>,
+    lease: LeaseId,
+    partition: PartitionId,
+    seconds: u64,
+) -> Result<(), Interrupt> {
+    let expires = cx.now.plus_seconds(seconds);
+    for (key, cursor, live) in held_by(cx, lease) {
+        if key.0 == partition && expires < live.expires {
+            cx.room(DELTA_BYTES)?;
+            stage_cursor(
+                cx,
+                key,
+                Cause::Extend,
+                CursorState { lease: Some(Lease { expires, ..live }), ..cursor },
+            );
+        }
+    }
+    Ok(())
 }
 
 /// Hands the claims of a lease back that nobody received, all or those of some partitions. A claim of which something was

@@ -2,26 +2,31 @@
 //!
 //! An expired lease does not say which message of the pop was at fault, so its messages are redelivered one per pop. A
 //! message is dead-lettered only if its last delivery contained nothing else. Groups with a contract are exempt, because
-//! the contract's terminal policy decides for them.
+//! the contract's terminal policy decides for them. A batch that keeps failing as a whole is isolated in the same way
+//! (`rules::retry`). Deliveries that were postponed, rejected by Comb or held back by a stream's gate are excused: they
+//! do not count (ADR 58).
 
 use hashbrown::HashMap;
 
 use super::Dispatcher;
+use super::lease::held_by;
 use crate::broker::protocol::pop::Claim;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Block, Interrupt, NoRoom};
 use crate::broker::rules::dead_letter::stage_dead_letter;
+use crate::broker::rules::retry::stage_excuse;
 use crate::broker::staging::Staging;
 use crate::broker::staging::messages::Fetched;
 use crate::broker::staging::task::Task;
 use crate::broker::state::cursors::{CursorKey, live_lease};
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::broker::state::policies::{RETRY_SECONDS, cursor_owner};
+use crate::format::attribute::excuse::Gate;
 use crate::format::attribute::policy::Isolation;
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta};
 use crate::meters::Event;
 use crate::types::{LeaseId, LogTime, Offset};
 
-/// Without `maxDeliveries`, this many deliveries with neither an ack nor a failure are reported.
+/// This many deliveries with neither an ack nor a failure are reported, unless `maxDeliveries` counts them.
 const REPORTED_DELIVERIES: u32 = 5;
 
 #[derive(Debug, Default)]
@@ -30,6 +35,24 @@ pub(super) struct Watch {
     retiring: HashMap<CursorKey, LogTime>,
     /// Limits warnings to one per second.
     next_warning: LogTime,
+}
+
+impl Watch {
+    fn warn(&mut self, cx: &Staging<'_, impl Journal>, key @ (partition, group): CursorKey, text: &str) {
+        if cx.now < self.next_warning {
+            return;
+        }
+        self.next_warning = cx.now.plus_seconds(1);
+        let (group, cursor) = (cx.state.groups.get(&group), cx.state.cursors.get(&key).unwrap_or_default());
+        tracing::warn!(
+            queue = group.and_then(|group| cx.state.queues.get(&group.queue)).map(|queue| &*queue.name),
+            partition = cx.state.partitions.get(&partition).map(|partition| &*partition.name),
+            group = group.map(|group| &*group.name),
+            offset = cursor.next.0,
+            deliveries = cursor.attempts,
+            "{text}"
+        );
+    }
 }
 
 impl Dispatcher {
@@ -52,34 +75,84 @@ impl Dispatcher {
         }
     }
 
-    fn report_redelivery(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        (partition, group): CursorKey,
-        cursor: &CursorState,
-    ) {
+    fn report_redelivery(&mut self, cx: &Staging<'_, impl Journal>, key: CursorKey, cursor: &CursorState) {
         let unanswered = cursor.attempts.saturating_sub(cursor.retries_used);
         if unanswered < REPORTED_DELIVERIES {
             return;
         }
         let state = &*cx.state;
-        let Some((partition, group)) = state.partitions.get(&partition).zip(state.groups.get(&group)) else {
-            return;
-        };
-        if state.max_deliveries(group).is_some() || state.ledger.contract(group.id).is_some() {
+        let unanswered =
+            unanswered.saturating_sub(state.excused(key, cursor).map_or(0, |all| all.deliveries));
+        let is_limited = state.groups.get(&key.1).is_none_or(|group| state.max_deliveries(group).is_some());
+        if unanswered < REPORTED_DELIVERIES || is_limited || state.ledger.contract(key.1).is_some() {
             return;
         }
         cx.meters.all.policies.repeated_deliveries.add(1);
-        if unanswered.is_multiple_of(REPORTED_DELIVERIES) && cx.now >= self.poison.next_warning {
-            self.poison.next_warning = cx.now.plus_seconds(1);
-            tracing::warn!(
-                queue = state.queues.get(&group.queue).map(|queue| &*queue.name),
-                partition = &*partition.name,
-                group = &*group.name,
-                offset = cursor.next.0,
-                deliveries = cursor.attempts,
-                "a message is redelivered repeatedly and blocks its partition; set maxDeliveries to dead-letter it"
-            );
+        if unanswered.is_multiple_of(REPORTED_DELIVERIES) {
+            let text = "a message is redelivered repeatedly and blocks its partition; set maxDeliveries to dead-letter it";
+            self.poison.warn(cx, key, text);
+        }
+    }
+
+    pub(super) fn report_failed_batch(&mut self, cx: &Staging<'_, impl Journal>, key: CursorKey) {
+        let text = "a whole batch failed without a retry left, so its first message was removed although it may be \
+                    healthy; set retryScope to \"message\" to find the message at fault";
+        self.poison.warn(cx, key, text);
+    }
+
+    /// Excuses the deliveries under a live lease, because Comb rejected its holder's transaction or cycle.
+    /// `is_temporary` says that the same request can succeed later. Call it again after `NoRoom`.
+    pub(in crate::broker) fn excuse_rejected(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        lease: LeaseId,
+        is_temporary: bool,
+    ) -> Result<(), NoRoom> {
+        for (key, cursor, live) in held_by(cx, lease) {
+            let policy = cx.state.groups.get(&key.1).and_then(|group| cx.state.isolating_policy(group));
+            // A stream's claim has no messages.
+            if cursor.next <= live.end
+                && policy.is_some_and(|policy| is_temporary || policy.max_deliveries > 0)
+            {
+                cx.room(DELTA_BYTES)?;
+                let excused = stage_excuse(cx, key, &cursor, lease, is_temporary);
+                let text = "a message blocks its partition because its transactions or cycles are rejected, which \
+                            maxDeliveries does not count; see the worker's error for the cause";
+                self.report_excused(cx, key, excused, text);
+            }
+        }
+        Ok(())
+    }
+
+    /// Excuses a delivery whose lease expired, if a stream's gate may have held it back. This fits the `DELTA_BYTES` of
+    /// the next claim.
+    pub(super) fn excuse_held_back(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        key: CursorKey,
+        cursor: &CursorState,
+    ) {
+        if let Some(lease) = cursor.lease.filter(|lease| cursor.next <= lease.end)
+            && cx.state.gate(key.1) != Gate::Absent
+        {
+            let excused = stage_excuse(cx, key, cursor, lease.id, false);
+            let text = "a stream lets the lease of a message expire repeatedly; Comb cannot tell a gate from a failing \
+                        runner, so maxDeliveries does not count this; check the runner if it should not be throttling";
+            self.report_excused(cx, key, excused, text);
+        }
+    }
+
+    fn report_excused(
+        &mut self,
+        cx: &Staging<'_, impl Journal>,
+        key: CursorKey,
+        excused: Option<u32>,
+        text: &str,
+    ) {
+        let Some(excused) = excused.filter(|excused| *excused >= REPORTED_DELIVERIES) else { return };
+        cx.meters.all.policies.repeated_deliveries.add(1);
+        if excused.is_multiple_of(REPORTED_DELIVERIES) {
+            self.poison.warn(cx, key, text);
         }
     }
 
@@ -150,7 +223,7 @@ fn retire_poison(cx: &mut Staging<'_, impl Journal>, key: CursorKey) -> Result<R
         group = cx.state.groups.get(&key.1).map(|group| &*group.name),
         offset = offset.0,
         deliveries,
-        "a message reached maxDeliveries and was {}",
+        "a message reached maxDeliveries and was {}; if its worker only put it off, send `retry` with retryAfterMs",
         if copy.is_some() { "dead-lettered" } else { "dropped" }
     );
     let queue = queue.id;

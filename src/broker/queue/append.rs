@@ -1,6 +1,6 @@
 //! Appends messages that were accepted earlier and have no client to reject them to.
 
-use super::backpressure::admit_pushes;
+use super::backpressure::admit_timers;
 use super::growth::admit_growth;
 use super::push::{plan_push, stage_push};
 use crate::broker::evidence::EvidenceKeeper;
@@ -22,7 +22,7 @@ pub(in crate::broker) fn append_deferred(
     mut record_bytes: u64,
 ) -> Result<Result<u64, BacklogFull>, Interrupt> {
     cx.encrypt_overtaken(batches.iter_mut())?;
-    let admitted = admit_pushes(cx, keeper, retention, batches, []);
+    let admitted = admit_timers(cx, keeper, retention, batches);
     // A message larger than the whole limit would wait forever, so an empty queue takes it.
     let is_single = matches!(batches, [batch] if batch.items.len() == 1);
     if let Err(full) = cx.backlogs.explain(admitted)?

@@ -32,6 +32,7 @@ fn exceeded(queue: &str, limit: BacklogLimit, backlog: Size, incoming: Size) -> 
         incoming,
         limit,
         group: None,
+        yields_to_timers: false,
     })
 }
 
@@ -43,12 +44,33 @@ pub(super) fn admit_pushes(
     pushes: &[PushGroup],
     moved: impl IntoIterator<Item = (CursorKey, Offset)>,
 ) -> Result<Option<Reservation>, Interrupt> {
+    admit(cx, keeper, retention, pushes, moved, false)
+}
+
+/// Like `admit_pushes`, for the messages of due timers, which get free capacity first.
+pub(super) fn admit_timers(
+    cx: &mut Staging<'_, impl Journal>,
+    keeper: &mut EvidenceKeeper,
+    retention: &mut Retention,
+    pushes: &[PushGroup],
+) -> Result<Option<Reservation>, Interrupt> {
+    admit(cx, keeper, retention, pushes, [], true)
+}
+
+fn admit(
+    cx: &mut Staging<'_, impl Journal>,
+    keeper: &mut EvidenceKeeper,
+    retention: &mut Retention,
+    pushes: &[PushGroup],
+    moved: impl IntoIterator<Item = (CursorKey, Offset)>,
+    are_timers: bool,
+) -> Result<Option<Reservation>, Interrupt> {
     if cx.meters.all.policies.any_backlog_limit.get() == 0 {
         return Ok(None);
     }
     let mut by_queue: BTreeMap<&str, Vec<&PushGroup>> = BTreeMap::new();
     pushes.iter().for_each(|push| by_queue.entry(&push.queue).or_default().push(push));
-    let (moved, mut budget) = (moved.into_iter().collect(), STEP_BUDGET);
+    let (moved, mut budget): (BTreeMap<CursorKey, Offset>, _) = (moved.into_iter().collect(), STEP_BUDGET);
     let mut admitted = BTreeMap::new();
     for (name, pushes) in by_queue {
         let queue = cx.state.queue_named(name);
@@ -65,10 +87,22 @@ pub(super) fn admit_pushes(
             .iter()
             .map(|push| Size { messages: push.items.len() as u64, bytes: push.entries.len() as u64 });
         let mut incoming = sizes.fold(Size::default(), Size::add);
-        if exceeded(name, limit, used, incoming).is_some() {
+        // The queue's own consumers must not wait for timers, which wait for them.
+        let is_consumer = || {
+            let mut groups = moved.keys().filter_map(|(_, group)| cx.state.groups.get(group));
+            groups.any(|group| queue.is_some_and(|queue| queue.id == group.queue))
+        };
+        let timers = cx.backlogs.due_timers(name).filter(|_| !are_timers && !is_consumer());
+        let check = |incoming| {
+            exceeded(name, limit, used, incoming).or_else(|| {
+                let full = exceeded(name, limit, used + timers?, incoming)?;
+                Some(BacklogFull { yields_to_timers: true, ..full })
+            })
+        };
+        if check(incoming).is_some() {
             incoming = without_duplicates(cx, &pushes)?;
         }
-        if let Some(mut full) = exceeded(name, limit, used, incoming) {
+        if let Some(mut full) = check(incoming) {
             if let Some(queue) = queue {
                 full.group = cx.backlogs.holder(cx.state, queue.id, full.unit == "bytes");
                 expire_backlog(cx, keeper, retention, queue.id)?;

@@ -4,13 +4,15 @@
 //!
 //! Invariants:
 //! - Nothing is staged before everything is decided and room for all of it is certain.
-//! - Every refusal says that the transaction rolled back, and nothing of it happened. The ledger still notes an ack without evidence.
+//! - Every refusal says that the transaction rolled back, and nothing of it happened. The ledger still notes an ack without evidence,
+//!   and the deliveries that it would have acknowledged are excused.
 //! - The repeat of a committed bundle rolls back: its acks do not pass as repeats, so its pushes cannot happen twice.
 //!
 //! Must not: keep what was decided while a bundle waits; it is decided again.
 
 pub(crate) mod rider;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use hashbrown::HashMap;
@@ -35,8 +37,8 @@ use crate::broker::operation::unproven::lease;
 use crate::broker::protocol::evidence::StepVerdict;
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::protocol::{
-    AckItem, AckRefusal, AckStatus, AckVerdict, PushVerdict, Reference, RollbackReason, Transaction,
-    TransactionAck, TransactionReply,
+    AckItem, AckRefusal, AckStatus, AckVerdict, BrokerError, PushVerdict, Reference, RollbackReason,
+    Transaction, TransactionAck, TransactionReply,
 };
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
@@ -78,17 +80,13 @@ impl TransactionWork {
                     let at = *known.entry((partition, &ack.group, lease)).or_insert(groups.len());
                     match groups.get_mut(at) {
                         Some(group) => group.items.push(index),
-                        None => groups.push(AckGroup {
-                            partition,
-                            lease,
-                            items: vec![index],
-                            retry_after_ms: None,
-                        }),
+                        None => groups.push(AckGroup::new(partition, lease, index)),
                     }
                 }
             }
         }
         drop(known);
+        AckGroup::share_failures(&mut groups, transaction.acks.iter().map(|ack| &ack.item));
         TransactionWork { transaction, steps, groups, malformed, skips_duplicates: false }
     }
 
@@ -175,7 +173,10 @@ pub(in crate::broker) fn transaction_with<R: Rider>(
     rider: R,
 ) -> Result<Decided<R::Output, R::Rejection>, Interrupt> {
     let TransactionWork { transaction, steps: requests, groups, malformed, skips_duplicates } = work;
-    cx.encrypt_overtaken(&mut transaction.pushes)?;
+    if let Err(error) = cx.encrypt_overtaken(&mut transaction.pushes) {
+        excuse_deliveries(cx, dispatcher, transaction, groups, true)?;
+        return Err(error.into());
+    }
     if !transaction.acks.is_empty() {
         cx.serve_consumer();
     }
@@ -199,6 +200,7 @@ pub(in crate::broker) fn transaction_with<R: Rider>(
     let (Planned { steps, mut acks, pushes }, rider_plan) = match planned {
         Ok((planned, Ok(rider_plan))) => (planned, rider_plan),
         Ok((_, Err(rejection))) => {
+            excuse_deliveries(cx, dispatcher, transaction, groups, R::is_temporary(&rejection))?;
             cx.meters.all.rolled_back.add(1);
             return Ok(Err(rejection));
         }
@@ -207,6 +209,14 @@ pub(in crate::broker) fn transaction_with<R: Rider>(
             if requests.is_empty() {
                 record_rolled_back_acks(cx, keeper, transaction, groups)?;
             }
+            let is_temporary = match &abort {
+                Abort::Interrupted(Interrupt::Failed(
+                    BrokerError::NameTooLong { .. } | BrokerError::GroupTooLarge { .. },
+                ))
+                | Abort::RolledBack { .. } => false,
+                Abort::Interrupted(_) => !cx.backlogs.rejected_for_size(),
+            };
+            excuse_deliveries(cx, dispatcher, transaction, groups, is_temporary)?;
             cx.meters.all.rolled_back.add(1);
             return match abort {
                 Abort::RolledBack { reason, error, ack } => {
@@ -247,6 +257,30 @@ pub(in crate::broker) fn transaction_with<R: Rider>(
     );
     let reply = TransactionReply::Committed { acks: ack_verdicts, pushes: push_verdicts, steps };
     Ok(Ok((reply, Some(rider.stage(cx, rider_plan)))))
+}
+
+/// Keeps the rejection of a transaction from counting against the messages that it acknowledges.
+fn excuse_deliveries(
+    cx: &mut Staging<'_, impl Journal>,
+    dispatcher: &mut Dispatcher,
+    transaction: &Transaction,
+    groups: &[AckGroup],
+    is_temporary: bool,
+) -> Result<(), Interrupt> {
+    if cx.meters.all.policies.any_policy.get() == 0 {
+        return Ok(());
+    }
+    let held = groups.iter().map(|group| match group.lease {
+        Reference::Absent => {
+            let ack = transaction.acks.get(*group.items.first()?)?;
+            ack::plain_lease(cx, group.partition, &ack.group).map(Reference::Id)
+        }
+        named => Some(named),
+    });
+    let leases = held.flatten().chain(transaction.required.iter().copied());
+    let leases: BTreeSet<LeaseId> =
+        leases.filter_map(|lease| if let Reference::Id(id) = lease { Some(id) } else { None }).collect();
+    Ok(leases.into_iter().try_for_each(|lease| dispatcher.excuse_rejected(cx, lease, is_temporary))?)
 }
 
 fn plan_transaction<'a>(

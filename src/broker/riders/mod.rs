@@ -122,6 +122,10 @@ impl<'a> Rider for Combined<'a> {
         Ok(self.timers.plan(cx, footprint)?.map(|timers| (moves, kv, timers)).map_err(RiderRejection::Full))
     }
 
+    fn is_temporary(rejection: &RiderRejection) -> bool {
+        matches!(rejection, RiderRejection::Full(_))
+    }
+
     fn stage(self, cx: &mut Staging<'_, impl Journal>, (moves, kv, timers): Self::Plan) -> RiderResults {
         *self.registered = positions::stage(cx, self.positions, moves);
         RiderResults { kv: kv.stage(cx), timers: self.timers.stage(cx, timers) }

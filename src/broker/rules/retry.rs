@@ -8,11 +8,15 @@ use crate::broker::staging::Staging;
 use crate::broker::state::State;
 use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::expiry::{Cutoffs, is_swept};
-use crate::broker::state::journal::Journal;
-use crate::broker::state::policies::cursor_owner;
-use crate::format::attribute::policy::{Backoff, QueuePolicy, Retries, RetryScope};
-use crate::format::delta::Cause;
-use crate::types::{LogTime, Offset, PartitionId};
+use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::policies::{attempts, cursor_owner};
+use crate::format::attribute::excuse::{self, Excused};
+use crate::format::attribute::policy::{Backoff, Isolation, QueuePolicy, Retries, RetryScope};
+use crate::format::delta::{Cause, CursorState};
+use crate::types::{LeaseId, LogTime, Offset, PartitionId};
+
+/// A batch that has failed as a whole this often is delivered one message at a time.
+const BATCH_FAILURES: u32 = 2;
 
 impl Backoff {
     /// The delay in microseconds after a message's n-th failure, for a uniformly distributed `random`.
@@ -39,18 +43,43 @@ pub(in crate::broker) struct Nack {
     /// Whether it counts as a failure of the message.
     failed: bool,
     retry_after_ms: Option<u32>,
+    /// The lease that it ends, if it is a postponement: a `retry` with a delay.
+    postponed: Option<LeaseId>,
+    /// The last of the messages that are delivered alone from now on.
+    suspects_end: Option<Offset>,
 }
 
 impl Nack {
+    /// The maximum size of its records.
+    pub(in crate::broker) fn bytes(self) -> u64 {
+        DELTA_BYTES * (1 + u64::from(self.postponed.is_some() || self.suspects_end.is_some()))
+    }
+
+    /// Isolates the failed messages of a batch if it keeps failing, or has no retry left.
+    pub(in crate::broker) fn isolate(
+        &mut self,
+        items: &[Item<'_>],
+        decision: &Decision<'_>,
+        retry_limit: u32,
+    ) {
+        if (decision.cause, decision.fate) == (Cause::Nack, Fate::Kept)
+            && decision.state.retries_used >= retry_limit.min(BATCH_FAILURES)
+        {
+            let failed = items.iter().filter(|item| item.status == AckStatus::Failed);
+            self.suspects_end = failed.filter_map(nacked_offset).max();
+        }
+    }
+
     /// A delay that is not a failure.
     pub(in crate::broker) fn delay(offset: Offset, ms: u32) -> Nack {
-        Nack { offset, failed: false, retry_after_ms: Some(ms) }
+        Nack { offset, failed: false, retry_after_ms: Some(ms), postponed: None, suspects_end: None }
     }
 
     /// The lowest such nack in a decision, if it has to be recorded. `retry_after_ms` gives the delay that an item
     /// requested; the longest one applies.
     pub(in crate::broker) fn find(
         policy: &QueuePolicy,
+        before: &CursorState,
         items: &[Item<'_>],
         decision: &Decision<'_>,
         retry_after_ms: impl Fn(usize) -> Option<u32>,
@@ -63,13 +92,18 @@ impl Nack {
             });
         let offset = nacks.clone().map(|(offset, ..)| offset).min()?;
         let retry_after_ms = nacks.clone().filter_map(|(.., index)| retry_after_ms(index)).max();
+        let is_returned = (decision.cause, decision.fate) == (Cause::Nack, Fate::Kept);
+        let is_failure = nacks.any(|(nacked, status, _)| (nacked, status) == (offset, AckStatus::Failed));
         let failed = (policy.backoff.is_some() || policy.retry_scope == RetryScope::Message)
-            && (decision.cause, decision.fate) == (Cause::Nack, Fate::Kept)
-            && nacks.any(|(nacked, status, _)| (nacked, status) == (offset, AckStatus::Failed));
+            && is_returned
+            && is_failure;
+        let is_postponed = is_returned && !is_failure && retry_after_ms.is_some();
         (failed || retry_after_ms.is_some() || policy.max_deliveries > 0).then_some(Nack {
             offset,
             failed,
             retry_after_ms,
+            postponed: before.lease.map(|lease| lease.id).filter(|_| is_postponed),
+            suspects_end: None,
         })
     }
 }
@@ -80,7 +114,7 @@ pub(in crate::broker) fn earlier_failures(state: &State, key: CursorKey, items: 
     items.iter().filter_map(nacked_offset).min().map_or(0, |offset| retries.failures_of(offset))
 }
 
-/// Records a nack after its cursor record was staged. Takes `DELTA_BYTES`.
+/// Records a nack after its cursor record was staged. Takes `Nack::bytes`.
 pub(in crate::broker) fn stage_nack(cx: &mut Staging<'_, impl Journal>, key: CursorKey, nack: Nack) {
     let Some((cursor, group)) = cx.state.cursors.get(&key).zip(cx.state.groups.get(&key.1)) else {
         return;
@@ -89,6 +123,11 @@ pub(in crate::broker) fn stage_nack(cx: &mut Staging<'_, impl Journal>, key: Cur
     // A conflating group is never offered an older message again.
     let lowest = if group.conflating { nack.offset } else { cursor.next };
     retries.failures.retain(|(offset, _)| *offset >= lowest);
+    let isolation = nack.suspects_end.map(|end| {
+        let attempts_before = cx.state.counted_attempts(key, &cursor);
+        let own_attempts = if lowest == cursor.next { attempts_before } else { 0 };
+        Isolation { head: lowest, end, earlier_deliveries: own_attempts.max(1), attempts_before }
+    });
     let mut delay_us = 0;
     if nack.failed {
         // Its backoff keeps growing when a newer message replaces the one that failed.
@@ -111,6 +150,39 @@ pub(in crate::broker) fn stage_nack(cx: &mut Staging<'_, impl Journal>, key: Cur
         cursor_owner(key),
         Retries { offset: nack.offset, epoch, logged, wall, delay_us, ..retries },
     );
+    if let Some(isolation) = isolation {
+        cx.set_attribute(cursor_owner(key), isolation);
+    }
+    if let Some(lease) = nack.postponed.filter(|_| attempts(&cursor) > 0) {
+        stage_excuse(cx, key, &cursor, lease, false);
+    }
+}
+
+/// Keeps the cursor's latest delivery, which had this lease, from counting towards `maxDeliveries`. Returns the number
+/// of excused deliveries if it grew. The record is smaller than 64 bytes.
+pub(in crate::broker) fn stage_excuse(
+    cx: &mut Staging<'_, impl Journal>,
+    key: CursorKey,
+    cursor: &CursorState,
+    lease: LeaseId,
+    covers_failure: bool,
+) -> Option<u32> {
+    if !cx.allows_format(excuse::SINCE_FORMAT) || cx.state.ledger.contract(key.1).is_some() {
+        return None;
+    }
+    let earlier = cx.state.excused(key, cursor).copied();
+    let same = earlier.filter(|earlier| earlier.lease == lease);
+    let is_new = same.is_none() && attempts(cursor) > 0;
+    let excused = Excused {
+        next: cursor.next,
+        deliveries: earlier.map_or(0, |earlier| earlier.deliveries).saturating_add(is_new.into()),
+        lease,
+        covers_failure: covers_failure || same.is_some_and(|same| same.covers_failure),
+    };
+    if earlier != Some(excused) {
+        cx.set_attribute(cursor_owner(key), excused);
+    }
+    is_new.then_some(excused.deliveries)
 }
 
 /// A time by which a message will have expired, if its queue limits the age of messages.

@@ -15,6 +15,7 @@ use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::feature::{Feature, Registered, Uses};
 use crate::broker::staging::{Staging, View};
 use crate::broker::state::journal::Journal;
+use crate::broker::streams::races::Races;
 use crate::broker::streams::sweep::StreamSweep;
 use crate::broker::timers::Timers;
 use crate::types::LogTime;
@@ -74,6 +75,7 @@ features! {
     traces: TraceExpiry,
     keeper: EvidenceKeeper,
     streams: StreamSweep,
+    stream_races: Races,
     key_expiry: KeyExpiry,
     subscriptions: SubscriptionExpiry,
     evidence_shares: EvidenceShares,

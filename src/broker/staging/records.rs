@@ -10,6 +10,7 @@ use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::journal::{Fit, Journal};
 use crate::engine::machine::Machine;
 use crate::format::alike::Batch;
+use crate::format::attribute::excuse::Excused;
 use crate::format::attribute::policy::{Isolation, Retries};
 use crate::format::attribute::{Attribute, AttributeRecord, Key, Owner};
 use crate::format::delta::{Cause, CursorDelta, Delta};
@@ -146,6 +147,9 @@ impl<J: Journal> Staging<'_, J> {
         }
         if self.state.attributes.get(owner).is_some_and(|isolation: &Isolation| is_passed(isolation.end)) {
             self.remove_attribute::<Isolation>(owner);
+        }
+        if self.state.attributes.get(owner).is_some_and(|excused: &Excused| is_passed(excused.next)) {
+            self.remove_attribute::<Excused>(owner);
         }
     }
 

@@ -3,10 +3,11 @@
 use super::cursors::CursorKey;
 use super::{Group, State};
 use crate::format::attribute::Owner;
+use crate::format::attribute::excuse::{Excused, Gate, StreamGate};
 use crate::format::attribute::partitions::PartitionIdle;
-use crate::format::attribute::policy::{Isolation, QueuePolicy, Retries};
+use crate::format::attribute::policy::{Isolation, QueuePolicy, Retries, RetryScope};
 use crate::format::delta::CursorState;
-use crate::types::{LogTime, Offset, PartitionId, QueueId};
+use crate::types::{GroupId, LogTime, Offset, PartitionId, QueueId};
 
 /// Time between attempts to dead-letter a message, for example while the disk is full.
 pub(in crate::broker) const RETRY_SECONDS: u64 = 5;
@@ -46,7 +47,7 @@ impl State {
 }
 
 /// Deliveries that began at the cursor's current position.
-fn attempts(cursor: &CursorState) -> u32 {
+pub(in crate::broker) fn attempts(cursor: &CursorState) -> u32 {
     if cursor.attempt_first == cursor.next { cursor.attempts } else { 0 }
 }
 
@@ -54,6 +55,38 @@ impl State {
     pub(in crate::broker) fn max_deliveries(&self, group: &Group) -> Option<u32> {
         let limit = self.policy(group.queue).max_deliveries;
         (limit > 0 && self.ledger.contract(group.id).is_none()).then_some(limit)
+    }
+
+    /// The policy of a group whose failed batches are isolated.
+    pub(in crate::broker) fn isolating_policy(&self, group: &Group) -> Option<&QueuePolicy> {
+        let policy = self.attributes.get::<QueuePolicy>(Owner::Queue(group.queue))?;
+        let isolates = policy.max_deliveries > 0 || policy.retry_scope == RetryScope::Message;
+        (isolates && self.ledger.contract(group.id).is_none()).then_some(policy)
+    }
+
+    pub(in crate::broker) fn gate(&self, group: GroupId) -> Gate {
+        self.attributes.get::<StreamGate>(Owner::Group(group)).map_or(Gate::Absent, |stream| stream.gate)
+    }
+
+    /// The excused deliveries at the cursor's position.
+    pub(in crate::broker) fn excused(&self, key: CursorKey, cursor: &CursorState) -> Option<&Excused> {
+        self.attributes.get::<Excused>(cursor_owner(key)).filter(|excused| excused.next == cursor.next)
+    }
+
+    /// Like `excused`, if they include the delivery under the cursor's lease.
+    pub(in crate::broker) fn excused_lease(&self, key: CursorKey, cursor: &CursorState) -> Option<&Excused> {
+        let lease = cursor.lease?.id;
+        self.excused(key, cursor).filter(|excused| excused.lease == lease)
+    }
+
+    /// The deliveries at the cursor's position that count towards `maxDeliveries`.
+    pub(in crate::broker) fn counted_attempts(&self, key: CursorKey, cursor: &CursorState) -> u32 {
+        // The next claim records this one.
+        let is_held_back = cursor.lease.is_some()
+            && self.gate(key.1) != Gate::Absent
+            && self.excused_lease(key, cursor).is_none();
+        let recorded = self.excused(key, cursor).map_or(0, |excused| excused.deliveries);
+        attempts(cursor).saturating_sub(recorded).saturating_sub(is_held_back.into())
     }
 
     /// The message whose last permitted delivery has been made, and its number of deliveries.
@@ -64,7 +97,8 @@ impl State {
         cursor: &CursorState,
     ) -> Option<(Offset, u32)> {
         let isolation = self.attributes.get::<Isolation>(Owner::Cursor(partition, group.id))?;
-        let alone = attempts(cursor).saturating_sub(isolation.attempts_before);
+        let alone =
+            self.counted_attempts((partition, group.id), cursor).saturating_sub(isolation.attempts_before);
         let deliveries = isolation.earlier_deliveries.saturating_add(alone);
         (cursor.next <= isolation.head && alone > 0 && deliveries >= self.max_deliveries(group)?)
             .then_some((isolation.head, deliveries))
@@ -78,7 +112,7 @@ impl State {
         cursor: &CursorState,
         head: Offset,
     ) -> Option<Isolation> {
-        let limit = self.max_deliveries(group)?;
+        let (limit, key) = (self.isolating_policy(group)?.max_deliveries, (partition, group.id));
         let current = self.attributes.get::<Isolation>(Owner::Cursor(partition, group.id)).copied();
         if current.is_some_and(|current| current.head == head) {
             return current;
@@ -86,16 +120,24 @@ impl State {
         // The cursor of a conflating group does not say which value was delivered, so counting starts at its first nack.
         let nacked =
             self.attributes.get::<Retries>(Owner::Cursor(partition, group.id)).filter(|_| group.conflating);
-        let unfinished_end = cursor.lease.map(|lease| lease.end).max(nacked.map(|retries| retries.offset));
+        let gate = self.gate(group.id);
+        let is_temporary = self.excused_lease(key, cursor).is_some_and(|excused| excused.covers_failure);
+        let expired_end =
+            cursor.lease.map(|lease| lease.end).filter(|_| gate != Gate::Present && !is_temporary);
+        let unfinished_end = expired_end.max(nacked.map(|retries| retries.offset)).filter(|_| limit > 0);
         let suspects_end = unfinished_end.max(current.map(|current| current.end)).filter(|end| *end >= head);
-        let attempts_before = attempts(cursor);
+        let attempts_before = self.counted_attempts(key, cursor);
         // The earlier attempts of a conflating group may have delivered other messages.
         let own_attempts = if group.conflating && head != cursor.next { 0 } else { attempts_before };
-        let is_last_delivery = attempts_before > 0 && attempts_before >= limit - 1;
+        let is_last_delivery = limit > 0 && attempts_before > 0 && attempts_before >= limit - 1;
+        let was_excused = match cursor.lease {
+            Some(_) => gate != Gate::Absent || self.excused_lease(key, cursor).is_some(),
+            None => self.excused(key, cursor).is_some(),
+        };
         (suspects_end.is_some() || is_last_delivery).then(|| Isolation {
             head,
             end: suspects_end.unwrap_or(head),
-            earlier_deliveries: own_attempts.max(suspects_end.is_some().into()),
+            earlier_deliveries: own_attempts.max((suspects_end.is_some() && !was_excused).into()),
             attempts_before,
         })
     }

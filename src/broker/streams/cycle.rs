@@ -2,10 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use super::gate::GateChange;
 use super::queries::Stream;
-use super::{cipher_id, source};
+use super::races::Races;
+use super::{cipher_id, lease_of, source};
 use crate::broker::delivery::Dispatcher;
 use crate::broker::delivery::ack::{AckGroup, AckOutcome, Unit, plan_ack};
+use crate::broker::delivery::lease::expire_soon;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::request::AnyStep;
 use crate::broker::protocol::evidence::StepVerdict;
@@ -21,13 +24,18 @@ use crate::broker::staging::Staging;
 use crate::broker::staging::backlog::BacklogFull;
 use crate::broker::staging::rows::TableFull;
 use crate::broker::staging::task::Task;
-use crate::broker::state::cursors::{CursorKey, live_lease};
+use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::broker::state::rows::{Row, record_bytes};
+use crate::format::attribute::excuse::Gate;
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta};
 use crate::format::row::Space;
 use crate::format::stream::StateId;
-use crate::types::{IdHash, LeaseId, Offset, PartitionId};
+use crate::types::{GroupId, IdHash, LeaseId, Offset, PartitionId};
+
+/// What is left of a lease after a conflict. A runner that sends no versions does not repeat its cycle, so the batch
+/// would otherwise wait for the whole lease time.
+const CONFLICT_LEASE_SECONDS: u64 = 3;
 
 /// How much of the leased batch a cycle has processed.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -40,16 +48,24 @@ pub(crate) enum Progress {
 }
 
 pub(crate) struct SourceAck {
-    /// `None` is the query's default group.
-    pub(crate) group: Option<String>,
     pub(crate) lease: Option<LeaseId>,
     /// The transaction id of the last processed message.
     pub(crate) last: IdHash,
     pub(crate) progress: Progress,
 }
 
-/// New values by key. `None` deletes the key.
-pub(crate) type Changes = BTreeMap<String, Option<String>>;
+/// What a cycle does to one key.
+#[derive(Default)]
+pub(crate) struct Change {
+    /// The new value. `None` deletes the key.
+    pub(crate) value: Option<String>,
+    /// The version that the row must have; 0 if it must not exist.
+    pub(crate) expect: Option<u64>,
+    /// The cycle starts by deleting the row, so its runner has read it.
+    pub(crate) needs_row: bool,
+}
+
+pub(crate) type Changes = BTreeMap<String, Change>;
 
 pub(crate) struct Committed {
     pub(crate) queue: String,
@@ -68,6 +84,12 @@ pub(crate) enum Rejection {
     Repeated,
     /// A partial ack counts more than this number of leased messages.
     BeyondBatch(u64),
+    /// The row with this key has changed since the runner read it.
+    StateChanged {
+        key: String,
+        /// The runner named the version that it expected.
+        is_explicit: bool,
+    },
     RolledBack(RollbackReason, String),
     TableFull(TableFull),
     BacklogFull(BacklogFull),
@@ -76,6 +98,8 @@ pub(crate) enum Rejection {
 pub(crate) struct Cycle {
     query: u128,
     partition: PartitionId,
+    /// `None` is the query's default group.
+    group: Option<String>,
     changes: Changes,
     ack: Option<SourceAck>,
     work: TransactionWork,
@@ -88,6 +112,8 @@ struct Resolved {
     is_lease_lost: bool,
     /// The cursor of a claim that ends. It has no message that an ack could name.
     ended_claim: Option<CursorKey>,
+    /// The group whose messages it completes, and whether it leaves others leased.
+    progress: Option<(GroupId, bool)>,
 }
 
 impl SourceAck {
@@ -110,16 +136,15 @@ impl SourceAck {
             delivered: offset.map(|offset| DeliveredAt::One(Offset(offset))),
         };
         let ack = |offset| TransactionAck { group: group.to_owned(), item: item(offset) };
-        let held = source(cx, partition).and_then(|(_, queue)| {
-            let group = cx.state.groups.get(queue.groups.get(group)?)?;
+        let held = lease_of(cx, partition, group).filter(|(_, live)| Some(live.id) == self.lease);
+        let held = held.and_then(|(group, live)| {
             let cursor = cx.state.cursors.get(&(partition, group.id))?;
-            let live = live_lease(&cursor, cx.now).filter(|live| Some(live.id) == self.lease)?;
             let first = if group.conflating { cursor.next.max(live.end) } else { cursor.next };
             Some((group.id, first.0, live.end.next().0.saturating_sub(first.0)))
         });
         let Some((consumer, first, leased)) = held else {
             // The transaction still sees the ack, because a contract records late completions.
-            return Ok(Ok(Resolved { acks: vec![ack(None)], is_lease_lost: true, ended_claim: None }));
+            return Ok(Ok(Resolved { acks: vec![ack(None)], is_lease_lost: true, ..Resolved::default() }));
         };
         let count = match self.progress {
             Progress::All | Progress::Failed if leased == 0 => {
@@ -130,7 +155,7 @@ impl SourceAck {
             Progress::First(0) => 0,
             Progress::First(count) => {
                 // The lease outlives a partial ack, so its resend would skip messages that were never processed.
-                let probe = AckGroup { partition, lease, items: vec![0], retry_after_ms: None };
+                let probe = AckGroup::new(partition, lease, 0);
                 match plan_ack(cx, keeper, group, &probe, &[&item(None)], &Unit::default(), false) {
                     AckOutcome::Load(block) => return Err(block.into()),
                     AckOutcome::Plan(plan) if plan.verdicts().iter().any(|verdict| verdict.noop) => {
@@ -142,7 +167,9 @@ impl SourceAck {
             }
         };
         // Naming every message makes a contract reject the cycle if any of them lacks evidence.
-        Ok(Ok(Resolved { acks: (first..first + count).map(Some).map(ack).collect(), ..Resolved::default() }))
+        let acks = (first..first + count).map(Some).map(ack).collect();
+        let progress = (self.progress != Progress::Failed).then_some((consumer, count < leased));
+        Ok(Ok(Resolved { acks, progress, ..Resolved::default() }))
     }
 }
 
@@ -151,11 +178,19 @@ impl Cycle {
     pub(crate) fn new(
         query: u128,
         partition: PartitionId,
+        group: Option<String>,
         changes: Changes,
         ack: Option<SourceAck>,
         output: Transaction,
     ) -> Cycle {
-        Cycle { query, partition, changes, ack, work: TransactionWork::new(output).skipping_duplicates() }
+        Cycle {
+            query,
+            partition,
+            group,
+            changes,
+            ack,
+            work: TransactionWork::new(output).skipping_duplicates(),
+        }
     }
 
     /// Adds evidence steps.
@@ -166,25 +201,27 @@ impl Cycle {
 
 impl Task for Cycle {
     type Output = Result<Committed, Rejection>;
-    type Uses<'a> = (&'a mut Dispatcher, &'a mut EvidenceKeeper, &'a mut Retention);
+    type Uses<'a> = (&'a mut Dispatcher, &'a mut EvidenceKeeper, &'a mut Retention, &'a mut Races);
 
     fn step(
         &mut self,
         cx: &mut Staging<'_, impl Journal>,
-        (dispatcher, keeper, retention): Self::Uses<'_>,
+        (dispatcher, keeper, retention, races): Self::Uses<'_>,
     ) -> Result<Self::Output, Interrupt> {
         cx.serve_consumer();
-        let partition = self.partition;
-        let Some(stream) = Stream::with_id(cx, self.query) else { return Ok(Err(Rejection::UnknownQuery)) };
+        let (partition, lease) = (self.partition, self.ack.as_ref().and_then(|ack| ack.lease));
+        let Some(stream) = Stream::with_id(cx, self.query) else {
+            lease.map_or(Ok(()), |lease| dispatcher.excuse_rejected(cx, lease, false))?;
+            return Ok(Err(Rejection::UnknownQuery));
+        };
         let Some((_, queue)) = source(cx, partition) else { return Ok(Err(Rejection::UnknownPartition)) };
         let (queue, query) = (queue.name.to_string(), stream.query());
+        let (group, scope) = (&*self.group.get_or_insert_with(|| stream.group()), (self.query, partition));
         let resolved = match &self.ack {
-            Some(ack) => {
-                ack.resolve(cx, keeper, partition, &ack.group.clone().unwrap_or_else(|| stream.group()))?
-            }
+            Some(ack) => ack.resolve(cx, keeper, partition, group)?,
             None => Ok(Resolved::default()),
         };
-        let Resolved { acks, is_lease_lost, ended_claim } = match resolved {
+        let Resolved { acks, is_lease_lost, ended_claim, progress } = match resolved {
             Ok(resolved) => resolved,
             Err(rejection) => return Ok(Err(rejection)),
         };
@@ -192,6 +229,11 @@ impl Task for Cycle {
         self.work.set_acks(acks);
         let is_encrypted =
             [&queue, query.sink].iter().any(|queue| !queue.is_empty() && cx.encryption.applies_to(queue));
+        let gate = progress.and_then(|(group, is_partial)| {
+            // The published gates keep their state under the partition's id, unless the query sets a key.
+            let has_gate = is_partial || self.changes.contains_key(&partition.0.to_string());
+            GateChange::after(cx, group, query.state, if has_gate { Gate::Present } else { Gate::Absent })
+        });
         let rider = StateWrite {
             id: query.state,
             partition,
@@ -199,9 +241,26 @@ impl Task for Cycle {
             is_encrypted,
             is_lease_lost,
             ended_claim,
+            gate,
+            outdated: races.outdated(scope, lease, &self.changes),
         };
         let result = transaction_with(cx, dispatcher, keeper, retention, &mut self.work, rider);
         let decided = cx.backlogs.explain(result)?.map_err(Rejection::BacklogFull).flatten();
+        match (&decided, lease) {
+            (Ok((TransactionReply::Committed { .. }, _)), Some(_)) => races.note_cycle(scope, &self.changes),
+            (Ok((TransactionReply::Committed { .. }, _)), None) => {
+                races.note_flush(
+                    scope,
+                    lease_of(cx, partition, group).map(|(_, live)| live.id),
+                    &self.changes,
+                );
+            }
+            (Err(Rejection::StateChanged { is_explicit: false, .. }), Some(lease)) => {
+                expire_soon(cx, lease, partition, CONFLICT_LEASE_SECONDS)?;
+            }
+            (Err(Rejection::StateChanged { .. }), None) => races.note_rejected_flush(scope),
+            _ => {}
+        }
         Ok(decided.and_then(|(reply, _)| match reply {
             TransactionReply::RolledBack { .. } if is_lease_lost => Err(Rejection::Lease),
             TransactionReply::RolledBack { reason, error } => Err(Rejection::RolledBack(reason, error)),
@@ -221,6 +280,9 @@ struct StateWrite<'a> {
     is_encrypted: bool,
     is_lease_lost: bool,
     ended_claim: Option<CursorKey>,
+    gate: Option<GateChange>,
+    /// A key that the runner read before another cycle changed it.
+    outdated: Option<&'a String>,
 }
 
 enum Write {
@@ -242,9 +304,16 @@ impl Rider for StateWrite<'_> {
             return Ok(Err(Rejection::Lease));
         }
         let (mut writes, mut added, mut freed) = (Vec::with_capacity(self.changes.len()), 0, 0);
-        for (key, value) in self.changes {
-            let key = self.id.key(self.partition, key.as_bytes());
+        for (name, Change { value, expect, needs_row }) in self.changes {
+            let key = self.id.key(self.partition, name.as_bytes());
             let old = cx.state.rows(Space::Streams).get(&key);
+            let has_changed = match expect {
+                Some(version) => old.map_or(0, Row::version) != *version,
+                None => (*needs_row && old.is_none()) || self.outdated == Some(name),
+            };
+            if has_changed {
+                return Ok(Err(Rejection::StateChanged { key: name.clone(), is_explicit: expect.is_some() }));
+            }
             freed += old.map_or(0, Row::memory_bytes);
             if let Some(value) = value.as_ref().map(String::as_bytes) {
                 let encrypted =
@@ -260,11 +329,19 @@ impl Rider for StateWrite<'_> {
                 writes.push(Write::Remove(old.clone()));
             }
         }
-        footprint.record_bytes += self.ended_claim.map_or(0, |_| DELTA_BYTES);
+        footprint.record_bytes +=
+            self.ended_claim.map_or(0, |_| DELTA_BYTES) + self.gate.map_or(0, |_| DELTA_BYTES);
         Ok(cx.check_row_memory(Space::Streams, added, freed).map(|()| writes).map_err(Rejection::TableFull))
     }
 
+    fn is_temporary(rejection: &Rejection) -> bool {
+        matches!(rejection, Rejection::StateChanged { .. } | Rejection::TableFull(_))
+    }
+
     fn stage(self, cx: &mut Staging<'_, impl Journal>, writes: Vec<Write>) {
+        if let Some(gate) = self.gate {
+            gate.stage(cx);
+        }
         for write in writes {
             match write {
                 Write::Put(row) => cx.put_row(Space::Streams, row),

@@ -6,14 +6,18 @@
 
 pub(crate) mod claim;
 pub(crate) mod cycle;
+mod gate;
 pub(crate) mod queries;
+pub(super) mod races;
 pub(crate) mod read;
 pub(super) mod sweep;
 
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::broker::staging::Staging;
-use crate::broker::state::{Partition, Queue};
+use crate::broker::state::cursors::live_lease;
+use crate::broker::state::{Group, Partition, Queue};
+use crate::format::delta::Lease;
 use crate::types::{MessageId, PartitionId};
 
 /// Rows that one step examines.
@@ -24,6 +28,16 @@ fn source<'a, J>(cx: &'a Staging<'_, J>, id: PartitionId) -> Option<(&'a Partiti
     let partition = cx.state.partitions.get(&id).filter(|partition| partition.dead_letters_of().is_none())?;
     let queue = cx.state.queues.get(&partition.queue)?;
     (!queue.name.is_empty() && cx.sees(&queue.name)).then_some((partition, queue))
+}
+
+/// A consumer group of the partition's queue, with its live lease on the partition.
+fn lease_of<'a, J>(
+    cx: &'a Staging<'_, J>,
+    partition: PartitionId,
+    group: &str,
+) -> Option<(&'a Group, Lease)> {
+    let group = cx.state.groups.get(source(cx, partition)?.1.groups.get(group)?)?;
+    Some((group, live_lease(&cx.state.cursors.get(&(partition, group.id))?, cx.now)?))
 }
 
 /// The associated data of an encrypted value, which binds it to its row.

@@ -122,6 +122,28 @@ impl Task for Register {
     }
 }
 
+/// The warning for a queue that has both `maxDeliveries` and a query.
+pub(crate) const GATE_WARNING: &str = "maxDeliveries can dead-letter messages that a stream's gate holds back, until Comb has \
+    recognized the gate by a partial ack or by its state; if the query has a gate with its own key or consumer group, \
+    set maxDeliveries to 0 on its source queue";
+
+/// Returns whether a query reads this queue, and the queue has `maxDeliveries` or will be created with it.
+pub(crate) struct LimitsStream(pub(crate) String);
+
+impl Task for LimitsStream {
+    type Output = bool;
+    type Uses<'a> = ();
+    const READ_ONLY: bool = true;
+
+    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<bool, Interrupt> {
+        let policy =
+            cx.state.queue_named(&self.0).map_or(cx.defaults.policy, |queue| cx.state.policy(queue.id));
+        let mut queries = cx.state.rows(Space::Streams).scan(QUERIES, None);
+        Ok(policy.max_deliveries > 0
+            && queries.any(|row| Query::decode(row.value()).is_ok_and(|query| query.source == self.0)))
+    }
+}
+
 /// Deletes the query with this name, and returns whether it existed.
 pub(crate) struct DeleteStream(pub(crate) String);
 

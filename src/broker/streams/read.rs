@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use super::gate::note_whole_read;
 use super::queries::Stream;
+use super::races::Races;
 use super::{ROWS_PER_STEP, source};
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::staging::Staging;
@@ -22,6 +24,8 @@ pub(crate) struct Selection {
     pub(crate) prefix: String,
     pub(crate) after: Option<String>,
     pub(crate) limit: usize,
+    /// The caller looks for windows to close.
+    pub(crate) is_flush: bool,
 }
 
 /// Reads the selected rows in key order. The result shares its memory with the table.
@@ -49,14 +53,24 @@ fn pinned<J>(cx: &Staging<'_, J>, query: u128, first: &mut Option<StateId>) -> O
 
 impl Task for ReadState {
     type Output = Vec<Row>;
-    type Uses<'a> = ();
+    type Uses<'a> = &'a mut Races;
     const READ_ONLY: bool = true;
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Vec<Row>, Interrupt> {
-        let Selection { query, partition, ref mut keys, ref prefix, ref after, limit } = self.selection;
+    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, races: &mut Races) -> Result<Vec<Row>, Interrupt> {
+        let Selection { query, partition, ref mut keys, ref prefix, ref after, limit, is_flush } =
+            self.selection;
+        let is_first_slice = self.state.is_none();
         let Some(id) = source(cx, partition).and(pinned(cx, query, &mut self.state)) else {
             return Ok(Vec::new());
         };
+        if is_first_slice && after.is_none() {
+            let has_rows = cx.state.rows(Space::Streams).scan(&id.key(partition, b""), None).next().is_some();
+            races.note_read((query, partition), is_flush, has_rows);
+            let is_whole = keys.is_none() && prefix.is_empty() && !is_flush;
+            if let Some(stream) = Stream::with_id(cx, query).filter(|_| is_whole) {
+                note_whole_read(cx, &stream, partition);
+            }
+        }
         let table = cx.state.rows(Space::Streams);
         let key_of = |key: &String| id.key(partition, key.as_bytes());
         let slice = ROWS_PER_STEP.min(limit - self.rows.len());

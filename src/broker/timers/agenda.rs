@@ -4,12 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
+use super::duplicates::identity;
 use super::query::Failure;
 use super::timer_of;
+use crate::broker::staging::backlog::Size;
 use crate::broker::state::rows::Row;
+use crate::format::timer::Timer;
 
 /// Estimated memory of the agenda per timer and per queue.
-pub(super) const TIMER_BYTES: u64 = 64;
+pub(super) const TIMER_BYTES: u64 = 104;
 pub(super) const QUEUE_BYTES: u64 = 1024;
 
 /// Maximum timers of one queue that fire together.
@@ -48,6 +51,15 @@ impl QueueTimers {
         self.rows.range(..=(now_us, u64::MAX)).take(self.batch).map(|(_, row)| row)
     }
 
+    /// The size of its due timers. More than a batch are not measured, and count as more than any limit.
+    pub(super) fn due_size(&self, now_us: u64) -> Option<Size> {
+        let due = self.rows.range(..=(now_us, u64::MAX)).take(BATCH_MAX + 1);
+        let sizes =
+            due.filter_map(|(_, row)| Some(Size { messages: 1, bytes: timer_of(row)?.entry.len() as u64 }));
+        let size = sizes.reduce(|sum, size| sum + size)?;
+        Some(if size.messages > BATCH_MAX as u64 { Size { messages: 1 << 62, bytes: 1 << 62 } } else { size })
+    }
+
     /// When its first timer is due, and when that timer may fire.
     fn times(&self) -> [Option<u64>; 2] {
         let due_us = self.rows.first_key_value().map(|((due_us, _), _)| *due_us);
@@ -61,6 +73,8 @@ pub(super) struct Agenda {
     queues: BTreeMap<Arc<str>, QueueTimers>,
     by_due: BTreeSet<(u64, Arc<str>)>,
     by_ready: BTreeSet<(u64, Arc<str>)>,
+    /// Each timer's `identity`, due time and row version.
+    by_identity: BTreeSet<(u64, u64, u64)>,
     len: usize,
 }
 
@@ -93,6 +107,14 @@ impl Agenda {
         self.by_ready.first().map(|(ready_us, queue)| (*ready_us, queue))
     }
 
+    /// Whether a listed timer has the same `identity` as another that is due within `window_us` of it.
+    pub(super) fn has_twin(&self, timer: &Timer<'_>, window_us: u64) -> bool {
+        let (id, due_us) = (identity(timer), timer.due_us);
+        let near =
+            (id, due_us.saturating_sub(window_us), 0)..=(id, due_us.saturating_add(window_us), u64::MAX);
+        self.by_identity.range(near).nth(1).is_some()
+    }
+
     pub(super) fn insert(&mut self, row: &Row) {
         let Some(timer) = timer_of(row) else { return };
         if !self.queues.contains_key(timer.queue) {
@@ -106,23 +128,32 @@ impl Agenda {
             };
             self.queues.insert(Arc::clone(&queue.name), queue);
         }
+        self.by_identity.insert((identity(&timer), timer.due_us, row.version()));
         self.update(timer.queue, |queue| drop(queue.rows.insert((timer.due_us, row.version()), row.clone())));
     }
 
     pub(super) fn remove(&mut self, row: &Row) {
         if let Some(timer) = timer_of(row) {
+            self.by_identity.remove(&(identity(&timer), timer.due_us, row.version()));
             self.update(timer.queue, |queue| drop(queue.rows.remove(&(timer.due_us, row.version()))));
         }
     }
 
     /// Passes the first `count` timers of a queue to `remove`, and moves the queue after the others that are due.
     pub(super) fn fired(&mut self, name: &str, now_us: u64, count: usize, mut remove: impl FnMut(Row)) {
+        let mut fired = Vec::with_capacity(count);
         self.update(name, |queue| {
-            std::iter::from_fn(|| queue.rows.pop_first()).take(count).for_each(|(_, row)| remove(row));
+            fired.extend(std::iter::from_fn(|| queue.rows.pop_first()).take(count));
             queue.not_before_us = now_us;
             queue.batch = (2 * queue.batch).min(BATCH_MAX);
             queue.failure = None;
         });
+        for ((due_us, version), row) in fired {
+            if let Some(timer) = timer_of(&row) {
+                self.by_identity.remove(&(identity(&timer), due_us, version));
+            }
+            remove(row);
+        }
     }
 
     /// Halves the batch size of a queue that rejected `count` timers at once.

@@ -56,14 +56,29 @@ impl Task for Fire {
             let (name, mut batch) = (Arc::clone(name), Batch::gather(queue.next_batch(now_us), lost_since));
             let appended = batch.append(cx, keeper, retention);
             match appended.inspect_err(|_| timers.suspended = Some(Arc::clone(&name)))? {
-                Ok(()) => timers
-                    .agenda
-                    .fired(&name, now_us, batch.timers, |row| cx.remove_row(Space::Timers, row.key())),
+                Ok(()) => {
+                    timers
+                        .agenda
+                        .fired(&name, now_us, batch.timers, |row| cx.remove_row(Space::Timers, row.key()));
+                    timers.update_reservation(cx, &name);
+                }
                 Err(_) if batch.timers > 1 => timers.agenda.shrink_batch(&name, batch.timers),
                 Err(error) => {
                     cx.meters.all.timers.failed_attempts.add(1);
                     timers.agenda.failed(&name, now_us, error.into());
+                    cx.backlogs.set_due_timers(&name, None);
                 }
+            }
+            if batch.is_backlog_full {
+                timers.reserve_capacity(cx, &name);
+            }
+            if batch.duplicates > 0 && timers.next_warning <= cx.now {
+                timers.next_warning = cx.now.plus_seconds(1);
+                tracing::warn!(
+                    queue = &*name,
+                    timers = batch.duplicates,
+                    "timers stored nothing, because their txn is in the partition's deduplication window; give each timer a new txn"
+                );
             }
             self.units += 1 + batch.units;
         }
@@ -80,6 +95,9 @@ struct Batch {
     removal_bytes: u64,
     /// The indexes of the partitions with a timer that may also have fired in an interval that a restore lost.
     restored: BTreeSet<usize>,
+    /// The results of `append`.
+    duplicates: u64,
+    is_backlog_full: bool,
 }
 
 impl Batch {
@@ -103,7 +121,8 @@ impl Batch {
             }
             group.entries.extend_from_slice(timer.entry);
             let end = u32::try_from(group.entries.len()).expect("a batch is a few megabytes at most");
-            group.items.push(PushItem { id, hash, minted: false, repeat_of: None, end });
+            // Deduplication skips minted ids.
+            group.items.push(PushItem { id, hash, minted: timer.repeats_id, repeat_of: None, end });
             if lost_since.is_some_and(|since| row.version() <= since.0) {
                 batch.restored.insert(index);
             }
@@ -137,9 +156,11 @@ impl Batch {
                 }
                 cx.meters.all.timers.fired.add(self.timers as u64);
                 cx.meters.all.timers.duplicates.add(duplicates);
+                self.duplicates = duplicates;
                 Ok(Ok(()))
             }
             Ok(Err(full)) => {
+                self.is_backlog_full = true;
                 Ok(Err(format!("the queue is full; consume from it or raise maxBacklog.{}", full.unit)))
             }
             Err(Interrupt::Failed(error)) => {

@@ -6,6 +6,7 @@
 //! - Rows are read in the step that fires them, so a cancelled or replaced timer never fires.
 
 mod agenda;
+pub(crate) mod duplicates;
 mod fire;
 pub(crate) mod query;
 pub(crate) mod schedule;
@@ -32,6 +33,8 @@ pub(crate) struct Timers {
     firing: Weak<()>,
     /// The queue for which that task is suspended.
     suspended: Option<Arc<str>>,
+    /// Limits warnings about duplicates to one per second.
+    next_warning: LogTime,
 }
 
 fn timer_of(row: &Row) -> Option<Timer<'_>> {
@@ -39,6 +42,19 @@ fn timer_of(row: &Row) -> Option<Timer<'_>> {
 }
 
 impl Timers {
+    /// Keeps the backlog capacity that a queue's due timers need from other pushes, until they have fired.
+    fn reserve_capacity(&self, cx: &mut Staging<'_, impl Journal>, queue: &str) {
+        let size = self.agenda.queue(queue).and_then(|timers| timers.due_size(cx.stamps.steady.timer_us()));
+        cx.backlogs.set_due_timers(queue, size);
+    }
+
+    /// Adjusts a reservation after the queue's timers have changed.
+    fn update_reservation(&self, cx: &mut Staging<'_, impl Journal>, queue: &str) {
+        if cx.backlogs.due_timers(queue).is_some() {
+            self.reserve_capacity(cx, queue);
+        }
+    }
+
     fn next_ready_us(&self) -> Option<u64> {
         self.agenda.next_ready().filter(|_| self.firing.strong_count() == 0).map(|(ready_us, _)| ready_us)
     }
@@ -57,7 +73,7 @@ impl Feature for Timers {
                 "timer rows are invalid and will not fire; inspect them with `combctl dump`"
             );
         }
-        Timers { agenda, firing: Weak::new(), suspended: None }
+        Timers { agenda, firing: Weak::new(), suspended: None, next_warning: cx.now }
     }
 
     fn due(&self, cx: View<'_>) -> Option<LogTime> {
@@ -77,6 +93,7 @@ impl Feature for Timers {
         // The runtime drops a suspended task if its index lookup fails.
         if let Some(queue) = self.suspended.take_if(|_| self.firing.strong_count() == 0) {
             meters.failed_attempts.add(1);
+            cx.backlogs.set_due_timers(&queue, None);
             self.agenda.failed(&queue, now_us, "an index file is unreadable; see the daemon's log".into());
         }
         if self.next_ready_us().is_some_and(|ready_us| ready_us <= now_us) {

@@ -3,8 +3,9 @@
 use hashbrown::HashSet;
 
 use super::agenda::{QUEUE_BYTES, TIMER_BYTES};
+use super::duplicates::{Collision, collision, repeats_id};
 use super::{Timers, timer_of};
-use crate::broker::protocol::step::Interrupt;
+use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::protocol::{BrokerError, PushGroup};
 use crate::broker::queue::transaction::rider::{Footprint, Rider};
 use crate::broker::staging::Staging;
@@ -35,8 +36,8 @@ pub(crate) struct Schedule {
 
 #[derive(Clone, Debug)]
 pub(crate) enum TimerOutcome {
-    Scheduled(Row),
-    Rescheduled(Row),
+    Scheduled(Row, Option<Collision>),
+    Rescheduled(Row, Option<Collision>),
     Cancelled(Row),
     Absent,
 }
@@ -59,8 +60,8 @@ impl<'a> TimerRider<'a> {
 }
 
 impl Rider for TimerRider<'_> {
-    /// The row key and the current row of each operation.
-    type Plan = Vec<(Vec<u8>, Option<Row>)>;
+    /// For each operation: the row key, the current row, and `Timer::repeats_id`.
+    type Plan = Vec<(Vec<u8>, Option<Row>, bool)>;
     type Output = Vec<TimerOutcome>;
     type Rejection = TableFull;
 
@@ -71,14 +72,15 @@ impl Rider for TimerRider<'_> {
     ) -> Result<Result<Self::Plan, TableFull>, Interrupt> {
         let agenda = &self.timers.agenda;
         let (mut added, mut freed, mut new_queues) = (0, 0, HashSet::new());
-        let mut plan = Vec::with_capacity(self.ops.len());
+        let (mut plan, mut asked) = (Vec::with_capacity(self.ops.len()), Vec::new());
         for op in self.ops {
             let key = row_key(&op.queue, &op.key);
             let current = cx.state.rows(Space::Timers).get(&key).cloned();
             freed += current.as_ref().map_or(0, |row| row.memory_bytes() + TIMER_BYTES);
-            let mut value_bytes = 0;
+            let (mut value_bytes, mut repeats) = (0, false);
             if let Some(Schedule { message, .. }) = &op.schedule {
                 check_appendable(cx, message)?;
+                repeats = repeats_id(cx, message, current.as_ref(), &footprint.cursors, &mut asked);
                 value_bytes = Timer::FIXED_BYTES + message.partition.len() + message.entries.len();
                 added += rows::memory_bytes(key.len(), value_bytes) + TIMER_BYTES;
                 if agenda.queue(&op.queue).is_none() && new_queues.insert(&op.queue) {
@@ -86,7 +88,10 @@ impl Rider for TimerRider<'_> {
                 }
             }
             footprint.record_bytes += rows::record_bytes(key.len(), value_bytes);
-            plan.push((key, current));
+            plan.push((key, current, repeats));
+        }
+        if !asked.is_empty() {
+            return Err(Block::Index(asked).into());
         }
         if added > 0 {
             footprint.adds_data = true;
@@ -103,7 +108,7 @@ impl Rider for TimerRider<'_> {
             cx.anchor_timer_clock();
         }
         let (wall, now_us) = (cx.wall_of(cx.now), cx.stamps.steady.timer_us());
-        let outcomes = self.ops.iter().zip(plan).map(|(op, (key, current))| {
+        let outcomes = self.ops.iter().zip(plan).map(|(op, (key, current, repeats_id))| {
             if let Some(row) = &current {
                 agenda.remove(row);
             }
@@ -119,15 +124,32 @@ impl Rider for TimerRider<'_> {
                 deliver_at: WallTime(wall.0.saturating_add_signed(*delay_us)),
                 created: current.as_ref().and_then(timer_of).map_or(updated, |replaced| replaced.created),
                 client_encrypted: *client_encrypted,
+                repeats_id,
                 partition: &message.partition,
                 entry: &message.entries,
             };
             let row = Row::new(&key, &timer.encode_value(), updated.0, None);
             agenda.insert(&row);
             cx.put_row(Space::Timers, row.clone());
-            if current.is_some() { TimerOutcome::Rescheduled(row) } else { TimerOutcome::Scheduled(row) }
+            if current.is_some() {
+                TimerOutcome::Rescheduled(row, None)
+            } else {
+                TimerOutcome::Scheduled(row, None)
+            }
         });
-        outcomes.collect()
+        let mut outcomes: Vec<TimerOutcome> = outcomes.collect();
+        // Only now are the other timers and the pushes of the same request visible.
+        for (op, outcome) in self.ops.iter().zip(&mut outcomes) {
+            if let TimerOutcome::Scheduled(row, found) | TimerOutcome::Rescheduled(row, found) = outcome
+                && let Some(Schedule { message, delay_us, .. }) = &op.schedule
+            {
+                let delay_us = u64::try_from(*delay_us).unwrap_or(0);
+                *found = collision(cx, &self.timers.agenda, row, message, delay_us);
+            }
+        }
+        let queues: HashSet<&str> = self.ops.iter().map(|op| op.queue.as_str()).collect();
+        queues.into_iter().for_each(|queue| self.timers.update_reservation(cx, queue));
+        outcomes
     }
 }
 

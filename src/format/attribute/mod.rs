@@ -8,6 +8,7 @@ pub(crate) mod contract_options;
 pub(crate) mod delivery;
 pub(crate) mod encryption;
 pub(crate) mod ephemeral;
+pub(crate) mod excuse;
 pub(crate) mod lost_interval;
 pub(crate) mod partitions;
 pub(crate) mod position;
@@ -47,6 +48,8 @@ const KINDS: &[Kind] = &[
     Kind::of::<encryption::DeletedEncrypted>(encryption::DeletedEncrypted::SINCE_FORMAT),
     Kind::of::<timer_clock::ClockAnchor>(3),
     Kind::of::<position::PositionMetadata>(3),
+    Kind::of::<excuse::Excused>(excuse::SINCE_FORMAT),
+    Kind::of::<excuse::StreamGate>(excuse::SINCE_FORMAT),
     Kind::of::<ephemeral::SubscriptionIdle>(ephemeral::SubscriptionIdle::SINCE_FORMAT),
     Kind::of::<ephemeral::Declaration>(3),
     Kind::of::<partitions::PartitionIdle>(partitions::SINCE_FORMAT),

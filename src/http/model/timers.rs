@@ -6,6 +6,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::broker::state::rows::Row;
+use crate::broker::timers::duplicates::Collision;
 use crate::broker::timers::query::Pending;
 use crate::broker::timers::schedule::TimerOutcome;
 use crate::encryption::KeyId;
@@ -41,6 +42,28 @@ pub(crate) struct TimerResult<'a> {
     message_id: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     deliver_at: Option<ExactTimestamp>,
+    /// Present if a stored message or another timer has this `txn`, so that deduplication will drop a message.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    duplicate: Option<bool>,
+    /// The cause of `duplicate`, and its remedy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    warning: Option<&'static str>,
+}
+
+fn warning(outcome: &TimerOutcome) -> Option<&'static str> {
+    let (TimerOutcome::Scheduled(_, collision) | TimerOutcome::Rescheduled(_, collision)) = outcome else {
+        return None;
+    };
+    collision.map(|collision| match collision {
+        Collision::Message => {
+            "the partition already has a message with this txn, so the timer will store nothing; schedule it again \
+             with a new txn"
+        }
+        Collision::Timer => {
+            "another timer for the partition has this txn, so only the first to fire will store its message; \
+             schedule it again with a new txn"
+        }
+    })
 }
 
 impl<'a> TimerResult<'a> {
@@ -49,8 +72,8 @@ impl<'a> TimerResult<'a> {
         outcome: &TimerOutcome,
     ) -> Result<TimerResult<'a>, Error> {
         let (status, stored) = match outcome {
-            TimerOutcome::Scheduled(row) => ("scheduled", Some(decode(row)?)),
-            TimerOutcome::Rescheduled(row) => ("rescheduled", Some(decode(row)?)),
+            TimerOutcome::Scheduled(row, _) => ("scheduled", Some(decode(row)?)),
+            TimerOutcome::Rescheduled(row, _) => ("rescheduled", Some(decode(row)?)),
             TimerOutcome::Cancelled(row) => ("cancelled", Some(decode(row)?)),
             TimerOutcome::Absent => ("absent", None),
         };
@@ -67,6 +90,8 @@ impl<'a> TimerResult<'a> {
                 .map(str::to_owned),
             message_id: pending.map(|(_, entry)| entry.id.text()),
             deliver_at: pending.map(|(timer, _)| ExactTimestamp(timer.deliver_at)),
+            duplicate: warning(outcome).map(|_| true),
+            warning: warning(outcome),
         })
     }
 }

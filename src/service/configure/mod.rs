@@ -24,6 +24,7 @@ use super::names::check_names;
 use super::{Error, Service};
 use crate::broker::protocol::settings::{PolicyPatch, QueueDefaults};
 use crate::broker::protocol::{Configure, ConfigureReply, OptionsPatch, Patch};
+use crate::broker::streams::queries::{GATE_WARNING, LimitsStream};
 use crate::config::Limits;
 use crate::config::parse::duration_in;
 use crate::encryption::Keyring;
@@ -68,6 +69,11 @@ impl Service {
         let mut warnings = warnings(&reply.options, &policy, self.keys());
         if !reply.options.encryption_enabled {
             warnings.splice(..0, self.encryption_off_warning(was_encrypted, sent_false));
+        }
+        if policy.max_deliveries > 0
+            && self.within(Duration::ZERO, handle.run(LimitsStream(queue.clone()))).await?
+        {
+            warnings.push(GATE_WARNING.to_owned());
         }
         if !warnings.is_empty() {
             // The published clients do not show the response to their users.

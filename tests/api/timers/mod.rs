@@ -240,3 +240,81 @@ async fn payloads_are_encrypted_and_wait_for_a_missing_key() {
     let messages = lane.pop(10).await.messages;
     assert_eq!([&messages[1].data, &messages[2].data], ["plain", SECRET]);
 }
+
+#[tokio::test]
+async fn a_timer_redelivers_the_message_that_its_transaction_acks() {
+    let lane = own_daemon(&[]);
+    let again = |delay_ms| with(timer(&lane, "hook-1", delay_ms), json!({"partition": lane.partition}));
+    lane.push(&["hook-1"]).await;
+    for delay_ms in [0, 60_000] {
+        let popped = lane.pop_with(&[("wait", "true"), ("timeout", "30000")]).await;
+        assert_eq!(popped.ids(), ["hook-1"]);
+        let ack = json!({"type": "ack", "transactionId": "hook-1", "partitionId": popped.partition_id,
+            "leaseId": popped.lease_id, "consumerGroup": lane.group, "status": "completed"});
+        let body = json!({"operations": [ack], "timers": [again(delay_ms)]});
+        let response = lane.api.post("/api/v1/transaction", &body).await;
+        assert!(response.json()["success"] == true && !response.text.contains("warning"), "{response:?}");
+    }
+    lane.api.daemon.kill();
+    lane.api.daemon.restart();
+    assert_eq!(send(&lane, &[again(0)]).await[0].get("duplicate"), None);
+    wait_for_count(&lane, 0).await;
+    assert_eq!(lane.ids().await, ["hook-1"]);
+}
+
+#[tokio::test]
+async fn a_timer_that_deduplication_will_drop_is_reported() {
+    let lane = Lane::new("timers");
+    lane.push(&["stored"]).await;
+    let with_id = |key, txn, delay_ms| {
+        with(timer(&lane, key, delay_ms), json!({"partition": lane.partition, "txn": txn}))
+    };
+    for (operation, cause) in [
+        (with_id("a", "stored", 60_000), Some("already has a message")),
+        (with_id("b", "stored", 2 * HOUR), None),
+        (with_id("c", "new", 60_000), None),
+        (with_id("c", "new", 70_000), None),
+        (with_id("d", "new", 80_000), Some("another timer")),
+        (with(with_id("e", "new", 80_000), json!({"partition": "other"})), None),
+    ] {
+        let result = send(&lane, &[operation]).await[0].take();
+        assert_eq!(result["duplicate"] == true, cause.is_some(), "{result}");
+        assert!(cause.is_none_or(|cause| result["warning"].to_string().contains(cause)), "{result}");
+    }
+    let item =
+        json!({"queue": lane.queue, "partition": lane.partition, "transactionId": "both", "payload": 1});
+    let body =
+        json!({"operations": [{"type": "push", "items": [item]}], "timers": [with_id("f", "both", 60_000)]});
+    assert_eq!(lane.api.post("/api/v1/transaction", &body).await.json()["results"][1]["duplicate"], true);
+}
+
+#[tokio::test]
+async fn due_timers_get_freed_capacity_before_pushes_but_do_not_block_consumers() {
+    let lane = own_daemon(&[]);
+    lane.configure(json!({"maxBacklog": {"messages": 2}})).await;
+    lane.push(&["a", "b"]).await;
+    let due = ["t1", "t2", "t3"].map(|key| with(timer(&lane, key, 0), json!({"partition": lane.partition})));
+    send(&lane, &due).await;
+    wait_until(&lane, "/t1", |timer| timer["attempts"].as_u64() > Some(3)).await;
+    let item =
+        |id| json!({"queue": lane.queue, "partition": lane.partition, "transactionId": id, "payload": 1});
+    let push = async || lane.api.post("/api/v1/push", &json!({"items": [item("newer")]})).await.status;
+
+    let first = lane.pop(1).await;
+    let ack = json!({"type": "ack", "transactionId": "a", "partitionId": first.partition_id,
+        "leaseId": first.lease_id, "consumerGroup": lane.group, "status": "completed"});
+    let body = json!({"operations": [ack, {"type": "push", "items": [item("follow-up")]}]});
+    assert_eq!(lane.api.post("/api/v1/transaction", &body).await.json()["success"], true);
+    for expected in ["b", "follow-up"] {
+        let popped = lane.pop(1).await;
+        assert_eq!(popped.ids(), [expected]);
+        lane.complete(&popped).await;
+        assert_eq!(push().await, 429);
+    }
+    wait_for_count(&lane, 1).await;
+    assert_eq!(cancel(&lane, "t3").await["status"], "cancelled");
+    let popped = lane.pop(2).await;
+    assert_eq!(popped.ids(), ["t1", "t2"]);
+    lane.complete(&popped).await;
+    assert_eq!(push().await, 201);
+}

@@ -1,12 +1,14 @@
-//! Histories of one queue with a policy: workers that fail or die, a full backlog, scoped replays, and crashes between
+//! Histories of one queue with a policy: workers that fail, die or postpone, a full backlog, scoped replays, and crashes between
 //! requests. `oracle::policies` checks them.
 
 use std::collections::BTreeMap;
 
-use comb::broker::command::{AckCall, AckStatus, BrokerError, Claim, Configure, Patch, PushGroup};
+use comb::broker::command::{
+    AckCall, AckItem, AckStatus, BrokerError, Claim, Configure, Patch, PushGroup, Transaction, TransactionAck,
+};
 use comb::broker::dead_letters::{DeadLetterQuery, Replay, ReplayScope};
 use comb::broker::policy::{BacklogLimit, Backoff, PolicyPatch, RetryScope};
-use comb::types::DeadLetterId;
+use comb::types::{DeadLetterId, LeaseId, PartitionId};
 
 use crate::failure::{Failure, Invariant, check};
 use crate::oracle::policies::{
@@ -17,6 +19,7 @@ use crate::sequential::{LEASE_SECONDS, QUEUE, Sequential, unexpected};
 const LEASE_OVER_US: u64 = (LEASE_SECONDS as u64 + 1) * 1_000_000;
 
 type Simulation = Sequential<PolicyOracle>;
+type Claims = Vec<(PartitionId, Vec<Delivery>)>;
 
 fn accepted<T>(result: Result<T, BrokerError>) -> Result<bool, Failure> {
     match result {
@@ -44,11 +47,12 @@ pub fn run(seed: u64) -> Result<(), Failure> {
     sim.configure()?;
     for _ in 0..100 {
         let (group, pause_us) = (sim.random.pick(&GROUPS), sim.random.below(5_000_000));
-        match sim.random.below(12) {
+        match sim.random.below(13) {
             0..=1 => sim.push()?,
             2 => sim.replay()?,
             3 => sim.crash()?,
             4 => sim.idle(pause_us),
+            5 => sim.put_off(group)?,
             _ => sim.work(group)?,
         }
     }
@@ -122,35 +126,89 @@ impl Simulation {
         self.oracle.appended(at.1, &[Behavior::Replayed(at.0)], moved)
     }
 
-    /// Pops, then processes each claim up to its first failure, or dies.
-    fn work(&mut self, group: &'static str) -> Result<(), Failure> {
+    /// Pops and checks the claims. Returns the lease, and each claim's partition and messages.
+    fn claims(&mut self, group: &'static str) -> Result<Option<(LeaseId, Claims)>, Failure> {
         let reply = self.pop(group)?;
-        let Some(lease) = reply.lease else { return Ok(()) };
-        let mut dies = false;
-        for claim in &reply.claims {
-            dies |= self.oracle.delivered(&deliveries(group, claim), self.clock.boot_us())?;
-        }
+        let claims: Claims =
+            reply.claims.iter().map(|claim| (claim.partition, deliveries(group, claim))).collect();
+        claims.iter().try_for_each(|(_, claim)| self.oracle.delivered(claim, self.clock.boot_us()))?;
         if self.random.one_in(10) {
             self.crash()?;
         }
-        if dies {
+        Ok(reply.lease.map(|lease| (lease, claims)))
+    }
+
+    fn ack_all(&self, claims: &Claims, lease: LeaseId, status: AckStatus) -> Vec<AckItem> {
+        let messages = claims.iter().flat_map(|(partition, claim)| claim.iter().map(|at| (*partition, at.2)));
+        messages.map(|(partition, offset)| self.ack_item(partition, offset, lease, status)).collect()
+    }
+
+    fn ack(&mut self, group: &str, items: Vec<AckItem>, delay: Option<u32>) -> Result<(), Failure> {
+        let (delays, call) = (vec![delay; items.len()], AckCall { group: group.to_owned(), items });
+        let verdicts =
+            self.call(async |handle| handle.ack_with_delays(call, &delays).await).map_err(unexpected)?;
+        check(verdicts.iter().all(|verdict| verdict.success()), Invariant::Lease, || format!("{verdicts:?}"))
+    }
+
+    /// Pops more often than `maxDeliveries` allows, and each time postpones the messages or is rejected.
+    fn put_off(&mut self, group: &'static str) -> Result<(), Failure> {
+        for _ in 0..=MAX_DELIVERIES {
+            let Some((lease, claims)) = self.claims(group)? else { break };
+            if self.random.one_in(2) {
+                self.ack(group, self.ack_all(&claims, lease, AckStatus::Retry), Some(0))?;
+                continue;
+            }
+            // The backlog holds the leased messages, so this push does not fit.
+            let first = self.ack_all(&claims, lease, AckStatus::Retry).into_iter().take(1);
+            let transaction = Transaction {
+                acks: first.map(|item| TransactionAck { group: group.to_owned(), item }).collect(),
+                pushes: vec![self.messages(0, MAX_BACKLOG as usize)],
+                ..Transaction::default()
+            };
+            let result = self.call(async |handle| handle.transaction(transaction).await);
+            check(!accepted(result)?, Invariant::RefusedPush, || "a full backlog took a push".to_owned())?;
+            if self.random.one_in(2) {
+                self.ack(group, self.ack_all(&claims, lease, AckStatus::Failed), None)?;
+            }
+            self.idle(LEASE_OVER_US);
+        }
+        self.dead_letters().map(drop)
+    }
+
+    /// Pops, then processes each claim up to its first failure, or dies. Some workers fail the whole pop.
+    fn work(&mut self, group: &'static str) -> Result<(), Failure> {
+        let Some((lease, claims)) = self.claims(group)? else { return Ok(()) };
+        if claims.iter().filter(|(_, claim)| self.oracle.kills(claim)).count() > 0 {
             self.idle(LEASE_OVER_US);
             return self.dead_letters().map(drop);
         }
-        let (mut items, delay) = (Vec::new(), self.random.pick(&[None, None, Some(0), Some(20_000)]));
-        for claim in &reply.claims {
-            for at in deliveries(group, claim) {
-                let succeeds = self.oracle.process(at, self.clock.boot_us(), delay);
-                let status = if succeeds { AckStatus::Completed } else { AckStatus::Failed };
-                items.push(self.ack_item(claim.partition, at.2, lease, status));
+        let mut results = Vec::new();
+        for (partition, claim) in &claims {
+            for at in claim {
+                let succeeds = self.oracle.process(*at);
+                results.push((*partition, *at, succeeds));
                 if !succeeds {
                     break;
                 }
             }
         }
-        let (delays, call) = (vec![delay; items.len()], AckCall { group: group.to_owned(), items });
-        let verdicts =
-            self.call(async |handle| handle.ack_with_delays(call, &delays).await).map_err(unexpected)?;
-        check(verdicts.iter().all(|verdict| verdict.success()), Invariant::Lease, || format!("{verdicts:?}"))
+        let (now_us, delay) = (self.clock.boot_us(), self.random.pick(&[None, None, Some(0), Some(20_000)]));
+        let failures = results.iter().filter(|(.., succeeds)| !succeeds).count();
+        if failures > 0 && self.random.one_in(2) {
+            let items = self.ack_all(&claims, lease, AckStatus::Failed);
+            let heads = claims.iter().filter_map(|(_, claim)| claim.first());
+            heads.for_each(|at| self.oracle.failed(*at, items.len() == 1, now_us, delay));
+            return self.ack(group, items, delay);
+        }
+        let mut items = Vec::new();
+        for (partition, at, succeeds) in results {
+            match succeeds {
+                true => self.oracle.completed(at),
+                false => self.oracle.failed(at, failures == 1, now_us, delay),
+            }
+            let status = if succeeds { AckStatus::Completed } else { AckStatus::Failed };
+            items.push(self.ack_item(partition, at.2, lease, status));
+        }
+        self.ack(group, items, delay)
     }
 }

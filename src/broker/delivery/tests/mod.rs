@@ -7,6 +7,7 @@ mod autopilot;
 mod claims;
 mod conflation;
 pub(in crate::broker) mod consumers;
+mod excuses;
 mod groups;
 mod leases;
 mod policies;

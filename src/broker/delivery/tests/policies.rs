@@ -22,7 +22,7 @@ const BACKOFF: Backoff =
     Backoff { initial_ms: 100, max_ms: 300, multiplier_permille: 2000, jitter_permille: 0 };
 
 /// Queue `q` with this policy, and these messages in partition `p`.
-fn queue(ids: &[&str], change: impl FnOnce(&mut PolicyPatch)) -> Bench {
+pub(super) fn queue(ids: &[&str], change: impl FnOnce(&mut PolicyPatch)) -> Bench {
     let (mut bench, mut policy) = (Bench::new(), PolicyPatch::default());
     change(&mut policy);
     bench.run_task(ConfigurePolicy(Configure { queue: "q".to_owned(), ..Configure::default() }, policy));
@@ -35,12 +35,12 @@ fn limited(ids: &[&str], messages: u64, bytes: u64) -> Bench {
 }
 
 impl Bench {
-    fn expire_leases(&mut self) {
+    pub(super) fn expire_leases(&mut self) {
         self.pass_ms(300_001);
         self.run_spawned();
     }
 
-    fn dead_offsets(&self) -> Vec<u64> {
+    pub(super) fn dead_offsets(&self) -> Vec<u64> {
         self.core.state.dead_letters.values().map(|letter| letter.offset.0).collect()
     }
 

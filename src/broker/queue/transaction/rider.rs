@@ -24,6 +24,11 @@ pub(in crate::broker) trait Rider {
         footprint: &mut Footprint,
     ) -> Result<Result<Self::Plan, Self::Rejection>, Interrupt>;
 
+    /// Whether the same transaction can succeed later.
+    fn is_temporary(_: &Self::Rejection) -> bool {
+        false
+    }
+
     /// Stages a plan that was made in this step. The commit has capacity for its footprint.
     fn stage(self, cx: &mut Staging<'_, impl Journal>, plan: Self::Plan) -> Self::Output;
 }

@@ -75,6 +75,8 @@ pub(crate) struct BacklogFull {
     pub(crate) limit: u64,
     /// The consumer group that holds most of the backlog; none if the backlog is empty or the queue has no group.
     pub(crate) group: Option<Arc<str>>,
+    /// The request would fit if due timers did not wait for the capacity.
+    pub(crate) yields_to_timers: bool,
 }
 
 /// The capacity, by queue name, that an admitted push holds until this is dropped.
@@ -183,6 +185,8 @@ impl Backlog {
 pub(in crate::broker) struct Backlogs {
     queues: BTreeMap<QueueId, Backlog>,
     reservations: Vec<Weak<BTreeMap<String, Size>>>,
+    /// The size of the due timers that wait for capacity, by queue name.
+    due_timers: BTreeMap<Arc<str>, Size>,
     /// The details of the last rejection, which `BrokerError::Overloaded` cannot carry.
     rejection: Option<BacklogFull>,
 }
@@ -231,6 +235,23 @@ impl Backlogs {
     /// Keeps the details of a rejection, for which `BrokerError` has no variant.
     pub(in crate::broker) fn reject(&mut self, full: BacklogFull) {
         self.rejection = Some(full);
+    }
+
+    /// Whether the request that was just rejected exceeds the limit by itself.
+    pub(in crate::broker) fn rejected_for_size(&self) -> bool {
+        self.rejection.as_ref().is_some_and(|full| full.incoming > full.limit)
+    }
+
+    /// The capacity that pushes must leave to the due timers of a queue.
+    pub(in crate::broker) fn due_timers(&self, queue: &str) -> Option<Size> {
+        self.due_timers.get(queue).copied()
+    }
+
+    pub(in crate::broker) fn set_due_timers(&mut self, queue: &str, size: Option<Size>) {
+        match size {
+            Some(size) => self.due_timers.insert(queue.into(), size),
+            None => self.due_timers.remove(queue),
+        };
     }
 
     /// Replaces the error of a command that a backlog limit has just rejected with the details.

@@ -6,7 +6,7 @@ use serde_json::value::RawValue;
 
 use super::{UNKNOWN_QUERY, check_length, id_text, partition_id, query_id, required, run};
 use crate::broker::protocol::{AckStatus, Transaction};
-use crate::broker::streams::cycle::{Changes, Cycle, Progress, Rejection, SourceAck};
+use crate::broker::streams::cycle::{Change, Changes, Cycle, Progress, Rejection, SourceAck};
 use crate::format::id_hash;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routes::queue::ack::Acknowledgement;
@@ -36,7 +36,7 @@ pub(super) fn routes() -> Vec<Route> {
             .returns::<CycleResponse>()
             .example_body(
                 r#"{"query_id":"0193aaaa-0000-7000-8000-000000000001","partition_id":"17","consumer_group":"streams.totals",
-                "state_ops":[{"type":"upsert","key":"sum","value":null},{"type":"delete","key":"closed"}],
+                "state_ops":[{"type":"upsert","key":"sum","value":null,"expect":0},{"type":"delete","key":"closed","missing_ok":true}],
                 "push_items":[{"queue":"order-totals","partition":"eu","payload":{"sum":30},"transactionId":"eu-1"}],
                 "ack":{"transactionId":"order-4711","leaseId":"0193aaaa-0000-7000-8000-000000000002","status":"completed",
                 "count":1},"release_lease":true}"#,
@@ -76,6 +76,10 @@ envelope!(
         "key" key: Text<'a> [required],
         /// For `upsert`: any JSON value of at most 1 MiB.
         "value" value: &'a RawValue,
+        /// The cycle rolls back unless the row had this `version` before it; 0 means that there is no row.
+        "expect" expect: Option<Count>,
+        /// For `delete`: by default, the cycle rolls back if the row does not exist.
+        "missing_ok" missing_ok: Option<bool>,
     }
 );
 
@@ -173,7 +177,10 @@ fn changes(operations: &[CycleStateOperation<'_>]) -> Result<Result<Changes, usi
         let key = operation.key.as_ref().ok_or_else(|| missing("key"))?.as_str();
         check_length(format_args!("state_ops[{index}]: key"), key, KEY_BYTES_MAX)?;
         check_length(format_args!("state_ops[{index}]: value"), value.unwrap_or_default(), VALUE_BYTES_MAX)?;
-        changes.insert(key.to_owned(), value.map(str::to_owned));
+        let needs_row = value.is_none() && operation.missing_ok.flatten() != Some(true);
+        let change = changes.entry(key.to_owned()).or_insert(Change { needs_row, ..Change::default() });
+        change.value = value.map(str::to_owned);
+        change.expect = change.expect.or(operation.expect.flatten().map(|Count(version)| version));
     }
     Ok(Ok(changes))
 }
@@ -222,7 +229,6 @@ impl CycleRequest<'_> {
             }
         };
         Ok(Some(SourceAck {
-            group: given(&self.group).map(str::to_owned),
             lease: given(&ack.lease).and_then(uuid).map(LeaseId),
             last: id_hash(service.handle()?.log(), given(&ack.transaction_id).unwrap_or_default()),
             progress,
@@ -250,6 +256,13 @@ fn explain(rejection: Rejection) -> Result<(&'static str, String), Error> {
         Rejection::BeyondBatch(leased) => {
             ("rejected_ack", format!("ack.count exceeds the {leased} leased messages"))
         }
+        Rejection::StateChanged { key, .. } => (
+            "state_changed",
+            format!(
+                "another cycle, or an earlier attempt of this one, changed or deleted the state key {key:?} after it \
+                 was read (read the state again; to delete a key that may not exist, set missing_ok)"
+            ),
+        ),
         Rejection::RolledBack(reason, error) => return Ok((rollback_code(reason), error)),
         Rejection::TableFull(full) => return Err(full.into()),
         Rejection::BacklogFull(full) => return Err(full.into()),
@@ -286,9 +299,10 @@ async fn cycle(request: &mut Request) -> Reply {
         }
     };
     let ((pushes, places), has_ack) = (batch.finish(), ack.is_some());
+    let group = given(&body.group).map(str::to_owned);
     let output = Transaction { pushes, ..Transaction::default() };
     let committed =
-        match run(app, Cycle::new(query, partition, changes, ack, output).with_steps(steps)).await? {
+        match run(app, Cycle::new(query, partition, group, changes, ack, output).with_steps(steps)).await? {
             Ok(committed) => committed,
             Err(rejection) => {
                 app.meters().streams.rejected.add_shared(1);

@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::{check_length, id_text, required, run};
 use crate::broker::streams::queries::{
-    DeleteStream, ListStreams, QUERIES_MAX, Register, Registration, Stream,
+    DeleteStream, GATE_WARNING, LimitsStream, ListStreams, QUERIES_MAX, Register, Registration, Stream,
 };
 use crate::broker::streams::read::ListPartitions;
 use crate::http::codec::parameters::parameters;
@@ -84,7 +84,7 @@ struct StreamRegistered<'a> {
     fresh: bool,
     /// The state of an existing query was deleted.
     reset: bool,
-    /// Set if the source is encrypted and the sink is not.
+    /// Set if the source is encrypted and the sink is not, or if the source has `maxDeliveries`.
     #[serde(skip_serializing_if = "Option::is_none")]
     warning: Option<String>,
 }
@@ -164,13 +164,18 @@ async fn register(request: &mut Request) -> Reply {
         app.check_queue(queue)?;
         check_names(queue, "", "", app.config.limits.name_bytes)?;
     }
-    let warning = sink.and_then(|sink| app.warn_about_plaintext_copy(source, sink));
+    let mut warning = sink.and_then(|sink| app.warn_about_plaintext_copy(source, sink));
     let (reset, sink) = (body.reset.flatten().unwrap_or(false), sink.unwrap_or_default().into());
     let task =
         Register { name: name.into(), source: source.into(), sink, config_hash: config_hash.into(), reset };
     match run(app, task).await? {
         Registration::Done { id, is_fresh: fresh } => {
             let (query_id, reset) = (id_text(id), reset && !fresh);
+            if run(app, LimitsStream(source.into())).await? {
+                // The published clients do not show the response to their users.
+                tracing::warn!(query = name, queue = source, "{GATE_WARNING}");
+                warning = Some(warning.map_or_else(String::new, |other| other + ". ") + GATE_WARNING);
+            }
             Ok(json_value(&StreamRegistered {
                 success: true,
                 query_id,

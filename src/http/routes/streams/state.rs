@@ -97,6 +97,8 @@ struct StreamRow<'a> {
     /// Any JSON value.
     #[schemars(with = "Value")]
     value: Box<RawValue>,
+    /// Changes with every write. Send it as `expect` in a cycle.
+    version: u64,
     updated_at: ExactTimestamp,
 }
 
@@ -144,6 +146,7 @@ fn render(service: &Service, found: &[Row], limit: usize, ripe: Option<f64>) -> 
             rows.push(StreamRow {
                 key: key_of(row),
                 value,
+                version: row.version(),
                 updated_at: ExactTimestamp(WallTime(row.version())),
             });
         }
@@ -174,6 +177,7 @@ async fn get(request: &mut Request) -> Reply {
         prefix: given(&body.prefix).unwrap_or_default().to_owned(),
         after: body.after.flatten().map(|after| after.0.into_owned()),
         limit: limit + 1,
+        is_flush: ripe.is_some(),
     };
     let rows = run(app, ReadState::new(selection)).await?;
     let bytes: u64 = rows.iter().map(Row::memory_bytes).sum();

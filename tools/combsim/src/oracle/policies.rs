@@ -3,7 +3,8 @@
 //! Invariants:
 //! - Each group receives its messages in order, and never one that was replayed to another group.
 //! - A nacked message is not redelivered before its delay ends.
-//! - A message is dead-lettered exactly when its own failures or deliveries reach their limit.
+//! - A message is dead-lettered exactly when its failures or deliveries reach their limit, and never by a request that
+//!   fails other messages too. Postponed and rejected deliveries count for nothing.
 //! - A push or replay is rejected exactly when it would exceed the backlog limit.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,6 +38,8 @@ pub(crate) struct PolicyOracle {
     messages: BTreeMap<(u64, u64), Behavior>,
     /// What each group still has to receive, with its failures or fatal deliveries so far.
     pending: BTreeMap<Delivery, u32>,
+    /// How often a message has made its worker fail.
+    faults: BTreeMap<Delivery, u32>,
     not_before_us: BTreeMap<Delivery, u64>,
     pub(crate) dead_letters: BTreeSet<Delivery>,
 }
@@ -75,9 +78,9 @@ impl PolicyOracle {
         Ok(())
     }
 
-    /// Checks one claim of a pop, and returns whether it kills the worker.
-    pub(crate) fn delivered(&mut self, claim: &[Delivery], now_us: u64) -> Result<bool, Failure> {
-        let Some(first @ (group, partition, _)) = claim.first() else { return Ok(false) };
+    /// Checks one claim of a pop.
+    pub(crate) fn delivered(&self, claim: &[Delivery], now_us: u64) -> Result<(), Failure> {
+        let Some(first @ (group, partition, _)) = claim.first() else { return Ok(()) };
         let expected: Vec<Delivery> =
             self.pending.range((*group, *partition, 0)..).map(|(at, _)| *at).take(claim.len()).collect();
         check(claim == expected, Invariant::CursorOrder, || {
@@ -86,7 +89,11 @@ impl PolicyOracle {
         let due_us = self.not_before_us.get(first).copied().unwrap_or(0);
         check(now_us >= due_us, Invariant::Lease, || {
             format!("{first:?} is due at {due_us}, received at {now_us}")
-        })?;
+        })
+    }
+
+    /// Starts to process a claim, and returns whether it kills the worker.
+    pub(crate) fn kills(&mut self, claim: &[Delivery]) -> bool {
         let mut is_fatal = false;
         for at in claim {
             if self.messages.get(&(at.1, at.2)) == Some(&Behavior::Fatal) {
@@ -94,28 +101,34 @@ impl PolicyOracle {
                 self.charge(*at, MAX_DELIVERIES);
             }
         }
-        Ok(is_fatal)
+        is_fatal
     }
 
     /// Processes a message, and returns whether it succeeds.
-    pub(crate) fn process(&mut self, at: Delivery, now_us: u64, retry_after_ms: Option<u32>) -> bool {
-        let failures = self.pending.get(&at).copied().unwrap_or(0);
+    pub(crate) fn process(&mut self, at: Delivery) -> bool {
+        let faults = self.faults.entry(at).or_default();
         let fails =
-            matches!(self.messages.get(&(at.1, at.2)), Some(Behavior::Fails(times)) if failures < *times);
-        if fails {
-            self.not_before_us
-                .insert(at, now_us + 1000 * u64::from(retry_after_ms.unwrap_or(INITIAL_MS << failures)));
-            self.charge(at, RETRY_LIMIT + 1);
-        } else {
-            self.pending.remove(&at);
-        }
+            matches!(self.messages.get(&(at.1, at.2)), Some(Behavior::Fails(times)) if *faults < *times);
+        *faults += u32::from(fails);
         !fails
+    }
+
+    pub(crate) fn completed(&mut self, at: Delivery) {
+        self.pending.remove(&at);
+    }
+
+    /// Records the first failed message of a claim. `is_alone` says that its request fails no other message.
+    pub(crate) fn failed(&mut self, at: Delivery, is_alone: bool, now_us: u64, retry_after_ms: Option<u32>) {
+        let failures = self.pending.get(&at).copied().unwrap_or(0);
+        self.not_before_us
+            .insert(at, now_us + 1000 * u64::from(retry_after_ms.unwrap_or(INITIAL_MS << failures)));
+        self.charge(at, if is_alone { RETRY_LIMIT + 1 } else { u32::MAX });
     }
 
     fn charge(&mut self, at: Delivery, limit: u32) {
         let count = self.pending.entry(at).or_default();
         *count += 1;
-        if *count == limit {
+        if *count >= limit {
             self.pending.remove(&at);
             self.dead_letters.insert(at);
         }

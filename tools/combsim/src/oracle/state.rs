@@ -3,7 +3,7 @@
 //! A round is valid if some order of its requests and due timers explains every response and the state that is read
 //! afterwards. A request whose response was lost in a crash applies whole or not at all. Nothing expires within a round.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
@@ -108,6 +108,12 @@ pub(crate) struct StateModel {
     latest: BTreeMap<&'static str, (u64, u64)>,
     timers: BTreeMap<&'static str, Entry>,
     stream: BTreeMap<String, u64>,
+    /// Whether this process has served a read that found stream state.
+    is_stream_read: bool,
+    /// The keys that cycles with an ack wrote in this round.
+    written: BTreeSet<&'static str>,
+    /// The keys that cycles without an ack deleted in this round.
+    flushed: BTreeSet<&'static str>,
     output: Vec<u64>,
     cursor: u64,
     lease: Option<String>,
@@ -137,6 +143,11 @@ impl StateModel {
     pub(crate) fn begin_round(&mut self, now: u64) {
         (self.now, self.lease) = (now, None);
         self.keys.retain(|_, entry| now < entry.deadline);
+        (self.written, self.flushed) = Default::default();
+    }
+
+    pub(crate) fn restarted(&mut self) {
+        self.is_stream_read = false;
     }
 
     /// The last value and version seen for a key, which may since have expired or been deleted.
@@ -180,6 +191,7 @@ impl StateModel {
             let (_, version) = snapshot.keys.get(key).filter(|(value, _)| *value == entry.value)?;
             self.see_version(key, Some(*version))?;
         }
+        self.is_stream_read = !snapshot.stream.is_empty();
         let is_pending = |(key, timer): (_, &Entry)| {
             self.now < timer.deadline && snapshot.timers.get(key) == Some(&timer.value)
         };
@@ -302,8 +314,21 @@ impl StateModel {
                 agrees(response, &json!({"success": false}))
             }
             Action::Cycle { key, delete, lease } => {
+                let (must_roll_back, may_roll_back) = match (delete, lease) {
+                    (true, _) => {
+                        (!self.stream.contains_key(*key), lease.is_none() && self.written.contains(key))
+                    }
+                    (false, Some(_)) => (self.is_stream_read && self.flushed.contains(key), false),
+                    (false, None) => (false, false),
+                };
+                if must_roll_back || (may_roll_back && at(response, "/success") == false) {
+                    return agrees(response, &json!({"reason": "state_changed"}));
+                }
                 if let Some(lease) = lease {
                     (self.cursor, self.lease) = (lease.offset + 1, None);
+                    self.written.insert(key);
+                } else if *delete {
+                    self.flushed.insert(key);
                 }
                 self.stream.remove(*key);
                 self.stream.extend((!delete).then(|| ((*key).to_owned(), request.id)));

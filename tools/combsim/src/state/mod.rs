@@ -4,6 +4,7 @@
 //! `oracle::state` checks it.
 
 mod clients;
+mod redelivery;
 mod server;
 
 use comb::broker::start::BrokerSettings;
@@ -89,6 +90,7 @@ pub fn run(seed: u64) -> Result<Summary, Failure> {
         sim.round(round * ROUND_SECONDS)?;
     }
     sim.finish()?;
+    sim.redeliver_through_timers()?;
     Ok(Summary { digest: sim.machine.disk.digest(), ..sim.summary })
 }
 
@@ -135,6 +137,7 @@ impl Simulation {
         self.machine.disk.crash();
         self.machine.disk.settle(self.random.pick(&[Crash::Kill, Crash::Power]));
         self.server = self.machine.start(self.random.bits())?;
+        self.model.restarted();
         Ok(())
     }
 

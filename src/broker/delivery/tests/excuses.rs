@@ -1,0 +1,191 @@
+//! Failures that must not dead-letter a healthy message: those of its batch, postponements, and Comb's own rejections.
+
+use super::policies::queue;
+use crate::broker::delivery::ack::AckWork;
+use crate::broker::protocol::AckStatus::{Completed, Failed, Retry};
+use crate::broker::protocol::pop::{Pop, PopReply};
+use crate::broker::protocol::settings::PolicyPatch;
+use crate::broker::protocol::{AckCall, AckItem, AckStatus, Configure, Patch, Transaction, TransactionAck};
+use crate::broker::queue::tasks::ConfigurePolicy;
+use crate::broker::queue::transaction::TransactionWork;
+use crate::broker::tests::bench::{Bench, GROUP, ack_item, entry_at, pop, span, spans};
+use crate::format::attribute::excuse::Excused;
+use crate::format::attribute::policy::{BacklogLimit, Isolation, RetryScope};
+use crate::types::Offset;
+
+/// An ack for every message of a pop.
+fn items(reply: &PopReply, status: AckStatus) -> Vec<AckItem> {
+    let pieces = reply.claims.iter().flat_map(|claim| claim.pieces.iter().map(move |piece| (claim, piece)));
+    let of_piece = pieces.flat_map(|(claim, piece)| {
+        (piece.first.0..=piece.last.0).map(move |offset| {
+            ack_item(claim.partition, &entry_at(piece, Offset(offset)).transaction_id, status, reply.lease)
+        })
+    });
+    of_piece.collect()
+}
+
+impl Bench {
+    /// Works like the published batch consumers: one bad message fails the whole pop. Returns the completed messages.
+    fn consume_batches(&mut self, bad: u64) -> usize {
+        let mut completed = 0;
+        for _ in 0..200 {
+            let reply = self.pop(Pop { batch: 100, partitions: 8, ..pop("q") });
+            let fails = spans(&reply)
+                .iter()
+                .any(|(name, first, last)| name == "p" && (*first..=*last).contains(&bad));
+            let items = items(&reply, if fails { Failed } else { Completed });
+            if items.is_empty() {
+                break;
+            }
+            completed += if fails { 0 } else { items.len() };
+            assert!(self.try_acks(GROUP, items).iter().all(|verdict| verdict.success()));
+        }
+        completed
+    }
+
+    fn postpone(&mut self, reply: &PopReply) {
+        let call = AckCall { group: GROUP.to_owned(), items: items(reply, Retry) };
+        let delays = vec![Some(5); call.items.len()];
+        self.run_task(AckWork::new(call).with_delays(&delays));
+        self.pass_ms(5);
+        self.run_spawned();
+    }
+
+    /// Sends a transaction that completes a pop and pushes this id to the queue `sink`.
+    fn forward(&mut self, reply: &PopReply, id: &str) {
+        let acks =
+            items(reply, Completed).into_iter().map(|item| TransactionAck { group: GROUP.to_owned(), item });
+        let pushes = vec![self.group_named("sink", "p", &[1], &[id])];
+        let _ = self.run_task(TransactionWork::new(Transaction {
+            acks: acks.collect(),
+            pushes,
+            ..Transaction::default()
+        }));
+    }
+}
+
+/// The queue `q` with `maxDeliveries: 2`, and a queue `sink` that is full with the message `stored`.
+fn with_full_sink() -> Bench {
+    let mut bench = queue(&["a", "b"], |policy| policy.max_deliveries = Patch::Set(2));
+    let policy = PolicyPatch {
+        max_backlog: Patch::Set(BacklogLimit { messages: 1, bytes: 0 }),
+        ..PolicyPatch::default()
+    };
+    bench.run_task(ConfigurePolicy(Configure { queue: "sink".to_owned(), ..Configure::default() }, policy));
+    bench.push_named("sink", "p", &["stored"]);
+    bench
+}
+
+#[test]
+fn a_failing_batch_gives_one_dead_letter() {
+    let policies = [
+        (RetryScope::Message, 10),
+        (RetryScope::Message, 0),
+        (RetryScope::Batch, 10),
+        (RetryScope::Batch, 2),
+    ];
+    for (scope, deliveries) in policies {
+        for (retries, bad) in [(5, 19), (5, 0), (1, 7), (0, 19), (0, 0)] {
+            let mut bench = queue(&["first"], |policy| {
+                (policy.retry_scope, policy.max_deliveries) = (Patch::Set(scope), Patch::Set(deliveries));
+            });
+            bench.options("q", |change| change.options.retry_limit = Patch::Set(retries));
+            bench.push("q", "p", 19);
+            bench.push("q", "innocent", 1);
+            let completed = bench.consume_batches(bad);
+            assert_eq!(
+                (bench.dead_offsets(), completed),
+                (vec![bad], 20),
+                "{scope:?} {deliveries} {retries}"
+            );
+            assert_eq!(bench.core.state.attributes.count::<Isolation>(), 0);
+        }
+    }
+}
+
+#[test]
+fn a_batch_is_isolated_at_its_second_failure_and_stays_so_after_a_restart() {
+    let mut bench = queue(&["a", "b", "c"], |policy| policy.retry_scope = Patch::Set(RetryScope::Message));
+    for _ in 0..2 {
+        let reply = bench.pop(pop("q"));
+        assert_eq!(spans(&reply), span("p", 0, 2));
+        bench.try_acks(GROUP, items(&reply, Failed));
+    }
+    assert_eq!(bench.recover().spans(pop("q")), span("p", 0, 0));
+}
+
+#[test]
+fn without_the_options_a_failing_batch_follows_the_protocol() {
+    let mut bench = queue(&["a", "b", "c"], |_| {});
+    assert_eq!((bench.consume_batches(2), bench.dead_offsets()), (0, vec![0, 1, 2]));
+}
+
+#[test]
+fn postponements_do_not_count_as_deliveries() {
+    for (limit, conflation) in [(1, false), (3, false), (3, true)] {
+        let mut bench = queue(&["a"], |policy| policy.max_deliveries = Patch::Set(limit));
+        let request = Pop { conflation, ..pop("q") };
+        for attempt in 1..=8 {
+            let reply = bench.pop(request.clone());
+            assert_eq!(reply.claims[0].attempt, attempt);
+            bench.postpone(&reply);
+            bench = bench.recover();
+        }
+        for _ in 0..limit {
+            assert_eq!(bench.spans(request.clone()), span("p", 0, 0));
+            bench.expire_leases();
+        }
+        assert_eq!((bench.dead_offsets(), bench.core.state.attributes.count::<Excused>()), (vec![0], 0));
+    }
+}
+
+#[test]
+fn a_temporary_rejection_excuses_the_expiry_or_failure_that_follows() {
+    let mut bench = with_full_sink();
+    for round in 0..12 {
+        let reply = bench.pop(pop("q"));
+        assert_eq!(spans(&reply), span("p", 0, 1));
+        bench.forward(&reply, "new");
+        bench.forward(&reply, "new");
+        bench = bench.recover();
+        if round % 2 == 0 {
+            bench.try_acks(GROUP, items(&reply, Failed));
+            assert!(bench.spans(pop("q")).is_empty(), "the retry is delayed");
+        }
+        bench.expire_leases();
+    }
+    for _ in 0..2 {
+        assert!(bench.dead_offsets().is_empty());
+        bench.pop(pop("q"));
+        bench.expire_leases();
+    }
+    assert_eq!(bench.dead_offsets(), [0], "crashes still count");
+}
+
+#[test]
+fn a_rollback_is_not_a_delivery_but_its_worker_can_fail_the_message() {
+    let mut bench = with_full_sink();
+    for _ in 0..6 {
+        let reply = bench.pop(pop("q"));
+        bench.forward(&reply, "stored");
+        bench.expire_leases();
+    }
+    assert_eq!(bench.core.shared.meters.all.policies.repeated_deliveries.get(), 2);
+    for _ in 0..4 {
+        assert!(bench.dead_offsets().is_empty());
+        let reply = bench.pop(pop("q"));
+        bench.forward(&reply, "stored");
+        bench.ack(&reply, "a", Failed);
+    }
+    assert_eq!(bench.dead_offsets(), [0]);
+}
+
+#[test]
+fn a_cluster_with_older_members_records_no_excuses() {
+    let mut bench = with_full_sink();
+    bench.core.state.set_format_version(3);
+    let reply = bench.pop(pop("q"));
+    bench.forward(&reply, "new");
+    bench.postpone(&reply);
+    assert_eq!(bench.core.state.attributes.count::<Excused>(), 0);
+}

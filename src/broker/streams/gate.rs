@@ -1,0 +1,72 @@
+//! Recognizes queries that have a gate, so that `maxDeliveries` does not count the messages that it holds back.
+//!
+//! The published runners do not declare a gate, and send nothing when it denies a whole batch. ADR 58 lists the signs.
+
+use super::queries::Stream;
+use crate::broker::protocol::step::Interrupt;
+use crate::broker::staging::Staging;
+use crate::broker::staging::task::Task;
+use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::format::attribute::Owner;
+use crate::format::attribute::excuse::{Gate, SINCE_FORMAT, StreamGate};
+use crate::format::stream::StateId;
+use crate::types::{GroupId, PartitionId};
+
+/// A change of what is known about a group's query.
+#[derive(Clone, Copy)]
+pub(super) struct GateChange(GroupId, StreamGate);
+
+impl GateChange {
+    /// The change, if any, after seeing a sign of this kind of gate. Nothing is recorded without `maxDeliveries`.
+    pub(super) fn after(
+        cx: &Staging<'_, impl Journal>,
+        group: GroupId,
+        state: StateId,
+        gate: Gate,
+    ) -> Option<GateChange> {
+        cx.state.max_deliveries(cx.state.groups.get(&group)?).filter(|_| cx.allows_format(SINCE_FORMAT))?;
+        let known = cx.state.attributes.get::<StreamGate>(Owner::Group(group));
+        let is_news = match known.filter(|known| known.state == state).map(|known| known.gate) {
+            None => true,
+            Some(Gate::Possible) => gate != Gate::Possible,
+            Some(Gate::Absent) => gate == Gate::Present,
+            Some(Gate::Present) => false,
+        };
+        is_news.then_some(GateChange(group, StreamGate { state, gate }))
+    }
+
+    /// Takes `DELTA_BYTES`.
+    pub(super) fn stage(self, cx: &mut Staging<'_, impl Journal>) {
+        cx.set_attribute(Owner::Group(self.0), self.1);
+    }
+}
+
+/// Notes a read of a partition's whole state. Under a lease of the query's default group, it may be a gate's.
+pub(super) fn note_whole_read(cx: &mut Staging<'_, impl Journal>, stream: &Stream, partition: PartitionId) {
+    let state = stream.query().state;
+    if cx.meters.all.policies.any_policy.get() > 0
+        && let Some((group, _)) = super::lease_of(cx, partition, &stream.group())
+        && GateChange::after(cx, group.id, state, Gate::Possible).is_some()
+    {
+        let group = group.id;
+        cx.spawn(NotePossibleGate { group, state });
+    }
+}
+
+struct NotePossibleGate {
+    group: GroupId,
+    state: StateId,
+}
+
+impl Task for NotePossibleGate {
+    type Output = ();
+    type Uses<'a> = ();
+
+    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<(), Interrupt> {
+        if let Some(change) = GateChange::after(cx, self.group, self.state, Gate::Possible) {
+            cx.room(DELTA_BYTES)?;
+            change.stage(cx);
+        }
+        Ok(())
+    }
+}

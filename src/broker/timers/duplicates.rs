@@ -1,0 +1,94 @@
+//! Finds out, when a timer is scheduled, whether deduplication would drop its message.
+
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::agenda::Agenda;
+use super::timer_of;
+use crate::broker::protocol::PushGroup;
+use crate::broker::staging::Staging;
+use crate::broker::state::cursors::CursorKey;
+use crate::broker::state::journal::Journal;
+use crate::broker::state::rows::Row;
+use crate::format::entry;
+use crate::format::timer::Timer;
+use crate::index::{IdHit, Lookup};
+use crate::types::{IdHash, Offset, PartitionId, QueueOptions};
+
+/// What else has a timer's transaction id, in its partition and within the deduplication window.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Collision {
+    Message,
+    Timer,
+}
+
+pub(super) fn id_of(timer: &Timer<'_>) -> IdHash {
+    entry::peek(timer.entry).expect("decoding checked the entry's length").0
+}
+
+/// A hash of what deduplication compares: queue, partition and transaction id.
+pub(super) fn identity(timer: &Timer<'_>) -> u64 {
+    let names = [timer.queue, timer.partition];
+    names.iter().fold(id_of(timer).0 as u64, |seed, name| xxh3_64_with_seed(name.as_bytes(), seed))
+}
+
+fn window_seconds(cx: &Staging<'_, impl Journal>, queue: &str) -> u64 {
+    let stored = cx.state.queue_named(queue).map(|queue| queue.options.dedup_window_seconds);
+    stored.unwrap_or_else(|| cx.defaults.over(QueueOptions::configured()).dedup_window_seconds).into()
+}
+
+/// The newest message with this id that is still in the deduplication window after `delay_us`, and its partition.
+fn stored_copy(
+    cx: &Staging<'_, impl Journal>,
+    message: &PushGroup,
+    delay_us: u64,
+    asked: &mut Vec<Lookup>,
+) -> Option<(PartitionId, IdHit)> {
+    let (queue, hash) = (cx.state.queue_named(&message.queue)?, message.items.first()?.hash);
+    let window = queue.options.dedup_window_seconds;
+    let since = cx.now.plus_us(delay_us).minus_seconds(window.into());
+    if window == 0 || since > cx.now {
+        return None;
+    }
+    let current = queue.partitions.get(&cx.state.partitions, &message.partition);
+    let removed = cx.predecessors(queue, &message.partition, current, asked);
+    let mut partitions = current.into_iter().chain(removed.since(since));
+    partitions.find_map(|id| Some((id, cx.find_in_any(std::iter::once(id), hash, since, asked)?)))
+}
+
+/// Whether a timer redelivers the message that has its id: its transaction moves a cursor past that message, or it
+/// replaces such a timer. If this adds lookups to `asked`, the result is incomplete.
+pub(super) fn repeats_id(
+    cx: &Staging<'_, impl Journal>,
+    message: &PushGroup,
+    replaced: Option<&Row>,
+    moved: &[(CursorKey, Offset)],
+    asked: &mut Vec<Lookup>,
+) -> bool {
+    let is_acked = stored_copy(cx, message, 0, asked).is_some_and(|(partition, hit)| {
+        moved.iter().filter(|(key, _)| key.0 == partition).any(|(key, next)| {
+            cx.state.cursors.get(key).is_some_and(|cursor| (cursor.next..*next).contains(&hit.offset))
+        })
+    });
+    let is_inherited = replaced.and_then(timer_of).is_some_and(|old| {
+        old.repeats_id
+            && old.partition == message.partition
+            && message.items.iter().any(|item| item.hash == id_of(&old))
+    });
+    (is_acked || is_inherited) && cx.allows_format(Timer::REPEATS_SINCE_FORMAT)
+}
+
+/// The collision of a timer that was just staged. `repeats_id` has made the lookups in this step.
+pub(super) fn collision(
+    cx: &Staging<'_, impl Journal>,
+    agenda: &Agenda,
+    row: &Row,
+    message: &PushGroup,
+    delay_us: u64,
+) -> Option<Collision> {
+    let timer = timer_of(row).filter(|timer| !timer.repeats_id)?;
+    if stored_copy(cx, message, delay_us, &mut Vec::new()).is_some() {
+        return Some(Collision::Message);
+    }
+    let window_us = window_seconds(cx, timer.queue) * 1_000_000;
+    (window_us > 0 && agenda.has_twin(&timer, window_us)).then_some(Collision::Timer)
+}

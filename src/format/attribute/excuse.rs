@@ -1,0 +1,102 @@
+//! Attributes for deliveries that do not count towards `maxDeliveries`.
+
+use super::Attribute;
+use crate::format::DecodeError;
+use crate::format::stream::StateId;
+use crate::format::wire::{Reader, put_varint};
+use crate::types::{LeaseId, Offset};
+
+/// The format version that introduced everything in this file.
+pub(crate) const SINCE_FORMAT: u16 = 4;
+
+/// The deliveries at a cursor's position that ended through no fault of the message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Excused {
+    /// The cursor's position.
+    pub(crate) next: Offset,
+    /// How many of the cursor's attempts are excused.
+    pub(crate) deliveries: u32,
+    /// The lease of the last one.
+    pub(crate) lease: LeaseId,
+    /// Whether a `failed` ack under that lease is excused too.
+    pub(crate) covers_failure: bool,
+}
+
+impl Attribute for Excused {
+    const KIND: u8 = 111;
+    const NAME: &'static str = "excused";
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.next.0);
+        put_varint(out, self.deliveries.into());
+        out.extend_from_slice(&self.lease.0.to_le_bytes());
+        out.push(self.covers_failure.into());
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Excused, DecodeError> {
+        let mut reader = Reader::new(Self::NAME, bytes);
+        let excused = Excused {
+            next: Offset(reader.varint()?),
+            deliveries: reader.varint32("deliveries")?,
+            lease: LeaseId(reader.u128()?),
+            covers_failure: match reader.u8()? {
+                flags @ 2.. => return Err(reader.field("flags", flags.into())),
+                flags => flags == 1,
+            },
+        };
+        reader.end().map(|()| excused)
+    }
+}
+
+/// Whether a stream query has a gate, which holds messages back by letting their lease expire.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Gate {
+    Absent = 0,
+    /// The runner reads state as a gate does, and has not completed a message yet.
+    Possible = 1,
+    Present = 2,
+}
+
+/// What is known about the stream query that a consumer group serves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct StreamGate {
+    pub(crate) state: StateId,
+    pub(crate) gate: Gate,
+}
+
+impl Attribute for StreamGate {
+    const KIND: u8 = 112;
+    const NAME: &'static str = "streamGate";
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.state.query.to_le_bytes());
+        put_varint(out, self.state.resets.into());
+        out.push(self.gate as u8);
+    }
+
+    fn decode(bytes: &[u8]) -> Result<StreamGate, DecodeError> {
+        let mut reader = Reader::new(Self::NAME, bytes);
+        let state = StateId { query: reader.u128()?, resets: reader.varint32("resets")? };
+        let gate = match reader.u8()? {
+            0 => Gate::Absent,
+            1 => Gate::Possible,
+            2 => Gate::Present,
+            other => return Err(reader.field("gate", other.into())),
+        };
+        reader.end().map(|()| StreamGate { state, gate })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::format::attribute::tests::check;
+
+    #[test]
+    fn excuse_attributes_have_a_stable_encoding() {
+        let excused = Excused { next: Offset(1), deliveries: 2, lease: LeaseId(3), covers_failure: true };
+        check(excused, &[&[1, 2, 3][..], &[0; 15], &[1]].concat());
+        let gate = StreamGate { state: StateId { query: 4, resets: 5 }, gate: Gate::Present };
+        check(gate, &[&[4][..], &[0; 15], &[5, 2]].concat());
+    }
+}
