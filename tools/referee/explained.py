@@ -127,6 +127,8 @@ EXPLAINED = [
     Explained("fields", "transaction", rf"results{ITEM}(offset|noop)", first="absent"),
     Explained("fields", "dead letters", rf"messages{ITEM}(offset|messageId|payloadAvailable)", first="absent"),
     Explained("fields", "ack.*|transaction", r".*\.warning", comb='"unknown status .*', first="absent"),
+    Explained("fields", "timers|transaction", rf"results{ITEM}(duplicate|warning)", first="absent",
+              holds=lambda comb, _: "timerKey" in comb),
     Explained("fields", "queue", "options", first="absent"),
     Explained("fields", "configure", r"warnings|options\.(namespace|task|retentionSink.*)", first="absent"),
     Explained("fields", "seek", "consumerGroup|partitionName|queueName|updated", first="absent", holds=both_refuse),
