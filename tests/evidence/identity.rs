@@ -21,12 +21,12 @@ async fn put(desk: &Desk, changes: Value) -> Value {
     response.json()
 }
 
-async fn deliver(desk: &Desk, transaction: &str, payload: Value) -> Job {
+pub(crate) async fn deliver(desk: &Desk, transaction: &str, payload: Value) -> Job {
     desk.push(transaction, payload).await;
     desk.reserve().await
 }
 
-async fn delete_queue(desk: &Desk) {
+pub(crate) async fn delete_queue(desk: &Desk) {
     let response = desk.lane.api.delete(&format!("/api/v1/resources/queues/{}", desk.lane.queue)).await;
     assert_eq!(response.status, 200, "{response:?}");
 }

@@ -479,7 +479,13 @@ pub(super) fn seek(
     Ok(())
 }
 
-fn def(group: &Group, id: GroupId, start: StartPolicy, retired: bool, created: WallTime) -> GroupDef<'_> {
+pub(super) fn def(
+    group: &Group,
+    id: GroupId,
+    start: StartPolicy,
+    retired: bool,
+    created: WallTime,
+) -> GroupDef<'_> {
     GroupDef {
         group: id,
         queue: group.queue,

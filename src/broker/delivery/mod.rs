@@ -19,6 +19,7 @@ mod read_ahead;
 pub(super) mod ready;
 pub(crate) mod registration;
 mod removed;
+pub(crate) mod rename;
 pub(crate) mod subscriptions;
 pub(crate) mod unreadable;
 

@@ -1,4 +1,4 @@
-//! Consumer groups in the state: registered, changed, retired, forgotten.
+//! Consumer groups in the state: registered, changed, renamed, retired, forgotten.
 //!
 //! Must not: decide anything.
 
@@ -26,7 +26,10 @@ impl State {
             }
             return Err(impossible(format!("group {} of unknown queue {}", def.group, def.queue)));
         };
-        if self.retired.contains_key(&def.group) {
+        if let Some(group) = self.retired.get_mut(&def.group) {
+            if def.retired {
+                group.name = def.name.into();
+            }
             if def.retired || self.catching_up {
                 return Ok(()); // what was deleted stays so
             }
@@ -35,7 +38,7 @@ impl State {
         if def.retired {
             let mut group = self.take_group(def.group).unwrap_or_else(|| Group::new(def));
             // The record is absolute: who meets the group in it only must come to the same.
-            (group.start, group.conflating) = (def.start, def.conflating);
+            (group.name, group.start, group.conflating) = (def.name.into(), def.start, def.conflating);
             self.retired.insert(def.group, group);
             return Ok(());
         }
@@ -45,6 +48,19 @@ impl State {
             && !self.catching_up
         {
             return Err(impossible(format!("group {} takes the name of {other}", def.group)));
+        }
+        if let Some(group) = self.groups.get_mut(&def.group).filter(|group| group.name != name) {
+            let old = std::mem::replace(&mut group.name, Arc::clone(&name));
+            if queue.groups.get(&old) == Some(&def.group) {
+                queue.groups.remove(&old);
+            }
+            // Indexes and long polls know a group by its name, so they see one group go and another appear.
+            let touched = [
+                Touched::GroupGone(def.group),
+                Touched::Queue(def.queue),
+                Touched::Group(def.queue, def.group),
+            ];
+            self.touched.extend(touched);
         }
         self.fulfil_subscription(&name, &queue_name);
         match self.groups.get_mut(&def.group) {

@@ -21,7 +21,7 @@
 //! - **Group**. Created in the window: replaced. It has no state besides its definition and its dead-letter partition,
 //!   whose creation comes behind and links it again. Changed in the window: replay sets older policies on newer ones,
 //!   and the newest last. Deleted: it may be there still until its deletion is replayed, and a record that says it is
-//!   retired is final. Its name goes as a queue's does.
+//!   retired is final. Its name goes as a queue's does; a rename frees the old name only if the group still has it.
 //! - **Cursor**. Absolute: an older one replaces a newer one and may move it back; the newest comes last. The table of
 //!   leases follows each step. Of a partition or group that is unknown: passed over, as above. One lease on several
 //!   partitions may be there on some of them only, until replay comes to the claim or to the release.

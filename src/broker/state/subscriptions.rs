@@ -103,8 +103,13 @@ impl State {
     /// Whether a group asked for anything that is not fulfilled.
     #[must_use]
     pub fn is_subscribed(&self, group: u64) -> bool {
-        let first = Subscription { group, wanted: 0 };
-        self.subscriptions.range(first..).next().is_some_and(|(known, _)| known.group == group)
-            || self.deleted_queues_of(group).next().is_some()
+        self.subscriptions_of(group).next().is_some()
+    }
+
+    /// The subscriptions of a group, including those to deleted queues.
+    pub(in crate::broker) fn subscriptions_of(&self, group: u64) -> impl Iterator<Item = Subscription> {
+        let all = Subscription { group, wanted: 0 }..=Subscription { group, wanted: u64::MAX };
+        let deleted = self.deleted_queues_of(group).map(Subscriber::subscription);
+        self.subscriptions.range(all).map(|(subscription, _)| *subscription).chain(deleted)
     }
 }

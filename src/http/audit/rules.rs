@@ -51,6 +51,8 @@ const ACTIONS: &[(&str, &str)] = &[
     ("DELETE ephemeral/queue/{queue}/groups/{group}", "ephemeral.unsubscribe"),
     ("DELETE consumer-groups/{group}", "group.delete"),
     ("DELETE consumer-groups/{group}/queues/{queue}", "group.delete"),
+    ("POST consumer-groups/{group}/rename", "group.rename"),
+    ("POST consumer-groups/{group}/queues/{queue}/rename", "group.rename"),
     ("POST consumer-groups/{group}/subscription", "group.subscribe"),
     ("POST consumer-groups/{group}/queues/{queue}/seek", "group.seek"),
     ("POST consumer-groups/{group}/queues/{queue}/partitions/{partition}/seek", "group.seek"),

@@ -158,6 +158,9 @@ pub(crate) async fn asked_before(
     (before, now): (&str, &str),
     payload: &[u8],
 ) -> Result<Vec<AskedAgain>, Error> {
+    if service.meters().contract_versions.get() == 0 {
+        return Ok(Vec::new());
+    }
     let handle = service.handle()?;
     let trail = before.starts_with(REPLAY_PREFIX).then(|| id_hash(handle.log(), before));
     let task = GroupsOfLetter { queue: Arc::clone(&row.queue), trail };

@@ -163,6 +163,23 @@ fn stage_subscription(
     );
 }
 
+/// Gives a subscription to another group, unless that has it already. At most three records.
+pub(super) fn move_subscription(cx: &mut Staging<'_, impl Journal>, old: Subscription, group: &str) {
+    let Some(last_used) =
+        cx.state.attributes.get::<Subscriber>(Subscriber::key(old)).map(|known| known.last_used)
+    else {
+        return;
+    };
+    let new = Subscription { group: group_hash(cx.state.log(), group), ..old };
+    if cx.state.attributes.get::<Subscriber>(Subscriber::key(new)).is_none() {
+        if let Some(&since) = cx.state.subscriptions.get(&old) {
+            cx.stage(&Delta::Subscribed { subscription: new, since });
+        }
+        cx.set_attribute(Subscriber::key(new), Subscriber { group: group.into(), last_used });
+    }
+    cx.remove_attribute::<Subscriber>(Subscriber::key(old));
+}
+
 /// Subscribes the groups of a queue that is about to be deleted to its name. Continues where an earlier call stopped.
 /// A deletion must always succeed, so groups that exceed the limit are not subscribed.
 pub(in crate::broker) fn remember_groups(

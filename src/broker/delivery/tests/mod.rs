@@ -12,6 +12,7 @@ mod groups;
 mod leases;
 mod policies;
 mod polls;
+mod rename;
 mod repeated_ids;
 mod slices;
 mod subscriptions;

@@ -581,6 +581,23 @@ fn a_group_that_is_changed_or_deleted_meanwhile() {
 }
 
 #[test]
+fn groups_that_swap_their_names_meanwhile() {
+    for before in 0..8 {
+        let mut bench = bench();
+        bench.group(2, 1, "h");
+        bench.close();
+        bench.slice(before);
+        for (id, name) in [(1, "other"), (2, "g"), (1, "h"), (3, "other")] {
+            bench.group(id, 1, name);
+            bench.close();
+        }
+        let rebuilt = bench.check();
+        let groups = &rebuilt.queues[&QueueId(1)].groups;
+        assert_eq!((groups.len(), groups["h"], groups["g"]), (3, GroupId(1), GroupId(2)));
+    }
+}
+
+#[test]
 fn traces_that_come_and_go_meanwhile() {
     for (before, after) in [(7, 0), (5, 2), (6, 1), (0, 9), (7, 9)] {
         let mut bench = bench();
@@ -678,7 +695,10 @@ impl Bench {
                 if let Some(queue) = queue
                     && !self.live.queues[&QueueId(queue)].groups.contains_key(name)
                 {
-                    self.group(self.live.next_group.0, queue, name);
+                    // Some of the time an existing group takes the free name.
+                    let existing = self.live.queues[&QueueId(queue)].groups.values().min().copied();
+                    let id = existing.filter(|_| number.is_multiple_of(3)).unwrap_or(self.live.next_group);
+                    self.group(id.0, queue, name);
                 }
             }
             8..=10 => {

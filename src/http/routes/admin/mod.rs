@@ -5,6 +5,7 @@ mod consumer_groups;
 mod dlq;
 mod messages;
 mod recreation;
+mod rename;
 pub(crate) mod resources;
 mod subscriptions;
 
@@ -16,6 +17,7 @@ pub(super) fn routes() -> Vec<Route> {
         resources::routes(),
         configure::routes(),
         consumer_groups::routes(),
+        rename::routes(),
         subscriptions::routes(),
         messages::routes(),
         dlq::routes(),

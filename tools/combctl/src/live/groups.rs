@@ -63,6 +63,13 @@ Examples:
   combctl groups seek billing --queue orders --to-time 2h --dry-run
   combctl groups seek billing --queue orders --partition eu --to-offset 3")]
     Seek(Seek),
+    /// Rename a group, with its cursors, contracts, evidence and dead letters.
+    ///
+    /// Stop its consumers first: one that still uses the old name registers a new group.
+    #[command(after_help = "\
+Example:
+  combctl groups rename billing payments --queue orders")]
+    Rename(Rename),
     /// Delete a group's cursors, registration and contracts.
     #[command(alias = "rm")]
     Delete {
@@ -131,6 +138,21 @@ pub(crate) struct Seek {
     confirm: Confirm,
 }
 
+#[derive(Debug, Args)]
+pub(crate) struct Rename {
+    /// Consumer group.
+    #[arg(value_parser = name)]
+    group: String,
+    /// Its new name.
+    #[arg(value_parser = name)]
+    new_name: String,
+    /// Rename it only in this queue, instead of all queues.
+    #[arg(short, long, value_parser = name)]
+    queue: Option<String>,
+    #[command(flatten)]
+    confirm: Confirm,
+}
+
 impl Command {
     pub(super) fn run(&self, session: &Session) -> Result<bool, Failure> {
         let Session { client, output } = session;
@@ -146,6 +168,7 @@ impl Command {
                 print::list(*output, "partitions", LAG, &lag(client, queue.as_deref(), group)?)
             }
             Command::Seek(seek) => seek.run(session),
+            Command::Rename(rename) => rename.run(session),
             Command::Delete { group, queue, force, confirm } => {
                 delete(session, queue.as_deref(), group, *force, *confirm)
             }
@@ -282,6 +305,58 @@ impl Seek {
     }
 }
 
+/// A group in one queue or in all, as a change to it finds it.
+struct Affected {
+    groups: Vec<Value>,
+    contracts: Vec<Value>,
+    route: Route,
+    /// The queue, or the number of queues, in words.
+    place: String,
+}
+
+impl Affected {
+    /// `action` ends the route.
+    fn find(
+        client: &Client,
+        queue: Option<&str>,
+        group: &str,
+        action: Option<&str>,
+    ) -> Result<Affected, Failure> {
+        let groups = matching(client, queue, Some(group))?;
+        if groups.is_empty() {
+            return Err(missing(queue, group));
+        }
+        let contracts = contracts::matching(client, queue, Some(group))?;
+        let (mut path, place) = match queue {
+            Some(queue) => (vec!["consumer-groups", group, "queues", queue], format!("queue {queue:?}")),
+            None => (vec!["consumer-groups", group], count(groups.len() as u64, "queue")),
+        };
+        path.extend(action);
+        Ok(Affected { groups, contracts, route: Route::api(&path), place })
+    }
+}
+
+impl Rename {
+    fn run(&self, session: &Session) -> Result<bool, Failure> {
+        let (Rename { group, new_name, queue, confirm }, client) = (self, &session.client);
+        let Affected { groups, contracts, route, place } =
+            Affected::find(client, queue.as_deref(), group, Some("rename"))?;
+        let plan = Plan {
+            action: format!(
+                "rename group {group:?} to {new_name:?} in {place}, with {}; its consumers must be stopped",
+                count(contracts.len() as u64, "contract")
+            ),
+            details: preview(LIST, &groups, groups.len()),
+            affected: json!({"groups": groups, "contracts": contracts}),
+        };
+        confirm.run(session, plan, || {
+            let response = client.change(Method::POST, &route, json!({"name": new_name}))?;
+            let text = format!("Renamed group {group:?} to {new_name:?} in {place}.");
+            print::result(session.output, &response, &[text])
+        })
+    }
+}
+
 fn delete(
     session: &Session,
     queue: Option<&str>,
@@ -290,15 +365,7 @@ fn delete(
     confirm: Confirm,
 ) -> Result<bool, Failure> {
     let client = &session.client;
-    let groups = matching(client, queue, Some(group))?;
-    if groups.is_empty() {
-        return Err(missing(queue, group));
-    }
-    let contracts = contracts::matching(client, queue, Some(group))?;
-    let (route, place) = match queue {
-        Some(queue) => (Route::api(&["consumer-groups", group, "queues", queue]), format!("queue {queue:?}")),
-        None => (Route::api(&["consumer-groups", group]), count(groups.len() as u64, "queue")),
-    };
+    let Affected { groups, contracts, route, place } = Affected::find(client, queue, group, None)?;
     let plan = Plan {
         action: format!(
             "delete group {group:?} from {place}{}",

@@ -4,6 +4,7 @@
 //! `oracle::state` checks it.
 
 mod clients;
+mod identity;
 mod redelivery;
 mod server;
 
@@ -71,20 +72,10 @@ struct Simulation {
 /// # Errors
 /// The first violated invariant.
 pub fn run(seed: u64) -> Result<Summary, Failure> {
-    let (clock, hands) = Clock::manual(SECOND_US, 1_700_000_000 * SECOND_US);
-    let mut settings = Profile::new(seed).settings;
-    (settings.core.pages.bytes, settings.core.pop_bytes) = (1 << 20, 1 << 20);
-    let machine = Machine { settings, disk: SimDisk::new(seed, Faults::crashes_only()), clock, hands };
-    let mut sim = Simulation {
-        random: Chance::new(seed, 10),
-        server: machine.start(seed)?,
-        machine,
-        clients: Clients::new(seed),
-        ids: Ids::default(),
-        model: StateModel::default(),
-        summary: Summary::default(),
-        deadline_us: ROUND_SECONDS * SECOND_US,
-    };
+    if seed.is_multiple_of(4) {
+        identity::run(seed)?;
+    }
+    let mut sim = Simulation::new(seed)?;
     sim.set_up()?;
     for round in 1..=ROUNDS {
         sim.round(round * ROUND_SECONDS)?;
@@ -108,6 +99,23 @@ fn number(value: &Value, pointer: &str) -> u64 {
 }
 
 impl Simulation {
+    fn new(seed: u64) -> Result<Simulation, Failure> {
+        let (clock, hands) = Clock::manual(SECOND_US, 1_700_000_000 * SECOND_US);
+        let mut settings = Profile::new(seed).settings;
+        (settings.core.pages.bytes, settings.core.pop_bytes) = (1 << 20, 1 << 20);
+        let machine = Machine { settings, disk: SimDisk::new(seed, Faults::crashes_only()), clock, hands };
+        Ok(Simulation {
+            random: Chance::new(seed, 10),
+            server: machine.start(seed)?,
+            machine,
+            clients: Clients::new(seed),
+            ids: Ids::default(),
+            model: StateModel::default(),
+            summary: Summary::default(),
+            deadline_us: ROUND_SECONDS * SECOND_US,
+        })
+    }
+
     fn step(&mut self) -> Result<(), Failure> {
         self.machine.hands.advance_us(STEP_US);
         if !self.machine.disk.crashed() {

@@ -69,6 +69,17 @@ fn tables_align_wide_characters() {
 }
 
 #[tokio::test]
+async fn a_group_is_renamed_with_its_contract() {
+    let cli = Cli::of(&Lane::with("rename", &["a"]).await);
+    let created = cli.feed("contracts set Q G start=all", "", 0);
+    assert!(created.error.contains("begins with the history"), "{}", created.error);
+    cli.fails("groups rename typo payments -q Q --yes", 3, "no consumer group");
+    let affected = cli.destroy("groups rename G payments -q Q", "contracts list -q Q -g payments");
+    assert_eq!(affected["contracts"].as_array().unwrap().len(), 1);
+    assert_eq!(cli.json("contracts show Q payments")["version"], 1);
+}
+
+#[tokio::test]
 async fn seek_predicts_what_is_skipped_and_redelivered() {
     let lane = Lane::with("seek", &["a", "b", "c", "d"]).await;
     lane.complete(&lane.pop(1).await).await;

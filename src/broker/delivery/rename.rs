@@ -1,0 +1,221 @@
+//! Renames a consumer group.
+//!
+//! The group keeps its id, so its cursors, dead letters, review queue, contract and operations need no change. What refers to
+//! it by name moves in the same commit, one queue at a time. After a crash, the same request renames the remaining queues.
+
+use std::collections::BTreeMap;
+
+use super::groups::def;
+use super::subscriptions::{move_subscription, subscribe_anew};
+use crate::broker::evidence::catalog;
+use crate::broker::evidence::perform::ledger_room;
+use crate::broker::protocol::BrokerError;
+use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::staging::Staging;
+use crate::broker::staging::task::Task;
+use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::{Group, State};
+use crate::format::attribute::contract_options::SINCE_FORMAT;
+use crate::format::attribute::lost_interval::LostInterval;
+use crate::format::attribute::policy::Audience;
+use crate::format::attribute::{Key, Owner};
+use crate::format::delta::Delta;
+use crate::format::subscription::{Subscription, group_hash};
+use crate::types::{Offset, QueueId, WallTime, name_bytes};
+
+/// Queues that one step searches for the group.
+const SEARCHED_PER_STEP: usize = 4096;
+
+/// Queues or subscriptions that one step renames.
+const RENAMED_PER_STEP: usize = 64;
+
+/// Renames a group in one queue, or in all that the caller sees.
+pub(crate) struct RenameGroup {
+    from: String,
+    to: String,
+    queue: Option<String>,
+    /// Positions in the queue table below this remain to be searched.
+    unsearched: usize,
+    /// The queues that remain to be renamed.
+    queues: Vec<QueueId>,
+    /// The subscriptions that remain to be moved, once all queues are done.
+    subscriptions: Option<Vec<Subscription>>,
+    renamed: Renamed,
+}
+
+/// What has the new name.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Renamed {
+    pub(crate) queues: u64,
+    pub(crate) contracts: u64,
+    pub(crate) subscriptions: u64,
+}
+
+/// Why a group was not renamed in a queue.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum RenameRejection {
+    /// The queue has a group with the new name.
+    NameTaken { queue: String },
+    /// The marks of the messages that were replayed to this group alone do not fit one commit.
+    TooManyReplays { queue: String },
+}
+
+/// The key and end of each range of messages that was replayed to one group, by queue.
+type Replays = BTreeMap<QueueId, Vec<(Key, Offset)>>;
+
+fn replays_to(state: &State, group: &str) -> Replays {
+    let mut replays = Replays::new();
+    for (key, audience) in
+        state.attributes.range::<Audience>(..).filter(|(_, audience)| audience.group == group)
+    {
+        if let Owner::Partition(id) = key.owner
+            && let Some(partition) = state.partitions.get(&id)
+        {
+            replays.entry(partition.queue).or_default().push((key, audience.end));
+        }
+    }
+    replays
+}
+
+impl Task for RenameGroup {
+    type Output = Result<Renamed, RenameRejection>;
+    type Uses<'a> = ();
+
+    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
+        cx.require_format(SINCE_FORMAT, "renaming a consumer group")?;
+        if self.unsearched > 0 {
+            for queue in self.search(cx) {
+                match self.group_in(cx, queue)? {
+                    Ok(group) => self.queues.extend(group.map(|group| group.queue)),
+                    Err(rejection) => return Ok(Err(rejection)),
+                }
+            }
+            return Err(Block::Yield.into());
+        }
+        let replays = if self.queues.is_empty() { Replays::new() } else { replays_to(cx.state, &self.from) };
+        for _ in 0..RENAMED_PER_STEP {
+            if let Some(&queue) = self.queues.last() {
+                let replays = replays.get(&queue).map_or(&[][..], Vec::as_slice);
+                if let Err(rejection) = self.rename_in(cx, queue, replays)? {
+                    return Ok(Err(rejection));
+                }
+                self.queues.pop();
+            } else if !self.move_next_subscription(cx)? {
+                return Ok(Ok(self.renamed));
+            }
+        }
+        Err(Block::Yield.into())
+    }
+}
+
+impl RenameGroup {
+    pub(crate) fn new(from: String, to: String, queue: Option<String>) -> RenameGroup {
+        let (queues, subscriptions, renamed) = Default::default();
+        RenameGroup { from, to, queue, unsearched: usize::MAX, queues, subscriptions, renamed }
+    }
+
+    /// The next queues in which the group may be registered.
+    fn search(&mut self, cx: &Staging<'_, impl Journal>) -> Vec<QueueId> {
+        if let Some(queue) = &self.queue {
+            self.unsearched = 0;
+            return Vec::from_iter(cx.state.queue_named(queue).map(|queue| queue.id));
+        }
+        // A downward walk meets every queue at least once while the table changes (`state::Table`).
+        let end = self.unsearched.min(cx.state.queues.len());
+        self.unsearched = end.saturating_sub(SEARCHED_PER_STEP);
+        let slice = (self.unsearched..end).rev().filter_map(|position| cx.state.queues.get_index(position));
+        slice.filter(|(_, queue)| cx.sees(&queue.name)).map(|(id, _)| *id).collect()
+    }
+
+    /// The group, if it is registered in this queue and may be renamed there.
+    fn group_in(
+        &self,
+        cx: &Staging<'_, impl Journal>,
+        queue: QueueId,
+    ) -> Result<Result<Option<Group>, RenameRejection>, BrokerError> {
+        let Some(queue) = cx.state.queues.get(&queue) else { return Ok(Ok(None)) };
+        let Some(group) = queue.groups.get(self.from.as_str()) else { return Ok(Ok(None)) };
+        let (bytes, limit) = (name_bytes(&queue.name, "", &self.to), cx.settings.name_bytes);
+        if bytes > limit {
+            return Err(BrokerError::NameTooLong { bytes, limit });
+        }
+        cx.recheck_contract_owner(*group)?;
+        if queue.groups.contains_key(self.to.as_str()) {
+            return Ok(Err(RenameRejection::NameTaken { queue: queue.name.to_string() }));
+        }
+        Ok(Ok(cx.state.groups.get(group).cloned()))
+    }
+
+    fn rename_in(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        queue: QueueId,
+        replays: &[(Key, Offset)],
+    ) -> Result<Result<(), RenameRejection>, Interrupt> {
+        let group = match self.group_in(cx, queue)? {
+            Ok(Some(group)) => group,
+            other => return Ok(other.map(drop)),
+        };
+        // A group that was reset leaves its dead letters with a retired predecessor.
+        let retired =
+            cx.state.retired.values().filter(|known| known.queue == queue && known.name == group.name);
+        let retired: Vec<Group> = retired.cloned().collect();
+        let version = cx
+            .state
+            .versions(queue, WallTime(0), WallTime(u64::MAX))
+            .rfind(|known| known.def.group == group.id)
+            .cloned();
+        let records = (6 + retired.len() + replays.len()) as u64;
+        let bytes = records * (DELTA_BYTES + self.from.len().max(self.to.len()) as u64)
+            + version.as_ref().map_or(0, |version| catalog::stored_bytes(cx, &version.def.contract));
+        if !replays.is_empty() && matches!(cx.journal.fits(0, bytes), Fit::TooLarge { .. }) {
+            let queue = cx.state.queues.get(&queue).map(|queue| queue.name.to_string()).unwrap_or_default();
+            return Ok(Err(RenameRejection::TooManyReplays { queue }));
+        }
+        ledger_room(cx, bytes)?;
+        for (old, is_retired) in retired.iter().map(|old| (old, true)).chain([(&group, false)]) {
+            let new = Group { name: self.to.as_str().into(), ..old.clone() };
+            cx.stage(&Delta::Group(def(&new, new.id, new.start, is_retired, new.created)));
+        }
+        for &(key, end) in replays {
+            cx.set_attribute(key, Audience { end, group: self.to.as_str().into() });
+        }
+        let lost = LostInterval::key(queue, &self.from);
+        if let Some(since) = cx.state.attributes.get::<LostInterval>(lost).map(|lost| lost.0) {
+            cx.remove_attribute::<LostInterval>(lost);
+            cx.set_attribute(LostInterval::key(queue, &self.to), LostInterval(since));
+        }
+        if let Some(version) = version {
+            // A later contract finds the origin of its ids under either name.
+            let (origin, now) = (cx.state.id_origin(&version), cx.stamp());
+            catalog::store_origin(cx, (queue, version.def.changed), origin);
+            catalog::store(cx, &version.def, version.schema_pointer, now);
+        }
+        if !self.moves_subscriptions(cx) {
+            subscribe_anew(cx, &self.from, queue);
+        }
+        self.renamed.queues += 1;
+        self.renamed.contracts += u64::from(cx.state.ledger.contract(group.id).is_some());
+        Ok(Ok(()))
+    }
+
+    /// Subscriptions belong to no queue, so they move only if the group is renamed everywhere.
+    fn moves_subscriptions(&self, cx: &Staging<'_, impl Journal>) -> bool {
+        self.queue.is_none() && cx.scope().is_none()
+    }
+
+    /// Returns whether there was one.
+    fn move_next_subscription(&mut self, cx: &mut Staging<'_, impl Journal>) -> Result<bool, Block> {
+        if !self.moves_subscriptions(cx) {
+            return Ok(false);
+        }
+        let old = group_hash(cx.state.log(), &self.from);
+        let left = self.subscriptions.get_or_insert_with(|| cx.state.subscriptions_of(old).collect());
+        let Some(&subscription) = left.last() else { return Ok(false) };
+        cx.room(3 * DELTA_BYTES + self.to.len() as u64).map_err(|_| Block::Room)?;
+        move_subscription(cx, subscription, &self.to);
+        left.pop();
+        self.renamed.subscriptions += 1;
+        Ok(true)
+    }
+}

@@ -1,0 +1,79 @@
+//! Renamed groups, and the ids of contracts that began in an older format.
+
+use crate::broker::delivery::contracts::{PutContract, Start};
+use crate::broker::delivery::rename::{RenameGroup, Renamed};
+use crate::broker::protocol::rejection::Rejection;
+use crate::broker::protocol::step::Interrupt;
+use crate::broker::staging::task::Task;
+use crate::broker::state::ledger::versions::Additions;
+use crate::broker::tests::bench::{Bench, GROUP, discovery, named, pop, span, waiting};
+use crate::format::attribute::contract_options::IdOrigin;
+use crate::format::attribute::lost_interval::LostInterval;
+use crate::format::contract::Contract;
+use crate::types::WallTime;
+
+fn rename() -> RenameGroup {
+    RenameGroup::new(GROUP.to_owned(), "new".to_owned(), None)
+}
+
+fn put(group: &str, horizon_seconds: u32) -> PutContract {
+    let contract = Contract { horizon_seconds, ..Contract::default() };
+    let (queue, group) = ("q".to_owned(), group.to_owned());
+    PutContract { queue, group, contract, additions: Additions::default(), start: Start::All }
+}
+
+fn origin(bench: &Bench, group: &str) -> IdOrigin {
+    let state = &bench.core.state;
+    state.id_origin(state.current_version(bench.registered("q", group).unwrap()).unwrap())
+}
+
+fn awaits_upgrade(bench: &mut Bench, mut task: impl Task) -> bool {
+    let Err(Interrupt::Failed(error)) = bench.core.run_step(&mut task) else { return false };
+    error.as_rejection().is_some_and(|(kind, _)| kind == Rejection::UpgradePending)
+}
+
+#[test]
+fn a_renamed_group_continues_at_its_cursor_and_keeps_its_subscriptions() {
+    let mut bench = Bench::new();
+    bench.push("shop.orders", "p", 1);
+    let first = bench.pop(discovery(Some("shop"), None));
+    bench.complete(GROUP, &first);
+    bench.push("shop.orders", "p", 1);
+    bench.push("shop.refunds", "r", 1);
+    assert_eq!(bench.run_task(rename()), Ok(Renamed { queues: 1, contracts: 0, subscriptions: 1 }));
+    assert_eq!(bench.spans(named("new", pop("shop.orders"))), span("p", 1, 1));
+    let poll = bench.park(waiting(named("new", pop("shop.orders"))));
+    bench.push("shop.orders", "other", 1);
+    assert_eq!(bench.served(), [(poll, span("other", 0, 0))]);
+    let bench = bench.recover();
+    let state = &bench.core.state;
+    let since = |group| state.subscribed_since(group, state.queue_named("shop.refunds").unwrap());
+    assert!(since("new").is_some() && since(GROUP).is_none());
+    assert_eq!(bench.registered("shop.orders", GROUP), None);
+}
+
+#[test]
+fn a_contract_of_an_older_format_keeps_its_ids() {
+    let mut bench = Bench::new();
+    bench.core.state.set_format_version(3);
+    let queue = bench.run_task(put(GROUP, 10)).unwrap().0.ids.0;
+    let mut with_option = put(GROUP, 10);
+    with_option.additions.options.local_commit = true;
+    assert!(awaits_upgrade(&mut bench, with_option) && awaits_upgrade(&mut bench, rename()));
+    let numbered = IdOrigin { queue: Some(queue), group: GROUP.into() };
+    bench.core.state.set_format_version(4);
+    bench.run_task(put(GROUP, 20)).unwrap();
+    assert_eq!(origin(&bench, GROUP), numbered);
+
+    bench.core.with(|cx, _| cx.set_attribute(LostInterval::key(queue, GROUP), LostInterval(WallTime(1))));
+    bench.run_task(rename()).unwrap();
+    assert_eq!(origin(&bench, "new"), numbered);
+    assert!(bench.core.state.attributes.get::<LostInterval>(LostInterval::key(queue, "new")).is_some());
+    bench.delete("q");
+    let mut bench = bench.recover();
+    for group in ["new", "other"] {
+        bench.run_task(put(group, 10)).unwrap();
+    }
+    assert_eq!(origin(&bench, "new"), numbered);
+    assert_eq!(origin(&bench, "other"), IdOrigin { queue: None, group: "other".into() });
+}
