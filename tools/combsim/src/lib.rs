@@ -8,6 +8,7 @@ pub mod audit;
 pub mod chance;
 pub mod cluster;
 pub mod damage;
+pub mod effects;
 pub mod failure;
 pub mod mutilation;
 pub mod oracle;

@@ -54,6 +54,12 @@ enum Command {
         #[arg(long, default_value = "0..100", value_parser = range)]
         seeds: std::ops::Range<u64>,
     },
+    /// Run histories of effects, lookups and local commits, up to the first failure.
+    Effects {
+        /// Range of seeds, excluding the end: `0..1000`.
+        #[arg(long, default_value = "0..100", value_parser = range)]
+        seeds: std::ops::Range<u64>,
+    },
     /// Run histories of three or five replicated nodes, with network and disk faults.
     Cluster {
         /// Range of seeds, excluding the end: `0..1000`.
@@ -95,10 +101,20 @@ fn main() -> ExitCode {
         Command::Run { seeds, hours, threads, bugs } => run(seeds, hours, threads, bugs.as_deref()),
         Command::Damage { seeds } => damage(seeds),
         Command::State { seeds } => state(seeds),
+        Command::Effects { seeds } => effects(seeds),
         Command::Cluster { seeds, threads, trace } => cluster(seeds, threads, trace),
         Command::Leave { seed, dir } => leave(seed, &dir),
         Command::Seed { history, trace } => one(&history, trace),
     }
+}
+
+fn effects(mut seeds: std::ops::Range<u64>) -> ExitCode {
+    if let Some((seed, failure)) = seeds.find_map(|seed| Some((seed, combsim::effects::run(seed).err()?))) {
+        println!("seed {seed}: {failure}");
+        return ExitCode::FAILURE;
+    }
+    println!("the ledger, the provider and the application agree in every history");
+    ExitCode::SUCCESS
 }
 
 fn state(seeds: std::ops::Range<u64>) -> ExitCode {

@@ -8,6 +8,7 @@
 
 pub mod acks;
 pub mod claims;
+pub(crate) mod effects;
 pub mod expiry;
 pub mod finish;
 pub mod letters;

@@ -6,7 +6,7 @@
 mod clients;
 mod identity;
 mod redelivery;
-mod server;
+pub(crate) mod server;
 
 use comb::broker::start::BrokerSettings;
 use comb::io::sim::{Crash, Faults, SimDisk};
@@ -41,15 +41,22 @@ pub struct Summary {
 }
 
 /// What outlives a process.
-struct Machine {
+pub(crate) struct Machine {
     settings: BrokerSettings,
-    disk: SimDisk,
-    clock: Clock,
-    hands: ManualClock,
+    pub(crate) disk: SimDisk,
+    pub(crate) clock: Clock,
+    pub(crate) hands: ManualClock,
 }
 
 impl Machine {
-    fn start(&self, ids_seed: u64) -> Result<Server, Failure> {
+    pub(crate) fn new(seed: u64) -> Machine {
+        let (clock, hands) = Clock::manual(SECOND_US, 1_700_000_000 * SECOND_US);
+        let mut settings = Profile::new(seed).settings;
+        (settings.core.pages.bytes, settings.core.pop_bytes) = (1 << 20, 1 << 20);
+        Machine { settings, disk: SimDisk::new(seed, Faults::crashes_only()), clock, hands }
+    }
+
+    pub(crate) fn start(&self, ids_seed: u64) -> Result<Server, Failure> {
         let process = Process::start(&self.disk, &self.clock, &self.hands, ids_seed, &self.settings);
         process.map(Server::new).map_err(|error| Failure::new(Invariant::Recovery, error.to_string()))
     }
@@ -85,11 +92,11 @@ pub fn run(seed: u64) -> Result<Summary, Failure> {
     Ok(Summary { digest: sim.machine.disk.digest(), ..sim.summary })
 }
 
-fn rows<'a>(value: &'a Value, pointer: &str) -> &'a [Value] {
+pub(crate) fn rows<'a>(value: &'a Value, pointer: &str) -> &'a [Value] {
     at(value, pointer).as_array().map_or(&[], Vec::as_slice)
 }
 
-fn text(value: &Value, pointer: &str) -> String {
+pub(crate) fn text(value: &Value, pointer: &str) -> String {
     at(value, pointer).as_str().unwrap_or_default().to_owned()
 }
 
@@ -100,10 +107,7 @@ fn number(value: &Value, pointer: &str) -> u64 {
 
 impl Simulation {
     fn new(seed: u64) -> Result<Simulation, Failure> {
-        let (clock, hands) = Clock::manual(SECOND_US, 1_700_000_000 * SECOND_US);
-        let mut settings = Profile::new(seed).settings;
-        (settings.core.pages.bytes, settings.core.pop_bytes) = (1 << 20, 1 << 20);
-        let machine = Machine { settings, disk: SimDisk::new(seed, Faults::crashes_only()), clock, hands };
+        let machine = Machine::new(seed);
         Ok(Simulation {
             random: Chance::new(seed, 10),
             server: machine.start(seed)?,

@@ -12,16 +12,16 @@ use tokio::runtime::{Builder, Runtime};
 use crate::process::Process;
 
 /// The status and body of a response, once it has arrived.
-pub(super) type Pending = Arc<OnceLock<(u16, Value)>>;
+pub(crate) type Pending = Arc<OnceLock<(u16, Value)>>;
 
-pub(super) struct Server {
+pub(crate) struct Server {
     runtime: Runtime,
     app: Arc<App>,
     process: Process,
 }
 
 impl Server {
-    pub(super) fn new(process: Process) -> Server {
+    pub(crate) fn new(process: Process) -> Server {
         let runtime = Builder::new_current_thread().enable_time().max_blocking_threads(1).build();
         let app = App::new(Config::defaults(), Arc::clone(process.handle.status()));
         app.ready(process.handle.clone());
@@ -29,7 +29,7 @@ impl Server {
     }
 
     /// Sends a request to a route such as `GET /health`. A null body is omitted.
-    pub(super) fn send(&self, route: &str, body: &Value) -> Pending {
+    pub(crate) fn send(&self, route: &str, body: &Value) -> Pending {
         let body = if body.is_null() { String::new() } else { body.to_string() };
         let request = format!(
             "{route} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\
@@ -60,7 +60,7 @@ impl Server {
         });
     }
 
-    pub(super) fn step(&mut self) {
+    pub(crate) fn step(&mut self) {
         self.process.step_awake();
         self.process.maintain();
         self.process.take_answers(|| {});
@@ -68,7 +68,7 @@ impl Server {
     }
 
     /// Waits for message reads on the only blocking thread, so that its timing does not affect the history.
-    pub(super) fn finish_reads(&self) {
+    pub(crate) fn finish_reads(&self) {
         let (done, is_done) = mpsc::channel::<()>();
         self.runtime.spawn_blocking(move || drop(done));
         let _ = is_done.recv();

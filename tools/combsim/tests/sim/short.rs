@@ -147,6 +147,31 @@ fn removed_partitions_keep_their_duplicates_and_acks_across_crashes() {
 }
 
 #[test]
+fn the_ledger_agrees_with_the_provider_and_the_application() {
+    let run = |seed| {
+        combsim::effects::run(seed).unwrap_or_else(|failure| panic!("effects history {seed}: {failure}"))
+    };
+    let histories: Vec<_> = (0..seeds().div_ceil(100).max(18)).map(run).collect();
+    let counts = |it: &combsim::effects::Coverage| {
+        [
+            it.redelivered_for_commit,
+            it.deduplicated_calls,
+            it.contended_lookups,
+            it.postponements,
+            it.double_effects,
+            it.terminated_unknown,
+            it.expired_windows,
+        ]
+    };
+    let totals = histories
+        .iter()
+        .map(counts)
+        .fold([0; 7], |sum, counts| std::array::from_fn(|at| sum[at] + counts[at]));
+    assert!(!totals.contains(&0), "{histories:?}");
+    assert_eq!(run(0), histories[0], "a seed must repeat its history");
+}
+
+#[test]
 fn keys_locks_timers_and_streams_hold_across_crashes() {
     let run =
         |seed| combsim::state::run(seed).unwrap_or_else(|failure| panic!("state history {seed}: {failure}"));
