@@ -229,6 +229,22 @@ async fn only_an_operator_allows_a_call_after_the_provider_window() {
 }
 
 #[tokio::test]
+async fn an_owner_cannot_attempt_once_the_provider_window_has_closed() {
+    let desk = with_order(json!({"attempt": "optional", "providerDedupSeconds": 3})).await;
+    assert!(desk.ack(&desk.reserve().await, "failed").await.success);
+    let job = desk.reserve().await;
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    // On a slow machine the window closes before the pop, which then has no owner.
+    if job.is_owned() {
+        assert_eq!(
+            rejection(&desk, &job, "attempt", json!({"attemptId": "a"})).await,
+            "provider_window_expired"
+        );
+    }
+    assert_eq!(desk.state(job.id()).await, "effect_indeterminate");
+}
+
+#[tokio::test]
 async fn a_repeatable_run_is_not_repeated_after_the_provider_window() {
     let desk = with_order(json!({"attempt": "optional", "providerDedupSeconds": 1})).await;
     let job = desk.reserve().await;

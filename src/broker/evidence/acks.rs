@@ -418,7 +418,7 @@ impl<J: Journal> Changes<'_, J> {
         let reason = history::prefix(reason, contract.value_bytes_max as usize);
         let reason = privacy::check_value(contract, "error", reason).map_or(WITHHELD_REASON, |()| reason);
         let subject = self.cx.subject().unwrap_or_default().into();
-        let (now, time) = (self.cx.now, self.cx.moment());
+        let time = self.cx.moment();
         let event = Event { subject, ..Event::new(EventKind::Failed, time).decided("", reason) };
         if is_commit_failure {
             self.change(offset, |operation| local_commit::count_failure(operation, event));
@@ -427,7 +427,7 @@ impl<J: Journal> Changes<'_, J> {
         self.change(offset, |operation| {
             history::record(operation, event);
             if let Some(lease) = unannounced_run {
-                unresolved::note_run(operation, taken_at(lease), now, time);
+                unresolved::note_run(operation, taken_at(lease), time);
             }
             operation.failures = failures.saturating_add(1);
             match gives_up {

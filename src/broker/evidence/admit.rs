@@ -27,8 +27,9 @@ use super::EvidenceKeeper;
 use super::acks::Ahead;
 use super::archive::{UNREADABLE, may_be_archived};
 use super::details::MessageDetails;
+use super::judge::window;
 use super::overflow::{can_list, end_batch_before};
-use super::perform::{contract_for, holds, ledger_room, stage_operation, stage_operations};
+use super::perform::{holds, ledger_room, owner_lives, stage_operation, stage_operations};
 use super::restore::doubt_if_restored;
 use super::tokens::RecentTokens;
 use super::view::{record_bytes, view_of};
@@ -186,9 +187,9 @@ impl EvidenceKeeper {
             if details.is_unsupported && is_untouched(&operation) {
                 give_up(Arc::make_mut(&mut operation), UNSUPPORTED, "", cx.moment());
             }
-            if note::UNRESOLVED_CALL.is_on(&operation) {
-                let context = self.step_context(cx, contract_for(cx.state, &operation), &operation, None);
-                if !context.owner_lives && unresolved::stop_after_window(&mut operation, &context) {
+            if note::UNRESOLVED_CALL.is_on(&operation) && !owner_lives(cx, &operation) {
+                let window = window(cx, &operation);
+                if unresolved::stop_after_window(&mut operation, window, cx.moment()) {
                     seen.is_owner = None;
                 }
             }

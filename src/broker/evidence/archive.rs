@@ -214,14 +214,13 @@ impl EvidenceKeeper {
         let oldest = cx.state.ledger.operations.peek_all(&rows);
         for (((settled, id), row), stored) in keys.into_iter().zip(rows).zip(oldest) {
             let operation = stored.shared();
-            if cx.view().age_us(settled) < self.rests_us(operation) || looked_at >= LOOKED_AT_PER_STEP {
+            let age_us = cx.view().age_us(settled);
+            if age_us < self.rests_us(operation) || looked_at >= LOOKED_AT_PER_STEP {
                 break;
             }
             (last, looked_at) = ((settled, id), looked_at + operation.deliveries.len().max(1));
             let is_needed = is_awaited(cx, operation) || is_to_be_passed(cx.state, operation);
-            if !is_needed
-                && !waits_for_a_word(cx.state, operation)
-                && !is_kept_for_recheck(operation, cx.view().age_us(operation.times.settled))
+            if !is_needed && !waits_for_a_word(cx.state, operation) && !is_kept_for_recheck(operation, age_us)
             {
                 leaving.push(Leaving::of(id, row, operation));
                 Region::of(stored.result()).prefetch();

@@ -54,7 +54,7 @@ impl EvidenceKeeper {
         let start = cx.state.partitions.get(&partition).map_or(Offset(0), |known| known.start);
         let next = cursor.next.max(start);
         let Some(operation) = ledger.at(group, partition, next) else { return };
-        if self.retried(cx, key).is_some() {
+        if retried(cx, key).is_some() {
             self.lapsed.push_back(key);
         } else if is_bound_for_dead_letters(cx.state, operation, partition, next) {
             self.move_soon(cx, key, next);
@@ -65,19 +65,6 @@ impl EvidenceKeeper {
         {
             self.park_soon(cx, key, next);
         }
-    }
-
-    /// The operation of a cursor's next message after a retry within the provider's window, if it is due for one.
-    fn retried(&self, cx: &Staging<'_, impl Journal>, key: CursorKey) -> Option<Arc<Operation>> {
-        let start = cx.state.partitions.get(&key.0)?.start;
-        let next = cx.state.cursors.get(&key).unwrap_or_default().next.max(start);
-        let known = cx.state.ledger.at(key.1, key.0, next).filter(|known| known.effect == Effect::Unknown)?;
-        let context = self.step_context(cx, contract_for(cx.state, known), known, None);
-        retries_by_itself(cx.state, known, &context).then(|| {
-            let mut retried = Operation::clone(known);
-            unresolved::retry(&mut retried, &context);
-            Arc::new(retried)
-        })
     }
 
     /// Has a message go to a lane, if it is not there or on its way.
@@ -103,7 +90,7 @@ impl EvidenceKeeper {
     pub(in crate::broker) fn end_lapsed(&mut self, cx: &mut Staging<'_, impl Journal>) -> Result<(), NoRoom> {
         while let Some(key) = self.lapsed.front().copied() {
             release_expired(cx, key)?;
-            if let Some(retried) = self.retried(cx, key) {
+            if let Some(retried) = retried(cx, key) {
                 ledger_room(cx, record_bytes(&retried)).map_err(|_| NoRoom)?;
                 stage_operation(cx, retried);
             }
@@ -125,6 +112,18 @@ impl EvidenceKeeper {
         let first = cx.state.ledger.next_claim().filter(|_| !self.claims_wait);
         first.map(|(ends, _)| ends.plus_us(1))
     }
+}
+
+/// The operation of a cursor's next message after a retry within the provider's window, if it is due for one.
+fn retried(cx: &Staging<'_, impl Journal>, key: CursorKey) -> Option<Arc<Operation>> {
+    let start = cx.state.partitions.get(&key.0)?.start;
+    let next = cx.state.cursors.get(&key).unwrap_or_default().next.max(start);
+    let known = cx.state.ledger.at(key.1, key.0, next)?;
+    (known.effect == Effect::Unknown && retries_by_itself(cx, known)).then(|| {
+        let mut retried = Operation::clone(known);
+        unresolved::retry(&mut retried, cx.moment());
+        Arc::new(retried)
+    })
 }
 
 /// Moves a cursor over messages that went elsewhere.
@@ -225,7 +224,7 @@ fn note_unannounced_runs(
         let Some((offset, mut next)) = found.map(|(offset, known)| (offset, Operation::clone(known))) else {
             break;
         };
-        unresolved::note_run(&mut next, taken_at(lease.id), cx.now, cx.moment());
+        unresolved::note_run(&mut next, taken_at(lease.id), cx.moment());
         ledger_room(cx, record_bytes(&next)).map_err(|_| NoRoom)?;
         stage_operation(cx, Arc::new(next));
         from = offset.next();
@@ -266,7 +265,7 @@ fn try_to_end_claims(cx: &mut Staging<'_, impl Journal>) -> Result<(), NoRoom> {
             next.owner = None; // the contract is already satisfied
         } else {
             if cx.allows_format(note::WORKFLOW_FORMAT) && unresolved::may_have_run(next, None, contract) {
-                unresolved::note_run(next, known.times.reserved, cx.now, time);
+                unresolved::note_run(next, known.times.reserved, time);
             }
             budget::charge(next, contract, "the claim expired", time);
         }

@@ -11,7 +11,8 @@ use super::{EvidenceKeeper, annotation, decisions, privacy};
 use crate::broker::operation::refusal::Refusal;
 use crate::broker::operation::rejection::Rejection;
 use crate::broker::operation::steps::{self, Context, Standing, Step};
-use crate::broker::operation::{history, local_commit, lookup, no_effect, unresolved};
+use crate::broker::operation::unresolved::{self, Window};
+use crate::broker::operation::{history, local_commit, lookup, no_effect};
 use crate::broker::staging::Staging;
 use crate::broker::state::State;
 use crate::broker::state::journal::Journal;
@@ -41,10 +42,14 @@ fn options<'a>(state: &'a State, operation: &Operation) -> Option<&'a ContractOp
     state.ledger.version_of(operation).map(|def| state.contract_options(def))
 }
 
+pub(super) fn window(cx: &Staging<'_, impl Journal>, operation: &Operation) -> Window {
+    Window::of(operation, contract_for(cx.state, operation), |began| cx.view().age_us(began))
+}
+
 /// Whether the broker allows another attempt at an indeterminate operation by itself.
-pub(super) fn retries_by_itself(state: &State, operation: &Operation, context: &Context<'_>) -> bool {
-    options(state, operation).is_some_and(|options| options.retry_within_provider_window)
-        && unresolved::may_retry(operation, context)
+pub(super) fn retries_by_itself(cx: &Staging<'_, impl Journal>, operation: &Operation) -> bool {
+    options(cx.state, operation).is_some_and(|options| options.retry_within_provider_window)
+        && unresolved::may_retry(operation, contract_for(cx.state, operation), window(cx, operation))
 }
 
 /// Under `attempt: "optional"`, the owner of an operation that is terminated may be causing the effect right now.
@@ -54,7 +59,7 @@ pub(super) fn note_live_run(cx: &Staging<'_, impl Journal>, before: &Operation, 
         && owner_lives(cx, before)
         && unresolved::may_have_run(before, lease, contract_for(cx.state, before))
     {
-        unresolved::note_run(terminated, before.times.reserved, cx.now, cx.moment());
+        unresolved::note_run(terminated, before.times.reserved, cx.moment());
     }
 }
 
@@ -162,10 +167,10 @@ fn advance(
         }
         // Only a caller who could otherwise go on to call the provider stops the operation.
         Step::Reserve { .. } | Step::Claim { .. } | Step::Attempt { .. }
-            if unresolved::is_window_closed(operation, context) =>
+            if window(cx, operation) == Window::Closed =>
         {
             steps::take(&mut Arc::clone(operation), step, context)?;
-            if unresolved::stop_after_window(operation, context) {
+            if unresolved::stop_after_window(operation, Window::Closed, context.stamp) {
                 return Err(Rejection::ProviderWindowExpired);
             }
         }
@@ -176,8 +181,8 @@ fn advance(
     if let Some(seconds) = attempt_seconds.filter(|_| operation.attempts > attempts) {
         unresolved::extend_attempt(operation, seconds, cx.allows_format(note::WORKFLOW_FORMAT), context);
     }
-    if matches!(step, Step::Unknown { .. }) && retries_by_itself(cx.state, operation, context) {
-        unresolved::retry(Arc::make_mut(operation), context);
+    if matches!(step, Step::Unknown { .. }) && retries_by_itself(cx, operation) {
+        unresolved::retry(Arc::make_mut(operation), context.stamp);
     }
     Ok(())
 }
@@ -212,13 +217,13 @@ fn decide(
         if matches!(step, Step::Reconcile { happened: None, .. }) {
             if let Some(id) = &request.lookup {
                 lookup::check_absence(operation, decisions::digest(&[id.as_bytes()]))?;
-                if unresolved::is_window_closed(operation, context) {
+                if window(cx, operation) == Window::Closed {
                     return Err(Rejection::ProviderWindowExpired);
                 }
                 lookup::record_absence(next, context.stamp);
             }
             if cx.allows_format(note::WORKFLOW_FORMAT) {
-                unresolved::reconciled(operation, next, context);
+                unresolved::reconciled(operation, next, window(cx, operation), context.stamp);
             }
         }
         decisions::remember(next, step, request.owner, context.stamp);

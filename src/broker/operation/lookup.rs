@@ -23,7 +23,7 @@ pub(crate) fn awaits_recheck(operation: &Operation) -> bool {
     })
 }
 
-/// Whether an operation that settled `age_us` ago has to stay in memory, where workers list it.
+/// Whether an operation that has rested for `age_us` has to stay in memory, where workers list it.
 pub(in crate::broker) fn is_kept_for_recheck(operation: &Operation, age_us: u64) -> bool {
     let kept_us = u64::from(RECHECK_SECONDS.min(operation.horizon_seconds)) * 1_000_000;
     awaits_recheck(operation) && age_us < kept_us

@@ -11,48 +11,39 @@ use super::{history, no_effect};
 use crate::format::contract::{Attempts, Contract};
 use crate::format::ledger::{Effect, Operation};
 use crate::format::note::{self, Event, EventKind};
-use crate::types::{LeaseId, LogTime, WallTime};
+use crate::types::{LeaseId, WallTime};
 
 pub(super) const WINDOW_EXPIRED: &str =
     "provider_window_expired: the provider no longer deduplicates an earlier call whose outcome was unknown";
 
-/// The first call with an unknown outcome.
-#[derive(Clone, Copy)]
-struct Call {
-    logged: LogTime,
-    wall: WallTime,
-    is_reconciled: bool,
+/// The provider's deduplication window for an operation.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::broker) enum Window {
+    /// The contract names none, or no call has started one.
+    None,
+    Open,
+    Closed,
 }
 
-impl Call {
-    fn noted(operation: &Operation) -> Option<Call> {
-        let [logged, wall, is_reconciled] = note::UNRESOLVED_CALL.get(operation)?;
-        Some(Call { logged: LogTime(logged), wall: WallTime(wall), is_reconciled: is_reconciled != 0 })
+impl Window {
+    /// `age_us` tells the time since a timestamp. A call needs time to reach the provider, so the window closes a little early.
+    pub(in crate::broker) fn of(
+        operation: &Operation,
+        contract: &Contract,
+        age_us: impl FnOnce(WallTime) -> u64,
+    ) -> Window {
+        let window_us = u64::from(contract.provider_dedup_seconds) * 1_000_000;
+        let Some(began) = first_call(operation).filter(|_| window_us > 0) else { return Window::None };
+        let margin_us = (window_us / 10).min(u64::from(contract.attempt_max_seconds) * 1_000_000);
+        if age_us(began) < window_us - margin_us { Window::Open } else { Window::Closed }
     }
+}
 
-    /// The noted call, or the attempt that is indeterminate now.
-    fn first(operation: &Operation, contract: &Contract) -> Option<Call> {
-        Call::noted(operation).or_else(|| {
-            let attempt = operation.attempt.as_ref().filter(|_| operation.effect == Effect::Unknown)?;
-            let window_us = attempt_seconds(operation, contract) * 1_000_000;
-            let logged = LogTime(attempt.call_before.0.saturating_sub(window_us));
-            Some(Call { logged, wall: attempt.opened, is_reconciled: false })
-        })
-    }
-
-    fn store(self, operation: &mut Operation, is_reconciled: bool, time: WallTime) {
-        note::UNRESOLVED_CALL.set(operation, &[self.logged.0, self.wall.0, is_reconciled.into()], time);
-    }
-
-    /// Log time stands still while the daemon is down, and the wall clock can be set back, so the greater age counts.
-    /// A call needs time to reach the provider, so the window is closed a little early.
-    fn is_forgotten(self, context: &Context<'_>) -> bool {
-        let window_us = u64::from(context.contract.provider_dedup_seconds) * 1_000_000;
-        let margin_us = (window_us / 10).min(u64::from(context.contract.attempt_max_seconds) * 1_000_000);
-        let age_us =
-            context.now.0.saturating_sub(self.logged.0).max(context.stamp.0.saturating_sub(self.wall.0));
-        window_us > 0 && age_us >= window_us - margin_us
-    }
+/// When the noted call began, or else the attempt that is indeterminate now.
+fn first_call(operation: &Operation) -> Option<WallTime> {
+    let attempt = operation.attempt.as_ref().filter(|_| operation.effect == Effect::Unknown);
+    let noted = note::UNRESOLVED_CALL.get(operation).map(|[began, _]| WallTime(began));
+    noted.or(attempt.map(|attempt| attempt.opened))
 }
 
 /// The time from the latest attempt to its `callBefore`.
@@ -82,20 +73,15 @@ pub(in crate::broker) fn extend_attempt(
 
 /// When the call was made that may have had an effect, although the state does not say so.
 pub(crate) fn since(operation: &Operation) -> Option<WallTime> {
-    let call = Call::noted(operation).filter(|call| !call.is_reconciled)?;
-    (operation.effect != Effect::Confirmed).then_some(call.wall)
+    let [began, is_reconciled] = note::UNRESOLVED_CALL.get(operation)?;
+    (is_reconciled == 0 && operation.effect != Effect::Confirmed).then_some(WallTime(began))
 }
 
 /// When the provider forgets the first call with an unknown outcome.
 pub(crate) fn window_end(operation: &Operation, contract: &Contract) -> Option<WallTime> {
     let window_us = u64::from(contract.provider_dedup_seconds) * 1_000_000;
-    let call = Call::first(operation, contract)?;
-    (window_us > 0 && operation.effect != Effect::Confirmed).then_some(WallTime(call.wall.0 + window_us))
-}
-
-/// Whether the provider may have forgotten such a call.
-pub(in crate::broker) fn is_window_closed(operation: &Operation, context: &Context<'_>) -> bool {
-    Call::first(operation, context.contract).is_some_and(|call| call.is_forgotten(context))
+    let began = first_call(operation)?;
+    (window_us > 0 && operation.effect != Effect::Confirmed).then_some(WallTime(began.0 + window_us))
 }
 
 fn may_run(operation: &Operation) -> bool {
@@ -103,12 +89,16 @@ fn may_run(operation: &Operation) -> bool {
 }
 
 /// Makes the operation indeterminate if its next call would come after the window. Returns whether it did.
-pub(in crate::broker) fn stop_after_window(operation: &mut Arc<Operation>, context: &Context<'_>) -> bool {
-    let is_late = may_run(operation) && is_window_closed(operation, context);
+pub(in crate::broker) fn stop_after_window(
+    operation: &mut Arc<Operation>,
+    window: Window,
+    time: WallTime,
+) -> bool {
+    let is_late = window == Window::Closed && may_run(operation);
     if is_late {
         let next = Arc::make_mut(operation);
         note::UNPROVEN_ACK.remove(next);
-        history::doubt(next, WINDOW_EXPIRED, context.stamp);
+        history::doubt(next, WINDOW_EXPIRED, time);
         // The operator's decision must differ from an earlier one about the same attempt.
         (next.owner, next.fence) = (None, next.fence + 1);
     }
@@ -116,11 +106,14 @@ pub(in crate::broker) fn stop_after_window(operation: &mut Arc<Operation>, conte
 }
 
 /// Follows a `did_not_happen`. After the window it is the operator's decision to call again, which starts a new one.
-pub(in crate::broker) fn reconciled(before: &Operation, after: &mut Operation, context: &Context<'_>) {
-    match Call::first(before, context.contract) {
-        Some(call) if context.contract.provider_dedup_seconds > 0 && !call.is_forgotten(context) => {
-            call.store(after, true, context.stamp);
-        }
+pub(in crate::broker) fn reconciled(
+    before: &Operation,
+    after: &mut Operation,
+    window: Window,
+    time: WallTime,
+) {
+    match first_call(before) {
+        Some(began) if window == Window::Open => note::UNRESOLVED_CALL.set(after, &[began.0, 1], time),
         _ => note::UNRESOLVED_CALL.remove(after),
     }
 }
@@ -138,38 +131,33 @@ pub(in crate::broker) fn may_have_run(
 }
 
 /// Notes such a run, which began at `began` or later.
-pub(in crate::broker) fn note_run(operation: &mut Operation, began: WallTime, now: LogTime, stamp: WallTime) {
-    let logged = LogTime(now.0.saturating_sub(stamp.0.saturating_sub(began.0)));
-    let call = Call::noted(operation).unwrap_or(Call { logged, wall: began, is_reconciled: false });
-    call.store(operation, false, stamp);
+pub(in crate::broker) fn note_run(operation: &mut Operation, began: WallTime, time: WallTime) {
+    let [began, _] = note::UNRESOLVED_CALL.get(operation).unwrap_or([began.0, 0]);
+    note::UNRESOLVED_CALL.set(operation, &[began, 0], time);
 }
 
 /// Whether the outcome of an attempt is unknown, and the provider would recognise a repeat. The last failure of the budget is
 /// not spent on that, so the operation stays open for a lookup.
-pub(in crate::broker) fn may_retry(operation: &Operation, context: &Context<'_>) -> bool {
-    let contract = context.contract;
+pub(in crate::broker) fn may_retry(operation: &Operation, contract: &Contract, window: Window) -> bool {
     let is_about_attempt = || {
         let events = note::HISTORY.get(operation).unwrap_or_default().list;
         let doubt = events.iter().rfind(|event| event.kind == EventKind::Indeterminate);
         doubt.is_some_and(|event| event.at == operation.times.effect && !event.attempt.is_empty())
     };
     Standing::of(operation) == Standing::Indeterminate
-        && contract.provider_dedup_seconds > 0
+        && window == Window::Open
         && !(1..=operation.failures.saturating_add(1)).contains(&contract.terminal_after)
         && note::contrary_results(operation).next().is_none()
         && !operation.reason.starts_with("evidence_expired")
-        && !is_window_closed(operation, context)
         && is_about_attempt()
 }
 
 /// Allows another attempt at an operation that `may_retry`, and counts a failure.
-pub(in crate::broker) fn retry(operation: &mut Operation, context: &Context<'_>) {
-    let event = Event::new(EventKind::Failed, context.stamp);
+pub(in crate::broker) fn retry(operation: &mut Operation, time: WallTime) {
+    let event = Event::new(EventKind::Failed, time);
     history::record(operation, event.decided("", "the call is repeated within providerDedupSeconds"));
-    if let Some(call) = Call::first(operation, context.contract) {
-        call.store(operation, false, context.stamp);
-    }
-    (operation.effect, operation.times.effect) = (Effect::Pending, context.stamp);
+    note_run(operation, first_call(operation).unwrap_or(time), time);
+    (operation.effect, operation.times.effect) = (Effect::Pending, time);
     (operation.owner, operation.failures) = (None, operation.failures.saturating_add(1));
 }
 

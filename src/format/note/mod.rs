@@ -56,8 +56,8 @@ pub(crate) const ATTEMPT_WINDOW: Note<[u64; 2]> = Note::new("\0attempt_window");
 pub(crate) const NO_EFFECT: Note<[u64; 2]> = Note::new("\0no_effect");
 /// Postponements: the log time of the first, their count, and the fence and number of attempts of the latest.
 pub(crate) const POSTPONED: Note<[u64; 4]> = Note::new("\0postponed");
-/// The first call with an unknown outcome that another may follow: log time, wall time, and 1 if it was reconciled.
-pub(crate) const UNRESOLVED_CALL: Note<[u64; 3]> = Note::new("\0unresolved_call");
+/// The first call with an unknown outcome that another may follow: its time, and 1 if it was reconciled.
+pub(crate) const UNRESOLVED_CALL: Note<[u64; 2]> = Note::new("\0unresolved_call");
 /// The claim of a lookup: the digest of its id, the log times of its start and end, and the wall time of its end.
 pub(crate) const LOOKUP: Note<[u64; 4]> = Note::new("\0lookup");
 /// A lookup found nothing after this many attempts.

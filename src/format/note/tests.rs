@@ -38,7 +38,7 @@ fn stored_notes_do_not_change() {
     golden(&ATTEMPT_WINDOW, "attempt_window", [1, 90], "1 90");
     golden(&NO_EFFECT, "no_effect", [7, 0], "7 0");
     golden(&POSTPONED, "postponed", [10, 3, 7, 2], "10 3 7 2");
-    golden(&UNRESOLVED_CALL, "unresolved_call", [10, 20, 1], "10 20 1");
+    golden(&UNRESOLVED_CALL, "unresolved_call", [20, 1], "20 1");
     golden(&LOOKUP, "lookup", [u64::MAX, 1, 2, 3], "18446744073709551615 1 2 3");
     golden(&RECHECK, "recheck", [1], "1");
     let event = Event {
