@@ -1,8 +1,9 @@
-"""A provider without idempotency, and a proxy that observes and disturbs requests to the daemon."""
+"""A provider without idempotency, a database, and a proxy that observes and disturbs requests to the daemon."""
 
 import asyncio
 import contextlib
 import json
+import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, NamedTuple
@@ -31,6 +32,8 @@ class Behaviour(NamedTuple):
     text: str | None = None
     charge_after: float | None = 0
     respond_when: asyncio.Event | None = None
+    lag: float = 0
+    """Seconds until a lookup can see the charge."""
 
 
 LOST_RESPONSE = Behaviour(0)
@@ -40,6 +43,25 @@ DECLINED = Behaviour(402, charge_after=None)
 
 def busy(seconds: float) -> Behaviour:
     return Behaviour(429, str(seconds), None)
+
+
+class Database:
+    """The application's paid orders."""
+
+    def __init__(self) -> None:
+        self.paid: dict[str, str] = {}
+        self.writes: list[str] = []
+        self.fails: Callable[[str], bool] = lambda order: False
+        self.available = asyncio.Event()
+        self.available.set()
+
+    async def mark_paid(self, order: str, charge: str) -> web.Response:
+        self.writes.append(order)
+        await self.available.wait()
+        if self.fails(order):
+            return web.Response(status=503, text="card=secret")
+        self.paid[order] = charge
+        return web.Response()
 
 
 class Provider:
@@ -56,16 +78,20 @@ class Provider:
         self.charged: list[str] = []
         self.keys: dict[str, str] = {}
         self.books: dict[str, list[str]] = {}
+        self.visible_at: dict[str, float] = {}
+        self.database = Database()
 
     async def handle(self, request: web.BaseRequest) -> web.Response:
         key = request.url.parts[-1]
+        if request.url.parts[1] == "paid":
+            return await self.database.mark_paid(request.url.parts[2], key)
         if request.url.parts[1] == "find":
-            found = self.books.get(key)
+            found = [each for each in self.books.get(key, []) if self.visible_at[each] <= time.monotonic()]
             await asyncio.sleep(self.lookup_delay)
             self.lookups += 1
             if self.lookup_fails():
                 return web.Response(status=503)
-            return web.Response(text=found[0]) if found else web.Response(status=404)
+            return web.Response(text=",".join(found)) if found else web.Response(status=404)
         order = request.url.parts[2]
         self.calls.append(order)
         self.keys[order] = key
@@ -75,6 +101,7 @@ class Provider:
         def charge() -> None:
             self.charged.append(order)
             self.books.setdefault(key, []).append(result)
+            self.visible_at[result] = time.monotonic() + behaviour.lag
 
         if behaviour.charge_after == 0:
             charge()
@@ -87,6 +114,14 @@ class Provider:
         return web.Response(status=behaviour.status, text=result if behaviour.text is None else behaviour.text)
 
 
+ADDED_IN_0_3 = ("commit", "postpone", "lookup", "found", "attemptSeconds", "lookupId", "requireLocalCommit")
+
+
+def _needs_0_3(step: dict[str, Any]) -> bool:
+    lacks_attempt = step["step"] == "deny" and not step.get("attemptId")
+    return lacks_attempt or any(name in ADDED_IN_0_3 for name in [step["step"], *step])
+
+
 class Proxy:
     def __init__(self, target: str, http: aiohttp.ClientSession) -> None:
         self._target, self._http = target, http
@@ -94,13 +129,21 @@ class Proxy:
         """Completed requests other than GET."""
         self.faults: dict[str, float | None] = {}
         """Once per key, the response to a request with this step or field is delayed, or lost for None."""
+        self.outdated: str | None = None
+        """Imitates a "daemon" of version 0.2.0, or a "cluster" that still has such a member."""
 
     async def handle(self, request: web.BaseRequest) -> web.Response:
-        body = await request.read()
-        async with self._http.request(request.method, self._target + request.raw_path, data=body) as response:
+        body, path = await request.read(), request.raw_path
+        fields: dict[str, Any] = json.loads(body or "{}")
+        if self.outdated and (any(map(_needs_0_3, fields.get("steps", []))) or "start" in fields):
+            return web.json_response({"code": "bad_request", "error": "not supported"}, status=400)
+        if self.outdated == "cluster" and "awaiting=" in path:
+            return web.json_response({"code": "cluster_upgrade_pending", "error": "not upgraded"}, status=409)
+        if self.outdated:
+            path = path.replace("awaiting=", "unknown=")
+        async with self._http.request(request.method, self._target + path, data=body) as response:
             content = await response.read()
         self.writes += request.method != "GET"
-        fields: dict[str, Any] = json.loads(body or "{}")
         for name in [*fields, *(step["step"] for step in fields.get("steps", []))]:
             if name in self.faults:
                 if (delay := self.faults.pop(name)) is None:

@@ -40,6 +40,10 @@ def kill(process: Process) -> None:
     process.wait()
 
 
+def result_ids(operation: dict[str, Any]) -> set[str]:
+    return {each["resultId"] for each in (operation["evidence"], *operation["anomalies"]) if "resultId" in each}
+
+
 class Shop:
     def __init__(self, directory: Path, language: str) -> None:
         self.directory, self.language = directory, language
@@ -69,6 +73,7 @@ class Shop:
     def worker(self, env: dict[str, str] | None = None, **options: Any) -> Process:
         """The default lease outlasts every test, so that no test can pass by waiting for it to end."""
         settings = dict(provider=self.provider.url, queue=QUEUE, group=GROUP, consume=False, lookup=True, push=[])
+        settings |= dict(confirmed=False, style="plain")
         limits = dict(concurrency=1, batch=10, lease=600, timeout=120, shutdown_timeout=120)
         python = [sys.executable, str(Path(__file__).with_name("order_worker.py"))]
         program = python if self.language == "python" else [os.environ["RUST_WORKER"]]
@@ -95,6 +100,9 @@ class Shop:
             return record if record["state"] == state else None
 
         return dict(await until(operation))
+
+    async def operations(self, query: str) -> list[dict[str, Any]]:
+        return list((await self.client.request("GET", f"/api/v1/operations?{query}"))["operations"])
 
     async def drained(self, seconds: float = 60) -> None:
         async def is_empty() -> bool:

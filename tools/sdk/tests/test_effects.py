@@ -135,16 +135,24 @@ async def test_the_provider_is_not_called_for_an_attempt_that_was_confirmed_late
     assert shop.provider.calls == ["a"]
 
 
-async def test_a_slow_call_keeps_its_lease_with_heartbeats(shop: Shop) -> None:
+async def test_a_slow_call_keeps_its_lease_by_reporting_progress(shop: Shop) -> None:
     shop.provider.script["a"] = [Behaviour(respond_when=(done := asyncio.Event()))]
     await shop.push("a")
-    shop.worker(lease=3, lookup=False, source="payments", contract={"lease": {"requireProgress": True}})
+    contract = {"lease": {"requireProgress": True}}
+    shop.worker(lease=3, lookup=False, source="payments", style="progress", contract=contract)
     while (await shop.reaches("a", "attempt_open"))["leaseExtensions"] < 4:
         await asyncio.sleep(0.2)
     done.set()
     operation = await shop.reaches("a")
     assert operation["heartbeat"]["count"] >= 3
     assert operation["evidence"]["source"] == "payments" and "sourceAssumed" not in operation["evidence"]
+
+
+async def test_a_handler_that_hangs_loses_a_lease_that_requires_progress(shop: Shop) -> None:
+    shop.provider.script["a"] = [Behaviour(respond_when=asyncio.Event())]
+    await shop.push("a")
+    shop.worker(lease=2, lookup=False, contract={"lease": {"requireProgress": True}})
+    assert "heartbeat" not in await shop.reaches("a", "effect_indeterminate")
 
 
 async def test_a_worker_that_lost_its_lease_records_its_result_and_starts_no_other_call(shop: Shop) -> None:

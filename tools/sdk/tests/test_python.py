@@ -25,17 +25,30 @@ def language() -> str:
     return "python"
 
 
+async def test_a_client_works_on_one_event_loop_after_another(shop: Shop) -> None:
+    program = (
+        "import asyncio, comb_worker\n"
+        "client = comb_worker.Client()\n"
+        "print([asyncio.run(client.push('q', n)).offset for n in range(3)])"
+    )
+    script = shop.spawn("workers.log", [sys.executable, "-W", "error", "-c", program], {"COMB_URL": shop.url})
+    assert await exit_status(script) == 0
+    assert shop.log() == "[0, 1, 2]\n"
+
+
 async def test_the_first_example_of_the_manual_works_on_a_fresh_daemon(shop: Shop) -> None:
     manual = (Path(__file__).parents[3] / "docs" / "WORKERS.md").read_text()
     (shop.directory / "main.py").write_text(manual.split("```python")[1].split("```")[0])
     (shop.directory / "provider.py").write_text(PROVIDER)
+    (shop.directory / "database.py").write_text("async def mark_paid(*row):\n    print('paid', *row, flush=True)")
     worker = shop.spawn("workers.log", [sys.executable, str(shop.directory / "main.py")], {"COMB_URL": shop.url})
-    await shop.client.push("orders", {"total": 1999})
+    await shop.client.push("orders", {"id": 4711, "total": 1999})
     await shop.drained()
     worker.terminate()
     assert await exit_status(worker) == 0
     (key,) = [line.split()[1] for line in shop.log().splitlines() if line.startswith("charged")]
     assert (await shop.client.statement(key))["complete"]
+    assert "paid 4711 ch_1" in shop.log()
 
 
 def test_mistakes_are_reported_before_any_message_is_taken() -> None:
@@ -51,6 +64,8 @@ def test_mistakes_are_reported_before_any_message_is_taken() -> None:
         (charge, {"grace": float("nan")}, "grace"),
         (charge, {"concurrency": 0}, "concurrency"),
         (charge, {"group": ""}, "name"),
+        (charge, {"start": "now"}, "start"),
+        (charge, {"pause_after": -1}, "pause_after"),
     ]
     for handler, options, text in cases:
         with pytest.raises(ConfigurationError, match=text):

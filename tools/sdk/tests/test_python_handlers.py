@@ -2,10 +2,11 @@
 
 import asyncio
 import contextlib
+import threading
 import time
 
 import pytest
-from comb_worker import ConfigurationError, NoEffect, Worker
+from comb_worker import Call, ConfigurationError, NoEffect, Worker
 from shop import Shop, until
 
 pytestmark = pytest.mark.parametrize("language", ["python"])
@@ -58,6 +59,47 @@ async def test_an_unfounded_answer_leaves_the_outcome_unknown(shop: Shop, mistak
     async with worker.running():
         await until(lambda: len(lookups) >= 4 or decided())
     assert (len(charged), await unknown_outcomes(shop)) == (1, 1)
+
+
+@pytest.mark.parametrize("style", ["shield", "explicit", "another await", "loop"])
+async def test_work_that_outlives_the_timeout_is_recorded_but_starts_nothing_new(shop: Shop, style: str) -> None:
+    worker, release, calls = Worker(shop.client), threading.Event(), []
+
+    def provider() -> str:
+        release.wait(60)
+        calls.append("ch_1")
+        return "ch_1"
+
+    async def shielded(order: int, key: str) -> str:
+        return await asyncio.shield(asyncio.to_thread(provider))
+
+    async def explicit(order: int, key: str) -> str:
+        await asyncio.to_thread(lambda: Call.current().record(provider()))
+        return await asyncio.to_thread(provider)
+
+    async def another_await(order: int, key: str) -> str:
+        await asyncio.to_thread(provider)
+        return await asyncio.to_thread(provider)
+
+    async def loop(order: int, key: str) -> str:
+        for _ in range(2):
+            result = await asyncio.to_thread(provider)
+        return result
+
+    handler = {"shield": shielded, "explicit": explicit, "another await": another_await, "loop": loop}[style]
+    worker.effect("orders", group="billing", timeout=1)(handler)
+    await shop.client.push("orders", 1)
+    async with worker.running():
+        await until(lambda: unknown_outcomes(shop))
+        release.set()
+        if style in ("shield", "explicit"):
+            (operation,) = await until(lambda: shop.operations("state=acknowledged"))
+            assert operation["evidence"]["resultId"] == "ch_1"
+        else:
+            await until(lambda: calls)
+            await asyncio.sleep(0.5)
+            assert await unknown_outcomes(shop) == 1
+    assert calls == ["ch_1"]
 
 
 async def test_a_failed_task_group_does_not_make_a_later_cancellation_stop_the_worker(shop: Shop) -> None:

@@ -2,7 +2,7 @@
 
     worker = Worker()
 
-    @worker.effect("orders", group="billing", timeout=10)
+    @worker.effect("orders", group="billing", timeout=10, grace=120)
     async def charge(order, key):
         return await provider.charge(order, idempotency_key=key)
 
@@ -10,11 +10,16 @@
     async def find(key):
         return await provider.find(key)
 
+    @charge.confirmed
+    async def mark_paid(message, charge_id):
+        await database.mark_paid(message.data["id"], charge_id)
+
     asyncio.run(worker.run())
 
 The manual is docs/WORKERS.md in Comb's repository.
 """
 
+from ._calls import Call
 from ._client import Client
 from ._effect import Effect
 from ._errors import CombError, ConfigurationError, DeadLetter, NoEffect, Rejected, Retry, Unavailable
@@ -23,6 +28,7 @@ from ._worker import Worker
 
 __all__ = [
     "AckResult",
+    "Call",
     "Client",
     "CombError",
     "ConfigurationError",

@@ -2,15 +2,16 @@
 
 import json
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
-from datetime import datetime
 from typing import Any
 from uuid import UUID
 
 from ._errors import ConfigurationError, Rejected, check_seconds
-from ._messages import Json
-from ._subscription import Session
+from ._fields import OMITTED, differences, merged
+from ._ledger import UPGRADE, Ledger
+from ._messages import Json, seconds_between
+from ._subscription import Options, Session
 from ._transport import log, segment
 
 DEFAULT_GRACE_SECONDS = 30
@@ -18,21 +19,9 @@ DEFAULT_GRACE_SECONDS = 30
 PLACEHOLDERS = ("", "none", "null", "undefined", "false")
 
 
-def _merged(base: Mapping[str, Any], changes: Mapping[str, Any]) -> Json:
-    merged = dict(base)
-    for name, value in changes.items():
-        nested = isinstance(value, Mapping) and isinstance(base.get(name), Mapping)
-        merged[name] = _merged(base[name], value) if nested else value
-    return merged
-
-
-def _differences(stored: Any, wanted: Any, name: str = "") -> Iterator[str]:
-    if isinstance(wanted, Mapping) and isinstance(stored, Mapping):
-        for key, value in wanted.items():
-            yield from _differences(stored.get(key), value, f"{name}.{key}".lstrip("."))
-    # The daemon stores a duration such as "12h" as a number.
-    elif stored != wanted and not (name.endswith("Seconds") and isinstance(wanted, str)):
-        yield f"{name} is {stored!r}, not {wanted!r}"
+def _window(timeout: float, grace: float) -> int:
+    """The extra second covers the round trip that records the attempt."""
+    return math.ceil(timeout + grace) + 1
 
 
 @dataclass(frozen=True)
@@ -40,9 +29,15 @@ class Terms:
     """The contract in force, and the effect's settings under it."""
 
     contract: Json
+    version: int
     timeout: float
     grace: float
     source: str | None
+
+    @property
+    def attempt_seconds(self) -> int:
+        """The time from an attempt to `callBefore` that this worker needs, whatever becomes of the contract."""
+        return min(_window(self.timeout, self.grace), int(self.contract["attemptMaxSeconds"]))
 
     def evidence(self, result: object) -> Json:
         """The fields that record a result. Raises ValueError for a value that the ledger would reject."""
@@ -72,10 +67,10 @@ class Terms:
         """
         if "callBefore" not in attempt:
             return None
-        window = datetime.fromisoformat(attempt["callBefore"]) - datetime.fromisoformat(attempt["openedAt"])
-        # An operation keeps the contract version that it started under, whose window may be shorter.
-        scale = min(1, window.total_seconds() / (self.timeout + self.grace))
-        remaining = window.total_seconds() - self.grace * scale - elapsed
+        window = seconds_between(attempt["openedAt"], attempt["callBefore"])
+        # An older daemon keeps the window of the operation's contract version. The reconciler makes up for it.
+        scale = min(1, window / (self.timeout + self.grace))
+        remaining = window - self.grace * scale - elapsed
         return min(remaining, self.timeout) if remaining > self.timeout * scale / 2 else None
 
 
@@ -90,49 +85,83 @@ class Requirements:
     repeatable: bool
     fields: Mapping[str, Any]
     update: bool
+    start: str | None
 
     def __post_init__(self) -> None:
         check_seconds("timeout", self.timeout, 0.001)
         if self.grace is not None:
             check_seconds("grace", self.grace, 0)
+        if self.start not in (None, "all", "new"):
+            raise ConfigurationError(f"start is {self.start!r}; use 'all' or 'new'")
+        if "start" in self.fields:
+            raise ConfigurationError("start is not stored in the contract; pass it as the effect's start option")
+        if problems := list(differences(self._explicit(), self._implied())):
+            raise ConfigurationError(f"contract contradicts ordered or repeatable: {'; '.join(problems)}; remove one")
 
-    def _explicit(self) -> Json:
+    def _implied(self) -> Json:
         fields: Json = {}
         if self.ordered:
             fields["indeterminate"] = {"order": "block"}
         if self.repeatable:
             fields["attempt"] = "optional"
-        return _merged(fields, json.loads(json.dumps(dict(self.fields))))
+        return fields
 
-    async def establish(self, session: Session, queue: str, group: str, name: str) -> Terms:
-        path = f"/api/v1/contracts/{segment(queue)}/{segment(group)}"
-        label = f"the contract of the group {group!r} in {queue!r}"
-        grace = DEFAULT_GRACE_SECONDS if self.grace is None else self.grace
+    def _explicit(self) -> Json:
+        return merged(self._implied(), json.loads(json.dumps(dict(self.fields))))
+
+    def _applied_to(self, stored: Json | None, ledger: Ledger, name: str) -> Json:
+        defaults = {
+            "requiredEffect": name,
+            "evidence": {"requireResultId": True},
+            "indeterminate": {"order": "park"},
+            "terminal": {"afterAttempts": 10},
+        }
+        window = _window(self.timeout, DEFAULT_GRACE_SECONDS if self.grace is None else self.grace)
+        # Other workers of the group may rely on a longer window.
+        derived: Json = {"attemptMaxSeconds": max(window, stored["attemptMaxSeconds"] if stored else 0)}
+        if self.source:
+            derived["evidence"] = {"source": self.source}
+        if ledger.commits:
+            derived["localCommit"] = "required"
+        if not stored and (self.start == "new" or (self.start and ledger.is_current)):
+            derived["start"] = self.start
+        wanted = merged(merged(stored or defaults, derived), self._explicit())
+        return {key: value for key, value in wanted.items() if key not in OMITTED or value != OMITTED[key]}
+
+    async def establish(self, session: Session, options: Options, ledger: Ledger, name: str) -> Terms:
+        path = f"/api/v1/contracts/{segment(options.queue)}/{segment(options.group)}"
+        label = f"the contract of the group {options.group!r} in {options.queue!r}"
+        if not ledger.is_current:
+            if ledger.commits:
+                raise ConfigurationError(f"the confirmed step {UPGRADE}")
+            for field, default in OMITTED.items():
+                if field != "schemaVersion" and self.fields.get(field, default) != default:
+                    raise ConfigurationError(f"the contract field {field} {UPGRADE}")
+            log.warning(
+                "the daemon or its cluster is older than 0.3.0: retry_after counts as a failure, lookups are not "
+                "shared between workers, and a repeated attempt is checked only once"
+            )
         try:
-            stored = (await session.request("GET", path))["contract"]
+            response = await session.request("GET", path)
         except Rejected as error:
             if error.status != 404:
                 raise
-            stored = None
-        if stored is None or self.update:
-            defaults = {
-                "requiredEffect": name,
-                "evidence": {"requireResultId": True},
-                "indeterminate": {"order": "park"},
-                "terminal": {"afterAttempts": 10},
-            }
-            # The extra second covers the round trip that records the attempt.
-            derived: Json = {"attemptMaxSeconds": math.ceil(self.timeout + grace) + 1}
-            if self.source:
-                derived["evidence"] = {"source": self.source}
-            wanted = _merged(_merged(stored or defaults, derived), self._explicit())
+            response = None
+        if response is None or self.update:
+            wanted = self._applied_to(response and response["contract"], ledger, name)
             try:
-                stored = (await session.request("PUT", path, wanted))["contract"]
+                response = await session.request("PUT", path, wanted)
             except Rejected as error:
                 remedy = f"; have an administrator PUT {path} with {json.dumps(wanted)}" if error.status == 403 else ""
+                if error.status == 400 and "start" in wanted and not ledger.is_current:
+                    remedy = f"; start {UPGRADE}"
                 raise ConfigurationError(f"cannot store {label}: {error}{remedy}") from error
+        for warning in response.get("warnings", []):
+            log.warning("WARNING about %s: %s", label, warning)
+        return self._check(merged(OMITTED, response["contract"]), response["version"], options, ledger, label)
 
-        problems = list(_differences(stored, self._explicit()))
+    def _check(self, stored: Json, version: int, options: Options, ledger: Ledger, label: str) -> Terms:
+        problems = list(differences(stored, self._explicit()))
         if self.source and stored["evidence"]["source"] not in ("", self.source):
             problems.append(f"evidence.source is {stored['evidence']['source']!r}, not {self.source!r}")
         spare = stored["attemptMaxSeconds"] - self.timeout
@@ -143,6 +172,23 @@ class Requirements:
                 f"{label} does not match the effect: {'; '.join(problems)}. "
                 "Change the effect's options, or pass update_contract=True"
             )
+        if stored["localCommit"] == "required" and not ledger.commits:
+            raise ConfigurationError(
+                f"{label} requires a local commit; register a confirmed step, or update localCommit to 'none'"
+            )
+        if stored["localCommit"] != "required" and ledger.commits:
+            log.warning("%s lets other workers skip the confirmed step; pass update_contract=True", label)
+        if stored["lease"]["requireProgress"] and self.timeout > options.lease:
+            log.warning("%s requires progress: a slow handler keeps its lease only with Call.progress", label)
+        grace = DEFAULT_GRACE_SECONDS if self.grace is None else self.grace
         if not self.repeatable and spare < grace:
             log.warning("%s leaves a grace of only %g s; raise attemptMaxSeconds, or set grace", label, spare)
-        return Terms(stored, self.timeout, min(grace, spare), self.source)
+        return Terms(stored, version, self.timeout, min(grace, spare), self.source)
+
+    def advise_on_grace(self, terms: Terms, options: Options) -> None:
+        if self.grace is None and not self.repeatable and terms.contract["attemptMaxSeconds"] - self.timeout < 120:
+            log.warning(
+                "the effect on %r does not set grace. A provider's search can lag by a minute, and a lag beyond grace "
+                "repeats the effect; set grace to 120 s, or to what your provider guarantees",
+                options.queue,
+            )

@@ -1,22 +1,30 @@
 """Runs an effect: records the attempt, calls the handler, and records what is known of the outcome."""
 
+import asyncio
+import dataclasses
 import inspect
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Generic, TypeVar
 
-from ._calls import call
+from ._breaker import Breaker
+from ._calls import Call, ResultId, call
 from ._contract import Requirements, Terms
 from ._errors import ConfigurationError, Failure, NoEffect
-from ._messages import Json, Message, ack_item
-from ._reconciler import INVALID_RESULT, Lookup, Reconciler, ResultId
-from ._subscription import Batch, Options, Session, Subscription, log_rejected_steps, require_async
+from ._ledger import Ledger, attempt_id, owner_step
+from ._messages import Json, Message, ack_item, seconds_between
+from ._reconciler import INVALID_RESULT, Lookup, Reconciler
+from ._subscription import Batch, Options, Session, Subscription, log_rejected_steps, log_unrecorded, require_async
 from ._transport import log, segment
+
+Confirmed = Callable[[Message, str], Awaitable[object]]
 
 T = TypeVar("T")
 L = TypeVar("L", bound=Lookup)
+C = TypeVar("C", bound=Confirmed)
 
 CONTENTION_SECONDS = 0.5
+CONFIRMED_STATES = ("effect_confirmed", "ack_pending", "acknowledged")
 
 
 class Effect(Generic[T]):
@@ -26,6 +34,7 @@ class Effect(Generic[T]):
         require_async(handler, "data", "key")
         self._handler = handler
         self._lookup: Lookup | None = None
+        self._confirmed: Confirmed | None = None
         self.__name__: str = getattr(handler, "__name__", type(handler).__name__)
 
     async def __call__(self, data: T, key: str) -> ResultId:
@@ -35,7 +44,7 @@ class Effect(Generic[T]):
         """Registers the function that resolves unknown outcomes.
 
         It receives the key and returns the result id, returns None if the effect did not happen, or raises if it
-        cannot tell. None allows another attempt.
+        cannot tell. None allows another attempt. A list of all the ids with this key reveals a double effect.
         """
         require_async(function, "key")
         if self._lookup:
@@ -43,39 +52,70 @@ class Effect(Generic[T]):
         self._lookup = function
         return function
 
+    def confirmed(self, function: C) -> C:
+        """Registers the function that commits a confirmed effect locally, for example by marking an order as paid.
 
-def _step(message: Message, name: str, **fields: object) -> Json:
-    operation = message.operation
-    step = {"operationId": operation["id"], "ownerToken": operation["ownerToken"], "fence": operation["fence"]}
-    if name in ("attempt", "deny", "unknown"):
-        # An owner makes one attempt, and every owner has a new fence.
-        step["attemptId"] = f"fence-{operation['fence']}"
-    return {"step": name, **step, **fields}
+        It receives the message and the result id, whether the handler, a lookup or an operator confirmed the effect.
+        It is retried until it succeeds, so it must be idempotent. The effect is never repeated for it.
+        """
+        require_async(function, "message", "result_id")
+        if self._confirmed:
+            raise ConfigurationError(f"{self.__name__} already has a confirmed step; register only one")
+        self._confirmed = function
+        return function
+
+
+async def _flush(session: Session, batch: Batch) -> list[Json]:
+    """Sends the batch's steps now instead of with its acks."""
+    results = await session.steps(batch.steps)
+    log_rejected_steps(batch.steps, results)
+    batch.steps.clear()
+    return results
 
 
 class EffectRunner(Subscription):
     reserves = True
     _terms: Terms
+    _ledger: Ledger
+    _late: asyncio.Queue[Json]
 
     def __init__(
-        self, options: Options, effect: Effect[Any], requirements: Requirements, decode: Callable[[Any], Any] | None
+        self,
+        options: Options,
+        effect: Effect[Any],
+        requirements: Requirements,
+        decode: Callable[[Any], Any] | None,
+        pause_after: int,
     ) -> None:
         super().__init__(options)
         segment(options.group)
         if decode is not None and (not callable(decode) or inspect.iscoroutinefunction(decode)):
             raise ConfigurationError("decode is not a synchronous function; define it with `def` and (data)")
-        self._effect, self._requirements, self._decode = effect, requirements, decode
+        self._effect, self._requirements, self._decode = effect, requirements, decode or (lambda data: data)
+        self._breaker = Breaker(options.queue, pause_after)
         self._reconciler: Reconciler | None = None
 
     async def prepare(self, session: Session) -> None:
-        options = self.options
-        self._terms = await self._requirements.establish(session, options.queue, options.group, self._effect.__name__)
-        if self._effect._lookup:
-            self._reconciler = Reconciler(session, options, self._terms, self._effect._lookup)
+        options, effect = self.options, self._effect
+        self._ledger, self._late = Ledger(session, options, effect._confirmed is not None), asyncio.Queue()
+        await self._ledger.detect()
+        self._terms = await self._requirements.establish(session, options, self._ledger, effect.__name__)
+        if effect._lookup:
+            self._requirements.advise_on_grace(self._terms, options)
+            self._reconciler = Reconciler(session, options, self._terms, self._ledger, effect._lookup)
             await self._reconciler.check_permission()
 
     def tasks(self, session: Session) -> list[Coroutine[Any, Any, None]]:
-        return super().tasks(session) + ([session.until_stopped(self._reconciler.run())] if self._reconciler else [])
+        background = [self._ledger.follow_upgrade(), self._send_late_results(session)]
+        if self._reconciler:
+            background += [self._reconciler.resolve_unknown(), self._reconciler.recheck_repeated()]
+        return super().tasks(session) + [session.until_stopped(work) for work in background]
+
+    def is_paused(self) -> bool:
+        return self._breaker.is_open
+
+    async def wait_to_pop(self) -> None:
+        await self._breaker.wait()
 
     def reported(self, batch: Batch) -> None:
         if self._reconciler and any(step["step"] == "unknown" for step in batch.steps):
@@ -83,8 +123,10 @@ class EffectRunner(Subscription):
 
     async def handle(self, session: Session, batch: Batch, message: Message) -> bool:
         operation, state = message.operation, message.operation["state"]
-        if state in ("effect_confirmed", "ack_pending", "acknowledged") or operation["id"] in batch.confirmed:
+        if operation["id"] in batch.confirmed:
             return True
+        if state in CONFIRMED_STATES:
+            return await self._commit(session, batch, message, operation)
         if state in ("conflicting", "terminal_failure"):
             log.warning("operation %s is not attempted, because its state is %s", operation["id"], state)
             batch.acks.append(ack_item(message, "failed", operation.get("reason", state)))
@@ -95,48 +137,161 @@ class EffectRunner(Subscription):
                 batch.acks.append(ack_item(message, "retry", delay=CONTENTION_SECONDS))
             return False
         try:
-            data = self._decode(message.data) if self._decode else message.data
+            data = self._decode(message.data)
         except Exception as error:
             log.exception("cannot decode the payload of %r", message.transaction_id)
+            self._deny(batch, operation, "invalid payload", attempted=False)
             batch.acks.append(ack_item(message, "dlq", f"invalid payload ({type(error).__name__})"))
             return False
-        timeout = await self._open_attempt(session, batch, message)
-        if timeout is None:
-            batch.acks.append(ack_item(message, "retry", delay=CONTENTION_SECONDS))
+
+        # A decision allowed this attempt, and the provider may have shown the earlier one since.
+        reconciler = self._reconciler if "attempt" in operation else None
+        record = await session.request("GET", f"/api/v1/operations/{operation['id']}") if reconciler else {}
+        if "decidedBy" not in record:
+            reconciler = None
+        if reconciler:
+            delay = self._remaining_grace(record)
+            found = None if delay else await reconciler.look(record)
+            if found and (record := await reconciler.record(record, found))["state"] in CONFIRMED_STATES:
+                log.warning("operation %s: the lookup found its result only after grace; raise grace", record["id"])
+                return await self._commit(session, batch, message, record)
+            if found != []:
+                batch.acks.append(ack_item(message, "retry", delay=delay or self.backoff(message) or 1))
+                return False
+
+        if not await self._attempt(session, batch, message, data):
             return False
-        return await self._call(session, batch, message, data, timeout)
+        if not (reconciler or self._ledger.commits):
+            batch.confirmed.add(operation["id"])
+            return True
+        # The result is durable before more application code runs.
+        record = (await _flush(session, batch))[-1].get("operation")
+        if record and reconciler and (found := await reconciler.look(record)):
+            await reconciler.record(record, found)
+        if not record or record["state"] not in CONFIRMED_STATES:
+            return False
+        return await self._commit(session, batch, message, record)
+
+    def _remaining_grace(self, record: Json) -> float:
+        """The time to wait if an attempt was declared absent sooner than this worker would have done."""
+        absent = "reconciled_did_not_happen"
+        events = [row["event"] for row in record["history"] if row["event"] in ("attempted", absent)]
+        age = seconds_between(record["attempt"]["openedAt"], record["reservedAt"])
+        if events[-1:] != [absent] or age < 0:
+            return 0
+        return max(0, self._terms.timeout + self._terms.grace - age)
+
+    async def _commit(self, session: Session, batch: Batch, message: Message, record: Json) -> bool:
+        """Runs the `confirmed` step of a confirmed operation if it is due. Returns whether the message is complete."""
+        function = self._effect._confirmed
+        is_due = record.get("localCommitRequired") or (function and record["state"] != "acknowledged")
+        if is_due and "localCommittedAt" not in record:
+            try:
+                if not function:
+                    raise ConfigurationError("the operation requires a local commit; register a confirmed step")
+                decoded = dataclasses.replace(message, data=self._decode(message.data))
+                result_id = record.get("evidence", {}).get("resultId", "")
+                await call(session.stopping, self._terms.timeout, function, decoded, result_id)
+            except Exception as error:
+                log.exception("operation %s: the confirmed step failed and will be repeated", record["id"])
+                if record.get("localCommitRequired"):
+                    reason = f"the confirmed step raised {type(error).__name__}"
+                    batch.acks.append(ack_item(message, "failed", reason, self.backoff(message)))
+                else:
+                    # It was confirmed before the step was registered, so the daemon accepts no failure for it.
+                    await session.until_stopped(asyncio.sleep(self.backoff(message) or 1))
+                return False
+            batch.steps.append({"operationId": record["id"], "step": "commit"})
+        batch.confirmed.add(record["id"])
+        return True
+
+    async def _attempt(self, session: Session, batch: Batch, message: Message, data: object) -> bool:
+        """Calls the handler if that is allowed. Returns whether the batch's last step confirms the effect."""
+        with self._breaker.admission() as admitted:
+            if not admitted:
+                return False
+            timeout = await self._open_attempt(session, batch, message)
+            if timeout is None:
+                batch.acks.append(ack_item(message, "retry", delay=CONTENTION_SECONDS))
+                return False
+            return await self._call(session, batch, message, data, timeout)
 
     async def _open_attempt(self, session: Session, batch: Batch, message: Message) -> float | None:
         """Records the attempt together with the previous result. Returns the timeout if the call may be made."""
+        operation = message.operation
         if self._requirements.repeatable:
             # If this message keeps killing its worker, the failures must not count against an earlier one.
             if batch.steps and message.delivery_attempt > 1:
-                log_rejected_steps(batch.steps, await session.steps(batch.steps))
-                batch.steps.clear()
+                await _flush(session, batch)
+            # Starting a message is progress, as its attempt would be.
+            batch.heartbeat = owner_step(operation, "heartbeat")
             return self._terms.timeout
-        steps, sent = [*batch.steps, _step(message, "attempt")], time.monotonic()
-        results = await session.steps(steps)
-        batch.steps.clear()
-        log_rejected_steps(steps, results)
+        window = {"attemptSeconds": self._terms.attempt_seconds} if self._ledger.is_current else {}
+        attempt = owner_step(operation, "attempt", attemptId=attempt_id(operation), **window)
+        batch.steps.append(self._ledger.marked(attempt))
+        sent = time.monotonic()
+        results = await _flush(session, batch)
         if not results[-1]["success"]:
             return None
         timeout = self._terms.call_timeout(results[-1]["operation"]["attempt"], time.monotonic() - sent)
         if timeout is None:
-            log.warning("operation %s: not called, because callBefore is too close", message.operation["id"])
+            log.warning("operation %s: not called, because callBefore is too close", operation["id"])
         elif all(result["success"] for result in results):
             return timeout
-        batch.steps.append(_step(message, "deny", reason=self._terms.reason("the provider was not called")))
+        self._deny(batch, operation, "the provider was not called", attempted=True)
         return None
 
-    async def _call(self, session: Session, batch: Batch, message: Message, data: object, timeout: float) -> bool:
-        key = message.operation["providerKey"]
-        batch.heartbeat = _step(message, "heartbeat")
+    def _deny(self, batch: Batch, operation: Json, reason: str, *, attempted: bool, step: str = "deny") -> None:
+        if attempted or self._ledger.is_current:
+            attempt = {"attemptId": attempt_id(operation)} if attempted else {}
+            batch.steps.append(owner_step(operation, step, reason=self._terms.reason(reason), **attempt))
+
+    def _confirmation(self, operation: Json, result: object) -> Json | None:
         try:
-            result = await call(session.stopping, timeout, self._effect, data, key)
+            return self._ledger.marked(owner_step(operation, "confirm", **self._terms.evidence(result)))
+        except ValueError as error:
+            log.error("operation %s: %s", operation["id"], error)
+            return None
+
+    def _handle_for(self, session: Session, batch: Batch, operation: Json) -> Call:
+        handle, loop, late = Call(), asyncio.get_running_loop(), self._late
+
+        def progress() -> None:
+            batch.heartbeat = owner_step(operation, "heartbeat")
+
+        def record(result: ResultId) -> None:
+            if step := self._confirmation(operation, result):
+                if session.stopping.is_set():
+                    log_unrecorded([step])
+                else:
+                    loop.call_soon_threadsafe(late.put_nowait, step)
+
+        handle._progress, handle._record = progress, record
+        return handle
+
+    async def _send_late_results(self, session: Session) -> None:
+        batch = Batch([])
+        try:
+            while True:
+                batch.steps.append(await self._late.get())
+                await _flush(session, batch)
+        finally:
+            log_unrecorded(batch.steps + [self._late.get_nowait() for _ in range(self._late.qsize())])
+
+    async def _call(self, session: Session, batch: Batch, message: Message, data: object, timeout: float) -> bool:
+        operation, key = message.operation, message.operation["providerKey"]
+        handle = self._handle_for(session, batch, operation)
+        try:
+            result = await call(session.stopping, timeout, self._effect, data, key, handle=handle)
         except NoEffect as failure:
-            if not self._requirements.repeatable:
-                batch.steps.append(_step(message, "deny", reason="no effect"))
-            batch.acks.append(self.nack(message, failure))
+            self._breaker.known()
+            attempted = not self._requirements.repeatable
+            if failure.retry_after and not failure.permanent and self._ledger.is_current:
+                self._deny(batch, operation, "postponed", attempted=attempted, step="postpone")
+                batch.acks.append(ack_item(message, "retry", delay=failure.retry_after))
+            else:
+                self._deny(batch, operation, "no effect", attempted=attempted)
+                batch.acks.append(self.nack(message, failure))
             return False
         except Exception as error:
             log.warning("operation %s: the outcome of %r is unknown", key, message.transaction_id, exc_info=True)
@@ -144,18 +299,22 @@ class EffectRunner(Subscription):
             self._record_unknown(batch, message, f"the handler raised {type(error).__name__}")
             return False
         finally:
-            batch.heartbeat = None
-        try:
-            batch.steps.append(_step(message, "confirm", **self._terms.evidence(result)))
-        except ValueError as error:
-            log.error("operation %s: %s", key, error)
+            handle._progress = lambda: None
+        if not (step := self._confirmation(operation, result)):
             self._record_unknown(batch, message, f"{INVALID_RESULT}: the handler returned no usable result id")
             return False
-        batch.confirmed.add(message.operation["id"])
+        self._breaker.known()
+        batch.steps.append(step)
         return True
 
     def _record_unknown(self, batch: Batch, message: Message, reason: str) -> None:
+        operation, contract = message.operation, self._terms.contract
+        self._breaker.unknown(operation["id"])
         if self._requirements.repeatable:
             batch.acks.append(self.nack(message, Failure(reason)))
-        else:
-            batch.steps.append(_step(message, "unknown", reason=self._terms.reason(reason)))
+            return
+        reason = self._terms.reason(reason)
+        batch.steps.append(owner_step(operation, "unknown", attemptId=attempt_id(operation), reason=reason))
+        if contract.get("retryWithinProviderWindow"):
+            delay = min(self.backoff(message) or 0, contract["providerDedupSeconds"] / 8)
+            batch.acks.append(ack_item(message, "retry", delay=delay))

@@ -43,7 +43,8 @@ class Failure(Exception):
 class NoEffect(Failure):
     """Raised by an effect when it is certain that the provider did nothing.
 
-    The effect is attempted again after `retry_after` seconds, or dead-lettered if the failure is `permanent`.
+    The effect is attempted again, or dead-lettered if the failure is `permanent`. A `retry_after` above zero postpones
+    the attempt by that many seconds, and does not count as a failure.
     `reason` is stored in the ledger, so keep payload data out of it.
     """
 

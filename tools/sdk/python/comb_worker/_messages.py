@@ -2,6 +2,7 @@
 
 import uuid
 from dataclasses import KW_ONLY, dataclass, field
+from datetime import datetime
 from typing import Any, Literal, Self
 
 Json = dict[str, Any]
@@ -69,6 +70,11 @@ class Message:
             )
             for item in (pop["messages"] if pop else [])
         ]
+
+
+def seconds_between(start: str, end: str) -> float:
+    """The difference between two of the daemon's timestamps."""
+    return (datetime.fromisoformat(end) - datetime.fromisoformat(start)).total_seconds()
 
 
 def ack_item(message: Message, status: AckStatus, error: str | None = None, delay: float | None = None) -> Json:

@@ -1,39 +1,61 @@
-"""Resolves unknown outcomes with an effect's lookup function, including those left by other workers."""
+"""Resolves unknown outcomes with an effect's lookup function, and looks for double effects after repeated attempts."""
 
 import asyncio
 import contextlib
+import math
 import time
-from collections.abc import Awaitable, Callable, Iterator
+import uuid
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from dataclasses import dataclass
 from datetime import datetime
-from urllib.parse import urlencode
-from uuid import UUID
 
-from ._calls import call
+from ._calls import ResultId, call
 from ._contract import Terms
 from ._errors import ConfigurationError
-from ._messages import Json
-from ._subscription import MAX_BACKOFF_SECONDS, Options, Session
+from ._ledger import Ledger
+from ._messages import Json, seconds_between
+from ._subscription import MAX_BACKOFF_SECONDS, Options, Session, log_rejected_steps
 from ._transport import log
 
-ResultId = str | int | UUID
-Lookup = Callable[[str], Awaitable[ResultId | None]]
+Lookup = Callable[[str], Awaitable[ResultId | Sequence[ResultId] | None]]
 
 INVALID_RESULT = "invalid_result"
 # With these reasons the effect may exist although the provider does not know the key.
-OPERATOR_REASONS = (INVALID_RESULT, "ack_without_evidence", "evidence_expired", "restored")
+OPERATOR_REASONS = (INVALID_RESULT, "ack_without_evidence", "evidence_expired", "restored", "provider_window_expired")
 # Another worker or an operator decided first.
-LOST_RACE = ("not_unknown", "stale_attempt", "stale_fence", "attempt_open", "effect_exists", "terminal")
+LOST_RACE = (
+    "not_unknown",
+    "stale_attempt",
+    "stale_fence",
+    "attempt_open",
+    "effect_exists",
+    "terminal",
+    "lookup_claimed",
+    "too_early",
+)
 BUSY_SECONDS, IDLE_SECONDS = 1, 5
+RECHECK_SECONDS = 900
+MAX_RESULTS = 32
 
 
 def _may_be_running(operation: Json) -> bool:
     return "callBefore" in operation.get("attempt", {})
 
 
+@dataclass
+class _Schedule:
+    """The lookups of one operation."""
+
+    first_seen: float
+    due: float
+    delay: int = 0
+
+
 class Reconciler:
-    def __init__(self, session: Session, options: Options, terms: Terms, lookup: Lookup) -> None:
-        self._session, self._options, self._terms, self._lookup = session, options, terms, lookup
+    def __init__(self, session: Session, options: Options, terms: Terms, ledger: Ledger, lookup: Lookup) -> None:
+        self._session, self._options, self._terms, self._ledger, self._lookup = session, options, terms, ledger, lookup
         self._owner: str = terms.contract["indeterminate"]["owner"]
+        self._id = uuid.uuid4().hex[: terms.contract["privacy"]["maxValueBytes"]]
         self.wake = asyncio.Event()
 
     async def check_permission(self) -> None:
@@ -45,22 +67,30 @@ class Reconciler:
             flags = f"--reconcile --owner {self._owner!r}" if self._owner else "--reconcile"
             raise ConfigurationError(f"a lookup needs a token that may reconcile; use `combctl token {flags}`")
 
-    async def run(self) -> None:
-        # The time of each operation's next lookup and the delay after it. Both restart when callBefore passes.
-        schedule: dict[tuple[str, int, bool], tuple[float, float]] = {}
-        query = {"queue": self._options.queue, "group": self._options.group, "state": "effect_indeterminate"}
+    async def resolve_unknown(self) -> None:
+        await self._watch({"state": "effect_indeterminate"}, self.wake)
+
+    async def recheck_repeated(self) -> None:
+        while not self._ledger.is_current:
+            await asyncio.sleep(IDLE_SECONDS)
+        await self._watch({"awaiting": "recheck"}, asyncio.Event())
+
+    async def _watch(self, query: dict[str, str], wake: asyncio.Event) -> None:
+        # An operation's schedule restarts when callBefore passes.
+        schedules: dict[tuple[str, int, bool], _Schedule] = {}
         while True:
-            self.wake.clear()
-            previous, schedule, cursor = schedule, {}, dict[str, str]()
+            wake.clear()
+            previous, schedules, cursor = schedules, {}, dict[str, str]()
             while True:
-                page = await self._session.request("GET", f"/api/v1/operations?{urlencode(query | cursor)}")
+                page = await self._ledger.page(**query, **cursor)
                 due, now = [], time.monotonic()
                 for operation in page["operations"]:
                     key = (operation["id"], operation["fence"], _may_be_running(operation))
-                    at, delay = schedule[key] = previous.get(key, (now, 1))
-                    if at <= now:
-                        schedule[key] = (now + delay, min(2 * delay, MAX_BACKOFF_SECONDS))
-                        due.append(operation)
+                    schedule = schedules[key] = previous.get(key) or _Schedule(now, now)
+                    if schedule.due <= now:
+                        schedule.delay = min(max(1, 2 * schedule.delay), MAX_BACKOFF_SECONDS)
+                        schedule.due = now + schedule.delay
+                        due.append((operation, schedule))
                 shared = iter(due)
                 await asyncio.gather(*(self._resolve_all(shared) for _ in due[: self._options.concurrency]))
                 if page["operations"]:
@@ -69,46 +99,105 @@ class Reconciler:
                     break
                 cursor = {"after": page["next"]}
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(BUSY_SECONDS if schedule else IDLE_SECONDS):
-                    await self.wake.wait()
+                async with asyncio.timeout(BUSY_SECONDS if schedules else IDLE_SECONDS):
+                    await wake.wait()
 
-    async def _resolve_all(self, operations: Iterator[Json]) -> None:
-        for operation in operations:
-            if decision := await self._decide(operation):
-                step = {
-                    "operationId": operation["id"],
-                    "step": "reconcile",
-                    "reconciler": self._owner or "lookup",
-                    "attemptId": operation.get("attempt", {}).get("id"),
-                    "fence": operation["fence"],
-                }
-                (result,) = await self._session.steps([step | decision])
-                if result["success"]:
-                    log.info("operation %s: reconciled as %s", operation["id"], decision["outcome"])
-                elif "resultId" in decision or result["code"] not in LOST_RACE:
-                    log.warning("operation %s: reconcile was rejected: %s", operation["id"], result["error"])
+    async def _resolve_all(self, due: Iterator[tuple[Json, _Schedule]]) -> None:
+        for operation, schedule in due:
+            await self._resolve(operation, schedule)
 
-    async def _decide(self, operation: Json) -> Json | None:
+    async def _claim(self, operation: Json, seconds: int, **fields: object) -> Json | None:
+        """Keeps other workers from looking up the operation. Returns its record, or None if another worker has it."""
+        step = {"operationId": operation["id"], "step": "lookup", "lookupId": self._id, "seconds": seconds}
+        step |= {"attemptSeconds": self._terms.attempt_seconds, **fields}
+        (result,) = await self._session.steps([self._ledger.marked(step)])
+        if not result["success"] and result["code"] not in LOST_RACE:
+            log_rejected_steps([step], [result])
+        return result["operation"] if result["success"] else None
+
+    async def _resolve(self, operation: Json, schedule: _Schedule) -> None:
+        claims, seconds = self._ledger.is_current, math.ceil(self._terms.timeout) + 2
+        if claims:
+            if not (claimed := await self._claim(operation, seconds)):
+                return
+            operation = claimed
+        # Absence counts only if the lookup starts after callBefore.
+        is_early = _may_be_running(operation)
+        if not claims and operation["contractVersion"] != self._terms.version:
+            # An older daemon cannot extend the window, and that of another contract version may be too short.
+            is_early |= time.monotonic() < schedule.first_seen + self._terms.grace
+        found = await self.look(operation)
+        if found:
+            await self.record(operation, found)
+        if operation["state"] != "effect_indeterminate":
+            age = seconds_between(operation["effectAt"], operation["lookupUntil"]) - seconds
+            if found is not None and not is_early and age >= RECHECK_SECONDS:
+                await self._claim(operation, 1, finished=True)
+                return
+        elif found or (found is not None and not is_early and await self._conclude_absent(operation, claims)):
+            return
+        if claims:
+            await self._claim(operation, schedule.delay)  # all workers share the backoff
+
+    async def look(self, operation: Json) -> list[Json] | None:
+        """The evidence that the lookup finds, or None if it fails."""
         try:
-            result = await call(self._session.stopping, self._terms.timeout, self._lookup, operation["providerKey"])
-            if result == 0:
-                raise ValueError(f"the lookup returned {result!r}; return None for no result, or the id as a string")
-            if result is not None:
-                return {"outcome": "happened", **self._terms.evidence(result)}
+            found = await call(self._session.stopping, self._terms.timeout, self._lookup, operation["providerKey"])
+            results = [] if found is None else found if isinstance(found, list | tuple) else [found]
+            if 0 in results:
+                raise ValueError(f"the lookup returned {found!r}; return None for no result, or the id as a string")
+            return [self._terms.evidence(result) for result in results[:MAX_RESULTS]]
         except Exception:
             log.warning("operation %s: the lookup failed and will be repeated", operation["id"], exc_info=True)
             return None
-        # `operation` was read before the lookup, so absence counts only if the lookup started after callBefore.
-        if _may_be_running(operation):
-            return None
-        if self._needs_operator(operation):
-            log.warning("operation %s: not found, but it may have happened; reconcile it manually", operation["id"])
-            return None
-        return {"outcome": "did_not_happen", "reason": self._terms.reason("the lookup found no result")}
 
-    def _needs_operator(self, operation: Json) -> bool:
+    async def record(self, operation: Json, found: list[Json]) -> Json:
+        """Records the results that the ledger lacks, and returns the operation."""
+        if operation["state"] not in ("effect_indeterminate", "reserved", "pending_effect"):
+            known = [each.get("resultId") for each in (operation.get("evidence", {}), *operation["anomalies"])]
+            found = [evidence for evidence in found if evidence["resultId"] not in known]
+        if not found:
+            return operation
+        step = {"operationId": operation["id"], "reconciler": self._owner or "lookup"}
+        if self._ledger.is_current:
+            steps = [self._ledger.marked(step | {"step": "found"} | evidence) for evidence in found]
+        else:
+            # If the record says that nothing happened, the first report only makes the outcome unknown.
+            steps = [step | {"step": "reconcile", "outcome": "happened"} | each for each in [found[0], *found]]
+        results = await self._session.steps(steps)
+        log_rejected_steps(steps, results)
+        operation = results[-1].get("operation") or operation
+        if operation.get("verdict") == "double_effect":
+            log.error("operation %s: double effect; compensate it, and raise grace", operation["id"])
+        elif results[-1]["success"]:
+            log.info("operation %s: reconciled as happened", operation["id"])
+        return operation
+
+    async def _conclude_absent(self, operation: Json, claims: bool) -> bool:
+        if not self._needs_operator(operation, claims):
+            step = {
+                "operationId": operation["id"],
+                "step": "reconcile",
+                "outcome": "did_not_happen",
+                "reconciler": self._owner or "lookup",
+                "reason": self._terms.reason("the lookup found no result"),
+                "attemptId": operation["attempt"]["id"],
+                "fence": operation["fence"],
+            }
+            (result,) = await self._session.steps([step | {"lookupId": self._id} if claims else step])
+            if result["success"]:
+                log.info("operation %s: reconciled as did_not_happen", operation["id"])
+                return True
+            if result["code"] in LOST_RACE:
+                return False
+            log_rejected_steps([step], [result])
+        log.warning("operation %s: not found, but it may have happened; reconcile it manually", operation["id"])
+        return False
+
+    def _needs_operator(self, operation: Json, claims: bool) -> bool:
         if "attempt" not in operation or operation["anomalies"]:
             return True
+        # A daemon with claims checks the provider's window itself.
         age = time.time() - datetime.fromisoformat(operation["attempt"]["openedAt"]).timestamp()
-        key_expired = 0 < self._terms.contract["providerDedupSeconds"] < age
+        key_expired = not claims and 0 < self._terms.contract["providerDedupSeconds"] < age
         return bool(key_expired or operation.get("reason", "").startswith(OPERATOR_REASONS))

@@ -72,6 +72,7 @@ class Batch:
     acks: list[Json] = field(default_factory=list)
     confirmed: set[str] = field(default_factory=set)
     heartbeat: Json | None = None
+    """Progress to report with the next lease renewal."""
     lease_ending: bool = False
 
 
@@ -92,6 +93,12 @@ def log_rejected_steps(steps: list[Json], results: list[Json]) -> None:
             log.warning("operation %s: %s was rejected: %s", step["operationId"], step["step"], result["error"])
 
 
+def log_unrecorded(steps: list[Json]) -> None:
+    for step in steps:
+        if step["step"] == "confirm":
+            log.error("operation %s: result %r may be unrecorded", step["operationId"], step["resultId"])
+
+
 class Subscription(ABC):
     """A handler for one queue and consumer group."""
 
@@ -110,23 +117,37 @@ class Subscription(ABC):
     def reported(self, batch: Batch) -> None:  # noqa: B027
         """Runs when the outcomes of a batch are durable."""
 
+    def is_paused(self) -> bool:
+        return False
+
+    async def wait_to_pop(self) -> None:  # noqa: B027
+        """Delays the next pop while the subscription is paused."""
+
     def tasks(self, session: Session) -> list[Coroutine[Any, Any, None]]:
         return [self._serve(session) for _ in range(self.options.concurrency)]
 
     def nack(self, message: Message, failure: Failure) -> Json:
         if failure.permanent:
             return ack_item(message, "dlq", str(failure))
-        delay, backoff = failure.retry_after, self.options.backoff
-        if delay is None and backoff is not None:
-            delay = min(backoff * 2 ** min(message.delivery_attempt - 1, 16), max(backoff, MAX_BACKOFF_SECONDS))
+        delay = self.backoff(message) if failure.retry_after is None else failure.retry_after
         return ack_item(message, "failed", str(failure), delay)
+
+    def backoff(self, message: Message) -> float | None:
+        if (first := self.options.backoff) is None:
+            return None
+        return min(first * 2.0 ** min(message.delivery_attempt - 1, 16), max(first, MAX_BACKOFF_SECONDS))
 
     async def _serve(self, session: Session) -> None:
         options = self.options
         query = pop_query(options.group, options.batch, POLL_SECONDS, options.lease, self.reserves, options.start)
         path = f"/api/v1/ack-and-pop/queue/{segment(options.queue)}?{query}"
+
+        async def poll() -> Any:
+            await self.wait_to_pop()
+            return await session.request("POST", path, {}, POLL_SECONDS)
+
         while not session.stopping.is_set():
-            response = await session.until_stopped(session.request("POST", path, {}, POLL_SECONDS))
+            response = await session.until_stopped(poll())
             while response and (messages := Message.parse_all(response["pop"])):
                 response = await self._process(session, path, Batch(messages))
             if response and (error := response.get("popError")):
@@ -147,14 +168,13 @@ class Subscription(ABC):
                     break
                 batch.acks.append(ack_item(message, "completed"))
                 await asyncio.sleep(0)  # lets the renewal run between handlers that never wait
-            body: Json = {"steps": batch.steps, "acknowledgments": batch.acks, "pop": not session.stopping.is_set()}
+            pop = not (session.stopping.is_set() or self.is_paused())
+            body: Json = {"steps": batch.steps, "acknowledgments": batch.acks, "pop": pop}
             if self.reserves:
                 body["releaseLease"] = batch.messages[0].lease_id
             response = await session.request("POST", path, body)
         except BaseException:
-            for step in batch.steps:
-                if step["step"] == "confirm":
-                    log.error("operation %s: result %r may be unrecorded", step["operationId"], step["resultId"])
+            log_unrecorded(batch.steps)
             raise
         finally:
             renewal.cancel()
@@ -169,12 +189,16 @@ class Subscription(ABC):
         path, seconds = f"/api/v1/lease/{batch.messages[0].lease_id}/extend", self.options.lease
         # The report of the batch meets the same rejection, and raises it.
         with contextlib.suppress(Rejected):
+            stalled = False
             while True:
-                await asyncio.sleep(seconds / 3)
-                if batch.heartbeat:
-                    await session.steps([batch.heartbeat])
+                await asyncio.sleep(seconds / (12 if stalled else 3))
+                heartbeat, batch.heartbeat = batch.heartbeat, None
+                if heartbeat:
+                    await session.steps([heartbeat])
                 result = await session.request("POST", path, {"seconds": seconds})
-                if not result["success"]:
+                # The handler can still report progress before the lease ends.
+                stalled = result.get("code") == "no_progress"
+                if not (result["success"] or stalled):
                     cause = result.get("error", "it has ended")
                     log.warning("cannot renew a lease in %r: %s", self.options.queue, cause)
                     break

@@ -7,7 +7,7 @@ import logging
 import random
 import ssl
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from decimal import Decimal
 from typing import Any
 from urllib.parse import quote
@@ -74,7 +74,8 @@ class Transport:
         self._current = 0
         self._token = token
         self._tls = tls
-        self._session: aiohttp.ClientSession | None = None
+        # Connections belong to the event loop that opened them.
+        self._pools: dict[asyncio.AbstractEventLoop, tuple[aiohttp.ClientSession, AsyncGenerator[object, None]]] = {}
         self._next_warning = 0.0
 
     @property
@@ -82,8 +83,30 @@ class Transport:
         return self._token is not None
 
     async def close(self) -> None:
-        session, self._session = self._session, None
-        if session:
+        if pool := self._pools.get(asyncio.get_running_loop()):
+            await pool[1].aclose()
+
+    async def _session(self) -> aiohttp.ClientSession:
+        loop = asyncio.get_running_loop()
+        if loop not in self._pools:
+            for other in list(self._pools):
+                if other.is_closed():
+                    self._pools.pop(other, None)
+            # No connection limit: long polls must not delay a lease renewal.
+            session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0, ssl=self._tls or True))
+            closer = self._close_with_loop(loop, session)
+            self._pools[loop] = (session, closer)
+            await anext(closer)
+        return self._pools[loop][0]
+
+    async def _close_with_loop(
+        self, loop: asyncio.AbstractEventLoop, session: aiohttp.ClientSession
+    ) -> AsyncGenerator[object, None]:
+        """`asyncio.run` closes suspended generators before it closes its loop."""
+        try:
+            yield None
+        finally:
+            self._pools.pop(loop, None)
             await session.close()
 
     async def request(self, method: str, path: str, body: object, *, retry_for: float, wait: float = 0) -> Any:
@@ -127,13 +150,11 @@ class Transport:
 
     async def _send(self, method: str, base: str, path: str, data: bytes | None, wait: float) -> Any:
         headers = await self._headers()
-        if self._session is None:
-            # No connection limit: long polls must not delay a lease renewal.
-            self._session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0, ssl=self._tls or True))
+        session = await self._session()
         timeout = aiohttp.ClientTimeout(total=wait + RESPONSE_SECONDS, connect=CONNECT_SECONDS)
         url = URL(base + path, encoded=True)
         try:
-            async with self._session.request(
+            async with session.request(
                 method, url, data=data, headers=headers, timeout=timeout, allow_redirects=False
             ) as response:
                 status, body = response.status, await response.read()

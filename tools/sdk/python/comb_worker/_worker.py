@@ -7,12 +7,12 @@ import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import Any, Literal, TypeVar
 
+from ._calls import ResultId
 from ._client import Client
 from ._consumer import Consumer, Handler
 from ._contract import Requirements
 from ._effect import Effect, EffectRunner
 from ._errors import CombError, ConfigurationError, check_seconds
-from ._reconciler import ResultId
 from ._subscription import Options, Session, Subscription
 from ._transport import log
 
@@ -72,6 +72,8 @@ class Worker:
         decode: Callable[[Any], Any] | None = None,
         contract: Mapping[str, Any] | None = None,
         update_contract: bool = False,
+        start: Literal["all", "new"] | None = None,
+        pause_after: int = 5,
         concurrency: int = 8,
         batch: int = 10,
         lease: int = 30,
@@ -84,24 +86,26 @@ class Worker:
 
         Args:
             timeout: Seconds until a call or a lookup is cancelled.
-            grace: Seconds after the timeout in which the provider may still act; 30 by default.
+            grace: Seconds after the timeout in which the provider may still act or its search may lag; 30 by default.
             source: The system that issues the result ids.
             ordered: An unknown outcome blocks its partition instead of being set aside.
             repeatable: The handler is safe to run twice, so no attempt is recorded and every failure is retried.
             decode: Converts the payload before the attempt. If it raises, the message is dead-lettered.
             contract: Further fields of the contract, which is created if the group has none.
             update_contract: Change an existing contract to match these options.
+            start: Whether a new group also handles the existing messages. By default it does, with a warning.
+            pause_after: Unknown outcomes in a row after which the worker only probes; 0 never pauses.
             concurrency: Partitions processed at the same time.
             batch: Maximum messages per pop.
             lease: Seconds until the messages of a crashed worker are released.
             backoff: First retry delay in seconds; it doubles up to a minute. None uses the queue's retryBackoff.
         """
         options = Options(queue, group, concurrency, batch, lease, backoff)
-        requirements = Requirements(timeout, grace, source, ordered, repeatable, contract or {}, update_contract)
+        requirements = Requirements(timeout, grace, source, ordered, repeatable, contract or {}, update_contract, start)
 
         def register(handler: Callable[[T, str], Awaitable[ResultId]]) -> Effect[T]:
             effect = Effect(handler)
-            self._add(EffectRunner(options, effect, requirements, decode))
+            self._add(EffectRunner(options, effect, requirements, decode, pause_after))
             return effect
 
         return register

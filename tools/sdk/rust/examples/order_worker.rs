@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use comb_worker::{
-    BoxError, Client, Consumer, Effect, EffectError, Failure, Message, NoEffect, Options, Push, Worker,
+    BoxError, Call, Client, Consumer, Effect, EffectError, Failure, Message, NoEffect, Options, Push, Worker,
 };
 use serde::Deserialize;
 use serde_json::Value;
@@ -30,6 +30,11 @@ struct Settings {
     repeatable: bool,
     contract: Option<Value>,
     update_contract: bool,
+    confirmed: bool,
+    start: Option<String>,
+    pause_after: Option<usize>,
+    /// How the handler calls the provider: `plain`, `background` or `progress`.
+    style: String,
 }
 
 #[derive(Deserialize)]
@@ -60,10 +65,33 @@ impl Provider {
         }
     }
 
-    async fn find(&self, key: String) -> Result<Option<String>, BoxError> {
+    /// A task outlives the handler's timeout, so it records its result itself.
+    async fn charge_in_background(&'static self, order: Order, key: String) -> Result<String, EffectError> {
+        let call = Call::current();
+        tokio::spawn(async move { self.charge(order, key).await.inspect(|id| call.record(id)) }).await?
+    }
+
+    async fn charge_with_progress(&self, order: Order, key: String) -> Result<String, EffectError> {
+        let mut charge = std::pin::pin!(self.charge(order, key));
+        loop {
+            match tokio::time::timeout(Duration::from_millis(100), &mut charge).await {
+                Ok(result) => return result,
+                Err(_) => Call::current().progress(),
+            }
+        }
+    }
+
+    async fn find(&self, key: String) -> Result<Vec<String>, BoxError> {
         match self.post(&format!("find/{key}")).await? {
-            (200, id) => Ok(Some(id)),
-            (404, _) => Ok(None),
+            (200, ids) => Ok(ids.split(',').map(String::from).collect()),
+            (404, _) => Ok(Vec::new()),
+            (_, text) => Err(text.into()),
+        }
+    }
+
+    async fn mark_paid(&self, message: Message<Order>, charge_id: String) -> Result<(), BoxError> {
+        match self.post(&format!("paid/{}/{charge_id}", message.data.id)).await? {
+            (200, _) => Ok(()),
             (_, text) => Err(text.into()),
         }
     }
@@ -81,10 +109,24 @@ impl Provider {
 }
 
 fn effect(settings: Settings, provider: &'static Provider) -> Effect {
-    let mut effect = Effect::new(settings.queue, settings.group, |order, key| provider.charge(order, key));
+    let (queue, group) = (settings.queue, settings.group);
+    let mut effect = match settings.style.as_str() {
+        "background" => Effect::new(queue, group, |order, key| provider.charge_in_background(order, key)),
+        "progress" => Effect::new(queue, group, |order, key| provider.charge_with_progress(order, key)),
+        _ => Effect::new(queue, group, |order, key| provider.charge(order, key)),
+    };
     if settings.lookup {
-        effect = effect.lookup(|key| provider.find(key));
+        effect = effect.lookup_all(|key| provider.find(key));
     }
+    if settings.confirmed {
+        effect = effect.confirmed(|message, charge_id| provider.mark_paid(message, charge_id));
+    }
+    effect = match settings.start.as_deref() {
+        Some("new") => effect.start_at_new(),
+        Some(_) => effect.start_at_first(),
+        None => effect,
+    };
+    effect = settings.pause_after.into_iter().fold(effect, Effect::pause_after);
     if settings.ordered {
         effect = effect.ordered();
     }

@@ -8,44 +8,20 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use crate::error::Error;
+use crate::fields::{differences, merge, omitted};
+use crate::ledger::{Ledger, UPGRADE};
 use crate::message::{Attempt, Evidence, MAX_DURATION};
 use crate::subscription::{Session, Subscription};
 use crate::transport::segment;
 
 const DEFAULT_GRACE: Duration = Duration::from_secs(30);
 
-pub(crate) fn merge(base: &mut Value, changes: Value) {
-    match (base, changes) {
-        (Value::Object(base), Value::Object(changes)) => {
-            changes
-                .into_iter()
-                .for_each(|(name, value)| merge(base.entry(name).or_insert(Value::Null), value));
-        }
-        (base, changes) => *base = changes,
-    }
-}
-
-fn differences(stored: &Value, wanted: &Value, name: &str) -> Vec<String> {
-    match wanted {
-        Value::Object(fields) => fields
-            .iter()
-            .flat_map(|(key, value)| {
-                differences(
-                    stored.get(key).unwrap_or(&Value::Null),
-                    value,
-                    format!("{name}.{key}").trim_start_matches('.'),
-                )
-            })
-            .collect(),
-        // The daemon stores a duration such as "12h" as a number.
-        _ if stored == wanted || (wanted.is_string() && name.ends_with("Seconds")) => Vec::new(),
-        _ => vec![format!("{name} is {stored}, not {wanted}")],
-    }
-}
-
 #[derive(Deserialize)]
 struct Stored {
     contract: Value,
+    version: u64,
+    #[serde(default)]
+    warnings: Vec<String>,
 }
 
 /// What an effect needs from its contract.
@@ -55,7 +31,10 @@ pub(crate) struct Requirements {
     pub(crate) source: Option<String>,
     pub(crate) repeatable: bool,
     pub(crate) fields: Value,
+    /// The fields that other options stand for.
+    pub(crate) implied: Value,
     pub(crate) update: bool,
+    pub(crate) start: Option<&'static str>,
 }
 
 impl Default for Requirements {
@@ -67,7 +46,9 @@ impl Default for Requirements {
             source: None,
             repeatable: false,
             fields: json!({}),
+            implied: json!({}),
             update: false,
+            start: None,
         }
     }
 }
@@ -77,7 +58,20 @@ impl Requirements {
         self.grace.unwrap_or(DEFAULT_GRACE)
     }
 
-    fn applied_to(&self, stored: Option<Value>) -> Value {
+    /// The extra second covers the round trip that records the attempt.
+    fn window(&self, grace: Duration) -> u64 {
+        let duration = self.timeout + grace;
+        duration.as_secs() + u64::from(duration.subsec_millis() > 0) + 1
+    }
+
+    fn explicit(&self) -> Value {
+        let mut fields = self.implied.clone();
+        merge(&mut fields, self.fields.clone());
+        fields
+    }
+
+    fn applied_to(&self, stored: Option<Value>, ledger: &Ledger) -> Value {
+        let start = self.start.filter(|&start| stored.is_none() && (start == "new" || ledger.is_current()));
         let mut contract = stored.unwrap_or_else(|| {
             json!({
                 "evidence": {"requireResultId": true},
@@ -85,48 +79,105 @@ impl Requirements {
                 "terminal": {"afterAttempts": 10},
             })
         });
-        // The extra second covers the round trip that records the attempt.
-        let seconds = (self.timeout + self.grace()).as_millis().div_ceil(1000) + 1;
-        merge(&mut contract, json!({"attemptMaxSeconds": seconds}));
+        // Other workers of the group may rely on a longer window.
+        let before = contract.get("attemptMaxSeconds").and_then(Value::as_u64).unwrap_or_default();
+        merge(&mut contract, json!({"attemptMaxSeconds": self.window(self.grace()).max(before)}));
         if let Some(source) = &self.source {
             merge(&mut contract, json!({"evidence": {"source": source}}));
         }
-        merge(&mut contract, self.fields.clone());
+        if ledger.commits {
+            merge(&mut contract, json!({"localCommit": "required"}));
+        }
+        if let Some(start) = start {
+            merge(&mut contract, json!({"start": start}));
+        }
+        merge(&mut contract, self.explicit());
+        if let Some(fields) = contract.as_object_mut() {
+            fields.retain(|name, value| !omitted().contains(&(name, value.clone())));
+        }
         contract
+    }
+
+    fn validate(&self, ledger: &Ledger) -> Result<(), String> {
+        if self.timeout.is_zero() || self.timeout.max(self.grace()) > MAX_DURATION {
+            return Err("timeout must be above zero, and timeout and grace at most seven days".to_owned());
+        }
+        if self.fields.get("start").is_some() {
+            return Err("start is not stored in the contract; use start_at_new or start_at_first".to_owned());
+        }
+        let problems = differences(&self.explicit(), &self.implied, "").join("; ");
+        if !problems.is_empty() {
+            return Err(format!("contract contradicts ordered or repeatable: {problems}; remove one"));
+        }
+        if ledger.is_current() {
+            return Ok(());
+        }
+        if ledger.commits {
+            return Err(format!("the confirmed step {UPGRADE}"));
+        }
+        for (field, default) in omitted() {
+            if field != "schemaVersion" && self.fields.get(field).is_some_and(|value| *value != default) {
+                return Err(format!("the contract field {field} {UPGRADE}"));
+            }
+        }
+        tracing::warn!(
+            "the daemon or its cluster is older than 0.3.0: retry_after counts as a failure, lookups are not \
+             shared between workers, and a repeated attempt is checked only once"
+        );
+        Ok(())
     }
 
     pub(crate) async fn establish(
         &self,
         session: &Session,
         subscription: &Subscription,
+        ledger: &Ledger,
     ) -> Result<Terms, Error> {
-        if self.timeout.is_zero() || self.timeout.max(self.grace()) > MAX_DURATION {
-            let text = "timeout must be above zero, and timeout and grace at most seven days";
-            return Err(Error::Configuration(text.to_owned()));
-        }
-        let Subscription { queue, group, .. } = subscription;
+        self.validate(ledger).map_err(Error::Configuration)?;
+        let Subscription { queue, group, options, .. } = subscription;
         let path = format!("/api/v1/contracts/{}/{}", segment(queue)?, segment(group)?);
         let label = format!("the contract of the group {group:?} in {queue:?}");
-        let stored = match session.request(Method::GET, &path, ()).await {
-            Ok(Stored { contract }) if !self.update => return self.check(&contract, &label),
-            Ok(Stored { contract }) => Some(contract),
+        let stored = match session.request::<Stored>(Method::GET, &path, ()).await {
+            Ok(stored) if !self.update => return self.check(stored, options.lease, ledger, &label),
+            Ok(stored) => Some(stored.contract),
             Err(error) if error.status() == Some(404) => None,
             Err(error) => return Err(error),
         };
-        let wanted = self.applied_to(stored);
-        match session.request(Method::PUT, &path, &wanted).await {
-            Ok(Stored { contract }) => self.check(&contract, &label),
-            Err(error) if error.status() == Some(403) => Err(Error::Configuration(format!(
-                "cannot store {label}: {error}; have an administrator PUT {path} with {wanted}"
-            ))),
-            Err(error) => Err(Error::Configuration(format!("cannot store {label}: {error}"))),
+        let wanted = self.applied_to(stored, ledger);
+        let error = match session.request(Method::PUT, &path, &wanted).await {
+            Ok(stored) => return self.check(stored, options.lease, ledger, &label),
+            Err(error) => error,
+        };
+        let remedy = match error.status() {
+            Some(403) => format!("; have an administrator PUT {path} with {wanted}"),
+            Some(400) if wanted.get("start").is_some() && !ledger.is_current() => {
+                format!("; start {UPGRADE}")
+            }
+            _ => String::new(),
+        };
+        Err(Error::Configuration(format!("cannot store {label}: {error}{remedy}")))
+    }
+
+    pub(crate) fn advise_on_grace(&self, terms: &Terms, subscription: &Subscription) {
+        if self.grace.is_none() && !self.repeatable && terms.spare < Duration::from_secs(120) {
+            tracing::warn!(
+                queue = subscription.queue,
+                "the effect does not set grace. A provider's search can lag by a minute, and a lag beyond grace \
+                 repeats the effect; set grace to 120 s, or to what your provider guarantees"
+            );
         }
     }
 
-    fn check(&self, contract: &Value, label: &str) -> Result<Terms, Error> {
+    fn check(&self, stored: Stored, lease: Duration, ledger: &Ledger, label: &str) -> Result<Terms, Error> {
+        for warning in &stored.warnings {
+            tracing::warn!("WARNING about {label}: {warning}");
+        }
+        let mut contract = Value::from_iter(omitted());
+        merge(&mut contract, stored.contract);
         let text = |pointer| contract.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
         let number = |pointer| contract.pointer(pointer).and_then(Value::as_u64).unwrap_or_default();
-        let mut problems = differences(contract, &self.fields, "");
+        let flag = |pointer| contract.pointer(pointer).and_then(Value::as_bool).unwrap_or_default();
+        let mut problems = differences(&contract, &self.explicit(), "");
         let (authority, window) = (text("/evidence/source"), number("/attemptMaxSeconds"));
         if let Some(source) =
             self.source.as_ref().filter(|source| !["", source.as_str()].contains(&authority))
@@ -143,12 +194,32 @@ impl Requirements {
                 problems.join("; ")
             )));
         }
+        match (text("/localCommit") == "required", ledger.commits) {
+            (true, false) => {
+                return Err(Error::Configuration(format!(
+                    "{label} requires a local commit; register a confirmed step, or update localCommit to \"none\""
+                )));
+            }
+            (false, true) => {
+                tracing::warn!("{label} lets other workers skip the confirmed step; use update_contract");
+            }
+            _ => {}
+        }
+        if flag("/lease/requireProgress") && self.timeout > lease {
+            tracing::warn!(
+                "{label} requires progress: a slow handler keeps its lease only with Call::progress"
+            );
+        }
         if !self.repeatable && spare < self.grace() {
             tracing::warn!("{label} leaves a grace of only {spare:?}; raise attemptMaxSeconds, or set grace");
         }
         Ok(Terms {
             timeout: self.timeout,
             grace: self.grace().min(spare),
+            spare,
+            version: stored.version,
+            attempt_seconds: self.window(self.grace().min(spare)).min(window),
+            retries_within_window: flag("/retryWithinProviderWindow"),
             source: self.source.clone(),
             max_value_bytes: usize::try_from(number("/privacy/maxValueBytes")).unwrap_or(usize::MAX),
             owner: text("/indeterminate/owner").to_owned(),
@@ -162,7 +233,13 @@ impl Requirements {
 /// The contract in force, and the effect's settings under it.
 pub(crate) struct Terms {
     pub(crate) timeout: Duration,
-    grace: Duration,
+    pub(crate) grace: Duration,
+    /// What the contract's window leaves after the timeout.
+    spare: Duration,
+    pub(crate) version: u64,
+    /// The time from an attempt to `callBefore` that this worker needs, whatever becomes of the contract.
+    pub(crate) attempt_seconds: u64,
+    pub(crate) retries_within_window: bool,
     source: Option<String>,
     max_value_bytes: usize,
     pub(crate) owner: String,
@@ -191,7 +268,7 @@ impl Terms {
         Ok(Evidence { result_id, source: self.source.clone() })
     }
 
-    pub(crate) fn reason(&self, text: &'static str) -> String {
+    pub(crate) fn reason(&self, text: &str) -> String {
         text.get(..self.max_value_bytes).unwrap_or(text).to_owned()
     }
 
@@ -200,7 +277,7 @@ impl Terms {
     /// `elapsed` counts from before the attempt was first sent. No time is compared between two hosts.
     pub(crate) fn call_timeout(&self, attempt: &Attempt, elapsed: Duration) -> Option<Duration> {
         let window = attempt.window()?;
-        // An operation keeps the contract version that it started under, whose window may be shorter.
+        // An older daemon keeps the window of the operation's contract version. The reconciler makes up for it.
         let scale = window.div_duration_f64(self.timeout + self.grace).min(1.0);
         let remaining = window.checked_sub(self.grace.mul_f64(scale) + elapsed)?;
         (remaining > self.timeout.mul_f64(scale / 2.0)).then_some(remaining.min(self.timeout))

@@ -89,7 +89,7 @@ impl NoEffect {
         NoEffect(Failure::new(reason))
     }
 
-    /// Sets the delay before the next attempt.
+    /// Postpones the next attempt. A delay above zero does not count as a failure.
     pub fn retry_after(self, delay: Duration) -> NoEffect {
         NoEffect(self.0.retry_after(delay))
     }

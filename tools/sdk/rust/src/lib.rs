@@ -3,16 +3,24 @@
 //! ```no_run
 //! use std::time::Duration;
 //!
-//! use comb_worker::{Client, Effect, EffectError, Push, Worker};
+//! use comb_worker::{BoxError, Client, Effect, EffectError, Message, Push, Worker};
 //! use serde_json::{Value, json};
 //! # mod provider {
 //! #     pub async fn charge(_: &serde_json::Value, key: &str) -> std::io::Result<String> { Ok(key.into()) }
 //! #     pub async fn find(_: &str) -> std::io::Result<Option<String>> { Ok(None) }
 //! # }
+//! # mod database {
+//! #     pub async fn mark_paid(_: &str, _: &str) -> std::io::Result<()> { Ok(()) }
+//! # }
 //!
 //! // Return a result id or `NoEffect`. Any other error means that the outcome is unknown.
 //! async fn charge(order: Value, key: String) -> Result<String, EffectError> {
 //!     Ok(provider::charge(&order, &key).await?)
+//! }
+//!
+//! // Runs whoever confirmed the charge, and is retried until it succeeds.
+//! async fn mark_paid(message: Message<Value>, charge_id: String) -> Result<(), BoxError> {
+//!     Ok(database::mark_paid(&message.transaction_id, &charge_id).await?)
 //! }
 //!
 //! #[tokio::main]
@@ -22,24 +30,32 @@
 //!
 //!     let effect = Effect::new("orders", "billing", charge)
 //!         .timeout(Duration::from_secs(10))
-//!         .lookup(|key| async move { Ok(provider::find(&key).await?) });
+//!         .grace(Duration::from_secs(120))
+//!         .lookup(|key| async move { Ok(provider::find(&key).await?) })
+//!         .confirmed(mark_paid);
 //!     Worker::new(client).effect(effect).run().await
 //! }
 //! ```
 //!
 //! The library runs on Tokio and logs through `tracing`. The manual is `docs/WORKERS.md` in Comb's repository.
 
+mod breaker;
+mod call;
 mod client;
 mod consumer;
 mod contract;
 mod effect;
 mod error;
+mod fields;
+mod ledger;
 mod message;
 mod reconciler;
+mod runner;
 mod subscription;
 mod transport;
 mod worker;
 
+pub use call::Call;
 pub use client::{Client, ClientBuilder};
 pub use consumer::Consumer;
 pub use effect::Effect;

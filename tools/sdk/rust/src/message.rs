@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
@@ -161,29 +161,52 @@ impl Ack {
     }
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
+/// The difference between two of the daemon's timestamps, unless it is negative.
+pub(crate) fn time_between(start: &str, end: &str) -> Option<Duration> {
+    end.parse::<jiff::Timestamp>().ok()?.duration_since(start.parse().ok()?).try_into().ok()
+}
+
+/// An operation's record. A delivery has only some of the fields.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
 pub(crate) struct Operation {
     pub(crate) id: String,
     pub(crate) state: String,
+    pub(crate) verdict: String,
     pub(crate) fence: u64,
+    pub(crate) contract_version: u64,
     pub(crate) provider_key: String,
     pub(crate) owner_token: Option<String>,
     pub(crate) attempt: Option<Attempt>,
-    #[serde(default)]
+    pub(crate) evidence: Option<Evidence>,
     pub(crate) reason: String,
-    #[serde(default)]
-    pub(crate) anomalies: Vec<IgnoredAny>,
+    pub(crate) anomalies: Vec<Evidence>,
+    pub(crate) decided_by: Option<String>,
+    pub(crate) local_commit_required: bool,
+    pub(crate) local_committed_at: Option<String>,
+    pub(crate) reserved_at: String,
+    pub(crate) effect_at: String,
+    pub(crate) lookup_until: String,
+    pub(crate) history: Vec<Event>,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct Event {
+    pub(crate) event: String,
 }
 
 impl Operation {
     pub(crate) fn step(&self, action: Action) -> Step {
-        Step {
-            operation_id: self.id.clone(),
-            owner_token: self.owner_token.clone(),
-            fence: self.fence,
-            action,
-        }
+        Step { owner_token: self.owner_token.clone(), fence: Some(self.fence), ..self.unowned_step(action) }
+    }
+
+    pub(crate) fn unowned_step(&self, action: Action) -> Step {
+        let operation_id = self.id.clone();
+        Step { operation_id, owner_token: None, fence: None, require_local_commit: false, action }
+    }
+
+    pub(crate) fn is_confirmed(&self) -> bool {
+        matches!(self.state.as_str(), "effect_confirmed" | "ack_pending" | "acknowledged")
     }
 
     /// An owner makes one attempt, and every owner has a new fence.
@@ -201,18 +224,14 @@ impl Operation {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Attempt {
     pub(crate) id: String,
-    opened_at: String,
+    pub(crate) opened_at: String,
     call_before: Option<String>,
 }
 
 impl Attempt {
-    pub(crate) fn age_at(&self, time: jiff::Timestamp) -> Option<Duration> {
-        time.duration_since(self.opened_at.parse().ok()?).try_into().ok()
-    }
-
     /// The time from its start to `callBefore`, unless that has passed.
     pub(crate) fn window(&self) -> Option<Duration> {
-        self.age_at(self.call_before.as_ref()?.parse().ok()?)
+        time_between(&self.opened_at, self.call_before.as_ref()?)
     }
 }
 
@@ -220,8 +239,10 @@ impl Attempt {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Step {
     pub(crate) operation_id: String,
-    owner_token: Option<String>,
-    fence: u64,
+    pub(crate) owner_token: Option<String>,
+    pub(crate) fence: Option<u64>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) require_local_commit: bool,
     #[serde(flatten)]
     pub(crate) action: Action,
 }
@@ -231,12 +252,30 @@ pub(crate) struct Step {
 pub(crate) enum Action {
     Attempt {
         attempt_id: String,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        attempt_seconds: Option<u64>,
     },
     Heartbeat,
     Confirm(Evidence),
+    Commit,
     Deny {
-        attempt_id: String,
+        attempt_id: Option<String>,
         reason: String,
+    },
+    Postpone {
+        attempt_id: Option<String>,
+        reason: String,
+    },
+    Lookup {
+        lookup_id: String,
+        seconds: u64,
+        attempt_seconds: u64,
+        finished: bool,
+    },
+    Found {
+        reconciler: String,
+        #[serde(flatten)]
+        evidence: Evidence,
     },
     Unknown {
         attempt_id: String,
@@ -251,14 +290,18 @@ pub(crate) enum Action {
 }
 
 #[derive(Clone, Serialize)]
-#[serde(tag = "outcome", rename_all = "snake_case")]
+#[serde(tag = "outcome", rename_all = "snake_case", rename_all_fields = "camelCase")]
 pub(crate) enum Outcome {
     Happened(Evidence),
-    DidNotHappen { reason: String },
+    DidNotHappen {
+        reason: String,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        lookup_id: Option<String>,
+    },
 }
 
-#[derive(Clone, Serialize)]
-#[serde(rename_all = "camelCase")]
+#[derive(Clone, Default, Deserialize, Serialize)]
+#[serde(default, rename_all = "camelCase")]
 pub(crate) struct Evidence {
     pub(crate) result_id: String,
     pub(crate) source: Option<String>,

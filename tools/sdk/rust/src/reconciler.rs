@@ -1,4 +1,4 @@
-//! Resolves unknown outcomes with an effect's lookup function, including those left by other workers.
+//! Resolves unknown outcomes with an effect's lookup function, and looks for double effects after repeated attempts.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -12,27 +12,32 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::contract::Terms;
 use crate::error::{BoxError, Error};
-use crate::message::{Action, Operation, Outcome};
-use crate::subscription::{MAX_BACKOFF, Session, Subscription, call};
+use crate::ledger::Ledger;
+use crate::message::{Action, Evidence, Operation, Outcome, time_between};
+use crate::subscription::{MAX_BACKOFF, Session, call, log_rejected};
 use crate::transport::escape;
 
-pub(crate) type Lookup = dyn Fn(String) -> BoxFuture<'static, Result<Option<String>, BoxError>> + Send + Sync;
+pub(crate) type Lookup = dyn Fn(String) -> BoxFuture<'static, Result<Vec<String>, BoxError>> + Send + Sync;
 
 pub(crate) const INVALID_RESULT: &str = "invalid_result: the handler returned no usable result id";
 /// With these reasons the effect may exist although the provider does not know the key.
-const OPERATOR_REASONS: [&str; 4] =
-    ["invalid_result", "ack_without_evidence", "evidence_expired", "restored"];
+const OPERATOR_REASONS: [&str; 5] =
+    ["invalid_result", "ack_without_evidence", "evidence_expired", "restored", "provider_window_expired"];
 /// Another worker or an operator decided first.
-const LOST_RACE: [&str; 6] =
-    ["not_unknown", "stale_attempt", "stale_fence", "attempt_open", "effect_exists", "terminal"];
+const LOST_RACE: [&str; 8] = [
+    "not_unknown",
+    "stale_attempt",
+    "stale_fence",
+    "attempt_open",
+    "effect_exists",
+    "terminal",
+    "lookup_claimed",
+    "too_early",
+];
 const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
-
-#[derive(Deserialize)]
-struct Page {
-    operations: Vec<Operation>,
-    next: Option<String>,
-}
+const RECHECK_PERIOD: Duration = Duration::from_secs(900);
+const MAX_RESULTS: usize = 32;
 
 #[derive(Deserialize)]
 struct Identity {
@@ -58,93 +63,198 @@ pub(crate) async fn check_permission(session: &Session, owner: &str) -> Result<(
     )))
 }
 
+/// The lookups of one operation.
+#[derive(Clone, Copy)]
+struct Schedule {
+    first_seen: Instant,
+    due: Instant,
+    delay: Duration,
+}
+
 pub(crate) struct Reconciler<'a> {
     pub(crate) session: &'a Session,
     pub(crate) terms: &'a Terms,
+    pub(crate) ledger: &'a Ledger,
     pub(crate) lookup: &'a Lookup,
+    /// Names this worker in its claims.
+    pub(crate) id: &'a str,
+    pub(crate) concurrency: usize,
 }
 
 impl Reconciler<'_> {
-    pub(crate) async fn run(&self, subscription: &Subscription, wake: &Notify) -> Result<(), Error> {
-        let (queue, group) = (escape(&subscription.queue), escape(&subscription.group));
-        let list = format!("/api/v1/operations?queue={queue}&group={group}&state=effect_indeterminate");
-        // The time of each operation's next lookup and the delay after it. Both restart when `callBefore` passes.
-        let mut schedule = HashMap::new();
+    /// Looks up the operations that `query` lists, for as long as it lists them.
+    pub(crate) async fn watch(&self, query: &str, wake: &Notify) -> Result<(), Error> {
+        // An operation's schedule restarts when `callBefore` passes.
+        let mut schedules = HashMap::new();
         loop {
-            let (previous, mut next) = (std::mem::take(&mut schedule), Some(list.clone()));
-            while let Some(path) = next {
-                let mut page: Page = self.session.request(Method::GET, &path, ()).await?;
-                let (now, is_empty) = (Instant::now(), page.operations.is_empty());
-                page.operations.retain(|operation| {
+            let (previous, mut next) = (std::mem::take(&mut schedules), Some(query.to_owned()));
+            while let Some(page) = next {
+                let page = self.ledger.page(self.session, &page).await?;
+                let (now, is_empty, mut due) = (Instant::now(), page.operations.is_empty(), Vec::new());
+                for operation in page.operations {
                     let key = (operation.id.clone(), operation.fence, operation.may_be_running());
-                    let (at, delay) = previous.get(&key).copied().unwrap_or((now, BUSY_INTERVAL));
-                    schedule.insert(
-                        key,
-                        if at <= now { (now + delay, MAX_BACKOFF.min(delay * 2)) } else { (at, delay) },
-                    );
-                    at <= now
-                });
-                stream::iter(page.operations.into_iter().map(Ok))
-                    .try_for_each_concurrent(subscription.options.concurrency, |operation| {
-                        self.resolve(operation)
+                    let first = Schedule { first_seen: now, due: now, delay: Duration::ZERO };
+                    let mut schedule = previous.get(&key).copied().unwrap_or(first);
+                    if schedule.due <= now {
+                        schedule.delay = (schedule.delay * 2).clamp(BUSY_INTERVAL, MAX_BACKOFF);
+                        schedule.due = now + schedule.delay;
+                        due.push(Ok((operation, schedule)));
+                    }
+                    schedules.insert(key, schedule);
+                }
+                stream::iter(due)
+                    .try_for_each_concurrent(self.concurrency, |(operation, schedule)| {
+                        self.resolve(operation, schedule)
                     })
                     .await?;
                 if !is_empty {
                     sleep(Duration::from_millis(100)).await; // limits the load of a long list on the daemon
                 }
-                next = page.next.map(|after| format!("{list}&after={}", escape(&after)));
+                next = page.next.map(|after| format!("{query}&after={}", escape(&after)));
             }
-            let _ = timeout(if schedule.is_empty() { IDLE_INTERVAL } else { BUSY_INTERVAL }, wake.notified())
-                .await;
+            let interval = if schedules.is_empty() { IDLE_INTERVAL } else { BUSY_INTERVAL };
+            let _ = timeout(interval, wake.notified()).await;
         }
     }
 
-    async fn resolve(&self, operation: Operation) -> Result<(), Error> {
-        let outcome = self.decide(&operation).await.unwrap_or_else(|error| {
-            tracing::warn!(operation = operation.id, ?error, "the lookup failed and will be repeated");
-            None
-        });
-        let Some(outcome) = outcome else { return Ok(()) };
-        let happened = matches!(outcome, Outcome::Happened(_));
-        let step = operation.step(Action::Reconcile {
-            attempt_id: operation.attempt.as_ref().map(|attempt| attempt.id.clone()),
-            reconciler: if self.terms.owner.is_empty() { "lookup" } else { &self.terms.owner }.to_owned(),
-            outcome,
-        });
-        for result in self.session.steps(&[step]).await? {
-            if result.success {
-                tracing::info!(operation = operation.id, happened, "reconciled");
-            } else if happened || !LOST_RACE.contains(&result.code.as_str()) {
-                tracing::warn!(operation = operation.id, error = result.error, "reconcile was rejected");
+    /// Keeps other workers from looking up the operation. Returns its record, or `None` if another worker has it.
+    async fn claim(
+        &self,
+        operation: &Operation,
+        duration: Duration,
+        finished: bool,
+    ) -> Result<Option<Operation>, Error> {
+        let step = self.ledger.marked(operation.unowned_step(Action::Lookup {
+            lookup_id: self.id.to_owned(),
+            seconds: duration.as_secs(),
+            attempt_seconds: self.terms.attempt_seconds,
+            finished,
+        }));
+        let Some(result) = self.session.steps(&[step]).await?.pop() else { return Ok(None) };
+        if !LOST_RACE.contains(&result.code.as_str()) {
+            log_rejected(&operation.id, &result);
+        }
+        Ok(result.operation.filter(|_| result.success))
+    }
+
+    async fn resolve(&self, mut operation: Operation, schedule: Schedule) -> Result<(), Error> {
+        let (claims, held) =
+            (self.ledger.is_current(), Duration::from_secs(self.terms.timeout.as_secs() + 3));
+        if claims {
+            let Some(claimed) = self.claim(&operation, held, false).await? else { return Ok(()) };
+            operation = claimed;
+        }
+        // Absence counts only if the lookup starts after `callBefore`.
+        let mut is_early = operation.may_be_running();
+        if !claims && operation.contract_version != self.terms.version {
+            // An older daemon cannot extend the window, and that of another contract version may be too short.
+            is_early |= schedule.first_seen.elapsed() < self.terms.grace;
+        }
+        if let Some(found) = self.look(&operation).await {
+            let exists = !found.is_empty();
+            self.record(&operation, found).await?;
+            if operation.state != "effect_indeterminate" {
+                let age = time_between(&operation.effect_at, &operation.lookup_until);
+                if !is_early && age >= Some(RECHECK_PERIOD + held) {
+                    return self.claim(&operation, BUSY_INTERVAL, true).await.map(drop);
+                }
+            } else if exists || (!is_early && self.conclude_absent(&operation, claims).await?) {
+                return Ok(());
             }
+        }
+        if claims {
+            self.claim(&operation, schedule.delay, false).await?; // all workers share the backoff
         }
         Ok(())
     }
 
-    async fn decide(&self, operation: &Operation) -> Result<Option<Outcome>, BoxError> {
-        let lookup = async { (self.lookup)(operation.provider_key.clone()).await };
-        Ok(match call(self.terms.timeout, lookup).await?? {
-            Some(result) => Some(Outcome::Happened(self.terms.evidence(result)?)),
-            // `operation` was read before the lookup, so absence counts only if the lookup started after `callBefore`.
-            None if operation.may_be_running() => None,
-            None if self.needs_operator(operation) => {
-                tracing::warn!(
-                    operation = operation.id,
-                    "not found, but it may have happened; reconcile it manually"
-                );
-                None
-            }
-            None => Some(Outcome::DidNotHappen { reason: self.terms.reason("the lookup found no result") }),
-        })
+    /// The evidence that the lookup finds, or `None` if it fails.
+    pub(crate) async fn look(&self, operation: &Operation) -> Option<Vec<Evidence>> {
+        let found = async {
+            let lookup = async { (self.lookup)(operation.provider_key.clone()).await };
+            let results = call(self.terms.timeout, lookup).await??.into_iter().take(MAX_RESULTS);
+            results.map(|result| self.terms.evidence(result).map_err(BoxError::from)).collect()
+        };
+        let found: Result<_, BoxError> = found.await;
+        found
+            .inspect_err(|error| {
+                tracing::warn!(operation = operation.id, ?error, "the lookup failed and will be repeated");
+            })
+            .ok()
     }
 
-    fn needs_operator(&self, operation: &Operation) -> bool {
+    fn name(&self) -> String {
+        if self.terms.owner.is_empty() { "lookup" } else { &self.terms.owner }.to_owned()
+    }
+
+    /// Records the results that the ledger lacks. Returns the operation if there were any.
+    pub(crate) async fn record(
+        &self,
+        operation: &Operation,
+        mut found: Vec<Evidence>,
+    ) -> Result<Option<Operation>, Error> {
+        if !matches!(operation.state.as_str(), "effect_indeterminate" | "reserved" | "pending_effect") {
+            let known = || operation.evidence.iter().chain(&operation.anomalies);
+            found.retain(|evidence| known().all(|known| known.result_id != evidence.result_id));
+        }
+        let Some(first) = found.first().cloned() else { return Ok(None) };
+        let steps: Vec<_> = if self.ledger.is_current() {
+            let action = |evidence| Action::Found { reconciler: self.name(), evidence };
+            found.into_iter().map(|each| self.ledger.marked(operation.unowned_step(action(each)))).collect()
+        } else {
+            let action = |evidence| Action::Reconcile {
+                attempt_id: None,
+                reconciler: self.name(),
+                outcome: Outcome::Happened(evidence),
+            };
+            // If the record says that nothing happened, the first report only makes the outcome unknown.
+            [first].into_iter().chain(found).map(|each| operation.unowned_step(action(each))).collect()
+        };
+        let mut results = self.session.steps(&steps).await?;
+        results.iter().for_each(|result| log_rejected(&operation.id, result));
+        let Some(result) = results.pop() else { return Ok(None) };
+        if result.operation.as_ref().is_some_and(|operation| operation.verdict == "double_effect") {
+            tracing::error!(operation = operation.id, "double effect; compensate it, and raise grace");
+        } else if result.success {
+            tracing::info!(operation = operation.id, happened = true, "reconciled");
+        }
+        Ok(result.operation)
+    }
+
+    async fn conclude_absent(&self, operation: &Operation, claims: bool) -> Result<bool, Error> {
+        if !self.needs_operator(operation, claims) {
+            let step = operation.step(Action::Reconcile {
+                attempt_id: operation.attempt.as_ref().map(|attempt| attempt.id.clone()),
+                reconciler: self.name(),
+                outcome: Outcome::DidNotHappen {
+                    reason: self.terms.reason("the lookup found no result"),
+                    lookup_id: claims.then(|| self.id.to_owned()),
+                },
+            });
+            for result in self.session.steps(&[step]).await? {
+                if result.success {
+                    tracing::info!(operation = operation.id, happened = false, "reconciled");
+                }
+                if result.success || LOST_RACE.contains(&result.code.as_str()) {
+                    return Ok(result.success);
+                }
+                log_rejected(&operation.id, &result);
+            }
+        }
+        tracing::warn!(
+            operation = operation.id,
+            "not found, but it may have happened; reconcile it manually"
+        );
+        Ok(false)
+    }
+
+    fn needs_operator(&self, operation: &Operation, claims: bool) -> bool {
         let Some(attempt) = &operation.attempt else { return true };
+        // A daemon with claims checks the provider's window itself.
+        let lifetime = self.terms.key_lifetime.filter(|_| !claims);
+        let age = time_between(&attempt.opened_at, &jiff::Timestamp::now().to_string());
         !operation.anomalies.is_empty()
             || OPERATOR_REASONS.iter().any(|reason| operation.reason.starts_with(reason))
-            || self
-                .terms
-                .key_lifetime
-                .is_some_and(|lifetime| attempt.age_at(jiff::Timestamp::now()) > Some(lifetime))
+            || lifetime.is_some_and(|lifetime| age > Some(lifetime))
     }
 }

@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use crate::breaker::Breaker;
 use crate::error::{Error, Failure};
 use crate::message::{Ack, Action, Delivery, Status, Step, Verdict};
 use crate::transport::{Rejection, Transport, escape, segment};
@@ -29,7 +30,7 @@ pub(crate) type Tasks = JoinSet<Result<(), Error>>;
 pub struct Options {
     pub(crate) concurrency: usize,
     batch: u32,
-    lease: Duration,
+    pub(crate) lease: Duration,
     backoff: Option<Duration>,
 }
 
@@ -70,9 +71,13 @@ impl Options {
         if failure.permanent {
             return message.ack(Status::Dlq).reason(&failure.reason);
         }
+        let delay = failure.retry_after.or(self.delay_for(message));
+        message.ack(Status::Failed).reason(&failure.reason).delay(delay)
+    }
+
+    pub(crate) fn delay_for(&self, message: &Delivery) -> Option<Duration> {
         let factor = 1 << message.delivery_attempt.saturating_sub(1).min(16);
-        let backoff = self.backoff.map(|first| first.saturating_mul(factor).min(first.max(MAX_BACKOFF)));
-        message.ack(Status::Failed).reason(&failure.reason).delay(failure.retry_after.or(backoff))
+        self.backoff.map(|first| first.saturating_mul(factor).min(first.max(MAX_BACKOFF)))
     }
 }
 
@@ -154,15 +159,27 @@ pub(crate) struct Batch {
     pub(crate) steps: Vec<Step>,
     pub(crate) acks: Vec<Ack>,
     pub(crate) confirmed: HashSet<String>,
+    /// Progress to report with the next lease renewal.
     pub(crate) heartbeat: watch::Sender<Option<Step>>,
+}
+
+pub(crate) fn log_rejected(operation: &str, result: &Verdict) {
+    if !result.success {
+        tracing::warn!(operation, error = result.error, "a step was rejected");
+    }
 }
 
 impl Batch {
     /// Forgets the steps after the daemon has decided them.
-    pub(crate) fn clear_steps(&mut self, results: &[Verdict]) {
-        for (step, result) in self.steps.drain(..).zip(results).filter(|(_, result)| !result.success) {
-            tracing::warn!(operation = step.operation_id, error = result.error, "a step was rejected");
-        }
+    fn clear_steps(&mut self, results: &[Verdict]) {
+        self.steps.drain(..).zip(results).for_each(|(step, result)| log_rejected(&step.operation_id, result));
+    }
+
+    /// Sends the steps now instead of with the acks.
+    pub(crate) async fn flush(&mut self, session: &Session) -> Result<Vec<Verdict>, Error> {
+        let results = session.steps(&self.steps).await?;
+        self.clear_steps(&results);
+        Ok(results)
     }
 
     /// Ends the batch with a negative ack.
@@ -197,6 +214,10 @@ pub(crate) trait Handler: Send + Sync + 'static {
     const RESERVES: bool;
 
     fn subscription(&self) -> &Subscription;
+
+    fn breaker(&self) -> Option<&Breaker> {
+        None
+    }
 
     fn handle(
         &self,
@@ -241,8 +262,14 @@ pub(crate) fn spawn<H: Handler>(handler: &Arc<H>, session: &Session, tasks: &mut
 
 async fn serve<H: Handler>(handler: Arc<H>, session: Session) -> Result<(), Error> {
     let path = format!("{}&reserve={}", handler.subscription().path()?, H::RESERVES);
+    let poll = || async {
+        if let Some(breaker) = handler.breaker() {
+            breaker.wait().await;
+        }
+        session.request(Method::POST, &path, json!({})).await
+    };
     while !session.is_stopping()
-        && let Some(response) = session.until_stopped(session.request(Method::POST, &path, json!({}))).await
+        && let Some(response) = session.until_stopped(poll()).await
     {
         let mut response: Response = response?;
         while let Some(Popped { messages }) = response.pop.take()
@@ -270,8 +297,7 @@ async fn process<H: Handler>(
 ) -> Result<Response, Error> {
     let (mut batch, mut renewal) = (Batch::default(), Tasks::new());
     let duration = handler.subscription().options.lease;
-    let renewing =
-        renewal.spawn(renew(session.clone(), lease.to_owned(), duration, batch.heartbeat.subscribe()));
+    let renewing = renewal.spawn(renew(session.clone(), lease.to_owned(), duration, batch.heartbeat.clone()));
     for message in messages {
         if session.is_stopping() || renewing.is_finished() {
             batch.acks.push(message.ack(Status::Retry));
@@ -287,7 +313,7 @@ async fn process<H: Handler>(
         "steps": batch.steps,
         "acknowledgments": batch.acks,
         "releaseLease": H::RESERVES.then_some(lease),
-        "pop": !session.is_stopping(),
+        "pop": !(session.is_stopping() || handler.breaker().is_some_and(Breaker::is_open)),
     });
     let response: Response = session.request(Method::POST, path, body).await?;
     drop(renewal);
@@ -305,18 +331,20 @@ async fn renew(
     session: Session,
     lease: String,
     duration: Duration,
-    heartbeat: watch::Receiver<Option<Step>>,
+    heartbeat: watch::Sender<Option<Step>>,
 ) -> Result<(), Error> {
+    let mut stalled = false;
     loop {
-        sleep(duration / 3).await;
-        let step = heartbeat.borrow().clone();
-        if let Some(step) = step {
+        sleep(duration / if stalled { 12 } else { 3 }).await;
+        if let Some(step) = heartbeat.send_replace(None) {
             session.steps(&[step]).await?;
         }
         let path = format!("/api/v1/lease/{lease}/extend");
         let result: Verdict =
             session.request(Method::POST, &path, json!({"seconds": duration.as_secs()})).await?;
-        if !result.success {
+        // The handler can still report progress before the lease ends.
+        stalled = result.code == "no_progress";
+        if !(result.success || stalled) {
             tracing::warn!(lease, error = result.error, "cannot renew a lease");
             return Ok(());
         }

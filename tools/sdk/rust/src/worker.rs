@@ -10,8 +10,9 @@ use tokio::sync::watch;
 
 use crate::client::Client;
 use crate::consumer::Consumer;
-use crate::effect::{Effect, EffectRunner};
+use crate::effect::Effect;
 use crate::error::Error;
+use crate::runner::EffectRunner;
 use crate::subscription::{self, Session, Subscription, Tasks};
 
 /// Runs consumers and effects. It waits out daemon outages, and returns errors that a retry cannot fix.

@@ -1,0 +1,385 @@
+//! Runs an effect: records the attempt, calls the handler, records what is known of the outcome, and commits locally.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use reqwest::Method;
+use tokio::sync::{Notify, mpsc};
+use tokio::time::{Instant, sleep};
+
+use crate::breaker::Breaker;
+use crate::call::{CURRENT, Call};
+use crate::contract::Terms;
+use crate::effect::{CallResult, Effect};
+use crate::error::{BoxError, EffectError, Error, Failure, NoEffect};
+use crate::ledger::Ledger;
+use crate::message::{Action, Delivery, Operation, Status, time_between};
+use crate::reconciler::{INVALID_RESULT, Reconciler, check_permission};
+use crate::subscription::{self, Batch, Flow, Handler, Session, Subscription, Tasks, call};
+
+const CONTENTION_DELAY: Duration = Duration::from_millis(500);
+
+pub(crate) struct EffectRunner {
+    effect: Effect,
+    terms: Arc<Terms>,
+    ledger: Arc<Ledger>,
+    breaker: Breaker,
+    lookup_id: String,
+    unknown_recorded: Notify,
+    /// Results from [`Call::record`]. A batch that is dropped unsent logs its result.
+    late: mpsc::UnboundedSender<Batch>,
+}
+
+pub(crate) struct Prepared(Arc<EffectRunner>, mpsc::UnboundedReceiver<Batch>);
+
+impl Prepared {
+    pub(crate) fn spawn(self, session: Session, tasks: &mut Tasks) {
+        let Prepared(runner, mut late) = self;
+        subscription::spawn(&runner, &session, tasks);
+        tasks.spawn(async move {
+            let send_late = async {
+                while let Some(mut batch) = late.recv().await {
+                    batch.flush(&session).await?;
+                }
+                Ok(())
+            };
+            let reconciler = runner.reconciler(&session);
+            let resolve = async {
+                let Some(reconciler) = &reconciler else { return Ok(()) };
+                reconciler.watch("state=effect_indeterminate", &runner.unknown_recorded).await
+            };
+            let recheck = async {
+                runner.ledger.await_upgrade(&session).await?;
+                let Some(reconciler) = &reconciler else { return Ok(()) };
+                reconciler.watch("awaiting=recheck", &Notify::new()).await
+            };
+            let all = futures_util::future::try_join3(send_late, resolve, recheck);
+            session.until_stopped(all).await.transpose().map(drop)
+        });
+    }
+}
+
+impl EffectRunner {
+    pub(crate) async fn prepare(effect: Effect, session: &Session) -> Result<Prepared, Error> {
+        let Effect { subscription, requirements, .. } = &effect;
+        let ledger = Arc::new(Ledger::new(subscription, effect.confirmed.is_some()));
+        ledger.detect(session).await?;
+        let terms = Arc::new(requirements.establish(session, subscription, &ledger).await?);
+        if effect.lookup.is_some() {
+            requirements.advise_on_grace(&terms, subscription);
+            check_permission(session, &terms.owner).await?;
+        }
+        let breaker = Breaker::new(subscription.queue.clone(), effect.pause_after);
+        let lookup_id = terms.reason(&uuid::Uuid::new_v4().simple().to_string());
+        let ((late, results), unknown_recorded) = (mpsc::unbounded_channel(), Notify::new());
+        let runner = EffectRunner { effect, terms, ledger, breaker, lookup_id, unknown_recorded, late };
+        Ok(Prepared(Arc::new(runner), results))
+    }
+
+    fn reconciler<'a>(&'a self, session: &'a Session) -> Option<Reconciler<'a>> {
+        Some(Reconciler {
+            session,
+            terms: &self.terms,
+            ledger: &self.ledger,
+            lookup: self.effect.lookup.as_ref()?,
+            id: &self.lookup_id,
+            concurrency: self.subscription().options.concurrency,
+        })
+    }
+
+    fn backoff(&self, message: &Delivery) -> Option<Duration> {
+        self.subscription().options.delay_for(message)
+    }
+
+    /// A delay that keeps a repeated failure from becoming a busy loop.
+    fn pause(&self, message: &Delivery) -> Duration {
+        self.backoff(message).filter(|delay| !delay.is_zero()).unwrap_or(Duration::from_secs(1))
+    }
+
+    /// The time to wait if an attempt was declared absent sooner than this worker would have done.
+    fn remaining_grace(&self, record: &Operation) -> Option<Duration> {
+        let absent = "reconciled_did_not_happen";
+        let last = record.history.iter().rfind(|row| row.event == absent || row.event == "attempted")?;
+        let age = time_between(&record.attempt.as_ref()?.opened_at, &record.reserved_at)?;
+        (self.terms.timeout + self.terms.grace).checked_sub(age).filter(|_| last.event == absent)
+    }
+
+    /// Looks for an earlier attempt before it is repeated. Returns `None` if the next one may be made.
+    async fn look_before(
+        &self,
+        reconciler: &Reconciler<'_>,
+        batch: &mut Batch,
+        message: &Delivery,
+        record: &Operation,
+    ) -> Result<Option<Flow>, Error> {
+        let remaining = self.remaining_grace(record);
+        if remaining.is_none()
+            && let Some(found) = reconciler.look(record).await
+        {
+            if found.is_empty() {
+                return Ok(None);
+            }
+            if let Some(record) = reconciler.record(record, found).await?.filter(Operation::is_confirmed) {
+                tracing::warn!(
+                    operation = record.id,
+                    "the lookup found its result only after grace; raise grace"
+                );
+                return Ok(Some(self.commit(reconciler.session, batch, message, &record).await));
+            }
+        }
+        let delay = remaining.unwrap_or_else(|| self.pause(message));
+        Ok(Some(batch.end_with(message.ack(Status::Retry).delay(Some(delay)))))
+    }
+
+    async fn run_confirmed(&self, message: &Delivery, record: &Operation) -> Result<(), BoxError> {
+        let missing = "the operation requires a local commit; register a confirmed step";
+        let confirmed = self.effect.confirmed.as_ref().ok_or(missing)?;
+        let result_id = record.evidence.as_ref().map(|known| known.result_id.clone()).unwrap_or_default();
+        let work = confirmed(message, result_id).map_err(|_| "cannot decode the payload")?;
+        call(self.terms.timeout, work).await?
+    }
+
+    /// Runs the `confirmed` step of a confirmed operation if it is due.
+    async fn commit(
+        &self,
+        session: &Session,
+        batch: &mut Batch,
+        message: &Delivery,
+        record: &Operation,
+    ) -> Flow {
+        let is_due = record.local_commit_required || (self.ledger.commits && record.state != "acknowledged");
+        if is_due && record.local_committed_at.is_none() {
+            if let Err(error) = self.run_confirmed(message, record).await {
+                tracing::error!(
+                    operation = record.id,
+                    ?error,
+                    "the confirmed step failed and will be repeated"
+                );
+                if record.local_commit_required {
+                    let ack = message.ack(Status::Failed).reason("the confirmed step failed");
+                    return batch.end_with(ack.delay(self.backoff(message)));
+                }
+                // It was confirmed before the step was registered, so the daemon accepts no failure for it.
+                session.until_stopped(sleep(self.pause(message))).await;
+                return Flow::EndBatch;
+            }
+            batch.steps.push(record.unowned_step(Action::Commit));
+        }
+        batch.confirmed.insert(record.id.clone());
+        Flow::Completed
+    }
+
+    /// Calls the handler if that is allowed. After `Completed`, the batch's last step confirms the effect.
+    async fn attempt(
+        &self,
+        session: &Session,
+        batch: &mut Batch,
+        message: &Delivery,
+        operation: &Operation,
+        work: BoxFuture<'static, CallResult>,
+    ) -> Result<Flow, Error> {
+        let Some(_admission) = self.breaker.admit() else { return Ok(Flow::EndBatch) };
+        let Some(timeout) = self.open_attempt(session, batch, message, operation).await? else {
+            return Ok(batch.end_with(message.ack(Status::Retry).delay(Some(CONTENTION_DELAY))));
+        };
+        let (pending, heartbeat) = (batch.heartbeat.clone(), operation.step(Action::Heartbeat));
+        let progress: Arc<dyn Fn() + Send + Sync> =
+            Arc::new(move || drop(pending.send_replace(Some(heartbeat.clone()))));
+        let handle = Call { progress: Arc::downgrade(&progress), record: self.late_recorder(operation) };
+        let result = call(timeout, CURRENT.scope(handle, work)).await;
+        Ok(self.record(batch, message, operation, result))
+    }
+
+    fn late_recorder(&self, operation: &Operation) -> Arc<dyn Fn(String) + Send + Sync> {
+        let (terms, late) = (Arc::clone(&self.terms), self.late.clone());
+        let owner = self.ledger.marked(operation.step(Action::Heartbeat));
+        Arc::new(move |result_id| match terms.evidence(result_id) {
+            Ok(evidence) => {
+                let (mut batch, mut step) = (Batch::default(), owner.clone());
+                step.action = Action::Confirm(evidence);
+                batch.steps.push(step);
+                let _ = late.send(batch);
+            }
+            Err(error) => tracing::error!(operation = owner.operation_id, error, "a result is not usable"),
+        })
+    }
+
+    /// Records the attempt together with the previous result. Returns the timeout if the call may be made.
+    async fn open_attempt(
+        &self,
+        session: &Session,
+        batch: &mut Batch,
+        message: &Delivery,
+        operation: &Operation,
+    ) -> Result<Option<Duration>, Error> {
+        if self.effect.requirements.repeatable {
+            // If this message keeps killing its worker, the failures must not count against an earlier one.
+            if message.delivery_attempt > 1 && !batch.steps.is_empty() {
+                batch.flush(session).await?;
+            }
+            // Starting a message is progress, as its attempt would be.
+            batch.heartbeat.send_replace(Some(operation.step(Action::Heartbeat)));
+            return Ok(Some(self.terms.timeout));
+        }
+        batch.steps.push(self.ledger.marked(operation.step(Action::Attempt {
+            attempt_id: operation.own_attempt_id(),
+            attempt_seconds: self.ledger.is_current().then_some(self.terms.attempt_seconds),
+        })));
+        let sent = Instant::now();
+        let results = batch.flush(session).await?;
+        let opened = results.last().filter(|result| result.success);
+        let Some(attempt) = opened.and_then(|result| result.operation.as_ref()?.attempt.as_ref()) else {
+            return Ok(None);
+        };
+        let timeout = self.terms.call_timeout(attempt, sent.elapsed());
+        if timeout.is_none() {
+            tracing::warn!(operation = operation.id, "not called, because callBefore is too close");
+        } else if results.iter().all(|result| result.success) {
+            return Ok(timeout);
+        }
+        self.deny(batch, operation, "the provider was not called", true);
+        Ok(None)
+    }
+
+    fn deny(&self, batch: &mut Batch, operation: &Operation, reason: &'static str, attempted: bool) {
+        if attempted || self.ledger.is_current() {
+            let (attempt_id, reason) =
+                (attempted.then(|| operation.own_attempt_id()), self.terms.reason(reason));
+            batch.steps.push(operation.step(Action::Deny { attempt_id, reason }));
+        }
+    }
+
+    fn record(
+        &self,
+        batch: &mut Batch,
+        message: &Delivery,
+        operation: &Operation,
+        result: Result<CallResult, &'static str>,
+    ) -> Flow {
+        let (options, attempted) = (&self.subscription().options, !self.effect.requirements.repeatable);
+        // The text of an error may contain payload data, so it is logged but not recorded.
+        let (reason, error) = match result {
+            Ok(Ok(result_id)) => match self.terms.evidence(result_id) {
+                Ok(evidence) => {
+                    self.breaker.known();
+                    batch.steps.push(self.ledger.marked(operation.step(Action::Confirm(evidence))));
+                    return Flow::Completed;
+                }
+                Err(error) => (INVALID_RESULT, error.into()),
+            },
+            Ok(Err(EffectError::NoEffect(NoEffect(failure)))) => {
+                self.breaker.known();
+                if failure.retry_after > Some(Duration::ZERO)
+                    && !failure.permanent
+                    && self.ledger.is_current()
+                {
+                    let attempt_id = attempted.then(|| operation.own_attempt_id());
+                    let reason = self.terms.reason("postponed");
+                    batch.steps.push(operation.step(Action::Postpone { attempt_id, reason }));
+                    return batch.end_with(message.ack(Status::Retry).delay(failure.retry_after));
+                }
+                self.deny(batch, operation, "no effect", attempted);
+                return batch.end_with(options.nack(message, &failure));
+            }
+            Ok(Err(EffectError::Unknown(error))) => ("the handler returned an error", error),
+            Err(cause) => (cause, cause.into()),
+        };
+        tracing::warn!(
+            operation = operation.id,
+            transaction_id = message.transaction_id,
+            ?error,
+            "the outcome is unknown"
+        );
+        self.breaker.unknown(&operation.id);
+        if !attempted {
+            return batch.end_with(options.nack(message, &Failure::new(reason)));
+        }
+        let (attempt_id, reason) = (operation.own_attempt_id(), self.terms.reason(reason));
+        batch.steps.push(operation.step(Action::Unknown { attempt_id, reason }));
+        if let Some(window) = self.terms.key_lifetime.filter(|_| self.terms.retries_within_window) {
+            let delay = self.backoff(message).unwrap_or_default().min(window / 8);
+            batch.acks.push(message.ack(Status::Retry).delay(Some(delay)));
+        }
+        Flow::EndBatch
+    }
+}
+
+impl Handler for EffectRunner {
+    const RESERVES: bool = true;
+
+    fn subscription(&self) -> &Subscription {
+        &self.effect.subscription
+    }
+
+    fn breaker(&self) -> Option<&Breaker> {
+        Some(&self.breaker)
+    }
+
+    async fn handle(&self, session: &Session, batch: &mut Batch, message: &Delivery) -> Result<Flow, Error> {
+        let later = || message.ack(Status::Retry).delay(Some(CONTENTION_DELAY));
+        let Some(operation) = &message.operation else { return Ok(batch.end_with(later())) };
+        match operation.state.as_str() {
+            _ if batch.confirmed.contains(&operation.id) => return Ok(Flow::Completed),
+            _ if operation.is_confirmed() => {
+                return Ok(self.commit(session, batch, message, operation).await);
+            }
+            state @ ("conflicting" | "terminal_failure") => {
+                tracing::warn!(operation = operation.id, state, "not attempted, because of its state");
+                return Ok(batch.end_with(message.ack(Status::Failed).reason(&operation.reason)));
+            }
+            // In these two states the daemon withholds the message itself, and accepts no ack.
+            "attempt_open" | "effect_indeterminate" => return Ok(Flow::EndBatch),
+            _ if operation.owner_token.is_none() => return Ok(batch.end_with(later())),
+            _ => {}
+        }
+        let work = match (self.effect.prepare)(message, operation.provider_key.clone()) {
+            Ok(work) => work,
+            Err(ack) => {
+                self.deny(batch, operation, "invalid payload", false);
+                return Ok(batch.end_with(ack));
+            }
+        };
+
+        // If a decision allowed this attempt, the provider may have shown the earlier one since.
+        let mut repeats = None;
+        if let Some(reconciler) = self.reconciler(session).filter(|_| operation.attempt.is_some()) {
+            let path = format!("/api/v1/operations/{}", operation.id);
+            let record: Operation = session.request(Method::GET, &path, ()).await?;
+            if record.decided_by.is_some() {
+                if let Some(flow) = self.look_before(&reconciler, batch, message, &record).await? {
+                    return Ok(flow);
+                }
+                repeats = Some(reconciler);
+            }
+        }
+
+        if self.attempt(session, batch, message, operation, work).await? == Flow::EndBatch {
+            return Ok(Flow::EndBatch);
+        }
+        if repeats.is_none() && !self.ledger.commits {
+            batch.confirmed.insert(operation.id.clone());
+            return Ok(Flow::Completed);
+        }
+        // The result is durable before more application code runs.
+        let Some(record) = batch.flush(session).await?.pop().and_then(|result| result.operation) else {
+            return Ok(Flow::EndBatch);
+        };
+        if let Some(reconciler) = repeats
+            && let Some(found) = reconciler.look(&record).await
+        {
+            reconciler.record(&record, found).await?;
+        }
+        Ok(if record.is_confirmed() {
+            self.commit(session, batch, message, &record).await
+        } else {
+            Flow::EndBatch
+        })
+    }
+
+    fn reported(&self, batch: &Batch) {
+        if batch.steps.iter().any(|step| matches!(step.action, Action::Unknown { .. })) {
+            self.unknown_recorded.notify_one();
+        }
+    }
+}

@@ -1,0 +1,66 @@
+"""The local commit after a confirmed effect, for both libraries."""
+
+import pytest
+from doubles import DECLINED, LOST_RESPONSE
+from shop import CONTRACT, Shop, kill, until
+
+
+@pytest.mark.parametrize("ordered", [False, True])
+@pytest.mark.parametrize("confirmed_by", ["lookup", "operator"])
+async def test_every_charged_order_is_marked_as_paid(shop: Shop, confirmed_by: str, ordered: bool) -> None:
+    shop.provider.script |= {"b": [LOST_RESPONSE], "c": [DECLINED]}
+    await shop.push("abcd")
+    shop.worker(confirmed=True, ordered=ordered, lookup=confirmed_by == "lookup")
+    if confirmed_by == "operator":
+        unknown = await shop.reaches("b", "effect_indeterminate")
+        await shop.client.step(unknown["id"], "reconcile", outcome="happened", reconciler="on-call", resultId="ch_2")
+    await shop.drained()
+    assert shop.provider.calls == list("abcd")
+    assert shop.provider.database.paid == {"a": "ch_1", "b": "ch_2", "d": "ch_4"}
+    for order in "abd":
+        assert "localCommittedAt" in await shop.reaches(order)
+    assert (await shop.client.request("GET", CONTRACT))["contract"]["localCommit"] == "required"
+
+
+@pytest.mark.parametrize("repeatable", [False, True])
+async def test_a_failing_step_outlasts_the_failure_budget_and_repeats_no_effect(shop: Shop, repeatable: bool) -> None:
+    database = shop.provider.database
+    database.fails = lambda order: order == "a" and database.writes.count("a") <= 2
+    await shop.push("ab")
+    shop.worker(confirmed=True, repeatable=repeatable, contract={"terminal": {"afterAttempts": 1}})
+    await shop.drained()
+    assert (shop.provider.calls, database.paid) == (list("ab"), {"a": "ch_1", "b": "ch_2"})
+    assert "secret" not in str(await shop.reaches("a"))
+    assert await shop.dead_letters() == []
+
+
+async def test_a_crash_during_the_step_needs_no_lookup(shop: Shop) -> None:
+    database = shop.provider.database
+    database.available.clear()
+    await shop.push("a")
+    worker = shop.worker(confirmed=True, lookup=False, lease=2)
+    await until(lambda: database.writes)
+    kill(worker)
+    assert not (await shop.client.statement(shop.provider.keys["a"]))["complete"]
+    database.available.set()
+    shop.worker(confirmed=True, lookup=False)
+    await shop.drained()
+    assert (shop.provider.calls, database.writes) == (["a"], ["a", "a"])
+    assert (await shop.client.statement(shop.provider.keys["a"]))["complete"]
+
+
+async def test_the_step_also_runs_under_a_contract_that_does_not_require_it(shop: Shop) -> None:
+    await shop.client.request("PUT", CONTRACT, {"attemptMaxSeconds": 200, "indeterminate": {"order": "park"}})
+    shop.provider.script["a"] = [LOST_RESPONSE]
+    await shop.push("ab")
+    shop.worker(confirmed=True)
+    await shop.drained()
+    assert shop.provider.database.paid == {"a": "ch_1", "b": "ch_2"}
+    assert "skip the confirmed step" in shop.log()
+
+
+async def test_a_worker_without_the_step_does_not_start_if_it_is_required(shop: Shop) -> None:
+    await shop.client.request("PUT", CONTRACT, {"attemptMaxSeconds": 200, "localCommit": "required"})
+    await shop.push("a")
+    await shop.fails_with("requires a local commit", shop.worker(update_contract=True))
+    assert not shop.provider.calls

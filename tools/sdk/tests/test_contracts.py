@@ -1,0 +1,72 @@
+"""Contract options and older daemons, for both libraries."""
+
+from typing import Any
+
+import pytest
+from doubles import LOST_REQUEST, LOST_RESPONSE, Proxy, busy
+from shop import CONTRACT, Shop, until
+
+
+async def test_nothing_in_the_contract_option_is_ignored(shop: Shop) -> None:
+    await shop.client.request("PUT", CONTRACT, {"attemptMaxSeconds": 200, "lease": {"maxTotalSeconds": 900}})
+    fields: dict[str, Any] = {
+        "retentionHorizonSeconds": "400d",
+        "providerDedupSeconds": "soon",
+        "lease": {"maxTotalSeconds": "1h", "requireProgress": 0},
+        "postponement": {"maxSeconds": "1h"},
+        "horizon": None,
+        "terminals": {},
+    }
+    await shop.fails_with("does not match", shop.worker(contract=fields))
+    for name in [*fields.keys() - {"lease", "postponement"}, "maxTotalSeconds", "requireProgress", "maxSeconds"]:
+        assert f"{name} is" in shop.log()
+    await shop.fails_with("contradicts", shop.worker(ordered=True, contract={"indeterminate": {"order": "park"}}))
+    await shop.fails_with("start is not stored", shop.worker(contract={"start": "new"}))
+
+
+async def test_values_are_compared_as_the_daemon_stores_them(shop: Shop) -> None:
+    fields = {
+        "retentionHorizonSeconds": "400d",
+        "providerDedupSeconds": "2 weeks",
+        "attemptMaxSeconds": "PT1H30M",
+        "lease": {"maxTotalSeconds": "1.5h"},
+        "indeterminate": {"maxAgeSeconds": "1h 30m"},
+        "fingerprint": {"fields": ["/total", "/id", "/id"]},
+        "localCommit": "none",
+        "retryWithinProviderWindow": False,
+    }
+    await shop.client.request("PUT", CONTRACT, fields)
+    await shop.push("a")
+    shop.worker(contract=fields)
+    await shop.reaches("a")
+
+
+@pytest.mark.parametrize("start", [None, "new"])
+async def test_a_new_group_skips_existing_messages_or_warns(shop: Shop, start: str | None) -> None:
+    await shop.push("a")
+    shop.worker(start=start)
+
+    async def has_contract() -> bool:
+        return bool((await shop.client.request("GET", "/api/v1/contracts"))["contracts"])
+
+    await until(has_contract)
+    await shop.push("b")
+    await shop.reaches("b")
+    assert shop.provider.calls == list("b" if start else "ab")
+    assert ("WARNING about the contract" in shop.log()) == (start is None)
+    assert "search can lag" in shop.log()
+
+
+@pytest.mark.parametrize("outdated", ["daemon", "cluster"])
+async def test_an_older_daemon_serves_all_but_the_new_options(shop: Shop, proxy: Proxy, outdated: str) -> None:
+    proxy.outdated = outdated
+    needs = "needs a daemon of version 0.3.0"
+    await shop.fails_with(f"the confirmed step {needs}", shop.worker(confirmed=True))
+    await shop.fails_with(f"postponement {needs}", shop.worker(contract={"postponement": {"maxSeconds": 5}}))
+    await shop.fails_with(f"start {needs}", shop.worker(start="new"))
+    shop.provider.script |= {"a": [busy(0.1)], "b": [LOST_RESPONSE], "c": [LOST_REQUEST]}
+    await shop.push("abc")
+    shop.worker(timeout=1, grace=0, start="all", contract={"localCommit": "none"})
+    await shop.drained()
+    assert sorted(shop.provider.charged) == list("abc")
+    assert "older than 0.3.0" in shop.log()
