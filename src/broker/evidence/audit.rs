@@ -20,6 +20,7 @@ use crate::broker::state::Partition;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::ledger::rests_from;
 use crate::format::ledger::Operation;
+use crate::format::note;
 use crate::index::Lookup;
 use crate::types::{Offset, OperationId, PartitionId, WallTime};
 
@@ -89,6 +90,10 @@ impl Task for InMemory {
 
     fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<OperationPage, Interrupt> {
         let InMemory(query, filter, page) = self;
+        if filter.awaiting.is_some() {
+            // The worker libraries send this filter to find out whether they can use the steps that it concerns.
+            cx.require_format(note::WORKFLOW_FORMAT, "the parameter awaiting")?;
+        }
         list_operations(cx, query, page, |operation| filter.matches(operation))?;
         Ok(std::mem::take(page))
     }

@@ -33,6 +33,8 @@ use crate::types::{LeaseId, OperationId, OwnerToken, WallTime};
 
 /// Seconds of a claim that does not say.
 const CLAIM_SECONDS: u32 = 60;
+/// Maximum of `attemptSeconds` and of a lookup claim. They follow from a worker's timeout, not from its lease.
+const WINDOW_MAX: (u32, &str) = (1_296_000, "15 days");
 const LOOKUP_SECONDS: u32 = 30;
 
 envelope!(
@@ -179,19 +181,18 @@ impl Reader<'_, '_> {
         Ok(proof(token, fence))
     }
 
-    /// A duration of at most the longest lease.
+    /// A duration of at most `limit` seconds, which `origin` explains.
     fn seconds(
         &self,
         name: &str,
         field: Option<Option<Count>>,
-        limits: &Limits,
+        (limit, origin): (u32, &str),
     ) -> Result<Option<u32>, Error> {
         let Some(Count(seconds)) = field.flatten() else { return Ok(None) };
-        let limit = limits.lease_seconds_max;
         let seconds = u32::try_from(seconds).ok().filter(|seconds| (1..=limit).contains(seconds));
-        seconds.map(Some).ok_or_else(|| {
-            self.refuse(format_args!("{name} must be from 1 to {limit} (limits.lease_seconds_max)"))
-        })
+        seconds
+            .map(Some)
+            .ok_or_else(|| self.refuse(format_args!("{name} must be from 1 to {limit} ({origin})")))
     }
 
     fn action(&self, kind: Kind, limits: &Limits) -> Result<Action, Error> {
@@ -221,7 +222,7 @@ impl Reader<'_, '_> {
             }
             Kind::Commit => Action::Commit(event(EventKind::LocalCommitted, self.text("by", &asked.by)?)?),
             Kind::Lookup => {
-                let seconds = self.seconds("seconds", asked.seconds, limits)?.unwrap_or(LOOKUP_SECONDS);
+                let seconds = self.seconds("seconds", asked.seconds, WINDOW_MAX)?.unwrap_or(LOOKUP_SECONDS);
                 Action::Lookup {
                     id: self.required("lookupId", &asked.lookup)?.into(),
                     seconds: (asked.finished.flatten() != Some(true)).then_some(seconds),
@@ -243,7 +244,13 @@ impl Reader<'_, '_> {
                 Step::Reserve { lease: LeaseId(uuid(&lease).unwrap_or_default()) }
             }
             StepKind::Claim => Step::Claim {
-                seconds: self.seconds("seconds", asked.seconds, limits)?.unwrap_or(CLAIM_SECONDS),
+                seconds: self
+                    .seconds(
+                        "seconds",
+                        asked.seconds,
+                        (limits.lease_seconds_max, "limits.lease_seconds_max"),
+                    )?
+                    .unwrap_or(CLAIM_SECONDS),
             },
             StepKind::Handoff => Step::Handoff { reference: self.required("reference", &asked.reference)? },
             StepKind::Attempt => Step::Attempt { id: self.required("attemptId", &asked.attempt)? },
@@ -388,7 +395,7 @@ impl EvidenceStep<'_> {
         };
         let lookup = reader.text("lookupId", &self.lookup)?;
         Ok(AnyStep {
-            attempt_seconds: reader.seconds("attemptSeconds", self.attempt_seconds, limits)?,
+            attempt_seconds: reader.seconds("attemptSeconds", self.attempt_seconds, WINDOW_MAX)?,
             lookup: (!lookup.is_empty()).then(|| lookup.into()),
             requires_local_commit: self.require_local_commit.flatten() == Some(true),
             ..AnyStep::new(operation_id(id), reader.action(kind, limits)?, owner)

@@ -227,5 +227,9 @@ impl Upgrade<'_> {
             let (status, response) = self.configure(node).await;
             assert_eq!((status, &response["code"]), (409, &json!("cluster_upgrade_pending")), "{response}");
         }
+        // The worker libraries decide with this request whether they can use the newer steps.
+        let list = async || self.cluster.nodes[leader].try_get("/api/v1/operations?awaiting=recheck").await;
+        let response = eventually(async || list().await.filter(|response| response.status != 503)).await;
+        assert_eq!(response.json()["code"], "cluster_upgrade_pending");
     }
 }

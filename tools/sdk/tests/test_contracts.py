@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 from doubles import LOST_REQUEST, LOST_RESPONSE, Proxy, busy
-from shop import CONTRACT, Shop, until
+from shop import CONTRACT, Shop, kill, until
 
 
 async def test_nothing_in_the_contract_option_is_ignored(shop: Shop) -> None:
@@ -55,6 +55,15 @@ async def test_a_new_group_skips_existing_messages_or_warns(shop: Shop, start: s
     assert shop.provider.calls == list("b" if start else "ab")
     assert ("WARNING about the contract" in shop.log()) == (start is None)
     assert "search can lag" in shop.log()
+
+
+async def test_a_short_lease_limit_does_not_limit_timeout_and_grace(shop: Shop) -> None:
+    kill(shop.daemon)
+    shop.start_daemon("--limits-lease-seconds-max=600")
+    shop.provider.script["a"] = [LOST_RESPONSE]
+    await shop.push("a")
+    shop.worker(timeout=3600, grace=3600)
+    await shop.reaches("a")
 
 
 @pytest.mark.parametrize("outdated", ["daemon", "cluster"])
