@@ -38,6 +38,9 @@ impl Line<'_> {
             return Err(Failure::Plain(format!("{FORM}; convert an array with `jq -c '.[]'`")));
         }
         let line: Line<'_> = serde_json::from_str(text).map_err(|error| {
+            if text.contains("}\r{") {
+                return Failure::Plain("the lines end with CR alone; save the file with LF or CRLF".into());
+            }
             Failure::Plain(format!(
                 "{}; {FORM}",
                 error.to_string().replace(" at line 1 column ", " at column ")

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::client::found;
 use super::confirm::{Confirm, Plan};
 use super::connection::variable;
-use super::decisions::{Justified, Reconcile};
+use super::decisions::{Commit, Justified, Reconcile};
 use super::input::{name, time};
 use super::print::{self, Column, Listing, PAGE_ROWS, Paging, count, number, plain, rows, short, text};
 use super::{Client, Route, Session, queues};
@@ -82,6 +82,14 @@ Examples:
         after_help = "Example:\n  combctl operations reopen --queue orders --received-since 2h --reason fixed --dry-run"
     )]
     Reopen(Justified),
+    /// Record the local commit of confirmed effects, after updating the application's own state by hand.
+    ///
+    /// Workers then acknowledge the messages without running their own local commit.
+    #[command(after_help = "\
+Examples:
+  combctl operations list --awaiting local-commit
+  combctl operations commit ID --result-id ch_4711 --reason 'marked as paid by hand'")]
+    Commit(Commit),
     /// Record a refund or other remedy for a terminated operation or a double effect.
     Compensate(Compensate),
     /// Print open and settled operations as NDJSON, for an audit.
@@ -132,6 +140,9 @@ pub(crate) struct Filter {
     /// Only this verdict, such as complete, failed or double-effect.
     #[arg(long, value_parser = keyword)]
     verdict: Option<String>,
+    /// Only those that wait for this: local-commit, or recheck (a lookup after a repeated attempt).
+    #[arg(long, value_name = "STEP", value_parser = keyword)]
+    awaiting: Option<String>,
     /// Only open operations.
     #[arg(long, conflicts_with_all = ["settled", "since", "before"])]
     open: bool,
@@ -151,8 +162,13 @@ pub(super) fn keyword(text: &str) -> Result<String, &'static str> {
 }
 
 impl Filter {
-    pub(super) fn in_state(scope: Scope, state: &str) -> Filter {
-        Filter { scope, state: Some(state.to_owned()), ..Filter::default() }
+    pub(super) fn of(scope: Scope, state: Option<&str>, awaiting: Option<&str>) -> Filter {
+        Filter {
+            scope,
+            state: state.map(str::to_owned),
+            awaiting: awaiting.map(str::to_owned),
+            ..Filter::default()
+        }
     }
 
     pub(super) fn route(&self) -> Route {
@@ -164,6 +180,7 @@ impl Filter {
             .route()
             .optional("state", &state)
             .optional("verdict", &self.verdict)
+            .optional("awaiting", &self.awaiting)
             .optional("from", &self.since)
             .optional("to", &self.before)
     }
@@ -182,6 +199,10 @@ impl Filter {
         route: &Route,
         mut proceed: impl FnMut(&Value) -> Result<bool, Failure>,
     ) -> Result<(), Failure> {
+        if self.awaiting.is_some() && !self.open && !self.settled {
+            // Operations that wait for a step are not archived.
+            return scan(client, route, true, proceed).map(drop);
+        }
         if let Some(settled) = self.settled() {
             return scan(client, &route.with("settled", settled), true, proceed).map(drop);
         }
@@ -305,7 +326,11 @@ impl Command {
                 let route = filter.route().with("keys", true).with("limit", paging.page());
                 let mut listing = Listing::new(*output, "operations", LIST, paging.limit());
                 let add = |operation: &Value| listing.add(operation.clone(), operation);
-                match filter.open || filter.settled() == Some(true) || filter.verdict.is_some() {
+                match filter.open
+                    || filter.settled() == Some(true)
+                    || filter.verdict.is_some()
+                    || filter.awaiting.is_some()
+                {
                     true => filter.search(client, &route, add)?,
                     false => scan(client, &route, false, add).map(drop)?,
                 }
@@ -315,6 +340,7 @@ impl Command {
             Command::Reconcile(reconcile) => reconcile.run(session),
             Command::Terminate(decision) => decision.run(session, "terminate", "forbid further attempts"),
             Command::Reopen(decision) => decision.run(session, "reopen", "allow attempts again"),
+            Command::Commit(commit) => commit.run(session),
             Command::Compensate(compensate) => compensate.run(session),
             Command::Export { filter, keys } => {
                 filter.scope.check(client);

@@ -56,7 +56,7 @@ pub(super) struct Matching {
     /// Only this consumer group.
     #[arg(short, long, value_parser = name)]
     group: Option<String>,
-    /// Only this state [default: indeterminate, or terminal-failure for reopen]
+    /// Only this state [default: indeterminate; terminal-failure for reopen; any that awaits a commit]
     #[arg(long, value_parser = keyword)]
     state: Option<String>,
     /// Only operations whose recorded reason contains this text (case-sensitive).
@@ -82,7 +82,7 @@ impl Matching {
         }
         let scope = Scope { queue: self.queue.clone(), group: self.group.clone() };
         scope.check(client);
-        let filter = Filter::in_state(scope, self.state.as_deref().unwrap_or(step.usual_state()));
+        let filter = Filter::of(scope, self.state.as_deref().or(step.usual_state()), step.awaited());
         let (mut planned, limit) = (Vec::new(), self.limit.map_or(usize::MAX, NonZeroUsize::get));
         let mut seen = std::collections::HashSet::new();
         filter.search(client, &filter.route().with("keys", true).with("limit", PAGE_ROWS), |operation| {

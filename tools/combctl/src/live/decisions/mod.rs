@@ -1,4 +1,4 @@
-//! `combctl operations reconcile`, `terminate` and `reopen`, for one operation or many.
+//! `combctl operations reconcile`, `terminate`, `reopen` and `commit`, for one operation or many.
 
 mod bulk;
 mod list;
@@ -58,6 +58,30 @@ impl Justified {
     ) -> Result<bool, Failure> {
         self.decision
             .submit(session, &Step { name, effect, fields: vec![("reason", self.reason.as_str().into())] })
+    }
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Commit {
+    /// The result that you stored; fails if the ledger confirmed another.
+    #[arg(long, value_name = "ID", value_parser = name)]
+    result_id: Option<String>,
+    #[command(flatten)]
+    justified: Justified,
+}
+
+impl Commit {
+    pub(super) fn run(&self, session: &Session) -> Result<bool, Failure> {
+        let Justified { reason, decision } = &self.justified;
+        if decision.attempt.is_some() {
+            return Err(Failure::Plain(
+                "a commit names no attempt; use --result-id instead of --attempt".into(),
+            ));
+        }
+        let fields = vec![("reason", reason.as_str().into()), ("resultId", self.result_id.clone().into())];
+        let effect =
+            "record that the application's state is updated, so that workers skip their local commit";
+        decision.submit(session, &Step { name: "commit", effect, fields })
     }
 }
 
@@ -127,16 +151,27 @@ impl Step {
     }
 
     /// The state that a filter selects unless it names one.
-    fn usual_state(&self) -> &'static str {
-        if self.name == "reopen" { "terminal_failure" } else { "indeterminate" }
+    fn usual_state(&self) -> Option<&'static str> {
+        match self.name {
+            "commit" => None,
+            "reopen" => Some("terminal_failure"),
+            _ => Some("indeterminate"),
+        }
+    }
+
+    /// What the operations that a filter selects must be waiting for.
+    fn awaited(&self) -> Option<&'static str> {
+        (self.name == "commit").then_some("local_commit")
     }
 
     fn takes_result(&self) -> bool {
-        self.field("outcome").is_some_and(|outcome| outcome == "happened")
+        self.name == "commit" || self.field("outcome").is_some_and(|outcome| outcome == "happened")
     }
 
     /// The request for an operation, which has these fields of its own.
     fn body(&self, by: &str, own: impl IntoIterator<Item = (&'static str, Value)>) -> Value {
+        // A commit is about the confirmed result, whichever attempt produced it.
+        let own = own.into_iter().filter(|(key, _)| self.name != "commit" || *key != "attemptId");
         let by = (if self.name == "reconcile" { "reconciler" } else { "by" }, by.into());
         let fields = self.fields.iter().cloned().chain([by]).chain(own).filter(|(_, value)| !value.is_null());
         fields.map(|(key, value)| (key.to_owned(), value)).collect::<Map<_, _>>().into()
@@ -185,6 +220,12 @@ impl Decision {
                 .inspect_err(|_| warn_if_recorded(client, id, step.field("resultId")))?;
             let contradiction = step.contradiction(&response).inspect(|text| warn(text));
             let mut text = format!("Operation {id} is now {}.", plain(&response["state"]));
+            if response["localCommitRequired"] == true
+                && response["localCommittedAt"].is_null()
+                && response["state"] == "effect_confirmed"
+            {
+                text.push_str(" A worker still has to run its local commit.");
+            }
             if needs_replay {
                 text.push_str(" Its message is a dead letter; deliver it again with `combctl dlq replay`.");
             }

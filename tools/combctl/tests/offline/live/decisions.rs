@@ -74,3 +74,24 @@ async fn a_list_is_decided_as_far_as_possible_and_rejections_fail_the_command() 
     );
     assert_eq!([desk.state(b).await, desk.state(c).await], ["effect_indeterminate", "terminal_failure"]);
 }
+
+#[tokio::test]
+async fn an_operator_lists_and_records_local_commits() {
+    let desk = Desk::new("local-commit", json!({"localCommit": "required"})).await;
+    let cli = Cli::of(&desk.lane);
+    cli.feed("push Q -p P", "{}\n".repeat(4), 0);
+    let jobs = desk.reserve_all(4).await;
+    for job in &jobs[..3] {
+        desk.take(job, "attempt", json!({"attemptId": "1"})).await;
+        desk.take(job, "confirm", json!({"resultId": "ch_1"})).await;
+    }
+    let (awaiting, commit) =
+        ("operations list -q Q --awaiting local-commit", "operations commit --by on-call --reason paid");
+    assert_eq!(cli.rows(awaiting).len(), 3);
+    cli.fails(&format!("{commit} {} --yes", jobs[3].id()), 2, "not_confirmed");
+    cli.fails(&format!("{commit} {} --result-id ch_2 --yes", jobs[0].id()), 2, "result_differs");
+    cli.destroy(&format!("{commit} {} --result-id ch_1", jobs[0].id()), awaiting);
+    assert!(cli.text(&format!("operations show {}", jobs[0].id())).contains("localCommittedAt"));
+    assert_eq!(cli.json(&format!("{commit} -q Q --yes"))["applied"], 2);
+    assert!(cli.rows(awaiting).is_empty());
+}
