@@ -98,8 +98,9 @@ pub(crate) fn results_bytes(places: &[Place<'_>], fields: usize) -> usize {
     places.iter().map(|place| fields + name_bytes(&place.queue) + name_bytes(&place.transaction_id)).sum()
 }
 
+/// The size of a name in a response. Escapes in a short name are not counted.
 #[inline]
-fn name_bytes(name: &str) -> usize {
+pub(super) fn name_bytes(name: &str) -> usize {
     if name.len() <= SHORT_NAME_BYTES { name.len() } else { text_bytes(name) }
 }
 
@@ -271,8 +272,9 @@ impl<'a> PushBatch<'a> {
         if self.places.len() >= self.prepaid {
             bytes += MESSAGE_BYTES;
         }
-        if payload > self.largest && !self.handle.status().encryption.keys().is_empty() {
-            bytes += 3 * (payload - std::mem::replace(&mut self.largest, payload));
+        if payload > self.largest {
+            let more = payload - std::mem::replace(&mut self.largest, payload);
+            bytes += if self.handle.status().encryption.keys().is_empty() { 0 } else { 3 * more };
         }
         charge(bytes).map(|()| entry + ENTRY_BYTES)
     }

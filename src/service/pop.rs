@@ -7,10 +7,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use super::batch::name_bytes;
 use super::corruption::{Depth, leave_out, messages};
 use super::evidence::admission::{Operations, admit};
 use super::inflight::{Charge, Pool, Priority};
-use super::json::text_bytes;
 use super::names::check_names;
 use super::{Error, Service, read};
 use crate::broker::delivery::deliveries::Delivered;
@@ -163,12 +163,12 @@ const ADMISSION_BYTES: u64 = 1024;
 /// The copies of a piece while it is read.
 const PIECE_BYTES: u64 = 512;
 
-/// The expected size of the response with these claims. Only escapes in ids and long evidence make it larger.
+/// The expected size of the response with these claims. Only escapes in ids and short names, and long evidence, make it larger.
 pub(crate) fn response_bytes(group: &str, reply: &PopReply) -> u64 {
-    let fields = FIELD_BYTES + text_bytes(group) as u64;
+    let fields = FIELD_BYTES + name_bytes(group) as u64;
     let claim_bytes = |claim: &Claim| {
         let operation = if claim.contract.is_some() { OPERATION_BYTES } else { 0 };
-        let fields = fields + operation + text_bytes(&claim.partition_name) as u64;
+        let fields = fields + operation + name_bytes(&claim.partition_name) as u64;
         read::bytes(claim.pieces.iter()) + (read::messages(claim.pieces.iter()) + 1) * fields
     };
     fields + reply.claims.iter().map(claim_bytes).sum::<u64>()

@@ -17,7 +17,7 @@ const REPORTED_US: u64 = 1_000_000;
 pub(crate) struct ClockWatch {
     next_check: LogTime,
     /// The clocks were compared at the start of this step.
-    has_observed: bool,
+    pub(super) has_observed: bool,
     is_ahead: bool,
 }
 
@@ -28,7 +28,6 @@ fn has_deadlines(cx: View<'_>) -> bool {
 impl ClockWatch {
     /// Call it before the commands of a step, so that they compute no age across an unnoticed step.
     pub(super) fn observe(&mut self, cx: &mut Staging<'_, impl Journal>) {
-        self.has_observed = true;
         let ((step_us, ahead_us), meters) = (cx.observe_clocks(), &cx.meters.all.clock);
         if step_us.unsigned_abs() >= REPORTED_US {
             meters.jumps.add(1);

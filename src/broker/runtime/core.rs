@@ -122,7 +122,10 @@ impl<J: Journal> Core<J> {
 
     /// Notices a step of the wall clock before any command of this step runs.
     pub(super) fn observe_clocks(&mut self) {
-        self.with(|cx, features| features.clock_watch.observe(cx));
+        self.features.clock_watch.has_observed = true;
+        if !self.shared.stamps.is_calm(&self.state, self.now) {
+            self.with(|cx, features| features.clock_watch.observe(cx));
+        }
     }
 
     /// Runs one slice of each feature's timed work, such as retention.

@@ -17,6 +17,10 @@ use crate::types::{LogTime, Seq};
 /// Time between two measurements, in microseconds.
 const INTERVAL_US: u64 = 50_000;
 
+/// The same while producers may still add `AMPLE_BYTES`. Large admissions cause an earlier measurement.
+const AMPLE_INTERVAL_US: u64 = 250_000;
+const AMPLE_BYTES: u64 = 2 << 30;
+
 /// The daemon counts as rejecting for this long after a rejection, in microseconds.
 const REJECTING_US: u64 = 10_000_000;
 
@@ -112,6 +116,10 @@ impl Accountant {
         sizes.add(Part::Caches, engine.tail_bytes());
         self.budget.set_storage(&sizes, footprint.reserve);
         let shares = self.budget.shares()?;
+        // A census of many blocks needs one measurement for each.
+        if shares.headroom(Priority::Produce) >= AMPLE_BYTES && state.partitions.len() < 100_000 {
+            self.due = engine.log_time().plus_us(AMPLE_INTERVAL_US);
+        }
         // All caches shrink in proportion to their configured sizes.
         let wanted = engine.cache_bytes_configured() + cold::BYTES_MAX + inflated_max;
         let allowed = shares.for_caches().min(wanted);

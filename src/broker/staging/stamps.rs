@@ -31,6 +31,11 @@ impl Stamps {
         Stamps { clock, steady, epoch, leases_minted: 0, last_minted: WallTime(0), wall: Cell::default() }
     }
 
+    /// Whether the clocks need no comparison in this step.
+    pub(in crate::broker) fn is_calm(&self, state: &State, now: LogTime) -> bool {
+        self.steady.is_calm(now, self.last_minted.max(state.last_stamp))
+    }
+
     /// The wall clock, unless timestamps are ahead of it.
     fn read_us(&self) -> u64 {
         self.clock.wall_us().max(self.steady.stamp_floor())
@@ -91,7 +96,7 @@ impl<J: Journal> Staging<'_, J> {
 
     /// Compares the clocks. Returns by how much the wall clock has stepped, and by how much timestamps are ahead of it.
     pub(in crate::broker) fn observe_clocks(&mut self) -> (i64, u64) {
-        self.stamps.steady.observe(self.stamps.last_minted.max(self.state.last_stamp))
+        self.stamps.steady.observe(self.now, self.stamps.last_minted.max(self.state.last_stamp))
     }
 
     /// Records a step of the wall clock, so that the next start does not count it as downtime. Takes `DELTA_BYTES`.

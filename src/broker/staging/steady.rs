@@ -30,6 +30,8 @@ pub(in crate::broker) struct SteadyClock {
     skew_us: i64,
     /// Never empty. Both times ascend.
     stretches: Vec<Stretch>,
+    /// Wall time minus log time at the last comparison, unless timestamps were ahead.
+    calm_offset_us: Option<i64>,
     /// The latest result of `now`.
     latest: Cell<u64>,
     /// Whether a step has been seen, in this process or an earlier one.
@@ -63,6 +65,7 @@ impl SteadyClock {
             opened: (clock.boot_us(), timer_us, steady_us),
             skew_us: saved.map_or(0, |saved| difference(saved.wall.0, saved.steady_us)),
             stretches: saved.map_or_else(|| vec![first], |saved| saved.stretches.clone()),
+            calm_offset_us: None,
             latest: Cell::new(0),
             has_history: saved.is_some(),
             is_saved: false,
@@ -121,13 +124,22 @@ impl SteadyClock {
         ))
     }
 
+    /// Whether `observe` would find nothing. It reads one clock, and relies on log time for the other.
+    pub(super) fn is_calm(&self, now: LogTime, last_stamp: WallTime) -> bool {
+        let wall_us = self.clock.wall_us();
+        self.calm_offset_us
+            .is_some_and(|offset_us| difference(wall_us, now.0).abs_diff(offset_us) <= TOLERANCE_US / 2)
+            && last_stamp.0 < wall_us + AHEAD_US
+    }
+
     /// Compares the clocks. Returns by how much the wall clock has stepped, and by how much timestamps are ahead of it.
-    pub(super) fn observe(&mut self, last_stamp: WallTime) -> (i64, u64) {
+    pub(super) fn observe(&mut self, now: LogTime, last_stamp: WallTime) -> (i64, u64) {
         let (steady_us, wall_us) = (self.steady_us(), self.clock.wall_us());
         let step_us = difference(wall_us, steady_us).saturating_sub(self.skew_us);
         let has_stepped = step_us.unsigned_abs() > TOLERANCE_US;
         let floor = self.stamp_floor().max(last_stamp.0 + 1);
         let ahead_us = floor.saturating_sub(wall_us);
+        self.calm_offset_us = None;
         // A pause between the two readings looks like a step.
         if has_stepped && self.steady_us() - steady_us > TOLERANCE_US / 2 {
             return (0, ahead_us);
@@ -146,6 +158,7 @@ impl SteadyClock {
             self.stretches.push(Stretch { steady_us, stamp, is_slow });
             (self.has_history, self.is_saved) = (true, false);
         }
+        self.calm_offset_us = (!is_slow).then(|| difference(self.wall_at(WallTime(steady_us)).0, now.0));
         (if has_stepped { step_us } else { 0 }, ahead_us)
     }
 
