@@ -162,7 +162,8 @@ class Subscription(ABC):
         try:
             for message in batch.messages:
                 if session.stopping.is_set() or batch.lease_ending:
-                    batch.acks.append(ack_item(message, "retry"))
+                    # With a delay, the delivery does not count towards `maxDeliveries`.
+                    batch.acks.append(ack_item(message, "retry", delay=0))
                     break
                 if not await self.handle(session, batch, message):
                     break

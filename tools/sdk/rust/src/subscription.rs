@@ -300,7 +300,8 @@ async fn process<H: Handler>(
     let renewing = renewal.spawn(renew(session.clone(), lease.to_owned(), duration, batch.heartbeat.clone()));
     for message in messages {
         if session.is_stopping() || renewing.is_finished() {
-            batch.acks.push(message.ack(Status::Retry));
+            // With a delay, the delivery does not count towards `maxDeliveries`.
+            batch.acks.push(message.ack(Status::Retry).delay(Some(Duration::ZERO)));
             break;
         }
         if handler.handle(session, &mut batch, message).await? == Flow::EndBatch {
