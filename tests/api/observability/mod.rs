@@ -179,6 +179,7 @@ async fn every_counter_moves_by_what_happened() {
     let after = scrape(&api, "").await;
     // The wait is over; what only a full disk or slow requests move is tested with a scripted broker, contracts with theirs.
     let still = [
+        "queen_clock_", // moved by src/broker/runtime/tests/clocks.rs
         "queen_contracts",
         "queen_operation",
         "queen_corrupt_reads_total", // moved by tests/api/messages/damage.rs

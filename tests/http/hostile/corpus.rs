@@ -77,7 +77,8 @@ fn type_of(value: &Value) -> char {
 }
 
 /// Fields that take any JSON, or several kinds of it.
-const FREE: &[&str] = &["payload", "data", "error", "traceId", "traceNames", "value"];
+const FREE: &[&str] =
+    &["payload", "data", "error", "traceId", "traceNames", "value", "supportedSchemaVersions"];
 
 /// The places of a document, with the key that an error should name.
 fn places(value: &Value, at: &str, key: &str, found: &mut Vec<(String, String)>) {
