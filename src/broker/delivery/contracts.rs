@@ -147,12 +147,14 @@ impl Dispatcher {
         let names = 3 * queue.len() as u64 + group.len() as u64;
         let stored = catalog::stored_bytes(cx, contract) + catalog::options_bytes(more);
         ledger_room(cx, contract_bytes(contract) + stored + 2 * DELTA_BYTES + names)?;
-        let admitted = match (cx.state.queue_named(queue).map(|known| known.id), id) {
+        let known = cx.state.queue_named(queue);
+        let admitted = match (known.map(|known| known.id), id) {
             (None, _) => cx.admit_queue_for(queue, group),
             (Some(known), None) => cx.admit_group(known, group, true),
             (Some(_), Some(_)) => Ok(()),
         };
-        if let Err(error) = admitted {
+        let is_first_group = known.is_some_and(|known| known.groups.is_empty());
+        if let Err(error) = admitted.and_then(|()| cx.admit_contract(stored + names, is_first_group)) {
             return Ok(Err(error));
         }
         let queue = queue_on_use(cx, queue);

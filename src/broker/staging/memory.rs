@@ -8,7 +8,7 @@ use super::{Staging, View};
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::rejection::Rejection;
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
-use crate::broker::state::memory::{LETTER_BYTES, PAIR_BYTES, group_bytes, queue_bytes};
+use crate::broker::state::memory::{CONTRACT_BYTES, LETTER_BYTES, PAIR_BYTES, group_bytes, queue_bytes};
 use crate::format::run::RUN_HEADER_BYTES;
 use crate::memory::{Priority, Shares};
 use crate::types::QueueId;
@@ -163,6 +163,16 @@ impl<J: Journal> Staging<'_, J> {
         }
         let pairs = if reads_backlog { queue.partitions.len() as u64 } else { 0 };
         self.memory.admit(Priority::Consume, group_bytes(name) + pairs * PAIR_BYTES)
+    }
+
+    /// Admits a version of a contract whose records take `bytes`. Replaced versions are retained, so each one grows the state.
+    pub(in crate::broker) fn admit_contract(
+        &self,
+        bytes: u64,
+        is_first_group: bool,
+    ) -> Result<(), BrokerError> {
+        let priority = if is_first_group { Priority::Finish } else { Priority::Consume };
+        self.memory.admit(priority, CONTRACT_BYTES + bytes)
     }
 
     /// Admits a move of a group's cursors after which so many more partitions have messages for it.

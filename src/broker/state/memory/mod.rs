@@ -38,7 +38,7 @@ const LEASE_BYTES: u64 = 250;
 const ATTRIBUTE_BYTES: u64 = 150;
 const SUBSCRIPTION_BYTES: u64 = 60;
 const OPERATION_BYTES: u64 = size_of::<Operation>() as u64 + 200;
-const CONTRACT_BYTES: u64 = 2048;
+pub(in crate::broker) const CONTRACT_BYTES: u64 = 2048;
 
 /// A dead letter, as far as admission is concerned.
 pub(in crate::broker) const LETTER_BYTES: u64 = 1000;
@@ -181,8 +181,10 @@ impl Meter {
         ] {
             sizes.add(part, bytes);
         }
+        // The first settled operation creates the archive, which is a queue and cannot be rejected.
+        let needs_archive = ledger.archives.is_empty() && !ledger.contracts.is_empty();
         let reserve = Reserve {
-            cursors: queues.unread * PAIR_BYTES,
+            cursors: queues.unread * PAIR_BYTES + u64::from(needs_archive) * (QUEUE_BYTES + PARTITION_BYTES),
             scans: 0,
             next_group: count(state.partitions.len(), PAIR_BYTES),
             rebuild: index.build,
