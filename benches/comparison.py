@@ -135,16 +135,24 @@ class Comparison:
                 panels[TITLES[shape]] = {peer: values for peer, values in rates.items() if values}
         return chart.draw(panels, COMB, "Messages per second. A bar is the median of the rounds, a line their range.")
 
-    def headline(self) -> str:
-        """The main figures, and every load on which another queue is ahead."""
+    def headline(self, longer: "Comparison | None" = None) -> str:
+        """The main figures, and every load on which another queue is ahead.
+
+        A load that `longer` repeats takes its figures from there. If the short rounds had another winner, it says so.
+        """
         rows = []
         for shape in dict.fromkeys([*HEADLINES, *TITLES]):
             usual = usual_form(shape)
-            ahead = [f"{peer} ({self.cell(peer, usual, False)})" for peer in QUEUES if self.is_ahead(peer, shape)]
-            if self.medians(COMB, shape) and (ahead or shape in HEADLINES):
-                compared = any(self.medians(peer, usual) for peer in QUEUES)
+            run = longer if longer and longer.medians(COMB, shape) else self
+            ahead = [f"{peer} ({run.cell(peer, usual, False)})" for peer in QUEUES if run.is_ahead(peer, shape)]
+            ahead_in_short = sum(self.is_ahead(peer, shape) for peer in QUEUES)
+            if run.medians(COMB, shape) and (ahead or ahead_in_short or shape in HEADLINES):
+                compared = [peer for peer in QUEUES if run.medians(peer, usual)]
                 verdict = ", ".join(ahead) or ("none" if compared else "not compared")
-                rows.append([TITLES[shape], self.cell(COMB, shape, False), verdict])
+                if run is not self:
+                    verdict = f"long rounds, against {', '.join(compared)} only: {verdict}"
+                    verdict += f". Short, noisier rounds: {ahead_in_short} of {len(self.present & set(QUEUES))} queues"
+                rows.append([TITLES[shape], run.cell(COMB, shape, False), verdict])
         text = f"{markdown(['load', 'Comb', 'ahead of Comb'], rows)}\n\n{caption(self.lines[0]['build'])}"
         for label, present in (("Compared with", True), ("Absent from this run", False)):
             if peers := [peer for peer in QUEUES if (peer in self.present) == present]:
@@ -153,11 +161,11 @@ class Comparison:
 
 
 def publish(check: bool = False) -> None:
-    comparison = Comparison.read(RUN)
+    comparison, longer = Comparison.read(RUN), Comparison.read(SINGLE_PUSHES)
     update_block(PAGE, "compare", comparison.table(), check)
     update_block(PAGE, "ratios", comparison.ratio_table(), check)
-    update_block(PAGE, "single-pushes", Comparison.read(SINGLE_PUSHES).pair_table("redis streams"), check)
-    update_block(ROOT / "README.md", "headline", comparison.headline(), check)
+    update_block(PAGE, "single-pushes", longer.pair_table("redis streams"), check)
+    update_block(ROOT / "README.md", "headline", comparison.headline(longer), check)
     if not check:
         CHART.write_text(comparison.svg())
     elif CHART.read_text() != comparison.svg():

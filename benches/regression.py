@@ -53,6 +53,8 @@ if __name__ == "__main__":
     parser.add_argument("--baseline", type=Path, required=True, metavar="DIR", help="the earlier combd and combload")
     parser.add_argument("--baseline-commit", required=True, help="commit that they were built from")
     arguments = parser.parse_args()
+    if arguments.out is None:
+        parser.error("pass --out FILE: comparisons between builds are not published")
     baseline = Options(**{**vars(arguments), "bin": arguments.baseline, "commit": arguments.baseline_commit})
     commit = provenance(baseline, published=True)["commit"]
     BENCHMARK.run(arguments, partial(measure, baseline, arguments), baseline="DIR", baseline_commit=commit)

@@ -13,7 +13,6 @@ import contracts
 import failover
 import growth
 import keys
-import regression
 import security
 import stalls
 import state
@@ -26,6 +25,6 @@ if __name__ == "__main__":
     check = parser.parse_args().check
     comparison.publish(check)
     failover.publish(check)
-    queues = (backlog, stalls, catchup, growth, sustained, contracts, security, regression)
+    queues = (backlog, stalls, catchup, growth, sustained, contracts, security)
     for module in (*queues, console, state, timers, keys, cluster, archive):
         module.BENCHMARK.publish(check)

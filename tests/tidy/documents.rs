@@ -49,12 +49,12 @@ fn rows_with_tests(document: &str) -> Vec<(Vec<String>, Vec<String>)> {
     rows
 }
 
-/// The numbered statements of `docs/TESTING.md`: (number, statement, tests).
+/// The numbered statements of `docs/ACKS.md`: (number, statement, tests).
 fn statements() -> Vec<(String, String, Vec<String>)> {
-    let rows = rows_with_tests("docs/TESTING.md").into_iter();
+    let rows = rows_with_tests("docs/ACKS.md").into_iter();
     rows.map(|(cells, tests)| match <[String; 2]>::try_from(cells) {
         Ok([number, statement]) => (number, statement, tests),
-        Err(cells) => panic!("docs/TESTING.md has a line that is no statement: {cells:?}"),
+        Err(cells) => panic!("docs/ACKS.md has a line that is no statement: {cells:?}"),
     })
     .collect()
 }
@@ -81,7 +81,7 @@ fn every_rule_about_evidence_and_every_fault_names_tests_that_exist() {
 fn every_statement_names_tests_that_exist() {
     let known = test_functions();
     let rows = statements();
-    assert!(rows.len() >= 40, "docs/TESTING.md has only {} statements", rows.len());
+    assert!(rows.len() >= 40, "docs/ACKS.md has only {} statements", rows.len());
     let mut faults = Vec::new();
     let mut numbers = BTreeMap::new();
     for (number, statement, tests) in &rows {
@@ -97,7 +97,7 @@ fn every_statement_names_tests_that_exist() {
             }
         }
     }
-    report("docs/TESTING.md", &faults);
+    report("docs/ACKS.md", &faults);
 }
 
 #[test]
@@ -117,7 +117,7 @@ fn every_test_of_the_reference_stands_for_a_statement() {
             }
         }
     }
-    report("tests that docs/TESTING.md does not name", &faults);
+    report("tests that docs/ACKS.md does not name", &faults);
 }
 
 #[test]
@@ -150,6 +150,49 @@ fn documents_name_files_that_exist() {
         }
     }
     report("documents name files that do not exist", &faults);
+}
+
+/// The anchors of a page's headings, as GitHub derives them.
+fn anchors(page: &str) -> BTreeSet<String> {
+    let prose = page.split("```").step_by(2).flat_map(str::lines);
+    let headings = prose.filter_map(|line| line.strip_prefix('#')?.split_once(' '));
+    let is_dropped = |c: char| !c.is_alphanumeric() && !" -_".contains(c);
+    headings.map(|(_, title)| title.to_lowercase().replace(is_dropped, "").replace(' ', "-")).collect()
+}
+
+#[test]
+fn links_alerts_and_messages_name_sections_that_exist() {
+    let mut faults = Vec::new();
+    for source in files(&["md", "rs", "yml"]) {
+        let path = root().join(&source.path);
+        let (start, base) = if path.extension().is_some_and(|ending| ending == "md") {
+            ("](", path.parent().unwrap().to_owned())
+        } else {
+            ("docs/", root().join("docs"))
+        };
+        for rest in source.text.split(start).skip(1) {
+            let target = rest.split(|c: char| !c.is_alphanumeric() && !"/._-#".contains(c)).next().unwrap();
+            let Some((file, anchor)) = target.trim_end_matches('.').split_once('#') else { continue };
+            let page = fs::read_to_string(if file.is_empty() { path.clone() } else { base.join(file) });
+            if !page.is_ok_and(|page| anchors(&page).contains(anchor)) {
+                faults.push(format!("{}: {target}", source.path));
+            }
+        }
+    }
+    report("references to sections that do not exist", &faults);
+}
+
+#[test]
+fn the_index_lists_every_page() {
+    let index = fs::read_to_string(root().join("docs/README.md")).unwrap();
+    let pages = files(&["md"]);
+    let names = pages.iter().filter_map(|page| page.path.strip_prefix("docs/"));
+    let missing: Vec<String> = names
+        .filter(|name| *name != "README.md" && !name.starts_with("adr/"))
+        .filter(|name| !index.contains(&format!("]({name})")))
+        .map(str::to_owned)
+        .collect();
+    report("docs/README.md does not list", &missing);
 }
 
 #[test]
