@@ -10,7 +10,7 @@ use tokio::sync::{OwnedMutexGuard, Semaphore};
 use tokio::time::Instant;
 
 use super::{Error, ErrorKind, Service};
-use crate::broker::protocol::BrokerError;
+use crate::broker::protocol::{BrokerError, RequestError};
 use crate::broker::queue::ephemeral::Declare;
 use crate::broker::runtime::handle::Handle;
 use crate::config::Settings;
@@ -288,7 +288,11 @@ impl Ephemeral {
             this.handle.run(task).await?;
             Ok(apply(&mut this.lock(), &queue, this.now()))
         });
-        service.within(Duration::ZERO, async { committing.await.unwrap_or(Err(BrokerError::Stopping)) }).await
+        service
+            .within(Duration::ZERO, async {
+                committing.await.unwrap_or(Err(RequestError::Broker(BrokerError::Stopping)))
+            })
+            .await
     }
 }
 

@@ -4,10 +4,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::broker::protocol::BrokerError;
-use crate::broker::protocol::rejection::Rejection;
-use crate::broker::queue::dead_letters::bulk::ReplayError;
-use crate::broker::staging::backlog::BacklogFull;
+use crate::broker::protocol::{BrokerError, RequestError};
 use crate::encryption::EncryptionError;
 
 /// The category of an [`Error`].
@@ -171,63 +168,45 @@ impl Error {
     }
 }
 
-impl From<BacklogFull> for Error {
-    fn from(full: BacklogFull) -> Error {
-        let BacklogFull { queue, unit, backlog, incoming, limit, group, yields_to_timers } = full;
-        let remedy = match &group {
-            _ if incoming > limit => "send smaller requests".to_owned(),
-            Some(group) => {
-                format!(
-                    "wait for its slowest consumer group, {group:?}, delete that group if it is abandoned"
-                )
-            }
-            None => "wait until a consumer group has processed the backlog".to_owned(),
-        };
-        let taken = match yields_to_timers {
-            true => "due timers that get its free capacity first".to_owned(),
-            false => format!("a backlog of {backlog} {unit}"),
-        };
-        let text = format!(
-            "queue {queue:?} has {taken}, and {incoming} more would exceed its limit of {limit}; \
-             they were not stored: {remedy}, or raise maxBacklog.{unit}"
-        );
-        let error = Error::new(ErrorKind::Overloaded, "backlog_full", text);
-        let error = error.with("queue", queue).retry_in(Some(1));
-        match group {
-            Some(group) => error.with("group", &*group),
-            None => error,
-        }
-    }
-}
-
 impl From<EncryptionError> for Error {
     fn from(error: EncryptionError) -> Error {
         Error::new(ErrorKind::Unavailable, error.code(), error.to_string()).retry_in(Some(5))
     }
 }
 
-impl From<ReplayError> for Error {
-    fn from(error: ReplayError) -> Error {
-        match error {
-            ReplayError::Broker(error) => error.into(),
-            ReplayError::Backlog(full) => full.into(),
-        }
+impl From<RequestError> for Error {
+    fn from(error: RequestError) -> Error {
+        let (kind, code, retry_seconds) = match error {
+            RequestError::Broker(error) => return Error::of_broker(&error),
+            RequestError::Encryption(error) => return error.into(),
+            RequestError::NotContractOwner { has_reconcile_claim: false, .. } => {
+                return Error::not_reconciler();
+            }
+            RequestError::NotContractOwner { owner, .. } => return Error::not_owner(&owner),
+            RequestError::BacklogFull(full) => {
+                let error = Error::new(ErrorKind::Overloaded, "backlog_full", full.to_string());
+                let error = error.with("queue", full.queue).retry_in(Some(1));
+                return full.group.into_iter().fold(error, |error, group| error.with("group", &*group));
+            }
+            RequestError::MissingKey(_) => (ErrorKind::Unavailable, EncryptionError::NoKey.code(), Some(5)),
+            RequestError::MemoryFull(_) => (ErrorKind::Overloaded, "memory_full", Some(1)),
+            RequestError::LimitReached(_) => (ErrorKind::Overloaded, "limit_reached", Some(5)),
+            RequestError::UpgradePending(_) => (ErrorKind::Conflict, "cluster_upgrade_pending", None),
+            RequestError::GroupRenamed(_) => (ErrorKind::Conflict, "group_renamed", None),
+        };
+        Error::new(kind, code, error.to_string()).retry_in(retry_seconds)
     }
 }
 
 impl From<BrokerError> for Error {
     fn from(error: BrokerError) -> Error {
-        if let Some((rejection, text)) = error.as_rejection() {
-            let (kind, code, retry_seconds) = match rejection {
-                Rejection::MissingKey => (ErrorKind::Unavailable, EncryptionError::NoKey.code(), Some(5)),
-                Rejection::MemoryFull => (ErrorKind::Overloaded, "memory_full", Some(1)),
-                Rejection::LimitReached => (ErrorKind::Overloaded, "limit_reached", Some(5)),
-                Rejection::UpgradePending => (ErrorKind::Conflict, "cluster_upgrade_pending", None),
-                Rejection::GroupRenamed => (ErrorKind::Conflict, "group_renamed", None),
-            };
-            return Error::new(kind, code, text).retry_in(retry_seconds);
-        }
-        let (kind, code, retry_seconds) = match &error {
+        RequestError::from(error).into()
+    }
+}
+
+impl Error {
+    fn of_broker(error: &BrokerError) -> Error {
+        let (kind, code, retry_seconds) = match error {
             BrokerError::Starting(_) | BrokerError::Stopping => (ErrorKind::Unavailable, "retry", Some(1)),
             BrokerError::OutcomeUnknown(_) => (ErrorKind::Unavailable, "outcome_unknown", Some(1)),
             BrokerError::PageTooCostly { .. } => (ErrorKind::InvalidInput, "bad_request", None),

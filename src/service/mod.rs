@@ -134,21 +134,21 @@ impl Service {
     pub(crate) async fn within<T>(
         &self,
         beyond: Duration,
-        call: impl Future<Output = Result<T, BrokerError>>,
+        call: impl Future<Output = Result<T, impl Into<Error>>>,
     ) -> Result<T, Error> {
         self.in_time(tokio::time::timeout(self.patience() + beyond, call).await)
     }
 
-    fn in_time<T>(&self, result: Result<Result<T, BrokerError>, Elapsed>) -> Result<T, Error> {
-        Ok(result
-            .unwrap_or_else(|_| Err(BrokerError::Timeout { seconds: self.config.limits.request_seconds }))?)
+    fn in_time<T>(&self, result: Result<Result<T, impl Into<Error>>, Elapsed>) -> Result<T, Error> {
+        let seconds = self.config.limits.request_seconds;
+        result.map_err(|_| BrokerError::Timeout { seconds })?.map_err(Into::into)
     }
 
     /// As `within`, and records the latency. The caller pins the call, so that it is not copied into each nested future.
     pub(crate) async fn timed<T>(
         &self,
         times: &Histogram,
-        call: impl Future<Output = Result<T, BrokerError>> + Unpin,
+        call: impl Future<Output = Result<T, impl Into<Error>>> + Unpin,
     ) -> Result<T, Error> {
         let began = Instant::now();
         let answer = tokio::time::timeout_at(began + self.patience(), call).await;

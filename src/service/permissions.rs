@@ -20,6 +20,21 @@ pub(crate) fn denied(reason: &'static str, detail: String) -> Error {
         .with("detail", detail)
 }
 
+impl Error {
+    pub(super) fn not_reconciler() -> Error {
+        let detail = "deciding outcomes, and changing or ending a contract, needs a token with the reconcile claim (combctl token --reconcile)";
+        denied("reconcile", detail.to_owned())
+    }
+
+    pub(super) fn not_owner(owner: &str) -> Error {
+        let detail = format!(
+            "the contract's indeterminate.owner is {:?}, which must be the token's sub or one of its owners",
+            clip(owner, 200)
+        );
+        denied("owner", detail)
+    }
+}
+
 /// Rejects a queue name outside the caller's scope, whether or not the queue exists.
 pub(crate) fn check_queue(caller: Option<&Arc<Identity>>, queue: &str) -> Result<(), Error> {
     match caller.and_then(|caller| caller.scope()) {
@@ -44,17 +59,9 @@ impl Service {
     pub(crate) fn check_reconciler(&self, owner: &str) -> Result<(), Error> {
         let Some(caller) = self.caller() else { return Ok(()) };
         if !caller.reconcile {
-            let detail = "deciding outcomes, and changing or ending a contract, needs a token with the reconcile claim (combctl token --reconcile)";
-            return Err(denied("reconcile", detail.to_owned()));
+            return Err(Error::not_reconciler());
         }
-        if caller.may_decide(owner) {
-            return Ok(());
-        }
-        let detail = format!(
-            "the contract's indeterminate.owner is {:?}, which must be the token's sub or one of its owners",
-            clip(owner, 200)
-        );
-        Err(denied("owner", detail))
+        if caller.may_decide(owner) { Ok(()) } else { Err(Error::not_owner(owner)) }
     }
 
     /// Checks that the caller may take the decisions among these steps. An unknown id is replaced by one that never exists,

@@ -15,7 +15,6 @@ use super::names::check_names;
 use super::{Error, Service, read};
 use crate::broker::delivery::deliveries::Delivered;
 use crate::broker::delivery::registration::IsRegistered;
-use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::pop::{Claim, Open, Piece, Pop, PopReply, PopTarget, StartRequest};
 use crate::broker::runtime::handle::{Delivery, DeliveryGuard, Handle};
 use crate::config::Limits;
@@ -230,7 +229,7 @@ impl Service {
     pub(super) async fn finish_pop<T>(
         &self,
         request: &PopRequest,
-        claiming: impl Future<Output = Result<Delivery, BrokerError>> + Unpin,
+        claiming: impl Future<Output = Result<Delivery, impl Into<Error>>> + Unpin,
         render: impl Fn(Claimed<'_>) -> Result<T, Error>,
     ) -> Result<Popped<T>, Error> {
         let (began, wait) = (Instant::now(), Duration::from_micros(request.wait_us));

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use super::batch::{Item, Place, PushBatch};
 use super::evidence::differing::{Repeated, differing};
 use super::{Error, Service};
-use crate::broker::protocol::{BrokerError, PushGroup, PushVerdict};
+use crate::broker::protocol::{PushGroup, PushVerdict};
 use crate::broker::queue::import::{Import, Imported};
 use crate::broker::queue::push::combined::CombinedPush;
 
@@ -32,8 +32,7 @@ impl Service {
             return Ok(Stored::default());
         }
         let handle = self.handle()?;
-        let verdicts =
-            self.timed(&self.meters().requests.push_us, pin!(handle.push_checked(groups))).await??;
+        let verdicts = self.timed(&self.meters().requests.push_us, pin!(handle.push_checked(groups))).await?;
         if verdicts.iter().flatten().all(|verdict| verdict.contracted.is_none()) {
             return Ok(Stored { verdicts, differing: Vec::new() });
         }
@@ -52,7 +51,7 @@ impl Service {
         let (service, began) = (self.clone(), Instant::now());
         async move {
             match tokio::time::timeout_at(began + service.patience(), storing?).await {
-                Ok(Err(BrokerError::StorageFull { .. })) => Ok(CombinedPush::default()),
+                Ok(Err(error)) if error.is_storage_full() => Ok(CombinedPush::default()),
                 result => {
                     let stored = service.in_time(result)?;
                     let took = began.elapsed();

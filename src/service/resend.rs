@@ -15,9 +15,8 @@ use sha2::{Digest as _, Sha256};
 use tokio::time::{Instant, timeout_at};
 
 use crate::auth::QueueScope;
-use crate::broker::protocol::{BrokerError, TransactionReply};
+use crate::broker::protocol::{RequestError, TransactionReply};
 use crate::broker::riders::{RiderReply, Riders};
-use crate::broker::staging::backlog::BacklogFull;
 
 /// Maximum estimated memory of all kept attempts. The oldest are dropped first.
 const MAX_BYTES: usize = 8 << 20;
@@ -32,8 +31,7 @@ const MAX_AGE: Duration = Duration::from_secs(600);
 const HAND_OVER: Duration = Duration::from_millis(500);
 
 /// The result of a transaction that was submitted to storage.
-pub(super) type Outcome =
-    Pin<Box<dyn Future<Output = Result<Result<RiderReply, BacklogFull>, BrokerError>> + Send>>;
+pub(super) type Outcome = Pin<Box<dyn Future<Output = Result<RiderReply, RequestError>> + Send>>;
 
 struct Attempt {
     digest: [u8; 32],
@@ -102,7 +100,7 @@ impl TimedOutTransactions {
         let (digest, deadline) = (digest(scope, body), Instant::now() + HAND_OVER);
         loop {
             let attempt = self.take(digest)?;
-            if let Ok(Ok(Ok(reply @ Ok((TransactionReply::Committed { .. }, _))))) =
+            if let Ok(Ok(reply @ Ok((TransactionReply::Committed { .. }, _)))) =
                 timeout_at(deadline, attempt.outcome).await
             {
                 return Some((reply, attempt.push_ids));
@@ -134,7 +132,7 @@ mod tests {
         let kept = TimedOutTransactions::default();
         for body in [b"old", b"new"] {
             let reply = TransactionReply::Committed { acks: vec![], pushes: vec![], steps: vec![] };
-            kept.keep(None, body, Box::pin(async { Ok(Ok(Ok((reply, None)))) }), MAX_BYTES / 2, vec![]);
+            kept.keep(None, body, Box::pin(async { Ok(Ok((reply, None))) }), MAX_BYTES / 2, vec![]);
         }
         assert!(kept.take_committed(None, b"old").await.is_none());
         assert!(kept.take_committed(None, b"new").await.is_some());

@@ -84,12 +84,9 @@ impl<'a> TransactionBatch<'a> {
         let (handle, mut transaction) =
             (service.handle()?.clone(), Transaction { acks, pushes, required, steps: Vec::new() });
         let mut outcome: Outcome = if riders.count() == 0 {
-            Box::pin(async move {
-                Ok(handle
-                    .transaction_checked(transaction, steps, &delays)
-                    .await?
-                    .map(|reply| Ok((reply, None))))
-            })
+            Box::pin(
+                async move { Ok(Ok((handle.transaction_checked(transaction, steps, &delays).await?, None))) },
+            )
         } else {
             handle.deliveries().locate(transaction.acks.iter_mut().map(|ack| &mut ack.item));
             Box::pin(
@@ -102,7 +99,7 @@ impl<'a> TransactionBatch<'a> {
                 service.timed_out.keep(scope, identity().as_ref(), outcome, result_bytes, push_ids);
                 return Err(error);
             }
-            reply => reply??,
+            reply => reply?,
         };
         if !matches!(reply, Ok((TransactionReply::Committed { .. }, _)))
             && let Some((committed, push_ids)) =

@@ -24,10 +24,10 @@ use super::ready::deferred::SLICE;
 use super::ready::{Visibility, evaluate};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::follow::{most_under_contract, pass_aside};
-use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::evidence::Contracted;
 use crate::broker::protocol::pop::{Claim, Conflation, Pop, PopReply, PopTarget};
 use crate::broker::protocol::step::{Block, NoRoom};
+use crate::broker::protocol::{BrokerError, RequestError};
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
 use crate::broker::staging::span::Span;
@@ -67,7 +67,7 @@ pub(super) enum Stop {
     /// The pop has done one slice of work and continues in a later step.
     Yield,
     /// The pop asks for what its group must not have.
-    Refused(BrokerError),
+    Refused(RequestError),
 }
 
 impl From<NoRoom> for Stop {
@@ -115,7 +115,7 @@ impl Dispatcher {
         if pop.auto_ack
             && let Some(refusal) = refuse_commit(cx.state, &groups)
         {
-            return Err(Stop::Refused(refusal));
+            return Err(Stop::Refused(refusal.into()));
         }
         let mut size = self.size(cx, pop, &groups, conflation.applied);
         let bytes;
@@ -150,7 +150,7 @@ impl Dispatcher {
             return Err(Stop::NoRoom);
         }
         if let Some((_, key)) = taking.locked.filter(|_| taking.claims.is_empty()) {
-            return Err(Stop::Refused(BrokerError::missing_key(EncryptionError::MissingKey(key))));
+            return Err(Stop::Refused(EncryptionError::MissingKey(key).into()));
         }
         self.ready.views.count_delivered(pop, size.batch - taking.batch, cx.now);
         if taken == Taken::Yield && taking.claims.is_empty() {

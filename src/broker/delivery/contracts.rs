@@ -8,10 +8,9 @@ use crate::broker::evidence::catalog;
 use crate::broker::evidence::contracts::{contract_bytes, contract_view, redelivery_seconds};
 use crate::broker::evidence::details::same_fingerprint;
 use crate::broker::evidence::perform::ledger_room;
-use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::evidence::{ContractRefusal, ContractView};
-use crate::broker::protocol::rejection::Rejection;
 use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::{BrokerError, RequestError};
 use crate::broker::rules::create::queue_on_use;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
@@ -50,7 +49,7 @@ fn check_distinct(
     queue: &Queue,
     group: &str,
     (origin, scope): (&IdOrigin, &str),
-) -> Result<(), BrokerError> {
+) -> Result<(), RequestError> {
     let others = queue.groups.iter().filter(|(name, _)| ***name != *group);
     let sharing = others.filter(|(_, id)| {
         state
@@ -58,7 +57,7 @@ fn check_distinct(
             .is_some_and(|version| version.def.contract.scope == scope && state.id_origin(version) == *origin)
     });
     let Some(other) = sharing.map(|(name, _)| name).min() else { return Ok(()) };
-    Err(Rejection::GroupRenamed.because(format_args!(
+    Err(RequestError::GroupRenamed(format!(
         "the groups {group:?} and {other:?} are two names of one renamed group, and {other:?} has its contract and \
          evidence; use that name, or set another operationScope for a different effect"
     )))
@@ -87,10 +86,10 @@ impl Dispatcher {
         contract: &Contract,
         Additions { schema_pointer, options: more }: &Additions,
         start: Start,
-    ) -> Result<Result<Result<Box<ContractView>, ContractRefusal>, BrokerError>, Block> {
+    ) -> Result<Result<Result<Box<ContractView>, ContractRefusal>, RequestError>, Block> {
         let (bytes, limit) = (name_bytes(queue, "", group), cx.settings.name_bytes);
         if bytes > limit {
-            return Ok(Err(BrokerError::NameTooLong { bytes, limit }));
+            return Ok(Err(BrokerError::NameTooLong { bytes, limit }.into()));
         }
         let has_options = *more != ContractOptions::default();
         let what =
@@ -128,7 +127,7 @@ impl Dispatcher {
                 return Ok(Ok(Err(ContractRefusal::OperationsOpen { open })));
             }
             if let Some(version) = cx.state.ledger.displaced_version(id) {
-                return Ok(Err(Rejection::LimitReached.because(format_args!(
+                return Ok(Err(RequestError::LimitReached(format!(
                     "another version of this contract would displace version {version}, under which operations are still \
                      open; settle or terminate those operations first"
                 ))));

@@ -6,7 +6,7 @@ use hashbrown::HashMap;
 
 use super::Dispatcher;
 use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::BrokerError;
+use crate::broker::protocol::RequestError;
 use crate::broker::protocol::step::Block;
 use crate::broker::staging::Staging;
 use crate::broker::state::cursors::CursorKey;
@@ -99,7 +99,7 @@ pub(in crate::broker) fn admit(
     cx: &Staging<'_, impl Journal>,
     positions: &[Position],
     moves: &[Move],
-) -> Result<(), BrokerError> {
+) -> Result<(), RequestError> {
     let mut new_groups = hashbrown::HashSet::new();
     positions.iter().zip(moves).try_for_each(|(position, planned)| {
         if planned.group.is_none() && new_groups.insert((planned.queue, &position.group)) {

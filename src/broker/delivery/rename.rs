@@ -9,8 +9,8 @@ use super::groups::def;
 use super::subscriptions::{move_subscription, subscribe_anew};
 use crate::broker::evidence::catalog;
 use crate::broker::evidence::perform::ledger_room;
-use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::{BrokerError, RequestError};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
@@ -132,12 +132,12 @@ impl RenameGroup {
         &self,
         cx: &Staging<'_, impl Journal>,
         queue: QueueId,
-    ) -> Result<Result<Option<Group>, RenameRejection>, BrokerError> {
+    ) -> Result<Result<Option<Group>, RenameRejection>, RequestError> {
         let Some(queue) = cx.state.queues.get(&queue) else { return Ok(Ok(None)) };
         let Some(group) = queue.groups.get(self.from.as_str()) else { return Ok(Ok(None)) };
         let (bytes, limit) = (name_bytes(&queue.name, "", &self.to), cx.settings.name_bytes);
         if bytes > limit {
-            return Err(BrokerError::NameTooLong { bytes, limit });
+            return Err(BrokerError::NameTooLong { bytes, limit }.into());
         }
         cx.recheck_contract_owner(*group)?;
         if queue.groups.contains_key(self.to.as_str()) {

@@ -2,7 +2,6 @@
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use super::*;
-use crate::broker::protocol::BrokerError;
 use crate::broker::tests::bench::Bench;
 
 fn op(name: &str, action: Action) -> Op {
@@ -83,7 +82,7 @@ fn a_full_disk_rejects_writes_and_allows_reads_deletions_and_expiry() {
     bench.core.journal.inner.full_above = Some(0);
     let delete = op("a", Action::Delete { expect: None });
     let rejected = bench.core.with(|cx, _| Batch(vec![delete.clone(), put("c", None, None)]).step(cx, ()));
-    assert!(matches!(rejected, Err(Interrupt::Failed(BrokerError::StorageFull { .. }))));
+    assert!(matches!(rejected, Err(Interrupt::Failed(error)) if error.is_storage_full()));
     assert_eq!(run(&mut bench, op("a", Action::Get)).rows().len(), 1);
     run(&mut bench, delete);
     bench.pass_ms(2000);

@@ -5,9 +5,9 @@
 //!
 //! Must not: know HTTP or JSON.
 
+pub(crate) mod error;
 pub(crate) mod evidence;
 pub(crate) mod pop;
-pub(crate) mod rejection;
 pub(crate) mod settings;
 pub(crate) mod step;
 
@@ -16,6 +16,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use thiserror::Error;
 
+pub(crate) use self::error::RequestError;
 use self::evidence::{AckEvidence, ExtendRefusal, LeaseLeft, StepRequest, StepVerdict};
 use crate::broker::operation::refusal::Refusal;
 use crate::format::packed;

@@ -1,6 +1,6 @@
 //! Why a step ends without a result.
 
-use super::BrokerError;
+use super::RequestError;
 use crate::index::Lookup;
 use crate::types::{Offset, PartitionId};
 
@@ -34,7 +34,7 @@ pub(crate) struct NoRoom;
 #[derive(Debug)]
 pub(crate) enum Interrupt {
     Blocked(Block),
-    Failed(BrokerError),
+    Failed(RequestError),
 }
 
 impl From<Block> for Interrupt {
@@ -49,9 +49,9 @@ impl From<Lookup> for Interrupt {
     }
 }
 
-impl From<BrokerError> for Interrupt {
-    fn from(error: BrokerError) -> Interrupt {
-        Interrupt::Failed(error)
+impl<E: Into<RequestError>> From<E> for Interrupt {
+    fn from(error: E) -> Interrupt {
+        Interrupt::Failed(error.into())
     }
 }
 

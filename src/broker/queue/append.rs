@@ -5,10 +5,9 @@ use super::growth::admit_growth;
 use super::push::{plan_push, stage_push};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::step::{Block, Interrupt};
-use crate::broker::protocol::{BrokerError, PushGroup};
+use crate::broker::protocol::{BrokerError, PushGroup, RequestError};
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
-use crate::broker::staging::backlog::BacklogFull;
 use crate::broker::state::journal::{Fit, Journal};
 use crate::meters::Event;
 
@@ -20,15 +19,13 @@ pub(in crate::broker) fn append_deferred(
     retention: &mut Retention,
     batches: &mut [PushGroup],
     mut record_bytes: u64,
-) -> Result<Result<u64, BacklogFull>, Interrupt> {
+) -> Result<u64, Interrupt> {
     cx.encrypt_overtaken(batches.iter_mut())?;
-    let admitted = admit_timers(cx, keeper, retention, batches);
     // A message larger than the whole limit would wait forever, so an empty queue takes it.
     let is_single = matches!(batches, [batch] if batch.items.len() == 1);
-    if let Err(full) = cx.backlogs.explain(admitted)?
-        && (full.backlog > 0 || !is_single)
-    {
-        return Ok(Err(full));
+    match admit_timers(cx, keeper, retention, batches) {
+        Err(Interrupt::Failed(RequestError::BacklogFull(full))) if full.backlog == 0 && is_single => {}
+        admitted => drop(admitted?),
     }
     cx.serve_consumer();
     admit_growth(cx, batches)?;
@@ -63,5 +60,5 @@ pub(in crate::broker) fn append_deferred(
         }
         all_duplicates += duplicates;
     }
-    Ok(Ok(all_duplicates))
+    Ok(all_duplicates)
 }

@@ -5,11 +5,12 @@ use std::ops::Add;
 
 use super::push::plan_push;
 use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::protocol::error::BacklogFull;
 use crate::broker::protocol::step::{Block, Interrupt};
-use crate::broker::protocol::{BrokerError, PushGroup};
+use crate::broker::protocol::{PushGroup, RequestError};
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
-use crate::broker::staging::backlog::{BacklogFull, Reservation, Size};
+use crate::broker::staging::backlog::{Reservation, Size};
 use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::journal::Journal;
 use crate::format::attribute::policy::BacklogLimit;
@@ -107,9 +108,8 @@ fn admit(
                 full.group = cx.backlogs.holder(cx.state, queue.id, full.unit == "bytes");
                 expire_backlog(cx, keeper, retention, queue.id)?;
             }
-            cx.backlogs.reject(full);
             cx.meters.all.policies.backlog_rejections.add(1);
-            return Err(BrokerError::Overloaded { retry_seconds: 1 }.into());
+            return Err(RequestError::BacklogFull(Box::new(full)).into());
         }
         admitted.insert(name.to_owned(), incoming);
     }

@@ -10,7 +10,6 @@ use crate::broker::protocol::step::Interrupt;
 use crate::broker::protocol::{Configure, ConfigureReply, PushVerdict, TransactionReply};
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
-use crate::broker::staging::backlog::BacklogFull;
 use crate::broker::staging::task::Task;
 use crate::broker::state::journal::Journal;
 use crate::format::attribute::policy::QueuePolicy;
@@ -41,7 +40,7 @@ impl Task for ReadPolicy {
 }
 
 impl Task for PushWork {
-    type Output = Result<Vec<Vec<PushVerdict>>, BacklogFull>;
+    type Output = Vec<Vec<PushVerdict>>;
     type Uses<'a> = (&'a mut EvidenceKeeper, &'a mut Retention);
 
     fn step(
@@ -49,13 +48,12 @@ impl Task for PushWork {
         cx: &mut Staging<'_, impl Journal>,
         (keeper, retention): Self::Uses<'_>,
     ) -> Result<Self::Output, Interrupt> {
-        let result = push(cx, keeper, retention, self);
-        cx.backlogs.explain(result)
+        push(cx, keeper, retention, self)
     }
 }
 
 impl Task for TransactionWork {
-    type Output = Result<TransactionReply, BacklogFull>;
+    type Output = TransactionReply;
     type Uses<'a> = (&'a mut Dispatcher, &'a mut EvidenceKeeper, &'a mut Retention);
 
     fn step(
@@ -63,7 +61,6 @@ impl Task for TransactionWork {
         cx: &mut Staging<'_, impl Journal>,
         (dispatcher, keeper, retention): Self::Uses<'_>,
     ) -> Result<Self::Output, Interrupt> {
-        let result = transaction(cx, dispatcher, keeper, retention, self);
-        cx.backlogs.explain(result)
+        transaction(cx, dispatcher, keeper, retention, self)
     }
 }

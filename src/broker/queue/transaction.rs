@@ -37,8 +37,8 @@ use crate::broker::operation::unproven::lease;
 use crate::broker::protocol::evidence::StepVerdict;
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::protocol::{
-    AckItem, AckRefusal, AckStatus, AckVerdict, BrokerError, PushVerdict, Reference, RollbackReason,
-    Transaction, TransactionAck, TransactionReply,
+    AckItem, AckRefusal, AckStatus, AckVerdict, PushVerdict, Reference, RollbackReason, Transaction,
+    TransactionAck, TransactionReply,
 };
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
@@ -210,11 +210,9 @@ pub(in crate::broker) fn transaction_with<R: Rider>(
                 record_rolled_back_acks(cx, keeper, transaction, groups)?;
             }
             let is_temporary = match &abort {
-                Abort::Interrupted(Interrupt::Failed(
-                    BrokerError::NameTooLong { .. } | BrokerError::GroupTooLarge { .. },
-                ))
-                | Abort::RolledBack { .. } => false,
-                Abort::Interrupted(_) => !cx.backlogs.rejected_for_size(),
+                Abort::Interrupted(Interrupt::Failed(error)) => !error.is_too_large(),
+                Abort::Interrupted(Interrupt::Blocked(_)) => true,
+                Abort::RolledBack { .. } => false,
             };
             excuse_deliveries(cx, dispatcher, transaction, groups, is_temporary)?;
             cx.meters.all.rolled_back.add(1);

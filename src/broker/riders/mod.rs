@@ -11,7 +11,6 @@ use crate::broker::queue::transaction::rider::{Decided, Footprint, Rider};
 use crate::broker::queue::transaction::{TransactionWork, transaction_with};
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
-use crate::broker::staging::backlog::BacklogFull;
 use crate::broker::staging::rows::TableFull;
 use crate::broker::staging::task::Task;
 use crate::broker::state::journal::Journal;
@@ -67,7 +66,7 @@ impl RiderTransaction {
 }
 
 impl Task for RiderTransaction {
-    type Output = Result<RiderReply, BacklogFull>;
+    type Output = RiderReply;
     type Uses<'a> = (&'a mut Dispatcher, &'a mut EvidenceKeeper, &'a mut Retention, &'a mut Timers);
 
     fn step(
@@ -84,7 +83,7 @@ impl Task for RiderTransaction {
         };
         let result = transaction_with(cx, dispatcher, keeper, retention, &mut self.work, rider);
         dispatcher.add_groups(cx, keeper, registered);
-        cx.backlogs.explain(result)
+        result
     }
 }
 

@@ -13,6 +13,7 @@ use super::pairs::{self, Paired};
 use super::work::{Step, Work};
 use crate::broker::delivery::ack::AckWork;
 use crate::broker::evidence::catalog;
+use crate::broker::protocol::RequestError;
 use crate::broker::protocol::settings::{CoreSettings, QueueDefaults};
 use crate::broker::protocol::step::{Block, Caller, Interrupt};
 use crate::broker::query::reads::ReadWork;
@@ -102,7 +103,7 @@ impl<J: Journal> Core<J> {
         match self.with(|cx, features| dispatch::execute(cx, features, caller, work)) {
             Ok(step) => step,
             Err(Interrupt::Blocked(block)) => Step::Blocked(block),
-            Err(Interrupt::Failed(error)) => Step::Done(Reply::Failed(error)),
+            Err(Interrupt::Failed(error)) => Step::Done(Reply::Failed(error.released())),
         }
     }
 
@@ -264,7 +265,12 @@ impl<J: Journal> Core<J> {
         for signal in self.shared.signals.drain(..) {
             match signal {
                 Signal::Popped(caller, result) => {
-                    self.answers.push((caller, result.map_or_else(Reply::Failed, pairs::PopRequest::reply)));
+                    self.answers.push((
+                        caller,
+                        result
+                            .map_err(RequestError::released)
+                            .map_or_else(Reply::Failed, pairs::PopRequest::reply),
+                    ));
                 }
                 Signal::FetchCancelled(caller) => {
                     self.answers.push((caller, pairs::FetchRequest::reply(Vec::new())));

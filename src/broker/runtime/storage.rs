@@ -580,7 +580,8 @@ impl<R: Ring> Storage<R> {
                     match job.work {
                         Action::Command(_) => self.answer(job.caller, Reply::Failed(error)),
                         Action::Task(mut task) => {
-                            self.completions.push_back((self.core.journal.barrier(), task.fail(error)));
+                            self.completions
+                                .push_back((self.core.journal.barrier(), task.fail(error.into())));
                         }
                     }
                 }

@@ -5,7 +5,7 @@
 
 use super::Staging;
 use crate::auth::QueueScope;
-use crate::broker::protocol::BrokerError;
+use crate::broker::protocol::RequestError;
 use crate::types::{GroupId, PartitionId, QueueId};
 
 impl<J> Staging<'_, J> {
@@ -20,11 +20,14 @@ impl<J> Staging<'_, J> {
     }
 
     /// Call in the step that changes or ends a contract, which may be newer than the one that the service checked.
-    /// `BrokerError` has no variant for permissions, so the client is told to retry, and then gets the service's 403.
-    pub(in crate::broker) fn recheck_contract_owner(&self, group: GroupId) -> Result<(), BrokerError> {
-        match self.may_decide(group) {
-            Some(false) => Err(BrokerError::Overloaded { retry_seconds: 1 }),
-            Some(true) | None => Ok(()),
+    pub(in crate::broker) fn recheck_contract_owner(&self, group: GroupId) -> Result<(), RequestError> {
+        let current = self.state.ledger.contract(group).and_then(|bound| bound.current());
+        match (self.identity, current.map(|version| &version.contract.reconciler)) {
+            (Some(caller), Some(owner)) if !caller.may_decide(owner) => Err(RequestError::NotContractOwner {
+                owner: owner.to_string(),
+                has_reconcile_claim: caller.reconcile,
+            }),
+            _ => Ok(()),
         }
     }
 

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::Staging;
-use crate::broker::protocol::{BrokerError, PushGroup};
+use crate::broker::protocol::{BrokerError, PushGroup, RequestError};
 use crate::broker::state::Queue;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::key_ranges::change_at;
@@ -181,7 +181,7 @@ impl<J: Journal> Staging<'_, J> {
     pub(in crate::broker) fn encrypt_overtaken<'g>(
         &self,
         groups: impl IntoIterator<Item = &'g mut PushGroup>,
-    ) -> Result<(), BrokerError> {
+    ) -> Result<(), RequestError> {
         if self.encryption.is_active() {
             for group in groups {
                 if KeyId::of_entries(&group.entries).is_none() && self.encryption.applies_to(&group.queue) {
@@ -194,13 +194,13 @@ impl<J: Journal> Staging<'_, J> {
 }
 
 #[cold]
-fn encrypt(encryption: &Encryption, group: &mut PushGroup) -> Result<(), BrokerError> {
+fn encrypt(encryption: &Encryption, group: &mut PushGroup) -> Result<(), RequestError> {
     let (plaintext, mut encryptor) = (std::mem::take(&mut group.entries), encryption.encryptor());
     let mut start = 0;
     for item in &mut group.items {
         if item.repeat_of.is_none() {
             let (entry, _) = Entry::decode(plaintext.split_at(start).1).expect("a group holds valid entries");
-            encryptor.append(&group.queue, &entry, &mut group.entries).map_err(BrokerError::missing_key)?;
+            encryptor.append(&group.queue, &entry, &mut group.entries)?;
         }
         start = item.end as usize;
         let bytes = group.entries.len() as u64;

@@ -5,8 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::{Staging, View};
-use crate::broker::protocol::BrokerError;
-use crate::broker::protocol::rejection::Rejection;
+use crate::broker::protocol::RequestError;
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::broker::state::memory::{CONTRACT_BYTES, LETTER_BYTES, PAIR_BYTES, group_bytes, queue_bytes};
 use crate::format::run::RUN_HEADER_BYTES;
@@ -82,13 +81,13 @@ impl Admission {
         self.admitted.set(self.admitted.get().saturating_add(bytes));
     }
 
-    fn reject(&self, priority: Priority, bytes: u64) -> BrokerError {
+    fn reject(&self, priority: Priority, bytes: u64) -> RequestError {
         self.rejections.set(self.rejections.get() + 1);
         let text = self.shares.as_ref().map(|shares| shares.explain(priority, bytes));
-        Rejection::MemoryFull.because(text.unwrap_or_default())
+        RequestError::MemoryFull(text.unwrap_or_default())
     }
 
-    fn admit(&self, priority: Priority, bytes: u64) -> Result<(), BrokerError> {
+    fn admit(&self, priority: Priority, bytes: u64) -> Result<(), RequestError> {
         if bytes > self.left(priority) {
             return Err(self.reject(priority, bytes));
         }
@@ -116,7 +115,7 @@ impl<J: Journal> Staging<'_, J> {
     }
 
     /// Admits a growth of the state. Call it before anything is staged.
-    pub(in crate::broker) fn admit_memory(&self, bytes: u64) -> Result<(), BrokerError> {
+    pub(in crate::broker) fn admit_memory(&self, bytes: u64) -> Result<(), RequestError> {
         self.memory.admit(self.priority, bytes)
     }
 
@@ -129,7 +128,7 @@ impl<J: Journal> Staging<'_, J> {
     }
 
     /// Checks that a growth leaves memory for a temporary copy of this size.
-    pub(in crate::broker) fn admit_copy(&self, growth: u64, copy: u64) -> Result<(), BrokerError> {
+    pub(in crate::broker) fn admit_copy(&self, growth: u64, copy: u64) -> Result<(), RequestError> {
         let unused = self.memory.shares.as_ref().map_or(u64::MAX, Shares::unused);
         if copy > 0 && growth + copy > unused {
             Err(self.memory.reject(self.priority, growth + copy))
@@ -146,7 +145,7 @@ impl<J: Journal> Staging<'_, J> {
     }
 
     /// Admits a queue that a consumer asks for, with its group.
-    pub(in crate::broker) fn admit_queue_for(&self, queue: &str, group: &str) -> Result<(), BrokerError> {
+    pub(in crate::broker) fn admit_queue_for(&self, queue: &str, group: &str) -> Result<(), RequestError> {
         self.memory.admit(Priority::Consume, queue_bytes(2 * queue.len()) + group_bytes(group))
     }
 
@@ -156,7 +155,7 @@ impl<J: Journal> Staging<'_, J> {
         queue: QueueId,
         name: &str,
         reads_backlog: bool,
-    ) -> Result<(), BrokerError> {
+    ) -> Result<(), RequestError> {
         let Some(queue) = self.state.queues.get(&queue) else { return Ok(()) };
         if queue.groups.is_empty() && !queue.partitions.is_empty() {
             return self.admit_pop();
@@ -170,18 +169,18 @@ impl<J: Journal> Staging<'_, J> {
         &self,
         bytes: u64,
         is_first_group: bool,
-    ) -> Result<(), BrokerError> {
+    ) -> Result<(), RequestError> {
         let priority = if is_first_group { Priority::Finish } else { Priority::Consume };
         self.memory.admit(priority, CONTRACT_BYTES + bytes)
     }
 
     /// Admits a move of a group's cursors after which so many more partitions have messages for it.
-    pub(in crate::broker) fn admit_rewind(&self, partitions: u64) -> Result<(), BrokerError> {
+    pub(in crate::broker) fn admit_rewind(&self, partitions: u64) -> Result<(), RequestError> {
         self.memory.admit(Priority::Consume, partitions * PAIR_BYTES)
     }
 
     /// The cursors of a pop are reserved, unless the state was written under a higher limit.
-    pub(in crate::broker) fn admit_pop(&self) -> Result<(), BrokerError> {
+    pub(in crate::broker) fn admit_pop(&self) -> Result<(), RequestError> {
         if self.memory.is_exhausted { Err(self.memory.reject(Priority::Finish, PAIR_BYTES)) } else { Ok(()) }
     }
 
@@ -190,7 +189,7 @@ impl<J: Journal> Staging<'_, J> {
         &self,
         run_bytes: u64,
         delta_bytes: u64,
-    ) -> Result<(), BrokerError> {
+    ) -> Result<(), RequestError> {
         if run_bytes == 0 {
             return Ok(());
         }

@@ -38,10 +38,10 @@ use self::metering::Metering;
 use self::stamps::Stamps;
 use self::task::{AnyTask, Call, Task};
 use crate::auth::Identity;
-use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::pop::PopReply;
 use crate::broker::protocol::settings::{CoreSettings, QueueDefaults};
 use crate::broker::protocol::step::{Block, Caller, Interrupt};
+use crate::broker::protocol::{BrokerError, RequestError};
 use crate::broker::state::State;
 use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
@@ -83,7 +83,7 @@ pub(super) struct DiskReads<'a> {
 /// A request to the runtime about a command other than the current one. Signals are handled in order.
 pub(super) enum Signal {
     /// A long poll has its result.
-    Popped(Caller, Result<PopReply, BrokerError>),
+    Popped(Caller, Result<PopReply, RequestError>),
     /// The client of a waiting fetch has disconnected.
     FetchCancelled(Caller),
     /// A waiting fetch can continue.

@@ -1,7 +1,7 @@
 //! Stages rows and enforces the memory limits of their tables.
 
 use super::{Staging, View};
-use crate::broker::protocol::BrokerError;
+use crate::broker::protocol::RequestError;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::rows::{Row, RowLimits};
 use crate::engine::machine::Machine;
@@ -21,7 +21,7 @@ pub(crate) struct TableFull {
     pub(crate) used: u64,
     pub(crate) limit: u64,
     /// The rejection by `memory.limit`, if the table itself has capacity.
-    pub(crate) process: Option<BrokerError>,
+    pub(crate) process: Option<RequestError>,
 }
 
 impl View<'_> {

@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 
 use super::Staging;
 use super::feature::{Slots, Uses};
-use crate::broker::protocol::BrokerError;
+use crate::broker::protocol::RequestError;
 use crate::broker::protocol::pop::Source;
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::state::journal::{Fit, Journal};
@@ -44,13 +44,13 @@ pub(crate) trait Task: Send + 'static {
 /// A task and the channel for its result.
 pub(in crate::broker) struct Call<T: Task> {
     task: T,
-    caller: Option<oneshot::Sender<Result<T::Output, BrokerError>>>,
+    caller: Option<oneshot::Sender<Result<T::Output, RequestError>>>,
 }
 
 impl<T: Task> Call<T> {
     pub(in crate::broker) fn new(
         task: T,
-        caller: Option<oneshot::Sender<Result<T::Output, BrokerError>>>,
+        caller: Option<oneshot::Sender<Result<T::Output, RequestError>>>,
     ) -> Call<T> {
         Call { task, caller }
     }
@@ -68,7 +68,7 @@ impl<T: Task> Call<T> {
             Ok(output) => Ok(Some(self.complete(Ok(output)))),
             Err(Interrupt::Blocked(block)) => Err(block),
             // A full disk may not accept the commit that this error would otherwise wait for.
-            Err(Interrupt::Failed(error @ BrokerError::StorageFull { .. })) => {
+            Err(Interrupt::Failed(error)) if error.is_storage_full() => {
                 self.complete(Err(error))();
                 Ok(None)
             }
@@ -76,7 +76,7 @@ impl<T: Task> Call<T> {
         }
     }
 
-    fn complete(&mut self, result: Result<T::Output, BrokerError>) -> Completion {
+    fn complete(&mut self, result: Result<T::Output, RequestError>) -> Completion {
         let caller = self.caller.take();
         Box::new(move || drop(caller.map(|caller| caller.send(result))))
     }
@@ -92,7 +92,7 @@ pub(in crate::broker) trait ErasedCall: Any + Send {
         cx: &mut Staging<'_, ErasedJournal<'_>>,
         slots: &mut Slots<'_>,
     ) -> Result<Option<Completion>, Block>;
-    fn fail(&mut self, error: BrokerError) -> Completion;
+    fn fail(&mut self, error: RequestError) -> Completion;
     fn is_read_only(&self) -> bool;
 }
 
@@ -105,7 +105,7 @@ impl<T: Task> ErasedCall for Call<T> {
         self.run(cx, slots)
     }
 
-    fn fail(&mut self, error: BrokerError) -> Completion {
+    fn fail(&mut self, error: RequestError) -> Completion {
         self.complete(Err(error))
     }
 

@@ -1,8 +1,7 @@
 //! Keeps records of a new format version out of the log until every member of the cluster can read them.
 
 use super::Staging;
-use crate::broker::protocol::BrokerError;
-use crate::broker::protocol::rejection::Rejection;
+use crate::broker::protocol::RequestError;
 use crate::broker::state::journal::Journal;
 use crate::engine::machine::Machine;
 
@@ -15,11 +14,11 @@ impl<J: Journal> Staging<'_, J> {
 
     /// Rejects a request that needs records of this format version too early. `what` names the feature, for example
     /// "the option partitionIdleSeconds". Call it before staging anything.
-    pub(in crate::broker) fn require_format(&self, version: u16, what: &str) -> Result<(), BrokerError> {
+    pub(in crate::broker) fn require_format(&self, version: u16, what: &str) -> Result<(), RequestError> {
         if self.allows_format(version) {
             return Ok(());
         }
-        Err(Rejection::UpgradePending.because(format_args!(
+        Err(RequestError::UpgradePending(format!(
             "{what} needs format version {version}, and the cluster stays at version {} until every member has been \
              upgraded; upgrade or remove the older members that `combctl cluster status` lists, then repeat the request",
             self.state.format_version()
@@ -59,8 +58,7 @@ mod tests {
         mixed_cluster().core.with(|cx, _| {
             assert!(cx.allows_format(FORMAT_VERSION - 1));
             let error = cx.require_format(FORMAT_VERSION, "a label").expect_err("too early");
-            let (kind, text) = error.as_rejection().expect("a rejection");
-            assert_eq!(kind, Rejection::UpgradePending);
+            let RequestError::UpgradePending(text) = error else { panic!("{error}") };
             assert!(text.starts_with(&format!("a label needs format version {FORMAT_VERSION}")), "{text}");
         });
     }

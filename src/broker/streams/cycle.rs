@@ -14,14 +14,13 @@ use crate::broker::evidence::request::AnyStep;
 use crate::broker::protocol::evidence::StepVerdict;
 use crate::broker::protocol::step::Interrupt;
 use crate::broker::protocol::{
-    AckItem, AckStatus, BrokerError, DeliveredAt, PushVerdict, Reference, RollbackReason, Transaction,
-    TransactionAck, TransactionReply,
+    AckItem, AckStatus, DeliveredAt, PushVerdict, Reference, RollbackReason, Transaction, TransactionAck,
+    TransactionReply,
 };
 use crate::broker::queue::transaction::rider::{Footprint, Rider};
 use crate::broker::queue::transaction::{TransactionWork, transaction_with};
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
-use crate::broker::staging::backlog::BacklogFull;
 use crate::broker::staging::rows::TableFull;
 use crate::broker::staging::task::Task;
 use crate::broker::state::cursors::CursorKey;
@@ -92,7 +91,6 @@ pub(crate) enum Rejection {
     },
     RolledBack(RollbackReason, String),
     TableFull(TableFull),
-    BacklogFull(BacklogFull),
 }
 
 pub(crate) struct Cycle {
@@ -244,8 +242,7 @@ impl Task for Cycle {
             gate,
             outdated: races.outdated(scope, lease, &self.changes),
         };
-        let result = transaction_with(cx, dispatcher, keeper, retention, &mut self.work, rider);
-        let decided = cx.backlogs.explain(result)?.map_err(Rejection::BacklogFull).flatten();
+        let decided = transaction_with(cx, dispatcher, keeper, retention, &mut self.work, rider)?;
         match (&decided, lease) {
             (Ok((TransactionReply::Committed { .. }, _)), Some(_)) => races.note_cycle(scope, &self.changes),
             (Ok((TransactionReply::Committed { .. }, _)), None) => {
@@ -318,7 +315,7 @@ impl Rider for StateWrite<'_> {
             if let Some(value) = value.as_ref().map(String::as_bytes) {
                 let encrypted =
                     self.is_encrypted.then(|| cx.encryption.keys().encrypt(cipher_id(&key), value));
-                let encrypted = encrypted.transpose().map_err(BrokerError::missing_key)?;
+                let encrypted = encrypted.transpose()?;
                 let row = Row::new(&key, encrypted.as_deref().unwrap_or(value), cx.moment().0, None);
                 added += row.memory_bytes();
                 footprint.record_bytes += row.record_bytes();

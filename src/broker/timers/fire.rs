@@ -9,7 +9,7 @@ use super::{Timers, timer_of};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::restore::{doubt_fired_timers, queue_lost_since};
 use crate::broker::protocol::step::{Block, Interrupt};
-use crate::broker::protocol::{PushGroup, PushItem};
+use crate::broker::protocol::{PushGroup, PushItem, RequestError};
 use crate::broker::queue::append::append_deferred;
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
@@ -150,7 +150,7 @@ impl Batch {
         }
         let record_bytes = self.removal_bytes + self.restored.len() as u64 * DELTA_BYTES;
         match append_deferred(cx, keeper, retention, &mut self.partitions, record_bytes) {
-            Ok(Ok(duplicates)) => {
+            Ok(duplicates) => {
                 for group in self.restored.iter().filter_map(|index| self.partitions.get(*index)) {
                     doubt_fired_timers(cx, &group.queue, &group.partition);
                 }
@@ -159,13 +159,11 @@ impl Batch {
                 self.duplicates = duplicates;
                 Ok(Ok(()))
             }
-            Ok(Err(full)) => {
+            Err(Interrupt::Failed(RequestError::BacklogFull(full))) => {
                 self.is_backlog_full = true;
                 Ok(Err(format!("the queue is full; consume from it or raise maxBacklog.{}", full.unit)))
             }
-            Err(Interrupt::Failed(error)) => {
-                Ok(Err(error.as_rejection().map_or_else(|| error.to_string(), |(_, text)| text.into())))
-            }
+            Err(Interrupt::Failed(error)) => Ok(Err(error.to_string())),
             Err(Interrupt::Blocked(block)) => Err(block),
         }
     }

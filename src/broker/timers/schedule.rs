@@ -6,7 +6,7 @@ use super::agenda::{QUEUE_BYTES, TIMER_BYTES};
 use super::duplicates::{Collision, collision, repeats_id};
 use super::{Timers, timer_of};
 use crate::broker::protocol::step::{Block, Interrupt};
-use crate::broker::protocol::{BrokerError, PushGroup};
+use crate::broker::protocol::{BrokerError, PushGroup, RequestError};
 use crate::broker::queue::transaction::rider::{Footprint, Rider};
 use crate::broker::staging::Staging;
 use crate::broker::staging::rows::TableFull;
@@ -53,7 +53,7 @@ impl<'a> TimerRider<'a> {
         cx: &Staging<'_, impl Journal>,
         timers: &'a mut Timers,
         ops: &'a mut [TimerOp],
-    ) -> Result<TimerRider<'a>, BrokerError> {
+    ) -> Result<TimerRider<'a>, RequestError> {
         cx.encrypt_overtaken(ops.iter_mut().filter_map(|op| Some(&mut op.schedule.as_mut()?.message)))?;
         Ok(TimerRider { timers, ops })
     }

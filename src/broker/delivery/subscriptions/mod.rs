@@ -21,8 +21,8 @@ pub(in crate::broker) mod expiry;
 use super::Dispatcher;
 use super::claim::Stop;
 use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::protocol::RequestError;
 use crate::broker::protocol::pop::{Pop, PopTarget, StartRequest};
-use crate::broker::protocol::rejection::Rejection;
 use crate::broker::protocol::step::{Block, NoRoom};
 use crate::broker::staging::Staging;
 use crate::broker::state::State;
@@ -119,7 +119,7 @@ pub(super) fn subscribe_to_wanted(cx: &mut Staging<'_, impl Journal>, pop: &Pop)
     };
     let limit = if matches!(wanted, Wanted::Queue(_)) { BY_NAME_MAX } else { SUBSCRIPTIONS_MAX };
     if is_new && cx.state.subscriptions.len() >= limit {
-        return Err(Stop::Refused(Rejection::LimitReached.because(format_args!(
+        return Err(Stop::Refused(RequestError::LimitReached(format!(
             "this pop would subscribe its consumer group to queues that do not exist yet, and the limit of {limit} \
              subscriptions is reached; create the queue and pop it by name, or find unused subscriptions with \
              `combctl groups subscriptions` and delete them with `combctl groups unsubscribe`"

@@ -2,7 +2,6 @@
 
 use crate::broker::delivery::subscriptions::admin::{CountSubscriptions, DeleteSubscriptions, Selection};
 use crate::broker::protocol::pop::{Pop, PopTarget, StartRequest};
-use crate::broker::protocol::rejection::Rejection;
 use crate::broker::protocol::{GroupChange, Patch};
 use crate::broker::runtime::command::{Command, Reply};
 use crate::broker::tests::bench::{Bench, GROUP, Spans, discovery, named, pinned, pop, span, waiting};
@@ -152,7 +151,7 @@ fn a_group_that_is_deleted_in_one_queue_begins_anew_there_and_nowhere_else() {
 
 fn rejection(bench: &mut Bench, request: Pop) -> Option<Rejection> {
     match bench.done(Command::Pop(request)) {
-        Reply::Failed(error) => error.as_rejection().map(|(kind, _)| kind),
+        Reply::Failed(error) => Some(error.to_string().contains("subscriptions is reached")),
         _ => None,
     }
 }
@@ -164,7 +163,7 @@ fn pops_of_absent_queues_are_rejected_at_the_limit_and_drop_no_subscription() {
     bench.pop(team.clone());
     let absent = |number: u32| new(pinned(&format!("q{number}"), "p"));
     let rejected = (0..100_100).filter_map(|number| rejection(&mut bench, absent(number)));
-    assert_eq!(rejected.collect::<Vec<_>>(), [Rejection::LimitReached; 10_101]);
+    assert_eq!(rejected.collect::<Vec<_>>(), [true; 10_101]);
     bench.push("n.t", "p", 1);
     assert_eq!(bench.spans(team), span("p", 0, 0));
     assert_eq!(rejection(&mut bench, absent(0)), None, "it is subscribed already");

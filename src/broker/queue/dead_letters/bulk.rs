@@ -6,13 +6,12 @@ use std::collections::VecDeque;
 
 use super::removal::{Replay, Replayed, replay_letter};
 use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::BrokerError;
+use crate::broker::protocol::RequestError;
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::query::dead_letters::list::{DeadLetterRow, letter_row};
 use crate::broker::query::dead_letters::{LetterFilter, Walk, walk_letters};
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
-use crate::broker::staging::backlog::BacklogFull;
 use crate::broker::staging::task::Task;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::letters::LetterKey;
@@ -117,18 +116,11 @@ impl Task for LocateLetters {
     }
 }
 
-/// Why a dead letter was not moved.
-#[derive(Debug)]
-pub(crate) enum ReplayError {
-    Broker(BrokerError),
-    Backlog(BacklogFull),
-}
-
 /// Moves dead letters in order. Each move is atomic, and the first error ends the task.
 pub(crate) struct ReplayLetters {
     replays: Vec<Replay>,
     scope: ReplayScope,
-    results: Vec<Result<Replayed, ReplayError>>,
+    results: Vec<Result<Replayed, RequestError>>,
 }
 
 impl ReplayLetters {
@@ -138,7 +130,7 @@ impl ReplayLetters {
 }
 
 impl Task for ReplayLetters {
-    type Output = Vec<Result<Replayed, ReplayError>>;
+    type Output = Vec<Result<Replayed, RequestError>>;
     type Uses<'a> = (&'a mut EvidenceKeeper, &'a mut Retention);
 
     fn step(
@@ -150,10 +142,9 @@ impl Task for ReplayLetters {
             && let Some(replay) = self.replays.get_mut(self.results.len())
         {
             let result = replay_letter(cx, keeper, retention, replay, self.scope);
-            self.results.push(match cx.backlogs.explain(result) {
-                Ok(Err(full)) => Err(ReplayError::Backlog(full)),
-                Ok(Ok(replayed)) => Ok(replayed),
-                Err(Interrupt::Failed(error)) if !self.results.is_empty() => Err(ReplayError::Broker(error)),
+            self.results.push(match result {
+                Ok(replayed) => Ok(replayed),
+                Err(Interrupt::Failed(error)) if !self.results.is_empty() => Err(error),
                 Err(interrupt) => return Err(interrupt),
             });
         }

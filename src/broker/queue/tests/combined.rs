@@ -2,7 +2,7 @@
 
 use crate::broker::protocol::evidence::LedgerCall;
 use crate::broker::protocol::step::{Block, Interrupt};
-use crate::broker::protocol::{BrokerError, PushGroup, PushVerdict};
+use crate::broker::protocol::{PushGroup, PushVerdict};
 use crate::broker::queue::push::combined::CombinedPush;
 use crate::broker::runtime::command::{Command, Reply};
 use crate::broker::tests::bench::Bench;
@@ -83,7 +83,7 @@ fn a_full_disk_fails_the_task_only_if_nothing_was_stored() {
         let pushes = sizes.map(|bytes| bench.group_of("q", "p", &[bytes]).0);
         bench.core.run_step(&mut CombinedPush::new(pushes.into()))
     };
-    assert!(matches!(run([1000, 1, 1]), Err(Interrupt::Failed(BrokerError::StorageFull { .. }))));
+    assert!(matches!(run([1000, 1, 1]), Err(Interrupt::Failed(error)) if error.is_storage_full()));
     assert_eq!(shape(&run([1, 1000, 1]).unwrap()), [Some((0, false)), None, Some((1, false))]);
 }
 

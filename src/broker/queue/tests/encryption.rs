@@ -36,7 +36,9 @@ fn encrypt(bench: &mut Bench, enabled: bool) {
 fn popped_keys(bench: &mut Bench, partition: &str) -> Vec<Option<KeyId>> {
     let reply = match bench.done(Command::Pop(Pop { batch: 100, ..named("g", pinned("q", partition)) })) {
         Reply::Pop(reply) => reply,
-        Reply::Failed(error) if error.as_missing_key().is_some() => return Vec::new(),
+        Reply::Failed(error) if error.to_string().contains("waiting for an encryption key") => {
+            return Vec::new();
+        }
         other => panic!("{other:?}"),
     };
     let mut decryptor = bench.core.shared.encryption.keys().decryptor();
@@ -87,7 +89,7 @@ fn a_missing_key_blocks_only_its_partitions_and_stages_nothing() {
     let records = bench.records();
     for pop in [pop("q"), waiting(pinned("q", "a")), Pop { auto_ack: true, ..pop("q") }] {
         assert!(
-            matches!(bench.done(Command::Pop(pop)), Reply::Failed(error) if error.as_missing_key().is_some())
+            matches!(bench.done(Command::Pop(pop)), Reply::Failed(error) if error.to_string().contains("waiting for an encryption key"))
         );
     }
     assert_eq!(bench.records(), records);

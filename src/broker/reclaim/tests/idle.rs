@@ -1,10 +1,11 @@
 //! The removal of empty partitions, and what must stay correct when their names are used again.
 
 use crate::broker::protocol::pop::{Pop, PopTicket};
-use crate::broker::protocol::rejection::Rejection;
 use crate::broker::protocol::settings::{PolicyPatch, QueueDefaults};
 use crate::broker::protocol::step::Interrupt;
-use crate::broker::protocol::{AckRefusal, AckStatus, Configure, Patch, PushGroup, PushVerdict};
+use crate::broker::protocol::{
+    AckRefusal, AckStatus, Configure, Patch, PushGroup, PushVerdict, RequestError,
+};
 use crate::broker::query::reads::Read;
 use crate::broker::query::reads::fetch::{Fetch, FetchEntry};
 use crate::broker::queue::import::Import;
@@ -324,7 +325,7 @@ fn a_cluster_with_older_members_rejects_the_option_and_keeps_partitions_with_kno
     let Err(Interrupt::Failed(error)) = bench.core.with(|cx, _| configure(cx, &change, &patch)) else {
         panic!()
     };
-    assert_eq!(error.as_rejection().unwrap().0, Rejection::UpgradePending);
+    assert!(matches!(error, RequestError::UpgradePending(_)), "{error}");
     press(&mut bench);
     bench.pass_ms(3_600_000);
     assert_eq!(partitions(&bench), 1);

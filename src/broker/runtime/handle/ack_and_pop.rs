@@ -48,7 +48,7 @@ impl<'a> Sequence<'a> {
         self.entries.push(Queued::Command(Request { command, reply: Some(sender) }, caller));
         async move {
             match receiver.await.map_err(|_| handle.dropped())? {
-                Answer { reply: Reply::Failed(error), .. } => Err(error),
+                Answer { reply: Reply::Failed(error), .. } => Err(error.into()),
                 Answer { reply, guard } => Ok((P::output(reply)?, guard)),
             }
         }

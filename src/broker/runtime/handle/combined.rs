@@ -26,6 +26,6 @@ impl Handle {
         self.inner.status.tasks.send(Queued::Task(task, None))?;
         self.relay().announce_combined(requests, &self.inner.waker);
         let handle = self.clone();
-        Ok(async move { receiver.await.unwrap_or_else(|_| Err(handle.dropped())) })
+        Ok(async move { receiver.await.unwrap_or_else(|_| Err(handle.dropped().into())) })
     }
 }

@@ -26,7 +26,7 @@ use crate::broker::delivery::deliveries::Deliveries;
 use crate::broker::protocol::pop::{Pop, PopReply, PopTicket, Presence, ResponseMemory};
 use crate::broker::protocol::{
     AckCall, AckVerdict, BrokerError, Configure, ConfigureReply, ExtendReply, GroupChange, GroupReply,
-    PushGroup, PushVerdict, Reference, Transaction, TransactionReply,
+    PushGroup, PushVerdict, Reference, RequestError, Transaction, TransactionReply,
 };
 use crate::broker::query::browse::message::Message;
 use crate::broker::query::browse::{BrowseQuery, MessagePage};
@@ -95,9 +95,9 @@ impl Answers {
 }
 
 /// The result of work that is already queued.
-pub(crate) trait Pending<T>: Future<Output = Result<T, BrokerError>> {}
+pub(crate) trait Pending<T>: Future<Output = Result<T, RequestError>> {}
 
-impl<T, F: Future<Output = Result<T, BrokerError>>> Pending<T> for F {}
+impl<T, F: Future<Output = Result<T, RequestError>>> Pending<T> for F {}
 
 /// Cheap to clone; one per connection.
 #[derive(Clone)]
@@ -223,7 +223,7 @@ impl Handle {
     }
 
     /// Runs a task on the storage thread. Its changes are durable when this returns.
-    pub(crate) async fn run<T: Task>(&self, task: T) -> Result<T::Output, BrokerError> {
+    pub(crate) async fn run<T: Task>(&self, task: T) -> Result<T::Output, RequestError> {
         self.check_phase(false)?;
         let (sender, receiver) = oneshot::channel();
         self.inner
@@ -231,7 +231,7 @@ impl Handle {
             .tasks
             .send(Queued::Task(Box::new(Call::new(task, Some(sender))), self.caller.clone()))?;
         self.announce(1);
-        receiver.await.unwrap_or_else(|_| Err(self.dropped()))
+        receiver.await.unwrap_or_else(|_| Err(self.dropped().into()))
     }
 
     async fn call<P: Paired>(&self, request: P) -> Result<P::Output, BrokerError> {
@@ -375,11 +375,11 @@ impl Handle {
     }
 
     /// Like `survey`, with the disk use of each queue if tasks are run.
-    pub(crate) async fn full_survey(&self, query: SurveyQuery) -> Result<FullSurvey, BrokerError> {
+    pub(crate) async fn full_survey(&self, query: SurveyQuery) -> Result<FullSurvey, RequestError> {
         if self.runs_tasks() {
             self.run(TakeSurvey::new(query)).await
         } else {
-            self.survey(query).await.map(FullSurvey::from)
+            Ok(self.survey(query).await?.into())
         }
     }
 
@@ -397,9 +397,10 @@ impl Handle {
     /// As `ack`.
     pub async fn traces(&self, query: TraceQuery) -> Result<TracePage, BrokerError> {
         match query.of {
-            TracesOf::Name(name) if self.scope().is_some() => {
-                self.run(ScanTraces::named(name, query.offset, query.limit)).await
-            }
+            TracesOf::Name(name) if self.scope().is_some() => self
+                .run(ScanTraces::named(name, query.offset, query.limit))
+                .await
+                .map_err(RequestError::released),
             _ => self.call(pairs::TracesRequest { query }).await,
         }
     }
@@ -410,7 +411,10 @@ impl Handle {
     /// As `ack`.
     pub async fn trace_names(&self, page: NamesWork) -> Result<NamesPage, BrokerError> {
         if self.scope().is_some() {
-            return Ok(count_names(&self.run(ScanTraces::default()).await?, &page));
+            return Ok(count_names(
+                &self.run(ScanTraces::default()).await.map_err(RequestError::released)?,
+                &page,
+            ));
         }
         self.call(pairs::TraceNamesRequest { page }).await
     }

@@ -5,15 +5,14 @@ use crate::broker::delivery::ack::AckWork;
 use crate::broker::evidence::request::AnyStep;
 use crate::broker::protocol::settings::PolicyPatch;
 use crate::broker::protocol::{
-    AckCall, AckVerdict, BrokerError, Configure, ConfigureReply, PushGroup, PushVerdict, Transaction,
-    TransactionReply,
+    AckCall, AckVerdict, BrokerError, Configure, ConfigureReply, PushGroup, PushVerdict, RequestError,
+    Transaction, TransactionReply,
 };
-use crate::broker::queue::dead_letters::bulk::{ReplayError, ReplayLetters, ReplayScope};
+use crate::broker::queue::dead_letters::bulk::{ReplayLetters, ReplayScope};
 use crate::broker::queue::dead_letters::removal::{Replay, Replayed};
 use crate::broker::queue::push::PushWork;
 use crate::broker::queue::tasks::{ConfigurePolicy, ReadPolicy};
 use crate::broker::queue::transaction::TransactionWork;
-use crate::broker::staging::backlog::BacklogFull;
 use crate::format::attribute::policy::QueuePolicy;
 
 impl Handle {
@@ -22,21 +21,18 @@ impl Handle {
     /// # Errors
     /// See [`Handle::replay`]. A full backlog is reported as `BrokerError::Overloaded`.
     pub async fn replay_to(&self, replay: Replay, scope: ReplayScope) -> Result<Replayed, BrokerError> {
-        self.replay_checked(replay, scope).await?.map_err(|error| match error {
-            ReplayError::Broker(error) => error,
-            ReplayError::Backlog(_) => BrokerError::Overloaded { retry_seconds: 1 },
-        })
+        self.replay_checked(replay, scope).await.map_err(RequestError::released)
     }
 
     pub(crate) async fn replay_checked(
         &self,
         replay: Replay,
         scope: ReplayScope,
-    ) -> Result<Result<Replayed, ReplayError>, BrokerError> {
+    ) -> Result<Replayed, RequestError> {
         if scope == ReplayScope::Queue && !self.has_backlog_limits() {
-            return self.replay(replay).await.map(Ok);
+            return Ok(self.replay(replay).await?);
         }
-        Ok(self.run(ReplayLetters::new(vec![replay], scope)).await?.pop().expect("one result per replay"))
+        self.run(ReplayLetters::new(vec![replay], scope)).await?.pop().expect("one result per replay")
     }
 }
 
@@ -61,10 +57,10 @@ impl Handle {
         if policy == PolicyPatch::default() && !self.has_policies() {
             return Ok((self.configure(configure).await?, QueuePolicy::default()));
         }
-        self.run(ConfigurePolicy(configure, policy)).await
+        self.run(ConfigurePolicy(configure, policy)).await.map_err(RequestError::released)
     }
 
-    pub(crate) async fn policy(&self, queue: &str) -> Result<QueuePolicy, BrokerError> {
+    pub(crate) async fn policy(&self, queue: &str) -> Result<QueuePolicy, RequestError> {
         if self.has_policies() {
             self.run(ReadPolicy(queue.to_owned())).await
         } else {
@@ -85,7 +81,8 @@ impl Handle {
             return self.ack(call).await;
         }
         let leases = self.deliveries().locate(call.items.iter_mut());
-        let verdicts = self.run(AckWork::new(call).with_delays(retry_after_ms)).await?;
+        let verdicts =
+            self.run(AckWork::new(call).with_delays(retry_after_ms)).await.map_err(RequestError::released)?;
         if verdicts.iter().any(|verdict| verdict.lease_released) {
             self.deliveries().forget(leases);
         }
@@ -96,11 +93,11 @@ impl Handle {
     pub(crate) async fn push_checked(
         &self,
         groups: Vec<PushGroup>,
-    ) -> Result<Result<Vec<Vec<PushVerdict>>, BacklogFull>, BrokerError> {
+    ) -> Result<Vec<Vec<PushVerdict>>, RequestError> {
         if self.has_backlog_limits() {
             self.run(PushWork::new(groups)).await
         } else {
-            self.push(groups).await.map(Ok)
+            Ok(self.push(groups).await?)
         }
     }
 
@@ -110,9 +107,9 @@ impl Handle {
         mut transaction: Transaction,
         steps: Vec<AnyStep>,
         retry_after_ms: &[Option<u32>],
-    ) -> Result<Result<TransactionReply, BacklogFull>, BrokerError> {
+    ) -> Result<TransactionReply, RequestError> {
         if steps.is_empty() && retry_after_ms.iter().all(Option::is_none) && !self.has_backlog_limits() {
-            return self.transaction(transaction).await.map(Ok);
+            return Ok(self.transaction(transaction).await?);
         }
         self.deliveries().locate(transaction.acks.iter_mut().map(|ack| &mut ack.item));
         self.run(TransactionWork::new(transaction).with_steps(steps).with_delays(retry_after_ms)).await

@@ -12,8 +12,7 @@ use std::sync::{Arc, Weak};
 
 use self::holders::Holders;
 use self::window::Window;
-use crate::broker::protocol::BrokerError;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::Block;
 use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::{Partition, Queue, State};
 use crate::format::delta::{Cause, Delta};
@@ -62,21 +61,6 @@ impl Sub for Size {
             bytes: self.bytes.saturating_sub(other.bytes),
         }
     }
-}
-
-/// Why a push was rejected.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct BacklogFull {
-    pub(crate) queue: String,
-    /// `messages` or `bytes`.
-    pub(crate) unit: &'static str,
-    pub(crate) backlog: u64,
-    pub(crate) incoming: u64,
-    pub(crate) limit: u64,
-    /// The consumer group that holds most of the backlog; none if the backlog is empty or the queue has no group.
-    pub(crate) group: Option<Arc<str>>,
-    /// The request would fit if due timers did not wait for the capacity.
-    pub(crate) yields_to_timers: bool,
 }
 
 /// The capacity, by queue name, that an admitted push holds until this is dropped.
@@ -187,8 +171,6 @@ pub(in crate::broker) struct Backlogs {
     reservations: Vec<Weak<BTreeMap<String, Size>>>,
     /// The size of the due timers that wait for capacity, by queue name.
     due_timers: BTreeMap<Arc<str>, Size>,
-    /// The details of the last rejection, which `BrokerError::Overloaded` cannot carry.
-    rejection: Option<BacklogFull>,
 }
 
 impl Backlogs {
@@ -232,16 +214,6 @@ impl Backlogs {
         self.queues.get(&queue).is_some_and(|backlog| !backlog.stale.is_empty())
     }
 
-    /// Keeps the details of a rejection, for which `BrokerError` has no variant.
-    pub(in crate::broker) fn reject(&mut self, full: BacklogFull) {
-        self.rejection = Some(full);
-    }
-
-    /// Whether the request that was just rejected exceeds the limit by itself.
-    pub(in crate::broker) fn rejected_for_size(&self) -> bool {
-        self.rejection.as_ref().is_some_and(|full| full.incoming > full.limit)
-    }
-
     /// The capacity that pushes must leave to the due timers of a queue.
     pub(in crate::broker) fn due_timers(&self, queue: &str) -> Option<Size> {
         self.due_timers.get(queue).copied()
@@ -252,17 +224,6 @@ impl Backlogs {
             Some(size) => self.due_timers.insert(queue.into(), size),
             None => self.due_timers.remove(queue),
         };
-    }
-
-    /// Replaces the error of a command that a backlog limit has just rejected with the details.
-    pub(in crate::broker) fn explain<T>(
-        &mut self,
-        result: Result<T, Interrupt>,
-    ) -> Result<Result<T, BacklogFull>, Interrupt> {
-        match (result, self.rejection.take()) {
-            (Err(Interrupt::Failed(BrokerError::Overloaded { .. })), Some(full)) => Ok(Err(full)),
-            (result, _) => result.map(Ok),
-        }
     }
 
     pub(in crate::broker) fn forget(&mut self, queue: QueueId) {

@@ -348,7 +348,7 @@ async fn move_one(
     let Some(row) = found.rows.into_iter().next() else { return Ok(None) };
     let Prepared { replay, original, transaction } = prepare(app, &row, &destination).await?;
     let (queue, partition) = (replay.group.queue.clone(), replay.group.partition.clone());
-    let replayed = app.within(Duration::ZERO, handle.replay_checked(replay, destination.scope)).await??;
+    let replayed = app.within(Duration::ZERO, handle.replay_checked(replay, destination.scope)).await?;
     let (verdict, moved) = match replayed {
         Replayed::Moved(verdict) => (verdict, true),
         // Whose message it is does not matter here, only that nothing was stored.

@@ -265,7 +265,6 @@ fn explain(rejection: Rejection) -> Result<(&'static str, String), Error> {
         ),
         Rejection::RolledBack(reason, error) => return Ok((rollback_code(reason), error)),
         Rejection::TableFull(full) => return Err(full.into()),
-        Rejection::BacklogFull(full) => return Err(full.into()),
     };
     Ok((reason, format!("{cause}; the cycle rolled back")))
 }

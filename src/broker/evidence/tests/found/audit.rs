@@ -6,7 +6,6 @@ use crate::broker::evidence::catalog::{FORMER_VERSIONS_MAX, Versions};
 use crate::broker::evidence::tests::world::QUEUE;
 use crate::broker::protocol::AckStatus;
 use crate::broker::protocol::evidence::{ContractQuery, LedgerCall};
-use crate::broker::protocol::rejection::Rejection;
 use crate::broker::runtime::command::{Command, Reply};
 use crate::io::sim::Chance;
 use crate::types::OperationId;
@@ -82,7 +81,7 @@ fn a_contract_version_with_open_operations_is_not_displaced() {
     let (queue, group) = (QUEUE.to_owned(), GROUP.to_owned());
     let put = LedgerCall::PutContract { queue, group, contract: Box::new(version(65)) };
     let Reply::Failed(error) = world.bench.done(Command::Ledger(put)) else { panic!("accepted") };
-    assert_eq!(error.as_rejection().unwrap().0, Rejection::LimitReached);
+    assert!(error.to_string().contains("would displace version"), "{error}");
     world.confirm(&held);
     assert!(world.say(&held, AckStatus::Completed).success());
     world.give_contract(GROUP, version(65));

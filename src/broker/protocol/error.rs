@@ -1,0 +1,127 @@
+//! Why a request failed, and how released callers see that.
+
+use std::fmt;
+use std::sync::Arc;
+
+use super::BrokerError;
+use crate::encryption::EncryptionError;
+
+/// Why a request failed. Add new causes here: `BrokerError` is released and cannot get another variant.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum RequestError {
+    #[error(transparent)]
+    Broker(BrokerError),
+    #[error(transparent)]
+    Encryption(#[from] EncryptionError),
+    #[error(transparent)]
+    BacklogFull(Box<BacklogFull>),
+    /// The request would grow the state beyond `memory.limit`.
+    #[error("{0}")]
+    MemoryFull(String),
+    /// A table has its maximum number of entries.
+    #[error("{0}")]
+    LimitReached(String),
+    /// The request needs a record that some member of the cluster cannot read yet.
+    #[error("{0}")]
+    UpgradePending(String),
+    /// A contract would share its operations with that of a renamed consumer group.
+    #[error("{0}")]
+    GroupRenamed(String),
+    /// The caller's token may not change or end a contract.
+    #[error("the token may not decide for the contract's owner, {owner:?}")]
+    NotContractOwner { owner: String, has_reconcile_claim: bool },
+    /// `Encryption`, after it has passed through a `Reply`.
+    #[error("{0}")]
+    MissingKey(String),
+}
+
+impl RequestError {
+    pub(crate) fn is_storage_full(&self) -> bool {
+        matches!(self, RequestError::Broker(BrokerError::StorageFull { .. }))
+    }
+
+    /// Whether the request exceeds a limit by itself, so that repeating it cannot succeed.
+    pub(crate) fn is_too_large(&self) -> bool {
+        match self {
+            RequestError::Broker(BrokerError::NameTooLong { .. } | BrokerError::GroupTooLarge { .. }) => true,
+            RequestError::BacklogFull(full) => full.is_too_large(),
+            _ => false,
+        }
+    }
+
+    /// The nearest released error, for callers of released functions only. Both substitutes mean that nothing was done.
+    pub(crate) fn released(self) -> BrokerError {
+        let awaited = match self {
+            RequestError::Broker(error) => return error,
+            RequestError::BacklogFull(_) | RequestError::NotContractOwner { .. } => {
+                return BrokerError::Overloaded { retry_seconds: 1 };
+            }
+            RequestError::Encryption(_) | RequestError::MissingKey(_) => "an encryption key",
+            RequestError::MemoryFull(_) => "memory",
+            RequestError::LimitReached(_) => "capacity",
+            RequestError::UpgradePending(_) => "the cluster upgrade",
+            RequestError::GroupRenamed(_) => "a renamed group's contract to end",
+        };
+        BrokerError::Starting(format!("waiting for {awaited}: {self}"))
+    }
+}
+
+/// Undoes `released` for the requests that the service still sends as commands.
+impl From<BrokerError> for RequestError {
+    fn from(error: BrokerError) -> RequestError {
+        let BrokerError::Starting(text) = &error else { return RequestError::Broker(error) };
+        match text.strip_prefix("waiting for ").and_then(|text| text.split_once(": ")) {
+            Some(("an encryption key", text)) => RequestError::MissingKey(text.into()),
+            Some(("memory", text)) => RequestError::MemoryFull(text.into()),
+            Some(("capacity", text)) => RequestError::LimitReached(text.into()),
+            Some(("the cluster upgrade", text)) => RequestError::UpgradePending(text.into()),
+            Some((_, text)) => RequestError::GroupRenamed(text.into()),
+            None => RequestError::Broker(error),
+        }
+    }
+}
+
+/// A push would exceed the `maxBacklog` of its queue.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) struct BacklogFull {
+    pub(crate) queue: String,
+    /// `messages` or `bytes`.
+    pub(crate) unit: &'static str,
+    pub(crate) backlog: u64,
+    pub(crate) incoming: u64,
+    pub(crate) limit: u64,
+    /// The consumer group that holds most of the backlog; none if the backlog is empty or the queue has no group.
+    pub(crate) group: Option<Arc<str>>,
+    /// The request would fit if due timers did not wait for the capacity.
+    pub(crate) yields_to_timers: bool,
+}
+
+impl BacklogFull {
+    pub(crate) fn is_too_large(&self) -> bool {
+        self.incoming > self.limit
+    }
+}
+
+impl fmt::Display for BacklogFull {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let BacklogFull { queue, unit, backlog, incoming, limit, group, yields_to_timers } = self;
+        let remedy = match group {
+            _ if self.is_too_large() => "send smaller requests".to_owned(),
+            Some(group) => {
+                format!(
+                    "wait for its slowest consumer group, {group:?}, delete that group if it is abandoned"
+                )
+            }
+            None => "wait until a consumer group has processed the backlog".to_owned(),
+        };
+        let taken = match yields_to_timers {
+            true => "due timers that get its free capacity first".to_owned(),
+            false => format!("a backlog of {backlog} {unit}"),
+        };
+        write!(
+            f,
+            "queue {queue:?} has {taken}, and {incoming} more would exceed its limit of {limit}; \
+             they were not stored: {remedy}, or raise maxBacklog.{unit}"
+        )
+    }
+}
