@@ -271,7 +271,11 @@ impl Ephemeral {
     }
 
     async fn declaration_turn(&self, service: &Service) -> Result<OwnedMutexGuard<()>, Error> {
-        service.within(Duration::ZERO, async { Ok(Arc::clone(&self.declaring).lock_owned().await) }).await
+        service
+            .within(Duration::ZERO, async {
+                Ok::<_, RequestError>(Arc::clone(&self.declaring).lock_owned().await)
+            })
+            .await
     }
 
     /// Makes a declaration durable and then applies it, even if the request times out or its client disconnects.

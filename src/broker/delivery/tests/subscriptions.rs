@@ -149,7 +149,7 @@ fn a_group_that_is_deleted_in_one_queue_begins_anew_there_and_nowhere_else() {
     assert_eq!(seen, [span("p", 2, 2), span("q", 0, 0)].concat());
 }
 
-fn rejection(bench: &mut Bench, request: Pop) -> Option<Rejection> {
+fn rejection(bench: &mut Bench, request: Pop) -> Option<bool> {
     match bench.done(Command::Pop(request)) {
         Reply::Failed(error) => Some(error.to_string().contains("subscriptions is reached")),
         _ => None,
