@@ -101,6 +101,7 @@ pub fn broker_options(settings: &Settings) -> Result<BrokerOptions, ConfigError>
         row_limits: row_limits(settings, memory_limit.map_or(u64::MAX, |limit| limit.bytes)),
         queue_defaults,
         engine: EngineOptions {
+            replayable: Default::default(),
             index_reads: if settings.maps_index_files() {
                 IndexReads::Mapped
             } else {

@@ -5,8 +5,10 @@
 //! watermark. Positions in the segment are assigned while a group is open, so a group that has messages stays in the
 //! segment it began in.
 
+mod member_space;
 mod memory;
 mod outcomes;
+mod renewal;
 mod replicate;
 
 use std::collections::VecDeque;
@@ -18,6 +20,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hashbrown::HashMap;
 
+use self::renewal::Renewal;
 use crate::cursor;
 use crate::engine::EngineSettings;
 use crate::engine::checkpoint::Checkpointing;
@@ -27,7 +30,7 @@ use crate::engine::maintenance::{Job, Outcome};
 use crate::engine::preparation::FrameSizes;
 use crate::engine::readers::Readers;
 use crate::engine::reasons::Reasons;
-use crate::engine::replicated::Replication;
+use crate::engine::replicated::{Allowance, Replication};
 use crate::engine::space::{Relief, SegmentNews};
 use crate::format::file_header::FileKind;
 use crate::format::frame::{FRAME_HEADER_BYTES, FrameKind, MessageRef, frame_bytes};
@@ -206,6 +209,9 @@ pub struct Engine<R: Ring> {
     pub(super) wanted: std::cell::Cell<u64>,
     /// `None` on a single node.
     replication: Option<Box<Replication<R::File>>>,
+    /// Unlimited, except on a leader.
+    allowance: Allowance,
+    renewal: Renewal,
 }
 
 impl<R: Ring> Engine<R> {
@@ -271,6 +277,8 @@ impl<R: Ring> Engine<R> {
             unwanted_filters: Default::default(),
             wanted: std::cell::Cell::new(0),
             replication: None,
+            allowance: Allowance::UNLIMITED,
+            renewal: Renewal::Idle,
         }
     }
 
@@ -312,7 +320,7 @@ impl<R: Ring> Engine<R> {
 
     /// Whether there is no segment behind the active one for want of space, or that one is for what moves only.
     pub(super) fn lacks_segment(&self) -> bool {
-        self.full_free_bytes.is_some() && (self.relief == Relief::There || !self.segments.has_next())
+        self.shortage().is_some() && (self.is_in_reserve() || !self.has_next_segment())
     }
 
     /// Bytes free, if there is no space for a cursor file behind the active one. What is left of that is for pops, acks and
@@ -410,7 +418,7 @@ impl<R: Ring> Engine<R> {
 
     fn cursor_file_has_room(&mut self) -> bool {
         let bytes = frame_bytes(self.open.deltas.len() + FRAME_HEADER_BYTES);
-        if self.cursors.active.takes(bytes) {
+        if !self.renews_cursor_file() && self.cursors.active.takes(bytes) {
             return true;
         }
         match self.cursors.roll() {
@@ -570,10 +578,12 @@ impl<R: Ring> Engine<R> {
                     self.relief = Relief::Asked;
                 }
                 let keep_free = match lane.kind {
-                    // A follower needs every segment that its leader could prepare.
-                    FileKind::Segment if follows => self.settings.reserve_bytes / 4,
+                    // A follower needs every segment that its leader has begun.
+                    FileKind::Segment if relief && follows => self.settings.reserve_bytes / 4,
                     FileKind::Segment if relief => self.settings.reserve_bytes / 2,
                     FileKind::Segment => self.settings.reserve_bytes + self.checkpointing.file_bytes,
+                    // The Raft log must stay writable.
+                    FileKind::Cursor if self.replication.is_some() => self.settings.reserve_bytes / 32,
                     FileKind::Cursor | FileKind::Checkpoint => 0,
                 };
                 let job = Job::Prepare { kind: lane.kind, number, after: self.submitted, keep_free, relief };

@@ -18,7 +18,7 @@ use crate::format::DecodeError;
 use crate::format::checkpoint::{CheckpointInfo, Decoder};
 use crate::format::delta::Delta;
 use crate::format::file_header::FileKind;
-use crate::format::frame::{FrameKind, frame_bytes};
+use crate::format::frame::{FrameHeader, FrameKind, frame_bytes};
 use crate::format::superblock::Superblock;
 use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, ReadAt};
 use crate::log::files::Layout;
@@ -146,6 +146,22 @@ impl Export {
         };
         self.check_pin()?;
         read
+    }
+
+    /// Adds the no-op frames that a single node wrote after its last messages, before it became a cluster member. They
+    /// decide the position of the next frame, which must be the same on every member.
+    pub(crate) fn include_noops<F: Fs>(&mut self, fs: &F) -> io::Result<()> {
+        for listed in &mut self.files {
+            let Some((FileKind::Segment, number)) = listed.identity() else { continue };
+            while number >= self.last_segment && listed.bytes < listed.file_bytes {
+                let file = fs.open(&self.layout.path(FileKind::Segment, number), OpenMode::Read)?;
+                match FrameHeader::decode(&file.read_at(listed.bytes, BLOCK_BYTES)?, number) {
+                    Ok(header) if header.kind == FrameKind::Noop => listed.bytes += BLOCK,
+                    _ => break,
+                }
+            }
+        }
+        Ok(())
     }
 
     fn check_pin(&self) -> io::Result<()> {
@@ -279,6 +295,10 @@ impl<F: Fs> Source<'_, F> {
                 while self.next_frame(&mut walk)?.is_some() {
                     bytes = walk.resume().position;
                 }
+                if !walk.ends_here()? {
+                    let problem = format!("the frame at byte {bytes} is corrupt; run `combctl verify`");
+                    return Err(invalid(&self.layout.path(FileKind::Segment, number), problem));
+                }
             }
             self.add(&self.layout.path(FileKind::Segment, number), bytes, file_bytes);
             let index = self.layout.index(number);
@@ -312,8 +332,19 @@ pub(crate) fn open_walk<F: Fs>(
     })
 }
 
+/// The cause of an `InvalidData` error.
+#[derive(Debug, thiserror::Error)]
+#[error("{}: {problem}", path.display())]
+pub(crate) struct Invalid {
+    pub(crate) path: PathBuf,
+    problem: String,
+}
+
 pub(crate) fn invalid(path: &Path, problem: impl std::fmt::Display) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("{}: {problem}", path.display()))
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        Invalid { path: path.to_owned(), problem: problem.to_string() },
+    )
 }
 
 fn rejected(problem: String) -> io::Error {
@@ -339,6 +370,16 @@ impl<F: Fs> Import<F> {
     /// # Errors
     /// A name or size is invalid, the directory has a superblock, or it cannot be written.
     pub fn begin(fs: &F, layout: &Layout, files: Vec<ImageFile>) -> io::Result<Import<F>> {
+        Import::resume(fs, layout, files, |_| false)
+    }
+
+    /// Like [`Import::begin`], but keeps some files of an interrupted import. They must not be in the list.
+    pub(crate) fn resume(
+        fs: &F,
+        layout: &Layout,
+        files: Vec<ImageFile>,
+        keeps: impl Fn(&Path) -> bool,
+    ) -> io::Result<Import<F>> {
         let mut names = std::collections::HashSet::new();
         for file in &files {
             let ImageFile { name, bytes, file_bytes } = file;
@@ -356,10 +397,8 @@ impl<F: Fs> Import<F> {
             let problem = format!("{} is already a data directory", layout.root().display());
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, problem));
         }
-        for directory in directories(layout) {
-            for entry in fs.list(&directory)?.iter().filter(|entry| !entry.directory) {
-                remove_if_there(fs, &directory.join(&entry.name))?;
-            }
+        for (path, _) in log_files(fs, layout)?.iter().filter(|(path, _)| !keeps(path)) {
+            remove_if_there(fs, path)?;
         }
         Ok(Import { fs: fs.clone(), layout: layout.clone(), files, index: 0, position: 0, open: None })
     }
@@ -422,6 +461,19 @@ impl<F: Fs> Import<F> {
     }
 }
 
-fn directories(layout: &Layout) -> [PathBuf; 3] {
+pub(crate) fn directories(layout: &Layout) -> [PathBuf; 3] {
     [FileKind::Segment, FileKind::Cursor, FileKind::Checkpoint].map(|kind| layout.dir(kind))
+}
+
+/// The files in the directories of segments, cursor files and checkpoints, with their sizes.
+pub(crate) fn log_files(fs: &impl Fs, layout: &Layout) -> io::Result<Vec<(PathBuf, u64)>> {
+    let mut files = Vec::new();
+    for directory in directories(layout) {
+        let entries = match fs.list(&directory) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            entries => entries?.into_iter().filter(|entry| !entry.directory),
+        };
+        files.extend(entries.map(|entry| (directory.join(entry.name), entry.bytes)));
+    }
+    Ok(files)
 }

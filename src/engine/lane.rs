@@ -91,9 +91,13 @@ impl<File> Lane<File> {
         if self.requested.is_some() || self.prepared.len() >= ahead {
             return None;
         }
-        let last = self.prepared.back().map_or(self.active.number(), |prepared| prepared.number);
-        self.requested = Some(last.next());
+        self.requested = Some(self.last().next());
         self.requested
+    }
+
+    /// The highest file that is ready.
+    pub(super) fn last(&self) -> FileNumber {
+        self.prepared.back().map_or(self.active.number(), |prepared| prepared.number)
     }
 
     /// Maintenance prepared a file.

@@ -15,6 +15,7 @@ pub mod export;
 mod headroom;
 pub mod history;
 pub mod index_file;
+pub(crate) mod integrity;
 pub mod lane;
 pub mod lookup;
 pub mod machine;

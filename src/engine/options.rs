@@ -8,6 +8,8 @@ pub struct EngineOptions {
     pub index_reads: IndexReads,
     /// Minimum period that a point-in-time restore can reach back, in seconds.
     pub recovery_window_seconds: u64,
+    /// The commits that a cluster member can apply again from its Raft log.
+    pub(crate) replayable: std::ops::Range<crate::types::Seq>,
 }
 
 /// How sealed index files are read.

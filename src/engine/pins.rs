@@ -87,6 +87,12 @@ impl Pins {
         self.0.held_bytes.load(SeqCst)
     }
 
+    /// Runs `work` while no file is removed or recycled.
+    pub(crate) fn without_removal<T>(&self, work: impl FnOnce() -> T) -> T {
+        let _locked = self.lock();
+        work()
+    }
+
     pub(super) fn set_held_bytes(&self, bytes: u64) {
         self.0.held_bytes.store(bytes, SeqCst);
     }

@@ -25,6 +25,36 @@ pub(crate) struct Mark {
     pub(crate) log_time: LogTime,
 }
 
+/// The last segments that a node, or a majority of them, can store.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Allowance {
+    /// Without using the reserve.
+    pub(crate) pushes: FileNumber,
+    /// With the part of the reserve that is meant for compaction.
+    pub(crate) moves: FileNumber,
+    /// The free bytes, if `pushes` will not rise before space is freed.
+    pub(crate) full_free_bytes: Option<u64>,
+}
+
+impl Allowance {
+    pub(crate) const UNLIMITED: Allowance =
+        Allowance { pushes: FileNumber(u64::MAX), moves: FileNumber(u64::MAX), full_free_bytes: None };
+}
+
+/// The state of a member's own disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Space {
+    /// The highest prepared segment.
+    pub(crate) last_segment: FileNumber,
+    /// Whether a segment was, or has to be, taken from the reserve.
+    pub(crate) uses_reserve: bool,
+    pub(crate) is_full: bool,
+    pub(crate) lacks_cursor_file: bool,
+    pub(crate) checkpoint_bytes: u64,
+    /// Dropped segments whose files wait for checkpoints.
+    pub(crate) dropped_segments: u64,
+}
+
 /// One group commit, without anything that is local to a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Commit {
@@ -87,6 +117,8 @@ pub(super) struct Replication<File> {
     pub(super) time: LogTime,
     /// The group that first names the active segment. Its predecessor is not sealed before that is durable.
     pub(super) rolled_at: Seq,
+    /// The last segment that a follower has tried to take from the reserve.
+    pub(super) demanded: FileNumber,
     /// The last committed seq, while this node leads.
     committed: Option<Seq>,
     held: VecDeque<Held<File>>,
@@ -95,7 +127,14 @@ pub(super) struct Replication<File> {
 
 impl<File> Replication<File> {
     pub(super) fn following(time: LogTime) -> Replication<File> {
-        Replication { time, rolled_at: Seq(0), committed: None, held: VecDeque::new(), proposals: Vec::new() }
+        Replication {
+            time,
+            rolled_at: Seq(0),
+            demanded: FileNumber(0),
+            committed: None,
+            held: VecDeque::new(),
+            proposals: Vec::new(),
+        }
     }
 
     pub(super) fn leads(&self) -> bool {

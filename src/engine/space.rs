@@ -101,7 +101,10 @@ impl<R: Ring> Engine<R> {
 
     /// Something has to be moved and finds no room: asks for a segment out of the space that is kept free.
     pub fn want_relief(&mut self) {
-        if self.relief == Relief::None {
+        if self.segments.has_next() && !self.has_next_segment() {
+            // This disk has space, and the followers use their reserves.
+            self.roll_asked |= !self.is_in_reserve();
+        } else if self.relief == Relief::None {
             self.relief = Relief::Wanted;
         }
     }

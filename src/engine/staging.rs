@@ -10,7 +10,6 @@ use bytes::Bytes;
 
 use super::commit::{CURSOR_GROUP_BYTES, Engine, LOAD};
 use super::lookup::Unpack;
-use super::space::Relief;
 use crate::format::alike::Batch;
 use crate::format::attribute::AttributeRecord;
 use crate::format::delta::Delta;
@@ -64,11 +63,10 @@ impl<R: Ring> Engine<R> {
     /// Bytes at the end of the last segment that are for dead-letter copies, and for what moves on to free another one,
     /// while no successor is ready.
     fn copies_reserve(&self) -> u64 {
-        match self.relief {
-            Relief::There => self.segments.active.room(),
-            _ if self.segments.has_next() => 0,
-            _ => (self.settings.segment_bytes / 8).min(4 << 20),
+        if self.is_in_reserve() {
+            return self.segments.active.room();
         }
+        if self.has_next_segment() { 0 } else { (self.settings.segment_bytes / 8).min(4 << 20) }
     }
 
     /// Whether runs of `run_bytes` bytes and records of `delta_bytes` bytes can be staged together now.
@@ -96,12 +94,12 @@ impl<R: Ring> Engine<R> {
             return Room::Later;
         }
         let frame = messages.next_multiple_of(BLOCK_BYTES as u64);
-        let (takes, has_next) = (self.segments.active.takes(frame), self.segments.has_next());
+        let (takes, has_next) = (self.segments.active.takes(frame), self.has_next_segment());
         let no_cursor_file = self.no_cursor_file();
         if no_cursor_file.is_none() && takes && frame + self.copies_reserve() <= self.segments.active.room() {
             return Room::Now;
         }
-        match no_cursor_file.or(self.full_free_bytes.filter(|_| !has_next)) {
+        match no_cursor_file.or(self.shortage().filter(|_| !has_next)) {
             Some(free_bytes) if takes || !has_next => Room::Full { free_bytes, copies: takes },
             _ => {
                 self.wanted.set(self.wanted.get().max(run_bytes));
@@ -121,6 +119,7 @@ impl<R: Ring> Engine<R> {
         let fits =
             self.segments.active.takes(frame) && frame + self.copies_reserve() <= self.segments.active.room();
         if (!fits || self.roll_asked)
+            && self.may_roll()
             && let Some(number) = self.segments.roll()
         {
             self.roll_asked = false;

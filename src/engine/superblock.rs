@@ -56,7 +56,7 @@ pub fn create<F: Fs>(fs: &F, layout: &Layout, superblock: &Superblock) -> io::Re
     create_as(fs, layout, superblock, FORMAT_VERSION)
 }
 
-pub(super) fn create_as<F: Fs>(
+pub(crate) fn create_as<F: Fs>(
     fs: &F,
     layout: &Layout,
     superblock: &Superblock,

@@ -379,6 +379,10 @@ impl Index {
         self.segments.iter().map(|(number, segment)| (*number, segment))
     }
 
+    pub(crate) fn segment_count(&self) -> u64 {
+        self.segments.len() as u64
+    }
+
     /// The first known segment with this number or a higher one.
     pub(crate) fn segment_from(&self, number: FileNumber) -> Option<(FileNumber, &Segment)> {
         self.segments.range(number..).next().map(|(number, segment)| (*number, segment))

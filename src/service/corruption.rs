@@ -12,7 +12,7 @@ use bytes::Bytes;
 use super::read::Loaded;
 use super::{Error, Service, read};
 use crate::broker::delivery::unreadable::ShortenLease;
-use crate::broker::protocol::pop::{Claim, Piece, PopReply};
+use crate::broker::protocol::pop::{Claim, Piece, PopReply, Source};
 use crate::encryption::Keyring;
 use crate::types::Offset;
 
@@ -37,7 +37,7 @@ pub(super) async fn leave_out(
 ) -> Result<Vec<(Piece, Bytes)>, Error> {
     let mut sound = Sound {
         keys: service.keys(),
-        is_corrupt: false,
+        corrupt: None,
         parts: Vec::with_capacity(loaded.len()),
         first_error: None,
     };
@@ -56,8 +56,8 @@ pub(super) async fn leave_out(
             claim.pieces = sound.parts.iter().skip(before).map(|(piece, _)| piece.clone()).collect();
             shortened.extend(claim.pieces.last().map(|piece| (claim.partition, piece.last)));
         }
-        if std::mem::take(&mut sound.is_corrupt) {
-            service.meters().corrupt_reads.add_shared(1);
+        if let Some(source) = sound.corrupt.take() {
+            service.status.note_corruption(&source);
         }
         if claim.pieces.is_empty() {
             back.push(claim.partition);
@@ -101,8 +101,8 @@ fn locate(error: Error, claim: &Claim, offset: Offset) -> Error {
 /// What can be read.
 struct Sound<'a> {
     keys: &'a Keyring,
-    /// The current claim has corruption, as opposed to a message that does not decrypt.
-    is_corrupt: bool,
+    /// Where the current claim has corruption, as opposed to a message that does not decrypt.
+    corrupt: Option<Source>,
     parts: Vec<(Piece, Bytes)>,
     first_error: Option<Error>,
 }
@@ -112,22 +112,26 @@ impl Sound<'_> {
     /// leads to the next one may be what is damaged, and that one would pass for another.
     fn take(&mut self, claim: &Claim, piece: Piece, bytes: Result<Bytes, Error>, depth: Depth) -> bool {
         let mut end = piece.first;
-        let read = bytes.and_then(|bytes| {
-            let read = match depth {
-                Depth::Runs => Ok(()),
-                Depth::Messages => read::entries(self.keys, &piece, &bytes, |at, _| end = Offset(at).next()),
-            };
-            match (&read, end.0.checked_sub(1)) {
-                (Ok(()), _) => self.parts.push((piece, bytes)),
-                (Err(_), Some(last)) if end > piece.first => {
-                    self.parts.push((Piece { last: Offset(last), ..piece }, bytes));
-                }
-                (Err(_), _) => {}
+        let (bytes, read) = match (bytes, depth) {
+            (Err(error), _) => (Bytes::new(), Err(error)),
+            (Ok(bytes), Depth::Runs) => (bytes, Ok(())),
+            (Ok(bytes), Depth::Messages) => {
+                let read = read::entries(self.keys, &piece, &bytes, |at, _| end = Offset(at).next());
+                (bytes, read)
             }
-            read
-        });
-        self.is_corrupt |= read.as_ref().is_err_and(|error| !error.is_encryption());
-        read.map_err(|error| self.first_error.get_or_insert(locate(error, claim, end))).is_err()
+        };
+        let Err(error) = read else {
+            self.parts.push((piece, bytes));
+            return false;
+        };
+        if !error.is_encryption() {
+            self.corrupt = Some(piece.source.clone());
+        }
+        if end > piece.first {
+            self.parts.push((Piece { last: Offset(end.0 - 1), ..piece }, bytes));
+        }
+        self.first_error.get_or_insert(locate(error, claim, end));
+        true
     }
 }
 

@@ -2,6 +2,7 @@
 
 use crate::broker::protocol::step::Interrupt;
 use crate::broker::staging::{Staging, task::Task};
+use crate::broker::state::State;
 use crate::broker::state::journal::Journal;
 use crate::types::FileNumber;
 
@@ -15,17 +16,19 @@ pub(crate) struct LiveSegment {
     pub(crate) is_indexed: bool,
 }
 
+impl LiveSegment {
+    pub(crate) fn first_from(state: &State, number: FileNumber) -> Option<LiveSegment> {
+        let (number, segment) = state.index.segment_from(number)?;
+        Some(LiveSegment { number, runs: state.index.runs_of(number), is_indexed: segment.is_indexed() })
+    }
+}
+
 impl Task for FindSegment {
     type Output = Option<LiveSegment>;
     type Uses<'a> = ();
     const READ_ONLY: bool = true;
 
     fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
-        let index = &cx.state.index;
-        Ok(index.segment_from(self.0).map(|(number, segment)| LiveSegment {
-            number,
-            runs: index.runs_of(number),
-            is_indexed: segment.is_indexed(),
-        }))
+        Ok(LiveSegment::first_from(cx.state, self.0))
     }
 }

@@ -16,6 +16,7 @@ use super::start::{BrokerOptions, BrokerSettings, Opened, Seams, StartError, Wor
 use super::status::{Phase, Status};
 use super::storage::{Ended, Storage};
 use super::upkeep;
+use crate::broker::state::State;
 use crate::engine::commit::Engine;
 use crate::engine::machine::Impossible;
 use crate::engine::replicated::{Commit, Mark};
@@ -68,6 +69,7 @@ impl<R: Ring> Follower<R> {
         opened.engine.follow();
         opened.state.set_format_version(version.get());
         upkeep::resume(&opened.state, &mut opened.engine);
+        status.member_log.get_or_init(|| opened.state.log());
         let accountant = Accountant::new(Arc::clone(&status.memory));
         let follower =
             Follower { opened, status, waker, inbox: VecDeque::new(), has_started: false, accountant };
@@ -83,6 +85,10 @@ impl<R: Ring> Follower<R> {
     /// The cluster has committed this format version.
     pub(crate) fn allow_format(&mut self, version: u16) {
         self.opened.state.set_format_version(version);
+    }
+
+    pub(crate) fn parts(&mut self) -> (&State, &mut Engine<R>) {
+        (&self.opened.state, &mut self.opened.engine)
     }
 
     /// Queues the next committed group.
@@ -169,6 +175,8 @@ impl<R: Ring> Follower<R> {
 
     /// Stops applying. The engine finishes its writes, and marks a clean shutdown if `is_clean`.
     pub(crate) fn close(self, is_clean: bool) -> Closing<R> {
+        // This ends the scrub.
+        self.status.enter(Phase::Stopping);
         Closing { engine: self.opened.engine, is_clean }
     }
 }
@@ -188,6 +196,10 @@ impl<R: Ring> Leader<R> {
         };
         let timeout = self.storage.timeout.unwrap_or(Duration::MAX).min(Duration::from_micros(time));
         self.storage.core.journal.poll(Some(timeout));
+    }
+
+    pub(crate) fn parts(&mut self) -> (&State, &mut Engine<R>) {
+        (&self.storage.core.state, &mut self.storage.core.journal)
     }
 
     fn time_due(&self) -> LogTime {

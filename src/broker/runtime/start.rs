@@ -278,7 +278,7 @@ pub(super) fn open<F: Fs, R: Ring<File = F::File>>(
         LogId(ids.random_u128()),
         &progress,
         &status.memory,
-        version.get(),
+        (version.get(), options.engine.replayable.clone()),
     )?;
     let report = recovered.report;
     tracing::info!(

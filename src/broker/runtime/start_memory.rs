@@ -24,10 +24,10 @@ pub(super) fn recover<F: Fs>(
     new_log: LogId,
     progress: Progress<'_>,
     budget: &Budget,
-    version: u16,
+    cluster: (u16, std::ops::Range<crate::types::Seq>),
 ) -> Result<Recovered<State, F::File>, StartError> {
     let mut guard = Guard { budget, meter: Meter::default(), refused: None };
-    let recovered = recover_within(fs, layout, settings, new_log, progress, &mut guard, version);
+    let recovered = recover_within(fs, layout, settings, new_log, progress, &mut guard, cluster);
     let (Some(reached), Some(limit)) = (guard.refused, budget.limit()) else { return Ok(recovered?) };
     release_thread_memory();
     let sizer: Sizer = read_only(fs, layout, settings)?;

@@ -6,8 +6,10 @@ use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use super::task_queue::TaskQueue;
+use crate::broker::protocol::pop::Source;
 use crate::encryption::Encryption;
 use crate::engine::export::Pins;
+use crate::engine::integrity::{Suspect, Suspects};
 use crate::format::attribute::ephemeral::Declaration;
 use crate::memory::Budget;
 use crate::meters::Meters;
@@ -55,6 +57,9 @@ pub struct Status {
     backend: Mutex<&'static str>,
     meters: Arc<Meters>,
     pins: Pins,
+    pub(crate) suspects: Suspects,
+    /// The log of a cluster member, once it is recovered.
+    pub(crate) member_log: OnceLock<crate::types::LogId>,
     pub(crate) memory: Arc<Budget>,
     pub(crate) encryption: Arc<Encryption>,
     /// The ephemeral queues that were declared when the process started.
@@ -161,6 +166,14 @@ impl Status {
     #[must_use]
     pub fn pins(&self) -> &Pins {
         &self.pins
+    }
+
+    /// Counts a read that found stored messages corrupt. A cluster member then repairs the file.
+    pub(crate) fn note_corruption(&self, source: &Source) {
+        self.meters.corrupt_reads.add_shared(1);
+        if let Source::File { file, .. } = source {
+            self.suspects.note(Suspect::of(file.path()));
+        }
     }
 
     /// Sets the name of the io back end in use.

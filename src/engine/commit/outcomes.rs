@@ -22,7 +22,7 @@ impl<R: Ring> Engine<R> {
                         self.segments.supply(*prepared);
                         if self.relief == Relief::Asked {
                             self.relief = Relief::There;
-                            self.roll_asked = true;
+                            self.roll_asked = !self.follows();
                         } else {
                             self.relief = Relief::None;
                             self.full_free_bytes = None;
@@ -42,7 +42,9 @@ impl<R: Ring> Engine<R> {
                     lane.again_at_us = now_us + AGAIN_US;
                     if kind == FileKind::Segment {
                         if self.full_free_bytes.is_none() {
-                            tracing::warn!("cannot prepare a segment, pushes will be refused: {error}");
+                            tracing::warn!(
+                                "cannot prepare a segment: {error}; free disk space, or pushes will be rejected"
+                            );
                         }
                         self.full_free_bytes = Some(free_bytes);
                         if self.relief == Relief::Asked {

@@ -70,7 +70,10 @@ impl<R: Ring> Engine<R> {
     /// Rolls a follower to the leader's active segment. Returns `false` while a file for that is being prepared.
     pub(crate) fn roll_to(&mut self, segment: FileNumber) -> bool {
         while self.active_segment() < segment {
-            let Some(number) = self.segments.roll() else { return false };
+            let Some(number) = self.segments.roll() else {
+                self.demand_segment();
+                return false;
+            };
             self.readers.add(number, self.segments.active.file_bytes());
         }
         true

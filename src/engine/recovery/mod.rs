@@ -105,7 +105,7 @@ pub(crate) fn recover_as<M: Machine + Default, F: Fs>(
     progress: Progress<'_>,
     version: u16,
 ) -> Result<Recovered<M, F::File>, RecoveryError> {
-    recover_within(fs, layout, settings, new_log, progress, &mut Unbounded, version)
+    recover_within(fs, layout, settings, new_log, progress, &mut Unbounded, (version, Seq(0)..Seq(0)))
 }
 
 /// Like [`recover_as`]. It fails with `io::ErrorKind::OutOfMemory` if the guard stops it.
@@ -116,7 +116,7 @@ pub(crate) fn recover_within<M: Machine + Default, F: Fs>(
     new_log: LogId,
     progress: Progress<'_>,
     guard: &mut dyn MemoryGuard<M>,
-    version: u16,
+    (version, replayable): (u16, std::ops::Range<Seq>),
 ) -> Result<Recovered<M, F::File>, RecoveryError> {
     layout.create(fs)?;
     let superblock = open_superblock(fs, layout, new_log, version)?;
@@ -138,7 +138,7 @@ pub(crate) fn recover_within<M: Machine + Default, F: Fs>(
         return Err(recovery.reject_newer_frames().err().filter(|it| !it.is_corruption()).unwrap_or(error));
     }
     recovery.checks.complete(&recovery.machine)?;
-    recovery.judge_tail()?;
+    recovery.judge_tail(&replayable)?;
     recovery.finish(version)
 }
 

@@ -1,6 +1,6 @@
 //! The end of recovery: the tail rule, what it cuts, and the lanes that go on.
 //!
-//! Invariant: nothing is zeroed before its copy in quarantine is durable.
+//! Invariant: nothing is zeroed before its copy in quarantine, or in the Raft log, is durable.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -34,7 +34,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
     }
 
     /// Collects what stands behind the last whole group in both lanes, decides, and repairs.
-    pub(super) fn judge_tail(&mut self) -> Result<(), RecoveryError> {
+    pub(super) fn judge_tail(&mut self, replayable: &std::ops::Range<Seq>) -> Result<(), RecoveryError> {
         let stop = self.last_seq.next();
         let [(segment_at, segment_from), (cursor_at, cursor_from)] = self.reject_newer_frames()?;
         let mut found = Findings { vouched: self.vouched, ..Findings::default() };
@@ -73,7 +73,32 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
             Verdict::CleanEnd => Mark::CleanEnd,
         });
         let cursor = self.cursors.get(cursor_at).map(|open| open.path.clone()).unwrap_or_default();
+        // A corrupt segment is repaired from another member instead, and the checkpoints must remain usable.
+        // A backup may share sealed segments.
+        let can_replay = || {
+            self.torn_messages.is_none()
+                && self
+                    .segments
+                    .iter()
+                    .skip(segment_at)
+                    .all(|it| self.fs.links(&it.path).is_ok_and(|links| links == 1))
+                && (self.checkpoint.is_none() || self.last_seq > self.superblock.0.checkpoint)
+                && [stop, found.vouched.max(found.highest_seq.unwrap_or(stop))]
+                    .iter()
+                    .all(|seq| replayable.contains(seq))
+        };
         match verdict {
+            Verdict::Corruption | Verdict::Impossible | Verdict::NotATornWrite if can_replay() => {
+                tracing::error!(
+                    "{} is corrupt at byte {cursor_from}; applying the commits from seq {stop} again from the Raft log. Check the disk",
+                    cursor.display()
+                );
+                for (kind, index, from, to) in std::mem::take(&mut dirty) {
+                    let files = if kind == FileKind::Segment { &self.segments } else { &self.cursors };
+                    let Some(listed) = files.get(index) else { continue };
+                    scrub(&self.fs.open(&listed.path, OpenMode::Write)?, from, to)?;
+                }
+            }
             Verdict::Corruption | Verdict::Impossible | Verdict::NotATornWrite => {
                 let (path, position, or) = self.first_damage()?;
                 return Err(RecoveryError::Refused {

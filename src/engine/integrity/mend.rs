@@ -1,0 +1,300 @@
+//! Repairs a segment in place, frame by frame.
+//!
+//! A frame has the same position and body on every node, but its header is local. A body is therefore replaced under
+//! its own header. If the header is lost too, the other copy's is used, and the following headers are chained to it.
+//!
+//! Invariants:
+//! - A valid body is never overwritten, and a replacement is verified before it is written.
+//! - A repair that was interrupted can be repeated.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use bytes::Bytes;
+
+use super::survey::indexed_runs;
+use super::suspects::Suspect;
+use crate::engine::Layout;
+use crate::engine::export::{invalid, open_walk};
+use crate::engine::index_file::IndexFileError;
+use crate::engine::recovery::RecoveryError;
+use crate::format::file_header::{FileHeader, FileKind};
+use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind, body_hash, chain_after, mark};
+use crate::format::run::Runs;
+use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode};
+use crate::log::files::{prepare, scrub};
+use crate::log::sealed::Sealed;
+use crate::log::walk::Window;
+use crate::types::{FileNumber, LogId, Offset, PartitionId, Seq};
+
+const BLOCK: u64 = BLOCK_BYTES as u64;
+
+/// Bytes that one step verifies, unless a frame is larger.
+const STEP_BYTES: u64 = 2 << 20;
+
+/// Where recovery found a segment corrupt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Flaw {
+    segment: FileNumber,
+    position: u64,
+}
+
+impl Flaw {
+    pub(crate) fn of(error: &RecoveryError) -> Option<Flaw> {
+        let (path, position) = match error {
+            RecoveryError::Refused { path, position, .. }
+            | RecoveryError::Segment(IndexFileError::Damaged { path, position, .. }) => (path, *position),
+            RecoveryError::File { path, .. }
+            | RecoveryError::MissingFile { path, .. }
+            | RecoveryError::Segment(IndexFileError::Segment { path, .. }) => (path, 0),
+            _ => return None,
+        };
+        let Suspect::Segment(segment) = Suspect::of(path) else { return None };
+        Some(Flaw { segment, position })
+    }
+}
+
+/// A part of another copy of the segment.
+#[derive(Debug, Default)]
+pub(crate) struct Excerpt {
+    pub(crate) position: u64,
+    pub(crate) bytes: Bytes,
+}
+
+impl Excerpt {
+    fn get(&self, position: u64, bytes: u64) -> Option<&[u8]> {
+        let from = usize::try_from(position.checked_sub(self.position)?).ok()?;
+        self.bytes.get(from..)?.get(..bytes as usize)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Step {
+    More,
+    /// The excerpt lacks these bytes, or they are invalid there too.
+    Needs {
+        position: u64,
+        bytes: u64,
+    },
+    Done,
+}
+
+/// How the end of the segment is recognized.
+#[derive(Clone, Copy, Debug)]
+enum End {
+    /// It receives no more frames, and has this many runs.
+    Runs(u64),
+    /// Frames that begin before this byte must be valid. A later one may be a torn write.
+    Byte(u64),
+}
+
+/// The repair of one segment, to which nothing may be appended meanwhile.
+#[derive(Debug)]
+pub(crate) struct Mend<F> {
+    fs: F,
+    layout: Layout,
+    pub(crate) log: LogId,
+    pub(crate) segment: FileNumber,
+    end: End,
+    /// From the index: the first run of each frame, by the frame's position.
+    first_runs: Option<BTreeMap<u64, (PartitionId, Offset)>>,
+    /// The next frame's position and chain value, and the runs and the watermark before it.
+    position: u64,
+    chain: u64,
+    runs: u64,
+    watermark: Seq,
+    /// The chain value of the previous header as it was found.
+    stored_chain: u64,
+    pub(crate) has_written: bool,
+}
+
+impl<F: Fs> Mend<F> {
+    /// For a segment that is complete with this many runs.
+    pub(crate) fn sealed(fs: &F, layout: &Layout, log: LogId, segment: FileNumber, runs: u64) -> Mend<F> {
+        let first_runs = || {
+            let index =
+                Sealed::open(fs.open(&layout.index(segment), OpenMode::Read).ok()?, log, segment).ok()?;
+            let mut runs = BTreeMap::new();
+            let listed = index.each_run(&mut |run| {
+                let frame = u64::from(run.position).saturating_sub(FRAME_HEADER_BYTES as u64);
+                runs.extend(frame.is_multiple_of(BLOCK).then_some((frame, (run.partition, run.base))));
+            });
+            listed.ok().map(|()| runs)
+        };
+        Mend {
+            fs: fs.clone(),
+            layout: layout.clone(),
+            log,
+            segment,
+            end: End::Runs(runs),
+            first_runs: first_runs(),
+            position: 0,
+            chain: 0,
+            stored_chain: 0,
+            runs: 0,
+            watermark: Seq(0),
+            has_written: false,
+        }
+    }
+
+    /// For the segment that stopped recovery. `None` if neither the file nor its index is left.
+    pub(crate) fn after_recovery(fs: &F, layout: &Layout, log: LogId, flaw: Flaw) -> Option<Mend<F>> {
+        let Flaw { segment, position } = flaw;
+        if let Some(runs) = indexed_runs(fs, layout, log, segment) {
+            return Some(Mend::sealed(fs, layout, log, segment, runs));
+        }
+        let last_frame = match open_walk(fs, layout, log, FileKind::Segment, segment) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
+            walk => {
+                walk.and_then(|mut walk| walk.later_frames(position)).map_or(0, |later| later.last_position)
+            }
+        };
+        Some(Mend {
+            end: End::Byte(last_frame.max(position + 1)),
+            ..Mend::sealed(fs, layout, log, segment, 0)
+        })
+    }
+
+    /// Whether it recognizes a valid frame that belongs at another position.
+    pub(crate) fn checks_positions(&self) -> bool {
+        self.first_runs.is_some()
+    }
+
+    /// Verifies and repairs the next frames, durably. The file must not be removed or recycled during the call.
+    pub(crate) fn step(&mut self, copy: &Excerpt) -> io::Result<Step> {
+        if self.position == 0 {
+            return self.mend_header(copy);
+        }
+        let path = self.layout.path(FileKind::Segment, self.segment);
+        let mut window = Window::new(self.fs.open(&path, OpenMode::Write)?)?;
+        let (until, mut step) = (self.position + STEP_BYTES, Step::More);
+        while step == Step::More && self.position < until {
+            step = self.mend_frame(&mut window, copy)?;
+        }
+        window.file().sync_data()?;
+        Ok(step)
+    }
+
+    fn mend_header(&mut self, copy: &Excerpt) -> io::Result<Step> {
+        let path = self.layout.path(FileKind::Segment, self.segment);
+        let file = match self.fs.open(&path, OpenMode::Write) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            file => Some(file?),
+        };
+        let decode = |bytes: &[u8]| {
+            FileHeader::decode(bytes, FileKind::Segment, self.segment).ok().filter(|it| it.log == self.log)
+        };
+        let own = file.as_ref().and_then(|file| decode(&read_exact(file, 0, BLOCK)?));
+        let Some(header) = own.or_else(|| decode(copy.get(0, BLOCK)?)) else {
+            return Ok(Step::Needs { position: 0, bytes: BLOCK });
+        };
+        if let Some(file) = file {
+            let length = file.bytes()?;
+            if length > header.file_bytes {
+                return Err(invalid(&path, "the file is longer than its header states"));
+            }
+            for position in (length - length % BLOCK..header.file_bytes).step_by(STEP_BYTES as usize) {
+                let zeros = AlignedBuf::zeroed(STEP_BYTES.min(header.file_bytes - position) as usize);
+                file.write_at(position, &zeros)?;
+                self.has_written = true;
+            }
+            if own.is_none() {
+                file.write_at(0, &AlignedBuf::from(&header.encode()[..]))?;
+            }
+            file.sync_data()?;
+        } else {
+            prepare(&self.fs, &self.layout, &header)?;
+        }
+        self.has_written |= own.is_none();
+        (self.position, self.chain) = (BLOCK, chain_after(&header.encode()));
+        Ok(Step::More)
+    }
+
+    fn mend_frame(&mut self, window: &mut Window<F::File>, copy: &Excerpt) -> io::Result<Step> {
+        let position = self.position;
+        // An unreadable sector elsewhere in the window says nothing about this frame.
+        let mut read = |bytes| {
+            window
+                .get(position, bytes as usize)
+                .unwrap_or_else(|_| read_exact(window.file(), position, bytes))
+        };
+        let own = read(BLOCK).and_then(|block| self.decode(&block));
+        let other = copy.get(position, BLOCK).and_then(|block| self.decode(block));
+        let frame = own.and_then(|header| Some((header, read(header.frame_bytes())?)));
+        if let Some((header, frame)) = frame.filter(|(header, frame)| self.is_valid(header, frame)) {
+            // Without an index, only the other copy tells a frame that lost its chain from a misdirected one.
+            let is_doubtful =
+                header.chain != self.chain && header.chain != self.stored_chain && self.first_runs.is_none();
+            let is_confirmed = other.is_some_and(|other| other.body_hash == header.body_hash);
+            if !is_doubtful || is_confirmed {
+                self.stored_chain = chain_after(&frame);
+                return self.pass(
+                    window.file(),
+                    header,
+                    frame.get(..BLOCK_BYTES).filter(|_| header.chain != self.chain),
+                );
+            }
+        }
+        match self.end {
+            End::Byte(end) if position >= end => return Ok(Step::Done),
+            End::Runs(runs) if self.runs >= runs => {
+                self.has_written |= scrub(window.file(), position, window.file_bytes())? > 0;
+                return Ok(Step::Done);
+            }
+            End::Byte(_) | End::Runs(_) => {}
+        }
+        // A misdirected write can leave a valid header of another position.
+        let own = own.filter(|own| own.chain == self.chain);
+        // The other node's watermark may cover commits that this one has not written.
+        let header = own.or(other.map(|other| FrameHeader { watermark: self.watermark, ..other }));
+        let bytes = header.map_or(BLOCK, |header| header.frame_bytes());
+        match header.zip(copy.get(position, bytes)) {
+            Some((header, frame)) if header.kind != FrameKind::Seal && self.is_valid(&header, frame) => {
+                self.pass(window.file(), header, Some(frame))
+            }
+            _ => Ok(Step::Needs { position, bytes }),
+        }
+    }
+
+    fn decode(&self, block: &[u8]) -> Option<FrameHeader> {
+        FrameHeader::decode(block, self.segment)
+            .ok()
+            .filter(|header| header.mark == mark(self.log, self.segment))
+    }
+
+    /// Whether a frame is valid and belongs at the current position.
+    fn is_valid(&self, header: &FrameHeader, frame: &[u8]) -> bool {
+        let body = frame
+            .get(FRAME_HEADER_BYTES..FRAME_HEADER_BYTES + header.body_bytes as usize)
+            .unwrap_or_default();
+        let is_placed = match &self.first_runs {
+            _ if header.chain == self.chain => true,
+            Some(runs) => {
+                let first = Runs::new(body).next().and_then(Result::ok);
+                runs.get(&self.position).copied() == first.map(|run| (run.header.partition, run.header.base))
+            }
+            None => true,
+        };
+        is_placed && body_hash(self.log, self.segment, header.seq, body) == header.body_hash
+    }
+
+    /// Moves past a frame, after writing `blocks` with its header chained to the previous one.
+    fn pass(&mut self, file: &F::File, header: FrameHeader, blocks: Option<&[u8]>) -> io::Result<Step> {
+        let mut encoded = [0; FRAME_HEADER_BYTES];
+        FrameHeader { chain: self.chain, ..header }.encode(&mut encoded);
+        if let Some(rest) = blocks.and_then(|blocks| blocks.get(FRAME_HEADER_BYTES..)) {
+            let mut data = AlignedBuf::from(&encoded[..]);
+            data.extend_from_slice(rest);
+            file.write_at(self.position, &data)?;
+            self.has_written = true;
+        }
+        (self.chain, self.watermark) = (chain_after(&encoded), header.watermark);
+        self.position += header.frame_bytes();
+        self.runs += u64::from(header.records);
+        Ok(if header.kind == FrameKind::Seal { Step::Done } else { Step::More })
+    }
+}
+
+fn read_exact(file: &impl FsFile, position: u64, bytes: u64) -> Option<Bytes> {
+    file.read_at(position, bytes as usize).ok()
+}

@@ -1,0 +1,9 @@
+//! Verifies files, and repairs segments from another copy (`docs/adr/0061`).
+
+mod mend;
+mod survey;
+mod suspects;
+
+pub(crate) use self::mend::{Excerpt, Flaw, Mend, Step};
+pub(crate) use self::survey::{FrameId, Survey, has_valid_header, indexed_runs, is_valid_checkpoint};
+pub(crate) use self::suspects::{Suspect, Suspects};

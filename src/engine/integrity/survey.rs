@@ -1,0 +1,85 @@
+//! Checks files that nothing is writing. A file that cannot be read counts as invalid.
+
+use std::io;
+
+use crate::engine::Layout;
+use crate::engine::export::open_walk;
+use crate::format::checkpoint::Decoder;
+use crate::format::file_header::FileKind;
+use crate::format::frame::{FrameHeader, FrameKind};
+use crate::io::{Fs, FsFile, OpenMode, ReadAt};
+use crate::log::sealed::Sealed;
+use crate::types::{FileNumber, LogId, Seq};
+
+/// A commit's frame in a segment. Message ids are random, so two copies that share it have the same history up to it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FrameId {
+    pub(crate) position: u64,
+    pub(crate) header: FrameHeader,
+}
+
+impl FrameId {
+    /// Whether `bytes`, from the same position in another copy, begin with this frame.
+    pub(crate) fn matches(&self, bytes: &[u8]) -> bool {
+        FrameHeader::decode(bytes, self.header.file)
+            .is_ok_and(|other| other.body_hash == self.header.body_hash)
+    }
+}
+
+/// The valid beginning of a segment or cursor file.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Survey {
+    /// The byte after the last valid frame.
+    pub(crate) end: u64,
+    pub(crate) records: u64,
+    pub(crate) last_commit: Option<FrameId>,
+    pub(crate) is_sealed: bool,
+    /// Whether the valid frames are all that the file holds.
+    pub(crate) ends_cleanly: bool,
+}
+
+impl Survey {
+    pub(crate) fn of(
+        fs: &impl Fs,
+        layout: &Layout,
+        log: LogId,
+        kind: FileKind,
+        number: FileNumber,
+    ) -> Survey {
+        let mut survey = Survey::default();
+        let mut read = || -> io::Result<bool> {
+            let mut walk = open_walk(fs, layout, log, kind, number)?;
+            survey.end = walk.resume().position;
+            while let Some(found) = walk.next_frame()? {
+                survey.end = walk.resume().position;
+                survey.records += u64::from(found.header.records);
+                survey.is_sealed = found.header.kind == FrameKind::Seal;
+                if found.header.kind == FrameKind::Commit {
+                    survey.last_commit = Some(FrameId { position: found.position, header: found.header });
+                }
+            }
+            Ok(survey.is_sealed || walk.ends_here()?)
+        };
+        survey.ends_cleanly = read().unwrap_or(false);
+        survey
+    }
+}
+
+pub(crate) fn has_valid_header(fs: &impl Fs, layout: &Layout, log: LogId, segment: FileNumber) -> bool {
+    open_walk(fs, layout, log, FileKind::Segment, segment).is_ok()
+}
+
+/// The number of runs in a segment, if it has an index that recovery can use.
+pub(crate) fn indexed_runs(fs: &impl Fs, layout: &Layout, log: LogId, segment: FileNumber) -> Option<u64> {
+    let index = Sealed::open(fs.open(&layout.index(segment), OpenMode::Read).ok()?, log, segment).ok()?;
+    index.spans(&mut |_| ()).ok()?;
+    Some(index.info().runs.into())
+}
+
+pub(crate) fn is_valid_checkpoint(fs: &impl Fs, layout: &Layout, log: LogId, seq: Seq) -> bool {
+    let check = || -> Result<(), Box<dyn std::error::Error>> {
+        let file = fs.open(&layout.checkpoint(seq), OpenMode::Read)?;
+        Decoder::new(|position, bytes| Ok(file.read_at(position, bytes)?), file.bytes()?, log, seq).map(drop)
+    };
+    check().is_ok()
+}

@@ -1,0 +1,76 @@
+//! The files in which a read or the scrub has found corruption.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use crate::types::FileNumber;
+
+/// The scrub finds further ones again in its next pass.
+const SUSPECTS_MAX: usize = 256;
+
+/// What has to be repaired.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Suspect {
+    /// A cursor file, a checkpoint or the superblock. The state in memory has their contents.
+    State,
+    /// A segment or its index.
+    Segment(FileNumber),
+}
+
+impl Suspect {
+    pub(crate) fn of(path: &Path) -> Suspect {
+        let is_segment = path.extension().is_some_and(|extension| extension == "seg" || extension == "idx");
+        let number = path.file_stem().and_then(|stem| stem.to_str()?.parse().ok()).filter(|_| is_segment);
+        number.map_or(Suspect::State, |number| Suspect::Segment(FileNumber(number)))
+    }
+}
+
+impl fmt::Display for Suspect {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Suspect::State => f.write_str("a cursor file or checkpoint"),
+            Suspect::Segment(number) => write!(f, "segment {}", number.0),
+        }
+    }
+}
+
+/// The suspects of an open data directory. Only a cluster member repairs them.
+#[derive(Debug, Default)]
+pub(crate) struct Suspects {
+    files: Mutex<BTreeSet<Suspect>>,
+    cleared: AtomicU64,
+}
+
+impl Suspects {
+    fn lock(&self) -> MutexGuard<'_, BTreeSet<Suspect>> {
+        self.files.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn note(&self, suspect: Suspect) {
+        let mut files = self.lock();
+        if files.len() < SUSPECTS_MAX {
+            files.insert(suspect);
+        }
+    }
+
+    /// The file is repaired or no longer in use.
+    pub(crate) fn clear(&self, suspect: Suspect) {
+        self.cleared.fetch_add(self.lock().remove(&suspect).into(), Ordering::Relaxed);
+    }
+
+    /// How many suspects have been cleared.
+    pub(crate) fn cleared(&self) -> u64 {
+        self.cleared.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn contains(&self, suspect: Suspect) -> bool {
+        self.lock().contains(&suspect)
+    }
+
+    pub(crate) fn list(&self) -> Vec<Suspect> {
+        self.lock().iter().copied().collect()
+    }
+}
