@@ -236,6 +236,7 @@ where
         }
     };
     let Running { handle, answers, stop, join } = running;
+    crate::scrub::start(&settings, handle.clone());
     let _duties = Duties::start(&settings, &handle, answers);
     let archiver = archive.map(|(_pin, options)| archive::start(&options, &status));
     app.ready(handle);

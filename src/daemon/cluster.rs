@@ -97,6 +97,7 @@ pub(super) async fn live(
         notifier: Arc::clone(&notifier),
         opening_tasks: JoinSet::new(),
         leading: None,
+        unscrubbed: None,
         last_leader: None,
     };
     let exit = {
@@ -227,6 +228,8 @@ struct Roles {
     /// Tasks that belong to the gateway's current `App`.
     opening_tasks: JoinSet<()>,
     leading: Option<Leading>,
+    /// A directory whose scrub starts when it is recovered.
+    unscrubbed: Option<Arc<Status>>,
     last_leader: Option<(NodeId, u64)>,
 }
 
@@ -235,6 +238,7 @@ impl Roles {
         match event {
             Event::Opening(status) => {
                 self.end_leadership();
+                self.unscrubbed = Some(Arc::clone(&status));
                 self.open(status);
                 self.opening_tasks.spawn(memory::release_periodically(None));
             }
@@ -295,6 +299,10 @@ impl Roles {
     }
 
     fn refresh(&mut self) {
+        if let Some(opened) = self.unscrubbed.take_if(|opened| opened.phase().serves()) {
+            let node = self.cluster.node.clone();
+            crate::scrub::start_member(&self.settings, opened, move |from| node.find_segment(from));
+        }
         let status = self.cluster.node.status();
         if let Some((leader, _)) = status.leader
             && self.last_leader.replace((leader, status.term)) != Some((leader, status.term))

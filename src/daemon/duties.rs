@@ -7,7 +7,7 @@ use super::memory;
 use crate::broker::runtime::handle::{Answers, Handle, relay};
 use crate::config::Settings;
 
-/// Dropping this ends the tasks. The relay and the scrub end with the broker.
+/// Dropping this ends the tasks. The relay ends with the broker.
 pub(super) struct Duties {
     _tasks: JoinSet<()>,
 }
@@ -18,7 +18,6 @@ impl Duties {
         handle: &Handle,
         answers: mpsc::UnboundedReceiver<Answers>,
     ) -> Duties {
-        crate::scrub::start(settings, handle.clone());
         tokio::spawn(relay::run(handle.clone(), answers, settings.spin_us()));
         let mut tasks = JoinSet::new();
         tasks.spawn(memory::release_periodically(Some(handle.clone())));

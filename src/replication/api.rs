@@ -1,15 +1,19 @@
 //! What the daemon and the tools see of a cluster node.
 
-use std::fmt;
+use std::ops::Range;
+use std::panic::AssertUnwindSafe;
 use std::str::FromStr;
 use std::sync::Arc;
+use std::{fmt, io};
 
 use bytes::Bytes;
 use thiserror::Error;
 use tokio::sync::mpsc;
 
+use super::agreement::Profile;
 use crate::broker::runtime::handle::{Answers, Handle};
 use crate::broker::runtime::status::Status;
+use crate::types::{FileNumber, LogId};
 
 /// Maximum size of a packet, with all its parts.
 pub const PACKET_BYTES_MAX: usize = 1 << 30;
@@ -88,6 +92,62 @@ pub struct MemberStatus {
     pub is_reachable: Option<bool>,
     /// The newest format version that it reads. Only the leader knows it, and only while the member responds.
     pub format_version: Option<u16>,
+    /// Whether its data directory is open and keeps up. This and the following are `None` while it is unreachable.
+    pub(crate) is_ready: Option<bool>,
+    /// The committed entries that it has not applied.
+    pub(crate) applied_lag: Option<u64>,
+    /// Release 0.2.0 does not report it.
+    pub(crate) free_bytes: Option<u64>,
+    pub(crate) version: Option<String>,
+    /// Rises with every report of the member, so that a caller can tell that it is still running.
+    pub(crate) heard: u64,
+}
+
+/// Something that is wrong with the cluster or a member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Problem {
+    /// One of [`Problem::CODES`].
+    pub(crate) code: &'static str,
+    pub(crate) member: Option<Arc<str>>,
+    /// The cause and the remedy.
+    pub(crate) message: String,
+    /// Whether it is unsafe to stop a node.
+    pub(crate) is_critical: bool,
+}
+
+impl Problem {
+    pub(crate) const CODES: [&str; 11] = [
+        "no_leader",
+        "too_few_voters",
+        "unreachable",
+        "learner",
+        "not_ready",
+        "lagging",
+        "disk_full",
+        "corrupt",
+        "diverged",
+        "weaker_settings",
+        "different_settings",
+    ];
+}
+
+type ReadSegment = dyn Fn(LogId, FileNumber, Range<u64>) -> io::Result<Bytes> + Send + Sync;
+
+/// Reads a range of a segment from the archive, and perhaps more. The result is empty if there is no copy. It blocks.
+#[derive(Clone)]
+pub(crate) struct ArchivedSegments(pub(crate) Arc<AssertUnwindSafe<Box<ReadSegment>>>);
+
+impl ArchivedSegments {
+    pub(crate) fn new(read: Box<ReadSegment>) -> ArchivedSegments {
+        // `NodeSettings` was released as unwind safe.
+        ArchivedSegments(Arc::new(AssertUnwindSafe(read)))
+    }
+}
+
+impl fmt::Debug for ArchivedSegments {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ArchivedSegments")
+    }
 }
 
 /// This node's view of the cluster.
@@ -120,6 +180,13 @@ pub struct ClusterStatus {
     pub format_version: Option<u16>,
     /// The members, ordered by address.
     pub members: Vec<MemberStatus>,
+    pub(crate) problems: Vec<Problem>,
+    /// The settings because of which this node does not lead.
+    pub(crate) weaknesses: Vec<String>,
+    /// Counts since the start of the process. The bytes are those of snapshots and repairs.
+    pub(crate) repaired_files: u64,
+    pub(crate) fetched_bytes: u64,
+    pub(crate) snapshots_started: u64,
 }
 
 /// A change that the leader makes on request. A member is named by its id or its peer address.
@@ -208,6 +275,9 @@ pub struct NodeSettings {
     pub retained_bytes: u64,
     /// The newest format version that the node reads. Only the simulator lowers it.
     pub(crate) newest_format: u16,
+    /// The settings that must agree between members.
+    pub(crate) profile: Profile,
+    pub(crate) archive: Option<ArchivedSegments>,
 }
 
 impl NodeSettings {
@@ -220,6 +290,8 @@ impl NodeSettings {
             election_ms: 1000,
             retained_bytes: 256 << 20,
             newest_format: crate::format::FORMAT_VERSION,
+            profile: Profile::default(),
+            archive: None,
         }
     }
 }

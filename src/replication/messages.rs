@@ -1,16 +1,25 @@
 //! The messages between the parts of one node.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::io;
+use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 
 use bytes::Bytes;
 
-use super::api::{Change, ChangeError, Channel, Event, Exit, NodeId, Packet};
+use super::agreement::Profile;
+use super::api::{ArchivedSegments, Change, ChangeError, Channel, Event, Exit, NodeId, NodeSettings, Packet};
+use super::health::Wishes;
 use super::membership::{Geometry, Member};
+use super::repair::Errand;
 use super::wire::{Body, Envelope, Fetch, Image, Sender};
+use crate::broker::query::segments::LiveSegment;
 use crate::broker::runtime::status::Status;
-use crate::engine::replicated::{Commit, Mark};
-use crate::types::Seq;
+use crate::engine::Layout;
+use crate::engine::integrity::Flaw;
+use crate::engine::replicated::{Allowance, Commit, Mark, Space};
+use crate::io::{Clock, IdSource};
+use crate::meters::Number;
+use crate::types::{FileNumber, Seq};
 
 /// Delivers a message without blocking.
 pub(super) type Outlet<T> = Arc<dyn Fn(T) + Send + Sync>;
@@ -25,6 +34,7 @@ pub(super) struct Outlets {
     pub(super) consensus: Outlet<Input>,
     pub(super) replica: Outlet<Order>,
     pub(super) donor: Outlet<Request>,
+    pub(super) mender: Outlet<Errand>,
 }
 
 impl Outlets {
@@ -33,10 +43,56 @@ impl Outlets {
     }
 }
 
+#[derive(Debug, Default)]
+pub(super) struct Counters {
+    pub(super) repaired_files: Number,
+    pub(super) fetched_bytes: Number,
+    pub(super) snapshots_started: Number,
+}
+
+/// What every part of a node works with.
+#[derive(Clone)]
+pub(super) struct Context<F> {
+    pub(super) fs: F,
+    pub(super) layout: Layout,
+    pub(super) clock: Clock,
+    pub(super) ids: IdSource,
+    pub(super) outlets: Outlets,
+    pub(super) counters: Arc<Counters>,
+    pub(super) election_us: u64,
+    pub(super) archive: Option<ArchivedSegments>,
+}
+
+impl<F> Context<F> {
+    pub(super) fn new(
+        fs: F,
+        layout: Layout,
+        clock: Clock,
+        ids: IdSource,
+        outlets: Outlets,
+        node: &NodeSettings,
+    ) -> Self {
+        let (election_us, archive) = (node.election_ms * 1000, node.archive.clone());
+        Context { fs, layout, clock, ids, outlets, counters: Arc::default(), election_us, archive }
+    }
+
+    /// The boot time after this many election timeouts.
+    pub(super) fn after(&self, timeouts: u64) -> u64 {
+        self.clock.boot_us() + timeouts * self.election_us
+    }
+}
+
+/// The members that this node may ask for data.
+pub(super) struct Donors {
+    pub(super) me: Sender,
+    pub(super) members: Vec<Member>,
+}
+
 /// For `Consensus`.
 pub(super) enum Input {
     Packet(Bytes),
     Change(Change, Done),
+    Profile(Profile),
     Stop,
     Replica(Report),
 }
@@ -48,7 +104,11 @@ pub(super) enum Report {
     /// It is idle again after `Opened` or `Order::Fetch`.
     Closed,
     /// It is idle, and the data directory is corrupt for this reason; `None` if there is no data.
-    Unusable(Option<String>),
+    Unusable(Option<String>, Option<Flaw>),
+    /// It is idle, because a snapshot does not fit on the disk.
+    NoSpace,
+    /// It is idle, because the donor's history contradicts the local data.
+    Diverged,
     /// A group that the leader of this term decided.
     Propose(u64, Commit),
     /// Bytes received and expected.
@@ -58,17 +118,25 @@ pub(super) enum Report {
 
 /// For the replica. It ignores an order that is meant for a state that it has left.
 pub(super) enum Order {
-    /// Recovers the directory, which is written in this format version.
-    Open(Geometry, u16),
+    /// Recovers the directory, which is written in this format version. The Raft log has the commits in the range.
+    Open(Geometry, u16, Range<Seq>),
     /// The cluster has committed this format version. The order precedes every group that needs it.
     Upgrade(u16),
-    /// Replaces the data directory with an image that includes `seq`, from one of these nodes.
+    /// Replaces the data directory with an image that includes `seq`. If `is_thorough`, no segment is kept unread.
     Fetch {
-        me: Sender,
-        donors: Vec<Member>,
+        donors: Donors,
         seq: Seq,
-        is_corrupt: bool,
+        is_thorough: bool,
     },
+    /// Repairs the segment that stopped recovery.
+    Mend(Donors, Flaw),
+    /// Repairs the suspects of the open directory.
+    Repair(Donors),
+    /// Limits a leader to what a majority can store.
+    Allow(Allowance),
+    Grant(Wishes),
+    /// Asks for the first segment in use from this one on, and for the seq at which its runs are durable.
+    FindSegment(FileNumber, mpsc::Sender<(Option<LiveSegment>, Seq)>),
     Image {
         session: u64,
         response: Image,
@@ -95,16 +163,30 @@ pub(super) struct Request {
     pub(super) data: Option<Arc<OpenData>>,
 }
 
+/// What the storage thread tells the Raft thread after each step.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Facts {
+    pub(super) space: Space,
+    pub(super) live_segments: u64,
+    pub(super) wishes: Wishes,
+    pub(super) is_serving: bool,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 /// The data directory between one recovery and the next.
 #[derive(Debug)]
 pub(super) struct OpenData {
     pub(super) status: Arc<Status>,
-    is_closed: AtomicBool,
+    facts: Mutex<Facts>,
+    is_closed: Mutex<bool>,
 }
 
 impl OpenData {
     pub(super) fn new(status: Arc<Status>) -> Arc<OpenData> {
-        Arc::new(OpenData { status, is_closed: AtomicBool::new(false) })
+        Arc::new(OpenData { status, facts: Mutex::default(), is_closed: Mutex::default() })
     }
 
     /// The last seq that is durable in the data directory.
@@ -112,12 +194,25 @@ impl OpenData {
         Seq(self.status.positions().1)
     }
 
+    pub(super) fn facts(&self) -> MutexGuard<'_, Facts> {
+        lock(&self.facts)
+    }
+
+    /// Runs `change` while no file is removed, and before the next recovery.
+    pub(super) fn change_files<T>(&self, change: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        let is_closed = lock(&self.is_closed);
+        if *is_closed {
+            return Err(io::Error::other("the data directory was closed"));
+        }
+        self.status.pins().without_removal(change)
+    }
+
     pub(super) fn close(&self) {
-        self.is_closed.store(true, Ordering::SeqCst);
+        *lock(&self.is_closed) = true;
     }
 
     /// After this, pins no longer protect files.
     pub(super) fn is_closed(&self) -> bool {
-        self.is_closed.load(Ordering::SeqCst)
+        *lock(&self.is_closed)
     }
 }

@@ -1,11 +1,12 @@
 //! Raft replication of group commits (`docs/adr/0043`).
 //!
-//! A node has three parts that exchange messages. None of them starts a thread or waits for the network, so the
+//! A node has four parts that exchange messages. None of them starts a thread or waits for the network, so the
 //! simulator steps the same code that `node` runs on threads.
 //!
 //! - `consensus` owns the Raft log and decides what the data directory does.
 //! - `replica` owns the data directory: it follows, leads, or replaces it with a snapshot.
 //! - `snapshot::Donor` serves snapshots to other nodes.
+//! - `repair::Mender` repairs corrupt segments.
 //!
 //! Invariants:
 //! - The data directory holds only committed groups.
@@ -13,19 +14,23 @@
 //!   neither open its directory nor read its packets (`docs/adr/0049`).
 //! - A broker serves one term. Its proposals and its responses are valid in no other.
 
+pub(crate) mod agreement;
 mod api;
 mod consensus;
+mod health;
 mod init;
 mod log;
 mod membership;
 mod messages;
 mod node;
+mod repair;
 mod replica;
 #[cfg(feature = "sim")]
 pub mod sim;
 mod snapshot;
 mod wire;
 
+pub(crate) use self::api::{ArchivedSegments, Problem};
 pub use self::api::{
     Change, ChangeError, Channel, ClusterStatus, Event, Exit, Leadership, MemberStatus, NodeId, NodeSettings,
     PACKET_BYTES_MAX, Packet, Role,

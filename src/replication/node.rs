@@ -8,17 +8,19 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 
+use super::agreement::Profile;
 use super::api::{Change, ChangeError, ClusterStatus, Event, Exit, NodeSettings, Packet};
 use super::consensus::{Consensus, SharedStatus};
-use super::log::Place;
-use super::membership::Geometry;
-use super::messages::{Input, Order, Outlets, Request};
-use super::replica::{Platform, Replica, Setup};
+use super::messages::{Context, Input, Order, Outlets, Request};
+use super::repair::{Errand, Mender};
+use super::replica::{Platform, Replica};
 use super::snapshot::Donor;
+use crate::broker::query::segments::LiveSegment;
 use crate::broker::runtime::start::{BrokerOptions, BrokerSettings, Workers, open_ring};
 use crate::broker::runtime::status::Status;
 use crate::engine::Layout;
 use crate::io::{AnyRing, Backend, Clock, IdSource, LockGuard, OsFs, Waker, create_data_dir, spawn};
+use crate::types::{FileNumber, Seq};
 
 /// Size of the waiting packets above which further ones are dropped.
 const INBOX_BYTES: u64 = 128 << 20;
@@ -29,8 +31,8 @@ const PACKET_OVERHEAD_BYTES: usize = 256;
 /// Maximum inputs between two steps.
 const INPUTS_PER_STEP: usize = 256;
 
-/// Maximum requests that wait for the donor. Receivers repeat dropped ones.
-const DONOR_REQUESTS: usize = 64;
+/// Maximum requests that wait for the donor or the mender. Dropped ones are repeated.
+const DONOR_REQUESTS: usize = 256;
 
 /// How often a thread that only waits for messages looks at its timeouts.
 const IDLE_WAIT: Duration = Duration::from_millis(100);
@@ -64,6 +66,7 @@ impl Node {
         let (inputs, inputs_receiver) = mpsc::channel();
         let (orders, orders_receiver) = mpsc::channel();
         let (requests, requests_receiver) = mpsc::sync_channel(DONOR_REQUESTS);
+        let (errands, errands_receiver) = mpsc::sync_channel(DONOR_REQUESTS);
         let waker: Arc<ArcSwapOption<Waker>> = Arc::default();
         let (to_consensus, engine_waker) = (inputs.clone(), Arc::clone(&waker));
         // Sending fails only after the node has ended.
@@ -76,6 +79,7 @@ impl Node {
                 engine_waker.load().iter().for_each(|waker| waker.wake());
             }),
             donor: Arc::new(move |request| drop(requests.try_send(request))),
+            mender: Arc::new(move |errand| drop(errands.try_send(errand))),
         };
         let handle = Node {
             inputs,
@@ -83,38 +87,36 @@ impl Node {
             outlets: outlets.clone(),
             status: SharedStatus::default(),
         };
-        // The other two threads end with the consensus thread, which holds the only strong reference.
+        // The other threads end with the consensus thread, which holds the only strong reference.
         let alive = Arc::new(());
 
-        let donor = Donor::new(
-            fs.clone(),
-            layout.clone(),
-            (clock.clone(), ids.clone()),
-            node.election_ms,
-            outlets.clone(),
-        );
+        let cx = Context::new(fs.clone(), layout, clock, ids, outlets, &node);
+        let (mender, watch) = (Mender::new(cx.clone()), Arc::downgrade(&alive));
+        spawn("repair", move || run_mender(mender, &errands_receiver, || watch.strong_count() > 0))?;
+
+        let donor = Donor::new(cx.clone());
         let watch = Arc::downgrade(&alive);
         spawn("snapshots", move || run_donor(donor, &requests_receiver, || watch.strong_count() > 0))?;
 
-        let geometry = Geometry::of(&settings.engine);
-        let platform = Threads { fs: fs.clone(), backend: settings.backend, waker, join_workers: None };
-        let setup = Setup::new(&node, settings, options, clock.clone(), ids.clone());
-        let (watch, storage_lock, storage_outlets) =
-            (Arc::downgrade(&alive), Arc::clone(&lock), outlets.clone());
+        let engine = settings.engine.clone();
+        let platform = Threads { fs, backend: settings.backend, waker, join_workers: None };
+        let (watch, storage_lock) = (Arc::downgrade(&alive), Arc::clone(&lock));
+        let (storage_cx, storage_node) = (cx.clone(), node.clone());
         spawn("storage", move || {
             let _lock = storage_lock;
             crate::io::schedule::prefer_short_slices();
-            run_replica(Replica::new(platform, setup, storage_outlets), &orders_receiver, || {
-                watch.strong_count() > 0
-            });
+            run_replica(
+                Replica::new(platform, storage_cx, &storage_node, settings, options),
+                &orders_receiver,
+                || watch.strong_count() > 0,
+            );
         })?;
 
-        let place = Place { fs, layout, ids, retained_bytes: node.retained_bytes };
         let (status, inbox_bytes) = (handle.status.clone(), Arc::clone(&handle.inbox_bytes));
         let thread = spawn("raft", move || {
             let _held = (lock, alive);
             crate::io::schedule::prefer_short_slices();
-            match Consensus::open(place, &node, geometry, clock, (outlets, status)) {
+            match Consensus::open(cx, &node, &engine, status) {
                 Ok(consensus) => run_consensus(consensus, &inputs_receiver, &inbox_bytes),
                 Err(exit) => exit,
             }
@@ -143,6 +145,19 @@ impl Node {
         if let Err(mpsc::SendError(Input::Change(_, done))) = self.inputs.send(Input::Change(change, done)) {
             done(Err(ChangeError::NotLeader));
         }
+    }
+
+    /// Replaces the settings that are compared with the other members'.
+    pub(crate) fn set_profile(&self, profile: Profile) {
+        (self.outlets.consensus)(Input::Profile(profile));
+    }
+
+    /// The first segment in use from this one on, and the seq at which its runs are durable. It blocks, and returns
+    /// `None` if the data directory is closed.
+    pub(crate) fn find_segment(&self, from: FileNumber) -> Option<(Option<LiveSegment>, Seq)> {
+        let (reply, found) = mpsc::channel();
+        (self.outlets.replica)(Order::FindSegment(from, reply));
+        found.recv().ok()
     }
 
     /// The response to `Event::Resigning`: no request is in progress.
@@ -198,6 +213,17 @@ fn run_donor(mut donor: Donor<OsFs>, requests: &mpsc::Receiver<Request>, is_aliv
     }
 }
 
+fn run_mender(mut mender: Mender<OsFs>, errands: &mpsc::Receiver<Errand>, is_alive: impl Fn() -> bool) {
+    while is_alive() {
+        let wait = if mender.work() { Duration::from_millis(1) } else { 10 * IDLE_WAIT };
+        errands
+            .recv_timeout(wait)
+            .into_iter()
+            .chain(errands.try_iter())
+            .for_each(|errand| mender.handle(errand));
+    }
+}
+
 struct Threads {
     fs: OsFs,
     backend: Backend,
@@ -208,10 +234,6 @@ struct Threads {
 impl Platform for Threads {
     type Fs = OsFs;
     type Ring = AnyRing;
-
-    fn fs(&self) -> OsFs {
-        self.fs.clone()
-    }
 
     fn open_ring(&mut self, status: &Status) -> io::Result<AnyRing> {
         open_ring(&self.fs, self.backend, status)

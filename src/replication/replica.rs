@@ -4,18 +4,22 @@ use std::io;
 use std::sync::Arc;
 
 use super::api::{Event, Exit, Leadership, NodeSettings};
+use super::health::Wishes;
 use super::init::has_data;
 use super::membership::Geometry;
-use super::messages::{Input, OpenData, Order, Outlets, Report};
-use super::snapshot::Fetcher;
+use super::messages::{Context, Facts, Input, OpenData, Order, Report};
+use super::repair::{self, Progress, Repair};
+use super::snapshot::{Fetcher, incoming};
+use crate::broker::query::segments::LiveSegment;
 use crate::broker::runtime::member::{Closing, Follower, Leader, NotApplied};
 use crate::broker::runtime::start::{BrokerOptions, BrokerSettings, Seams, StartError, Workers};
 use crate::broker::runtime::status::Status;
 use crate::broker::runtime::storage::Ended;
-use crate::engine::Layout;
-use crate::engine::replicated::Mark;
-use crate::engine::superblock::WrittenVersion;
-use crate::io::{Clock, Fs, IdSource, Ring, Waker};
+use crate::engine::commit::Engine;
+use crate::engine::integrity::{Flaw, Mend, Suspect};
+use crate::engine::replicated::{Allowance, Mark};
+use crate::engine::superblock::{self, WrittenVersion};
+use crate::io::{Fs, Ring, Waker};
 use crate::types::Epoch;
 
 /// Election timeouts for which a resigning leader waits for the daemon.
@@ -32,7 +36,6 @@ pub(super) trait Platform {
     type Fs: Fs;
     type Ring: Ring<File = <Self::Fs as Fs>::File>;
 
-    fn fs(&self) -> Self::Fs;
     fn open_ring(&mut self, status: &Status) -> io::Result<Self::Ring>;
     /// Starts the workers of an engine. From now on, orders must call the waker.
     fn attach(&mut self, workers: Workers<Self::Fs>, waker: &Waker) -> io::Result<()>;
@@ -40,62 +43,57 @@ pub(super) trait Platform {
     fn detach(&mut self);
 }
 
-/// The settings of a replica.
-pub(super) struct Setup {
-    settings: BrokerSettings,
-    options: BrokerOptions,
-    election_ms: u64,
-    clock: Clock,
-    ids: IdSource,
-}
-
-impl Setup {
-    pub(super) fn new(
-        node: &NodeSettings,
-        mut settings: BrokerSettings,
-        options: BrokerOptions,
-        clock: Clock,
-        ids: IdSource,
-    ) -> Setup {
-        settings.engine.reserve_bytes += super::log::reserve_bytes(node.retained_bytes);
-        Setup { settings, options, election_ms: node.election_ms, clock, ids }
-    }
-}
-
 enum State<P: Platform> {
     Idle,
     Fetching(Box<Fetcher<P::Fs>>),
+    Mending(Box<Repair<P::Fs>>),
     Following { follower: Box<Follower<P::Ring>>, lead: Option<(u64, Mark)> },
     Leading { leader: Box<Leader<P::Ring>>, term: u64, drain_until_us: Option<u64> },
     Closing { engine: Box<Closing<P::Ring>>, report: Report },
 }
 
+impl<P: Platform> State<P> {
+    fn parts(&mut self) -> Option<(&crate::broker::state::State, &mut Engine<P::Ring>)> {
+        match self {
+            State::Following { follower, .. } => Some(follower.parts()),
+            State::Leading { leader, .. } => Some(leader.parts()),
+            _ => None,
+        }
+    }
+}
+
 pub(super) struct Replica<P: Platform> {
     pub(super) platform: P,
-    setup: Setup,
-    outlets: Outlets,
+    cx: Context<P::Fs>,
+    settings: BrokerSettings,
+    options: BrokerOptions,
     state: State<P>,
     data: Option<Arc<OpenData>>,
     /// The format version of the open directory.
     version: WrittenVersion,
+    /// It applies while this node leads.
+    allowance: Allowance,
 }
 
 impl<P: Platform> Replica<P> {
-    pub(super) fn new(platform: P, setup: Setup, outlets: Outlets) -> Replica<P> {
-        Replica {
-            platform,
-            setup,
-            outlets,
-            state: State::Idle,
-            data: None,
-            version: WrittenVersion::default(),
-        }
+    pub(super) fn new(
+        platform: P,
+        cx: Context<P::Fs>,
+        node: &NodeSettings,
+        mut settings: BrokerSettings,
+        options: BrokerOptions,
+    ) -> Replica<P> {
+        settings.engine.reserve_bytes += super::log::reserve_bytes(node.retained_bytes);
+        let (version, allowance) = (WrittenVersion::default(), Allowance::UNLIMITED);
+        Replica { platform, cx, settings, options, state: State::Idle, data: None, version, allowance }
     }
 
-    /// Waits for I/O or the waker. Returns `false` at once if there is no engine; the caller then waits for orders.
+    /// Waits for I/O or the waker. Returns `false` at once if the caller should wait for orders instead.
     pub(super) fn wait(&mut self) -> bool {
         match &mut self.state {
-            State::Idle | State::Fetching(_) => return false,
+            State::Idle => return false,
+            State::Fetching(fetcher) => return fetcher.is_busy(),
+            State::Mending(repair) => return !repair.is_waiting(),
             State::Following { follower, .. } => follower.wait(),
             State::Leading { leader, drain_until_us, .. } => leader.wait(drain_until_us.is_some()),
             State::Closing { .. } => {}
@@ -104,7 +102,7 @@ impl<P: Platform> Replica<P> {
     }
 
     fn report(&self, report: Report) {
-        (self.outlets.consensus)(Input::Replica(report));
+        (self.cx.outlets.consensus)(Input::Replica(report));
     }
 
     fn fail(&mut self, cause: String) {
@@ -115,33 +113,56 @@ impl<P: Platform> Replica<P> {
 
     pub(super) fn handle(&mut self, order: Order) {
         match (order, &mut self.state) {
-            (Order::Open(geometry, format), State::Idle) => {
+            (Order::Open(geometry, format, replayable), State::Idle) => {
+                self.options.engine.replayable = replayable;
                 self.version = WrittenVersion::new(format);
                 let report = self.open(geometry).unwrap_or_else(|error| match error {
                     StartError::Recovery(error) if error.is_corruption() => {
-                        Report::Unusable(Some(error.to_string()))
+                        Report::Unusable(Some(error.to_string()), Flaw::of(&error))
                     }
                     error => Report::Exit(Exit::Refused(error.to_string())),
                 });
                 self.report(report);
             }
             (Order::Upgrade(format), State::Following { .. } | State::Leading { .. }) => self.upgrade(format),
-            (Order::Fetch { me, donors, seq, is_corrupt }, State::Idle) => {
-                let Setup { settings, election_ms, clock, ids, .. } = &self.setup;
-                let (fs, layout, outlets) =
-                    (self.platform.fs(), Layout::new(&settings.data), self.outlets.clone());
-                let sources = (clock.clone(), ids.clone());
-                match Fetcher::new(fs, layout, sources, outlets, *election_ms, me, (donors, seq), is_corrupt)
-                {
-                    Ok(fetcher) => self.state = State::Fetching(Box::new(fetcher)),
-                    Err(error) => self.fail(error.to_string()),
+            (Order::Fetch { donors, seq, is_thorough }, State::Idle) => {
+                self.state =
+                    State::Fetching(Box::new(Fetcher::new(self.cx.clone(), donors, seq, is_thorough)));
+            }
+            (Order::Mend(donors, flaw), State::Idle) => {
+                let Context { fs, layout, .. } = &self.cx;
+                let block = superblock::read(fs, layout).ok().flatten();
+                match block.and_then(|(block, _)| Mend::after_recovery(fs, layout, block.log, flaw)) {
+                    Some(mend) => {
+                        self.state = State::Mending(Box::new(Repair::new(self.cx.clone(), donors, mend)))
+                    }
+                    None => self.report(Report::Unusable(None, None)),
                 }
             }
+            (Order::Image { session, response }, State::Mending(repair)) => repair.receive(session, response),
             (Order::Image { session, response }, State::Fetching(fetcher)) => {
-                match fetcher.receive(session, response) {
-                    Ok(false) => {}
-                    Ok(true) => self.close(Report::Closed),
-                    Err(error) => self.fail(format!("cannot store a snapshot: {error}")),
+                fetcher.receive(session, response).unwrap_or_else(|error| self.end_fetch(&error));
+            }
+            (Order::Repair(donors), state) => {
+                if let Some(((state, engine), data)) = state.parts().zip(self.data.as_ref()) {
+                    repair::begin(&self.cx, state, engine, data, donors);
+                }
+            }
+            (Order::FindSegment(from, reply), state) => {
+                let found = state
+                    .parts()
+                    .map(|(state, engine)| (LiveSegment::first_from(state, from), engine.staged()));
+                // The scrub may have ended.
+                let _ = found.map(|found| reply.send(found));
+            }
+            (Order::Allow(allowance), _) => self.allowance = allowance,
+            (Order::Grant(wishes), State::Leading { leader, drain_until_us: None, .. }) => {
+                let (_, engine) = leader.parts();
+                if wishes.seal == Some(engine.active_segment()) {
+                    engine.roll_soon();
+                }
+                if wishes.commit {
+                    engine.barrier();
                 }
             }
             (Order::Apply(commit, term), State::Following { follower, .. }) => {
@@ -150,13 +171,15 @@ impl<P: Platform> Replica<P> {
             (Order::Lead(term, mark), State::Following { lead, .. }) => *lead = Some((term, mark)),
             (Order::Committed(seq), State::Leading { leader, .. }) => leader.set_committed(seq),
             (Order::Resign, State::Leading { drain_until_us, .. }) => {
-                *drain_until_us =
-                    Some(self.setup.clock.boot_us() + DRAIN_TIMEOUTS * self.setup.election_ms * 1000);
-                (self.outlets.events)(Event::Resigning);
+                *drain_until_us = Some(self.cx.after(DRAIN_TIMEOUTS));
+                (self.cx.outlets.events)(Event::Resigning);
             }
             (Order::Drained, State::Leading { leader, drain_until_us: Some(_), .. }) => leader.finish(),
             (Order::Resign, State::Following { .. })
-            | (Order::Close, State::Fetching(_) | State::Following { .. } | State::Leading { .. }) => {
+            | (
+                Order::Close,
+                State::Fetching(_) | State::Mending(_) | State::Following { .. } | State::Leading { .. },
+            ) => {
                 self.close(Report::Closed);
             }
             _ => {}
@@ -164,19 +187,27 @@ impl<P: Platform> Replica<P> {
     }
 
     fn open(&mut self, geometry: Geometry) -> Result<Report, StartError> {
-        let Setup { settings, options, clock, ids, .. } = &mut self.setup;
+        let (settings, options, Context { fs, layout, clock, ids, .. }) =
+            (&mut self.settings, &self.options, &self.cx);
         geometry.impose(&mut settings.engine);
         let status = Arc::new(Status::default());
-        (self.outlets.events)(Event::Opening(Arc::clone(&status)));
-        let fs = self.platform.fs();
+        (self.cx.outlets.events)(Event::Opening(Arc::clone(&status)));
+        incoming::resume(fs, layout)?;
         // Recovery would create a new log.
-        if !has_data(&fs, &Layout::new(&settings.data))? {
-            return Ok(Report::Unusable(None));
+        if !has_data(fs, layout)? {
+            return Ok(Report::Unusable(None, None));
         }
-        let seams =
-            Seams { fs, ring: self.platform.open_ring(&status)?, clock: clock.clone(), ids: ids.clone() };
+        let seams = Seams {
+            fs: fs.clone(),
+            ring: self.platform.open_ring(&status)?,
+            clock: clock.clone(),
+            ids: ids.clone(),
+        };
         let (follower, workers) =
             Follower::open(seams, settings, options, Arc::clone(&status), &self.version)?;
+        if follower.seq().next() >= options.engine.replayable.start {
+            incoming::discard(fs, layout)?;
+        }
         self.platform.attach(workers, follower.waker())?;
         let report = Report::Opened(follower.seq(), Arc::clone(self.data.insert(OpenData::new(status))));
         self.state = State::Following { follower: Box::new(follower), lead: None };
@@ -185,8 +216,7 @@ impl<P: Platform> Replica<P> {
 
     /// Marks the open directory with a newer format version, and only then allows records of that version.
     fn upgrade(&mut self, format: u16) {
-        let layout = Layout::new(&self.setup.settings.data);
-        match (self.version.raise(&self.platform.fs(), &layout, format), &mut self.state) {
+        match (self.version.raise(&self.cx.fs, &self.cx.layout, format), &mut self.state) {
             (Err(error), _) => self.fail(format!("superblock: {error}")),
             (Ok(()), State::Following { follower, .. }) => follower.allow_format(format),
             (Ok(()), State::Leading { leader, .. }) => leader.allow_format(format),
@@ -199,11 +229,11 @@ impl<P: Platform> Replica<P> {
         let engine = match std::mem::replace(&mut self.state, State::Idle) {
             State::Following { follower, .. } => follower.close(matches!(report, Report::Closed)),
             State::Leading { leader, .. } => {
-                (self.outlets.events)(Event::Deposed);
+                (self.cx.outlets.events)(Event::Deposed);
                 leader.depose()
             }
             State::Closing { engine, .. } => *engine,
-            State::Idle | State::Fetching(_) => {
+            State::Idle | State::Fetching(_) | State::Mending(_) => {
                 self.data.take().iter().for_each(|data| data.close());
                 self.platform.detach();
                 return self.report(report);
@@ -214,9 +244,42 @@ impl<P: Platform> Replica<P> {
 
     /// One turn, after `wait` and the orders.
     pub(super) fn work(&mut self) {
+        self.advance();
+        let is_serving = matches!(self.state, State::Leading { drain_until_us: None, .. });
+        if let Some(((state, engine), data)) = self.state.parts().zip(self.data.as_ref()) {
+            let seal = Some(engine.active_segment())
+                .filter(|active| data.status.suspects.contains(Suspect::Segment(*active)));
+            let (wishes, live_segments) =
+                (Wishes { commit: engine.wants_commit(), seal }, state.index.segment_count());
+            *data.facts() = Facts { space: engine.space(), live_segments, wishes, is_serving };
+        }
+    }
+
+    fn end_fetch(&mut self, error: &io::Error) {
+        if !matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
+            return self.fail(format!("cannot store a snapshot: {error}"));
+        }
+        tracing::error!("the disk has no space for a snapshot: {error}; enlarge it, or delete messages");
+        // The next attempt must not find an exchange half done.
+        match incoming::resume(&self.cx.fs, &self.cx.layout) {
+            Ok(()) => self.close(Report::NoSpace),
+            Err(error) => self.fail(format!("cannot install a snapshot: {error}")),
+        }
+    }
+
+    fn advance(&mut self) {
         match &mut self.state {
             State::Idle => {}
-            State::Fetching(fetcher) => fetcher.retry(),
+            State::Fetching(fetcher) => match fetcher.work() {
+                Ok(None) => {}
+                Ok(Some(report)) => self.close(report),
+                Err(error) => self.end_fetch(&error),
+            },
+            State::Mending(repair) => match repair.step(None) {
+                Ok(Progress::Working | Progress::Unanswered) => {}
+                Ok(_) if repair.mend.has_written => self.close(Report::Closed),
+                ended => self.close(Report::Unusable(ended.err().map(|error| error.to_string()), None)),
+            },
             State::Following { follower, lead } => match (follower.work(), follower.failure(), *lead) {
                 (_, Some(cause), _) => self.fail(cause),
                 (Err(NotApplied::Unknown(seq, error)), ..) => self.close(Report::Exit(Exit::Refused(format!(
@@ -224,19 +287,20 @@ impl<P: Platform> Replica<P> {
                      build that the other members run, nothing was changed"
                 )))),
                 (Err(NotApplied::Contradiction(error)), ..) => {
-                    self.close(Report::Unusable(Some(format!("a committed group does not apply: {error}"))));
+                    self.close(Report::Unusable(Some(format!("a committed group does not apply: {error}")), None));
                 }
                 (Ok(()), None, Some((term, mark))) if follower.reach(mark) => self.lead(term, mark),
                 (Ok(()), ..) => {}
             },
             State::Leading { leader, term, drain_until_us } => {
-                if drain_until_us.is_some_and(|until_us| until_us <= self.setup.clock.boot_us()) {
+                if drain_until_us.is_some_and(|until_us| until_us <= self.cx.clock.boot_us()) {
                     leader.finish();
                 }
+                leader.parts().1.set_allowance(self.allowance);
                 let (term, (proposals, ended)) = (*term, leader.work());
                 proposals.into_iter().for_each(|commit| self.report(Report::Propose(term, commit)));
                 let Some(ended) = ended else { return };
-                (self.outlets.events)(Event::Deposed);
+                (self.cx.outlets.events)(Event::Deposed);
                 self.state = State::Idle;
                 match ended {
                     Ended::Cleanly => self.close(Report::Closed),
@@ -267,11 +331,11 @@ impl<P: Platform> Replica<P> {
                 "the data directory ends at seq {data} and the Raft log at seq {log}; they must be copied and restored together"
             ));
         }
-        match follower.lead(mark, epoch(term), &self.setup.settings, &self.setup.options) {
+        match follower.lead(mark, epoch(term), &self.settings, &self.options) {
             Ok((leader, handle, answers)) => {
                 self.state = State::Leading { leader: Box::new(leader), term, drain_until_us: None };
                 let status = Arc::clone(&data.status);
-                (self.outlets.events)(Event::Leading(Leadership { term, status, handle, answers }));
+                (self.cx.outlets.events)(Event::Leading(Leadership { term, status, handle, answers }));
             }
             Err(error) => self.report(Report::Exit(Exit::Refused(error.to_string()))),
         }

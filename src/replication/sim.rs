@@ -5,34 +5,31 @@ use std::sync::{Arc, mpsc};
 
 use bytes::Bytes;
 
+use super::agreement::Profile;
 use super::api::{Change, ChangeError, ClusterStatus, Event, Exit, NodeSettings, Packet};
 use super::consensus::{Consensus, SharedStatus};
 use super::log::Place;
-use super::membership::Geometry;
-use super::messages::{Input, Order, Outlet, Outlets, Request};
-use super::replica::{Platform, Replica, Setup};
+use super::messages::{Context, Input, Order, Outlet, Outlets, Request};
+use super::repair::{Errand, Mender};
+use super::replica::{Platform, Replica};
 use super::snapshot::Donor;
 use super::wire::{Body, Envelope, Fetch, Payload};
 use crate::broker::runtime::start::{BrokerOptions, BrokerSettings, Workers};
 use crate::broker::runtime::status::Status;
 use crate::engine::Layout;
+use crate::engine::integrity::Suspect;
 use crate::io::sim::{SimDisk, SimFs, SimRing};
 use crate::io::{Clock, IdSource, Waker};
 use crate::types::Seq;
 
 struct Simulated {
     disk: SimDisk,
-    fs: SimFs,
     workers: Option<(Workers<SimFs>, Waker)>,
 }
 
 impl Platform for Simulated {
     type Fs = SimFs;
     type Ring = SimRing;
-
-    fn fs(&self) -> SimFs {
-        self.fs.clone()
-    }
 
     fn open_ring(&mut self, _: &Status) -> io::Result<SimRing> {
         // The ring's waits move a clock of their own, so that no node moves the time of the others.
@@ -59,6 +56,8 @@ pub struct SimNode {
     consensus: Consensus<SimFs>,
     replica: Replica<Simulated>,
     donor: Donor<SimFs>,
+    mender: Mender<SimFs>,
+    errands: mpsc::Receiver<Errand>,
     outlets: Outlets,
     status: SharedStatus,
     inputs: mpsc::Receiver<Input>,
@@ -105,23 +104,29 @@ impl SimNode {
     ) -> Result<SimNode, Exit> {
         let ((network, packets), (events_outlet, events)) = (queue(), queue());
         let ((consensus, inputs), (replica, orders), (donor, requests)) = (queue(), queue(), queue());
-        let outlets = Outlets { network, events: events_outlet, consensus, replica, donor };
-        let (fs, layout, status) = (disk.fs(), Layout::new(&settings.data), SharedStatus::default());
-        let place = Place {
-            fs: fs.clone(),
-            layout: layout.clone(),
-            ids: ids.clone(),
-            retained_bytes: node.retained_bytes,
-        };
-        let geometry = Geometry::of(&settings.engine);
-        let consensus =
-            Consensus::open(place, node, geometry, clock.clone(), (outlets.clone(), status.clone()))?;
-        let donor =
-            Donor::new(fs.clone(), layout, (clock.clone(), ids.clone()), node.election_ms, outlets.clone());
-        let setup = Setup::new(node, settings, BrokerOptions::default(), clock.clone(), ids);
-        let replica =
-            Replica::new(Simulated { disk: disk.clone(), fs, workers: None }, setup, outlets.clone());
-        Ok(SimNode { consensus, replica, donor, outlets, status, inputs, orders, requests, packets, events })
+        let (mender, errands) = queue();
+        let outlets = Outlets { network, events: events_outlet, consensus, replica, donor, mender };
+        let cx =
+            Context::new(disk.fs(), Layout::new(&settings.data), clock.clone(), ids, outlets.clone(), node);
+        let status = SharedStatus::default();
+        let consensus = Consensus::open(cx.clone(), node, &settings.engine, status.clone())?;
+        let (donor, mender) = (Donor::new(cx.clone()), Mender::new(cx.clone()));
+        let platform = Simulated { disk: disk.clone(), workers: None };
+        let replica = Replica::new(platform, cx, node, settings, BrokerOptions::default());
+        Ok(SimNode {
+            consensus,
+            replica,
+            donor,
+            mender,
+            outlets,
+            status,
+            inputs,
+            orders,
+            requests,
+            errands,
+            packets,
+            events,
+        })
     }
 
     /// One turn of the Raft thread. Returns how the node ended, once it has.
@@ -137,9 +142,13 @@ impl SimNode {
         self.replica.work();
     }
 
-    /// One job of the snapshot, lookup or maintenance thread. Returns whether there was one.
+    /// One job of the repair, snapshot, lookup or maintenance thread. Returns whether there was one.
     pub fn step_background(&mut self) -> bool {
         self.donor.expire();
+        self.errands.try_iter().for_each(|errand| self.mender.handle(errand));
+        if self.mender.work() {
+            return true;
+        }
         if let Ok(request) = self.requests.try_recv() {
             self.donor.serve(&request);
             return true;
@@ -201,10 +210,50 @@ pub fn set_newest_format(node: &mut NodeSettings, version: u16) {
     node.newest_format = version;
 }
 
+/// Gives a node settings with or without authentication.
+pub fn set_authentication(node: &mut NodeSettings, is_enabled: bool) {
+    node.profile = Profile::with_authentication(is_enabled);
+}
+
+/// Gives a node an archive that holds this copy of one segment.
+pub fn set_archived_segment(node: &mut NodeSettings, number: u64, copy: Bytes) {
+    node.archive = Some(super::ArchivedSegments::new(Box::new(move |_, segment, range| {
+        Ok(if segment.0 == number { copy.slice(range.start as usize..) } else { Bytes::new() })
+    })));
+}
+
+/// Reports a corrupt file of an open directory, as the scrub does.
+pub fn report_corruption(status: &Status, path: &std::path::Path) {
+    status.suspects.note(Suspect::of(path));
+}
+
+/// The codes of the problems that make it unsafe to stop a node.
+#[must_use]
+pub fn critical_problems(status: &ClusterStatus) -> Vec<&'static str> {
+    status.problems.iter().filter(|problem| problem.is_critical).map(|problem| problem.code).collect()
+}
+
+/// The snapshots that a process has begun to receive, and the bytes of those and of repairs.
+#[must_use]
+pub fn fetched(status: &ClusterStatus) -> (u64, u64) {
+    (status.snapshots_started, status.fetched_bytes)
+}
+
 /// The format version that a node must read to use a packet; `None` if the packet is malformed.
 #[must_use]
 pub fn required_format(packet: Bytes) -> Option<u16> {
     Some(Envelope::from_packet(packet).ok()?.from.format)
+}
+
+/// Whether release 0.2.0 knows this kind of packet.
+#[must_use]
+pub fn is_released_kind(packet: Bytes) -> bool {
+    Envelope::from_packet(packet).is_ok_and(|envelope| {
+        !matches!(
+            envelope.body,
+            Body::Health(_) | Body::Fetch { request: Fetch::Excerpt { .. } | Fetch::Corrupt { .. }, .. }
+        )
+    })
 }
 
 /// The packet with `record` appended to each group in it, as a leader that knows more kinds would send it.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::{Buf, BufMut, Bytes, BytesMut, TryGetError};
 
 use super::api::{Channel, NodeId, Packet};
+use super::health::Activity;
 use super::membership::{Base, Geometry, Member, Members, Step};
 use crate::engine::export::ImageFile;
 use crate::engine::replicated::{Commit, Mark};
@@ -21,6 +22,9 @@ const VERSION: u8 = 2;
 
 /// The `probe` of a `Hello` that is really a [`Body::announcement`]. Release 0.2.0 drops it as a stale response.
 const ANNOUNCEMENT: u64 = u64::MAX;
+
+/// The `probe` that only asks whether a member responds.
+pub(super) const PING: u64 = u64::MAX - 1;
 
 /// Larger byte strings become a part of their own instead of being copied.
 const INLINE_BYTES: usize = 4096;
@@ -279,6 +283,16 @@ pub(super) enum Fetch {
         position: u64,
     },
     Done,
+    /// Asks for a part of a segment, outside any image. Release 0.2.0 does not know this request or the next.
+    Excerpt {
+        segment: FileNumber,
+        position: u64,
+        bytes: u64,
+    },
+    /// This file of the image is corrupt.
+    Corrupt {
+        name: Arc<str>,
+    },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -286,6 +300,7 @@ pub(super) enum Image {
     Unavailable,
     Listing { image: u64, superblock: Bytes, files: Vec<ImageFile> },
     Chunk { file: u32, position: u64, bytes: Bytes },
+    Excerpt { position: u64, bytes: Bytes },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -314,6 +329,8 @@ pub(super) enum Body {
         session: u64,
         response: Image,
     },
+    /// An encoded `Health`. Release 0.2.0 does not know it.
+    Health(Bytes),
 }
 
 impl Body {
@@ -344,7 +361,7 @@ pub(super) struct Sender {
     pub(super) id: NodeId,
     pub(super) address: Arc<str>,
     pub(super) commit: u64,
-    /// Whether its data directory is open and keeps up with its log.
+    /// Whether it could lead now.
     pub(super) is_ready: bool,
     /// The format version that it has committed. It travels before the envelope.
     pub(super) format: u16,
@@ -396,8 +413,20 @@ fields! {
 
 variants!(Step { 1 => Set(member), 2 => Remove(id) });
 variants!(Payload { 0 => Empty, 1 => Commit(commit), 2 => Members(step) });
-variants!(Fetch { 1 => List { seq }, 2 => Read { image, file, position }, 3 => Done });
-variants!(Image { 0 => Unavailable, 1 => Listing { image, superblock, files }, 2 => Chunk { file, position, bytes } });
+variants!(Activity { 0 => Recovering, 1 => Fetching, 2 => Blocked, 3 => CatchingUp, 4 => Following, 5 => Serving });
+variants!(Fetch {
+    1 => List { seq },
+    2 => Read { image, file, position },
+    3 => Done,
+    4 => Excerpt { segment, position, bytes },
+    5 => Corrupt { name },
+});
+variants!(Image {
+    0 => Unavailable,
+    1 => Listing { image, superblock, files },
+    2 => Chunk { file, position, bytes },
+    3 => Excerpt { position, bytes },
+});
 variants!(Body {
     1 => Raft(message),
     2 => Probe { probe },
@@ -406,6 +435,7 @@ variants!(Body {
     5 => Fetch { session, request },
     6 => Image { session, response },
     7 => Abdicated { term },
+    8 => Health(report),
 });
 
 impl Envelope {

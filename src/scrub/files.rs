@@ -2,15 +2,16 @@
 
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::broker::query::segments::FindSegment;
-use crate::broker::runtime::handle::Handle;
+use crate::broker::query::segments::LiveSegment;
+use crate::broker::runtime::status::Status;
 use crate::engine::{Layout, superblock};
 use crate::format::file_header::FileKind;
 use crate::io::OsFs;
-use crate::types::{FileNumber, Seq};
+use crate::types::{FileNumber, LogId, Seq};
 
 /// Kinds of files, in the order of a pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,10 +77,14 @@ pub(super) struct LiveFile {
     pub(super) watermark: Seq,
 }
 
+/// Finds the first segment in use from this one on, and waits until its runs are durable.
+pub(crate) type FindLive = dyn Fn(FileNumber) -> io::Result<Option<LiveSegment>> + Send;
+
 pub(super) struct Files {
     pub(super) layout: Layout,
-    pub(super) broker: Handle,
-    pub(super) runtime: tokio::runtime::Handle,
+    pub(super) log: LogId,
+    pub(super) status: Arc<Status>,
+    pub(super) find: Box<FindLive>,
 }
 
 impl Files {
@@ -109,11 +114,8 @@ impl Files {
 
     /// This file, or the next of its kind that is in use. It need not exist. Waits for the commits in flight.
     pub(super) fn first_from(&self, FileId { kind, number }: FileId) -> io::Result<Option<LiveFile>> {
-        let segment = self
-            .runtime
-            .block_on(self.broker.run(FindSegment(FileNumber(number))))
-            .map_err(io::Error::other)?;
-        let watermark = Seq(self.broker.status().positions().1);
+        let segment = (self.find)(FileNumber(number))?;
+        let watermark = Seq(self.status.positions().1);
         let live = |number| LiveFile { id: FileId { kind, number }, runs: 0, is_sealed: false, watermark };
         Ok(match kind {
             Kind::Segment | Kind::Index => segment.map(|segment| LiveFile {

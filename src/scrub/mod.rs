@@ -17,15 +17,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use self::check::{Position, check};
-use self::files::{FileId, Files, Kind, LiveFile};
+use self::files::{FileId, Files, FindLive, Kind, LiveFile};
 use self::paced::PacedFile;
 use self::progress::{CorruptFile, Pass, Progress};
+use crate::broker::query::segments::{FindSegment, LiveSegment};
 use crate::broker::runtime::handle::Handle;
+use crate::broker::runtime::status::Status;
 use crate::config::Settings;
 use crate::engine::Layout;
+use crate::engine::integrity::Suspect;
 use crate::io::Clock;
 use crate::io::background::sleep;
 use crate::meters::scrub::{Finding, ScrubMeters};
+use crate::types::{FileNumber, LogId, Seq};
 
 /// The delay after startup, and between checks for work.
 const TICK: Duration = Duration::from_secs(1);
@@ -38,13 +42,44 @@ const RECHECK_INTERVAL_US: u64 = 600_000_000;
 /// Further corrupt files are only logged.
 const MAX_FINDINGS: usize = 100;
 
+const MEMBER_REMEDY: &str =
+    "this member repairs the file by itself; check the disk and `combctl cluster status`";
+
 /// Starts the thread unless the scrub is disabled. It ends when the broker stops. Call it on a tokio runtime.
 pub(crate) fn start(settings: &Settings, broker: Handle) {
+    let (log, status, runtime) =
+        (broker.log(), Arc::clone(broker.status()), tokio::runtime::Handle::current());
+    let find = move |from| runtime.block_on(broker.run(FindSegment(from))).map_err(io::Error::other);
+    spawn(settings, log, status, Box::new(find));
+}
+
+/// The same for the open directory of a cluster member, in any role. `find` also returns the seq to wait for.
+pub(crate) fn start_member(
+    settings: &Settings,
+    status: Arc<Status>,
+    find: impl Fn(FileNumber) -> Option<(Option<LiveSegment>, Seq)> + Send + 'static,
+) {
+    let (Some(&log), shared) = (status.member_log.get(), Arc::clone(&status)) else { return };
+    let find = move |from| {
+        let found = find(from);
+        while shared.phase().serves()
+            && let Some((_, seq)) = &found
+            && shared.positions().1 < seq.0
+        {
+            sleep(Duration::from_millis(5));
+        }
+        let found = found.filter(|_| shared.phase().serves());
+        found.map(|(segment, _)| segment).ok_or_else(|| io::Error::other("the data directory was closed"))
+    };
+    spawn(settings, log, status, Box::new(find));
+}
+
+fn spawn(settings: &Settings, log: LogId, status: Arc<Status>, find: Box<FindLive>) {
     let Some(bytes_per_second) = NonZeroU64::new(settings.scrub_bytes_per_second()) else { return };
     let (root, interval_us) = (&settings.config.data, settings.scrub_interval_seconds() * 1_000_000);
     let scrub = Scrub {
-        progress: Progress::load(root, broker.log()).unwrap_or_default(),
-        files: Files { layout: Layout::new(root), broker, runtime: tokio::runtime::Handle::current() },
+        progress: Progress::load(root, log).unwrap_or_default(),
+        files: Files { layout: Layout::new(root), log, status, find },
         bytes_per_second,
         interval_us,
         clock: Clock::system(),
@@ -52,6 +87,7 @@ pub(crate) fn start(settings: &Settings, broker: Handle) {
         next_recheck_us: 0,
         next_save_us: 0,
         to_recheck: Vec::new(),
+        cleared: 0,
         save_failed: false,
     };
     scrub.meters().enabled.set(1);
@@ -71,16 +107,18 @@ struct Scrub {
     next_recheck_us: u64,
     next_save_us: u64,
     to_recheck: Vec<(FileId, Position)>,
+    /// How many suspects had been cleared at the last check.
+    cleared: u64,
     save_failed: bool,
 }
 
 impl Scrub {
     fn meters(&self) -> &ScrubMeters {
-        &self.files.broker.status().meters().scrub
+        &self.files.status.meters().scrub
     }
 
     fn is_serving(&self) -> bool {
-        self.files.broker.status().phase().serves()
+        self.files.status.phase().serves()
     }
 
     fn run(mut self) {
@@ -97,6 +135,16 @@ impl Scrub {
     }
 
     fn recheck_one(&mut self) -> io::Result<()> {
+        let suspects = &self.files.status.suspects;
+        if self.to_recheck.is_empty()
+            && std::mem::replace(&mut self.cleared, suspects.cleared()) != self.cleared
+        {
+            // A repair can change the headers before the position of a finding.
+            let files = self.progress.corrupt.iter().map(|known| known.file);
+            let repaired =
+                files.filter(|file| !suspects.contains(Suspect::of(&file.path(&self.files.layout))));
+            self.to_recheck = repaired.map(|file| (file, Position::default())).collect();
+        }
         if self.to_recheck.is_empty() && self.clock.boot_us() >= self.next_recheck_us {
             self.next_recheck_us = self.clock.boot_us() + RECHECK_INTERVAL_US.min(self.interval_us);
             self.to_recheck =
@@ -187,8 +235,8 @@ impl Scrub {
         position: &mut Position,
         is_pass: bool,
     ) -> io::Result<Option<String>> {
-        let (path, log) = (live.id.path(&self.files.layout), self.files.broker.log());
-        let file = match PacedFile::open(&path, self.bytes_per_second, self.files.broker.status()) {
+        let (path, log) = (live.id.path(&self.files.layout), self.files.log);
+        let file = match PacedFile::open(&path, self.bytes_per_second, &self.files.status) {
             // A missing index file is rebuilt on demand.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Ok((live.id.kind != Kind::Index).then(|| "the file is missing".to_owned()));
@@ -217,7 +265,12 @@ impl Scrub {
         let finding = Finding {
             file: file.path(&Layout::new("".as_ref())).display().to_string(),
             problem,
-            remedy: file.kind.remedy().to_owned(),
+            remedy: if self.files.status.member_log.get().is_some() {
+                MEMBER_REMEDY
+            } else {
+                file.kind.remedy()
+            }
+            .to_owned(),
             found_us: self.take_finding(file).map_or(self.clock.wall_us(), |known| known.found_us),
         };
         tracing::error!(
@@ -226,6 +279,7 @@ impl Scrub {
             remedy = finding.remedy,
             "the scrub found corruption"
         );
+        self.files.status.suspects.note(Suspect::of(&file.path(&self.files.layout)));
         self.progress.corrupt.push(CorruptFile { file, position, finding });
         self.progress.corrupt.sort_by_key(|known| known.finding.found_us);
         self.progress.corrupt.truncate(MAX_FINDINGS);
@@ -246,7 +300,7 @@ impl Scrub {
             return;
         }
         self.next_save_us = self.clock.boot_us() + SAVE_INTERVAL_US;
-        let saved = self.progress.save(self.files.layout.root(), self.files.broker.log());
+        let saved = self.progress.save(self.files.layout.root(), self.files.log);
         if !std::mem::replace(&mut self.save_failed, saved.is_err())
             && let Err(error) = saved
         {

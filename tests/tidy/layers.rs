@@ -21,7 +21,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("auth", &["types", "io", "config"]),
     ("encryption", &["types", "format", "io", "config", "auth"]),
     ("scrub", &["types", "format", "io", "meters", "config", "log", "engine", "broker"]),
-    ("replication", &["types", "format", "io", "memory", "engine", "broker"]),
+    ("replication", &["types", "format", "io", "memory", "meters", "engine", "broker"]),
     ("cluster", &["io", "meters", "config", "auth", "replication"]),
     (
         "archive",

@@ -10,7 +10,7 @@ use crate::io::Fs;
 use crate::replication::api::{ChangeError, NodeId};
 use crate::replication::membership::{Member, Members, Step};
 use crate::replication::messages::Done;
-use crate::replication::wire::{Payload, Sender};
+use crate::replication::wire::{PING, Payload, Sender};
 
 /// Maximum number of members that an operator can add up to.
 const MEMBERS_MAX: usize = 9;
@@ -95,7 +95,7 @@ impl Changes {
         }
         let goal = Goal::Identify {
             address: address.trim().into(),
-            probe: raft.log().place().ids.random_u64().clamp(1, u64::MAX - 1),
+            probe: raft.log().place().ids.random_u64().clamp(1, PING - 1),
             outdated: None,
         };
         self.request = Some(Request { goal, deadline: peers.after(TIMEOUTS), done });

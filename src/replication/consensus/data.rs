@@ -3,10 +3,14 @@
 use std::sync::Arc;
 
 use super::library::Raft;
+use crate::engine::integrity::Flaw;
+use crate::engine::replicated::Allowance;
+use crate::format::FIRST_CLUSTER_VERSION;
 use crate::io::Fs;
+use crate::replication::health::Activity;
 use crate::replication::log::LogError;
-use crate::replication::messages::{OpenData, Order, Outlet};
-use crate::replication::wire::{Payload, Sender};
+use crate::replication::messages::{Donors, Facts, OpenData, Order, Outlet};
+use crate::replication::wire::Payload;
 use crate::types::Seq;
 
 /// Maximum size and number of the groups that the replica holds but has not written.
@@ -18,6 +22,12 @@ const READ_BYTES: u64 = 1 << 20;
 /// A follower that has this much to apply accepts no more entries.
 const BACKLOG_BYTES_MAX: u64 = 128 << 20;
 
+/// Election timeouts without progress after which the directory counts as stalled.
+const STALL_TIMEOUTS: u64 = 5;
+
+/// Election timeouts between two attempts to skip commits with a snapshot.
+const SKIP_TIMEOUTS: u64 = 10;
+
 #[derive(Debug)]
 enum State {
     Closed,
@@ -28,12 +38,17 @@ enum State {
     Fetching(u64, u64),
 }
 
-/// Why the data directory has to be replaced.
+/// Why the data directory cannot be opened as it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Lack {
     /// It ends before the Raft log begins.
     Behind,
+    /// It has no space for the commits up to this one, but perhaps for what is left after them.
+    Space(Seq),
+    Segment(Flaw),
     Corrupt,
+    /// It has another history than the cluster, and stays as it is.
+    Diverged,
 }
 
 /// What the node wants of its data directory.
@@ -55,42 +70,98 @@ pub(super) struct Data {
     durable: Seq,
     /// The last term in which the replica was told to lead. Fences come from the term, so it serves each term once.
     led_term: u64,
+    /// As of the last step in which the directory was open.
+    facts: Facts,
+    /// The last one that the replica was told.
+    allowance: Option<Allowance>,
+    /// Fetches since the directory last applied a commit.
+    fetches: u32,
+    /// Whether the last fetch failed for lack of space.
+    is_out_of_space: bool,
+    /// In ticks: the election timeout, the time since a waiting commit was applied, and the pause before the next fetch.
+    timeout: u64,
+    stalled: u64,
+    pause: u64,
 }
 
 impl Data {
-    pub(super) fn new(replica: Outlet<Order>) -> Data {
-        Data { replica, state: State::Closed, lack: None, durable: Seq(0), led_term: 0 }
+    pub(super) fn new(replica: Outlet<Order>, timeout: u64) -> Data {
+        Data {
+            replica,
+            state: State::Closed,
+            lack: None,
+            durable: Seq(0),
+            led_term: 0,
+            facts: Facts::default(),
+            allowance: None,
+            fetches: 0,
+            is_out_of_space: false,
+            timeout,
+            stalled: 0,
+            pause: 0,
+        }
+    }
+
+    pub(super) fn tick(&mut self, raft: &Raft<impl Fs>) {
+        let is_waiting =
+            self.open_data().is_some() && self.durable < raft.log().entries.mark(raft.committed()).seq;
+        self.stalled = if is_waiting { self.stalled + 1 } else { 0 };
+        self.pause = self.pause.saturating_sub(1);
     }
 
     pub(super) fn opened(&mut self, seq: Seq, data: Arc<OpenData>) {
         if matches!(self.state, State::Opening) {
             (self.state, self.durable) = (State::Following { data, sent: seq }, seq);
+            self.is_out_of_space = false;
         }
     }
 
     pub(super) fn closed(&mut self) {
+        self.lack.take_if(|_| matches!(self.state, State::Fetching(..)));
         self.state = State::Closed;
     }
 
-    pub(super) fn unusable(&mut self) {
-        (self.state, self.lack) = (State::Closed, Some(Lack::Corrupt));
+    pub(super) fn unusable(&mut self, flaw: Option<Flaw>) {
+        (self.state, self.lack) = (State::Closed, Some(flaw.map_or(Lack::Corrupt, Lack::Segment)));
+        self.pause = self.timeout * u64::from(self.fetches.saturating_sub(1)).min(SKIP_TIMEOUTS);
     }
 
-    /// Whether a read or the scrub has found corruption while this node leads.
-    pub(super) fn has_corruption(&self) -> bool {
-        let State::Leading { data, .. } = &self.state else { return false };
-        let meters = data.status.meters();
-        meters.corrupt_reads.get() > 0 || !meters.scrub.findings.load().is_empty()
+    pub(super) fn diverged(&mut self) {
+        (self.state, self.lack) = (State::Closed, Some(Lack::Diverged));
     }
 
-    /// Has the directory replaced once it is closed.
-    pub(super) fn condemn(&mut self) {
-        self.lack = Some(Lack::Corrupt);
+    /// A snapshot does not fit. A directory that is usable is opened again.
+    pub(super) fn out_of_space(&mut self) {
+        let is_usable = self.lack.take_if(|lack| matches!(lack, Lack::Space(_))).is_some();
+        self.pause = self.timeout * if is_usable { SKIP_TIMEOUTS } else { STALL_TIMEOUTS };
+        (self.state, self.is_out_of_space, self.fetches) = (State::Closed, true, 0);
+    }
+
+    /// A follower that cannot store the commits before a deletion skips them with a snapshot, once the leader, which has
+    /// committed `seq`, has fewer segments than it has.
+    pub(super) fn skip_if_blocked(&mut self, raft: &Raft<impl Fs>, leader_segments: u64, seq: Seq) {
+        let would_fit = leader_segments < self.facts.live_segments + self.facts.space.dropped_segments;
+        let is_blocked = self.activity(raft) == Activity::Blocked && self.stalled >= 2 * self.timeout;
+        if would_fit && is_blocked && self.pause == 0 && matches!(self.state, State::Following { .. }) {
+            self.lack = Some(Lack::Space(seq));
+            self.close();
+        }
+    }
+
+    pub(super) fn facts(&self) -> Facts {
+        self.facts
+    }
+
+    /// Passes on the limit for this node's leadership.
+    pub(super) fn allow(&mut self, allowance: Allowance) {
+        if self.allowance.replace(allowance) != Some(allowance) {
+            (self.replica)(Order::Allow(allowance));
+        }
     }
 
     pub(super) fn fetched(&mut self, done: u64, all: u64) {
         if let State::Fetching(..) = self.state {
-            self.state = State::Fetching(done, all);
+            (self.state, self.is_out_of_space) = (State::Fetching(done, all), false);
         }
     }
 
@@ -128,7 +199,7 @@ impl Data {
     }
 
     fn is_missing(&self) -> bool {
-        self.lack.is_some() || matches!(self.state, State::Fetching(..))
+        self.lack.is_some()
     }
 
     pub(super) fn snapshot_progress(&self) -> Option<(u64, u64)> {
@@ -136,10 +207,6 @@ impl Data {
             State::Fetching(done, all) => Some((done, all)),
             _ => None,
         }
-    }
-
-    pub(super) fn durable(&self) -> Seq {
-        self.durable
     }
 
     /// The last index whose effects are durable in the data directory.
@@ -153,49 +220,72 @@ impl Data {
         raft.log().entries.bytes_between(self.applied(raft), raft.committed())
     }
 
-    /// Whether the node could lead without a long delay.
-    pub(super) fn is_ready(&self, raft: &Raft<impl Fs>) -> bool {
-        self.open_data().is_some() && self.backlog_bytes(raft) < 2 * WINDOW.0
+    pub(super) fn is_stalled(&self) -> bool {
+        self.stalled >= STALL_TIMEOUTS * self.timeout
     }
 
-    /// A node without data must not acknowledge entries: it could become the only electable node.
+    pub(super) fn activity(&self, raft: &Raft<impl Fs>) -> Activity {
+        let is_full = self.facts.space.is_full || self.facts.space.lacks_cursor_file;
+        match self.open_data() {
+            None if self.is_out_of_space => Activity::Blocked,
+            None if self.is_missing() => Activity::Fetching,
+            None => Activity::Recovering,
+            Some(_) if is_full && self.stalled >= self.timeout / 2 => Activity::Blocked,
+            Some(_) if self.is_stalled() || self.backlog_bytes(raft) >= 2 * WINDOW.0 => Activity::CatchingUp,
+            Some(_) if self.is_leading() && self.facts.is_serving => Activity::Serving,
+            Some(_) => Activity::Following,
+        }
+    }
+
+    /// Whether the node could lead without a long delay.
+    pub(super) fn is_ready(&self, raft: &Raft<impl Fs>) -> bool {
+        matches!(self.activity(raft), Activity::Following | Activity::Serving)
+    }
+
+    /// A node without data acknowledges no entries, and a backlog takes at most half of the free space.
     pub(super) fn accepts_entries(&self, raft: &Raft<impl Fs>) -> bool {
-        let limit = if raft.log().is_low_on_space() {
-            READ_BYTES
-        } else {
-            crate::memory::buffer_bytes(BACKLOG_BYTES_MAX)
-        };
+        let limit =
+            crate::memory::buffer_bytes(BACKLOG_BYTES_MAX).min(raft.log().free_bytes().max(READ_BYTES));
         !self.is_missing() && self.backlog_bytes(raft) <= limit
     }
 
-    /// Moves towards `intent`. Call it after `Raft::flush`.
-    pub(super) fn steer(
-        &mut self,
-        raft: &Raft<impl Fs>,
-        intent: Intent,
-        me: &Sender,
-    ) -> Result<(), LogError> {
-        if let Some(data) = self.open_data() {
-            self.durable = data.durable();
+    pub(super) fn is_closed(&self) -> bool {
+        matches!(self.state, State::Closed)
+    }
+
+    /// Has a closed directory opened, repaired or replaced.
+    pub(super) fn restore(&mut self, raft: &Raft<impl Fs>, donors: Donors) {
+        let entries = &raft.log().entries;
+        let Some(geometry) = entries.base().geometry else { return };
+        let first = entries.base().mark.seq;
+        let seq = match self.lack {
+            None => {
+                let replayable = first.next()..entries.mark(entries.last_index()).seq.next();
+                return self.order(Order::Open(geometry, donors.me.format, replayable), State::Opening);
+            }
+            Some(lack) if lack == Lack::Diverged || self.pause > 0 => return,
+            Some(Lack::Segment(flaw)) if donors.me.format > FIRST_CLUSTER_VERSION => {
+                return self.order(Order::Mend(donors, flaw), State::Fetching(0, 0));
+            }
+            Some(Lack::Space(seq)) => seq,
+            Some(_) => first,
+        };
+        let is_thorough = self.fetches > 0 && self.lack != Some(Lack::Behind);
+        self.fetches += 1;
+        self.order(Order::Fetch { donors, seq, is_thorough }, State::Fetching(0, 0));
+    }
+
+    /// Moves an open directory towards `intent`. Call it after `Raft::flush`.
+    pub(super) fn steer(&mut self, raft: &Raft<impl Fs>, intent: Intent) -> Result<(), LogError> {
+        if let Some((durable, facts)) = self.open_data().map(|data| (data.durable(), *data.facts())) {
+            if durable > self.durable {
+                (self.stalled, self.fetches) = (0, 0);
+            }
+            (self.durable, self.facts) = (durable, facts);
         }
         let entries = &raft.log().entries;
         let (base, mark) = (entries.base(), entries.mark(raft.committed()));
         match &mut self.state {
-            State::Closed if intent != Intent::Close => match (base.geometry, self.lack.take()) {
-                (None, _) => {}
-                (Some(geometry), None) => self.order(Order::Open(geometry, me.format), State::Opening),
-                (Some(_), Some(lack)) => {
-                    // A member that this node replaces has its address, and would never respond.
-                    let is_other =
-                        |id, address: &str| id != me.id && !address.eq_ignore_ascii_case(&me.address);
-                    let members = raft.members().0.iter();
-                    let donors =
-                        members.filter(|member| is_other(member.id, &member.address)).cloned().collect();
-                    let is_corrupt = lack == Lack::Corrupt;
-                    let order = Order::Fetch { me: me.clone(), donors, seq: base.mark.seq, is_corrupt };
-                    self.order(order, State::Fetching(0, 0));
-                }
-            },
             State::Following { .. } if intent == Intent::Close => self.close(),
             State::Following { sent, .. } if *sent < base.mark.seq => {
                 self.lack = Some(Lack::Behind);

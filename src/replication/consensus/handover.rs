@@ -15,10 +15,13 @@ pub(super) struct Handover {
     done: Done,
 }
 
-/// The voter that could take over soonest.
+/// The voter that could take over soonest, preferably one with disk space.
 pub(super) fn successor(raft: &Raft<impl Fs>, peers: &Peers) -> Option<NodeId> {
     let voters = raft.members().voters().map(|voter| voter.id);
-    voters.filter(|id| *id != raft.id() && peers.is_ready(*id)).max_by_key(|id| raft.matched(*id))
+    let has_room = |id| peers.health(id).is_none_or(|health| health.allowance.full_free_bytes.is_none());
+    voters
+        .filter(|id| *id != raft.id() && peers.is_ready(*id))
+        .max_by_key(|id| (has_room(*id), raft.matched(*id)))
 }
 
 impl Handover {

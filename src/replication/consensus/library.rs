@@ -6,12 +6,12 @@ use bytes::Bytes;
 use raft::eraftpb::{self, ConfChange, ConfChangeType, ConfState, EntryType, HardState, MessageType};
 use raft::{GetEntriesContext, RaftState, RawNode, SnapshotStatus, StateRole, StorageError};
 
-use crate::engine::index_file::remove_if_there;
 use crate::engine::replicated::Commit;
 use crate::io::Fs;
 use crate::replication::api::{Channel, NodeId};
 use crate::replication::log::{Hard, LogError, RaftLog};
 use crate::replication::membership::{Base, Members, Step};
+use crate::replication::snapshot::incoming::disown;
 use crate::replication::wire::{Entry, Payload, RaftMessage, Wire};
 
 /// Size of the entries in one message, unless a single one is larger.
@@ -43,6 +43,23 @@ impl RaftMessage {
         self.kind() == Some(MessageType::MsgHeartbeat)
     }
 
+    pub(super) fn is_append(&self) -> bool {
+        self.kind() == Some(MessageType::MsgAppend)
+    }
+
+    pub(super) fn confirms_entries(&self) -> bool {
+        self.kind() == Some(MessageType::MsgAppendResponse) && !self.reject
+    }
+
+    /// About what its entries take in the Raft log.
+    pub(super) fn entry_bytes(&self) -> u64 {
+        let bytes = |entry: &Entry| match &entry.payload {
+            Payload::Commit(commit) => commit.deltas.len() + commit.messages.len(),
+            Payload::Empty | Payload::Members(_) => 0,
+        };
+        self.entries.iter().map(|entry| (size_of::<Entry>() + bytes(entry)) as u64).sum()
+    }
+
     pub(super) fn is_pre_vote(&self) -> bool {
         self.kind() == Some(MessageType::MsgRequestPreVote)
     }
@@ -59,7 +76,7 @@ impl RaftMessage {
 
     /// Appends share a connection, so that they stay in order.
     pub(super) fn channel(&self) -> Channel {
-        if self.kind() == Some(MessageType::MsgAppend) { Channel::Bulk } else { Channel::Control }
+        if self.is_append() { Channel::Bulk } else { Channel::Control }
     }
 
     fn from_library(message: eraftpb::Message) -> Option<RaftMessage> {
@@ -329,6 +346,11 @@ impl<F: Fs> Raft<F> {
         self.node.raft.raft_log.last_index()
     }
 
+    /// Whether this node has entries that the sender of a request for votes lacks.
+    pub(super) fn is_ahead_of(&self, request: &RaftMessage) -> bool {
+        !self.node.raft.raft_log.is_up_to_date(request.index, request.log_term)
+    }
+
     pub(super) fn is_leader(&self) -> bool {
         self.node.raft.state == StateRole::Leader
     }
@@ -473,9 +495,7 @@ impl<F: Fs> Raft<F> {
         let log = self.log();
         if log.entries.base().is_blank() {
             // Data from an earlier membership may be of another cluster.
-            let (fs, layout) = (&log.place().fs, &log.place().layout);
-            remove_if_there(fs, &layout.superblock())?;
-            fs.sync_dir(layout.root())?;
+            disown(&log.place().fs, &log.place().layout)?;
         }
         self.members = base.members.clone();
         Ok(self.log_mut().restore(hard, base)?)
@@ -496,6 +516,40 @@ impl<F: Fs> Raft<F> {
                 .apply_conf_change(&conf_change(&step))
                 .expect("the leader never removes the last voter");
         }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::Layout;
+    use crate::io::sim::{Faults, SimDisk};
+    use crate::io::{Clock, IdSource};
+    use crate::replication::log::Place;
+    use crate::replication::membership::Member;
+
+    #[test]
+    fn a_reelected_leader_drops_a_proposal_of_its_earlier_term() -> Result<(), LogError> {
+        let (disk, ids) =
+            (SimDisk::new(1, Faults::crashes_only()), IdSource::seeded(Clock::manual(0, 0).0, 1));
+        let place = Place { fs: disk.fs(), layout: Layout::new("/data".as_ref()), ids, retained_bytes: 0 };
+        let log = RaftLog::create(place, crate::format::FORMAT_VERSION, |id| {
+            let members = Members(vec![Member { id, address: "a:1".into(), is_voter: true }]);
+            Base { cluster: 1, index: 1, term: 1, members, ..Base::default() }
+        })?;
+        let mut raft = Raft::new(log, Timing { heartbeat: 1, election: 10 });
+        let mut elect = || {
+            raft.step_down();
+            raft.campaign();
+            raft.flush(|_, _| ()).map(|()| raft.term())
+        };
+        let (earlier, current) = (elect()?, elect()?);
+        let (last_index, commit) = (raft.last_index(), Payload::Commit(Commit::default()));
+        assert!(raft.is_established() && earlier < current);
+        assert!(!raft.propose(earlier, commit.clone()));
+        assert_eq!(raft.last_index(), last_index);
+        assert!(raft.propose(current, commit));
         Ok(())
     }
 }

@@ -3,12 +3,18 @@
 
 mod changes;
 mod data;
+mod disks;
+mod divergence;
 mod handover;
+mod leadership;
 mod library;
 mod peers;
+mod problems;
+mod reports;
 mod status;
 mod upgrade;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,29 +23,29 @@ use bytes::Bytes;
 use self::changes::Changes;
 use self::data::{Data, Intent};
 use self::handover::{Handover, successor};
+use self::leadership::Caretaking;
 use self::library::{Raft, Timing};
 use self::peers::Peers;
 pub(super) use self::status::SharedStatus;
 use self::upgrade::Formats;
+use super::agreement::Profile;
 use super::api::{Change, ChangeError, Channel, Event, Exit, NodeId, NodeSettings};
+use super::health::Activity;
 use super::init::open_log;
 use super::log::{LogError, Place, RaftLog};
 use super::membership::{Geometry, Members};
-use super::messages::{Done, Input, Order, Outlets, Report, Request};
-use super::wire::{Body, Envelope, Payload, RaftMessage, Sender};
+use super::messages::{Context, Counters, Done, Donors, Input, Order, Outlets, Report, Request};
+use super::repair::Errand;
+use super::wire::{Body, Envelope, PING, Payload, RaftMessage, Sender};
+use crate::engine::EngineSettings;
+use crate::engine::integrity::Flaw;
+use crate::engine::replicated::Space;
 use crate::io::{Clock, Fs};
-use crate::types::Seq;
 
 const TICKS_PER_HEARTBEAT: u64 = 5;
 
-/// Election timeouts after which a leader whose data directory makes no progress steps down.
-const STALL_TIMEOUTS: u64 = 5;
-
 /// Election timeouts between warnings about the same kind of packet.
 const WARNING_TIMEOUTS: u64 = 30;
-
-/// Minimum time between two replacements of data that was found corrupt while serving: all copies may have the flaw.
-const REPAIR_INTERVAL_US: u64 = 24 * 3600 * 1_000_000;
 
 /// The state that is lost with the Raft log.
 struct Identity<F: Fs> {
@@ -49,12 +55,20 @@ struct Identity<F: Fs> {
     is_removed: bool,
     /// The members as of the last step.
     known: Members,
+    /// The nodes whose history differs from this one's.
+    diverged: BTreeSet<NodeId>,
 }
 
 impl<F: Fs> Identity<F> {
     fn new(log: RaftLog<F>, timing: Timing) -> Identity<F> {
         let raft = Raft::new(log, timing);
-        Identity { known: raft.members().clone(), raft, tenure: None, is_removed: false }
+        Identity {
+            known: raft.members().clone(),
+            raft,
+            tenure: None,
+            is_removed: false,
+            diverged: BTreeSet::new(),
+        }
     }
 }
 
@@ -74,10 +88,18 @@ pub(super) struct Consensus<F: Fs> {
     next_tick_us: u64,
     /// The last index at the previous heartbeat.
     quiet_index: u64,
-    /// The last durable seq, and the tick at which the lack of further progress is a stall.
-    progress: (Seq, u64),
+    /// The cluster's commit index at the last two multiples of the election timeout, the older one first.
+    earlier_commits: [u64; 2],
     next_warning: u64,
-    next_repair_us: u64,
+    caretaking: Caretaking,
+    /// This node's settings, also encoded, and those because of which it must not lead.
+    profile: (Profile, Bytes),
+    weaknesses: Vec<Arc<str>>,
+    /// The space that the engine keeps free.
+    reserve_bytes: u64,
+    /// What the last report was based on. A change is reported at once.
+    reported: (Activity, Space),
+    counters: Arc<Counters>,
     is_stopping: bool,
     /// A sign that the Raft log lost entries.
     loss: Option<String>,
@@ -86,20 +108,21 @@ pub(super) struct Consensus<F: Fs> {
 
 impl<F: Fs> Consensus<F> {
     pub(super) fn open(
-        place: Place<F>,
+        cx: Context<F>,
         settings: &NodeSettings,
-        geometry: Geometry,
-        clock: Clock,
-        (outlets, status): (Outlets, SharedStatus),
+        engine: &EngineSettings,
+        status: SharedStatus,
     ) -> Result<Consensus<F>, Exit> {
-        let log = open_log(place, &settings.address, geometry)?;
+        let Context { fs, layout, clock, ids, outlets, counters, .. } = cx;
+        let place = Place { fs, layout, ids, retained_bytes: settings.retained_bytes };
+        let log = open_log(place, &settings.address, Geometry::of(engine))?;
         let tick_us = (settings.heartbeat_ms * 1000 / TICKS_PER_HEARTBEAT).max(1);
         let election = (settings.election_ms * 1000 / tick_us).max(2 * TICKS_PER_HEARTBEAT);
         let timing = Timing { heartbeat: TICKS_PER_HEARTBEAT, election };
         Ok(Consensus {
             me: Identity::new(log, timing),
             address: settings.address.as_str().into(),
-            data: Data::new(Arc::clone(&outlets.replica)),
+            data: Data::new(Arc::clone(&outlets.replica), election),
             outlets,
             status,
             peers: Peers::new(election),
@@ -111,9 +134,14 @@ impl<F: Fs> Consensus<F> {
             next_tick_us: clock.boot_us(),
             clock,
             quiet_index: 0,
-            progress: (Seq(0), 0),
+            earlier_commits: [0; 2],
             next_warning: 0,
-            next_repair_us: 0,
+            caretaking: Caretaking::default(),
+            profile: (settings.profile.clone(), settings.profile.encode()),
+            weaknesses: Vec::new(),
+            reserve_bytes: engine.reserve_bytes + super::log::reserve_bytes(settings.retained_bytes),
+            reported: Default::default(),
+            counters,
             is_stopping: false,
             loss: None,
             exit: None,
@@ -130,12 +158,21 @@ impl<F: Fs> Consensus<F> {
         match input {
             Input::Packet(packet) => self.receive(packet),
             Input::Change(change, done) => self.request(&change, done),
+            Input::Profile(profile) => {
+                self.profile = (profile.clone(), profile.encode());
+                self.compare_settings();
+            }
             Input::Stop => self.is_stopping = true,
             Input::Replica(Report::Opened(seq, data)) => self.data.opened(seq, data),
             Input::Replica(Report::Closed) => self.data.closed(),
             Input::Replica(Report::Fetching(done, all)) => self.data.fetched(done, all),
             Input::Replica(Report::Exit(exit)) => self.exit = Some(exit),
-            Input::Replica(Report::Unusable(reason)) => self.replace_data(reason),
+            Input::Replica(Report::Unusable(reason, flaw)) => self.replace_data(reason, flaw),
+            Input::Replica(Report::NoSpace) => self.data.out_of_space(),
+            Input::Replica(Report::Diverged) => {
+                self.data.diverged();
+                self.me.known.0.clone().iter().for_each(|member| self.note_divergence(member.id));
+            }
             Input::Replica(Report::Propose(term, commit)) => {
                 let raft = &mut self.me.raft;
                 // Every later group of this broker depends on a dropped one.
@@ -176,16 +213,14 @@ impl<F: Fs> Consensus<F> {
         self.commit_format()?;
         let has_ticked = self.tick();
         self.review_leadership()?;
-        if has_ticked {
-            self.review_data();
-        }
         self.flush()?;
-        let intent = match (self.is_stopping || self.me.is_removed, &self.handover) {
-            (true, _) => Intent::Close,
-            (false, Some(_)) => Intent::Resign,
-            (false, None) => Intent::Serve,
-        };
-        self.data.steer(&self.me.raft, intent, &self.sender())?;
+        self.limit_leader();
+        let intent = self.intent();
+        if self.data.is_closed() && intent != Intent::Close && !self.is_outvoted() {
+            let members = self.others().filter(|other| !self.ignores(other.id)).cloned().collect();
+            self.data.restore(&self.me.raft, Donors { me: self.sender(), members });
+        }
+        self.data.steer(&self.me.raft, intent)?;
         // The caller of a change reads the status as soon as the change ends.
         let has_changed = self.publish(false);
         let Identity { raft, .. } = &mut self.me;
@@ -197,8 +232,15 @@ impl<F: Fs> Consensus<F> {
         self.flush()?;
         self.announce_members();
         self.trim_log();
-        if has_ticked && self.peers.now().is_multiple_of(TICKS_PER_HEARTBEAT) {
+        let is_beat = has_ticked && self.peers.now().is_multiple_of(TICKS_PER_HEARTBEAT);
+        if is_beat {
             self.beat()?;
+        }
+        let (activity, space) = (self.data.activity(&self.me.raft), self.data.facts().space);
+        if std::mem::replace(&mut self.reported, (activity, space)) != (activity, space) || is_beat {
+            let ample_bytes = disks::ample_bytes(&self.me.raft, space, self.reserve_bytes);
+            self.me.raft.log_mut().review_space(ample_bytes)?;
+            self.send_reports();
         }
         if self.publish(has_ticked) || has_changed {
             (self.outlets.events)(Event::Changed);
@@ -215,65 +257,17 @@ impl<F: Fs> Consensus<F> {
         self.next_tick_us =
             self.next_tick_us.max(now_us.saturating_sub(TICKS_PER_HEARTBEAT * self.tick_us)) + self.tick_us;
         self.peers.tick();
+        self.data.tick(&self.me.raft);
+        if self.peers.now().is_multiple_of(self.timing.election) {
+            self.earlier_commits = [self.earlier_commits[1], self.cluster_commit()];
+        }
+        self.caretaking.tick(self.me.raft.leader().is_some(), &self.peers);
         self.me.raft.tick(self.may_campaign());
         true
     }
 
-    fn may_campaign(&self) -> bool {
-        !self.is_stopping && !self.me.is_removed && self.data.is_ready(&self.me.raft)
-    }
-
-    /// Ends a leadership that cannot serve, and starts one that needs no election.
-    fn review_leadership(&mut self) -> Result<(), LogError> {
-        let may_campaign = self.may_campaign();
-        let (Identity { raft, tenure, is_removed, .. }, peers) = (&mut self.me, &self.peers);
-        if !raft.is_leader() {
-            if may_campaign && raft.members().voters().map(|voter| voter.id).eq([raft.id()]) {
-                raft.campaign();
-            }
-            return Ok(());
-        }
-        let durable = self.data.durable();
-        let is_new = tenure.is_none_or(|(term, _)| term != raft.term());
-        if is_new {
-            *tenure = Some((raft.term(), peers.after(1)));
-        }
-        if is_new || durable != self.progress.0 || durable >= raft.log().entries.mark(raft.committed()).seq {
-            self.progress = (durable, peers.after(STALL_TIMEOUTS));
-        }
-        // The library's own check can take two election timeouts, and followers wait for its heartbeats to end.
-        let voters = || raft.members().voters();
-        let heard =
-            voters().filter(|voter| voter.id == raft.id() || peers.recent(voter.id).is_some()).count();
-        let reason = if heard * 2 <= voters().count() && tenure.is_some_and(|(_, from)| peers.now() >= from) {
-            "a majority of the voters is unreachable"
-        } else if *is_removed {
-            // It was elected while its own removal was in its log, and has committed that.
-            "it is no longer a member"
-        } else if peers.now() >= self.progress.1 && successor(raft, peers).is_some() {
-            "the data directory makes no progress"
-        } else if self.handover.is_none() && self.data.is_spent(raft.term()) {
-            "the data directory cannot serve this term"
-        } else {
-            if self.is_stopping && self.handover.is_none() {
-                self.handover = Some(Handover::new(raft, None, Box::new(drop)));
-            }
-            return Ok(());
-        };
-        tracing::warn!(term = raft.term(), "stepping down as leader: {reason}");
-        raft.step_down();
-        // A heartbeat of this tick would renew the followers' lease if it arrived after the notice.
-        self.flush()?;
-        // Followers that still hear this node need not wait a whole election timeout.
-        let (raft, term) = (&self.me.raft, self.me.raft.term());
-        for member in raft.members().0.iter().filter(|member| member.id != raft.id()) {
-            self.send(member.id, &member.address, Body::Abdicated { term });
-        }
-        Ok(())
-    }
-
     /// Has missing or corrupt data fetched, if there is another member.
-    fn replace_data(&mut self, corruption: Option<String>) {
+    fn replace_data(&mut self, corruption: Option<String>, flaw: Option<Flaw>) {
         if self.me.raft.members().0.len() == 1 {
             let root = self.me.raft.log().place().layout.root().display();
             let missing = || {
@@ -284,21 +278,12 @@ impl<F: Fs> Consensus<F> {
         }
         // The remedy after the cause is that of a single node.
         if let Some(cause) = corruption.as_ref().and_then(|text| text.split("; nothing was changed").next()) {
-            tracing::error!(cause, "the data directory is corrupt; fetching another member's copy");
+            tracing::error!(
+                cause,
+                "the data directory is corrupt; repairing it from another member. Check the disk"
+            );
         }
-        self.data.unusable();
-    }
-
-    /// A leader with corrupt data hands over, and then fetches another member's copy.
-    fn review_data(&mut self) {
-        let (raft, now_us) = (&self.me.raft, self.clock.boot_us());
-        let may_repair = now_us >= self.next_repair_us && self.handover.is_none() && raft.is_leader();
-        if may_repair && self.data.has_corruption() && successor(raft, &self.peers).is_some() {
-            tracing::error!("this node's data is corrupt; it hands over and fetches another member's copy");
-            self.next_repair_us = now_us + REPAIR_INTERVAL_US;
-            self.handover = Some(Handover::new(raft, None, Box::new(drop)));
-            self.data.condemn();
-        }
+        self.data.unusable(flaw);
     }
 
     fn sender(&self) -> Sender {
@@ -308,7 +293,7 @@ impl<F: Fs> Consensus<F> {
             id: raft.id(),
             address: Arc::clone(&self.address),
             commit: raft.committed(),
-            is_ready: self.may_campaign(),
+            is_ready: self.can_lead(),
             format: self.format(),
         }
     }
@@ -347,14 +332,23 @@ impl<F: Fs> Consensus<F> {
 
     /// Frees the cache and the files of entries that neither the replica nor a current follower needs.
     fn trim_log(&mut self) {
+        // Followers keep entries too, because the leader can change while a member fetches a snapshot.
+        let needed = self.others().filter(|other| !self.ignores(other.id)).filter_map(|other| {
+            let matched = self.me.raft.matched(other.id).filter(|_| self.peers.recent(other.id).is_some());
+            let is_blocked =
+                self.peers.health(other.id).is_some_and(|health| health.activity == Activity::Blocked);
+            matched.max(self.peers.seen(other.id).map(|sender| sender.commit)).filter(|_| !is_blocked)
+        });
+        let replicated = needed.min().unwrap_or(u64::MAX);
         let raft = &mut self.me.raft;
         let followers = raft.members().0.iter().filter(|member| self.peers.is_ready(member.id));
         let unneeded =
             followers.filter_map(|member| raft.matched(member.id)).fold(self.data.consumed(raft), u64::min);
-        let applied = self.data.applied(raft);
+        // A recovery may go back to any commit that the log had when it began.
+        let applied = self.data.open_data().map_or(0, |_| self.data.applied(raft));
         let log = raft.log_mut();
         log.entries.evict(unneeded);
-        log.set_purgeable(applied);
+        log.set_purgeable(applied, replicated);
     }
 
     /// What is done once per heartbeat.
@@ -363,8 +357,12 @@ impl<F: Fs> Consensus<F> {
             self.send(NodeId(0), address, Body::Probe { probe });
         }
         self.review_format();
+        self.compare_settings();
+        self.tend_data();
         let last_index = self.me.raft.last_index();
-        if std::mem::replace(&mut self.quiet_index, last_index) == last_index {
+        if std::mem::replace(&mut self.quiet_index, last_index) == last_index
+            && self.me.raft.log_mut().promise(0)
+        {
             self.me.raft.persist_commit()?;
         }
         Ok(())
@@ -410,12 +408,15 @@ impl<F: Fs> Consensus<F> {
             Body::Raft(message) if to != raft.id() && cluster == 0 && message.is_heartbeat() => {
                 self.send(from.id, &from.address, Body::Hello { probe: 0, expected: to });
             }
+            Body::Hello { probe: PING, .. } => self.peers.note_report(from, None),
             Body::Hello { probe, expected } if to == raft.id() => self.changes.hello(raft, &self.peers, &from, probe, expected),
             _ if cluster != 0 && from.cluster != 0 && from.cluster != cluster => self.warn(format_args!(
                 "ignoring {:?}, which belongs to another cluster; run `combctl cluster init` on one node only",
                 from.address
             )),
             _ if to != raft.id() => {}
+            Body::Health(report) => self.receive_report(from, report),
+            _ if self.ignores(from.id) => {}
             Body::Raft(message) => self.receive_raft(from, message),
             Body::Removed => self.me.is_removed = true,
             Body::Abdicated { term } if (term, Some(from.id)) == (raft.term(), raft.leader()) => self.me.raft.forget_leader(),
@@ -423,12 +424,22 @@ impl<F: Fs> Consensus<F> {
                 let data = self.data.open_data().cloned();
                 (self.outlets.donor)(Request { me: self.sender(), from, session, request, data });
             }
+            Body::Image { session, response } if self.data.open_data().is_some() => {
+                (self.outlets.mender)(Errand::Image { session, response });
+            }
             Body::Image { session, response } => (self.outlets.replica)(Order::Image { session, response }),
             Body::Hello { .. } | Body::Abdicated { .. } => {}
         }
     }
 
     fn receive_raft(&mut self, from: Sender, mut message: RaftMessage) {
+        // The report precedes the response, so that a leader knows this node's history and settings.
+        if self.peers.recent(from.id).is_none() {
+            self.send_report(from.id, &from.address);
+        }
+        if self.message_diverges(&message) {
+            return self.note_divergence(from.id);
+        }
         let raft = &self.me.raft;
         if message.is_heartbeat() && message.term >= raft.term() && message.commit > raft.last_index() {
             self.loss = Some(format!("entry {} was acknowledged and is missing", message.commit));
@@ -438,10 +449,15 @@ impl<F: Fs> Consensus<F> {
         if message.is_pre_vote() && raft.members().get(from.id).is_none() && from.commit <= raft.committed() {
             return self.send(from.id, &from.address, Body::Removed);
         }
-        if message.is_handover() && !self.may_campaign() {
+        if message.is_handover() && !self.can_lead() {
             return;
         }
-        if !message.entries.is_empty() && !self.data.accepts_entries(raft) {
+        if message.is_pre_vote() && from.is_ready && raft.is_ahead_of(&message) {
+            self.caretaking.note_rejection(&self.peers);
+        }
+        if !(message.entries.is_empty()
+            || (self.data.accepts_entries(raft) && self.me.raft.log_mut().promise(message.entry_bytes())))
+        {
             message.entries.clear();
         }
         let id = from.id;

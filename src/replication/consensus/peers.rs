@@ -3,15 +3,27 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use crate::replication::agreement::Profile;
 use crate::replication::api::NodeId;
+use crate::replication::health::Health;
 use crate::replication::wire::Sender;
 
 /// Maximum number of nodes to remember.
 const PEERS_MAX: usize = 64;
 
+/// A node's last report, or its response to a probe if it runs release 0.2.0.
+#[derive(Debug)]
+struct Reported {
+    sender: Sender,
+    tick: u64,
+    health: Option<(Health, u64)>,
+    profile: Option<Profile>,
+}
+
 #[derive(Debug)]
 pub(super) struct Peers {
-    /// The last packet of each node, and its tick.
+    reported: BTreeMap<NodeId, Reported>,
+    /// The last Raft message of each node, and its tick.
     heard: BTreeMap<NodeId, (Sender, u64)>,
     /// The newest format version that each node has announced within the election timeout, and the tick.
     announced: BTreeMap<NodeId, (u16, u64)>,
@@ -22,7 +34,13 @@ pub(super) struct Peers {
 
 impl Peers {
     pub(super) fn new(timeout: u64) -> Peers {
-        Peers { heard: BTreeMap::new(), announced: BTreeMap::new(), timeout, now: 0 }
+        Peers {
+            reported: BTreeMap::new(),
+            heard: BTreeMap::new(),
+            announced: BTreeMap::new(),
+            timeout,
+            now: 0,
+        }
     }
 
     /// Ticks since the start.
@@ -48,6 +66,44 @@ impl Peers {
         {
             self.heard.remove(&oldest);
         }
+    }
+
+    pub(super) fn note_report(&mut self, sender: Sender, health: Option<Health>) {
+        let (mut last, mut profile) =
+            self.reported.remove(&sender.id).map_or((None, None), |it| (it.health, it.profile));
+        if let Some(health) = health {
+            if last.is_none_or(|(last, _)| last.profile != health.profile) {
+                profile = Profile::decode(&health.profile);
+            }
+            last = Some((health, self.now));
+        }
+        self.reported.insert(sender.id, Reported { sender, tick: self.now, health: last, profile });
+        if self.reported.len() > PEERS_MAX
+            && let Some((&oldest, _)) = self.reported.iter().min_by_key(|(_, reported)| reported.tick)
+        {
+            self.reported.remove(&oldest);
+        }
+    }
+
+    /// The tick of a node's last report.
+    pub(super) fn reported_at(&self, id: NodeId) -> u64 {
+        self.reported.get(&id).map_or(0, |reported| reported.tick)
+    }
+
+    /// A node that has reported within the election timeout. Unlike `recent`, this also works between followers.
+    pub(super) fn seen(&self, id: NodeId) -> Option<&Sender> {
+        self.reported.get(&id).filter(|it| self.now - it.tick < self.timeout).map(|it| &it.sender)
+    }
+
+    /// A node's report from within the election timeout.
+    pub(super) fn health(&self, id: NodeId) -> Option<&Health> {
+        let (health, tick) = self.reported.get(&id)?.health.as_ref()?;
+        (self.now - tick < self.timeout).then_some(health)
+    }
+
+    /// A node's last known settings.
+    pub(super) fn profile(&self, id: NodeId) -> Option<&Profile> {
+        self.reported.get(&id)?.profile.as_ref()
     }
 
     pub(super) fn note_announcement(&mut self, id: NodeId, version: u16) {

@@ -10,6 +10,7 @@
 mod entries;
 mod file;
 mod recovery;
+mod space;
 #[cfg(test)]
 mod tests;
 
@@ -20,6 +21,7 @@ use std::path::PathBuf;
 pub(super) use self::entries::Entries;
 pub(super) use self::file::{Hard, LogError};
 use self::file::{Header, LogFile};
+use self::space::Budget;
 use super::api::NodeId;
 use super::membership::{Base, Geometry};
 use super::wire::Entry;
@@ -34,9 +36,6 @@ const FILES: u64 = 8;
 
 /// Limits of the size at which a file ends.
 const FILE_BYTES: (u64, u64) = (32 << 10, 32 << 20);
-
-/// Maximum number of files that are kept only for lagging followers. Each start adds one.
-const FILES_MAX: usize = 4096;
 
 /// A write buffer that grew beyond this is not kept.
 const BUFFER_BYTES: usize = 4 << 20;
@@ -92,12 +91,15 @@ impl<F: Fs> Place<F> {
         Ok(LogFile { number, file_bytes: file.bytes()?, file, salt, end })
     }
 
-    /// Removes the files before `first`, and keeps one of them as the spare.
-    fn remove_before(&self, first: FileNumber) -> io::Result<()> {
+    /// Removes the files before `first`, and may keep one of them as the spare.
+    fn remove_before(&self, first: FileNumber, recycles: bool) -> io::Result<()> {
         let numbers = self.layout.raft_files(&self.fs)?;
         let mut obsolete = numbers.into_iter().filter(|number| *number < first);
-        let Some(recycled) = obsolete.next() else { return Ok(()) };
-        self.fs.rename(&self.path(recycled), &self.spare())?;
+        match obsolete.next() {
+            None => return Ok(()),
+            Some(oldest) if recycles => self.fs.rename(&self.path(oldest), &self.spare())?,
+            Some(oldest) => self.fs.remove(&self.path(oldest))?,
+        }
         obsolete.try_for_each(|number| remove_if_there(&self.fs, &self.path(number)))?;
         self.fs.sync_dir(&self.layout.raft_dir())
     }
@@ -114,9 +116,7 @@ pub(super) struct RaftLog<F: Fs> {
     /// Oldest first; the last one is written.
     files: VecDeque<LogFile<F::File>>,
     buffer: AlignedBuf,
-    /// Entries up to here are committed and durable in the data directory.
-    purgeable: u64,
-    is_low_on_space: bool,
+    budget: Budget,
 }
 
 impl<F: Fs> RaftLog<F> {
@@ -161,7 +161,7 @@ impl<F: Fs> RaftLog<F> {
         files: VecDeque<LogFile<F::File>>,
     ) -> Self {
         let buffer = AlignedBuf::new();
-        RaftLog { place, node, format, hard, entries, files, buffer, purgeable: 0, is_low_on_space: false }
+        RaftLog { place, node, format, hard, entries, files, buffer, budget: Budget::default() }
     }
 
     pub(super) fn place(&self) -> &Place<F> {
@@ -186,28 +186,20 @@ impl<F: Fs> RaftLog<F> {
         self.hard
     }
 
-    /// Whether the disk was nearly full when the current file was created.
-    pub(super) fn is_low_on_space(&self) -> bool {
-        self.is_low_on_space
-    }
-
-    /// Allows the removal of entries up to `index`.
-    pub(super) fn set_purgeable(&mut self, index: u64) {
-        self.purgeable = index;
-    }
-
     /// Makes the state and the entries durable. They replace existing entries from the first one's index on.
     pub(super) fn append(&mut self, hard: Hard, entries: Vec<Entry>) -> io::Result<()> {
-        if self.files.back().is_none_or(|file| file.end >= self.place.file_bytes()) {
+        if self.files.back().is_none_or(|file| file.end >= self.file_limit()) {
             self.roll()?;
         }
         let replaces = entries.first().is_some_and(|first| first.index <= self.entries.last_index());
         let must_confirm = replaces || (hard.term, hard.vote) != (self.hard.term, self.hard.vote);
         let Some(file) = self.files.back_mut() else { unreachable!("a log has a file") };
-        let extents = file.append(hard, &entries, &mut self.buffer)?;
+        let size = file.file_bytes;
+        let extents = self.place.write(|| file.append(hard, &entries, &mut self.buffer))?;
         if must_confirm {
-            file.append(hard, &[], &mut self.buffer)?;
+            self.place.write(|| file.append(hard, &[], &mut self.buffer))?;
         }
+        self.budget.free_bytes = self.budget.free_bytes.saturating_sub(file.file_bytes - size);
         if self.buffer.capacity() > BUFFER_BYTES {
             self.buffer = AlignedBuf::new();
         }
@@ -236,22 +228,8 @@ impl<F: Fs> RaftLog<F> {
 
     /// Starts a new file and removes the files that are no longer needed.
     fn roll(&mut self) -> io::Result<()> {
-        let free_bytes = self.place.fs.free_bytes(self.place.layout.root())?;
-        self.is_low_on_space = free_bytes < 2 * self.place.file_bytes();
-        let retained_bytes = if self.is_low_on_space { 0 } else { self.place.retained_bytes };
-        let limit = self.purgeable.min(self.hard.commit).max(self.entries.base().index);
-        let mut bytes: u64 = self.files.iter().map(|file| file.file_bytes).sum();
-        let (mut obsolete, mut index) = (0, self.entries.base().index);
-        for file in &self.files {
-            let last = self.entries.last_in(file.number);
-            bytes -= file.file_bytes;
-            let is_retained =
-                last > index && bytes < retained_bytes && self.files.len() - obsolete <= FILES_MAX;
-            if last > limit || is_retained {
-                break;
-            }
-            (obsolete, index) = (obsolete + 1, last);
-        }
+        self.measure()?;
+        let (obsolete, index) = self.obsolete();
         let base = self.entries.base_at(index);
         self.start_file(obsolete, base.clone())?;
         self.entries.purge(base);
@@ -266,9 +244,11 @@ impl<F: Fs> RaftLog<F> {
         let salt = self.place.ids.random_u64();
         let header =
             Header { number, salt, node: self.node, first_file, previous_end, hard: self.hard, base };
-        self.files.push_back(self.place.create_file(&header, self.format)?);
+        self.files.push_back(self.place.write(|| self.place.create_file(&header, self.format))?);
+        let recycles = self.files.front().is_some_and(|file| self.recycles(file.file_bytes));
         self.files.drain(..obsolete);
-        self.place.remove_before(first_file)
+        self.place.remove_before(first_file, recycles)?;
+        self.measure()
     }
 
     /// The entries from `low` to before `high`: at least one, and no more than fit in `max_bytes`.

@@ -75,7 +75,7 @@ fn a_crash_at_any_operation_keeps_the_state_before_or_after_the_last_batch() {
                     .collect();
                 entries.retain(|old| old.index < next);
                 entries.extend(new.clone());
-                log.set_purgeable(hard.commit);
+                log.set_purgeable(hard.commit, u64::MAX);
                 match log.append(hard, new) {
                     Ok(()) => durable = (hard, entries),
                     Err(_) => break (hard, entries),

@@ -1,16 +1,19 @@
-//! Serves images of the data directory.
+//! Serves images of the data directory, and parts of segments.
 
 use std::collections::BTreeMap;
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 
 use super::{CHUNK_BYTES, IDLE_TIMEOUTS};
-use crate::engine::Layout;
-use crate::engine::export::Export;
-use crate::io::{Clock, Fs, IdSource};
+use crate::engine::export::{Export, Invalid};
+use crate::engine::integrity::Suspect;
+use crate::format::file_header::FileKind;
+use crate::io::{Fs, FsFile, OpenMode, ReadAt};
 use crate::replication::api::{Channel, NodeId};
-use crate::replication::messages::{OpenData, Outlets, Request};
+use crate::replication::messages::{Context, OpenData, Request};
 use crate::replication::wire::{Body, Fetch, Image, Sender};
+use crate::types::FileNumber;
 
 struct Session {
     id: u64,
@@ -21,48 +24,40 @@ struct Session {
 }
 
 pub(in crate::replication) struct Donor<F> {
-    fs: F,
-    layout: Layout,
-    clock: Clock,
-    ids: IdSource,
-    idle_us: u64,
-    outlets: Outlets,
+    cx: Context<F>,
     /// One per receiver.
     sessions: BTreeMap<NodeId, Session>,
 }
 
 impl<F: Fs> Donor<F> {
-    pub(in crate::replication) fn new(
-        fs: F,
-        layout: Layout,
-        (clock, ids): (Clock, IdSource),
-        election_ms: u64,
-        outlets: Outlets,
-    ) -> Self {
-        Donor {
-            fs,
-            layout,
-            clock,
-            ids,
-            idle_us: IDLE_TIMEOUTS * election_ms * 1000,
-            outlets,
-            sessions: BTreeMap::new(),
-        }
+    pub(in crate::replication) fn new(cx: Context<F>) -> Self {
+        Donor { cx, sessions: BTreeMap::new() }
     }
 
     /// Releases the files of abandoned transfers.
     pub(in crate::replication) fn expire(&mut self) {
-        let now_us = self.clock.boot_us();
-        self.sessions.retain(|_, session| now_us < session.used_us + self.idle_us);
+        let now_us = self.cx.clock.boot_us();
+        self.sessions.retain(|_, session| now_us < session.used_us + IDLE_TIMEOUTS * self.cx.election_us);
     }
 
     pub(in crate::replication) fn serve(&mut self, request: &Request) {
         let Request { me, from, session, .. } = request;
-        if request.request == Fetch::Done {
-            self.sessions.retain(|_, open| open.id != *session);
-            return;
-        }
-        let response = self.respond(request).unwrap_or_else(|error| {
+        self.sessions
+            .values_mut()
+            .filter(|open| open.id == *session)
+            .for_each(|open| open.used_us = self.cx.clock.boot_us());
+        let suspect = |suspect| request.data.iter().for_each(|data| data.status.suspects.note(suspect));
+        let response = match &request.request {
+            Fetch::Done => return self.sessions.retain(|_, open| open.id != *session),
+            Fetch::Corrupt { name } => return suspect(Suspect::of(Path::new(&**name))),
+            &Fetch::Excerpt { segment, position, bytes } => Ok(self.excerpt(segment, position, bytes).ok()),
+            Fetch::List { .. } | Fetch::Read { .. } => self.respond(request),
+        };
+        let response = response.unwrap_or_else(|error| {
+            error
+                .get_ref()
+                .and_then(|error| error.downcast_ref::<Invalid>())
+                .inspect(|it| suspect(Suspect::of(&it.path)));
             tracing::warn!(to = &*from.address, "cannot serve a snapshot: {error}");
             None
         });
@@ -70,7 +65,14 @@ impl<F: Fs> Donor<F> {
         // The cluster may have committed a newer version since the request was queued.
         let format =
             self.sessions.get(&from.id).map_or(me.format, |session| session.export.format.max(me.format));
-        self.outlets.send(&Sender { format, ..me.clone() }, from.id, &from.address, Channel::Bulk, body);
+        self.cx.outlets.send(&Sender { format, ..me.clone() }, from.id, &from.address, Channel::Bulk, body);
+    }
+
+    /// Reads a part of a segment, even if the directory cannot be recovered. The receiver verifies each frame.
+    fn excerpt(&self, segment: FileNumber, position: u64, bytes: u64) -> io::Result<Image> {
+        let file = self.cx.fs.open(&self.cx.layout.path(FileKind::Segment, segment), OpenMode::Read)?;
+        let bytes = bytes.min(file.bytes()?.saturating_sub(position));
+        Ok(Image::Excerpt { position, bytes: file.read_at(position, bytes as usize)? })
     }
 
     fn respond(
@@ -81,24 +83,31 @@ impl<F: Fs> Donor<F> {
         if let (Fetch::List { seq }, Some(data), false) = (request, data, is_open)
             && data.durable() >= *seq
         {
-            let export = Export::take(&self.fs, &self.layout, data.status.pins(), || data.durable())?;
+            let mut export =
+                Export::take(&self.cx.fs, &self.cx.layout, data.status.pins(), || data.durable())?;
+            export.include_noops(&self.cx.fs)?;
             tracing::info!(to = &*from.address, seq = export.seq.0, "sending a snapshot");
             self.sessions.insert(
                 from.id,
-                Session { id: *id, image: self.ids.random_u64(), export, data: Arc::clone(data), used_us: 0 },
+                Session {
+                    id: *id,
+                    image: self.cx.ids.random_u64(),
+                    export,
+                    data: Arc::clone(data),
+                    used_us: self.cx.clock.boot_us(),
+                },
             );
         }
-        let Some(session) = self.sessions.get_mut(&from.id).filter(|session| session.id == *id) else {
+        let Some(session) = self.sessions.get(&from.id).filter(|session| session.id == *id) else {
             return Ok(None);
         };
-        session.used_us = self.clock.boot_us();
         let export = &session.export;
         let image = match *request {
             Fetch::Read { image, .. } if image != session.image => return Ok(None),
             Fetch::Read { file, position, .. } => Image::Chunk {
                 file,
                 position,
-                bytes: export.read(&self.fs, file as usize, position, CHUNK_BYTES)?,
+                bytes: export.read(&self.cx.fs, file as usize, position, CHUNK_BYTES)?,
             },
             _ => Image::Listing {
                 image: session.image,

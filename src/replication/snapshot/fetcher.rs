@@ -1,263 +1,272 @@
-//! Replaces the data directory with another node's image.
-//!
-//! The old files stay until a donor offers an image. The superblock goes first and returns last, so a crash in between
-//! leaves a directory that is fetched again.
+//! Fetches an image from one of the other members. Verified segments are kept when it changes to another donor.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::PathBuf;
-
-use bytes::Bytes;
 
 use super::IDLE_TIMEOUTS;
-use crate::engine::export::{ImageFile, Import, open_walk};
-use crate::engine::index_file::remove_if_there;
-use crate::engine::{Layout, history};
-use crate::format::file_header::FileKind;
-use crate::format::frame::FrameKind;
-use crate::format::superblock::Superblock;
-use crate::io::{Clock, Fs, IdSource};
+use super::download::{Download, Place};
+use super::incoming::{Manifest, install};
+use super::plan::{Examined, Kept, Plan, Verdict, finished_segment};
+use crate::engine::export::ImageFile;
+use crate::engine::integrity::FrameId;
+use crate::format::FIRST_CLUSTER_VERSION;
+use crate::io::{BLOCK_BYTES, Fs};
 use crate::replication::api::Channel;
-use crate::replication::membership::Member;
-use crate::replication::messages::{Input, Outlets, Report};
-use crate::replication::wire::{Body, Fetch, Image, Sender};
+use crate::replication::messages::{Context, Donors, Input, Report};
+use crate::replication::wire::{Body, Fetch, Image};
 use crate::types::{FileNumber, Seq};
 
-/// An image that is being received.
-struct Transfer<F: Fs> {
-    image: u64,
-    import: Import<F>,
-    superblock: Bytes,
-    /// The files to receive, each with its index in the donor's list.
-    files: Vec<(u32, ImageFile)>,
-    /// The current file in `files`, and the position in it.
-    next: (usize, u64),
-    done_bytes: u64,
-    all_bytes: u64,
+/// A segment is accepted although it is corrupt after this many failures per donor. The donors try to repair it
+/// meanwhile, also from this node's copy.
+const ATTEMPTS: usize = 3;
+
+enum Phase<F: Fs> {
+    Listing,
+    /// Looks for local copies of the image's segments, from this index in its list on.
+    Examining(Plan<F>, u32),
+    /// Waits for the donor's frame, to compare it with the local copy at this index.
+    Confirming(Plan<F>, u32, Kept, FrameId),
+    Receiving(Plan<F>, Download<F>),
 }
 
 pub(in crate::replication) struct Fetcher<F: Fs> {
-    fs: F,
-    layout: Layout,
-    clock: Clock,
-    ids: IdSource,
-    outlets: Outlets,
-    me: Sender,
+    cx: Context<F>,
     /// The first one is being asked.
-    donors: Vec<Member>,
+    donors: Donors,
     seq: Seq,
-    /// Segments that are complete and indexed here. Their messages are at the same positions on every node.
-    reusable: BTreeSet<FileNumber>,
+    is_thorough: bool,
+    phase: Phase<F>,
+    kept: BTreeMap<FileNumber, Kept>,
     /// How often each segment arrived corrupt.
     corrupt: BTreeMap<FileNumber, usize>,
     session: u64,
-    transfer: Option<Transfer<F>>,
-    retry_us: u64,
     retry_at_us: u64,
     retries: u64,
     listing_retries: u64,
 }
 
 impl<F: Fs> Fetcher<F> {
-    #[expect(clippy::too_many_arguments, reason = "the parts of an order and of the replica")]
     pub(in crate::replication) fn new(
-        fs: F,
-        layout: Layout,
-        (clock, ids): (Clock, IdSource),
-        outlets: Outlets,
-        election_ms: u64,
-        me: Sender,
-        (mut donors, seq): (Vec<Member>, Seq),
-        is_corrupt: bool,
-    ) -> io::Result<Fetcher<F>> {
-        let reusable = if is_corrupt { BTreeSet::new() } else { layout.indexes(&fs)?.into_iter().collect() };
+        cx: Context<F>,
+        mut donors: Donors,
+        seq: Seq,
+        is_thorough: bool,
+    ) -> Fetcher<F> {
         // If one donor's image is unusable, the next fetch is likely to ask another.
-        let first = ids.random_u64() as usize % donors.len().max(1);
-        donors.rotate_left(first);
-        let (session, retry_us) = (ids.random_u64(), election_ms * 1000 / 2);
+        let first = cx.ids.random_u64() as usize % donors.members.len().max(1);
+        donors.members.rotate_left(first);
         let mut fetcher = Fetcher {
-            fs,
-            layout,
-            clock,
-            ids,
-            outlets,
-            me,
+            session: cx.ids.random_u64(),
+            cx,
             donors,
             seq,
-            reusable,
-            session,
-            retry_us,
+            is_thorough,
+            phase: Phase::Listing,
+            kept: BTreeMap::new(),
             corrupt: BTreeMap::new(),
-            transfer: None,
             retry_at_us: 0,
             retries: 0,
             listing_retries: 2,
         };
         fetcher.ask();
-        Ok(fetcher)
+        fetcher
+    }
+
+    /// Whether `work` has something to do without a response.
+    pub(in crate::replication) fn is_busy(&self) -> bool {
+        matches!(self.phase, Phase::Examining(..))
+    }
+
+    fn donor(&self) -> &str {
+        self.donors.members.first().map_or("", |donor| &donor.address)
+    }
+
+    /// Whether every member knows the requests that release 0.2.0 lacks.
+    fn is_upgraded(&self) -> bool {
+        self.donors.me.format > FIRST_CLUSTER_VERSION
     }
 
     fn send(&self, request: Fetch) {
-        if let Some(donor) = self.donors.first() {
+        if let Some(donor) = self.donors.members.first() {
             let body = Body::Fetch { session: self.session, request };
-            self.outlets.send(&self.me, donor.id, &donor.address, Channel::Control, body);
+            self.cx.outlets.send(&self.donors.me, donor.id, &donor.address, Channel::Control, body);
         }
     }
 
-    /// Sends the current request.
+    fn read(&self, plan: &Plan<F>, (file, position): Place) {
+        self.send(Fetch::Read { image: plan.image, file, position });
+    }
+
+    fn wait(&mut self) {
+        self.retry_at_us = self.cx.clock.boot_us() + self.cx.election_us / 2;
+    }
+
+    /// Sends the requests that have no response yet.
     fn ask(&mut self) {
-        self.retry_at_us = self.clock.boot_us() + self.retry_us;
-        self.send(match &self.transfer {
-            None => Fetch::List { seq: self.seq },
-            Some(Transfer { image, files, next: (index, position), .. }) => match files.get(*index) {
-                Some((file, _)) => Fetch::Read { image: *image, file: *file, position: *position },
-                None => Fetch::Done,
-            },
-        });
+        self.wait();
+        match &self.phase {
+            Phase::Listing => self.send(Fetch::List { seq: self.seq }),
+            // An empty read keeps the session open.
+            Phase::Examining(plan, _) => self.read(plan, (0, u64::MAX)),
+            Phase::Confirming(.., FrameId { position, header }) if self.is_upgraded() => {
+                self.send(Fetch::Excerpt {
+                    segment: header.file,
+                    position: *position,
+                    bytes: BLOCK_BYTES as u64,
+                });
+            }
+            Phase::Confirming(plan, index, _, frame) => self.read(plan, (*index, frame.position)),
+            Phase::Receiving(plan, download) => download.overdue().for_each(|place| self.read(plan, place)),
+        }
     }
 
-    fn next_donor(&mut self) {
+    fn next_donor(&mut self, pause_us: u64) {
         self.send(Fetch::Done);
-        let shift = 1.min(self.donors.len());
-        self.donors.rotate_left(shift);
-        (self.session, self.transfer, self.retries) = (self.ids.random_u64(), None, 0);
+        let shift = 1.min(self.donors.members.len());
+        self.donors.members.rotate_left(shift);
+        (self.session, self.phase, self.retries) = (self.cx.ids.random_u64(), Phase::Listing, 0);
+        self.retry_at_us = self.cx.clock.boot_us() + pause_us;
     }
 
-    /// Repeats an overdue request.
-    pub(in crate::replication) fn retry(&mut self) {
-        if self.clock.boot_us() < self.retry_at_us {
-            return;
+    pub(in crate::replication) fn receive(&mut self, session: u64, response: Image) -> io::Result<()> {
+        if session != self.session {
+            return Ok(());
         }
-        self.retries += 1;
-        // A silent donor is probably down. It may also need long for its list, so each one gets more time than the last.
-        let limit = if self.transfer.is_some() { 2 * IDLE_TIMEOUTS } else { self.listing_retries };
-        if self.retries > limit {
-            self.listing_retries += u64::from(self.transfer.is_none());
-            self.next_donor();
-        }
-        self.ask();
-    }
-
-    /// Takes a response. Returns whether the data directory is complete.
-    pub(in crate::replication) fn receive(&mut self, session: u64, response: Image) -> io::Result<bool> {
-        match (response, &mut self.transfer) {
-            _ if session != self.session => return Ok(false),
-            (Image::Unavailable, _) => {
-                self.next_donor();
-                self.retry_at_us = self.clock.boot_us() + self.retry_us / 4;
-                return Ok(false);
-            }
-            (Image::Listing { image, superblock, files }, None) => {
-                // Nothing is deleted for an image that this build cannot open.
-                Superblock::decode(&superblock).map_err(io::Error::other)?;
-                self.transfer = Some(self.begin(image, superblock, files)?);
-                self.ask();
-            }
-            (Image::Chunk { file, position, bytes }, Some(transfer)) => {
-                let (index, expected) = transfer.next;
-                let listed =
-                    transfer.files.get(index).filter(|(listed, _)| (*listed, expected) == (file, position));
-                let Some((_, listed)) = listed else { return Ok(false) };
-                let end = position + bytes.len() as u64;
-                let complete =
-                    listed.identity().filter(|(kind, _)| *kind == FileKind::Segment && end == listed.bytes);
-                let is_index = is_index(listed);
-                transfer.next = if end < listed.bytes { (index, end) } else { (index + 1, 0) };
-                transfer.done_bytes += bytes.len() as u64;
-                // The donor reads the next chunk while this one is written.
-                self.ask();
-                if let Some(transfer) = &mut self.transfer {
-                    transfer.import.write(index, position, &bytes)?;
-                }
-                match complete {
-                    // An index follows its segment.
-                    Some((_, segment)) if is_index => drop(self.reusable.insert(segment)),
-                    Some((_, segment)) if !self.accepts(segment)? => {
-                        self.next_donor();
-                        self.ask();
-                    }
-                    _ => {}
-                }
-            }
-            _ => return Ok(false),
+        if let Image::Chunk { bytes, .. } | Image::Excerpt { bytes, .. } = &response {
+            self.cx.counters.fetched_bytes.add_shared(bytes.len() as u64);
         }
         self.retries = 0;
-        let Some(transfer) = &self.transfer else { return Ok(false) };
-        (self.outlets.consensus)(Input::Replica(Report::Fetching(transfer.done_bytes, transfer.all_bytes)));
-        match self.transfer.take_if(|transfer| transfer.next.0 == transfer.files.len()) {
-            Some(transfer) => transfer.import.finish(&transfer.superblock).map(|()| true),
-            None => Ok(false),
+        self.phase = match (response, std::mem::replace(&mut self.phase, Phase::Listing)) {
+            (Image::Unavailable, _) => {
+                self.next_donor(self.cx.election_us / 8);
+                Phase::Listing
+            }
+            (Image::Listing { image, superblock, files }, Phase::Listing) => {
+                let finished: BTreeSet<_> = files.iter().filter_map(finished_segment).collect();
+                self.kept.retain(|segment, _| finished.contains(segment));
+                let manifest = Manifest { superblock, files };
+                Phase::Examining(Plan::new(self.cx.clone(), image, manifest, self.is_thorough)?, 0)
+            }
+            (
+                Image::Chunk { position, bytes, .. } | Image::Excerpt { position, bytes },
+                Phase::Confirming(plan, index, kept, frame),
+            ) if position == frame.position => {
+                self.kept.extend(frame.matches(&bytes).then_some((frame.header.file, kept)));
+                Phase::Examining(plan, index + 1)
+            }
+            (Image::Chunk { file, position, bytes }, Phase::Receiving(plan, mut download)) => {
+                if download.receive((file, position), bytes) {
+                    self.wait();
+                }
+                Phase::Receiving(plan, download)
+            }
+            (_, phase) => phase,
+        };
+        Ok(())
+    }
+
+    /// One step. Returns the report to make, once the fetch has ended.
+    pub(in crate::replication) fn work(&mut self) -> io::Result<Option<Report>> {
+        if self.cx.clock.boot_us() >= self.retry_at_us {
+            self.retries += 1;
+            // A silent donor is probably down. It may also need long for its list, so each one gets more time than the last.
+            let is_listing = matches!(self.phase, Phase::Listing);
+            if self.retries > if is_listing { self.listing_retries } else { 2 * IDLE_TIMEOUTS } {
+                self.listing_retries += u64::from(is_listing);
+                self.next_donor(0);
+            }
+            self.ask();
+        }
+        match std::mem::replace(&mut self.phase, Phase::Listing) {
+            Phase::Examining(plan, index) => self.examine(plan, index),
+            Phase::Receiving(plan, download) => self.store(plan, download),
+            phase => {
+                self.phase = phase;
+                Ok(None)
+            }
         }
     }
 
-    /// Verifies a segment, because recovery reads only recent ones. A corrupt one is accepted when every donor has failed.
-    fn accepts(&mut self, segment: FileNumber) -> io::Result<bool> {
-        let superblock = self.transfer.as_ref().map_or(&[][..], |transfer| &transfer.superblock);
-        let log = Superblock::decode(superblock).map_err(io::Error::other)?.log;
-        let is_valid = match open_walk(&self.fs, &self.layout, log, FileKind::Segment, segment) {
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => false,
-            walk => {
-                let (mut walk, mut is_sealed) = (walk?, false);
-                while let Some(found) = walk.next_frame()? {
-                    is_sealed = found.header.kind == FrameKind::Seal;
-                }
-                is_sealed || walk.ends_here()?
+    fn examine(&mut self, plan: Plan<F>, mut index: u32) -> io::Result<Option<Report>> {
+        while let Some(file) = plan.manifest.files.get(index as usize) {
+            if self.cx.clock.boot_us() >= self.retry_at_us {
+                self.phase = Phase::Examining(plan, index);
+                return Ok(None);
             }
-        };
-        if is_valid {
-            return Ok(true);
+            if let Some(segment) = finished_segment(file).filter(|segment| !self.kept.contains_key(segment)) {
+                match plan.examine(segment)? {
+                    Examined::Unusable => {}
+                    Examined::Usable(kept) => drop(self.kept.insert(segment, kept)),
+                    Examined::Unconfirmed(kept, frame) => {
+                        self.phase = Phase::Confirming(plan, index, kept, frame);
+                        self.ask();
+                        return Ok(None);
+                    }
+                }
+            }
+            index += 1;
         }
+        let files = plan.missing(&self.kept);
+        let import = plan.begin(files.iter().map(|(_, file)| file.clone()).collect(), &self.kept)?;
+        let download = Download::new(import, files);
+        let (bytes, reused_segments) = (download.progress.1, self.kept.len());
+        tracing::info!(from = self.donor(), bytes, reused_segments, "fetching a snapshot");
+        self.cx.counters.snapshots_started.add_shared(1);
+        self.store(plan, download)
+    }
+
+    fn store(&mut self, plan: Plan<F>, mut download: Download<F>) -> io::Result<Option<Report>> {
+        loop {
+            let complete = download.write()?;
+            // The donor reads further chunks while this file is verified.
+            while let Some(place) = download.request() {
+                self.read(&plan, place);
+                self.wait();
+            }
+            let Some(file) = complete else { break };
+            match plan.verify(&file)? {
+                Verdict::Diverged => return Ok(Some(Report::Diverged)),
+                Verdict::Corrupt if !self.accepts_corrupt(&plan, &file)? => {
+                    self.next_donor(self.cx.election_us);
+                    return Ok(None);
+                }
+                _ => self.kept.extend(finished_segment(&file).map(|segment| (segment, Kept::Incoming))),
+            }
+        }
+        if download.is_complete() {
+            install(&self.cx.fs, &self.cx.layout, &plan.manifest)?;
+            return Ok(Some(Report::Closed));
+        }
+        let (done, all) = download.progress;
+        (self.cx.outlets.consensus)(Input::Replica(Report::Fetching(done, all)));
+        self.phase = Phase::Receiving(plan, download);
+        Ok(None)
+    }
+
+    /// Tells the donor about its corrupt file. A segment that no member has intact must not keep this node out for good.
+    fn accepts_corrupt(&mut self, plan: &Plan<F>, file: &ImageFile) -> io::Result<bool> {
+        tracing::error!(
+            file = file.name,
+            donor = self.donor(),
+            "a member's copy of a file is corrupt; check its disk"
+        );
+        if self.is_upgraded() {
+            self.send(Fetch::Corrupt { name: file.name.as_str().into() });
+        }
+        let Some(segment) = finished_segment(file).filter(|segment| plan.is_indexed(*segment)) else {
+            return Ok(false);
+        };
         let failures = self.corrupt.entry(segment).or_default();
         *failures += 1;
-        let donor = self.donors.first().map_or("", |donor| &donor.address);
-        tracing::error!(%segment, donor, "a member's copy of a segment is corrupt; run `combctl verify` there");
-        Ok(*failures >= self.donors.len())
-    }
-
-    /// Deletes everything but the reusable segments that the image needs too.
-    fn begin(&mut self, image: u64, superblock: Bytes, files: Vec<ImageFile>) -> io::Result<Transfer<F>> {
-        let (fs, layout) = (&self.fs, &self.layout);
-        let sealed: BTreeSet<FileNumber> =
-            files.iter().filter(|file| is_index(file)).filter_map(|file| Some(file.identity()?.1)).collect();
-        self.reusable.retain(|segment| sealed.contains(segment));
-        let is_reused = |file: &ImageFile| {
-            file.identity()
-                .is_some_and(|(kind, number)| kind == FileKind::Segment && self.reusable.contains(&number))
-        };
-        let files: Vec<(u32, ImageFile)> = (0..).zip(files).filter(|(_, file)| !is_reused(file)).collect();
-        let reused = self
-            .reusable
-            .iter()
-            .flat_map(|number| [layout.path(FileKind::Segment, *number), layout.index(*number)]);
-        let aside = |(number, path): (usize, PathBuf)| {
-            (path, layout.spare_dir().join(format!("{number}.reused.tmp")))
-        };
-        let reused: Vec<(PathBuf, PathBuf)> = reused.enumerate().map(aside).collect();
-
-        layout.create(fs)?;
-        remove_if_there(fs, &layout.superblock())?;
-        remove_if_there(fs, &layout.root().join("SCRUB"))?;
-        fs.sync_dir(layout.root())?;
-        // The history continues the old cursor files, not the new ones.
-        history::list(fs, layout)?.iter().try_for_each(|retired| remove_if_there(fs, &retired.path))?;
-        for (path, aside) in &reused {
-            remove_if_there(fs, aside)?;
-            fs.rename(path, aside)?;
+        if *failures < ATTEMPTS * self.donors.members.len() {
+            return Ok(false);
         }
-        let import = Import::begin(fs, layout, files.iter().map(|(_, file)| file.clone()).collect())?;
-        reused.iter().try_for_each(|(path, aside)| fs.rename(aside, path))?;
-        let all_bytes = files.iter().map(|(_, file)| file.bytes).sum();
-        let donor = self.donors.first().map_or("", |donor| &donor.address);
-        tracing::info!(
-            from = donor,
-            bytes = all_bytes,
-            reused_segments = self.reusable.len(),
-            "fetching a snapshot"
-        );
-        Ok(Transfer { image, import, superblock, files, next: (0, 0), done_bytes: 0, all_bytes })
+        plan.set_aside(segment).map(|()| true)
     }
 }
 
-fn is_index(file: &ImageFile) -> bool {
-    std::path::Path::new(&file.name).extension().is_some_and(|extension| extension == "idx")
+impl<F: Fs> Drop for Fetcher<F> {
+    fn drop(&mut self) {
+        self.send(Fetch::Done);
+    }
 }

@@ -1,0 +1,131 @@
+//! Decides whether this node may campaign, serve, and go on leading (`docs/adr/0062`).
+
+use super::data::Intent;
+use super::handover::{Handover, successor};
+use super::peers::Peers;
+use super::{Consensus, disks};
+use crate::io::Fs;
+use crate::replication::health::Activity;
+use crate::replication::log::LogError;
+use crate::replication::wire::Body;
+
+/// A node that must not serve can have the only complete log. It then wins an election, passes its entries on and hands
+/// over, without serving.
+#[derive(Default)]
+pub(super) struct Caretaking {
+    /// Until this tick, the other members may still elect a leader by themselves.
+    patient_until: u64,
+    needed_until: u64,
+}
+
+impl Caretaking {
+    pub(super) fn tick(&mut self, has_leader: bool, peers: &Peers) {
+        if has_leader || self.patient_until == 0 {
+            *self = Caretaking { patient_until: peers.after(1), needed_until: 0 };
+        }
+    }
+
+    /// This node cannot vote for a member that could serve, because that member lacks entries.
+    pub(super) fn note_rejection(&mut self, peers: &Peers) {
+        if peers.now() >= self.patient_until {
+            self.needed_until = peers.after(2);
+        }
+    }
+}
+
+impl<F: Fs> Consensus<F> {
+    fn takes_part(&self) -> bool {
+        !self.is_stopping && !self.me.is_removed && !self.is_outvoted()
+    }
+
+    pub(super) fn can_lead(&self) -> bool {
+        self.takes_part() && self.weaknesses.is_empty() && self.data.is_ready(&self.me.raft)
+    }
+
+    pub(super) fn may_campaign(&self) -> bool {
+        self.can_lead() || (self.takes_part() && self.peers.now() < self.caretaking.needed_until)
+    }
+
+    /// Whether this node has compared its settings with those of a majority.
+    fn knows_majority(&self) -> bool {
+        let (raft, peers) = (&self.me.raft, &self.peers);
+        let is_known = |id| {
+            id == raft.id()
+                || peers.health(id).is_some()
+                || (peers.seen(id).is_some() && !self.exchanges_reports(id))
+        };
+        raft.members().voters().filter(|voter| is_known(voter.id)).count() * 2
+            > raft.members().voters().count()
+    }
+
+    pub(super) fn intent(&self) -> Intent {
+        if self.is_stopping || self.me.is_removed {
+            return Intent::Close;
+        }
+        let may_serve = self.weaknesses.is_empty() && (self.data.is_leading() || self.knows_majority());
+        if may_serve && self.handover.is_none() { Intent::Serve } else { Intent::Resign }
+    }
+
+    /// Why another member would be a better leader.
+    fn reason_to_hand_over(&self) -> Option<&'static str> {
+        let raft = &self.me.raft;
+        if !self.weaknesses.is_empty() {
+            Some("other members have stronger settings")
+        } else if self.allowance().full_free_bytes.is_some() && disks::followers_have_room(raft, &self.peers)
+        {
+            Some("the disk is full, and a majority has space")
+        } else if !self.data.is_leading()
+            && matches!(self.data.activity(raft), Activity::Blocked | Activity::Fetching)
+        {
+            Some("the data directory cannot apply commits")
+        } else {
+            None
+        }
+    }
+
+    /// Ends a leadership that cannot serve, and starts one that needs no election.
+    pub(super) fn review_leadership(&mut self) -> Result<(), LogError> {
+        let (raft, peers) = (&self.me.raft, &self.peers);
+        let voters = || raft.members().voters();
+        if !raft.is_leader() {
+            if voters().map(|voter| voter.id).eq([raft.id()]) && self.may_campaign() {
+                self.me.raft.campaign();
+            }
+            return Ok(());
+        }
+        let tenure = self.me.tenure.filter(|(term, _)| *term == raft.term());
+        let (term, from) = *self.me.tenure.insert(tenure.unwrap_or((raft.term(), peers.after(1))));
+        if self.handover.is_none()
+            && let Some(reason) = self.reason_to_hand_over()
+            && successor(raft, peers).is_some()
+        {
+            tracing::warn!(term, "handing over the leadership: {reason}");
+            self.handover = Some(Handover::new(raft, None, Box::new(drop)));
+        }
+        // The library's own check can take two election timeouts, and followers wait for its heartbeats to end.
+        let heard =
+            voters().filter(|voter| voter.id == raft.id() || peers.recent(voter.id).is_some()).count();
+        let reason = if heard * 2 <= voters().count() && peers.now() >= from {
+            "a majority of the voters is unreachable"
+        } else if self.me.is_removed {
+            // It was elected while its own removal was in its log, and has committed that.
+            "it is no longer a member"
+        } else if self.data.is_stalled() && peers.now() >= from && successor(raft, peers).is_some() {
+            "the data directory makes no progress"
+        } else if self.handover.is_none() && self.data.is_spent(term) {
+            "the data directory cannot serve this term"
+        } else {
+            if self.is_stopping && self.handover.is_none() {
+                self.handover = Some(Handover::new(raft, None, Box::new(drop)));
+            }
+            return Ok(());
+        };
+        tracing::warn!(term, "stepping down as leader: {reason}");
+        self.me.raft.step_down();
+        // A heartbeat of this tick would renew the followers' lease if it arrived after the notice.
+        self.flush()?;
+        // Followers that still hear this node need not wait a whole election timeout.
+        self.others().for_each(|other| self.send(other.id, &other.address, Body::Abdicated { term }));
+        Ok(())
+    }
+}

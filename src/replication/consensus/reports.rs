@@ -1,0 +1,158 @@
+//! Exchanges health reports with the other members, and passes their consequences to the replica.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::{Consensus, disks};
+use crate::engine::replicated::Allowance;
+use crate::format::FIRST_CLUSTER_VERSION;
+use crate::io::Fs;
+use crate::replication::agreement::Profile;
+use crate::replication::api::NodeId;
+use crate::replication::health::{Activity, Health, Wishes};
+use crate::replication::membership::Member;
+use crate::replication::messages::{Donors, Order};
+use crate::replication::wire::{Body, PING, Sender, Wire};
+
+/// Maximum corrupt files that a report names.
+const NAMED_FILES: usize = 8;
+
+impl<F: Fs> Consensus<F> {
+    /// The other members. One that this node replaces has its address, and would never respond.
+    pub(super) fn others(&self) -> impl Iterator<Item = &Member> {
+        let members = self.me.raft.members().0.iter();
+        members.filter(|member| {
+            member.id != self.me.raft.id() && !member.address.eq_ignore_ascii_case(&self.address)
+        })
+    }
+
+    /// Whether this node and another both know the packets that release 0.2.0 lacks.
+    pub(super) fn exchanges_reports(&self, id: NodeId) -> bool {
+        self.formats.newest.min(self.peers.format(id).unwrap_or(0).max(self.format())) > FIRST_CLUSTER_VERSION
+    }
+
+    pub(super) fn allowance(&self) -> Allowance {
+        let (raft, activity) = (&self.me.raft, self.data.activity(&self.me.raft));
+        match activity {
+            Activity::Fetching => Allowance::default(),
+            _ => disks::own(raft, self.data.facts().space, self.reserve_bytes, activity == Activity::Blocked),
+        }
+    }
+
+    pub(super) fn health(&self) -> Health {
+        let (raft, facts) = (&self.me.raft, self.data.facts());
+        let suspects = self.data.open_data().map(|data| data.status.suspects.list()).unwrap_or_default();
+        Health {
+            version: env!("CARGO_PKG_VERSION").into(),
+            term: raft.term(),
+            committed: self.point(raft.committed()).unwrap_or_default(),
+            applied: self.data.applied(raft),
+            activity: if self.is_stopping { Activity::Recovering } else { self.data.activity(raft) },
+            voters: raft.members().voters().map(|voter| voter.id).collect(),
+            silent: self.others().map(|other| other.id).filter(|id| self.peers.seen(*id).is_none()).collect(),
+            diverged: self.me.diverged.iter().copied().collect(),
+            free_bytes: raft.log().free_bytes(),
+            allowance: self.allowance(),
+            live_segments: facts.live_segments,
+            wishes: if self.data.is_ready(raft) { facts.wishes } else { Wishes::default() },
+            corrupt: suspects.iter().take(NAMED_FILES).map(|suspect| suspect.to_string().into()).collect(),
+            weaknesses: self.weaknesses.clone(),
+            profile: self.profile.1.clone(),
+        }
+    }
+
+    pub(super) fn send_report(&self, to: NodeId, address: &Arc<str>) {
+        if self.exchanges_reports(to) && !self.me.raft.log().entries.base().is_blank() {
+            self.send(to, address, Body::Health(self.health().encode().into()));
+        }
+    }
+
+    /// Reports to all members, and to a leader that this node does not know as a member yet.
+    pub(super) fn send_reports(&self) {
+        if self.me.is_removed {
+            return;
+        }
+        let raft = &self.me.raft;
+        let leader = raft.leader().filter(|id| raft.members().get(*id).is_none());
+        let leader = leader.and_then(|id| Some((id, self.peers.address(id)?)));
+        for (id, address) in self.others().map(|other| (other.id, &other.address)).chain(leader) {
+            self.send_report(id, address);
+            // Every release responds to a probe, and the newer ones also announce their version.
+            if self.format() == FIRST_CLUSTER_VERSION {
+                self.send(id, address, Body::Probe { probe: PING });
+            }
+        }
+    }
+
+    pub(super) fn receive_report(&mut self, from: Sender, mut report: Bytes) {
+        let Ok(health) = Health::take(&mut report) else { return };
+        let is_member = self.me.raft.members().get(from.id).is_some();
+        if is_member && self.report_diverges(&health) {
+            self.note_divergence(from.id);
+        }
+        self.peers.note_report(from, Some(health));
+        self.compare_settings();
+    }
+
+    /// Finds the settings because of which this node must leave the leadership to others.
+    pub(super) fn compare_settings(&mut self) {
+        let known = || self.others().filter_map(|other| Some((other, self.peers.profile(other.id)?)));
+        let mut weaknesses: Vec<Arc<str>> = Vec::new();
+        if known().any(|(_, profile)| *profile != self.profile.0) {
+            let is_present = |other: &Member| {
+                other.is_voter
+                    && !self.ignores(other.id)
+                    && self.peers.seen(other.id).or(self.peers.recent(other.id)).is_some()
+            };
+            let profiles: Vec<Profile> = known()
+                .map(|(other, profile)| if is_present(other) { profile.clone() } else { profile.absent() })
+                .collect();
+            weaknesses
+                .extend(self.profile.0.weaknesses(&Vec::from_iter(&profiles)).into_iter().map(Arc::from));
+        }
+        if weaknesses != self.weaknesses && !weaknesses.is_empty() {
+            let settings = weaknesses.join(", ");
+            tracing::warn!(
+                settings,
+                "this node will not lead, because other members have stronger settings; give all the same"
+            );
+        }
+        self.weaknesses = weaknesses;
+    }
+
+    /// Tells a leading replica how much the majority can store, if that has changed.
+    pub(super) fn limit_leader(&mut self) {
+        if self.me.raft.is_leader() {
+            self.data.allow(disks::of_majority(&self.me.raft, &self.peers));
+        }
+    }
+
+    /// Once per heartbeat: starts repairs, and has the leader do what the members' repairs and full disks wait for.
+    pub(super) fn tend_data(&mut self) {
+        if self.data.open_data().is_some_and(|data| !data.status.suspects.list().is_empty()) {
+            let reachable = self
+                .others()
+                .filter(|other| self.peers.health(other.id).is_some() && !self.ignores(other.id));
+            (self.outlets.replica)(Order::Repair(Donors {
+                me: self.sender(),
+                members: reachable.cloned().collect(),
+            }));
+        }
+        if self.data.is_leading() {
+            let others = self.others().filter(|other| !self.ignores(other.id));
+            let wishes = others.filter_map(|other| Some(self.peers.health(other.id)?.wishes));
+            for wishes in
+                wishes.chain([self.data.facts().wishes]).filter(|wishes| *wishes != Wishes::default())
+            {
+                (self.outlets.replica)(Order::Grant(wishes));
+            }
+        }
+        let leader = self.me.raft.leader().and_then(|leader| self.peers.health(leader));
+        if let Some(leader) =
+            leader.filter(|leader| leader.activity == Activity::Serving && leader.corrupt.is_empty())
+        {
+            self.data.skip_if_blocked(&self.me.raft, leader.live_segments, leader.committed.mark.seq);
+        }
+    }
+}

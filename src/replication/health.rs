@@ -1,0 +1,82 @@
+//! What each member tells all others about itself, once per heartbeat (`docs/adr/0062`).
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::api::NodeId;
+use super::wire::fields;
+use crate::engine::replicated::{Allowance, Mark};
+use crate::types::FileNumber;
+
+/// An entry of the Raft log. Two histories that diverged can have equal terms, but their log times differ.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Point {
+    pub(super) index: u64,
+    pub(super) term: u64,
+    pub(super) mark: Mark,
+}
+
+/// What the data directory is doing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Activity {
+    #[default]
+    Recovering,
+    Fetching,
+    /// It cannot apply the next commit or store a snapshot, because the disk is full.
+    Blocked,
+    CatchingUp,
+    Following,
+    Serving,
+}
+
+/// What a member needs from the leader.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Wishes {
+    /// Any commit, after which it can take another checkpoint.
+    pub(super) commit: bool,
+    /// The end of this segment, so that it can be repaired.
+    pub(super) seal: Option<FileNumber>,
+}
+
+/// A later release may append fields.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Health {
+    pub(super) version: Arc<str>,
+    pub(super) term: u64,
+    pub(super) committed: Point,
+    pub(super) applied: u64,
+    pub(super) activity: Activity,
+    pub(super) voters: Vec<NodeId>,
+    /// The members that it does not hear.
+    pub(super) silent: Vec<NodeId>,
+    /// The members whose history differs from its own.
+    pub(super) diverged: Vec<NodeId>,
+    pub(super) free_bytes: u64,
+    pub(super) allowance: Allowance,
+    pub(super) live_segments: u64,
+    pub(super) wishes: Wishes,
+    /// Some of its corrupt files, in words.
+    pub(super) corrupt: Vec<Arc<str>>,
+    /// The settings because of which it does not lead.
+    pub(super) weaknesses: Vec<Arc<str>>,
+    /// An encoded `Profile`.
+    pub(super) profile: Bytes,
+}
+
+impl Health {
+    /// Whether its data directory is open and keeps up with its Raft log.
+    pub(super) fn is_ready(&self) -> bool {
+        matches!(self.activity, Activity::Following | Activity::Serving)
+    }
+}
+
+fields! {
+    Point { index, term, mark }
+    Wishes { commit, seal }
+    Allowance { pushes, moves, full_free_bytes }
+    Health {
+        version, term, committed, applied, activity, voters, silent, diverged, free_bytes, allowance, live_segments,
+        wishes, corrupt, weaknesses, profile
+    }
+}

@@ -1,0 +1,166 @@
+//! How much disk space the Raft log takes, and how it stays writable on a full disk (`docs/adr/0062`).
+
+use std::io;
+use std::path::PathBuf;
+
+use super::{FILE_BYTES, FILES, Place, RaftLog};
+use crate::engine::index_file::remove_if_there;
+use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode};
+
+/// Maximum number of files that are kept for absent members. Each start adds one.
+const FILES_MAX: usize = 4096;
+
+/// Limits of what is kept beyond `retained_bytes` for members that are catching up: open files, and the memory of the
+/// entries' positions.
+const HELD_FILES_MAX: usize = 512;
+const HELD_MEMORY_BYTES: u64 = 128 << 20;
+
+/// Maximum size of the file that is deleted when a write finds the disk full.
+const BALLAST_BYTES: u64 = 4 << 20;
+
+/// What the log knows about its disk, and who needs its entries.
+#[derive(Debug)]
+pub(super) struct Budget {
+    /// The last measurement, less what was written since.
+    pub(super) free_bytes: u64,
+    /// Entries that were accepted and are not written yet.
+    promised_bytes: u64,
+    /// Below this much free space, the data directory needs it more than an absent member does.
+    ample_bytes: u64,
+    /// Entries up to here are committed and durable in the data directory.
+    purgeable: u64,
+    /// Every reachable member has the entries up to here.
+    replicated: u64,
+}
+
+impl Default for Budget {
+    fn default() -> Budget {
+        Budget { free_bytes: u64::MAX, promised_bytes: 0, ample_bytes: 0, purgeable: 0, replicated: u64::MAX }
+    }
+}
+
+impl<F: Fs> Place<F> {
+    fn ballast(&self) -> PathBuf {
+        self.layout.raft_dir().join("reserve")
+    }
+
+    /// Runs a write. If the disk is full, it frees the ballast and repeats the whole write.
+    pub(super) fn write<T>(&self, mut write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+        match write() {
+            Err(error)
+                if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) =>
+            {
+                self.free_ballast()?;
+                write()
+            }
+            written => written,
+        }
+    }
+
+    fn free_ballast(&self) -> io::Result<()> {
+        [self.ballast(), self.spare()].iter().try_for_each(|path| remove_if_there(&self.fs, path))?;
+        self.fs.sync_dir(&self.layout.raft_dir())
+    }
+
+    fn tend_ballast(&self, free_bytes: u64) -> io::Result<()> {
+        let bytes = BALLAST_BYTES.min(self.file_bytes()).next_multiple_of(BLOCK_BYTES as u64);
+        match self.fs.links(&self.ballast()) {
+            Ok(_) if free_bytes < bytes => self.free_ballast(),
+            Err(_) if free_bytes >= 4 * bytes => {
+                let file = self.fs.open(&self.ballast(), OpenMode::Create)?;
+                if !file.allocate_zeroed(bytes)? {
+                    file.write_at(0, &AlignedBuf::zeroed(bytes as usize))?;
+                }
+                Ok(())
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+impl<F: Fs> RaftLog<F> {
+    pub(in crate::replication) fn free_bytes(&self) -> u64 {
+        self.budget.free_bytes
+    }
+
+    /// Whether the remaining space must be left to commits that free some.
+    pub(in crate::replication) fn is_low_on_space(&self) -> bool {
+        self.budget.free_bytes < self.place.file_bytes()
+    }
+
+    /// Reserves space for entries of this size in the next batch. Some always remains for votes.
+    pub(in crate::replication) fn promise(&mut self, bytes: u64) -> bool {
+        let promised = self.budget.promised_bytes + bytes;
+        let fits = 2 * promised + FILE_BYTES.0 <= self.budget.free_bytes;
+        if fits {
+            self.budget.promised_bytes = promised;
+        }
+        fits
+    }
+
+    /// Allows the removal of entries up to `applied`. Those after `replicated` stay while the disk has space.
+    pub(in crate::replication) fn set_purgeable(&mut self, applied: u64, replicated: u64) {
+        (self.budget.purgeable, self.budget.replicated) = (applied, replicated);
+        self.budget.promised_bytes = 0;
+    }
+
+    /// Measures the disk, and removes files now if waiting for the next one would waste space.
+    pub(in crate::replication) fn review_space(&mut self, ample_bytes: u64) -> io::Result<()> {
+        self.budget.ample_bytes = ample_bytes;
+        self.measure()?;
+        if let Err(error) = self.place.tend_ballast(self.budget.free_bytes) {
+            tracing::debug!("cannot reserve space for the Raft log: {error}");
+        }
+        let obsolete: u64 = self.files.iter().take(self.obsolete().0).map(|file| file.end).sum();
+        let worthwhile = if self.is_short() { self.file_limit() / 2 } else { 3 * self.place.file_bytes() };
+        if obsolete >= worthwhile { self.roll() } else { Ok(()) }
+    }
+
+    pub(super) fn measure(&mut self) -> io::Result<()> {
+        self.budget.free_bytes = self.place.fs.free_bytes(self.place.layout.root())?;
+        Ok(())
+    }
+
+    fn is_short(&self) -> bool {
+        self.budget.free_bytes < self.budget.ample_bytes
+    }
+
+    /// Whether an obsolete file of this size should be kept for reuse.
+    pub(super) fn recycles(&self, bytes: u64) -> bool {
+        !self.is_short() && bytes <= 4 * self.place.file_bytes()
+    }
+
+    /// The size at which a file ends. Files grow with the log, and shrink with the free space.
+    pub(super) fn file_limit(&self) -> u64 {
+        let usual = self.place.file_bytes() << (self.files.len() as u64 / (2 * FILES)).min(10);
+        usual.min(self.budget.free_bytes / 4).clamp(FILE_BYTES.0, FILE_BYTES.1)
+    }
+
+    /// The number of files that can be removed, and the last index in them.
+    pub(super) fn obsolete(&self) -> (usize, u64) {
+        let Budget { mut free_bytes, ample_bytes, purgeable, replicated, .. } = self.budget;
+        let retained_bytes = self.place.retained_bytes;
+        let held_entries =
+            crate::memory::buffer_bytes(HELD_MEMORY_BYTES) / size_of::<super::entries::Slot>() as u64;
+        let (mut obsolete, mut index) = (0, self.entries.base().index);
+        let limit = purgeable.min(self.hard.commit).max(index);
+        let mut bytes: u64 = self.files.iter().map(|file| file.file_bytes).sum();
+        for file in &self.files {
+            let (last, files) = (self.entries.last_in(file.number), self.files.len() - obsolete);
+            bytes -= file.file_bytes;
+            let is_retained = bytes < retained_bytes && free_bytes >= ample_bytes && files <= FILES_MAX;
+            // At most half of the space that the data directory can spare.
+            let held_bytes =
+                free_bytes.saturating_sub(ample_bytes).max(self.place.file_bytes().min(free_bytes / 2));
+            let is_held = last > replicated
+                && bytes < held_bytes
+                && files <= HELD_FILES_MAX
+                && self.entries.last_index() - last < held_entries;
+            if last > limit || (last > index && (is_retained || is_held)) {
+                break;
+            }
+            (obsolete, index, free_bytes) = (obsolete + 1, last, free_bytes.saturating_add(file.file_bytes));
+        }
+        (obsolete, index)
+    }
+}
