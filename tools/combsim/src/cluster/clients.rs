@@ -17,7 +17,7 @@ const GROUP: &str = "workers";
 const PARTITIONS: [&str; 2] = ["a", "b"];
 
 /// Its messages expire at once, so nothing is required of them.
-const SCRATCH: &str = "scratch";
+pub(super) const SCRATCH: &str = "scratch";
 
 const OUTSTANDING_MAX: usize = 6;
 const TIMEOUT_US: u64 = 3 * ELECTION_ROUNDS * ROUND_US;

@@ -5,7 +5,7 @@ use comb::replication::Change;
 
 use super::{Cluster, ELECTION_ROUNDS, Host};
 use crate::chance::Chance;
-use crate::failure::Failure;
+use crate::failure::{Failure, Invariant, check};
 
 pub(super) struct Nemesis {
     chance: Chance,
@@ -29,7 +29,12 @@ impl Nemesis {
 
     pub(super) fn act(&mut self, cluster: &mut Cluster) -> Result<(), Failure> {
         let is_whole = cluster.excluded.is_none() && cluster.is_whole();
-        self.whole_rounds = if is_whole { self.whole_rounds + 1 } else { 0 };
+        let problems: Vec<_> = cluster.hosts.iter().flat_map(Host::problems).collect();
+        check(!problems.contains(&"diverged"), Invariant::Consensus, || {
+            "histories have diverged".to_owned()
+        })?;
+        self.whole_rounds =
+            if is_whole && !problems.contains(&"corrupt") { self.whole_rounds + 1 } else { 0 };
         if self.chance.one_in(self.fault_one_in) {
             self.strike(cluster);
         }
@@ -58,7 +63,7 @@ impl Nemesis {
         let any = self.chance.index(hosts);
         let victim = cluster.leader().filter(|_| self.chance.one_in(2)).unwrap_or(any);
         let how = self.chance.pick(&[Crash::Power, Crash::Kill]);
-        let (kind, may_lose) = (self.chance.below(21), self.whole_rounds > 2);
+        let (kind, may_lose) = (self.chance.below(25), self.whole_rounds > 2);
         let host = cluster.host(victim);
         let name = match kind {
             0 | 1 => {
@@ -125,6 +130,14 @@ impl Nemesis {
                 "removals"
             }
             19 | 20 if may_lose && self.corrupt(cluster, victim) => "corruptions",
+            21 | 22 => {
+                let host = cluster.host(victim);
+                host.limit_disk(host.disk.used_bytes() + self.chance.pick(&[4 << 10, 100 << 10, 400 << 10]));
+                // The Raft log's reserve can be smaller than a commit here.
+                host.is_stormy = true;
+                "small disks"
+            }
+            23 | 24 if may_lose && self.corrupt_segments(cluster, victim) => "corrupt segments on two nodes",
             _ => return,
         };
         tracing::debug!(victim, now = cluster.now(), blocked = ?cluster.network.blocked, "fault: {name}");
@@ -152,6 +165,24 @@ impl Nemesis {
         });
         let damage = self.chance.pick(&[Damage::FlipBit, Damage::ZeroBlock, Damage::Misdirect]);
         files.get(self.chance.index(files.len())).is_some_and(|path| host.disk.damage(path, damage))
+    }
+
+    /// Corrupts a sealed segment on two nodes, in different places. Pops do not read the headers that it chooses.
+    fn corrupt_segments(&mut self, cluster: &mut Cluster, victim: usize) -> bool {
+        if cluster.hosts.iter().any(|host| !host.problems().is_empty() || host.is_stormy) {
+            return false;
+        }
+        [(victim, 30), ((victim + 1) % cluster.hosts.len(), 4096 + 30)].into_iter().all(
+            |(index, position)| {
+                let host = cluster.host(index);
+                let mut files = host.disk.files();
+                files.retain(|path| {
+                    path.starts_with("/data/segments") && path.extension().is_some_and(|it| it == "idx")
+                });
+                let path = files.get(self.chance.index(files.len()));
+                path.is_some_and(|path| host.flip_bit(&path.with_extension("seg"), position).is_ok())
+            },
+        )
     }
 
     /// Ends all faults and waits until the cluster is whole.

@@ -1,13 +1,16 @@
 //! One machine: a disk, a clock, and perhaps a running node.
 
+use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use comb::broker::handle::{Answers, Handle, deliver};
 use comb::broker::start::BrokerSettings;
+use comb::broker::status::Status;
 use comb::format::FORMAT_VERSION;
 use comb::io::sim::{Crash, Faults, SimDisk};
-use comb::io::{Clock, IdSource, ManualClock};
-use comb::replication::sim::{SimNode, set_newest_format};
+use comb::io::{AlignedBuf, BLOCK_BYTES, Clock, Fs, FsFile, IdSource, ManualClock, OpenMode, ReadAt};
+use comb::replication::sim::{SimNode, critical_problems, report_corruption, set_newest_format};
 use comb::replication::{ClusterStatus, Event, Exit, Leadership, NodeSettings};
 use tokio::sync::mpsc;
 
@@ -39,7 +42,11 @@ pub struct Host {
     pub(super) hands: ManualClock,
     /// The broker that serves here, and its term.
     pub(super) broker: Option<(u64, Handle, mpsc::UnboundedReceiver<Answers>)>,
-    clock: Clock,
+    pub(super) clock: Clock,
+    /// The directory that was opened last.
+    opened: Option<Arc<Status>>,
+    /// Files that were corrupted. The scrub reports them after each recovery.
+    corrupted: Vec<PathBuf>,
     chance: Chance,
 }
 
@@ -68,6 +75,8 @@ impl Host {
             hands,
             broker: None,
             clock,
+            opened: None,
+            corrupted: Vec::new(),
             chance,
         }
     }
@@ -92,6 +101,31 @@ impl Host {
     #[must_use]
     pub fn broker(&self) -> Option<(u64, &Handle)> {
         self.broker.as_ref().map(|(term, handle, _)| (*term, handle))
+    }
+
+    /// The codes of the critical problems that the running node reports.
+    #[must_use]
+    pub fn problems(&self) -> Vec<&'static str> {
+        self.status().as_ref().map(critical_problems).unwrap_or_default()
+    }
+
+    /// Sets the size of the disk.
+    pub fn limit_disk(&self, capacity_bytes: u64) {
+        self.disk.set_faults(Faults { capacity_bytes, ..Faults::crashes_only() });
+    }
+
+    /// Corrupts a byte, and has the scrub find it.
+    ///
+    /// # Errors
+    /// The disk fails, or the file is shorter.
+    pub fn flip_bit(&mut self, path: &Path, position: u64) -> io::Result<()> {
+        self.opened.iter().for_each(|status| report_corruption(status, path));
+        self.corrupted.push(path.to_owned());
+        let (file, offset) = (self.disk.fs().open(path, OpenMode::Write)?, position % BLOCK_BYTES as u64);
+        let mut block = AlignedBuf::from(&file.read_at(position - offset, BLOCK_BYTES)?[..]);
+        block.as_mut_slice().get_mut(offset as usize).into_iter().for_each(|byte| *byte ^= 4);
+        file.write_at(position - offset, &block)?;
+        file.sync_data()
     }
 
     /// Applies `installed_format`, before `init` or a start.
@@ -120,6 +154,7 @@ impl Host {
     /// Replaces the disk with an empty one.
     pub fn wipe(&mut self) {
         self.crash(Crash::Power);
+        self.corrupted.clear();
         (self.disk, self.is_stormy) = (SimDisk::new(self.chance.bits(), Faults::crashes_only()), false);
     }
 
@@ -147,6 +182,10 @@ impl Host {
                 Some(Event::Leading(Leadership { term, handle, answers, status, .. })) => {
                     assert!(Arc::ptr_eq(&status, handle.status()));
                     (self.broker, serves) = (Some((term, handle, answers)), Some(term));
+                }
+                Some(Event::Opening(status)) => {
+                    self.corrupted.iter().for_each(|path| report_corruption(&status, path));
+                    self.opened = Some(status);
                 }
                 Some(Event::Deposed) => self.broker = None,
                 Some(Event::Resigning) => node.drained(),

@@ -5,6 +5,7 @@
 
 mod clients;
 pub mod commands;
+mod conversion;
 mod faults;
 mod host;
 mod network;
@@ -39,6 +40,11 @@ pub fn run(seed: u64) -> Result<Counts, Failure> {
         let mut cluster = Cluster::new(seed, chance.pick(&[3, 3, 3, 5]));
         let (mut clients, mut nemesis) = (Clients::new(seed), Nemesis::new(seed));
         let mut upgrade = Upgrade::new(seed, &mut cluster);
+        if cluster.host(0).installed_format == comb::format::FORMAT_VERSION && chance.one_in(3) {
+            let sizes: Vec<u64> = (0..chance.below(8)).map(|_| chance.pick(&[10, 12_000])).collect();
+            cluster.host(0).run_alone((clients::SCRATCH, "a"), &sizes)?;
+            cluster.count("conversions");
+        }
         cluster.found()?;
         // In the other histories, faults also hit the cluster while it forms.
         if !chance.one_in(4) {
@@ -53,6 +59,10 @@ pub fn run(seed: u64) -> Result<Counts, Failure> {
         Upgrade::finish(&mut cluster);
         nemesis.finish(&mut cluster)?;
         Upgrade::confirm(&mut cluster)?;
+        // In a healthy cluster, any one node can be lost.
+        cluster.become_healthy()?;
+        let victim = chance.index(cluster.hosts.len());
+        cluster.host(victim).crash(comb::io::sim::Crash::Power);
         clients.finish(&mut cluster)?;
         cluster.compare_states()?;
         Ok(cluster.counts)

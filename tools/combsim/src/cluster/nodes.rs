@@ -11,7 +11,7 @@ use comb::engine::machine::Snapshot;
 use comb::engine::recovery::recover;
 use comb::format::FORMAT_VERSION;
 use comb::io::sim::Crash;
-use comb::replication::sim::{SimNode, outline, required_format};
+use comb::replication::sim::{SimNode, critical_problems, is_released_kind, outline, required_format};
 use comb::replication::{Change, ClusterStatus, Exit, NodeId, Role};
 use comb::types::{LogId, Seq};
 use tokio::sync::oneshot;
@@ -64,7 +64,10 @@ fn describe(status: &ClusterStatus) -> String {
     let members: Vec<_> =
         status.members.iter().map(|member| (member.is_voter, member.matched_index)).collect();
     let indexes = [purged_index, applied_index, commit_index, last_index];
-    format!("{role:?} in term {term}, indexes {indexes:?}, snapshot {snapshot:?}, members {members:?}")
+    format!(
+        "{role:?} in term {term}, indexes {indexes:?}, snapshot {snapshot:?}, members {members:?}, {:?}",
+        critical_problems(status)
+    )
 }
 
 impl Cluster {
@@ -148,9 +151,13 @@ impl Cluster {
             while let Some((to, packet)) = self.network.arrival(self.round) {
                 // Release 0.2.0 ignores the packets of a newer format version.
                 let host = self.host(to);
-                if host.running_format == FORMAT_VERSION
-                    || required_format(packet.clone()) <= Some(host.running_format)
-                {
+                let is_old = host.running_format < FORMAT_VERSION;
+                if is_old && required_format(packet.clone()) > Some(host.running_format) {
+                    continue;
+                }
+                if is_old && !is_released_kind(packet.clone()) {
+                    self.count("packets that the release does not know");
+                } else {
                     host.node.iter().for_each(|node| node.receive(packet.clone()));
                 }
             }
@@ -271,6 +278,21 @@ impl Cluster {
         self.leader().ok_or_else(|| Failure::new(Invariant::Progress, "there is no leader"))
     }
 
+    /// Heals the cluster, and waits until no node has reported a critical problem for an election timeout.
+    ///
+    /// # Errors
+    /// A problem remains.
+    pub fn become_healthy(&mut self) -> Result<(), Failure> {
+        self.heal()?;
+        let (mut rounds, mut started) = (0, Ok(()));
+        self.until("the cluster is healthy", |cluster| {
+            started = (0..cluster.hosts.len()).try_for_each(|index| cluster.start(index));
+            rounds = if cluster.hosts.iter().all(|host| host.problems().is_empty()) { rounds + 1 } else { 0 };
+            started.is_err() || rounds > ELECTION_ROUNDS
+        })?;
+        started
+    }
+
     /// Sends a command to the broker of a host, if it has one that takes it.
     pub fn send(&mut self, host: usize, command: impl FnOnce(&Handle) -> Command) -> Option<Pending> {
         let (sent, newest_term) = (self.now(), self.newest_term);
@@ -348,6 +370,16 @@ impl Cluster {
             let (layout, engine) = (Layout::new(&host.settings.data), &host.settings.engine);
             let recovered = recover::<State, _>(&host.disk.fs(), &layout, engine, LogId(1), &|_, _| ())
                 .map_err(|error| Failure::new(Invariant::Recovery, format!("node {index}: {error}")))?;
+            // Recovery does not read the segments that a checkpoint covers.
+            for segment in layout.indexes(&host.disk.fs()).unwrap_or_default() {
+                let read =
+                    comb::engine::index_file::rebuild(&host.disk.fs(), &layout, recovered.parts.log, segment);
+                check(
+                    read.is_ok() || recovered.parts.dropped.contains(&segment),
+                    Invariant::Recovery,
+                    || format!("node {index}: {read:?}"),
+                )?;
+            }
             let mut records = Vec::new();
             Snapshot::default().slice(&recovered.machine, usize::MAX, &mut |record| {
                 let mut bytes = Vec::new();

@@ -53,6 +53,10 @@ impl Upgrade {
 
     /// Waits until every node has committed the current version.
     pub(super) fn confirm(cluster: &mut Cluster) -> Result<(), Failure> {
+        let unknown = "packets that the release does not know";
+        check(!cluster.counts.contains_key(unknown), Invariant::Consensus, || {
+            format!("an old node got {unknown}")
+        })?;
         let is_upgraded =
             |host: &Host| host.status().is_some_and(|it| it.format_version == Some(FORMAT_VERSION));
         cluster.until("the format version is committed", |cluster| cluster.hosts.iter().all(is_upgraded))

@@ -1,6 +1,9 @@
 //! Simulated clusters: random histories, and scenarios that they would rarely reach.
 
 mod counterexamples;
+mod disks;
+mod mistakes;
+mod repair;
 mod snapshots;
 mod versions;
 
@@ -10,7 +13,7 @@ use comb::io::BLOCK_BYTES;
 use comb::replication::sim::outline;
 use comb::replication::{Change, Role};
 use comb::types::FileNumber;
-use combsim::cluster::{Cluster, ELECTION_ROUNDS, Pending, ROUND_US, commands};
+use combsim::cluster::{Cluster, ELECTION_ROUNDS, Host, Pending, ROUND_US, commands};
 
 const QUEUE: (&str, &str) = ("q", "p");
 
@@ -21,6 +24,10 @@ fn three(seed: u64, retained_bytes: u64) -> (Cluster, usize, [usize; 2]) {
 
 /// The same, with builds whose newest format version is `format`.
 fn three_at(seed: u64, retained_bytes: u64, format: u16) -> (Cluster, usize, [usize; 2]) {
+    three_with(seed, retained_bytes, |host| host.installed_format = format)
+}
+
+fn three_with(seed: u64, retained_bytes: u64, adjust: impl Fn(&mut Host)) -> (Cluster, usize, [usize; 2]) {
     let mut cluster = Cluster::new(seed, 3);
     for host in &mut cluster.hosts {
         let engine = &mut host.settings.engine;
@@ -28,7 +35,7 @@ fn three_at(seed: u64, retained_bytes: u64, format: u16) -> (Cluster, usize, [us
             (64 << 10, 64 << 10, 48 << 10);
         (engine.pipeline_depth, engine.checkpoint_cursor_bytes, engine.noop_idle_us) = (3, 4 << 10, 1000);
         host.node_settings.retained_bytes = retained_bytes;
-        host.installed_format = format;
+        adjust(host);
     }
     cluster.found().unwrap();
     let leader = cluster.heal().unwrap();
@@ -97,9 +104,16 @@ fn snapshot_packets(cluster: &Cluster) -> u64 {
     cluster.counts.get("snapshot packets").copied().unwrap_or(0)
 }
 
+/// The snapshots and bytes that a host has fetched since its last start.
+fn fetched_by(cluster: &mut Cluster, host: usize) -> (u64, u64) {
+    comb::replication::sim::fetched(&cluster.host(host).status().unwrap())
+}
+
 fn files(cluster: &Cluster, host: usize, extension: &str) -> Vec<std::path::PathBuf> {
     let mut files = cluster.hosts[host].disk.files();
-    files.retain(|path| path.extension().is_some_and(|found| found == extension));
+    files.retain(|path| {
+        path.extension().is_some_and(|found| found == extension) && !path.starts_with("/data/incoming")
+    });
     files
 }
 
@@ -126,6 +140,9 @@ fn random_histories_keep_every_rule() {
         "unknown outcomes",
         "proven effects",
         "upgrades",
+        "conversions",
+        "small disks",
+        "corrupt segments on two nodes",
     ] {
         assert!(counts.contains_key(event), "no history has {event}: {counts:?}");
     }

@@ -85,3 +85,52 @@ fn a_donor_that_restarts_does_not_continue_a_transfer_from_another_image() {
     rounds(&mut cluster, 3);
     assert_eq!(read_on(&mut cluster, new), Vec::from_iter(0..8));
 }
+
+#[test]
+fn the_followers_of_a_converted_idle_node_fetch_one_snapshot() {
+    for seed in 0..6 {
+        let mut cluster = Cluster::new(seed, 3);
+        cluster.host(0).run_alone(QUEUE, &vec![12_000; 1 + 2 * seed as usize]).unwrap();
+        cluster.found().unwrap();
+        cluster.heal().unwrap();
+        (0..3).for_each(|host| assert_eq!(read_on(&mut cluster, host), Vec::from_iter(0..=2 * seed)));
+        assert_eq!([0, 1, 2].map(|host| fetched_by(&mut cluster, host).0), [0, 1, 1]);
+    }
+}
+
+#[test]
+fn a_node_rejoins_although_more_is_written_during_its_snapshot_than_the_log_retains() {
+    let (mut cluster, _, [slow, other]) = three(5, 0);
+    (0..30).for_each(|number| push(&mut cluster, number, 25_000));
+    cluster.host(slow).wipe();
+    cluster.start(slow).unwrap();
+    cluster.until("the transfer begins", |cluster| fetched_by(cluster, slow).0 == 1).unwrap();
+    cluster.host(slow).is_storage_paused = true;
+    (30..45).for_each(|number| push(&mut cluster, number, 25_000));
+    cluster.change(Change::Transfer(None));
+    (45..50).for_each(|number| push(&mut cluster, number, 25_000));
+    assert!(cluster.leader() == Some(other) && cluster.host(other).problems().contains(&"not_ready"));
+    assert_eq!(read_on(&mut cluster, slow), Vec::from_iter(0..50));
+    assert_eq!(fetched_by(&mut cluster, slow).0, 1);
+    rounds(&mut cluster, ELECTION_ROUNDS);
+    assert!((0..3).all(|host| files(&cluster, host, "log").len() < 6), "the held entries are released");
+}
+
+#[test]
+fn the_old_files_stay_until_the_snapshot_is_complete() {
+    let (mut cluster, _, [lagging, _]) = three(6, 0);
+    (0..5).for_each(|number| push(&mut cluster, number, 25_000));
+    rounds(&mut cluster, ELECTION_ROUNDS);
+    cluster.host(lagging).crash(Crash::Kill);
+    (5..60).for_each(|number| push(&mut cluster, number, 25_000));
+    let old = frames(&cluster, lagging, "seg");
+    cluster.start(lagging).unwrap();
+    let has_part = |cluster: &mut Cluster| {
+        cluster.host(lagging).status().unwrap().snapshot.is_some_and(|(done, _)| done > 0)
+    };
+    cluster.until("a part has arrived", has_part).unwrap();
+    cluster.host(lagging).crash(Crash::Power);
+    assert_eq!(frames(&cluster, lagging, "seg"), old);
+    assert!(cluster.host(lagging).disk.contents("/data/SUPERBLOCK".as_ref()).is_some());
+    assert_eq!(read_on(&mut cluster, lagging), Vec::from_iter(0..60));
+}
