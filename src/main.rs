@@ -10,8 +10,7 @@ use comb::wiring::{broker_options, fit_node_connections};
 
 #[cfg(not(feature = "system-allocator"))]
 #[global_allocator]
-static ALLOCATOR: comb::io::PrefetchingAllocator<mimalloc::MiMalloc> =
-    comb::io::PrefetchingAllocator(mimalloc::MiMalloc);
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// The configuration is wrong.
 const EXIT_CONFIGURATION: u8 = 2;

@@ -185,8 +185,7 @@ pub fn fit_node_connections(mut settings: Settings) -> Settings {
 
 fn fit_descriptors(mut config: Config, reserved: u64, per_connection: u64) -> Config {
     let Some(files) = crate::io::raise_file_limit() else { return config };
-    // Each HTTP worker may open an io_uring instance for its responses.
-    let storage = broker_settings(&config).engine.descriptors() + reserved + u64::from(config.http.workers);
+    let storage = broker_settings(&config).engine.descriptors() + reserved;
     let room = u32::try_from((files.saturating_sub(storage) / per_connection).max(1)).unwrap_or(u32::MAX);
     if room < config.limits.connections {
         let wanted = config.limits.connections;

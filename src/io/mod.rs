@@ -28,11 +28,10 @@ pub(crate) mod mapped;
 mod memory;
 pub(crate) mod page_cache;
 mod pool;
-pub(crate) mod prefetch;
 mod process;
 mod progress;
+mod released;
 pub(crate) mod schedule;
-pub(crate) mod send_ring;
 #[cfg(any(test, feature = "sim"))]
 pub mod sim;
 mod spawn;
@@ -55,9 +54,9 @@ pub use fs::{DirectFile, OsFs};
 pub use lock::{LockGuard, lock_holder};
 pub(crate) use memory::release_thread_memory;
 pub use memory::{free_kept_blocks, keep_large_blocks_apart, set_memory_release, trim_heap};
-pub use prefetch::PrefetchingAllocator;
 pub(crate) use process::machine_memory;
 pub use process::{Usage, disk_usage, host_name, memory_limit};
+pub use released::PrefetchingAllocator;
 pub use spawn::{create_data_dir, raise_file_limit, spawn};
 pub use wake::Waker;
 

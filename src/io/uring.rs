@@ -404,7 +404,7 @@ impl Drop for UringRing {
 }
 
 /// Sets up with the options that spare the kernel interruptions of this thread, as far as it knows them.
-pub(super) fn build(entries: u32) -> io::Result<IoUring> {
+fn build(entries: u32) -> io::Result<IoUring> {
     let attempts: [fn(&mut io_uring::Builder); 3] = [
         |builder| {
             builder

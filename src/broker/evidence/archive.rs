@@ -33,7 +33,6 @@ use crate::format::ledger::{Delivery, Effect, LedgerDelta, Operation, Place};
 use crate::format::note;
 use crate::format::run::{Packing, RUN_HEADER_BYTES};
 use crate::index::Lookup;
-use crate::io::prefetch::Region;
 use crate::types::{
     GroupId, IdHash, LogTime, MessageId, Offset, OperationId, PartitionId, QueueId, QueueOptions, WallTime,
 };
@@ -223,7 +222,6 @@ impl EvidenceKeeper {
             if !is_needed && !waits_for_a_word(cx.state, operation) && !is_kept_for_recheck(operation, age_us)
             {
                 leaving.push(Leaving::of(id, row, operation));
-                Region::of(stored.result()).prefetch();
             }
         }
         for operations in leaving.chunk_by(|one, other| one.horizon_seconds == other.horizon_seconds) {

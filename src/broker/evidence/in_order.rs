@@ -23,7 +23,6 @@ use crate::format::alike::{Batch, Member};
 use crate::format::delta::{Cause, CursorState};
 use crate::format::ledger::{Evidence, Operation, Place};
 use crate::format::note;
-use crate::io::prefetch::Region;
 use crate::types::Offset;
 
 impl EvidenceKeeper {
@@ -49,8 +48,6 @@ impl EvidenceKeeper {
             return None;
         }
         let next = Offset(cursor.next.0 + items.len() as u64);
-        let sent = calls.iter().filter_map(|call| call.evidence.as_ref());
-        sent.for_each(|sent| Region::of(sent.evidence.result.as_str()).prefetch());
         let batch =
             is_alone.then(|| self.confirm_batch(cx, (partition, group), cursor.next, calls)).flatten();
         let operations = match batch {
@@ -81,7 +78,6 @@ impl EvidenceKeeper {
         let mut known = Vec::with_capacity(calls.len());
         known.extend(cx.state.ledger.within(group, partition, span).map(|(_, known)| &**known));
         let first = known.first().filter(|_| known.len() == calls.len())?;
-        known.iter().for_each(|known| Region::of(*known).prefetch());
         let context = self.step_context(cx, contract_for(cx.state, first), first, None);
         let mut operations = Ahead::default();
         operations.reserve(known.len());

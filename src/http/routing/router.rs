@@ -12,8 +12,6 @@ use super::{ApiError, Request, Route, Strictness, access, lists, strict};
 use crate::http::codec::query::decode;
 use crate::http::codec::response::{Reply, no_content};
 use crate::http::server::conn::Conn;
-use crate::http::server::footprint::{Part, note};
-use crate::io::prefetch::Region;
 
 /// The routes of one path.
 struct Methods {
@@ -113,9 +111,7 @@ async fn call(request: &mut Request, route: &'static Route) -> Reply {
     if route.is_listing {
         return Box::pin(lists::run(request, route)).await;
     }
-    let handling = (route.handler)(request);
-    note(Part::Handler, Region::of(&*handling));
-    handling.await
+    (route.handler)(request).await
 }
 
 /// The route that `dispatch` will call.

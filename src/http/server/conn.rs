@@ -21,12 +21,10 @@ use bytes::{Buf as _, Bytes};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use super::footprint::{Part, note};
 use super::head::Scan;
 use crate::broker::runtime::handle::DeliveryGuard;
 use crate::config::Limits;
 use crate::http::routing::ApiError;
-use crate::io::prefetch::Region;
 use crate::service::inflight::Charge;
 
 const IDLE: u8 = 0;
@@ -123,11 +121,6 @@ impl Conn {
         }
     }
 
-    /// Whether the response is complete, and nothing depends on when it is sent.
-    pub(super) fn may_send_later(&self) -> bool {
-        self.leaving.load(Ordering::Acquire) == LEAVING
-    }
-
     fn is_leaving(&self) -> bool {
         self.leaving.load(Ordering::Acquire) != NOT_LEAVING
     }
@@ -198,7 +191,6 @@ impl<S> Watched<S> {
         if self.conn.phase.load(Ordering::Acquire) == IDLE {
             self.conn.phase.store(HEAD, Ordering::Release);
             self.since = None;
-            note(Part::Received, Region::of(bytes));
         }
         let (conn, ambiguous) = (&self.conn, &mut self.ambiguous);
         self.scan.feed(bytes, |head| {
@@ -336,7 +328,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Watched<S> {
         let socket = Pin::new(&mut this.socket);
         let result = match bufs {
             [head, body] if head.len() + body.len() <= JOINED_BYTES => JOINED.with_borrow_mut(|joined| {
-                note(Part::Sent, Region::of(&**head));
                 joined.clear();
                 joined.extend_from_slice(head);
                 joined.extend_from_slice(body);
@@ -386,7 +377,6 @@ impl Alarm {
     /// Whether the deadline has passed; if not, the task is woken when it has.
     fn passed(&mut self, cx: &mut Context<'_>, deadline: Instant) -> bool {
         let sleep = self.0.get_or_insert_with(|| Box::pin(sleep_until(deadline)));
-        note(Part::Timer, Region::of(&**sleep));
         if sleep.deadline() > deadline {
             sleep.as_mut().reset(deadline);
         }

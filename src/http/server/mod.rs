@@ -9,10 +9,8 @@ pub(super) mod body;
 pub(super) mod browser;
 pub(crate) mod cluster;
 pub(super) mod conn;
-pub(super) mod footprint;
 pub(super) mod head;
 pub(super) mod memory;
-pub(super) mod outbox;
 mod screen;
 pub(crate) mod security;
 mod tls;
@@ -41,7 +39,6 @@ use tracing::{debug, warn};
 use self::body::{Answer, discard};
 use self::browser::Cors;
 use self::conn::{Conn, Watched};
-use self::footprint::{Part, note, noted};
 use self::memory::Connections;
 use self::screen::{HeaderSummary, screen};
 use self::security::Security;
@@ -50,7 +47,6 @@ use super::App;
 use super::routing::router::{dispatch, reject};
 use super::routing::{ApiError, Request};
 use crate::config::Limits;
-use crate::io::prefetch::Region;
 
 /// Minimum buffer limit of a connection. It grows with `limits.header_bytes`, so that the error can name that setting.
 const BUFFER_BYTES: usize = 128 * 1024;
@@ -59,8 +55,6 @@ const BUFFER_BYTES: usize = 128 * 1024;
 const HEADERS_MIN: usize = 100;
 /// And beyond the limit.
 const HEADERS_BEYOND: usize = 32;
-/// The size of one entry of a `HeaderMap`. It only decides how much is prefetched.
-const HEADER_ENTRY_BYTES: usize = 104;
 /// Pauses after a failed accept: the first and the longest.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
 /// Of a refused body: read before the answer, so that the connection lives on.
@@ -101,14 +95,10 @@ impl Responder for Arc<App> {
         peer: Option<SocketAddr>,
         conn: Arc<Conn>,
     ) -> impl Future<Output = Result<Response<Answer>, Infallible>> + Send + use<> {
-        if let Some(first) = request.headers().values().next() {
-            let bytes = request.headers().keys_len() * HEADER_ENTRY_BYTES;
-            note(Part::Headers, Region { bytes, ..Region::of(first) });
-        }
         let mut request = Request::new(Arc::clone(self), request);
         request.audit.peer = peer;
         // An async function would hold the request twice.
-        noted(Part::Service, async move {
+        async move {
             let (exchange, early) = Exchange::begin(&mut request, &conn);
             let mut response = match early {
                 Some(response) => response,
@@ -116,7 +106,7 @@ impl Responder for Arc<App> {
             };
             exchange.finish(&mut request, &mut response, conn).await;
             Ok(response)
-        })
+        }
     }
 }
 
@@ -178,16 +168,14 @@ async fn accept(
             (responder.clone(), stopping.clone(), (permit, connections.count()));
         // Separate tasks, so that a plain connection does not allocate the TLS state.
         match security.tls.clone() {
-            None => tokio::spawn(noted(Part::Task, async move {
-                let conn = Arc::new(Conn::default());
-                let socket = outbox::attach(socket, Arc::clone(&conn));
-                connection(socket, conn, Some(peer), responder, limits, stopping).await;
+            None => tokio::spawn(async move {
+                connection(socket, Some(peer), responder, limits, stopping).await;
                 drop(permit);
-            })),
-            Some(tls) => tokio::spawn(noted(Part::Task, async move {
+            }),
+            Some(tls) => tokio::spawn(async move {
                 tls_connection(&tls, socket, responder, limits, stopping).await;
                 drop(permit);
-            })),
+            }),
         };
     };
     loop {
@@ -238,7 +226,7 @@ where
 {
     let (_stop, stopping) = watch::channel(false);
     let limits = app.config.limits;
-    connection(stream, Arc::default(), None, app, limits, stopping).await;
+    connection(stream, None, app, limits, stopping).await;
 }
 
 async fn tls_connection(
@@ -254,14 +242,13 @@ async fn tls_connection(
         _ = stopping.changed() => return,
     };
     match stream {
-        Ok(stream) => connection(stream, Arc::default(), peer, responder, limits, stopping).await,
+        Ok(stream) => connection(stream, peer, responder, limits, stopping).await,
         Err(error) => debug!(%error, ?peer, "a TLS handshake failed"),
     }
 }
 
 async fn connection<S>(
     socket: S,
-    conn: Arc<Conn>,
     peer: Option<SocketAddr>,
     responder: impl Responder,
     limits: Limits,
@@ -269,7 +256,7 @@ async fn connection<S>(
 ) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    note(Part::Conn, Region::of(&*conn));
+    let conn = Arc::new(Conn::default());
     let service = service_fn(|request| responder.respond(request, peer, Arc::clone(&conn)));
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())

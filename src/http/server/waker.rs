@@ -11,8 +11,6 @@ use std::task::{Context, Poll, Wake, Waker};
 use bytes::Bytes;
 use hyper::body::{Body as _, Frame, Incoming};
 
-use super::footprint::Footprint;
-
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Wakeups {
     Passed,
@@ -26,7 +24,6 @@ thread_local! {
 
 struct Filter {
     task: Waker,
-    footprint: Footprint,
 }
 
 impl Wake for Filter {
@@ -36,25 +33,22 @@ impl Wake for Filter {
 
     fn wake_by_ref(self: &Arc<Self>) {
         match WAKEUPS.get() {
-            Wakeups::Passed => {
-                self.footprint.woken();
-                self.task.wake_by_ref();
-            }
+            Wakeups::Passed => self.task.wake_by_ref(),
             Wakeups::Held { .. } => WAKEUPS.set(Wakeups::Held { was_woken: true }),
         }
     }
 }
 
-/// Polls a connection with a waker that [`poll_frame`] can silence, and that keeps its [`Footprint`].
+/// Polls a connection with a waker that [`poll_frame`] can silence.
 pub(super) async fn filtered<F: Future>(mut connection: Pin<&mut F>) -> F::Output {
     let mut known: Option<(Arc<Filter>, Waker)> = None;
     std::future::poll_fn(|cx| {
         known.take_if(|(filter, _)| !filter.task.will_wake(cx.waker()));
-        let (filter, waker) = known.get_or_insert_with(|| {
-            let filter = Arc::new(Filter { task: cx.waker().clone(), footprint: Footprint::default() });
+        let (_, waker) = known.get_or_insert_with(|| {
+            let filter = Arc::new(Filter { task: cx.waker().clone() });
             (Arc::clone(&filter), filter.into())
         });
-        filter.footprint.poll(|| connection.as_mut().poll(&mut Context::from_waker(waker)))
+        connection.as_mut().poll(&mut Context::from_waker(waker))
     })
     .await
 }

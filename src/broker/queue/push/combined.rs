@@ -5,7 +5,7 @@
 
 use std::slice;
 
-use super::{PushPlan, plan_push, plan_unseen, probe, refuse_names, spare, stage_push};
+use super::{PushPlan, plan_push, plan_unseen, probe, refuse_names, stage_push};
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::protocol::{PushGroup, PushVerdict};
 use crate::broker::queue::growth::admit_if_ample;
@@ -13,7 +13,6 @@ use crate::broker::queue::metering::count_push;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::journal::{Fit, Journal};
-use crate::io::prefetch::Region;
 
 /// Pushes of one message each, and the results so far. The task returns itself, so that its caller frees the memory.
 #[derive(Debug, Default)]
@@ -37,7 +36,6 @@ impl Task for CombinedPush {
     fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<CombinedPush, Interrupt> {
         let CombinedPush { pushes, results } = self;
         let has_backlog_limits = cx.meters.all.policies.any_backlog_limit.get() > 0;
-        pushes.iter().skip(results.len()).flat_map(spare::regions).for_each(Region::prefetch);
         let has_memory = admit_if_ample(cx, pushes.get(results.len()..).unwrap_or_default()).is_some();
         let mut probes = Vec::new().into_iter();
         while let Some(rest) = pushes.get_mut(results.len()..) {

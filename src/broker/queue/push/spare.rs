@@ -6,7 +6,6 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::broker::protocol::PushGroup;
-use crate::io::prefetch::Region;
 
 /// Partitions of a push from which on reuse pays.
 pub(crate) const WIDE: usize = 4;
@@ -28,7 +27,7 @@ pub(crate) fn take() -> Vec<PushGroup> {
     spare().pop().unwrap_or_default()
 }
 
-/// Up to `count` empty batches, which are about to be written. None if reuse does not pay.
+/// Up to `count` empty batches. None if reuse does not pay.
 pub(crate) fn take_for(count: usize) -> Vec<PushGroup> {
     if count < WIDE {
         return Vec::new();
@@ -38,8 +37,6 @@ pub(crate) fn take_for(count: usize) -> Vec<PushGroup> {
         batches.extend(list.drain(list.len().saturating_sub(count - batches.len())..));
         spare.pop_if(|list| list.is_empty());
     }
-    drop(spare);
-    batches.iter().flat_map(regions).for_each(Region::prefetch_for_write);
     batches
 }
 
@@ -60,17 +57,6 @@ pub(crate) fn give(mut batches: Vec<PushGroup>) {
     if spare.len() < REQUESTS_MAX {
         spare.push(batches);
     }
-}
-
-/// The buffers of a batch. They pass between an HTTP thread and the storage thread.
-pub(super) fn regions(batch: &PushGroup) -> [Region; 4] {
-    let text = |text: &String| Region { start: text.as_ptr().addr(), bytes: text.capacity() };
-    [
-        text(&batch.queue),
-        text(&batch.partition),
-        Region::of_capacity(&batch.items),
-        Region::of_capacity(&batch.entries),
-    ]
 }
 
 /// Frees all buffers.

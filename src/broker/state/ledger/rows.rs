@@ -12,7 +12,6 @@ use hashbrown::HashMap;
 
 use crate::format::alike::{Batch, Member, Stored};
 use crate::format::ledger::{Operation, Place};
-use crate::io::prefetch::Region;
 use crate::types::OperationId;
 
 /// Where an operation is for as long as it is in memory.
@@ -136,23 +135,9 @@ impl Rows {
         }
     }
 
-    /// Loads these rows into the processor's cache, without what they point to.
-    fn prefetch_rows<'a>(&self, rows: impl Iterator<Item = &'a Row>) {
-        rows.filter_map(|row| self.rows.get(row.index()))
-            .for_each(|slot| Region::of(slot).prefetch_for_write());
-    }
-
     /// `peek` for many rows, whose cache misses overlap.
     pub(in crate::broker) fn peek_all(&self, rows: &[Row]) -> Vec<Stored<'_>> {
-        self.prefetch_rows(rows.iter());
-        let all: Vec<_> = rows.iter().map(|row| self.peek(*row).expect("the row is in use")).collect();
-        for stored in &all {
-            match stored {
-                Stored::Whole(operation) => Region::of(*operation).prefetch(),
-                Stored::Member(_, member) => Region::of(*member).prefetch(),
-            }
-        }
-        all
+        rows.iter().map(|row| self.peek(*row).expect("the row is in use")).collect()
     }
 
     pub(in crate::broker::state) fn at_mut(&mut self, row: Row) -> Option<&mut Arc<Operation>> {
@@ -199,7 +184,6 @@ impl Rows {
 
     /// Adds a batch of which no member is there, and returns it with the rows of its members.
     pub(super) fn insert_batch(&mut self, batch: Batch) -> (&Batch, &[Row]) {
-        self.prefetch_rows(self.free.iter().rev().take(batch.members().len()));
         let number = self.free_batches.pop().unwrap_or_else(|| append(&mut self.batches));
         let slot = |index| Slot { operation: OnceLock::new(), member: Some((number, index)) };
         let rows: Vec<Row> = batch

@@ -44,7 +44,7 @@ impl Peers {
                 tokio::spawn(async move {
                     if let Some(stream) = forward.accept().await {
                         let (_stop, stopping) = watch::channel(false);
-                        connection(Box::new(stream), Arc::default(), None, responder, limits, stopping).await;
+                        connection(Box::new(stream), None, responder, limits, stopping).await;
                     }
                     drop(permit);
                 });

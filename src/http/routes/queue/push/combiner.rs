@@ -15,7 +15,6 @@ use crate::broker::queue::push::combined::CombinedPush;
 use crate::broker::queue::push::spare;
 use crate::format::entry::TransactionId;
 use crate::http::codec::message::scan_single_push;
-use crate::http::server::outbox;
 use crate::http::{App, SOCKETS_PER_POLL};
 use crate::service::Error;
 use crate::service::batch::PushBatch;
@@ -32,9 +31,6 @@ const BATCH_MAX: usize = 96;
 /// After a round with this many pushes, more sockets are probably ready. The task that ends a round runs after the next
 /// poll of the sockets, so a round spans two polls.
 const FULL_ROUND: usize = SOCKETS_PER_POLL * 3 / 2;
-
-/// The responses of a batch of at least this size are sent together.
-const GATHERED_MIN: usize = 4;
 
 static QUEUE_KEY: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(br#""queue""#));
 
@@ -135,17 +131,10 @@ fn submit(app: &App, waiting: Vec<Waiting>) -> impl Future<Output = ()> + use<> 
         }
     }
     let storing = (!pushes.is_empty()).then(|| app.push_combined(pushes));
-    let status = Arc::clone(&app.status);
     async move {
         let Some(storing) = storing else { return };
         match storing.await {
-            Ok(stored) => {
-                let gathers = callers.len() >= GATHERED_MIN && status.backend() == "uring";
-                respond(stored, callers);
-                if gathers {
-                    outbox::gather().await;
-                }
-            }
+            Ok(stored) => respond(stored, callers),
             Err(error) => callers.into_iter().for_each(|(_, outcome)| drop(outcome.send(Err(error.clone())))),
         }
     }
