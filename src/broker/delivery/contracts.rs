@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use super::Dispatcher;
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::evidence::catalog;
-use crate::broker::evidence::contracts::{contract_bytes, contract_view, redelivery_seconds};
+use crate::broker::evidence::catalog::contract_bytes;
+use crate::broker::evidence::contracts::{contract_view, redelivery_seconds};
 use crate::broker::evidence::details::same_fingerprint;
-use crate::broker::evidence::perform::ledger_room;
+use crate::broker::evidence::stage::ledger_room;
+use crate::broker::evidence::{EvidenceKeeper, catalog};
 use crate::broker::protocol::evidence::{ContractRefusal, ContractView};
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::protocol::{BrokerError, RequestError};

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use super::groups::def;
 use super::subscriptions::{move_subscription, subscribe_anew};
 use crate::broker::evidence::catalog;
-use crate::broker::evidence::perform::ledger_room;
+use crate::broker::evidence::stage::ledger_room;
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::protocol::{BrokerError, RequestError};
 use crate::broker::staging::Staging;

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use super::EvidenceKeeper;
-use super::view::view_of;
+use super::keeper::EvidenceKeeper;
+use super::view::{sees_operation, view_of};
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
@@ -13,10 +13,6 @@ use crate::format::ledger::Operation;
 use crate::types::OperationId;
 
 const OPERATIONS_PER_STEP: usize = 256;
-
-pub(super) fn sees_operation(cx: &Staging<'_, impl Journal>, operation: &Arc<Operation>) -> bool {
-    cx.scope().is_none() || cx.sees(&view_of(cx, operation).queue)
-}
 
 impl EvidenceKeeper {
     /// Like `recall`, for an id that comes from a request.

@@ -12,18 +12,20 @@
 
 use std::sync::Arc;
 
-use super::EvidenceKeeper;
 use super::extend::taken_at;
 use super::gate::{self, Passage};
+use super::holes::held_up_by;
+use super::judged::{Addressed, Judged, commit_event};
+use super::keeper::EvidenceKeeper;
 use super::lane::put_aside;
-use super::perform::{held_up_by, owner_lives};
+use super::owners::owner_lives;
 use super::privacy;
 use super::request::{Action, AnyStep};
-use crate::broker::operation::history;
+use super::stage::Ahead;
 use crate::broker::operation::refusal::Refusal;
 use crate::broker::operation::rejection::Rejection;
 use crate::broker::operation::steps::{self, Standing, Step as Taking};
-use crate::broker::operation::{budget, local_commit, no_effect, unproven, unresolved};
+use crate::broker::operation::{budget, history, local_commit, no_effect, unproven, unresolved};
 use crate::broker::protocol::evidence::AckEvidence;
 use crate::broker::protocol::step::Block;
 use crate::broker::protocol::{AckItem, AckRefusal, AckStatus, AckVerdict, Reference};
@@ -31,10 +33,9 @@ use crate::broker::rules::dead_letter::client_reason;
 use crate::broker::rules::decide::{Decision, Fate, Found, Item};
 use crate::broker::staging::stamps::minted_at;
 use crate::broker::staging::{Staging, View};
+use crate::broker::state::State;
 use crate::broker::state::cursors::{CursorKey, live_lease};
 use crate::broker::state::journal::Journal;
-use crate::broker::state::{State, Table};
-use crate::format::alike::Batch;
 use crate::format::contract::{Contract, Route};
 use crate::format::delta::{Cause, CursorState};
 use crate::format::ledger::{Operation, Place, Settlement};
@@ -45,49 +46,6 @@ use crate::types::{LeaseId, Offset, OperationId, PartitionId};
 const NO_REASON: &str = "failed";
 
 const WITHHELD_REASON: &str = "failed (the reason is withheld by privacy.forbid)";
-
-/// Operations as a unit leaves them that is being decided, in the order in which they were named.
-pub(in crate::broker) type Ahead = Table<OperationId, Arc<Operation>>;
-
-/// What a group of acknowledgements is about.
-pub(in crate::broker) struct Addressed {
-    pub(in crate::broker) key: CursorKey,
-    pub(in crate::broker) cursor: CursorState,
-    /// The lease that its items name.
-    pub(in crate::broker) lease: Reference<LeaseId>,
-    /// Whether the decision is staged before anything else looks at its operations, so that they may be in `Judged::batch`.
-    pub(in crate::broker) is_alone: bool,
-}
-
-/// What a group of acknowledgements under a contract comes to.
-#[derive(Debug)]
-pub(in crate::broker) struct Judged<'a> {
-    /// The cursor, and what each item is answered.
-    pub(in crate::broker) decision: Decision<'a>,
-    /// Operations that change with it.
-    pub(in crate::broker) operations: Ahead,
-    /// More of them.
-    pub(in crate::broker) batch: Option<Box<Batch>>,
-    /// The operation of the message that is given up, if it goes to the lane and not to the dead letters.
-    pub(in crate::broker) parked: Option<OperationId>,
-    /// Cursors with an acknowledgement that may have waited for this.
-    pub(in crate::broker) held_up: Vec<CursorKey>,
-}
-
-impl<'a> Judged<'a> {
-    /// A decision without a contract.
-    pub(in crate::broker) fn plain(decision: Decision<'a>) -> Judged<'a> {
-        Judged { decision, operations: Ahead::default(), batch: None, parked: None, held_up: Vec::new() }
-    }
-
-    /// Whether it equals a decision that has no batch.
-    fn agrees_with(&self, general: &Judged<'a>) -> bool {
-        let members = self.batch.iter().flat_map(|batch| batch.operations());
-        self.operations.values().cloned().chain(members).eq(general.operations.values().cloned())
-            && (&self.decision, self.parked, &self.held_up)
-                == (&general.decision, general.parked, &general.held_up)
-    }
-}
 
 /// The operations of a partition and group, over what is known of them.
 struct Changes<'a, J: Journal> {
@@ -151,7 +109,7 @@ impl<J: Journal> Changes<'_, J> {
             (None, Found::In(offset)) => self.at(offset).cloned(),
             (None, Found::Below | Found::Nowhere) => None,
         };
-        let known = known.filter(|known| super::access::sees_operation(self.cx, known));
+        let known = known.filter(|known| super::view::sees_operation(self.cx, known));
         let Some(known) = known else { return Ok(Some(AckRefusal::Evidence(Refusal::NotReserved))) };
         let commits = sent.has_local_commit() && self.cx.allows_format(note::WORKFLOW_FORMAT);
         let confirm = (!sent.has_local_commit() || sent.owner.is_some())
@@ -169,11 +127,6 @@ impl<J: Journal> Changes<'_, J> {
         }
         Ok(None)
     }
-}
-
-/// The local commit that an ack reports.
-pub(super) fn commit_event(sent: &AckEvidence) -> Event {
-    Event { kind: EventKind::LocalCommitted, result: sent.evidence.result.clone(), ..Event::default() }
 }
 
 impl EvidenceKeeper {

@@ -20,17 +20,17 @@ use std::sync::Arc;
 
 use hashbrown::{HashMap, HashSet};
 use indexmap::map::Entry;
-use sha2::{Digest, Sha256};
 use smallvec::SmallVec;
 
-use super::EvidenceKeeper;
-use super::acks::Ahead;
 use super::archive::{UNREADABLE, may_be_archived};
+use super::create::{Asked, another, new_operation};
 use super::details::MessageDetails;
 use super::judge::window;
-use super::overflow::{can_list, end_batch_before};
-use super::perform::{holds, ledger_room, owner_lives, stage_operation, stage_operations};
+use super::keeper::EvidenceKeeper;
+use super::overflow::{DELIVERY_BYTES, can_list, end_batch_before};
+use super::owners::{holds, owner_lives};
 use super::restore::doubt_if_restored;
+use super::stage::{Ahead, ledger_room, stage_operation, stage_operations};
 use super::tokens::RecentTokens;
 use super::view::{record_bytes, view_of};
 use crate::broker::operation::steps::{Standing, Step as Taking, give_up};
@@ -44,7 +44,7 @@ use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::broker::state::ledger::places::PassedMessages;
 use crate::format::alike::Batch;
 use crate::format::attribute::contract_options::SINCE_FORMAT;
-use crate::format::ledger::{Delivery, Effect, Operation, Place, Times};
+use crate::format::ledger::{Delivery, Effect, Operation, Place};
 use crate::format::note;
 use crate::types::{GroupId, LeaseId, Offset, OperationId, OwnerToken, PartitionId, QueueId, WallTime};
 
@@ -56,9 +56,6 @@ const USUAL_BATCH: usize = 128;
 
 /// List entries of known operations that one step of an admission copies before it yields.
 const COPIED_PER_STEP: usize = 16_384;
-
-/// What one more message of an operation takes in its record at most.
-pub(super) const DELIVERY_BYTES: u64 = 48;
 
 const UNSUPPORTED: &str =
     "unsupported_schema_version: the message has none of the contract's supportedSchemaVersions";
@@ -77,15 +74,6 @@ enum Entered {
     Lost,
     /// The operation of the next message cannot list it.
     Full(Arc<Operation>, PartitionId, Offset),
-}
-
-/// What an operation is about before anybody did anything.
-pub(super) struct Asked {
-    pub(super) id: OperationId,
-    pub(super) queue: QueueId,
-    pub(super) group: GroupId,
-    pub(super) fingerprint: [u8; 32],
-    pub(super) conflicting: bool,
 }
 
 impl EvidenceKeeper {
@@ -439,26 +427,6 @@ pub(super) fn lose_evidence(cx: &Staging<'_, impl Journal>, operation: &mut Oper
     history::doubt(operation, reason, cx.moment());
 }
 
-/// An operation that nobody has begun.
-pub(super) fn new_operation(cx: &Staging<'_, impl Journal>, asked: &Asked) -> Operation {
-    let Asked { id, queue, group, fingerprint, conflicting } = *asked;
-    let contract = cx.state.ledger.contract(group).and_then(|bound| bound.current());
-    let reason =
-        if conflicting { "the operation's key was used before with another fingerprint" } else { "" };
-    Operation {
-        id,
-        queue,
-        group,
-        version: contract.map_or(0, |def| def.version),
-        fingerprint,
-        conflicting,
-        horizon_seconds: contract.map_or(0, |def| def.contract.horizon_seconds),
-        reason: reason.into(),
-        times: Times { received: cx.moment(), ..Times::default() },
-        ..Operation::default()
-    }
-}
-
 fn admitted(operation: &Operation, token: Option<OwnerToken>, aside: bool) -> Admitted {
     let standing = Standing::of(operation);
     Admitted { operation: operation.id, standing, fence: operation.fence, token, aside, past: None }
@@ -476,14 +444,6 @@ fn has_past(operation: &Operation) -> bool {
 pub(super) fn may_be_attempted(operation: &Operation) -> bool {
     use Standing::{AttemptOpen, PendingEffect, Received, Reserved};
     matches!(Standing::of(operation), Received | Reserved | PendingEffect | AttemptOpen)
-}
-
-/// The operation of an intent whose key means something else already.
-pub(super) fn another(intent: &Intent) -> OperationId {
-    let mut hash = Sha256::new_with_prefix(intent.operation.0.to_le_bytes());
-    hash.update(intent.fingerprint);
-    let hash: [u8; 32] = hash.finalize().into();
-    OperationId(hash.first_chunk().map_or(0, |half| u128::from_be_bytes(*half)))
 }
 
 /// A group that was deleted and created again, alone or with its queue, finds its operations by name. They belong to the new

@@ -14,10 +14,10 @@
 
 use std::sync::Arc;
 
-use super::EvidenceKeeper;
-use super::admit::{Asked, new_operation};
+use super::create::{Asked, new_operation};
+use super::keeper::EvidenceKeeper;
 use super::lane::is_lane_of;
-use super::perform::holds;
+use super::owners::holds;
 use crate::broker::operation::lookup::is_kept_for_recheck;
 use crate::broker::protocol::step::{Block, NoRoom};
 use crate::broker::staging::messages::Fetched;
@@ -178,12 +178,12 @@ impl EvidenceKeeper {
     ) -> bool {
         let Some(Ok(run)) = cx.state.runs(archive, offset).next() else { return false };
         run.logged.plus_us(horizon_us(operation)) < cx.now
-            && !self.backlog_needs(cx.state, operation.queue, run.created, operation.horizon_seconds)
+            && !self.backlogs.need(cx.state, operation.queue, run.created, operation.horizon_seconds)
     }
 
     /// When `archive_some` has work to do.
     pub(super) fn archive_due(&self, cx: View<'_>) -> Option<LogTime> {
-        self.leaving_due(cx).into_iter().chain(self.backlog_scan_due(cx)).min()
+        self.leaving_due(cx).into_iter().chain(self.backlogs.scan_due(cx)).min()
     }
 
     /// When something leaves memory.
@@ -199,7 +199,7 @@ impl EvidenceKeeper {
 
     /// Lets settled operations out of memory. One whose message is yet to be passed is looked at again with the next walk.
     pub(super) fn archive_some(&mut self, cx: &mut Staging<'_, impl Journal>) -> Result<(), NoRoom> {
-        self.scan_backlogs(cx);
+        self.backlogs.scan_some(cx);
         if cx.memory_pressure() {
             self.pace.hurry();
         }

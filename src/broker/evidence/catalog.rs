@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::contracts::contract_bytes;
 use super::details::same_fingerprint;
-use super::perform::ledger_room;
+use super::stage::ledger_room;
 use crate::broker::protocol::evidence::ContractQuery;
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::staging::Staging;
@@ -261,4 +260,19 @@ impl Task for Lineage {
         }
         Ok(Some((version, former)))
     }
+}
+
+/// Bytes that a contract's record takes at most, apart from its texts.
+pub(in crate::broker) fn contract_bytes(contract: &Contract) -> u64 {
+    let lists = contract.fingerprint_fields.iter().chain(&contract.forbidden);
+    let lists = lists.chain(contract.retryable_reasons.iter().flatten());
+    let texts = [
+        &contract.scope,
+        &contract.required_effect,
+        &contract.evidence_source,
+        &contract.reconciler,
+        &contract.lookup,
+    ];
+    let texts = texts.into_iter().chain(&contract.key).chain(lists);
+    DELTA_BYTES + texts.map(|text| text.len() as u64 + 5).sum::<u64>()
 }

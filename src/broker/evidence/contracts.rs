@@ -8,10 +8,10 @@
 
 use std::sync::Arc;
 
-use super::MESSAGES_PER_TURN;
 use super::catalog;
 use super::judge::note_live_run;
-use super::perform::{ledger_room, stage_operation};
+use super::keeper::MESSAGES_PER_TURN;
+use super::stage::{ledger_room, stage_operation};
 use super::view::record_bytes;
 use crate::broker::operation::history;
 use crate::broker::operation::steps::{self, Standing};
@@ -22,7 +22,6 @@ use crate::broker::staging::Staging;
 use crate::broker::state::State;
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::broker::state::ledger::Bound;
-use crate::format::contract::Contract;
 use crate::format::delta::Delta;
 use crate::format::ledger::{ContractDef, LedgerDelta, Operation};
 use crate::types::{GroupId, Offset, PartitionId, QueueOptions};
@@ -157,19 +156,4 @@ pub(in crate::broker) fn hand_contract_on(cx: &mut Staging<'_, impl Journal>, bo
         cx.stage_one(&Delta::Ledger(LedgerDelta::Contract(def.clone())));
         catalog::store(cx, &def, pointer, from);
     }
-}
-
-/// Bytes that a contract's record takes at most, apart from its texts.
-pub(in crate::broker) fn contract_bytes(contract: &Contract) -> u64 {
-    let lists = contract.fingerprint_fields.iter().chain(&contract.forbidden);
-    let lists = lists.chain(contract.retryable_reasons.iter().flatten());
-    let texts = [
-        &contract.scope,
-        &contract.required_effect,
-        &contract.evidence_source,
-        &contract.reconciler,
-        &contract.lookup,
-    ];
-    let texts = texts.into_iter().chain(&contract.key).chain(lists);
-    DELTA_BYTES + texts.map(|text| text.len() as u64 + 5).sum::<u64>()
 }

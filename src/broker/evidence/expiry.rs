@@ -7,9 +7,10 @@ use std::sync::Arc;
 
 use sha2::{Digest, Sha256};
 
-use super::EvidenceKeeper;
-use super::admit::{Asked, new_operation};
-use super::perform::{ledger_room, stage_operation};
+use super::create::{Asked, new_operation};
+use super::horizon::first_unpassed;
+use super::keeper::EvidenceKeeper;
+use super::stage::{ledger_room, stage_operation};
 use super::view::record_bytes;
 use crate::broker::operation::steps;
 use crate::broker::protocol::step::Block;
@@ -32,7 +33,7 @@ impl EvidenceKeeper {
     ) -> (Offset, Vec<(GroupId, Offset)>) {
         let (ledger, mut limit, mut parks) = (&cx.state.ledger, expired, Vec::new());
         if ledger.archives.contains(&queue.id) {
-            limit = limit.min(self.archive_needed_from(cx.state, partition, queue));
+            limit = limit.min(self.backlogs.archive_needed_from(cx.state, partition, queue));
         }
         for (group, contract) in contracted_groups(cx.state, queue) {
             if let Some(open) = ledger.first_open(group.id, partition.id).filter(|open| *open < expired) {
@@ -61,12 +62,6 @@ fn contracted_groups<'a>(state: &'a State, queue: &Queue) -> Vec<(&'a Group, &'a
     let mut groups: Vec<_> = queue.groups.values().filter_map(contracted).collect();
     groups.sort_unstable_by_key(|(group, _)| group.id); // the log must not depend on hash order
     groups
-}
-
-/// The first offset that a group has never passed, or a lower bound if that needs an index lookup.
-pub(super) fn first_unpassed(state: &State, partition: &Partition, group: &Group) -> Offset {
-    let next = state.cursor_or_seed(partition, group).map_or(partition.start, |cursor| cursor.next);
-    state.ledger.floors.get(&(partition.id, group.id)).map_or(next, |floor| next.max(*floor))
 }
 
 /// The first offset that a group has neither passed nor bound to an operation.

@@ -4,7 +4,7 @@
 //! waiting acknowledgements commit, and blocked partitions become ready, a few steps later. Recovery queues every wide
 //! operation that it loads, so a crash between two slices loses nothing.
 
-use super::perform::{PASSING_BYTES, close_hole, hand_unknown_back};
+use super::holes::{PASSING_BYTES, close_hole, hand_unknown_back};
 use crate::broker::protocol::step::{Block, NoRoom};
 use crate::broker::staging::Staging;
 use crate::broker::state::Touched;

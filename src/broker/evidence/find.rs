@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::EvidenceKeeper;
-use super::admit::another;
 use super::archive::{UNREADABLE, archive_partitions, conflict_alias};
+use super::create::another;
+use super::keeper::EvidenceKeeper;
 use super::view::view_of;
 use crate::broker::protocol::evidence::{Admission, OperationView};
 use crate::broker::protocol::step::{Block, Interrupt};

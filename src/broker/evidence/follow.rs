@@ -16,10 +16,11 @@ use super::extend::taken_at;
 use super::fanout::fan_out_some;
 use super::gate::Passage;
 use super::judge::retries_by_itself;
+use super::keeper::{EvidenceKeeper, MESSAGES_PER_TURN};
 use super::lane::is_bound_for_dead_letters;
-use super::perform::{contract_for, ledger_room, owner_lives, stage_operation, stage_operations};
+use super::owners::{contract_for, owner_lives};
+use super::stage::{ledger_room, stage_operation, stage_operations};
 use super::view::record_bytes;
-use super::{EvidenceKeeper, MESSAGES_PER_TURN};
 use crate::broker::operation::budget::{self, charge};
 use crate::broker::operation::steps::{self, Standing};
 use crate::broker::operation::{local_commit, unresolved};
@@ -237,15 +238,6 @@ fn was_freed_during(operation: &Operation, lease: &Lease) -> bool {
     operation.effect == Effect::Pending
         && operation.owner.is_none()
         && operation.times.effect > taken_at(lease.id)
-}
-
-/// Records the end of a cursor's lease, if it ran out and something hung on it. Takes `DELTA_BYTES`.
-pub(super) fn end_lease(cx: &mut Staging<'_, impl Journal>, key: CursorKey) {
-    let lease = cx.state.cursors.get(&key).and_then(|cursor| cursor.lease);
-    let Some(lease) = lease.filter(|lease| lease.expires < cx.now) else { return };
-    if cx.state.ledger.ends_with(key, lease.id) {
-        cx.stage_lease_end(key, lease.id);
-    }
 }
 
 fn try_to_end_claims(cx: &mut Staging<'_, impl Journal>) -> Result<(), NoRoom> {

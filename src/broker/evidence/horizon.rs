@@ -6,8 +6,6 @@
 
 use std::collections::BTreeMap;
 
-use super::EvidenceKeeper;
-use super::expiry::first_unpassed;
 use crate::broker::staging::{Staging, View};
 use crate::broker::state::journal::Journal;
 use crate::broker::state::{Group, Partition, Queue, State};
@@ -58,16 +56,16 @@ fn horizon_before(time: WallTime, horizon_seconds: u32) -> WallTime {
     WallTime(time.0.saturating_sub(u64::from(horizon_seconds) * 1_000_000))
 }
 
-impl EvidenceKeeper {
+impl Backlogs {
     /// Whether a waiting message may need evidence of this queue that was archived at this time.
-    pub(super) fn backlog_needs(
+    pub(super) fn need(
         &self,
         state: &State,
         queue: QueueId,
         archived: WallTime,
         horizon_seconds: u32,
     ) -> bool {
-        let oldest = &self.backlogs.oldest;
+        let oldest = &self.oldest;
         // A new queue of the same name inherits the evidence of a deleted one.
         let since = match state.queues.contains_key(&queue) {
             true => oldest.by_queue.get(&queue),
@@ -78,7 +76,7 @@ impl EvidenceKeeper {
 
     /// The first offset of an archive that a waiting message may need.
     pub(super) fn archive_needed_from(&self, state: &State, archive: &Partition, queue: &Queue) -> Offset {
-        let (oldest, horizon) = (&self.backlogs.oldest, queue.options.retention_seconds);
+        let (oldest, horizon) = (&self.oldest, queue.options.retention_seconds);
         let time =
             horizon_before(oldest.by_horizon.get(&horizon).copied().unwrap_or(oldest.scanned), horizon);
         if time > archive.last_created {
@@ -90,30 +88,29 @@ impl EvidenceKeeper {
         }
     }
 
-    pub(super) fn backlog_scan_due(&self, cx: View<'_>) -> Option<LogTime> {
-        shortest_horizon(cx.state).map(|_| self.backlogs.next_scan.max(cx.now))
+    pub(super) fn scan_due(&self, cx: View<'_>) -> Option<LogTime> {
+        shortest_horizon(cx.state).map(|_| self.next_scan.max(cx.now))
     }
 
     /// Runs one slice of the scan if it is due.
-    pub(super) fn scan_backlogs(&mut self, cx: &mut Staging<'_, impl Journal>) {
-        if self.backlogs.next_scan > cx.now {
+    pub(super) fn scan_some(&mut self, cx: &mut Staging<'_, impl Journal>) {
+        if self.next_scan > cx.now {
             return;
         }
         let Some(horizon) = shortest_horizon(cx.state) else { return };
-        let mut scan = self.backlogs.scan.take().unwrap_or_else(|| Scan {
+        let mut scan = self.scan.take().unwrap_or_else(|| Scan {
             found: Oldest { scanned: cx.stamp(), ..Oldest::default() },
             groups: cx.state.ledger.contracts.keys().copied().collect(),
             ..Scan::default()
         });
         scan_slice(cx.state, &mut scan);
-        let backlogs = &mut self.backlogs;
         if !scan.groups.is_empty() {
-            backlogs.scan = Some(scan);
+            self.scan = Some(scan);
             return;
         }
         let period_us = cx.settings.retention_sweep_us.min(u64::from(horizon.max(1)) * 500_000);
-        backlogs.next_scan = cx.now.plus_us(period_us.max(scan.examined * PAUSE_PER_PARTITION_US));
-        backlogs.oldest = scan.found;
+        self.next_scan = cx.now.plus_us(period_us.max(scan.examined * PAUSE_PER_PARTITION_US));
+        self.oldest = scan.found;
     }
 }
 
@@ -165,4 +162,10 @@ fn waiting_since(state: &State, partition: PartitionId, group: &Group) -> Option
         Ok(run) => Some(run.created),
         Err(_) => Some(partition.spans.holding(next).map_or(partition.created, |span| span.first_created)),
     }
+}
+
+/// The first offset that a group has never passed, or a lower bound if that needs an index lookup.
+pub(super) fn first_unpassed(state: &State, partition: &Partition, group: &Group) -> Offset {
+    let next = state.cursor_or_seed(partition, group).map_or(partition.start, |cursor| cursor.next);
+    state.ledger.floors.get(&(partition.id, group.id)).map_or(next, |floor| next.max(*floor))
 }

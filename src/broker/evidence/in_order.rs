@@ -5,11 +5,12 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::EvidenceKeeper;
-use super::acks::{Addressed, Ahead, Judged, commit_event};
 use super::judge::{requires_local_commit, stamped};
-use super::perform::contract_for;
+use super::judged::{Addressed, Judged, commit_event};
+use super::keeper::EvidenceKeeper;
+use super::owners::contract_for;
 use super::privacy;
+use super::stage::Ahead;
 use super::tokens::RecentTokens;
 use super::view::batch_bytes;
 use crate::broker::operation::steps::{self, Context, Standing};

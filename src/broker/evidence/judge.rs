@@ -3,14 +3,15 @@
 use std::sync::Arc;
 
 use super::archive::{is_ahead, is_awaited};
-use super::perform::{contract_for, is_delivered_under, owner_lives};
+use super::keeper::EvidenceKeeper;
+use super::owners::{contract_for, is_delivered_under, owner_lives};
 use super::request::{Action, AnyStep};
 use super::restore::doubt_reopened;
 use super::tokens::proved_fence;
-use super::{EvidenceKeeper, annotation, decisions, privacy};
+use super::{annotation, decisions, privacy};
 use crate::broker::operation::refusal::Refusal;
 use crate::broker::operation::rejection::Rejection;
-use crate::broker::operation::steps::{self, Context, Standing, Step};
+use crate::broker::operation::steps::{self, Context, Standing, Step, Step as Taking};
 use crate::broker::operation::unresolved::{self, Window};
 use crate::broker::operation::{history, local_commit, lookup, no_effect};
 use crate::broker::staging::Staging;
@@ -110,6 +111,41 @@ impl EvidenceKeeper {
             history::attribute(operation, changed, cx.subject());
         }
         Taken { operation: Some(next), verdict }
+    }
+
+    /// Takes a step of an operation in the present state.
+    pub(super) fn judge_step(
+        &self,
+        cx: &Staging<'_, impl Journal>,
+        operation: &mut Arc<Operation>,
+        step: &Taking,
+        proved: Option<u64>,
+    ) -> Result<(), Refusal> {
+        let contract = contract_for(cx.state, operation);
+        let context = self.step_context(cx, contract, operation, proved);
+        steps::take(operation, step, &context)
+    }
+
+    pub(super) fn step_context<'a>(
+        &self,
+        cx: &Staging<'_, impl Journal>,
+        contract: &'a Contract,
+        operation: &Operation,
+        proved: Option<u64>,
+    ) -> steps::Context<'a> {
+        steps::Context {
+            contract,
+            now: cx.now,
+            stamp: cx.moment(),
+            fence_min: self.fence_min(cx),
+            owner_lives: owner_lives(cx, operation),
+            proved,
+        }
+    }
+
+    /// The lowest fence that an owner gets: above all that were given out before for operations that memory does not have.
+    fn fence_min(&self, cx: &Staging<'_, impl Journal>) -> u64 {
+        (cx.epoch().0 << 32).max(self.fence_left + 1)
     }
 }
 

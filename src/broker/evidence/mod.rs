@@ -23,6 +23,7 @@ mod archive;
 pub(crate) mod audit;
 pub(crate) mod catalog;
 pub(super) mod contracts;
+mod create;
 pub mod decisions;
 pub(crate) mod details;
 pub(super) mod expiry;
@@ -31,11 +32,15 @@ mod fanout;
 pub(crate) mod find;
 pub(super) mod follow;
 mod gate;
+pub(super) mod holes;
 mod horizon;
 mod in_order;
 mod judge;
+pub(super) mod judged;
+mod keeper;
 pub(super) mod lane;
 mod overflow;
+mod owners;
 mod pace;
 pub(crate) mod perform;
 mod privacy;
@@ -43,55 +48,21 @@ pub(crate) mod release;
 pub(crate) mod replay;
 pub(crate) mod request;
 pub mod restore;
+pub(super) mod stage;
 mod tokens;
 pub(crate) mod view;
 
 #[doc(hidden)]
 pub use super::released::evidence_paths::*;
 
+pub(crate) use self::keeper::EvidenceKeeper;
 pub use self::view::LedgerCounts;
 
-use std::collections::VecDeque;
-
-use hashbrown::HashSet;
-
-use self::horizon::Backlogs;
-use self::pace::Pace;
-use self::tokens::RecentTokens;
 use crate::broker::protocol::step::NoRoom;
 use crate::broker::staging::feature::Feature;
 use crate::broker::staging::{Staging, View};
-use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::journal::Journal;
-use crate::types::{LogTime, Offset, OperationId, WallTime};
-
-/// Steps end their turn, and let others go first, when their operations have so many messages together.
-const MESSAGES_PER_TURN: usize = 1000;
-
-/// What follows from the state and is yet to be done.
-#[derive(Debug, Default)]
-pub(crate) struct EvidenceKeeper {
-    /// Cursors with an expired lease to record, or with an attempt to retry within the provider's window.
-    lapsed: VecDeque<CursorKey>,
-    /// Messages on their way to a lane.
-    parking: HashSet<(CursorKey, Offset)>,
-    /// The hold of a relay could not be ended for want of room.
-    claims_wait: bool,
-    backlogs: Backlogs,
-    /// The settled operation that was looked at last for the archive.
-    archived: (WallTime, OperationId),
-    pace: Pace,
-    tokens: RecentTokens,
-    /// The highest fence of those that left memory since the start. Their operations may begin anew, beyond their horizon.
-    fence_left: u64,
-}
-
-impl EvidenceKeeper {
-    /// Whether something waits for room.
-    pub(super) fn wants_room(&self) -> bool {
-        !self.lapsed.is_empty() || self.claims_wait
-    }
-}
+use crate::types::LogTime;
 
 impl Feature for EvidenceKeeper {
     type Uses<'a> = ();

@@ -3,8 +3,8 @@
 //! A batch ends before a message that its operation cannot list. That message stays in its partition and is delivered after
 //! others of the operation have been passed.
 
-use super::admit::DELIVERY_BYTES;
-use super::perform::{PASSING_BYTES, ledger_room};
+use super::holes::PASSING_BYTES;
+use super::stage::ledger_room;
 use super::view::record_bytes;
 use crate::broker::protocol::step::Block;
 use crate::broker::rules::retry::{Nack, stage_nack};
@@ -14,6 +14,9 @@ use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::format::delta::{Cause, CursorDelta, Delta, Lease};
 use crate::format::ledger::Operation;
 use crate::types::Offset;
+
+/// What one more message of an operation takes in its record at most.
+pub(super) const DELIVERY_BYTES: u64 = 48;
 
 /// How long a partition is withheld if its first message cannot be listed, so that pops reach other partitions.
 const RETRY_MS: u32 = 1000;

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use super::perform::{ledger_room, stage_operation};
+use super::keeper::MESSAGES_PER_TURN;
+use super::privacy;
 use super::restore::lost_since;
+use super::stage::{ledger_room, stage_operation};
 use super::view::record_bytes;
-use super::{MESSAGES_PER_TURN, privacy};
 use crate::broker::operation::history;
 use crate::broker::operation::refusal::Refusal;
 use crate::broker::operation::steps::{Standing, Step};

@@ -5,13 +5,12 @@
 
 use std::sync::Arc;
 
-use super::EvidenceKeeper;
-use super::acks::Ahead;
 use super::admit::{check_unlisted, lose_evidence, may_be_attempted};
 use super::archive::{Archived, encode_archived, stage_archived};
 use super::details::MessageDetails;
-use super::perform::stage_operation;
+use super::keeper::EvidenceKeeper;
 use super::restore::doubt_if_restored;
+use super::stage::{Ahead, stage_operation};
 use super::view::record_bytes;
 use crate::broker::operation::history;
 use crate::broker::protocol::PushGroup;

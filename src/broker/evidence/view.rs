@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use super::perform::{contract_for, holds};
+use super::owners::{contract_for, holds};
 use crate::broker::operation::steps::Standing;
 use crate::broker::protocol::evidence::{OperationPage, OperationQuery, OperationView, PageEnd};
 use crate::broker::protocol::step::Block;
@@ -127,10 +127,14 @@ pub(in crate::broker) fn list_operations(
         if standing
             && matches(operation)
             && is_meant(operation.queue, operation.group)
-            && super::access::sees_operation(cx, operation)
+            && sees_operation(cx, operation)
         {
             page.operations.push(view_of(cx, operation));
         }
     }
     Ok(())
+}
+
+pub(super) fn sees_operation(cx: &Staging<'_, impl Journal>, operation: &Arc<Operation>) -> bool {
+    cx.scope().is_none() || cx.sees(&view_of(cx, operation).queue)
 }

@@ -27,11 +27,11 @@ use crate::broker::delivery::ack::{
     self, AckGroup, AckOutcome, AckPlan, Unit, follow_ack, join_unnamed, plan_ack,
 };
 use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::evidence::acks::{Ahead, follow_unit};
-use crate::broker::evidence::perform::{
-    close_holes, ledger_room, stage_operation, stage_operations, step_bytes, step_verdict,
-};
+use crate::broker::evidence::acks::follow_unit;
+use crate::broker::evidence::holes::{close_holes, step_bytes};
+use crate::broker::evidence::perform::step_verdict;
 use crate::broker::evidence::request::AnyStep;
+use crate::broker::evidence::stage::{Ahead, ledger_room, stage_operation, stage_operations};
 use crate::broker::evidence::view::record_bytes;
 use crate::broker::operation::unproven::lease;
 use crate::broker::protocol::evidence::StepVerdict;

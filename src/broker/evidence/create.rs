@@ -1,0 +1,46 @@
+//! Creates the operation that a message asks for.
+
+use sha2::{Digest as _, Sha256};
+
+use crate::broker::protocol::evidence::Intent;
+use crate::broker::staging::Staging;
+use crate::broker::state::journal::Journal;
+use crate::format::ledger::{Operation, Times};
+use crate::types::{GroupId, OperationId, QueueId};
+
+/// What an operation is about before anybody did anything.
+pub(super) struct Asked {
+    pub(super) id: OperationId,
+    pub(super) queue: QueueId,
+    pub(super) group: GroupId,
+    pub(super) fingerprint: [u8; 32],
+    pub(super) conflicting: bool,
+}
+
+/// An operation that nobody has begun.
+pub(super) fn new_operation(cx: &Staging<'_, impl Journal>, asked: &Asked) -> Operation {
+    let Asked { id, queue, group, fingerprint, conflicting } = *asked;
+    let contract = cx.state.ledger.contract(group).and_then(|bound| bound.current());
+    let reason =
+        if conflicting { "the operation's key was used before with another fingerprint" } else { "" };
+    Operation {
+        id,
+        queue,
+        group,
+        version: contract.map_or(0, |def| def.version),
+        fingerprint,
+        conflicting,
+        horizon_seconds: contract.map_or(0, |def| def.contract.horizon_seconds),
+        reason: reason.into(),
+        times: Times { received: cx.moment(), ..Times::default() },
+        ..Operation::default()
+    }
+}
+
+/// The operation of an intent whose key means something else already.
+pub(super) fn another(intent: &Intent) -> OperationId {
+    let mut hash = Sha256::new_with_prefix(intent.operation.0.to_le_bytes());
+    hash.update(intent.fingerprint);
+    let hash: [u8; 32] = hash.finalize().into();
+    OperationId(hash.first_chunk().map_or(0, |half| u128::from_be_bytes(*half)))
+}

@@ -1,0 +1,39 @@
+//! The in-memory state of the evidence feature.
+
+use std::collections::VecDeque;
+
+use hashbrown::HashSet;
+
+use super::horizon::Backlogs;
+use super::pace::Pace;
+use super::tokens::RecentTokens;
+use crate::broker::state::cursors::CursorKey;
+use crate::types::{Offset, OperationId, WallTime};
+
+/// Steps end their turn, and let others go first, when their operations have so many messages together.
+pub(super) const MESSAGES_PER_TURN: usize = 1000;
+
+/// What follows from the state and is yet to be done.
+#[derive(Debug, Default)]
+pub(crate) struct EvidenceKeeper {
+    /// Cursors with an expired lease to record, or with an attempt to retry within the provider's window.
+    pub(super) lapsed: VecDeque<CursorKey>,
+    /// Messages on their way to a lane.
+    pub(super) parking: HashSet<(CursorKey, Offset)>,
+    /// The hold of a relay could not be ended for want of room.
+    pub(super) claims_wait: bool,
+    pub(super) backlogs: Backlogs,
+    /// The settled operation that was looked at last for the archive.
+    pub(super) archived: (WallTime, OperationId),
+    pub(super) pace: Pace,
+    pub(super) tokens: RecentTokens,
+    /// The highest fence of those that left memory since the start. Their operations may begin anew, beyond their horizon.
+    pub(super) fence_left: u64,
+}
+
+impl EvidenceKeeper {
+    /// Whether something waits for room.
+    pub(in crate::broker) fn wants_room(&self) -> bool {
+        !self.lapsed.is_empty() || self.claims_wait
+    }
+}
