@@ -4,7 +4,6 @@
 
 mod change;
 pub(crate) mod log;
-pub(super) mod rules;
 
 use std::net::SocketAddr;
 use std::sync::OnceLock;
@@ -17,7 +16,7 @@ use tokio::sync::oneshot;
 
 use self::change::{Change, text};
 use self::log::AuditLog;
-use super::routing::{ApiError, Request};
+use super::routing::{ApiError, Audit, Request, Route};
 use super::server::body::Answer;
 use crate::broker::delivery::positions::Position;
 use crate::service::evidence::steps::EvidenceStep;
@@ -26,12 +25,12 @@ use crate::service::json::Items;
 
 /// The audit state of a request.
 #[derive(Default)]
-pub(crate) struct Audit {
+pub(crate) struct AuditState {
     pub(super) peer: Option<SocketAddr>,
     entry: OnceLock<Box<Entry>>,
 }
 
-impl Audit {
+impl AuditState {
     pub(super) fn is_open(&self) -> bool {
         self.entry.get().is_some()
     }
@@ -66,6 +65,21 @@ struct Results<'a> {
     #[serde(borrow)]
     results: Vec<&'a RawValue>,
 }
+
+/// The steps of workers, which the ledger records. Any other step in a request body is audited as a decision.
+pub(super) const WORKER_STEPS: &[&str] = &[
+    "reserve",
+    "claim",
+    "handoff",
+    "attempt",
+    "heartbeat",
+    "confirm",
+    "deny",
+    "unknown",
+    "postpone",
+    "commit",
+    "lookup",
+];
 
 /// The memory of a change and of its line.
 const CHANGE_BYTES: usize = 4096;
@@ -135,9 +149,11 @@ impl Drop for Entry {
 impl Request {
     /// Opens the entry if the route is audited.
     pub(super) fn begin_audit(&self) -> Result<(), ApiError> {
-        match self.route.and_then(|route| Some((route, route.audit_action.as_ref()?))) {
-            Some((route, action)) => self.open_entry(vec![Change::of_head(action, route, self)]),
-            None => Ok(()),
+        match self.route {
+            Some(route @ Route { audit: Audit::As(action), .. }) => {
+                self.open_entry(vec![Change::of_head(action, route, self)])
+            }
+            _ => Ok(()),
         }
     }
 
@@ -163,7 +179,7 @@ impl Request {
         let steps = steps.take(self.app.config.limits.pop_batch_max as usize);
         let decisions = steps.enumerate().filter_map(|(index, asked)| {
             let (step, operation, outcome) = asked.summary()?;
-            (!rules::WORKER_STEPS.contains(&step)).then(|| Change::of_step(index, step, operation, outcome))
+            (!WORKER_STEPS.contains(&step)).then(|| Change::of_step(index, step, operation, outcome))
         });
         let changes = decisions.chain(Change::of_positions(positions));
         self.open_entry(

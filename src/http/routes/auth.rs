@@ -5,22 +5,25 @@ use serde::Serialize;
 
 use crate::auth::{Identity, QueueScope, Role};
 use crate::http::codec::response::{Reply, json_value};
-use crate::http::routing::{ApiError, Level, Placement, Request, Route, Strictness};
+use crate::http::routing::{ApiError, Audit, Level, Limit, Placement, Request, Route, Scope, Strictness};
 use crate::service::json::schema::Timestamp;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::get("/auth/me", Level::Public, me)
+        Route::get("/auth/me", me)
+            .rules(Level::Public, Scope::Denied, Audit::Exempt, Limit::Normal)
             .id("getCaller")
             .placement(Placement::AnyNode)
             .summary("The caller's identity and permissions")
             .returns::<Caller>(),
-        Route::get("/auth/login", Level::Public, login)
+        Route::get("/auth/login", login)
+            .rules(Level::Public, Scope::Denied, Audit::Exempt, Limit::Normal)
             .id("login")
             .placement(Placement::AnyNode)
             .summary("How to get a token")
             .returns::<LoginHelp>(),
-        Route::post("/auth/logout", Level::Public, logout)
+        Route::post("/auth/logout", logout)
+            .rules(Level::Public, Scope::Denied, Audit::Exempt, Limit::Normal)
             .id("logout")
             .placement(Placement::AnyNode)
             .summary("Does nothing, because there are no sessions")

@@ -12,34 +12,38 @@ use crate::config::cluster::peer_address;
 use crate::format::FORMAT_VERSION;
 use crate::http::App;
 use crate::http::codec::response::{Reply, json_value};
-use crate::http::routing::{ApiError, Level, Placement, Request, Route};
+use crate::http::routing::{ApiError, Audit, Level, Limit, Placement, Request, Route, Scope};
 use crate::replication::{Change, ChangeError, ClusterStatus, Role};
 use crate::service::Error;
 use crate::service::json::{Text, envelope, given, parse};
 
 pub(super) fn routes() -> Vec<Route> {
     let changes = [
-        Route::post("/api/v1/raft/members", Level::Admin, add)
+        Route::post("/api/v1/raft/members", add)
+            .rules(Level::Admin, Scope::Denied, Audit::As("cluster.add"), Limit::Normal)
             .id("addClusterMember")
             .summary("Add a waiting node; it votes when it has caught up")
             .body::<AddMemberRequest>()
             .example_body(r#"{"address":"node4.example.com:6732"}"#),
-        Route::delete("/api/v1/raft/members/{member}", Level::Admin, remove)
+        Route::delete("/api/v1/raft/members/{member}", remove)
+            .rules(Level::Admin, Scope::Denied, Audit::As("cluster.remove"), Limit::Drain)
             .id("removeClusterMember")
             .summary("Remove the member with this id or peer address"),
-        Route::post("/api/v1/raft/transfer", Level::Admin, transfer)
-            .drains()
+        Route::post("/api/v1/raft/transfer", transfer)
+            .rules(Level::Admin, Scope::Denied, Audit::As("cluster.transfer"), Limit::Drain)
             .id("transferLeadership")
             .summary("Make another member the leader")
             .optional_body::<TransferRequest>()
             .example_body(r#"{"to":"node2.example.com:6732"}"#),
     ];
     let views = [
-        Route::get("/api/v1/raft/status", Level::ReadOnly, status)
+        Route::get("/api/v1/raft/status", status)
+            .rules(Level::ReadOnly, Scope::Denied, Audit::Exempt, Limit::Normal)
             .id("getClusterStatus")
             .summary("The cluster as this node sees it")
             .placement(Placement::AnyNode),
-        Route::get("/api/v1/raft/members", Level::ReadOnly, status)
+        Route::get("/api/v1/raft/members", status)
+            .rules(Level::ReadOnly, Scope::Denied, Audit::Exempt, Limit::Normal)
             .id("listClusterMembers")
             .summary("The cluster as the leader sees it"),
     ];

@@ -15,12 +15,11 @@ use crate::http::codec::kv::{outcome_bytes, put_outcome, put_page, put_precondit
 use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_response, json_value};
 use crate::http::model::kv::{KvPage, KvResponse, KvResult, KvWriteResponse};
-use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
+use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::http::server::body::Answer;
 use crate::service::Error;
 use crate::service::inflight::account::keep_only;
-use crate::service::json::parse_list;
-use crate::service::json::{Count, Items, Text, envelope, given, parse, put_number};
+use crate::service::json::{Count, Items, Text, envelope, given, parse, parse_list, put_number};
 use crate::service::kv::{KvOperation, Origin, invalid};
 
 const KEY_PATH: &str = "/api/v1/kv/{namespace}/{*key}";
@@ -31,35 +30,44 @@ const SMALL_RESPONSE_BYTES: usize = 8 << 10;
 pub(super) fn routes() -> Vec<Route> {
     // The handlers reject query strings and unknown body fields themselves, in this feature's error format.
     vec![
-        Route::post("/api/v1/kv", Level::ReadWrite, batch)
+        Route::post("/api/v1/kv", batch)
+            .rules(Level::ReadWrite, Scope::Named, Audit::Exempt, Limit::Normal)
             .id("runKeyValueOperations")
             .summary("Read and write keys atomically")
             .body::<KvRequest>()
             .returns::<KvResponse>()
             .example_body(BATCH_EXAMPLE)
             .strictness(Strictness::Lenient),
-        Route::get(KEY_PATH, Level::ReadOnly, get).id("getKey").summary("Read a key").returns::<KvResult>(),
-        Route::put(KEY_PATH, Level::ReadWrite, put)
+        Route::get(KEY_PATH, get)
+            .rules(Level::ReadOnly, Scope::Named, Audit::Exempt, Limit::Normal)
+            .id("getKey")
+            .summary("Read a key")
+            .returns::<KvResult>(),
+        Route::put(KEY_PATH, put)
+            .rules(Level::ReadWrite, Scope::Named, Audit::Exempt, Limit::Normal)
             .id("putKey")
             .summary("Write a key")
             .body::<KvPutRequest>()
             .returns::<KvWriteResponse>()
             .example_body(r#"{"value":{"status":"paid"},"ttlSeconds":86400,"expect":0,"required":false}"#)
             .strictness(Strictness::Lenient),
-        Route::delete(KEY_PATH, Level::ReadWrite, delete)
+        Route::delete(KEY_PATH, delete)
+            .rules(Level::ReadWrite, Scope::Named, Audit::Exempt, Limit::Drain)
             .id("deleteKey")
             .summary("Delete a key")
             .optional_body::<KvDeleteRequest>()
             .returns::<KvWriteResponse>()
             .example_body(r#"{"expect":1796040000123456,"required":false}"#)
             .strictness(Strictness::Lenient),
-        Route::get("/api/v1/resources/kv/namespaces", Level::ReadOnly, namespaces)
+        Route::get("/api/v1/resources/kv/namespaces", namespaces)
+            .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Normal)
             .id("listKeyValueNamespaces")
             .summary("List the key-value namespaces")
             .query::<NamespaceQuery>()
             .returns::<KvNamespaces>()
             .example_query("after=carts&limit=100"),
-        Route::post("/api/v1/resources/kv/list", Level::ReadOnly, list)
+        Route::post("/api/v1/resources/kv/list", list)
+            .rules(Level::ReadOnly, Scope::Named, Audit::Exempt, Limit::Normal)
             .id("listKeys")
             .summary("List the keys of a namespace")
             .body::<KvListRequest>()

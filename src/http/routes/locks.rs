@@ -10,11 +10,10 @@ use serde_json::Value;
 use crate::broker::locks::{Action, ListPermits, LockCall, NAMESPACE, Outcome, Owner, Permit, SLOTS_MAX};
 use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
-use crate::http::routing::{Level, Request, Route, Strictness};
+use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::service::error::clip;
-use crate::service::json::parse_list;
 use crate::service::json::schema::ExactTimestamp;
-use crate::service::json::{Count, Items, Text, envelope, exact_time, given, parse};
+use crate::service::json::{Count, Items, Text, envelope, exact_time, given, parse, parse_list};
 use crate::service::time::instant;
 use crate::service::{Error, ErrorKind};
 use crate::types::WallTime;
@@ -27,7 +26,7 @@ const TEXT_BYTES_MAX: usize = 256;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::post("/api/v1/locks", Level::ReadWrite, locks).drains()
+        Route::post("/api/v1/locks", locks).rules(Level::ReadWrite, Scope::Denied, Audit::Exempt, Limit::Drain)
             .id("locks")
             .summary("Acquire, renew, release or inspect locks and semaphores")
             .body::<LockRequest>()
@@ -37,7 +36,7 @@ pub(super) fn routes() -> Vec<Route> {
                 {"op":"release","name":"nightly-report","slot":0,"token":1767225600000000}]}"#,
             )
             .strictness(Strictness::DryRun),
-        Route::get("/api/v1/locks", Level::ReadOnly, list)
+        Route::get("/api/v1/locks", list).rules(Level::ReadOnly, Scope::Denied, Audit::Exempt, Limit::Normal)
             .id("listLocks")
             .summary("List the permits that are held")
             .query::<LockFilter>()

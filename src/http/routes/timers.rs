@@ -12,10 +12,9 @@ use crate::http::codec::response::{Reply, json_value};
 use crate::http::model::timers::{
     TimerList, TimerPeek, TimerQueue, TimerQueues, TimerResult, TimerResults, TimerRow,
 };
-use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
+use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::service::Error;
-use crate::service::json::parse_list;
-use crate::service::json::{Items, Text, envelope, parse};
+use crate::service::json::{Items, Text, envelope, parse, parse_list};
 use crate::service::timers::{TimerLimits, TimerOperation};
 
 const PAGE_DEFAULT: usize = 100;
@@ -26,31 +25,35 @@ const EXAMPLE: &str = r#"{"operations":[{"op":"schedule","queue":"reminders","ti
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::post("/api/v1/timers", Level::WriteOnly, change)
+        Route::post("/api/v1/timers", change)
+            .rules(Level::WriteOnly, Scope::Named, Audit::Exempt, Limit::Normal)
             .id("changeTimers")
             .summary("Schedule and cancel timers atomically")
             .body::<TimerRequest>()
             .returns::<TimerResults>()
             .example_body(EXAMPLE)
             .strictness(Strictness::Query),
-        Route::get("/api/v1/timers/{queue}", Level::ReadOnly, list)
+        Route::get("/api/v1/timers/{queue}", list)
+            .rules(Level::ReadOnly, Scope::Named, Audit::Exempt, Limit::Listing)
             .id("listTimers")
             .summary("List or count the pending timers of a queue")
             .query::<TimerListQuery>()
             .returns::<TimerList>()
-            .example_query("mode=list&prefix=order-&after=order-1&limit=100")
-            .listing(),
-        Route::get("/api/v1/timers/{queue}/{*timerKey}", Level::ReadOnly, peek)
+            .example_query("mode=list&prefix=order-&after=order-1&limit=100"),
+        Route::get("/api/v1/timers/{queue}/{*timerKey}", peek)
+            .rules(Level::ReadOnly, Scope::Named, Audit::Exempt, Limit::Normal)
             .id("getTimer")
             .summary("Read a pending timer")
             .returns::<TimerPeek>(),
-        Route::delete("/api/v1/timers/{queue}/{*timerKey}", Level::ReadWrite, cancel)
+        Route::delete("/api/v1/timers/{queue}/{*timerKey}", cancel)
+            .rules(Level::ReadWrite, Scope::Named, Audit::Exempt, Limit::Drain)
             .id("cancelTimer")
             .summary("Cancel a timer")
             .query::<TimerCancelQuery>()
             .returns::<TimerResult>()
             .example_query("txn=remind-4711"),
-        Route::get("/api/v1/resources/timers", Level::ReadOnly, queues)
+        Route::get("/api/v1/resources/timers", queues)
+            .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Normal)
             .id("listTimerQueues")
             .summary("List the queues that have pending timers")
             .query::<TimerQueuesQuery>()

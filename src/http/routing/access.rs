@@ -6,8 +6,7 @@ use std::sync::Arc;
 
 use hyper::header::AUTHORIZATION;
 
-use super::scope_rules::ScopeRule;
-use super::{ApiError, Level, Request};
+use super::{ApiError, Level, Request, Scope};
 use crate::auth::{Identity, Rejection, Role};
 use crate::service::permissions::{check_queue, denied};
 
@@ -75,7 +74,7 @@ impl Request {
     }
 
     fn check_scope(&self) -> Result<(), ApiError> {
-        if self.route.is_some_and(|route| route.scope == ScopeRule::Denied) {
+        if self.route.is_some_and(|route| route.scope == Scope::Denied) {
             return Err(
                 denied("scope", "this request needs a token without a queues claim".to_owned()).into()
             );

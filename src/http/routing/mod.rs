@@ -7,11 +7,12 @@ pub(crate) mod openapi;
 mod request;
 mod route;
 pub(crate) mod router;
-mod scope_rules;
+mod rules;
 mod signature;
 mod strict;
 
 pub(crate) use self::error::ApiError;
 pub(crate) use self::request::Request;
-pub(crate) use self::route::{Level, Placement, Route};
+pub(crate) use self::route::{Placement, Route};
+pub(crate) use self::rules::{Audit, Level, Limit, Scope};
 pub(crate) use self::strict::Strictness;

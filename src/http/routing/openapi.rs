@@ -13,7 +13,7 @@ use schemars::transform::{RecursiveTransform, Transform};
 use schemars::{Schema, SchemaGenerator, json_schema};
 use serde_json::{Map, Value, json};
 
-use super::{Level, Placement, Request, Route};
+use super::{Audit, Level, Limit, Placement, Request, Route, Scope};
 use crate::http::codec::response::{Reply, json_response};
 use crate::http::model::error::ErrorResponse;
 use crate::http::server::body::Answer;
@@ -22,7 +22,8 @@ use crate::service::json::schema::forbid_null;
 
 pub(crate) fn routes() -> Vec<Route> {
     vec![
-        Route::get("/openapi.json", Level::Public, openapi)
+        Route::get("/openapi.json", openapi)
+            .rules(Level::Public, Scope::Denied, Audit::Exempt, Limit::Normal)
             .id("getOpenApi")
             .placement(Placement::AnyNode)
             .summary("This document")

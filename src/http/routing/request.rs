@@ -10,9 +10,9 @@ use hyper::http::request::Parts;
 use hyper::{HeaderMap, Uri};
 
 use super::router::find_route;
-use super::{ApiError, Level, Route};
+use super::{ApiError, Level, Limit, Route};
 use crate::http::App;
-use crate::http::audit::Audit;
+use crate::http::audit::AuditState;
 use crate::http::codec::binary::{Kind, is_binary};
 use crate::http::codec::query::{Query, decode};
 use crate::http::server::body::{Received, receive};
@@ -25,7 +25,7 @@ pub(crate) struct Request {
     pub(crate) parts: Parts,
     /// Set by the router before it calls the handler.
     pub(crate) route: Option<&'static Route>,
-    pub(crate) audit: Audit,
+    pub(crate) audit: AuditState,
     /// The memory of the request, except while a handler runs inside it.
     pub(crate) account: Option<Account>,
     body: Option<Incoming>,
@@ -41,7 +41,7 @@ impl Request {
             app,
             parts,
             route: None,
-            audit: Audit::default(),
+            audit: AuditState::default(),
             account: None,
             body: Some(body),
             peeked: None,
@@ -55,7 +55,7 @@ impl Request {
             app: Arc::clone(&self.app),
             parts: self.parts.clone(),
             route: self.route,
-            audit: Audit::default(),
+            audit: AuditState::default(),
             account: None,
             body: None,
             peeked: body,
@@ -66,9 +66,10 @@ impl Request {
     /// Takes the account of the request, which is opened on first use.
     pub(super) fn open_account(&mut self, route: Option<&Route>) -> Account {
         self.account.take().unwrap_or_else(|| {
-            let reads =
-                |route: &Route| !route.claims && (route.method == "GET" || route.level == Level::ReadOnly);
-            let charge = self.app.inflight.charge(route.map_or(Priority::Normal, |route| route.priority));
+            let reads = |route: &Route| {
+                route.limit != Limit::Claim && (route.method == "GET" || route.level == Level::ReadOnly)
+            };
+            let charge = self.app.inflight.charge(route.map_or(Priority::Normal, Route::priority));
             Account::new(charge, route.is_some_and(reads))
         })
     }
@@ -213,7 +214,7 @@ mod tests {
             app,
             parts,
             route: None,
-            audit: Audit::default(),
+            audit: AuditState::default(),
             account: None,
             body: None,
             peeked: None,

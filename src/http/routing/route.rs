@@ -2,35 +2,11 @@
 
 use std::pin::Pin;
 
-use super::scope_rules::ScopeRule;
 use super::signature::Signature;
-use super::{Request, Strictness};
-use crate::http::audit;
+use super::{Audit, Level, Limit, Request, Scope, Strictness};
 use crate::http::codec::response::Reply;
 use crate::http::server::conn::Closed;
 use crate::service::inflight::Priority;
-
-/// Who may call a route where authentication is on. Levels are sets of roles, not a ladder.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Level {
-    Public,
-    ReadOnly,
-    WriteOnly,
-    ReadWrite,
-    Admin,
-}
-
-impl Level {
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Level::Public => "public",
-            Level::ReadOnly => "read-only",
-            Level::WriteOnly => "write-only",
-            Level::ReadWrite => "read-write",
-            Level::Admin => "admin",
-        }
-    }
-}
 
 /// Which node of a cluster runs a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,17 +34,18 @@ where
 
 /// Each route allocates only what its own handler needs.
 type BoxedReply<'a> = Pin<Box<dyn Future<Output = Reply> + Send + 'a>>;
+type BoxedHandler = Box<dyn Fn(&mut Request) -> BoxedReply<'_> + Send + Sync>;
 
-/// An endpoint.
+/// An endpoint with its rules and its documentation.
 pub(crate) struct Route {
     pub(crate) method: &'static str,
     /// `{name}` matches one segment, and a final `{*name}` matches the rest of the path.
     pub(crate) path: &'static str,
     pub(crate) level: Level,
-    pub(super) scope: ScopeRule,
-    /// The action in the audit log; `None` if the route is not audited.
-    pub(crate) audit_action: Option<String>,
-    pub(super) handler: Box<dyn Fn(&mut Request) -> BoxedReply<'_> + Send + Sync>,
+    pub(super) scope: Scope,
+    pub(crate) audit: Audit,
+    pub(super) limit: Limit,
+    pub(super) handler: BoxedHandler,
     pub(super) summary: &'static str,
     pub(super) signature: Signature,
     pub(crate) example_query: &'static str,
@@ -76,52 +53,60 @@ pub(crate) struct Route {
     pub(super) strictness: Strictness,
     pub(crate) when_closed: Closed,
     pub(crate) placement: Placement,
-    pub(super) is_listing: bool,
-    pub(super) claims: bool,
-    pub(super) priority: Priority,
 }
 
-impl Route {
-    fn new(
-        method: &'static str,
-        path: &'static str,
-        level: Level,
-        handler: impl for<'a> Handler<'a>,
-    ) -> Route {
+/// A handler with its method and path. Only [`Endpoint::rules`] makes it a route.
+pub(crate) struct Endpoint {
+    method: &'static str,
+    path: &'static str,
+    handler: BoxedHandler,
+}
+
+impl Endpoint {
+    fn new(method: &'static str, path: &'static str, handler: impl for<'a> Handler<'a>) -> Endpoint {
+        Endpoint { method, path, handler: Box::new(move |request| Box::pin(handler(request))) }
+    }
+
+    pub(crate) fn rules(self, level: Level, scope: Scope, audit: Audit, limit: Limit) -> Route {
+        let Endpoint { method, path, handler } = self;
         Route {
             method,
             path,
             level,
-            scope: ScopeRule::of(method, path),
-            audit_action: audit::rules::action(method, path, level),
-            handler: Box::new(move |request| Box::pin(handler(request))),
+            scope,
+            audit,
+            limit,
+            handler,
             summary: "",
             signature: Signature::default(),
             example_query: "",
             example_body: "",
             strictness: if method == "GET" { Strictness::Lenient } else { Strictness::QueryAndBody },
-            when_closed: Closed::Answered,
+            when_closed: match limit {
+                Limit::Normal | Limit::Drain => Closed::Answered,
+                Limit::Listing => Closed::Soon,
+                Limit::Claim => Closed::Ended,
+            },
             placement: Placement::Leader,
-            is_listing: false,
-            claims: false,
-            priority: if method == "DELETE" { Priority::Drain } else { Priority::Normal },
         }
     }
+}
 
-    pub(crate) fn get(path: &'static str, level: Level, handler: impl for<'a> Handler<'a>) -> Route {
-        Route::new("GET", path, level, handler)
+impl Route {
+    pub(crate) fn get(path: &'static str, handler: impl for<'a> Handler<'a>) -> Endpoint {
+        Endpoint::new("GET", path, handler)
     }
 
-    pub(crate) fn post(path: &'static str, level: Level, handler: impl for<'a> Handler<'a>) -> Route {
-        Route::new("POST", path, level, handler)
+    pub(crate) fn post(path: &'static str, handler: impl for<'a> Handler<'a>) -> Endpoint {
+        Endpoint::new("POST", path, handler)
     }
 
-    pub(crate) fn put(path: &'static str, level: Level, handler: impl for<'a> Handler<'a>) -> Route {
-        Route::new("PUT", path, level, handler)
+    pub(crate) fn put(path: &'static str, handler: impl for<'a> Handler<'a>) -> Endpoint {
+        Endpoint::new("PUT", path, handler)
     }
 
-    pub(crate) fn delete(path: &'static str, level: Level, handler: impl for<'a> Handler<'a>) -> Route {
-        Route::new("DELETE", path, level, handler)
+    pub(crate) fn delete(path: &'static str, handler: impl for<'a> Handler<'a>) -> Endpoint {
+        Endpoint::new("DELETE", path, handler)
     }
 
     /// One line for the OpenAPI document.
@@ -154,19 +139,10 @@ impl Route {
         Route { placement, ..self }
     }
 
-    /// The response grows with the stored data, so the handler runs on a blocking thread; see `lists`.
-    pub(crate) fn listing(self) -> Route {
-        Route { is_listing: true, when_closed: Closed::Soon, ..self }
-    }
-
-    /// The route finishes work or frees memory, so its small requests may use the reserve of `limits.inflight_bytes`.
-    /// This is the default for DELETE and for routes that claim messages.
-    pub(crate) fn drains(self) -> Route {
-        Route { priority: Priority::Drain, ..self }
-    }
-
-    /// The handler claims messages: HEAD and OPTIONS are rejected, and the request ends when its client leaves.
-    pub(crate) fn claims(self) -> Route {
-        Route { claims: true, when_closed: Closed::Ended, ..self.drains() }
+    pub(super) fn priority(&self) -> Priority {
+        match self.limit {
+            Limit::Normal | Limit::Listing => Priority::Normal,
+            Limit::Drain | Limit::Claim => Priority::Drain,
+        }
     }
 }

@@ -8,7 +8,7 @@ use std::pin::pin;
 use hyper::Method;
 use hyper::header::{ALLOW, HeaderValue};
 
-use super::{ApiError, Request, Route, Strictness, access, lists, strict};
+use super::{ApiError, Limit, Request, Route, Strictness, access, lists, strict};
 use crate::http::codec::query::decode;
 use crate::http::codec::response::{Reply, no_content};
 use crate::http::server::conn::Conn;
@@ -35,7 +35,7 @@ impl Router {
             let (indexes, same_path): (Vec<_>, Vec<_>) =
                 routes.iter().enumerate().filter(|(_, route)| route.path == path).unzip();
             let mut allow: Vec<&str> = same_path.iter().map(|route| route.method).collect();
-            let allows_head_and_options = !same_path.iter().any(|route| route.claims);
+            let allows_head_and_options = !same_path.iter().any(|route| route.limit == Limit::Claim);
             if allows_head_and_options {
                 if allow.contains(&"GET") {
                     allow.push("HEAD");
@@ -108,7 +108,7 @@ async fn call(request: &mut Request, route: &'static Route) -> Reply {
     if route.strictness != Strictness::Lenient {
         Box::pin(strict::check(request, route)).await?;
     }
-    if route.is_listing {
+    if route.limit == Limit::Listing {
         return Box::pin(lists::run(request, route)).await;
     }
     (route.handler)(request).await

@@ -7,21 +7,22 @@ use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::model::resources::{QueueConfigured, QueueDeleted};
 use crate::http::routes::evidence::ended::EndingContracts;
-use crate::http::routing::{Level, Request, Route, Strictness};
+use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::service::configure::{ConfigureRequest, Configured, QueueSettings};
 use crate::service::names::check_names;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::post("/api/v1/configure", Level::ReadWrite, configure)
-            .drains()
+        Route::post("/api/v1/configure", configure)
+            .rules(Level::ReadWrite, Scope::Named, Audit::As("queue.configure"), Limit::Drain)
             .id("configureQueue")
             .summary("Create or change a queue")
             .body::<ConfigureRequest>()
             .returns::<QueueConfigured>()
             .example_body(CONFIGURE_EXAMPLE)
             .strictness(Strictness::DryRun),
-        Route::delete("/api/v1/resources/queues/{queue}", Level::Admin, delete)
+        Route::delete("/api/v1/resources/queues/{queue}", delete)
+            .rules(Level::Admin, Scope::Named, Audit::As("queue.delete"), Limit::Drain)
             .id("deleteQueue")
             .summary("Delete a queue")
             .query::<DeleteQuery>()

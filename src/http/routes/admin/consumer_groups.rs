@@ -21,7 +21,7 @@ use crate::http::model::groups::{
 };
 use crate::http::routes::evidence::ended::EndingContracts;
 use crate::http::routing::lists::Rows;
-use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
+use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::service::error::clip;
 use crate::service::json::schema::Timestamp;
 use crate::service::json::{Count, Object, parse};
@@ -31,42 +31,46 @@ use crate::types::{Offset, QUEUE_MODE_GROUP, WallTime};
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::get("/api/v1/consumer-groups", Level::ReadOnly, list)
+        Route::get("/api/v1/consumer-groups", list)
+            .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Listing)
             .id("listConsumerGroups")
             .summary("Consumer groups by queue")
-            .returns::<Vec<ConsumerGroup>>()
-            .listing(),
-        Route::get("/api/v1/consumer-groups/lagging", Level::ReadOnly, lagging)
+            .returns::<Vec<ConsumerGroup>>(),
+        Route::get("/api/v1/consumer-groups/lagging", lagging)
+            .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Listing)
             .id("listLaggingPartitions")
             .summary("Partitions in which a group is behind")
             .query::<LagQuery>()
             .returns::<Vec<LaggingPartition>>()
-            .example_query("minLagSeconds=3600")
-            .listing(),
-        Route::get("/api/v1/consumer-groups/{group}", Level::ReadOnly, detail)
+            .example_query("minLagSeconds=3600"),
+        Route::get("/api/v1/consumer-groups/{group}", detail)
+            .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Listing)
             .id("getConsumerGroup")
             .summary("A consumer group's cursors, by queue")
-            .returns::<BTreeMap<String, GroupCursors>>()
-            .listing(),
-        Route::delete("/api/v1/consumer-groups/{group}", Level::Admin, delete)
+            .returns::<BTreeMap<String, GroupCursors>>(),
+        Route::delete("/api/v1/consumer-groups/{group}", delete)
+            .rules(Level::Admin, Scope::Filtered, Audit::As("group.delete"), Limit::Drain)
             .id("deleteConsumerGroup")
             .summary("Delete a consumer group from all queues")
             .query::<DeleteQuery>()
             .returns::<GroupDeleted>()
             .example_query("deleteMetadata=true&force=false"),
-        Route::post("/api/v1/consumer-groups/{group}/subscription", Level::ReadWrite, subscription)
+        Route::post("/api/v1/consumer-groups/{group}/subscription", subscription)
+            .rules(Level::ReadWrite, Scope::Filtered, Audit::As("group.subscribe"), Limit::Normal)
             .id("setSubscription")
             .summary("Set where a consumer group starts in partitions that it has not read")
             .body::<SubscriptionRequest>()
             .returns::<SubscriptionChanged>()
             .example_body(r#"{"subscriptionTimestamp":"2026-11-30T12:00:00Z"}"#),
-        Route::delete("/api/v1/consumer-groups/{group}/queues/{queue}", Level::Admin, delete)
+        Route::delete("/api/v1/consumer-groups/{group}/queues/{queue}", delete)
+            .rules(Level::Admin, Scope::Named, Audit::As("group.delete"), Limit::Drain)
             .id("deleteConsumerGroupFromQueue")
             .summary("Delete a consumer group from a queue")
             .query::<DeleteQuery>()
             .returns::<GroupDeleted>()
             .example_query("deleteMetadata=true&force=false"),
-        Route::post("/api/v1/consumer-groups/{group}/queues/{queue}/seek", Level::ReadWrite, seek)
+        Route::post("/api/v1/consumer-groups/{group}/queues/{queue}/seek", seek)
+            .rules(Level::ReadWrite, Scope::Named, Audit::As("group.seek"), Limit::Normal)
             .id("seekQueue")
             .summary("Move a consumer group's cursors in a queue")
             .body::<SeekRequest>()
@@ -74,18 +78,15 @@ pub(super) fn routes() -> Vec<Route> {
             .responds::<SeekFailure>(StatusCode::NOT_FOUND, "There is no such queue or partition.")
             .example_body(SEEK_EXAMPLE)
             .strictness(Strictness::Query),
-        Route::post(
-            "/api/v1/consumer-groups/{group}/queues/{queue}/partitions/{partition}/seek",
-            Level::ReadWrite,
-            seek,
-        )
-        .id("seekPartition")
-        .summary("Move a consumer group's cursor in a partition")
-        .optional_body::<SeekRequest>()
-        .returns::<SeekResponse>()
-        .responds::<SeekFailure>(StatusCode::NOT_FOUND, "There is no such queue or partition.")
-        .example_body(r#"{"timestamp":"2026-11-30T12:00:00Z","toEnd":false,"offset":null,"skip":false}"#)
-        .strictness(Strictness::Query),
+        Route::post("/api/v1/consumer-groups/{group}/queues/{queue}/partitions/{partition}/seek", seek)
+            .rules(Level::ReadWrite, Scope::Named, Audit::As("group.seek"), Limit::Normal)
+            .id("seekPartition")
+            .summary("Move a consumer group's cursor in a partition")
+            .optional_body::<SeekRequest>()
+            .returns::<SeekResponse>()
+            .responds::<SeekFailure>(StatusCode::NOT_FOUND, "There is no such queue or partition.")
+            .example_body(r#"{"timestamp":"2026-11-30T12:00:00Z","toEnd":false,"offset":null,"skip":false}"#)
+            .strictness(Strictness::Query),
     ]
 }
 

@@ -27,7 +27,7 @@ use crate::http::model::queue::PushResult;
 use crate::http::model::rendered::DeadLetterPage;
 use crate::http::model::{PageInfo, Pagination};
 use crate::http::routes::evidence::links::LetterLinks;
-use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
+use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::http::server::body::{Answer, Received};
 use crate::service::error::clip;
 use crate::service::json::schema::Timestamp;
@@ -38,12 +38,14 @@ use crate::types::{DeadLetterId, MessageId};
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::delete("/api/v1/messages/{partition}/{transaction}", Level::ReadWrite, delete)
+        Route::delete("/api/v1/messages/{partition}/{transaction}", delete)
+            .rules(Level::ReadWrite, Scope::ById, Audit::As("dlq.delete"), Limit::Drain)
             .id("deleteMessageDeadLetters")
             .summary("Remove the dead letters of a message")
             .returns::<MessageOutcome>()
             .responds::<MessageOutcome>(StatusCode::NOT_FOUND, "The message has no dead letter."),
-        Route::post("/api/v1/messages/{partition}/{transaction}/retry", Level::ReadWrite, retry)
+        Route::post("/api/v1/messages/{partition}/{transaction}/retry", retry)
+            .rules(Level::ReadWrite, Scope::ById, Audit::As("dlq.replay"), Limit::Normal)
             .id("retryMessage")
             .summary("Move the newest dead letter of a message back to a queue")
             .optional_body::<ReplayRequest>()
@@ -51,21 +53,24 @@ pub(super) fn routes() -> Vec<Route> {
             .responds::<MessageOutcome>(StatusCode::NOT_FOUND, "The message has no dead letter.")
             .example_body(MOVE_EXAMPLE)
             .strictness(Strictness::Replay),
-        Route::get("/api/v1/dlq", Level::ReadOnly, list)
+        Route::get("/api/v1/dlq", list)
+            .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Normal)
             .id("listDeadLetters")
             .summary("List dead letters")
             .query::<FilterQuery>()
             .query::<PageQuery>()
             .returns::<DeadLetterPage>()
             .example_query(LIST_EXAMPLE),
-        Route::delete("/api/v1/dlq", Level::Admin, purge)
+        Route::delete("/api/v1/dlq", purge)
+            .rules(Level::Admin, Scope::Named, Audit::As("dlq.purge"), Limit::Drain)
             .id("purgeDeadLetters")
             .summary("Remove the dead letters of a queue")
             .query::<FilterQuery>()
             .requires("queue")
             .returns::<DeadLettersPurged>()
             .example_query(PURGE_EXAMPLE),
-        Route::post("/api/v1/dlq/{id}/replay", Level::ReadWrite, replay)
+        Route::post("/api/v1/dlq/{id}/replay", replay)
+            .rules(Level::ReadWrite, Scope::ById, Audit::As("dlq.replay"), Limit::Normal)
             .id("replayDeadLetter")
             .summary("Move a dead letter back to a queue")
             .optional_body::<ReplayRequest>()
@@ -73,7 +78,8 @@ pub(super) fn routes() -> Vec<Route> {
             .responds::<DeadLetterGone>(StatusCode::NOT_FOUND, "There is no such dead letter.")
             .example_body(MOVE_EXAMPLE)
             .strictness(Strictness::Replay),
-        Route::post("/api/v1/dlq/replay", Level::Admin, bulk::replay_matching)
+        Route::post("/api/v1/dlq/replay", bulk::replay_matching)
+            .rules(Level::Admin, Scope::Filtered, Audit::As("dlq.replay"), Limit::Normal)
             .id("replayDeadLetters")
             .summary("Move the dead letters that match a filter back to a queue")
             .query::<FilterQuery>()

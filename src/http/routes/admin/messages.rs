@@ -21,7 +21,7 @@ use crate::http::model::messages::{
 use crate::http::model::rendered::{MessageDetail, MessagePage};
 use crate::http::routes::evidence::links::message_operations;
 use crate::http::routes::evidence::operations::unresolved;
-use crate::http::routing::{ApiError, Level, Request, Route};
+use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope};
 use crate::service::configure::QueueSettings;
 use crate::service::error::clip;
 use crate::service::inflight::account::grow;
@@ -32,14 +32,16 @@ use crate::types::Offset;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::get("/api/v1/messages", Level::ReadOnly, list)
+        Route::get("/api/v1/messages", list)
+            .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Normal)
             .id("listMessages")
             .summary("List messages without consuming them")
             .query::<QueueFilter>()
             .query::<ListQuery>()
             .returns::<MessagePage>()
             .example_query(LIST_EXAMPLE),
-        Route::get("/api/v1/messages/{partition}/{transaction}", Level::ReadOnly, detail)
+        Route::get("/api/v1/messages/{partition}/{transaction}", detail)
+            .rules(Level::ReadOnly, Scope::ById, Audit::Exempt, Limit::Normal)
             .id("getMessage")
             .summary("A message and each consumer group's progress with it")
             .returns::<MessageDetail>(),

@@ -7,22 +7,23 @@ use serde::Serialize;
 
 use crate::broker::delivery::rename::{RenameGroup, RenameRejection, Renamed};
 use crate::http::codec::response::{Reply, json_value};
-use crate::http::routing::{Level, Request, Route};
+use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope};
 use crate::service::Error;
 use crate::service::json::{Text, envelope, given, parse};
 use crate::service::names::check_names;
 use crate::types::QUEUE_MODE_GROUP;
 
 pub(super) fn routes() -> Vec<Route> {
-    let route = |path| {
-        let route = Route::post(path, Level::Admin, rename);
+    let route = |path, scope| {
+        let route =
+            Route::post(path, rename).rules(Level::Admin, scope, Audit::As("group.rename"), Limit::Normal);
         route.body::<RenameRequest>().returns::<GroupRenamed>().example_body(r#"{"name":"payments"}"#)
     };
     vec![
-        route("/api/v1/consumer-groups/{group}/rename")
+        route("/api/v1/consumer-groups/{group}/rename", Scope::Filtered)
             .id("renameConsumerGroup")
             .summary("Rename a consumer group in all queues"),
-        route("/api/v1/consumer-groups/{group}/queues/{queue}/rename")
+        route("/api/v1/consumer-groups/{group}/queues/{queue}/rename", Scope::Named)
             .id("renameConsumerGroupInQueue")
             .summary("Rename a consumer group in a queue"),
     ]

@@ -29,7 +29,7 @@ use crate::http::model::resources::{
 use crate::http::routes::observe::analytics::rate;
 use crate::http::routes::observe::metrics::lately;
 use crate::http::routing::lists::Rows;
-use crate::http::routing::{ApiError, Level, Request, Route};
+use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope};
 use crate::http::server::body::Answer;
 use crate::meters::Event;
 use crate::service::configure::QueueSettings;
@@ -40,59 +40,59 @@ use crate::types::{QueueId, WallTime};
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::get("/api/v1/resources/queues", Level::ReadOnly, queues)
+        Route::get("/api/v1/resources/queues", queues)
+            .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Listing)
             .id("listQueues")
             .summary("List queues")
             .ignores(&["queue", "namespace", "task", "limit", "offset"])
-            .returns::<QueueList<Vec<ListedQueue>>>()
-            .listing(),
-        Route::get("/api/v1/resources/queues/{queue}", Level::ReadOnly, queue)
+            .returns::<QueueList<Vec<ListedQueue>>>(),
+        Route::get("/api/v1/resources/queues/{queue}", queue)
+            .rules(Level::ReadOnly, Scope::Named, Audit::Exempt, Limit::Listing)
             .id("getQueue")
             .summary("A queue with its partitions")
-            .returns::<QueueDetail>()
-            .listing(),
-        Route::get("/api/v1/resources/queues/{queue}/depth", Level::ReadOnly, depth)
+            .returns::<QueueDetail>(),
+        Route::get("/api/v1/resources/queues/{queue}/depth", depth)
+            .rules(Level::ReadOnly, Scope::Named, Audit::Exempt, Limit::Listing)
             .id("getQueueDepth")
             .summary("Backlog of a queue")
             .query::<DepthQuery>()
             .returns::<QueueDepth>()
-            .example_query("group=billing")
-            .listing(),
-        Route::get("/api/v1/resources/partitions", Level::ReadOnly, partitions)
+            .example_query("group=billing"),
+        Route::get("/api/v1/resources/partitions", partitions)
+            .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Listing)
             .id("listPartitions")
             .summary("Partitions, most pending first")
             .query::<PartitionsQuery>()
             .returns::<PartitionList>()
-            .example_query("queue=orders&limit=100")
-            .listing(),
-        Route::get("/api/v1/resources/overview", Level::ReadOnly, overview)
+            .example_query("queue=orders&limit=100"),
+        Route::get("/api/v1/resources/overview", overview)
+            .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Listing)
             .id("getOverview")
             .summary("Totals over all queues")
-            .returns::<Overview>()
-            .listing(),
-        Route::get("/api/v1/resources/namespaces", Level::ReadOnly, namespaces)
+            .returns::<Overview>(),
+        Route::get("/api/v1/resources/namespaces", namespaces)
+            .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Listing)
             .id("listNamespaces")
             .summary("Namespaces")
-            .returns::<NamespaceList>()
-            .listing(),
-        Route::get("/api/v1/resources/tasks", Level::ReadOnly, tasks)
+            .returns::<NamespaceList>(),
+        Route::get("/api/v1/resources/tasks", tasks)
+            .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Listing)
             .id("listTasks")
             .summary("Tasks")
-            .returns::<TaskList>()
-            .listing(),
-        Route::get("/api/v1/status/queues", Level::ReadOnly, status_queues)
+            .returns::<TaskList>(),
+        Route::get("/api/v1/status/queues", status_queues)
+            .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Listing)
             .id("listQueueStatuses")
             .summary("A filtered page of queues with message counts")
             .query::<QueueFilter>()
             .query::<PageQuery>()
             .returns::<QueuePage<Vec<QueueSummary>>>()
-            .example_query(PAGE_EXAMPLE)
-            .listing(),
-        Route::get("/api/v1/status/queues/{queue}", Level::ReadOnly, status_queue)
+            .example_query(PAGE_EXAMPLE),
+        Route::get("/api/v1/status/queues/{queue}", status_queue)
+            .rules(Level::ReadOnly, Scope::Named, Audit::Exempt, Limit::Listing)
             .id("getQueueStatus")
             .summary("A queue and the progress in its partitions")
-            .returns::<QueueStatus>()
-            .listing(),
+            .returns::<QueueStatus>(),
     ]
 }
 

@@ -10,7 +10,7 @@ use crate::broker::delivery::subscriptions::admin::{CountSubscriptions, DeleteSu
 use crate::broker::delivery::subscriptions::{DELETED_QUEUE_GROUPS_MAX, SUBSCRIPTIONS_MAX};
 use crate::http::codec::parameters::{Time, parameters};
 use crate::http::codec::response::{Reply, json_value};
-use crate::http::routing::{Level, Request, Route};
+use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope};
 use crate::service::Error;
 use crate::service::json::schema::Timestamp;
 
@@ -21,14 +21,15 @@ const EXAMPLE: &str = "consumerGroup=billing&unusedSince=2026-11-30T12:00:00Z";
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::get("/api/v1/subscriptions", Level::ReadOnly, list)
+        Route::get("/api/v1/subscriptions", list)
+            .rules(Level::ReadOnly, Scope::Denied, Audit::Exempt, Limit::Listing)
             .id("listSubscriptions")
             .summary("Count each consumer group's subscriptions to future queues")
             .query::<SubscriptionQuery>()
             .returns::<Subscriptions>()
-            .example_query(EXAMPLE)
-            .listing(),
-        Route::delete("/api/v1/subscriptions", Level::Admin, delete)
+            .example_query(EXAMPLE),
+        Route::delete("/api/v1/subscriptions", delete)
+            .rules(Level::Admin, Scope::Denied, Audit::As("group.unsubscribe"), Limit::Drain)
             .id("deleteSubscriptions")
             .summary("Delete subscriptions to future queues; registrations and cursors stay")
             .query::<SubscriptionQuery>()

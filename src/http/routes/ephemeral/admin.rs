@@ -8,31 +8,35 @@ use serde_json::value::RawValue;
 use super::{checked_queue, invalid, parse_body};
 use crate::ephemeral::Options;
 use crate::http::codec::response::{Reply, json_status, json_value};
-use crate::http::routing::{Level, Request, Route, Strictness};
+use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::service::Error;
 use crate::service::json::{Count, Text, envelope, given};
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::post("/api/v1/ephemeral/configure", Level::ReadWrite, configure)
+        Route::post("/api/v1/ephemeral/configure", configure)
+            .rules(Level::ReadWrite, Scope::Named, Audit::As("ephemeral.configure"), Limit::Normal)
             .id("configureEphemeralQueue")
             .summary("Declare an ephemeral queue")
             .body::<EphemeralConfigureRequest>()
             .responds::<EphemeralDeclaration>(StatusCode::CREATED, "The declaration is durable.")
             .example_body(CONFIGURE_EXAMPLE)
             .strictness(Strictness::Query),
-        Route::post("/api/v1/ephemeral/reset", Level::ReadWrite, reset)
+        Route::post("/api/v1/ephemeral/reset", reset)
+            .rules(Level::ReadWrite, Scope::Named, Audit::As("ephemeral.reset"), Limit::Normal)
             .id("resetEphemeralQueue")
             .summary("Drop the messages of an ephemeral queue")
             .body::<EphemeralResetRequest>()
             .returns::<EphemeralResetResponse>()
             .example_body(r#"{"queue":"orders"}"#)
             .strictness(Strictness::Query),
-        Route::delete("/api/v1/ephemeral/queue/{queue}", Level::ReadWrite, delete)
+        Route::delete("/api/v1/ephemeral/queue/{queue}", delete)
+            .rules(Level::ReadWrite, Scope::Named, Audit::As("ephemeral.delete"), Limit::Drain)
             .id("deleteEphemeralQueue")
             .summary("Delete an ephemeral queue")
             .returns::<EphemeralDeleteResponse>(),
-        Route::delete("/api/v1/ephemeral/queue/{queue}/groups/{group}", Level::ReadWrite, delete_group)
+        Route::delete("/api/v1/ephemeral/queue/{queue}/groups/{group}", delete_group)
+            .rules(Level::ReadWrite, Scope::Named, Audit::As("ephemeral.unsubscribe"), Limit::Drain)
             .id("deleteEphemeralGroup")
             .summary("Delete a consumer group of an ephemeral queue")
             .returns::<EphemeralGroupDeleted>(),

@@ -10,29 +10,29 @@ use super::invalid;
 use crate::ephemeral::{Counters, Depth, Queue};
 use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
-use crate::http::routing::{Level, Request, Route};
+use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope};
 use crate::service::Error;
 
 const MAX_PAGE: usize = 10_000;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::get("/api/v1/ephemeral/queues", Level::ReadOnly, list)
+        Route::get("/api/v1/ephemeral/queues", list)
+            .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Listing)
             .id("listEphemeralQueues")
             .summary("List ephemeral queues")
             .query::<EphemeralListQuery>()
             .query::<EphemeralPage>()
             .returns::<EphemeralQueueList>()
-            .example_query("prefix=ord&after=a&limit=100")
-            .listing(),
-        Route::get("/api/v1/ephemeral/queues/{queue}/depth", Level::ReadOnly, depth)
+            .example_query("prefix=ord&after=a&limit=100"),
+        Route::get("/api/v1/ephemeral/queues/{queue}/depth", depth)
+            .rules(Level::ReadOnly, Scope::Named, Audit::Exempt, Limit::Listing)
             .id("getEphemeralDepth")
             .summary("Count the messages of an ephemeral queue")
             .query::<EphemeralDepthQuery>()
             .query::<EphemeralPage>()
             .returns::<EphemeralDepth>()
-            .example_query("group=billing&after=a&limit=100")
-            .listing(),
+            .example_query("group=billing&after=a&limit=100"),
     ]
 }
 

@@ -10,11 +10,10 @@ use crate::broker::protocol::pop::ResponseMemory as _;
 use crate::ephemeral::{Name, Outcome, Pop};
 use crate::http::codec::parameters::{Milliseconds, non_negative, parameters};
 use crate::http::codec::response::{Reply, json_response, json_status, json_value};
-use crate::http::routing::{Level, Request, Route, Strictness};
+use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::http::server::body::Answer;
 use crate::service::Error;
-use crate::service::json::{ITEM_BYTES, text_bytes};
-use crate::service::json::{Items, Text, envelope, given, put_json};
+use crate::service::json::{ITEM_BYTES, Items, Text, envelope, given, put_json, text_bytes};
 use crate::types::{DEFAULT_PARTITION, QUEUE_MODE_GROUP};
 
 /// Maximum messages in a push, a pop or an ack.
@@ -25,22 +24,23 @@ const ENVELOPE_BYTES: usize = 100;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::post("/api/v1/ephemeral/push", Level::WriteOnly, push)
+        Route::post("/api/v1/ephemeral/push", push)
+            .rules(Level::WriteOnly, Scope::Named, Audit::Exempt, Limit::Normal)
             .id("ephemeralPush")
             .summary("Push messages to an ephemeral queue")
             .body::<EphemeralPushRequest>()
             .responds::<EphemeralPushResponse>(StatusCode::CREATED, "All messages are in memory.")
             .example_body(r#"{"queue":"orders","partition":"eu","messages":[{"payload":{"online":true}}]}"#)
             .strictness(Strictness::Lenient),
-        Route::get("/api/v1/ephemeral/pop", Level::ReadWrite, pop)
+        Route::get("/api/v1/ephemeral/pop", pop)
+            .rules(Level::ReadWrite, Scope::Named, Audit::Exempt, Limit::Claim)
             .id("ephemeralPop")
             .summary("Pop messages from an ephemeral queue")
             .query::<EphemeralPopQuery>()
             .returns::<EphemeralPopResponse>()
-            .example_query(POP_EXAMPLE)
-            .claims(),
-        Route::post("/api/v1/ephemeral/ack", Level::ReadWrite, ack)
-            .drains()
+            .example_query(POP_EXAMPLE),
+        Route::post("/api/v1/ephemeral/ack", ack)
+            .rules(Level::ReadWrite, Scope::Named, Audit::Exempt, Limit::Drain)
             .id("ephemeralAck")
             .summary("Acknowledge ephemeral messages")
             .body::<EphemeralAckRequest>()

@@ -10,7 +10,7 @@ use crate::broker::protocol::evidence::{ContractQuery, ContractView};
 use crate::http::App;
 use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
-use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
+use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::service::evidence::contract::{ContractDocument, ContractTerms};
 use crate::service::evidence::model::{ContractResponse, VersionedContract};
 use crate::service::evidence::steps;
@@ -19,32 +19,35 @@ use crate::service::json::{Text, envelope, given, parse};
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::get("/api/v1/contracts", Level::ReadOnly, list)
+        Route::get("/api/v1/contracts", list)
+            .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Listing)
             .id("listContracts")
             .summary("List contracts")
             .query::<ListQuery>()
             .returns::<ContractList>()
-            .example_query("queue=orders&group=billing")
-            .listing(),
-        Route::get("/api/v1/contracts/{queue}/{group}", Level::ReadOnly, get)
+            .example_query("queue=orders&group=billing"),
+        Route::get("/api/v1/contracts/{queue}/{group}", get)
+            .rules(Level::ReadOnly, Scope::Named, Audit::Exempt, Limit::Normal)
             .id("getContract")
             .summary("The contract of a consumer group")
             .query::<VersionQuery>()
             .returns::<ContractResponse>()
             .example_query("version=1"),
-        Route::put("/api/v1/contracts/{queue}/{group}", Level::ReadWrite, put)
+        Route::put("/api/v1/contracts/{queue}/{group}", put)
+            .rules(Level::ReadWrite, Scope::Named, Audit::As("contract.put"), Limit::Normal)
             .id("putContract")
             .summary("Give a consumer group a contract, or another version of it")
             .body::<ContractDocument>()
             .returns::<ContractResponse>()
             .example_body(CONTRACT_EXAMPLE)
             .strictness(Strictness::DryRun),
-        Route::delete("/api/v1/contracts/{queue}/{group}", Level::Admin, delete)
+        Route::delete("/api/v1/contracts/{queue}/{group}", delete)
+            .rules(Level::Admin, Scope::Named, Audit::As("contract.delete"), Limit::Drain)
             .id("deleteContract")
             .summary("End a contract")
             .returns::<ContractDeleted>(),
-        Route::post("/api/v1/contracts/{queue}/{group}/release", Level::Admin, release)
-            .drains()
+        Route::post("/api/v1/contracts/{queue}/{group}/release", release)
+            .rules(Level::Admin, Scope::Named, Audit::As("contract.release"), Limit::Drain)
             .id("releaseLostInterval")
             .summary("Release the work that a restore left in doubt")
             .body::<ReleaseRequest>()

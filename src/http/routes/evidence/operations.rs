@@ -3,7 +3,7 @@
 use super::list::{KeysQuery, ListQuery, OperationList, list};
 use crate::broker::browse;
 use crate::http::codec::response::{Reply, json_value};
-use crate::http::routing::{Level, Request, Route};
+use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope};
 use crate::service::evidence::lookup::Links;
 use crate::service::evidence::model::{OperationDetail, OperationLink, OperationState, Statement};
 use crate::service::evidence::statement::compose;
@@ -11,21 +11,23 @@ use crate::types::Offset;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::get("/api/v1/operations", Level::ReadOnly, list)
+        Route::get("/api/v1/operations", list)
+            .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Listing)
             .id("listOperations")
             .summary("List operations, or find them by key or transactionId")
             .query::<ListQuery>()
             .query::<KeysQuery>()
             .returns::<OperationList>()
-            .example_query(LIST_EXAMPLE)
-            .listing(),
-        Route::get("/api/v1/operations/{id}", Level::ReadOnly, detail)
+            .example_query(LIST_EXAMPLE),
+        Route::get("/api/v1/operations/{id}", detail)
+            .rules(Level::ReadOnly, Scope::ById, Audit::Exempt, Limit::Normal)
             .id("getOperation")
             .summary("The record of an operation")
             .query::<KeysQuery>()
             .returns::<OperationDetail>()
             .example_query("keys=true"),
-        Route::get("/api/v1/operations/{id}/statement", Level::ReadOnly, completion)
+        Route::get("/api/v1/operations/{id}/statement", completion)
+            .rules(Level::ReadOnly, Scope::ById, Audit::Exempt, Limit::Normal)
             .id("getStatement")
             .summary("Whether an operation is complete, and what proves it")
             .returns::<Statement>(),

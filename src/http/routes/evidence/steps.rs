@@ -4,151 +4,110 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::http::codec::response::{Reply, json_value};
-use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
+use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::service::evidence::model::{StepResponse, StepResult};
 use crate::service::evidence::steps::{EvidenceStep, batch_result, requests};
 use crate::service::json::{Items, envelope, parse};
 
 pub(super) fn routes() -> Vec<Route> {
+    let step = |path, audit| {
+        Route::post(path, take)
+            .rules(Level::ReadWrite, Scope::ById, audit, Limit::Drain)
+            .returns::<StepResponse>()
+            .strictness(Strictness::DryRun)
+    };
     vec![
-        Route::post("/api/v1/operations/batch", Level::ReadWrite, batch)
-            .drains()
+        Route::post("/api/v1/operations/batch", batch)
+            .rules(Level::ReadWrite, Scope::ById, Audit::Exempt, Limit::Drain)
             .id("takeSteps")
             .summary("Take steps of many operations at once")
             .body::<StepBatch>()
             .returns::<StepResults>()
             .example_body(BATCH_EXAMPLE)
             .strictness(Strictness::DryRun),
-        Route::post("/api/v1/operations/{id}/reserve", Level::ReadWrite, take)
-            .drains()
+        step("/api/v1/operations/{id}/reserve", Audit::Exempt)
             .id("reserveOperation")
             .summary("Own an operation whose message is leased")
             .partial_body::<EvidenceStep>(&["leaseId"])
-            .returns::<StepResponse>()
-            .example_body(r#"{"leaseId":"0193aaaa-0000-4000-8000-000000000003"}"#)
-            .strictness(Strictness::DryRun),
-        Route::post("/api/v1/operations/{id}/claim", Level::ReadWrite, take)
-            .drains()
+            .example_body(r#"{"leaseId":"0193aaaa-0000-4000-8000-000000000003"}"#),
+        step("/api/v1/operations/{id}/claim", Audit::Exempt)
             .id("claimOperation")
             .summary("Own an operation without its message")
             .partial_body::<EvidenceStep>(&[])
-            .returns::<StepResponse>()
-            .example_body(r#"{"seconds":60}"#)
-            .strictness(Strictness::DryRun),
-        Route::post("/api/v1/operations/{id}/handoff", Level::ReadWrite, take)
-            .drains()
+            .example_body(r#"{"seconds":60}"#),
+        step("/api/v1/operations/{id}/handoff", Audit::Exempt)
             .id("handoffOperation")
             .summary("Record that the data needed to resume is durable elsewhere")
             .partial_body::<EvidenceStep>(&["ownerToken", "fence", "reference"])
-            .returns::<StepResponse>()
-            .example_body(HANDOFF_EXAMPLE)
-            .strictness(Strictness::DryRun),
-        Route::post("/api/v1/operations/{id}/attempt", Level::ReadWrite, take)
-            .drains()
+            .example_body(HANDOFF_EXAMPLE),
+        step("/api/v1/operations/{id}/attempt", Audit::Exempt)
             .id("attemptOperation")
             .summary("Announce a call to the provider")
             .partial_body::<EvidenceStep>(&["ownerToken", "fence", "attemptId"])
-            .returns::<StepResponse>()
-            .example_body(ATTEMPT_EXAMPLE)
-            .strictness(Strictness::DryRun),
-        Route::post("/api/v1/operations/{id}/confirm", Level::ReadWrite, take)
-            .drains()
+            .example_body(ATTEMPT_EXAMPLE),
+        step("/api/v1/operations/{id}/confirm", Audit::Exempt)
             .id("confirmOperation")
             .summary("Report that the effect happened")
             .partial_body::<EvidenceStep>(&["ownerToken", "fence"])
-            .returns::<StepResponse>()
-            .example_body(CONFIRM_EXAMPLE)
-            .strictness(Strictness::DryRun),
-        Route::post("/api/v1/operations/{id}/deny", Level::ReadWrite, take)
-            .drains()
+            .example_body(CONFIRM_EXAMPLE),
+        step("/api/v1/operations/{id}/deny", Audit::Exempt)
             .id("denyOperation")
             .summary("Report that the attempt had no effect")
             .partial_body::<EvidenceStep>(&["ownerToken", "fence"])
-            .returns::<StepResponse>()
-            .example_body(DENY_EXAMPLE)
-            .strictness(Strictness::DryRun),
-        Route::post("/api/v1/operations/{id}/unknown", Level::ReadWrite, take)
-            .drains()
+            .example_body(DENY_EXAMPLE),
+        step("/api/v1/operations/{id}/unknown", Audit::Exempt)
             .id("markOperationUnknown")
             .summary("Report that the outcome of the attempt is unknown")
             .partial_body::<EvidenceStep>(&["ownerToken", "fence", "attemptId"])
-            .returns::<StepResponse>()
-            .example_body(UNKNOWN_EXAMPLE)
-            .strictness(Strictness::DryRun),
-        Route::post("/api/v1/operations/{id}/reconcile", Level::ReadWrite, take)
-            .drains()
+            .example_body(UNKNOWN_EXAMPLE),
+        step("/api/v1/operations/{id}/reconcile", Audit::As("operation.reconcile"))
             .id("reconcileOperation")
             .summary("Record the real outcome")
             .partial_body::<EvidenceStep>(&["outcome", "reconciler"])
-            .returns::<StepResponse>()
-            .example_body(RECONCILE_EXAMPLE)
-            .strictness(Strictness::DryRun),
-        Route::post("/api/v1/operations/{id}/commit", Level::ReadWrite, take)
-            .drains()
+            .example_body(RECONCILE_EXAMPLE),
+        step("/api/v1/operations/{id}/commit", Audit::Exempt)
             .id("commitOperation")
             .summary("Record the local commit of a confirmed effect")
             .partial_body::<EvidenceStep>(&[])
-            .returns::<StepResponse>()
-            .example_body(COMMIT_EXAMPLE)
-            .strictness(Strictness::DryRun),
-        Route::post("/api/v1/operations/{id}/postpone", Level::ReadWrite, take)
-            .drains()
+            .example_body(COMMIT_EXAMPLE),
+        step("/api/v1/operations/{id}/postpone", Audit::Exempt)
             .id("postponeOperation")
             .summary("Report no effect without counting a failure")
             .partial_body::<EvidenceStep>(&["ownerToken", "fence"])
-            .returns::<StepResponse>()
-            .example_body(DENY_EXAMPLE)
-            .strictness(Strictness::DryRun),
-        Route::post("/api/v1/operations/{id}/lookup", Level::ReadWrite, take)
-            .drains()
+            .example_body(DENY_EXAMPLE),
+        step("/api/v1/operations/{id}/lookup", Audit::Exempt)
             .id("claimLookup")
             .summary("Claim the lookup of an unknown outcome")
             .partial_body::<EvidenceStep>(&["lookupId"])
-            .returns::<StepResponse>()
-            .example_body(LOOKUP_EXAMPLE)
-            .strictness(Strictness::DryRun),
-        Route::post("/api/v1/operations/{id}/found", Level::ReadWrite, take)
-            .drains()
+            .example_body(LOOKUP_EXAMPLE),
+        step("/api/v1/operations/{id}/found", Audit::As("operation.found"))
             .id("recordFoundResult")
             .summary("Record a result that a lookup found")
             .partial_body::<EvidenceStep>(&["resultId", "reconciler"])
-            .returns::<StepResponse>()
-            .example_body(FOUND_EXAMPLE)
-            .strictness(Strictness::DryRun),
-        Route::post("/api/v1/operations/{id}/heartbeat", Level::ReadWrite, take)
-            .drains()
+            .example_body(FOUND_EXAMPLE),
+        step("/api/v1/operations/{id}/heartbeat", Audit::Exempt)
             .id("heartbeatOperation")
             .summary("Report progress during slow work")
             .partial_body::<EvidenceStep>(&["ownerToken", "fence"])
-            .returns::<StepResponse>()
-            .example_body(HEARTBEAT_EXAMPLE)
-            .strictness(Strictness::DryRun),
-        Route::post("/api/v1/operations/{id}/compensate", Level::ReadWrite, take)
-            .drains()
+            .example_body(HEARTBEAT_EXAMPLE),
+        step("/api/v1/operations/{id}/compensate", Audit::As("operation.compensate"))
             .id("compensateOperation")
             .summary("Record the compensation of a terminal failure or a double effect")
             .partial_body::<EvidenceStep>(&["resultId", "by"])
-            .returns::<StepResponse>()
-            .example_body(COMPENSATE_EXAMPLE)
-            .strictness(Strictness::DryRun),
-        Route::post("/api/v1/operations/{id}/terminate", Level::ReadWrite, take)
-            .drains()
+            .example_body(COMPENSATE_EXAMPLE),
+        step("/api/v1/operations/{id}/terminate", Audit::As("operation.terminate"))
             .id("terminateOperation")
             .summary("Forbid further attempts")
             .partial_body::<EvidenceStep>(&["reason", "by"])
-            .returns::<StepResponse>()
             .example_body(TERMINATE_EXAMPLE)
             .strictness(Strictness::Query),
-        Route::post("/api/v1/operations/{id}/reopen", Level::ReadWrite, take)
-            .drains()
+        step("/api/v1/operations/{id}/reopen", Audit::As("operation.reopen"))
             .id("reopenOperation")
             .summary("Allow attempts at a terminated operation")
             .partial_body::<EvidenceStep>(&["reason", "by"])
-            .returns::<StepResponse>()
             .example_body(
                 r#"{"reason":"order renewed","by":"billing-ops","attemptId":"1","fence":4294967296}"#,
-            )
-            .strictness(Strictness::DryRun),
+            ),
     ]
 }
 

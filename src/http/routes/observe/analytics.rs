@@ -25,7 +25,7 @@ use crate::http::model::analytics::{
     WorkerMetrics, WorkerPoint,
 };
 use crate::http::routes::admin::resources::{bounded, survey};
-use crate::http::routing::{ApiError, Level, Request, Route};
+use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope};
 use crate::io::host_name;
 use crate::meters::Event;
 use crate::meters::history::{Minute, QueuePoint, Sums, Window};
@@ -35,73 +35,73 @@ use crate::types::WallTime;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::get("/api/v1/status", Level::ReadOnly, status)
+        Route::get("/api/v1/status", status)
+            .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Listing)
             .id("getStatus")
             .summary("Activity and backlog")
             .query::<WindowQuery>()
             .query::<QueueFilter>()
             .returns::<StatusReport>()
-            .example_query(WINDOW_EXAMPLE)
-            .listing(),
-        Route::get("/api/v1/status/analytics", Level::ReadOnly, analytics)
+            .example_query(WINDOW_EXAMPLE),
+        Route::get("/api/v1/status/analytics", analytics)
+            .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Listing)
             .id("getPushHistory")
             .summary("Messages pushed over time")
             .query::<WindowQuery>()
             .query::<QueueFilter>()
             .query::<IntervalQuery>()
             .returns::<PushHistory>()
-            .example_query("interval=hour&from=2026-11-30T12:00:00Z&to=2026-11-30T13:00:00Z")
-            .listing(),
-        Route::get("/api/v1/analytics/system-metrics", Level::ReadOnly, system_metrics)
+            .example_query("interval=hour&from=2026-11-30T12:00:00Z&to=2026-11-30T13:00:00Z"),
+        Route::get("/api/v1/analytics/system-metrics", system_metrics)
+            .rules(Level::ReadOnly, Scope::Denied, Audit::Exempt, Limit::Listing)
             .id("getSystemMetrics")
             .summary("CPU and memory over time")
             .query::<WindowQuery>()
             .query::<ProcessQuery>()
             .returns::<SystemMetrics>()
-            .example_query(PROCESS_EXAMPLE)
-            .listing(),
-        Route::get("/api/v1/analytics/worker-metrics", Level::ReadOnly, worker_metrics)
+            .example_query(PROCESS_EXAMPLE),
+        Route::get("/api/v1/analytics/worker-metrics", worker_metrics)
+            .rules(Level::ReadOnly, Scope::Denied, Audit::Exempt, Limit::Listing)
             .id("getWorkerMetrics")
             .summary("Activity over time")
             .query::<WindowQuery>()
             .query::<QueueFilter>()
             .ignores(&["hostname", "workerId"])
             .returns::<WorkerMetrics>()
-            .example_query(WINDOW_EXAMPLE)
-            .listing(),
-        Route::get("/api/v1/analytics/queue-lag", Level::ReadOnly, queue_lag)
+            .example_query(WINDOW_EXAMPLE),
+        Route::get("/api/v1/analytics/queue-lag", queue_lag)
+            .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Listing)
             .id("getQueueLag")
             .summary("Age of messages at delivery")
             .query::<WindowQuery>()
             .query::<QueueFilter>()
             .returns::<Vec<QueueLagPoint>>()
-            .example_query(WINDOW_EXAMPLE)
-            .listing(),
-        Route::get("/api/v1/analytics/queue-ops", Level::ReadOnly, queue_ops)
+            .example_query(WINDOW_EXAMPLE),
+        Route::get("/api/v1/analytics/queue-ops", queue_ops)
+            .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Listing)
             .id("getQueueHistory")
             .summary("Activity of each queue over time")
             .query::<WindowQuery>()
             .query::<QueueFilter>()
             .returns::<QueueHistory>()
-            .example_query(WINDOW_EXAMPLE)
-            .listing(),
-        Route::get("/api/v1/analytics/queue-parked-replicas", Level::ReadOnly, parked)
+            .example_query(WINDOW_EXAMPLE),
+        Route::get("/api/v1/analytics/queue-parked-replicas", parked)
+            .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Listing)
             .id("getPollHistory")
             .summary("Waiting polls of each queue over time")
             .query::<WindowQuery>()
             .query::<QueueFilter>()
             .returns::<PollHistory>()
-            .example_query(WINDOW_EXAMPLE)
-            .listing(),
-        Route::get("/api/v1/analytics/retention", Level::ReadOnly, retention)
+            .example_query(WINDOW_EXAMPLE),
+        Route::get("/api/v1/analytics/retention", retention)
+            .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Listing)
             .id("getRetentionHistory")
             .summary("Expired messages over time")
             .query::<WindowQuery>()
             .query::<QueueFilter>()
             .query::<RetentionQuery>()
             .returns::<RetentionHistory>()
-            .example_query("groupBy=queue&from=2026-11-30T12:00:00Z&to=2026-11-30T13:00:00Z")
-            .listing(),
+            .example_query("groupBy=queue&from=2026-11-30T12:00:00Z&to=2026-11-30T13:00:00Z"),
     ]
 }
 

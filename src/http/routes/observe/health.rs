@@ -10,19 +10,21 @@ use crate::http::App;
 use crate::http::codec::response::{Reply, json_status, json_value};
 use crate::http::model::node::{Health, Liveness, LogStatus, RecoveryProgress};
 use crate::http::routes::cluster::{role_name, unavailable_because};
-use crate::http::routing::{Level, Placement, Request, Route};
+use crate::http::routing::{Audit, Level, Limit, Placement, Request, Route, Scope};
 use crate::io::Clock;
 use crate::replication::Role;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::get("/health", Level::Public, readiness)
+        Route::get("/health", readiness)
+            .rules(Level::Public, Scope::Denied, Audit::Exempt, Limit::Normal)
             .id("getHealth")
             .placement(Placement::AnyNode)
             .summary("Whether requests are served")
             .returns::<Health>()
             .responds::<Health>(StatusCode::SERVICE_UNAVAILABLE, "The node does not accept writes."),
-        Route::get("/health/live", Level::Public, liveness)
+        Route::get("/health/live", liveness)
+            .rules(Level::Public, Scope::Denied, Audit::Exempt, Limit::Normal)
             .id("getLiveness")
             .placement(Placement::AnyNode)
             .summary("Whether the process is alive")

@@ -5,12 +5,14 @@ use serde::Serialize;
 
 use crate::http::App;
 use crate::http::codec::response::{Reply, json_value};
-use crate::http::routing::{Level, Placement, Request, Route};
+use crate::http::routing::{Audit, Level, Limit, Placement, Request, Route, Scope};
 use crate::http::server::memory::publish;
 use crate::memory::{Part, Priority};
 
 pub(super) fn routes() -> Vec<Route> {
-    let route = Route::get("/api/v1/status/memory", Level::ReadOnly, memory).placement(Placement::AnyNode);
+    let route = Route::get("/api/v1/status/memory", memory)
+        .rules(Level::ReadOnly, Scope::NoQueueData, Audit::Exempt, Limit::Normal)
+        .placement(Placement::AnyNode);
     vec![
         route
             .id("getMemory")

@@ -15,7 +15,7 @@ use crate::http::codec::response::{Reply, json_status, json_value};
 use crate::http::model::messages::{TraceFields, TraceName, TraceNamePage, TraceRecorded};
 use crate::http::model::rendered::TracePage;
 use crate::http::model::{PageInfo, Pagination};
-use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
+use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::service::json::schema::Timestamp;
 use crate::service::json::{Items, Text, envelope, from_text, given, parse};
 use crate::service::names::{check_names, partition_reference};
@@ -23,27 +23,30 @@ use crate::types::{PartitionId, QUEUE_MODE_GROUP, TraceId};
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::post("/api/v1/traces", Level::ReadWrite, record)
+        Route::post("/api/v1/traces", record)
+            .rules(Level::ReadWrite, Scope::ById, Audit::Exempt, Limit::Normal)
             .id("recordTrace")
             .summary("Record an event about a message")
             .body::<TraceRequest>()
             .responds::<TraceRecorded>(StatusCode::CREATED, "The trace is recorded.")
             .example_body(RECORD_EXAMPLE)
             .strictness(Strictness::Lenient),
-        Route::get("/api/v1/traces/names", Level::ReadOnly, names_list)
+        Route::get("/api/v1/traces/names", names_list)
+            .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Listing)
             .id("listTraceNames")
             .summary("Names of traces, newest first")
             .query::<PageQuery>()
             .returns::<TraceNamePage>()
-            .example_query("limit=50&offset=0")
-            .listing(),
-        Route::get("/api/v1/traces/by-name/{name}", Level::ReadOnly, by_name)
+            .example_query("limit=50&offset=0"),
+        Route::get("/api/v1/traces/by-name/{name}", by_name)
+            .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Normal)
             .id("listTracesByName")
             .summary("Traces with a name, oldest first")
             .query::<PageQuery>()
             .returns::<TracePage>()
             .example_query("limit=100&offset=0"),
-        Route::get("/api/v1/traces/{partition}/{transaction}", Level::ReadOnly, of_message)
+        Route::get("/api/v1/traces/{partition}/{transaction}", of_message)
+            .rules(Level::ReadOnly, Scope::ById, Audit::Exempt, Limit::Normal)
             .id("listMessageTraces")
             .summary("Traces of a message, oldest first")
             .query::<PageQuery>()

@@ -13,7 +13,7 @@ use crate::format::id_hash;
 use crate::http::App;
 use crate::http::codec::response::{Reply, json_response};
 use crate::http::model::rendered::AckResult;
-use crate::http::routing::{Level, Request, Route, Strictness};
+use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::service::Error;
 use crate::service::ack::AckSource;
 use crate::service::configure::delay_ms;
@@ -27,16 +27,16 @@ use crate::types::QUEUE_MODE_GROUP;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::post("/api/v1/ack", Level::ReadWrite, ack)
-            .drains()
+        Route::post("/api/v1/ack", ack)
+            .rules(Level::ReadWrite, Scope::ById, Audit::Exempt, Limit::Drain)
             .id("ack")
             .summary("Acknowledge messages")
             .body::<AckRequest>()
             .returns::<Vec<AckResult>>()
             .example_body(ACK_EXAMPLE)
             .strictness(Strictness::Lenient),
-        Route::post("/api/v1/ack/batch", Level::ReadWrite, ack)
-            .drains()
+        Route::post("/api/v1/ack/batch", ack)
+            .rules(Level::ReadWrite, Scope::ById, Audit::Exempt, Limit::Drain)
             .id("ackBatch")
             .summary("Acknowledge messages")
             .body::<AckRequest>()

@@ -7,7 +7,7 @@ use super::pop::{Asked, PopQuery, target};
 use crate::http::codec::response::{Reply, json_response};
 use crate::http::model::queue::PopFailure;
 use crate::http::model::rendered::AckAndPopResponse;
-use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
+use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::http::server::body::Answer;
 use crate::service::Error;
 use crate::service::ack_and_pop::AckAndPop;
@@ -20,7 +20,8 @@ use crate::types::LeaseId;
 
 pub(super) fn routes() -> Vec<Route> {
     let route = |path| {
-        Route::post(path, Level::ReadWrite, ack_and_pop)
+        Route::post(path, ack_and_pop)
+            .rules(Level::ReadWrite, Scope::Named, Audit::Exempt, Limit::Claim)
             .summary("Acknowledge the previous batch and deliver the next one")
             .query::<PopQuery>()
             .optional_body::<AckAndPopRequest>()
@@ -28,7 +29,6 @@ pub(super) fn routes() -> Vec<Route> {
             .example_query(QUERY_EXAMPLE)
             .example_body(BODY_EXAMPLE)
             .strictness(Strictness::Lenient)
-            .claims()
     };
     vec![
         route("/api/v1/ack-and-pop/queue/{queue}").id("ackAndPop"),

@@ -6,7 +6,7 @@ use serde_json::value::RawValue;
 use crate::broker::protocol::PushVerdict;
 use crate::http::codec::response::{Reply, json_status};
 use crate::http::model::queue::PushResult;
-use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
+use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::service::batch::Item;
 use crate::service::json::{Text, envelope, given, parse_borrowed};
 use crate::service::names::uuid;
@@ -14,7 +14,8 @@ use crate::types::MessageId;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::post("/api/v1/import", Level::WriteOnly, import)
+        Route::post("/api/v1/import", import)
+            .rules(Level::WriteOnly, Scope::Named, Audit::Exempt, Limit::Normal)
             .id("importMessage")
             .summary("Store a message that reuses an id")
             .body::<ImportRequest>()

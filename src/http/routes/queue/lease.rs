@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::model::queue::LeaseExtension;
-use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
+use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::service::inflight::account::temporarily;
 use crate::service::json::schema::{NumberOrDuration, Timestamp};
 use crate::service::json::{Members, parse_borrowed, tree};
@@ -14,8 +14,8 @@ use crate::service::names::lease_reference;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::post("/api/v1/lease/{id}/extend", Level::ReadWrite, extend)
-            .drains()
+        Route::post("/api/v1/lease/{id}/extend", extend)
+            .rules(Level::ReadWrite, Scope::ById, Audit::Exempt, Limit::Drain)
             .id("extendLease")
             .summary("Extend a lease")
             .optional_body::<ExtendRequest>()

@@ -23,20 +23,20 @@ use crate::http::codec::parameters::{Milliseconds, Seconds, Verbatim, parameters
 use crate::http::codec::query::Query;
 use crate::http::codec::response::{Reply, json_response, no_content};
 use crate::http::model::rendered::PopResponse;
-use crate::http::routing::{ApiError, Level, Request, Route};
+use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope};
 use crate::http::server::body::Answer;
 use crate::service::evidence::admission::Operations;
 use crate::service::json::{
     put_flag, put_number, put_optional, put_payload, put_text, put_transaction_id, put_uuid, wire_time,
 };
-use crate::service::pop::response_bytes;
-use crate::service::pop::{Claimed, PopParams, PopRequest, Popped, clamp};
+use crate::service::pop::{Claimed, PopParams, PopRequest, Popped, clamp, response_bytes};
 use crate::service::{Error, read};
 use crate::types::{Offset, QUEUE_MODE_GROUP};
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::get("/api/v1/pop", Level::ReadWrite, pop)
+        Route::get("/api/v1/pop", pop)
+            .rules(Level::ReadWrite, Scope::Filtered, Audit::Exempt, Limit::Claim)
             .id("popMatching")
             .summary("Deliver messages of a namespace or task")
             .query::<DiscoveryQuery>()
@@ -45,9 +45,9 @@ pub(super) fn routes() -> Vec<Route> {
             .returns::<PopResponse>()
             .returns_media(binary::POP_CONTENT_TYPE)
             .responds_empty("No message is available.")
-            .example_query(DISCOVER_EXAMPLE)
-            .claims(),
-        Route::get("/api/v1/pop/queue/{queue}", Level::ReadWrite, pop)
+            .example_query(DISCOVER_EXAMPLE),
+        Route::get("/api/v1/pop/queue/{queue}", pop)
+            .rules(Level::ReadWrite, Scope::Named, Audit::Exempt, Limit::Claim)
             .id("pop")
             .summary("Deliver messages of a queue")
             .query::<PopQuery>()
@@ -55,9 +55,9 @@ pub(super) fn routes() -> Vec<Route> {
             .returns::<PopResponse>()
             .returns_media(binary::POP_CONTENT_TYPE)
             .responds_empty("No message is available.")
-            .example_query(POP_EXAMPLE)
-            .claims(),
-        Route::get("/api/v1/pop/queue/{queue}/partition/{partition}", Level::ReadWrite, pop)
+            .example_query(POP_EXAMPLE),
+        Route::get("/api/v1/pop/queue/{queue}/partition/{partition}", pop)
+            .rules(Level::ReadWrite, Scope::Named, Audit::Exempt, Limit::Claim)
             .id("popPartition")
             .summary("Deliver messages of a partition")
             .query::<PopQuery>()
@@ -65,8 +65,7 @@ pub(super) fn routes() -> Vec<Route> {
             .returns::<PopResponse>()
             .returns_media(binary::POP_CONTENT_TYPE)
             .responds_empty("No message is available.")
-            .example_query(POP_EXAMPLE)
-            .claims(),
+            .example_query(POP_EXAMPLE),
     ]
 }
 

@@ -14,7 +14,7 @@ use crate::http::codec::binary::{Kind, Room};
 use crate::http::codec::message::{PushRequest, scan_push};
 use crate::http::codec::response::{Reply, json_response, json_response_in};
 use crate::http::model::queue::{PushCounts, PushResult};
-use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
+use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::http::server::body::Received;
 use crate::service::batch::{Item, Part, Place, PushBatch, results_bytes};
 use crate::service::inflight::account::{grow, refund};
@@ -25,7 +25,8 @@ use crate::service::push::{Stored, verdict};
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::post("/api/v1/push", Level::WriteOnly, push)
+        Route::post("/api/v1/push", push)
+            .rules(Level::WriteOnly, Scope::Named, Audit::Exempt, Limit::Normal)
             .id("push")
             .summary("Store messages")
             .body::<PushRequest>()

@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use super::pop::before_client_gives_up;
 use crate::broker::protocol::Reference;
-use crate::broker::protocol::pop::PopTicket;
-use crate::broker::protocol::pop::ResponseMemory as _;
+use crate::broker::protocol::pop::{PopTicket, ResponseMemory as _};
 use crate::broker::query::reads::changed::{ChangedEntry, ChangedPartition, ChangedQuery};
 use crate::broker::query::reads::fetch::{Fetch, FetchEntry, Fetched};
 use crate::broker::query::reads::times::TimeQuery;
@@ -20,14 +19,13 @@ use crate::http::model::queue::{
     ChangesResponse, OffsetAtTime, OffsetsResponse, PartitionChange, QueueChanges,
 };
 use crate::http::model::rendered::FetchResponse;
-use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
+use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::http::server::conn::Closed;
 use crate::service::inflight::account::keep_only;
 use crate::service::json::schema::ExactTimestamp;
-use crate::service::json::text_bytes;
 use crate::service::json::{
     Count, Items, Scalar, Text, envelope, exact_time, given, parse, put_number, put_optional, put_payload,
-    put_text, put_uuid,
+    put_text, put_uuid, text_bytes,
 };
 use crate::service::names::{check_names, partition_reference};
 use crate::service::read;
@@ -37,7 +35,8 @@ use crate::types::{DEFAULT_PARTITION, Offset, PartitionId, WallTime};
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::post("/api/v1/fetch", Level::ReadOnly, fetch)
+        Route::post("/api/v1/fetch", fetch)
+            .rules(Level::ReadOnly, Scope::Named, Audit::Exempt, Limit::Normal)
             .id("fetch")
             .summary("Read messages by offset")
             .body::<FetchRequest>()
@@ -45,21 +44,22 @@ pub(super) fn routes() -> Vec<Route> {
             .example_body(FETCH_EXAMPLE)
             .strictness(Strictness::Lenient)
             .when_closed(Closed::Soon),
-        Route::post("/api/v1/fetch/offsets", Level::ReadOnly, offsets)
+        Route::post("/api/v1/fetch/offsets", offsets)
+            .rules(Level::ReadOnly, Scope::Named, Audit::Exempt, Limit::Normal)
             .id("findOffsets")
             .summary("Find offsets by time")
             .body::<OffsetsRequest>()
             .returns::<OffsetsResponse>()
             .example_body(OFFSETS_EXAMPLE)
             .strictness(Strictness::Lenient),
-        Route::post("/api/v1/partitions/changed", Level::ReadOnly, changed)
+        Route::post("/api/v1/partitions/changed", changed)
+            .rules(Level::ReadOnly, Scope::Named, Audit::Exempt, Limit::Listing)
             .id("listChangedPartitions")
             .summary("Partitions that were written to")
             .body::<ChangesRequest>()
             .returns::<ChangesResponse>()
             .example_body(CHANGED_EXAMPLE)
-            .strictness(Strictness::Lenient)
-            .listing(),
+            .strictness(Strictness::Lenient),
     ]
 }
 

@@ -15,7 +15,7 @@ use crate::http::codec::message::Message;
 use crate::http::codec::response::{Reply, json_response, json_value};
 use crate::http::model::queue::{TransactionCounts, TransactionOutcome};
 use crate::http::model::rendered::TransactionResponse;
-use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
+use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::http::server::body::Answer;
 use crate::service::ack::AckSource as _;
 use crate::service::batch::{Place, results_bytes};
@@ -38,7 +38,8 @@ use crate::types::QUEUE_MODE_GROUP;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::post("/api/v1/transaction", Level::ReadWrite, transaction)
+        Route::post("/api/v1/transaction", transaction)
+            .rules(Level::ReadWrite, Scope::Named, Audit::Exempt, Limit::Normal)
             .id("transaction")
             .summary("Commit pushes, acks, state and timers atomically")
             .body::<TransactionRequest>()

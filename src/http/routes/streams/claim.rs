@@ -6,7 +6,7 @@ use serde::Serialize;
 use super::{UNKNOWN_QUERY, query_id, run};
 use crate::broker::streams::claim::{ClaimIdle, ClaimStatus};
 use crate::http::codec::response::{Reply, json_value};
-use crate::http::routing::{ApiError, Level, Request, Route, Strictness};
+use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::service::json::schema::ExactTimestamp;
 use crate::service::json::{Count, Items, Text, envelope, given, parse};
 use crate::service::names::partition_reference;
@@ -15,7 +15,8 @@ const PARTITIONS_MAX: usize = 1000;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::post("/streams/v1/claim", Level::ReadWrite, claim)
+        Route::post("/streams/v1/claim", claim)
+            .rules(Level::ReadWrite, Scope::ById, Audit::Exempt, Limit::Normal)
             .id("claimStreamPartitions")
             .summary("Lease idle partitions to close their windows")
             .body::<StreamClaimRequest>()

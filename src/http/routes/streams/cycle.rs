@@ -10,7 +10,7 @@ use crate::broker::streams::cycle::{Change, Changes, Cycle, Progress, Rejection,
 use crate::format::id_hash;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routes::queue::ack::Acknowledgement;
-use crate::http::routing::{Level, Request, Route, Strictness};
+use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::service::ack::AckSource as _;
 use crate::service::batch::{Item, PushBatch};
 use crate::service::evidence::differing::differing;
@@ -29,7 +29,7 @@ const VALUE_BYTES_MAX: usize = 1 << 20;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::post("/streams/v1/cycle", Level::ReadWrite, cycle)
+        Route::post("/streams/v1/cycle", cycle).rules(Level::ReadWrite, Scope::Named, Audit::Exempt, Limit::Normal)
             .id("commitStreamCycle")
             .summary("Commit state changes, sink messages and the source ack atomically")
             .body::<CycleRequest>()

@@ -11,7 +11,7 @@ use crate::broker::streams::queries::{
 use crate::broker::streams::read::ListPartitions;
 use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_status, json_value};
-use crate::http::routing::{Level, Request, Route};
+use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope};
 use crate::service::Error;
 use crate::service::json::schema::ExactTimestamp;
 use crate::service::json::{Text, envelope, given, parse};
@@ -24,24 +24,24 @@ const PAGE_MAX: usize = 1000;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::post("/streams/v1/queries", Level::ReadWrite, register)
+        Route::post("/streams/v1/queries", register).rules(Level::ReadWrite, Scope::Named, Audit::As("stream.register"), Limit::Normal)
             .id("registerStream")
             .summary("Register or reset a stream query")
             .body::<StreamRegistration>()
             .returns::<StreamRegistered>()
             .responds::<StreamConflict>(StatusCode::CONFLICT, "The query has another `config_hash`.")
             .example_body(r#"{"name":"totals","source_queue":"orders","sink_queue":"order-totals","config_hash":"v1","reset":false}"#),
-        Route::get("/api/v1/streams", Level::ReadOnly, list)
+        Route::get("/api/v1/streams", list).rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Normal)
             .id("listStreams")
             .summary("List stream queries")
             .query::<StreamFilter>()
             .returns::<StreamList>()
             .example_query("prefix=t&after=t&limit=100"),
-        Route::get("/api/v1/streams/{name}", Level::ReadOnly, inspect)
+        Route::get("/api/v1/streams/{name}", inspect).rules(Level::ReadOnly, Scope::ById, Audit::Exempt, Limit::Normal)
             .id("getStream")
             .summary("Show a stream query and the size of its state")
             .returns::<StreamDetail>(),
-        Route::delete("/api/v1/streams/{name}", Level::Admin, delete)
+        Route::delete("/api/v1/streams/{name}", delete).rules(Level::Admin, Scope::ById, Audit::As("stream.delete"), Limit::Drain)
             .id("deleteStream")
             .summary("Delete a stream query and its state")
             .returns::<StreamDeleted>(),

@@ -14,10 +14,9 @@ use crate::broker::streams::cipher_id;
 use crate::broker::streams::read::{ListPartitions, ReadState, Selection};
 use crate::format::stream::StateId;
 use crate::http::codec::response::{Reply, json_value};
-use crate::http::routing::{Level, Request, Route, Strictness};
-use crate::service::json::ITEM_BYTES;
+use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::service::json::schema::ExactTimestamp;
-use crate::service::json::{Count, Items, Text, envelope, given, parse};
+use crate::service::json::{Count, ITEM_BYTES, Items, Text, envelope, given, parse};
 use crate::service::{Error, Service};
 use crate::types::WallTime;
 
@@ -26,7 +25,7 @@ const INLINE_BYTES: u64 = 256 << 10;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::post("/streams/v1/state/get", Level::ReadOnly, get)
+        Route::post("/streams/v1/state/get", get).rules(Level::ReadOnly, Scope::ById, Audit::Exempt, Limit::Normal)
             .id("getStreamState")
             .summary("Read a query's state for one partition")
             .body::<StreamStateRequest>()
@@ -36,7 +35,7 @@ pub(super) fn routes() -> Vec<Route> {
                 "ripe_at_or_before":1767225600000,"after":"a","limit":100}"#,
             )
             .strictness(Strictness::Lenient),
-        Route::post("/streams/v1/state/partitions", Level::ReadOnly, partitions)
+        Route::post("/streams/v1/state/partitions", partitions).rules(Level::ReadOnly, Scope::ById, Audit::Exempt, Limit::Normal)
             .id("listStreamPartitions")
             .summary("List the partitions for which a query has state")
             .body::<StreamPartitionsRequest>()

@@ -28,7 +28,7 @@ use crate::http::codec::response::{Reply, json_value};
 use crate::http::model::node::{
     CountAndRate, CpuTime, MemoryUse, NodeStatus, ProcessMetrics, StatsRefreshed,
 };
-use crate::http::routing::{Level, Placement, Request, Route, Strictness};
+use crate::http::routing::{Audit, Level, Limit, Placement, Request, Route, Scope, Strictness};
 use crate::io::{Clock, Usage};
 use crate::meters::Event;
 use crate::meters::history::{History, Sums, Window};
@@ -36,22 +36,26 @@ use crate::types::WallTime;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::post("/api/v1/stats/refresh", Level::Admin, refresh)
+        Route::post("/api/v1/stats/refresh", refresh)
+            .rules(Level::Admin, Scope::NoQueueData, Audit::Exempt, Limit::Normal)
             .id("refreshStats")
             .summary("Does nothing, because statistics are always current")
             .returns::<StatsRefreshed>()
             .strictness(Strictness::Lenient),
-        Route::get("/metrics", Level::Public, metrics)
+        Route::get("/metrics", metrics)
+            .rules(Level::Public, Scope::Denied, Audit::Exempt, Limit::Normal)
             .id("getMetrics")
             .placement(Placement::AnyNode)
             .summary("A summary of the process")
             .returns::<ProcessMetrics>(),
-        Route::get("/metrics/prometheus", Level::Public, prometheus::prometheus)
+        Route::get("/metrics/prometheus", prometheus::prometheus)
+            .rules(Level::Public, Scope::Filtered, Audit::Exempt, Limit::Normal)
             .id("getPrometheusMetrics")
             .placement(Placement::AnyNode)
             .summary("All metrics in the Prometheus text format")
             .returns_media("text/plain"),
-        Route::get("/status", Level::ReadOnly, status)
+        Route::get("/status", status)
+            .rules(Level::ReadOnly, Scope::NoQueueData, Audit::Exempt, Limit::Normal)
             .id("getNodeStatus")
             .summary("Whether the node serves")
             .returns::<NodeStatus>(),

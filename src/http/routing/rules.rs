@@ -1,0 +1,65 @@
+//! The rules that every route must declare (ADR 65).
+
+use serde::Serialize;
+
+/// Who may call a route where authentication is on. Levels are sets of roles, not a ladder.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Level {
+    Public,
+    ReadOnly,
+    WriteOnly,
+    ReadWrite,
+    Admin,
+}
+
+impl Level {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Level::Public => "public",
+            Level::ReadOnly => "read-only",
+            Level::WriteOnly => "write-only",
+            Level::ReadWrite => "read-write",
+            Level::Admin => "admin",
+        }
+    }
+}
+
+/// What a route does for a token that is restricted to some queues. OpenAPI shows it as `x-comb-scope`.
+///
+/// The router checks a `queue` in the path or the query. The handler must pass names from the body to
+/// `Service::check_queue`, and its tasks must skip the queues that `Staging::sees` rejects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Scope {
+    /// The request names its queues, and one outside the scope is a 403.
+    Named,
+    /// An id of another queue is treated as unknown.
+    ById,
+    /// Other queues are left out.
+    Filtered,
+    NoQueueData,
+    /// Such a token is rejected. A public route checks no token.
+    Denied,
+}
+
+/// What a route writes to the audit log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Audit {
+    /// One line with this action.
+    As(&'static str),
+    /// Reads and message traffic. If the body can carry operators' decisions, call `Request::audit_decisions`.
+    Exempt,
+}
+
+/// How a route shares memory and threads with other requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Limit {
+    /// It counts against `limits.inflight_bytes`, as all others do.
+    Normal,
+    /// Its response grows with the stored data, so it also waits for a blocking thread; see `lists`.
+    Listing,
+    /// It finishes work or frees memory, so its small requests may use the reserve of `limits.inflight_bytes`.
+    Drain,
+    /// Like `Drain`, and it claims messages: HEAD and OPTIONS are rejected, and it ends when its client leaves.
+    Claim,
+}
