@@ -7,15 +7,12 @@ use serde_json::{Map, Value};
 use super::pop::Receipt;
 use super::{Comb, Evidence, Message, Operation, milliseconds, only};
 use crate::broker::protocol::{AckItem, AckStatus, AckVerdict, Reference};
-use crate::broker::runtime::handle::Handle;
-use crate::config::Limits;
-use crate::format::id_hash;
-use crate::service::Error;
 use crate::service::ack::AckSource;
 use crate::service::configure::delay_ms;
 use crate::service::error::clip;
 use crate::service::evidence::proof::Proof;
 use crate::service::json::parse;
+use crate::service::{Error, Service};
 
 /// The outcome of processing a [`Message`].
 #[derive(Clone, Debug)]
@@ -96,13 +93,14 @@ impl AckSource for Ack {
         delay_ms("retryAfterMs", &milliseconds(delay).into(), 0).map(Some)
     }
 
-    fn item(&self, handle: &Handle, limits: &Limits, at: std::fmt::Arguments<'_>) -> Result<AckItem, Error> {
+    fn item(&self, service: &Service, at: std::fmt::Arguments<'_>) -> Result<AckItem, Error> {
+        let limits = &service.config.limits;
         let proof = self.has_evidence().then(|| Value::Object(self.proof.clone()).to_string());
         let evidence =
             proof.map(|proof| parse::<Proof<'_>>(proof.as_bytes(), limits.json_depth, "ack")?.evidence(at));
         let reason = clip(&self.reason, limits.error_bytes as usize);
         Ok(AckItem {
-            hash: Some(id_hash(handle.log(), &self.transaction_id)),
+            hash: Some(service.id_hash(&self.transaction_id)?),
             partition: Reference::Id(self.receipt.partition),
             status: self.status,
             lease: Reference::Id(self.receipt.lease),

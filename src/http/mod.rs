@@ -13,6 +13,8 @@
 //! Must not: know files, leases, cursors or dedup; decide anything that depends on state.
 
 pub(crate) mod audit;
+#[cfg(feature = "sim")]
+mod benchmarks;
 mod codec;
 #[cfg(feature = "sim")]
 #[doc(hidden)]
@@ -28,14 +30,13 @@ use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Semaphore;
 
 use self::routes::console::activity::Recent;
-use self::routes::observe::metrics::counts::Scrapes;
 use self::routes::queue::push::combiner::Combiner;
-#[cfg(feature = "sim")]
-pub use self::routes::queue::{pop::render as render_pop, push::JsonPush};
 use self::routing::router::Router;
 use self::routing::{ApiError, lists};
 use self::server::browser;
 use self::server::security::Security;
+#[cfg(feature = "sim")]
+pub use self::{benchmarks::JsonPush, routes::queue::pop::render as render_pop};
 use crate::auth::Identity;
 use crate::broker::runtime::handle::Handle;
 use crate::broker::runtime::status::Status;
@@ -48,6 +49,7 @@ pub use crate::service::configure::{options_value, options_with_policy};
 use crate::service::disk_use::ConsumedWarning;
 use crate::service::ephemeral::LazyEphemeral;
 pub use crate::service::json::wire_time;
+use crate::service::scrapes::Scrapes;
 use crate::service::surveys::Surveys;
 
 /// The JSON forms of contracts and operations.

@@ -5,9 +5,9 @@ use std::pin::pin;
 use super::evidence::late;
 use super::names::check_names;
 use super::{Error, Service};
-use crate::broker::protocol::{AckCall, AckItem, AckVerdict};
-use crate::broker::runtime::handle::Handle;
-use crate::config::Limits;
+use crate::broker::protocol::AckCall;
+pub(crate) use crate::broker::protocol::{AckItem, AckStatus, AckVerdict};
+pub(crate) use crate::broker::rules::dead_letter::UNKNOWN_STATUS_NOTE;
 
 /// An acknowledgement in the form that a caller holds it.
 pub(crate) trait AckSource: Sync {
@@ -20,7 +20,7 @@ pub(crate) trait AckSource: Sync {
     fn retry_after(&self) -> Result<Option<u32>, Error>;
 
     /// Validates it and converts it for the broker. `at` is the prefix of error messages.
-    fn item(&self, handle: &Handle, limits: &Limits, at: std::fmt::Arguments<'_>) -> Result<AckItem, Error>;
+    fn item(&self, service: &Service, at: std::fmt::Arguments<'_>) -> Result<AckItem, Error>;
 }
 
 impl Service {
@@ -42,15 +42,14 @@ impl Service {
         group: &str,
         acks: &[impl AckSource],
     ) -> Result<(AckCall, Vec<Option<u32>>), Error> {
-        let (handle, limits) = (self.handle()?, &self.config.limits);
-        check_names("", "", group, limits.name_bytes)?;
+        check_names("", "", group, self.config.limits.name_bytes)?;
         let mut delays = Vec::new();
         if !acks.iter().all(|ack| matches!(ack.retry_after(), Ok(None))) {
             delays = acks.iter().map(AckSource::retry_after).collect::<Result<_, _>>()?;
         }
         let mut items = Vec::with_capacity(acks.len());
         for (index, ack) in acks.iter().enumerate() {
-            items.push(ack.item(handle, limits, format_args!("acknowledgments[{index}]: "))?);
+            items.push(ack.item(self, format_args!("acknowledgments[{index}]: "))?);
         }
         Ok((AckCall { group: group.to_owned(), items }, delays))
     }
@@ -62,14 +61,13 @@ impl Service {
         acks: &[impl AckSource],
         verdicts: &[AckVerdict],
     ) -> Result<(), Error> {
-        let (handle, limits) = (self.handle()?, &self.config.limits);
         if verdicts.len() != acks.len() {
             return Err(Error::internal("the broker did not return a result for every acknowledgement"));
         }
         let mut rejected = Vec::new();
         for (ack, verdict) in acks.iter().zip(verdicts) {
             if verdict.refusal.is_some() && ack.has_evidence() {
-                rejected.push((ack.transaction_id(), ack.item(handle, limits, format_args!(""))?));
+                rejected.push((ack.transaction_id(), ack.item(self, format_args!(""))?));
             }
         }
         if !rejected.is_empty() {

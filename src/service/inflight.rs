@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use tokio::sync::Notify;
 
 use super::{Error, ErrorKind};
-use crate::broker::protocol::pop::ResponseMemory;
+pub(crate) use crate::broker::protocol::pop::ResponseMemory;
 
 /// How full a charge may make the pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -15,25 +15,33 @@ pub(crate) mod ack_and_pop;
 pub(crate) mod batch;
 pub(crate) mod configure;
 mod corruption;
+pub(crate) mod dead_letters;
 pub(crate) mod disk_use;
 pub(crate) mod ephemeral;
 pub(crate) mod error;
 pub(crate) mod evidence;
+pub(crate) mod groups;
 pub(crate) mod inflight;
 pub(crate) mod json;
 pub(crate) mod kv;
 pub(crate) mod lease;
+pub(crate) mod locks;
+pub(crate) mod messages;
 pub(crate) mod names;
 pub(crate) mod permissions;
 pub(crate) mod pop;
 pub(crate) mod positions;
 pub(crate) mod push;
+pub(crate) mod queues;
 pub(crate) mod read;
 pub(crate) mod replay;
 mod resend;
+pub(crate) mod scrapes;
+pub(crate) mod streams;
 pub(crate) mod surveys;
 pub(crate) mod time;
 pub(crate) mod timers;
+pub(crate) mod traces;
 pub(crate) mod transaction;
 
 use std::future::Future;
@@ -50,10 +58,13 @@ use crate::auth::Identity;
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::evidence::ContractQuery;
 use crate::broker::runtime::handle::Handle;
-use crate::broker::runtime::status::{Phase, Status};
+pub(crate) use crate::broker::runtime::status::{Phase, Status};
+use crate::broker::staging::task::Task;
 use crate::config::Config;
 use crate::encryption::Keyring;
+use crate::format::id_hash;
 use crate::meters::{Histogram, Meters};
+use crate::types::{IdHash, MessageId};
 
 /// The broker's handle, and the limits that apply to every caller.
 #[derive(Clone)]
@@ -131,7 +142,7 @@ impl Service {
     }
 
     /// Waits for the broker, at most `limits.request_seconds` and `beyond`.
-    pub(crate) async fn within<T>(
+    async fn within<T>(
         &self,
         beyond: Duration,
         call: impl Future<Output = Result<T, impl Into<Error>>>,
@@ -145,7 +156,7 @@ impl Service {
     }
 
     /// As `within`, and records the latency. The caller pins the call, so that it is not copied into each nested future.
-    pub(crate) async fn timed<T>(
+    async fn timed<T>(
         &self,
         times: &Histogram,
         call: impl Future<Output = Result<T, impl Into<Error>>> + Unpin,
@@ -192,5 +203,25 @@ impl Service {
     pub(crate) async fn room_as(&self, bytes: u64, priority: Priority) -> Result<Charge, Error> {
         let waiting = self.inflight.wait_for(bytes, priority);
         tokio::time::timeout(self.patience(), waiting).await.map_err(|_| self.inflight.full())
+    }
+
+    /// Fails until recovery is complete.
+    pub(crate) fn check_ready(&self) -> Result<(), Error> {
+        self.handle().map(drop)
+    }
+
+    /// A new id for a message, a trace or a transaction.
+    pub(crate) fn new_id(&self) -> Result<MessageId, Error> {
+        Ok(self.handle()?.ids().message_id())
+    }
+
+    /// The hash under which a transaction id is indexed.
+    pub(crate) fn id_hash(&self, transaction_id: &str) -> Result<IdHash, Error> {
+        Ok(id_hash(self.handle()?.log(), transaction_id))
+    }
+
+    /// Runs a task, and waits for at most `limits.request_seconds`.
+    async fn run<T: Task>(&self, task: T) -> Result<T::Output, Error> {
+        self.within(Duration::ZERO, self.handle()?.run(task)).await
     }
 }

@@ -1,7 +1,8 @@
 //! Names and identifiers as clients send them.
 
 use super::Error;
-use crate::broker::protocol::{BrokerError, Reference};
+use crate::broker::protocol::BrokerError;
+pub(crate) use crate::broker::protocol::Reference;
 use crate::types::{LeaseId, PartitionId, name_bytes};
 
 /// Bounds names: tenant, queue and the longer of partition and group, in bytes.

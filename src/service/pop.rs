@@ -1,6 +1,6 @@
 //! Claims messages, reads them, admits them to the ledger and passes them to the caller's renderer.
 
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,9 +13,11 @@ use super::evidence::admission::{Operations, admit};
 use super::inflight::{Charge, Pool, Priority};
 use super::names::check_names;
 use super::{Error, Service, read};
-use crate::broker::delivery::deliveries::Delivered;
+pub(crate) use crate::broker::delivery::deliveries::Delivered;
 use crate::broker::delivery::registration::IsRegistered;
-use crate::broker::protocol::pop::{Claim, Open, Piece, Pop, PopReply, PopTarget, StartRequest};
+use crate::broker::protocol::BrokerError;
+pub(crate) use crate::broker::protocol::pop::{Autopilot, Piece, PopReply, PopTarget, StartRequest};
+use crate::broker::protocol::pop::{Claim, Open, Pop};
 use crate::broker::runtime::handle::{Delivery, DeliveryGuard, Handle};
 use crate::config::Limits;
 use crate::encryption::Keyring;
@@ -291,4 +293,18 @@ impl Service {
         }
         Ok(Some(rendered))
     }
+}
+
+/// The published clients abandon a poll 5 s after its timeout, and the Python consumer then stops. They retry after a 503.
+const POLL_GRACE: Duration = Duration::from_secs(4);
+
+/// Fails a poll with 503 before a client that asked for this timeout abandons it.
+pub(crate) async fn before_client_gives_up<T>(
+    timeout: Duration,
+    poll: Pin<&mut impl Future<Output = Result<T, Error>>>,
+) -> Result<T, Error> {
+    let limit = timeout + POLL_GRACE;
+    tokio::time::timeout(limit, poll).await.unwrap_or_else(|_| {
+        Err(BrokerError::Timeout { seconds: u32::try_from(limit.as_secs()).unwrap_or(u32::MAX) }.into())
+    })
 }

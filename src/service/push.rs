@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use super::batch::{Item, Place, PushBatch};
 use super::evidence::differing::{Repeated, differing};
 use super::{Error, Service};
-use crate::broker::protocol::{PushGroup, PushVerdict};
+pub(crate) use crate::broker::protocol::{PushGroup, PushVerdict};
 use crate::broker::queue::import::{Import, Imported};
 use crate::broker::queue::push::combined::CombinedPush;
 
@@ -66,11 +66,14 @@ impl Service {
 
     /// Stores one exported message under its own message id, even if another message has its transaction id.
     pub(crate) async fn import(&self, item: Item<'_>) -> Result<Imported, Error> {
-        let (handle, limits) = (self.handle()?, &self.config.limits);
-        let mut groups = PushBatch::new(handle, limits);
+        let (handle, mut groups) = (self.handle()?, self.push_batch()?);
         groups.put(item, format_args!("message"))?;
         let task = groups.finish().0.pop().and_then(Import::new).expect("one item makes one group");
         self.timed(&self.meters().requests.push_us, pin!(handle.run(task))).await
+    }
+
+    pub(crate) fn push_batch(&self) -> Result<PushBatch<'_>, Error> {
+        Ok(PushBatch::new(self.handle()?, &self.config.limits))
     }
 }
 

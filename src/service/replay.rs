@@ -11,8 +11,10 @@ use super::names::check_names;
 use super::{Error, Service, read};
 use crate::broker::protocol::{PushGroup, PushItem};
 use crate::broker::query::dead_letters::list::DeadLetterRow;
-use crate::broker::queue::dead_letters::bulk::{LocateLetters, ReplayLetters, ReplayScope};
-use crate::broker::queue::dead_letters::removal::{Replay, Replayed};
+pub(crate) use crate::broker::queue::dead_letters::bulk::ReplayScope;
+use crate::broker::queue::dead_letters::bulk::{LocateLetters, ReplayLetters};
+use crate::broker::queue::dead_letters::removal::Replay;
+pub(crate) use crate::broker::queue::dead_letters::removal::Replayed;
 use crate::broker::state::LetterKey;
 use crate::format::entry::Entry;
 use crate::format::id_hash;
@@ -56,6 +58,15 @@ pub(crate) async fn prepare(
     group.items.push(PushItem { id, hash, minted: false, repeat_of: None, end });
     let asked = asked_before(service, row, (&original, &transaction), &payload).await?;
     Ok(Prepared { replay: Replay { letter: row.id, group, asked }, original, transaction })
+}
+
+/// Stores a prepared replay and removes its dead letter.
+pub(crate) async fn replay_one(
+    service: &Service,
+    replay: Replay,
+    scope: ReplayScope,
+) -> Result<Replayed, Error> {
+    service.within(Duration::ZERO, service.handle()?.replay_checked(replay, scope)).await
 }
 
 /// Counts of a bulk replay.

@@ -1,6 +1,7 @@
 //! Validates timer operations and encodes their messages, so that firing only copies bytes.
 
 use std::io::Read as _;
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -14,7 +15,10 @@ use super::error::clip;
 use super::json::{Text, document, envelope, given, payload_depth};
 use super::names::check_names;
 use super::{Error, ErrorKind, Service};
-use crate::broker::timers::schedule::{ChangeTimers, Schedule, TimerOp, TimerOutcome};
+pub(crate) use crate::broker::timers::query::ListTimers;
+use crate::broker::timers::query::{CountTimers, ListTimerQueues, Pending};
+use crate::broker::timers::schedule::{ChangeTimers, Schedule};
+pub(crate) use crate::broker::timers::schedule::{TimerOp, TimerOutcome};
 use crate::service::inflight::account::{charge, temporarily};
 use crate::service::json::from_text;
 
@@ -262,5 +266,22 @@ impl Service {
     /// Applies the operations atomically.
     pub(crate) async fn change_timers(&self, ops: Vec<TimerOp>) -> Result<Vec<TimerOutcome>, Error> {
         Ok(self.within(Duration::ZERO, self.handle()?.run(ChangeTimers(ops))).await??)
+    }
+
+    pub(crate) async fn timers(&self, page: ListTimers) -> Result<Vec<Pending>, Error> {
+        self.run(page).await
+    }
+
+    pub(crate) async fn count_timers(&self, queue: &str, prefix: &str) -> Result<usize, Error> {
+        self.run(CountTimers::new(queue, prefix)).await
+    }
+
+    /// The queues that have timers, with their number.
+    pub(crate) async fn timer_queues(
+        &self,
+        after: &str,
+        limit: usize,
+    ) -> Result<Vec<(Arc<str>, usize)>, Error> {
+        self.run(ListTimerQueues::new(after, limit)).await
     }
 }

@@ -5,9 +5,12 @@ use super::batch::{Place, PushBatch};
 use super::names::check_names;
 use super::resend::{Outcome, result_bytes};
 use super::{Error, Service};
+pub(crate) use crate::broker::delivery::positions::PositionError;
 use crate::broker::evidence::request::AnyStep;
-use crate::broker::protocol::{Reference, RollbackReason, Transaction, TransactionAck, TransactionReply};
-use crate::broker::riders::{RiderReply, RiderTransaction, Riders};
+use crate::broker::protocol::{Reference, RollbackReason, TransactionAck};
+pub(crate) use crate::broker::protocol::{Transaction, TransactionReply};
+pub(crate) use crate::broker::riders::{RiderRejection, RiderResults, Riders};
+use crate::broker::riders::{RiderReply, RiderTransaction};
 use crate::types::LeaseId;
 
 /// Collects and validates the parts of a transaction.
@@ -43,7 +46,7 @@ impl<'a> TransactionBatch<'a> {
     ) -> Result<(), Error> {
         let limits = &self.service.config.limits;
         check_names("", "", group, limits.name_bytes)?;
-        let (delay, item) = (ack.retry_after()?, ack.item(self.service.handle()?, limits, at)?);
+        let (delay, item) = (ack.retry_after()?, ack.item(self.service, at)?);
         self.delays.push(delay);
         self.acks.push(TransactionAck { group: group.to_owned(), item });
         Ok(())

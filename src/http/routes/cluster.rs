@@ -143,7 +143,7 @@ impl ClusterView {
                 last_log_index: staged,
                 commit_index: durable,
                 applied_index: durable,
-                current: app.handle().is_ok(),
+                current: app.check_ready().is_ok(),
                 format_version: Some(FORMAT_VERSION),
                 newest_format_version: FORMAT_VERSION,
                 ..ClusterView::default()

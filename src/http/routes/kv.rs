@@ -1,15 +1,11 @@
 //! The key-value routes.
 
-use std::time::Duration;
-
 use hyper::StatusCode;
 use hyper::header::{ETAG, HeaderValue};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
-use crate::broker::kv::namespaces::ListNamespaces;
-use crate::broker::kv::{Entry, Op, Outcome};
 use crate::http::App;
 use crate::http::codec::kv::{outcome_bytes, put_outcome, put_page, put_precondition};
 use crate::http::codec::parameters::parameters;
@@ -20,7 +16,7 @@ use crate::http::server::body::Answer;
 use crate::service::Error;
 use crate::service::inflight::account::keep_only;
 use crate::service::json::{Count, Items, Text, envelope, given, parse, parse_list, put_number};
-use crate::service::kv::{KvOperation, Origin, invalid};
+use crate::service::kv::{Entry, KvOperation, Op, Origin, Outcome, invalid};
 
 const KEY_PATH: &str = "/api/v1/kv/{namespace}/{*key}";
 
@@ -318,8 +314,7 @@ fn render(out: &mut Vec<u8>, outcomes: &[Outcome], form: Form) {
 async fn namespaces(request: &mut Request) -> Reply {
     let NamespaceQuery { after, limit } = NamespaceQuery::read(&request.query()?)?;
     let (app, limit) = (&request.app, limit.unwrap_or(100).clamp(1, 1000));
-    let task = ListNamespaces::new(&after.unwrap_or_default(), limit + 1);
-    let mut found = app.within(Duration::ZERO, app.handle()?.run(task)).await?;
+    let mut found = app.kv_namespaces(&after.unwrap_or_default(), limit + 1).await?;
     let truncated = found.len() > limit;
     found.truncate(limit);
     let next_after = found.last().filter(|_| truncated).map(|(name, _)| name.clone());

@@ -1,19 +1,18 @@
 //! `/api/v1/locks`: locks and semaphores.
 
 use std::ops::RangeInclusive;
-use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::broker::locks::{Action, ListPermits, LockCall, NAMESPACE, Outcome, Owner, Permit, SLOTS_MAX};
 use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::service::error::clip;
 use crate::service::json::schema::ExactTimestamp;
 use crate::service::json::{Count, Items, Text, envelope, exact_time, given, parse, parse_list};
+use crate::service::locks::{Action, ListPermits, LockCall, NAMESPACE, Outcome, Owner, Permit, SLOTS_MAX};
 use crate::service::time::instant;
 use crate::service::{Error, ErrorKind};
 use crate::types::WallTime;
@@ -315,7 +314,7 @@ async fn apply(request: &mut Request) -> Reply {
     };
     let Items(operations) =
         operations.ok_or_else(|| Error::bad_body("bad locks body: operations is required"))?;
-    let outcomes = app.within(Duration::ZERO, app.handle()?.run(validate(&operations)?)).await??;
+    let outcomes = app.change_locks(validate(&operations)?).await?;
     let results = operations.iter().zip(&outcomes).enumerate();
     let results = results.map(|(index, (operation, outcome))| operation.result(index, outcome)).collect();
     Ok(json_value(&LockResponse { results }))
@@ -326,6 +325,6 @@ async fn list(request: &mut Request) -> Reply {
     let LockFilter { prefix, after, limit } = LockFilter::read(&request.query()?)?;
     let page =
         ListPermits { prefix: prefix.unwrap_or_default(), after, limit: limit.unwrap_or(100).clamp(1, 1000) };
-    let (permits, next_after) = app.within(Duration::ZERO, app.handle()?.run(page)).await?;
+    let (permits, next_after) = app.permits(page).await?;
     Ok(json_value(&LockList { permits: permits.iter().map(LockPermit::of).collect(), next_after }))
 }

@@ -1,12 +1,7 @@
 //! Schedules, cancels and lists timers.
 
-use std::time::Duration;
-
 use serde_json::value::RawValue;
 
-use crate::broker::staging::task::Task;
-use crate::broker::timers::query::{CountTimers, ListTimerQueues, ListTimers};
-use crate::broker::timers::schedule::{TimerOp, TimerOutcome};
 use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::model::timers::{
@@ -15,7 +10,7 @@ use crate::http::model::timers::{
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::service::Error;
 use crate::service::json::{Items, Text, envelope, parse, parse_list};
-use crate::service::timers::{TimerLimits, TimerOperation};
+use crate::service::timers::{ListTimers, TimerLimits, TimerOp, TimerOperation, TimerOutcome};
 
 const PAGE_DEFAULT: usize = 100;
 const PAGE_MAX: usize = 1000;
@@ -101,10 +96,6 @@ fn page_size(limit: Option<usize>) -> usize {
     limit.unwrap_or(PAGE_DEFAULT).clamp(1, PAGE_MAX)
 }
 
-async fn read<T: Task>(request: &Request, task: T) -> Result<T::Output, Error> {
-    request.app.within(Duration::ZERO, request.app.handle()?.run(task)).await
-}
-
 async fn change(request: &mut Request) -> Reply {
     let received = request.json_body().await?;
     let (app, body) = (&request.app, &received.bytes);
@@ -140,9 +131,10 @@ async fn cancel(request: &mut Request) -> Reply {
 async fn peek(request: &mut Request) -> Reply {
     let (queue, key) = (request.param("queue")?, request.param("timerKey")?);
     // A key sorts before all other keys that start with it.
-    let found =
-        read(request, ListTimers { queue: queue.clone(), prefix: key.clone(), after: None, limit: 1 })
-            .await?;
+    let found = request
+        .app
+        .timers(ListTimers { queue: queue.clone(), prefix: key.clone(), after: None, limit: 1 })
+        .await?;
     let row = found.first().map(TimerRow::new).transpose()?.filter(|row| row.timer_key == key);
     Ok(json_value(&TimerPeek::new(&queue, &key, row)))
 }
@@ -154,13 +146,13 @@ async fn list(request: &mut Request) -> Reply {
     match (mode.as_deref(), &after, limit) {
         (None | Some("list"), ..) => {}
         (Some("count"), None, None) => {
-            let count = read(request, CountTimers::new(&queue, &prefix)).await?;
+            let count = request.app.count_timers(&queue, &prefix).await?;
             return Ok(json_value(&TimerList::Count { count }));
         }
         _ => return Err(rejected(Error::bad_request("mode must be list, or count without after and limit"))),
     }
     let limit = page_size(limit);
-    let found = read(request, ListTimers { queue, prefix, after, limit: limit + 1 }).await?;
+    let found = request.app.timers(ListTimers { queue, prefix, after, limit: limit + 1 }).await?;
     let rows = found.iter().take(limit).map(TimerRow::new).collect::<Result<Vec<_>, _>>()?;
     let next_after = rows.last().filter(|_| found.len() > limit).map(|row| row.timer_key);
     Ok(json_value(&TimerList::Page { rows, truncated: next_after.is_some(), next_after }))
@@ -169,7 +161,7 @@ async fn list(request: &mut Request) -> Reply {
 async fn queues(request: &mut Request) -> Reply {
     let TimerQueuesQuery { after, limit } = TimerQueuesQuery::read(&request.query()?)?;
     let limit = page_size(limit);
-    let found = read(request, ListTimerQueues::new(&after.unwrap_or_default(), limit + 1)).await?;
+    let found = request.app.timer_queues(&after.unwrap_or_default(), limit + 1).await?;
     let queues: Vec<_> =
         found.iter().take(limit).map(|(queue, timers)| TimerQueue { queue, timers: *timers }).collect();
     let next_after = queues.last().filter(|_| found.len() > limit).map(|last| last.queue);

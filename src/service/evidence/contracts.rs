@@ -2,14 +2,18 @@
 
 use std::time::Duration;
 
-use super::contract;
 use super::model::{ContractGap, VersionedContract};
+use super::{contract, steps};
 use crate::broker::delivery::contracts::PutContract;
 use crate::broker::evidence::catalog::{AdditionsOf, Versions};
-use crate::broker::protocol::evidence::{ContractQuery, ContractRefusal, ContractView};
+use crate::broker::evidence::release::{LostIntervals, Release};
+use crate::broker::protocol::evidence::ContractRefusal;
+pub(crate) use crate::broker::protocol::evidence::{ContractQuery, ContractView};
 use crate::broker::state::ledger::versions::Additions;
+pub(crate) use crate::broker::state::ledger::versions::RetainedVersion;
 use crate::service::names::check_names;
 use crate::service::{Error, Service};
+use crate::types::WallTime;
 
 impl Service {
     /// Gives a consumer group the contract that a JSON document describes. Returns it with warnings, which are also logged.
@@ -52,7 +56,7 @@ impl Service {
 
     pub(crate) async fn contract(&self, queue: String, group: String) -> Result<ContractView, Error> {
         let query = ContractQuery { queue: Some(queue), group: Some(group) };
-        let mut found = self.within(Duration::ZERO, self.handle()?.contracts(query)).await?;
+        let mut found = self.contracts(query).await?;
         found.pop().ok_or_else(|| Error::not_found("this group has no contract"))
     }
 
@@ -92,6 +96,36 @@ impl Service {
     pub(crate) async fn delete_contract(&self, queue: String, group: String) -> Result<bool, Error> {
         self.check_override(Some(&queue), Some(&group)).await?;
         self.within(Duration::ZERO, self.handle()?.delete_contract(queue, group)).await?.map_err(refused)
+    }
+
+    pub(crate) async fn contracts(&self, query: ContractQuery) -> Result<Vec<ContractView>, Error> {
+        self.within(Duration::ZERO, self.handle()?.contracts(query)).await
+    }
+
+    /// For each contract, the start of the interval that a restore lost.
+    pub(crate) async fn lost_intervals(
+        &self,
+        views: &[ContractView],
+    ) -> Result<Vec<Option<WallTime>>, Error> {
+        self.run(LostIntervals(views.iter().map(|view| view.ids.1).collect())).await
+    }
+
+    /// Lets the work of a lost interval run, and returns the number of its operations.
+    pub(crate) async fn release_lost_interval(
+        &self,
+        queue: String,
+        group: String,
+        by: &str,
+        reason: &str,
+    ) -> Result<u64, Error> {
+        let (by, reason) = (steps::value(&"", "by", by)?, steps::value(&"", "reason", reason)?);
+        let view = self.contract(queue, group).await?;
+        self.check_reconciler(&view.contract.reconciler)?;
+        let task = Release::new(view.ids.1, by.to_owned(), reason.to_owned());
+        let released = self.run(task).await?;
+        let released = released.map_err(|refusal| steps::rejected(refusal.into()))?;
+        tracing::warn!(queue = ?view.queue, group = ?view.group, ?by, ?reason, released, "the lost interval of a restore was released");
+        Ok(released)
     }
 }
 

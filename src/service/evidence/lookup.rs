@@ -8,9 +8,14 @@ use std::time::Duration;
 use super::identity::{Asker, Asking, Fields, scalar_at};
 use super::model::{MessageLink, OperationDetail};
 use super::record::detail;
+pub(crate) use crate::broker::evidence::audit::{Audit, AuditCursor, Awaiting, Filter};
+use crate::broker::evidence::audit::{AuditPage, InMemory};
 use crate::broker::evidence::catalog::Versions;
 use crate::broker::evidence::find::{Find, Probe};
-use crate::broker::protocol::evidence::{Admission, ContractQuery, Intent, OperationView};
+pub(crate) use crate::broker::operation::steps::Standing;
+pub(crate) use crate::broker::operation::verdict::Verdict;
+use crate::broker::protocol::evidence::{Admission, ContractQuery, Intent, OperationPage};
+pub(crate) use crate::broker::protocol::evidence::{OperationQuery, OperationView, PageEnd};
 use crate::broker::query::links::{Describe, Located, WithTransactionId};
 use crate::broker::state::ledger::report::OperationReport;
 use crate::broker::state::ledger::versions::RetainedVersion;
@@ -199,6 +204,27 @@ impl Service {
             records.push(record);
         }
         Ok(records)
+    }
+
+    /// A page of settled operations, in memory or on disk.
+    pub(crate) async fn settled_operations(&self, audit: Audit) -> Result<AuditPage, Error> {
+        self.run(audit).await
+    }
+
+    pub(crate) async fn operations_in_memory(
+        &self,
+        query: OperationQuery,
+        filter: Filter,
+    ) -> Result<OperationPage, Error> {
+        let by_state = Filter {
+            state: filter.state,
+            settled: filter.state.map(Standing::is_settled),
+            ..Filter::default()
+        };
+        if filter == by_state {
+            return self.within(Duration::ZERO, self.handle()?.operations(query)).await;
+        }
+        self.run(InMemory(query, filter, OperationPage::default())).await
     }
 }
 

@@ -9,8 +9,11 @@ pub(crate) use self::operation::KvOperation;
 use super::error::clip;
 use super::permissions::denied;
 use super::{Error, ErrorKind, Service};
-use crate::broker::kv::{Action, Batch, LOCK_NAMESPACE, Op, Outcome, Precondition, Rejection};
+use crate::broker::kv::namespaces::ListNamespaces;
+use crate::broker::kv::{Action, Batch, LOCK_NAMESPACE, Precondition, Rejection};
+pub(crate) use crate::broker::kv::{Entry, Op, Outcome};
 use crate::broker::staging::rows::TableFull;
+use crate::broker::state::rows::Usage;
 use crate::format::row::Space;
 
 /// The request that carries the operations.
@@ -78,6 +81,14 @@ impl Service {
             Err(Rejection::Precondition(failed)) => Ok(Err(failed)),
             Err(Rejection::Full(full)) => Err(full.into()),
         }
+    }
+
+    pub(crate) async fn kv_namespaces(
+        &self,
+        after: &str,
+        limit: usize,
+    ) -> Result<Vec<(String, Usage)>, Error> {
+        self.run(ListNamespaces::new(after, limit)).await
     }
 }
 

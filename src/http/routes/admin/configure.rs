@@ -1,7 +1,5 @@
 //! `POST /api/v1/configure` and `DELETE /api/v1/resources/queues/{queue}`
 
-use std::time::Duration;
-
 use super::recreation::BeforeDeletion;
 use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
@@ -66,13 +64,13 @@ parameters!(DeleteQuery {
 async fn delete(request: &mut Request) -> Reply {
     let (app, query) = (&*request.app, &request.query()?);
     let queue = request.param("queue")?;
-    let handle = app.handle()?;
+    app.check_ready()?;
     check_names(&queue, "", "", app.config.limits.name_bytes)?;
     let DeleteQuery { force } = DeleteQuery::read(query)?;
     app.check_override(Some(&queue), None).await?;
     let ending = EndingContracts::find(app, Some(&queue), None).await?;
     let before = BeforeDeletion::read(app, &queue).await?;
-    let existed = app.within(Duration::ZERO, handle.delete_queue(queue.clone(), force)).await?;
+    let existed = app.delete_queue(queue.clone(), force).await?;
     let message = (!existed).then_some("there was no such queue");
     let (contracts, recreation) = (ending.report(), before.report(app, &queue));
     Ok(json_value(&QueueDeleted { deleted: true, queue, existed, message, contracts, recreation }))

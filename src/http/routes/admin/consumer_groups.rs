@@ -1,18 +1,13 @@
 //! Consumer groups: lists, lag, moved, deleted.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use hyper::StatusCode;
 use schemars::JsonSchema;
 use serde_json::Value;
 
-use super::resources::{age, rendered, survey};
-use crate::broker::delivery::unreadable::SeekOffset;
-use crate::broker::protocol::{GroupChange, GroupReply, SeekTo};
-use crate::broker::query::survey::{GroupRow, SurveyQuery};
+use super::resources::{age, rendered};
 use crate::format::delta::StartPolicy;
-use crate::http::App;
 use crate::http::codec::parameters::{Seconds, non_negative, parameters};
 use crate::http::codec::response::{Reply, json_status, json_value};
 use crate::http::model::groups::{
@@ -23,9 +18,11 @@ use crate::http::routes::evidence::ended::EndingContracts;
 use crate::http::routing::lists::Rows;
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::service::error::clip;
+use crate::service::groups::{GroupChange, SeekOffset, SeekTo};
 use crate::service::json::schema::Timestamp;
 use crate::service::json::{Count, Object, parse};
 use crate::service::names::check_names;
+use crate::service::queues::{GroupRow, SurveyQuery};
 use crate::service::time::{bad_time, instant};
 use crate::types::{Offset, QUEUE_MODE_GROUP, WallTime};
 
@@ -100,7 +97,7 @@ const LAGGING_SECONDS: u64 = 300;
 /// `GET /api/v1/consumer-groups`: a bare array, one element per group and queue.
 async fn list(request: &mut Request) -> Reply {
     let app = &*request.app;
-    let survey = survey(app, SurveyQuery { groups: true, ..SurveyQuery::default() }).await?;
+    let survey = app.survey(SurveyQuery { groups: true, ..SurveyQuery::default() }).await?;
     Ok(rendered(&survey, &Rows(|| survey.groups.iter().map(|row| listed(row, survey.now)))))
 }
 
@@ -145,7 +142,7 @@ async fn lagging(request: &mut Request) -> Reply {
         non_negative("minLagSeconds", LagQuery::read(query)?.min_lag_seconds.0)?.unwrap_or(LAG_DEFAULT);
     let pairs = app.config.limits.list_rows as usize;
     let unread_us = Some(seconds.saturating_mul(1_000_000));
-    let survey = survey(app, SurveyQuery { pairs, unread_us, ..SurveyQuery::default() }).await?;
+    let survey = app.survey(SurveyQuery { pairs, unread_us, ..SurveyQuery::default() }).await?;
     let rows: Vec<_> = survey
         .pairs
         .iter()
@@ -175,7 +172,7 @@ async fn detail(request: &mut Request) -> Reply {
     check_names("", "", &group, app.config.limits.name_bytes)?;
     let pairs = app.config.limits.list_rows as usize;
     let query = SurveyQuery { group: Some(group), groups: true, pairs, ..SurveyQuery::default() };
-    let survey = survey(app, query).await?;
+    let survey = app.survey(query).await?;
     let mut partitions: BTreeMap<&str, Vec<_>> = BTreeMap::new();
     for row in &survey.pairs {
         partitions.entry(&row.queue).or_default().push(GroupCursor {
@@ -194,20 +191,6 @@ async fn detail(request: &mut Request) -> Reply {
         queues.insert(&*row.queue, GroupCursors { conflation: row.conflating, partitions });
     }
     Ok(rendered(&survey, &queues))
-}
-
-async fn change(app: &App, change: GroupChange) -> Result<GroupReply, ApiError> {
-    Ok(app.within(Duration::ZERO, app.handle()?.change_group(change)).await?)
-}
-
-async fn seek_offset(app: &App, seek: SeekOffset) -> Result<GroupReply, ApiError> {
-    let offset = seek.offset;
-    app.within(Duration::ZERO, app.handle()?.run(seek)).await?.map_err(|valid| {
-        let (first, end) = valid.into_inner();
-        ApiError::bad_request(format!(
-            "offset is {offset}; it must be from {first} (the oldest retained message) to {end} (the end)"
-        ))
-    })
 }
 
 /// Sets where a consumer group starts.
@@ -246,7 +229,7 @@ async fn subscription(request: &mut Request) -> Reply {
             "queue mode always starts at the oldest retained message; use a consumer group, or seek",
         ));
     }
-    let reply = change(app, GroupChange::Subscribe { group: group.clone(), start }).await?;
+    let reply = app.change_group(GroupChange::Subscribe { group: group.clone(), start }).await?;
     Ok(json_value(&SubscriptionChanged {
         success: true,
         consumer_group: group,
@@ -335,13 +318,13 @@ async fn seek(request: &mut Request) -> Reply {
         let (group, queue) = (group.clone(), queue.clone());
         match (to, offset, partition.clone()) {
             (Some(to), None, partition) => {
-                change(app, GroupChange::Seek { group, queue, partition, to, skip }).await?
+                app.change_group(GroupChange::Seek { group, queue, partition, to, skip }).await?
             }
             (None, Some(offset), Some(partition)) => {
                 let offset = offset.as_u64().or_else(|| offset.as_str()?.parse().ok()).map(Offset);
                 let offset =
                     offset.ok_or_else(|| ApiError::bad_request("offset must be a non-negative integer"))?;
-                seek_offset(app, SeekOffset { group, queue, partition, offset, skip }).await?
+                app.seek_offset(SeekOffset { group, queue, partition, offset, skip }).await?
             }
             (None, None, _) => return Err(no_target()),
             (_, Some(_), _) => {
@@ -396,9 +379,9 @@ async fn delete(request: &mut Request) -> Reply {
     } else {
         EndingContracts::default()
     };
-    let reply =
-        change(app, GroupChange::Delete { group: group.clone(), queue: queue.clone(), forget, force })
-            .await?;
+    let reply = app
+        .change_group(GroupChange::Delete { group: group.clone(), queue: queue.clone(), forget, force })
+        .await?;
     Ok(json_value(&GroupDeleted {
         success: true,
         consumer_group: group,

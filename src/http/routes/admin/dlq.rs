@@ -2,17 +2,9 @@
 
 mod bulk;
 
-use std::time::Duration;
-
 use hyper::{Response, StatusCode};
 
-use crate::broker::protocol::{PushVerdict, Reference};
-use crate::broker::query::dead_letters::LetterFilter;
-use crate::broker::query::dead_letters::list::{DeadLetterQuery, DeadLetterRow};
-use crate::broker::queue::dead_letters::bulk::ReplayScope;
-use crate::broker::queue::dead_letters::removal::Replayed;
 use crate::format::entry::Entry;
-use crate::format::id_hash;
 use crate::http::App;
 use crate::http::codec::page;
 use crate::http::codec::page::PageQuery;
@@ -29,11 +21,13 @@ use crate::http::model::{PageInfo, Pagination};
 use crate::http::routes::evidence::links::LetterLinks;
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::http::server::body::{Answer, Received};
+use crate::service::dead_letters::{DeadLetterQuery, DeadLetterRow, LetterFilter};
 use crate::service::error::clip;
 use crate::service::json::schema::Timestamp;
 use crate::service::json::{Text, envelope, parse};
-use crate::service::names::{partition_reference, uuid};
-use crate::service::replay::{Destination, Prepared, prepare};
+use crate::service::names::{Reference, partition_reference, uuid};
+use crate::service::push::PushVerdict;
+use crate::service::replay::{Destination, Prepared, ReplayScope, Replayed, prepare, replay_one};
 use crate::types::{DeadLetterId, MessageId};
 
 pub(super) fn routes() -> Vec<Route> {
@@ -131,7 +125,7 @@ parameters!(FilterQuery {
 
 /// Which dead letters a query means.
 fn filter(app: &App, query: &Query<'_>) -> Result<LetterFilter, ApiError> {
-    let log = app.handle()?.log();
+    app.check_ready()?;
     let query = FilterQuery::read(query)?;
     Ok(LetterFilter {
         queue: query.queue,
@@ -140,7 +134,7 @@ fn filter(app: &App, query: &Query<'_>) -> Result<LetterFilter, ApiError> {
         from: query.from.0,
         to: query.to.0,
         error: query.error,
-        transaction: query.transaction_id.map(|id| id_hash(log, &id)),
+        transaction: query.transaction_id.map(|id| app.id_hash(&id)).transpose()?,
         ..LetterFilter::default()
     })
 }
@@ -155,7 +149,7 @@ async fn list(request: &mut Request) -> Reply {
         limit: u32::try_from(limit).unwrap_or(page::ROWS_MAX),
         offset,
     };
-    let found = app.within(Duration::ZERO, app.handle()?.dead_letters(asked)).await?;
+    let found = app.dead_letters(asked).await?;
     let pieces = found.rows.iter().map(|row| row.copy.clone()).collect();
     let reason_bytes = found.rows.iter().map(|row| row.error.len() as u64).sum();
     let (loaded, room) = page::load_with_texts(app, pieces, 1, reason_bytes).await?;
@@ -222,13 +216,13 @@ async fn purge(request: &mut Request) -> Reply {
         )));
     }
     let (queue, group) = (filter.queue.clone(), filter.group.clone());
-    let deleted = app.within(Duration::ZERO, app.handle()?.remove_letters(filter)).await?;
+    let deleted = app.remove_letters(filter).await?;
     Ok(json_value(&DeadLettersPurged { success: true, deleted, queue, consumer_group: group }))
 }
 
 /// The dead letters of a message; nothing if the address can be none.
 fn at(app: &App, partition: &str, transaction: &str) -> Result<Option<LetterFilter>, ApiError> {
-    let hash = id_hash(app.handle()?.log(), transaction);
+    let hash = app.id_hash(transaction)?;
     let Reference::Id(place) = partition_reference(Some(partition)) else { return Ok(None) };
     Ok(Some(LetterFilter { transaction: Some(hash), place: Some(place), ..LetterFilter::default() }))
 }
@@ -249,7 +243,7 @@ async fn delete(request: &mut Request) -> Reply {
     let app = &*request.app;
     let (partition, transaction) = (&request.param("partition")?, &request.param("transaction")?);
     let deleted = match at(app, partition, transaction)? {
-        Some(filter) => app.within(Duration::ZERO, app.handle()?.remove_letters(filter)).await?,
+        Some(filter) => app.remove_letters(filter).await?,
         None => 0,
     };
     if deleted == 0 {
@@ -348,13 +342,12 @@ async fn move_one(
     filter: LetterFilter,
     destination: Destination,
 ) -> Result<Option<Response<Answer>>, ApiError> {
-    let handle = app.handle()?;
     let asked = DeadLetterQuery { filter, limit: 1, offset: 0 };
-    let found = app.within(Duration::ZERO, handle.dead_letters(asked)).await?;
+    let found = app.dead_letters(asked).await?;
     let Some(row) = found.rows.into_iter().next() else { return Ok(None) };
     let Prepared { replay, original, transaction } = prepare(app, &row, &destination).await?;
     let (queue, partition) = (replay.group.queue.clone(), replay.group.partition.clone());
-    let replayed = app.within(Duration::ZERO, handle.replay_checked(replay, destination.scope)).await?;
+    let replayed = replay_one(app, replay, destination.scope).await?;
     let (verdict, moved) = match replayed {
         Replayed::Moved(verdict) => (verdict, true),
         // Whose message it is does not matter here, only that nothing was stored.

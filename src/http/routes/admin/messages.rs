@@ -1,15 +1,9 @@
 //! Messages looked at without being consumed: `GET /api/v1/messages` and `GET /api/v1/messages/{partition}/{transaction}`
 
-use std::time::Duration;
-
 use hyper::header::HeaderValue;
 
-use crate::broker::protocol::Reference;
-use crate::broker::query::browse::standing::{Reader, Status};
-use crate::broker::query::browse::{BrowseQuery, Mode, Slice};
 use crate::encryption::KeyId;
 use crate::format::entry::Entry;
-use crate::format::id_hash;
 use crate::http::codec::page;
 use crate::http::codec::page::QueueFilter;
 use crate::http::codec::parameters::{Time, parameters};
@@ -26,7 +20,8 @@ use crate::service::configure::QueueSettings;
 use crate::service::error::clip;
 use crate::service::inflight::account::grow;
 use crate::service::json::schema::Timestamp;
-use crate::service::names::partition_reference;
+use crate::service::messages::{BrowseQuery, Mode, Reader, Slice, Status};
+use crate::service::names::{Reference, partition_reference};
 use crate::service::read;
 use crate::types::Offset;
 
@@ -118,7 +113,7 @@ async fn list(request: &mut Request) -> Reply {
         limit: u32::try_from(limit.max(1)).unwrap_or(u32::MAX).min(page::ROWS_MAX),
         offset,
     };
-    let found = app.within(Duration::ZERO, app.handle()?.browse(asked)).await?;
+    let found = app.browse(asked).await?;
     let pieces = found.slices.iter().map(|slice| slice.piece.clone()).collect();
     // The rows of a piece are rendered apart and then copied in reverse order.
     let copies = PAYLOAD.len() as u64;
@@ -192,12 +187,11 @@ fn fields<'a>(
 async fn detail(request: &mut Request) -> Reply {
     let app = &*request.app;
     let (partition, transaction) = (&request.param("partition")?, &request.param("transaction")?);
-    let handle = app.handle()?;
+    app.check_ready()?;
     let not_found = || ApiError::not_found("Message not found");
     let Reference::Id(id) = partition_reference(Some(partition)) else { return Err(not_found()) };
-    let hash = id_hash(handle.log(), transaction);
-    let found = app.within(Duration::ZERO, handle.message(id, hash)).await?.ok_or_else(not_found)?;
-    let policy = app.within(Duration::ZERO, handle.policy(&found.queue)).await?;
+    let found = app.message(id, transaction).await?.ok_or_else(not_found)?;
+    let policy = app.policy(&found.queue).await?;
     let (loaded, room) = page::load(app, vec![found.piece.clone()], PAYLOAD.len() as u64).await?;
     let (reason, retries) = match &found.letter {
         Some((reason, retries)) => (Some(&**reason), *retries),

@@ -1,12 +1,9 @@
 //! Reports what will create a deleted queue again, and whether it will be encrypted.
 
-use std::time::Duration;
-
-use crate::broker::queue::recreation::{FindQueueUsers, QueueUsers};
-use crate::broker::timers::query::CountTimers;
 use crate::http::App;
 use crate::http::model::resources::{RecreatedBy, Recreation};
 use crate::service::Error;
+use crate::service::queues::QueueUsers;
 
 /// What was known about a queue just before its deletion.
 pub(super) struct BeforeDeletion {
@@ -16,15 +13,8 @@ pub(super) struct BeforeDeletion {
 
 impl BeforeDeletion {
     pub(super) async fn read(app: &App, queue: &str) -> Result<BeforeDeletion, Error> {
-        let handle = app.handle()?;
-        let QueueUsers { has_timers, streams, groups } = match handle.runs_tasks() {
-            true => app.within(Duration::ZERO, handle.run(FindQueueUsers(queue.to_owned()))).await?,
-            false => QueueUsers::default(),
-        };
-        let timers = match has_timers {
-            true => app.within(Duration::ZERO, handle.run(CountTimers::new(queue, ""))).await?,
-            false => 0,
-        };
+        let QueueUsers { has_timers, streams, groups } = app.queue_users(queue).await?;
+        let timers = if has_timers { app.count_timers(queue, "").await? } else { 0 };
         let users = RecreatedBy { timers, streams, consumer_groups: groups };
         Ok(BeforeDeletion { users, was_encrypted: app.encrypts(queue) })
     }

@@ -1,14 +1,12 @@
 //! `POST /api/v1/consumer-groups/{group}/rename`: renames a consumer group in all queues, or in one.
 
-use std::time::Duration;
-
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::broker::delivery::rename::{RenameGroup, RenameRejection, Renamed};
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope};
 use crate::service::Error;
+use crate::service::groups::{RenameRejection, Renamed};
 use crate::service::json::{Text, envelope, given, parse};
 use crate::service::names::check_names;
 use crate::types::QUEUE_MODE_GROUP;
@@ -70,8 +68,7 @@ async fn rename(request: &mut Request) -> Reply {
         }
     }
     app.check_override(queue.as_deref(), Some(&group)).await?;
-    let task = RenameGroup::new(group.clone(), name.to_owned(), queue);
-    let renamed = app.within(Duration::ZERO, app.handle()?.run(task)).await?;
+    let renamed = app.rename_group(&group, name, queue).await?;
     let Renamed { queues, contracts, subscriptions } =
         renamed.map_err(|rejection| rejected(&rejection, name))?;
     if queues + subscriptions == 0 {

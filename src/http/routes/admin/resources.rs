@@ -6,15 +6,11 @@
 //! `x-comb-truncated: true`.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use hyper::Response;
 use hyper::header::HeaderValue;
 use serde::Serialize;
 
-use crate::broker::query::evidence_bytes::MeasureEvidence;
-use crate::broker::query::survey::{Counts, QueueRow, Survey, SurveyQuery};
-use crate::broker::query::survey_slice::FullSurvey;
 use crate::http::App;
 use crate::http::codec::page::{PageQuery, QueueFilter};
 use crate::http::codec::parameters::parameters;
@@ -33,9 +29,9 @@ use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope}
 use crate::http::server::body::Answer;
 use crate::meters::Event;
 use crate::service::configure::QueueSettings;
-use crate::service::inflight::account::charge_read;
 use crate::service::json::schema::Timestamp;
 use crate::service::names::check_names;
+use crate::service::queues::{Counts, FullSurvey, QueueRow, Survey, SurveyQuery};
 use crate::types::{QueueId, WallTime};
 
 pub(super) fn routes() -> Vec<Route> {
@@ -103,34 +99,6 @@ const PARTITIONS_DEFAULT: usize = 610;
 /// Rows of a page of `status/queues` where the request does not say.
 const PAGE_DEFAULT: u64 = 100;
 
-/// Takes a survey within the request's deadline.
-pub(crate) async fn survey(app: &App, query: SurveyQuery) -> Result<Survey, ApiError> {
-    let survey = app.within(Duration::ZERO, app.handle()?.survey(query)).await?;
-    charge_rows(&survey).map(|()| survey)
-}
-
-/// Only the storage thread knows the number of rows. Until they are charged, the limit on concurrent listings bounds them.
-fn charge_rows(survey: &Survey) -> Result<(), ApiError> {
-    /// A row with its names and sizes, and its share of what the handler sorts and groups.
-    const ROW_BYTES: usize = 640;
-    let rows = survey.queues.len() + survey.partitions.len() + survey.groups.len() + survey.pairs.len();
-    Ok(charge_read(ROW_BYTES * rows)?)
-}
-
-/// Like `survey`, with the parts of each queue's size.
-async fn full_survey(app: &App, query: SurveyQuery) -> Result<FullSurvey, ApiError> {
-    let full = app.within(Duration::ZERO, app.handle()?.full_survey(query)).await?;
-    charge_rows(&full.survey).map(|()| full)
-}
-
-/// The bytes of each queue's settled operations.
-pub(crate) async fn evidence_bytes(app: &App) -> Result<BTreeMap<QueueId, u64>, ApiError> {
-    if !app.handle()?.runs_tasks() {
-        return Ok(BTreeMap::new());
-    }
-    Ok(app.within(Duration::ZERO, app.handle()?.run(MeasureEvidence::default())).await?)
-}
-
 fn storage(
     app: &App,
     survey: &FullSurvey,
@@ -174,7 +142,7 @@ fn rows(app: &App) -> usize {
 /// `GET /api/v1/resources/queues`. Parameters are ignored, as the contract has it.
 async fn queues(request: &mut Request) -> Reply {
     let app = &*request.app;
-    let (survey, evidence) = tokio::try_join!(full_survey(app, SurveyQuery::default()), evidence_bytes(app))?;
+    let (survey, evidence) = tokio::try_join!(app.full_survey(SurveyQuery::default()), app.evidence_bytes())?;
     let listed = |row| ListedQueue {
         summary: QueueSummary::from(row),
         storage: storage(app, &survey, &evidence, row),
@@ -189,7 +157,7 @@ fn only(survey: &Survey) -> Result<&QueueRow, ApiError> {
 }
 
 async fn options<'a>(app: &App, row: &'a QueueRow) -> Result<QueueSettings<'a>, ApiError> {
-    let policy = app.within(Duration::ZERO, app.handle()?.policy(&row.name)).await?;
+    let policy = app.policy(&row.name).await?;
     Ok(QueueSettings::new(&row.namespace, &row.task, &row.options, &policy))
 }
 
@@ -197,7 +165,7 @@ async fn options<'a>(app: &App, row: &'a QueueRow) -> Result<QueueSettings<'a>, 
 async fn one(app: &App, queue: String) -> Result<FullSurvey, ApiError> {
     check_names(&queue, "", "", app.config.limits.name_bytes)?;
     let query = SurveyQuery { queue: Some(queue), partitions: rows(app), ..SurveyQuery::default() };
-    let mut full = full_survey(app, query).await?;
+    let mut full = app.full_survey(query).await?;
     full.survey.partitions.sort_by_key(|row| row.id);
     Ok(full)
 }
@@ -225,7 +193,7 @@ async fn queue(request: &mut Request) -> Reply {
         options: options(app, row).await?,
         partitions,
         totals: (&row.counts).into(),
-        storage: storage(app, &survey, &evidence_bytes(app).await?, row),
+        storage: storage(app, &survey, &app.evidence_bytes().await?, row),
     };
     Ok(rendered(&survey, &body))
 }
@@ -243,7 +211,7 @@ async fn depth(request: &mut Request) -> Reply {
     check_names(&queue, "", group.as_deref().unwrap_or_default(), app.config.limits.name_bytes)?;
     let query = SurveyQuery { queue: Some(queue), group, partitions: rows(app), ..SurveyQuery::default() };
     let group = query.group.clone();
-    let survey = survey(app, query).await?;
+    let survey = app.survey(query).await?;
     let row = only(&survey)?;
     let partitions = survey
         .partitions
@@ -275,7 +243,7 @@ async fn partitions(request: &mut Request) -> Reply {
     let (app, query) = (&*request.app, &request.query()?);
     let PartitionsQuery { queue, limit } = PartitionsQuery::read(query)?;
     let limit = limit.unwrap_or(PARTITIONS_DEFAULT).min(rows(app));
-    let survey = survey(app, SurveyQuery { queue, partitions: limit, ..SurveyQuery::default() }).await?;
+    let survey = app.survey(SurveyQuery { queue, partitions: limit, ..SurveyQuery::default() }).await?;
     let partitions = survey
         .partitions
         .iter()
@@ -296,7 +264,7 @@ async fn overview(request: &mut Request) -> Reply {
     let app = &*request.app;
     let scope = app.scope().cloned();
     let (lately, measured_us) = app.history(move |history| lately(history, scope.as_ref())).await?;
-    let survey = full_survey(app, SurveyQuery { groups: true, ..SurveyQuery::default() }).await?;
+    let survey = app.full_survey(SurveyQuery { groups: true, ..SurveyQuery::default() }).await?;
     let mut counts = Counts::default();
     let mut partitions = 0;
     for row in &survey.queues {
@@ -329,14 +297,14 @@ async fn overview(request: &mut Request) -> Reply {
 }
 
 async fn namespaces(request: &mut Request) -> Reply {
-    let survey = survey(&request.app, SurveyQuery::default()).await?;
+    let survey = request.app.survey(SurveyQuery::default()).await?;
     let rows = totals_by(&survey, |row| &row.namespace)
         .map(|(namespace, totals)| NamespaceSummary { namespace, totals });
     Ok(rendered(&survey, &NamespaceList { namespaces: rows.collect() }))
 }
 
 async fn tasks(request: &mut Request) -> Reply {
-    let survey = survey(&request.app, SurveyQuery::default()).await?;
+    let survey = request.app.survey(SurveyQuery::default()).await?;
     let rows = totals_by(&survey, |row| &row.task).map(|(task, totals)| TaskSummary { task, totals });
     Ok(rendered(&survey, &TaskList { tasks: rows.collect() }))
 }
@@ -360,7 +328,7 @@ async fn status_queues(request: &mut Request) -> Reply {
     let (QueueFilter { queue, namespace, task }, page) = (QueueFilter::read(query)?, PageQuery::read(query)?);
     let (limit, offset) = (page.limit.unwrap_or(PAGE_DEFAULT), page.offset.unwrap_or(0));
     let asked = SurveyQuery { queue, namespace, task, ..SurveyQuery::default() };
-    let survey = survey(app, asked).await?;
+    let survey = app.survey(asked).await?;
     let queues =
         Rows(|| survey.queues.iter().skip(offset as usize).take(limit as usize).map(QueueSummary::from));
     Ok(rendered(&survey, &QueuePage { queues, pagination: Pagination { limit, offset } }))

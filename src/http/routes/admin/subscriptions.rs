@@ -1,17 +1,15 @@
 //! Lists and deletes the subscriptions of consumer groups to queues in which they are not registered.
 
 use std::cmp::Reverse;
-use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::broker::delivery::subscriptions::admin::{CountSubscriptions, DeleteSubscriptions, Selection};
-use crate::broker::delivery::subscriptions::{DELETED_QUEUE_GROUPS_MAX, SUBSCRIPTIONS_MAX};
 use crate::http::codec::parameters::{Time, parameters};
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope};
 use crate::service::Error;
+use crate::service::groups::{DELETED_QUEUE_GROUPS_MAX, SUBSCRIPTIONS_MAX, Selection};
 use crate::service::json::schema::Timestamp;
 
 /// Maximum groups in a response.
@@ -79,9 +77,8 @@ struct SubscriptionsDeleted {
 
 async fn list(request: &mut Request) -> Reply {
     let (app, query) = (&*request.app, SubscriptionQuery::read(&request.query()?)?);
-    let count = CountSubscriptions::new(Selection::new(query.consumer_group, query.unused_since.0));
-    let mut groups: Vec<_> =
-        app.within(Duration::ZERO, app.handle()?.run(count)).await?.into_iter().collect();
+    let selection = Selection::new(query.consumer_group, query.unused_since.0);
+    let mut groups: Vec<_> = app.count_subscriptions(selection).await?.into_iter().collect();
     groups.sort_by_key(|(_, (usage, _))| Reverse(usage.subscriptions + usage.deleted_queues));
     let rows = groups.iter().take(GROUPS_MAX).map(|(name, (usage, last_used))| GroupSubscriptions {
         consumer_group: name.to_string(),
@@ -106,7 +103,7 @@ async fn delete(request: &mut Request) -> Reply {
         )
         .into());
     }
-    let delete = DeleteSubscriptions::new(Selection::new(query.consumer_group, query.unused_since.0));
-    let deleted = app.within(Duration::ZERO, app.handle()?.run(delete)).await?;
+    let selection = Selection::new(query.consumer_group, query.unused_since.0);
+    let deleted = app.delete_subscriptions(selection).await?;
     Ok(json_value(&SubscriptionsDeleted { success: true, deleted }))
 }

@@ -1,18 +1,16 @@
 //! Joins the current list of queues and groups with the latest message counts, within the caller's scope.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use hashbrown::HashMap;
 use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::is_visible;
-use crate::broker::query::catalog::{Catalog, ListCatalog};
-use crate::broker::query::survey_slice::FullSurvey;
 use crate::http::App;
 use crate::http::routing::ApiError;
 use crate::service::disk_use::ConsumedWarning;
+use crate::service::queues::{Catalog, FullSurvey};
 use crate::service::surveys::Subject;
 use crate::types::WallTime;
 
@@ -72,9 +70,7 @@ pub(super) struct Backlog {
 
 impl Backlog {
     pub(super) async fn load(app: &App, subject: Subject) -> Result<Backlog, ApiError> {
-        let (handle, list) = (app.handle()?, ListCatalog::new(subject.query().queue));
-        let both = async { tokio::try_join!(handle.run(list), app.surveys.get(handle, subject)) };
-        let (mut catalog, survey) = app.within(Duration::ZERO, both).await?;
+        let (mut catalog, survey) = app.catalog(&app.surveys, subject).await?;
         catalog.queues.retain(|_, queue| is_visible(app, &queue.name));
         Ok(Backlog { catalog, survey, consumed_warning: app.consumed_warning })
     }

@@ -1,19 +1,17 @@
 //! Dead letters grouped by error.
 
 use std::cmp::Reverse;
-use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::backlog::keep_first;
 use super::is_visible;
-use crate::broker::query::dead_letters::LetterFilter;
-use crate::broker::query::dead_letters::by_error::CountByError;
 use crate::format::reason::PREFIX_CHARACTERS;
 use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::Request;
+use crate::service::dead_letters::LetterFilter;
 use crate::service::json::wire_time;
 
 const MAX_ROWS: usize = 200;
@@ -52,8 +50,7 @@ parameters!(ErrorsQuery {
 pub(super) async fn by_error(request: &mut Request) -> Reply {
     let (app, query) = (&*request.app, request.query()?);
     let ErrorsQuery { queue, consumer_group: group, error } = ErrorsQuery::read(&query)?;
-    let task = CountByError::new(LetterFilter { queue, group, error, ..LetterFilter::default() });
-    let counts = app.within(Duration::ZERO, app.handle()?.run(task)).await?;
+    let counts = app.count_by_error(LetterFilter { queue, group, error, ..LetterFilter::default() }).await?;
     let mut groups: Vec<_> = counts.groups.iter().filter(|(key, _)| is_visible(app, &key.queue)).collect();
     let truncated = counts.truncated || groups.len() > MAX_ROWS;
     keep_first(&mut groups, MAX_ROWS, |(key, error)| (Reverse((error.count, error.last_failed)), *key));

@@ -1,7 +1,6 @@
 //! One queue with its partitions, or one of its consumer groups with its cursors.
 
 use std::cmp::Reverse;
-use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -10,7 +9,6 @@ use super::backlog::{Backlog, GroupBacklog, QueueBacklog, keep_first};
 use crate::http::codec::page::ROWS_MAX;
 use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
-use crate::http::routes::admin::resources::evidence_bytes;
 use crate::http::routing::{ApiError, Request};
 use crate::service::configure::QueueSettings;
 use crate::service::json::wire_time;
@@ -84,8 +82,8 @@ pub(super) async fn queue(request: &mut Request) -> Reply {
         }
     }
     keep_first(&mut groups, ROWS_MAX as usize, |group| (Reverse(group.lag), group.name));
-    let policy = app.within(Duration::ZERO, app.handle()?.policy(name)).await?;
-    let evidence = evidence_bytes(app).await?;
+    let policy = app.policy(name).await?;
+    let evidence = app.evidence_bytes().await?;
     let survey = backlog.survey.clone().filter(|_| queue.figures.stored.is_some()).unwrap_or_default();
     let partitions = survey.partitions.iter().map(|row| PartitionBacklog {
         name: &row.name,

@@ -6,13 +6,13 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 
 use super::{checked_queue, invalid, parse_body, required};
-use crate::broker::protocol::pop::ResponseMemory as _;
 use crate::ephemeral::{Name, Outcome, Pop};
 use crate::http::codec::parameters::{Milliseconds, non_negative, parameters};
 use crate::http::codec::response::{Reply, json_response, json_status, json_value};
 use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::http::server::body::Answer;
 use crate::service::Error;
+use crate::service::inflight::ResponseMemory as _;
 use crate::service::json::{ITEM_BYTES, Items, Text, envelope, given, put_json, text_bytes};
 use crate::types::{DEFAULT_PARTITION, QUEUE_MODE_GROUP};
 

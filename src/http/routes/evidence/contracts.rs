@@ -1,19 +1,15 @@
 //! `/api/v1/contracts`: contracts made, shown and ended.
 
-use std::time::Duration;
-
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::broker::evidence::release::{LostIntervals, Release};
-use crate::broker::protocol::evidence::{ContractQuery, ContractView};
 use crate::http::App;
 use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::service::evidence::contract::{ContractDocument, ContractTerms};
+use crate::service::evidence::contracts::{ContractQuery, ContractView};
 use crate::service::evidence::model::{ContractResponse, VersionedContract};
-use crate::service::evidence::steps;
 use crate::service::json::schema::Timestamp;
 use crate::service::json::{Text, envelope, given, parse};
 
@@ -156,8 +152,7 @@ async fn shown_with_lost_intervals(
         .map(|(view, terms)| shown(app, view, terms))
         .collect();
     if !views.is_empty() {
-        let task = LostIntervals(views.iter().map(|view| view.ids.1).collect());
-        let lost = app.within(Duration::ZERO, app.handle()?.run(task)).await?;
+        let lost = app.lost_intervals(views).await?;
         for (contract, since) in all.iter_mut().zip(lost) {
             contract.lost_interval_since = since.map(Timestamp);
         }
@@ -186,13 +181,7 @@ async fn release(request: &mut Request) -> Reply {
             "by and reason are required: who accepts that the work in doubt may run, and why",
         ));
     };
-    let (by, reason) = (steps::value(&"", "by", by)?, steps::value(&"", "reason", reason)?);
-    let view = app.contract(queue, group).await?;
-    app.check_reconciler(&view.contract.reconciler)?;
-    let task = Release::new(view.ids.1, by.to_owned(), reason.to_owned());
-    let released = app.within(Duration::ZERO, app.handle()?.run(task)).await?;
-    let released = released.map_err(|refusal| steps::rejected(refusal.into()))?;
-    tracing::warn!(queue = ?view.queue, group = ?view.group, ?by, ?reason, released, "the lost interval of a restore was released");
+    let released = app.release_lost_interval(queue, group, by, reason).await?;
     Ok(json_value(&IntervalReleased { success: true, released_operations: released }))
 }
 
@@ -201,7 +190,7 @@ async fn list(request: &mut Request) -> Reply {
     let (app, query) = (&*request.app, &request.query()?);
     let ListQuery { queue, group } = ListQuery::read(query)?;
     let query = ContractQuery { queue, group };
-    let found = app.within(Duration::ZERO, app.handle()?.contracts(query)).await?;
+    let found = app.contracts(query).await?;
     Ok(json_value(&ContractList { contracts: shown_with_lost_intervals(app, &found).await? }))
 }
 

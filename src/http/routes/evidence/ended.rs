@@ -1,11 +1,9 @@
 //! Reports the contracts that end because their consumer group or queue is deleted.
 
-use std::time::Duration;
-
-use crate::broker::protocol::evidence::{ContractQuery, ContractView};
 use crate::http::App;
 use crate::service::Error;
 use crate::service::evidence::contract::ContractTerms;
+use crate::service::evidence::contracts::{ContractQuery, ContractView};
 use crate::service::evidence::model::{EndedContract, EndedContracts};
 
 /// The contracts that a deletion is about to end.
@@ -23,7 +21,7 @@ impl EndingContracts {
             return Ok(EndingContracts::default());
         }
         let query = ContractQuery { queue: queue.map(str::to_owned), group: group.map(str::to_owned) };
-        let views = app.within(Duration::ZERO, app.handle()?.contracts(query)).await?;
+        let views = app.contracts(query).await?;
         let documents = app.contract_documents(&views).await?;
         Ok(EndingContracts(views.into_iter().zip(documents).collect()))
     }

@@ -1,13 +1,11 @@
 //! Links from messages and dead letters to their operations.
 
-use crate::broker::operation::steps::Standing;
-use crate::broker::protocol::evidence::{ContractQuery, OperationView};
-use crate::broker::query::dead_letters::list::DeadLetterRow;
-use crate::broker::state::ledger::versions::RetainedVersion;
 use crate::http::App;
 use crate::http::codec::page;
 use crate::http::routing::ApiError;
-use crate::service::evidence::lookup::{distinct, message_probes};
+use crate::service::dead_letters::DeadLetterRow;
+use crate::service::evidence::contracts::{ContractQuery, RetainedVersion};
+use crate::service::evidence::lookup::{OperationView, Standing, distinct, message_probes};
 use crate::service::evidence::model::{OperationLink, OperationState};
 use crate::service::read::Loaded;
 use crate::types::{Offset, PartitionId};

@@ -1,16 +1,8 @@
 //! `GET /api/v1/operations`: a lookup, an audit of settled operations, or the operations in memory.
 
-use std::time::Duration;
-
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::broker::evidence::audit::{Audit, AuditCursor, Awaiting, Filter, InMemory};
-use crate::broker::operation::steps::Standing;
-use crate::broker::operation::verdict::Verdict;
-use crate::broker::protocol::evidence::{
-    ContractQuery, OperationPage, OperationQuery, OperationView, PageEnd,
-};
 use crate::http::App;
 use crate::http::codec::page::ROWS_MAX;
 use crate::http::codec::parameters::{Parameter, Time, parameters};
@@ -19,7 +11,11 @@ use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{ApiError, Request};
 use crate::service::Error;
 use crate::service::error::clip;
-use crate::service::evidence::lookup::{Links, Lookup};
+use crate::service::evidence::contracts::ContractQuery;
+use crate::service::evidence::lookup::{
+    Audit, AuditCursor, Awaiting, Filter, Links, Lookup, OperationQuery, OperationView, PageEnd, Standing,
+    Verdict,
+};
 use crate::service::evidence::model::OperationDetail;
 use crate::service::json::schema::inline_schema;
 use crate::types::{Epoch, Offset, OperationId, PartitionId, WallTime};
@@ -52,11 +48,11 @@ parameters!(ListQuery<'a> {
     "verdict" verdict: Option<&'a str> => {"enum": Verdict::ALL.map(Verdict::name)},
     /// Only operations that await their local commit, or another lookup after a repeated attempt.
     "awaiting" awaiting: Option<&'a str> => {"enum": Awaiting::ALL.map(Awaiting::name)},
-    /// Find by operation key, also in the archive.
+    /// Find by operation key, also in the cold ledger.
     "key" key: Option<&'a str> => {"minLength": 1},
     /// Find by transaction id. Cannot be combined with `key`.
     "transactionId" transaction_id: Option<&'a str> => {"minLength": 1},
-    /// True lists settled operations, archive included. False lists open ones.
+    /// True lists settled operations, including the cold ledger. False lists open ones.
     "settled" settled: Switch,
     /// False lists only the operations in memory.
     "archived" archived: Switch,
@@ -105,7 +101,7 @@ pub(crate) struct Caveat {
     /// Why a lookup may have missed an operation.
     #[serde(skip_serializing_if = "Option::is_none")]
     warning: Option<String>,
-    /// Corrupt archive entries that were skipped.
+    /// Corrupt entries of the cold ledger that were skipped.
     #[serde(skip_serializing_if = "Option::is_none")]
     unreadable: Option<u64>,
 }
@@ -204,7 +200,7 @@ pub(super) async fn list(request: &mut Request) -> Reply {
         (Some(false), Some(_)) => {
             return Err(invalid(
                 "archived",
-                "cannot be false in a lookup, which always searches the archive",
+                "cannot be false in a lookup, which always searches the cold ledger",
             ));
         }
         (Some(true), None) if !*filter.settled.get_or_insert(true) => {
@@ -259,7 +255,7 @@ impl Listing<'_> {
     async fn audit(self) -> Result<Page, ApiError> {
         let cursor = self.after(parse_cursor)?.unwrap_or_default();
         let task = Audit::new(self.names, self.filter, self.limit as usize, cursor);
-        let page = self.app.within(Duration::ZERO, self.app.handle()?.run(task)).await?;
+        let page = self.app.settled_operations(task).await?;
         let caveat = Caveat { warning: None, unreadable: (page.unreadable > 0).then_some(page.unreadable) };
         Ok(Page { operations: page.operations, next: page.next.as_ref().map(cursor_text), caveat })
     }
@@ -268,17 +264,7 @@ impl Listing<'_> {
         let after = self.after(parse_page_end)?;
         let Listing { app, names: ContractQuery { queue, group }, filter, limit, .. } = self;
         let query = OperationQuery { queue, group, standing: filter.state, after, limit };
-        let by_state = Filter {
-            state: filter.state,
-            settled: filter.state.map(Standing::is_settled),
-            ..Filter::default()
-        };
-        let page = if filter == by_state {
-            app.within(Duration::ZERO, app.handle()?.operations(query)).await?
-        } else {
-            app.within(Duration::ZERO, app.handle()?.run(InMemory(query, filter, OperationPage::default())))
-                .await?
-        };
+        let page = app.operations_in_memory(query, filter).await?;
         let next = page.next.map(|PageEnd { epoch, row }| format!("{}-{row}", epoch.0));
         Ok(Page { operations: page.operations, next, caveat: Caveat::default() })
     }

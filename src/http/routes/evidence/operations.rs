@@ -1,12 +1,12 @@
 //! `/api/v1/operations`: what the ledger knows.
 
 use super::list::{KeysQuery, ListQuery, OperationList, list};
-use crate::broker::browse;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope};
 use crate::service::evidence::lookup::Links;
 use crate::service::evidence::model::{OperationDetail, OperationLink, OperationState, Statement};
 use crate::service::evidence::statement::compose;
+use crate::service::messages::Standing;
 use crate::types::Offset;
 
 pub(super) fn routes() -> Vec<Route> {
@@ -58,7 +58,7 @@ async fn completion(request: &mut Request) -> Reply {
 }
 
 /// The parked operations of a message.
-pub(crate) fn unresolved(standing: &browse::Standing, offset: Offset) -> Vec<OperationLink> {
+pub(crate) fn unresolved(standing: &Standing, offset: Offset) -> Vec<OperationLink> {
     standing
         .unresolved(offset)
         .map(|parked| OperationLink {

@@ -11,7 +11,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use hashbrown::HashMap;
 
-use crate::broker::query::survey::{Counts, QueueRow, SurveyQuery};
 use crate::http::App;
 use crate::http::codec::page::QueueFilter;
 use crate::http::codec::parameters::parameters;
@@ -24,12 +23,13 @@ use crate::http::model::analytics::{
     RetentionPoint, Samples, StatusReport, SystemMetrics, ThroughputPoint, TimeRange, Worker, WorkerActivity,
     WorkerMetrics, WorkerPoint,
 };
-use crate::http::routes::admin::resources::{bounded, survey};
+use crate::http::routes::admin::resources::bounded;
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope};
 use crate::io::host_name;
 use crate::meters::Event;
 use crate::meters::history::{Minute, QueuePoint, Sums, Window};
 use crate::service::json::schema::Timestamp;
+use crate::service::queues::{Counts, QueueRow, SurveyQuery};
 use crate::service::time::instant;
 use crate::types::WallTime;
 
@@ -162,7 +162,7 @@ impl Asked {
                 Some(BTreeSet::from([queue.clone()]))
             }
             _ => {
-                let survey = survey(app, filter.clone()).await?;
+                let survey = app.survey(filter.clone()).await?;
                 Some(survey.queues.iter().map(|row| row.name.to_string()).collect())
             }
         };
@@ -341,7 +341,7 @@ async fn status(request: &mut Request) -> Reply {
     let (app, query) = (&*request.app, &request.query()?);
     let asked = Asked::parse(app, query, HOUR_US).await?;
     let points = points(app, &asked).await?;
-    let survey = survey(app, asked.filter.clone()).await?;
+    let survey = app.survey(asked.filter.clone()).await?;
     let (mut counts, mut leases) = (Counts::default(), 0);
     for row in &survey.queues {
         counts.add(&row.counts);
@@ -518,7 +518,7 @@ async fn retention(request: &mut Request) -> Reply {
         RetentionHistory { buckets: asked.buckets(), series, totals: expired(&totals), rows: None };
     let mut truncated = false;
     if let Some(label) = label {
-        let survey = survey(app, SurveyQuery::default()).await?;
+        let survey = app.survey(SurveyQuery::default()).await?;
         let labels: HashMap<&str, &str> = survey.queues.iter().map(|row| (&*row.name, label(row))).collect();
         let (rows, more) = queue_points(app, &asked, whole(asked.window), Some(Event::Expirations)).await?;
         truncated = more;

@@ -3,9 +3,9 @@
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::broker::runtime::status::Status;
 use crate::http::wire_time;
 use crate::io::Clock;
+use crate::service::Status;
 use crate::types::WallTime;
 
 /// The state of the continuous archive. It does not affect readiness.

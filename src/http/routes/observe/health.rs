@@ -5,7 +5,6 @@ use hyper::header::{HeaderValue, RETRY_AFTER};
 
 use super::archive::ArchiveHealth;
 use super::scrub::ScrubHealth;
-use crate::broker::runtime::status::Phase;
 use crate::http::App;
 use crate::http::codec::response::{Reply, json_status, json_value};
 use crate::http::model::node::{Health, Liveness, LogStatus, RecoveryProgress};
@@ -13,6 +12,7 @@ use crate::http::routes::cluster::{role_name, unavailable_because};
 use crate::http::routing::{Audit, Level, Limit, Placement, Request, Route, Scope};
 use crate::io::Clock;
 use crate::replication::Role;
+use crate::service::Phase;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
@@ -49,7 +49,7 @@ pub(crate) fn phase(app: &App) -> Phase {
     }
     // Ready only with a handle: the phase may be set an instant before requests can be served.
     match app.status.phase() {
-        phase if phase.serves() && app.handle().is_err() => Phase::Recovering,
+        phase if phase.serves() && app.check_ready().is_err() => Phase::Recovering,
         phase if phase.serves() && app.status.is_stalled(Clock::system().boot_us()) => Phase::Stalled,
         phase => phase,
     }

@@ -1,13 +1,8 @@
 //! Traces: `POST /api/v1/traces` and the reads of them.
 
-use std::time::Duration;
-
 use hyper::StatusCode;
 use serde_json::value::RawValue;
 
-use crate::broker::protocol::Reference;
-use crate::broker::query::scoped_traces::SeesPartition;
-use crate::broker::traces::{NamesWork, NewTrace, TraceQuery, TraceRow, TracesOf};
 use crate::http::App;
 use crate::http::codec::page::{PageQuery, put_end, put_row, respond};
 use crate::http::codec::query::Query;
@@ -18,7 +13,8 @@ use crate::http::model::{PageInfo, Pagination};
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::service::json::schema::Timestamp;
 use crate::service::json::{Items, Text, envelope, from_text, given, parse};
-use crate::service::names::{check_names, partition_reference};
+use crate::service::names::{Reference, check_names, partition_reference};
+use crate::service::traces::{NamesWork, NewTrace, TraceQuery, TraceRow, TracesOf};
 use crate::types::{PartitionId, QUEUE_MODE_GROUP, TraceId};
 
 pub(super) fn routes() -> Vec<Route> {
@@ -97,7 +93,6 @@ const ROW_BYTES: u64 = 1024;
 async fn record(request: &mut Request) -> Reply {
     let received = request.json_body().await?;
     let app = &*request.app;
-    let handle = app.handle()?;
     let limits = &app.config.limits;
     let body: TraceRequest<'_> = parse(&received.bytes, limits.json_depth, "trace")?;
     let required = |field: &str| ApiError::bad_request(format!("{field} is required"));
@@ -108,7 +103,7 @@ async fn record(request: &mut Request) -> Reply {
     check_key("transactionId", transaction_id)?;
     check_names("", "", group, limits.name_bytes)?;
     let trace = NewTrace {
-        id: TraceId(handle.ids().message_id().0),
+        id: TraceId(app.new_id()?.0),
         partition: partition_id(partition)?,
         transaction_id: transaction_id.to_owned(),
         group: group.to_owned(),
@@ -120,13 +115,8 @@ async fn record(request: &mut Request) -> Reply {
     if bytes > u64::from(limits.trace_bytes) {
         return Err(ApiError::trace_too_large(bytes, limits.trace_bytes));
     }
-    if app.scope().is_some()
-        && !app.within(Duration::ZERO, handle.run(SeesPartition(trace.partition))).await?
-    {
-        return Err(ApiError::not_found("none of the token's queues has this partitionId"));
-    }
     let id = trace.id;
-    app.within(Duration::ZERO, handle.trace(trace)).await?;
+    app.record_trace(trace).await?;
     Ok(json_status(StatusCode::CREATED, &TraceRecorded { success: true, trace_id: id.text() }))
 }
 
@@ -202,7 +192,7 @@ fn page_info(limit: usize, offset: usize, total: usize) -> PageInfo {
 
 async fn list(app: &App, of: TracesOf, query: &Query<'_>, default: u32) -> Reply {
     let (limit, offset) = page(query, default)?;
-    let page = app.within(Duration::ZERO, app.handle()?.traces(TraceQuery { of, limit, offset })).await?;
+    let page = app.traces(TraceQuery { of, limit, offset }).await?;
     let bytes = page.rows.iter().map(|row| row.trace.bytes() + ROW_BYTES).sum::<u64>() + ROW_BYTES;
     let room = app.room(bytes).await?;
     let mut out = Vec::with_capacity(bytes as usize);
@@ -242,7 +232,7 @@ fn put_trace(out: &mut Vec<u8>, row: &TraceRow) {
 async fn names_list(request: &mut Request) -> Reply {
     let (app, query) = (&*request.app, &request.query()?);
     let (limit, offset) = page(query, NAMES_DEFAULT)?;
-    let page = app.within(Duration::ZERO, app.handle()?.trace_names(NamesWork::new(limit, offset))).await?;
+    let page = app.trace_names(NamesWork::new(limit, offset)).await?;
     let rows = page.rows.iter().map(|row| TraceName {
         trace_name: &row.name,
         trace_count: row.traces,

@@ -5,17 +5,11 @@ pub(super) mod scan;
 use hyper::StatusCode;
 use serde_json::value::RawValue;
 
-use crate::broker::protocol::{AckItem, AckStatus, AckVerdict};
-use crate::broker::rules::dead_letter::UNKNOWN_STATUS_NOTE;
-use crate::broker::runtime::handle::Handle;
-use crate::config::Limits;
-use crate::format::id_hash;
 use crate::http::App;
 use crate::http::codec::response::{Reply, json_response};
 use crate::http::model::rendered::AckResult;
 use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope, Strictness};
-use crate::service::Error;
-use crate::service::ack::AckSource;
+use crate::service::ack::{AckItem, AckSource, AckStatus, AckVerdict, UNKNOWN_STATUS_NOTE};
 use crate::service::configure::delay_ms;
 use crate::service::error::clip;
 use crate::service::evidence::proof::Proof;
@@ -23,6 +17,7 @@ use crate::service::inflight::account::grow;
 use crate::service::json::schema::NumberOrDuration;
 use crate::service::json::{Items, Text, envelope, given, lossy_text, parse, put_flag, put_number, put_text};
 use crate::service::names::{lease_reference, partition_reference};
+use crate::service::{Error, Service};
 use crate::types::QUEUE_MODE_GROUP;
 
 pub(super) fn routes() -> Vec<Route> {
@@ -105,13 +100,13 @@ impl Acknowledgement<'_> {
     }
 
     /// The reason for a dead letter: the client's text, and a note if the status is unknown.
-    fn reason(&self, handle: &Handle, limits: &Limits) -> Option<String> {
-        let max_bytes = usize::try_from(limits.error_bytes).unwrap_or(usize::MAX);
+    fn reason(&self, service: &Service) -> Option<String> {
+        let max_bytes = usize::try_from(service.config.limits.error_bytes).unwrap_or(usize::MAX);
         let text = self.error.and_then(lossy_text);
         let Some(word) = self.unknown_word() else {
             return text.map(|text| clip(&text, max_bytes).to_owned());
         };
-        handle.status().meters().policies.unknown_statuses.add_shared(1);
+        service.meters().policies.unknown_statuses.add_shared(1);
         let note = format!("{UNKNOWN_STATUS_NOTE}{word:?})");
         Some(
             clip(text.as_deref().unwrap_or("failed"), max_bytes.saturating_sub(note.len())).to_owned()
@@ -155,14 +150,14 @@ impl AckSource for Acknowledgement<'_> {
         delay_ms("retryAfterMs", &serde_json::from_str(text).unwrap_or_else(|_| text.into()), 0).map(Some)
     }
 
-    fn item(&self, handle: &Handle, limits: &Limits, at: std::fmt::Arguments<'_>) -> Result<AckItem, Error> {
+    fn item(&self, service: &Service, at: std::fmt::Arguments<'_>) -> Result<AckItem, Error> {
         let evidence = self.evidence.as_ref().and_then(Option::as_ref);
         Ok(AckItem {
-            hash: given(&self.transaction_id).map(|text| id_hash(handle.log(), text)),
+            hash: given(&self.transaction_id).map(|text| service.id_hash(text)).transpose()?,
             partition: partition_reference(given(&self.partition_id)),
             status: status(self.word()),
             lease: lease_reference(given(&self.lease_id)),
-            error: self.reason(handle, limits),
+            error: self.reason(service),
             evidence: evidence.map(|proof| proof.evidence(at).map(Box::new)).transpose()?,
             delivered: None,
         })

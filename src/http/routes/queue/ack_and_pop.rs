@@ -74,7 +74,6 @@ fn read_query(request: &Request) -> Result<Asked, ApiError> {
 
 async fn ack_and_pop(request: &mut Request) -> Reply {
     let received = request.json_body().await?;
-    request.app.handle()?;
     let asked = read_query(request)?;
     request.forget_head();
     let (app, limits) = (&*request.app, &request.app.config.limits);

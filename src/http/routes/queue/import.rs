@@ -3,13 +3,13 @@
 use hyper::StatusCode;
 use serde_json::value::RawValue;
 
-use crate::broker::protocol::PushVerdict;
 use crate::http::codec::response::{Reply, json_status};
 use crate::http::model::queue::PushResult;
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::service::batch::Item;
 use crate::service::json::{Text, envelope, given, parse_borrowed};
 use crate::service::names::uuid;
+use crate::service::push::PushVerdict;
 use crate::types::MessageId;
 
 pub(super) fn routes() -> Vec<Route> {

@@ -44,7 +44,7 @@ async fn extend(request: &mut Request) -> Reply {
     let received = request.receive().await?;
     let app = &*request.app;
     let id = &request.param("id")?;
-    app.handle()?;
+    app.check_ready()?;
     let seconds = seconds(&received.bytes, app.config.limits.lease_seconds_max)?;
     let reply = app.extend(lease_reference(Some(id)), seconds).await?;
     let expires = reply.expires.filter(|_| reply.renewed > 0).map(Timestamp);

@@ -3,7 +3,7 @@
 //! An answer that has to say something about newest messages has a body always, also when it is empty: clients that asked for
 //! conflation and are told nothing take the broker for one that does not know it.
 
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,9 +11,6 @@ use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{Response, StatusCode};
 
 use super::subscription::start;
-use crate::broker::delivery::deliveries::Delivered;
-use crate::broker::protocol::BrokerError;
-use crate::broker::protocol::pop::{Autopilot, Piece, PopReply, PopTarget};
 use crate::config::Config;
 use crate::encryption::Keyring;
 use crate::http::App;
@@ -29,7 +26,10 @@ use crate::service::evidence::admission::Operations;
 use crate::service::json::{
     put_flag, put_number, put_optional, put_payload, put_text, put_transaction_id, put_uuid, wire_time,
 };
-use crate::service::pop::{Claimed, PopParams, PopRequest, Popped, clamp, response_bytes};
+use crate::service::pop::{
+    Autopilot, Claimed, Delivered, Piece, PopParams, PopReply, PopRequest, PopTarget, Popped,
+    before_client_gives_up, clamp, response_bytes,
+};
 use crate::service::{Error, read};
 use crate::types::{Offset, QUEUE_MODE_GROUP};
 
@@ -133,7 +133,7 @@ pub(super) struct Asked {
 impl Asked {
     /// Validates the parameters without claiming anything.
     pub(super) fn read(app: &App, target: PopTarget, query: &Query<'_>) -> Result<Asked, ApiError> {
-        app.handle()?;
+        app.check_ready()?;
         Asked::parse(target, query, &app.config).map_err(ApiError::of_pop)
     }
 
@@ -367,20 +367,6 @@ fn put_autopilot(out: &mut Vec<u8>, autopilot: &Autopilot) {
     let text =
         format!("\"autopilot\":{{\"partitions\":{partitions},\"batch\":{batch},\"waitMs\":{wait_ms}}}");
     out.extend_from_slice(text.as_bytes());
-}
-
-/// The published clients abandon a poll 5 s after its timeout, and the Python consumer then stops. They retry after a 503.
-const POLL_GRACE: Duration = Duration::from_secs(4);
-
-/// Fails a poll with 503 before a client that asked for this timeout abandons it.
-pub(crate) async fn before_client_gives_up<T>(
-    timeout: Duration,
-    poll: Pin<&mut impl Future<Output = Result<T, Error>>>,
-) -> Result<T, Error> {
-    let limit = timeout + POLL_GRACE;
-    tokio::time::timeout(limit, poll).await.unwrap_or_else(|_| {
-        Err(BrokerError::Timeout { seconds: u32::try_from(limit.as_secs()).unwrap_or(u32::MAX) }.into())
-    })
 }
 
 #[cfg(test)]

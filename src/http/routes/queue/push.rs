@@ -4,8 +4,6 @@ pub(crate) mod combiner;
 
 use hyper::StatusCode;
 
-use crate::broker::protocol::{PushGroup, PushVerdict};
-use crate::broker::runtime::handle::Handle;
 use crate::config::Limits;
 use crate::format::entry::TransactionId;
 use crate::http::App;
@@ -21,7 +19,7 @@ use crate::service::inflight::account::{grow, refund};
 use crate::service::json::{
     parse_borrowed, put_flag, put_json, put_number, put_text, put_transaction_id, put_uuid,
 };
-use crate::service::push::{Stored, verdict};
+use crate::service::push::{PushGroup, PushVerdict, Stored, verdict};
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
@@ -59,13 +57,12 @@ async fn push(request: &mut Request) -> Reply {
 }
 
 async fn push_json(app: &App, received: Received) -> Reply {
-    let handle = app.handle()?;
     let limits = &app.config.limits;
     let mut parsed = None;
     let items = items(&received.bytes, limits, &mut parsed)?;
     // Under a contract a repeated message is compared with the stored one, so its body stays.
     let frees_body = received.bytes.len() >= LONG_BYTES && app.meters().contracts.get() == 0;
-    let (groups, places) = encoded(&items, handle, limits, frees_body)?;
+    let (groups, places) = encoded(&items, app.push_batch()?, frees_body)?;
     if !frees_body {
         let payloads = || Ok(items.iter().map(|item| item.payload).collect());
         return created(&places, &app.push(groups, &places, payloads).await?, false);
@@ -80,10 +77,9 @@ async fn push_json(app: &App, received: Received) -> Reply {
 }
 
 async fn push_binary(app: &App, received: &Received) -> Reply {
-    let (handle, limits) = (app.handle()?, &app.config.limits);
-    let room = Room::new(limits);
+    let room = Room::new(&app.config.limits);
     let push = Push::read(&received.bytes, room)?;
-    let mut groups = PushBatch::new(handle, limits);
+    let mut groups = app.push_batch()?;
     groups.reserve(push.section.messages())?;
     push.section.each(|part, at| groups.take(part, at))?;
     let payloads = || {
@@ -101,7 +97,7 @@ async fn push_binary(app: &App, received: &Received) -> Reply {
 }
 
 /// The items of a JSON body. If the body needs the full parser, `parsed` holds their unescaped names.
-fn items<'a, 'b>(
+pub(crate) fn items<'a, 'b>(
     body: &'b [u8],
     limits: &Limits,
     parsed: &'a mut Option<PushRequest<'b>>,
@@ -113,42 +109,17 @@ fn items<'a, 'b>(
 }
 
 /// The groups that items of a JSON body make.
-fn encoded<'a>(
+pub(crate) fn encoded<'a>(
     items: &[Item<'a>],
-    handle: &'a Handle,
-    limits: &'a Limits,
+    mut groups: PushBatch<'a>,
     frees_body: bool,
 ) -> Result<(Vec<PushGroup>, Vec<Place<'a>>), ApiError> {
-    let mut groups = PushBatch::new(handle, limits);
     groups.replaces_body = frees_body;
     groups.reserve(items.len())?;
     for (index, item) in items.iter().enumerate() {
         groups.put(*item, format_args!("items[{index}]"))?;
     }
     Ok(groups.finish())
-}
-
-/// A JSON push as it comes and the verdicts on it as they are answered, for benchmarks.
-#[cfg(feature = "sim")]
-pub struct JsonPush;
-
-#[cfg(feature = "sim")]
-impl JsonPush {
-    /// Reads a body and encodes its messages; what is to be stored. Nothing where it is refused.
-    #[must_use]
-    pub fn read(handle: &Handle, limits: &Limits, body: &[u8]) -> Vec<PushGroup> {
-        let mut parsed = None;
-        let items = items(body, limits, &mut parsed).unwrap_or_default();
-        encoded(&items, handle, limits, false).map(|(groups, _)| groups).unwrap_or_default()
-    }
-
-    /// Renders the answer to one partition's messages.
-    #[must_use]
-    pub fn render(queue: &str, verdicts: &[PushVerdict]) -> Vec<u8> {
-        let place = |item| Place { group: 0, item, queue: queue.into(), transaction_id: queue.into() };
-        let places: Vec<Place<'_>> = (0..verdicts.len()).map(place).collect();
-        answer(&places, &[verdicts.to_vec()], &[]).unwrap_or_default()
-    }
 }
 
 /// The 201 response: one element per message, or only counts if `short`.
@@ -171,7 +142,7 @@ fn counts(places: &[Place<'_>], verdicts: &[Vec<PushVerdict>]) -> Result<Vec<u8>
 }
 
 /// `differ`: duplicates whose payload is another than the stored one's.
-fn answer(
+pub(crate) fn answer(
     places: &[Place<'_>],
     verdicts: &[Vec<PushVerdict>],
     differ: &[usize],

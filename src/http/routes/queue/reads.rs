@@ -3,13 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::pop::before_client_gives_up;
-use crate::broker::protocol::Reference;
-use crate::broker::protocol::pop::{PopTicket, ResponseMemory as _};
-use crate::broker::query::reads::changed::{ChangedEntry, ChangedPartition, ChangedQuery};
-use crate::broker::query::reads::fetch::{Fetch, FetchEntry, Fetched};
-use crate::broker::query::reads::times::TimeQuery;
-use crate::broker::query::reads::{Bounds, ReadFault};
 use crate::config::Limits;
 use crate::format::entry::Entry;
 use crate::http::App;
@@ -21,13 +14,19 @@ use crate::http::model::queue::{
 use crate::http::model::rendered::FetchResponse;
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::http::server::conn::Closed;
+use crate::service::inflight::ResponseMemory as _;
 use crate::service::inflight::account::keep_only;
 use crate::service::json::schema::ExactTimestamp;
 use crate::service::json::{
     Count, Items, Scalar, Text, envelope, exact_time, given, parse, put_number, put_optional, put_payload,
     put_text, put_uuid, text_bytes,
 };
-use crate::service::names::{check_names, partition_reference};
+use crate::service::messages::{
+    Bounds, ChangedEntry, ChangedPartition, ChangedQuery, Fetch, FetchEntry, Fetched, PopTicket, ReadFault,
+    TimeQuery,
+};
+use crate::service::names::{Reference, check_names, partition_reference};
+use crate::service::pop::before_client_gives_up;
 use crate::service::read;
 use crate::service::read::Loaded;
 use crate::service::time::{bad_time, instant};
@@ -192,8 +191,7 @@ fn bounded(bytes: Option<i64>, default: u64, most: u64) -> u64 {
 async fn fetch(request: &mut Request) -> Reply {
     let received = request.json_body().await?;
     let app = &*request.app;
-    let handle = app.handle()?;
-    let mut fetch = read_fetch(&received.bytes, handle.pop_identity().0, &app.config.limits)?;
+    let mut fetch = read_fetch(&received.bytes, app.fetch_ticket()?, &app.config.limits)?;
     fetch.bytes = fetch.bytes.min(app.inflight.message_bytes()).max(1);
     fetch.messages = fetch.messages.min(app.inflight.messages());
     let entries = Arc::clone(&fetch.entries);
@@ -202,7 +200,7 @@ async fn fetch(request: &mut Request) -> Reply {
     drop(received);
     keep_only(entries.iter().map(names).sum());
     let wait = Duration::from_micros(fetch.wait_us);
-    let call = std::pin::pin!(app.within(wait, handle.fetch(fetch)));
+    let call = std::pin::pin!(app.fetch(fetch));
     let found = if wait.is_zero() { call.await? } else { before_client_gives_up(wait, call).await? };
     let pieces = || found.iter().flat_map(|found| &found.pieces);
     let heads =
@@ -321,7 +319,6 @@ fn fetched(
 async fn offsets(request: &mut Request) -> Reply {
     let received = request.json_body().await?;
     let app = &*request.app;
-    let handle = app.handle()?;
     let limits = &app.config.limits;
     let body: OffsetsRequest<'_> = parse(&received.bytes, limits.json_depth, "offsets")?;
     let read = |(index, entry): (usize, TimePlace<'_>)| {
@@ -339,7 +336,7 @@ async fn offsets(request: &mut Request) -> Reply {
     let entries = entries(body.entries, "offsets")?.into_iter().enumerate();
     let queries: Vec<TimeQuery> = entries.map(read).collect::<Result<_, ApiError>>()?;
     queries.iter().try_for_each(|query| app.check_queue(&query.queue))?;
-    let found = app.within(Duration::ZERO, handle.times(queries.clone())).await?;
+    let found = app.offsets_at(queries.clone()).await?;
     let rows = queries.iter().zip(&found).map(|(query, found)| OffsetAtTime {
         queue: &query.queue,
         partition: &query.partition,
@@ -356,7 +353,6 @@ async fn offsets(request: &mut Request) -> Reply {
 async fn changed(request: &mut Request) -> Reply {
     let received = request.json_body().await?;
     let app = &*request.app;
-    let handle = app.handle()?;
     let limits = &app.config.limits;
     let body: ChangesRequest<'_> = parse(&received.bytes, limits.json_depth, "partitions/changed")?;
     let read = |(index, entry): (usize, ChangedPlace<'_>)| {
@@ -378,7 +374,7 @@ async fn changed(request: &mut Request) -> Reply {
     let names: Vec<String> = queues.iter().map(|entry| entry.queue.clone()).collect();
     names.iter().try_for_each(|queue| app.check_queue(queue))?;
     let query = ChangedQuery { queues, partitions: limits.list_rows as usize };
-    let changed = app.within(Duration::ZERO, handle.changed(query)).await?;
+    let changed = app.changed_partitions(query).await?;
     let rows = names.iter().zip(&changed.queues).map(|(queue, found)| QueueChanges {
         queue,
         partitions: found.partitions.iter().map(partition).collect(),

@@ -3,9 +3,9 @@
 //! The choice is permanent, so a value that is not understood is rejected before the group is registered.
 
 use super::pop::PopQuery;
-use crate::broker::protocol::pop::StartRequest;
 use crate::config::Subscription;
 use crate::service::error::clip;
+use crate::service::pop::StartRequest;
 use crate::service::time::instant;
 use crate::types::QUEUE_MODE_GROUP;
 

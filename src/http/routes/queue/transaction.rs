@@ -7,8 +7,6 @@ use serde_json::value::RawValue;
 
 use self::riders::items;
 use super::ack::{Acknowledgement, put_error};
-use crate::broker::protocol::evidence::StepVerdict;
-use crate::broker::protocol::{AckVerdict, PushVerdict, Reference, TransactionReply};
 use crate::http::codec::binary::transaction::Transaction as Packed;
 use crate::http::codec::binary::{Kind, Room};
 use crate::http::codec::message::Message;
@@ -17,11 +15,11 @@ use crate::http::model::queue::{TransactionCounts, TransactionOutcome};
 use crate::http::model::rendered::TransactionResponse;
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::http::server::body::Answer;
-use crate::service::ack::AckSource as _;
+use crate::service::ack::{AckSource as _, AckVerdict};
 use crate::service::batch::{Place, results_bytes};
 use crate::service::error::clip;
 use crate::service::evidence::proof::Proof;
-use crate::service::evidence::steps::{EvidenceStep, requests, result};
+use crate::service::evidence::steps::{EvidenceStep, StepVerdict, requests, result};
 use crate::service::inflight::account::{grow, reserve};
 use crate::service::json::schema::NumberOrDuration;
 use crate::service::json::{
@@ -29,11 +27,11 @@ use crate::service::json::{
     put_text, put_uuid,
 };
 use crate::service::kv::KvOperation;
-use crate::service::names::lease_reference;
+use crate::service::names::{Reference, lease_reference};
 use crate::service::positions::PositionOperation;
-use crate::service::push::verdict;
+use crate::service::push::{PushVerdict, verdict};
 use crate::service::timers::TimerOperation;
-use crate::service::transaction::{TransactionBatch, rollback_code};
+use crate::service::transaction::{TransactionBatch, TransactionReply, rollback_code};
 use crate::types::QUEUE_MODE_GROUP;
 
 pub(super) fn routes() -> Vec<Route> {
@@ -172,7 +170,6 @@ impl<'a> TransactionOperation<'a> {
 async fn transaction(request: &mut Request) -> Reply {
     let (binary, received) = request.body(Some(Kind::Transaction)).await?;
     let app = &*request.app;
-    let handle = app.handle()?;
     let limits = &app.config.limits;
     let packed = match binary {
         true => Some(Packed::read(&received.bytes, Room::new(limits))?),
@@ -188,7 +185,7 @@ async fn transaction(request: &mut Request) -> Reply {
         Some(packed) if packed.head.is_empty() => TransactionRequest::default(),
         Some(packed) => parse(&packed.head, limits.json_depth, "transaction")?,
     };
-    let own_id = handle.ids().message_id().text();
+    let own_id = app.new_id()?.text();
     let (riders, sent) = riders::read(app, &body).map_err(|error| riders::invalid(&own_id, error))?;
     let (Items(operations), mut steps) = (body.operations.flatten().unwrap_or_default(), Vec::new());
     reserve(&mut steps, operations.len())?;

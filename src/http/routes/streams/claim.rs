@@ -3,13 +3,13 @@
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::{UNKNOWN_QUERY, query_id, run};
-use crate::broker::streams::claim::{ClaimIdle, ClaimStatus};
+use super::{UNKNOWN_QUERY, query_id};
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::service::json::schema::ExactTimestamp;
 use crate::service::json::{Count, Items, Text, envelope, given, parse};
 use crate::service::names::partition_reference;
+use crate::service::streams::{ClaimIdle, ClaimStatus};
 
 const PARTITIONS_MAX: usize = 1000;
 
@@ -82,7 +82,7 @@ async fn claim(request: &mut Request) -> Reply {
     let references = ids.iter().map(|id| partition_reference(Some(id.as_str()))).collect();
     let group = given(&body.group).map(str::to_owned);
     let Some(claims) =
-        run(app, ClaimIdle::new(query_id(&body.query)?, group, references, lease_seconds)).await?
+        app.claim_idle(ClaimIdle::new(query_id(&body.query)?, group, references, lease_seconds)).await?
     else {
         // A 404 would tell the client that the broker has no claims.
         return Ok(json_value(&StreamClaims { error: Some(UNKNOWN_QUERY), ..StreamClaims::default() }));

@@ -4,14 +4,11 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
-use super::{UNKNOWN_QUERY, check_length, id_text, partition_id, query_id, required, run};
-use crate::broker::protocol::{AckStatus, Transaction};
-use crate::broker::streams::cycle::{Change, Changes, Cycle, Progress, Rejection, SourceAck};
-use crate::format::id_hash;
+use super::{UNKNOWN_QUERY, check_length, id_text, partition_id, query_id, required};
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routes::queue::ack::Acknowledgement;
 use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope, Strictness};
-use crate::service::ack::AckSource as _;
+use crate::service::ack::{AckSource as _, AckStatus};
 use crate::service::batch::{Item, PushBatch};
 use crate::service::evidence::differing::differing;
 use crate::service::evidence::model::StepResult;
@@ -19,7 +16,8 @@ use crate::service::evidence::steps::{EvidenceStep, requests, result};
 use crate::service::json::{Count, Items, Text, envelope, given, parse};
 use crate::service::names::uuid;
 use crate::service::push::{repeated, verdict};
-use crate::service::transaction::rollback_code;
+use crate::service::streams::{Change, Changes, Cycle, Progress, Rejection, SourceAck};
+use crate::service::transaction::{Transaction, rollback_code};
 use crate::service::{Error, Service};
 use crate::types::{LeaseId, MessageId};
 
@@ -214,7 +212,7 @@ impl CycleRequest<'_> {
     fn source_ack(&self, service: &Service) -> Result<Option<SourceAck>, Error> {
         let Some(Some(ack)) = &self.ack else { return Ok(None) };
         let plain = Acknowledgement { status: ack.status.clone(), ..Acknowledgement::default() };
-        let status = plain.item(service.handle()?, &service.config.limits, format_args!("ack: "))?.status;
+        let status = plain.item(service, format_args!("ack: "))?.status;
         let progress = match (self.release_lease.flatten(), ack.count.flatten()) {
             _ if status != AckStatus::Completed => Progress::Failed,
             (None | Some(true), _) => Progress::All,
@@ -230,7 +228,7 @@ impl CycleRequest<'_> {
         };
         Ok(Some(SourceAck {
             lease: given(&ack.lease).and_then(uuid).map(LeaseId),
-            last: id_hash(service.handle()?.log(), given(&ack.transaction_id).unwrap_or_default()),
+            last: service.id_hash(given(&ack.transaction_id).unwrap_or_default())?,
             progress,
         }))
     }
@@ -286,7 +284,7 @@ async fn cycle(request: &mut Request) -> Reply {
     request.audit_decisions(&body.steps)?;
     let mut steps = requests(&body.steps.take().flatten().unwrap_or_default(), limits)?;
     app.check_decisions(&mut steps).await?;
-    let mut batch = PushBatch::new(app.handle()?, limits);
+    let mut batch = app.push_batch()?;
     let (payloads, ack) = (body.add_messages(&mut batch)?, body.source_ack(app)?);
     let changes = match changes(list(&body.state_ops))? {
         Ok(changes) => changes,
@@ -300,14 +298,11 @@ async fn cycle(request: &mut Request) -> Reply {
     let ((pushes, places), has_ack) = (batch.finish(), ack.is_some());
     let group = given(&body.group).map(str::to_owned);
     let output = Transaction { pushes, ..Transaction::default() };
-    let committed =
-        match run(app, Cycle::new(query, partition, group, changes, ack, output).with_steps(steps)).await? {
-            Ok(committed) => committed,
-            Err(rejection) => {
-                app.meters().streams.rejected.add_shared(1);
-                return Ok(rolled_back(explain(rejection)?));
-            }
-        };
+    let cycle = Cycle::new(query, partition, group, changes, ack, output).with_steps(steps);
+    let committed = match app.commit_cycle(cycle).await? {
+        Ok(committed) => committed,
+        Err(rejection) => return Ok(rolled_back(explain(rejection)?)),
+    };
     app.meters().streams.committed.add_shared(1);
     // As in a push, a contract on the sink learns of duplicates whose payload differs.
     let duplicates = repeated(&places, &committed.pushes, &payloads)?;

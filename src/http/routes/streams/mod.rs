@@ -5,24 +5,16 @@ mod cycle;
 mod queries;
 mod state;
 
-use std::time::Duration;
-
-use crate::broker::protocol::Reference;
-use crate::broker::staging::task::Task;
 use crate::http::routing::Route;
+use crate::service::Error;
 use crate::service::json::Text;
-use crate::service::names::{partition_reference, uuid};
-use crate::service::{Error, Service};
+use crate::service::names::{Reference, partition_reference, uuid};
 use crate::types::PartitionId;
 
 const UNKNOWN_QUERY: &str = "no query has this query_id; register it with POST /streams/v1/queries";
 
 pub(super) fn routes() -> Vec<Route> {
     [queries::routes(), state::routes(), cycle::routes(), claim::routes()].into_iter().flatten().collect()
-}
-
-async fn run<T: Task>(service: &Service, task: T) -> Result<T::Output, Error> {
-    service.within(Duration::ZERO, service.handle()?.run(task)).await
 }
 
 fn required<'a>(field: &str, text: &'a Option<Text<'_>>) -> Result<&'a str, Error> {

@@ -4,11 +4,7 @@ use hyper::StatusCode;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::{check_length, id_text, required, run};
-use crate::broker::streams::queries::{
-    DeleteStream, GATE_WARNING, LimitsStream, ListStreams, QUERIES_MAX, Register, Registration, Stream,
-};
-use crate::broker::streams::read::ListPartitions;
+use super::{check_length, id_text, required};
 use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_status, json_value};
 use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope};
@@ -17,6 +13,9 @@ use crate::service::json::schema::ExactTimestamp;
 use crate::service::json::{Text, envelope, given, parse};
 use crate::service::names::check_names;
 use crate::service::permissions::denied;
+use crate::service::streams::{
+    GATE_WARNING, ListPartitions, ListStreams, QUERIES_MAX, Register, Registration, Stream,
+};
 
 /// Maximum length of a query's name or hash.
 const TEXT_BYTES_MAX: usize = 256;
@@ -168,10 +167,10 @@ async fn register(request: &mut Request) -> Reply {
     let (reset, sink) = (body.reset.flatten().unwrap_or(false), sink.unwrap_or_default().into());
     let task =
         Register { name: name.into(), source: source.into(), sink, config_hash: config_hash.into(), reset };
-    match run(app, task).await? {
+    match app.register_stream(task).await? {
         Registration::Done { id, is_fresh: fresh } => {
             let (query_id, reset) = (id_text(id), reset && !fresh);
-            if run(app, LimitsStream(source.into())).await? {
+            if app.limits_stream(source).await? {
                 // The published clients do not show the response to their users.
                 tracing::warn!(query = name, queue = source, "{GATE_WARNING}");
                 warning = Some(warning.map_or_else(String::new, |other| other + ". ") + GATE_WARNING);
@@ -214,9 +213,10 @@ async fn register(request: &mut Request) -> Reply {
 async fn list(request: &mut Request) -> Reply {
     let StreamFilter { prefix, after, limit } = StreamFilter::read(&request.query()?)?;
     let limit = limit.unwrap_or(100).clamp(1, PAGE_MAX);
-    let found =
-        run(&request.app, ListStreams { prefix: prefix.unwrap_or_default(), after, limit: limit + 1 })
-            .await?;
+    let found = request
+        .app
+        .streams(ListStreams { prefix: prefix.unwrap_or_default(), after, limit: limit + 1 })
+        .await?;
     let streams: Vec<_> = found.iter().take(limit).map(|stream| summary(request, stream)).collect();
     let next_after = found.get(limit).and(streams.last()).map(|last| last.name);
     Ok(json_value(&StreamList { streams, next_after }))
@@ -224,7 +224,7 @@ async fn list(request: &mut Request) -> Reply {
 
 async fn inspect(request: &mut Request) -> Reply {
     let name = request.param("name")?;
-    let first = run(&request.app, ListStreams { prefix: name.clone(), after: None, limit: 1 }).await?.pop();
+    let first = request.app.streams(ListStreams { prefix: name.clone(), after: None, limit: 1 }).await?.pop();
     let stream = first.filter(|stream| stream.name() == name);
     let stream = stream.ok_or_else(|| Error::missing("stream_not_found", "no stream query has this name"))?;
     let mut detail = StreamDetail {
@@ -235,8 +235,10 @@ async fn inspect(request: &mut Request) -> Reply {
     };
     let mut after = None;
     loop {
-        let page =
-            run(&request.app, ListPartitions::new(stream.query().state.query, after, 0, PAGE_MAX)).await?;
+        let page = request
+            .app
+            .stream_partitions(ListPartitions::new(stream.query().state.query, after, 0, PAGE_MAX))
+            .await?;
         for partition in &page {
             detail.state_partitions += 1;
             detail.state_rows += partition.rows;
@@ -250,6 +252,6 @@ async fn inspect(request: &mut Request) -> Reply {
 }
 
 async fn delete(request: &mut Request) -> Reply {
-    let task = DeleteStream(request.param("name")?);
-    Ok(json_value(&StreamDeleted { deleted: run(&request.app, task).await? }))
+    let name = request.param("name")?;
+    Ok(json_value(&StreamDeleted { deleted: request.app.delete_stream(name).await? }))
 }

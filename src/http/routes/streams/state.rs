@@ -8,15 +8,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use super::{partition_id, query_id, required, run};
-use crate::broker::state::rows::Row;
-use crate::broker::streams::cipher_id;
-use crate::broker::streams::read::{ListPartitions, ReadState, Selection};
+use super::{partition_id, query_id, required};
 use crate::format::stream::StateId;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::service::json::schema::ExactTimestamp;
 use crate::service::json::{Count, ITEM_BYTES, Items, Text, envelope, given, parse};
+use crate::service::streams::{ListPartitions, Row, Selection, cipher_id};
 use crate::service::{Error, Service};
 use crate::types::WallTime;
 
@@ -178,7 +176,7 @@ async fn get(request: &mut Request) -> Reply {
         limit: limit + 1,
         is_flush: ripe.is_some(),
     };
-    let rows = run(app, ReadState::new(selection)).await?;
+    let rows = app.stream_state(selection).await?;
     let bytes: u64 = rows.iter().map(Row::memory_bytes).sum();
     // Each row is copied once as a value, and once into the response.
     let (permit, app) = (app.room(2 * bytes + (rows.len() * ITEM_BYTES) as u64).await?, Arc::clone(app));
@@ -201,7 +199,8 @@ async fn partitions(request: &mut Request) -> Reply {
     let after = given(&body.after).map(|after| partition_id("after", after)).transpose()?;
     let idle_us = body.idle_ms.flatten().unwrap_or_default().0.saturating_mul(1000);
     let limit = body.limit.flatten().map_or(1000, |Count(limit)| limit.clamp(1, 10_000) as usize);
-    let found = run(app, ListPartitions::new(query_id(&body.query)?, after, idle_us, limit + 1)).await?;
+    let found =
+        app.stream_partitions(ListPartitions::new(query_id(&body.query)?, after, idle_us, limit + 1)).await?;
     let partitions = found.iter().take(limit).map(|state| StreamPartition {
         partition_id: state.id.0.to_string(),
         partition: &state.name,

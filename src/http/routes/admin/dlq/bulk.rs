@@ -5,12 +5,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{filter, target};
-use crate::broker::queue::dead_letters::bulk::{ReplayScope, SelectLetters};
 use crate::http::codec::parameters::{Verbatim, parameters};
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::model::dead_letters::DeadLettersReplayed;
 use crate::http::routing::{ApiError, Request};
-use crate::service::replay::{Progress, replay_batch};
+use crate::service::dead_letters::SelectLetters;
+use crate::service::replay::{Progress, ReplayScope, replay_batch};
 
 /// Default and maximum number of dead letters per request.
 const MAX_LETTERS: u64 = 10_000;
@@ -45,7 +45,7 @@ pub(super) async fn replay_matching(request: &mut Request) -> Reply {
             |_| ApiError::bad_request("errorHash must be a value from GET /api/v1/console/dead-letters");
         select = select.with_error_hash(u128::from_str_radix(hash, 16).map_err(invalid)?);
     }
-    let (mut keys, matched) = app.within(Duration::ZERO, app.handle()?.run(select)).await?;
+    let (mut keys, matched) = app.select_letters(select).await?;
     let (mut progress, mut stopped) = (Progress::default(), None);
     while !keys.is_empty() && stopped.is_none() {
         match replay_batch(app, &mut keys, &destination, &mut progress).await {

@@ -1,8 +1,8 @@
 //! Metrics of the continuous archive.
 
 use super::page::Page;
-use crate::broker::runtime::status::Status;
 use crate::http::routes::observe::archive::ArchiveHealth;
+use crate::service::Status;
 
 pub(super) fn write(page: &mut Page, status: &Status) {
     let Some(health) = ArchiveHealth::of(status) else { return };

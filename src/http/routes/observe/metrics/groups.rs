@@ -3,9 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::counts::Counted;
 use super::page::{Label, Page, by};
-use crate::broker::query::group_health::GroupHealth;
+use crate::service::scrapes::{Counted, GroupHealth};
 use crate::types::LogTime;
 
 /// A smaller or younger backlog is normal.

@@ -5,7 +5,6 @@
 mod archive;
 mod background;
 mod cluster;
-pub(crate) mod counts;
 mod ephemeral;
 mod groups;
 mod memory;

@@ -11,12 +11,8 @@ use hyper::StatusCode;
 use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue};
 
 use super::page::{Page, by};
-use super::{background, counts, groups, streams, tables};
+use super::{background, groups, streams, tables};
 use crate::auth::Rejection;
-use crate::broker::operation::steps::Standing;
-use crate::broker::query::survey::{Counts, QueueRow, Survey};
-use crate::broker::query::survey_slice::FullSurvey;
-use crate::broker::runtime::status::Phase;
 use crate::http::App;
 use crate::http::codec::query::Query;
 use crate::http::codec::response::{Reply, json_response};
@@ -25,6 +21,9 @@ use crate::http::routing::{ApiError, Level, Request};
 use crate::io::{Fs as _, OsFs, Usage, disk_usage};
 use crate::meters::history::{History, QueuePoint, Window};
 use crate::meters::{Event, Meters, QueueMeter};
+use crate::service::evidence::lookup::Standing;
+use crate::service::queues::{Counts, FullSurvey, QueueRow, Survey};
+use crate::service::{Phase, scrapes};
 use crate::types::WallTime;
 
 /// What is shown of single queues on request: family, help, events.
@@ -80,7 +79,7 @@ pub(super) async fn prometheus(request: &mut Request) -> Reply {
     let chosen = Chosen::parse(query)?;
     // Before storage is asked: it answers with the next group commit, when little is left unanswered.
     let unanswered = app.meters().unanswered.get();
-    let stored = counts::count(&app).await;
+    let stored = scrapes::count(&app, &app.scrapes, &app.surveys).await;
     let text = tokio::task::spawn_blocking(move || {
         let mut page = Page::default();
         process(&mut page, &app);

@@ -4,8 +4,6 @@ use hyper::StatusCode;
 use serde_json::json;
 
 use super::{TransactionRequest, rolled_back};
-use crate::broker::delivery::positions::PositionError;
-use crate::broker::riders::{RiderRejection, RiderResults, Riders};
 use crate::http::codec::kv::{outcome_bytes, put_outcome, put_precondition};
 use crate::http::codec::response::{Reply, json_response};
 use crate::http::model::timers::TimerResult;
@@ -13,6 +11,7 @@ use crate::service::inflight::account::grow;
 use crate::service::json::{Items, put_flag, put_json, put_number, put_text};
 use crate::service::kv::Origin;
 use crate::service::timers::{TimerLimits, TimerOperation};
+use crate::service::transaction::{PositionError, RiderRejection, RiderResults, Riders};
 use crate::service::{Error, ErrorKind, Service};
 
 /// The parts of the riders that their results repeat.

@@ -6,12 +6,13 @@ use std::time::Duration;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::broker::query::group_health::{GroupHealth, ListGroupHealth};
+use super::Service;
+use super::surveys::{Subject, Surveys};
+pub(crate) use crate::broker::query::group_health::GroupHealth;
+use crate::broker::query::group_health::ListGroupHealth;
 use crate::broker::query::survey::Survey;
 use crate::broker::query::survey_slice::FullSurvey;
 use crate::config::Settings;
-use crate::http::App;
-use crate::service::surveys::Subject;
 use crate::types::LogTime;
 
 /// Numbers that storage does not supply in this time are omitted.
@@ -22,7 +23,7 @@ const MAX_LIVE_SIZE: u64 = 100_000;
 
 #[derive(Clone)]
 pub(crate) struct Scrapes {
-    pub(super) max_groups: usize,
+    pub(crate) max_groups: usize,
     /// Whether the previous survey was large or timed out. The lock lets one scrape at a time hold counts in memory.
     is_large: Arc<Mutex<bool>>,
 }
@@ -34,22 +35,22 @@ impl Scrapes {
 }
 
 /// Numbers of all queues, whatever the caller's scope.
-pub(super) struct Counted {
-    pub(super) survey: Option<Arc<FullSurvey>>,
-    pub(super) groups: Option<(Vec<GroupHealth>, LogTime)>,
+pub(crate) struct Counted {
+    pub(crate) survey: Option<Arc<FullSurvey>>,
+    pub(crate) groups: Option<(Vec<GroupHealth>, LogTime)>,
     _turn: OwnedMutexGuard<bool>,
 }
 
-pub(super) async fn count(app: &App) -> Option<Counted> {
+pub(crate) async fn count(service: &Service, scrapes: &Scrapes, surveys: &Arc<Surveys>) -> Option<Counted> {
     let deadline = Instant::now() + TIMEOUT;
-    let handle = app.handle().ok()?.acting_as(None);
-    let mut is_large = timeout_at(deadline, Arc::clone(&app.scrapes.is_large).lock_owned()).await.ok()?;
+    let handle = service.handle().ok()?.acting_as(None);
+    let mut is_large = timeout_at(deadline, Arc::clone(&scrapes.is_large).lock_owned()).await.ok()?;
     let survey = async {
         if !*is_large {
             return handle.full_survey(Subject::All.query()).await.ok().map(Arc::new);
         }
         loop {
-            if let Some(survey) = app.surveys.get(&handle, Subject::All).await.ok()? {
+            if let Some(survey) = surveys.get(&handle, Subject::All).await.ok()? {
                 return Some(survey);
             }
             sleep(TIMEOUT / 20).await;

@@ -1,0 +1,55 @@
+//! Changes consumer groups and their subscriptions.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{Error, Service};
+use crate::broker::delivery::rename::RenameGroup;
+pub(crate) use crate::broker::delivery::rename::{RenameRejection, Renamed};
+use crate::broker::delivery::subscriptions::Usage;
+pub(crate) use crate::broker::delivery::subscriptions::admin::Selection;
+use crate::broker::delivery::subscriptions::admin::{CountSubscriptions, DeleteSubscriptions};
+pub(crate) use crate::broker::delivery::subscriptions::{DELETED_QUEUE_GROUPS_MAX, SUBSCRIPTIONS_MAX};
+pub(crate) use crate::broker::delivery::unreadable::SeekOffset;
+use crate::broker::protocol::GroupReply;
+pub(crate) use crate::broker::protocol::{GroupChange, SeekTo};
+use crate::types::WallTime;
+
+impl Service {
+    pub(crate) async fn change_group(&self, change: GroupChange) -> Result<GroupReply, Error> {
+        self.within(Duration::ZERO, self.handle()?.change_group(change)).await
+    }
+
+    pub(crate) async fn seek_offset(&self, seek: SeekOffset) -> Result<GroupReply, Error> {
+        let offset = seek.offset;
+        self.run(seek).await?.map_err(|valid| {
+            let (first, end) = valid.into_inner();
+            Error::bad_request(format!(
+                "offset is {offset}; it must be from {first} (the oldest retained message) to {end} (the end)"
+            ))
+        })
+    }
+
+    /// Renames a group in one queue, or in all.
+    pub(crate) async fn rename_group(
+        &self,
+        group: &str,
+        name: &str,
+        queue: Option<String>,
+    ) -> Result<Result<Renamed, RenameRejection>, Error> {
+        self.run(RenameGroup::new(group.to_owned(), name.to_owned(), queue)).await
+    }
+
+    /// The subscriptions of each group, and their last use.
+    pub(crate) async fn count_subscriptions(
+        &self,
+        selection: Selection,
+    ) -> Result<BTreeMap<Arc<str>, (Usage, WallTime)>, Error> {
+        self.run(CountSubscriptions::new(selection)).await
+    }
+
+    pub(crate) async fn delete_subscriptions(&self, selection: Selection) -> Result<u64, Error> {
+        self.run(DeleteSubscriptions::new(selection)).await
+    }
+}

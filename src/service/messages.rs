@@ -1,0 +1,50 @@
+//! Finds stored messages without consuming them.
+
+use std::time::Duration;
+
+use super::{Error, Service};
+pub(crate) use crate::broker::protocol::pop::PopTicket;
+use crate::broker::query::browse::MessagePage;
+use crate::broker::query::browse::message::Message;
+pub(crate) use crate::broker::query::browse::standing::{Reader, Standing, Status};
+pub(crate) use crate::broker::query::browse::{BrowseQuery, Mode, Slice};
+use crate::broker::query::reads::changed::Changed;
+pub(crate) use crate::broker::query::reads::changed::{ChangedEntry, ChangedPartition, ChangedQuery};
+pub(crate) use crate::broker::query::reads::fetch::{Fetch, FetchEntry, Fetched};
+use crate::broker::query::reads::times::TimeFound;
+pub(crate) use crate::broker::query::reads::times::TimeQuery;
+pub(crate) use crate::broker::query::reads::{Bounds, ReadFault};
+use crate::types::PartitionId;
+
+impl Service {
+    pub(crate) async fn browse(&self, query: BrowseQuery) -> Result<MessagePage, Error> {
+        self.within(Duration::ZERO, self.handle()?.browse(query)).await
+    }
+
+    pub(crate) async fn message(
+        &self,
+        partition: PartitionId,
+        transaction_id: &str,
+    ) -> Result<Option<Message>, Error> {
+        let hash = self.id_hash(transaction_id)?;
+        self.within(Duration::ZERO, self.handle()?.message(partition, hash)).await
+    }
+
+    /// Identifies a fetch while it waits.
+    pub(crate) fn fetch_ticket(&self) -> Result<PopTicket, Error> {
+        Ok(self.handle()?.pop_identity().0)
+    }
+
+    /// Locates messages by offset, and waits for them if the fetch asks for that.
+    pub(crate) async fn fetch(&self, fetch: Fetch) -> Result<Vec<Fetched>, Error> {
+        self.within(Duration::from_micros(fetch.wait_us), self.handle()?.fetch(fetch)).await
+    }
+
+    pub(crate) async fn offsets_at(&self, queries: Vec<TimeQuery>) -> Result<Vec<TimeFound>, Error> {
+        self.within(Duration::ZERO, self.handle()?.times(queries)).await
+    }
+
+    pub(crate) async fn changed_partitions(&self, query: ChangedQuery) -> Result<Changed, Error> {
+        self.within(Duration::ZERO, self.handle()?.changed(query)).await
+    }
+}

@@ -1,0 +1,25 @@
+//! Records and lists traces.
+
+use std::time::Duration;
+
+use super::{Error, Service};
+use crate::broker::query::scoped_traces::SeesPartition;
+use crate::broker::traces::{NamesPage, TracePage};
+pub(crate) use crate::broker::traces::{NamesWork, NewTrace, TraceQuery, TraceRow, TracesOf};
+
+impl Service {
+    pub(crate) async fn record_trace(&self, trace: NewTrace) -> Result<(), Error> {
+        if self.scope().is_some() && !self.run(SeesPartition(trace.partition)).await? {
+            return Err(Error::not_found("none of the token's queues has this partitionId"));
+        }
+        self.within(Duration::ZERO, self.handle()?.trace(trace)).await
+    }
+
+    pub(crate) async fn traces(&self, query: TraceQuery) -> Result<TracePage, Error> {
+        self.within(Duration::ZERO, self.handle()?.traces(query)).await
+    }
+
+    pub(crate) async fn trace_names(&self, page: NamesWork) -> Result<NamesPage, Error> {
+        self.within(Duration::ZERO, self.handle()?.trace_names(page)).await
+    }
+}
