@@ -37,8 +37,8 @@ use crate::broker::runtime::storage::Ended;
 use crate::cluster::tls::PeerTls;
 use crate::config::{Config, Settings};
 use crate::encryption::{Encryption, Keyring};
-use crate::http::audit::log::AuditLog;
-use crate::http::server::security::Security;
+use crate::http::app::security::Security;
+use crate::http::routing::audit::log::AuditLog;
 use crate::http::{App, server};
 use crate::io::keep_large_blocks_apart;
 

@@ -31,8 +31,8 @@ use crate::config::Settings;
 use crate::config::cluster::ClusterSettings;
 use crate::encryption::Keyring;
 use crate::http::App;
+use crate::http::app::security::Security;
 use crate::http::server::cluster::{Gateway, Peers, Term, serve_clients};
-use crate::http::server::security::Security;
 use crate::replication::{Change, Event, Exit, Leadership, Node, NodeId, NodeSettings, Role};
 use crate::wiring::broker_settings;
 
@@ -254,7 +254,7 @@ impl Roles {
     fn open(&mut self, status: Arc<Status>) -> Arc<App> {
         let app = self.gateway.app().reopened(self.settings.clone(), status);
         self.opening_tasks = JoinSet::new();
-        self.opening_tasks.spawn(Arc::clone(&app).sample());
+        self.opening_tasks.spawn(crate::http::server::sample(Arc::clone(&app)));
         self.gateway.set_app(Arc::clone(&app));
         app
     }

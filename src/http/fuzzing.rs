@@ -8,7 +8,7 @@ use super::codec::binary::Room;
 use super::codec::binary::push::Push;
 use super::codec::binary::transaction::Transaction;
 use super::routing::ApiError;
-use super::server::head::Scan;
+use super::wire::head::Scan;
 use crate::config::{Config, Limits};
 use crate::service::batch::Part;
 use crate::service::evidence::canonical;

@@ -1,13 +1,17 @@
-//! A pushed message in a JSON body.
+//! A pushed message in a JSON body, and its result.
 
 use serde_json::value::RawValue;
 
+use crate::format::entry::TransactionId;
 use crate::service::Error;
 use crate::service::batch::{Item, PushBatch};
 use crate::service::inflight::account::{refund, reserve};
 use crate::service::json::scan::Scanner;
-use crate::service::json::{Items, Text, envelope, given};
+use crate::service::json::{
+    Items, Text, envelope, given, put_flag, put_number, put_text, put_transaction_id, put_uuid,
+};
 use crate::service::names::uuid;
+use crate::service::push::PushVerdict;
 
 envelope!(
     /// One message of a push.
@@ -139,6 +143,35 @@ fn trace_id(raw: &RawValue) -> Option<u128> {
     // A UUID with every character escaped is shorter.
     let json = Some(raw.get()).filter(|json| json.len() < 512)?;
     serde_json::from_str::<Text<'_>>(json).ok().and_then(|text| uuid(text.as_str()))
+}
+
+/// Size of one element of the response without its names.
+pub(crate) const RESULT_BYTES: usize = 160;
+
+pub(crate) fn put_result(
+    out: &mut Vec<u8>,
+    index: usize,
+    (queue, transaction_id): (&str, &TransactionId<'_>),
+    verdict: &PushVerdict,
+    payload_differs: bool,
+) {
+    out.extend_from_slice(b"{\"index\":");
+    put_number(out, index as u64);
+    out.extend_from_slice(b",\"message_id\":");
+    put_uuid(out, verdict.id.0);
+    out.extend_from_slice(b",\"transaction_id\":");
+    put_transaction_id(out, transaction_id);
+    out.extend_from_slice(b",\"queueName\":");
+    put_text(out, queue);
+    let status: &[u8] = if verdict.duplicate { b"duplicate" } else { b"queued" };
+    out.extend_from_slice(b",\"status\":\"");
+    out.extend_from_slice(status);
+    out.extend_from_slice(b"\",\"offset\":");
+    put_number(out, verdict.offset.0);
+    if payload_differs {
+        put_flag(out, "payloadDiffers", true);
+    }
+    out.push(b'}');
 }
 
 #[cfg(test)]

@@ -10,9 +10,9 @@ use super::response::json_response;
 use crate::broker::protocol::pop::Piece;
 use crate::encryption::{EncryptionError, KeyId, Keyring};
 use crate::format::entry::Entry;
-use crate::http::App;
-use crate::http::routing::ApiError;
-use crate::http::server::body::Answer;
+use crate::http::wire::ApiError;
+use crate::http::wire::body::Answer;
+use crate::service::Service;
 use crate::service::inflight::Charge;
 use crate::service::inflight::account::grow;
 use crate::service::json::{put_json, put_payload, put_text, text_bytes};
@@ -44,24 +44,24 @@ parameters!(QueueFilter {
 /// Loads the messages of a page. The permit covers them and an answer that shows each payload `copies` times; it must
 /// live until that has left.
 pub(crate) async fn load(
-    app: &App,
+    service: &Service,
     pieces: Vec<Piece>,
     copies: u64,
 ) -> Result<(Vec<Loaded>, Charge), ApiError> {
-    load_with_texts(app, pieces, copies, 0).await
+    load_with_texts(service, pieces, copies, 0).await
 }
 
 /// Like [`load`], for a page that also shows texts of this total size.
 pub(crate) async fn load_with_texts(
-    app: &App,
+    service: &Service,
     pieces: Vec<Piece>,
     copies: u64,
     text_bytes: u64,
 ) -> Result<(Vec<Loaded>, Charge), ApiError> {
-    let bytes = read::memory_bytes(app.keys(), pieces.iter())
+    let bytes = read::memory_bytes(service.keys(), pieces.iter())
         + page_bytes(pieces.iter(), copies)
         + text_bytes * (1 + copies);
-    let room = app.room(bytes).await?;
+    let room = service.room(bytes).await?;
     Ok((read::load(pieces).await?, room))
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use percent_encoding::percent_decode;
 
 use crate::config::parse::duration_in;
-use crate::http::routing::ApiError;
+use crate::http::wire::ApiError;
 use crate::service::error::clip;
 
 /// The parameters of a query, in order.

@@ -7,8 +7,8 @@ use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{HeaderMap, Response, StatusCode};
 use serde::Serialize;
 
-use crate::http::routing::ApiError;
-use crate::http::server::body::{Answer, FRAME_BYTES};
+use crate::http::wire::ApiError;
+use crate::http::wire::body::{Answer, FRAME_BYTES};
 use crate::service::Error;
 use crate::service::inflight::account::charge_read;
 

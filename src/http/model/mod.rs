@@ -3,6 +3,7 @@
 //! A type's name and doc comments are published, so its name must be unique in the API.
 
 pub(crate) mod analytics;
+pub(crate) mod archive;
 pub(crate) mod dead_letters;
 pub(crate) mod error;
 pub(crate) mod groups;
@@ -12,6 +13,7 @@ pub(crate) mod node;
 pub(crate) mod queue;
 pub(crate) mod rendered;
 pub(crate) mod resources;
+pub(crate) mod scrub;
 pub(crate) mod timers;
 
 use schemars::JsonSchema;

@@ -3,8 +3,8 @@
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::http::routes::observe::archive::ArchiveHealth;
-use crate::http::routes::observe::scrub::ScrubHealth;
+use crate::http::model::archive::ArchiveHealth;
+use crate::http::model::scrub::ScrubHealth;
 
 /// Whether the node accepts writes.
 #[derive(Serialize, JsonSchema)]

@@ -12,7 +12,7 @@ use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_response, json_value};
 use crate::http::model::kv::{KvPage, KvResponse, KvResult, KvWriteResponse};
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
-use crate::http::server::body::Answer;
+use crate::http::wire::body::Answer;
 use crate::service::Error;
 use crate::service::inflight::account::keep_only;
 use crate::service::json::{Count, Items, Text, envelope, given, parse, parse_list, put_number};

@@ -13,9 +13,14 @@ pub(crate) mod queue;
 mod streams;
 mod timers;
 
+use std::sync::LazyLock;
+
+use super::routing::router::Router;
 use super::routing::{Route, openapi};
 
-pub(super) fn all() -> Vec<Route> {
+pub(super) static ROUTER: LazyLock<Router> = LazyLock::new(|| Router::new(all()));
+
+fn all() -> Vec<Route> {
     [
         ("queue", queue::routes()),
         ("timers", timers::routes()),

@@ -3,7 +3,7 @@
 //! Purpose: whoever lists a hundred thousand queues holds up nobody else, a health check least of all.
 //!
 //! Invariants:
-//! - They are made away from HTTP's threads, `AT_ONCE` of them. The broker is asked for no further one: who waits holds
+//! - They are made away from HTTP's threads, `LISTS_AT_ONCE` of them. The broker is asked for no further one: who waits holds
 //!   nothing.
 //! - They count against `limits.inflight_bytes` until they have left.
 
@@ -16,12 +16,9 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::{ApiError, Request, Route};
+use crate::http::app::LISTS_AT_ONCE;
 use crate::http::codec::response::Reply;
 use crate::service::inflight::account;
-
-/// So many are made at the same time: a short one need not wait for a long one, and no more than two are in memory as
-/// more than their text.
-pub(crate) const AT_ONCE: usize = 2;
 
 /// Runs a handler on a blocking thread. If the client leaves, the handler stops at its next wait.
 pub(super) async fn run(request: &mut Request, route: &'static Route) -> Reply {
@@ -29,7 +26,7 @@ pub(super) async fn run(request: &mut Request, route: &'static Route) -> Reply {
     let body = if route.method == "GET" { None } else { Some(request.json_body().await?) };
     let (app, mut request) = (Arc::clone(&request.app), request.detach(body));
     let seat = timeout(app.patience(), Arc::clone(&app.lists).acquire_owned()).await;
-    let Ok(Ok(seat)) = seat else { return Err(ApiError::too_many_lists(AT_ONCE)) };
+    let Ok(Ok(seat)) = seat else { return Err(ApiError::too_many_lists(LISTS_AT_ONCE)) };
     let (mut answer, answered) = oneshot::channel();
     let account = account::detach().unwrap_or_else(|| request.open_account(Some(route)));
     let runtime = Handle::current();

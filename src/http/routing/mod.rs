@@ -1,7 +1,7 @@
 //! How a request reaches its handler. Nothing here knows a particular feature.
 
 mod access;
-mod error;
+pub(crate) mod audit;
 pub(crate) mod lists;
 pub(crate) mod openapi;
 mod request;
@@ -11,8 +11,8 @@ mod rules;
 mod signature;
 mod strict;
 
-pub(crate) use self::error::ApiError;
 pub(crate) use self::request::Request;
 pub(crate) use self::route::{Placement, Route};
 pub(crate) use self::rules::{Audit, Level, Limit, Scope};
 pub(crate) use self::strict::Strictness;
+pub(crate) use super::wire::ApiError;

@@ -16,7 +16,7 @@ use serde_json::{Map, Value, json};
 use super::{Audit, Level, Limit, Placement, Request, Route, Scope};
 use crate::http::codec::response::{Reply, json_response};
 use crate::http::model::error::ErrorResponse;
-use crate::http::server::body::Answer;
+use crate::http::wire::body::Answer;
 use crate::service::json::Object;
 use crate::service::json::schema::forbid_null;
 
@@ -33,7 +33,7 @@ pub(crate) fn routes() -> Vec<Route> {
 
 async fn openapi(request: &mut Request) -> Reply {
     static DOCUMENT: OnceLock<String> = OnceLock::new();
-    let text = DOCUMENT.get_or_init(|| document(request.app.router.routes()).to_string());
+    let text = DOCUMENT.get_or_init(|| document(request.router.routes()).to_string());
     Ok(json_response(StatusCode::OK, Vec::new()).map(|_| Answer::new(text.as_bytes().into())))
 }
 

@@ -9,19 +9,20 @@ use hyper::header::HeaderValue;
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Uri};
 
-use super::router::find_route;
+use super::router::{Router, find_route};
 use super::{ApiError, Level, Limit, Route};
 use crate::http::App;
-use crate::http::audit::AuditState;
 use crate::http::codec::binary::{Kind, is_binary};
 use crate::http::codec::query::{Query, decode};
-use crate::http::server::body::{Received, receive};
+use crate::http::routing::audit::AuditState;
+use crate::http::wire::body::{Received, receive};
 use crate::service::inflight::Priority;
 use crate::service::inflight::account::Account;
 
 /// A request in progress.
 pub(crate) struct Request {
     pub(crate) app: Arc<App>,
+    pub(super) router: &'static Router,
     pub(crate) parts: Parts,
     /// Set by the router before it calls the handler.
     pub(crate) route: Option<&'static Route>,
@@ -35,10 +36,11 @@ pub(crate) struct Request {
 }
 
 impl Request {
-    pub(crate) fn new(app: Arc<App>, request: hyper::Request<Incoming>) -> Request {
+    pub(crate) fn new(app: Arc<App>, router: &'static Router, request: hyper::Request<Incoming>) -> Request {
         let (parts, body) = request.into_parts();
         Request {
             app,
+            router,
             parts,
             route: None,
             audit: AuditState::default(),
@@ -53,6 +55,7 @@ impl Request {
     pub(super) fn detach(&self, body: Option<Received>) -> Request {
         Request {
             app: Arc::clone(&self.app),
+            router: self.router,
             parts: self.parts.clone(),
             route: self.route,
             audit: AuditState::default(),
@@ -209,9 +212,10 @@ mod tests {
     #[test]
     fn the_futures_of_push_pop_and_ack_stay_small() {
         let app = App::new(crate::config::Config::defaults(), Arc::default());
-        let (routes, parts) = (app.router.routes(), hyper::Request::new(()).into_parts().0);
+        let (router, parts) = (&*crate::http::routes::ROUTER, hyper::Request::new(()).into_parts().0);
         let mut request = Request {
             app,
+            router,
             parts,
             route: None,
             audit: AuditState::default(),
@@ -221,7 +225,7 @@ mod tests {
             held: None,
         };
         for path in ["/api/v1/push", "/api/v1/pop", "/api/v1/ack"] {
-            let route = routes.iter().find(|route| route.path == path).expect("the route exists");
+            let route = router.routes().iter().find(|route| route.path == path).expect("the route exists");
             let bytes = size_of_val(&*(route.handler)(&mut request));
             assert!(bytes <= 4096, "{path} takes {bytes} bytes; box its rare branches");
         }

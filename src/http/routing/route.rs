@@ -5,7 +5,7 @@ use std::pin::Pin;
 use super::signature::Signature;
 use super::{Audit, Level, Limit, Request, Scope, Strictness};
 use crate::http::codec::response::Reply;
-use crate::http::server::conn::Closed;
+use crate::http::wire::conn::Closed;
 use crate::service::inflight::Priority;
 
 /// Which node of a cluster runs a route.

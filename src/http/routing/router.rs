@@ -11,7 +11,7 @@ use hyper::header::{ALLOW, HeaderValue};
 use super::{ApiError, Limit, Request, Route, Strictness, access, lists, strict};
 use crate::http::codec::query::decode;
 use crate::http::codec::response::{Reply, no_content};
-use crate::http::server::conn::Conn;
+use crate::http::wire::conn::Conn;
 
 /// The routes of one path.
 struct Methods {
@@ -77,7 +77,7 @@ enum Found<'a> {
 ///
 /// Every connection holds this future, so whatever it awaits is boxed.
 pub(crate) async fn dispatch(request: &mut Request, conn: &Conn) -> Reply {
-    let found = request.app.router.find(&request.parts.method, request.parts.uri.path());
+    let found = request.router.find(&request.parts.method, request.parts.uri.path());
     if let Ok(Found::Route(route)) = found {
         request.route = Some(route);
         conn.when_closed(route.when_closed);
@@ -116,7 +116,7 @@ async fn call(request: &mut Request, route: &'static Route) -> Reply {
 
 /// The route that `dispatch` will call.
 pub(crate) fn find_route(request: &Request) -> Option<&'static Route> {
-    match request.app.router.find(&request.parts.method, request.parts.uri.path()) {
+    match request.router.find(&request.parts.method, request.parts.uri.path()) {
         Ok(Found::Route(route)) => Some(route),
         _ => None,
     }
@@ -142,7 +142,7 @@ fn options(allow: &str) -> Reply {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::ROUTER;
+    use crate::http::routes::ROUTER;
 
     fn pattern(method: &Method, path: &str) -> Option<&'static str> {
         match ROUTER.find(method, path) {

@@ -5,16 +5,8 @@
 //! - The accept loop survives every error: it waits a little and goes on.
 //! - A request whose framing can be read in two ways is refused and its connection closed.
 
-pub(super) mod body;
-pub(super) mod browser;
 pub(crate) mod cluster;
-pub(super) mod conn;
-pub(super) mod head;
-pub(super) mod memory;
 mod screen;
-pub(crate) mod security;
-mod tls;
-mod waker;
 
 use std::convert::Infallible;
 use std::future::{Future, poll_fn};
@@ -36,17 +28,21 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tracing::{debug, warn};
 
-use self::body::{Answer, discard};
-use self::browser::Cors;
-use self::conn::{Conn, Watched};
-use self::memory::Connections;
 use self::screen::{HeaderSummary, screen};
-use self::security::Security;
-use self::tls::Tls;
 use super::App;
 use super::routing::router::{dispatch, reject};
 use super::routing::{ApiError, Request};
 use crate::config::Limits;
+use crate::http::app::browser::Cors;
+use crate::http::app::memory::{self, Connections};
+use crate::http::app::security::Security;
+use crate::http::app::tls::Tls;
+use crate::http::routes::ROUTER;
+use crate::http::routes::observe::metrics;
+use crate::http::wire::body::{Answer, discard};
+use crate::http::wire::conn::{Conn, Watched};
+use crate::http::wire::waker;
+use crate::io::Clock;
 
 /// Minimum buffer limit of a connection. It grows with `limits.header_bytes`, so that the error can name that setting.
 const BUFFER_BYTES: usize = 128 * 1024;
@@ -68,10 +64,16 @@ const DRAIN: Duration = Duration::from_secs(4);
 /// Serves until `shutdown` ends; then takes no more connections, lets every request in work be answered, and returns
 /// when all connections are closed or four seconds have passed.
 pub async fn serve(listener: TcpListener, app: Arc<App>, shutdown: impl Future<Output = ()>) {
-    let sampling = tokio::spawn(Arc::clone(&app).sample());
+    let sampling = tokio::spawn(sample(Arc::clone(&app)));
     let open = accept(listener, Arc::clone(&app), Listening::of(&app), shutdown).await;
     sampling.abort();
     open.drain(DRAIN).await;
+}
+
+/// Samples the meters and the memory until it is dropped.
+pub(crate) async fn sample(app: Arc<App>) {
+    let metrics = metrics::sample(Arc::clone(&app), Clock::system());
+    tokio::join!(metrics, memory::watch(Arc::clone(&app)), app.consumed_warning.log(&app.service));
 }
 
 /// Produces the responses of a connection.
@@ -95,7 +97,7 @@ impl Responder for Arc<App> {
         peer: Option<SocketAddr>,
         conn: Arc<Conn>,
     ) -> impl Future<Output = Result<Response<Answer>, Infallible>> + Send + use<> {
-        let mut request = Request::new(Arc::clone(self), request);
+        let mut request = Request::new(Arc::clone(self), &ROUTER, request);
         request.audit.peer = peer;
         // An async function would hold the request twice.
         async move {

@@ -4,11 +4,11 @@ use hyper::header::{CONTENT_ENCODING, EXPECT, HOST, HeaderValue, TRANSFER_ENCODI
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Response, Version};
 
-use super::body::Answer;
-use super::browser;
 use crate::config::Limits;
+use crate::http::app::browser;
 use crate::http::routes::console;
 use crate::http::routing::{ApiError, Request};
+use crate::http::wire::body::Answer;
 
 /// What the checks need of the headers. One pass over them costs less than a lookup per name.
 #[derive(Default)]

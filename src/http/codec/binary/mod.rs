@@ -19,7 +19,7 @@ mod section;
 pub(crate) mod transaction;
 
 pub(crate) use self::room::Room;
-use crate::http::routing::ApiError;
+use crate::http::wire::ApiError;
 
 /// The content type of both binary bodies.
 const CONTENT_TYPE: &[u8] = b"application/x-queen-push";

@@ -7,7 +7,7 @@ use super::room::Room;
 use super::section::{Form, Section};
 use super::{FLAG_FRAMES, FLAG_IDS, FLAG_SHORT, FLAG_ZSTD, known_flags};
 use crate::format::zstd_frame::{Inflater, declared};
-use crate::http::routing::ApiError;
+use crate::http::wire::ApiError;
 
 /// A push whose lengths were checked.
 pub(crate) struct Push<'l> {

@@ -1,7 +1,7 @@
 //! Room in memory for what a binary body becomes: bounded by the configuration, admitted before it is used.
 
 use crate::config::Limits;
-use crate::http::routing::ApiError;
+use crate::http::wire::ApiError;
 use crate::service::inflight::account::charge;
 use crate::service::json::payload_depth;
 

@@ -18,7 +18,7 @@ use super::reader::Reader;
 use super::room::Room;
 use crate::format::packed::Framed;
 use crate::format::zstd_frame::{Inflater, declared};
-use crate::http::routing::ApiError;
+use crate::http::wire::ApiError;
 use crate::service::Error;
 use crate::service::batch::{Frame, Item, Part};
 use crate::service::json::document;

@@ -6,7 +6,7 @@ use super::reader::Reader;
 use super::room::Room;
 use super::section::{Form, Section};
 use super::{FLAG_SHORT, known_flags};
-use crate::http::routing::ApiError;
+use crate::http::wire::ApiError;
 
 /// A transaction whose lengths were checked.
 pub(crate) struct Transaction<'l> {

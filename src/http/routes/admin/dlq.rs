@@ -20,7 +20,7 @@ use crate::http::model::rendered::DeadLetterPage;
 use crate::http::model::{PageInfo, Pagination};
 use crate::http::routes::evidence::links::LetterLinks;
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
-use crate::http::server::body::{Answer, Received};
+use crate::http::wire::body::{Answer, Received};
 use crate::service::dead_letters::{DeadLetterQuery, DeadLetterRow, LetterFilter};
 use crate::service::error::clip;
 use crate::service::json::schema::Timestamp;

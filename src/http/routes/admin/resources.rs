@@ -26,7 +26,7 @@ use crate::http::routes::observe::analytics::rate;
 use crate::http::routes::observe::metrics::lately;
 use crate::http::routing::lists::Rows;
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope};
-use crate::http::server::body::Answer;
+use crate::http::wire::body::Answer;
 use crate::meters::Event;
 use crate::service::configure::QueueSettings;
 use crate::service::json::schema::Timestamp;

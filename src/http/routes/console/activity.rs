@@ -1,26 +1,19 @@
 //! Time series for the charts: node-wide samples of the last 15 minutes, or else the per-minute history.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::{is_visible, scope};
+use crate::http::app::recent::{MINUTE_US, RATES, RECENT_MINUTES, Recent};
 use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::Request;
-use crate::io::{Clock, Usage};
+use crate::io::Clock;
 use crate::meters::history::{History, Sums, Window};
-use crate::meters::{Event, Meters};
 use crate::types::WallTime;
-
-const MINUTE_US: u64 = 60_000_000;
-const RECENT_MINUTES: u64 = 15;
-/// `Recent::record` is called every second, so this keeps every fifth call.
-const MIN_SAMPLE_US: u64 = 4_500_000;
-
-const RATES: [Event; 3] = [Event::PushMessages, Event::Processed, Event::AckFailed];
 
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
@@ -48,76 +41,23 @@ fn per_second(count: u64, elapsed_us: u64) -> f64 {
     (count as f64 * 1e8 / elapsed_us.max(1) as f64).round() / 100.0
 }
 
-/// A number of events and their total duration in microseconds.
-#[derive(Clone, Copy)]
-struct Timed(u64, u64);
-
-impl Timed {
-    fn mean_ms_since(self, earlier: Timed) -> Option<f64> {
-        Some(self.1.wrapping_sub(earlier.1).checked_div(self.0 - earlier.0)? as f64 / 1e3)
-    }
-}
-
-/// The counters at one instant.
-struct Sample {
-    boot_us: u64,
-    cpu_us: u64,
-    events: [u64; RATES.len()],
-    deliveries: Timed,
-    commits: Timed,
-}
-
-/// Samples of the node's counters.
-#[derive(Default)]
-pub(crate) struct Recent(Mutex<VecDeque<Sample>>);
-
-impl Recent {
-    fn samples(&self) -> MutexGuard<'_, VecDeque<Sample>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Takes a sample if one is due.
-    pub(crate) fn record(&self, meters: &Meters, clock: &Clock) {
-        let mut samples = self.samples();
-        let boot_us = clock.boot_us();
-        if samples.back().is_some_and(|last| boot_us - last.boot_us < MIN_SAMPLE_US) {
-            return;
-        }
-        samples.retain(|sample| boot_us - sample.boot_us <= RECENT_MINUTES * MINUTE_US);
-        let (usage, commits) = (Usage::now(), &meters.commits.sync_us);
-        samples.push_back(Sample {
-            boot_us,
-            cpu_us: usage.user_us + usage.system_us,
-            events: RATES.map(|event| meters.flow.get(event)),
-            deliveries: Timed(meters.flow.get(Event::PopMessages), meters.flow.lag_us.get()),
-            commits: Timed(commits.buckets().map(|(_, count)| count).sum(), commits.sum()),
-        });
-    }
-
-    pub(super) fn cpu_percent(&self) -> Option<u64> {
-        let mut samples = self.samples();
-        let [before, last] = samples.make_contiguous().last_chunk()?;
-        Some(100 * last.cpu_us.saturating_sub(before.cpu_us) / (last.boot_us - before.boot_us))
-    }
-
-    fn points(&self, clock: &Clock, minutes: u64) -> Vec<ActivityPoint> {
-        let samples = self.samples();
-        let (wall_us, boot_us) = (clock.wall_us(), clock.boot_us());
-        let points = samples.iter().zip(samples.iter().skip(1)).filter_map(|(before, after)| {
-            let age_us = boot_us - after.boot_us;
-            let rate = |now: u64, then: u64| per_second(now - then, after.boot_us - before.boot_us);
-            (age_us <= minutes * MINUTE_US).then(|| ActivityPoint {
-                time: wall_us.saturating_sub(age_us) / 1_000_000,
-                pushed: rate(after.events[0], before.events[0]),
-                completed: rate(after.events[1], before.events[1]),
-                failed: rate(after.events[2], before.events[2]),
-                delivery_ms: after.deliveries.mean_ms_since(before.deliveries),
-                commits: Some(rate(after.commits.0, before.commits.0)),
-                commit_ms: after.commits.mean_ms_since(before.commits),
-            })
-        });
-        points.collect()
-    }
+fn from_recent(recent: &Recent, clock: &Clock, minutes: u64) -> Vec<ActivityPoint> {
+    let samples = recent.samples();
+    let (wall_us, boot_us) = (clock.wall_us(), clock.boot_us());
+    let points = samples.iter().zip(samples.iter().skip(1)).filter_map(|(before, after)| {
+        let age_us = boot_us - after.boot_us;
+        let rate = |now: u64, then: u64| per_second(now - then, after.boot_us - before.boot_us);
+        (age_us <= minutes * MINUTE_US).then(|| ActivityPoint {
+            time: wall_us.saturating_sub(age_us) / 1_000_000,
+            pushed: rate(after.events[0], before.events[0]),
+            completed: rate(after.events[1], before.events[1]),
+            failed: rate(after.events[2], before.events[2]),
+            delivery_ms: after.deliveries.mean_ms_since(before.deliveries),
+            commits: Some(rate(after.commits.0, before.commits.0)),
+            commit_ms: after.commits.mean_ms_since(before.commits),
+        })
+    });
+    points.collect()
 }
 
 /// The history of the node, or of the queues that `only` accepts.
@@ -175,7 +115,7 @@ pub(super) async fn activity(request: &mut Request) -> Reply {
             move |name: &str| queue.as_ref().is_none_or(|queue| queue == name) && is_visible(&caller, name);
         app.history(move |history| from_history(history, minutes, is_filtered.then_some(only))).await?
     } else {
-        app.recent.points(&Clock::system(), minutes)
+        from_recent(&app.recent, &Clock::system(), minutes)
     };
     Ok(json_value(&ActivitySeries { points }))
 }
@@ -183,6 +123,7 @@ pub(super) async fn activity(request: &mut Request) -> Reply {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::meters::{Event, Meters};
 
     #[test]
     fn recent_samples_give_rates_and_means_and_are_bounded() {
@@ -195,7 +136,7 @@ mod tests {
             recent.record(&meters, &clock);
         }
         assert_eq!(recent.samples().len(), 181);
-        let points = recent.points(&clock, 1);
+        let points = from_recent(&recent, &clock, 1);
         let shown: Vec<_> = points
             .iter()
             .map(|point| (point.pushed, point.commits, point.commit_ms, point.delivery_ms))

@@ -8,7 +8,7 @@ use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::http::server::body::Answer;
+use crate::http::wire::body::Answer;
 
 /// Path, content type and content.
 const FILES: [(&str, &str, &[u8]); 5] = [

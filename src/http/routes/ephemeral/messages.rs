@@ -10,7 +10,7 @@ use crate::ephemeral::{Name, Outcome, Pop};
 use crate::http::codec::parameters::{Milliseconds, non_negative, parameters};
 use crate::http::codec::response::{Reply, json_response, json_status, json_value};
 use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope, Strictness};
-use crate::http::server::body::Answer;
+use crate::http::wire::body::Answer;
 use crate::service::Error;
 use crate::service::inflight::ResponseMemory as _;
 use crate::service::json::{ITEM_BYTES, Items, Text, envelope, given, put_json, text_bytes};

@@ -3,11 +3,11 @@
 use hyper::StatusCode;
 use hyper::header::{HeaderValue, RETRY_AFTER};
 
-use super::archive::ArchiveHealth;
-use super::scrub::ScrubHealth;
 use crate::http::App;
 use crate::http::codec::response::{Reply, json_status, json_value};
+use crate::http::model::archive::ArchiveHealth;
 use crate::http::model::node::{Health, Liveness, LogStatus, RecoveryProgress};
+use crate::http::model::scrub::ScrubHealth;
 use crate::http::routes::cluster::{role_name, unavailable_because};
 use crate::http::routing::{Audit, Level, Limit, Placement, Request, Route, Scope};
 use crate::io::Clock;

@@ -4,9 +4,9 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::http::App;
+use crate::http::app::memory::publish;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{Audit, Level, Limit, Placement, Request, Route, Scope};
-use crate::http::server::memory::publish;
 use crate::memory::{Part, Priority};
 
 pub(super) fn routes() -> Vec<Route> {

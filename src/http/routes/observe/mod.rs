@@ -1,11 +1,9 @@
 //! Health checks, metrics, analytics and traces.
 
 pub(crate) mod analytics;
-pub(crate) mod archive;
 mod health;
 mod memory;
 pub(crate) mod metrics;
-pub(crate) mod scrub;
 mod traces;
 
 use crate::http::routing::Route;

@@ -8,7 +8,7 @@ use crate::http::codec::response::{Reply, json_response};
 use crate::http::model::queue::PopFailure;
 use crate::http::model::rendered::AckAndPopResponse;
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
-use crate::http::server::body::Answer;
+use crate::http::wire::body::Answer;
 use crate::service::Error;
 use crate::service::ack_and_pop::AckAndPop;
 use crate::service::evidence::steps;

@@ -21,7 +21,7 @@ use crate::http::codec::query::Query;
 use crate::http::codec::response::{Reply, json_response, no_content};
 use crate::http::model::rendered::PopResponse;
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope};
-use crate::http::server::body::Answer;
+use crate::http::wire::body::Answer;
 use crate::service::evidence::admission::Operations;
 use crate::service::json::{
     put_flag, put_number, put_optional, put_payload, put_text, put_transaction_id, put_uuid, wire_time,

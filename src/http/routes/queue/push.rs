@@ -1,24 +1,20 @@
 //! `POST /api/v1/push`
 
-pub(crate) mod combiner;
-
 use hyper::StatusCode;
 
 use crate::config::Limits;
-use crate::format::entry::TransactionId;
 use crate::http::App;
+use crate::http::app::combiner;
 use crate::http::codec::binary::push::Push;
 use crate::http::codec::binary::{Kind, Room};
-use crate::http::codec::message::{PushRequest, scan_push};
+use crate::http::codec::message::{PushRequest, RESULT_BYTES, put_result, scan_push};
 use crate::http::codec::response::{Reply, json_response, json_response_in};
 use crate::http::model::queue::{PushCounts, PushResult};
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
-use crate::http::server::body::Received;
+use crate::http::wire::body::Received;
 use crate::service::batch::{Item, Part, Place, PushBatch, results_bytes};
 use crate::service::inflight::account::{grow, refund};
-use crate::service::json::{
-    parse_borrowed, put_flag, put_json, put_number, put_text, put_transaction_id, put_uuid,
-};
+use crate::service::json::{parse_borrowed, put_json};
 use crate::service::push::{PushGroup, PushVerdict, Stored, verdict};
 
 pub(super) fn routes() -> Vec<Route> {
@@ -39,9 +35,6 @@ const PUSH_EXAMPLE: &str = r#"{"items":[{"queue":"orders","partition":"eu","payl
 
 /// A body that is at least so long goes once its messages are encoded: they may wait for the disk for long.
 const LONG_BYTES: usize = 256 << 10;
-
-/// Size of one element of the response without its names.
-const RESULT_BYTES: usize = 160;
 
 /// Stores messages: 201 with one element per item or with counts, or an error and nothing is stored.
 async fn push(request: &mut Request) -> Reply {
@@ -159,30 +152,4 @@ pub(crate) fn answer(
     }
     out.push(b']');
     Ok(out)
-}
-
-fn put_result(
-    out: &mut Vec<u8>,
-    index: usize,
-    (queue, transaction_id): (&str, &TransactionId<'_>),
-    verdict: &PushVerdict,
-    payload_differs: bool,
-) {
-    out.extend_from_slice(b"{\"index\":");
-    put_number(out, index as u64);
-    out.extend_from_slice(b",\"message_id\":");
-    put_uuid(out, verdict.id.0);
-    out.extend_from_slice(b",\"transaction_id\":");
-    put_transaction_id(out, transaction_id);
-    out.extend_from_slice(b",\"queueName\":");
-    put_text(out, queue);
-    let status: &[u8] = if verdict.duplicate { b"duplicate" } else { b"queued" };
-    out.extend_from_slice(b",\"status\":\"");
-    out.extend_from_slice(status);
-    out.extend_from_slice(b"\",\"offset\":");
-    put_number(out, verdict.offset.0);
-    if payload_differs {
-        put_flag(out, "payloadDiffers", true);
-    }
-    out.push(b'}');
 }

@@ -13,7 +13,7 @@ use crate::http::model::queue::{
 };
 use crate::http::model::rendered::FetchResponse;
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
-use crate::http::server::conn::Closed;
+use crate::http::wire::conn::Closed;
 use crate::service::inflight::ResponseMemory as _;
 use crate::service::inflight::account::keep_only;
 use crate::service::json::schema::ExactTimestamp;

@@ -14,7 +14,7 @@ use crate::http::codec::response::{Reply, json_response, json_value};
 use crate::http::model::queue::{TransactionCounts, TransactionOutcome};
 use crate::http::model::rendered::TransactionResponse;
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
-use crate::http::server::body::Answer;
+use crate::http::wire::body::Answer;
 use crate::service::ack::{AckSource as _, AckVerdict};
 use crate::service::batch::{Place, results_bytes};
 use crate::service::error::clip;

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::http::ROUTER;
 use crate::http::codec::query::Query;
+use crate::http::routes::ROUTER;
 use crate::http::routing::Strictness;
 
 #[test]

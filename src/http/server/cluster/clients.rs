@@ -18,12 +18,13 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::upstream::{Failure, Relayed, Upstream};
 use super::{CLIENT, END_POLLS, Gateway, NOT_EXECUTED, Target};
 use crate::http::codec::response::Reply;
+use crate::http::routes::ROUTER;
 use crate::http::routes::cluster::unavailable_because;
 use crate::http::routing::router::{dispatch, find_route};
 use crate::http::routing::{ApiError, Placement, Request};
-use crate::http::server::body::Answer;
-use crate::http::server::conn::Conn;
 use crate::http::server::{Exchange, Listening, Responder, accept, close};
+use crate::http::wire::body::Answer;
+use crate::http::wire::conn::Conn;
 
 /// How long a request waits for a leader.
 const HOLD: Duration = Duration::from_secs(5);
@@ -86,7 +87,7 @@ impl Responder for FromClient {
         peer: Option<SocketAddr>,
         conn: Arc<Conn>,
     ) -> impl Future<Output = Result<Response<Self::Body>, Infallible>> + Send + use<> {
-        let mut request = Request::new(self.0.app(), request);
+        let mut request = Request::new(self.0.app(), &ROUTER, request);
         request.audit.peer = peer;
         respond(Arc::clone(&self.0), request, conn)
     }

@@ -14,10 +14,11 @@ use super::{CLIENT, END_POLLS, Gateway, NOT_EXECUTED, Target, upstream};
 use crate::cluster::ForwardConnection;
 use crate::config::Limits;
 use crate::http::codec::response::no_content;
+use crate::http::routes::ROUTER;
 use crate::http::routing::{ApiError, Request};
-use crate::http::server::body::{Answer, discard};
-use crate::http::server::conn::Conn;
 use crate::http::server::{Exchange, Responder, connection};
+use crate::http::wire::body::{Answer, discard};
+use crate::http::wire::conn::Conn;
 
 /// How long a request waits here while no leader serves. This node has often just been elected.
 const HOLD: Duration = Duration::from_millis(250);
@@ -73,7 +74,7 @@ impl Responder for FromPeer {
         _: Option<SocketAddr>,
         conn: Arc<Conn>,
     ) -> impl Future<Output = Result<Response<Answer>, Infallible>> + Send + use<> {
-        respond(Arc::clone(&self.0), Request::new(self.0.app(), request), conn)
+        respond(Arc::clone(&self.0), Request::new(self.0.app(), &ROUTER, request), conn)
     }
 }
 

@@ -11,7 +11,7 @@ use crate::http::App;
 use crate::http::codec::response::Reply;
 use crate::http::routing::router::{dispatch, find_route};
 use crate::http::routing::{Placement, Request};
-use crate::http::server::conn::Conn;
+use crate::http::wire::conn::Conn;
 
 const DRAIN_INTERVAL: Duration = Duration::from_millis(2);
 

@@ -21,7 +21,7 @@ use tracing::debug;
 use super::END_POLLS;
 use crate::cluster::socket::dial;
 use crate::cluster::tls::{PeerTls, Protocol};
-use crate::http::server::conn::Conn;
+use crate::http::wire::conn::Conn;
 
 /// An unused connection is closed after this time. The leader waits longer, so it never closes one that is about to be used.
 pub(super) const IDLE: Duration = Duration::from_secs(15);

@@ -1,7 +1,7 @@
 //! Metrics of the continuous archive.
 
 use super::page::Page;
-use crate::http::routes::observe::archive::ArchiveHealth;
+use crate::http::model::archive::ArchiveHealth;
 use crate::service::Status;
 
 pub(super) fn write(page: &mut Page, status: &Status) {

@@ -1,7 +1,7 @@
 //! Metrics of timers, the scrub and the audit log.
 
 use super::page::{Page, by};
-use crate::http::audit::log::AuditLog;
+use crate::http::routing::audit::log::AuditLog;
 use crate::meters::Meters;
 
 pub(super) fn write(page: &mut Page, meters: &Meters) {

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::auth::Rejection;
 use crate::http::model::error::ErrorResponse;
-use crate::http::server::body::Answer;
+use crate::http::wire::body::Answer;
 use crate::service::error::clip;
 use crate::service::json::schema::to_value;
 use crate::service::{Error, ErrorKind};

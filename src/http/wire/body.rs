@@ -17,7 +17,7 @@ use super::conn::Conn;
 use super::waker;
 use crate::broker::runtime::handle::DeliveryGuard;
 use crate::config::Limits;
-use crate::http::routing::ApiError;
+use crate::http::wire::ApiError;
 use crate::service::inflight::Charge;
 use crate::service::inflight::account::{Account, charge, charge_upload, reallocate, refund};
 
@@ -25,7 +25,7 @@ use crate::service::inflight::account::{Account, charge, charge_upload, realloca
 const PROGRESS_BYTES: usize = 1024;
 /// Frames of an answer.
 pub(crate) const FRAME_BYTES: usize = 64 * 1024;
-/// A smaller response holds no charge while it is sent, so that it can leave together with others.
+/// A smaller response holds no charge while it is sent.
 const UNCHARGED_BYTES: usize = 16 << 10;
 
 /// A request's body in memory. Its request is charged for it.

@@ -20,33 +20,33 @@ use crate::auth::KeyError;
 use crate::auth::certificates::{authorities, certificate_key, certificates, provider};
 use crate::auth::files::parse_file;
 use crate::config::security::TlsSettings;
-use crate::http::routing::ApiError;
+use crate::http::wire::ApiError;
 
 /// How much of a plain HTTP request is discarded, so that a reset does not overtake the error response.
 const DISCARD_BYTES: u64 = 1 << 20;
 
 type Stream = TlsStream<Socket>;
 
-pub(super) struct Tls {
+pub(crate) struct Tls {
     settings: TlsSettings,
     config: ArcSwap<ServerConfig>,
     handshakes: Semaphore,
 }
 
 impl Tls {
-    pub(super) fn new(settings: TlsSettings) -> Result<Tls, KeyError> {
+    pub(crate) fn new(settings: TlsSettings) -> Result<Tls, KeyError> {
         let config = ArcSwap::from_pointee(load(&settings)?);
         Ok(Tls { handshakes: Semaphore::new(settings.handshakes as usize), settings, config })
     }
 
     /// Reads the files again and forgets resumable sessions. After an error nothing changes.
-    pub(super) fn reload(&self) -> Result<(), KeyError> {
+    pub(crate) fn reload(&self) -> Result<(), KeyError> {
         self.config.store(Arc::new(load(&self.settings)?));
         Ok(())
     }
 
     /// Performs the handshake within `tls.handshake_timeout_ms`.
-    pub(super) async fn accept(&self, socket: TcpStream) -> io::Result<Stream> {
+    pub(crate) async fn accept(&self, socket: TcpStream) -> io::Result<Stream> {
         tokio::time::timeout(self.settings.handshake_timeout, self.handshake(socket)).await?
     }
 

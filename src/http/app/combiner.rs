@@ -9,16 +9,18 @@ use bytes::Bytes;
 use memchr::memmem::Finder;
 use tokio::sync::oneshot;
 
-use super::{RESULT_BYTES, put_result};
+use super::App;
 use crate::broker::protocol::{BrokerError, PushGroup};
 use crate::broker::queue::push::combined::CombinedPush;
 use crate::broker::queue::push::spare;
 use crate::format::entry::TransactionId;
-use crate::http::codec::message::scan_single_push;
-use crate::http::{App, SOCKETS_PER_POLL};
+use crate::http::codec::message::{RESULT_BYTES, put_result, scan_single_push};
 use crate::service::Error;
 use crate::service::batch::PushBatch;
 use crate::service::inflight::account::charge;
+
+/// Sockets that a single HTTP worker reads per poll. With more, finished responses wait and their clients are idle.
+pub(crate) const SOCKETS_PER_POLL: usize = 64;
 
 /// Maximum size of a body that is combined.
 const BODY_BYTES_MAX: usize = 2048;
@@ -84,7 +86,7 @@ impl Combiner {
 }
 
 /// Stores a JSON push together with others, if it is small and has one message.
-pub(super) async fn try_push(app: &Arc<App>, body: &Bytes) -> Outcome {
+pub(crate) async fn try_push(app: &Arc<App>, body: &Bytes) -> Outcome {
     if body.len() > BODY_BYTES_MAX
         || !app.handle()?.combines_pushes()
         || QUEUE_KEY.find_iter(body).nth(1).is_some()

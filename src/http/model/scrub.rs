@@ -3,7 +3,8 @@
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::http::{App, wire_time};
+use crate::http::wire_time;
+use crate::service::Service;
 use crate::types::WallTime;
 
 const MAX_LISTED: usize = 10;
@@ -30,8 +31,8 @@ struct ScrubFinding {
 }
 
 impl ScrubHealth {
-    pub(crate) fn of(app: &App) -> ScrubHealth {
-        let scrub = &app.meters().scrub;
+    pub(crate) fn of(service: &Service) -> ScrubHealth {
+        let scrub = &service.meters().scrub;
         let (findings, completed_us) = (scrub.findings.load(), scrub.completed_us.get());
         let listed = findings.iter().take(MAX_LISTED).cloned().map(|found| ScrubFinding {
             file: found.file,

@@ -16,9 +16,9 @@ use tokio::sync::oneshot;
 
 use self::change::{Change, text};
 use self::log::AuditLog;
-use super::routing::{ApiError, Audit, Request, Route};
-use super::server::body::Answer;
+use super::{ApiError, Audit, Request, Route};
 use crate::broker::delivery::positions::Position;
+use crate::http::wire::body::Answer;
 use crate::service::evidence::steps::EvidenceStep;
 use crate::service::inflight::account::{charge, temporarily};
 use crate::service::json::Items;
@@ -26,12 +26,12 @@ use crate::service::json::Items;
 /// The audit state of a request.
 #[derive(Default)]
 pub(crate) struct AuditState {
-    pub(super) peer: Option<SocketAddr>,
+    pub(crate) peer: Option<SocketAddr>,
     entry: OnceLock<Box<Entry>>,
 }
 
 impl AuditState {
-    pub(super) fn is_open(&self) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
         self.entry.get().is_some()
     }
 }
@@ -67,7 +67,7 @@ struct Results<'a> {
 }
 
 /// The steps of workers, which the ledger records. Any other step in a request body is audited as a decision.
-pub(super) const WORKER_STEPS: &[&str] = &[
+pub(crate) const WORKER_STEPS: &[&str] = &[
     "reserve",
     "claim",
     "handoff",
@@ -148,7 +148,7 @@ impl Drop for Entry {
 
 impl Request {
     /// Opens the entry if the route is audited.
-    pub(super) fn begin_audit(&self) -> Result<(), ApiError> {
+    pub(crate) fn begin_audit(&self) -> Result<(), ApiError> {
         match self.route {
             Some(route @ Route { audit: Audit::As(action), .. }) => {
                 self.open_entry(vec![Change::of_head(action, route, self)])
@@ -158,7 +158,7 @@ impl Request {
     }
 
     /// Audits the decisions among the `steps` of an exempt route. The response must have their results in `steps` or `results`.
-    pub(super) fn audit_decisions(
+    pub(crate) fn audit_decisions(
         &self,
         steps: &Option<Option<Items<EvidenceStep<'_>>>>,
     ) -> Result<(), ApiError> {
@@ -166,7 +166,7 @@ impl Request {
     }
 
     /// Like `audit_decisions`, and audits positions as seeks.
-    pub(super) fn audit_transaction(
+    pub(crate) fn audit_transaction(
         &self,
         steps: &Option<Option<Items<EvidenceStep<'_>>>>,
         positions: &[Position],
@@ -209,14 +209,14 @@ impl Request {
     }
 
     /// Call once the caller is known.
-    pub(super) fn audit_caller(&mut self) {
+    pub(crate) fn audit_caller(&mut self) {
         let subject = self.audit.entry.get().and_then(|_| self.audited_subject());
         if let Some(entry) = self.audit.entry.get_mut() {
             entry.subject = subject;
         }
     }
 
-    pub(super) fn audit_body(&mut self, body: &[u8]) -> Result<(), ApiError> {
+    pub(crate) fn audit_body(&mut self, body: &[u8]) -> Result<(), ApiError> {
         if let Some((change, route)) =
             self.audit.entry.get_mut().and_then(|entry| entry.changes.first_mut()).zip(self.route)
         {
@@ -226,7 +226,7 @@ impl Request {
     }
 
     /// Writes the entry. Await the result before sending the response, so that a crash cannot lose the line of a confirmed change.
-    pub(super) async fn finish_audit(&mut self, response: &Response<Answer>) {
+    pub(crate) async fn finish_audit(&mut self, response: &Response<Answer>) {
         let Some(mut entry) = self.audit.entry.take() else { return };
         let body = response.body().bytes();
         let (verdict, results) = (serde_json::from_slice(&body), serde_json::from_slice(&body));

@@ -14,9 +14,9 @@ use crate::types::WallTime;
 pub(crate) struct ArchiveHealth {
     /// In the state `snapshotting`, new commits cannot be restored until a snapshot is complete.
     #[schemars(extend("enum" = ["ok", "snapshotting", "failing", "conflict"]))]
-    pub(super) state: &'static str,
+    pub(crate) state: &'static str,
     /// The maximum age of the commits that a restore would lose now.
-    pub(super) lag_seconds: f64,
+    pub(crate) lag_seconds: f64,
     /// The last commit in the archive.
     archived_seq: u64,
     last_snapshot_at: Option<String>,

@@ -38,7 +38,7 @@ impl Default for Connections {
 }
 
 /// Counts a connection until it is dropped.
-pub(super) struct Counted(Arc<Connections>);
+pub(crate) struct Counted(Arc<Connections>);
 
 impl Drop for Counted {
     fn drop(&mut self) {
@@ -48,13 +48,13 @@ impl Drop for Counted {
 
 impl Connections {
     /// Waits until there is memory for one more. As at `limits.connections`, clients wait in the kernel's backlog.
-    pub(super) async fn wait_for_memory(&self) {
+    pub(crate) async fn wait_for_memory(&self) {
         while self.open.load(Ordering::Relaxed) >= self.allowed.load(Ordering::Relaxed) {
             tokio::time::sleep(INTERVAL / 10).await;
         }
     }
 
-    pub(super) fn count(self: &Arc<Self>) -> Counted {
+    pub(crate) fn count(self: &Arc<Self>) -> Counted {
         self.open.fetch_add(1, Ordering::Relaxed);
         Counted(Arc::clone(self))
     }

@@ -11,7 +11,7 @@ use crate::config::Settings;
 #[derive(Clone)]
 pub(crate) struct Security {
     pub(crate) authenticator: Option<Arc<Authenticator>>,
-    pub(super) tls: Option<Arc<Tls>>,
+    pub(crate) tls: Option<Arc<Tls>>,
 }
 
 impl Security {

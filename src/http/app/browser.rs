@@ -9,10 +9,10 @@ use hyper::header::{AsHeaderName, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, Response, header};
 
-use super::body::Answer;
 use crate::config::{Settings, host_and_port};
 use crate::http::codec::response::no_content;
-use crate::http::routing::ApiError;
+use crate::http::wire::ApiError;
+use crate::http::wire::body::Answer;
 use crate::service::error::clip;
 
 static SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
@@ -41,7 +41,7 @@ impl BrowserPolicy {
     }
 
     /// Whether `check` can reject this request even if no header [`is_sign_of_browser`].
-    pub(super) fn checks_any_client(&self, request: &Parts) -> bool {
+    pub(crate) fn checks_any_client(&self, request: &Parts) -> bool {
         !self.hosts.is_empty() || request.method == Method::DELETE
     }
 
@@ -153,7 +153,7 @@ impl Cors {
 }
 
 /// Whether a header can make the policy treat its request as a browser's.
-pub(super) fn is_sign_of_browser(name: &HeaderName, value: &HeaderValue) -> bool {
+pub(crate) fn is_sign_of_browser(name: &HeaderName, value: &HeaderValue) -> bool {
     match *name {
         header::ORIGIN | header::ACCEPT_LANGUAGE => true,
         header::USER_AGENT => value.as_bytes().starts_with(b"Mozilla/"),

@@ -40,7 +40,7 @@ impl Wake for Filter {
 }
 
 /// Polls a connection with a waker that [`poll_frame`] can silence.
-pub(super) async fn filtered<F: Future>(mut connection: Pin<&mut F>) -> F::Output {
+pub(crate) async fn filtered<F: Future>(mut connection: Pin<&mut F>) -> F::Output {
     let mut known: Option<(Arc<Filter>, Waker)> = None;
     std::future::poll_fn(|cx| {
         known.take_if(|(filter, _)| !filter.task.will_wake(cx.waker()));
@@ -54,7 +54,7 @@ pub(super) async fn filtered<F: Future>(mut connection: Pin<&mut F>) -> F::Outpu
 }
 
 /// The next frame of a body. Must be called in the task of the body's connection.
-pub(super) fn poll_frame(
+pub(crate) fn poll_frame(
     body: &mut Incoming,
     cx: &mut Context<'_>,
 ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {

@@ -24,7 +24,7 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use super::head::Scan;
 use crate::broker::runtime::handle::DeliveryGuard;
 use crate::config::Limits;
-use crate::http::routing::ApiError;
+use crate::http::wire::ApiError;
 use crate::service::inflight::Charge;
 
 const IDLE: u8 = 0;
