@@ -175,8 +175,18 @@ impl<F: Fs> Consensus<F> {
             }
             Input::Replica(Report::Propose(term, commit)) => {
                 let raft = &mut self.me.raft;
+                let fits = raft.log_mut().promise((commit.deltas.len() + commit.messages.len()) as u64);
+                if !fits {
+                    tracing::error!(
+                        term,
+                        "the disk has no space for the Raft log, so this node cannot lead; free some"
+                    );
+                }
                 // Every later group of this broker depends on a dropped one.
-                if !raft.propose(term, Payload::Commit(commit)) && raft.is_leader() && raft.term() == term {
+                if !(fits && raft.propose(term, Payload::Commit(commit)))
+                    && raft.is_leader()
+                    && raft.term() == term
+                {
                     raft.step_down();
                 }
             }

@@ -195,7 +195,11 @@ impl<F: Fs> RaftLog<F> {
         let must_confirm = replaces || (hard.term, hard.vote) != (self.hard.term, self.hard.vote);
         let Some(file) = self.files.back_mut() else { unreachable!("a log has a file") };
         let size = file.file_bytes;
-        let extents = self.place.write(|| file.append(hard, &entries, &mut self.buffer))?;
+        let mut attempts = 0;
+        let extents = self.place.write(|| {
+            attempts += 1;
+            file.append(hard, &entries, &mut self.buffer)
+        })?;
         if must_confirm {
             self.place.write(|| file.append(hard, &[], &mut self.buffer))?;
         }
@@ -207,7 +211,7 @@ impl<F: Fs> RaftLog<F> {
         for (entry, extent) in entries.into_iter().zip(extents) {
             assert!(self.entries.push(entry, file.number, extent), "Raft appends no gaps");
         }
-        Ok(())
+        if attempts > 1 { self.measure() } else { Ok(()) }
     }
 
     /// Replaces all entries with a snapshot's base.

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use super::{FILE_BYTES, FILES, Place, RaftLog};
 use crate::engine::index_file::remove_if_there;
-use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode};
+use crate::io::{AlignedBuf, Fs, FsFile, OpenMode};
 
 /// Maximum number of files that are kept for absent members. Each start adds one.
 const FILES_MAX: usize = 4096;
@@ -62,11 +62,10 @@ impl<F: Fs> Place<F> {
         self.fs.sync_dir(&self.layout.raft_dir())
     }
 
-    fn tend_ballast(&self, free_bytes: u64) -> io::Result<()> {
-        let bytes = BALLAST_BYTES.min(self.file_bytes()).next_multiple_of(BLOCK_BYTES as u64);
+    fn tend_ballast(&self, bytes: u64, free_bytes: u64) -> io::Result<()> {
         match self.fs.links(&self.ballast()) {
             Ok(_) if free_bytes < bytes => self.free_ballast(),
-            Err(_) if free_bytes >= 4 * bytes => {
+            Err(_) if bytes > 0 && free_bytes >= 4 * bytes => {
                 let file = self.fs.open(&self.ballast(), OpenMode::Create)?;
                 if !file.allocate_zeroed(bytes)? {
                     file.write_at(0, &AlignedBuf::zeroed(bytes as usize))?;
@@ -83,9 +82,14 @@ impl<F: Fs> RaftLog<F> {
         self.budget.free_bytes
     }
 
+    /// A commit takes at most half a segment.
+    fn ballast_bytes(&self) -> u64 {
+        self.entries.base().geometry.map_or(0, |geometry| BALLAST_BYTES.min(2 * geometry.segment_bytes))
+    }
+
     /// Whether the remaining space must be left to commits that free some.
     pub(in crate::replication) fn is_low_on_space(&self) -> bool {
-        self.budget.free_bytes < self.place.file_bytes()
+        self.budget.free_bytes < self.place.file_bytes().max(self.ballast_bytes())
     }
 
     /// Reserves space for entries of this size in the next batch. Some always remains for votes.
@@ -108,7 +112,7 @@ impl<F: Fs> RaftLog<F> {
     pub(in crate::replication) fn review_space(&mut self, ample_bytes: u64) -> io::Result<()> {
         self.budget.ample_bytes = ample_bytes;
         self.measure()?;
-        if let Err(error) = self.place.tend_ballast(self.budget.free_bytes) {
+        if let Err(error) = self.place.tend_ballast(self.ballast_bytes(), self.budget.free_bytes) {
             tracing::debug!("cannot reserve space for the Raft log: {error}");
         }
         let obsolete: u64 = self.files.iter().take(self.obsolete().0).map(|file| file.end).sum();

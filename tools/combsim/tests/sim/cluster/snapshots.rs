@@ -106,10 +106,10 @@ fn a_node_rejoins_although_more_is_written_during_its_snapshot_than_the_log_reta
     cluster.start(slow).unwrap();
     cluster.until("the transfer begins", |cluster| fetched_by(cluster, slow).0 == 1).unwrap();
     cluster.host(slow).is_storage_paused = true;
-    (30..45).for_each(|number| push(&mut cluster, number, 25_000));
-    cluster.change(Change::Transfer(None));
-    (45..50).for_each(|number| push(&mut cluster, number, 25_000));
-    assert!(cluster.leader() == Some(other) && cluster.host(other).problems().contains(&"not_ready"));
+    (30..50).for_each(|number| push(&mut cluster, number, 25_000));
+    assert!(cluster.host(other).problems().contains(&"not_ready"));
+    let [needed, kept] = [slow, other].map(|host| cluster.host(host).status().unwrap());
+    assert!(kept.purged_index <= needed.last_index, "the next leader has the entries too");
     assert_eq!(read_on(&mut cluster, slow), Vec::from_iter(0..50));
     assert_eq!(fetched_by(&mut cluster, slow).0, 1);
     rounds(&mut cluster, ELECTION_ROUNDS);
