@@ -94,8 +94,12 @@ impl<F: Fs> RaftLog<F> {
 
     /// Reserves space for entries of this size in the next batch. Some always remains for votes.
     pub(in crate::replication) fn promise(&mut self, bytes: u64) -> bool {
+        // The engine may have prepared a file since the last measurement. A failure shows at the next write.
+        if self.is_short() && self.budget.promised_bytes == 0 {
+            let _ = self.measure();
+        }
         let promised = self.budget.promised_bytes + bytes;
-        let fits = 2 * promised + FILE_BYTES.0 <= self.budget.free_bytes;
+        let fits = 2 * promised + self.ballast_bytes() / 4 <= self.budget.free_bytes;
         if fits {
             self.budget.promised_bytes = promised;
         }

@@ -59,7 +59,8 @@ fn pushes_end_when_a_majority_is_full_and_a_deletion_frees_every_node() {
         let mut sorted = mib;
         sorted.sort_unstable();
         let stored = files(&cluster, leader, "seg").len() as u64 * (64 << 10);
-        assert!((sorted[1] << 19..sorted[1] << 20).contains(&stored), "{stored}");
+        // Reserves and indexes are large beside segments of 64 KiB.
+        assert!((sorted[1] * 400_000..sorted[1] << 20).contains(&stored), "{stored}");
         delete_bulk(&mut cluster);
         cluster.become_healthy().unwrap();
         push(&mut cluster, kept, 20_000);
