@@ -6,7 +6,7 @@ Usage: cost.py [--seconds 5] [--rest 20] [--data DIR]
 Pushes messages of 256 bytes by the hundred over 16 connections, and one by one over 64, each into an empty directory, and lets the daemon
 rest for a while, so that it can pack what it kept. Prints a Markdown table of bytes per message. The kernel counts what each thread wrote:
 the storage thread's are group commits, those of maintenance are files that are prepared, indexes and checkpoints. Nobody reads the
-messages, so all are live. The device's own count has everything of this machine in it. Needs `cargo build --release`.
+messages, so all are live. The device's own count has everything of this machine in it. Needs `cargo build --profile dist --workspace`.
 """
 
 import argparse, json, os, re, tempfile, time

@@ -6,7 +6,7 @@ Usage: effort.py [--seconds 2]
 Runs each shape of load against a daemon of its own and prints a Markdown table, per message. `perf` counts the system calls; a library
 that is loaded before the C library counts allocations and the bytes of `memcpy` and `memmove`, so what the compiler copies in place, a few
 bytes at a time, is missing, and so is what the kernel copies. None of it depends on how fast the machine is, but for how many requests share
-a group commit. Needs `cargo build --release --workspace --features comb/system-allocator`, cc and perf.
+a group commit. Needs `cargo build --profile dist --workspace --features comb/system-allocator`, cc and perf.
 """
 
 import argparse, struct, subprocess, tempfile, time

@@ -26,7 +26,7 @@ from typing import Any
 ROOT = Path(__file__).resolve().parent.parent
 RESULTS = ROOT / "benches" / "results"
 PAGE = ROOT / "docs" / "PERFORMANCE.md"
-RELEASE = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "release"
+RELEASE = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "dist"
 
 Json = dict[str, Any]
 Options = argparse.Namespace
@@ -330,7 +330,7 @@ def provenance(options: Options, published: bool) -> Json:
 
     for program in (options.bin / "combd", options.bin / "combload"):
         if not program.is_file():
-            sys.exit(f"{program} does not exist; run `cargo build --release --workspace` or pass --bin")
+            sys.exit(f"{program} does not exist; run `cargo build --profile dist --workspace` or pass --bin")
     data = options.data or tempfile.gettempdir()
     if not Path(data).is_dir():
         sys.exit(f"--data {data} is not a directory; create it first")

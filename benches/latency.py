@@ -5,7 +5,7 @@ Usage: latency.py [--rates 5000,10000,...] [--seconds 4] [--rounds 3] [--data DI
 
 Each round starts a daemon on an empty directory. Requests are due at fixed instants and count from then, so that a queue that builds up
 shows. Writes a line per run into `latency.jsonl` beside this script, and from them the picture in docs/PERFORMANCE.md; `cargo test
--p combload` fails when the two differ. Needs `cargo build --release`.
+-p combload` fails when the two differ. Needs `cargo build --profile dist --workspace`.
 """
 
 import argparse, json, tempfile

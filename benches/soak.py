@@ -7,7 +7,7 @@ Producers push by the hundred at a steady rate, consumers take leases and acknow
 looked for among those of the last time. The run has four quarters, each judged by itself; the daemon is killed early in the third and started again. Prints
 memory and latency from push to delivery of each quarter as a Markdown table, then the last quarter divided by the second. Fails when a
 message is missing, comes out of order, or is refused. What was not answered before the kill may come twice, and is counted.
-Needs `cargo build --release`.
+Needs `cargo build --profile dist --workspace`.
 """
 
 import argparse, statistics, tempfile, time

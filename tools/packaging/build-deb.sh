@@ -12,8 +12,8 @@ if [ "${1:-}" = --bin ]; then
     binaries="$(realpath -e "${2:?--bin needs a directory}")"
     shift 2
 else
-    (cd "$root" && cargo build --release --locked -p comb -p combctl)
-    binaries="$target/release"
+    (cd "$root" && cargo build --profile dist --locked -p comb -p combctl)
+    binaries="$target/dist"
 fi
 cd "$root"
 with_cargo_deb
