@@ -2,13 +2,9 @@
 # Tests the archive against SeaweedFS on the loopback. Arguments go to s3_check.py; without any, it runs a light load on a
 # debug build. If `weed` is not on PATH, it is installed from conda-forge.
 . "$(dirname "${BASH_SOURCE[0]}")/../python-client/common.sh"
+. "$root/tools/packaging/tools.sh"
 
-target="${CARGO_TARGET_DIR:-$root/target}"
-PATH="$PATH:$target/tools/seaweedfs/bin"
-if ! command -v weed >/dev/null; then
-    command -v micromamba >/dev/null || { echo "install SeaweedFS (weed) or micromamba" >&2 && exit 1; }
-    micromamba create -qy -p "$target/tools/seaweedfs" -c conda-forge seaweedfs=4.18
-fi
+command -v weed >/dev/null || conda_tool seaweedfs 4.18 || { echo "install SeaweedFS (weed) or micromamba" >&2 && exit 1; }
 
 if [ $# -eq 0 ]; then
     test_build

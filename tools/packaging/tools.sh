@@ -1,19 +1,34 @@
-# Installs pinned build tools under the target directory, unless that version is on the PATH. To be sourced.
+# Installs pinned tools in ~/.cache/comb/tools, unless that version is on the PATH. To be sourced.
 
 set -euo pipefail
-packaging="$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)"
-root="$(cd "$packaging/../.." && pwd)"
+root="$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)"
 target="$(realpath -m "${CARGO_TARGET_DIR:-$root/target}")"
-export CARGO_TARGET_DIR="$target" PATH="$target/tools/cargo/bin:$target/tools/conda/bin:$PATH"
+export CARGO_TARGET_DIR="$target"
+tools="${XDG_CACHE_HOME:-$HOME/.cache}/comb/tools"
 
 # has_tool NAME VERSION
 has_tool() {
     [[ " $("$1" --version 2>/dev/null)" == *" $2" ]]
 }
 
+# conda_tool NAME VERSION [PACKAGE...] puts a package of conda-forge on the PATH. Fails without micromamba.
+conda_tool() {
+    local prefix="$tools/$1-$2"
+    if [ ! -f "$prefix/complete" ]; then
+        command -v micromamba >/dev/null || return
+        rm -rf "$prefix"
+        micromamba create -qy -p "$prefix" -c conda-forge "$1=$2" "${@:3}" >&2 || return
+        touch "$prefix/complete"
+    fi
+    PATH="$prefix/bin:$PATH"
+}
+
 # compile_tool NAME VERSION [FLAG...]. The tools run for seconds, so optimizing them would take longer than it saves.
 compile_tool() {
-    CARGO_PROFILE_DEV_DEBUG=0 CARGO_INCREMENTAL=0 cargo install --quiet --locked --debug --root "$target/tools/cargo" "$1@$2" "${@:3}"
+    local prefix="$tools/$1-$2"
+    [ -x "$prefix/bin/$1" ] ||
+        CARGO_PROFILE_DEV_DEBUG=0 CARGO_INCREMENTAL=0 cargo install --quiet --locked --debug --root "$prefix" "$1@$2" "${@:3}"
+    PATH="$prefix/bin:$PATH"
 }
 
 with_cargo_deb() {
@@ -24,7 +39,5 @@ with_cargo_deb() {
 
 with_cargo_deny() {
     local version=0.19.0
-    has_tool cargo-deny $version ||
-        { command -v micromamba >/dev/null && micromamba create -qy -p "$target/tools/conda" -c conda-forge cargo-deny=$version; } ||
-        compile_tool cargo-deny $version
+    has_tool cargo-deny $version || conda_tool cargo-deny $version || compile_tool cargo-deny $version
 }

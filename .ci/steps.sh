@@ -1,0 +1,229 @@
+# The steps of .ci/run, which sources this file and calls them in the root of a clone.
+#
+# Lanes run in parallel, and the steps of one lane in order. A step that starts a daemon, has a deadline or downloads
+# belongs in `main`. The other lanes have the lowest priority, and compute while `main` waits.
+
+# Tests that need a kernel feature fail in CI if it is missing.
+export CI=true
+export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=0 CARGO_PROFILE_TEST_DEBUG=0
+
+prepare() {
+    local entry missing=()
+    for entry in cc:build-essential curl:curl dpkg-shlibdeps:dpkg-dev ip:iproute2 jq:jq mkfs.btrfs:btrfs-progs \
+        mkfs.ext4:e2fsprogs mksquashfs:squashfs-tools nft:nftables npm:npm openssl:openssl script:bsdutils strace:strace \
+        strip:binutils systemd-analyze:systemd xz:xz-utils; do
+        command -v "${entry%:*}" >/dev/null || missing+=("${entry#*:}")
+    done
+    python3 -c 'import ensurepip, venv' 2>/dev/null || missing+=(python3-venv)
+    if [ -v 'selected[aarch64]' ] && ! command -v aarch64-linux-gnu-gcc >/dev/null; then
+        missing+=(gcc-aarch64-linux-gnu libc6-dev-arm64-cross)
+    fi
+    if [ "${#missing[@]}" -gt 0 ]; then
+        apt-get update -qq
+        DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}"
+    fi
+    cargo fetch --quiet --locked --target "$(rustc --print host-tuple)" --target aarch64-unknown-linux-gnu
+}
+
+# Prints the first block of the README that is marked `sh $1`, so that CI runs what users are told to run.
+readme() {
+    awk -v mark="\`\`\`sh $1" '$0 == mark { inside = 1; next } inside && /^```/ { exit } inside' README.md | grep . ||
+        { echo "README.md has no block marked \`sh $1\`" >&2; return 1; }
+}
+
+# Cargo locks the directory of a profile while it builds, so the lane `debug` works on a copy of the compiled dependencies.
+use_copy_of_debug() {
+    export CARGO_TARGET_DIR="$work/copy"
+    after build
+    if [[ ! -d "$work/copy" && -d "$target/debug/deps" ]]; then
+        rm -rf "$work/partial"
+        mkdir -p "$work/partial/debug/deps"
+        flock "$target/debug/.cargo-lock" bash -ec 'cp -a "$0"/{.fingerprint,build} "$1"
+            find "$0/deps" -name "lib*" ! -name "libcomb*" -exec cp -a -t "$1/deps" {} +' "$target/debug" "$work/partial/debug"
+        mv "$work/partial" "$work/copy"
+    fi
+}
+
+# These tests of the suite `sim` only compute. `simulation` runs them in an optimized build, and `test` leaves them out.
+simulations=(short:: cluster::)
+
+step format main "" "rustfmt"
+step_format() { cargo fmt --all -- --check; }
+
+step tables main "" "published figures match the recorded results"
+step_tables() {
+    python3 benches/tables.py --check
+    python3 -m unittest discover --buffer benches
+}
+
+step python-lint main "" "ruff and mypy"
+step_python-lint() { tools/lint-python.sh; }
+
+step crates main "" "licences, advisories and source archives"
+step_crates() {
+    tools/packaging/deny.sh
+    tools/packaging/test-cargo.sh
+}
+
+step toolchain main "" "install the oldest supported Rust, with the aarch64 target"
+step_toolchain() { tools/packaging/check-aarch64.sh --fetch; }
+
+step build main "" "compile the tests and the unoptimized programs"
+step_build() { cargo test --locked --workspace --no-run; }
+
+step release release "" "compile combd with the release profile"
+step_release() {
+    cargo build --locked --release --bin combd
+    install -D -t "$work/bin" "$target/release/combd"
+    du -h "$work/bin/combd"
+}
+
+step install release "" "the README's install command"
+step_install() {
+    # combctl enables a feature of the library, which is therefore compiled again: only once, and without optimization.
+    local flags=(--features comb/unstable --config=profile.release.package.{comb,combctl}.opt-level=0)
+    # `cargo install --git` reuses this build without comparing the sources.
+    cargo build --locked --release -p comb -p combctl "${flags[@]}"
+    tools/packaging/test-install.sh "$scratch/installed" "${flags[@]}"
+    install -D -t "$work/bin" "$scratch/installed/bin/combctl"
+}
+
+step aarch64 release toolchain "type-check combd and combctl for aarch64 with the oldest supported Rust"
+step_aarch64() { tools/packaging/check-aarch64.sh; }
+
+step clippy debug "" "clippy"
+step_clippy() {
+    use_copy_of_debug
+    cargo clippy --workspace --all-targets ${keep_going:+--keep-going} -- -D warnings
+}
+
+step last-release debug "" "compile the programs of the last release"
+last_release() { awk 'END { print $1 }' tools/compat/RELEASES; }
+step_last-release() {
+    use_copy_of_debug
+    local directory="$work/$(last_release)"
+    [[ -x "$directory/debug/combd" && -x "$directory/debug/combctl" ]] ||
+        tools/compat/build_release.sh "$(last_release)" "$directory" combd combctl
+}
+
+step simulation debug "" "the simulators, with 10,000 seeds for the main histories"
+step_simulation() {
+    use_copy_of_debug
+    # Debug assertions and overflow checks stay on.
+    local sim=(cargo test --workspace --test sim --config=profile.dev.package.{comb,combsim}.opt-level=2 --)
+    local main=short::histories_keep_every_rule
+    "${sim[@]}" --list $main | grep ': test$'
+    "${sim[@]}" "${simulations[@]}" --skip $main
+    COMBSIM_SEEDS=10000 "${sim[@]}" $main
+}
+
+step test main build "the README's test command, except the tests of the step simulation"
+step_test() {
+    local command skipped
+    command="$(readme test)"
+    skipped="$(cargo test --quiet --workspace --test sim -- --list "${simulations[@]}" | sed -n 's/^\(.*\): test$/--skip \1/p' | xargs)"
+    bash -c "$command ${keep_going:+--no-fail-fast} -- $skipped"
+}
+
+step faults main build "failing disks and small containers"
+step_faults() { cargo test --workspace --test faults -- --ignored --test-threads 2; }
+
+step power main build "power cuts under load"
+step_power() { cargo test --workspace --test sim power:: -- --ignored --test-threads 2; }
+
+step prompt main build "combctl's confirmation prompt in a terminal"
+step_prompt() { cargo test --workspace --test offline a_prompt_ -- --ignored; }
+
+step failover main build "failovers in a cluster of real processes"
+step_failover() { "$target/debug/combfault"; }
+
+step python main build "the README's test with the published Python client"
+step_python() {
+    local command
+    command="$(readme python)"
+    bash -ec "$command"
+}
+
+step examples main build "the examples"
+step_examples() {
+    examples/run.sh
+    "$target/debug/examples/embedded"
+}
+
+step manual main build "the commands in the tutorial and the guides"
+step_manual() { tools/manual/run.py --bin "$target/debug"; }
+
+step compat main build "compatibility with the releases"
+step_compat() { tools/compat/run.sh; }
+
+step clients main build "the published clients' own tests"
+step_clients() {
+    tools/python-client/suite.sh
+    tools/rust-client-suite
+}
+
+step workers main build "the worker libraries"
+step_workers() { tools/sdk/test.sh -n 4; }
+
+step workers-install main "" "installation of the worker libraries"
+step_workers-install() { tools/sdk/install-test.sh; }
+
+step openapi main build "conformance to the OpenAPI document"
+step_openapi() { tools/conformance/run.sh; }
+
+step s3 main build "the archive on an S3 server"
+step_s3() { tools/archive/s3.sh; }
+
+step console main build "the web console in Chromium"
+step_console() { tools/console/check.sh; }
+
+step monitoring main build "alerts and dashboard"
+step_monitoring() { tools/monitoring/check.sh; }
+
+step upgrade main "build last-release" "a rolling upgrade from the last release"
+step_upgrade() { tools/compat/upgrade.sh "$work/$(last_release)/debug"; }
+
+step followers main "build release" "the published clients' own tests against a follower"
+step_followers() {
+    # Some of these tests have deadlines that three unoptimized daemons on one machine miss.
+    export COMBD="$work/bin/combd"
+    tools/python-client/suite.sh --follower
+    tools/rust-client-suite --follower
+}
+
+step deb main "build release install" "the Debian package"
+step_deb() {
+    local package
+    package="$(tools/packaging/build-deb.sh --bin "$work/bin" --fast)"
+    du -h "$package"
+    tools/packaging/test-deb.sh "$package"
+}
+
+step run main release "the README's run command: start, push, pop and SIGTERM"
+step_run() {
+    local url="http://127.0.0.1:${COMB_PORT:-6632}" command pushed popped deadline
+    # That step also writes release/combd.
+    after install
+    if curl --silent --output /dev/null "$url/health/live"; then
+        echo "another process listens on $url; stop it, or set COMB_PORT for this step" >&2
+        return 1
+    fi
+    command="$(readme run)"
+    bash -c "exec $command" &
+    daemon=$! deadline=$((SECONDS + 900))
+    trap 'kill "$daemon"' EXIT
+    until curl --silent --fail --output /dev/null "$url/health"; do
+        kill -0 "$daemon"
+        [ "$SECONDS" -lt "$deadline" ] || { echo "combd did not become ready" >&2; return 1; }
+        sleep 0.2
+    done
+    pushed="$(curl --silent --fail "$url/api/v1/push" --data '{"items":[{"queue":"ci","payload":{"hello":"world"},"transactionId":"ci-1"}]}')"
+    echo "$pushed"
+    [[ "$pushed" == *'"status":"queued"'* ]]
+    popped="$(curl --silent --fail "$url/api/v1/pop/queue/ci?batch=1")"
+    echo "$popped"
+    [[ "$popped" == *'"data":{"hello":"world"}'* && "$popped" == *'"transactionId":"ci-1"'* ]]
+    trap - EXIT
+    kill -TERM "$daemon"
+    wait "$daemon"
+}
