@@ -142,6 +142,12 @@ pub(super) struct Control {
     pub(super) is_shipped: bool,
     /// The last log object, while it is known to be in this node's history.
     pub(super) head: Option<Entry>,
+    /// The archived commits after this one are empty.
+    pub(super) changed_seq: u64,
+    /// A snapshot needs the log up to this commit, even if it is empty.
+    pub(super) wanted_seq: u64,
+    /// How often the archive was found empty.
+    pub(super) resets: u64,
     threads: u32,
 }
 
@@ -150,6 +156,7 @@ pub(super) struct Control {
 pub(super) enum Task {
     Commits,
     Snapshots,
+    Retention,
 }
 
 pub(super) struct Shared {
@@ -183,6 +190,7 @@ impl Shared {
             let slot = match task {
                 Task::Commits => &meters.commits_problem,
                 Task::Snapshots => &meters.snapshots_problem,
+                Task::Retention => &meters.retention_problem,
             };
             meters.errors.add_shared(u64::from(problem.is_some()));
             let problem = problem.map(Arc::new);

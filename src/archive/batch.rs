@@ -4,6 +4,7 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::object::Entry;
 use super::{ArchiveError, Result};
+use crate::engine::rebuild::{Group, Messages};
 use crate::format::frame::{MessageRef, frame_bytes};
 use crate::types::{Epoch, FileNumber, LogTime, Seq};
 
@@ -12,27 +13,6 @@ const HEADER_BYTES: usize = 56;
 /// Smaller runs are copied, so that they do not keep their read buffer alive.
 const SHARED_BYTES: usize = 32 << 10;
 
-/// One group commit.
-#[derive(Clone, Debug)]
-pub(super) struct Group {
-    pub(super) seq: Seq,
-    pub(super) log_time: LogTime,
-    pub(super) epoch: Epoch,
-    pub(super) record_count: u32,
-    pub(super) records: Bytes,
-    pub(super) messages: Option<Messages>,
-}
-
-/// The runs of a commit, and the segment that holds them.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Messages {
-    pub(super) segment: FileNumber,
-    pub(super) segment_bytes: u32,
-    pub(super) max_frame_bytes: u32,
-    pub(super) run_count: u32,
-    pub(super) runs: Bytes,
-}
-
 /// Encodes commits.
 #[derive(Default)]
 pub(super) struct Batch {
@@ -40,6 +20,8 @@ pub(super) struct Batch {
     open: BytesMut,
     /// The space that the commits take in a data directory.
     pub(super) log_bytes: u64,
+    /// The last commit that is not empty.
+    pub(super) changed: Seq,
 }
 
 impl Batch {

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key};
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key, Checksum};
 use reqwest::Url;
 
 use super::{ArchiveError, Result};
@@ -123,7 +123,10 @@ fn bucket(
         ),
         (secret, None) => secret.clone(),
     };
-    let mut builder = AmazonS3Builder::new();
+    // Object Lock requires a checksum. A bulk deletion panics on some responses, which only an unwinding build survives.
+    let mut builder = AmazonS3Builder::new()
+        .with_checksum_algorithm(Checksum::SHA256)
+        .with_disable_bulk_delete(cfg!(panic = "abort"));
     for (name, value) in variables.filter(|(name, value)| name.starts_with("AWS_") && !value.is_empty()) {
         // A session token belongs to the keys in the environment.
         let key = name.to_ascii_lowercase().parse().ok().filter(|key| *key != Key::Token || secret.is_none());

@@ -12,10 +12,14 @@
 
 mod archiver;
 mod batch;
+mod frames;
+mod image;
 mod location;
 mod object;
+mod panics;
 mod reader;
-mod rebuild;
+mod retention;
+mod segment;
 mod shipper;
 mod snapshots;
 mod store;
@@ -29,6 +33,7 @@ use thiserror::Error;
 pub(crate) use self::archiver::{Archiver, Options, start};
 pub use self::location::{Access, Location};
 pub use self::reader::{Archive, Audit, Contents, Downloaded, Point, SnapshotInfo};
+pub(crate) use self::segment::fetch_segment;
 
 /// Why the archive cannot be read or written.
 #[derive(Debug, Error)]
@@ -78,6 +83,11 @@ impl ArchiveError {
             ArchiveError::Missing(name) | ArchiveError::Corrupt { name, .. } => Some(name),
             _ => None,
         }
+    }
+
+    fn unexpected_response() -> ArchiveError {
+        let text = "cannot access the archive: the store sent an unexpected response; check that the endpoint is S3-compatible";
+        ArchiveError::Store(text.to_owned())
     }
 
     fn corrupt(name: &str, problem: impl ToString) -> ArchiveError {

@@ -7,6 +7,7 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::{ArchiveError, Result};
 use crate::engine::export::ImageFile;
+use crate::format::file_header::FileKind;
 use crate::types::LogId;
 
 pub(super) const LOG: &str = "log";
@@ -110,6 +111,21 @@ impl Entry {
     pub(super) fn is_gap(&self) -> bool {
         self.base == self.number
     }
+
+    /// Checks that it can be replayed on a snapshot that has been advanced to `seq`.
+    pub(super) fn check_follows(&self, manifest: &Manifest, seq: u64) -> Result<()> {
+        let corrupt = |problem: &str| Err(ArchiveError::corrupt(&Entry::name(self.number), problem));
+        if self.log != manifest.log {
+            return corrupt("it belongs to another log");
+        }
+        if self.lineage != manifest.lineage || (self.is_gap() && self.last_seq > seq) {
+            return Err(ArchiveError::Gap(seq));
+        }
+        if self.first_seq > seq + 1 {
+            return corrupt(&format!("it starts with seq {} instead of {}", self.first_seq, seq + 1));
+        }
+        Ok(())
+    }
 }
 
 /// What the name of a snapshot's manifest says. Later snapshots are greater.
@@ -155,18 +171,45 @@ pub(super) struct StoredFile {
     pub(super) file_bytes: u64,
     /// The seq of the snapshot that uploaded it, and a random id of that upload.
     pub(super) upload: (u64, u64),
+    /// It was corrupt on the node, and the archive had no valid copy.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_corrupt: bool,
 }
 
 impl StoredFile {
+    pub(super) fn new(file: &ImageFile, upload: (u64, u64)) -> StoredFile {
+        StoredFile {
+            name: file.name.clone(),
+            bytes: file.bytes,
+            file_bytes: file.file_bytes,
+            upload,
+            is_corrupt: false,
+        }
+    }
+
+    pub(super) fn is_index(&self) -> bool {
+        self.name.ends_with(".idx")
+    }
+
+    /// Whether it is a segment or index that no commit after its snapshot changes.
+    pub(super) fn is_finished_in(&self, manifest: &Manifest) -> bool {
+        matches!(self.image_file().identity(), Some((FileKind::Segment, number)) if number.0 < manifest.last_segment)
+    }
+
+    /// The name of its parts, without their numbers.
+    pub(super) fn stem(&self) -> String {
+        let ((seq, id), file) = (self.upload, self.name.rsplit('/').next().unwrap_or_default());
+        format!("{FILES}/{seq:020}-{id:016x}-{file}")
+    }
+
     pub(super) fn image_file(&self) -> ImageFile {
         ImageFile::new(self.name.clone(), self.bytes, self.file_bytes)
     }
 
     /// The name of each part, with its position in the file.
     pub(super) fn parts(&self) -> impl Iterator<Item = (String, u64)> {
-        let ((seq, id), file) = (self.upload, self.name.rsplit('/').next().unwrap_or_default());
-        (0..self.bytes.div_ceil(PART_BYTES))
-            .map(move |part| (format!("{FILES}/{seq:020}-{id:016x}-{file}.{part}"), part * PART_BYTES))
+        let stem = self.stem();
+        (0..self.bytes.div_ceil(PART_BYTES)).map(move |part| (format!("{stem}.{part}"), part * PART_BYTES))
     }
 
     /// The seq of the snapshot that uploaded a part.
@@ -179,4 +222,16 @@ impl StoredFile {
 #[derive(Serialize, Deserialize)]
 pub(super) struct Part {
     pub(super) bytes: u64,
+}
+
+impl Part {
+    /// Verifies a part, and returns its contents with the trailing zeros.
+    pub(super) fn contents(name: &str, object: Bytes) -> Result<Vec<u8>> {
+        let (part, body): (Part, _) = decode(name, &object)?;
+        // Without another reference, the buffer is reused.
+        drop(object);
+        let mut contents = Vec::from(body);
+        contents.resize(part.bytes.min(PART_BYTES) as usize, 0);
+        Ok(contents)
+    }
 }

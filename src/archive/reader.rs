@@ -5,14 +5,15 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use super::object::{self, Entry, FILES, LOG, Manifest, PART_BYTES, Part, SNAPSHOTS, SnapshotId};
-use super::rebuild::Rebuild;
+use super::object::{self, Entry, FILES, LOG, Manifest, Part, SNAPSHOTS, SnapshotId, StoredFile};
 use super::snapshots::readable;
 use super::store::Store;
 use super::{ArchiveError, Location, Result, batch};
 use crate::engine::Layout;
 use crate::engine::export::Import;
-use crate::io::{OsFs, create_data_dir};
+use crate::engine::rebuild::Rebuild;
+use crate::io::background::link_new;
+use crate::io::{Fs as _, OsFs, create_data_dir};
 use crate::types::{Epoch, FileNumber, Seq, WallTime};
 
 /// A commit is assumed to be durable this long after its time.
@@ -22,12 +23,22 @@ const COMMIT_MARGIN_US: u64 = 10_000_000;
 type Progress<'a> = &'a dyn Fn(u64, u64);
 
 impl Store {
+    /// What `parse` makes of the names in a folder, in order.
+    fn parsed<T: Ord>(
+        &self,
+        folder: &str,
+        after: Option<&str>,
+        parse: fn(&str) -> Option<T>,
+    ) -> Result<Vec<T>> {
+        let parsed = self.names(folder, after).filter_map(|name| name.map(|name| parse(&name)).transpose());
+        let mut parsed = parsed.collect::<Result<Vec<T>>>()?;
+        parsed.sort_unstable();
+        Ok(parsed)
+    }
+
     /// The snapshots, oldest first.
     pub(super) fn snapshots(&self) -> Result<Vec<SnapshotId>> {
-        let mut ids: Vec<_> =
-            self.list(SNAPSHOTS, None)?.iter().filter_map(|object| SnapshotId::parse(&object.name)).collect();
-        ids.sort_unstable();
-        Ok(ids)
+        self.parsed(SNAPSHOTS, None, SnapshotId::parse)
     }
 
     /// A snapshot's manifest and superblock.
@@ -36,9 +47,16 @@ impl Store {
     }
 
     /// The numbers of the log objects from `first` on.
-    pub(super) fn entries_from(&self, first: u64) -> Result<Vec<u64>> {
-        let listed = self.list(LOG, first.checked_sub(1).map(Entry::name).as_deref())?;
-        Ok(listed.iter().filter_map(|object| Entry::number_in(&object.name)).collect())
+    fn entries_from(&self, first: u64) -> Result<Vec<u64>> {
+        self.parsed(LOG, first.checked_sub(1).map(Entry::name).as_deref(), Entry::number_in)
+    }
+
+    /// Whether the log ends with this object. Listing a directory would read all its names.
+    pub(super) fn ends_with(&self, number: u64) -> Result<bool> {
+        Ok(match self.is_directory() {
+            true => !self.exists(&Entry::name(number + 1))? && self.exists(&Entry::name(number))?,
+            false => self.entries_from(number)? == [number],
+        })
     }
 
     /// The last readable log object, and the number of the next one to write.
@@ -144,7 +162,7 @@ impl Archive {
     /// # Errors
     /// The directory does not exist, or the client cannot be set up.
     pub fn open(location: &Location) -> Result<Archive> {
-        Ok(Archive { store: Store::open(location)?, url: location.to_string() })
+        Ok(Archive { store: Store::open_for_command(location)?, url: location.to_string() })
     }
 
     /// The snapshots, the last readable log object and the number after the last.
@@ -174,10 +192,9 @@ impl Archive {
             objects: 0,
             bytes: 0,
         };
-        for folder in [LOG, SNAPSHOTS, FILES] {
-            let listed = self.store.list(folder, None)?;
-            contents.objects += listed.len() as u64;
-            contents.bytes += listed.iter().map(|object| object.bytes).sum::<u64>();
+        for object in [LOG, SNAPSHOTS, FILES].into_iter().flat_map(|folder| self.store.list(folder, None)) {
+            contents.bytes += object?.bytes;
+            contents.objects += 1;
         }
         Ok(contents)
     }
@@ -219,6 +236,7 @@ impl Archive {
     /// Builds a data directory from a snapshot and the commits after it. If a snapshot is damaged, it uses the one before.
     ///
     /// The directory has the identity of the source and must not be served: `combctl restore` makes a safe copy of it.
+    /// To resume after a failure, remove its superblock if it has one, and call this again.
     ///
     /// # Errors
     /// No usable snapshot precedes the point, or the store or the directory cannot be accessed.
@@ -247,6 +265,8 @@ impl Archive {
             };
             let seq = rebuild.seq;
             rebuild.finish()?;
+            let (fs, kept) = (OsFs::buffered(), Layout::new(directory).spare_dir());
+            fs.list(&kept)?.iter().try_for_each(|entry| fs.remove(&kept.join(&entry.name)))?;
             let newest = snapshots.last().unwrap_or(id);
             return Ok(Downloaded {
                 seq,
@@ -273,21 +293,27 @@ impl Archive {
         id: &SnapshotId,
         directory: &Path,
         progress: Progress<'_>,
-    ) -> Result<(Rebuild, Manifest)> {
+    ) -> Result<(Rebuild<OsFs>, Manifest)> {
         let (manifest, superblock) = self.store.manifest(id)?;
         let (fs, layout) = (OsFs::new(directory)?, Layout::new(directory));
-        let files: Vec<_> = manifest.files.iter().map(object::StoredFile::image_file).collect();
-        let mut import = Import::begin(&fs, &layout, files)?;
-        let parts: Vec<String> =
-            manifest.files.iter().flat_map(|file| file.parts().map(|(name, _)| name)).collect();
+        // A complete file that replay does not change gets a second name, under which a later attempt finds it.
+        let kept = |file: &StoredFile| layout.spare_dir().join(file.stem().replace('/', "-"));
+        let (present, wanted): (Vec<_>, Vec<_>) =
+            manifest.files.iter().partition(|file| file.is_finished_in(&manifest) && kept(file).is_file());
+        let mut import = Import::begin(&fs, &layout, wanted.iter().map(|file| file.image_file()).collect())?;
+        present.iter().try_for_each(|file| link_new(&kept(file), &directory.join(&file.name)))?;
+        let parts: Vec<String> = wanted.iter().flat_map(|file| file.parts().map(|(name, _)| name)).collect();
         let total = parts.len() as u64;
         for ((name, data), done) in self.store.get_all(parts).zip(1..) {
-            let (part, body): (Part, _) = object::decode(&name, &data?)?;
+            let contents = Part::contents(&name, data?)?;
             let (index, position) =
                 import.wanted().ok_or_else(|| ArchiveError::corrupt(&name, "it is too long"))?;
-            let mut chunk = Vec::from(body);
-            chunk.resize(part.bytes.min(PART_BYTES) as usize, 0);
-            import.write(index, position, &chunk)?;
+            import.write(index, position, &contents)?;
+            let complete = wanted.get(index).filter(|file| position + contents.len() as u64 == file.bytes);
+            if let Some(file) = complete.filter(|file| file.is_finished_in(&manifest)) {
+                // On a file system without hard links, a later attempt downloads it again.
+                let _ = link_new(&directory.join(&file.name), &kept(file));
+            }
             progress(done, total);
         }
         import.finish(&superblock)?;
@@ -296,7 +322,7 @@ impl Archive {
 
     fn replay(
         &self,
-        rebuild: &mut Rebuild,
+        rebuild: &mut Rebuild<OsFs>,
         manifest: &Manifest,
         numbers: std::ops::Range<u64>,
         point: Point,
@@ -309,17 +335,7 @@ impl Archive {
                 break;
             }
             let (entry, body): (Entry, _) = object::decode(&name, &data?)?;
-            if entry.log != manifest.log {
-                return Err(ArchiveError::corrupt(&name, "it belongs to another log"));
-            }
-            if entry.lineage != manifest.lineage || (entry.is_gap() && entry.last_seq > rebuild.seq.0) {
-                return Err(ArchiveError::Gap(rebuild.seq.0));
-            }
-            if entry.first_seq > rebuild.seq.next().0 {
-                let problem =
-                    format!("it starts with seq {} instead of {}", entry.first_seq, rebuild.seq.next());
-                return Err(ArchiveError::corrupt(&name, problem));
-            }
+            entry.check_follows(manifest, rebuild.seq.0)?;
             for group in batch::decode(&entry, body)? {
                 if group.seq > rebuild.seq && group.seq <= last {
                     rebuild.append(&group)?;

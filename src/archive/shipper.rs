@@ -47,6 +47,8 @@ pub(super) struct Shipper<'a> {
     writer: u64,
     /// The last log object and the place after its last commit.
     end: Option<(Entry, Position)>,
+    /// The place after the empty commits that follow `end`.
+    covered: Option<Position>,
     next_check_us: u64,
     /// A watermark and the boot time at which it was current. The lag counts from the latest one that is archived.
     milestone: (Seq, u64),
@@ -55,7 +57,16 @@ pub(super) struct Shipper<'a> {
 impl<'a> Shipper<'a> {
     pub(super) fn new(shared: &'a Shared, files: LogFiles, pin: Pin) -> Shipper<'a> {
         let milestone = (shared.watermark(), shared.clock.boot_us());
-        Shipper { shared, files, pin, writer: entropy::random_u64(), end: None, next_check_us: 0, milestone }
+        Shipper {
+            shared,
+            files,
+            pin,
+            writer: entropy::random_u64(),
+            end: None,
+            covered: None,
+            next_check_us: 0,
+            milestone,
+        }
     }
 
     pub(super) fn run(mut self) {
@@ -83,7 +94,7 @@ impl<'a> Shipper<'a> {
                     _ => break,
                 },
             };
-            control = shared.wait(pause, |control| control.is_finishing);
+            control = shared.wait(pause, |now| now.is_finishing || now.wanted_seq != control.wanted_seq);
         }
         shared.update(|control| control.is_shipped = true);
     }
@@ -140,7 +151,7 @@ impl<'a> Shipper<'a> {
             _ => self.synchronize(store)?,
         };
         let (time_us, watermark) = (self.shared.clock.wall_us(), self.shared.watermark());
-        if watermark <= position.seq {
+        if watermark <= position.seq || self.defer(position, watermark) {
             return Ok(false);
         }
         self.renew_pin();
@@ -160,17 +171,32 @@ impl<'a> Shipper<'a> {
             log_bytes: head.log_bytes + batch.log_bytes,
             ..head
         };
+        self.shared.update(|control| control.changed_seq = control.changed_seq.max(batch.changed.0));
         self.append(store, entry, after, batch.into_parts())?;
         Ok(after.seq < watermark)
+    }
+
+    /// Whether the waiting commits are all empty and can wait for the next upload. They wait only until their cursor file is
+    /// full, because the next leader must find the last archived commit in its own files.
+    fn defer(&mut self, archived: Position, watermark: Seq) -> bool {
+        let control = self.shared.control();
+        if control.is_finishing || control.wanted_seq > archived.seq.0 {
+            return false;
+        }
+        let skipped = self.files.skip_empty(self.covered.unwrap_or(archived), watermark);
+        skipped.inspect(|position| self.cover(*position)).is_some()
+    }
+
+    fn cover(&mut self, position: Position) {
+        self.covered = Some(position);
+        self.shared.publish(|meters| meters.covered_seq.set(position.seq.0));
     }
 
     /// Finds the end of the archive and checks that this node can continue it.
     fn synchronize(&mut self, store: &Store) -> Result<(Entry, Position), Failure> {
         let began_us = self.shared.clock.boot_us();
         let end = match self.end {
-            Some((head, position)) if store.entries_from(head.number)? == [head.number] => {
-                self.adopt(head, position)
-            }
+            Some((head, position)) if store.ends_with(head.number)? => self.adopt(head, position),
             _ => self.find_end(store)?,
         };
         self.next_check_us = began_us + CHECK_INTERVAL_US;
@@ -188,6 +214,7 @@ impl<'a> Shipper<'a> {
             self.set_conflict_hint(false);
             // The archive may have been emptied while this node was writing to it.
             self.shared.publish(|meters| meters.snapshot_entry.set(0));
+            self.shared.update(|control| control.resets += 1);
             return self.write_gap(store, None, 1, 1);
         };
         if head.log != fingerprint(self.files.log) {
@@ -219,6 +246,7 @@ impl<'a> Shipper<'a> {
             }
         };
         if lineage == head.lineage && next == head.number + 1 {
+            self.shared.update(|control| control.changed_seq = head.last_seq);
             return Ok(self.adopt(head, position));
         }
         self.write_gap(store, Some(&head), next, lineage)
@@ -279,6 +307,9 @@ impl<'a> Shipper<'a> {
             meters.base_entry.set(head.base);
             meters.archived_seq.set(head.last_seq);
         });
+        if self.end.is_none_or(|(known, _)| known != head) {
+            self.cover(position);
+        }
         self.shared.update(|control| control.head = Some(head));
         *self.end.insert((head, position))
     }
@@ -292,7 +323,7 @@ impl<'a> Shipper<'a> {
 
     fn note_progress(&mut self) {
         let (now_us, watermark) = (self.shared.clock.boot_us(), self.shared.watermark());
-        let Some((_, position)) = self.end.filter(|(_, position)| position.seq >= self.milestone.0) else {
+        let Some(position) = self.covered.filter(|position| position.seq >= self.milestone.0) else {
             return;
         };
         let current_us = if position.seq >= watermark { now_us } else { self.milestone.1 };

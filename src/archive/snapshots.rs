@@ -6,8 +6,10 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::archiver::{Control, RETRY_PAUSE, Shared, Task};
-use super::object::{Entry, FILES, LOG, Manifest, PART_BYTES, Part, SnapshotId, StoredFile};
-use super::store::{Store, TEMPORARY};
+use super::image::Image;
+use super::object::{Entry, FILES, Manifest, Part, SnapshotId, StoredFile};
+use super::retention::Retention;
+use super::store::Store;
 use super::tail::LogFiles;
 use super::{ArchiveError, Result};
 use crate::engine::export::{Export, ImageFile};
@@ -26,8 +28,21 @@ const LIST_INTERVAL_US: u64 = 60_000_000;
 /// The maximum pause after repeated failures. Each attempt reads the checkpoint again.
 const MAX_PAUSE: Duration = Duration::from_secs(60);
 
-/// The age at which an unfinished object of a directory archive is deleted.
-const TEMPORARY_SECONDS: i64 = 3600;
+/// When a task that failed is tried again.
+#[derive(Default)]
+struct Backoff {
+    pause: Duration,
+    until_us: u64,
+}
+
+impl Backoff {
+    fn record(&mut self, shared: &Shared, task: Task, problem: Option<Problem>) {
+        self.pause =
+            problem.as_ref().map_or(Duration::ZERO, |_| (self.pause * 2).clamp(RETRY_PAUSE, MAX_PAUSE));
+        self.until_us = shared.clock.boot_us() + self.pause.as_micros() as u64;
+        shared.report(task, problem);
+    }
+}
 
 pub(super) struct Snapshots<'a> {
     shared: &'a Shared,
@@ -37,32 +52,49 @@ pub(super) struct Snapshots<'a> {
     /// The newest snapshot, if its manifest is readable.
     newest: Option<(SnapshotId, Manifest)>,
     next_list_us: u64,
+    /// `Control::resets` when the snapshots were listed.
+    resets: u64,
+    retention: Retention,
+    /// The corrupt file that stopped the last snapshot. The next one checks it before it uploads anything.
+    suspect: Option<String>,
 }
 
 impl<'a> Snapshots<'a> {
     pub(super) fn new(shared: &'a Shared, files: LogFiles) -> Snapshots<'a> {
-        Snapshots { shared, files, listed: Vec::new(), newest: None, next_list_us: 0 }
+        Snapshots {
+            shared,
+            files,
+            listed: Vec::new(),
+            newest: None,
+            next_list_us: 0,
+            resets: 0,
+            retention: Retention::default(),
+            suspect: None,
+        }
     }
 
     pub(super) fn run(mut self) {
         let (shared, mut store) = (self.shared, None);
-        let mut pause = Duration::ZERO;
+        let (mut snapshots, mut expiries) = (Backoff::default(), Backoff::default());
         loop {
-            let control = shared.wait(pause, |control| control.is_shipped);
+            let control = shared.wait(TICK, |control| control.is_shipped);
             if control.is_stopped {
                 return;
             }
-            let result = control.head.map(|head| {
+            let now_us = shared.clock.boot_us();
+            if let Some(head) = control.head.filter(|_| control.is_shipped || now_us >= snapshots.until_us) {
                 let opened =
-                    store.take().map_or_else(|| Store::open_for_writing(&shared.options.location), Ok)?;
-                self.step(store.insert(opened), &head, &control)
-            });
-            pause = match &result {
-                Some(Err(_)) => (pause * 2).clamp(RETRY_PAUSE, MAX_PAUSE),
-                _ => TICK,
-            };
-            if let Some(result) = result {
-                shared.report(Task::Snapshots, result.err().map(problem));
+                    store.take().map_or_else(|| Store::open_for_writing(&shared.options.location), Ok);
+                let result = opened.and_then(|opened| self.step(store.insert(opened), &head, &control));
+                snapshots.record(
+                    shared,
+                    Task::Snapshots,
+                    result.err().map(problem).or_else(|| self.corruption()),
+                );
+            }
+            let may_expire = control.head.is_some() && !control.is_finishing && now_us >= expiries.until_us;
+            if let Some(store) = store.as_ref().filter(|_| may_expire) {
+                expiries.record(shared, Task::Retention, self.expire(store).err().map(expiry_problem));
             }
             if control.is_shipped {
                 return;
@@ -71,18 +103,19 @@ impl<'a> Snapshots<'a> {
     }
 
     fn step(&mut self, store: &Store, head: &Entry, control: &Control) -> Result<()> {
-        if self.shared.clock.boot_us() >= self.next_list_us || self.shared.meters().snapshot_entry.get() == 0
-        {
+        if self.shared.clock.boot_us() >= self.next_list_us || self.resets != control.resets {
             self.list(store)?;
+            self.resets = control.resets;
         }
         let limits = &self.shared.options.limits;
         let is_due = match &self.newest {
             Some((id, manifest)) if id.entry > head.base => {
                 let age = Duration::from_micros(self.shared.clock.wall_us().abs_diff(id.time_us));
                 let is_large = head.log_bytes.saturating_sub(manifest.log_bytes) >= limits.snapshot_bytes;
+                let has_changed = control.changed_seq > id.seq || self.corruption().is_some();
                 !control.is_finishing
-                    && head.last_seq > id.seq
-                    && (age >= limits.snapshot_interval || is_large)
+                    && ((has_changed && age >= limits.snapshot_interval)
+                        || (head.last_seq > id.seq && is_large))
             }
             _ => true,
         };
@@ -91,7 +124,20 @@ impl<'a> Snapshots<'a> {
             self.take(store, head)?;
             self.list(store)?;
         }
-        if control.is_finishing { Ok(()) } else { self.expire(store) }
+        Ok(())
+    }
+
+    fn corrupt_files(&self) -> impl Iterator<Item = &str> {
+        let files = self.newest.iter().flat_map(|(_, manifest)| &manifest.files);
+        files.filter(|file| file.is_corrupt).map(|file| file.name.as_str())
+    }
+
+    /// The problem that lasts while the newest snapshot has a corrupt file.
+    fn corruption(&self) -> Option<Problem> {
+        let name = self.corrupt_files().next()?;
+        Some(Problem::failure(format!(
+            "{name} was already corrupt when it was archived, so a restore is incomplete; run `combctl verify` on this node"
+        )))
     }
 
     fn list(&mut self, store: &Store) -> Result<()> {
@@ -101,6 +147,9 @@ impl<'a> Snapshots<'a> {
                 Some(id) => readable(store.manifest(id))?.map(|(manifest, _)| (*id, manifest)),
                 None => None,
             };
+            if let Some(problem) = self.corruption() {
+                self.shared.report(Task::Snapshots, Some(problem));
+            }
         }
         let newest = self.newest.as_ref().map(|(id, _)| id);
         self.shared.publish(|meters| {
@@ -112,9 +161,8 @@ impl<'a> Snapshots<'a> {
     }
 
     /// Uploads an image that is not older than `head`.
-    fn take(&self, store: &Store, head: &Entry) -> Result<()> {
+    fn take(&mut self, store: &Store, head: &Entry) -> Result<()> {
         let (shared, LogFiles { fs, layout, .. }) = (self.shared, &self.files);
-        let reusable = self.reusable(store, head)?;
         let export = Export::take(fs, layout, shared.status.pins(), || shared.watermark())?;
         let id = SnapshotId { seq: export.seq.0, entry: head.number + 1, time_us: shared.clock.wall_us() };
         let image_bytes: u64 = export.files.iter().map(|file| file.file_bytes).sum();
@@ -124,79 +172,105 @@ impl<'a> Snapshots<'a> {
             let last = identities.iter().rfind(|(of, _)| *of == kind);
             export.pin.release_after(kind, last.map_or(FileNumber(0), |(_, number)| *number));
         }
-        let (upload, mut files) = ((id.seq, entropy::random_u64()), Vec::new());
+        let (image, upload) = (Image { files: &self.files, export }, (id.seq, entropy::random_u64()));
+        let export = &image.export;
+        for (index, file) in export.files.iter().enumerate() {
+            if self.suspect.as_ref() == Some(&file.name)
+                && self.has_valid_copy(&file.name, head)
+                && !image.read(index, &StoredFile::new(file, upload), |_, _| Ok(()))?
+            {
+                return Err(corrupt_source(&file.name));
+            }
+        }
+        self.suspect = None;
+        let (mut reusable, mut files) = (self.reusable(store, head)?, Vec::new());
         for ((index, file), (kind, number)) in export.files.iter().enumerate().zip(identities) {
             export.pin.release_before(kind, number);
             if kind != FileKind::Checkpoint {
                 export.pin.release(FileKind::Checkpoint);
             }
-            if let Some(stored) = reusable.get(file.name.as_str()).filter(|_| number < export.last_segment) {
-                files.push(StoredFile::clone(stored));
+            if let Some(stored) = reusable.remove(&file.name).filter(|_| number < export.last_segment) {
+                files.push(stored);
                 continue;
             }
-            let stored = StoredFile {
-                name: file.name.clone(),
-                bytes: file.bytes,
-                file_bytes: file.file_bytes,
-                upload,
-            };
-            for (name, position) in stored.parts() {
-                self.upload_part(
-                    store,
-                    &export,
-                    &name,
-                    &export.read(fs, index, position, PART_BYTES as usize)?,
-                )?;
+            let stored = StoredFile::new(file, upload);
+            match image.read(index, &stored, |name, data| self.upload_part(store, export, name, data))? {
+                true => files.push(stored),
+                // A restore rebuilds an index.
+                false if stored.is_index() => {}
+                false if self.has_valid_copy(&file.name, head) => {
+                    return Err(corrupt_source(self.suspect.insert(stored.name)));
+                }
+                // Without this snapshot, the valid files could not be restored either.
+                false => files.push(StoredFile { is_corrupt: true, ..stored }),
             }
-            files.push(stored);
         }
-        let (last_segment, superblock) = (export.last_segment.0, export.superblock.clone());
-        drop(export);
-        self.await_log(&id, head)?;
-        // Retention may already have deleted the parts of a snapshot that another one has overtaken.
-        if store.snapshots()?.last().is_some_and(|newest| newest.seq > id.seq) {
-            return Ok(());
-        }
+        let (last_segment, superblock) = (export.last_segment.0, Bytes::from(export.superblock.clone()));
+        drop(image);
         let manifest =
             Manifest { log: head.log, lineage: head.lineage, log_bytes: head.log_bytes, last_segment, files };
-        shared.upload(store, &id.name(), &manifest, vec![superblock.into()])?;
-        tracing::info!(seq = id.seq, "archived a snapshot");
-        Ok(())
+        self.await_log(&id, head)?;
+        let deadline_us = shared.clock.boot_us() + MAX_PAUSE.as_micros() as u64;
+        let publish = || {
+            // Retention may already have deleted the parts of a snapshot that another one has overtaken.
+            if store.snapshots()?.last().is_none_or(|newest| newest.seq <= id.seq) {
+                shared.upload(store, &id.name(), &manifest, vec![superblock.clone()])?;
+                tracing::info!(seq = id.seq, "archived a snapshot");
+            }
+            Ok(())
+        };
+        self.repeat(publish, || shared.clock.boot_us() >= deadline_us)
+    }
+
+    /// Whether the newest snapshot and the log after it hold the valid contents of a file.
+    fn has_valid_copy(&self, name: &str, head: &Entry) -> bool {
+        self.newest.as_ref().is_some_and(|(id, _)| id.entry > head.base)
+            && self.corrupt_files().all(|corrupt| corrupt != name)
     }
 
     /// The finished segments and index files of the previous snapshot whose parts all exist. Another node may have
     /// uploaded them: within one lineage, a finished segment has the same messages at the same positions on every node.
-    fn reusable(&self, store: &Store, head: &Entry) -> Result<HashMap<&str, &StoredFile>> {
+    fn reusable(&self, store: &Store, head: &Entry) -> Result<HashMap<String, StoredFile>> {
         let Some((_, previous)) =
             self.newest.as_ref().filter(|(_, previous)| previous.lineage == head.lineage)
         else {
             return Ok(HashMap::new());
         };
-        let present: HashSet<String> =
-            store.list(FILES, None)?.into_iter().map(|object| object.name).collect();
-        let is_reusable = |file: &&StoredFile| {
-            let identity = file.image_file().identity();
-            identity
-                .is_some_and(|(kind, number)| kind == FileKind::Segment && number.0 < previous.last_segment)
-                && file.parts().all(|(name, _)| present.contains(&name))
-        };
-        Ok(previous.files.iter().filter(is_reusable).map(|file| (file.name.as_str(), file)).collect())
+        let finished = previous.files.iter().filter(|file| file.is_finished_in(previous) && !file.is_corrupt);
+        let mut missing: HashSet<String> =
+            finished.clone().flat_map(|file| file.parts().map(|(name, _)| name)).collect();
+        if store.is_directory() {
+            missing.retain(|name| !store.exists(name).unwrap_or(false));
+        } else if let Some(first) = finished.clone().map(StoredFile::stem).min() {
+            for name in store.names(FILES, Some(&first)) {
+                missing.remove(&name?);
+            }
+        }
+        let complete = finished.filter(|file| file.parts().all(|(name, _)| !missing.contains(&name)));
+        Ok(complete.map(|file| (file.name.clone(), file.clone())).collect())
     }
 
-    /// Repeats a failed upload while the image is pinned, so that a short outage does not restart a large snapshot.
     fn upload_part(&self, store: &Store, export: &Export, name: &str, data: &Bytes) -> Result<()> {
         let blocks = data.chunks(BLOCK_BYTES).rposition(|block| !is_blank(block)).map_or(0, |last| last + 1);
         let (header, body) = (Part { bytes: data.len() as u64 }, data.slice(..blocks * BLOCK_BYTES));
+        self.repeat(
+            || self.shared.upload(store, name, &header, vec![body.clone()]),
+            || export.pin.is_revoked(),
+        )
+    }
+
+    /// Repeats a failed upload, so that a short outage does not restart a large snapshot.
+    fn repeat(&self, upload: impl Fn() -> Result<()>, is_too_late: impl Fn() -> bool) -> Result<()> {
         loop {
-            match self.shared.upload(store, name, &header, vec![body.clone()]) {
+            match upload() {
                 // The name is unique, so the object is from an attempt whose response was lost.
                 Ok(()) | Err(ArchiveError::Exists(_)) => {
-                    self.shared.report(Task::Snapshots, None);
+                    self.shared.report(Task::Snapshots, self.corruption());
                     return Ok(());
                 }
                 Err(error) => {
                     let control = self.shared.control();
-                    if control.is_stopped || control.is_shipped || export.pin.is_revoked() {
+                    if control.is_stopped || control.is_shipped || is_too_late() {
                         return Err(error);
                     }
                     self.shared.report(Task::Snapshots, Some(problem(error)));
@@ -208,6 +282,7 @@ impl<'a> Snapshots<'a> {
 
     /// Waits until the archive's log has reached the snapshot. A node whose history has diverged never gets that far.
     fn await_log(&self, id: &SnapshotId, since: &Entry) -> Result<()> {
+        self.shared.update(|control| control.wanted_seq = id.seq);
         let reached = |control: &Control| control.head.filter(|head| head.last_seq >= id.seq);
         loop {
             let control =
@@ -215,59 +290,42 @@ impl<'a> Snapshots<'a> {
             match reached(&control) {
                 Some(head) if head.lineage == since.lineage && head.number >= since.number => return Ok(()),
                 None if !control.is_shipped && !control.is_stopped => {}
-                _ => return Err(ArchiveError::Store("the archive's log does not lead to it".to_owned())),
+                _ => {
+                    return Err(ArchiveError::Store(
+                        "the archived commits do not reach the snapshot; it will be taken again".to_owned(),
+                    ));
+                }
             }
         }
     }
 
-    /// Keeps the newest snapshot that is older than the retention period, and everything after it.
     fn expire(&mut self, store: &Store) -> Result<()> {
         let now_us = self.shared.clock.wall_us();
         let cutoff_us = now_us.saturating_sub(self.shared.options.limits.retention.as_micros() as u64);
-        let old = self.listed.iter().take_while(|id| id.time_us <= cutoff_us).count();
-        if old < 2 {
+        if !self.retention.is_due(&self.listed, cutoff_us) {
             return Ok(());
         }
-        // Another leader may have added snapshots that refer to old files.
-        let listed = store.snapshots()?;
-        let Some(oldest) = self.listed.get(old - 1).filter(|id| listed.contains(id)) else {
-            return self.list(store);
-        };
-        let (expired, kept): (Vec<SnapshotId>, Vec<_>) = listed.into_iter().partition(|id| id < oldest);
-        let mut needed = HashSet::new();
-        for id in &kept {
-            let files = readable(store.manifest(id))?.into_iter().flat_map(|(manifest, _)| manifest.files);
-            files.for_each(|file| needed.extend(file.parts().map(|(name, _)| name)));
-        }
-        store.delete(expired.iter().map(SnapshotId::name).collect())?;
-        // The object before the first needed one stays, because it may be the last.
-        let first_entry = kept.iter().map(|id| id.entry.saturating_sub(1)).min().unwrap_or(0);
-        // Parts with a later seq may belong to a snapshot that is being uploaded.
-        let newest_seq = kept.last().map_or(0, |id| id.seq);
-        let mut obsolete = store.list(LOG, None)?;
-        obsolete.retain(|object| Entry::number_in(&object.name).is_some_and(|number| number < first_entry));
-        obsolete.extend(store.list(FILES, None)?.into_iter().filter(|object| {
-            StoredFile::seq_in(&object.name).is_some_and(|seq| seq < newest_seq)
-                && !needed.contains(&object.name)
-        }));
-        if self.shared.options.location.directory().is_some() {
-            let before = (now_us / 1_000_000) as i64 - TEMPORARY_SECONDS;
-            obsolete.extend(
-                store.list(TEMPORARY, None)?.into_iter().filter(|object| object.modified_seconds < before),
-            );
-        }
-        tracing::info!(
-            snapshots = expired.len(),
-            objects = obsolete.len(),
-            "deleting expired archive objects"
-        );
-        store.delete(obsolete.into_iter().map(|object| object.name).collect())?;
+        self.retention.expire(store, cutoff_us, now_us)?;
         self.list(store)
     }
 }
 
+fn corrupt_source(name: &str) -> ArchiveError {
+    ArchiveError::Invalid(format!(
+        "{name} is corrupt on this node, so the archive keeps its earlier snapshot and all commits since; \
+         run `combctl verify`, and repair the node or restore it from the archive"
+    ))
+}
+
 fn problem(error: ArchiveError) -> Problem {
-    Problem::failure(format!("cannot write or expire a snapshot: {error}"))
+    Problem::failure(format!("cannot write a snapshot: {error}"))
+}
+
+fn expiry_problem(error: ArchiveError) -> Problem {
+    Problem::failure(format!(
+        "cannot delete expired objects: {error}; uploads continue. Check the permission to delete, and that \
+         archive.retention_seconds is not shorter than a retention lock of the store"
+    ))
 }
 
 /// `None` if the object is missing or corrupt.

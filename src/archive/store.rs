@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{StreamExt as _, stream};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path as ObjectPath;
 use object_store::prefix::PrefixStore;
@@ -16,16 +16,39 @@ use tokio::runtime::Runtime;
 
 use super::location::{Backend, Location};
 use super::object::{FILES, LOG, SNAPSHOTS};
+use super::panics::contain;
 use super::transport::Connector;
 use super::{ArchiveError, Result};
-use crate::io::background::link_new;
+use crate::engine::index_file::remove_if_there;
+use crate::io::background::{link_new, sleep};
 use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, OsFs, create_data_dir, entropy};
 
 /// The folder for unfinished objects of a directory archive.
 pub(super) const TEMPORARY: &str = "tmp";
 
-/// Objects that are downloaded at the same time.
-const DOWNLOADS: usize = 8;
+/// How a store is used.
+#[derive(Clone, Copy)]
+struct Policy {
+    /// Objects that are downloaded at the same time.
+    downloads: usize,
+    /// The limits for repeating one request.
+    retries: usize,
+    retry_timeout: Duration,
+}
+
+/// The daemon reports a failure soon, and then repeats the step itself.
+const DAEMON: Policy = Policy { downloads: 2, retries: 3, retry_timeout: Duration::from_secs(15) };
+
+/// A command waits for throttling and short outages to end.
+const COMMAND: Policy = Policy { downloads: 8, retries: 1000, retry_timeout: Duration::from_secs(120) };
+
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
+
+/// The time allowed for the next entry of a listing. It ends a series of empty pages.
+const LIST_TIMEOUT: Duration = Duration::from_secs(180);
+
+/// The maximum number of keys in one S3 deletion.
+const DELETE_BATCH: usize = 1000;
 
 /// The size of the buffer for direct writes. It fits into the processor's cache.
 const WRITE_BYTES: usize = 512 << 10;
@@ -42,27 +65,36 @@ pub(super) struct Store {
     /// Set for a directory archive that was opened for writing.
     directory: Option<(PathBuf, OsFs)>,
     runtime: Runtime,
+    policy: Policy,
 }
 
 impl Store {
-    /// Opens an archive for reading.
+    /// Opens an archive for reading in the daemon.
     pub(super) fn open(location: &Location) -> Result<Store> {
+        Store::new(location, DAEMON)
+    }
+
+    pub(super) fn open_for_command(location: &Location) -> Result<Store> {
+        Store::new(location, COMMAND)
+    }
+
+    fn new(location: &Location, policy: Policy) -> Result<Store> {
         let objects: Arc<dyn ObjectStore> = match &location.0 {
             Backend::Directory(path) if !path.is_dir() => {
                 return Err(ArchiveError::Invalid(format!("{} is not a directory", path.display())));
             }
             Backend::Directory(path) => Arc::new(LocalFileSystem::new_with_prefix(path).map_err(failure)?),
             Backend::S3 { prefix, builder, .. } => {
-                let backoff =
-                    BackoffConfig { max_backoff: Duration::from_secs(1), ..BackoffConfig::default() };
-                let retry = RetryConfig { backoff, max_retries: 3, retry_timeout: Duration::from_secs(15) };
+                let backoff = BackoffConfig { max_backoff: MAX_BACKOFF, ..BackoffConfig::default() };
+                let retry =
+                    RetryConfig { backoff, max_retries: policy.retries, retry_timeout: policy.retry_timeout };
                 let bucket = builder.clone().with_http_connector(Connector).with_retry(retry).build();
                 Arc::new(PrefixStore::new(bucket.map_err(failure)?, prefix.clone()))
             }
         };
         let runtime =
             tokio::runtime::Builder::new_current_thread().thread_name("archive-io").enable_all().build()?;
-        Ok(Store { objects, directory: None, runtime })
+        Ok(Store { objects, directory: None, runtime, policy })
     }
 
     /// Opens an archive for writing. A directory is created only here, so one that disappears later is an outage.
@@ -77,7 +109,16 @@ impl Store {
         Ok(Store { directory: Some((root.to_owned(), fs)), ..Store::open(location)? })
     }
 
-    /// Stores a new object durably and atomically. Fails with `Exists` if the name is taken.
+    /// Whether this is a directory that was opened for writing.
+    pub(super) fn is_directory(&self) -> bool {
+        self.directory.is_some()
+    }
+
+    fn run<T>(&self, request: impl Future<Output = T>) -> Result<T> {
+        contain(|| self.runtime.block_on(request))
+    }
+
+    /// Stores a new object durably and atomically. Fails with `Exists` only if an object has that name.
     pub(super) fn create(&self, name: &str, parts: &[Bytes]) -> Result<()> {
         if let Some((root, fs)) = &self.directory {
             return create_file(fs, root, name, parts).map_err(|error| match error.kind() {
@@ -86,17 +127,35 @@ impl Store {
             });
         }
         let (path, payload) = (ObjectPath::from(name), PutPayload::from_iter(parts.iter().cloned()));
-        match self.runtime.block_on(self.objects.put_opts(&path, payload, PutMode::Create.into())) {
-            Err(object_store::Error::AlreadyExists { .. }) => Err(ArchiveError::Exists(name.to_owned())),
-            result => result.map(drop).map_err(failure),
+        for pause_ms in [0, 100, 200, 400] {
+            sleep(Duration::from_millis(pause_ms));
+            match self.run(self.objects.put_opts(&path, payload.clone(), PutMode::Create.into()))? {
+                // The library also reports status 409 like this, which means that nothing was stored.
+                Err(object_store::Error::AlreadyExists { .. }) => {
+                    if self.exists(name)? {
+                        return Err(ArchiveError::Exists(name.to_owned()));
+                    }
+                }
+                result => return result.map(drop).map_err(failure),
+            }
+        }
+        Err(ArchiveError::Store(format!(
+            "cannot access the archive: the store rejects {name} as a conflicting write, but does not have it"
+        )))
+    }
+
+    pub(super) fn exists(&self, name: &str) -> Result<bool> {
+        match self.run(self.objects.head(&ObjectPath::from(name)))? {
+            Err(object_store::Error::NotFound { .. }) => Ok(false),
+            result => result.map(|_| true).map_err(failure),
         }
     }
 
     pub(super) fn get(&self, name: &str) -> Result<Bytes> {
-        self.runtime.block_on(self.download(name))
+        self.run(self.download(name))?
     }
 
-    /// Downloads objects in order, several ahead.
+    /// Downloads objects in order, several ahead. Do not continue after a `Store` error.
     pub(super) fn get_all(
         &self,
         names: impl IntoIterator<Item = String>,
@@ -105,8 +164,10 @@ impl Store {
             let result = self.download(&name).await;
             (name, result)
         });
-        let mut downloads = Box::pin(downloads.buffered(DOWNLOADS));
-        std::iter::from_fn(move || self.runtime.block_on(downloads.next()))
+        let mut downloads = Box::pin(downloads.buffered(self.policy.downloads));
+        std::iter::from_fn(move || {
+            self.run(downloads.next()).unwrap_or_else(|error| Some((String::new(), Err(error))))
+        })
     }
 
     async fn download(&self, name: &str) -> Result<Bytes> {
@@ -117,40 +178,62 @@ impl Store {
         }
     }
 
-    /// The objects of a folder whose names sort after `after`, in order.
-    pub(super) fn list(&self, folder: &str, after: Option<&str>) -> Result<Vec<Listed>> {
-        let folder = ObjectPath::from(folder);
-        let mut listed: Vec<Listed> = self
-            .runtime
-            .block_on(async {
-                let listing = match after {
-                    Some(name) => self.objects.list_with_offset(Some(&folder), &ObjectPath::from(name)),
-                    None => self.objects.list(Some(&folder)),
-                };
-                let listing = listing.map_ok(|object| Listed {
-                    name: object.location.into(),
-                    bytes: object.size,
-                    modified_seconds: object.last_modified.timestamp(),
-                });
-                listing.try_collect().await
-            })
-            .map_err(failure)?;
-        listed.sort_unstable_by(|one, other| one.name.cmp(&other.name));
-        Ok(listed)
+    /// The objects of a folder whose names sort after `after`, fetched page by page. Only a bucket lists them in order.
+    /// Do not continue after an error.
+    pub(super) fn list(
+        &self,
+        folder: &str,
+        after: Option<&str>,
+    ) -> impl Iterator<Item = Result<Listed>> + use<'_> {
+        let (folder, _runtime) = (ObjectPath::from(folder), self.runtime.enter());
+        let mut listing = match after {
+            Some(name) => self.objects.list_with_offset(Some(&folder), &ObjectPath::from(name)),
+            None => self.objects.list(Some(&folder)),
+        };
+        let (mut count, mut seen) = (0_u64, None);
+        let mut next = move || {
+            let next = self.run(async { tokio::time::timeout(LIST_TIMEOUT, listing.next()).await })?;
+            let Some(object) = next.map_err(failure)?.transpose().map_err(failure)? else { return Ok(None) };
+            // A listing whose pages repeat would never end. This is Brent's cycle detection.
+            if seen.as_ref() == Some(&object.location) {
+                return Err(ArchiveError::unexpected_response());
+            }
+            count += 1;
+            if count.is_power_of_two() {
+                seen = Some(object.location.clone());
+            }
+            let modified_seconds = object.last_modified.timestamp();
+            Ok(Some(Listed { name: object.location.into(), bytes: object.size, modified_seconds }))
+        };
+        std::iter::from_fn(move || next().transpose())
     }
 
-    pub(super) fn delete(&self, names: Vec<String>) -> Result<()> {
-        let paths = stream::iter(names).map(|name| Ok(ObjectPath::from(name))).boxed();
-        self.runtime.block_on(async {
+    pub(super) fn names(
+        &self,
+        folder: &str,
+        after: Option<&str>,
+    ) -> impl Iterator<Item = Result<String>> + use<'_> {
+        self.list(folder, after).map(|object| Ok(object?.name))
+    }
+
+    /// Deletes objects, up to the first failure. Those of a directory are deleted in the given order.
+    pub(super) fn delete(&self, names: impl Iterator<Item = Result<String>>) -> Result<()> {
+        let mut names = names.fuse().peekable();
+        if let Some((root, fs)) = &self.directory {
+            return names.try_for_each(|name| remove_if_there(fs, &root.join(name?)).map_err(failure));
+        }
+        while names.peek().is_some() {
+            let batch = names.by_ref().take(DELETE_BATCH).collect::<Result<Vec<_>>>()?;
+            let paths = stream::iter(batch).map(|name| Ok(ObjectPath::from(name))).boxed();
             let mut results = self.objects.delete_stream(paths);
-            while let Some(result) = results.next().await {
+            while let Some(result) = self.run(results.next())? {
                 match result {
                     Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
                     Err(error) => return Err(failure(error)),
                 }
             }
-            Ok(())
-        })
+        }
+        Ok(())
     }
 }
 
@@ -163,8 +246,9 @@ fn create_file(fs: &OsFs, root: &Path, name: &str, parts: &[Bytes]) -> io::Resul
     let published = write_padded(&file, parts).and_then(|()| link_new(&temporary, &path));
     // Retention deletes the file if this fails.
     let _ = fs.remove(&temporary);
-    published?;
-    fs.sync_dir(path.parent().unwrap_or(root))
+    // An existing object may be from an attempt in which this failed.
+    fs.sync_dir(path.parent().unwrap_or(root))?;
+    published
 }
 
 fn write_padded(file: &impl FsFile, parts: &[Bytes]) -> io::Result<()> {
@@ -203,8 +287,10 @@ pub(super) fn failure(error: impl Error + 'static) -> ArchiveError {
         let code = document.split_once("<Code>").and_then(|(_, rest)| rest.split_once('<'));
         text = format!("{before}{}", code.map_or("", |(code, _)| code));
     }
-    ArchiveError::Store(format!(
-        "cannot access the archive: {}",
-        text.trim().chars().take(500).collect::<String>()
-    ))
+    let remedy = match text.ends_with("InvalidObjectState") {
+        true => "; the object is in an offline storage class, so restore it in the bucket first",
+        false => "",
+    };
+    let text: String = text.trim().chars().filter(|c| !c.is_control()).take(500).collect();
+    ArchiveError::Store(format!("cannot access the archive: {text}{remedy}"))
 }

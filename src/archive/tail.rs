@@ -7,12 +7,16 @@ use std::io;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::batch::{Batch, Group, Messages};
+use super::batch::Batch;
 use crate::cursor::read_body;
 use crate::engine::Layout;
 use crate::engine::export::{invalid, open_walk};
+use crate::engine::rebuild::{Group, Messages};
+use crate::format::attribute::timeline::Timeline;
+use crate::format::delta::Deltas;
 use crate::format::file_header::FileKind;
 use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind, MessageRef, body_hash, frame_bytes};
+use crate::format::record::Record;
 use crate::io::{DirectFile, OsFs, ReadAt as _};
 use crate::log::appender::Resume;
 use crate::log::walk::{Found, Walk};
@@ -50,6 +54,13 @@ struct Commit {
 }
 
 impl Commit {
+    /// Whether it records nothing but the time. In a cluster, every read causes such a commit.
+    fn is_empty(&self) -> bool {
+        let is_time =
+            |record| matches!(record, Ok(Record::Attribute(it)) if it.value::<Timeline>().is_some());
+        self.messages.is_none() && Deltas::new(&self.records).records().all(is_time)
+    }
+
     fn digest(&self) -> u64 {
         let messages = self.messages.map_or(0, |messages| messages.body_hash);
         let fields = [self.header.seq.0, self.header.log_time.0, messages].map(u64::to_le_bytes);
@@ -89,10 +100,32 @@ impl LogFiles {
         Ok(start)
     }
 
+    /// The place after `watermark`, if all commits from `at` to it are empty and in the same cursor file.
+    pub(super) fn skip_empty(&self, mut at: Position, watermark: Seq) -> Option<Position> {
+        if at.seq >= watermark {
+            return Some(at);
+        }
+        let mut walk = self.open(FileKind::Cursor, at.cursor_file).ok()?;
+        walk.rewind(at.resume.unwrap_or(walk.beginning()));
+        while at.seq < watermark {
+            let commit =
+                next_commit(&mut walk).ok()?.filter(|it| it.header.seq == at.seq.next() && it.is_empty())?;
+            at = Position {
+                seq: commit.header.seq,
+                resume: Some(walk.resume()),
+                digest: Some(commit.digest()),
+                ..at
+            };
+        }
+        Some(at)
+    }
+
     /// Reads the next commits, at least one and up to `watermark`. Returns them and the place after them.
     pub(super) fn read(&self, from: Position, watermark: Seq) -> io::Result<(Batch, Position)> {
         let (commits, after) = self.read_commits(from, watermark)?;
         let mut batch = Batch::default();
+        batch.changed =
+            commits.iter().rfind(|commit| !commit.is_empty()).map_or(Seq(0), |commit| commit.header.seq);
         let mut segment = None;
         let mut rest = commits.as_slice();
         while !rest.is_empty() {

@@ -97,5 +97,5 @@ fn a_directory_never_replaces_an_object() {
     store.create("log/a", &[large.slice(..5), large.slice(5..)]).unwrap();
     assert!(matches!(store.create("log/a", &["other".into()]), Err(ArchiveError::Exists(_))));
     assert!(store.get("log/a").unwrap().starts_with(&large));
-    assert!(store.list("tmp", None).unwrap().is_empty());
+    assert!(store.list("tmp", None).next().is_none());
 }

@@ -25,6 +25,7 @@ mod pins;
 mod preparation;
 pub mod readers;
 pub(crate) mod reasons;
+pub(crate) mod rebuild;
 pub mod recovery;
 pub mod removal;
 pub(crate) mod replicated;

@@ -12,6 +12,8 @@ pub(crate) struct ArchiveMeters {
     pub(crate) running: Number,
     /// The last commit in the archive that is known to be this node's.
     pub(crate) archived_seq: Number,
+    /// The commits after `archived_seq` up to this one are empty, so a restore loses nothing by lacking them.
+    pub(crate) covered_seq: Number,
     /// The number of the log object with the latest gap; `u64::MAX` until the archive has been read.
     pub(crate) base_entry: Number,
     /// The number of the log object that follows the newest snapshot.
@@ -27,6 +29,7 @@ pub(crate) struct ArchiveMeters {
     pub(crate) gaps: Number,
     pub(crate) commits_problem: ArcSwapOption<Problem>,
     pub(crate) snapshots_problem: ArcSwapOption<Problem>,
+    pub(crate) retention_problem: ArcSwapOption<Problem>,
 }
 
 /// Why the last attempt failed.
@@ -59,6 +62,7 @@ impl ArchiveMeters {
         self.running.set(0);
         self.commits_problem.store(None);
         self.snapshots_problem.store(None);
+        self.retention_problem.store(None);
     }
 
     /// Whether a snapshot follows the latest gap. Without one, the archived commits cannot be restored.
@@ -77,7 +81,7 @@ impl ArchiveMeters {
     /// An upper bound for the age of the oldest commit that a restore would lose.
     pub(crate) fn lag_us(&self, watermark: u64, now_us: u64) -> u64 {
         let since = match self.has_base() {
-            true if self.archived_seq.get() >= watermark => return 0,
+            true if self.covered_seq.get() >= watermark => return 0,
             true => &self.current_us,
             false => &self.restorable_us,
         };
@@ -85,6 +89,8 @@ impl ArchiveMeters {
     }
 
     pub(crate) fn problem(&self) -> Option<Arc<Problem>> {
-        self.commits_problem.load_full().or_else(|| self.snapshots_problem.load_full())
+        [&self.commits_problem, &self.snapshots_problem, &self.retention_problem]
+            .into_iter()
+            .find_map(|slot| slot.load_full())
     }
 }

@@ -1,10 +1,11 @@
-//! Appends archived commits to an imported snapshot, so that ordinary recovery can replay them.
+//! Appends commits from the archive or a Raft log to a copy of a data directory, so that ordinary recovery can replay them.
 //!
 //! The result is a work directory: it has the identity of the source, and none of the precautions of a restore.
 
 use std::io;
 
-use super::batch::{Group, Messages};
+use bytes::Bytes;
+
 use crate::engine::export::{invalid, open_walk};
 use crate::engine::index_file::remove_if_there;
 use crate::engine::{Layout, superblock};
@@ -13,10 +14,10 @@ use crate::format::file_header::{FileHeader, FileKind};
 use crate::format::frame::{FrameKind, MessageRef, frame_bytes};
 use crate::format::record::Record;
 use crate::format::superblock::Superblock;
-use crate::io::{AlignedBuf, BLOCK_BYTES, DirectFile, Fs, FsFile, OpenMode, OsFs};
+use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode};
 use crate::log::appender::{Appender, Frame, Stamp, empty_body};
 use crate::log::files::{Blank, prepare_as};
-use crate::types::{FileNumber, Seq};
+use crate::types::{Epoch, FileNumber, LogTime, Seq};
 
 /// Frames are written in pieces of about this size.
 const WRITE_BYTES: usize = 1 << 20;
@@ -24,22 +25,43 @@ const WRITE_BYTES: usize = 1 << 20;
 /// A commit cannot skip more segment numbers than this.
 const SKIPPED_MAX: u64 = 1 << 16;
 
+/// One group commit.
+#[derive(Clone, Debug)]
+pub(crate) struct Group {
+    pub(crate) seq: Seq,
+    pub(crate) log_time: LogTime,
+    pub(crate) epoch: Epoch,
+    pub(crate) record_count: u32,
+    pub(crate) records: Bytes,
+    pub(crate) messages: Option<Messages>,
+}
+
+/// The runs of a commit, and the segment that holds them.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Messages {
+    pub(crate) segment: FileNumber,
+    pub(crate) segment_bytes: u32,
+    pub(crate) max_frame_bytes: u32,
+    pub(crate) run_count: u32,
+    pub(crate) runs: Bytes,
+}
+
 /// The file that receives the frames of one kind.
-struct Output {
+struct Output<F: Fs> {
     header: FileHeader,
-    appender: Appender<DirectFile>,
-    file: DirectFile,
+    appender: Appender<F::File>,
+    file: F::File,
     pending: AlignedBuf,
 }
 
-impl Output {
+impl<F: Fs> Output<F> {
     fn open(
-        fs: &OsFs,
+        fs: &F,
         layout: &Layout,
         block: &Superblock,
         kind: FileKind,
         number: FileNumber,
-    ) -> io::Result<Output> {
+    ) -> io::Result<Self> {
         let mut walk = open_walk(fs, layout, block.log, kind, number)?;
         while walk.next_frame()?.is_some() {}
         Ok(Output {
@@ -64,20 +86,21 @@ impl Output {
     }
 }
 
-pub(super) struct Rebuild {
-    fs: OsFs,
+pub(crate) struct Rebuild<F: Fs> {
+    fs: F,
     layout: Layout,
     superblock: (Superblock, usize),
-    segment: Output,
-    cursors: Output,
+    segment: Output<F>,
+    cursors: Output<F>,
     /// The highest segment number that has a file.
     last_file: FileNumber,
-    pub(super) seq: Seq,
+    /// The last commit. It starts as the superblock's clean seq.
+    pub(crate) seq: Seq,
 }
 
-impl Rebuild {
-    /// Continues an imported image whose last messages are in `segment`.
-    pub(super) fn open(fs: OsFs, layout: Layout, segment: FileNumber) -> io::Result<Rebuild> {
+impl<F: Fs> Rebuild<F> {
+    /// Continues a log without a torn tail whose last messages are in `segment`.
+    pub(crate) fn open(fs: F, layout: Layout, segment: FileNumber) -> io::Result<Self> {
         let superblock = superblock::read(&fs, &layout).map_err(io::Error::other)?;
         let superblock = superblock.ok_or_else(|| invalid(&layout.superblock(), "the file is missing"))?;
         let cursor_file = active_cursor_file(&fs, &layout, &superblock.0)?;
@@ -93,7 +116,7 @@ impl Rebuild {
     }
 
     /// Appends the commit after `self.seq`.
-    pub(super) fn append(&mut self, group: &Group) -> io::Result<()> {
+    pub(crate) fn append(&mut self, group: &Group) -> io::Result<()> {
         let stamp = Stamp {
             log: self.superblock.0.log,
             epoch: group.epoch,
@@ -186,7 +209,7 @@ impl Rebuild {
     }
 
     /// Writes the remaining frames, and makes recovery require all of them.
-    pub(super) fn finish(mut self) -> io::Result<()> {
+    pub(crate) fn finish(mut self) -> io::Result<()> {
         self.segment.flush()?;
         self.cursors.flush()?;
         superblock::write(&self.fs, &self.layout, &mut self.superblock, |block| block.clean_seq = self.seq)
@@ -194,7 +217,7 @@ impl Rebuild {
 }
 
 /// The last cursor file with frames, or its successor if it is sealed.
-fn active_cursor_file(fs: &OsFs, layout: &Layout, block: &Superblock) -> io::Result<FileNumber> {
+fn active_cursor_file(fs: &impl Fs, layout: &Layout, block: &Superblock) -> io::Result<FileNumber> {
     let mut active = FileNumber(1);
     for number in layout.numbers(fs, FileKind::Cursor)?.0.into_iter().rev() {
         let (mut walk, mut last) = (open_walk(fs, layout, block.log, FileKind::Cursor, number)?, None);

@@ -1,0 +1,84 @@
+//! Reads the files of a snapshot part by part, and verifies what it reads.
+
+use std::io;
+
+use bytes::Bytes;
+
+use super::Result;
+use super::frames::{End, Frames};
+use super::object::{PART_BYTES, StoredFile};
+use super::tail::LogFiles;
+use crate::engine::export::{Export, open_walk};
+use crate::format::file_header::FileKind;
+use crate::format::frame::FrameKind;
+use crate::format::index::{IndexInfo, open_page};
+use crate::io::{BLOCK_BYTES, Fs as _, OpenMode};
+use crate::log::sealed::Sealed;
+use crate::types::FileNumber;
+
+pub(super) struct Image<'a> {
+    pub(super) files: &'a LogFiles,
+    pub(super) export: Export,
+}
+
+impl Image<'_> {
+    /// Passes the name and the contents of each part of a file to `each`. Returns whether the file is valid.
+    pub(super) fn read(
+        &self,
+        index: usize,
+        file: &StoredFile,
+        mut each: impl FnMut(&str, &Bytes) -> Result<()>,
+    ) -> Result<bool> {
+        let Some((kind, number)) = file.image_file().identity() else { return Ok(false) };
+        let info = (kind == FileKind::Segment).then(|| self.index_info(number)).flatten();
+        let mut frames = Frames::new(self.files.log, kind, number);
+        for (name, position) in file.parts() {
+            let data = self.export.read(&self.files.fs, index, position, PART_BYTES as usize)?;
+            if !file.is_index() {
+                frames.feed(&data);
+            } else if !info.as_ref().is_some_and(|info| has_valid_pages(info, position, &data)) {
+                return Ok(false);
+            }
+            each(&name, &data)?;
+        }
+        Ok(match frames.end {
+            // The export has just verified the checkpoint.
+            _ if file.is_index() || kind == FileKind::Checkpoint => true,
+            End::Sealed => true,
+            End::Corrupt => false,
+            // Only the index shows whether the zeros have replaced frames.
+            End::Unsealed => {
+                file.bytes == file.file_bytes
+                    && info.is_some_and(|info| frames.records >= u64::from(info.runs))
+            }
+            End::Open if frames.resume.position < file.bytes => false,
+            End::Open if kind == FileKind::Segment && number < self.export.last_segment => {
+                self.is_whole(number)?
+            }
+            End::Open => true,
+        })
+    }
+
+    fn index_info(&self, segment: FileNumber) -> Option<IndexInfo> {
+        let LogFiles { fs, layout, log } = self.files;
+        Some(*Sealed::open(fs.open(&layout.index(segment), OpenMode::Read).ok()?, *log, segment).ok()?.info())
+    }
+
+    /// An export ends a segment without an index at its first invalid frame, which need not be its end.
+    fn is_whole(&self, segment: FileNumber) -> io::Result<bool> {
+        let LogFiles { fs, layout, log } = self.files;
+        let mut walk = open_walk(fs, layout, *log, FileKind::Segment, segment)?;
+        while let Some(found) = walk.next_frame()? {
+            if found.header.kind == FrameKind::Seal {
+                return Ok(true);
+            }
+        }
+        walk.ends_here()
+    }
+}
+
+/// Page 0 of an index file follows its header block.
+fn has_valid_pages(info: &IndexInfo, position: u64, data: &[u8]) -> bool {
+    let mut blocks = data.chunks(BLOCK_BYTES).zip((position / BLOCK_BYTES as u64) as u32..);
+    blocks.all(|(page, block)| block == 0 || open_page(info, block - 1, page).is_ok())
+}
