@@ -1,16 +1,13 @@
 //! Reads the files of a snapshot part by part, and verifies what it reads.
 
-use std::io;
-
 use bytes::Bytes;
 
 use super::Result;
 use super::frames::{End, Frames};
 use super::object::{PART_BYTES, StoredFile};
 use super::tail::LogFiles;
-use crate::engine::export::{Export, open_walk};
+use crate::engine::export::Export;
 use crate::format::file_header::FileKind;
-use crate::format::frame::FrameKind;
 use crate::format::index::{IndexInfo, open_page};
 use crate::io::{BLOCK_BYTES, Fs as _, OpenMode};
 use crate::log::sealed::Sealed;
@@ -51,29 +48,13 @@ impl Image<'_> {
                 file.bytes == file.file_bytes
                     && info.is_some_and(|info| frames.records >= u64::from(info.runs))
             }
-            End::Open if frames.resume.position < file.bytes => false,
-            End::Open if kind == FileKind::Segment && number < self.export.last_segment => {
-                self.is_whole(number)?
-            }
-            End::Open => true,
+            End::Open => frames.resume.position == file.bytes,
         })
     }
 
     fn index_info(&self, segment: FileNumber) -> Option<IndexInfo> {
         let LogFiles { fs, layout, log } = self.files;
         Some(*Sealed::open(fs.open(&layout.index(segment), OpenMode::Read).ok()?, *log, segment).ok()?.info())
-    }
-
-    /// An export ends a segment without an index at its first invalid frame, which need not be its end.
-    fn is_whole(&self, segment: FileNumber) -> io::Result<bool> {
-        let LogFiles { fs, layout, log } = self.files;
-        let mut walk = open_walk(fs, layout, *log, FileKind::Segment, segment)?;
-        while let Some(found) = walk.next_frame()? {
-            if found.header.kind == FrameKind::Seal {
-                return Ok(true);
-            }
-        }
-        walk.ends_here()
     }
 }
 

@@ -23,6 +23,8 @@ mod log;
 mod membership;
 mod messages;
 mod node;
+#[cfg(feature = "unstable")]
+mod offline;
 mod repair;
 mod replica;
 #[cfg(feature = "sim")]
@@ -37,3 +39,5 @@ pub use self::api::{
 };
 pub use self::init::{init, is_member};
 pub use self::node::Node;
+#[cfg(feature = "unstable")]
+pub use self::offline::RaftTail;

@@ -3,10 +3,14 @@
 //! A state is downloaded into a work directory, and the command then treats that like any other data directory.
 
 use std::fmt::Write as _;
+use std::fs::{self, File, TryLockError};
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
 use comb::archive::{Access, Archive, ArchiveError, Downloaded, Location, Point};
+use comb::engine::Layout;
 use comb::http::wire_time;
 use comb::io::{Clock, Fs as _, IdSource, OsFs};
 use comb::types::{Epoch, Seq, WallTime};
@@ -63,14 +67,20 @@ impl From<ArchiveError> for Failure {
     }
 }
 
-/// A directory that is deleted with everything in it.
-struct WorkDir(PathBuf);
+/// The directory of a download. It is deleted with everything in it, unless it is kept.
+struct WorkDir {
+    path: PathBuf,
+    is_kept: bool,
+    _lock: File,
+}
 
 impl Drop for WorkDir {
     fn drop(&mut self) {
-        match std::fs::remove_dir_all(&self.0) {
-            Err(error) if self.0.exists() => warn(&format!("cannot delete {}: {error}", self.0.display())),
-            _ => {}
+        if !self.is_kept
+            && let Err(error) = fs::remove_dir_all(&self.path)
+            && self.path.exists()
+        {
+            warn(&format!("cannot delete {}: {error}", self.path.display()));
         }
     }
 }
@@ -104,9 +114,9 @@ impl MessageSource {
         command: impl FnOnce(&mut Directory) -> Result<bool, Failure>,
     ) -> Result<bool, Failure> {
         let Some(remote) = self.source.open()? else { return command(&mut Directory::open(data)?) };
-        let work = remote.work_dir(&std::env::temp_dir())?;
-        let (mut directory, downloaded) =
-            remote.fetch(self.as_of.map_or(Point::Latest, Point::Time), &work)?;
+        let work = remote.temporary_dir()?;
+        let point = self.as_of.map_or(Point::Latest, Point::Time);
+        let (mut directory, downloaded) = Remote::recover(point, &work, remote.download(point, &work)?)?;
         if let Some(obstacle) = &downloaded.obstacle {
             warn(&format!("{obstacle}; messages after seq {} are not included", downloaded.seq));
         }
@@ -122,28 +132,55 @@ pub(crate) struct Remote<'a> {
 }
 
 impl Remote<'_> {
-    fn work_dir(&self, default: &Path) -> Result<WorkDir, Failure> {
-        let name =
-            format!("{}{:032x}", copy::WORK_DIR_PREFIX, IdSource::system(Clock::system()).random_u128());
-        let work = WorkDir(self.source.work_dir.as_deref().unwrap_or(default).join(name));
-        OsFs::buffered().create_dir(&work.0)?;
-        Ok(work)
+    fn temporary_dir(&self) -> Result<WorkDir, Failure> {
+        self.work_dir(&std::env::temp_dir(), IdSource::system(Clock::system()).random_u128())
+    }
+
+    /// Creates a work directory, or takes over the one that an earlier attempt left.
+    fn work_dir(&self, default: &Path, id: u128) -> Result<WorkDir, Failure> {
+        let path = self
+            .source
+            .work_dir
+            .as_deref()
+            .unwrap_or(default)
+            .join(format!("{}{id:032x}", copy::WORK_DIR_PREFIX));
+        OsFs::buffered().create_dir(&path)?;
+        let (lock, found) = (File::open(&path)?, path.symlink_metadata()?);
+        let is_shared =
+            path.parent().and_then(|parent| parent.metadata().ok()).is_some_and(|it| it.mode() & 0o1000 != 0);
+        // In a directory like /tmp, another user could have created it.
+        let is_foreign =
+            found.is_symlink() || (is_shared && found.uid() != rustix::process::geteuid().as_raw());
+        if is_foreign || matches!(lock.try_lock(), Err(TryLockError::WouldBlock)) {
+            return Err(Failure::Plain(format!(
+                "another restore or user has {}; name another target",
+                path.display()
+            )));
+        }
+        let superblock = Layout::new(&path).superblock();
+        if superblock.exists() {
+            fs::remove_file(superblock)?;
+        }
+        Ok(WorkDir { path, is_kept: false, _lock: lock })
     }
 
     fn download(&self, point: Point, work: &WorkDir) -> Result<Downloaded, ArchiveError> {
         let progress = Progress::new("downloading");
-        self.archive.download(point, &work.0, &|done, total| progress.set(done, total))
+        self.archive.download(point, &work.path, &|done, total| progress.set(done, total))
     }
 
-    /// Downloads and recovers a state. An obstacle remains in the result only if it kept that state from being reached.
-    fn fetch(&self, point: Point, work: &WorkDir) -> Result<(Directory, Downloaded), Failure> {
-        let mut downloaded = self.download(point, work)?;
+    /// Recovers a downloaded state. An obstacle remains in the result only if it kept that state from being reached.
+    fn recover(
+        point: Point,
+        work: &WorkDir,
+        mut downloaded: Downloaded,
+    ) -> Result<(Directory, Downloaded), Failure> {
         for error in &downloaded.skipped {
             warn(&format!("{error}; using an older snapshot"));
         }
         let directory = match point {
-            Point::Time(time) => crate::timeline::open_at(&work.0, time)?,
-            _ => Directory::open(&work.0)?,
+            Point::Time(time) => crate::timeline::open_at(&work.path, time)?,
+            _ => Directory::open(&work.path)?,
         };
         downloaded.obstacle.take_if(|_| directory.last_seq < downloaded.seq);
         Ok((directory, downloaded))
@@ -157,8 +194,16 @@ impl Remote<'_> {
             (Some(seq), _) => Point::Seq(Seq(seq)),
             (None, time) => time.map_or(Point::Latest, Point::Time),
         };
-        let work = self.work_dir(target)?;
-        let (mut directory, downloaded) = self.fetch(point, &work)?;
+        let mut id = DefaultHasher::new();
+        target.canonicalize()?.hash(&mut id);
+        let mut work = self.work_dir(target, id.finish().into())?;
+        let downloaded = self.download(point, &work).map_err(|error| {
+            work.is_kept =
+                matches!(error, ArchiveError::Store(_)) && copy::contents(&work.path).next().is_some();
+            let advice = format!("; repeat the command to resume the download in {}", work.path.display());
+            Failure::Plain(format!("{error}{}", if work.is_kept { &advice } else { "" }))
+        })?;
+        let (mut directory, downloaded) = Remote::recover(point, &work, downloaded)?;
         let Downloaded { seq, archived_seq, archived_time, .. } = downloaded;
         if let Some(obstacle) = &downloaded.obstacle {
             return Err(Failure::Plain(format!(
@@ -234,10 +279,10 @@ impl Remote<'_> {
         let size = table::size(audit.bytes);
         let _ =
             writeln!(text, "{} valid objects, {size}; {} missing or corrupt", audit.objects, findings.len());
-        let work = self.work_dir(&std::env::temp_dir())?;
+        let work = self.temporary_dir()?;
         let (latest, is_restorable) = match self.download(Point::Latest, &work) {
             Ok(Downloaded { obstacle: None, seq, .. }) => {
-                let report = crate::verify::examine(&work.0)?;
+                let report = crate::verify::examine(&work.path)?;
                 let _ = write!(text, "\nThe latest state, at seq {seq}:\n{}", report.text);
                 (json!({"seq": seq.0, "check": report.document}), report.is_whole)
             }

@@ -67,7 +67,7 @@ pub(crate) struct Moment {
 /// # Errors
 /// A start would be refused, a segment is damaged, or the target cannot be written.
 pub(crate) fn backup(path: &Path, target: &Path, output: &Output) -> Result<bool, Failure> {
-    let mut directory = Directory::open(path)?;
+    let mut directory = Directory::open_whole(path)?;
     let mut lost = LostWork::default();
     // A member's peers continue while it is stopped.
     if directory.live.is_some() || is_member(path) {
@@ -87,9 +87,9 @@ pub(crate) fn backup(path: &Path, target: &Path, output: &Output) -> Result<bool
 /// The files do not reach back so far, or as `backup`.
 pub(crate) fn restore(path: &Path, target: &Path, moment: &Moment, output: &Output) -> Result<bool, Failure> {
     let mut directory = match (moment.to_seq, moment.to_time) {
-        (Some(seq), _) => Directory::open_at(path, Seq(seq))?,
+        (Some(seq), _) => crate::member::open_at(path, Seq(seq))?,
         (None, Some(time)) => crate::timeline::open_at(path, time)?,
-        (None, None) => Directory::open(path)?,
+        (None, None) => Directory::open_whole(path)?,
     };
     let lost = LostWork::mark(&mut directory, &MadeUp::new())?;
     write_restored(&directory, &lost, target, output)
@@ -106,9 +106,17 @@ pub(crate) fn write_restored(
     report(directory, lost, target, output)
 }
 
-/// Rejects a target that has any entry.
+/// What a target holds, except for the `lost+found` of a fresh volume and downloads from an archive.
+pub(crate) fn contents(target: &Path) -> impl Iterator<Item = PathBuf> {
+    let entries = target.read_dir().into_iter().flatten().map_while(Result::ok);
+    entries.map(|entry| entry.path()).filter(|path| {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        !(path.is_dir() && (name == "lost+found" || name.starts_with(WORK_DIR_PREFIX)))
+    })
+}
+
 pub(crate) fn require_empty(target: &Path) -> Result<(), Failure> {
-    match target.read_dir().is_ok_and(|mut entries| entries.next().is_some()) {
+    match contents(target).next().is_some() {
         true => Err(Failure::Plain(format!("{} is not empty; name another directory", target.display()))),
         false => Ok(()),
     }
@@ -150,14 +158,19 @@ fn report(directory: &Directory, lost: &LostWork, target: &Path, output: &Output
             target.display()
         )));
     }
+    let origin = match directory.raft_commits {
+        0 => String::new(),
+        count => format!("the last {count} commits are from the member's Raft log\n"),
+    };
     match output.is_json {
         true => {
             let mut document = output.about(&copy);
             crate::inspect::add(&mut document, "inDoubt", lost.rows().into());
+            crate::inspect::add(&mut document, "raftLogCommits", directory.raft_commits.into());
             output.json(&document)?;
         }
         false => output.text(&format!(
-            "{} contains all commits up to seq {} and passed the recovery check\n{}",
+            "{} contains all commits up to seq {} and passed the recovery check\n{origin}{}",
             target.display(),
             copy.last_seq,
             lost.text()
@@ -171,11 +184,7 @@ fn copy(directory: &Directory, target: &Path, log: LogId) -> Result<Vec<Damaged>
     if directory.last_seq == Seq(0) {
         return Err(Failure::Plain("nothing was ever written to this log".to_owned()));
     }
-    // The target was checked before the download.
-    let download = directory.layout.root().strip_prefix(target).ok();
-    if !download.is_some_and(|name| name.to_string_lossy().starts_with(WORK_DIR_PREFIX)) {
-        require_empty(target)?;
-    }
+    require_empty(target)?;
     create_data_dir(target)?;
     let copy = Copy { from: directory, fs: OsFs::new(target)?, to: Layout::new(target), log };
     copy.to.create(&copy.fs)?;

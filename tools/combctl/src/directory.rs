@@ -28,6 +28,7 @@ use comb::wiring::broker_settings;
 
 use crate::failure::Failure;
 use crate::history::{History, hide_obsolete};
+use crate::member::{self, Until};
 use crate::messages::Messages;
 use crate::progress::Progress;
 use crate::view::{Horizon, View};
@@ -75,6 +76,8 @@ pub(crate) struct Directory {
     pub(crate) cursor_file: FileNumber,
     /// Recovery stopped at a chosen commit, so there may be later ones.
     pub(crate) is_rewound: bool,
+    /// The number of commits that came from a member's Raft log.
+    pub(crate) raft_commits: u64,
     /// Checkpoints that can be used and the first cursor file that each needs, older first.
     pub(crate) checkpoints: Vec<(Seq, FileNumber)>,
     /// What recovery did, in memory.
@@ -116,6 +119,14 @@ impl Directory {
             };
             Directory::recover(layout, block, live, horizon)
         })
+    }
+
+    /// Like `open`, with the commits that only a member's Raft log holds.
+    pub(crate) fn open_whole(path: &Path) -> Result<Directory, Failure> {
+        match comb::replication::is_member(path) {
+            true => patiently(path, |_, _, _| member::extend(Directory::open(path)?, Until::End)),
+            false => Directory::open(path),
+        }
     }
 
     /// Finds something out that takes a second look at the files. All of it is done anew where a daemon took one of them away
@@ -217,6 +228,21 @@ impl Directory {
         if is_cut {
             freeze(&view, &layout, &block)?;
         }
+        Directory::recover_view(layout, block, live, view)
+    }
+
+    /// Recovers the state after commits were added to the view.
+    pub(crate) fn recover_again(self) -> Result<Directory, Failure> {
+        drop(self.state);
+        Directory::recover_view(self.layout, self.superblock, self.live, self.view)
+    }
+
+    fn recover_view(
+        layout: Layout,
+        block: Superblock,
+        live: Option<String>,
+        view: View,
+    ) -> Result<Directory, Failure> {
         let settings = broker_settings(&Config::defaults()).engine;
         let progress = Progress::new("reading the log");
         let told = |done, all| progress.set(done, all);
@@ -236,6 +262,7 @@ impl Directory {
             segment_end: (active.number(), active.position()),
             cursor_file: recovered.parts.cursors.active.number(),
             is_rewound: false,
+            raft_commits: 0,
             checkpoints: recovered.checkpoints,
             report: recovered.report,
         })

@@ -34,6 +34,7 @@ pub(crate) fn run(path: &Path, queue: Option<&str>, output: &Output) -> Result<b
         add(&mut document, "log", output.about(directory));
         add(&mut document, "checkpoints", checkpoints(directory));
         add(&mut document, "recovery", recovery(directory)?);
+        add(&mut document, "member", crate::member::describe(directory)?);
         let used = DiskUse::measure(&mut directory.messages(), &mut directory.state)?;
         add(&mut document, "segments", segments(directory, &used));
         state(directory, &used, queue, &mut document)
@@ -261,6 +262,15 @@ fn text(document: &Value) -> String {
         let _ = write!(text, "\n{}", lines(&["lastSeq", "watermark", "cutSeq", "logTimeUs"], part("log")));
         let fields = ["recoveryWindowSeconds", "restorableFromSeq", "restorableFromTime"];
         let _ = write!(text, "\n{}", lines(&fields, part("recovery")));
+    }
+    if part("member").is_object() {
+        let fields = ["nodeId", "restorableTerm", "restorableSeq", "raftLogCommits", "problem"];
+        let _ = writeln!(
+            text,
+            "\nThis is a cluster member. If the majority is lost, restore the survivor with the highest restorable\n\
+             term, and among those the one with the highest restorable seq."
+        );
+        text += &lines(&fields, part("member"));
     }
     let tables: [(&str, &[&str]); 10] = [
         ("files", &["kind", "files", "bytes"]),

@@ -36,6 +36,7 @@ mod live;
 mod losses;
 mod lost_work;
 mod manual;
+mod member;
 mod messages;
 mod ndjson;
 mod output;
@@ -184,7 +185,8 @@ Example:
     /// Restore a backup, an archive or an earlier point in time to a new directory.
     ///
     /// The result is an independent log: leases have expired, and work under a contract that may have run since
-    /// is indeterminate. Corruption after the restore point does not affect the result.
+    /// is indeterminate. Corruption after the restore point does not affect the result. From a cluster member, it includes
+    /// the commits in the Raft log. If a restore from an archive is interrupted, repeat it to resume the download.
     ///
     /// `inspect` shows the oldest restore point; the daemon's --log-recovery-window-seconds keeps more history.
     #[command(after_help = "\

@@ -26,13 +26,14 @@ use comb::log::walk::Walk;
 use comb::types::{Epoch, FileNumber, Offset, PartitionId, QueueId, Seq};
 use serde_json::{Value, json};
 
-use crate::copy::{Damaged, copy_anew, save_state};
+use crate::copy::{Damaged, contents, copy_anew, save_state};
 use crate::directory::{Directory, MadeUp, checkpoint_info, last_in_a_row};
 use crate::export::Message;
 use crate::failure::Failure;
 use crate::keys::KeySource;
 use crate::losses;
 use crate::lost_work::{CONTRACT_LOST, LostWork};
+use crate::member::{self, Until};
 use crate::messages::Messages;
 use crate::output::{Output, relative, warn};
 use crate::progress::Progress;
@@ -64,7 +65,14 @@ pub(crate) fn run(path: &Path, target: &Path, keys: &KeySource, output: &Output)
     name_newest(&layout, &mut block);
     let mended = mend(&layout, &block)?;
     let made_up = mended.iter().map(|file| (file.path.clone(), file.header)).collect();
-    let mut found = newest(&layout, &block, &made_up)?;
+    let mut found = match newest(&layout, &block, &made_up)?.map(|data| member::extend(data, Until::End)) {
+        Ok(Ok(directory)) => Ok(directory),
+        Ok(Err(error)) => {
+            warn(&format!("cannot use the Raft log, so confirmed writes may be missing: {error}"));
+            newest(&layout, &block, &made_up)?
+        }
+        Err(why) => Err(why),
+    };
     let mut in_doubt = match &mut found {
         Ok(directory) if may_lack_commits(directory, &mended) => LostWork::mark(directory, &made_up)?,
         _ => LostWork::default(),
@@ -87,8 +95,13 @@ pub(crate) fn run(path: &Path, target: &Path, keys: &KeySource, output: &Output)
     for Damaged { path, from, to } in damaged.into_iter().flatten().filter(|it| !is_named(it)) {
         rest.lose(&path, from, to, "messages; run `combctl verify` on the new directory to list them");
     }
+    let lost_in_copy = rest.lost.len();
     rest.learn_names(restored.as_ref())?;
     rest.messages(restored.as_ref())?;
+    if restored.as_ref().is_some_and(|it| it.raft_commits > 0 && it.last_seq >= rest.reached) {
+        // The Raft log has replaced the corrupt commits.
+        rest.lost.truncate(lost_in_copy);
+    }
     rest.why = why;
     if rest.contracted.messages > 0 {
         import_in_doubt(&rest.contracted.path, target, keys, &mut in_doubt).map_err(|error| {
@@ -139,7 +152,11 @@ fn restore(directory: &Directory, target: &Path) -> Result<Result<Vec<Damaged>, 
     let copy = std::path::absolute(target)?;
     match Directory::open(&copy) {
         Err(Failure::Refused { why, .. }) => {
-            let _ = fs::remove_dir_all(target); // where that fails, a start refuses what stays
+            // The target may be a mount point. If a removal fails, no daemon starts on what remains.
+            for path in contents(target) {
+                let _ = fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path));
+            }
+            let _ = fs::remove_dir(target);
             let [copy, from] = [&copy, directory.layout.root()].map(|path| path.display().to_string());
             Ok(Err(why.replace(&copy, &from))) // everything is at the same places there
         }

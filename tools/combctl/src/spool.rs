@@ -4,6 +4,8 @@ use std::fs::File;
 use std::io::{self, BufWriter, Write as _};
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{Access, access};
+
 use crate::failure::Failure;
 
 pub(crate) struct Spool {
@@ -13,14 +15,15 @@ pub(crate) struct Spool {
 }
 
 impl Spool {
-    /// A file named like a directory, with a suffix.
+    /// A file named like a directory, with a suffix. It goes inside if the parent is not writable, as with a mount point.
     ///
     /// # Errors
     /// It exists already.
     pub(crate) fn beside(directory: &Path, suffix: &str) -> Result<Spool, Failure> {
         let mut name = directory.file_name().unwrap_or_default().to_owned();
         name.push(suffix);
-        let path = directory.with_file_name(name);
+        let is_inside = directory.is_dir() && access(directory.join(".."), Access::WRITE_OK).is_err();
+        let path = if is_inside { directory.join(name) } else { directory.with_file_name(name) };
         if path.exists() {
             return Err(Failure::Plain(format!("{} is there already; name another target", path.display())));
         }

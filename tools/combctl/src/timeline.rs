@@ -24,6 +24,7 @@ use comb::types::{Epoch, FileNumber, Seq, WallTime};
 
 use crate::directory::{Directory, WINDOW_ADVICE, with_history};
 use crate::failure::Failure;
+use crate::member::{self, Until};
 use crate::messages::Messages;
 use crate::output::warn;
 use crate::view::{View, ViewFile};
@@ -78,7 +79,10 @@ pub(crate) fn open_at(path: &Path, time: WallTime) -> Result<Directory, Failure>
         // Only a recovery can tell the end of the log from corruption that hides more commits.
         let whole = Directory::open(path)?;
         if whole.last_seq <= seq {
-            warn(&format!("the source has no commit after {}; restoring all of it", wire_time(time)));
+            let whole = member::extend(whole, Until::Time(time))?;
+            if !whole.is_rewound {
+                warn(&format!("the source has no commit after {}; restoring all of it", wire_time(time)));
+            }
             return Ok(whole);
         }
         if live.is_none() || seq < block.checkpoint {
@@ -244,7 +248,7 @@ impl Log<'_> {
     }
 }
 
-fn timeline_in(record: &Record<'_>) -> Option<Timeline> {
+pub(crate) fn timeline_in(record: &Record<'_>) -> Option<Timeline> {
     match record {
         Record::Attribute(record) => record.value().copied(),
         _ => None,

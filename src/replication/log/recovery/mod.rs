@@ -1,5 +1,8 @@
 //! Reads the Raft log at startup, and tells a torn last batch from corruption.
 
+#[cfg(feature = "unstable")]
+mod scan;
+
 use std::collections::VecDeque;
 use std::io;
 

@@ -1,0 +1,208 @@
+//! The commits that a member holds in its Raft log but not yet in its data files, for the offline tools (ADR 66).
+//!
+//! Entries beyond the member's commit index count too: the leader may have confirmed them without the member learning of it.
+
+use std::io;
+use std::path::Path;
+
+use super::api::NodeId;
+use super::log::Place;
+use super::membership::Geometry;
+use super::wire::{Entry, Payload};
+use crate::engine::rebuild::{Group, Messages, Rebuild};
+use crate::engine::replicated::Commit;
+use crate::engine::{EngineSettings, Layout};
+use crate::format::delta::Deltas;
+use crate::io::{Clock, Fs, IdSource, OsFs};
+use crate::types::{Epoch, FileNumber, LogTime, Seq};
+
+/// The part of a member's Raft log that continues its data. It is held in memory.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct RaftTail {
+    /// The member, if any file of the log is readable.
+    pub node: Option<NodeId>,
+    /// The highest term that the member has seen.
+    pub term: u64,
+    /// The term of the last usable entry. `None` if the log does not connect to the data.
+    pub last_term: Option<u64>,
+    /// The last commit of the data and the usable entries.
+    pub last_seq: Seq,
+    /// Why later commits that the member had may be missing.
+    pub problem: Option<String>,
+    /// Each with its term.
+    commits: Vec<(u64, Commit)>,
+    geometry: Option<Geometry>,
+}
+
+struct Found {
+    entry: Entry,
+    follows_corruption: bool,
+}
+
+impl RaftTail {
+    /// Reads the Raft log of a directory whose data ends with commit `seq` at `log_time`.
+    ///
+    /// # Errors
+    /// A file cannot be read, or a newer build wrote it.
+    pub fn read(data: &Path, seq: Seq, log_time: LogTime) -> io::Result<RaftTail> {
+        let ids = IdSource::system(Clock::system());
+        let place = Place { fs: OsFs::uncached(), layout: Layout::new(data), ids, retained_bytes: u64::MAX };
+        let mut found: Vec<Found> = Vec::new();
+        let scanned = place.scan(|mut entry, follows_corruption| {
+            if let Payload::Commit(commit) = &mut entry.payload
+                && commit.mark.seq <= seq
+            {
+                *commit = Commit { mark: commit.mark, ..Commit::default() };
+            }
+            found.truncate(found.partition_point(|earlier| earlier.entry.index < entry.index));
+            found.push(Found { entry, follows_corruption });
+        });
+        let mut tail = RaftTail { last_seq: seq, ..RaftTail::default() };
+        let Some(log) = scanned.map_err(io::Error::other)? else {
+            return Ok(RaftTail { problem: Some("no file of the Raft log is readable".to_owned()), ..tail });
+        };
+        (tail.node, tail.term, tail.geometry) = (Some(log.node), log.hard.term, log.base.geometry);
+        found.retain(|found| found.entry.index > log.base.index);
+        tail.last_term = (log.base.mark.seq == seq).then_some(log.base.term);
+        let last = found.iter().rev().find_map(|found| match &found.entry.payload {
+            Payload::Commit(commit) => Some(commit.mark.seq),
+            _ => None,
+        });
+        let last = last.unwrap_or(log.base.mark.seq);
+        tail.follow(found, (log.base.index, log.base.term), log.hard.commit, log_time);
+        if tail.last_seq < last {
+            let next = tail.last_seq.next();
+            tail.problem =
+                Some(format!("the Raft log reaches seq {last}, but has no valid entry for seq {next}"));
+        } else if log.ends_corrupt {
+            tail.problem = Some("the end of the Raft log is corrupt".to_owned());
+        }
+        Ok(tail)
+    }
+
+    /// Takes the entries that provably continue the data. `previous` is the index and the term before the first.
+    fn follow(&mut self, found: Vec<Found>, mut previous: (u64, u64), committed: u64, log_time: LogTime) {
+        let data_seq = self.last_seq;
+        for Found { entry: Entry { index, term, payload }, follows_corruption } in found {
+            // An unreadable batch may have replaced the previous entry, unless both entries are from one leader.
+            let is_next = index == previous.0 + 1 && (!follows_corruption || term == previous.1);
+            previous = (index, term);
+            let is_connected = match payload {
+                Payload::Commit(commit) if commit.mark.seq <= data_seq => {
+                    // Data from a snapshot can be newer than uncommitted entries, and differ from them.
+                    let is_same = index <= committed || commit.mark.log_time == log_time;
+                    self.last_term = (commit.mark.seq == data_seq && is_same).then_some(term);
+                    continue;
+                }
+                Payload::Commit(commit) => {
+                    let is_first_committed = self.commits.is_empty() && index <= committed;
+                    let is_connected = (is_next && self.last_term.is_some()) || is_first_committed;
+                    if !is_connected || commit.mark.seq != self.last_seq.next() {
+                        return;
+                    }
+                    self.last_seq = commit.mark.seq;
+                    self.commits.push((term, commit));
+                    true
+                }
+                _ if !is_next && !self.commits.is_empty() => return,
+                _ => is_next && self.last_term.is_some(),
+            };
+            self.last_term = is_connected.then_some(term);
+        }
+    }
+
+    /// The seq, the log time and the records of each usable commit.
+    pub fn commits(&self) -> impl Iterator<Item = (Seq, LogTime, Deltas<'_>)> {
+        self.commits.iter().map(|(_, it)| (it.mark.seq, it.mark.log_time, Deltas::new(&it.deltas)))
+    }
+
+    /// Appends the commits up to `until` to recovered data whose active segment is `segment`. The next recovery replays
+    /// them. `fs` must be a private copy or overlay, because a member's own files may hold only committed entries.
+    ///
+    /// # Errors
+    /// The files cannot be read or written, or the commits do not fit them.
+    pub fn append_to<F: Fs>(
+        self,
+        fs: &F,
+        layout: &Layout,
+        mut settings: EngineSettings,
+        segment: FileNumber,
+        until: Seq,
+    ) -> io::Result<()> {
+        self.geometry.iter().for_each(|geometry| geometry.impose(&mut settings));
+        let mut rebuild = Rebuild::open(fs.clone(), layout.clone(), segment)?;
+        rebuild.seq = Seq(self.last_seq.0 - self.commits.len() as u64);
+        for (term, commit) in self.commits.into_iter().take_while(|(_, commit)| commit.mark.seq <= until) {
+            let messages = (commit.runs > 0).then(|| Messages {
+                segment: commit.mark.segment,
+                segment_bytes: settings.segment_bytes as u32,
+                max_frame_bytes: settings.message_frame_bytes_max() as u32,
+                run_count: commit.runs,
+                runs: commit.messages,
+            });
+            rebuild.append(&Group {
+                seq: commit.mark.seq,
+                log_time: commit.mark.log_time,
+                epoch: Epoch(2 * term),
+                record_count: commit.records,
+                records: commit.deltas,
+                messages,
+            })?;
+        }
+        rebuild.finish()
+    }
+}
+
+#[cfg(test)]
+#[expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
+mod tests {
+    use super::*;
+    use crate::engine::replicated::Mark;
+    use crate::replication::log::{Hard, RaftLog};
+    use crate::replication::membership::Base;
+
+    /// Writes one batch for each term and seq, corrupts one block, and reads the log for data that ends at `seq`.
+    /// An entry's index is its seq, and its log time is its term. Only the first entry is known to be committed.
+    fn read(batches: &[(u64, u64)], corrupt: Option<usize>, seq: u64, time: u64) -> (Option<u64>, u64, bool) {
+        let data = tempfile::tempdir().unwrap();
+        let (layout, ids) = (Layout::new(data.path()), IdSource::system(Clock::system()));
+        let place = Place { fs: OsFs::buffered(), layout, ids, retained_bytes: u64::MAX };
+        let mut log =
+            RaftLog::create(place, crate::format::FORMAT_VERSION, |_| Base { term: 2, ..Base::default() })
+                .unwrap();
+        for &(term, index) in batches {
+            let mark = Mark { seq: Seq(index), log_time: LogTime(term), ..Mark::default() };
+            let payload = Payload::Commit(Commit { mark, ..Commit::default() });
+            log.append(Hard { term: 2, vote: 0, commit: 1 }, vec![Entry { index, term, payload }]).unwrap();
+        }
+        let path = data.path().join("raft/0000000000000001.log");
+        let mut contents = std::fs::read(&path).unwrap();
+        corrupt.iter().for_each(|block| contents[block * 4096] ^= 1);
+        std::fs::write(path, contents).unwrap();
+        let tail = RaftTail::read(data.path(), Seq(seq), LogTime(time)).unwrap();
+        (tail.last_term, tail.last_seq.0, tail.problem.is_some())
+    }
+
+    #[test]
+    fn uncommitted_entries_are_used_and_replaced_ones_are_not() {
+        assert_eq!(read(&[(1, 1), (1, 2), (1, 3)], None, 1, 1), (Some(1), 3, false));
+        assert_eq!(read(&[(1, 1), (1, 2), (1, 3), (2, 2)], None, 1, 1), (Some(2), 2, false));
+    }
+
+    #[test]
+    fn corruption_matters_only_after_the_data() {
+        let batches = [(1, 1), (1, 2), (1, 3), (1, 4)];
+        assert_eq!(read(&batches, Some(1), 2, 1), (Some(1), 4, false));
+        assert_eq!(read(&batches, Some(3), 1, 1), (Some(1), 2, true));
+        assert_eq!(read(&batches, Some(0), 1, 1), (None, 1, true));
+    }
+
+    #[test]
+    fn two_histories_are_never_joined() {
+        // The batch that replaced entry 2 is lost.
+        assert_eq!(read(&[(1, 1), (1, 2), (2, 2), (2, 3)], Some(3), 1, 1), (Some(1), 2, true));
+        // The data has another commit 2.
+        assert_eq!(read(&[(1, 1), (1, 2), (1, 3)], None, 2, 7), (None, 2, true));
+    }
+}

@@ -1,0 +1,90 @@
+//! The directory of a cluster member, whose Raft log can hold confirmed commits that its data files lack.
+
+use std::path::Path;
+
+use comb::config::Config;
+use comb::format::attribute::Owner;
+use comb::format::attribute::timeline::Timeline;
+use comb::replication::{RaftTail, is_member};
+use comb::types::{Epoch, Seq, WallTime};
+use comb::wiring::broker_settings;
+use serde_json::{Value, json};
+
+use crate::directory::Directory;
+use crate::failure::Failure;
+use crate::output::warn;
+use crate::timeline::timeline_in;
+
+/// The last commit to take from the Raft log.
+#[derive(Clone, Copy)]
+pub(crate) enum Until {
+    End,
+    Seq(Seq),
+    Time(WallTime),
+}
+
+/// `None` unless the directory is a member's.
+fn tail(directory: &Directory) -> Result<Option<RaftTail>, Failure> {
+    let path = directory.layout.root();
+    Ok(is_member(path).then(|| RaftTail::read(path, directory.last_seq, directory.log_time)).transpose()?)
+}
+
+/// Recovers the state after a commit, which may be only in the Raft log.
+pub(crate) fn open_at(path: &Path, seq: Seq) -> Result<Directory, Failure> {
+    Directory::open_at(path, seq).or_else(|error| {
+        let data = is_member(path).then(|| Directory::open(path).ok()).flatten();
+        let directory = extend(data.filter(|data| data.last_seq < seq).ok_or(error)?, Until::Seq(seq))?;
+        match directory.last_seq {
+            last if last == seq => Ok(directory),
+            last => Err(Failure::Plain(format!("seq {seq} is not in the files: they end with seq {last}"))),
+        }
+    })
+}
+
+/// Advances a member's state by the commits in its Raft log. Only the view in memory changes.
+pub(crate) fn extend(mut directory: Directory, until: Until) -> Result<Directory, Failure> {
+    let Some(tail) = tail(&directory)? else { return Ok(directory) };
+    let (first, end, epoch) = (directory.last_seq, tail.last_seq, Epoch(2 * tail.term));
+    let last = match until {
+        Until::End => end,
+        Until::Seq(seq) => seq.min(end),
+        Until::Time(time) => last_by(&directory, &tail, time),
+    };
+    if let Some(problem) = tail.problem.as_ref().filter(|_| last == end) {
+        warn(&format!(
+            "{problem}; confirmed writes after seq {end} may be missing, so compare the other members"
+        ));
+    }
+    if last > first {
+        let settings = broker_settings(&Config::defaults()).engine;
+        tail.append_to(&directory.view, &directory.layout, settings, directory.segment_end.0, last)?;
+        directory = directory.recover_again()?;
+    }
+    directory.epoch = directory.epoch.max(epoch);
+    directory.is_rewound |= last < end;
+    directory.raft_commits = last.0 - first.0;
+    Ok(directory)
+}
+
+fn last_by(directory: &Directory, tail: &RaftTail, time: WallTime) -> Seq {
+    let mut timeline = directory.state.attributes.get::<Timeline>(Owner::Log).copied();
+    let earlier = tail.commits().map_while(|(seq, log_time, deltas)| {
+        timeline =
+            deltas.records().map_while(Result::ok).filter_map(|it| timeline_in(&it)).last().or(timeline);
+        (timeline?.wall_time_at(log_time) <= time).then_some(seq)
+    });
+    earlier.last().unwrap_or(directory.last_seq)
+}
+
+/// What `inspect` shows of a member; null for a single node.
+pub(crate) fn describe(directory: &Directory) -> Result<Value, Failure> {
+    Ok(tail(directory)?.map_or(Value::Null, |tail| {
+        json!({
+            "nodeId": tail.node.map(|node| node.to_string()),
+            "restorableTerm": tail.last_term,
+            "restorableSeq": tail.last_seq.0,
+            "raftLogCommits": tail.last_seq.0 - directory.last_seq.0,
+            "problem": tail.problem,
+        })
+    }))
+}
