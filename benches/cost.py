@@ -37,7 +37,7 @@ class Watched(Comb):
     def moved(self):
         """Bytes of messages that were packed; they are in the commits too."""
         log = (self.home / "log").read_text()
-        return sum(int(number) for number in re.findall(r"what counts in a segment moved on.*?\bmoved=(\d+)", log))
+        return sum(int(number) for number in re.findall(r"compacted a segment.*?\bmoved=(\d+)", log))
 
     def kept(self):
         found = json.loads(self.output(RELEASE / "combctl", "--data", self.home / "data", "--json", "inspect"))

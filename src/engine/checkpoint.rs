@@ -146,7 +146,10 @@ impl Checkpointing {
 
     /// The checkpoint failed; the next one is due when as much was written again.
     pub(super) fn failed(&mut self, error: &io::Error, now_us: u64) {
-        tracing::error!("cannot write a checkpoint, the older one still counts: {error}");
+        tracing::error!(
+            "cannot write a checkpoint: {error}; the previous one stays in use, so a restart takes longer. \
+             Check the disk and its free space"
+        );
         self.stage = Stage::Idle;
         self.copied = Copied::default();
         self.hurries_at_us = now_us + AGAIN_US;

@@ -102,7 +102,10 @@ impl History {
                 Ok(()) => return true,
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return false,
                 Err(error) => {
-                    tracing::error!("cannot keep a file, so the recovery window starts again: {error}")
+                    tracing::error!(
+                        "cannot keep a file for the recovery window, so earlier restore points are lost: \
+                         {error}; check the disk and make a backup"
+                    )
                 }
             }
         }

@@ -75,7 +75,7 @@ impl<File: FsFile> Walk<File> {
         Err(IndexFileError::Damaged {
             path: path.to_owned(),
             position: self.resume().position,
-            detail: "no frame follows the one before, and the file goes on".to_owned(),
+            detail: "there is no valid frame at this position, but more data follows".to_owned(),
         })
     }
 }

@@ -102,7 +102,7 @@ pub struct Lookups {
     unanswered: usize,
 }
 
-const GONE: &str = "the thread that reads indexes is gone";
+const GONE: &str = "the index lookup thread has stopped; restart the daemon";
 
 impl Lookups {
     /// The engine's end of these channels.

@@ -325,7 +325,10 @@ impl<F: Fs> Maintenance<F> {
                 Outcome::Filtered { filters: changed.then(|| self.filters.tiers()), more: true }
             }
             Err((segment, error)) => {
-                tracing::warn!("segment {segment} goes without a filter for now: {error}");
+                tracing::warn!(
+                    "cannot build the Bloom filter of segment {segment}, so transaction id lookups are \
+                     slower: {error}; run `combctl verify`"
+                );
                 Outcome::Filtered { filters: None, more: true }
             }
         }
@@ -390,7 +393,7 @@ impl<F: Fs> Maintenance<F> {
 
     fn end_checkpoint(&mut self, seq: Seq, ending: &Ending, cursor_file: FileNumber) -> io::Result<()> {
         let Some(writing) = self.writing.take_if(|writing| writing.seq == seq) else {
-            return Err(io::Error::other("it was abandoned before its end"));
+            return Err(io::Error::other("the checkpoint was abandoned before it was complete"));
         };
         writing.end(&self.fs, &self.layout, ending)?;
         // The one before is the last that is known to be whole: a damaged one is not kept by name.
@@ -402,7 +405,10 @@ impl<F: Fs> Maintenance<F> {
         self.checkpoints.push((seq, cursor_file));
         // The checkpoint counts from here on, and the engine must learn that: it moves the reasons of dead letters.
         if let Err(error) = self.retire_superseded() {
-            tracing::error!("cannot remove the files that a checkpoint made obsolete: {error}");
+            tracing::error!(
+                "cannot remove the files that a checkpoint made obsolete: {error}; check the disk and the \
+                 directory's permissions"
+            );
         }
         Ok(())
     }

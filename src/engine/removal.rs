@@ -193,7 +193,9 @@ impl<F: Fs> Maintenance<F> {
             pins.set_held_bytes(pins.held_bytes().saturating_sub(bytes));
             if let Err(error) = self.discard(file).and_then(|()| self.fs.sync_dir(&self.layout.dir(id.kind)))
             {
-                tracing::error!("cannot remove an obsolete file: {error}");
+                tracing::error!(
+                    "cannot remove an obsolete file: {error}; check the disk and the directory's permissions"
+                );
             }
             free_bytes = None;
         }
@@ -205,9 +207,11 @@ impl<F: Fs> Maintenance<F> {
             return self.removal.history.discard(&self.fs, &self.layout.path(kind, number));
         };
         match self.remove(&dropped) {
-            Ok(recycled) => tracing::debug!(segment = %number, recycled, "a segment is gone"),
+            Ok(recycled) => tracing::debug!(segment = %number, recycled, "removed a segment"),
             Err(error) => {
-                tracing::error!("cannot remove segment {number}, it is tried again: {error}");
+                tracing::error!(
+                    "cannot remove segment {number}: {error}; retrying. Check the disk and the directory's permissions"
+                );
                 self.removal.dropped.push(dropped);
             }
         }

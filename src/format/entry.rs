@@ -138,7 +138,7 @@ const RESERVED: u8 = 0b1111_0000;
 
 /// A part of a message that no entry can hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("the message's {field} has {got} bytes, at most {limit} can be stored: refuse the message")]
+#[error("the message's {field} has {got} bytes, at most {limit} can be stored; shorten it")]
 pub struct EntryLimit {
     /// The part.
     pub field: &'static str,

@@ -86,7 +86,7 @@ pub enum DecodeError {
         what: &'static str,
     },
     /// A field holds a value that no writer writes.
-    #[error("{what}: {field} is {got}, which no writer writes")]
+    #[error("{what}: {field} is {got}, which is invalid")]
     Field {
         /// The structure.
         what: &'static str,
@@ -113,7 +113,8 @@ pub enum DecodeError {
     },
     /// Other messages stand where these should.
     #[error(
-        "messages of partition {partition} from offset {offset} on stand here, and others should: a write went to the wrong place"
+        "found messages of partition {partition} from offset {offset} instead of the expected ones: a write \
+         went to the wrong place"
     )]
     Misplaced {
         /// Whose partition.

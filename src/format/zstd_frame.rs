@@ -24,7 +24,7 @@ pub(crate) fn declared(frame: &[u8]) -> Result<Option<u64>, &'static str> {
         Ok(_) => return Err("has bytes behind its zstd frame"),
         Err(_) => return Err("is a zstd frame that is damaged or cut off"),
     }
-    get_frame_content_size(frame).map_err(|_| "is a zstd frame with a damaged head")
+    get_frame_content_size(frame).map_err(|_| "is a zstd frame with a corrupt header")
 }
 
 /// Whether every decoder takes a frame: one that inflates bit by bit needs a window as large as the frame says, and refuses

@@ -89,7 +89,8 @@ pub fn open_ring(backend: Backend, capacity: usize, mode: SyncMode) -> io::Resul
     let threads = || ThreadsRing::new(capacity, mode).map(|ring| AnyRing::Threads(Box::new(ring)));
     match backend {
         Backend::Uring => uring(capacity).map_err(|error| {
-            let text = format!("setting up io_uring: {error}; io.backend = auto or threads does without");
+            let text =
+                format!("setting up io_uring: {error}; set io.backend = auto or threads to run without it");
             io::Error::new(error.kind(), text)
         }),
         Backend::Threads => threads(),

@@ -55,7 +55,7 @@ impl OsFs {
     pub fn new(dir: &Path) -> io::Result<OsFs> {
         let direct = takes_direct(dir).map_err(|error| with_path(&error, "trying direct I/O in", dir))?;
         let stat = rustix::fs::statfs(dir)
-            .map_err(|error| with_path(&error.into(), "asking for the file system of", dir))?;
+            .map_err(|error| with_path(&error.into(), "reading the file system type of", dir))?;
         let kind = FileSystem::of(&stat);
         kind.warn_if_unsuitable(dir);
         let sync = if direct {
@@ -276,7 +276,7 @@ impl FsFile for DirectFile {
 
     fn bytes(&self) -> io::Result<u64> {
         let meta =
-            self.file.metadata().map_err(|error| with_path(&error, "asking the length of", &self.path))?;
+            self.file.metadata().map_err(|error| with_path(&error, "reading the length of", &self.path))?;
         Ok(meta.len())
     }
 
@@ -363,7 +363,8 @@ impl Fs for OsFs {
     }
 
     fn links(&self, path: &Path) -> io::Result<u64> {
-        let meta = path.symlink_metadata().map_err(|error| with_path(&error, "asking the links of", path))?;
+        let meta =
+            path.symlink_metadata().map_err(|error| with_path(&error, "reading the link count of", path))?;
         Ok(std::os::unix::fs::MetadataExt::nlink(&meta))
     }
 
@@ -395,7 +396,7 @@ impl Fs for OsFs {
 
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
         let stat = retry_on_intr(|| rustix::fs::statvfs(path))
-            .map_err(|errno| with_path(&io::Error::from(errno), "asking the free space of", path))?;
+            .map_err(|errno| with_path(&io::Error::from(errno), "reading the free space of", path))?;
         Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
     }
 }

@@ -82,7 +82,7 @@ impl LockGuard {
         // The number only serves the other process's error text, so a full disk is no reason to stop.
         let pid = format!("{:<width$}\n", std::process::id(), width = PID_BYTES - 1);
         if let Err(error) = file.write_all_at(pid.as_bytes(), 0) {
-            tracing::warn!(path = %path.display(), %error, "cannot note the process id in the lock file");
+            tracing::warn!(path = %path.display(), %error, "cannot write the process id to the lock file");
         }
         Ok(LockGuard { file })
     }
@@ -102,7 +102,7 @@ pub fn lock_holder(dir: &Path) -> io::Result<Option<String>> {
     match retry_on_intr(|| flock(&file, FlockOperation::NonBlockingLockShared)) {
         Ok(()) => Ok(None), // given back when the file is closed
         Err(Errno::WOULDBLOCK) => Ok(Some(holder(&file))),
-        Err(errno) => Err(with_path(&io::Error::from(errno), "asking for the lock of", &path)),
+        Err(errno) => Err(with_path(&io::Error::from(errno), "checking the lock of", &path)),
     }
 }
 

@@ -40,7 +40,7 @@ pub enum IndexError {
         error: DecodeError,
     },
     /// Rows name rows that are not there.
-    #[error("row {row} of {section:?} is not there")]
+    #[error("row {row} of the index section {section:?} is missing")]
     Missing {
         /// Section.
         section: Section,

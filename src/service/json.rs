@@ -379,8 +379,7 @@ pub(crate) fn document(payload: &[u8], depth: u32) -> Result<&str, String> {
     }
     if deeper(payload, depth) {
         return Err(format!(
-            "payload is nested deeper than {depth} (limits.json_depth, less the three levels around a payload in the \
-             JSON form)"
+            "payload is nested deeper than {depth} (limits.json_depth minus 3 for the enclosing request)"
         ));
     }
     serde_json::from_str::<&RawValue>(text)

@@ -66,7 +66,9 @@ pub(crate) async fn one<T>(
     for (piece, bytes) in load(vec![piece]).await? {
         entries(service.keys(), &piece, &bytes?, |_, entry| made = Some(each(entry)))?;
     }
-    made.ok_or_else(|| Error::internal("a message was looked for where none is"))
+    made.ok_or_else(|| {
+        Error::internal("the message is not at the position that the index lists; run `combctl verify`")
+    })
 }
 
 /// A piece, and its bytes or why they cannot be read.
@@ -86,7 +88,7 @@ pub(crate) async fn load(pieces: Vec<Piece>) -> Result<Vec<Loaded>, Error> {
     }
     match tokio::task::spawn_blocking(move || load_now(pieces)).await {
         Ok(loaded) => Ok(loaded),
-        Err(error) => Err(Error::internal(format!("reading messages was cut short: {error}"))),
+        Err(error) => Err(Error::internal(format!("the task that reads messages failed: {error}"))),
     }
 }
 

@@ -164,7 +164,7 @@ impl EvidenceKeeper {
                 }
             }
         };
-        tracing::error!(partition = %archive.id, %offset, cause, "an operation's evidence could not be read");
+        tracing::error!(partition = %archive.id, %offset, cause, "an operation's evidence could not be read; check the disk and run `combctl verify`");
         Ok(Err(Corrupt))
     }
 

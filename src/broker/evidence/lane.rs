@@ -45,7 +45,8 @@ impl EvidenceKeeper {
             Ok(Ok(())) => {}
             Ok(Err(cause)) => tracing::error!(
                 partition = %key.0, group = %key.1, %offset, cause,
-                "a message could not be moved to the lane or the dead letters; its partition waits for it"
+                "a message could not be set aside for review or dead-lettered; its partition is blocked \
+                 until the cause is fixed"
             ),
         }
         self.parking.remove(&(key, offset));
@@ -99,8 +100,12 @@ fn try_to_park(
     ) {
         Fit::Now | Fit::Full { copies: true, .. } => {}
         Fit::Later => return Err(Block::Room),
-        Fit::Full { free_bytes, .. } => return Ok(Err(format!("{free_bytes} bytes of disk are free"))),
-        Fit::TooLarge { limit } => return Ok(Err(format!("it does not fit {limit} bytes"))),
+        Fit::Full { free_bytes, .. } => {
+            return Ok(Err(format!("the disk is full: {free_bytes} bytes are free")));
+        }
+        Fit::TooLarge { limit } => {
+            return Ok(Err(format!("its copy exceeds {limit} bytes (limits.atomic_group_bytes)")));
+        }
     }
     let mut operation = with_idle_messages_aside(cx, operation);
     if is_dead_letter {

@@ -9,7 +9,8 @@ use thiserror::Error;
 pub enum Refusal {
     /// Fence or token are not the owner's.
     #[error(
-        "stale fence: another owner has the operation by now; nothing was changed, and what you know of the effect is recorded if you sent it"
+        "stale fence: the fence or token is not that of the operation's current owner; stop working on it. \
+         Its state is unchanged, but any result that you sent is recorded"
     )]
     StaleFence,
     /// The lease that the owner lives with ended.
@@ -17,87 +18,107 @@ pub enum Refusal {
     LeaseEnded,
     /// Nobody owns it.
     #[error(
-        "the operation is not reserved; pop its message with reserve=true, or say reserve with its lease"
+        "the operation is not reserved; pop its message with reserve=true, or send the step reserve with the message's leaseId"
     )]
     NotReserved,
     /// Whoever wants to own it does not hold its message.
     #[error("no message of this operation is delivered under that lease, or the lease ended; pop it again")]
     NotDelivered,
     /// Somebody else owns it.
-    #[error("the operation is reserved by another owner whose lease is live")]
+    #[error("the operation is reserved by another owner whose lease is live; retry after that lease ends")]
     Reserved,
     /// Its key was used for another intent.
     #[error(
-        "conflicting: the operation's key was used before with another fingerprint; it can only be given up"
+        "conflicting: the operation's key was used before with another fingerprint; terminate it, and push \
+         the message with a new key"
     )]
     Conflicting,
     /// There is nothing to resume.
-    #[error("there is nothing to resume: the operation has no pending effect")]
+    #[error(
+        "there is nothing to resume: the operation has no pending effect; pop its message and reserve it instead"
+    )]
     NothingPending,
     /// Another handoff is recorded.
-    #[error("a handoff is recorded already, with another reference")]
+    #[error(
+        "a handoff with another reference is already recorded; read the operation and use that reference"
+    )]
     HandoffExists,
     /// An attempt is open.
-    #[error("an attempt is open: say confirm, deny or unknown first")]
+    #[error("an attempt is open: report its outcome with confirm, deny or unknown first")]
     AttemptOpen,
     /// No attempt is open.
-    #[error("no attempt is open")]
+    #[error("no attempt is open; send the step attempt before you report an outcome")]
     NoAttempt,
     /// The contract wants an attempt before a confirmation.
     #[error(
-        "the contract requires an attempt to be announced before it is made: your result is recorded, and somebody has to reconcile the operation"
+        "the contract requires the step attempt before the provider is called; the result is recorded, and \
+         an operator must reconcile the operation"
     )]
     AttemptRequired,
     /// That attempt is over.
-    #[error("an attempt of this id is over: a new attempt needs a new id")]
+    #[error("the attempt with this id has ended; use a new attemptId")]
     AttemptOver,
     /// Nobody knows whether it happened.
-    #[error("nobody knows whether the effect happened: reconcile the operation first")]
+    #[error(
+        "it is unknown whether the effect happened: check with the provider, then reconcile the operation"
+    )]
     EffectUnknown,
     /// It happened.
-    #[error("the effect exists: acknowledge the message")]
+    #[error("the effect is already confirmed: do not repeat it, and acknowledge the message")]
     EffectExists,
     /// Its contract asks for the handoff and no more.
     #[error(
-        "handed off: the contract asks for a durable handoff, and has it. Whoever took it over answers for the effect; the ledger does not follow it"
+        "handed off: the recorded handoff satisfies the contract, so the ledger accepts no further steps; \
+         track the effect in the system that received it"
     )]
     HandedOff,
     /// Its effect is not unknown.
-    #[error("there is nothing to reconcile: the effect is not unknown")]
+    #[error(
+        "there is nothing to reconcile: the operation is not indeterminate; read it to see its current state"
+    )]
     NotUnknown,
     /// The provider may still be called.
     #[error(
-        "too early: until the end of callBefore the provider may still be called, so nobody can know that it was not"
+        "too early: the worker may still call the provider until callBefore; check again after that time"
     )]
     TooEarly,
     /// It was given up.
-    #[error("the operation was given up: reopen it first")]
+    #[error("the operation was terminated: reopen it first")]
     Terminal,
     /// It was not given up.
-    #[error("the operation was not given up")]
+    #[error("the operation is not terminated, so it cannot be reopened; read it to see its current state")]
     NotTerminal,
     /// Nobody could carry it out.
     #[error(
-        "the consumer group of this operation was deleted, so nobody could carry it out; where there is a new one, deliver a message of the operation to it first"
+        "the consumer group of this operation was deleted, so no worker can run it; create the group and \
+         its contract again, and deliver a message of the operation to it first"
     )]
     GroupDeleted,
     /// Only the contract's reconciler may give up what is unknown.
-    #[error("only the owner that the contract names for indeterminate operations may give this one up")]
+    #[error(
+        "the effect may have happened, so only the contract's indeterminate.owner may terminate this \
+         operation; name that owner in `by`, or reconcile it first"
+    )]
     OwnerOnly,
     /// The evidence does not name a result.
-    #[error("the contract requires a resultId as evidence")]
+    #[error("the contract requires a resultId as evidence; send the provider's id for the result")]
     ResultRequired,
     /// The evidence comes from somewhere else than the contract says.
-    #[error("the contract names another system as authoritative: ask that one")]
+    #[error(
+        "the evidence's source is not the contract's evidence.source; get the result from that \
+         authoritative system, and name it as source"
+    )]
     NotAuthoritative,
     /// The contract keeps such values out.
-    #[error("{field} has a value that the contract keeps out of the ledger; send a reference to it")]
+    #[error(
+        "{field} contains a value that the contract's privacy rules forbid in the ledger; send a reference to it"
+    )]
     ValueForbidden {
         /// The field.
         field: &'static str,
     },
     /// The contract keeps so long values out.
-    #[error("{field} takes {bytes} bytes, and the contract lets {limit} into the ledger; send a reference")]
+    #[error("{field} takes {bytes} bytes, and the contract allows at most {limit}; send a reference")]
     ValueTooLong {
         /// The field.
         field: &'static str,

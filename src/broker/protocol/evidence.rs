@@ -111,7 +111,9 @@ pub struct ContractView {
 pub enum Gap {
     /// A message can come back at any time, by a rewind.
     #[error(
-        "the queue keeps messages for ever, so a rewind can deliver one again after its evidence is gone ({horizon_seconds} s after it was settled); the message then comes back as effect_indeterminate"
+        "the queue keeps messages for ever, so a seek can redeliver one after its evidence has expired \
+         ({horizon_seconds} s after it was settled), which makes it effect_indeterminate; set a shorter \
+         retention on the queue"
     )]
     UnboundedRedelivery {
         /// How long settled operations are kept.
@@ -119,7 +121,8 @@ pub enum Gap {
     },
     /// The queue was changed, and keeps messages for longer than the ledger keeps evidence.
     #[error(
-        "a message can be delivered again {redelivery_seconds} s after it was settled, and its evidence is kept for {horizon_seconds} s"
+        "a message can be delivered again {redelivery_seconds} s after it was settled, and its evidence is \
+         kept for {horizon_seconds} s; raise retentionHorizonSeconds, or shorten the queue's retention"
     )]
     HorizonTooShort {
         /// How long settled operations are kept.
@@ -129,7 +132,8 @@ pub enum Gap {
     },
     /// The provider forgets a call before the message can come back for the last time.
     #[error(
-        "the provider suppresses duplicates for {window_seconds} s only: later than that, a repeated attempt is a second effect"
+        "the provider suppresses duplicates for {window_seconds} s only, so a later attempt can repeat the \
+         effect; check with the provider before you allow one"
     )]
     ProviderWindow {
         /// What the contract says of the provider.
@@ -171,10 +175,15 @@ pub enum ContractRefusal {
         redelivery_seconds: u64,
     },
     /// The group gets newest messages only: most of its messages are passed unseen.
-    #[error("this group was registered to get newest messages only, and a contract is about every message")]
+    #[error(
+        "this group uses conflation, which skips older messages, but a contract requires evidence for every \
+         message; use a group without conflation"
+    )]
     Conflating,
     /// There are too many.
-    #[error("{limit} groups have contracts, which is the limit (limits.contracts)")]
+    #[error(
+        "{limit} groups have contracts, which is the limit (limits.contracts); delete unused contracts, or raise the limit"
+    )]
     TooMany {
         /// The limit.
         limit: u32,
@@ -399,19 +408,23 @@ pub struct LeaseLeft {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum ExtendRefusal {
     /// Too often.
-    #[error("the lease was extended {limit} times, which the contract allows at most; finish, or hand off")]
+    #[error(
+        "the lease was extended {limit} times, which is the contract's maximum; finish the work, or record a handoff"
+    )]
     Extensions {
         /// The limit.
         limit: u32,
     },
     /// For too long.
-    #[error("the lease would last longer than the {limit} s that the contract allows; finish, or hand off")]
+    #[error(
+        "the lease would last longer than the {limit} s that the contract allows; finish the work, or record a handoff"
+    )]
     TotalSeconds {
         /// The limit.
         limit: u32,
     },
     /// Nothing was recorded since the last extension.
-    #[error("no step was recorded under this lease since its last extension; the contract wants progress")]
+    #[error("the contract requires progress between lease extensions; record a step, then extend the lease")]
     NoProgress,
 }
 

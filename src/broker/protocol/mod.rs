@@ -176,7 +176,7 @@ pub enum AckRefusal {
     #[error("partitionId is required: transaction ids are unique only inside a partition")]
     NoPartitionId,
     /// The partition id is not a decimal number.
-    #[error("partitionId is not a partition id")]
+    #[error("partitionId is not a partition id; send the value that the pop returned")]
     MalformedPartitionId,
     /// No such partition.
     #[error("no partition {0}: it was deleted or never existed")]
@@ -208,7 +208,9 @@ pub enum AckRefusal {
     )]
     PayloadUnreadable,
     /// The message expired while it was leased, so nothing is left to file.
-    #[error("dlq rejected: the message expired by the retention of its queue; nothing is left to keep")]
+    #[error(
+        "dlq rejected: the message expired under its queue's retention, so it cannot be copied to a dead letter"
+    )]
     PayloadExpired,
     /// The reserve for copies is used up.
     #[error(
@@ -225,7 +227,8 @@ pub enum AckRefusal {
     Evidence(Refusal),
     /// Under a contract: nothing proves the effect.
     #[error(
-        "no durable effect evidence for this message: record it, or send it with the acknowledgement; fail the message if its operation was given up or is conflicting"
+        "no durable effect evidence for this message: record it, or send it with the acknowledgement; fail \
+         the message if its operation is terminated or conflicting"
     )]
     NoEvidence,
     /// Under a contract: the provider may be at work.
@@ -238,7 +241,10 @@ pub enum AckRefusal {
     #[error("effect_exists: the effect of this message is proven; acknowledge it")]
     EffectExists,
     /// Under a contract: a message below it holds the cursor.
-    #[error("not committed: a message below this one has no durable effect evidence or failed")]
+    #[error(
+        "not committed: an earlier message of this partition failed or has no durable effect evidence; \
+         settle that message first"
+    )]
     HeldUp,
     /// The copy is larger than one group commit may be.
     #[error("dlq rejected: the message's copy does not fit a group commit; raise limits.atomic_group_bytes")]
@@ -257,7 +263,7 @@ fn evidence_text(refusal: Refusal) -> String {
                 then send the step commit, or localCommit in the ack's evidence"
             .to_owned();
     }
-    format!("the evidence was not taken: {refusal}")
+    format!("the evidence was rejected: {refusal}")
 }
 
 /// What became of one acknowledgement.
@@ -502,7 +508,8 @@ pub enum BrokerError {
     },
     /// Committed at delivery, the newest message would be lost with its client, and no older one is left to show for it.
     #[error(
-        "conflation cannot be combined with autoAck: group {group:?} of queue {queue:?} was registered to get newest messages only; pop with leases, or with another group"
+        "conflation cannot be combined with autoAck: group {group:?} of queue {queue:?} was registered with \
+         conflation; pop without autoAck, or use another group"
     )]
     ConflatingCommit {
         /// The queue.
@@ -521,14 +528,15 @@ pub enum BrokerError {
         group: String,
     },
     /// What is to go has operations that are open.
-    #[error("{open} operations are open: settle them, or give them up with force=true")]
+    #[error("{open} operations are open: settle them, or terminate them with force=true")]
     OperationsOpen {
         /// How many.
         open: u64,
     },
     /// Under a contract a cursor passes nothing without evidence, unless somebody says so.
     #[error(
-        "the group has a contract, and this would pass {messages} messages without evidence; say \"skip\": true to give them up"
+        "the group has a contract, and this would pass {messages} messages without evidence; set \"skip\": \
+         true to skip them and terminate their operations"
     )]
     SkipsMessages {
         /// How many.
@@ -536,14 +544,18 @@ pub enum BrokerError {
     },
     /// Under a contract a group gets every message, so it cannot begin later.
     #[error(
-        "the group has a contract in queue {queue:?}, and would never get messages from before this time; seek there with \"skip\": true to give them up"
+        "the group has a contract in queue {queue:?}, and would never get messages from before this time; \
+         to skip them, seek to that time with \"skip\": true"
     )]
     BeginsLater {
         /// The queue.
         queue: String,
     },
     /// No room for messages.
-    #[error("no space for messages in {dir}: {free_bytes} bytes are free; acks, pops and deletes still work")]
+    #[error(
+        "no space for messages in {dir}: {free_bytes} bytes are free; acks, pops and deletes still work. \
+         Add disk space, shorten retention or delete queues"
+    )]
     StorageFull {
         /// The data directory.
         dir: String,
@@ -552,7 +564,8 @@ pub enum BrokerError {
     },
     /// Larger than one group commit may be.
     #[error(
-        "one partition's messages take {bytes} bytes, more than the {limit} of one atomic group (limits.atomic_group_bytes)"
+        "one partition's messages take {bytes} bytes, more than the {limit} of one atomic group \
+         (limits.atomic_group_bytes); split the request, or raise the limit"
     )]
     GroupTooLarge {
         /// Bytes needed.
@@ -562,7 +575,9 @@ pub enum BrokerError {
     },
     /// So many messages ask for one operation that its record fits no group commit.
     #[error(
-        "{messages} messages ask for one operation, whose record then takes up to {bytes} bytes, more than the {limit} of one group commit; nothing was delivered: take fewer at once and acknowledge those, or raise log.cursor_file_bytes"
+        "{messages} messages share one operation, whose record would take up to {bytes} bytes, more than \
+         the {limit} of one group commit; nothing was delivered: pop and acknowledge smaller batches, or \
+         raise log.cursor_file_bytes"
     )]
     OperationTooLarge {
         /// Messages that wait for it.
@@ -574,7 +589,8 @@ pub enum BrokerError {
     },
     /// A name is too long.
     #[error(
-        "tenant, queue and the longer of partition and group take {bytes} bytes together, the limit is {limit}"
+        "the names are too long: tenant, queue and the longer of partition and group take {bytes} bytes \
+         together, the limit is {limit}"
     )]
     NameTooLong {
         /// Bytes they take.

@@ -217,7 +217,9 @@ impl Space {
     }
 
     fn give_up(&mut self, cx: &Staging<'_, Engine<impl Ring>>, segment: FileNumber, error: &str) -> Task {
-        tracing::error!("segment {segment} cannot be freed, it is tried again in ten minutes: {error}");
+        tracing::error!(
+            "segment {segment} cannot be freed: {error}; retrying in ten minutes. If this persists, run `combctl verify`"
+        );
         self.leave(cx, segment, AGAIN_US)
     }
 
@@ -469,15 +471,17 @@ impl Space {
         let known = cx.state.index.runs_of(segment);
         if is_done && rewriting.runs < known {
             // Its end was lost, which looks like the end of a file that was left without a seal.
-            let error =
-                format!("it ends behind {} runs of messages, and its index knows of {known}", rewriting.runs);
+            let error = format!(
+                "it is truncated: it has {} runs of messages, but its index lists {known}",
+                rewriting.runs
+            );
             self.task = self.give_up(cx, segment, &error);
             return;
         }
         if is_done && self.drop_segment(cx, segment) {
             self.looked = LogTime(0); // there may be more to do right away
             let Rewriting { moved, bare, .. } = *rewriting;
-            tracing::info!(%segment, moved, bare, "what counts in a segment moved on");
+            tracing::info!(%segment, moved, bare, "compacted a segment");
             return;
         }
         self.task = Task::Rewriting(rewriting);
@@ -529,7 +533,9 @@ impl Space {
             Fit::Later => return Err(Stuck::Later),
             Fit::Full { .. } => return Err(Stuck::Full),
             Fit::TooLarge { limit } => {
-                let error = format!("a run of {bytes} bytes is larger than any group may be ({limit})");
+                let error = format!(
+                    "a run of {bytes} bytes exceeds the commit size limit of {limit} (limits.atomic_group_bytes)"
+                );
                 return Err(Stuck::Broken(error));
             }
         }

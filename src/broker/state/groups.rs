@@ -24,7 +24,7 @@ impl State {
             if self.catching_up {
                 return Ok(());
             }
-            return Err(impossible(format!("group {} of unknown queue {}", def.group, def.queue)));
+            return Err(impossible(format!("group {} belongs to unknown queue {}", def.group, def.queue)));
         };
         if let Some(group) = self.retired.get_mut(&def.group) {
             if def.retired {
@@ -47,7 +47,7 @@ impl State {
             && other != def.group
             && !self.catching_up
         {
-            return Err(impossible(format!("group {} takes the name of {other}", def.group)));
+            return Err(impossible(format!("group {} has the same name as group {other}", def.group)));
         }
         if let Some(group) = self.groups.get_mut(&def.group).filter(|group| group.name != name) {
             let old = std::mem::replace(&mut group.name, Arc::clone(&name));
@@ -85,7 +85,7 @@ impl State {
             return Ok(());
         };
         if group.letters > 0 && !self.catching_up {
-            return Err(impossible(format!("group {id} is deleted, and it has dead letters")));
+            return Err(impossible(format!("a record deletes group {id}, which still has dead letters")));
         }
         if let Some(internal) = group.dead_letter_partition {
             self.partitions.swap_remove(&internal);

@@ -96,13 +96,16 @@ impl Machine for State {
                 self.index.add(&mut Spans::default(), run, ids, place, false);
                 return Ok(());
             }
-            return Err(impossible(format!("run of partition {} that was never created", run.partition)));
+            return Err(impossible(format!(
+                "messages belong to partition {}, which was never created",
+                run.partition
+            )));
         };
         let end = Offset(run.base.0 + u64::from(run.count));
         if run.form != RunForm::Pushed {
             if end > partition.next {
                 return Err(impossible(format!(
-                    "messages of partition {} up to offset {end} were moved, and {} comes next",
+                    "compacted messages of partition {} end at offset {end}, after the partition's end at {}",
                     run.partition, partition.next
                 )));
             }
@@ -113,7 +116,7 @@ impl Machine for State {
             self.touched.push(Touched::Partition(run.partition));
         } else if end > partition.next || !self.catching_up {
             return Err(impossible(format!(
-                "run of partition {} at offset {} where {} comes next",
+                "messages of partition {} start at offset {}, but offset {} is expected",
                 run.partition, run.base, partition.next
             )));
         }
@@ -181,13 +184,14 @@ impl Machine for State {
         for partition in self.partitions.values().filter(|known| known.dead_letters_of().is_none()) {
             if partition.start > partition.next {
                 return Err(impossible(format!(
-                    "partition {} starts at {} and ends at {}",
+                    "partition {} starts at offset {}, after its end at {}",
                     partition.id, partition.start, partition.next
                 )));
             }
             if let Some(gap) = partition.spans.gap(partition.start, partition.next) {
                 return Err(impossible(format!(
-                    "message {gap} of partition {} is missing, and all up to {} were acknowledged: a segment was cut or removed",
+                    "message {gap} of partition {} is missing, although the messages before offset {} were \
+                     committed: a segment was truncated or removed",
                     partition.id, partition.next
                 )));
             }

@@ -459,7 +459,7 @@ impl State {
         if let Some(other) = self.queue_names.get(def.name)
             && !self.catching_up
         {
-            return Err(impossible(format!("queue {} takes the name of queue {other}", def.queue)));
+            return Err(impossible(format!("queue {} has the same name as queue {other}", def.queue)));
         }
         let name: Arc<str> = def.name.into();
         if def.name.is_empty() {
@@ -537,7 +537,7 @@ impl State {
                 if self.catching_up {
                     return Ok(());
                 }
-                return Err(impossible(format!("lane of unknown group {group}")));
+                return Err(impossible(format!("a review partition belongs to unknown group {group}")));
             }
             self.ledger.lanes.insert((group, def.name.into(), def.partition));
         } else {
@@ -549,7 +549,10 @@ impl State {
                     queue.partitions.insert(def.name, def.partition);
                 }
                 Some(other) => {
-                    return Err(impossible(format!("partition {} takes the name of {other}", def.partition)));
+                    return Err(impossible(format!(
+                        "partition {} has the same name as partition {other}",
+                        def.partition
+                    )));
                 }
             }
         }
@@ -579,7 +582,7 @@ impl State {
             if self.catching_up {
                 return Ok(());
             }
-            return Err(impossible(format!("start of unknown partition {id}")));
+            return Err(impossible(format!("a record expires messages of unknown partition {id}")));
         };
         if start <= partition.start {
             return Ok(());
@@ -597,7 +600,7 @@ impl State {
             || self.letters_from.contains_key(&id)
             || partition.dead_letters_of().is_some()
         {
-            return Err(impossible(format!("partition {id} is deleted, and it is not empty")));
+            return Err(impossible(format!("a record deletes partition {id}, which is not empty")));
         }
         let Some(queue) = self.queues.get(&partition.queue) else { return Ok(()) };
         self.touched.extend(queue.groups.values().map(|group| Touched::Cursor(id, *group)));

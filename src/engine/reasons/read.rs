@@ -174,7 +174,7 @@ impl ReadAt for Job {
 impl Drop for Job {
     /// A batch that the ring rejected ends too.
     fn drop(&mut self) {
-        let rejected = |_| Err(io::Error::other("no I/O thread took the read"));
+        let rejected = |_| Err(io::Error::other("no I/O thread is available for the read"));
         self.read.texts.get_or_init(|| self.read.wanted.iter().map(rejected).collect());
     }
 }

@@ -115,7 +115,10 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
             let Some(rows) = self.checks.guard.surplus_rows(&self.machine, segment) else { return };
             self.left.pop_front();
             if let Err(error) = self.ensure_index(segment, &rows) {
-                tracing::warn!("the index of segment {segment} stays in memory: {error}");
+                tracing::warn!(
+                    "cannot write the index of segment {segment}, so it stays in memory: {error}; check the \
+                     disk and its free space"
+                );
                 continue;
             }
             drop(rows);

@@ -22,7 +22,9 @@ const REMEDY: &str = "nothing was changed. Run `combctl --data DIR verify` to li
 #[derive(Debug, Error)]
 pub enum RecoveryError {
     /// The operating system said no. What it said names the file; nothing is known to be damaged.
-    #[error("{0}; check the disk and start again, nothing that was acknowledged was changed")]
+    #[error(
+        "{0}; check the disk and the directory's permissions, then start again. No acknowledged data was changed"
+    )]
     Io(#[from] io::Error),
     /// The superblock cannot be used.
     #[error("SUPERBLOCK: {}; {}", .0, superblock_remedy(.0))]
@@ -70,7 +72,7 @@ pub enum RecoveryError {
         error: String,
     },
     /// An index file was built anew and still cannot be read.
-    #[error("{path}: {error}; check the disk and run `combctl verify`, nothing of the log was changed")]
+    #[error("{path}: {error}; check the disk and run `combctl verify`. The log was not changed")]
     Index {
         /// The file.
         path: PathBuf,
@@ -102,7 +104,8 @@ pub enum RecoveryError {
     },
     /// The tail rule refuses.
     #[error(
-        "{path}: damage at byte {position}, seq {seq}: {verdict:?} ({detail}); the file was not truncated, because it may contain acknowledged data; {REMEDY}"
+        "{path}: damage at byte {position}, seq {seq}: {} ({detail}); the file was not truncated, because it may contain acknowledged data; {REMEDY}",
+        damage_kind(*.verdict)
     )]
     Refused {
         /// The file.
@@ -132,6 +135,15 @@ pub(super) fn undecodable(path: &Path, found: &Found, error: DecodeError) -> Rec
     match error {
         DecodeError::Field { .. } => RecoveryError::Newer { path: path.to_owned(), error },
         error => impossible(path, found, &error),
+    }
+}
+
+fn damage_kind(verdict: Verdict) -> &'static str {
+    match verdict {
+        Verdict::Corruption => "committed data is corrupt or missing",
+        Verdict::Impossible => "the frames that follow cannot be the result of a crash",
+        Verdict::NotATornWrite => "more data is invalid than an interrupted write can explain",
+        Verdict::CutInFlight | Verdict::TornTail | Verdict::CleanEnd => "the log ends here",
     }
 }
 

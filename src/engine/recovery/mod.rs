@@ -316,7 +316,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
             let (numbers, strangers) = layout.numbers(fs, kind)?;
             for name in strangers {
                 tracing::warn!(
-                    "{} is not a file of this log and is left alone",
+                    "ignoring {}, which is not a file of this log; move it out of the data directory",
                     layout.dir(kind).join(name).display()
                 );
             }
@@ -346,17 +346,23 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
         };
         // The first files are made before the first epoch is durable.
         if numbers.is_empty() && self.superblock.0.epoch > Epoch(0) {
-            return Err(missing(first, "the superblock says that the log was written to"));
+            return Err(missing(
+                first,
+                "the superblock shows that the log has been written to, but there is no file of this kind",
+            ));
         }
         let mut expected = first;
         for number in numbers {
             while expected < *number {
                 // Dropped segments are gone only when the checkpoint says so, whichever of the kept ones it is.
                 if kind != FileKind::Segment {
-                    return Err(missing(expected, "replay needs it, and later ones are there"));
+                    return Err(missing(
+                        expected,
+                        "later cursor files exist, and recovery must replay all of them in order",
+                    ));
                 }
                 if !self.machine.is_dropped(expected) {
-                    let why = "no record says that it was dropped, and later ones are there";
+                    let why = "later segments exist, and the log does not record its deletion";
                     return Err(missing(expected, why));
                 }
                 expected = expected.next();
@@ -461,7 +467,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
             seq: self.last_seq.next(),
             verdict: Verdict::Corruption,
             detail: format!(
-                "the log ends at seq {}, and the checkpoint at seq {} holds what groups up to seq {} changed{or}",
+                "the log ends at seq {}, but the checkpoint at seq {} includes changes up to seq {}{or}",
                 self.last_seq, info.seq, info.until
             ),
         })
@@ -480,7 +486,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
             let Some(open) = self.segments.get_mut(self.segment_at) else {
                 return Err(RecoveryError::MissingFile {
                     path: self.layout.path(FileKind::Segment, info.segment),
-                    why: format!("the checkpoint at seq {} names it", info.seq),
+                    why: format!("the checkpoint at seq {} refers to this file", info.seq),
                 });
             };
             if open.number >= info.segment {
@@ -584,7 +590,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
             position: resume.position,
             seq: resume.last_seq.next(),
             verdict: Verdict::Corruption,
-            detail: format!("the checkpoint at seq {} covers it", info.seq),
+            detail: format!("the checkpoint at seq {} shows that this data was committed", info.seq),
         }
     }
 
@@ -631,7 +637,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
             }
             return Err(RecoveryError::MissingFile {
                 path: self.layout.path(FileKind::Cursor, first),
-                why: "replay begins in it".to_owned(),
+                why: "recovery must start its replay in this file".to_owned(),
             });
         };
         self.cursor_at = at;
@@ -674,7 +680,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
                     if self.cursors.get(self.cursor_at).is_none_or(|next| next.number != seal.successor) {
                         return Err(RecoveryError::MissingFile {
                             path: self.layout.path(FileKind::Cursor, seal.successor),
-                            why: format!("the seal of {} names it", path.display()),
+                            why: format!("the seal of {} names it as the next file", path.display()),
                         });
                     }
                 }
@@ -704,7 +710,8 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
     fn replay_group(&mut self, path: &Path, found: &Found) -> Result<bool, RecoveryError> {
         let seq = found.header.seq;
         if seq != self.last_seq.next() {
-            let error = format!("the group after {} is {seq}", self.last_seq);
+            let error =
+                format!("commit {} is followed by commit {seq}, which is out of sequence", self.last_seq);
             return Err(impossible(path, found, &error));
         }
         let (reference, deltas) = read_body(&found.body).map_err(|error| impossible(path, found, &error))?;

@@ -115,7 +115,8 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
             }
             Verdict::CutInFlight => {
                 tracing::warn!(
-                    "cutting seq {stop} and what was in flight with it at {} byte {cursor_from}: none of it was acknowledged; copies go to {}",
+                    "recovering from an interrupted write: discarding seq {stop} and later commits at {} \
+                     byte {cursor_from}; none of it was acknowledged, and copies are saved in {}",
                     cursor.display(),
                     self.layout.quarantine_dir().display()
                 );
@@ -123,7 +124,8 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
             }
             Verdict::TornTail => {
                 tracing::warn!(
-                    "cutting a torn tail at seq {stop}, {} byte {cursor_from}: it was never acknowledged",
+                    "discarding a torn tail (an interrupted write) at seq {stop}, {} byte {cursor_from}: it \
+                     was never acknowledged, so no action is needed",
                     cursor.display()
                 );
                 self.report.cut = Some(stop);
@@ -151,7 +153,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
             if let Some(last) = self.segments.last().filter(|_| self.segment_at == self.segments.len()) {
                 return Err(RecoveryError::MissingFile {
                     path: self.layout.path(kind, last.number.next()),
-                    why: "all that are there were dropped, so there was another one".to_owned(),
+                    why: "the log records every remaining segment as deleted, so a newer segment must have existed".to_owned(),
                 });
             }
         }
@@ -228,7 +230,10 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
     pub(super) fn incomplete(&mut self, error: Impossible) -> RecoveryError {
         for segment in std::mem::take(&mut self.rebuilt) {
             if let Err(error) = remove_if_there(self.fs, &self.layout.index(segment)) {
-                tracing::warn!("the index of segment {segment} stays: {error}");
+                tracing::warn!(
+                    "cannot remove the incomplete index of segment {segment}: {error}; delete that index \
+                     file before you restore the segment"
+                );
             }
         }
         RecoveryError::Incomplete { place: self.unsealed(), error }
@@ -285,7 +290,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
             Err(error) if error.kind() == io::ErrorKind::StorageFull => {
                 hit(Mark::QuarantineFull);
                 tracing::warn!(
-                    "no space for {}: bytes {from} to {to} of {name} are cut without a copy",
+                    "no disk space for {}: the unacknowledged bytes {from} to {to} of {name} are discarded without a copy",
                     copy.display()
                 );
                 remove_if_there(self.fs, &copy)?;

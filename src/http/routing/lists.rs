@@ -48,7 +48,7 @@ pub(super) async fn run(request: &mut Request, route: &'static Route) -> Reply {
             let _ = answer.send(made);
         });
     });
-    answered.await.unwrap_or_else(|_| Err(ApiError::internal("the list query failed")))
+    answered.await.unwrap_or_else(|_| Err(ApiError::internal("the list query failed; see the daemon's log")))
 }
 
 /// A list whose rows are made while it is written. All of them at once would take ten times their text.

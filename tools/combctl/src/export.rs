@@ -218,7 +218,7 @@ fn committed(directory: &Directory, seqs: Range) -> Result<HashMap<PartitionId, 
     if seqs.first.max(1) <= after.0 {
         let (wanted, oldest) = (seqs.first.max(1), after.next());
         return Err(Failure::Plain(format!(
-            "seq {wanted} is not in the files any more: they reach back to seq {oldest}"
+            "seq {wanted} is no longer in the files: they reach back to seq {oldest}"
         )));
     }
     let mut messages = directory.messages();

@@ -18,7 +18,7 @@ impl State {
             }
             LedgerDelta::Forgotten(id) => {
                 if !self.ledger.forget(*id) && !self.catching_up {
-                    return Err(impossible(format!("operation {id} is forgotten, and it is not known")));
+                    return Err(impossible(format!("a record removes unknown operation {id}")));
                 }
             }
             LedgerDelta::Passed { partition, group, next, time } => {

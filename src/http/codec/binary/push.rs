@@ -37,7 +37,7 @@ impl<'l> Push<'l> {
             _ => {
                 let raw = reader.u32().ok_or_else(|| bad("raw_len is cut off"))?;
                 let frame = reader.rest();
-                let size = declared(frame).map_err(|text| bad(&format!("what follows raw_len {text}")))?;
+                let size = declared(frame).map_err(|text| bad(&format!("the data after raw_len {text}")))?;
                 if let Some(size) = size.filter(|size| *size != u64::from(raw)) {
                     return Err(bad(&format!("raw_len is {raw} and its zstd frame declares {size} bytes")));
                 }

@@ -183,7 +183,7 @@ fn a_log_that_ends_before_the_checkpoint_knows_is_refused() {
     match try_recover(dir.path()) {
         Err(error @ RecoveryError::Refused { verdict: Verdict::Corruption, seq, .. }) => {
             assert_eq!(seq, ends.next());
-            assert!(error.to_string().contains("holds what groups up to seq"), "{error}");
+            assert!(error.to_string().contains("includes changes up to seq"), "{error}");
         }
         Err(other) => panic!("{other}"),
         Ok(_) => panic!("a state that never was"),
