@@ -33,7 +33,7 @@ use crate::engine::reasons::Reasons;
 use crate::engine::replicated::{Allowance, Replication};
 use crate::engine::space::{Relief, SegmentNews};
 use crate::format::file_header::FileKind;
-use crate::format::frame::{FRAME_HEADER_BYTES, FrameKind, MessageRef, frame_bytes};
+use crate::format::frame::{FRAME_HEADER_BYTES, MessageRef, frame_bytes};
 use crate::index::Lookup;
 use crate::index::tiers::Tiers;
 use crate::io::{AlignedBuf, Clock, Completion, Ring, Waker, shared_bytes};
@@ -455,7 +455,7 @@ impl<R: Ring> Engine<R> {
         let files = 1 + u32::from(group.runs > 0);
         let ticket = self.begin_flight(seq, files);
         let messages = group.messages.take().map(|data| {
-            let frame = self.segments.active.frame(FrameKind::Commit, seq, group.runs, stamp, data);
+            let frame = self.segments.active.commit(seq, group.runs, stamp, data);
             self.checkpointing.message_bytes += frame.data.len() as u64;
             self.frame_sizes.note(frame.data.len() as u64);
             let segment = self.segments.active.number();
@@ -475,7 +475,7 @@ impl<R: Ring> Engine<R> {
         });
         let mut data = empty_body();
         cursor::write_body(&mut data, messages.as_ref(), &group.deltas);
-        let frame = self.cursors.active.frame(FrameKind::Commit, seq, group.records, stamp, data);
+        let frame = self.cursors.active.commit(seq, group.records, stamp, data);
         self.checkpointing.cursor_bytes += frame.data.len() as u64;
         self.reasons.note_frame(seq, self.cursors.active.number(), &frame, &group.deltas);
         self.write_group(Arc::clone(self.cursors.active.slot(slot)), frame, ticket);

@@ -33,6 +33,8 @@ pub struct Appender<File> {
     chain: u64,
     frames: u64,
     last_seq: Seq,
+    /// The last commit that this process appended.
+    last_commit: Seq,
     file_bytes: u64,
     max_frame_bytes: u64,
 }
@@ -75,6 +77,7 @@ impl<File> Appender<File> {
             chain: resume.chain,
             frames: resume.frames,
             last_seq: resume.last_seq,
+            last_commit: Seq(0),
             file_bytes: header.file_bytes,
             max_frame_bytes: header.max_frame_bytes,
         }
@@ -168,6 +171,19 @@ impl<File> Appender<File> {
         Frame { position, data: Arc::new(data), body_hash: hash, body_bytes }
     }
 
+    /// The frame of a commit. Panics instead of returning one that recovery would reject.
+    pub(crate) fn commit(&mut self, seq: Seq, records: u32, stamp: Stamp, data: AlignedBuf) -> Frame {
+        let previous = std::mem::replace(&mut self.last_commit, seq).max(stamp.watermark);
+        assert!(seq > previous, "invariant violated: commit {seq} follows commit {previous}");
+        let frame = self.frame(FrameKind::Commit, seq, records, stamp, data);
+        assert!(
+            self.position <= self.file_bytes,
+            "invariant violated: commit {seq} overruns file {}",
+            self.number
+        );
+        frame
+    }
+
     /// A frame without a body that carries the watermark.
     pub fn noop(&mut self, stamp: Stamp, seq: Seq) -> Frame {
         self.frame(FrameKind::Noop, seq, 0, stamp, empty_body())
@@ -198,11 +214,10 @@ pub fn empty_body() -> AlignedBuf {
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_seal_is_valid_after_commits_that_are_not_in_its_file() {
-        let number = FileNumber(1);
-        let mut appender = Appender::<()> {
-            number,
+    fn appender() -> Appender<()> {
+        Appender {
+            number: FileNumber(1),
+            last_commit: Seq(0),
             slots: Vec::new(),
             position: BLOCK_BYTES as u64,
             chain: 0,
@@ -210,10 +225,24 @@ mod tests {
             last_seq: Seq(5),
             file_bytes: 1 << 20,
             max_frame_bytes: 1 << 19,
-        };
-        let seal =
-            appender.seal(Stamp { log: LogId(1), epoch: Epoch(1), watermark: Seq(9), log_time: LogTime(0) });
-        let header = FrameHeader::decode(seal.data.as_slice(), number).expect("a valid header");
+        }
+    }
+
+    const STAMP: Stamp = Stamp { log: LogId(1), epoch: Epoch(1), watermark: Seq(9), log_time: LogTime(0) };
+
+    #[test]
+    #[should_panic(expected = "commit 11 follows commit 11")]
+    fn a_seq_cannot_repeat() {
+        let mut appender = appender();
+        for seq in [10, 11, 11] {
+            appender.commit(Seq(seq), 0, STAMP, empty_body());
+        }
+    }
+
+    #[test]
+    fn a_seal_is_valid_after_commits_that_are_not_in_its_file() {
+        let seal = appender().seal(STAMP);
+        let header = FrameHeader::decode(seal.data.as_slice(), FileNumber(1)).expect("a valid header");
         assert_eq!((header.kind, header.seq, header.watermark), (FrameKind::Seal, Seq(5), Seq(5)));
     }
 }

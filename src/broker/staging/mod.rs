@@ -12,6 +12,7 @@ pub(crate) mod feature;
 pub(crate) mod group_meters;
 mod id_search;
 pub(super) mod inflated;
+mod invariants;
 pub(crate) mod memory;
 pub(super) mod messages;
 pub(super) mod metering;

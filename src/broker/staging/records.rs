@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::Staging;
+use super::{Staging, invariants};
 use crate::broker::operation::steps;
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::step::NoRoom;
@@ -37,15 +37,17 @@ impl<J: Journal> Staging<'_, J> {
 
     /// Stages a record and applies it, and nothing else.
     pub(in crate::broker) fn stage_one(&mut self, delta: &Delta<'_>) {
+        invariants::check_record(self.state, delta);
         self.follow_policies(delta);
         self.journal.stage(delta);
         if let Err(error) = self.state.apply(delta) {
-            unreachable!("a staged record must apply: {error}: {delta:?}");
+            unreachable!("invariant violated: {error}: {delta:?}");
         }
     }
 
     /// Stages the record of a batch and applies it. Its operations must not be in a state that raises an alert.
     pub(in crate::broker) fn stage_batch(&mut self, batch: Batch) {
+        invariants::check_fence(self.state, &batch.first);
         self.journal.stage_batch(&batch);
         self.state.apply_batch(batch);
     }
@@ -60,10 +62,13 @@ impl<J: Journal> Staging<'_, J> {
         ids: &[(IdHash, MessageId)],
     ) -> Offset {
         let created = self.stamp();
-        let base = match self.state.partitions.get(&partition) {
-            Some(partition) => partition.next,
-            None => unreachable!("messages are staged for partitions that exist"),
-        };
+        let known =
+            self.state.partitions.get(&partition).expect("messages are staged for partitions that exist");
+        assert!(
+            created > known.last_created,
+            "invariant violated: the timestamps of partition {partition} fall"
+        );
+        let base = known.next;
         let bytes: usize = parts.iter().map(|part| part.len()).sum();
         let run = RunHeader {
             form: RunForm::Pushed,
@@ -78,7 +83,7 @@ impl<J: Journal> Staging<'_, J> {
         self.backlogs.touch(self.state, partition);
         let place = self.journal.stage_run(&run, parts);
         if let Err(error) = self.state.apply_run(&run, ids, place) {
-            unreachable!("a staged run must apply: {error}: {run:?}");
+            unreachable!("invariant violated: {error}: {run:?}");
         }
         self.record_key(&run, parts);
         base
@@ -175,7 +180,7 @@ impl<J: Journal> Staging<'_, J> {
         self.assert_format(record.format_version(), record.name());
         self.journal.stage_attribute(record);
         if let Err(error) = self.state.store_attribute(record) {
-            unreachable!("a staged record must apply: {error}");
+            unreachable!("invariant violated: {error}");
         }
     }
 }

@@ -67,6 +67,16 @@ impl<J: Journal> Staging<'_, J> {
     /// Stages and applies a row. The caller has checked the memory limit and `Journal::fits`.
     pub(in crate::broker) fn put_row(&mut self, space: Space, row: Row) {
         self.assert_format(space.format_version(), space.name());
+        // Versions are the fencing tokens of locks.
+        if space == Space::KeyValue
+            && let Some(old) = self.state.rows(space).get(row.key()).map(Row::version)
+        {
+            assert!(
+                old < row.version(),
+                "invariant violated: a key's version goes from {old} to {}",
+                row.version()
+            );
+        }
         self.journal.stage_row(&row.record(space));
         self.state.store_row(space, row);
         self.table_meters(space).writes.add(1);

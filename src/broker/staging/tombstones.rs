@@ -95,7 +95,7 @@ impl<J: Journal> Staging<'_, J> {
             };
             let place = self.journal.stage_run(&run, &[&body]);
             if let Err(error) = self.state.apply_run(&run, &ids, place) {
-                unreachable!("a staged run must apply: {error}: {run:?}");
+                unreachable!("invariant violated: {error}: {run:?}");
             }
         }
     }

@@ -115,6 +115,12 @@ impl Rows {
         })
     }
 
+    /// The operation, or the first of its batch, which has the same fence, owner and effect. It expands nothing.
+    pub(in crate::broker) fn shared_fields(&self, id: OperationId) -> Option<&Operation> {
+        let slot = self.rows.get(self.row(id)?.index())?;
+        self.member(slot).map(|(batch, _)| &batch.first).or_else(|| slot.operation.get().map(Arc::as_ref))
+    }
+
     fn member(&self, slot: &Slot) -> Option<(&Batch, &Member)> {
         let (number, index) = slot.member?;
         let batch = &self.batches.get(number as usize)?.as_ref()?.batch;
