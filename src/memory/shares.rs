@@ -150,11 +150,16 @@ impl Shares {
         )
     }
 
+    /// Whether a request was rejected for its own size, and not because the state is nearly full.
+    pub(crate) fn is_oversized(&self, priority: Priority, growth: u64) -> bool {
+        growth > self.level(1) && priority == Priority::Produce && !self.is_under_pressure()
+    }
+
     /// Why `growth` bytes were not admitted, and what to do.
     pub(crate) fn explain(&self, priority: Priority, growth: u64) -> String {
-        let remedy = match growth > self.level(1) {
-            true if priority == Priority::Produce && !self.is_under_pressure() => "send smaller requests",
-            _ => self.sizes.largest().remedy(),
+        let remedy = match self.is_oversized(priority, growth) {
+            true => "send smaller requests",
+            false => self.sizes.largest().remedy(),
         };
         format!(
             "not enough memory: this request needs {} KiB; {}. Nothing was changed: {remedy}, or raise {}",

@@ -185,11 +185,15 @@ impl From<RequestError> for Error {
             RequestError::NotContractOwner { owner, .. } => return Error::not_owner(&owner),
             RequestError::BacklogFull(full) => {
                 let error = Error::new(ErrorKind::Overloaded, "backlog_full", full.to_string());
-                let error = error.with("queue", full.queue).retry_in(Some(1));
+                let error =
+                    error.with("oversized", full.is_too_large()).with("queue", full.queue).retry_in(Some(1));
                 return full.group.into_iter().fold(error, |error, group| error.with("group", &*group));
             }
             RequestError::MissingKey(_) => (ErrorKind::Unavailable, EncryptionError::NoKey.code(), Some(5)),
-            RequestError::MemoryFull(_) => (ErrorKind::Overloaded, "memory_full", Some(1)),
+            RequestError::MemoryFull { text, is_oversized } => {
+                let error = Error::new(ErrorKind::Overloaded, "memory_full", text);
+                return error.with("oversized", is_oversized).retry_in(Some(1));
+            }
             RequestError::LimitReached(_) => (ErrorKind::Overloaded, "limit_reached", Some(5)),
             RequestError::UpgradePending(_) => (ErrorKind::Conflict, "cluster_upgrade_pending", None),
             RequestError::GroupRenamed(_) => (ErrorKind::Conflict, "group_renamed", None),

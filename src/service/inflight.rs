@@ -159,7 +159,7 @@ impl Pool {
                 "request and response bodies have reached the memory limit of {limit} bytes (limits.inflight_bytes); \
                  retry later"
             )
-        })
+        }).with("oversized", ceiling < limit)
     }
 
     #[cold]

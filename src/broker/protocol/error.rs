@@ -16,8 +16,8 @@ pub(crate) enum RequestError {
     #[error(transparent)]
     BacklogFull(Box<BacklogFull>),
     /// The request would grow the state beyond `memory.limit`.
-    #[error("{0}")]
-    MemoryFull(String),
+    #[error("{text}")]
+    MemoryFull { text: String, is_oversized: bool },
     /// A table has its maximum number of entries.
     #[error("{0}")]
     LimitReached(String),
@@ -57,7 +57,8 @@ impl RequestError {
                 return BrokerError::Overloaded { retry_seconds: 1 };
             }
             RequestError::Encryption(_) | RequestError::MissingKey(_) => "an encryption key",
-            RequestError::MemoryFull(_) => "memory",
+            RequestError::MemoryFull { is_oversized: true, .. } => "a smaller request",
+            RequestError::MemoryFull { .. } => "memory",
             RequestError::LimitReached(_) => "capacity",
             RequestError::UpgradePending(_) => "the cluster upgrade",
             RequestError::GroupRenamed(_) => "a renamed group's contract to end",
@@ -72,7 +73,9 @@ impl From<BrokerError> for RequestError {
         let BrokerError::Starting(text) = &error else { return RequestError::Broker(error) };
         match text.strip_prefix("waiting for ").and_then(|text| text.split_once(": ")) {
             Some(("an encryption key", text)) => RequestError::MissingKey(text.into()),
-            Some(("memory", text)) => RequestError::MemoryFull(text.into()),
+            Some((what @ ("memory" | "a smaller request"), text)) => {
+                RequestError::MemoryFull { text: text.into(), is_oversized: what != "memory" }
+            }
             Some(("capacity", text)) => RequestError::LimitReached(text.into()),
             Some(("the cluster upgrade", text)) => RequestError::UpgradePending(text.into()),
             Some((_, text)) => RequestError::GroupRenamed(text.into()),

@@ -84,7 +84,8 @@ impl Admission {
     fn reject(&self, priority: Priority, bytes: u64) -> RequestError {
         self.rejections.set(self.rejections.get() + 1);
         let text = self.shares.as_ref().map(|shares| shares.explain(priority, bytes));
-        RequestError::MemoryFull(text.unwrap_or_default())
+        let is_oversized = self.shares.as_ref().is_some_and(|shares| shares.is_oversized(priority, bytes));
+        RequestError::MemoryFull { text: text.unwrap_or_default(), is_oversized }
     }
 
     fn admit(&self, priority: Priority, bytes: u64) -> Result<(), RequestError> {

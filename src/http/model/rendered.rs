@@ -306,6 +306,9 @@ pub(crate) struct ErrorDetails {
     detail: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     queue: Option<String>,
+    /// With status 429: the request is too large for the limit, so send it in parts.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    oversized: Option<bool>,
     /// With `backlog_full`: the consumer group that holds most of the backlog.
     #[serde(skip_serializing_if = "Option::is_none")]
     group: Option<String>,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use comb::{ErrorKind, Push};
 use hyper::Method;
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::inside::Inside;
 use crate::live::{Client, Route};
@@ -78,14 +78,14 @@ pub(crate) enum Rejection {
 
 impl Rejection {
     /// Classifies a rejection for which the daemon advises a retry.
-    fn temporary(cause: String, items: usize) -> Rejection {
-        // A request that exceeds maxBacklog by itself never fits. One message that lacks memory may fit later.
-        if cause.contains("send smaller requests") && (items > 1 || cause.contains("backlog_full")) {
-            Rejection::TooLarge(cause)
-        } else if cause.contains("encryption_key_missing") {
-            Rejection::Final(cause)
-        } else {
-            Rejection::Temporary(cause)
+    fn temporary(cause: String, code: &str, oversized: Option<bool>, items: usize) -> Rejection {
+        match (code, oversized) {
+            ("encryption_key_missing", _) => Rejection::Final(cause),
+            // A request that exceeds maxBacklog by itself never fits. One message that lacks memory may fit later.
+            ("backlog_full", Some(true)) => Rejection::TooLarge(cause),
+            // Version 0.2.0 does not send `oversized`.
+            (_, Some(true)) | ("backlog_full", None) if items > 1 => Rejection::TooLarge(cause),
+            _ => Rejection::Temporary(cause),
         }
     }
 }
@@ -143,7 +143,16 @@ fn post(client: &Client, items: &[Item]) -> Result<Vec<Verdict>, Rejection> {
             "this daemon cannot store two messages with one transaction id; upgrade it".into(),
         )),
         413 => Err(Rejection::TooLarge(cause())),
-        429 | 500.. => Err(Rejection::temporary(cause(), items.len())),
+        429 | 500.. => {
+            let error: Value = serde_json::from_slice(response.body()).unwrap_or_default();
+            let code = error.get("code").and_then(Value::as_str).unwrap_or_default();
+            Err(Rejection::temporary(
+                cause(),
+                code,
+                error.get("oversized").and_then(Value::as_bool),
+                items.len(),
+            ))
+        }
         _ => Err(Rejection::Final(cause())),
     }
 }
@@ -160,7 +169,8 @@ fn write(Inside(comb): &Inside, items: &[Item]) -> Result<Vec<Verdict>, Rejectio
         match error.kind() {
             ErrorKind::TooLarge => Rejection::TooLarge(cause),
             kind if kind == ErrorKind::StorageFull || error.retry_after().is_some() => {
-                Rejection::temporary(cause, items.len())
+                let oversized = error.details().any(|(key, value)| key == "oversized" && *value == true);
+                Rejection::temporary(cause, error.code(), Some(oversized), items.len())
             }
             _ => Rejection::Final(cause),
         }
@@ -171,4 +181,21 @@ fn write(Inside(comb): &Inside, items: &[Item]) -> Result<Vec<Verdict>, Rejectio
         payload_differs: pushed.payload_differs,
     });
     Ok(verdicts.collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rejection_is_classified_by_its_fields_and_not_by_names_in_its_text() {
+        let text = r#"queue "encryption_key_missing", group "send smaller requests""#;
+        let of = |code, oversized, items| Rejection::temporary(text.into(), code, oversized, items);
+        assert!(matches!(of("backlog_full", Some(false), 2), Rejection::Temporary(_)));
+        assert!(matches!(of("backlog_full", Some(true), 1), Rejection::TooLarge(_)));
+        assert!(matches!(of("backlog_full", None, 2), Rejection::TooLarge(_)));
+        assert!(matches!(of("memory_full", Some(true), 2), Rejection::TooLarge(_)));
+        assert!(matches!(of("memory_full", Some(true), 1), Rejection::Temporary(_)));
+        assert!(matches!(of("encryption_key_missing", None, 1), Rejection::Final(_)));
+    }
 }

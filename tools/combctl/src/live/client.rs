@@ -4,6 +4,7 @@
 
 use std::error::Error;
 use std::fmt::Display;
+use std::io::{self, ErrorKind};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -118,23 +119,31 @@ impl Client {
         })?
     }
 
-    fn unreachable(&self, mut error: &dyn Error) -> Failure {
-        while let Some(source) = error.source() {
-            error = source;
+    fn unreachable(&self, mut error: &(dyn Error + 'static)) -> Failure {
+        let is_connect = error.downcast_ref().is_some_and(legacy::Error::is_connect);
+        let mut was_closed = false;
+        // The `source` of an I/O error skips the error that it wraps.
+        while let Some(inner) = match error.downcast_ref().and_then(io::Error::get_ref) {
+            Some(wrapped) => Some(wrapped as &(dyn Error + 'static)),
+            None => error.source(),
+        } {
+            error = inner;
+            let kind = error.downcast_ref().map(io::Error::kind);
+            was_closed |= matches!(kind, Some(ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset));
         }
-        let cause = error.to_string();
-        let remedy = if cause.contains("invalid peer certificate") {
+        let tls = error.downcast_ref::<rustls::Error>();
+        let remedy = if matches!(tls, Some(rustls::Error::InvalidCertificate(_))) {
             "set --ca-cert to the CA that issued the daemon's certificate, and use a host name that it lists"
-        } else if cause.contains("fatal alert") {
+        } else if matches!(tls, Some(rustls::Error::AlertReceived(_))) {
             "check --client-cert and --client-key"
-        } else if cause.contains("refused") || cause.contains("lookup") {
+        } else if is_connect && tls.is_none() && !was_closed {
             "check that combd is running and that the URL (--url or COMB_URL) is correct"
         } else if self.url.starts_with("https:") {
             "use http:// if the daemon has no TLS, or --client-cert if it requires a certificate"
         } else {
             "check that combd is running, and use https:// if it has TLS"
         };
-        Failure::Unavailable(format!("cannot reach {}: {cause}; {remedy}", self.url))
+        Failure::Unavailable(format!("cannot reach {}: {error}; {remedy}", self.url))
     }
 
     pub(super) fn get<T: DeserializeOwned>(&self, route: &Route) -> Result<T, Failure> {
