@@ -44,9 +44,13 @@
 //! ```
 //!
 //! `docs/EMBEDDING.md` in the repository covers threads, async code and error handling.
+//!
+//! The features `unstable` and `sim` expose internals to the repository's tools, and can change in any release.
+
+#![cfg_attr(not(feature = "unstable"), allow(unreachable_pub, reason = "that feature exports these items"))]
 
 // Calls only go down: `http`, `embedded` → `service` → `broker` → `engine` → `log`, `index`, `cursor` → `format`, `io`.
-// The hidden modules are public for the tools and for released programs.
+// The hidden modules are public for released programs; new exports for the tools go in `unstable`.
 
 #[doc(hidden)]
 pub mod archive;
@@ -88,6 +92,9 @@ mod service;
 pub mod telemetry;
 #[doc(hidden)]
 pub mod types;
+#[cfg(feature = "unstable")]
+#[doc(hidden)]
+pub mod unstable;
 #[doc(hidden)]
 pub mod wiring;
 

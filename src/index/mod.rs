@@ -224,7 +224,7 @@ impl Segment {
 
     /// Bytes of the ids that are kept without their messages.
     #[must_use]
-    pub fn bare_bytes(&self) -> u64 {
+    pub(crate) fn bare_bytes(&self) -> u64 {
         self.bare * BARE_BYTES as u64
     }
 

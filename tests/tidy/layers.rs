@@ -54,7 +54,7 @@ const LAYERS: &[(&str, &[&str])] = &[
 ];
 
 /// Files that put the layers together and may use all of them.
-const TOPS: &[&str] = &["main", "lib", "daemon", "embedded", "wiring"];
+const TOPS: &[&str] = &["main", "lib", "daemon", "embedded", "unstable", "wiring"];
 
 /// `src/log/walk.rs` and `src/types.rs` belong to `log` and `types`.
 fn layer_of(path: &str) -> &str {

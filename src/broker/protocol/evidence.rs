@@ -385,7 +385,7 @@ impl AckEvidence {
 
     /// Also reports the local commit. Without `owner`, it reports nothing else.
     #[must_use]
-    pub fn with_local_commit(mut self) -> AckEvidence {
+    pub(crate) fn with_local_commit(mut self) -> AckEvidence {
         self.evidence.recorded = AckEvidence::LOCAL_COMMIT;
         self
     }

@@ -254,7 +254,7 @@ pub enum AckRefusal {
 impl AckRefusal {
     /// The effect is confirmed, but a required local commit is not recorded. This type cannot gain variants, so the value is one
     /// that no evidence causes.
-    pub const LOCAL_COMMIT_MISSING: AckRefusal = AckRefusal::Evidence(Refusal::NothingPending);
+    pub(crate) const LOCAL_COMMIT_MISSING: AckRefusal = AckRefusal::Evidence(Refusal::NothingPending);
 }
 
 fn evidence_text(refusal: Refusal) -> String {

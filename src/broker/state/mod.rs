@@ -8,7 +8,7 @@
 //! Must not: decide anything.
 
 pub(super) mod age;
-pub mod archive_shares;
+pub(crate) mod archive_shares;
 pub(crate) mod attributes;
 pub(super) mod audiences;
 pub(super) mod consumers;
@@ -30,7 +30,7 @@ pub(super) mod slack;
 mod snapshot;
 mod streams;
 mod subscriptions;
-pub mod usage;
+pub(crate) mod usage;
 mod version;
 
 #[doc(hidden)]

@@ -172,7 +172,7 @@ impl State {
     ///
     /// # Errors
     /// Describes a span whose size is wrong.
-    pub fn verify_sizes(&self) -> Result<(), String> {
+    pub(crate) fn verify_sizes(&self) -> Result<(), String> {
         for partition in self.partitions.values().filter(|known| self.queues.contains_key(&known.queue)) {
             for span in partition.spans.iter() {
                 let Some(cached) = span.stored_bytes() else { continue };

@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 
 use comb::broker::state::State;
-use comb::broker::state::archive_shares::{ArchiveShares, Round};
-use comb::broker::state::usage::Tally;
 use comb::types::{FileNumber, Offset, PartitionId, QueueId};
+use comb::unstable::{ArchiveShares, Round, Tally, span_bytes};
 
 use crate::failure::Failure;
 use crate::messages::Messages;
@@ -55,7 +54,7 @@ impl DiskUse {
                 *used.dead_letters.entry(partition.queue).or_default() += bytes;
             }
             for span in partition.spans.iter() {
-                *used.segments.entry(span.segment()).or_default() += span.stored_bytes().unwrap_or(0);
+                *used.segments.entry(span.segment()).or_default() += span_bytes(span).unwrap_or(0);
             }
             if state.ledger.archives.contains(&partition.queue) {
                 let (start, end) = (partition.start, partition.next);

@@ -130,7 +130,7 @@ fn segments(directory: &Directory, used: &DiskUse) -> Value {
             "messages": segment.messages(),
             "live": segment.live(),
             "liveRatio": (ratio * 1000.0).round() / 1000.0,
-            "usefulBytes": used.segments.get(&number).unwrap_or(&0) + segment.bare_bytes(),
+            "usefulBytes": used.segments.get(&number).unwrap_or(&0) + comb::unstable::bare_bytes(segment),
             "indexed": segment.is_indexed(),
         })
     };

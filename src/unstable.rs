@@ -1,0 +1,16 @@
+//! Internals for the tools in this repository. They need the feature `unstable`, and can change in any release.
+
+pub use crate::broker::state::archive_shares::{ArchiveShares, Round};
+pub use crate::broker::state::usage::Tally;
+
+/// The size of a span's runs, if a [`Tally`] has measured it.
+#[must_use]
+pub fn span_bytes(span: &crate::index::spans::Span) -> Option<u64> {
+    span.stored_bytes()
+}
+
+/// The bytes that a segment uses for the transaction ids of removed messages.
+#[must_use]
+pub fn bare_bytes(segment: &crate::index::Segment) -> u64 {
+    segment.bare_bytes()
+}
