@@ -10,6 +10,9 @@ echo "== released flags, settings and routes"
 test_build --test tidy --test offline # builds combd and combctl
 python3 "$root/tools/compat/interface.py" "$CARGO_TARGET_DIR/debug" --check "$recorded"/*/interface.txt
 
+echo "== the library exports nothing new by accident"
+test_build --test tidy --message-format json-render-diagnostics | python3 "$root/tools/compat/surface.py"
+
 echo "== released names and signatures of the Python worker library"
 with_python "$root/tools/sdk/python"
 "$python" "$root/tools/compat/python_api.py" --check "$recorded"/*/worker_api.txt
