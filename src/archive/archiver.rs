@@ -213,7 +213,10 @@ impl Shared {
         body: Vec<Bytes>,
     ) -> Result<()> {
         if self.control().is_stopped {
-            return Err(ArchiveError::Store("the archiver has stopped".to_owned()));
+            return Err(ArchiveError::Store(
+                "the archiver has stopped; see the earlier errors in the log, then restart the daemon"
+                    .to_owned(),
+            ));
         }
         let parts = object::encode(name, header, body);
         store.create(name, &parts)?;

@@ -411,7 +411,7 @@ impl<R: Ring> Engine<R> {
         }
         self.submit_seals();
         if let Err(error) = self.ring.submit() {
-            self.poisoned(format!("the kernel took no writes: {error}"));
+            self.poisoned(format!("cannot submit writes to the kernel: {error}"));
         }
         made_room
     }
@@ -428,7 +428,9 @@ impl<R: Ring> Engine<R> {
                 let takes = self.cursors.active.takes(bytes);
                 if !takes {
                     // Written all the same, the next start could not read it.
-                    self.poisoned(format!("a cursor frame of {bytes} bytes fits no cursor file"));
+                    self.poisoned(format!(
+                        "a commit of {bytes} bytes does not fit in a cursor file; raise log.cursor_file_bytes"
+                    ));
                 }
                 takes
             }
@@ -596,7 +598,9 @@ impl<R: Ring> Engine<R> {
 
     fn poisoned(&mut self, cause: String) {
         if self.poison.is_none() {
-            tracing::error!("storage failed, nothing is acknowledged any more: {cause}");
+            tracing::error!(
+                "storage failed, so no further writes are acknowledged: {cause}; check the disk, then restart the daemon"
+            );
             self.poison = Some(Poison(cause));
         }
     }
@@ -608,7 +612,7 @@ impl<R: Ring> Engine<R> {
         self.waker.set_patience(if self.slot_is_free() { 0 } else { PATIENCE });
         let mut completions = std::mem::take(&mut self.completions);
         if let Err(error) = self.ring.wait(timeout, &mut completions) {
-            self.poisoned(format!("the ring is unusable: {error}"));
+            self.poisoned(format!("cannot collect I/O completions: {error}"));
         }
         for completion in completions.drain(..) {
             let ticket = completion.token >> 1;

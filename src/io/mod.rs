@@ -254,7 +254,7 @@ pub fn with_path(error: &io::Error, doing: &str, path: &Path) -> io::Error {
 fn ring_is_full(capacity: usize) -> io::Error {
     io::Error::new(
         io::ErrorKind::QuotaExceeded,
-        format!("{capacity} operations are unfinished, which is all that this ring was opened for"),
+        format!("the I/O queue is full: {capacity} operations are unfinished"),
     )
 }
 

@@ -250,7 +250,9 @@ impl UringRing {
             if retries >= MAX_RETRIES {
                 return Err(io::Error::new(
                     io::ErrorKind::ResourceBusy,
-                    format!("io_uring took only a part of the queue in {MAX_RETRIES} attempts"),
+                    format!(
+                        "io_uring did not accept all queued operations in {MAX_RETRIES} attempts; try io.backend = threads"
+                    ),
                 ));
             }
             // What keeps the kernel from taking more may be results that nobody took.

@@ -287,7 +287,7 @@ impl<P: Platform> Replica<P> {
                      build that the other members run, nothing was changed"
                 )))),
                 (Err(NotApplied::Contradiction(error)), ..) => {
-                    self.close(Report::Unusable(Some(format!("a committed group does not apply: {error}")), None));
+                    self.close(Report::Unusable(Some(format!("a committed entry cannot be applied to this node's state: {error}")), None));
                 }
                 (Ok(()), None, Some((term, mark))) if follower.reach(mark) => self.lead(term, mark),
                 (Ok(()), ..) => {}

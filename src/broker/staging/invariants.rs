@@ -115,6 +115,7 @@ mod tests {
         let mut bench = Bench::new();
         for fence in [5, 5, 4] {
             let operation = Arc::new(Operation { fence, ..Operation::default() });
+            bench.core.with(|cx, _| cx.room(4096)).expect("an empty commit");
             bench.core.stage(&Delta::Ledger(LedgerDelta::Operation(operation)));
         }
     }
@@ -124,6 +125,7 @@ mod tests {
     fn the_version_of_a_key_must_rise() {
         let mut bench = Bench::new();
         for version in [5, 6, 6] {
+            bench.core.with(|cx, _| cx.room(4096)).expect("an empty commit");
             bench.core.with(|cx, _| cx.put_row(Space::KeyValue, Row::new(b"n\0k", b"1", version, None)));
         }
     }

@@ -58,7 +58,9 @@ impl<R: Ring> Engine<R> {
                             tracing::error!("cannot prepare a cursor file: {error}");
                         } else if self.no_cursor_file_bytes.replace(free_bytes).is_none() {
                             tracing::error!(
-                                "cannot prepare a cursor file, pushes will be refused, and then nothing is committed: {error}"
+                                "cannot prepare a cursor file: {error}; pushes will be rejected, and all \
+                                 writes stop when the current file is full. Check the disk and its free \
+                                 space"
                             );
                         }
                         // It lets older ones go.
@@ -77,7 +79,10 @@ impl<R: Ring> Engine<R> {
                     self.new_filters(filters);
                 }
                 Outcome::NotIndexed { segment, error } => {
-                    tracing::warn!("cannot write the index of segment {segment}, it stays in memory: {error}")
+                    tracing::warn!(
+                        "cannot write the index of segment {segment}, so it stays in memory: {error}; check \
+                         the disk and its free space"
+                    )
                 }
                 Outcome::CheckpointBegun(result) => self.checkpointing.begun(result, now_us),
                 Outcome::ChunkTaken(result) => self.checkpointing.chunk_taken(result, now_us),

@@ -185,7 +185,7 @@ impl Directory {
         let has_all = layout.numbers(&disk, FileKind::Cursor)?.0.first() == Some(&FileNumber(1));
         let too_old = || {
             Failure::Plain(format!(
-                "seq {seq} is not in the files any more: they reach back to seq {oldest}; {WINDOW_ADVICE}"
+                "seq {seq} is no longer in the files: they reach back to seq {oldest}; {WINDOW_ADVICE}"
             ))
         };
         if seq == Seq(0) || (begin.is_none() && !has_all) {
