@@ -2,8 +2,9 @@
 //!
 //! The graph is read from the sources, so a new folder needs no entry here.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
+use crate::cycles::{Graph, cycle};
 use crate::paths::{Path, outline};
 use crate::workspace::{Source, daemon, report};
 
@@ -11,22 +12,8 @@ use crate::workspace::{Source, daemon, report};
 const RELEASED: &[(&str, &[&str])] =
     &[("evidence", &["LedgerWork", "ledger", "notes", "steps", "*"]), ("state", &["traces", "*"])];
 
-/// For each folder, the folders that it uses, with one example.
-type Graph<'a> = BTreeMap<&'a str, BTreeMap<String, String>>;
-
 fn segments(path: &Path) -> Vec<&str> {
     path.iter().map(String::as_str).collect()
-}
-
-/// The imports that lead from one folder to another.
-fn route<'a>(graph: &'a Graph<'_>, from: &str, to: &str, seen: &mut BTreeSet<&'a str>) -> Option<String> {
-    let uses = graph.get(from)?;
-    uses.get(to).cloned().or_else(|| {
-        uses.iter().find_map(|(next, example)| {
-            let rest = seen.insert(next).then(|| route(graph, next, to, seen))??;
-            Some(format!("{example}; {rest}"))
-        })
-    })
 }
 
 fn violations(sources: &[Source]) -> Vec<String> {
@@ -73,8 +60,7 @@ fn violations(sources: &[Source]) -> Vec<String> {
             }
         }
     }
-    let cycles = folders.iter().filter_map(|folder| route(&graph, folder, folder, &mut BTreeSet::new()));
-    faults.extend(cycles.min_by_key(String::len).map(|cycle| format!("cycle: {cycle}")));
+    faults.extend(cycle(&graph).map(|cycle| format!("cycle: {cycle}")));
     faults
 }
 

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::workspace::{daemon, report};
+use crate::paths::outline;
+use crate::workspace::{Source, daemon, report};
 
 /// What each part of `src` may use of the others. Calls go down only.
 const LAYERS: &[(&str, &[&str])] = &[
@@ -120,4 +121,22 @@ fn the_layer_rule_reads_paths_and_groups() {
     assert_eq!(used_layers("use crate::{log::{a, b}, types::X};"), ["log", "types"]);
     assert_eq!(used_layers("    let x = crate::io::now();"), ["io"]);
     assert_eq!(used_layers("use super::x;"), [""; 0]);
+}
+
+/// Whether a file names the broker, or takes its handle from the service.
+fn bypasses_service(source: &Source) -> bool {
+    let paths = outline(&source.path, &source.text).paths;
+    paths.iter().flatten().any(|segment| segment == "broker" || segment == "Handle")
+        || source.code().any(|(_, line)| line.contains(".handle()"))
+}
+
+#[test]
+fn routes_call_the_service_and_not_the_broker() {
+    let routes = daemon().filter(|source| source.is_below(&["src/http/routes"]) && !source.is_test());
+    let faults: Vec<_> = routes.filter(bypasses_service).map(|source| source.path).collect();
+    report("add a method to src/service, and export its types there", &faults);
+    for text in ["use crate::{broker::kv};", "use crate::Handle;", "fn f() { app.handle()?.run(task) }"] {
+        let source = Source { path: "src/http/routes/new.rs".to_owned(), text: text.to_owned() };
+        assert!(bypasses_service(&source), "{text}");
+    }
 }

@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod broker;
+mod cycles;
 mod documents;
 mod layers;
 mod paths;

@@ -63,3 +63,40 @@ pub(crate) enum Limit {
     /// Like `Drain`, and it claims messages: HEAD and OPTIONS are rejected, and it ends when its client leaves.
     Claim,
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::http::routes::ROUTER;
+    use crate::http::routing::Route;
+    use crate::http::routing::audit::WORKER_STEPS;
+
+    fn describe(route: &Route) -> String {
+        let Route { method, path, level, scope, audit, limit, when_closed, strictness, placement, .. } =
+            route;
+        format!(
+            "{method} {path} {level:?} {scope:?} {audit:?} {limit:?} {when_closed:?} {strictness:?} {placement:?}"
+        )
+    }
+
+    /// Tokens and audit filters depend on these rules. A new route needs no entry.
+    #[test]
+    fn recorded_routes_keep_their_rules() {
+        let declared: Vec<_> = ROUTER.routes().iter().map(describe).collect();
+        for recorded in include_str!("../../../tests/fixtures/route_rules.txt").lines() {
+            assert!(declared.iter().any(|route| route == recorded), "changed or removed: {recorded}");
+        }
+    }
+
+    #[test]
+    fn a_step_is_audited_alike_on_its_route_and_in_a_batch() {
+        let exempt =
+            ROUTER.routes().iter().filter(|route| route.method == "POST" && route.audit == Audit::Exempt);
+        let steps: Vec<_> =
+            exempt.filter_map(|route| route.path.strip_prefix("/api/v1/operations/{id}/")).collect();
+        assert!(
+            steps.len() == WORKER_STEPS.len() && WORKER_STEPS.iter().all(|step| steps.contains(step)),
+            "{steps:?}"
+        );
+    }
+}
