@@ -290,17 +290,18 @@ fn fetched(
                 put_text(&mut out, &stored);
                 out.push(b'}');
             };
-            failure = bytes.and_then(|bytes| read::entries(app.keys(), &piece, &bytes, &mut put)).err();
+            let result = bytes.and_then(|bytes| read::entries(app.keys(), &piece, &bytes, &mut put));
+            failure = result.err().map(|error| (error, piece));
         }
         out.extend_from_slice(b"],\"highWatermark\":");
         put_number(&mut out, found.bounds.next.0);
         out.extend_from_slice(b",\"logStartOffset\":");
         put_number(&mut out, found.bounds.start.0);
-        let failure = failure.map(|error| {
+        let failure = failure.map(|(error, piece)| {
             if error.is_encryption() {
                 return error.code().to_ascii_uppercase();
             }
-            app.meters().corrupt_reads.add_shared(1);
+            app.status.note_corruption(&piece.source);
             "CORRUPT_MESSAGE".to_owned()
         });
         // Behind whole messages it is told to the next one who asks.
