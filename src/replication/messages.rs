@@ -10,7 +10,7 @@ use super::agreement::Profile;
 use super::api::{ArchivedSegments, Change, ChangeError, Channel, Event, Exit, NodeId, NodeSettings, Packet};
 use super::health::Wishes;
 use super::membership::{Geometry, Member};
-use super::repair::Errand;
+use super::repair::MenderInput;
 use super::wire::{Body, Envelope, Fetch, Image, Sender};
 use crate::broker::query::segments::LiveSegment;
 use crate::broker::runtime::status::Status;
@@ -34,7 +34,7 @@ pub(super) struct Outlets {
     pub(super) consensus: Outlet<Input>,
     pub(super) replica: Outlet<Order>,
     pub(super) donor: Outlet<Request>,
-    pub(super) mender: Outlet<Errand>,
+    pub(super) mender: Outlet<MenderInput>,
 }
 
 impl Outlets {

@@ -12,7 +12,7 @@ use super::agreement::Profile;
 use super::api::{Change, ChangeError, ClusterStatus, Event, Exit, NodeSettings, Packet};
 use super::consensus::{Consensus, SharedStatus};
 use super::messages::{Context, Input, Order, Outlets, Request};
-use super::repair::{Errand, Mender};
+use super::repair::{Mender, MenderInput};
 use super::replica::{Platform, Replica};
 use super::snapshot::Donor;
 use crate::broker::query::segments::LiveSegment;
@@ -66,7 +66,7 @@ impl Node {
         let (inputs, inputs_receiver) = mpsc::channel();
         let (orders, orders_receiver) = mpsc::channel();
         let (requests, requests_receiver) = mpsc::sync_channel(DONOR_REQUESTS);
-        let (errands, errands_receiver) = mpsc::sync_channel(DONOR_REQUESTS);
+        let (repairs, repairs_receiver) = mpsc::sync_channel(DONOR_REQUESTS);
         let waker: Arc<ArcSwapOption<Waker>> = Arc::default();
         let (to_consensus, engine_waker) = (inputs.clone(), Arc::clone(&waker));
         // Sending fails only after the node has ended.
@@ -79,7 +79,7 @@ impl Node {
                 engine_waker.load().iter().for_each(|waker| waker.wake());
             }),
             donor: Arc::new(move |request| drop(requests.try_send(request))),
-            mender: Arc::new(move |errand| drop(errands.try_send(errand))),
+            mender: Arc::new(move |input| drop(repairs.try_send(input))),
         };
         let handle = Node {
             inputs,
@@ -92,7 +92,7 @@ impl Node {
 
         let cx = Context::new(fs.clone(), layout, clock, ids, outlets, &node);
         let (mender, watch) = (Mender::new(cx.clone()), Arc::downgrade(&alive));
-        spawn("repair", move || run_mender(mender, &errands_receiver, || watch.strong_count() > 0))?;
+        spawn("repair", move || run_mender(mender, &repairs_receiver, || watch.strong_count() > 0))?;
 
         let donor = Donor::new(cx.clone());
         let watch = Arc::downgrade(&alive);
@@ -213,14 +213,14 @@ fn run_donor(mut donor: Donor<OsFs>, requests: &mpsc::Receiver<Request>, is_aliv
     }
 }
 
-fn run_mender(mut mender: Mender<OsFs>, errands: &mpsc::Receiver<Errand>, is_alive: impl Fn() -> bool) {
+fn run_mender(mut mender: Mender<OsFs>, repairs: &mpsc::Receiver<MenderInput>, is_alive: impl Fn() -> bool) {
     while is_alive() {
         let wait = if mender.work() { Duration::from_millis(1) } else { 10 * IDLE_WAIT };
-        errands
+        repairs
             .recv_timeout(wait)
             .into_iter()
-            .chain(errands.try_iter())
-            .for_each(|errand| mender.handle(errand));
+            .chain(repairs.try_iter())
+            .for_each(|input| mender.handle(input));
     }
 }
 

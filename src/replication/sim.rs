@@ -10,7 +10,7 @@ use super::api::{Change, ChangeError, ClusterStatus, Event, Exit, NodeSettings, 
 use super::consensus::{Consensus, SharedStatus};
 use super::log::Place;
 use super::messages::{Context, Input, Order, Outlet, Outlets, Request};
-use super::repair::{Errand, Mender};
+use super::repair::{Mender, MenderInput};
 use super::replica::{Platform, Replica};
 use super::snapshot::Donor;
 use super::wire::{Body, Envelope, Fetch, Payload};
@@ -57,7 +57,7 @@ pub struct SimNode {
     replica: Replica<Simulated>,
     donor: Donor<SimFs>,
     mender: Mender<SimFs>,
-    errands: mpsc::Receiver<Errand>,
+    repairs: mpsc::Receiver<MenderInput>,
     outlets: Outlets,
     status: SharedStatus,
     inputs: mpsc::Receiver<Input>,
@@ -104,7 +104,7 @@ impl SimNode {
     ) -> Result<SimNode, Exit> {
         let ((network, packets), (events_outlet, events)) = (queue(), queue());
         let ((consensus, inputs), (replica, orders), (donor, requests)) = (queue(), queue(), queue());
-        let (mender, errands) = queue();
+        let (mender, repairs) = queue();
         let outlets = Outlets { network, events: events_outlet, consensus, replica, donor, mender };
         let cx =
             Context::new(disk.fs(), Layout::new(&settings.data), clock.clone(), ids, outlets.clone(), node);
@@ -123,7 +123,7 @@ impl SimNode {
             inputs,
             orders,
             requests,
-            errands,
+            repairs,
             packets,
             events,
         })
@@ -145,7 +145,7 @@ impl SimNode {
     /// One job of the repair, snapshot, lookup or maintenance thread. Returns whether there was one.
     pub fn step_background(&mut self) -> bool {
         self.donor.expire();
-        self.errands.try_iter().for_each(|errand| self.mender.handle(errand));
+        self.repairs.try_iter().for_each(|input| self.mender.handle(input));
         if self.mender.work() {
             return true;
         }

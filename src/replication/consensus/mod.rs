@@ -35,7 +35,7 @@ use super::init::open_log;
 use super::log::{LogError, Place, RaftLog};
 use super::membership::{Geometry, Members};
 use super::messages::{Context, Counters, Done, Donors, Input, Order, Outlets, Report, Request};
-use super::repair::Errand;
+use super::repair::MenderInput;
 use super::wire::{Body, Envelope, PING, Payload, RaftMessage, Sender};
 use crate::engine::EngineSettings;
 use crate::engine::integrity::Flaw;
@@ -435,7 +435,7 @@ impl<F: Fs> Consensus<F> {
                 (self.outlets.donor)(Request { me: self.sender(), from, session, request, data });
             }
             Body::Image { session, response } if self.data.open_data().is_some() => {
-                (self.outlets.mender)(Errand::Image { session, response });
+                (self.outlets.mender)(MenderInput::Image { session, response });
             }
             Body::Image { session, response } => (self.outlets.replica)(Order::Image { session, response }),
             Body::Hello { .. } | Body::Abdicated { .. } => {}

@@ -24,7 +24,7 @@ pub(in crate::replication) struct Job {
     pub(in crate::replication) segments: BTreeMap<FileNumber, u64>,
 }
 
-pub(in crate::replication) enum Errand {
+pub(in crate::replication) enum MenderInput {
     Job(Job),
     Image { session: u64, response: Image },
 }
@@ -43,10 +43,12 @@ impl<F: Fs> Mender<F> {
         Mender { cx, current: None, pauses: BTreeMap::new(), donors: 0 }
     }
 
-    pub(in crate::replication) fn handle(&mut self, errand: Errand) {
-        match (errand, &mut self.current) {
-            (Errand::Image { session, response }, Some((repair, _))) => repair.receive(session, response),
-            (Errand::Job(Job { data, donors, log, segments }), None) => {
+    pub(in crate::replication) fn handle(&mut self, input: MenderInput) {
+        match (input, &mut self.current) {
+            (MenderInput::Image { session, response }, Some((repair, _))) => {
+                repair.receive(session, response)
+            }
+            (MenderInput::Job(Job { data, donors, log, segments }), None) => {
                 let has_new_donor = std::mem::replace(&mut self.donors, donors.members.len()) < self.donors;
                 self.pauses.retain(|segment, _| segments.contains_key(segment) && !has_new_donor);
                 let is_due = |(segment, _): &(FileNumber, u64)| {

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use self::mender::Job;
-pub(super) use self::mender::{Errand, Mender};
+pub(super) use self::mender::{Mender, MenderInput};
 pub(super) use self::session::{Progress, Repair};
 use super::messages::{Context, Donors, OpenData};
 use crate::broker::query::segments::LiveSegment;
@@ -47,5 +47,5 @@ pub(super) fn begin<F>(
             }
         }
     }
-    (cx.outlets.mender)(Errand::Job(Job { data: Arc::clone(data), donors, log: state.log(), segments }));
+    (cx.outlets.mender)(MenderInput::Job(Job { data: Arc::clone(data), donors, log: state.log(), segments }));
 }
