@@ -23,5 +23,6 @@ mod point_in_time;
 mod rows;
 mod salvage;
 mod setups;
+mod survivor;
 mod transfer;
 mod verify;

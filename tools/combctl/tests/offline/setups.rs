@@ -5,8 +5,10 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use comb::config::Startup;
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use testkit::cluster::Cluster;
 use testkit::lane::Lane;
 use testkit::{Daemon, SMALL_FILES};
 
@@ -30,6 +32,15 @@ pub(crate) async fn filled(name: &str) -> (Arc<Daemon>, Lane) {
     let (daemon, lane) = small(name);
     fill(&lane).await;
     (daemon, lane)
+}
+
+/// A cluster with the smallest files.
+pub(crate) async fn cluster(size: usize, flags: &[&str]) -> Cluster {
+    let arguments = ["combd"].into_iter().chain(SMALL_FILES.iter().copied()).map(Into::into);
+    let config = Startup::load(arguments, std::iter::empty()).unwrap().settings.config;
+    let settings = comb::wiring::broker_settings(&config).engine;
+    let init = |data: &Path, address: &str| _ = comb::replication::init(data, address, &settings).unwrap();
+    Cluster::start(size, flags, init).await
 }
 
 /// The second segment that `consumed` fills.

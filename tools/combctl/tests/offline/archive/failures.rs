@@ -1,7 +1,7 @@
 //! Outages of the store, and missing or corrupt objects.
 
 use super::*;
-use crate::setups::{FIRST_SEGMENT, fill, fill_until, write};
+use crate::setups::{FIRST_SEGMENT, SECOND_PAYLOAD, fill, fill_until, write};
 
 /// Runs a load that makes log files obsolete while the archive's directory is away.
 async fn outage(archive: &Archive, lane: &Lane, is_enough: impl Fn() -> bool) {
@@ -111,6 +111,36 @@ async fn the_daemon_and_a_restore_work_around_damaged_objects() {
     archived(&lane).await;
     daemon.terminate(PATIENCE);
     archive.assert_holds(&daemon.data(), &lane);
+}
+
+#[tokio::test]
+async fn a_corrupt_segment_is_reported_and_never_replaces_a_valid_copy() {
+    let archive = Archive::new(&["--archive-retention-seconds=1"]);
+    let (daemon, lane) = archive.start().await;
+    fill(&lane).await;
+    health_when(&lane, |_| daemon.log_tail().contains("checkpoint written")).await;
+    daemon.terminate(PATIENCE);
+    let valid = crate::ctl::copy(&daemon.data());
+    let original = fs::read(valid.path().join(FIRST_SEGMENT)).unwrap();
+    daemon.add_flag("--archive-snapshot-interval-seconds=1");
+    // Zeros after the header look like an empty segment.
+    for (position, bytes) in [(4096, &vec![0; original.len() - 4096][..]), (SECOND_PAYLOAD, b"y")] {
+        write(&daemon.data(), FIRST_SEGMENT, 0, &original);
+        write(&daemon.data(), FIRST_SEGMENT, position, bytes);
+        daemon.restart();
+        assert!(error_in_state(&lane, "failing").await.contains(&format!("{FIRST_SEGMENT} is corrupt")));
+        daemon.kill();
+    }
+    archive.assert_holds(valid.path(), &lane);
+
+    // An empty archive takes what there is, and a valid copy as soon as the node has one.
+    fs::remove_dir_all(archive.path()).unwrap();
+    daemon.restart();
+    assert!(error_in_state(&lane, "failing").await.contains("already corrupt"));
+    write(&daemon.data(), FIRST_SEGMENT, 0, &original);
+    archived(&lane).await;
+    daemon.terminate(PATIENCE);
+    archive.assert_holds(valid.path(), &lane);
 }
 
 #[test]

@@ -1,7 +1,9 @@
-//! A daemon with a directory archive, and the `--from` commands. `tools/archive/s3.sh` covers a bucket.
+//! A daemon with an archive, and the `--from` commands. `tools/archive/s3.sh` covers a real S3 server.
 
+mod bucket;
 mod cluster;
 mod failures;
+mod mock;
 mod restores;
 mod writers;
 
@@ -16,6 +18,7 @@ use tempfile::TempDir;
 use testkit::lane::Lane;
 use testkit::{Daemon, SMALL_FILES};
 
+use self::mock::Bucket;
 use crate::ctl::{Said, ctl};
 use crate::setups::target;
 
@@ -24,14 +27,32 @@ const PATIENCE: Duration = Duration::from_secs(120);
 struct Archive {
     home: TempDir,
     flags: Vec<String>,
+    /// The bucket, and the flags that reach it.
+    bucket: Option<(Bucket, [String; 3])>,
 }
 
 impl Archive {
     fn new(flags: &[&str]) -> Archive {
-        let mut archive = Archive { home: TempDir::with_prefix("combctl-test-").unwrap(), flags: Vec::new() };
+        let mut archive =
+            Archive { home: TempDir::with_prefix("combctl-test-").unwrap(), flags: Vec::new(), bucket: None };
         let own = [format!("--archive={}", archive.path().display()), "--archive-interval-ms=20".to_owned()];
         archive.flags = SMALL_FILES.iter().chain(flags).map(|&flag| flag.to_owned()).chain(own).collect();
         archive
+    }
+
+    fn in_bucket(flags: &[&str]) -> (Archive, Bucket) {
+        let (mut archive, bucket) = (Archive::new(flags), Bucket::start());
+        let secret = archive.home.path().join("secret");
+        fs::write(&secret, "secret").unwrap();
+        let access = [
+            format!("--archive-endpoint={}", bucket.endpoint),
+            "--archive-access-key-id=test".to_owned(),
+            format!("--archive-secret-access-key-file={}", secret.display()),
+        ];
+        archive.flags.retain(|flag| !flag.starts_with("--archive="));
+        archive.flags.extend(access.iter().cloned().chain(["--archive=s3://bucket".to_owned()]));
+        archive.bucket = Some((bucket.clone(), access));
+        (archive, bucket)
     }
 
     fn path(&self) -> PathBuf {
@@ -52,7 +73,11 @@ impl Archive {
 
     fn ctl(&self, arguments: &[&str]) -> Said {
         let mut command = Command::new(env!("CARGO_BIN_EXE_combctl"));
-        Said::of(command.args(arguments).arg("--from").arg(self.path()))
+        command.args(arguments).arg("--from");
+        Said::of(match &self.bucket {
+            Some((_, access)) => command.arg("s3://bucket").args(access),
+            None => command.arg(self.path()),
+        })
     }
 
     fn contents(&self) -> Value {
@@ -61,6 +86,9 @@ impl Archive {
 
     /// The object names in a folder, in order.
     fn objects(&self, folder: &str) -> Vec<String> {
+        if let Some((bucket, _)) = &self.bucket {
+            return bucket.state().objects.keys().filter(|key| key.starts_with(folder)).cloned().collect();
+        }
         let entries = fs::read_dir(self.path().join(folder)).unwrap();
         let mut names: Vec<_> =
             entries.map(|entry| format!("{folder}/{}", entry.unwrap().file_name().display())).collect();

@@ -1,0 +1,93 @@
+//! Copies of a cluster member whose Raft log is ahead of its data files.
+
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+
+use serde_json::Value;
+use testkit::lane::Lane;
+use testkit::{Daemon, SMALL_FILES};
+
+use crate::ctl::{copy, ctl, ctl_still};
+use crate::point_in_time::now;
+use crate::setups::{FIRST_SEGMENT, SECOND_PAYLOAD, cluster, hundred, lane_on, target, write};
+
+fn inspect(data: &Path) -> Value {
+    ctl(data, &["--json", "inspect"]).json()
+}
+
+/// Copies to a fresh volume, verifies the result and returns its messages.
+fn copied(source: &Path, command: &str, flags: &[&str], queue: &str) -> String {
+    let (_home, path) = target();
+    fs::create_dir_all(path.join("lost+found")).unwrap();
+    let said = ctl_still(source, &[&[command, path.to_str().unwrap()], flags].concat());
+    assert_eq!(said.status, 0, "{command} {flags:?}: {said:?}");
+    let verified = ctl(&path, &["verify"]);
+    assert_eq!(verified.status, 0, "{verified:?}");
+    ctl(&path, &["export", queue]).out
+}
+
+#[tokio::test]
+async fn copies_include_the_commits_of_the_raft_log() {
+    let cluster = cluster(1, &[]).await;
+    let node = &cluster.nodes[0];
+    let mut lane = Lane::on(Arc::clone(&node.daemon), "survivor");
+    lane.api.push_items(hundred(&lane)).await;
+    node.daemon.kill();
+    let behind = copy(&node.daemon.data());
+    node.rejoin().await;
+    lane.api = node.api();
+    lane.push(&["a", "b"]).await;
+    let time = now().await;
+    // Enough to continue in another segment and cursor file.
+    for _ in 0..12 {
+        lane.api.push_items(hundred(&lane)).await;
+    }
+    for _ in 0..70 {
+        lane.partition("empty").pop(1).await;
+    }
+    lane.complete(&lane.pop(1).await).await;
+    let (_home, online) = target();
+    assert_eq!(ctl(&node.daemon.data(), &["backup", online.to_str().unwrap()]).status, 0);
+    let expected = ctl(&online, &["export", &lane.queue]).out;
+    assert_eq!(expected.lines().count(), 1302);
+    node.daemon.kill();
+    let (behind, current) = (behind.path(), copy(&node.daemon.data()));
+    fs::remove_dir_all(behind.join("raft")).unwrap();
+    fs::rename(node.daemon.data().join("raft"), behind.join("raft")).unwrap();
+
+    let (member, other) = (&inspect(behind)["member"], &inspect(current.path())["member"]);
+    assert!(member["raftLogCommits"].as_u64() > Some(80) && member["problem"].is_null(), "{member}");
+    for field in ["restorableTerm", "restorableSeq"] {
+        assert!(member[field].is_u64() && member[field] == other[field], "{member} {other}");
+    }
+    let last = member["restorableSeq"].to_string();
+    for (command, flags) in [("backup", &[][..]), ("salvage", &[]), ("restore", &["--to-seq", &last])] {
+        assert!(copied(behind, command, flags, &lane.queue) == expected, "{command}");
+    }
+    assert_eq!(copied(behind, "restore", &["--to-time", &time], &lane.queue).lines().count(), 102);
+    let (_home, restored) = target();
+    assert!(ctl(behind, &["restore", restored.to_str().unwrap()]).out.contains("from the member's Raft log"));
+    assert_eq!(lane_on(Daemon::start_on(&restored, SMALL_FILES), &lane).ids().await, ["b"]);
+
+    // The Raft log also replaces corrupt commits.
+    write(current.path(), FIRST_SEGMENT, SECOND_PAYLOAD + 300_000, &[7; 8192]);
+    assert_eq!(ctl(current.path(), &["inspect"]).status, 1);
+    assert!(copied(current.path(), "salvage", &[], &lane.queue) == expected);
+}
+
+#[test]
+fn the_raft_log_of_release_0_2_is_used() {
+    let ((_home, member), (_other, behind), (_third, restored)) = (target(), target(), target());
+    let fixture =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures/release/0.2.0/member/files");
+    testkit::fixtures::decompress(&fixture, &member);
+    let expected = inspect(&member);
+    let earlier = (expected["log"]["lastSeq"].as_u64().unwrap() - 20).to_string();
+    assert_eq!(ctl(&member, &["restore", behind.to_str().unwrap(), "--to-seq", &earlier]).status, 0);
+    assert_ne!(inspect(&behind)["queues"], expected["queues"]);
+    fs::rename(member.join("raft"), behind.join("raft")).unwrap();
+    let report = ctl_still(&behind, &["--json", "restore", restored.to_str().unwrap()]).json();
+    assert_eq!(report["lastSeq"], expected["member"]["restorableSeq"]);
+    assert_eq!(inspect(&restored)["queues"], expected["queues"]);
+}
