@@ -184,7 +184,7 @@ mod tests {
         let comb = builder.open().unwrap();
         // Three fit in a segment.
         for _ in 0..11 {
-            comb.push(Push::raw("orders", &format!("{:?}", "x".repeat(300_000)))).unwrap();
+            comb.push(Push::raw("orders", format!("{:?}", "x".repeat(300_000)))).unwrap();
         }
         comb.close().unwrap();
         let (fs, layout, hour) = (OsFs::buffered(), Layout::new(&data), Duration::from_secs(3600));
