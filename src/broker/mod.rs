@@ -31,6 +31,8 @@ pub mod traces;
 
 #[doc(hidden)]
 pub use released::*;
+#[cfg(feature = "sim")]
+pub use runtime::sim;
 
 #[cfg(test)]
 mod tests;

@@ -32,15 +32,15 @@ pub mod command {
         PushItem, PushVerdict, Reference, RollbackReason, SeekTo, Transaction, TransactionAck,
         TransactionReply,
     };
-    pub use crate::broker::runtime::command::{Command, Reply};
+    pub use crate::broker::runtime::compat::command::{Command, Reply};
 }
 
 #[doc(hidden)]
 pub mod core {
     pub use crate::broker::protocol::settings::CoreSettings;
     pub use crate::broker::protocol::step::{Block, Caller};
+    pub use crate::broker::runtime::compat::work::{Step, Work};
     pub use crate::broker::runtime::core::Core;
-    pub use crate::broker::runtime::work::{Step, Work};
 }
 
 #[doc(hidden)]
@@ -63,7 +63,7 @@ pub mod deliveries {
 }
 
 pub(super) mod evidence_paths {
-    pub use crate::broker::runtime::ledger::LedgerWork;
+    pub use crate::broker::runtime::compat::work::LedgerWork;
 
     #[doc(hidden)]
     pub mod ledger {
@@ -79,9 +79,10 @@ pub(super) mod evidence_paths {
 
 #[doc(hidden)]
 pub mod handle {
-    pub use crate::broker::runtime::handle::{
-        Answer, Answers, Delivery, DeliveryGuard, Handle, ReplySlot, Request, deliver, dispatch,
+    pub use crate::broker::runtime::compat::channel::{
+        Answer, Answers, ReplySlot, Request, deliver, dispatch,
     };
+    pub use crate::broker::runtime::handle::{Delivery, DeliveryGuard, Handle};
 }
 
 #[doc(hidden)]

@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use super::{Comb, Executor};
-use crate::broker::runtime::handle::dispatch;
 use crate::broker::runtime::start::StartError;
 use crate::broker::runtime::status::Status;
 use crate::config::{ConfigError, Settings, Startup};
@@ -60,11 +59,10 @@ impl Builder {
         let options = broker_options(&settings).map_err(invalid_setting)?;
         let (config, status) = (follow_memory_limit(settings).config, Arc::new(Status::default()));
         let executor = Executor::new().map_err(|error| open_failed(StartFailure(error.into())))?;
-        let Running { handle, answers, stop, join } =
+        let Running { handle, stop, join, .. } =
             start_storage_with(&config, options, Arc::clone(&status)).map_err(open_failed)?;
         let service = Service::new(config, status);
-        service.attach(handle.clone());
-        executor.handle.spawn(dispatch(handle, answers));
+        service.attach(handle);
         let shutdown = Box::new(move || {
             stop();
             join()

@@ -284,8 +284,6 @@ pub struct Meters {
     pub unanswered: Number,
     /// Consumer groups with a contract.
     pub contracts: Number,
-    /// Retained contract versions, including those of ended contracts.
-    pub(crate) contract_versions: Number,
     pub(crate) evidence: evidence::EvidenceEvents,
     /// Group commits.
     pub commits: Commits,
@@ -336,7 +334,6 @@ impl Default for Meters {
             parked: Number::default(),
             unanswered: Number::default(),
             contracts: Number::default(),
-            contract_versions: Number::default(),
             evidence: evidence::EvidenceEvents::default(),
             commits: Commits {
                 sync_us: times(),

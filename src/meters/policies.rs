@@ -4,10 +4,6 @@ use super::Number;
 
 #[derive(Debug, Default)]
 pub(crate) struct PolicyMeters {
-    /// 1 once any queue has had a policy in this process.
-    pub(crate) any_policy: Number,
-    /// 1 once any queue has had a backlog limit in this process.
-    pub(crate) any_backlog_limit: Number,
     pub(crate) delayed_retries: Number,
     pub(crate) isolated_deliveries: Number,
     pub(crate) poison_messages: Number,

@@ -31,7 +31,7 @@ impl Service {
             return Ok(Vec::new());
         }
         let verdicts =
-            self.timed(&self.meters().requests.ack_us, pin!(handle.ack_with_delays(call, &delays))).await?;
+            self.timed(&self.meters().requests.ack_us, pin!(handle.acknowledge(call, &delays))).await?;
         self.finish_ack(group, acks, &verdicts).await?;
         Ok(verdicts)
     }

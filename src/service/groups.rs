@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use super::{Error, Service};
+use crate::broker::delivery::groups::GroupWork;
 use crate::broker::delivery::rename::RenameGroup;
 pub(crate) use crate::broker::delivery::rename::{RenameRejection, Renamed};
 use crate::broker::delivery::subscriptions::Usage;
@@ -18,7 +18,7 @@ use crate::types::WallTime;
 
 impl Service {
     pub(crate) async fn change_group(&self, change: GroupChange) -> Result<GroupReply, Error> {
-        self.within(Duration::ZERO, self.handle()?.change_group(change)).await
+        self.run(GroupWork::new(change)).await
     }
 
     pub(crate) async fn seek_offset(&self, seek: SeekOffset) -> Result<GroupReply, Error> {

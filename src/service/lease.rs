@@ -1,18 +1,17 @@
 //! Extends leases.
 
-use std::time::Duration;
-
 use serde_json::Value;
 
 use super::error::clip;
 use super::{Error, Service};
+use crate::broker::delivery::tasks::ExtendLease;
 use crate::broker::protocol::{ExtendReply, Reference};
 use crate::config::parse::duration;
 use crate::types::LeaseId;
 
 impl Service {
     pub(crate) async fn extend(&self, lease: Reference<LeaseId>, seconds: u32) -> Result<ExtendReply, Error> {
-        self.within(Duration::ZERO, self.handle()?.extend(lease, seconds)).await
+        self.run(ExtendLease(lease, seconds)).await
     }
 }
 

@@ -4,21 +4,21 @@ use std::time::Duration;
 
 use super::{Error, Service};
 pub(crate) use crate::broker::protocol::pop::PopTicket;
-use crate::broker::query::browse::MessagePage;
-use crate::broker::query::browse::message::Message;
+use crate::broker::query::browse::message::{Message, MessageWork};
 pub(crate) use crate::broker::query::browse::standing::{Reader, Standing, Status};
 pub(crate) use crate::broker::query::browse::{BrowseQuery, Mode, Slice};
-use crate::broker::query::reads::changed::Changed;
+use crate::broker::query::browse::{BrowseWork, MessagePage};
+use crate::broker::query::reads::changed::{Changed, ChangedWork};
 pub(crate) use crate::broker::query::reads::changed::{ChangedEntry, ChangedPartition, ChangedQuery};
 pub(crate) use crate::broker::query::reads::fetch::{Fetch, FetchEntry, Fetched};
-use crate::broker::query::reads::times::TimeFound;
 pub(crate) use crate::broker::query::reads::times::TimeQuery;
+use crate::broker::query::reads::times::{TimeFound, TimesWork};
 pub(crate) use crate::broker::query::reads::{Bounds, ReadFault};
 use crate::types::PartitionId;
 
 impl Service {
     pub(crate) async fn browse(&self, query: BrowseQuery) -> Result<MessagePage, Error> {
-        self.within(Duration::ZERO, self.handle()?.browse(query)).await
+        self.run(BrowseWork::new(query)).await
     }
 
     pub(crate) async fn message(
@@ -27,7 +27,7 @@ impl Service {
         transaction_id: &str,
     ) -> Result<Option<Message>, Error> {
         let hash = self.id_hash(transaction_id)?;
-        self.within(Duration::ZERO, self.handle()?.message(partition, hash)).await
+        self.run(MessageWork::new(partition, hash)).await
     }
 
     /// Identifies a fetch while it waits.
@@ -37,14 +37,14 @@ impl Service {
 
     /// Locates messages by offset, and waits for them if the fetch asks for that.
     pub(crate) async fn fetch(&self, fetch: Fetch) -> Result<Vec<Fetched>, Error> {
-        self.within(Duration::from_micros(fetch.wait_us), self.handle()?.fetch(fetch)).await
+        self.within(Duration::from_micros(fetch.wait_us), self.handle()?.read_by_offset(fetch)).await
     }
 
     pub(crate) async fn offsets_at(&self, queries: Vec<TimeQuery>) -> Result<Vec<TimeFound>, Error> {
-        self.within(Duration::ZERO, self.handle()?.times(queries)).await
+        self.run(TimesWork::new(queries)).await
     }
 
     pub(crate) async fn changed_partitions(&self, query: ChangedQuery) -> Result<Changed, Error> {
-        self.within(Duration::ZERO, self.handle()?.changed(query)).await
+        self.run(ChangedWork::new(query)).await
     }
 }

@@ -184,7 +184,7 @@ impl Service {
     pub(crate) fn hold_until_storage_responds(&self, account: Account) {
         let Some(handle) = self.handle.get().filter(|_| account.bytes() > 64 << 10).cloned() else { return };
         tokio::spawn(async move {
-            let _ = handle.contracts(ContractQuery { queue: Some(String::new()), group: None }).await;
+            let _ = handle.run(ContractQuery { queue: Some(String::new()), group: None }).await;
             drop(account);
         });
     }

@@ -1,7 +1,6 @@
 //! Permission checks that need the request body or the ledger. Without a caller, everything is allowed.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use super::error::clip;
 use super::{Error, Service};
@@ -74,7 +73,7 @@ impl Service {
         }
         self.check_reconciler("")?;
         let task = GoverningContracts::new(operations.iter().map(|id| **id).collect());
-        let contracts = Box::pin(self.within(Duration::ZERO, self.handle()?.run(task))).await?;
+        let contracts = Box::pin(self.run(task)).await?;
         for (id, contract) in operations.into_iter().zip(contracts) {
             match contract {
                 Some(contract) => self.check_reconciler(&contract.reconciler)?,
@@ -119,6 +118,6 @@ impl Service {
             return Ok(Vec::new());
         }
         let query = ContractQuery { queue: queue.map(str::to_owned), group: group.map(str::to_owned) };
-        self.within(Duration::ZERO, self.handle()?.contracts(query)).await
+        self.run(query).await
     }
 }

@@ -14,7 +14,7 @@ use super::inflight::{Charge, Pool, Priority};
 use super::names::check_names;
 use super::{Error, Service, read};
 pub(crate) use crate::broker::delivery::deliveries::Delivered;
-use crate::broker::delivery::registration::IsRegistered;
+use crate::broker::delivery::tasks::IsRegistered;
 use crate::broker::protocol::BrokerError;
 pub(crate) use crate::broker::protocol::pop::{Autopilot, Piece, PopReply, PopTarget, StartRequest};
 use crate::broker::protocol::pop::{Claim, Open, Pop};
@@ -224,7 +224,7 @@ impl Service {
                 return Err(Error::bad_request(error));
             }
         }
-        self.finish_pop(request, pin!(handle.pop(request.command(handle, &self.inflight))), render).await
+        self.finish_pop(request, pin!(handle.claim(request.command(handle, &self.inflight))), render).await
     }
 
     /// Waits for the claims of a pop, then reads, admits and renders their messages.

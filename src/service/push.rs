@@ -32,7 +32,7 @@ impl Service {
             return Ok(Stored::default());
         }
         let handle = self.handle()?;
-        let verdicts = self.timed(&self.meters().requests.push_us, pin!(handle.push_checked(groups))).await?;
+        let verdicts = self.timed(&self.meters().requests.push_us, pin!(handle.store(groups))).await?;
         if verdicts.iter().flatten().all(|verdict| verdict.contracted.is_none()) {
             return Ok(Stored { verdicts, differing: Vec::new() });
         }
@@ -55,7 +55,7 @@ impl Service {
                 result => {
                     let stored = service.in_time(result)?;
                     let took = began.elapsed();
-                    for _ in stored.results.iter().flatten() {
+                    for _ in stored.results.iter().filter(|result| !matches!(result, Ok(None))) {
                         service.note_latency(&service.meters().requests.push_us, took);
                     }
                     Ok(stored)

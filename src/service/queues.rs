@@ -12,20 +12,21 @@ use crate::broker::query::catalog::ListCatalog;
 use crate::broker::query::evidence_bytes::MeasureEvidence;
 pub(crate) use crate::broker::query::survey::{Counts, GroupRow, QueueRow, Survey, SurveyQuery};
 pub(crate) use crate::broker::query::survey_slice::FullSurvey;
+use crate::broker::query::survey_slice::TakeSurvey;
 use crate::broker::queue::recreation::FindQueueUsers;
 pub(crate) use crate::broker::queue::recreation::QueueUsers;
+use crate::broker::queue::tasks::{DeleteQueue, ReadPolicy};
 use crate::format::attribute::policy::QueuePolicy;
 use crate::types::QueueId;
 
 impl Service {
     pub(crate) async fn survey(&self, query: SurveyQuery) -> Result<Survey, Error> {
-        let survey = self.within(Duration::ZERO, self.handle()?.survey(query)).await?;
-        charge_rows(&survey).map(|()| survey)
+        Ok(self.full_survey(query).await?.survey)
     }
 
     /// Like `survey`, with the parts of each queue's size.
     pub(crate) async fn full_survey(&self, query: SurveyQuery) -> Result<FullSurvey, Error> {
-        let full = self.within(Duration::ZERO, self.handle()?.full_survey(query)).await?;
+        let full = self.run(TakeSurvey::new(query)).await?;
         charge_rows(&full.survey).map(|()| full)
     }
 
@@ -49,7 +50,7 @@ impl Service {
     }
 
     pub(crate) async fn policy(&self, queue: &str) -> Result<QueuePolicy, Error> {
-        self.within(Duration::ZERO, self.handle()?.policy(queue)).await
+        self.run(ReadPolicy(queue.to_string())).await
     }
 
     /// What would create a queue again after its deletion.
@@ -62,7 +63,7 @@ impl Service {
 
     /// Returns whether the queue existed.
     pub(crate) async fn delete_queue(&self, queue: String, force: bool) -> Result<bool, Error> {
-        self.within(Duration::ZERO, self.handle()?.delete_queue(queue, force)).await
+        self.run(DeleteQueue { queue, force }).await
     }
 }
 

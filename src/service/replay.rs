@@ -66,7 +66,7 @@ pub(crate) async fn replay_one(
     replay: Replay,
     scope: ReplayScope,
 ) -> Result<Replayed, Error> {
-    service.within(Duration::ZERO, service.handle()?.replay_checked(replay, scope)).await
+    service.within(Duration::ZERO, service.handle()?.replay_letter(replay, scope)).await
 }
 
 /// Counts of a bulk replay.

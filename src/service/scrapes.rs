@@ -11,7 +11,7 @@ use super::surveys::{Subject, Surveys};
 pub(crate) use crate::broker::query::group_health::GroupHealth;
 use crate::broker::query::group_health::ListGroupHealth;
 use crate::broker::query::survey::Survey;
-use crate::broker::query::survey_slice::FullSurvey;
+use crate::broker::query::survey_slice::{FullSurvey, TakeSurvey};
 use crate::config::Settings;
 use crate::types::LogTime;
 
@@ -47,7 +47,7 @@ pub(crate) async fn count(service: &Service, scrapes: &Scrapes, surveys: &Arc<Su
     let mut is_large = timeout_at(deadline, Arc::clone(&scrapes.is_large).lock_owned()).await.ok()?;
     let survey = async {
         if !*is_large {
-            return handle.full_survey(Subject::All.query()).await.ok().map(Arc::new);
+            return handle.run(TakeSurvey::new(Subject::All.query())).await.ok().map(Arc::new);
         }
         loop {
             if let Some(survey) = surveys.get(&handle, Subject::All).await.ok()? {

@@ -12,14 +12,14 @@ impl Service {
         if self.scope().is_some() && !self.run(SeesPartition(trace.partition)).await? {
             return Err(Error::not_found("none of the token's queues has this partitionId"));
         }
-        self.within(Duration::ZERO, self.handle()?.trace(trace)).await
+        self.run(trace).await
     }
 
     pub(crate) async fn traces(&self, query: TraceQuery) -> Result<TracePage, Error> {
-        self.within(Duration::ZERO, self.handle()?.traces(query)).await
+        self.within(Duration::ZERO, self.handle()?.list_traces(query)).await
     }
 
     pub(crate) async fn trace_names(&self, page: NamesWork) -> Result<NamesPage, Error> {
-        self.within(Duration::ZERO, self.handle()?.trace_names(page)).await
+        self.within(Duration::ZERO, self.handle()?.list_trace_names(page)).await
     }
 }

@@ -87,9 +87,7 @@ impl<'a> TransactionBatch<'a> {
         let (handle, mut transaction) =
             (service.handle()?.clone(), Transaction { acks, pushes, required, steps: Vec::new() });
         let mut outcome: Outcome = if riders.count() == 0 {
-            Box::pin(
-                async move { Ok(Ok((handle.transaction_checked(transaction, steps, &delays).await?, None))) },
-            )
+            Box::pin(async move { Ok(Ok((handle.transact(transaction, steps, &delays).await?, None))) })
         } else {
             handle.deliveries().locate(transaction.acks.iter_mut().map(|ack| &mut ack.item));
             Box::pin(

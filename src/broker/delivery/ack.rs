@@ -30,7 +30,6 @@ use crate::broker::rules::decide::{self, Decision, Fate, Found, Item, Meant, Rul
 use crate::broker::rules::retry::{Nack, earlier_failures, stage_nack};
 use crate::broker::staging::Staging;
 use crate::broker::staging::messages::{Copy, Fetched};
-use crate::broker::staging::task::Task;
 use crate::broker::state::Partition;
 use crate::broker::state::cursors::{CursorKey, live_lease};
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
@@ -82,7 +81,7 @@ impl AckGroup {
     }
 
     pub(in crate::broker) fn share_delays(groups: &mut [AckGroup], retry_after_ms: &[Option<u32>]) {
-        let shared = Some(Arc::from(retry_after_ms));
+        let shared = retry_after_ms.iter().any(Option::is_some).then(|| Arc::from(retry_after_ms));
         groups.iter_mut().for_each(|group| group.retry_after_ms.clone_from(&shared));
     }
 
@@ -108,8 +107,8 @@ pub(in crate::broker) fn address(item: &AckItem) -> Result<(PartitionId, IdHash)
 /// An ack call being carried out.
 #[derive(Debug)]
 pub struct AckWork {
-    call: AckCall,
-    groups: Vec<AckGroup>,
+    pub(in crate::broker) call: AckCall,
+    pub(in crate::broker) groups: Vec<AckGroup>,
     /// Groups that are done.
     done: usize,
     verdicts: Vec<AckVerdict>,
@@ -147,11 +146,6 @@ impl AckWork {
     pub(in crate::broker) fn with_delays(mut self, retry_after_ms: &[Option<u32>]) -> Self {
         AckGroup::share_delays(&mut self.groups, retry_after_ms);
         self
-    }
-
-    /// How many items it has.
-    pub(in crate::broker) fn items(&self) -> usize {
-        self.call.items.len()
     }
 }
 
@@ -634,17 +628,4 @@ fn take_back(cx: &Staging<'_, impl Journal>, plan: &mut AckPlan<'_>, items: &[&A
 pub(in crate::broker) fn follow_ack(cx: &mut Staging<'_, impl Journal>, plan: &AckPlan<'_>) {
     plan.held_up.iter().for_each(|key| close_hole(cx, *key));
     hand_unknown_back(cx, plan.key);
-}
-
-impl Task for AckWork {
-    type Output = Vec<AckVerdict>;
-    type Uses<'a> = (&'a mut Dispatcher, &'a mut EvidenceKeeper);
-
-    fn step(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        (dispatcher, keeper): Self::Uses<'_>,
-    ) -> Result<Self::Output, Interrupt> {
-        dispatcher.ack(cx, keeper, self)
-    }
 }

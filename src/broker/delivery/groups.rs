@@ -43,7 +43,7 @@ const GATHERED_PER_STEP: usize = 4096;
 /// A change being carried out.
 #[derive(Debug)]
 pub struct GroupWork {
-    change: GroupChange,
+    pub(in crate::broker) change: GroupChange,
     /// What is left to do; made at the first step.
     left: Option<Vec<Target>>,
     /// Targets found so far, until they are complete and become `left`.

@@ -6,7 +6,6 @@ mod autopilot;
 mod claim;
 pub(crate) mod contracts;
 pub(crate) mod deliveries;
-pub(crate) mod end_polls;
 pub(crate) mod groups;
 pub(super) mod lease;
 mod matching;
@@ -17,10 +16,10 @@ mod pop;
 pub(crate) mod positions;
 mod read_ahead;
 pub(super) mod ready;
-pub(crate) mod registration;
 mod removed;
 pub(crate) mod rename;
 pub(crate) mod subscriptions;
+pub(crate) mod tasks;
 pub(crate) mod unreadable;
 
 use hashbrown::HashSet;
@@ -30,10 +29,15 @@ use self::parked::Parked;
 use self::poison::Watch;
 use self::read_ahead::ReadAhead;
 use self::ready::Ready;
+use crate::broker::protocol::RequestError;
+use crate::broker::protocol::pop::PopReply;
 use crate::broker::staging::View;
 use crate::broker::staging::feature::Feature;
 use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::slack::Slack;
+
+/// What wakes a long poll.
+pub(super) type PollResult = Result<PopReply, RequestError>;
 
 /// The in-memory state of delivery. It is rebuilt from the durable state at startup.
 #[derive(Default)]

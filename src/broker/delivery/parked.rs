@@ -17,13 +17,13 @@ use std::sync::Arc;
 
 use hashbrown::{Equivalent, HashMap};
 
-use super::Dispatcher;
 use super::metering::count_pop;
+use super::{Dispatcher, PollResult};
 use crate::auth::QueueScope;
 use crate::broker::protocol::pop::{Conflation, Pop, PopReply, PopTarget, PopTicket};
 use crate::broker::protocol::step::Caller;
 use crate::broker::query::reads::waiting::Waiting;
-use crate::broker::staging::{Signal, Staging};
+use crate::broker::staging::Staging;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::slack::Slack;
 use crate::broker::state::{Partition, Queue};
@@ -404,7 +404,7 @@ impl Dispatcher {
             if !poll.pop.presence.left() {
                 count_pop(cx, &poll.pop, &reply);
             }
-            cx.signal(Signal::Popped(poll.caller, Ok(reply)));
+            cx.wake(poll.caller, PollResult::Ok(reply));
         }
     }
 

@@ -174,7 +174,7 @@ pub(super) fn note_single_delivery(
 ) -> Option<()> {
     let [Claim { pieces, attempt: 1, .. }] = claims else { return None };
     let [piece] = pieces.as_slice() else { return None };
-    if piece.first != piece.last || cx.meters.all.policies.any_policy.get() == 0 {
+    if piece.first != piece.last || !cx.state.has_policies() {
         return None;
     }
     let key = *cx.state.leases.get(&lease?)?.first()?;

@@ -16,20 +16,20 @@ use std::collections::BTreeSet;
 
 use smallvec::{SmallVec, smallvec};
 
-use super::Dispatcher;
 use super::autopilot::partitions_wanted;
 use super::claim::{LOOKS_MAX, Stop, partitions_named};
 use super::metering::count_pop;
 use super::ready::deferred::{Freshness, SLICE};
 use super::subscriptions::{start_in, subscribe_to_wanted};
+use super::{Dispatcher, PollResult};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::pop::{Pop, PopReply, PopTarget, StartRequest};
-use crate::broker::protocol::step::{Block, Caller, Interrupt, NoRoom};
+use crate::broker::protocol::step::{Block, Interrupt, NoRoom};
 use crate::broker::query::reads::waiting::Waiting;
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::rules::create::queue_on_use;
-use crate::broker::staging::{Signal, Staging, View};
+use crate::broker::staging::{Staging, View};
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::format::delta::{Delta, GroupDef, StartPolicy};
 use crate::index::Lookup;
@@ -69,21 +69,21 @@ fn pop_name_bytes(pop: &Pop) -> u64 {
 }
 
 impl Dispatcher {
-    /// Runs a pop. `None` means that it is long-polling, and its result comes as `Signal::Popped`.
+    /// Runs a pop. A long poll parks, and is woken with a [`PollResult`].
     pub(in crate::broker) fn pop(
         &mut self,
         cx: &mut Staging<'_, impl Journal>,
         keeper: &mut EvidenceKeeper,
         retention: &mut Retention,
         fetches: &mut Waiting,
-        caller: Caller,
         pop: &mut Pop,
-    ) -> Result<Option<PopReply>, Interrupt> {
+    ) -> Result<PopReply, Interrupt> {
+        let caller = cx.caller;
         self.catch_up(cx, keeper, retention, fetches); // whoever waits already comes first
         let last_turn = self.ready.yielded.remove(&caller);
         // A registration in many queues is completed even if its client has left.
         if pop.presence.left() && !self.ready.views.is_building(pop) {
-            return Ok(Some(PopReply::default()));
+            return Ok(PopReply::default());
         }
         let (bytes, limit) = (pop_name_bytes(pop), cx.settings.name_bytes);
         if bytes > limit {
@@ -114,7 +114,7 @@ impl Dispatcher {
             Ok((reply, asked)) if pop.wait_us == 0 || !reply.claims.is_empty() => {
                 cx.wanted.extend(asked);
                 count_pop(cx, pop, &reply);
-                Ok(Some(reply))
+                Ok(reply)
             }
             Ok((reply, _)) => {
                 let limit = cx.settings.parked_polls;
@@ -123,7 +123,7 @@ impl Dispatcher {
                 }
                 // Rows wake it one partition at a time, so it takes what is at hand.
                 self.park(cx, caller, Pop { looks: LOOKS_MAX, ..pop.clone() }, reply.conflation);
-                Ok(None)
+                Err(Interrupt::Parked)
             }
         }
     }
@@ -182,7 +182,7 @@ impl Dispatcher {
         if self.build_view(cx, keeper, &filter, pop, units)? { Ok(true) } else { Err(Stop::Yield) }
     }
 
-    /// Follows what commands changed: ready lists, timers, waiters. Answers go to `answers`.
+    /// Follows what commands changed: ready lists, timers, waiters.
     pub(in crate::broker) fn settle(
         &mut self,
         cx: &mut Staging<'_, impl Journal>,
@@ -464,7 +464,7 @@ impl Dispatcher {
             Err(Stop::NoRoom) => Served::NoRoom,
             Err(Stop::Refused(error)) => {
                 if let Some(poll) = self.unpark(cx, arrival) {
-                    cx.signal(Signal::Popped(poll.caller, Err(error)));
+                    cx.wake(poll.caller, PollResult::Err(error));
                 }
                 Served::Again
             }
@@ -477,7 +477,7 @@ impl Dispatcher {
                 cx.wanted.extend(asked);
                 if let Some(poll) = self.unpark(cx, arrival) {
                     count_pop(cx, &poll.pop, &reply);
-                    cx.signal(Signal::Popped(poll.caller, Ok(PopReply { waited: true, ..reply })));
+                    cx.wake(poll.caller, PollResult::Ok(PopReply { waited: true, ..reply }));
                 }
                 Served::Again
             }

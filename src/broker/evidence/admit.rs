@@ -38,7 +38,7 @@ use crate::broker::operation::{history, unresolved};
 use crate::broker::protocol::evidence::{Admission, Admit, Admitted, DifferingPush, Intent};
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
+use crate::broker::staging::task::{LIGHT_ITEMS, Task};
 use crate::broker::state::State;
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::broker::state::ledger::places::PassedMessages;
@@ -465,7 +465,7 @@ fn taken_over(
     operation
 }
 
-/// An admission with the details of its first messages, for which the released command has no field.
+/// An admission with the details of its first messages.
 pub(crate) struct AdmitVersioned {
     pub(crate) admit: Admit,
     pub(crate) details: Vec<MessageDetails>,
@@ -483,5 +483,13 @@ impl Task for AdmitVersioned {
     ) -> Result<Self::Output, Interrupt> {
         let AdmitVersioned { admit, details, done } = self;
         Ok(keeper.admit(cx, admit, details, done)?.then(|| std::mem::take(done)))
+    }
+
+    fn weight(&self) -> usize {
+        usize::MAX
+    }
+
+    fn is_light(&self) -> bool {
+        self.admit.messages.len() <= LIGHT_ITEMS
     }
 }

@@ -51,7 +51,6 @@ pub(in crate::broker) fn store(
     let (queue_id, queue, group) = (queue.id, Arc::clone(&queue.name), Arc::clone(&group.name));
     let version = ContractVersion { queue_id, queue, group, schema_pointer, def: def.clone() };
     cx.set_attribute(ContractVersion::key(queue_id, from), version);
-    publish_count(cx);
     if cx.state.attributes.count::<ContractVersion>() > cx.state.ledger.contracts.len() + FORMER_VERSIONS_MAX
     {
         drop_oldest(cx);
@@ -117,11 +116,6 @@ pub(in crate::broker) fn schema_pointer(
     changed: WallTime,
 ) -> Option<Arc<str>> {
     state.contract_version(queue, changed)?.schema_pointer.clone()
-}
-
-/// Lets requests skip the search for operations if no group ever had a contract.
-pub(in crate::broker) fn publish_count(cx: &Staging<'_, impl Journal>) {
-    cx.meters.all.contract_versions.set(cx.state.attributes.count::<ContractVersion>() as u64);
 }
 
 fn begin_history(cx: &mut Staging<'_, impl Journal>) {

@@ -49,6 +49,7 @@ pub(crate) mod replay;
 pub(crate) mod request;
 pub mod restore;
 pub(super) mod stage;
+pub(crate) mod tasks;
 mod tokens;
 pub(crate) mod view;
 

@@ -32,7 +32,7 @@ use crate::format::ledger::Operation;
 /// Takes steps in order.
 #[derive(Debug, Default)]
 pub(crate) struct TakeSteps {
-    steps: Vec<AnyStep>,
+    pub(in crate::broker) steps: Vec<AnyStep>,
     outcomes: Vec<Outcome>,
     /// The last step is waiting for its fan-out.
     is_fanning_out: bool,

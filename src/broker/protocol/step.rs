@@ -34,6 +34,8 @@ pub(crate) struct NoRoom;
 #[derive(Debug)]
 pub(crate) enum Interrupt {
     Blocked(Block),
+    /// The task waits until a feature passes `Staging::caller` to `Staging::wake`.
+    Parked,
     Failed(RequestError),
 }
 

@@ -12,6 +12,7 @@ pub(crate) mod scoped_traces;
 pub(crate) mod segments;
 pub(crate) mod survey;
 pub(crate) mod survey_slice;
+mod tasks;
 
 #[cfg(test)]
 mod tests;

@@ -216,7 +216,7 @@ pub struct PairRow {
 /// A survey being taken.
 #[derive(Debug)]
 pub struct SurveyWork {
-    query: SurveyQuery,
+    pub(in crate::broker) query: SurveyQuery,
     survey: Survey,
     /// Queues that are not counted yet; made at the first step.
     queues: Option<std::vec::IntoIter<QueueId>>,

@@ -43,7 +43,7 @@ impl Deref for FullSurvey {
 }
 
 /// Takes a whole survey at full speed.
-pub(crate) struct TakeSurvey(Box<SurveyWork>);
+pub(crate) struct TakeSurvey(pub(in crate::broker) Box<SurveyWork>);
 
 impl TakeSurvey {
     pub(crate) fn new(query: SurveyQuery) -> TakeSurvey {

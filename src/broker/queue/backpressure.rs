@@ -66,7 +66,7 @@ fn admit(
     moved: impl IntoIterator<Item = (CursorKey, Offset)>,
     are_timers: bool,
 ) -> Result<Option<Reservation>, Interrupt> {
-    if cx.meters.all.policies.any_backlog_limit.get() == 0 {
+    if !cx.backlogs.has_limits {
         return Ok(None);
     }
     let mut by_queue: BTreeMap<&str, Vec<&PushGroup>> = BTreeMap::new();

@@ -1,66 +1,69 @@
-//! Tasks that carry policy fields or return policy errors, which `Command` and `Reply` cannot.
+//! The tasks that store messages and change queues.
 
-use super::push::{PushWork, push};
-use super::queues::configure;
+use super::dead_letters::removal::{RemovalWork, remove_letters};
+use super::push::{PushWork, push, spare};
+use super::queues::{configure, delete_queue};
 use super::transaction::{TransactionWork, transaction};
 use crate::broker::delivery::Dispatcher;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::settings::PolicyPatch;
-use crate::broker::protocol::step::Interrupt;
 use crate::broker::protocol::{Configure, ConfigureReply, PushVerdict, TransactionReply};
 use crate::broker::reclaim::retention::Retention;
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
-use crate::broker::state::journal::Journal;
+use crate::broker::staging::task::tasks;
 use crate::format::attribute::policy::QueuePolicy;
 
-pub(crate) struct ConfigurePolicy(pub(in crate::broker) Configure, pub(in crate::broker) PolicyPatch);
+/// Maximum message bytes of a light push.
+const LIGHT_BYTES: usize = 64 << 10;
 
-impl Task for ConfigurePolicy {
-    type Output = (ConfigureReply, QueuePolicy);
-    type Uses<'a> = ();
+pub(crate) struct ConfigureQueue(pub(crate) Configure, pub(crate) PolicyPatch);
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
-        let reply = configure(cx, &self.0, &self.1)?;
-        let policy = cx.state.policy(reply.queue);
-        Ok((reply, policy))
-    }
+pub(crate) struct ReadPolicy(pub(crate) String);
+
+/// Returns whether the queue existed. `force` gives up its open operations.
+pub(crate) struct DeleteQueue {
+    pub(crate) queue: String,
+    pub(crate) force: bool,
 }
 
-pub(crate) struct ReadPolicy(pub(in crate::broker) String);
+tasks! {
+    impl PushWork => Vec<Vec<PushVerdict>> {
+        |work, cx, keeper: EvidenceKeeper, retention: Retention| push(cx, keeper, retention, work);
 
-impl Task for ReadPolicy {
-    type Output = QueuePolicy;
-    type Uses<'a> = ();
-    const READ_ONLY: bool = true;
+        fn weight(&self) -> usize {
+            self.groups.iter().map(|group| group.items.len()).sum()
+        }
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<QueuePolicy, Interrupt> {
-        Ok(cx.state.queue_named(&self.0).map(|queue| cx.state.policy(queue.id)).unwrap_or_default())
+        fn is_light(&self) -> bool {
+            self.groups.iter().map(|group| group.entries.len()).sum::<usize>() <= LIGHT_BYTES
+        }
+
+        fn recycle(&mut self) {
+            spare::give(std::mem::take(&mut self.groups));
+        }
     }
-}
+    impl TransactionWork => TransactionReply {
+        |work, cx, dispatcher: Dispatcher, keeper: EvidenceKeeper, retention: Retention|
+            transaction(cx, dispatcher, keeper, retention, work);
 
-impl Task for PushWork {
-    type Output = Vec<Vec<PushVerdict>>;
-    type Uses<'a> = (&'a mut EvidenceKeeper, &'a mut Retention);
-
-    fn step(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        (keeper, retention): Self::Uses<'_>,
-    ) -> Result<Self::Output, Interrupt> {
-        push(cx, keeper, retention, self)
+        fn weight(&self) -> usize {
+            usize::MAX
+        }
     }
-}
-
-impl Task for TransactionWork {
-    type Output = TransactionReply;
-    type Uses<'a> = (&'a mut Dispatcher, &'a mut EvidenceKeeper, &'a mut Retention);
-
-    fn step(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        (dispatcher, keeper, retention): Self::Uses<'_>,
-    ) -> Result<Self::Output, Interrupt> {
-        transaction(cx, dispatcher, keeper, retention, self)
+    impl ConfigureQueue => (ConfigureReply, QueuePolicy) {
+        |ConfigureQueue(options, policy), cx| {
+            let reply = configure(cx, options, policy)?;
+            let policy = cx.state.policy(reply.queue);
+            Ok((reply, policy))
+        };
+    }
+    impl ReadPolicy => QueuePolicy {
+        |ReadPolicy(name), cx| Ok(cx.state.queue_named(name).map(|queue| cx.state.policy(queue.id)).unwrap_or_default());
+        const READ_ONLY: bool = true;
+    }
+    impl DeleteQueue => bool {
+        |DeleteQueue { queue, force }, cx| delete_queue(cx, queue, *force);
+    }
+    impl RemovalWork => u64 {
+        |work, cx| remove_letters(cx, work);
     }
 }

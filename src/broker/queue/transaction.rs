@@ -51,10 +51,10 @@ use crate::types::{LeaseId, PartitionId};
 #[derive(Debug)]
 pub struct TransactionWork {
     /// Without its steps.
-    transaction: Transaction,
-    steps: Vec<AnyStep>,
+    pub(in crate::broker) transaction: Transaction,
+    pub(in crate::broker) steps: Vec<AnyStep>,
     /// The acks by (partition, group, lease), in order of first appearance.
-    groups: Vec<AckGroup>,
+    pub(in crate::broker) groups: Vec<AckGroup>,
     /// First ack that cannot be addressed.
     malformed: Option<(usize, AckRefusal)>,
     skips_duplicates: bool,
@@ -211,7 +211,7 @@ pub(in crate::broker) fn transaction_with<R: Rider>(
             }
             let is_temporary = match &abort {
                 Abort::Interrupted(Interrupt::Failed(error)) => !error.is_too_large(),
-                Abort::Interrupted(Interrupt::Blocked(_)) => true,
+                Abort::Interrupted(_) => true,
                 Abort::RolledBack { .. } => false,
             };
             excuse_deliveries(cx, dispatcher, transaction, groups, is_temporary)?;
@@ -265,7 +265,7 @@ fn excuse_deliveries(
     groups: &[AckGroup],
     is_temporary: bool,
 ) -> Result<(), Interrupt> {
-    if cx.meters.all.policies.any_policy.get() == 0 {
+    if !cx.state.has_policies() {
         return Ok(());
     }
     let held = groups.iter().map(|group| match group.lease {

@@ -11,11 +11,11 @@ use crate::format::attribute::partitions::{PartitionIdle, SINCE_FORMAT};
 use crate::format::attribute::policy::{BacklogLimit, QueuePolicy};
 use crate::types::QueueId;
 
-/// Sets the options of new queues. Call it at startup, after `count_in`.
+/// Sets the options of new queues. Call it at startup.
 pub(in crate::broker) fn set_queue_defaults(cx: &mut Staging<'_, impl Journal>, defaults: QueueDefaults) {
     let stored = cx.state.attributes.range::<QueuePolicy>(..).map(|(_, policy)| policy);
-    stored.chain([&defaults.policy]).for_each(|policy| announce_policy(cx, policy));
-    cx.meters.all.policies.any_policy.raise((cx.state.attributes.count::<PartitionIdle>() > 0).into());
+    cx.backlogs.has_limits =
+        stored.chain([&defaults.policy]).any(|policy| policy.max_backlog != BacklogLimit::default());
     *cx.defaults = defaults;
 }
 
@@ -27,7 +27,7 @@ pub(in crate::broker) fn stage_policy(
     policy: QueuePolicy,
 ) {
     let before = cx.state.policy(queue);
-    announce_policy(cx, &policy);
+    cx.backlogs.has_limits |= policy.max_backlog != BacklogLimit::default();
     match policy.partition_idle_seconds.filter(|_| cx.allows_format(SINCE_FORMAT)) {
         idle if idle == before.partition_idle_seconds => {}
         Some(seconds) => cx.set_attribute(Owner::Queue(queue), PartitionIdle(seconds)),
@@ -42,11 +42,4 @@ pub(in crate::broker) fn stage_policy(
     if policy.max_backlog != before.max_backlog {
         cx.backlogs.forget(queue);
     }
-}
-
-/// Tells handles that policies are in use.
-fn announce_policy(cx: &Staging<'_, impl Journal>, policy: &QueuePolicy) {
-    let meters = &cx.meters.all.policies;
-    meters.any_policy.raise((*policy != QueuePolicy::default()).into());
-    meters.any_backlog_limit.raise((policy.max_backlog != BacklogLimit::default()).into());
 }

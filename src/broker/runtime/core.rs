@@ -1,30 +1,27 @@
 //! The core owns the state, the journal and the features, and lends them out for one step at a time.
 
-use std::any::Any;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use hashbrown::HashMap;
 
-use super::command::Reply;
-use super::dispatch;
+use super::compat::command::Reply;
+use super::compat::work::Work;
 use super::features::Features;
-use super::pairs::{self, Paired};
-use super::work::{Step, Work};
+use super::handle::polls::PopTask;
 use crate::broker::delivery::ack::AckWork;
+use crate::broker::evidence::admit::AdmitVersioned;
 use crate::broker::evidence::catalog;
-use crate::broker::protocol::RequestError;
 use crate::broker::protocol::settings::{CoreSettings, QueueDefaults};
-use crate::broker::protocol::step::{Block, Caller, Interrupt};
-use crate::broker::query::reads::ReadWork;
+use crate::broker::protocol::step::Caller;
 use crate::broker::queue::push::PushWork;
 use crate::broker::queue::push::combined::CombinedPush;
 use crate::broker::queue::transaction::TransactionWork;
 use crate::broker::rules::policy::set_queue_defaults;
 use crate::broker::staging::metering::Metering;
 use crate::broker::staging::stamps::Stamps;
-use crate::broker::staging::task::{AnyTask, Call, Completion, ErasedJournal, Task};
-use crate::broker::staging::{DiskReads, Shared, Signal, Staging, View};
+use crate::broker::staging::task::{AnyTask, Call, ErasedJournal, Progress, Task};
+use crate::broker::staging::{DiskReads, Shared, Staging, View};
 use crate::broker::state::State;
 use crate::broker::state::age::AgeClock;
 use crate::broker::state::journal::Journal;
@@ -44,7 +41,7 @@ pub struct Core<J> {
     pub settings: CoreSettings,
     /// Log time of this step; the storage thread sets it before each command and tick.
     pub now: LogTime,
-    /// Responses to long polls.
+    /// Responses to the long polls of `execute`.
     pub answers: Vec<(Caller, Reply)>,
     /// Commands that are ready to continue.
     pub resumed: VecDeque<(Caller, Work)>,
@@ -59,6 +56,8 @@ pub struct Core<J> {
     pub(in crate::broker) features: Features,
     /// Timed work is waiting for the next commit.
     sweep_stalled: bool,
+    /// Whether a storage thread takes the signals. Otherwise they go to `answers` and `resumed`.
+    pub(super) has_scheduler: bool,
 }
 
 impl<J: Journal> Core<J> {
@@ -92,19 +91,11 @@ impl<J: Journal> Core<J> {
             shared,
             features,
             sweep_stalled: false,
+            has_scheduler: false,
         };
         core.with(|cx, Features { dispatcher, keeper, .. }| dispatcher.rebuild_ready(cx, keeper));
         core.with(|cx, _| catalog::upgrade(cx));
         core
-    }
-
-    /// Runs one step of a command. Call `settle` afterwards.
-    pub fn execute(&mut self, caller: Caller, work: &mut Work) -> Step {
-        match self.with(|cx, features| dispatch::execute(cx, features, caller, work)) {
-            Ok(step) => step,
-            Err(Interrupt::Blocked(block)) => Step::Blocked(block),
-            Err(Interrupt::Failed(error)) => Step::Done(Reply::Failed(error.released())),
-        }
     }
 
     /// Updates the ready lists after a change and serves long polls.
@@ -172,7 +163,6 @@ impl<J: Journal> Core<J> {
     /// Counts events in these meters from now on.
     pub fn count_in(&mut self, meters: &Arc<Meters>) {
         self.shared.meters = Metering::new(Arc::clone(meters));
-        self.with(|cx, _| catalog::publish_count(cx));
     }
 
     /// Stores the result of a lookup for the commands that wait for it.
@@ -222,25 +212,27 @@ impl<J: Journal> Core<J> {
     }
 
     /// Runs one step of a task. The tasks on the hot path call the journal without dynamic dispatch.
-    pub(in crate::broker) fn step_task(&mut self, task: &mut AnyTask) -> Result<Option<Completion>, Block> {
+    pub(in crate::broker) fn step_task(&mut self, task: &mut AnyTask) -> Progress {
         self.step_as::<PushWork>(task)
             .or_else(|| self.step_as::<CombinedPush>(task))
+            .or_else(|| self.step_as::<PopTask>(task))
             .or_else(|| self.step_as::<AckWork>(task))
             .or_else(|| self.step_as::<TransactionWork>(task))
+            .or_else(|| self.step_as::<AdmitVersioned>(task))
             .unwrap_or_else(|| self.step_erased(task))
     }
 
-    fn step_as<T: Task>(&mut self, task: &mut AnyTask) -> Option<Result<Option<Completion>, Block>> {
-        let call: &mut Call<T> = (&mut **task as &mut dyn Any).downcast_mut()?;
+    fn step_as<T: Task>(&mut self, task: &mut AnyTask) -> Option<Progress> {
+        let call = Call::<T>::of(task)?;
         Some(self.with(|cx, features| call.run(cx, &mut features.slots())))
     }
 
-    fn step_erased(&mut self, task: &mut AnyTask) -> Result<Option<Completion>, Block> {
+    fn step_erased(&mut self, task: &mut AnyTask) -> Progress {
         let Core { state, journal, settings, now, loaded, finds, wanted, shared, features, .. } = self;
         let (mut journal, reads) = (ErasedJournal(journal), DiskReads { loaded, finds, wanted });
         let mut cx = Staging::new(state, &mut journal, settings, *now, reads, shared);
         let result = task.step(&mut cx, &mut features.slots());
-        self.handle_signals();
+        self.publish_signals();
         result
     }
 
@@ -257,31 +249,7 @@ impl<J: Journal> Core<J> {
         let Core { state, journal, settings, now, loaded, finds, wanted, shared, features, .. } = self;
         let reads = DiskReads { loaded, finds, wanted };
         let result = step(&mut Staging::new(state, journal, settings, *now, reads, shared), features);
-        self.handle_signals();
+        self.publish_signals();
         result
-    }
-
-    fn handle_signals(&mut self) {
-        for signal in self.shared.signals.drain(..) {
-            match signal {
-                Signal::Popped(caller, result) => {
-                    self.answers.push((
-                        caller,
-                        result
-                            .map_err(RequestError::released)
-                            .map_or_else(Reply::Failed, pairs::PopRequest::reply),
-                    ));
-                }
-                Signal::FetchCancelled(caller) => {
-                    self.answers.push((caller, pairs::FetchRequest::reply(Vec::new())));
-                }
-                Signal::FetchResumed => {
-                    if let Some((caller, fetch)) = self.features.fetches.take_resumed() {
-                        self.resumed.push_back((caller, Work::Read(Box::new(ReadWork::Fetch(fetch)))));
-                    }
-                }
-                Signal::Park(key, offset) => self.resumed.push_back((Caller(0), Work::Park(key, offset))),
-            }
-        }
     }
 }

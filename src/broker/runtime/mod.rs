@@ -1,17 +1,17 @@
-//! The storage thread, its handle, and the dispatch of commands to features.
+//! The storage thread, its handle, and the scheduling of tasks.
 
 mod clock_watch;
-pub(crate) mod command;
+pub(crate) mod compat;
+mod completions;
 pub(crate) mod core;
-mod dispatch;
 mod features;
 pub(crate) mod handle;
 mod hold;
-pub(crate) mod ledger;
 pub(crate) mod member;
 mod memory;
-mod pairs;
 mod shrink;
+#[cfg(feature = "sim")]
+pub mod sim;
 pub(crate) mod start;
 mod start_memory;
 pub(crate) mod status;
@@ -20,7 +20,6 @@ mod task_queue;
 mod timeline;
 mod traces;
 mod upkeep;
-pub(crate) mod work;
 
 #[cfg(test)]
 mod tests;

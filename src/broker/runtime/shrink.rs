@@ -41,7 +41,11 @@ impl<R: Ring> Storage<R> {
         if self.looks.due.is_none_or(|due| due > core.now) {
             return;
         }
-        let gave = core.give_back() || self.slots.give_back() || self.waiting.give_back();
+        let gave = core.give_back()
+            || self.parked.give_back()
+            || self.resumed.give_back()
+            || self.completions.give_back()
+            || self.ready.give_back();
         if !gave && std::mem::take(&mut self.looks.shrunk) {
             free_kept_blocks();
         }

@@ -8,8 +8,9 @@ use std::thread::JoinHandle;
 use thiserror::Error;
 use tokio::sync::mpsc;
 
+use super::compat::channel::{Answers, Request};
 use super::core::Core;
-use super::handle::{Answers, Handle, Request};
+use super::handle::Handle;
 use super::start_memory::recover;
 use super::status::Status;
 use super::storage::{Ended, Storage};
@@ -397,7 +398,8 @@ impl Start {
         if !Layout::new(root).raft_files(&fs)?.is_empty() {
             return Err(io::Error::other(format!(
                 "{} belongs to a cluster node; start combd with that node's cluster settings, or make a \
-                 single-node copy with `combctl backup`",
+                 single-node copy with `combctl backup`; a node that never joined a cluster has no \
+                 SUPERBLOCK file and no data, so its directory can be emptied",
                 root.display()
             ))
             .into());

@@ -2,14 +2,16 @@
 //!
 //! Written by the storage thread and, for a stop, by the daemon; read by anyone.
 
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use super::task_queue::TaskQueue;
 use crate::broker::protocol::pop::Source;
+use crate::broker::state::State;
 use crate::encryption::Encryption;
 use crate::engine::export::Pins;
 use crate::engine::integrity::{Suspect, Suspects};
+use crate::format::attribute::catalog::ContractVersion;
 use crate::format::attribute::ephemeral::Declaration;
 use crate::memory::Budget;
 use crate::meters::Meters;
@@ -60,6 +62,8 @@ pub struct Status {
     pub(crate) suspects: Suspects,
     /// The log of a cluster member, once it is recovered.
     pub(crate) member_log: OnceLock<crate::types::LogId>,
+    has_contracts: AtomicBool,
+    has_contract_versions: AtomicBool,
     pub(crate) memory: Arc<Budget>,
     pub(crate) encryption: Arc<Encryption>,
     /// The ephemeral queues that were declared when the process started.
@@ -154,6 +158,21 @@ impl Status {
     #[must_use]
     pub fn progress(&self) -> (u64, u64) {
         (self.recovered_bytes.load(Ordering::Relaxed), self.recover_bytes.load(Ordering::Relaxed))
+    }
+
+    /// Call it before results are released, so that a caller sees the contract that it has put.
+    pub(super) fn note_contracts(&self, state: &State) {
+        self.has_contracts.store(!state.ledger.contracts.is_empty(), Ordering::Relaxed);
+        self.has_contract_versions.store(state.attributes.count::<ContractVersion>() > 0, Ordering::Relaxed);
+    }
+
+    pub(crate) fn has_contracts(&self) -> bool {
+        self.has_contracts.load(Ordering::Relaxed)
+    }
+
+    /// Whether the catalog has a version of a current or former contract.
+    pub(crate) fn has_contract_versions(&self) -> bool {
+        self.has_contract_versions.load(Ordering::Relaxed)
     }
 
     /// What is counted in this process.

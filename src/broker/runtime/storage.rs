@@ -1,17 +1,17 @@
-//! The storage thread: takes commands, lets the core decide, lets the engine commit, sends answers.
+//! The storage thread: takes tasks, lets the core decide, lets the engine commit, sends answers.
 //!
 //! One thread owns the core, the engine and the ring. It never waits for anything but `Engine::poll`.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use hashbrown::HashMap;
 use tokio::sync::mpsc;
 
-use super::command::Reply;
+use super::compat::channel::{Answers, Channels, Request};
+use super::completions::Completions;
 use super::core::Core;
-use super::handle::{Answers, ReplySlot, Request};
 use super::hold::Hold;
 use super::memory::Accountant;
 use super::shrink::Looks;
@@ -19,12 +19,12 @@ use super::status::{Phase, Status};
 use super::task_queue::Queued;
 use super::timeline::TimelineRecorder;
 use super::upkeep::{self, FREED_PER_STEP};
-use super::work::{Step, Work};
-use crate::auth::Identity;
+use crate::broker::evidence::tasks::MoveToReview;
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::step::{Block, Caller};
 use crate::broker::reclaim::space::Space;
-use crate::broker::staging::task::{AnyTask, Completion};
+use crate::broker::staging::Signal;
+use crate::broker::staging::task::{AnyTask, Call, Progress, Release};
 use crate::broker::state::State;
 use crate::engine::commit::Engine;
 use crate::engine::machine::Machine;
@@ -33,20 +33,20 @@ use crate::io::Ring;
 use crate::memory::buffer_bytes;
 use crate::types::{FileNumber, Offset, PartitionId, Seq};
 
-/// Reads for blocked commands that may be under way at once.
+/// Reads for blocked tasks that may be under way at once.
 const LOADS_MAX: usize = 64;
 
-/// Of those, so many may be under way when one is begun for a command that only looks.
+/// Of those, so many may be under way when one is begun for a read-only task.
 const LOOKS_MAX: usize = LOADS_MAX / 2;
 
-/// Bytes of runs that may be held for blocked commands; one run is loaded whatever its size.
+/// Bytes of runs that may be held for blocked tasks; one run is loaded whatever its size.
 const LOAD_BYTES_MAX: u64 = 64 << 20;
 
-/// Commands taken between two looks at the disk.
-const COMMANDS_PER_STEP: usize = 4096;
+/// Tasks taken between two looks at the disk.
+const TASKS_PER_STEP: usize = 4096;
 
-/// Maximum time for new commands in one step: each is bounded, but many expensive ones can arrive together.
-const COMMANDS_US: u64 = 1000;
+/// Maximum time for new tasks in one step: each is bounded, but many expensive ones can arrive together.
+const TASKS_US: u64 = 1000;
 
 /// After a step this long, responses that are durable are sent before the next step's work instead of after it.
 const LONG_STEP_US: u64 = 200;
@@ -57,9 +57,6 @@ const PAUSE_US_MAX: u64 = 100;
 
 /// Fetches that waited and go on in one step, so that an append that thousands wait for holds nobody up.
 const RESUMED_PER_STEP: usize = 512;
-
-/// Commands whose memory goes back with the next answers. More of them wait where callers leave, and are freed at once.
-const SPENT_MAX: usize = 256;
 
 /// Longest wait of a step while the engine is being closed.
 const CLOSING_WAIT: Duration = Duration::from_millis(10);
@@ -76,29 +73,10 @@ pub enum Ended {
 /// Lookups that are asked for at once; who needs more asks again.
 const LOOKUPS_MAX: usize = 4096;
 
-/// What a job executes.
-#[expect(clippy::large_enum_variant, reason = "boxing would add an allocation to every push, pop and ack")]
-enum Action {
-    Command(Work),
-    Task(AnyTask),
-}
-
-impl Action {
-    fn only_looks(&self) -> bool {
-        match self {
-            Action::Command(work) => work.only_looks(),
-            Action::Task(task) => task.is_read_only(),
-        }
-    }
-}
-
-/// A command on its way.
-struct Job {
+/// A task in progress.
+pub(super) struct Job {
     caller: Caller,
-    work: Action,
-    identity: Option<Arc<Identity>>,
-    /// What follows it in its sequence.
-    rest: VecDeque<Queued>,
+    entry: Queued,
     /// Runs that were loaded for this work so far; forgotten when it is done.
     loaded: Vec<(PartitionId, Offset)>,
     /// Bytes of those runs.
@@ -110,17 +88,8 @@ struct Job {
 }
 
 impl Job {
-    fn new(caller: Caller, work: Action) -> Job {
-        Job {
-            caller,
-            work,
-            identity: None,
-            rest: VecDeque::new(),
-            loaded: Vec::new(),
-            bytes: 0,
-            finds: Vec::new(),
-            asked: Vec::new(),
-        }
+    fn new(caller: Caller, entry: Queued) -> Job {
+        Job { caller, entry, loaded: Vec::new(), bytes: 0, finds: Vec::new(), asked: Vec::new() }
     }
 
     /// Whether a segment that it looked into was dropped.
@@ -135,29 +104,24 @@ pub struct Storage<R: Ring> {
     pub(super) space: Space,
     pub(super) looks: Looks,
     pub(super) accountant: Accountant,
-    requests: mpsc::Receiver<Request>,
     tasks: mpsc::Receiver<Queued>,
-    /// Whether the last job came from `tasks`.
-    took_task: bool,
-    /// Results of tasks, ordered by the commit that they wait for.
-    completions: VecDeque<(Seq, Completion)>,
-    answers: mpsc::UnboundedSender<Answers>,
+    channels: Channels,
     pub(super) status: Arc<Status>,
-    /// Answers in the order of the seq they wait for.
-    pub(super) waiting: VecDeque<(Seq, Caller, Reply)>,
-    pub(super) slots: HashMap<Caller, ReplySlot>,
+    pub(super) completions: Completions,
+    /// Results for the next batch.
+    pub(super) ready: Vec<AnyTask>,
+    pub(super) parked: HashMap<Caller, Queued>,
+    /// Woken tasks that need another step.
+    pub(super) resumed: VecDeque<Job>,
     blocked: VecDeque<Job>,
     /// Long work that lets others go first; one of them has its turn in each step.
     yielded: VecDeque<Job>,
     loading: HashMap<u64, Job>,
     /// Lookups for parked polls that are under way.
     looking: Option<u64>,
-    /// Bytes of runs held for blocked commands.
+    /// Bytes of runs held for blocked tasks.
     pub(super) load_bytes: u64,
     next_id: u64,
-    batch: Answers,
-    /// Whether completed tasks wait in the relay for this batch.
-    batch_has_tasks: bool,
     /// How long the next step may wait when nothing happens before.
     pub(super) timeout: Option<Duration>,
     /// Everything is answered and the engine is being closed: nothing more is taken.
@@ -177,6 +141,8 @@ impl<R: Ring> Storage<R> {
         status: Arc<Status>,
     ) -> Storage<R> {
         let mut core = core;
+        core.attach_scheduler();
+        status.note_contracts(&core.state);
         upkeep::resume(&core.state, &mut core.journal);
         Storage {
             core,
@@ -184,21 +150,18 @@ impl<R: Ring> Storage<R> {
             looks: Looks::default(),
             accountant: Accountant::new(Arc::clone(&status.memory)),
             tasks: status.tasks.open(requests.max_capacity()),
-            took_task: false,
-            completions: VecDeque::new(),
-            requests,
-            answers,
+            channels: Channels { requests, answers },
             status,
-            waiting: VecDeque::new(),
-            slots: HashMap::new(),
+            completions: Completions::default(),
+            ready: Vec::new(),
+            parked: HashMap::new(),
+            resumed: VecDeque::new(),
             blocked: VecDeque::new(),
             yielded: VecDeque::new(),
             loading: HashMap::new(),
             looking: None,
             load_bytes: 0,
             next_id: 0,
-            batch: Answers::default(),
-            batch_has_tasks: false,
             timeout: Some(Duration::ZERO),
             closing: false,
             last_step_us: 0,
@@ -255,13 +218,14 @@ impl<R: Ring> Storage<R> {
         self.finish_lookups();
         self.go_on();
         self.start_spawned();
-        let drained = self.take_commands();
+        let drained = self.take_tasks();
         if let Some(job) = self.yielded.pop_front() {
             self.carry_on(job);
         }
+        self.handle_signals();
         for _ in 0..RESUMED_PER_STEP {
-            let Some((caller, work)) = self.core.resumed.pop_front() else { break };
-            self.carry_on(Job::new(caller, Action::Command(work)));
+            let Some(job) = self.resumed.pop_front() else { break };
+            self.carry_on(job);
         }
         if !stopping {
             let before = self.core.state.swept_entries();
@@ -272,12 +236,13 @@ impl<R: Ring> Storage<R> {
         }
         self.core.tick();
         self.core.settle();
-        self.collect_parked_answers();
+        self.handle_signals();
         self.look_up_wanted();
         self.core.with(|cx, _| {
             self.space.tend_space(cx);
             self.timeline.record(cx);
         });
+        self.handle_signals();
         let made_room = self.hold.remaining(self.core.now).is_none() && self.core.journal.submit();
         // Behind `submit`: under steady load this is where the open group is empty every now and then.
         let last_stamp = self.core.state.last_stamp;
@@ -304,14 +269,18 @@ impl<R: Ring> Storage<R> {
         self.core.journal.log_time().0.saturating_sub(self.core.now.0)
     }
 
+    /// The tasks that were started and are neither parked nor answered.
+    fn unfinished(&self) -> usize {
+        self.completions.len()
+            + self.blocked.len()
+            + self.yielded.len()
+            + self.resumed.len()
+            + self.loading.len()
+    }
+
     fn is_done(&self) -> bool {
-        self.waiting.is_empty()
-            && self.completions.is_empty()
-            && self.blocked.is_empty()
-            && self.yielded.is_empty()
-            && self.core.resumed.is_empty()
+        self.unfinished() == 0
             && !self.core.has_spawned()
-            && self.loading.is_empty()
             && self.looking.is_none()
             && self.core.journal.is_idle()
     }
@@ -321,10 +290,7 @@ impl<R: Ring> Storage<R> {
         self.status.set_positions(engine.watermark().0, engine.staged().0);
         self.status.set_oldest_commit(engine.oldest_commit_us());
         let meters = self.status.meters();
-        let waiting = meters.parked.get() + self.core.features.fetches.len() as u64;
-        meters
-            .unanswered
-            .set((self.slots.len() as u64).saturating_sub(waiting) + self.completions.len() as u64);
+        meters.unanswered.set(self.unfinished() as u64);
         meters.contracts.set(self.core.state.ledger.contracts.len() as u64);
         match (self.status.phase(), engine.is_full()) {
             (Phase::Ready, true) => self.status.turn(Phase::Ready, Phase::Full),
@@ -341,7 +307,7 @@ impl<R: Ring> Storage<R> {
         let can_go_on =
             (made_room && waits_for_room) || (!drained && self.blocked.is_empty() && engine.takes_more());
         let can_retry = !self.blocked.is_empty() && !engine.has_open() && engine.is_idle();
-        let has_more = !self.yielded.is_empty() || !self.core.resumed.is_empty() || self.core.has_spawned();
+        let has_more = !self.yielded.is_empty() || !self.resumed.is_empty() || self.core.has_spawned();
         if can_go_on {
             return Some(Duration::ZERO);
         }
@@ -359,59 +325,41 @@ impl<R: Ring> Storage<R> {
         [due, engine.idle_timeout(), retry, self.hold.remaining(self.core.now)].into_iter().flatten().min()
     }
 
-    /// Takes commands while the open group has room; whether all that came were taken.
-    fn take_commands(&mut self) -> bool {
-        let end_us = self.step_us() + COMMANDS_US;
-        for taken in 0..COMMANDS_PER_STEP {
+    /// Takes tasks while the open group has room; whether all that came were taken.
+    fn take_tasks(&mut self) -> bool {
+        let are_forwarded = self.channels.forward(&self.status.tasks);
+        let end_us = self.step_us() + TASKS_US;
+        for taken in 0..TASKS_PER_STEP {
             if taken > 0 && self.step_us() >= end_us {
                 break;
             }
             if !self.blocked.is_empty() || !self.core.journal.takes_more() {
                 break;
             }
-            // The two queues take turns, so that neither starves the other.
-            let is_tasks_turn = !self.took_task || self.requests.is_empty();
-            let task = if is_tasks_turn { self.tasks.try_recv().ok() } else { None };
-            self.took_task = task.is_some();
-            let Some(queued) = task.or_else(|| Some(Queued::Command(self.requests.try_recv().ok()?, None)))
-            else {
-                break;
-            };
-            self.start(queued, VecDeque::new());
+            let Ok(entry) = self.tasks.try_recv() else { break };
+            self.start(entry);
         }
-        self.requests.is_empty() && self.tasks.is_empty()
+        are_forwarded && self.tasks.is_empty()
     }
 
-    #[inline]
-    fn start(&mut self, queued: Queued, rest: VecDeque<Queued>) {
-        let (work, reply, identity) = match queued {
-            Queued::Task(task, identity) => (Action::Task(task), None, identity),
-            Queued::Command(request, identity) => {
-                (Action::Command(Work::new(request.command)), request.reply, identity)
-            }
-            Queued::Sequence(entries) => return self.start_next(entries),
-        };
-        self.next_id += 1;
+    fn start(&mut self, entry: Queued) {
         self.hold.end();
         self.looks.note(self.core.now);
-        let caller = Caller(self.next_id);
-        if let Some(slot) = reply {
-            self.slots.insert(caller, slot);
-        }
-        self.carry_on(Job { identity, rest, ..Job::new(caller, work) });
+        let job = self.new_job(entry);
+        self.carry_on(job);
     }
 
-    fn start_next(&mut self, mut sequence: VecDeque<Queued>) {
-        if let Some(next) = sequence.pop_front() {
-            self.start(next, sequence);
-        }
+    fn new_job(&mut self, entry: Queued) -> Job {
+        self.next_id += 1;
+        Job::new(Caller(self.next_id), entry)
     }
 
-    /// Starts background tasks. They come before new commands, which may depend on their results.
+    /// Starts background tasks. They come before new tasks, which may depend on their results.
     fn start_spawned(&mut self) {
         for _ in 0..RESUMED_PER_STEP {
             let Some(task) = self.core.take_spawned() else { return };
-            self.carry_on(Job::new(Caller(0), Action::Task(task)));
+            let job = self.new_job(task.into());
+            self.carry_on(job);
         }
     }
 
@@ -426,60 +374,42 @@ impl<R: Ring> Storage<R> {
         }
     }
 
+    /// Runs one step of a task.
     fn carry_on(&mut self, mut job: Job) {
-        self.core.shared.identity = job.identity.take();
-        let step = match &mut job.work {
-            // Nobody waits for what it would find.
-            Action::Command(work)
-                if work.only_looks() && self.slots.get(&job.caller).is_none_or(ReplySlot::is_closed) =>
-            {
-                Step::Silent
-            }
-            Action::Command(work) => self.core.execute(job.caller, work),
-            Action::Task(task) => match self.core.step_task(task) {
-                Ok(completion) => {
-                    self.completions.extend(completion.map(|done| (self.core.journal.barrier(), done)));
-                    Step::Silent
-                }
-                Err(block) => Step::Blocked(block),
-            },
-        };
-        job.identity = self.core.shared.identity.take();
-        let rest = match step {
-            Step::Blocked(_) | Step::Done(Reply::Failed(_)) => VecDeque::new(),
-            _ => std::mem::take(&mut job.rest),
-        };
-        match step {
-            Step::Done(reply) => {
-                self.forget(&job);
-                self.answer(job.caller, reply);
-                if let Action::Command(work) = job.work
-                    && work.is_light()
-                    && self.batch.spent.len() < SPENT_MAX
-                {
-                    self.batch.spent.push(work);
-                }
-            }
-            Step::Silent => {
-                self.forget(&job);
-                self.slots.remove(&job.caller);
-            }
-            Step::Parked => {}
-            Step::Blocked(Block::Load { partition, offset }) if self.loading.len() < LOADS_MAX => {
-                self.load(job, partition, offset);
-            }
-            Step::Blocked(Block::Index(_)) if job.work.only_looks() && self.loading.len() >= LOOKS_MAX => {
-                self.yielded.push_back(job);
-            }
-            Step::Blocked(Block::Index(lookups)) if self.loading.len() < LOADS_MAX => {
-                self.look_up(job, lookups);
-            }
-            Step::Blocked(Block::Yield) => self.yield_or_read(job),
-            Step::Blocked(_) => self.blocked.push_front(job),
-        }
+        (self.core.shared.caller, self.core.shared.identity) = (job.caller, job.entry.identity.take());
+        let progress = self.core.step_task(&mut job.entry.task);
+        job.entry.identity = self.core.shared.identity.take();
+        let next = job.entry.next.take_if(|_| matches!(progress, Progress::Done(_) | Progress::Parked));
+        self.schedule(job, progress);
         self.core.settle();
-        self.collect_parked_answers();
-        self.start_next(rest);
+        self.handle_signals();
+        if let Some(next) = next {
+            self.start(*next);
+        }
+    }
+
+    /// Files a job under what it waits for.
+    fn schedule(&mut self, job: Job, progress: Progress) {
+        let reads = self.loading.len();
+        match progress {
+            Progress::Done(release) | Progress::Failed(release) => {
+                self.forget(&job);
+                self.finish(job.entry.task, release);
+            }
+            Progress::Parked => {
+                self.forget(&job);
+                self.parked.insert(job.caller, job.entry);
+            }
+            Progress::Blocked(block) => match block {
+                Block::Load { partition, offset } if reads < LOADS_MAX => self.load(job, partition, offset),
+                Block::Index(_) if job.entry.task.is_read_only() && reads >= LOOKS_MAX => {
+                    self.yielded.push_back(job)
+                }
+                Block::Index(lookups) if reads < LOADS_MAX => self.look_up(job, lookups),
+                Block::Yield => self.yield_or_read(job),
+                _ => self.blocked.push_front(job),
+            },
+        }
     }
 
     fn load(&mut self, mut job: Job, partition: PartitionId, offset: Offset) {
@@ -569,21 +499,14 @@ impl<R: Ring> Storage<R> {
             if self.looking == Some(key) {
                 self.looking = None;
             }
-            let Some(job) = self.loading.remove(&key) else { continue };
+            let Some(mut job) = self.loading.remove(&key) else { continue };
             match failure {
                 None => self.carry_on(job),
                 // What was asked for moved on meanwhile: decide again.
                 Some(_) if job.dropped_since(&self.core.state) => self.carry_on(job),
                 Some(error) => {
-                    self.forget(&job);
-                    let error = BrokerError::IndexUnreadable(error);
-                    match job.work {
-                        Action::Command(_) => self.answer(job.caller, Reply::Failed(error)),
-                        Action::Task(mut task) => {
-                            self.completions
-                                .push_back((self.core.journal.barrier(), task.fail(error.into())));
-                        }
-                    }
+                    let progress = job.entry.task.fail(BrokerError::IndexUnreadable(error).into());
+                    self.schedule(job, progress);
                 }
             }
         }
@@ -612,82 +535,70 @@ impl<R: Ring> Storage<R> {
         }
     }
 
-    fn answer(&mut self, caller: Caller, reply: Reply) {
-        let is_for_now = match &reply {
-            // Nobody is handed anything before the ledger has answered, and that answer waits for both.
-            Reply::Pop(pop) => pop.is_to_be_admitted(),
-            // It promises nothing, and a disk without any space left takes no group that it could wait for.
-            Reply::Failed(BrokerError::StorageFull { .. }) => true,
-            _ => false,
-        };
-        if is_for_now && let Some(slot) = self.slots.remove(&caller) {
-            // A long poll does not delay the push that ended it.
-            if matches!(&reply, Reply::Pop(pop) if !pop.waited) {
-                let engine = &self.core.journal;
-                self.hold.begin(engine.staged(), engine.released(), self.waiting.len(), self.core.now);
+    fn finish(&mut self, task: AnyTask, release: Release) {
+        let engine = &mut self.core.journal;
+        match release {
+            Release::Durable => self.completions.push(engine.barrier(), task),
+            Release::Now => self.ready.push(task),
+            Release::NowAndHold => {
+                self.hold.begin(engine.staged(), engine.released(), self.completions.len(), self.core.now);
+                self.ready.push(task);
             }
-            self.batch.replies.push((slot, reply));
+            Release::Never => {}
+        }
+    }
+
+    fn handle_signals(&mut self) {
+        if self.core.shared.signals.is_empty() {
             return;
         }
-        let seq = self.core.journal.barrier();
-        self.waiting.push_back((seq, caller, reply));
-    }
-
-    fn collect_parked_answers(&mut self) {
-        for (caller, reply) in std::mem::take(&mut self.core.answers) {
-            self.answer(caller, reply);
-        }
-    }
-
-    /// Moves the answers that the watermark covers into the batch.
-    fn publish(&mut self) {
-        let watermark = self.core.journal.released();
-        let durable = self.completions.partition_point(|(seq, _)| *seq <= watermark);
-        if durable > 0 {
-            let tasks = self.completions.drain(..durable).map(|(_, complete)| complete);
-            self.batch_has_tasks |= self.status.tasks.relay.complete(tasks);
-        }
-        while self.waiting.front().is_some_and(|(seq, ..)| *seq <= watermark) {
-            if let Some((_, caller, reply)) = self.waiting.pop_front()
-                && let Some(slot) = self.slots.remove(&caller)
-            {
-                self.batch.replies.push((slot, reply));
+        for signal in std::mem::take(&mut self.core.shared.signals) {
+            match signal {
+                Signal::Wake(caller, wakeup) => {
+                    let Some(mut entry) = self.parked.remove(&caller) else { continue };
+                    match entry.task.wake(wakeup) {
+                        Progress::Blocked(_) => self.resumed.push_back(Job::new(caller, entry)),
+                        progress => self.schedule(Job::new(caller, entry), progress),
+                    }
+                }
+                Signal::Park(key, offset) => {
+                    let job = self.new_job(Call::boxed(MoveToReview(key, offset), None).into());
+                    self.resumed.push_back(job);
+                }
             }
+        }
+    }
+
+    /// Moves the durable results into the batch.
+    fn publish(&mut self) {
+        let engine = &self.core.journal;
+        let submitted = Seq(engine.staged().0 - u64::from(engine.has_open()));
+        for task in self.completions.release(engine.released(), submitted) {
+            self.ready.push(task);
         }
     }
 
     fn send_batch(&mut self) {
-        if std::mem::take(&mut self.batch_has_tasks) || !self.batch.replies.is_empty() {
-            // The next batch is probably as large, and growing it would copy its entries.
-            let next = Answers {
-                replies: Vec::with_capacity(self.batch.replies.len().min(SPENT_MAX)),
-                spent: Vec::with_capacity(self.batch.spent.len()),
-            };
-            // The receiver lives as long as the runtime; without it nobody waits for answers.
-            let _ = self.answers.send(std::mem::replace(&mut self.batch, next));
+        if !self.ready.is_empty() {
+            self.status.note_contracts(&self.core.state);
+            self.channels.send(&mut self.ready, &self.status.tasks.relay);
         }
     }
 
+    /// Fails every task whose result is not durable.
     pub(super) fn fail_all(&mut self, cause: &str) {
         self.status.poison(cause);
         self.publish();
-        // The caller of a dropped task reads the cause from the status.
         self.tasks.close();
-        while self.tasks.try_recv().is_ok() {}
-        self.completions.clear();
-        self.blocked.clear();
-        self.yielded.clear();
-        self.loading.clear();
-        let error = BrokerError::OutcomeUnknown(cause.to_owned());
-        let mut slots: Vec<(Caller, ReplySlot)> = self.slots.drain().collect();
-        slots.sort_unstable_by_key(|(caller, _)| *caller); // in the order of arrival, as every other answer
-        for (_, slot) in slots {
-            self.batch.replies.push((slot, Reply::Failed(error.clone())));
-        }
-        while let Ok(request) = self.requests.try_recv() {
-            if let Some(slot) = request.reply {
-                self.batch.replies.push((slot, Reply::Failed(error.clone())));
-            }
+        let jobs = self.blocked.drain(..).chain(self.yielded.drain(..)).chain(self.resumed.drain(..));
+        let jobs = jobs.chain(self.loading.drain().map(|(_, job)| job));
+        let started: BTreeMap<_, _> =
+            jobs.map(|job| (job.caller, job.entry)).chain(self.parked.drain()).collect();
+        let queued = std::iter::from_fn(|| self.tasks.try_recv().ok().or_else(|| self.channels.receive()));
+        let unfinished = started.into_values().chain(queued).map(|entry| entry.task);
+        for mut task in self.completions.abandon().into_iter().chain(unfinished) {
+            task.fail(BrokerError::OutcomeUnknown(cause.to_owned()).into());
+            self.ready.push(task);
         }
         self.send_batch();
     }

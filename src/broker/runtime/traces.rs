@@ -7,11 +7,14 @@ use smol_str::SmolStr;
 use crate::broker::protocol::settings::CoreSettings;
 use crate::broker::protocol::step::{Interrupt, NoRoom};
 use crate::broker::staging::feature::Feature;
+use crate::broker::staging::task::tasks;
 use crate::broker::staging::{Staging, View};
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
-use crate::broker::traces::Host;
-use crate::broker::traces::commands::{expire_traces, traces_due};
+use crate::broker::traces::commands::{
+    expire_traces, list_trace_names, list_traces, record_trace, traces_due,
+};
 use crate::broker::traces::store::{Traces, cost_at_most};
+use crate::broker::traces::{Host, NamesPage, NamesWork, NewTrace, TracePage, TraceQuery, TracesOf};
 use crate::format::delta::Delta;
 use crate::types::{LogTime, PartitionId, WallTime};
 
@@ -48,6 +51,21 @@ impl<J: Journal> Host for Staging<'_, J> {
 
     fn stage(&mut self, record: &Delta<'_>) {
         Staging::stage(self, record);
+    }
+}
+
+tasks! {
+    impl NewTrace => () {
+        |trace, cx| record_trace(cx, trace);
+    }
+    impl TraceQuery => TracePage {
+        |query, cx| Ok(match query.of {
+            TracesOf::Message(partition, _) if !cx.sees_partition(partition) => TracePage::default(),
+            _ => list_traces(cx, query),
+        });
+    }
+    impl NamesWork => NamesPage {
+        |work, cx| list_trace_names(&cx.state.traces, work);
     }
 }
 

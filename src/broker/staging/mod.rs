@@ -37,9 +37,8 @@ use self::inflated::InflatedRuns;
 use self::memory::Admission;
 use self::metering::Metering;
 use self::stamps::Stamps;
-use self::task::{AnyTask, Call, Task};
+use self::task::{AnyTask, Call, Task, Wakeup};
 use crate::auth::Identity;
-use crate::broker::protocol::pop::PopReply;
 use crate::broker::protocol::settings::{CoreSettings, QueueDefaults};
 use crate::broker::protocol::step::{Block, Caller, Interrupt};
 use crate::broker::protocol::{BrokerError, RequestError};
@@ -81,20 +80,17 @@ pub(super) struct DiskReads<'a> {
     pub(super) wanted: &'a mut Vec<Lookup>,
 }
 
-/// A request to the runtime about a command other than the current one. Signals are handled in order.
+/// A request to the runtime about a task other than the current one. Signals are handled in order.
 pub(super) enum Signal {
-    /// A long poll has its result.
-    Popped(Caller, Result<PopReply, RequestError>),
-    /// The client of a waiting fetch has disconnected.
-    FetchCancelled(Caller),
-    /// A waiting fetch can continue.
-    FetchResumed,
+    /// A parked task has its result, or can continue.
+    Wake(Caller, Wakeup),
     /// A message must move to the review queue.
     Park(CursorKey, Offset),
 }
 
 /// The part of the context that is kept between steps.
 pub(super) struct Shared {
+    pub(super) caller: Caller,
     /// Set only while a step of an authenticated request runs.
     pub(super) identity: Option<Arc<Identity>>,
     pub(super) meters: Metering,
@@ -116,6 +112,7 @@ pub(super) struct Shared {
 impl Shared {
     pub(super) fn new(stamps: Stamps, ids: IdSource) -> Shared {
         Shared {
+            caller: Caller(0),
             identity: None,
             meters: Metering::default(),
             encryption: Arc::default(),
@@ -156,6 +153,8 @@ pub(crate) struct Staging<'a, J> {
     pub(super) wanted: &'a mut Vec<Lookup>,
     /// Results of the lookups of suspended commands.
     pub(super) finds: &'a mut HashMap<Lookup, Found>,
+    /// Identifies the running task.
+    pub(super) caller: Caller,
     /// The authenticated caller of this step; see `access`.
     pub(super) identity: Option<&'a Identity>,
     loaded: &'a HashMap<(PartitionId, Offset), Result<Bytes, String>>,
@@ -180,6 +179,7 @@ impl<'a, J: Journal> Staging<'a, J> {
         shared: &'a mut Shared,
     ) -> Staging<'a, J> {
         let Shared {
+            caller,
             identity,
             meters,
             encryption,
@@ -195,6 +195,7 @@ impl<'a, J: Journal> Staging<'a, J> {
             inflated,
         } = shared;
         Staging {
+            caller: *caller,
             identity: identity.as_deref(),
             state,
             journal,
@@ -251,7 +252,12 @@ impl<'a, J: Journal> Staging<'a, J> {
 
     /// Schedules a task that has no caller.
     pub(super) fn spawn(&mut self, task: impl Task) {
-        self.spawned.push_back(Box::new(Call::new(task, None)));
+        self.spawned.push_back(Call::boxed(task, None));
+    }
+
+    /// Calls `Task::wake` of a parked task after this step.
+    pub(super) fn wake(&mut self, caller: Caller, wakeup: impl Send + 'static) {
+        self.signal(Signal::Wake(caller, Box::new(wakeup)));
     }
 
     pub(super) fn signal(&mut self, signal: Signal) {

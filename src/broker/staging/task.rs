@@ -1,8 +1,7 @@
-//! Tasks: commands whose result type is part of their definition.
+//! Tasks: every request to the storage thread is one (`docs/adr/0063`).
 //!
-//! A feature implements [`Task`], and a caller passes it to `Handle::run`. The storage thread schedules a task like any
-//! other command, and releases its result once everything staged before it is durable. Tasks have their own bounded
-//! queue, so a task and a `Command` that are sent concurrently run in either order.
+//! A feature implements [`Task`], and a caller passes it to `Handle::run`. The storage thread releases its result once
+//! everything staged before it is durable.
 
 use std::any::Any;
 
@@ -39,47 +38,156 @@ pub(crate) trait Task: Send + 'static {
         cx: &mut Staging<'_, impl Journal>,
         uses: Self::Uses<'_>,
     ) -> Result<Self::Output, Interrupt>;
+
+    /// Ends `Interrupt::Parked` with the value given to `Staging::wake`. `Block::Yield` schedules another step.
+    fn wake(&mut self, _wakeup: Wakeup) -> Result<Self::Output, Interrupt> {
+        Err(Block::Yield.into())
+    }
+
+    /// When the caller gets this result.
+    fn release(_output: &Self::Output) -> Release {
+        Release::Durable
+    }
+
+    /// Its cost in messages. Cheap tasks share a wake-up of the storage thread; `usize::MAX` wakes it at once.
+    fn weight(&self) -> usize {
+        1
+    }
+
+    /// Whether the finished task is small enough to return to its caller's thread, where freeing it is cheaper.
+    fn is_light(&self) -> bool {
+        false
+    }
+
+    /// Keeps the buffers of a light task for reuse.
+    fn recycle(&mut self) {}
 }
 
-/// A task and the channel for its result.
+/// Maximum items of a light task.
+pub(in crate::broker) const LIGHT_ITEMS: usize = 1000;
+
+/// Implements [`Task`] for types whose step is one expression: `impl Type => Output { |task, cx, features| step; items }`.
+macro_rules! tasks {
+    ($(impl $task:ty => $output:ty {
+        |$this:pat_param, $cx:ident $(, $name:ident: $feature:ty)*| $step:expr; $($item:tt)*
+    })*) => {$(
+        #[allow(unused_parens, reason = "one feature is not a tuple")]
+        impl $crate::broker::staging::task::Task for $task {
+            type Output = $output;
+            type Uses<'a> = ($(&'a mut $feature),*);
+
+            fn step(
+                &mut self,
+                $cx: &mut $crate::broker::staging::Staging<'_, impl $crate::broker::state::journal::Journal>,
+                ($($name),*): Self::Uses<'_>,
+            ) -> Result<$output, $crate::broker::protocol::step::Interrupt> {
+                let $this = self;
+                $step
+            }
+
+            $($item)*
+        }
+    )*};
+}
+
+pub(in crate::broker) use tasks;
+
+/// What a feature tells a task that it has parked.
+pub(crate) type Wakeup = Box<dyn Any + Send>;
+
+/// When a result goes to its caller.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Release {
+    /// When everything staged so far is durable.
+    Durable,
+    /// At once, because it promises the client nothing.
+    Now,
+    /// Like `Now`, and the open commit waits briefly for the caller's next task.
+    NowAndHold,
+    /// There is no caller.
+    Never,
+}
+
+/// How far a task got.
+#[derive(Debug, PartialEq, Eq)]
+pub(in crate::broker) enum Progress {
+    Blocked(Block),
+    Parked,
+    Done(Release),
+    Failed(Release),
+}
+
+impl Progress {
+    /// Classifies the outcome of a step, and stores it in `result` if it is final.
+    pub(in crate::broker) fn of<T>(
+        outcome: Result<T, Interrupt>,
+        has_caller: bool,
+        release: impl FnOnce(&T) -> Release,
+        result: &mut Option<Result<T, RequestError>>,
+    ) -> Progress {
+        let outcome = match outcome {
+            Ok(output) => Ok(output),
+            Err(Interrupt::Failed(error)) => Err(error),
+            Err(Interrupt::Blocked(block)) => return Progress::Blocked(block),
+            Err(Interrupt::Parked) => return Progress::Parked,
+        };
+        match result.insert(outcome) {
+            _ if !has_caller => Progress::Done(Release::Never),
+            Ok(output) => Progress::Done(release(output)),
+            // A full disk may not accept the commit that this error would otherwise wait for.
+            Err(error) if error.is_storage_full() => Progress::Failed(Release::Now),
+            Err(_) => Progress::Failed(Release::Durable),
+        }
+    }
+}
+
+/// The sending end of the channel for a result.
+pub(in crate::broker) type Responder<T> = oneshot::Sender<Result<T, RequestError>>;
+
+/// A task, its result and the channel for it.
 pub(in crate::broker) struct Call<T: Task> {
-    task: T,
-    caller: Option<oneshot::Sender<Result<T::Output, RequestError>>>,
+    /// `None` after `shed`.
+    task: Option<T>,
+    result: Option<Result<T::Output, RequestError>>,
+    caller: Option<Responder<T::Output>>,
 }
 
 impl<T: Task> Call<T> {
-    pub(in crate::broker) fn new(
-        task: T,
-        caller: Option<oneshot::Sender<Result<T::Output, RequestError>>>,
-    ) -> Call<T> {
-        Call { task, caller }
+    pub(in crate::broker) fn boxed(task: T, caller: Option<Responder<T::Output>>) -> AnyTask {
+        Box::new(Call { task: Some(task), result: None, caller })
     }
 
-    /// Runs one step. A completion must wait until everything staged so far is durable.
+    /// The call, if its task is a `T`.
+    pub(in crate::broker) fn of(task: &mut AnyTask) -> Option<&mut Call<T>> {
+        (&mut **task as &mut dyn Any).downcast_mut()
+    }
+
+    pub(in crate::broker) fn take(&mut self) -> Option<(T, Option<Responder<T::Output>>)> {
+        Some((self.task.take()?, self.caller.take()))
+    }
+
+    /// Runs one step.
     pub(in crate::broker) fn run(
         &mut self,
         cx: &mut Staging<'_, impl Journal>,
         slots: &mut Slots<'_>,
-    ) -> Result<Option<Completion>, Block> {
-        if T::READ_ONLY && self.caller.as_ref().is_none_or(oneshot::Sender::is_closed) {
-            return Ok(None);
-        }
-        match self.task.step(cx, Uses::take(slots)) {
-            Ok(output) => Ok(Some(self.complete(Ok(output)))),
-            Err(Interrupt::Blocked(block)) => Err(block),
-            // A full disk may not accept the commit that this error would otherwise wait for.
-            Err(Interrupt::Failed(error)) if error.is_storage_full() => {
-                self.complete(Err(error))();
-                Ok(None)
-            }
-            Err(Interrupt::Failed(error)) => Ok(Some(self.complete(Err(error)))),
-        }
+    ) -> Progress {
+        let is_cancelled = T::READ_ONLY && self.caller.as_ref().is_none_or(oneshot::Sender::is_closed);
+        let (Some(task), false) = (&mut self.task, is_cancelled) else {
+            return Progress::Done(Release::Never);
+        };
+        #[cfg(feature = "sim")]
+        STEPPED.with_borrow_mut(|names| names.as_mut().map(|names| names.insert(std::any::type_name::<T>())));
+        let outcome = task.step(cx, Uses::take(slots));
+        Progress::of(outcome, self.caller.is_some(), T::release, &mut self.result)
     }
+}
 
-    fn complete(&mut self, result: Result<T::Output, RequestError>) -> Completion {
-        let caller = self.caller.take();
-        Box::new(move || drop(caller.map(|caller| caller.send(result))))
-    }
+#[cfg(feature = "sim")]
+thread_local! {
+    /// The task types that have run on this thread, while the simulator records them.
+    pub(in crate::broker) static STEPPED: std::cell::RefCell<Option<std::collections::BTreeSet<&'static str>>> =
+        const { std::cell::RefCell::new(None) };
 }
 
 /// A call of any task.
@@ -87,30 +195,48 @@ pub(in crate::broker) type AnyTask = Box<dyn ErasedCall>;
 
 /// A [`Call`] without its types.
 pub(in crate::broker) trait ErasedCall: Any + Send {
-    fn step(
-        &mut self,
-        cx: &mut Staging<'_, ErasedJournal<'_>>,
-        slots: &mut Slots<'_>,
-    ) -> Result<Option<Completion>, Block>;
-    fn fail(&mut self, error: RequestError) -> Completion;
+    fn step(&mut self, cx: &mut Staging<'_, ErasedJournal<'_>>, slots: &mut Slots<'_>) -> Progress;
+    fn wake(&mut self, wakeup: Wakeup) -> Progress;
+    /// Replaces the result, if there is one.
+    fn fail(&mut self, error: RequestError) -> Progress;
     fn is_read_only(&self) -> bool;
+    /// Frees the finished task while its result waits.
+    fn shed(&mut self, keeps_light: bool);
+    /// Sends the result to the caller.
+    fn complete(self: Box<Self>);
 }
 
 impl<T: Task> ErasedCall for Call<T> {
-    fn step(
-        &mut self,
-        cx: &mut Staging<'_, ErasedJournal<'_>>,
-        slots: &mut Slots<'_>,
-    ) -> Result<Option<Completion>, Block> {
+    fn step(&mut self, cx: &mut Staging<'_, ErasedJournal<'_>>, slots: &mut Slots<'_>) -> Progress {
         self.run(cx, slots)
     }
 
-    fn fail(&mut self, error: RequestError) -> Completion {
-        self.complete(Err(error))
+    fn wake(&mut self, wakeup: Wakeup) -> Progress {
+        let outcome = self.task.as_mut().expect("a parked task is not finished").wake(wakeup);
+        Progress::of(outcome, self.caller.is_some(), T::release, &mut self.result)
+    }
+
+    fn fail(&mut self, error: RequestError) -> Progress {
+        Progress::of(Err(Interrupt::Failed(error)), self.caller.is_some(), T::release, &mut self.result)
     }
 
     fn is_read_only(&self) -> bool {
         T::READ_ONLY
+    }
+
+    fn shed(&mut self, keeps_light: bool) {
+        if !(keeps_light && self.task.as_ref().is_some_and(T::is_light)) {
+            self.task = None;
+        }
+    }
+
+    fn complete(mut self: Box<Self>) {
+        if let (Some(caller), Some(result)) = (self.caller.take(), self.result.take()) {
+            drop(caller.send(result));
+        }
+        if let Some(task) = &mut self.task {
+            task.recycle();
+        }
     }
 }
 
@@ -150,6 +276,3 @@ impl Journal for ErasedJournal<'_> {
         self.0.source(partition, run)
     }
 }
-
-/// Sends a result to its caller.
-pub(in crate::broker) type Completion = Box<dyn FnOnce() + Send>;

@@ -29,6 +29,10 @@ impl State {
         QueuePolicy { partition_idle_seconds: idle.map(|idle| idle.0), ..stored }
     }
 
+    pub(in crate::broker) fn has_policies(&self) -> bool {
+        self.attributes.count::<QueuePolicy>() > 0
+    }
+
     /// The time until which a policy withholds a partition that has no live lease.
     pub(in crate::broker) fn withheld_until(
         &self,

@@ -44,7 +44,7 @@ impl GateChange {
 /// Notes a read of a partition's whole state. Under a lease of the query's default group, it may be a gate's.
 pub(super) fn note_whole_read(cx: &mut Staging<'_, impl Journal>, stream: &Stream, partition: PartitionId) {
     let state = stream.query().state;
-    if cx.meters.all.policies.any_policy.get() > 0
+    if cx.state.has_policies()
         && let Some((group, _)) = super::lease_of(cx, partition, &stream.group())
         && GateChange::after(cx, group.id, state, Gate::Possible).is_some()
     {

@@ -14,10 +14,10 @@ use crate::broker::protocol::{
 };
 use crate::broker::query::reads::ReadReply;
 use crate::broker::query::reads::fetch::Fetched;
-use crate::broker::runtime::command::{Command, Reply};
+use crate::broker::runtime::compat::command::{Command, Reply};
+use crate::broker::runtime::compat::work::{Step, Work};
 use crate::broker::runtime::core::Core;
-use crate::broker::runtime::work::{Step, Work};
-use crate::broker::staging::task::Task;
+use crate::broker::staging::task::{Progress, Task};
 use crate::broker::state::State;
 use crate::broker::state::journal::memory::{MemoryIndex, MemoryJournal};
 use crate::broker::state::journal::{Fit, Journal};
@@ -332,7 +332,10 @@ impl Bench {
 
     pub(in crate::broker) fn run_spawned(&mut self) {
         while let Some(mut task) = self.core.take_spawned() {
-            self.drive(|core| Ok(core.step_task(&mut task)?));
+            self.drive(|core| match core.step_task(&mut task) {
+                Progress::Blocked(block) => Err(block.into()),
+                _ => Ok(()),
+            });
         }
     }
 

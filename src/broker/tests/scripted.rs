@@ -10,9 +10,9 @@ use crate::broker::protocol::{
     TransactionAck, TransactionReply,
 };
 use crate::broker::query::dead_letters::list::{DeadLetterPage, DeadLetterQuery};
-use crate::broker::runtime::command::{Command, Reply};
+use crate::broker::runtime::compat::command::{Command, Reply};
+use crate::broker::runtime::compat::work::{Step, Work};
 use crate::broker::runtime::core::Core;
-use crate::broker::runtime::work::{Step, Work};
 use crate::broker::state::State;
 use crate::broker::state::journal::memory::{MemoryIndex, MemoryJournal};
 use crate::broker::state::journal::{Fit, Journal};

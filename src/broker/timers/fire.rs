@@ -165,6 +165,7 @@ impl Batch {
             }
             Err(Interrupt::Failed(error)) => Ok(Err(error.to_string())),
             Err(Interrupt::Blocked(block)) => Err(block),
+            Err(Interrupt::Parked) => unreachable!("an append does not park"),
         }
     }
 }

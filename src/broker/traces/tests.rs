@@ -3,8 +3,8 @@
 use super::{NamesPage, NamesWork, NewTrace, TracePage, TraceQuery, TracesOf};
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::step::Block;
-use crate::broker::runtime::command::{Command, Reply};
-use crate::broker::runtime::work::{Step, Work};
+use crate::broker::runtime::compat::command::{Command, Reply};
+use crate::broker::runtime::compat::work::{Step, Work};
 use crate::broker::state::journal::Fit;
 use crate::broker::tests::scripted::Bench;
 use crate::types::{PartitionId, TraceId};

@@ -165,7 +165,7 @@ fn respond(stored: CombinedPush, callers: Vec<(TransactionId<'_>, oneshot::Sende
     let mut out = Vec::with_capacity(callers.len() * (RESULT_BYTES + 64));
     let results = stored.pushes.iter().zip(&stored.results).zip(&callers);
     let rendered = results.map(|((push, verdict), (transaction_id, _))| {
-        let (verdict, start) = (verdict.as_ref()?, out.len());
+        let (verdict, start) = (verdict.as_ref().ok()?.as_ref()?, out.len());
         out.push(b'[');
         put_result(&mut out, 0, (&push.queue, transaction_id), verdict, false);
         out.push(b']');
@@ -173,8 +173,10 @@ fn respond(stored: CombinedPush, callers: Vec<(TransactionId<'_>, oneshot::Sende
     });
     let mut ranges = rendered.collect::<Vec<_>>().into_iter();
     let bodies = Bytes::from(out);
+    let mut results = stored.results.into_iter();
     for (_, outcome) in callers {
-        drop(outcome.send(Ok(ranges.next().flatten().map(|range| bodies.slice(range)))));
+        let body = ranges.next().flatten().map(|range| bodies.slice(range));
+        drop(outcome.send(results.next().transpose().map(|_| body).map_err(Error::from)));
     }
     spare::give(stored.pushes);
 }

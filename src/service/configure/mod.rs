@@ -24,6 +24,7 @@ use super::names::check_names;
 use super::{Error, Service};
 use crate::broker::protocol::settings::{PolicyPatch, QueueDefaults};
 use crate::broker::protocol::{Configure, ConfigureReply, OptionsPatch, Patch};
+use crate::broker::queue::tasks::ConfigureQueue;
 use crate::broker::streams::queries::{GATE_WARNING, LimitsStream};
 use crate::config::Limits;
 use crate::config::parse::duration_in;
@@ -58,21 +59,18 @@ pub(crate) struct Configured {
 impl Service {
     /// Creates or changes the queue that a JSON document describes.
     pub(crate) async fn configure(&self, document: &[u8]) -> Result<Configured, Error> {
-        let handle = self.handle()?;
+        self.handle()?;
         let (configure, policy) = read(document, &self.config.limits)?;
         let queue = configure.queue.clone();
         self.check_queue(&queue)?;
         let was_encrypted = self.encrypts(&queue);
         let sent_false = configure.options.encryption_enabled == Patch::Set(false);
-        let (reply, policy) =
-            self.within(Duration::ZERO, handle.configure_with_policy(configure, policy)).await?;
+        let (reply, policy) = self.run(ConfigureQueue(configure, policy)).await?;
         let mut warnings = warnings(&reply.options, &policy, self.keys());
         if !reply.options.encryption_enabled {
             warnings.splice(..0, self.encryption_off_warning(was_encrypted, sent_false));
         }
-        if policy.max_deliveries > 0
-            && self.within(Duration::ZERO, handle.run(LimitsStream(queue.clone()))).await?
-        {
+        if policy.max_deliveries > 0 && self.run(LimitsStream(queue.clone())).await? {
             warnings.push(GATE_WARNING.to_owned());
         }
         if !warnings.is_empty() {

@@ -90,12 +90,8 @@ pub(crate) async fn admit(
     };
     let asked = messages.len();
     let admit = Admit { lease, contracted: reply.contracted(), reserve, messages };
-    let admitted = if details.is_empty() {
-        service.within(Duration::ZERO, Box::pin(service.handle()?.admit(admit))).await?
-    } else {
-        let task = AdmitVersioned { admit, details, done: Vec::new() };
-        service.within(Duration::ZERO, Box::pin(service.handle()?.run(task))).await?
-    };
+    let admission = service.handle()?.run(AdmitVersioned { admit, details, done: Vec::new() });
+    let admitted = service.within(Duration::ZERO, admission).await?;
     let Some(admitted) = admitted else { return Ok(None) };
     if admitted.len() != asked {
         return Err(Error::internal("the broker did not return a result for every message"));
@@ -158,7 +154,7 @@ pub(crate) async fn asked_before(
     (before, now): (&str, &str),
     payload: &[u8],
 ) -> Result<Vec<AskedAgain>, Error> {
-    if service.meters().contract_versions.get() == 0 {
+    if !service.status.has_contract_versions() {
         return Ok(Vec::new());
     }
     let handle = service.handle()?;

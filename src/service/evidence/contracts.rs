@@ -1,12 +1,11 @@
 //! Creates, finds and ends contracts.
 
-use std::time::Duration;
-
 use super::model::{ContractGap, VersionedContract};
 use super::{contract, steps};
 use crate::broker::delivery::contracts::PutContract;
 use crate::broker::evidence::catalog::{AdditionsOf, Versions};
 use crate::broker::evidence::release::{LostIntervals, Release};
+use crate::broker::evidence::tasks::DeleteContract;
 use crate::broker::protocol::evidence::ContractRefusal;
 pub(crate) use crate::broker::protocol::evidence::{ContractQuery, ContractView};
 use crate::broker::state::ledger::versions::Additions;
@@ -28,8 +27,7 @@ impl Service {
         let (contract, additions, start) = contract::read(document, limits.json_depth)?;
         self.check_contract_change(&queue, &group, (&contract, &additions)).await?;
         let task = PutContract { queue, group, contract, additions, start };
-        let (view, history) =
-            self.within(Duration::ZERO, self.handle()?.run(task)).await?.map_err(refused)?;
+        let (view, history) = self.run(task).await?.map_err(refused)?;
         let warning = (history > 0).then(|| {
             format!(
                 "the group {:?} begins with the history of queue {:?}: it will receive at least {history} retained \
@@ -51,7 +49,7 @@ impl Service {
             return Ok(Vec::new());
         }
         let task = AdditionsOf(views.iter().map(|view| (view.ids.0, view.changed)).collect());
-        self.within(Duration::ZERO, self.handle()?.run(task)).await
+        self.run(task).await
     }
 
     pub(crate) async fn contract(&self, queue: String, group: String) -> Result<ContractView, Error> {
@@ -85,7 +83,7 @@ impl Service {
         number: u64,
     ) -> Result<VersionedContract, Error> {
         let task = Versions(ContractQuery { queue: Some(queue), group: Some(group) });
-        let versions = self.within(Duration::ZERO, self.handle()?.run(task)).await?;
+        let versions = self.run(task).await?;
         let found = versions.iter().rfind(|version| u64::from(version.def.version) == number);
         found.map(contract::show_version).ok_or_else(|| {
             Error::not_found("this version of the contract never existed or is no longer retained")
@@ -95,11 +93,11 @@ impl Service {
     /// Ends a contract, and returns whether it existed.
     pub(crate) async fn delete_contract(&self, queue: String, group: String) -> Result<bool, Error> {
         self.check_override(Some(&queue), Some(&group)).await?;
-        self.within(Duration::ZERO, self.handle()?.delete_contract(queue, group)).await?.map_err(refused)
+        self.run(DeleteContract { queue, group }).await?.map_err(refused)
     }
 
     pub(crate) async fn contracts(&self, query: ContractQuery) -> Result<Vec<ContractView>, Error> {
-        self.within(Duration::ZERO, self.handle()?.contracts(query)).await
+        self.run(query).await
     }
 
     /// For each contract, the start of the interval that a restore lost.

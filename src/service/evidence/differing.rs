@@ -3,12 +3,12 @@
 //! Deduplication answers "duplicate" and stores nothing. Where a group has a contract, another payload under the same id is
 //! another intent: its sender is told, and the ledger remembers that it came.
 
-use std::time::Duration;
-
 use super::canonical;
 use super::identity::{Asker, Asking};
+use crate::broker::evidence::tasks::NoteDiffering;
 use crate::broker::protocol::evidence::{ContractQuery, DifferingPush};
 use crate::broker::protocol::{BrokerError, PushVerdict};
+use crate::broker::query::browse::message::MessageWork;
 use crate::format::id_hash;
 use crate::service::inflight::Priority;
 use crate::service::{Error, Service, read};
@@ -43,7 +43,7 @@ pub(crate) async fn differing(service: &Service, repeated: &[Repeated<'_>]) -> R
     let (mut differ, mut pushes) = (Vec::new(), Vec::new());
     for push in repeated {
         let hash = id_hash(handle.log(), push.transaction_id);
-        let Some(known) = service.within(Duration::ZERO, handle.message(push.partition, hash)).await? else {
+        let Some(known) = service.run(MessageWork::new(push.partition, hash)).await? else {
             continue;
         };
         let stored = match read::one(service, known.piece, |entry| entry.payload.to_vec()).await {
@@ -65,7 +65,7 @@ pub(crate) async fn differing(service: &Service, repeated: &[Repeated<'_>]) -> R
         }
         differ.push(push.index);
         let query = ContractQuery { queue: Some(push.queue.to_owned()), group: None };
-        for view in service.within(Duration::ZERO, handle.contracts(query)).await? {
+        for view in service.run(query).await? {
             let active = service.active_version((view.ids.0, view.changed)).await?;
             let mut asker = Asker::new(&active.version);
             let mut ask = |payload: &str| {
@@ -80,7 +80,7 @@ pub(crate) async fn differing(service: &Service, repeated: &[Repeated<'_>]) -> R
         }
     }
     if !pushes.is_empty() {
-        service.within(Duration::ZERO, handle.note_differing(pushes)).await?;
+        service.run(NoteDiffering(pushes)).await?;
     }
     Ok(differ)
 }

@@ -3,12 +3,12 @@
 //! Its message may be out of reach of the lease by now: passed, in the lane, or somebody else's. What happened is known all the same,
 //! and whoever says that it did not must be contradicted. So the operation is found by what the message asks for.
 
-use std::time::Duration;
-
 use super::identity::{Asker, Asking};
+use crate::broker::evidence::perform::TakeSteps;
 use crate::broker::operation::steps::Step;
 use crate::broker::protocol::evidence::{ContractQuery, StepRequest};
 use crate::broker::protocol::{AckItem, Reference};
+use crate::broker::query::browse::message::MessageWork;
 use crate::service::{Error, Service, read};
 
 /// Records the evidence of these acknowledgements of a group, each with its transaction id. What was recorded already stays as it is.
@@ -16,7 +16,6 @@ use crate::service::{Error, Service, read};
 /// # Errors
 /// Nobody knows whether it was recorded.
 pub(crate) async fn keep(service: &Service, group: &str, refused: Vec<(&str, AckItem)>) -> Result<(), Error> {
-    let handle = service.handle()?;
     let (mut steps, mut last_contract) = (Vec::new(), None);
     for (transaction_id, item) in refused {
         // One that names its operation was found by that.
@@ -24,7 +23,7 @@ pub(crate) async fn keep(service: &Service, group: &str, refused: Vec<(&str, Ack
         let (Some(sent), Some(hash), Reference::Id(partition)) = (sent, item.hash, item.partition) else {
             continue;
         };
-        let Some(known) = service.within(Duration::ZERO, handle.message(partition, hash)).await? else {
+        let Some(known) = service.run(MessageWork::new(partition, hash)).await? else {
             continue;
         };
         let contract = match last_contract.take().filter(|(queue, _)| *queue == known.queue) {
@@ -32,7 +31,7 @@ pub(crate) async fn keep(service: &Service, group: &str, refused: Vec<(&str, Ack
             None => {
                 let query =
                     ContractQuery { queue: Some(known.queue.to_string()), group: Some(group.to_owned()) };
-                service.within(Duration::ZERO, handle.contracts(query)).await?.into_iter().next()
+                service.run(query).await?.into_iter().next()
             }
         };
         if let Some(view) = &contract {
@@ -54,7 +53,7 @@ pub(crate) async fn keep(service: &Service, group: &str, refused: Vec<(&str, Ack
         last_contract = Some((known.queue, contract));
     }
     if !steps.is_empty() {
-        service.within(Duration::ZERO, handle.take_steps(steps)).await?;
+        service.run(TakeSteps::new(steps.into_iter().map(Into::into).collect())).await?;
     }
     Ok(())
 }

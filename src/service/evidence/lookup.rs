@@ -12,6 +12,7 @@ pub(crate) use crate::broker::evidence::audit::{Audit, AuditCursor, Awaiting, Fi
 use crate::broker::evidence::audit::{AuditPage, InMemory};
 use crate::broker::evidence::catalog::Versions;
 use crate::broker::evidence::find::{Find, Probe};
+use crate::broker::evidence::tasks::ListOperations;
 pub(crate) use crate::broker::operation::steps::Standing;
 pub(crate) use crate::broker::operation::verdict::Verdict;
 use crate::broker::protocol::evidence::{Admission, ContractQuery, Intent, OperationPage};
@@ -95,7 +96,7 @@ pub(crate) fn distinct(found: Vec<Vec<OperationView>>) -> Vec<OperationView> {
 impl Service {
     /// One contract version for each way in which operations were identified, newest first.
     pub(crate) async fn identities(&self, names: ContractQuery) -> Result<Vec<RetainedVersion>, Error> {
-        let versions = self.within(Duration::ZERO, self.handle()?.run(Versions(names))).await?;
+        let versions = self.run(Versions(names)).await?;
         let mut seen = BTreeSet::new();
         let identities = versions.iter().rev().filter(|&version| {
             let contract = &*version.def.contract;
@@ -116,7 +117,7 @@ impl Service {
     pub(crate) async fn probe(&self, probes: &[Probe]) -> Result<Vec<Vec<OperationView>>, Error> {
         let mut found = Vec::with_capacity(probes.len());
         for some in probes.chunks(Find::PROBES_MAX) {
-            found.extend(self.within(Duration::ZERO, self.handle()?.run(Find::new(some.to_vec()))).await?);
+            found.extend(self.run(Find::new(some.to_vec())).await?);
         }
         Ok(found)
     }
@@ -168,7 +169,7 @@ impl Service {
 
     pub(crate) async fn operation_report(&self, id: &str) -> Result<OperationReport, Error> {
         let task = Describe::new(vec![self.operation(id).await?], false);
-        let report = self.within(Duration::ZERO, self.handle()?.run(task)).await?.pop();
+        let report = self.run(task).await?.pop();
         report.map(|(report, _)| report).ok_or_else(|| Error::internal("the broker did not return a result"))
     }
 
@@ -183,7 +184,7 @@ impl Service {
             return Ok(records);
         }
         let task = Describe::new(views, links != Links::None);
-        for (report, messages) in self.within(Duration::ZERO, self.handle()?.run(task)).await? {
+        for (report, messages) in self.run(task).await? {
             let (mut record, mut shown) = (detail(&report), Vec::new());
             for message in messages {
                 match read::one(self, message.piece.clone(), |entry| link(&report, &message, entry, links))
@@ -222,7 +223,7 @@ impl Service {
             ..Filter::default()
         };
         if filter == by_state {
-            return self.within(Duration::ZERO, self.handle()?.operations(query)).await;
+            return self.run(ListOperations(query, Default::default())).await;
         }
         self.run(InMemory(query, filter, OperationPage::default())).await
     }

@@ -6,7 +6,6 @@
 //!   whatever is in it. What one contract forbids beyond that is the broker's to refuse.
 
 use std::fmt::Display;
-use std::time::Duration;
 
 use serde::de::IgnoredAny;
 
@@ -16,6 +15,7 @@ use super::record::summary;
 use crate::broker::evidence::decisions::{Subject, is_decision};
 use crate::broker::evidence::perform::TakeSteps;
 use crate::broker::evidence::request::{Action, AnyStep, Outcome};
+use crate::broker::evidence::tasks::ReadOperation;
 use crate::broker::operation::refusal::Refusal;
 use crate::broker::operation::rejection::Rejection;
 use crate::broker::operation::steps::{Step, StepKind};
@@ -455,12 +455,12 @@ impl Service {
     /// Takes steps in order. If the caller may not take one of them, none is taken.
     pub(crate) async fn take_steps(&self, mut steps: Vec<AnyStep>) -> Result<Vec<Outcome>, Error> {
         self.check_decisions(&mut steps).await?;
-        self.within(Duration::ZERO, self.handle()?.run(TakeSteps::new(steps))).await
+        self.run(TakeSteps::new(steps)).await
     }
 
     /// Looks up an operation.
     pub(crate) async fn operation(&self, id: &str) -> Result<OperationView, Error> {
-        let found = self.within(Duration::ZERO, self.handle()?.operation(operation_id(id))).await?;
+        let found = self.run(ReadOperation(operation_id(id))).await?;
         found.ok_or_else(no_such_operation)
     }
 }

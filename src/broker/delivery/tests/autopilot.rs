@@ -1,7 +1,7 @@
 //! What is chosen for a pop that leaves its size to the broker.
 
 use crate::broker::protocol::pop::{Autopilot, Open, Pop, PopReply};
-use crate::broker::runtime::command::Command;
+use crate::broker::runtime::compat::command::Command;
 use crate::broker::tests::bench::{Bench, GROUP, discovery, named, pinned, pop, waiting};
 
 const OPEN: Open = Open { batch: true, partitions: true, autopilot: true };

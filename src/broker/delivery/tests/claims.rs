@@ -2,7 +2,7 @@
 
 use crate::broker::protocol::pop::{Pop, PopTarget, StartRequest};
 use crate::broker::protocol::{AckStatus, Patch};
-use crate::broker::runtime::command::{Command, Reply};
+use crate::broker::runtime::compat::command::{Command, Reply};
 use crate::broker::tests::bench::{Bench, GROUP, Spans, discovery, named, pinned, pop, span, spans};
 use crate::types::QUEUE_MODE_GROUP;
 

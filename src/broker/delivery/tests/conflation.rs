@@ -2,7 +2,7 @@
 
 use crate::broker::protocol::pop::{Conflation, Open, Pop};
 use crate::broker::protocol::{AckStatus, BrokerError, GroupChange, Patch, SeekTo};
-use crate::broker::runtime::command::{Command, Reply};
+use crate::broker::runtime::compat::command::{Command, Reply};
 use crate::broker::tests::bench::{
     Bench, GROUP, ack_item, discovery, named, pinned, pop, span, spans, waiting,
 };

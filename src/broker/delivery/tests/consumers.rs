@@ -4,7 +4,7 @@ use super::subscriptions::{forget, new, requests};
 use crate::broker::protocol::Patch;
 use crate::broker::protocol::pop::{Pop, StartRequest};
 use crate::broker::query::survey::{Survey, SurveyQuery};
-use crate::broker::runtime::command::{Command, Reply};
+use crate::broker::runtime::compat::command::{Command, Reply};
 use crate::broker::tests::bench::{Bench, GROUP, SWEEP_US, discovery, named, pinned, pop, span};
 use crate::format::attribute::delivery::Subscriber;
 use crate::format::delta::Delta;

@@ -6,7 +6,7 @@ use crate::broker::protocol::AckStatus::{Completed, Failed, Retry};
 use crate::broker::protocol::pop::{Pop, PopReply};
 use crate::broker::protocol::settings::PolicyPatch;
 use crate::broker::protocol::{AckCall, AckItem, AckStatus, Configure, Patch, Transaction, TransactionAck};
-use crate::broker::queue::tasks::ConfigurePolicy;
+use crate::broker::queue::tasks::ConfigureQueue;
 use crate::broker::queue::transaction::TransactionWork;
 use crate::broker::tests::bench::{Bench, GROUP, ack_item, entry_at, pop, span, spans};
 use crate::format::attribute::excuse::Excused;
@@ -71,7 +71,7 @@ fn with_full_sink() -> Bench {
         max_backlog: Patch::Set(BacklogLimit { messages: 1, bytes: 0 }),
         ..PolicyPatch::default()
     };
-    bench.run_task(ConfigurePolicy(Configure { queue: "sink".to_owned(), ..Configure::default() }, policy));
+    bench.run_task(ConfigureQueue(Configure { queue: "sink".to_owned(), ..Configure::default() }, policy));
     bench.push_named("sink", "p", &["stored"]);
     bench
 }

@@ -142,8 +142,8 @@ fn a_poll_about_to_end_still_registers_its_group() {
 #[test]
 fn a_pop_that_waits_for_room_keeps_the_instant_at_which_it_arrived() {
     use crate::broker::protocol::step::{Block, Caller};
-    use crate::broker::runtime::command::Command;
-    use crate::broker::runtime::work::{Step, Work};
+    use crate::broker::runtime::compat::command::Command;
+    use crate::broker::runtime::compat::work::{Step, Work};
     let mut bench = Bench::new();
     bench.push("q", "p", 1);
     let mut work = Work::new(Command::Pop(new(pop("q"))));
@@ -153,7 +153,7 @@ fn a_pop_that_waits_for_room_keeps_the_instant_at_which_it_arrived() {
     bench.core.journal.room = None;
     bench.push("q", "p", 1);
     match bench.core.execute(Caller(99), &mut work) {
-        Step::Done(crate::broker::runtime::command::Reply::Pop(reply)) => {
+        Step::Done(crate::broker::runtime::compat::command::Reply::Pop(reply)) => {
             assert_eq!(spans(&reply), span("p", 1, 1))
         }
         other => panic!("{other:?}"),

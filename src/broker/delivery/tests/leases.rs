@@ -3,8 +3,8 @@
 use crate::broker::protocol::pop::{Pop, PopReply};
 use crate::broker::protocol::step::{Block, Caller};
 use crate::broker::protocol::{AckStatus, ExtendReply, Patch, Reference};
-use crate::broker::runtime::command::{Command, Reply};
-use crate::broker::runtime::work::{Step, Work};
+use crate::broker::runtime::compat::command::{Command, Reply};
+use crate::broker::runtime::compat::work::{Step, Work};
 use crate::broker::tests::bench::{Bench, GROUP, discovery, pop, span, spans, waiting};
 use crate::types::{LeaseId, WallTime};
 

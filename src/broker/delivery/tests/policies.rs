@@ -10,9 +10,9 @@ use crate::broker::protocol::{
 };
 use crate::broker::queue::dead_letters::bulk::{ReplayLetters, ReplayScope};
 use crate::broker::queue::dead_letters::removal::{Replay, Replayed};
-use crate::broker::queue::tasks::ConfigurePolicy;
-use crate::broker::runtime::command::{Command, Reply};
-use crate::broker::runtime::work::{Step, Work};
+use crate::broker::queue::tasks::ConfigureQueue;
+use crate::broker::runtime::compat::command::{Command, Reply};
+use crate::broker::runtime::compat::work::{Step, Work};
 use crate::broker::state::journal::Fit;
 use crate::broker::tests::bench::{Bench, GROUP, ack_item, named, pop, span, spans, waiting};
 use crate::format::attribute::policy::{Audience, BacklogLimit, Backoff, Isolation, Retries, RetryScope};
@@ -25,7 +25,7 @@ const BACKOFF: Backoff =
 pub(super) fn queue(ids: &[&str], change: impl FnOnce(&mut PolicyPatch)) -> Bench {
     let (mut bench, mut policy) = (Bench::new(), PolicyPatch::default());
     change(&mut policy);
-    bench.run_task(ConfigurePolicy(Configure { queue: "q".to_owned(), ..Configure::default() }, policy));
+    bench.run_task(ConfigureQueue(Configure { queue: "q".to_owned(), ..Configure::default() }, policy));
     bench.push_named("q", "p", ids);
     bench
 }

@@ -3,8 +3,8 @@
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::pop::{Pop, PopTicket};
 use crate::broker::protocol::step::{Block, Caller};
-use crate::broker::runtime::command::{Command, Reply};
-use crate::broker::runtime::work::{Step, Work};
+use crate::broker::runtime::compat::command::{Command, Reply};
+use crate::broker::runtime::compat::work::{Step, Work};
 use crate::broker::tests::bench::{Bench, GROUP, discovery, named, pinned, pop, span, spans, waiting};
 
 #[test]

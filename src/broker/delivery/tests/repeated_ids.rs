@@ -4,7 +4,7 @@ use crate::broker::protocol::pop::Pop;
 use crate::broker::protocol::{AckStatus, Patch};
 use crate::broker::query::dead_letters::LetterFilter;
 use crate::broker::query::dead_letters::list::DeadLetterQuery;
-use crate::broker::runtime::command::{Command, Reply};
+use crate::broker::runtime::compat::command::{Command, Reply};
 use crate::broker::tests::bench::{Bench, GROUP, ack_item, named, pop};
 use crate::index::id_query::{EXAMINED, IdQuery};
 

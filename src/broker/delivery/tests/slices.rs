@@ -4,8 +4,8 @@ use crate::broker::delivery::ready::deferred::SLICE;
 use crate::broker::protocol::pop::{Pop, PopReply, StartRequest};
 use crate::broker::protocol::step::{Block, Caller};
 use crate::broker::protocol::{BrokerError, GroupChange, Patch, SeekTo};
-use crate::broker::runtime::command::{Command, Reply};
-use crate::broker::runtime::work::{Step, Work};
+use crate::broker::runtime::compat::command::{Command, Reply};
+use crate::broker::runtime::compat::work::{Step, Work};
 use crate::broker::tests::bench::{Bench, GROUP, Spans, discovery, named, pinned, pop, span, spans, waiting};
 use crate::types::WallTime;
 

@@ -3,7 +3,7 @@
 use crate::broker::delivery::subscriptions::admin::{CountSubscriptions, DeleteSubscriptions, Selection};
 use crate::broker::protocol::pop::{Pop, PopTarget, StartRequest};
 use crate::broker::protocol::{GroupChange, Patch};
-use crate::broker::runtime::command::{Command, Reply};
+use crate::broker::runtime::compat::command::{Command, Reply};
 use crate::broker::tests::bench::{Bench, GROUP, Spans, discovery, named, pinned, pop, span, waiting};
 use crate::types::{QUEUE_MODE_GROUP, WallTime};
 

@@ -3,7 +3,7 @@
 use crate::broker::delivery::ready::{Visibility, evaluate};
 use crate::broker::protocol::pop::Pop;
 use crate::broker::protocol::{Patch, Reference};
-use crate::broker::runtime::command::Command;
+use crate::broker::runtime::compat::command::Command;
 use crate::broker::tests::bench::{Bench, GROUP, discovery, named, pop, span, waiting};
 
 fn delayed(bench: &mut Bench, delay: u32, window: u32) {

@@ -2,7 +2,7 @@
 
 use crate::broker::protocol::pop::{Pop, PopReply};
 use crate::broker::protocol::{AckStatus, Patch, Reference, Transaction, TransactionReply};
-use crate::broker::runtime::command::{Command, Reply};
+use crate::broker::runtime::compat::command::{Command, Reply};
 use crate::broker::tests::bench::{Bench, GROUP, discovery, pinned, pop, waiting};
 
 const QUEUE: &str = "n.t";

@@ -6,7 +6,7 @@ use crate::broker::operation::steps::{Standing, Step};
 use crate::broker::protocol::evidence::{OwnerProof, StepRequest};
 use crate::broker::protocol::pop::Pop;
 use crate::broker::protocol::{AckCall, AckItem, AckStatus, Reference};
-use crate::broker::runtime::command::{Command, Reply};
+use crate::broker::runtime::compat::command::{Command, Reply};
 use crate::broker::tests::bench::{named, pop};
 use crate::format::id_hash;
 use crate::format::ledger::Place;

@@ -11,7 +11,7 @@ use crate::broker::protocol::{GroupChange, Patch, Reference, SeekTo};
 use crate::broker::query::dead_letters::LetterFilter;
 use crate::broker::query::dead_letters::list::DeadLetterQuery;
 use crate::broker::queue::dead_letters::removal::{Replay, Replayed};
-use crate::broker::runtime::command::{Command, Reply};
+use crate::broker::runtime::compat::command::{Command, Reply};
 use crate::format::contract::{Attempts, Boundary, Contract, Order, Route};
 use crate::format::ledger::Operation;
 use crate::types::{LeaseId, OperationId, WallTime};

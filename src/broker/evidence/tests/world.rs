@@ -13,8 +13,8 @@ use crate::broker::protocol::step::Caller;
 use crate::broker::protocol::{
     AckCall, AckItem, AckStatus, Reference, Transaction, TransactionAck, TransactionReply,
 };
-use crate::broker::runtime::command::{Command, Reply};
-use crate::broker::runtime::work::{Step, Work};
+use crate::broker::runtime::compat::command::{Command, Reply};
+use crate::broker::runtime::compat::work::{Step, Work};
 use crate::broker::tests::bench::{Bench, entry_at, named, pop};
 use crate::format::delta::CursorState;
 use crate::format::id_hash;

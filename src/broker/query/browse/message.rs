@@ -47,8 +47,8 @@ pub struct Message {
 /// A message being looked for.
 #[derive(Debug)]
 pub struct MessageWork {
-    partition: PartitionId,
-    hash: IdHash,
+    pub(in crate::broker) partition: PartitionId,
+    pub(in crate::broker) hash: IdHash,
     /// For its dead letters, where the message itself is gone.
     walk: Walk,
     /// The newest of them.

@@ -124,7 +124,7 @@ pub struct MessagePage {
 /// A page being made.
 #[derive(Debug)]
 pub struct BrowseWork {
-    query: BrowseQuery,
+    pub(in crate::broker) query: BrowseQuery,
     /// The first and the last time of the window.
     window: (WallTime, WallTime),
     /// Queues whose partitions were not looked at yet; made at the first step.

@@ -58,7 +58,7 @@ pub struct LetterFilter {
 /// A walk over the dead letters that match.
 #[derive(Debug)]
 pub(in crate::broker) struct Walk {
-    filter: LetterFilter,
+    pub(in crate::broker) filter: LetterFilter,
     /// It goes on below this key; nothing before the first step.
     below: Option<LetterKey>,
     /// Partitions of copies that are still to be searched for the transaction id, each below an offset.

@@ -74,7 +74,7 @@ pub struct ChangedPartition {
 /// A page being made.
 #[derive(Debug)]
 pub struct ChangedWork {
-    query: ChangedQuery,
+    pub(in crate::broker) query: ChangedQuery,
     answer: Changed,
     begun: bool,
     /// The partitions of the queue that is next, and the last one that was looked at.

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use super::{Bounds, ReadFault, find_partition};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::pop::{Piece, PopTicket};
-use crate::broker::protocol::step::{Block, Caller, Interrupt};
+use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::query::reads::waiting::Waiting;
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
@@ -72,7 +72,7 @@ pub struct Fetched {
 /// A fetch being carried out.
 #[derive(Debug)]
 pub struct FetchWork {
-    pub(super) fetch: Fetch,
+    pub(in crate::broker) fetch: Fetch,
     /// When it is answered with whatever is there. Set when it begins.
     pub(super) ends: Option<LogTime>,
     /// It waited, and something changed in one of its partitions.
@@ -138,16 +138,15 @@ impl FetchWork {
 }
 
 impl Waiting {
-    /// Runs a fetch. `None` means that it is waiting for messages. `parked_pops` count towards the limit on long polls.
+    /// Runs a fetch, which parks to wait for messages. `parked_pops` count towards the limit on long polls.
     pub(in crate::broker) fn fetch_messages(
         &mut self,
         cx: &mut Staging<'_, impl Journal>,
         keeper: &mut EvidenceKeeper,
         retention: &mut Retention,
-        caller: Caller,
         work: &mut FetchWork,
         parked_pops: usize,
-    ) -> Result<Option<Vec<Fetched>>, Interrupt> {
+    ) -> Result<Vec<Fetched>, Interrupt> {
         let ends = *work.ends.get_or_insert(cx.now.plus_us(work.fetch.wait_us));
         let mut left = UNITS_PER_STEP;
         while let Some(entry) = work.fetch.entries.get(work.found.len()) {
@@ -188,9 +187,9 @@ impl Waiting {
         // Without an entry there is nothing that could come.
         work.complete |= work.found.is_empty();
         if work.complete || work.taken.wanted >= work.fetch.min_bytes || ends <= cx.now {
-            return Ok(Some(std::mem::take(&mut work.found)));
+            return Ok(std::mem::take(&mut work.found));
         }
-        self.wait(cx, caller, work, ends, parked_pops).map(|()| None)
+        self.wait(cx, cx.caller, work, ends, parked_pops).and(Err(Interrupt::Parked))
     }
 }
 

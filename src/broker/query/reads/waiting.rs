@@ -9,9 +9,9 @@
 //! - A fetch that was woken and did not find enough rests for a while: appends cost it nothing then, however many come.
 //! - Each entry counts as one poll against `limits.parked_polls`.
 //!
-//! Must not: answer. Who is woken goes on through `Core::resumed`.
+//! Must not: answer. A fetch is woken with its `FetchWork`, or with `()` if its client has left.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 
 use hashbrown::HashMap;
 use smol_str::SmolStr;
@@ -22,7 +22,7 @@ use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::pop::PopTicket;
 use crate::broker::protocol::step::{Block, Caller, Interrupt};
 use crate::broker::staging::feature::Feature;
-use crate::broker::staging::{Signal, Staging, View};
+use crate::broker::staging::{Staging, View};
 use crate::broker::state::journal::Journal;
 use crate::types::{LogTime, Offset, PartitionId, QueueId};
 
@@ -51,8 +51,6 @@ pub(crate) struct Waiting {
     due: BTreeSet<(LogTime, PopTicket)>,
     queues: HashMap<QueueId, Names>,
     entries: usize,
-    /// Fetches that have stopped waiting, one per `Signal::FetchResumed`.
-    resumed: VecDeque<(Caller, FetchWork)>,
 }
 
 impl Feature for Waiting {
@@ -67,16 +65,6 @@ impl Waiting {
     /// The number of partitions that fetches wait for. Each counts as one long poll.
     pub(in crate::broker) fn entries(&self) -> usize {
         self.entries
-    }
-
-    /// The next fetch that has stopped waiting.
-    pub(in crate::broker) fn take_resumed(&mut self) -> Option<(Caller, FetchWork)> {
-        self.resumed.pop_front()
-    }
-
-    /// How many there are.
-    pub(in crate::broker) fn len(&self) -> usize {
-        self.fetches.len()
     }
 
     /// When the first of them goes on.
@@ -205,14 +193,13 @@ impl Waiting {
     /// The client of a fetch left. Whoever keeps the other end of its answer learns that it can let go of it.
     pub(in crate::broker) fn forget_fetch(&mut self, cx: &mut Staging<'_, impl Journal>, ticket: PopTicket) {
         if let Some(waiter) = self.remove(ticket) {
-            cx.signal(Signal::FetchCancelled(waiter.caller));
+            cx.wake(waiter.caller, ());
         }
     }
 
     fn resume(&mut self, cx: &mut Staging<'_, impl Journal>, ticket: PopTicket, woken: bool) {
         let Some(Waiter { caller, mut work, .. }) = self.remove(ticket) else { return };
         work.woken = woken;
-        self.resumed.push_back((caller, work));
-        cx.signal(Signal::FetchResumed);
+        cx.wake(caller, work);
     }
 }

@@ -9,7 +9,7 @@ use crate::broker::protocol::{AckStatus, BrokerError};
 use crate::broker::query::browse::standing::Status;
 use crate::broker::query::browse::{BrowseQuery, MessagePage, Mode};
 use crate::broker::query::survey::SurveyQuery;
-use crate::broker::runtime::command::{Command, Reply};
+use crate::broker::runtime::compat::command::{Command, Reply};
 use crate::broker::tests::bench::{Bench, named, pinned, pop};
 use crate::format::delta::{Delta, StartPolicy};
 use crate::types::{Offset, PartitionId, QUEUE_MODE_GROUP, WallTime};

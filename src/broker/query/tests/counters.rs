@@ -14,8 +14,8 @@ use crate::broker::protocol::{
     AckCall, AckItem, AckStatus, GroupChange, Patch, Reference, SeekTo, Transaction, TransactionReply,
 };
 use crate::broker::query::survey::{Counts, Survey, SurveyQuery};
-use crate::broker::runtime::command::{Command, Reply};
-use crate::broker::runtime::work::{Step, Work};
+use crate::broker::runtime::compat::command::{Command, Reply};
+use crate::broker::runtime::compat::work::{Step, Work};
 use crate::broker::state::journal::memory::Staged;
 use crate::broker::tests::bench::{Bench, named, pop, waiting};
 use crate::format::delta::{CursorState, StartPolicy};

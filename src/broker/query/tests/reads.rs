@@ -7,8 +7,8 @@ use crate::broker::query::reads::changed::{Changed, ChangedEntry, ChangedQuery};
 use crate::broker::query::reads::fetch::{Fetch, FetchEntry, Fetched};
 use crate::broker::query::reads::times::TimeQuery;
 use crate::broker::query::reads::{Read, ReadFault, ReadReply};
-use crate::broker::runtime::command::{Command, Reply};
-use crate::broker::runtime::work::{Step, Work};
+use crate::broker::runtime::compat::command::{Command, Reply};
+use crate::broker::runtime::compat::work::{Step, Work};
 use crate::broker::tests::bench::{Bench, pop, span, waiting};
 use crate::types::{Offset, PartitionId, WallTime};
 

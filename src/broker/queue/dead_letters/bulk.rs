@@ -118,8 +118,8 @@ impl Task for LocateLetters {
 
 /// Moves dead letters in order. Each move is atomic, and the first error ends the task.
 pub(crate) struct ReplayLetters {
-    replays: Vec<Replay>,
-    scope: ReplayScope,
+    pub(in crate::broker) replays: Vec<Replay>,
+    pub(in crate::broker) scope: ReplayScope,
     results: Vec<Result<Replayed, RequestError>>,
 }
 

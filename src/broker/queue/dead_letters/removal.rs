@@ -31,7 +31,7 @@ const REMOVED_PER_STEP: usize = 256;
 /// A removal being carried out. What is staged before a wait stays; the answer comes when all of it is durable.
 #[derive(Debug)]
 pub struct RemovalWork {
-    walk: Walk,
+    pub(in crate::broker) walk: Walk,
     /// Found and not removed yet.
     left: Vec<LetterKey>,
     removed: u64,

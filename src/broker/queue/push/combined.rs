@@ -1,25 +1,27 @@
-//! Stores the pushes of several requests in one task (`docs/adr/0045`).
+//! Runs the pushes of several requests in one task (`docs/adr/0045`).
 //!
-//! Each push is stored completely or left untouched. One that needs an index read, a backlog or memory check, or an error of its own is
-//! left to an ordinary push, so that it neither delays nor fails the others.
+//! Each is admitted, planned and stored like any other push, and has its own result. One that would have to wait is left
+//! untouched, so that it does not delay the others; its caller sends it again by itself.
 
 use std::slice;
 
-use super::{PushPlan, plan_push, plan_unseen, probe, refuse_names, stage_push};
+use super::{admit, plan_push, plan_unseen, probe, refuse_names, store};
+use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::step::{Block, Interrupt};
-use crate::broker::protocol::{PushGroup, PushVerdict};
+use crate::broker::protocol::{PushGroup, PushVerdict, RequestError};
 use crate::broker::queue::growth::admit_if_ample;
 use crate::broker::queue::metering::count_push;
+use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
-use crate::broker::state::journal::{Fit, Journal};
+use crate::broker::state::journal::Journal;
 
 /// Pushes of one message each, and the results so far. The task returns itself, so that its caller frees the memory.
 #[derive(Debug, Default)]
 pub(crate) struct CombinedPush {
     pub(crate) pushes: Vec<PushGroup>,
-    /// `None` if the push was left untouched.
-    pub(crate) results: Vec<Option<PushVerdict>>,
+    /// `Ok(None)` if the push was left untouched.
+    pub(crate) results: Vec<Result<Option<PushVerdict>, RequestError>>,
 }
 
 impl CombinedPush {
@@ -30,51 +32,52 @@ impl CombinedPush {
 
 impl Task for CombinedPush {
     type Output = CombinedPush;
-    type Uses<'a> = ();
+    type Uses<'a> = (&'a mut EvidenceKeeper, &'a mut Retention);
 
-    /// Fails only with `StorageFull`, and only if no push has a result.
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<CombinedPush, Interrupt> {
+    /// Fails only with `StorageFull`, and only if no push has a verdict.
+    fn step(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        (keeper, retention): Self::Uses<'_>,
+    ) -> Result<CombinedPush, Interrupt> {
         let CombinedPush { pushes, results } = self;
-        let has_backlog_limits = cx.meters.all.policies.any_backlog_limit.get() > 0;
-        let has_memory = admit_if_ample(cx, pushes.get(results.len()..).unwrap_or_default()).is_some();
+        let rest = pushes.get(results.len()..).unwrap_or_default();
+        let are_admitted =
+            !cx.backlogs.has_limits && refuse_names(cx, rest).is_none() && admit_if_ample(cx, rest).is_some();
         let mut probes = Vec::new().into_iter();
         while let Some(rest) = pushes.get_mut(results.len()..) {
             if probes.len() == 0 {
                 probes = probe::probe(cx.state, cx.now, rest).into_iter();
             }
             let (Some(push), unseen) = (rest.first_mut(), probes.next().flatten()) else { break };
-            if has_backlog_limits
-                || !has_memory
-                || cx.encrypt_overtaken([&mut *push]).is_err()
-                || refuse_names(cx, slice::from_ref(push)).is_some()
-            {
-                results.push(None);
-                continue;
-            }
-            let plan = unseen.and_then(|unseen| plan_unseen(cx.state, push, unseen));
-            let plan = plan.unwrap_or_else(|| plan_push(cx, push));
-            let (run_bytes, delta_bytes) = plan.cost(push);
-            let fit = if plan.idle() { Fit::Now } else { cx.journal.fits(run_bytes, delta_bytes) };
-            results.push(match fit {
-                _ if !is_final(&plan) => None,
-                Fit::Now => {
-                    let verdicts = stage_push(cx, push, plan);
-                    count_push(cx, slice::from_ref(push), slice::from_ref(&verdicts));
-                    verdicts.first().copied()
+            let result = cx.encrypt_overtaken([&mut *push]).map_err(Interrupt::from).and_then(|()| {
+                if !are_admitted {
+                    admit(cx, keeper, retention, slice::from_ref(push))?;
                 }
-                Fit::Later => return Err(Block::Room.into()),
+                let plan = unseen.and_then(|unseen| plan_unseen(cx.state, push, unseen));
+                let plan = plan.unwrap_or_else(|| plan_push(cx, push));
+                // It needs an index read, or a comparison of payloads.
+                if !plan.asked.is_empty() || plan.verdicts.iter().any(|verdict| verdict.contracted.is_some())
+                {
+                    return Ok(None);
+                }
+                let verdicts = store(cx, push, plan)?;
+                count_push(cx, slice::from_ref(push), slice::from_ref(&verdicts));
+                Ok(verdicts.first().copied())
+            });
+            results.push(match result {
+                Ok(verdict) => Ok(verdict),
+                Err(Interrupt::Blocked(Block::Room)) => return Err(Block::Room.into()),
                 // A result would wait for a commit, which a full disk may not accept.
-                Fit::Full { free_bytes, .. } if results.iter().all(Option::is_none) => {
-                    return Err(cx.storage_full(free_bytes).into());
+                Err(Interrupt::Failed(error))
+                    if error.is_storage_full() && results.iter().flatten().all(Option::is_none) =>
+                {
+                    return Err(error.into());
                 }
-                Fit::Full { .. } | Fit::TooLarge { .. } => None,
+                Err(Interrupt::Failed(error)) => Err(error),
+                Err(Interrupt::Blocked(_) | Interrupt::Parked) => Ok(None),
             });
         }
         Ok(std::mem::take(self))
     }
-}
-
-/// Whether the verdicts need neither an index read nor a comparison of payloads.
-fn is_final(plan: &PushPlan) -> bool {
-    plan.asked.is_empty() && plan.verdicts.iter().all(|verdict| verdict.contracted.is_none())
 }

@@ -42,7 +42,7 @@ const PARTITIONS_PER_STEP: usize = 1024;
 /// A push being carried out.
 #[derive(Debug)]
 pub struct PushWork {
-    groups: Vec<PushGroup>,
+    pub(in crate::broker) groups: Vec<PushGroup>,
     checked: bool,
     reservation: Option<Reservation>,
     memory: Option<Promise>,
@@ -61,16 +61,6 @@ impl PushWork {
             reservation: None,
             memory: None,
         }
-    }
-
-    /// Keeps its buffers for later pushes.
-    pub(in crate::broker) fn recycle(self) {
-        spare::give(self.groups);
-    }
-
-    /// Bytes of its messages.
-    pub(in crate::broker) fn bytes(&self) -> usize {
-        self.groups.iter().map(|group| group.entries.len()).sum()
     }
 }
 
@@ -143,19 +133,13 @@ pub(in crate::broker) fn push(
 ) -> Result<Vec<Vec<PushVerdict>>, Interrupt> {
     cx.encrypt_overtaken(work.groups.iter_mut().skip(work.verdicts.len()).take(PARTITIONS_PER_STEP))?;
     if !work.checked {
-        if let Some(error) = refuse_push(cx, &work.groups) {
-            return Err(error.into());
-        }
-        if let Some(free_bytes) = no_space_for(cx, &work.groups) {
-            return Err(cx.storage_full(free_bytes).into());
-        }
-        work.reservation = admit_pushes(cx, keeper, retention, &work.groups, [])?;
-        let growth = admit_growth(cx, &work.groups).inspect_err(|_| work.reservation = None)?;
+        let growth;
+        (work.reservation, growth) = admit(cx, keeper, retention, &work.groups)?;
         work.memory = (work.groups.len() > PARTITIONS_PER_STEP).then(|| cx.promise_memory(growth));
         work.checked = true;
     }
     let step_end = work.verdicts.len() + PARTITIONS_PER_STEP;
-    let mut probes = Vec::new().into_iter();
+    let (mut probes, mut outcome) = (Vec::new().into_iter(), Ok(()));
     while let Some(rest @ [group, later @ ..]) = work.groups.get(work.verdicts.len()..) {
         if work.verdicts.len() == step_end {
             return Err(Block::Yield.into());
@@ -172,26 +156,50 @@ pub(in crate::broker) fn push(
             }
             return Err(Block::Index(plan.asked).into());
         }
-        let (run_bytes, delta_bytes) = plan.cost(group);
-        if !plan.idle() {
-            let refusal = match cx.journal.fits(run_bytes, delta_bytes) {
-                Fit::Now => None,
-                Fit::Later => return Err(Block::Room.into()),
-                Fit::Full { free_bytes, .. } => Some(cx.storage_full(free_bytes)),
-                Fit::TooLarge { limit } => Some(BrokerError::GroupTooLarge { bytes: run_bytes, limit }),
-            };
-            if let Some(refusal) = refusal {
-                count_push(cx, &work.groups, &work.verdicts); // what was stored stays
-                (work.reservation, work.memory) = (None, None);
-                return Err(refusal.into());
+        match store(cx, group, plan) {
+            Ok(verdicts) => work.verdicts.push(verdicts),
+            Err(Interrupt::Failed(error)) => {
+                outcome = Err(error.into());
+                break;
             }
+            Err(blocked) => return Err(blocked),
         }
-        let verdicts = stage_push(cx, group, plan);
-        work.verdicts.push(verdicts);
     }
-    count_push(cx, &work.groups, &work.verdicts);
+    count_push(cx, &work.groups, &work.verdicts); // what was stored stays after an error
     (work.reservation, work.memory) = (None, None);
-    Ok(std::mem::take(&mut work.verdicts))
+    outcome.map(|()| std::mem::take(&mut work.verdicts))
+}
+
+/// Checks a whole request against all limits. Returns its share of the backlogs, and the memory that it adds.
+fn admit(
+    cx: &mut Staging<'_, impl Journal>,
+    keeper: &mut EvidenceKeeper,
+    retention: &mut Retention,
+    groups: &[PushGroup],
+) -> Result<(Option<Reservation>, u64), Interrupt> {
+    if let Some(error) = refuse_push(cx, groups) {
+        return Err(error.into());
+    }
+    if let Some(free_bytes) = no_space_for(cx, groups) {
+        return Err(cx.storage_full(free_bytes).into());
+    }
+    Ok((admit_pushes(cx, keeper, retention, groups, [])?, admit_growth(cx, groups)?))
+}
+
+/// Stages a plan that needs no lookup, if it fits the open commit.
+#[inline]
+fn store(
+    cx: &mut Staging<'_, impl Journal>,
+    group: &PushGroup,
+    plan: PushPlan,
+) -> Result<Vec<PushVerdict>, Interrupt> {
+    let (bytes, delta_bytes) = plan.cost(group);
+    match if plan.idle() { Fit::Now } else { cx.journal.fits(bytes, delta_bytes) } {
+        Fit::Now => Ok(stage_push(cx, group, plan)),
+        Fit::Later => Err(Block::Room.into()),
+        Fit::Full { free_bytes, .. } => Err(cx.storage_full(free_bytes).into()),
+        Fit::TooLarge { limit } => Err(BrokerError::GroupTooLarge { bytes, limit }.into()),
+    }
 }
 
 /// Bytes free, if there is no space for all the groups together: then none is stored, so that the answer is true of

@@ -1,11 +1,14 @@
 //! Pushes of several requests in one task.
 
 use crate::broker::protocol::evidence::LedgerCall;
+use crate::broker::protocol::settings::PolicyPatch;
 use crate::broker::protocol::step::{Block, Interrupt};
-use crate::broker::protocol::{PushGroup, PushVerdict};
+use crate::broker::protocol::{BrokerError, Configure, Patch, PushGroup, PushVerdict, RequestError};
 use crate::broker::queue::push::combined::CombinedPush;
-use crate::broker::runtime::command::{Command, Reply};
+use crate::broker::queue::tasks::ConfigureQueue;
+use crate::broker::runtime::compat::command::{Command, Reply};
 use crate::broker::tests::bench::Bench;
+use crate::format::attribute::policy::BacklogLimit;
 use crate::io::sim::Chance;
 
 fn message(bench: &mut Bench, partition: &str, id: &str) -> PushGroup {
@@ -15,7 +18,7 @@ fn message(bench: &mut Bench, partition: &str, id: &str) -> PushGroup {
 /// The offset of each push and whether it is a duplicate.
 fn shape(task: &CombinedPush) -> Vec<Option<(u64, bool)>> {
     let first = |verdict: PushVerdict| (verdict.offset.0, verdict.duplicate);
-    task.results.iter().map(|verdict| verdict.map(first)).collect()
+    task.results.iter().map(|verdict| verdict.clone().ok()?.map(first)).collect()
 }
 
 fn ordinary(bench: &mut Bench, push: PushGroup) -> Vec<PushVerdict> {
@@ -41,7 +44,7 @@ fn results_equal_those_of_ordinary_pushes_in_the_same_order() {
             let CombinedPush { pushes, results } = combined.run_task(CombinedPush::new(pushes));
             let mut rest = Vec::new();
             for ((push, result), copy) in pushes.into_iter().zip(results).zip(copies) {
-                let Some(verdict) = result else {
+                let Some(verdict) = result.unwrap() else {
                     rest.push((push, copy));
                     continue;
                 };
@@ -88,7 +91,7 @@ fn a_full_disk_fails_the_task_only_if_nothing_was_stored() {
 }
 
 #[test]
-fn pushes_that_need_another_check_are_left_untouched() {
+fn an_unusual_push_does_not_affect_the_others() {
     let mut bench = Bench::new();
     let (queue, group) = ("q".to_owned(), "g".to_owned());
     bench.done(Command::Ledger(LedgerCall::PutContract { queue, group, contract: Box::default() }));
@@ -97,8 +100,19 @@ fn pushes_that_need_another_check_are_left_untouched() {
         [("p", "1"), ("p", "1"), (&long, "2"), ("p", "3")].map(|(at, id)| message(&mut bench, at, id));
     let task = bench.run_task(CombinedPush::new(pushes.into()));
     assert_eq!(shape(&task), [Some((0, false)), None, None, Some((1, false))]);
+    assert_eq!(task.results[1], Ok(None), "the caller must compare the payloads");
+    assert!(matches!(task.results[2], Err(RequestError::Broker(BrokerError::NameTooLong { .. }))));
+}
 
-    bench.core.with(|cx, _| cx.meters.all.policies.any_backlog_limit.raise(1));
-    let pushes = vec![message(&mut bench, "p", "4")];
-    assert_eq!(shape(&bench.run_task(CombinedPush::new(pushes))), [None]);
+#[test]
+fn a_backlog_limit_counts_the_earlier_pushes_of_the_task() {
+    let mut bench = Bench::new();
+    let max_backlog = Patch::Set(BacklogLimit { messages: 2, bytes: 0 });
+    let queue = Configure { queue: "q".to_owned(), ..Configure::default() };
+    bench.run_task(ConfigureQueue(queue, PolicyPatch { max_backlog, ..PolicyPatch::default() }));
+    let pushes = [("q", "1"), ("q", "2"), ("q", "3"), ("q", "1"), ("other", "4")];
+    let pushes = pushes.map(|(queue, id)| bench.group_named(queue, "p", &[1], &[id]));
+    let task = bench.run_task(CombinedPush::new(pushes.into()));
+    assert_eq!(shape(&task), [Some((0, false)), Some((1, false)), None, Some((0, true)), Some((0, false))]);
+    assert!(matches!(&task.results[2], Err(RequestError::BacklogFull(full)) if full.backlog == 2));
 }

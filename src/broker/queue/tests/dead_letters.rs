@@ -3,7 +3,7 @@ use crate::broker::protocol::{AckStatus, BrokerError, GroupChange};
 use crate::broker::query::dead_letters::LetterFilter;
 use crate::broker::query::dead_letters::list::{DeadLetterPage, DeadLetterQuery};
 use crate::broker::queue::dead_letters::removal::{Replay, Replayed};
-use crate::broker::runtime::command::{Command, Reply};
+use crate::broker::runtime::compat::command::{Command, Reply};
 use crate::broker::state::journal::Fit;
 use crate::broker::tests::scripted::{Bench, because, hash, item, with};
 use crate::types::{DeadLetterId, Offset, PartitionId};

@@ -2,8 +2,8 @@ use crate::broker::protocol::step::Block;
 use crate::broker::protocol::{
     AckStatus, BrokerError, Configure, ConfigureReply, OptionsPatch, Patch, Reference,
 };
-use crate::broker::runtime::command::{Command, Reply};
-use crate::broker::runtime::work::{Step, Work};
+use crate::broker::runtime::compat::command::{Command, Reply};
+use crate::broker::runtime::compat::work::{Step, Work};
 use crate::broker::state::journal::Fit;
 use crate::broker::tests::scripted::{Bench, item, with};
 use crate::types::{Offset, QueueOptions};

@@ -5,8 +5,8 @@ use crate::broker::protocol::step::Block;
 use crate::broker::protocol::{
     AckItem, AckVerdict, BrokerError, PushVerdict, Reference, RollbackReason, TransactionReply,
 };
-use crate::broker::runtime::command::{Command, Reply};
-use crate::broker::runtime::work::{Step, Work};
+use crate::broker::runtime::compat::command::{Command, Reply};
+use crate::broker::runtime::compat::work::{Step, Work};
 use crate::broker::state::journal::Fit;
 use crate::broker::tests::scripted::{Bench, because, bundle, item, with};
 use crate::types::{LeaseId, Offset, PartitionId};

@@ -4,7 +4,7 @@ use crate::broker::delivery::tests::consumers::full_survey;
 use crate::broker::protocol::evidence::LedgerCall;
 use crate::broker::protocol::pop::Pop;
 use crate::broker::protocol::{OptionsPatch, Patch};
-use crate::broker::runtime::command::Command;
+use crate::broker::runtime::compat::command::Command;
 use crate::broker::tests::bench::{Bench, discovery, named, pinned, pop, span, waiting};
 use crate::format::contract::Contract;
 

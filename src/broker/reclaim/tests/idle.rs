@@ -10,8 +10,8 @@ use crate::broker::query::reads::Read;
 use crate::broker::query::reads::fetch::{Fetch, FetchEntry};
 use crate::broker::queue::import::Import;
 use crate::broker::queue::queues::configure;
-use crate::broker::queue::tasks::ConfigurePolicy;
-use crate::broker::runtime::command::{Command, Reply};
+use crate::broker::queue::tasks::ConfigureQueue;
+use crate::broker::runtime::compat::command::{Command, Reply};
 use crate::broker::staging::tombstones::PREDECESSORS_MAX;
 use crate::broker::state::journal::{DELTA_BYTES, Fit};
 use crate::broker::state::slack::Slack;
@@ -25,9 +25,9 @@ use crate::format::delta::{Delta, GroupDef, StartPolicy};
 use crate::format::trace::TraceDef;
 use crate::types::{LeaseId, Offset, TraceId, WallTime};
 
-fn idle(seconds: Option<u32>) -> ConfigurePolicy {
+fn idle(seconds: Option<u32>) -> ConfigureQueue {
     let patch = PolicyPatch { partition_idle_seconds: Patch::Set(seconds), ..PolicyPatch::default() };
-    ConfigurePolicy(Configure { queue: "q".to_owned(), ..Configure::default() }, patch)
+    ConfigureQueue(Configure { queue: "q".to_owned(), ..Configure::default() }, patch)
 }
 
 /// A queue whose acknowledged messages expire after a second.
@@ -321,7 +321,7 @@ fn a_cluster_with_older_members_rejects_the_option_and_keeps_partitions_with_kno
     bench.core.set_queue_defaults(QueueDefaults { policy, ..QueueDefaults::default() });
     finish(&mut bench, "p", "a");
     bench.options("q", |change| change.options.max_wait_seconds = Patch::Set(1));
-    let ConfigurePolicy(change, patch) = idle(Some(1));
+    let ConfigureQueue(change, patch) = idle(Some(1));
     let Err(Interrupt::Failed(error)) = bench.core.with(|cx, _| configure(cx, &change, &patch)) else {
         panic!()
     };

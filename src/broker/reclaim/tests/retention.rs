@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use crate::broker::protocol::pop::{Pop, StartRequest};
 use crate::broker::protocol::{AckRefusal, AckStatus, OptionsPatch, Patch};
 use crate::broker::query::dead_letters::list::DeadLetterQuery;
-use crate::broker::runtime::command::{Command, Reply};
+use crate::broker::runtime::compat::command::{Command, Reply};
 use crate::broker::state::State;
 use crate::broker::tests::bench::{Bench, GROUP, SWEEP_US, named, pinned, pop, span, spans, waiting};
 use crate::engine::machine::Machine;

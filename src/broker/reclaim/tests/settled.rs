@@ -2,7 +2,7 @@
 
 use crate::broker::protocol::pop::PopReply;
 use crate::broker::protocol::{AckRefusal, AckStatus, GroupChange};
-use crate::broker::runtime::command::Command;
+use crate::broker::runtime::compat::command::Command;
 use crate::broker::tests::bench::{Bench, GROUP, named, pop};
 
 /// Beyond the default window of deduplication, for which ids are known.

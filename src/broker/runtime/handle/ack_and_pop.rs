@@ -4,16 +4,15 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
-use super::{Answer, Delivery, DeliveryGuard, Handle, Pending, PopGuard, Request};
+use super::{Delivery, Handle, Pending};
+use crate::auth::Identity;
 use crate::broker::delivery::ack::AckWork;
 pub(crate) use crate::broker::delivery::lease::ReleaseLease;
 use crate::broker::evidence::perform::TakeSteps;
 use crate::broker::evidence::request::{AnyStep, Outcome};
 use crate::broker::protocol::pop::Pop;
 use crate::broker::protocol::{AckCall, AckVerdict, BrokerError};
-use crate::broker::runtime::command::{Command, Reply};
-use crate::broker::runtime::pairs::{self, Paired};
-use crate::broker::runtime::task_queue::Queued;
+use crate::broker::runtime::task_queue::{Queued, no_storage};
 use crate::broker::staging::task::{Call, Task};
 
 /// What a worker reports about its previous batch, in the order in which it is applied.
@@ -35,29 +34,22 @@ pub(crate) struct Reported {
 struct Sequence<'a> {
     handle: &'a Handle,
     entries: Vec<Queued>,
-    /// See `Command::work`.
-    work: u32,
+    weight: usize,
 }
 
 impl<'a> Sequence<'a> {
-    fn command<P: Paired>(&mut self, request: P) -> impl Pending<(P::Output, DeliveryGuard)> + use<'a, P> {
-        let (handle, command, (sender, receiver)) = (self.handle, request.command(), oneshot::channel());
-        self.work = self.work.saturating_add(command.work());
-        // As in `Handle::send`, a pop carries its scope in its `Presence`.
-        let caller = handle.caller().filter(|_| !matches!(command, Command::Pop(_))).cloned();
-        self.entries.push(Queued::Command(Request { command, reply: Some(sender) }, caller));
-        async move {
-            match receiver.await.map_err(|_| handle.dropped())? {
-                Answer { reply: Reply::Failed(error), .. } => Err(error.into()),
-                Answer { reply, guard } => Ok((P::output(reply)?, guard)),
-            }
-        }
+    fn task<T: Task>(&mut self, task: T) -> impl Pending<T::Output> + use<'a, T> {
+        self.task_as(self.handle.caller().cloned(), task)
     }
 
-    fn task<T: Task>(&mut self, task: T) -> impl Pending<T::Output> + use<'a, T> {
+    fn task_as<T: Task>(
+        &mut self,
+        identity: Option<Arc<Identity>>,
+        task: T,
+    ) -> impl Pending<T::Output> + use<'a, T> {
         let (handle, (sender, receiver)) = (self.handle, oneshot::channel());
-        self.work = u32::MAX;
-        self.entries.push(Queued::Task(Box::new(Call::new(task, Some(sender))), handle.caller().cloned()));
+        self.weight = self.weight.saturating_add(task.weight());
+        self.entries.push(Queued { task: Call::boxed(task, Some(sender)), identity, next: None });
         async move { receiver.await.map_err(|_| handle.dropped())? }
     }
 
@@ -66,11 +58,7 @@ impl<'a> Sequence<'a> {
         let deliveries = self.handle.deliveries();
         let leases = deliveries.locate(call.items.iter_mut());
         let steps = (!steps.is_empty()).then(|| self.task(TakeSteps::new(steps)));
-        let (acks, delayed_acks) = match (call.items.is_empty(), delays.is_empty()) {
-            (true, _) => (None, None),
-            (false, true) => (Some(self.command(pairs::AckRequest { call })), None),
-            (false, false) => (None, Some(self.task(AckWork::new(call).with_delays(&delays)))),
-        };
+        let acks = (!call.items.is_empty()).then(|| self.task(AckWork::new(call).with_delays(&delays)));
         let release = release.map(|release| self.task(release));
         async move {
             let mut reported = Reported::default();
@@ -78,8 +66,6 @@ impl<'a> Sequence<'a> {
                 reported.steps = steps.await?;
             }
             if let Some(acks) = acks {
-                reported.acks = acks.await?.0;
-            } else if let Some(acks) = delayed_acks {
                 reported.acks = acks.await?;
             }
             if release.is_some() || reported.acks.iter().any(|verdict| verdict.lease_released) {
@@ -93,16 +79,8 @@ impl<'a> Sequence<'a> {
     }
 
     fn pop(&mut self, pop: Pop) -> impl Pending<Delivery> + use<'a> {
-        let (handle, presence) = (self.handle.clone(), Arc::clone(&pop.presence));
-        let cancel = PopGuard { handle, ticket: pop.ticket, presence, done: false };
-        let answer = self.command(pairs::PopRequest { pop });
-        async move {
-            // Moved as a whole: otherwise the block would capture only the field that it sets.
-            let cancel = &mut { cancel };
-            let answer = answer.await;
-            cancel.done = true;
-            answer.map(|(reply, guard)| Delivery { reply, guard })
-        }
+        let (task, guard) = self.handle.pop_task(pop);
+        guard.during(self.task_as(None, task))
     }
 }
 
@@ -115,10 +93,14 @@ impl Handle {
         pop: Option<Pop>,
     ) -> Result<(impl Pending<Reported>, Option<impl Pending<Delivery>>), BrokerError> {
         self.check_phase(false)?;
-        let mut sequence = Sequence { handle: self, entries: Vec::with_capacity(2), work: 0 };
+        self.queue().ok_or_else(no_storage)?;
+        let weight = if report.steps.is_empty() { 0 } else { usize::MAX };
+        let mut sequence = Sequence { handle: self, entries: Vec::with_capacity(2), weight };
         let results = (sequence.report(report), pop.map(|pop| sequence.pop(pop)));
-        self.inner.status.tasks.send(Queued::Sequence(sequence.entries.into()))?;
-        self.announce(sequence.work.max(1));
+        let entries = sequence.entries.into_iter().rev();
+        if let Some(first) = entries.reduce(|next, entry| Queued { next: Some(Box::new(next)), ..entry }) {
+            self.submit(first, sequence.weight)?;
+        }
         Ok(results)
     }
 }

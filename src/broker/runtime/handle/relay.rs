@@ -4,13 +4,14 @@
 //! storage thread and a commit, and the results of a commit wake the runtime once. Until [`run`] starts, each is immediate.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::{Notify, mpsc};
 
 use super::spin::SpinPolicy;
-use super::{Answers, Handle, deliver};
-use crate::broker::staging::task::Completion;
+use super::{Answers, Handle};
+use crate::broker::runtime::compat::channel::deliver;
+use crate::broker::staging::task::AnyTask;
 use crate::io::{Clock, Waker};
 
 /// Messages after which the storage thread is woken at once, so that it commits them while the runtime reads more.
@@ -24,7 +25,7 @@ pub(in crate::broker::runtime) struct Relay {
     has_work: Notify,
     /// Requests that share their task with another one. `SpinPolicy` must not take them for a single client.
     combined: AtomicU32,
-    completions: Mutex<Vec<Completion>>,
+    completions: Mutex<Vec<AnyTask>>,
 }
 
 impl std::fmt::Debug for Relay {
@@ -63,36 +64,56 @@ impl Relay {
         }
     }
 
-    /// Completes durable tasks. If it returns true, they wait for the next batch of answers, which may be empty.
-    pub(in crate::broker::runtime) fn complete(&self, tasks: impl Iterator<Item = Completion>) -> bool {
-        let is_deferred = self.is_running();
-        match is_deferred {
-            true => self.completions.lock().unwrap_or_else(PoisonError::into_inner).extend(tasks),
-            false => tasks.for_each(|complete| complete()),
+    fn completions(&self) -> MutexGuard<'_, Vec<AnyTask>> {
+        self.completions.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes finished tasks. While the relay runs, it completes them when it receives the next batch.
+    pub(in crate::broker::runtime) fn complete(&self, tasks: &mut Vec<AnyTask>) {
+        let mut completions = self.completions();
+        match self.is_running() {
+            true => completions.append(tasks),
+            false => tasks.drain(..).for_each(|task| task.complete()),
         }
-        is_deferred
     }
 }
 
-/// Replaces `dispatch` for the life of the broker. For a single fast client, the storage thread polls; see `SpinPolicy`.
-pub(crate) async fn run(handle: Handle, mut batches: mpsc::UnboundedReceiver<Answers>, spin_us: u32) {
+/// Empties the relay however it ends. A result can hold a handle, which would keep the relay and itself alive.
+struct Running<'a>(&'a Relay);
+
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
+        self.0.is_running.store(false, Ordering::Release);
+        self.0.completions().clear();
+    }
+}
+
+/// Runs for the life of the broker. For a single fast client, the storage thread polls; see `SpinPolicy`.
+pub(crate) async fn run(handle: Handle, batches: mpsc::UnboundedReceiver<Answers>, spin_us: u32) {
     let waking = tokio::spawn(wake_storage(handle.clone()));
+    complete_tasks(handle, batches, spin_us).await;
+    waking.abort();
+}
+
+pub(in crate::broker::runtime) async fn complete_tasks(
+    handle: Handle,
+    mut batches: mpsc::UnboundedReceiver<Answers>,
+    spin_us: u32,
+) {
     let (relay, waker) = (handle.relay(), &handle.inner.waker);
     relay.is_running.store(true, Ordering::Release);
+    let _running = Running(relay);
     let (clock, mut policy, mut tasks) = (Clock::system(), SpinPolicy::new(spin_us), Vec::new());
     while let Some(batch) = batches.recv().await {
-        std::mem::swap(&mut tasks, &mut relay.completions.lock().unwrap_or_else(PoisonError::into_inner));
-        let combined = relay.combined.swap(0, Ordering::Relaxed) as usize;
-        let responses = tasks.len() + batch.replies.len() + combined;
-        tasks.drain(..).for_each(|complete| complete());
+        std::mem::swap(&mut tasks, &mut relay.completions());
+        let responses = tasks.len() + relay.combined.swap(0, Ordering::Relaxed) as usize;
         waker.set_spin_us(policy.spin_us(clock.boot_us(), responses, waker.is_spinning()));
+        tasks.drain(..).for_each(|task| task.complete());
         deliver(&handle, batch);
     }
-    waking.abort();
-    relay.completions.lock().unwrap_or_else(PoisonError::into_inner).clear();
 }
 
-async fn wake_storage(handle: Handle) {
+pub(in crate::broker::runtime) async fn wake_storage(handle: Handle) {
     loop {
         handle.relay().has_work.notified().await;
         handle.relay().flush(&handle.inner.waker);

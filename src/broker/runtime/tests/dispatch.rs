@@ -3,27 +3,40 @@
 use tokio::sync::oneshot;
 
 use crate::broker::delivery::Dispatcher;
-use crate::broker::protocol::BrokerError;
-use crate::broker::protocol::evidence::LedgerReply;
 use crate::broker::protocol::step::Interrupt;
-use crate::broker::runtime::command::{Command, Reply};
-use crate::broker::runtime::pairs::{DeleteQueueRequest, Paired, StepsRequest};
-use crate::broker::runtime::work::{Step, Work};
+use crate::broker::runtime::compat::command::{Command, Reply};
+use crate::broker::runtime::compat::work::{Step, Work};
+use crate::broker::runtime::completions::Completions;
 use crate::broker::staging::Staging;
-use crate::broker::staging::task::{AnyTask, Call, Task};
+use crate::broker::staging::task::{Call, Progress, Release, Task};
 use crate::broker::state::journal::Journal;
 use crate::broker::tests::bench::{Bench, pop, waiting};
 use crate::format::attribute::Owner;
 use crate::format::attribute::tests::Label;
+use crate::types::Seq;
 
 #[test]
-fn the_reply_of_another_command_is_an_error() {
-    assert_eq!(DeleteQueueRequest::output(Reply::DeleteQueue(true)), Ok(true));
-    assert!(matches!(DeleteQueueRequest::output(Reply::Trace), Err(BrokerError::OutcomeUnknown(_))));
-    assert!(matches!(
-        StepsRequest::output(Reply::Ledger(LedgerReply::Noted)),
-        Err(BrokerError::OutcomeUnknown(_))
-    ));
+fn a_result_is_released_with_its_commit() {
+    let mut completions = Completions::default();
+    for commit in [4, 4, 5] {
+        completions.push(Seq(commit), Call::boxed(CountPolls, None));
+    }
+    assert_eq!([3, 4, 5].map(|durable| completions.release(Seq(durable), Seq(5)).count()), [0, 2, 1]);
+}
+
+#[test]
+#[should_panic = "counts as durable"]
+fn releasing_the_open_commit_stops_the_process() {
+    drop(Completions::default().release(Seq(5), Seq(4)));
+}
+
+#[test]
+#[should_panic = "but depends on"]
+fn a_result_that_waits_for_too_early_a_commit_stops_the_process() {
+    let mut completions = Completions::default();
+    for commit in [5, 4] {
+        completions.push(Seq(commit), Call::boxed(CountPolls, None));
+    }
 }
 
 #[test]
@@ -55,10 +68,10 @@ fn an_unlisted_task_borrows_a_feature_and_logs_its_records() {
     let mut bench = Bench::new();
     bench.park(waiting(pop("q")));
     let (sender, mut result) = oneshot::channel();
-    let mut task: AnyTask = Box::new(Call::new(CountPolls, Some(sender)));
-    let complete = bench.core.step_task(&mut task).expect("not blocked").expect("a completion");
+    let mut task = Call::boxed(CountPolls, Some(sender));
+    assert_eq!(bench.core.step_task(&mut task), Progress::Done(Release::Durable));
     assert!(result.try_recv().is_err(), "the result waits for durability");
-    complete();
+    task.complete();
     assert_eq!(result.try_recv(), Ok(Ok(1)));
     assert_eq!(bench.recover().core.state.attributes.get(Owner::Log), Some(&Label(1)));
 }

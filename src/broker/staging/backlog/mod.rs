@@ -167,6 +167,8 @@ impl Backlog {
 /// The backlogs of queues that have a limit and were pushed to since the start.
 #[derive(Debug, Default)]
 pub(in crate::broker) struct Backlogs {
+    /// Whether any queue has had a limit since the start.
+    pub(in crate::broker) has_limits: bool,
     queues: BTreeMap<QueueId, Backlog>,
     reservations: Vec<Weak<BTreeMap<String, Size>>>,
     /// The size of the due timers that wait for capacity, by queue name.

@@ -17,7 +17,7 @@ impl EndingContracts {
         queue: Option<&str>,
         group: Option<&str>,
     ) -> Result<EndingContracts, Error> {
-        if app.meters().contracts.get() == 0 {
+        if !app.status.has_contracts() {
             return Ok(EndingContracts::default());
         }
         let query = ContractQuery { queue: queue.map(str::to_owned), group: group.map(str::to_owned) };

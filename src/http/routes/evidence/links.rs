@@ -23,7 +23,7 @@ async fn operations(
     sources: &[Source<'_>],
     loaded: &[Loaded],
 ) -> Result<Vec<Vec<OperationView>>, ApiError> {
-    if sources.is_empty() || app.meters().contract_versions.get() == 0 {
+    if sources.is_empty() || !app.status.has_contract_versions() {
         return Ok(Vec::new());
     }
     let versions = app.identities(ContractQuery::default()).await?;

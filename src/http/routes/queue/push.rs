@@ -54,7 +54,7 @@ async fn push_json(app: &App, received: Received) -> Reply {
     let mut parsed = None;
     let items = items(&received.bytes, limits, &mut parsed)?;
     // Under a contract a repeated message is compared with the stored one, so its body stays.
-    let frees_body = received.bytes.len() >= LONG_BYTES && app.meters().contracts.get() == 0;
+    let frees_body = received.bytes.len() >= LONG_BYTES && !app.status.has_contracts();
     let (groups, places) = encoded(&items, app.push_batch()?, frees_body)?;
     if !frees_body {
         let payloads = || Ok(items.iter().map(|item| item.payload).collect());

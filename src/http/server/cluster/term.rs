@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::broker::delivery::end_polls::EndPolls;
+use crate::broker::delivery::tasks::EndPolls;
 use crate::http::App;
 use crate::http::codec::response::Reply;
 use crate::http::routing::router::{dispatch, find_route};

@@ -6,7 +6,7 @@ use crate::broker::evidence::catalog::{FORMER_VERSIONS_MAX, Versions};
 use crate::broker::evidence::tests::world::QUEUE;
 use crate::broker::protocol::AckStatus;
 use crate::broker::protocol::evidence::{ContractQuery, LedgerCall};
-use crate::broker::runtime::command::{Command, Reply};
+use crate::broker::runtime::compat::command::{Command, Reply};
 use crate::io::sim::Chance;
 use crate::types::OperationId;
 

@@ -4,7 +4,7 @@ use super::{GROUP, Held, LedgerCall, LedgerReply, SOURCE, Taking, World, world};
 use crate::broker::operation::steps::Standing;
 use crate::broker::protocol::evidence::AckEvidence;
 use crate::broker::protocol::{AckCall, AckItem, AckStatus};
-use crate::broker::runtime::command::{Command, Reply};
+use crate::broker::runtime::compat::command::{Command, Reply};
 use crate::io::sim::Chance;
 
 /// Acks with evidence, which `spoil` changes for the second message. Returns which acks succeeded.

@@ -23,8 +23,8 @@ use crate::broker::protocol::{
     AckCall, AckItem, AckStatus, AckVerdict, BrokerError, GroupChange, Reference, SeekTo, Transaction,
     TransactionAck, TransactionReply,
 };
-use crate::broker::runtime::command::{Command, Reply};
-use crate::broker::runtime::work::{Step, Work};
+use crate::broker::runtime::compat::command::{Command, Reply};
+use crate::broker::runtime::compat::work::{Step, Work};
 use crate::broker::tests::bench::{named, pop};
 use crate::format::contract::{Attempts, Contract, Order, Route};
 use crate::format::id_hash;

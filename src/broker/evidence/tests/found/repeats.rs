@@ -9,7 +9,7 @@ use crate::broker::operation::steps::{Standing, Step as Taking};
 use crate::broker::protocol::evidence::StepRequest;
 use crate::broker::protocol::pop::Pop;
 use crate::broker::protocol::{AckStatus, TransactionReply};
-use crate::broker::runtime::command::Reply;
+use crate::broker::runtime::compat::command::Reply;
 use crate::broker::tests::bench::pop;
 use crate::format::contract::{Order, Route};
 

@@ -1,9 +1,10 @@
 //! A command in progress. It keeps its progress while it waits, and continues against the state as it is then.
 
 use super::command::{Command, Reply};
-use super::ledger::LedgerWork;
 use crate::broker::delivery::ack::AckWork;
 use crate::broker::delivery::groups::GroupWork;
+use crate::broker::evidence::perform::TakeSteps;
+use crate::broker::protocol::evidence::{Admitted, LedgerCall, OperationPage};
 use crate::broker::protocol::step::Block;
 use crate::broker::query::browse::BrowseWork;
 use crate::broker::query::browse::message::MessageWork;
@@ -13,6 +14,7 @@ use crate::broker::query::survey::SurveyWork;
 use crate::broker::queue::dead_letters::removal::RemovalWork;
 use crate::broker::queue::push::PushWork;
 use crate::broker::queue::transaction::TransactionWork;
+use crate::broker::staging::task::{LIGHT_ITEMS, Task};
 use crate::broker::state::cursors::CursorKey;
 use crate::types::Offset;
 
@@ -28,11 +30,6 @@ pub enum Step {
     /// Waits; call again with the same work.
     Blocked(Block),
 }
-
-/// Bytes of messages in a push that is light, and items of other calls.
-const LIGHT_BYTES: usize = 64 << 10;
-
-const LIGHT_ITEMS: usize = 1000;
 
 /// A command being carried out.
 #[derive(Debug)]
@@ -89,9 +86,13 @@ impl Work {
     #[must_use]
     pub fn is_light(&self) -> bool {
         match self {
-            Work::Push(work) => work.bytes() <= LIGHT_BYTES,
-            Work::Ack(work) => work.items() <= LIGHT_ITEMS,
-            Work::Ledger(work) => work.items() <= LIGHT_ITEMS,
+            Work::Push(work) => work.is_light(),
+            Work::Ack(work) => work.is_light(),
+            Work::Ledger(work) => match &work.call {
+                LedgerCall::Admit(admit) => admit.messages.len() <= LIGHT_ITEMS,
+                LedgerCall::Steps(steps) => steps.len() <= LIGHT_ITEMS,
+                _ => true,
+            },
             _ => false,
         }
     }
@@ -100,5 +101,22 @@ impl Work {
     #[must_use]
     pub fn only_looks(&self) -> bool {
         matches!(self, Work::Survey(_) | Work::Letters(_) | Work::Browse(_) | Work::Message(_))
+    }
+}
+
+/// A call about the ledger, and its progress.
+#[derive(Debug)]
+pub struct LedgerWork {
+    pub(super) call: LedgerCall,
+    pub(super) admitted: Vec<Admitted>,
+    pub(super) steps: Option<TakeSteps>,
+    pub(super) page: OperationPage,
+}
+
+impl LedgerWork {
+    /// Work for a call.
+    #[must_use]
+    pub fn new(call: LedgerCall) -> LedgerWork {
+        LedgerWork { call, admitted: Vec::new(), steps: None, page: OperationPage::default() }
     }
 }

@@ -1,0 +1,82 @@
+//! The tasks of consumers. A pop is in `runtime::handle::polls`, because its result holds a handle.
+
+use super::Dispatcher;
+use super::ack::AckWork;
+use super::groups::GroupWork;
+use super::lease::{extend, return_lease};
+use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::protocol::pop::PopTicket;
+use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::{AckVerdict, ExtendReply, GroupReply, Reference};
+use crate::broker::query::reads::fetch::{FetchWork, Fetched};
+use crate::broker::query::reads::waiting::Waiting;
+use crate::broker::reclaim::retention::Retention;
+use crate::broker::staging::task::{LIGHT_ITEMS, Wakeup, tasks};
+use crate::types::{LeaseId, PartitionId};
+
+/// Extends a lease to this many seconds from now.
+pub(crate) struct ExtendLease(pub(crate) Reference<LeaseId>, pub(crate) u32);
+
+/// Returns undelivered claims without counting an attempt: those in these partitions, or all.
+pub(crate) struct ReturnLease(pub(crate) LeaseId, pub(crate) Option<Vec<PartitionId>>);
+
+/// Ends the parked pop or fetch of a client that has left.
+pub(crate) struct CancelPoll(pub(crate) PopTicket);
+
+/// Ends all long polls before a planned change of leader.
+pub(crate) struct EndPolls;
+
+/// Whether a consumer group is registered in a queue.
+pub(crate) struct IsRegistered {
+    pub(crate) queue: String,
+    pub(crate) group: String,
+}
+
+tasks! {
+    impl AckWork => Vec<AckVerdict> {
+        |work, cx, dispatcher: Dispatcher, keeper: EvidenceKeeper| dispatcher.ack(cx, keeper, work);
+
+        fn weight(&self) -> usize {
+            self.call.items.len()
+        }
+
+        fn is_light(&self) -> bool {
+            self.weight() <= LIGHT_ITEMS
+        }
+    }
+    impl GroupWork => GroupReply {
+        |work, cx, dispatcher: Dispatcher, keeper: EvidenceKeeper| dispatcher.change_groups(cx, keeper, work);
+    }
+    impl ExtendLease => ExtendReply {
+        |ExtendLease(lease, seconds), cx| extend(cx, *lease, *seconds);
+    }
+    impl ReturnLease => () {
+        |ReturnLease(lease, only), cx| return_lease(cx, *lease, only.as_deref());
+    }
+    impl CancelPoll => () {
+        |CancelPoll(ticket), cx, dispatcher: Dispatcher, fetches: Waiting| {
+            dispatcher.gone(cx, fetches, *ticket);
+            Ok(())
+        };
+    }
+    impl EndPolls => () {
+        |_, cx, dispatcher: Dispatcher, fetches: Waiting| {
+            dispatcher.release_all_parked(cx, fetches);
+            Ok(())
+        };
+    }
+    impl IsRegistered => bool {
+        |task, cx| Ok(cx.state.queue_named(&task.queue).is_some_and(|queue| queue.groups.contains_key(&*task.group)));
+        const READ_ONLY: bool = true;
+    }
+    impl FetchWork => Vec<Fetched> {
+        |work, cx, dispatcher: Dispatcher, fetches: Waiting, keeper: EvidenceKeeper, retention: Retention|
+            fetches.fetch_messages(cx, keeper, retention, work, dispatcher.parked_pops());
+
+        fn wake(&mut self, wakeup: Wakeup) -> Result<Vec<Fetched>, Interrupt> {
+            let Ok(work) = wakeup.downcast() else { return Ok(Vec::new()) };
+            *self = *work;
+            Err(Block::Yield.into())
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! The tasks about contracts and operations that consist of one call.
+
+use super::EvidenceKeeper;
+use super::contracts::{contracts, delete_contract};
+use super::view::{list_operations, view_of};
+use crate::broker::protocol::evidence::{
+    ContractQuery, ContractRefusal, ContractView, DifferingPush, OperationPage, OperationQuery, OperationView,
+};
+use crate::broker::staging::task::tasks;
+use crate::broker::state::cursors::CursorKey;
+use crate::types::{Offset, OperationId};
+
+/// Ends a contract, and returns whether there was one.
+pub(crate) struct DeleteContract {
+    pub(crate) queue: String,
+    pub(crate) group: String,
+}
+
+pub(crate) struct ReadOperation(pub(crate) OperationId);
+
+pub(crate) struct ListOperations(pub(crate) OperationQuery, pub(crate) OperationPage);
+
+/// Records pushes that repeated a transaction id with another payload.
+pub(crate) struct NoteDiffering(pub(crate) Vec<DifferingPush>);
+
+/// Moves a message to the review queue.
+pub(crate) struct MoveToReview(pub(crate) CursorKey, pub(crate) Offset);
+
+tasks! {
+    impl ContractQuery => Vec<ContractView> {
+        |query, cx| Ok(contracts(cx.state, query).into_iter().filter(|view| cx.sees(&view.queue)).collect());
+    }
+    impl DeleteContract => Result<bool, ContractRefusal> {
+        |DeleteContract { queue, group }, cx| {
+            if let Some(id) = cx.state.queue_named(queue).and_then(|queue| queue.groups.get(group.as_str())) {
+                cx.recheck_contract_owner(*id)?;
+            }
+            Ok(delete_contract(cx, queue, group)?)
+        };
+    }
+    impl ReadOperation => Option<OperationView> {
+        |ReadOperation(id), cx, keeper: EvidenceKeeper| Ok(keeper.recall_visible(cx, *id)?.map(|found| view_of(cx, &found)));
+    }
+    impl ListOperations => OperationPage {
+        |ListOperations(query, page), cx| {
+            list_operations(cx, query, page, |_| true)?;
+            Ok(std::mem::take(page))
+        };
+    }
+    impl NoteDiffering => () {
+        |NoteDiffering(pushes), cx, keeper: EvidenceKeeper| Ok(keeper.note_differing(cx, pushes)?);
+    }
+    impl MoveToReview => () {
+        |MoveToReview(key, offset), cx, keeper: EvidenceKeeper| keeper.park_message(cx, *key, *offset);
+    }
+}

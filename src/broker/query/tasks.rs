@@ -1,0 +1,29 @@
+//! The tasks that find and list messages.
+
+use super::browse::message::{Message, MessageWork, read_message};
+use super::browse::{BrowseWork, MessagePage, browse};
+use super::dead_letters::list::{DeadLetterPage, ListWork, dead_letters};
+use super::reads::changed::{Changed, ChangedWork, changed};
+use super::reads::times::{TimeFound, TimesWork, times};
+use crate::broker::staging::task::tasks;
+
+tasks! {
+    impl BrowseWork => MessagePage {
+        |work, cx| browse(cx, work);
+        const READ_ONLY: bool = true;
+    }
+    impl MessageWork => Option<Message> {
+        |work, cx| Ok(read_message(cx, work)?.map(|message| *message));
+        const READ_ONLY: bool = true;
+    }
+    impl ListWork => DeadLetterPage {
+        |work, cx| dead_letters(cx, work);
+        const READ_ONLY: bool = true;
+    }
+    impl TimesWork => Vec<TimeFound> {
+        |work, cx| times(cx.state, work);
+    }
+    impl ChangedWork => Changed {
+        |work, cx| changed(cx.state, work);
+    }
+}

@@ -1,0 +1,93 @@
+//! The requests that need more than `Handle::run`.
+
+use tokio::sync::oneshot;
+
+use super::{Handle, Pending};
+use crate::broker::delivery::ack::AckWork;
+use crate::broker::evidence::request::AnyStep;
+use crate::broker::protocol::{
+    AckCall, AckVerdict, BrokerError, PushGroup, PushVerdict, RequestError, Transaction, TransactionReply,
+};
+use crate::broker::query::scoped_traces::{ScanTraces, count_names};
+use crate::broker::queue::dead_letters::bulk::{ReplayLetters, ReplayScope};
+use crate::broker::queue::dead_letters::removal::{Replay, Replayed};
+use crate::broker::queue::push::PushWork;
+use crate::broker::queue::push::combined::CombinedPush;
+use crate::broker::queue::transaction::TransactionWork;
+use crate::broker::runtime::task_queue::{enqueue, no_storage};
+use crate::broker::staging::task::Call;
+use crate::broker::traces::{NamesPage, NamesWork, TracePage, TraceQuery, TracesOf};
+
+impl Handle {
+    /// Runs a push. Its permissions must have been checked.
+    pub(crate) fn store(&self, groups: Vec<PushGroup>) -> impl Pending<Vec<Vec<PushVerdict>>> {
+        self.run_as(None, PushWork::new(groups))
+    }
+
+    /// Whether `push_combined` is available.
+    pub(crate) fn combines_pushes(&self) -> bool {
+        self.relay().is_running() && self.runs_tasks()
+    }
+
+    /// Like `store`, for several requests. It wakes the storage thread now.
+    pub(crate) fn push_combined(
+        &self,
+        pushes: Vec<PushGroup>,
+    ) -> Result<impl Pending<CombinedPush> + use<>, BrokerError> {
+        self.check_phase(false)?;
+        let requests = u32::try_from(pushes.len()).unwrap_or(u32::MAX);
+        let (handle, (sender, receiver)) = (self.clone(), oneshot::channel());
+        let task = Call::boxed(CombinedPush::new(pushes), Some(sender));
+        enqueue(self.queue().ok_or_else(no_storage)?, task.into())?;
+        self.relay().announce_combined(requests, &self.inner.waker);
+        Ok(async move { receiver.await.map_err(|_| handle.dropped())? })
+    }
+
+    /// `delays` holds the redelivery delay of each ack in milliseconds, or is empty.
+    pub(crate) async fn acknowledge(
+        &self,
+        mut call: AckCall,
+        delays: &[Option<u32>],
+    ) -> Result<Vec<AckVerdict>, RequestError> {
+        let leases = self.deliveries().locate(call.items.iter_mut());
+        let verdicts = self.run(AckWork::new(call).with_delays(delays)).await?;
+        if verdicts.iter().any(|verdict| verdict.lease_released) {
+            self.deliveries().forget(leases);
+        }
+        Ok(verdicts)
+    }
+
+    pub(crate) fn transact(
+        &self,
+        mut transaction: Transaction,
+        steps: Vec<AnyStep>,
+        delays: &[Option<u32>],
+    ) -> impl Pending<TransactionReply> {
+        self.deliveries().locate(transaction.acks.iter_mut().map(|ack| &mut ack.item));
+        self.run(TransactionWork::new(transaction).with_steps(steps).with_delays(delays))
+    }
+
+    pub(crate) async fn replay_letter(
+        &self,
+        replay: Replay,
+        scope: ReplayScope,
+    ) -> Result<Replayed, RequestError> {
+        self.run(ReplayLetters::new(vec![replay], scope)).await?.pop().expect("one result per replay")
+    }
+
+    pub(crate) async fn list_traces(&self, query: TraceQuery) -> Result<TracePage, RequestError> {
+        match query.of {
+            TracesOf::Name(name) if self.scope().is_some() => {
+                self.run(ScanTraces::named(name, query.offset, query.limit)).await
+            }
+            _ => self.run(query).await,
+        }
+    }
+
+    pub(crate) async fn list_trace_names(&self, page: NamesWork) -> Result<NamesPage, RequestError> {
+        if self.scope().is_some() {
+            return Ok(count_names(&self.run(ScanTraces::default()).await?, &page));
+        }
+        self.run(page).await
+    }
+}
