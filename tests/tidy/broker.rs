@@ -127,3 +127,39 @@ fn a_cycle_in_the_real_sources_is_found() {
     let found = violations(&daemon().chain([added]).collect::<Vec<_>>());
     assert!(found.iter().any(|fault| fault.starts_with("cycle")), "{found:?}");
 }
+
+/// The files whose released signatures hold types of the command API. Do not add to this list.
+const COMPAT_USERS: [&str; 7] = [
+    "released.rs",
+    "runtime/compat/",
+    "runtime/core.rs",
+    "runtime/handle/mod.rs",
+    "runtime/handle/relay.rs",
+    "runtime/start.rs",
+    "runtime/storage.rs",
+];
+
+#[test]
+fn nothing_new_uses_the_command_api() {
+    let methods = daemon().find(|source| source.path.ends_with("runtime/compat/methods.rs")).unwrap().text;
+    let methods: Vec<_> =
+        methods.lines().filter_map(|line| line.strip_prefix("    fn ")?.split('(').next()).collect();
+    assert!(methods.contains(&"push"));
+    let mut faults = Vec::new();
+    for source in daemon().filter(|source| !source.is_test()) {
+        if COMPAT_USERS.iter().any(|user| source.path.starts_with(&format!("src/broker/{user}"))) {
+            continue;
+        }
+        for path in outline(&source.path, &source.text).paths {
+            if let [_, "broker", "runtime", "compat", ..] | [_, "broker", "command" | "core" | "handle", ..] =
+                *segments(&path)
+            {
+                faults.push(format!("{} uses {}", source.path, path.join("::")));
+            }
+        }
+        let code = source.text.split_whitespace().collect::<String>().replace("handle()?", "handle");
+        let called = methods.iter().filter(|method| code.contains(&format!("handle.{method}(")));
+        faults.extend(called.map(|method| format!("{} calls Handle::{method}", source.path)));
+    }
+    report("run a task instead; the released API loses the details of errors", &faults);
+}

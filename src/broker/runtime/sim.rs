@@ -7,9 +7,13 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use super::handle::ack_and_pop::Report;
 use super::handle::relay::{complete_tasks, wake_storage};
 use super::handle::{Answers, Delivery, Handle};
+use crate::broker::delivery::tasks::EndPolls;
+use crate::broker::delivery::unreadable::ShortenLease;
 use crate::broker::protocol::pop::Pop;
 use crate::broker::protocol::{AckCall, AckVerdict, BrokerError, PushGroup, PushVerdict, RequestError};
+use crate::broker::query::segments::FindSegment;
 use crate::broker::staging::task::STEPPED;
+use crate::types::{FileNumber, LeaseId, Offset, PartitionId};
 
 /// The daemon's relay, without a runtime.
 pub async fn relay(handle: Handle, batches: UnboundedReceiver<Answers>) {
@@ -25,18 +29,28 @@ pub async fn push_combined(
     Ok(stored.results.into_iter().map(|result| result.map_err(RequestError::released)).collect())
 }
 
-/// Queues acks and a pop as one sequence. `acked` gets the verdicts as soon as they are durable.
-pub async fn ack_and_pop(
+/// A future result.
+pub trait Outcome<T>: Future<Output = Result<T, BrokerError>> {}
+
+impl<T, F: Future<Output = Result<T, BrokerError>>> Outcome<T> for F {}
+
+/// Queues acks and a pop as one sequence.
+pub fn ack_and_pop(
     handle: &Handle,
     acks: AckCall,
     pop: Pop,
-    acked: impl FnOnce(Result<Vec<AckVerdict>, BrokerError>),
-) -> Result<Delivery, BrokerError> {
+) -> Result<(impl Outcome<Vec<AckVerdict>>, impl Outcome<Delivery>), BrokerError> {
     let report = Report { steps: Vec::new(), acks, delays: Vec::new(), release: None };
     let (reported, popped) = handle.report_and_pop(report, Some(pop))?;
-    let reported =
-        async { acked(reported.await.map(|reported| reported.acks).map_err(RequestError::released)) };
-    tokio::join!(biased; reported, popped.expect("a pop was queued")).1.map_err(RequestError::released)
+    let acked = async { Ok(reported.await.map_err(RequestError::released)?.acks) };
+    Ok((acked, async { popped.expect("a pop was queued").await.map_err(RequestError::released) }))
+}
+
+/// Runs the tasks of a leader change, a scrub, and a corrupt second message in this claim. Returns whether all succeed.
+pub async fn run_internal_tasks(handle: Handle, (lease, partition): (LeaseId, PartitionId)) -> bool {
+    handle.run(EndPolls).await.is_ok()
+        && handle.run(FindSegment(FileNumber(1))).await.is_ok()
+        && handle.run(ShortenLease { lease, last: vec![(partition, Offset(0))] }).await.is_ok()
 }
 
 /// The task types that have run on this thread since the last call. The first call starts recording.

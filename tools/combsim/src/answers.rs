@@ -62,7 +62,7 @@ impl World {
         &mut self,
         outstanding: &Outstanding,
         reply: Reply,
-        guard: DeliveryGuard,
+        guard: Option<DeliveryGuard>,
     ) -> Result<(), Failure> {
         let (id, sent, now) = (outstanding.id, outstanding.sent, self.now());
         if !matches!(reply, Reply::Pop(_) | Reply::DeadLetters(_)) {
@@ -164,7 +164,7 @@ impl World {
         &mut self,
         outstanding: &Outstanding,
         reply: &PopReply,
-        guard: DeliveryGuard,
+        guard: Option<DeliveryGuard>,
     ) -> Result<(), Failure> {
         let Asked::Pop { queue, group, auto, conflation, autopilot, seconds, .. } = &outstanding.asked else {
             return Ok(());
@@ -207,7 +207,7 @@ impl World {
         // One in twelve answers does not reach its client; neither does one that cannot be read.
         let whole = taken.len() == reply.claims.len() || (*auto && placed);
         if whole && !self.chance.one_in(12) {
-            guard.delivered();
+            guard.into_iter().for_each(DeliveryGuard::delivered);
             self.remember(&taken);
             self.holdings.extend(taken);
         } else {

@@ -228,14 +228,14 @@ impl Desk {
         &mut self,
         deed: Deed,
         reply: Reply,
-        guard: DeliveryGuard,
+        guard: impl Into<Option<DeliveryGuard>>,
         sent: u64,
     ) -> Result<(), Failure> {
         match (deed, reply) {
             (Deed::Pop, Reply::Pop(reply @ PopReply { lease: Some(_), .. })) => {
                 // An answer that does not arrive gives its messages back.
                 if !self.chance.one_in(8) {
-                    guard.delivered();
+                    guard.into().into_iter().for_each(DeliveryGuard::delivered);
                     self.todo.extend(admission(&reply));
                 }
                 Ok(())
@@ -536,7 +536,7 @@ impl World {
         &mut self,
         deed: Deed,
         reply: Reply,
-        guard: DeliveryGuard,
+        guard: impl Into<Option<DeliveryGuard>>,
         sent: u64,
     ) -> Result<(), Failure> {
         self.desk.as_mut().map_or(Ok(()), |desk| desk.receive(deed, reply, guard, sent))

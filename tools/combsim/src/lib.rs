@@ -18,6 +18,7 @@ pub mod policies;
 pub mod process;
 pub mod profile;
 pub mod state;
+pub mod tour;
 pub mod world;
 
 mod answers;
@@ -27,6 +28,7 @@ mod ending;
 pub mod evidence;
 pub mod history;
 mod letters;
+mod requests;
 mod sequential;
 
 use std::error::Error;

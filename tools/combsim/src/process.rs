@@ -1,11 +1,13 @@
-//! One process of the daemon: storage and maintenance as they ship, put together over the simulated disk and stepped
+//! One process of the daemon: storage, relay and maintenance as they ship, put together over the simulated disk and stepped
 //! by hand.
 //!
 //! Must not: decide when anything happens.
 
+use std::pin::Pin;
 use std::sync::{Arc, mpsc as std_mpsc};
+use std::task::Context;
 
-use comb::broker::handle::{Answers, Handle, deliver};
+use comb::broker::handle::Handle;
 use comb::broker::start::{Assembled, BrokerOptions, BrokerSettings, Seams, StartError, assemble_with};
 use comb::broker::status::{Phase, Status};
 use comb::broker::storage::{Ended, Storage};
@@ -25,7 +27,7 @@ pub struct Process {
     lookups: LookupWorker<SimFs>,
     asks: std_mpsc::Receiver<Ask>,
     looked_up: std_mpsc::Sender<LookedUp>,
-    answers: mpsc::UnboundedReceiver<Answers>,
+    relay: Pin<Box<dyn Future<Output = ()> + Send>>,
     waker: Waker,
     status: Arc<Status>,
     /// What clients call.
@@ -68,7 +70,7 @@ impl Process {
         let Assembled { storage, maintenance, jobs, outcomes, lookups, asks, looked_up, log } =
             assemble_with(seams, settings, &options, requests_receiver, answers_sender, Arc::clone(&status))?;
         let handle = Handle::new(requests, waker.clone(), Arc::clone(&status), ids, log, 1000);
-        Ok(Process {
+        let mut process = Process {
             storage,
             maintenance,
             jobs,
@@ -76,22 +78,25 @@ impl Process {
             lookups,
             asks,
             looked_up,
-            answers,
+            relay: Box::pin(comb::broker::sim::relay(handle.clone(), answers)),
             waker,
             status,
             handle,
-        })
+        };
+        process.run_relay();
+        Ok(process)
     }
 
     /// One turn of the storage thread, which may wait: then time passes up to whatever is due next.
     pub fn step(&mut self) -> Option<Ended> {
+        self.run_relay();
         self.storage.step()
     }
 
     /// One turn of the storage thread that does not wait.
     pub fn step_awake(&mut self) -> Option<Ended> {
         self.waker.wake();
-        self.storage.step()
+        self.step()
     }
 
     /// One job of the maintenance thread or one question to the lookup thread; whether there was one.
@@ -111,14 +116,15 @@ impl Process {
         true
     }
 
-    /// Answers in the order in which they were decided, one at a time; each is handed to its caller.
-    pub fn take_answers(&mut self, mut each: impl FnMut()) {
-        while let Ok(batch) = self.answers.try_recv() {
-            for (slot, reply) in batch.replies {
-                deliver(&self.handle, Answers::of(slot, reply));
-                each();
-            }
-        }
+    /// Lets the relay hand the released results to their callers, and then calls `then`.
+    pub fn take_answers(&mut self, then: impl FnOnce()) {
+        self.run_relay();
+        then();
+    }
+
+    fn run_relay(&mut self) {
+        let polled = self.relay.as_mut().poll(&mut Context::from_waker(std::task::Waker::noop()));
+        assert!(polled.is_pending(), "the relay ended before its process");
     }
 
     /// The highest seq whose answers were given out.

@@ -10,7 +10,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use comb::broker::command::{Command, Presence, Reply};
-use comb::broker::handle::{Answer, DeliveryGuard, Request};
+use comb::broker::handle::{DeliveryGuard, Request};
+use comb::broker::sim::take_stepped_tasks;
 use comb::broker::start::StartError;
 use comb::broker::state::State;
 use comb::broker::storage::Ended;
@@ -33,6 +34,7 @@ use crate::oracle::moves::Change;
 use crate::oracle::{Oracle, SentAck, SentGroup};
 use crate::process::Process;
 use crate::profile::{self, Options, Profile, Weather};
+use crate::requests::Requests;
 
 /// One in so many steps everything on the disk is looked at.
 const AUDIT_ONE_IN: u64 = 30;
@@ -103,7 +105,6 @@ pub struct Outstanding {
     pub asked: Asked,
     /// When it was sent.
     pub sent: u64,
-    receiver: oneshot::Receiver<Answer>,
 }
 
 /// A claim that a client still holds, as far as it knows.
@@ -128,6 +129,10 @@ pub struct Stats {
     pub memory_rejections: u64,
     /// Commands sent.
     pub commands: u64,
+    /// Pushes that joined another one in a task.
+    pub combined_pushes: u64,
+    /// Pops that followed an ack in one sequence.
+    pub ack_and_pops: u64,
     /// Commands answered.
     pub answers: u64,
     /// Messages delivered.
@@ -164,6 +169,8 @@ pub struct World {
     earlier_us: u64,
     ids_seed: u64,
     pub(crate) process: Option<Process>,
+    requests: Option<Requests>,
+    interrupted_tasks: BTreeSet<&'static str>,
     pub(crate) oracle: Oracle,
     /// A contracted group, in some histories.
     pub(crate) desk: Option<Desk>,
@@ -217,6 +224,8 @@ impl World {
             earlier_us: 0,
             ids_seed: seed,
             process: None,
+            requests: None,
+            interrupted_tasks: BTreeSet::new(),
             desk: Desk::new(seed),
             outstanding: Vec::new(),
             holdings: Vec::new(),
@@ -426,6 +435,8 @@ impl World {
     /// One turn of the storage thread, and its answers judged.
     pub(crate) fn step(&mut self, may_wait: bool) -> Result<(), Failure> {
         let Some(process) = &mut self.process else { return Ok(()) };
+        self.requests.iter_mut().for_each(Requests::end_round);
+        take_stepped_tasks(); // only the last step before a crash counts
         let ended = if may_wait { process.step() } else { process.step_awake() };
         self.take_answers()?;
         match ended {
@@ -445,47 +456,35 @@ impl World {
 
     /// Hands out the answers of the last turn one by one and judges each.
     pub(crate) fn take_answers(&mut self) -> Result<(), Failure> {
-        let Some(mut process) = self.process.take() else { return Ok(()) };
-        let mut result = Ok(());
-        process.take_answers(|| {
-            if result.is_ok() {
-                result = self.take_answer();
-            }
-        });
-        self.process = Some(process);
-        result
-    }
-
-    fn take_answer(&mut self) -> Result<(), Failure> {
-        let mut found = None;
-        for (index, outstanding) in self.outstanding.iter_mut().enumerate() {
-            if let Ok(answer) = outstanding.receiver.try_recv() {
-                found = Some((index, answer));
-                break;
-            }
-        }
-        // Its client left.
-        let Some((index, answer)) = found else { return Ok(()) };
-        let outstanding = self.outstanding.remove(index);
-        let (reply, guard) = answer.split();
-        self.stats.answers += 1;
-        self.answered(&outstanding, reply, guard)
-    }
-
-    /// Sends a command; what it asks is the oracle's already.
-    pub(crate) fn send(&mut self, command: Command, asked: Asked, id: CommandId) -> Result<(), Failure> {
-        let sent = self.now();
-        let Some(process) = &self.process else { return self.not_sent(id, &asked) };
-        let (sender, receiver) = oneshot::channel();
-        self.stats.commands += 1;
-        match process.handle.send(Request { command, reply: Some(sender) }) {
-            Ok(()) => self.outstanding.push(Outstanding { id, asked, sent, receiver }),
-            Err(error) => {
-                self.note(format_args!("command {id} was not taken: {error}"));
-                self.not_sent(id, &asked)?;
-            }
+        self.process.iter_mut().for_each(|process| process.take_answers(|| {}));
+        while let Some((id, (reply, guard))) = self.requests.as_mut().and_then(Requests::next_response) {
+            // Its client may have left.
+            let Some(index) = self.outstanding.iter().position(|one| one.id == id) else { continue };
+            let outstanding = self.outstanding.remove(index);
+            self.stats.answers += 1;
+            self.answered(&outstanding, reply, guard)?;
         }
         Ok(())
+    }
+
+    /// Sends a request that the oracle already knows.
+    pub(crate) fn send(&mut self, command: Command, asked: Asked, id: CommandId) -> Result<(), Failure> {
+        let sent = self.now();
+        let Some(requests) = &mut self.requests else { return self.not_sent(id, &asked) };
+        self.stats.commands += 1;
+        match (requests.send(id, command), &asked) {
+            (true, Asked::Push(_)) => self.stats.combined_pushes += 1,
+            (true, _) => self.stats.ack_and_pops += 1,
+            (false, _) => {}
+        }
+        self.outstanding.push(Outstanding { id, asked, sent });
+        self.take_answers()
+    }
+
+    /// The task types that ran in the last step before a crash.
+    #[must_use]
+    pub fn interrupted_tasks(&self) -> &BTreeSet<&'static str> {
+        &self.interrupted_tasks
     }
 
     /// A client goes away, with or without a word.
@@ -499,11 +498,7 @@ impl World {
         }
         let left = self.outstanding.remove(index);
         self.note(format_args!("the client of {} leaves", left.id));
-        if let (Asked::Pop { presence, ticket, .. }, Some(process)) = (&left.asked, &self.process) {
-            presence.leave();
-            // As in the handle: the flag alone keeps anything from being claimed.
-            let _ = process.handle.send(Request { command: Command::Gone(*ticket), reply: None });
-        }
+        self.requests.iter_mut().for_each(|requests| requests.cancel(left.id));
         if matches!(left.asked, Asked::Transaction(..) | Asked::Push(_) | Asked::Replay(..)) {
             self.left_writes += 1;
         }
@@ -547,7 +542,8 @@ impl World {
         self.note(format_args!("{why}"));
         let power = self.chance.one_in(2);
         self.disk.crash();
-        self.process = None;
+        (self.process, self.requests) = (None, None);
+        self.interrupted_tasks.extend(take_stepped_tasks());
         self.outstanding.clear();
         self.left_writes = 0;
         self.oracle.died();
@@ -594,7 +590,7 @@ impl World {
                     return Ok(());
                 }
                 Ok(()) => {
-                    self.process = None;
+                    (self.process, self.requests) = (None, None);
                     self.interrupted();
                 }
                 Err(error) => {
@@ -618,6 +614,8 @@ impl World {
             *memory_limit,
         )?;
         self.log = process.handle.log();
+        self.requests = Some(Requests::new(process.handle.clone()));
+        take_stepped_tasks();
         self.process = Some(process);
         Ok(())
     }
@@ -716,7 +714,7 @@ impl World {
         Err(Failure::new(Invariant::Progress, format!("no answer in {STEPS_TO_END} steps: {waiting:?}")))
     }
 
-    /// Sends a command of the end and waits for its answer.
+    /// Sends a command through the released API at the end, and waits for its reply.
     pub(crate) fn call(&mut self, command: Command) -> Result<(Reply, DeliveryGuard), Failure> {
         let (sender, mut receiver) = oneshot::channel();
         let Some(process) = &mut self.process else {

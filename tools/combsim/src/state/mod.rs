@@ -9,6 +9,7 @@ mod redelivery;
 pub(crate) mod server;
 
 use comb::broker::start::BrokerSettings;
+use comb::config::{Config, Settings};
 use comb::io::sim::{Crash, Faults, SimDisk};
 use comb::io::{Clock, ManualClock};
 use serde_json::{Value, json};
@@ -57,8 +58,14 @@ impl Machine {
     }
 
     pub(crate) fn start(&self, ids_seed: u64) -> Result<Server, Failure> {
+        self.start_with(ids_seed, Config::defaults().into())
+    }
+
+    pub(crate) fn start_with(&self, ids_seed: u64, settings: Settings) -> Result<Server, Failure> {
         let process = Process::start(&self.disk, &self.clock, &self.hands, ids_seed, &self.settings);
-        process.map(Server::new).map_err(|error| Failure::new(Invariant::Recovery, error.to_string()))
+        process
+            .map(|process| Server::new(process, settings))
+            .map_err(|error| Failure::new(Invariant::Recovery, error.to_string()))
     }
 }
 

@@ -2,7 +2,8 @@
 
 use std::sync::{Arc, OnceLock, mpsc};
 
-use comb::config::Config;
+use comb::broker::handle::Handle;
+use comb::config::Settings;
 use comb::http::App;
 use comb::http::server::serve_one;
 use serde_json::Value;
@@ -21,18 +22,33 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    pub(crate) fn new(process: Process) -> Server {
+    pub(crate) fn new(process: Process, settings: Settings) -> Server {
         let runtime = Builder::new_current_thread().enable_time().max_blocking_threads(1).build();
-        let app = App::new(Config::defaults(), Arc::clone(process.handle.status()));
+        let app = App::with_settings(settings, Arc::clone(process.handle.status()));
         app.ready(process.handle.clone());
         Server { runtime: runtime.expect("a runtime without I/O needs no resources"), app, process }
     }
 
     /// Sends a request to a route such as `GET /health`. A null body is omitted.
     pub(crate) fn send(&self, route: &str, body: &Value) -> Pending {
-        let body = if body.is_null() { String::new() } else { body.to_string() };
+        self.send_text(route, "", &if body.is_null() { String::new() } else { body.to_string() })
+    }
+
+    /// Calls the broker without a route. The status is 200 if the call returns true.
+    pub(crate) fn call<F: Future<Output = bool> + Send + 'static>(
+        &self,
+        call: impl FnOnce(Handle) -> F,
+    ) -> Pending {
+        let (pending, call) = (Pending::default(), call(self.process.handle.clone()));
+        let response = Arc::clone(&pending);
+        self.runtime.spawn(async move { response.set((if call.await { 200 } else { 500 }, Value::Null)) });
+        pending
+    }
+
+    /// `headers` are complete lines.
+    pub(crate) fn send_text(&self, route: &str, headers: &str, body: &str) -> Pending {
         let request = format!(
-            "{route} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\
+            "{route} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n{headers}\
              content-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
             body.len()
         );

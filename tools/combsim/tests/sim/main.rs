@@ -4,6 +4,7 @@
 
 mod audit;
 mod cluster;
+mod coverage;
 mod daemon;
 mod mutilation;
 mod power;

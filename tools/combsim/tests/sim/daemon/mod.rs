@@ -3,7 +3,7 @@
 mod backlog;
 mod padding;
 mod time;
-mod upgrade;
+pub(crate) mod upgrade;
 
 use std::sync::Arc;
 

@@ -44,6 +44,22 @@ fn recovered(disk: &SimDisk, settings: &BrokerSettings) -> Result<Vec<String>, S
     Ok(found)
 }
 
+/// Cuts the power after the first step on a version 1 directory, and returns the task types of that step.
+pub(crate) fn interrupt_first_step() -> std::collections::BTreeSet<&'static str> {
+    let (settings, disk) = (Profile::new(1).settings, SimDisk::new(1, Faults::crashes_only()));
+    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures/upgrade/v1/killed/files");
+    install(&disk, &fixture, &settings.data);
+    disk.fs().sync_dir(settings.data.parent().unwrap()).unwrap();
+    let (clock, hands) = Clock::manual(1_000_000, 1_700_000_000_000_000);
+    let mut process = Process::start(&disk, &clock, &hands, 1, &settings).unwrap();
+    comb::broker::sim::take_stepped_tasks();
+    process.step_awake();
+    disk.crash();
+    disk.settle(Crash::Power);
+    assert!(recovered(&disk, &settings).unwrap().len() > 20);
+    comb::broker::sim::take_stepped_tasks()
+}
+
 #[test]
 fn the_upgrade_survives_a_power_cut_at_each_step() {
     let settings = Profile::new(1).settings;
