@@ -33,7 +33,7 @@ pub(crate) struct IsRegistered {
 }
 
 tasks! {
-    impl AckWork => Vec<AckVerdict> {
+    impl Task for AckWork => Vec<AckVerdict> {
         |work, cx, dispatcher: Dispatcher, keeper: EvidenceKeeper| dispatcher.ack(cx, keeper, work);
 
         fn weight(&self) -> usize {
@@ -44,32 +44,32 @@ tasks! {
             self.weight() <= LIGHT_ITEMS
         }
     }
-    impl GroupWork => GroupReply {
+    impl Task for GroupWork => GroupReply {
         |work, cx, dispatcher: Dispatcher, keeper: EvidenceKeeper| dispatcher.change_groups(cx, keeper, work);
     }
-    impl ExtendLease => ExtendReply {
+    impl Task for ExtendLease => ExtendReply {
         |ExtendLease(lease, seconds), cx| extend(cx, *lease, *seconds);
     }
-    impl ReturnLease => () {
+    impl Task for ReturnLease => () {
         |ReturnLease(lease, only), cx| return_lease(cx, *lease, only.as_deref());
     }
-    impl CancelPoll => () {
+    impl Task for CancelPoll => () {
         |CancelPoll(ticket), cx, dispatcher: Dispatcher, fetches: Waiting| {
             dispatcher.gone(cx, fetches, *ticket);
             Ok(())
         };
     }
-    impl EndPolls => () {
+    impl Task for EndPolls => () {
         |_, cx, dispatcher: Dispatcher, fetches: Waiting| {
             dispatcher.release_all_parked(cx, fetches);
             Ok(())
         };
     }
-    impl IsRegistered => bool {
+    impl Task for IsRegistered => bool {
         |task, cx| Ok(cx.state.queue_named(&task.queue).is_some_and(|queue| queue.groups.contains_key(&*task.group)));
         const READ_ONLY: bool = true;
     }
-    impl FetchWork => Vec<Fetched> {
+    impl Task for FetchWork => Vec<Fetched> {
         |work, cx, dispatcher: Dispatcher, fetches: Waiting, keeper: EvidenceKeeper, retention: Retention|
             fetches.fetch_messages(cx, keeper, retention, work, dispatcher.parked_pops());
 

@@ -27,10 +27,10 @@ pub(crate) struct NoteDiffering(pub(crate) Vec<DifferingPush>);
 pub(crate) struct MoveToReview(pub(crate) CursorKey, pub(crate) Offset);
 
 tasks! {
-    impl ContractQuery => Vec<ContractView> {
+    impl Task for ContractQuery => Vec<ContractView> {
         |query, cx| Ok(contracts(cx.state, query).into_iter().filter(|view| cx.sees(&view.queue)).collect());
     }
-    impl DeleteContract => Result<bool, ContractRefusal> {
+    impl Task for DeleteContract => Result<bool, ContractRefusal> {
         |DeleteContract { queue, group }, cx| {
             if let Some(id) = cx.state.queue_named(queue).and_then(|queue| queue.groups.get(group.as_str())) {
                 cx.recheck_contract_owner(*id)?;
@@ -38,19 +38,19 @@ tasks! {
             Ok(delete_contract(cx, queue, group)?)
         };
     }
-    impl ReadOperation => Option<OperationView> {
+    impl Task for ReadOperation => Option<OperationView> {
         |ReadOperation(id), cx, keeper: EvidenceKeeper| Ok(keeper.recall_visible(cx, *id)?.map(|found| view_of(cx, &found)));
     }
-    impl ListOperations => OperationPage {
+    impl Task for ListOperations => OperationPage {
         |ListOperations(query, page), cx| {
             list_operations(cx, query, page, |_| true)?;
             Ok(std::mem::take(page))
         };
     }
-    impl NoteDiffering => () {
+    impl Task for NoteDiffering => () {
         |NoteDiffering(pushes), cx, keeper: EvidenceKeeper| Ok(keeper.note_differing(cx, pushes)?);
     }
-    impl MoveToReview => () {
+    impl Task for MoveToReview => () {
         |MoveToReview(key, offset), cx, keeper: EvidenceKeeper| keeper.park_message(cx, *key, *offset);
     }
 }

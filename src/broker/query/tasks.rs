@@ -8,22 +8,22 @@ use super::reads::times::{TimeFound, TimesWork, times};
 use crate::broker::staging::task::tasks;
 
 tasks! {
-    impl BrowseWork => MessagePage {
+    impl Task for BrowseWork => MessagePage {
         |work, cx| browse(cx, work);
         const READ_ONLY: bool = true;
     }
-    impl MessageWork => Option<Message> {
+    impl Task for MessageWork => Option<Message> {
         |work, cx| Ok(read_message(cx, work)?.map(|message| *message));
         const READ_ONLY: bool = true;
     }
-    impl ListWork => DeadLetterPage {
+    impl Task for ListWork => DeadLetterPage {
         |work, cx| dead_letters(cx, work);
         const READ_ONLY: bool = true;
     }
-    impl TimesWork => Vec<TimeFound> {
+    impl Task for TimesWork => Vec<TimeFound> {
         |work, cx| times(cx.state, work);
     }
-    impl ChangedWork => Changed {
+    impl Task for ChangedWork => Changed {
         |work, cx| changed(cx.state, work);
     }
 }

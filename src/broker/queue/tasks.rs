@@ -26,7 +26,7 @@ pub(crate) struct DeleteQueue {
 }
 
 tasks! {
-    impl PushWork => Vec<Vec<PushVerdict>> {
+    impl Task for PushWork => Vec<Vec<PushVerdict>> {
         |work, cx, keeper: EvidenceKeeper, retention: Retention| push(cx, keeper, retention, work);
 
         fn weight(&self) -> usize {
@@ -41,7 +41,7 @@ tasks! {
             spare::give(std::mem::take(&mut self.groups));
         }
     }
-    impl TransactionWork => TransactionReply {
+    impl Task for TransactionWork => TransactionReply {
         |work, cx, dispatcher: Dispatcher, keeper: EvidenceKeeper, retention: Retention|
             transaction(cx, dispatcher, keeper, retention, work);
 
@@ -49,21 +49,21 @@ tasks! {
             usize::MAX
         }
     }
-    impl ConfigureQueue => (ConfigureReply, QueuePolicy) {
+    impl Task for ConfigureQueue => (ConfigureReply, QueuePolicy) {
         |ConfigureQueue(options, policy), cx| {
             let reply = configure(cx, options, policy)?;
             let policy = cx.state.policy(reply.queue);
             Ok((reply, policy))
         };
     }
-    impl ReadPolicy => QueuePolicy {
+    impl Task for ReadPolicy => QueuePolicy {
         |ReadPolicy(name), cx| Ok(cx.state.queue_named(name).map(|queue| cx.state.policy(queue.id)).unwrap_or_default());
         const READ_ONLY: bool = true;
     }
-    impl DeleteQueue => bool {
+    impl Task for DeleteQueue => bool {
         |DeleteQueue { queue, force }, cx| delete_queue(cx, queue, *force);
     }
-    impl RemovalWork => u64 {
+    impl Task for RemovalWork => u64 {
         |work, cx| remove_letters(cx, work);
     }
 }

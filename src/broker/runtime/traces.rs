@@ -55,16 +55,16 @@ impl<J: Journal> Host for Staging<'_, J> {
 }
 
 tasks! {
-    impl NewTrace => () {
+    impl Task for NewTrace => () {
         |trace, cx| record_trace(cx, trace);
     }
-    impl TraceQuery => TracePage {
+    impl Task for TraceQuery => TracePage {
         |query, cx| Ok(match query.of {
             TracesOf::Message(partition, _) if !cx.sees_partition(partition) => TracePage::default(),
             _ => list_traces(cx, query),
         });
     }
-    impl NamesWork => NamesPage {
+    impl Task for NamesWork => NamesPage {
         |work, cx| list_trace_names(&cx.state.traces, work);
     }
 }

@@ -66,9 +66,10 @@ pub(crate) trait Task: Send + 'static {
 /// Maximum items of a light task.
 pub(in crate::broker) const LIGHT_ITEMS: usize = 1000;
 
-/// Implements [`Task`] for types whose step is one expression: `impl Type => Output { |task, cx, features| step; items }`.
+/// Implements [`Task`] for types whose step is one expression:
+/// `impl Task for Type => Output { |task, cx, features| step; items }`.
 macro_rules! tasks {
-    ($(impl $task:ty => $output:ty {
+    ($(impl Task for $task:ty => $output:ty {
         |$this:pat_param, $cx:ident $(, $name:ident: $feature:ty)*| $step:expr; $($item:tt)*
     })*) => {$(
         #[allow(unused_parens, reason = "one feature is not a tuple")]

@@ -20,7 +20,7 @@ use crate::types::{LeaseId, PartitionId};
 pub(in crate::broker::runtime) struct PopTask(pub(in crate::broker::runtime) Pop, Handle);
 
 tasks! {
-    impl PopTask => Delivery {
+    impl Task for PopTask => Delivery {
         |PopTask(pop, handle), cx, dispatcher: Dispatcher, keeper: EvidenceKeeper, retention: Retention, fetches: Waiting|
             Ok(handle.delivery(dispatcher.pop(cx, keeper, retention, fetches, pop)?));
 

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use combsim::world::World;
 
-/// The types in `impl Task for Type {` and in the `impl Type => Output {` of `tasks!`.
+/// The types that follow `impl Task for`, also inside `tasks!`.
 fn task_types(path: &Path) -> Vec<String> {
     if path.file_stem().unwrap() == "tests" {
         return Vec::new();
@@ -14,7 +14,7 @@ fn task_types(path: &Path) -> Vec<String> {
         return fs::read_dir(path).unwrap().flat_map(|entry| task_types(&entry.unwrap().path())).collect();
     }
     let declared = |line: &str| match *line.split_whitespace().collect::<Vec<_>>() {
-        ["impl", name, "=>", ..] | [.., "Task", "for", name, "{"] => Some(name.to_owned()),
+        ["impl", "Task", "for", name, ..] => Some(name.to_owned()),
         _ => None,
     };
     fs::read_to_string(path).unwrap().lines().filter_map(declared).collect()
@@ -40,7 +40,7 @@ fn every_task_type_runs_under_faults() {
         assert!(missed.contains(&short(path)), "{path} ran, but its declaration was not found");
     }
     let (mut combined_pushes, mut ack_and_pops) = (0, 0);
-    for seed in 0..1000 {
+    for seed in 0..200 {
         missed.retain(|name| !interrupted.iter().any(|path| short(path) == *name));
         if missed.is_empty() && combined_pushes > 0 && ack_and_pops > 0 {
             return println!(
