@@ -20,7 +20,31 @@ pub fn is_member(data: &Path) -> bool {
     Layout::new(data).raft_files(&OsFs::buffered()).is_ok_and(|files| !files.is_empty())
 }
 
-/// Makes an empty or single-node directory the only voter of a new cluster. Returns the ids of the cluster and the node.
+/// Checks that `init` can use a directory, and changes nothing. A node that only waited to be added passes.
+///
+/// # Errors
+/// The directory belongs to a cluster, or its Raft log cannot be read.
+#[cfg(feature = "unstable")]
+pub fn check_unjoined(data: &Path) -> io::Result<()> {
+    let ids = IdSource::system(Clock::system());
+    let place = Place { fs: OsFs::buffered(), layout: Layout::new(data), ids, retained_bytes: u64::MAX };
+    match RaftLog::has_joined(&place) {
+        Ok(true) => Err(already_joined(data)),
+        Ok(_) | Err(LogError::Corrupt { .. }) => Ok(()),
+        Err(error) => Err(io::Error::other(error)),
+    }
+}
+
+fn already_joined(data: &Path) -> io::Error {
+    let problem = format!(
+        "{} already belongs to a cluster; start the daemon to use it. To join another cluster, use an empty directory. \
+         To start a new cluster from this data, copy it with `combctl restore`, and run `combctl cluster init` on the copy",
+        data.display()
+    );
+    io::Error::new(io::ErrorKind::AlreadyExists, problem)
+}
+
+/// Makes a directory that belongs to no cluster the only voter of a new one. Returns the ids of the cluster and the node.
 ///
 /// # Errors
 /// The directory is in use, cannot be recovered, or already belongs to a cluster.
@@ -44,13 +68,7 @@ pub(super) fn init_at<F: Fs>(
     format: u16,
 ) -> io::Result<(u128, NodeId)> {
     match RaftLog::open(place.clone()) {
-        Ok(Some(log)) if !log.entries.base().is_blank() => {
-            let problem = format!(
-                "{} already belongs to a cluster; to start a new one from its data, run this on a `combctl backup` of it",
-                place.layout.root().display()
-            );
-            return Err(io::Error::new(io::ErrorKind::AlreadyExists, problem));
-        }
+        Ok(Some(log)) if !log.entries.base().is_blank() => return Err(already_joined(place.layout.root())),
         Ok(_) | Err(LogError::Corrupt { .. }) => {}
         Err(error) => return Err(io::Error::other(error)),
     }
@@ -110,7 +128,8 @@ pub(super) fn open_log<F: Fs>(
     };
     let base = log.entries.base_at(log.entries.last_index());
     if base.is_blank() {
-        tracing::info!(id = %log.node(), "waiting to be added to a cluster: run `combctl cluster add {address}`");
+        tracing::info!(id = %log.node(), "waiting to be added to a cluster: run `combctl cluster add {address}`. If there is no \
+             cluster yet, stop this node and run `combctl cluster init`");
         return Ok(log);
     }
     // A copy of a member's directory would vote under the same id.

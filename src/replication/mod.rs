@@ -37,6 +37,8 @@ pub use self::api::{
     Change, ChangeError, Channel, ClusterStatus, Event, Exit, Leadership, MemberStatus, NodeId, NodeSettings,
     PACKET_BYTES_MAX, Packet, Role,
 };
+#[cfg(feature = "unstable")]
+pub use self::init::check_unjoined;
 pub use self::init::{init, is_member};
 pub use self::node::Node;
 #[cfg(feature = "unstable")]

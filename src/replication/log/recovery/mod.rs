@@ -47,6 +47,13 @@ fn load<F: Fs>(place: &Place<F>, number: FileNumber) -> Result<Loaded<F::File>, 
 }
 
 impl<F: Fs> RaftLog<F> {
+    /// Whether there is a log that belongs to a cluster. It changes nothing.
+    #[cfg(feature = "unstable")]
+    pub(in crate::replication) fn has_joined(place: &Place<F>) -> Result<bool, LogError> {
+        let Some(last) = place.layout.raft_files(&place.fs)?.pop() else { return Ok(false) };
+        Ok(!load(place, last)?.header.base.is_blank())
+    }
+
     /// Opens the log, if there is one, and starts a new file.
     pub(in crate::replication) fn open(place: Place<F>) -> Result<Option<RaftLog<F>>, LogError> {
         let Some(last) = place.layout.raft_files(&place.fs)?.pop() else { return Ok(None) };

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use comb::config::{Settings, Startup};
+use comb::io::lock_holder;
 use comb::replication;
 use comb::wiring::broker_settings;
 use serde_json::json;
@@ -51,6 +52,10 @@ impl Init {
         let path = data.display().to_string();
         let has_log = has_log(data)?;
         let action = match has_log {
+            true if replication::is_member(data) => format!(
+                "start a new cluster from {path}, which has lost its Raft log and may lack the last writes. If its \
+                 cluster still has a majority, start the daemon instead"
+            ),
             true => format!("convert {path} into the first member of a new cluster, which cannot be undone"),
             false => format!("create the first member of a new cluster in {path}"),
         };
@@ -76,16 +81,11 @@ impl Init {
 /// Whether the directory holds a log. Fails if it cannot become the first member.
 fn has_log(data: &Path) -> Result<bool, Failure> {
     let path = data.display();
-    if replication::is_member(data) {
-        return Err(Failure::Plain(format!(
-            "{path} already belongs to a cluster, or waits to join one; to start a new cluster from its data, \
-             run `combctl restore` first"
-        )));
+    if let Some(process) = lock_holder(data)? {
+        return Err(Failure::Plain(format!("process {process} is using {path}; stop the daemon first")));
     }
+    replication::check_unjoined(data)?;
     match identify(data) {
-        Ok((_, _, Some(process))) => {
-            Err(Failure::Plain(format!("process {process} is using {path}; stop the daemon first")))
-        }
         Ok(_) => Ok(true),
         Err(Failure::NoDirectory(_)) => Ok(false),
         Err(failure) => Err(failure),
