@@ -13,6 +13,7 @@ mod cluster;
 mod duties;
 mod memory;
 mod notify;
+mod profile;
 
 use std::io::IsTerminal as _;
 use std::net::SocketAddr;

@@ -1,5 +1,6 @@
 //! Turns a bearer token into an identity, and keeps the keys current.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -84,6 +85,14 @@ impl Authenticator {
             ..KeyRing::default()
         });
         Ok(())
+    }
+
+    /// Identifies the secret or the public keys that are in use, regardless of their order and source.
+    pub(crate) fn key_digests(&self, of_secret: bool) -> Vec<u8> {
+        let ring = self.ring.load();
+        let keys = ring.configured.iter().filter(|key| key.supports(Algorithm::HS256) == of_secret);
+        let digests: BTreeSet<Vec<u8>> = keys.map(|key| key.digest().as_ref().to_vec()).collect();
+        digests.into_iter().flatten().collect()
     }
 
     /// Whether `auth.skip_paths` exempts a path.

@@ -2,6 +2,7 @@
 
 use jsonwebtoken::jwk::Jwk;
 use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, DecodingKeyKind};
+use ring::digest::{Digest, SHA256, digest};
 use serde_json::Value;
 
 use super::KeyError;
@@ -97,6 +98,13 @@ impl Key {
 
     pub(super) fn supports(&self, algorithm: Algorithm) -> bool {
         self.key.family() == algorithm.family() && self.only.is_none_or(|only| only == algorithm)
+    }
+
+    pub(super) fn digest(&self) -> Digest {
+        match self.key.kind() {
+            DecodingKeyKind::SecretOrDer(bytes) => digest(&SHA256, bytes),
+            DecodingKeyKind::RsaModulusExponent { n, .. } => digest(&SHA256, n),
+        }
     }
 
     pub(super) fn has_id(&self, id: &str) -> bool {

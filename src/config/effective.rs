@@ -127,7 +127,8 @@ impl Settings {
         one_line(self.pairs())
     }
 
-    fn pairs(&self) -> impl Iterator<Item = (&'static str, String)> {
+    /// Each key with its value in TOML. Secrets are redacted.
+    pub(crate) fn pairs(&self) -> impl Iterator<Item = (&'static str, String)> {
         let keys = SETTINGS.iter().map(|setting| setting.key);
         keys.map(|key| (key, self.config.shown(key).unwrap_or_else(|| self.values.shown(key))))
     }

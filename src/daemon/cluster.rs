@@ -19,7 +19,7 @@ use super::duties::Duties;
 use super::notify::Notifier;
 use super::{
     DaemonError, LAST_ANSWERS, STORAGE_DRAIN, Signals, StartFailure, listen, listen_for_clients, memory,
-    start_notifier,
+    profile, start_notifier,
 };
 use crate::archive::{self, Archiver};
 use crate::broker::runtime::start::BrokerOptions;
@@ -64,13 +64,16 @@ pub(super) async fn live(
     let keys = Arc::clone(&options.keys);
     crate::service::configure::warn_about_defaults(&options.queue_defaults, &keys);
     let (node, join) = Node::start(
-        node_settings(&cluster_settings),
+        NodeSettings {
+            profile: profile::of(&settings, &security, &keys),
+            ..node_settings(&cluster_settings)
+        },
         broker_settings(&settings.config),
         options,
         Box::new(network.sender()),
         Box::new(move |event| drop(event_sender.send(event))),
     )
-    .map_err(|error| StartFailure(Box::new(error)))?;
+    .map_err(|error| StartFailure(with_remedy(error.to_string()).into()))?;
     let mut exited = spawn_blocking(join);
     let receiver = node.clone();
     let forwarded = network
@@ -113,6 +116,7 @@ pub(super) async fn live(
             cluster.node.stop();
             tokio::time::sleep(TRANSFER_TIMEOUT + STORAGE_DRAIN).await;
         });
+        let mut reloads = JoinSet::new();
         let mut refresh = interval(REFRESH_INTERVAL);
         refresh.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -122,7 +126,10 @@ pub(super) async fn live(
                 Some(()) = hangups.recv() => {
                     notifier.set_reloading(true);
                     roles.reload_encryption_keys().await;
-                    tokio::spawn(reload_certificates(Arc::clone(&tls), security.clone(), Arc::clone(&notifier)));
+                    reloads.spawn(reload_certificates(Arc::clone(&tls), security.clone(), Arc::clone(&notifier)));
+                }
+                Some(_) = reloads.join_next() => {
+                    cluster.node.set_profile(profile::of(&roles.settings, &security, &roles.keys));
                 }
                 exit = &mut exited => break exit.map_err(|_| DaemonError::Lost)?,
                 () = &mut stopping => break Exit::Failed("the node did not shut down in time".to_owned()),
@@ -144,9 +151,17 @@ pub(super) async fn live(
             let _ = timeout(PEERS_DRAIN, peers.closed()).await;
             Ok(Ended::Cleanly)
         }
-        Exit::Refused(cause) => Err(StartFailure(cause.into()).into()),
+        Exit::Refused(cause) => Err(StartFailure(with_remedy(cause).into()).into()),
         Exit::Failed(cause) => Ok(Ended::Poisoned(cause)),
     }
+}
+
+/// Running `combctl cluster init` as root leaves files that the daemon cannot open.
+fn with_remedy(mut cause: String) -> String {
+    if cause.contains("Permission denied") {
+        cause += "; make the daemon's user the owner of the data directory with `chown -R`";
+    }
+    cause
 }
 
 fn node_settings(settings: &ClusterSettings) -> NodeSettings {
@@ -309,6 +324,7 @@ impl Roles {
         {
             self.cluster.meters.leader_changes.add_shared(1);
         }
+        self.gateway.set_weaknesses(&status.weaknesses);
         // A storage thread that is stuck reports the end of its leadership late.
         if self.leading.as_ref().is_none_or(|leading| leading.number < status.term) {
             self.gateway.follow(status.leader.filter(|(leader, _)| Some(*leader) != status.node));

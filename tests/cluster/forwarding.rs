@@ -8,10 +8,10 @@ use serde_json::json;
 
 use super::*;
 
-const SECRET: &str = "a secret that exists only in these tests";
+pub(super) const SECRET: &str = "a secret that exists only in these tests";
 
 /// Sends raw HTTP. Returns the client's address and everything that the node sent.
-fn exchange(node: &Node, head: &str, body: &str) -> (String, String) {
+pub(super) fn exchange(node: &Node, head: &str, body: &str) -> (String, String) {
     let mut socket = TcpStream::connect(node.daemon.address()).unwrap();
     write!(socket, "{head}\r\nconnection: close\r\n\r\n{body}").unwrap();
     let mut response = String::new();

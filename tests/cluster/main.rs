@@ -6,6 +6,9 @@ mod certificates;
 mod failover;
 mod forwarding;
 mod members;
+mod repair;
+mod settings;
+mod setup;
 
 use std::time::Duration;
 
@@ -14,7 +17,7 @@ use comb::wiring::broker_settings;
 use serde_json::Value;
 use testkit::SMALL_FILES;
 use testkit::api::Api;
-use testkit::cluster::{Cluster, Node, eventually};
+use testkit::cluster::{Cluster, Node, eventually, metric};
 use testkit::lane::Lane;
 
 const STOP_MAX: Duration = Duration::from_secs(40);
@@ -36,12 +39,6 @@ fn lane(node: &Node) -> Lane {
 /// The same queue through another node.
 fn through(node: &Node, lane: &Lane) -> Lane {
     Lane { api: node.api(), ..lane.clone() }
-}
-
-/// The value of a series, or 0 if it is absent.
-async fn metric(api: &Api, series: &str) -> f64 {
-    let page = api.get("/metrics/prometheus").await.text;
-    page.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' ')?.parse().ok()).unwrap_or(0.0)
 }
 
 async fn wait_for_polls(leader: &Node, count: f64) {

@@ -84,8 +84,8 @@ async fn a_wiped_and_a_corrupt_node_are_replaced_under_new_ids() {
 }
 
 #[tokio::test]
-async fn a_leader_that_finds_a_corrupt_segment_hands_over_and_fetches_a_copy() {
-    let cluster = start(3, &[]).await;
+async fn a_leader_that_finds_a_corrupt_segment_in_a_pop_repairs_it() {
+    let cluster = start(3, &["--log-scrub-bytes-per-second=0"]).await;
     let [leader, ..] = cluster.roles().await;
     let (api, filler) = (leader.api(), "x".repeat(200_000));
     for number in 0..30 {

@@ -49,6 +49,53 @@ groups:
           summary: "A member stays far behind the leader {{ $labels.instance }}"
           runbook: docs/RUNBOOKS.md#a-cluster-is-degraded
 
+      - alert: CombClusterDegraded
+        expr: queen_cluster_healthy == 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} reports that stopping a node is unsafe"
+          runbook: docs/RUNBOOKS.md#a-cluster-is-degraded
+
+      - alert: CombClusterDataAtRisk
+        expr: queen_cluster_problems{code=~"corrupt|diverged|disk_full"} > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} reports a member with the problem {{ $labels.code }}"
+          runbook: docs/RUNBOOKS.md#a-cluster-is-degraded
+
+      - alert: CombClusterMemberNotReady
+        expr: queen_cluster_member_ready == 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} reports that the data of {{ $labels.member }} is not ready"
+          runbook: docs/RUNBOOKS.md#a-cluster-is-degraded
+
+      - alert: CombClusterSettingsDiffer
+        expr: queen_cluster_problems{code=~"weaker_settings|different_settings"} > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} reports a member with {{ $labels.code }}"
+          runbook: docs/RUNBOOKS.md#a-cluster-is-degraded
+
+      - alert: CombClusterVersionsDiffer
+        expr: count without (version) (queen_cluster_version_members) > 1
+        for: 1d
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} reports members with different releases"
+          runbook: docs/RUNBOOKS.md#a-cluster-is-degraded
+
+      - alert: CombClusterFileRepaired
+        expr: increase(queen_cluster_repaired_files_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} replaced a corrupt file; check its disk"
+          runbook: docs/RUNBOOKS.md#a-cluster-is-degraded
+
       - alert: CombClusterElections
         expr: increase(queen_cluster_leader_changes_total[15m]) > 6
         labels: {severity: warning}

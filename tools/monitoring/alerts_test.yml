@@ -71,6 +71,73 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'queen_cluster_healthy{job="comb",instance="a"}', values: '1x9 0x29'}
+    alert_rule_test:
+      - {alertname: CombClusterDegraded, eval_time: 24m, exp_alerts: []}
+      - alertname: CombClusterDegraded
+        eval_time: 26m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: comb, instance: a}
+            exp_annotations: {summary: "a reports that stopping a node is unsafe", runbook: "docs/RUNBOOKS.md#a-cluster-is-degraded"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_cluster_problems{job="comb",instance="a",code="diverged"}', values: '0x9 1x29'}
+    alert_rule_test:
+      - {alertname: CombClusterDataAtRisk, eval_time: 14m, exp_alerts: []}
+      - alertname: CombClusterDataAtRisk
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: comb, instance: a, code: diverged}
+            exp_annotations: {summary: "a reports a member with the problem diverged", runbook: "docs/RUNBOOKS.md#a-cluster-is-degraded"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_cluster_member_ready{job="comb",instance="a",member="b"}', values: '1x9 0x29'}
+    alert_rule_test:
+      - {alertname: CombClusterMemberNotReady, eval_time: 24m, exp_alerts: []}
+      - alertname: CombClusterMemberNotReady
+        eval_time: 26m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: comb, instance: a, member: b}
+            exp_annotations: {summary: "a reports that the data of b is not ready", runbook: "docs/RUNBOOKS.md#a-cluster-is-degraded"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_cluster_problems{job="comb",instance="a",code="weaker_settings"}', values: '0x9 1x29'}
+    alert_rule_test:
+      - {alertname: CombClusterSettingsDiffer, eval_time: 24m, exp_alerts: []}
+      - alertname: CombClusterSettingsDiffer
+        eval_time: 26m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: comb, instance: a, code: weaker_settings}
+            exp_annotations: {summary: "a reports a member with weaker_settings", runbook: "docs/RUNBOOKS.md#a-cluster-is-degraded"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_cluster_version_members{job="comb",instance="a",version="1"}', values: '2x1460'}
+      - {series: 'queen_cluster_version_members{job="comb",instance="a",version="2"}', values: '_x10 1x1450'}
+    alert_rule_test:
+      - {alertname: CombClusterVersionsDiffer, eval_time: 1449m, exp_alerts: []}
+      - alertname: CombClusterVersionsDiffer
+        eval_time: 1451m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: comb, instance: a}
+            exp_annotations: {summary: "a reports members with different releases", runbook: "docs/RUNBOOKS.md#a-cluster-is-degraded"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_cluster_repaired_files_total{job="comb",instance="a"}', values: '0x9 1x29'}
+    alert_rule_test:
+      - {alertname: CombClusterFileRepaired, eval_time: 9m, exp_alerts: []}
+      - alertname: CombClusterFileRepaired
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: comb, instance: a}
+            exp_annotations: {summary: "a replaced a corrupt file; check its disk", runbook: "docs/RUNBOOKS.md#a-cluster-is-degraded"}
+
+  - interval: 1m
+    input_series:
       - {series: 'queen_cluster_leader_changes_total{job="comb",instance="a"}', values: '1x14 4x4 12x9'}
     alert_rule_test:
       - {alertname: CombClusterElections, eval_time: 19m, exp_alerts: []}

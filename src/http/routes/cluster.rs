@@ -13,6 +13,7 @@ use crate::format::FORMAT_VERSION;
 use crate::http::App;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{ApiError, Audit, Level, Limit, Placement, Request, Route, Scope};
+use crate::replication::agreement::Profile;
 use crate::replication::{Change, ChangeError, ClusterStatus, Role};
 use crate::service::Error;
 use crate::service::json::{Text, envelope, given, parse};
@@ -99,6 +100,22 @@ struct ClusterView {
     /// The newest data format version that this node reads.
     newest_format_version: u16,
     members: Vec<ClusterMember>,
+    /// Whether any one node can be stopped, as far as this node knows. False on a single node.
+    healthy: bool,
+    problems: Vec<ClusterProblem>,
+}
+
+/// A condition that needs attention.
+#[derive(Serialize, JsonSchema)]
+struct ClusterProblem {
+    /// Its kind, such as `unreachable`, `disk_full` or `weaker_settings`.
+    code: &'static str,
+    /// The peer address of the affected member.
+    member: Option<String>,
+    /// The cause and the remedy.
+    message: String,
+    /// Whether it makes stopping a node unsafe.
+    critical: bool,
 }
 
 /// The leader and its peer address.
@@ -131,6 +148,17 @@ struct ClusterMember {
     reachable: Option<bool>,
     /// The newest data format version that it reads. Only the leader knows it, and only while the member responds.
     newest_format_version: Option<u16>,
+    /// Whether its data is usable and close to the leader's. This and the next three fields are null if it has not
+    /// reported them.
+    ready: Option<bool>,
+    /// Committed entries that it has not applied to its data directory.
+    applied_lag: Option<u64>,
+    /// Free space on its disk.
+    free_bytes: Option<u64>,
+    /// The release that it runs.
+    version: Option<String>,
+    /// Rises with each report that this node receives from it.
+    reports: u64,
 }
 
 impl ClusterView {
@@ -159,6 +187,17 @@ impl ClusterView {
             matched_index: member.matched_index,
             reachable: member.is_reachable,
             newest_format_version: member.format_version,
+            ready: member.is_ready,
+            applied_lag: member.applied_lag,
+            free_bytes: member.free_bytes,
+            version: member.version.clone(),
+            reports: member.heard,
+        });
+        let problems = status.problems.iter().map(|problem| ClusterProblem {
+            code: problem.code,
+            member: problem.member.as_deref().map(str::to_owned),
+            message: problem.message.clone(),
+            critical: problem.is_critical,
         });
         ClusterView {
             enabled: true,
@@ -178,6 +217,8 @@ impl ClusterView {
             format_version: status.format_version,
             newest_format_version: FORMAT_VERSION,
             members: members.collect(),
+            healthy: is_healthy(&status),
+            problems: problems.collect(),
             leader: status
                 .leader
                 .map(|(id, address)| ClusterLeader { id: id.to_string(), address: address.to_string() }),
@@ -196,14 +237,45 @@ pub(crate) fn role_name(role: Role) -> &'static str {
     }
 }
 
+/// Whether any one node can be stopped.
+pub(crate) fn is_healthy(status: &ClusterStatus) -> bool {
+    status.is_current && !status.problems.iter().any(|problem| problem.is_critical)
+}
+
+/// Why this node needs an operator before it can serve clients, and the remedy.
+pub(crate) fn blocked_because(status: &ClusterStatus) -> Option<&str> {
+    let own =
+        status.members.iter().find(|member| Some(member.id) == status.node).map(|member| &member.address);
+    let mut problems = status.problems.iter().filter(|it| it.member.as_ref() == own);
+    let diverged = problems
+        .find(|problem| problem.code == "diverged" && status.leader.is_none())
+        .map(|problem| problem.message.as_str());
+    diverged.or_else(|| {
+        status.weaknesses.iter().any(|name| name == Profile::CLIENT_CERTIFICATES).then_some(
+            "another member requires client certificates and this node does not; use that member, and give all \
+             nodes the same tls.client_ca_file and tls.client_auth",
+        )
+    })
+}
+
 /// Why a node in this state may fail to serve requests, and the remedy.
-pub(crate) fn unavailable_because(status: &ClusterStatus) -> &'static str {
+pub(crate) fn unavailable_because(status: &ClusterStatus) -> &str {
+    if let Some(cause) = blocked_because(status) {
+        return cause;
+    }
     match (status.role, &status.leader) {
         _ if status.node.is_none() => "this node is starting",
-        (Role::Waiting, _) => "this node is not a member of a cluster; add it with `combctl cluster add`",
-        (Role::Removed, _) => "this node was removed from its cluster; use another node",
+        (Role::Waiting, _) => {
+            "this node is not a member of a cluster; add it with `combctl cluster add`, or, if there is no \
+             cluster yet, stop it and run `combctl cluster init`"
+        }
+        (Role::Removed, _) => {
+            "this node was removed from its cluster; use another node. To add it again, restart it with an \
+             empty data directory"
+        }
         (_, None) => "this node knows no leader; check that a majority of the nodes run and reach each other",
         (Role::Leader, _) => "this node is taking over or handing over the leadership",
+        _ if status.snapshot.is_some() => "this node is copying a snapshot from another member",
         _ if !status.is_current => "this node is catching up with the leader",
         _ => "the leader does not accept requests from this node; check the logs of both",
     }

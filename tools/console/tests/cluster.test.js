@@ -4,7 +4,8 @@ import { test } from "node:test";
 import { startTrial } from "./daemon.js";
 import { confirm, page, see, signIn } from "./user.js";
 
-const row = (text = "") => page.getByRole("row").filter({ hasText: text });
+const members = () => page.getByRole("table").filter({ hasText: "Peer address" });
+const row = (text = "") => members().getByRole("row").filter({ hasText: text });
 
 test("the cluster page of a single node says so", async () => {
   await signIn("/cluster");
@@ -20,6 +21,9 @@ test("the cluster page transfers leadership, and shows a lost member and a lost 
   await see("3 of 3");
   assert.match(await row(first.address).innerText(), /Leader/);
   assert.match(await row(second.address).innerText(), /This node.*Voter.*Reachable/s);
+  await row(third.address)
+    .filter({ hasText: /Ready.*B\d+\.\d+\.\d+/s })
+    .waitFor();
 
   await row(third.address).getByRole("button", { name: "Make leader" }).click();
   await confirm("Transfer", "is now the leader");
@@ -30,6 +34,7 @@ test("the cluster page transfers leadership, and shows a lost member and a lost 
   try {
     await row(first.address).getByText("Unreachable").waitFor();
     await see("if one more voter fails");
+    await see("Cause and remedy");
     process.kill(third.process, "SIGKILL");
     await see("This node has no leader");
     await page.reload();

@@ -102,15 +102,24 @@ impl Node {
     }
 }
 
+/// The value of a series, or 0 if it is absent.
+pub async fn metric(api: &Api, series: &str) -> f64 {
+    let page = api.get("/metrics/prometheus").await.text;
+    page.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' ')?.parse().ok()).unwrap_or(0.0)
+}
+
 /// Repeats a check until it returns something.
-pub async fn eventually<T>(mut check: impl AsyncFnMut() -> Option<T>) -> T {
-    let began = Instant::now();
-    loop {
-        if let Some(found) = check().await {
-            return found;
+#[track_caller]
+pub fn eventually<T>(mut check: impl AsyncFnMut() -> Option<T>) -> impl Future<Output = T> {
+    let (began, caller) = (Instant::now(), std::panic::Location::caller());
+    async move {
+        loop {
+            if let Some(found) = check().await {
+                return found;
+            }
+            assert!(began.elapsed() < WAIT_MAX, "the condition at {caller} was not met within {WAIT_MAX:?}");
+            tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        assert!(began.elapsed() < WAIT_MAX, "the condition was not met within {WAIT_MAX:?}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 

@@ -111,6 +111,11 @@ impl Daemon {
         self.flags.lock().unwrap().push(flag.to_owned());
     }
 
+    /// Omits a flag from the next starts.
+    pub fn remove_flag(&self, flag: &str) {
+        self.flags.lock().unwrap().retain(|given| given != flag);
+    }
+
     /// Starts the process again on the same directory and waits until it is ready.
     pub fn restart(&self) {
         assert!(self.child.lock().unwrap_or_else(PoisonError::into_inner).is_none(), "it still runs");

@@ -125,7 +125,7 @@ impl Actor {
     async fn step(&self, operation: &str, step: &str, body: Value) -> Option<Answer> {
         let path = format!("/api/v1/operations/{operation}/{step}");
         let answer = self.desk.lane.api.try_post(&path, &body).await?;
-        assert!(matches!(answer.status.as_u16(), 200 | 409 | 503), "{step} {body}: {answer:?}");
+        assert!(matches!(answer.status.as_u16(), 200 | 409 | 503 | 507), "{step} {body}: {answer:?}");
         Some(answer)
     }
 
@@ -229,7 +229,7 @@ impl Actor {
                     }));
                     let path = format!("/api/v1/contracts/{queue}/{group}");
                     if let Some(answer) = api.try_put(&path, &changed).await {
-                        assert!(matches!(answer.status.as_u16(), 200 | 503), "{answer:?}");
+                        assert!(matches!(answer.status.as_u16(), 200 | 503 | 507), "{answer:?}");
                     }
                 }
                 _ => {

@@ -8,7 +8,7 @@ use crate::http::codec::response::{Reply, json_status, json_value};
 use crate::http::model::archive::ArchiveHealth;
 use crate::http::model::node::{Health, Liveness, LogStatus, RecoveryProgress};
 use crate::http::model::scrub::ScrubHealth;
-use crate::http::routes::cluster::{role_name, unavailable_because};
+use crate::http::routes::cluster::{blocked_because, role_name, unavailable_because};
 use crate::http::routing::{Audit, Level, Limit, Placement, Request, Route, Scope};
 use crate::io::Clock;
 use crate::replication::Role;
@@ -42,6 +42,7 @@ pub(crate) fn phase(app: &App) -> Phase {
         match app.status.phase() {
             // A leadership has ended, and the data directory is about to be reopened. A real failure stops the process.
             Phase::Stopping | Phase::Poisoned => return Phase::Recovering,
+            _ if blocked_because(&status).is_some() => return Phase::Recovering,
             _ if status.role == Role::Leader => {}
             phase if status.is_current && phase.serves() => return phase,
             _ => return Phase::Recovering,

@@ -21,7 +21,7 @@ use crate::http::codec::response::Reply;
 use crate::http::routes::ROUTER;
 use crate::http::routes::cluster::unavailable_because;
 use crate::http::routing::router::{dispatch, find_route};
-use crate::http::routing::{ApiError, Placement, Request};
+use crate::http::routing::{ApiError, Level, Placement, Request};
 use crate::http::server::{Exchange, Listening, Responder, accept, close};
 use crate::http::wire::body::Answer;
 use crate::http::wire::conn::Conn;
@@ -137,8 +137,19 @@ async fn place(gateway: &Gateway, request: &mut Request, conn: &Conn) -> Outcome
     route.inspect(|route| conn.when_closed(route.when_closed));
     let mut targets = gateway.target.subscribe();
     let (deadline, mut pause) = (Instant::now() + HOLD, RETRY_PAUSE.0);
-    while route.is_none_or(|route| route.placement != Placement::AnyNode) {
+    let is_local = route.is_some_and(|route| route.placement == Placement::AnyNode);
+    let is_public = route.is_some_and(|route| route.level == Level::Public);
+    loop {
         let target = targets.borrow_and_update().clone();
+        // The leader cannot check the certificate of another node's client.
+        if !is_public && gateway.lacks_certificates.load(Ordering::Relaxed) {
+            return unavailable(gateway);
+        }
+        // A node that cannot verify tokens lets the leader decide who may read its own state.
+        let needs_token = || !is_public || request.parts.uri.path() == "/auth/me";
+        if is_local && !(gateway.lacks_tokens.load(Ordering::Relaxed) && needs_token()) {
+            break;
+        }
         let retry_at =
             if matches!(target, Target::Unknown) { deadline } else { deadline.min(Instant::now() + pause) };
         pause = RETRY_PAUSE.1.min(2 * pause);
@@ -158,6 +169,7 @@ async fn place(gateway: &Gateway, request: &mut Request, conn: &Conn) -> Outcome
             Target::Remote(_) if Box::pin(is_rejected_unread(request)).await => break,
             Target::Remote(upstream) => {
                 match Box::pin(forward(gateway, request, &upstream, &targets, deadline)).await {
+                    Ok(Some(response)) if is_local && !is_public && response.status().is_success() => break,
                     Ok(Some(response)) => return Outcome::Remote(response),
                     Ok(None) => {}
                     Err(error) => return Outcome::Local(Err(error)),
@@ -168,13 +180,16 @@ async fn place(gateway: &Gateway, request: &mut Request, conn: &Conn) -> Outcome
             biased;
             _ = targets.changed() => {}
             () = sleep_until(retry_at) => if Instant::now() >= deadline {
-                gateway.cluster.meters.no_leader.add_shared(1);
-                let cause = unavailable_because(&gateway.cluster.node.status());
-                return Outcome::Local(Err(ApiError::no_leader(cause)));
+                return unavailable(gateway);
             },
         }
     }
     Outcome::Local(dispatch(request, conn).await)
+}
+
+fn unavailable(gateway: &Gateway) -> Outcome {
+    gateway.cluster.meters.no_leader.add_shared(1);
+    Outcome::Local(Err(ApiError::no_leader(unavailable_because(&gateway.cluster.node.status()))))
 }
 
 /// Whether a large body comes without a valid token. This node then rejects the request itself, so that anonymous clients

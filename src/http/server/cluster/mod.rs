@@ -13,7 +13,7 @@ mod term;
 mod upstream;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use arc_swap::ArcSwap;
 use hyper::StatusCode;
@@ -28,6 +28,7 @@ use crate::cluster::Cluster;
 use crate::cluster::tls::PeerTls;
 use crate::http::App;
 use crate::replication::NodeId;
+use crate::replication::agreement::Profile;
 
 /// The client's address in a forwarded request. It is read only on the peer port.
 static CLIENT: HeaderName = HeaderName::from_static("comb-client");
@@ -53,6 +54,10 @@ pub(crate) struct Gateway {
     target: watch::Sender<Target>,
     /// The client port is closed.
     is_draining: AtomicBool,
+    /// Another member requires tokens, and this node does not.
+    lacks_tokens: AtomicBool,
+    /// The same for client certificates.
+    lacks_certificates: AtomicBool,
 }
 
 impl Gateway {
@@ -63,6 +68,8 @@ impl Gateway {
             app: ArcSwap::new(app),
             target: watch::Sender::new(Target::Unknown),
             is_draining: AtomicBool::new(false),
+            lacks_tokens: AtomicBool::new(false),
+            lacks_certificates: AtomicBool::new(false),
         })
     }
 
@@ -72,6 +79,13 @@ impl Gateway {
 
     pub(crate) fn set_app(&self, app: Arc<App>) {
         self.app.store(app);
+    }
+
+    /// Takes the names of the settings in which this node is weaker than another member.
+    pub(crate) fn set_weaknesses(&self, names: &[String]) {
+        let lacks = |setting| names.iter().any(|name| name == setting);
+        self.lacks_tokens.store(lacks(Profile::TOKENS), Ordering::Relaxed);
+        self.lacks_certificates.store(lacks(Profile::CLIENT_CERTIFICATES), Ordering::Relaxed);
     }
 
     /// Passes requests to the local broker from now on.

@@ -1,5 +1,7 @@
 //! `combctl cluster status`, `add`, `remove` and `transfer`
 
+mod status;
+
 use std::time::{Duration, Instant};
 
 use clap::Subcommand;
@@ -9,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::confirm::{Confirm, Plan};
 use super::input::{duration, name};
-use super::print::{self, Column, count, number, plain, rows, text};
+use super::print::{self, count, number, rows, text};
 use super::{Client, Connection, Route, Session};
 use crate::failure::Failure;
 use crate::output::{Output, warn};
@@ -18,75 +20,23 @@ const POLL: Duration = Duration::from_millis(200);
 /// Minimum time between two progress lines.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
-const SUMMARY: &[Column] = &[
-    ("cluster", "/clusterId", plain),
-    ("state", "/state", plain),
-    ("leader", "/leader/address", plain),
-    ("term", "/term", plain),
-    ("commit index", "/commitIndex", plain),
-    ("format version", "", format_version),
-];
-
-const NODE: &[Column] = &[
-    ("this node", "/address", plain),
-    ("role", "/role", plain),
-    ("applied index", "/appliedIndex", plain),
-    ("snapshot", "/snapshot", snapshot),
-];
-
-const MEMBERS: &[Column] = &[
-    ("ADDRESS", "/address", plain),
-    ("ID", "/id", plain),
-    ("ROLE", "", role),
-    ("REACHABLE", "/reachable", yes_or_no),
-    (">BEHIND", "/behind", plain),
-    (">FORMAT", "/newestFormatVersion", plain),
-];
-
-fn role(member: &Value) -> String {
-    let role = if member["voter"] == true { "voter" } else { "learner" };
-    if member["leader"] == true { "leader" } else { role }.into()
-}
-
-/// The committed version, and the members that keep the cluster from a newer one.
-fn format_version(view: &Value) -> String {
-    let Some(committed) = view["formatVersion"].as_u64() else {
-        return if view["leader"].is_object() { "3; the leader runs 0.2.0" } else { "-" }.into();
-    };
-    let (members, newest) = (rows(&view["members"]), |member: &Value| number(&member["newestFormatVersion"]));
-    let target = members.iter().map(newest).fold(committed, u64::max);
-    let older: Vec<&str> =
-        members.iter().filter(|it| newest(it) < target).map(|it| text(&it["address"])).collect();
-    match target > committed && !older.is_empty() {
-        true => format!("{committed}; version {target} waits for {}", older.join(", ")),
-        false => committed.to_string(),
-    }
-}
-
-fn yes_or_no(value: &Value) -> String {
-    value.as_bool().map_or("-", |value| if value { "yes" } else { "no" }).into()
-}
-
-fn snapshot(value: &Value) -> String {
-    match value.is_null() {
-        true => "-".into(),
-        false => format!("{} of {}", print::size(&value["receivedBytes"]), print::size(&value["totalBytes"])),
-    }
-}
-
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Show the leader and the members.
+    /// Show the members and their problems, and whether any one node can be stopped now.
     ///
-    /// BEHIND is the number of committed log entries that a member lacks. FORMAT is the newest data format
-    /// version that it reads; the cluster commits a version when all members read it. Without a leader, the command
-    /// shows what the node at --url knows.
+    /// BEHIND is the number of committed log entries that a member lacks, and UNAPPLIED the number that are not in its
+    /// data directory yet. READY means that its data is usable. FORMAT is the newest data format version that it reads;
+    /// the cluster commits a version when all members read it. Without a leader, the command shows what the node at
+    /// --url knows.
     #[command(after_help = "\
-Exit status: 0 healthy, 1 degraded or without a leader, 2 not a cluster, 5 unreachable.")]
+Exit status: 0 healthy, possibly with warnings, 1 degraded or without a leader, 2 not a cluster, 5 unreachable.")]
     Status {
         /// Wait up to this long for the cluster to become healthy.
         #[arg(long, value_name = "DURATION", value_parser = duration)]
         wait: Option<Duration>,
+        /// Treat these problems as warnings: during a rolling change of settings, or with one or two nodes.
+        #[arg(long, value_name = "PROBLEM", value_delimiter = ',', value_parser = ["weaker_settings", "too_few_voters"])]
+        allow: Vec<String>,
     },
     /// Add a node, and wait until it has caught up and votes.
     ///
@@ -127,7 +77,7 @@ impl Command {
     pub(crate) fn run(&self, connection: &Connection, output: Output) -> Result<bool, Failure> {
         let session = &Session::new(connection, output)?;
         match self {
-            Command::Status { wait } => status(session, wait.unwrap_or_default()),
+            Command::Status { wait, allow } => status::run(session, wait.unwrap_or_default(), allow),
             Command::Add { address, wait } => add(session, address, *wait),
             Command::Remove { member, confirm } => remove(session, member, *confirm),
             Command::Transfer { member } => transfer(session, member.as_deref()),
@@ -154,9 +104,13 @@ fn from_leader(client: &Client) -> Result<Value, Failure> {
 
 /// The leader's view before a change. Fails early if the node at `--url` is not a member.
 fn before_change(client: &Client) -> Result<Value, Failure> {
-    if matches!(text(&local(client)?["role"]), "waiting" | "removed") {
+    let node = local(client)?;
+    if node["nodeId"].is_string() && matches!(text(&node["role"]), "waiting" | "removed") {
         let url = &client.url;
-        return Err(Failure::Plain(format!("{url} is not a member of a cluster; set --url to a member")));
+        return Err(Failure::Plain(format!(
+            "{url} is not a member of a cluster; set --url to a member. If there is no cluster yet, stop one \
+             node, run `combctl cluster init` for it, and start it again"
+        )));
     }
     from_leader(client)
 }
@@ -189,52 +143,13 @@ fn tolerance(voters: usize) -> String {
     format!("{} and tolerates {}", count(voters as u64, "voter"), count(failures as u64, "failure"))
 }
 
-/// The leader's view if there is one, with `state`, each member's `behind`, and the local view as `node`.
-fn report(client: &Client) -> Result<Value, Failure> {
-    let node = local(client)?;
-    let leader = match node["leader"].is_object().then(|| from_leader(client)).transpose() {
-        Err(Failure::Unavailable(_)) => None,
-        other => other?,
-    };
-    let is_well = |member: &Value| member["voter"] == true && member["reachable"] != false;
-    let state = match (text(&node["role"]), &leader) {
-        ("waiting", _) => "waiting to be added",
-        ("removed", _) => "removed",
-        (_, None) => "no leader",
-        (_, Some(view)) if node["current"] == true && rows(&view["members"]).iter().all(is_well) => "healthy",
-        _ => "degraded",
-    };
-    let mut report = leader.unwrap_or_else(|| node.clone());
-    let commit = number(&report["commitIndex"]);
-    for member in report["members"].as_array_mut().into_iter().flatten() {
-        member["behind"] = member["matchedIndex"].as_u64().map(|index| commit.saturating_sub(index)).into();
-    }
-    (report["state"], report["node"]) = (state.into(), node);
-    Ok(report)
-}
-
-fn status(Session { client, output }: &Session, wait: Duration) -> Result<bool, Failure> {
-    let began = Instant::now();
-    let report = loop {
-        match report(client) {
-            Ok(report) if report["state"] == "healthy" => break report,
-            Ok(_) | Err(Failure::Unavailable(_)) if began.elapsed() < wait => std::thread::sleep(POLL),
-            other => break other?,
-        }
-    };
-    let parts = [
-        print::summary(SUMMARY, &report),
-        print::table(MEMBERS, rows(&report["members"])),
-        print::summary(NODE, &report["node"]),
-    ];
-    print::result(*output, &report, &parts)?;
-    Ok(report["state"] == "healthy")
-}
-
 fn add(Session { client, output }: &Session, address: &str, wait: Duration) -> Result<bool, Failure> {
-    if find(&before_change(client)?, address).is_none() {
-        request_addition(client, address)?;
-    }
+    let before = before_change(client)?;
+    let after =
+        if find(&before, address).is_some() { before.clone() } else { request_addition(client, address)? };
+    // The node joins under its own `cluster.address`, which may be another name for the same host.
+    let added = rows(&after["members"]).iter().find(|member| find(&before, text(&member["id"])).is_none());
+    let address = find(&after, address).or(added).map_or(address, |member| text(&member["address"]));
     let (began, mut printed) = (Instant::now(), Instant::now());
     loop {
         let is_late = began.elapsed() >= wait;

@@ -11,7 +11,9 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use testkit::cluster::{Authority, Node};
 use testkit::desk::{Desk, text};
+use testkit::fixtures::children;
 use testkit::{Daemon, SMALL_FILES, combd_path};
 
 use crate::ctl::{Said, ctl_still};
@@ -106,6 +108,13 @@ fn a_trial_keeps_its_data_and_survives_the_loss_of_its_leader() {
     assert!(run(home, &trial.on(2, "peek orders"), 0).out.contains("4711"));
     kill_process(trial.pid(0), Signal::KILL).unwrap();
     run(home, &trial.on(1, "cluster status --wait 2m"), 0);
+
+    // The command starts before the leader has noticed that its follower is gone.
+    run(home, &trial.on(1, &format!("cluster transfer {}", trial.address(1))), 0);
+    run(home, &trial.on(1, "cluster status --wait 2m"), 0);
+    kill_process(trial.pid(2), Signal::KILL).unwrap();
+    let status = run(home, &trial.on(1, "cluster status --json"), 1).json();
+    assert_eq!(status["problems"][0]["critical"], true, "{status}");
 }
 
 #[test]
@@ -114,7 +123,8 @@ fn members_are_transferred_to_removed_and_added() {
     let home = home.path();
     let trial = Trial::start(home);
     let (second, third) = (trial.address(1), trial.address(2));
-    let status = || run(home, &trial.on(0, "cluster status --wait 2m --json"), 0).json();
+    let status =
+        || run(home, &trial.on(0, "cluster status --wait 2m --allow too_few_voters --json"), 0).json();
     for _ in 0..2 {
         assert!(run(home, &trial.on(2, &format!("cluster transfer {second}")), 0).out.contains(second));
         assert_eq!(status()["leader"]["address"], second);
@@ -128,6 +138,7 @@ fn members_are_transferred_to_removed_and_added() {
     assert_eq!(status()["members"].as_array().unwrap().len(), 3);
     run(home, &format!("{remove} --yes"), 0);
     assert_eq!(status()["members"].as_array().unwrap().len(), 2);
+    assert!(run(home, &trial.on(0, "cluster status"), 1).out.contains("problem: "));
 
     // The trial restarts the node, which then waits to be added.
     kill_process(trial.pid(2), Signal::KILL).unwrap();
@@ -171,6 +182,35 @@ async fn a_converted_directory_refuses_writes_and_its_copies_are_single_nodes() 
             run(home, &format!("peek {} --url {}", desk.lane.queue, single.url()), 0).out.contains("order-1")
         );
     }
+}
+
+#[tokio::test]
+async fn init_works_after_an_early_start_and_after_the_only_member_lost_its_raft_log() {
+    let node = Node::new(&Authority::default(), &[]);
+    let (home, data, url) = (node.certificates.path(), node.daemon.data(), node.daemon.url());
+    let init = format!("--data {} cluster init --address {}", data.display(), node.address);
+    node.daemon.launch();
+    node.wait_for(|status| status["nodeId"].is_string()).await;
+    assert!(run(home, &format!("cluster status --url {url}"), 1).out.contains("cluster init"));
+    fails(home, &format!("cluster add {} --url {url}", node.address), 2, "cluster init");
+    fails(home, &init, 2, "stop the daemon first");
+    node.daemon.kill();
+    run(home, &init, 0);
+    fails(home, &format!("{init} --dry-run"), 2, "already belongs to a cluster");
+    node.rejoin().await;
+    run(home, &format!("push orders 4711 --url {url}"), 0);
+
+    node.daemon.terminate(Duration::from_secs(40));
+    for file in children(&data.join("raft")).iter().filter(|path| path.is_file()) {
+        fs::write(file, [0xa5; 8192]).unwrap();
+    }
+    node.daemon.launch();
+    node.wait_for(|status| status["nodeId"].is_string()).await;
+    node.daemon.kill();
+    fails(home, &init, 2, "lost its Raft log");
+    run(home, &format!("{init} --yes"), 0);
+    node.rejoin().await;
+    assert!(run(home, &format!("peek orders --url {url}"), 0).out.contains("4711"));
 }
 
 #[test]

@@ -93,6 +93,7 @@ export interface Summary extends Counted {
     memoryBytes: number;
     cpuPercent: number | null;
     corruptReads: number;
+    clusterProblems?: string[];
     doubleEffects: number;
   } | null;
 }

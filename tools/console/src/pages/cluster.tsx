@@ -17,6 +17,18 @@ interface Member {
   leader: boolean;
   matchedIndex: number | null;
   reachable: boolean | null;
+  // A leader that runs 0.2.0 omits the rest.
+  ready?: boolean | null;
+  appliedLag?: number | null;
+  freeBytes?: number | null;
+  version?: string | null;
+}
+
+interface Problem {
+  code: string;
+  member: string | null;
+  message: string;
+  critical: boolean;
 }
 
 interface Status {
@@ -33,6 +45,8 @@ interface Status {
   current: boolean;
   snapshot: { receivedBytes: number; totalBytes: number } | null;
   members: Member[];
+  healthy?: boolean;
+  problems?: Problem[];
 }
 
 interface Views {
@@ -94,10 +108,18 @@ function Members({ node, leader }: Views) {
         ),
     },
     {
-      title: "Entries behind",
+      title: "Data",
+      cell: ({ ready }) =>
+        ready == null ? DASH : <Badge tone={ready ? "good" : "bad"}>{ready ? "Ready" : "Not ready"}</Badge>,
+    },
+    {
+      title: "Behind",
       right: true,
       cell: (row) => count(row.matchedIndex === null ? null : Math.max(0, commitIndex - row.matchedIndex)),
     },
+    { title: "Unapplied", right: true, cell: (row) => count(row.appliedLag) },
+    { title: "Free disk", right: true, cell: (row) => bytes(row.freeBytes) },
+    { title: "Version", cell: (row) => <Text value={row.version} /> },
   ];
   const action: Column<Member> = {
     title: "Action",
@@ -105,6 +127,7 @@ function Members({ node, leader }: Views) {
     cell: (row) =>
       row.voter &&
       row.reachable &&
+      row.ready !== false &&
       !row.leader && (
         <Action label="Make leader">
           <Transfer member={row} />
@@ -132,12 +155,27 @@ function problem({ node, leader }: Views, spare: number): string | undefined {
   return node.current ? undefined : "This node is catching up.";
 }
 
+/** The problems that either node knows of, with the critical ones first. */
+function problemsOf({ node, leader }: Views): Problem[] {
+  const known = leader?.problems ?? [];
+  const isNew = (own: Problem) => !known.some(({ code, member }) => code === own.code && member === own.member);
+  return [...known, ...(node.problems ?? []).filter(isNew)].sort((a, b) => Number(b.critical) - Number(a.critical));
+}
+
+const PROBLEM_COLUMNS: Column<Problem>[] = [
+  { title: "Problem", cell: (row) => <Badge tone={row.critical ? "bad" : "warn"}>{words(row.code)}</Badge> },
+  { title: "Cause and remedy", cell: (row) => <Text value={row.message} /> },
+];
+
 function Details({ node, leader }: Views) {
   const view = leader ?? node;
   const voters = view.members.filter((member) => member.voter);
   const reachable = voters.filter((member) => member.reachable).length;
-  const spare = reachable - (Math.floor(voters.length / 2) + 1);
+  const usable = voters.filter((member) => member.reachable && member.ready !== false).length;
+  const spare = usable - (Math.floor(voters.length / 2) + 1);
   const text = problem({ node, leader }, spare);
+  const problems = problemsOf({ node, leader });
+  const isSafe = !text && node.healthy && leader?.healthy !== false;
   return (
     <>
       {text && (
@@ -147,6 +185,11 @@ function Details({ node, leader }: Views) {
       )}
       <div class="stats">
         <Stat
+          label="Safe to stop a node"
+          value={isSafe ? (leader?.healthy ? "Yes" : "Unknown") : "No"}
+          note={plural(problems.length, "known problem")}
+        />
+        <Stat
           label="Reachable voters"
           value={leader ? `${reachable} of ${voters.length}` : DASH}
           note={leader && `tolerates ${plural(Math.max(0, spare), "more failure")}`}
@@ -154,6 +197,11 @@ function Details({ node, leader }: Views) {
         <Stat label="Term" value={count(view.term)} note="increases with each election" />
         <Stat label="Commit index" value={count(view.commitIndex)} note="entries stored by a majority" />
       </div>
+      {problems.length > 0 && (
+        <Card title="Problems">
+          <Table rows={problems} columns={PROBLEM_COLUMNS} id={(row) => row.message} empty={null} />
+        </Card>
+      )}
       <Members node={node} leader={leader} />
       <Card title="This node">
         <Facts

@@ -97,6 +97,7 @@ function nodeItems({ node }: Summary, health?: Health, memory?: Memory): Item[] 
   const add = (label: string, text: string, action = "Inspect storage", href = "/storage") =>
     items.push({ tone: "bad", label, text, action, href });
   if (health && health.phase !== "ready") add("Not ready", "The daemon is not storing new messages");
+  for (const text of node?.clusterProblems ?? []) add("Cluster", text, "Inspect cluster", "/cluster");
   const problem = node && memory && memoryProblem(memory);
   if (problem) items.push({ ...problem, action: "Inspect memory", href: "/storage" });
   if (node?.doubleEffects)

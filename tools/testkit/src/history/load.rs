@@ -124,7 +124,7 @@ impl Client {
             Some(answer) if answer.status.is_success() => Some(answer),
             other => {
                 let is_expected = match self.is_in_cluster {
-                    true => other.as_ref().is_none_or(|answer| answer.status == 503),
+                    true => other.as_ref().is_none_or(|answer| matches!(answer.status.as_u16(), 503 | 507)),
                     false => self.ending.load(Ordering::SeqCst),
                 };
                 assert!(is_expected, "{path}: {other:?}");

@@ -5,12 +5,63 @@ use std::collections::BTreeMap;
 use super::page::{Page, by};
 use crate::cluster::Cluster;
 use crate::format::FORMAT_VERSION;
-use crate::http::routes::cluster::role_name;
-use crate::replication::{MemberStatus, Role};
+use crate::http::routes::cluster::{is_healthy, role_name};
+use crate::replication::{ClusterStatus, MemberStatus, Problem, Role};
+
+fn flag(is: bool) -> f64 {
+    f64::from(u8::from(is))
+}
+
+/// One value for each address, which two members share while one replaces the other.
+fn per_member<T>(status: &ClusterStatus, value: fn(&MemberStatus) -> Option<T>) -> BTreeMap<&str, T> {
+    status.members.iter().filter_map(|member| Some((&*member.address, value(member)?))).collect()
+}
+
+fn write_health(page: &mut Page, status: &ClusterStatus) {
+    page.gauge("queen_cluster_healthy", "Whether any one node can be stopped.", flag(is_healthy(status)));
+    let count = |code| status.problems.iter().filter(|problem| problem.code == code).count() as f64;
+    let problems = Problem::CODES.iter().map(|code| (*code, count(*code)));
+    page.gauges("queen_cluster_problems", "Problems that this node knows of.", by("code", problems));
+    page.gauges(
+        "queen_cluster_member_ready",
+        "Whether each member's data is usable and close to the leader's.",
+        by("member", per_member(status, |member| member.is_ready.map(flag))),
+    );
+    page.gauges(
+        "queen_cluster_member_applied_lag_entries",
+        "Committed entries that each member has not applied.",
+        by("member", per_member(status, |member| Some(member.applied_lag? as f64))),
+    );
+    page.gauges(
+        "queen_cluster_member_free_bytes",
+        "Free space on each member's disk.",
+        by("member", per_member(status, |member| Some(member.free_bytes? as f64))),
+    );
+    let mut versions: BTreeMap<&str, f64> = BTreeMap::new();
+    for version in status.members.iter().filter_map(|member| member.version.as_deref()) {
+        *versions.entry(version).or_default() += 1.0;
+    }
+    page.gauges("queen_cluster_version_members", "Members that run each release.", by("version", versions));
+    page.counter(
+        "queen_cluster_repaired_files",
+        "Corrupt files that this node replaced.",
+        status.repaired_files,
+    );
+    page.counter(
+        "queen_cluster_fetched_bytes",
+        "Bytes that this node fetched for snapshots and repairs.",
+        status.fetched_bytes,
+    );
+    page.counter(
+        "queen_cluster_snapshots_started",
+        "Snapshots that this node began to fetch.",
+        status.snapshots_started,
+    );
+}
 
 pub(super) fn write(page: &mut Page, cluster: &Cluster) {
     let (status, meters) = (cluster.node.status(), &cluster.meters);
-    let flag = |is: bool| f64::from(u8::from(is));
+    write_health(page, &status);
     let roles = [Role::Waiting, Role::Learner, Role::Follower, Role::Candidate, Role::Leader, Role::Removed];
     let roles = roles.map(|role| (role_name(role), flag(role == status.role)));
     page.gauges("queen_cluster_role", "1 for the role that this node has.", by("role", roles));
@@ -38,14 +89,10 @@ pub(super) fn write(page: &mut Page, cluster: &Cluster) {
         by("kind", versions.into_iter().filter_map(|(kind, version)| Some((kind, f64::from(version?))))),
     );
     if status.role == Role::Leader {
-        // While a member is being replaced, two have the same address.
-        let versions: BTreeMap<&str, f64> = (status.members.iter())
-            .filter_map(|member| Some((&*member.address, f64::from(member.format_version?))))
-            .collect();
         page.gauges(
             "queen_cluster_member_format_version",
             "The newest data format version that each reachable member reads.",
-            by("member", versions),
+            by("member", per_member(&status, |member| member.format_version.map(f64::from))),
         );
         page.gauge(
             "queen_cluster_unreachable_members",

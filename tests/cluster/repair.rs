@@ -1,0 +1,61 @@
+//! Corruption that the scrub finds.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt as _;
+
+use serde_json::json;
+
+use super::*;
+
+const SEGMENT: &str = "segments/0000000000000001.seg";
+/// Inside the first payload.
+const POSITION: usize = 100_000;
+const SCRUB: &str = "--log-scrub-interval-seconds=1";
+
+/// Fills the first segment on every node.
+async fn fill(cluster: &Cluster) {
+    let leader = cluster.leader().await;
+    for _ in 0..8 {
+        leader.api().push_items(json!([{"queue": "large", "payload": "x".repeat(200_000)}])).await;
+    }
+    let committed = leader.status().await["commitIndex"].as_u64();
+    for node in &cluster.nodes {
+        node.wait_for(|status| status["appliedIndex"].as_u64() >= committed).await;
+    }
+}
+
+fn is_intact(node: &Node) -> bool {
+    fs::read(node.daemon.data().join(SEGMENT)).unwrap()[POSITION] == b'x'
+}
+
+fn flip_bit(node: &Node) {
+    assert!(is_intact(node));
+    let file = File::options().write(true).open(node.daemon.data().join(SEGMENT)).unwrap();
+    file.write_all_at(b"y", POSITION as u64).unwrap();
+}
+
+async fn wait_for_repair(cluster: &Cluster) {
+    for node in &cluster.nodes {
+        eventually(async || is_intact(node).then_some(())).await;
+        node.wait_for(|status| status["healthy"] == true).await;
+    }
+}
+
+#[tokio::test]
+async fn corruption_on_a_follower_is_reported_until_the_only_intact_copy_returns() {
+    let cluster = start(3, &[SCRUB]).await;
+    fill(&cluster).await;
+    let [leader, follower, intact] = cluster.roles().await;
+    intact.daemon.kill();
+    [leader, follower].into_iter().for_each(flip_bit);
+    let api = leader.api();
+    eventually(async || {
+        (metric(&api, r#"queen_cluster_problems{code="corrupt"}"#).await == 2.0).then_some(())
+    })
+    .await;
+    lane(follower).push(&["meanwhile"]).await;
+    intact.rejoin().await;
+    wait_for_repair(&cluster).await;
+    assert_eq!(metric(&follower.api(), "queen_cluster_repaired_files_total").await, 1.0);
+    assert_eq!(metric(&follower.api(), "queen_cluster_snapshots_started_total").await, 1.0);
+}
