@@ -47,11 +47,18 @@ def table(results: Json) -> str:
     failovers = report["failovers"]
     kinds = {title: [one for one in failovers if one["fault"] == name] for name, title in FAULTS.items()}
     rows = [row(title, some) for title, some in {**kinds, "**all**": failovers}.items() if some]
-    settings = flags({"failovers": len(failovers), "nodes": report["nodes"], "seed": report["seed"]})
+    others = report.get("storage_faults", [])
+    repair = max((one.get("repair_bytes", 0) for one in others), default=0)
+    storage = (
+        f"\nIt included {len(others)} faults of the storage, with the data on tmpfs. Repairing a bit in a segment of "
+        f"1 MiB fetched at most {repair / 2**20:.2f} MiB."
+    )
+    settings = flags({"failovers": len(failovers) + len(others), "nodes": report["nodes"], "seed": report["seed"]})
     return (
         f"{markdown(['fault of the leader', 'failovers', 'p50, s', 'p99, s', 'maximum, s'], rows)}\n\n"
         f"The run found no violation in {report['messages']:,} confirmed messages, {report['effects']:,} effects and "
-        f"{report['lock_grants']:,} lock grants. Times that it also killed all nodes: {report['full_restarts']}.\n\n"
+        f"{report['lock_grants']:,} lock grants. Times that it also killed all nodes: {report['full_restarts']}."
+        f"{storage if others else ''}\n\n"
         f"`benches/failover.py {' '.join(settings)}`. {caption(results['build'])}"
     )
 
@@ -64,7 +71,7 @@ def publish(check: bool = False) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--failovers", type=positive(int), default=200, help="number of failovers (%(default)s)")
+    parser.add_argument("--failovers", type=positive(int), default=200, help="number of faults (%(default)s)")
     parser.add_argument("--nodes", type=int, choices=(3, 5), default=3)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--combfault", type=Path, metavar="FILE", help="the test program, if it is not in --bin")
@@ -73,7 +80,7 @@ def main() -> None:
     options = parser.parse_args()
     program = options.combfault or options.bin / "combfault"
     if not program.is_file():
-        sys.exit(f"{program} does not exist; run `cargo build --release --workspace` or pass --combfault")
+        sys.exit(f"{program} does not exist; run `cargo build --profile dist --workspace` or pass --combfault")
     build = provenance(options, published=options.out is None)
     settings = {name: getattr(options, name) for name in ("bin", "data", "failovers", "nodes", "seed")}
     ended = subprocess.run([program.absolute(), *flags(settings)], stdout=subprocess.PIPE, check=False)

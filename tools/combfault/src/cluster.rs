@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -23,9 +23,13 @@ pub(crate) const PEER_PORT: u16 = 6732;
 /// Maximum time for the cluster to recover from a fault.
 pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Small files, so that a light load rolls segments and writes checkpoints. Timeouts are the defaults.
+pub(crate) const SEGMENT_BYTES: usize = 1 << 20;
+pub(crate) const RESERVE_BYTES: usize = 8 << 20;
+
+/// Small files, so that a light load rolls segments and writes checkpoints, and a frequent scrub. Timeouts are the defaults.
 const LOG_SETTINGS: &str = "[log]
-segment_bytes = 1048576
+scrub_interval_seconds = 1
+scrub_bytes_per_second = 67108864
 cursor_file_bytes = 262144
 checkpoint_cursor_bytes = 1048576
 checkpoint_message_bytes = 4194304
@@ -41,32 +45,36 @@ pub(crate) struct Leader {
 }
 
 pub(crate) struct Cluster {
-    /// The directory of the programs that are started from now on.
+    /// The directory of `combctl`.
     pub(crate) bin: PathBuf,
+    /// The directory of each node's `combd`, from its next start on.
+    pub(crate) programs: Vec<PathBuf>,
     home: PathBuf,
     processes: Vec<Option<Child>>,
     pub(crate) nodes: Vec<Api>,
 }
 
 impl Cluster {
-    pub(crate) fn create(bin: &Path, home: &Path, size: usize, retained_bytes: u64) -> Cluster {
+    pub(crate) async fn create(bin: &Path, home: &Path, size: usize, retained_bytes: u64) -> Cluster {
         network::create(size);
         let api =
             |node| Api::of(Arc::new(Daemon::elsewhere(SocketAddr::from((address(node), HTTP_PORT)), home)));
         let mut cluster = Cluster {
             bin: bin.to_owned(),
+            programs: vec![bin.to_owned(); size],
             home: home.to_owned(),
             processes: (0..size).map(|_| None).collect(),
             nodes: (0..size).map(api).collect(),
         };
         let certificates = home.join("certificates");
         for node in 0..size {
-            let (host, data) = (address(node).to_string(), cluster.path(node, ""));
+            let (host, data) = (address(node).to_string(), cluster.data(node));
             execute(cluster.combctl("certificates").arg(&certificates).arg(&host), "");
             let [ca, cert, key] =
                 ["ca.pem", "cert.pem", "key.pem"].map(|name| certificates.join(&host).join(name));
             let settings = format!(
-                "data = {data:?}\nbind = \"{host}\"\nport = {HTTP_PORT}\n{LOG_SETTINGS}\n[cluster]\n\
+                "data = {data:?}\nbind = \"{host}\"\nport = {HTTP_PORT}\n{LOG_SETTINGS}\n\
+                 segment_bytes = {SEGMENT_BYTES}\nreserve_bytes = {RESERVE_BYTES}\n[cluster]\n\
                  address = \"{host}:{PEER_PORT}\"\nretained_bytes = {retained_bytes}\n\
                  ca_file = {ca:?}\ncert_file = {cert:?}\nkey_file = {key:?}\n"
             );
@@ -75,7 +83,7 @@ impl Cluster {
         execute(cluster.combctl("init").arg("--config").arg(cluster.path(0, "toml")), "");
         (0..size).for_each(|node| cluster.start(node));
         let url = format!("--url={}", cluster.nodes[0].daemon.url());
-        execute(cluster.combctl("status").args([&url, "--wait=1m"]), "");
+        eventually(async || cluster.nodes[0].try_get("/health").await.filter(|it| it.status == 200)).await;
         for node in 1..size {
             execute(
                 cluster.combctl("add").args([&url, "--wait=1m", &format!("{}:{PEER_PORT}", address(node))]),
@@ -91,7 +99,19 @@ impl Cluster {
         command
     }
 
-    /// A node's data directory, or a file beside it.
+    /// Runs `combctl cluster status` against a node.
+    pub(crate) fn status(&self, node: usize, wait: Duration) -> Output {
+        let mut command = self.combctl("status");
+        command.arg(format!("--url={}", self.nodes[node].daemon.url()));
+        command.args((!wait.is_zero()).then(|| format!("--wait={}s", wait.as_secs())));
+        command.output().unwrap()
+    }
+
+    pub(crate) fn data(&self, node: usize) -> PathBuf {
+        self.home.join(name(node)).join("data")
+    }
+
+    /// A node's log or configuration file.
     pub(crate) fn path(&self, node: usize, extension: &str) -> PathBuf {
         self.home.join(name(node)).with_extension(extension)
     }
@@ -108,7 +128,7 @@ impl Cluster {
 
     pub(crate) fn start(&mut self, node: usize) {
         let mut command = network::command_in(node);
-        command.arg(self.bin.join("combd")).arg("--config").arg(self.path(node, "toml"));
+        command.arg(self.programs[node].join("combd")).arg("--config").arg(self.path(node, "toml"));
         command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
         command.stdin(Stdio::null()).stdout(self.log(node)).stderr(self.log(node));
         // The kernel would resume a paused node if the caller's process group were orphaned.
@@ -138,7 +158,7 @@ impl Cluster {
     }
 
     pub(crate) fn wipe(&self, node: usize) {
-        fs::remove_dir_all(self.path(node, "")).unwrap();
+        fs::remove_dir_all(self.data(node)).unwrap();
     }
 
     /// Fails if a daemon has exited by itself.
@@ -156,9 +176,7 @@ impl Cluster {
             self.check_processes();
             let mut states = Vec::new();
             for api in &self.nodes {
-                let response =
-                    api.try_get("/api/v1/raft/status").await.filter(|response| response.status == 200);
-                states.push(response.map(|response| response.json()).unwrap_or_default());
+                states.push(view(api).await);
             }
             if let Some(leader) = healthy_leader(&states) {
                 return leader;
@@ -168,7 +186,7 @@ impl Cluster {
                 "the cluster did not recover: {:#}",
                 Value::from(states)
             );
-            tokio::time::sleep(Duration::from_millis(100)).await;
+            tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 
@@ -177,9 +195,14 @@ impl Cluster {
         (0..self.nodes.len()).for_each(|node| self.kill(node));
         for node in 0..self.nodes.len() {
             let mut command = Command::new(self.bin.join("combctl"));
-            execute(command.env_clear().arg("--data").arg(self.path(node, "")).arg("verify"), "");
+            execute(command.env_clear().arg("--data").arg(self.data(node)).arg("verify"), "");
         }
     }
+}
+
+/// A node's view of the cluster; null if it does not respond.
+pub(crate) async fn view(api: &Api) -> Value {
+    api.try_get("/api/v1/raft/status").await.map(|response| response.json()).unwrap_or_default()
 }
 
 fn healthy_leader(states: &[Value]) -> Option<Leader> {
@@ -189,6 +212,7 @@ fn healthy_leader(states: &[Value]) -> Option<Leader> {
         let is_member = |member: &Value| member["id"] == state["nodeId"] && member["voter"] == true;
         state["term"] == term
             && state["current"] == true
+            && state["healthy"] != false
             && state["role"] != "learner"
             && members.iter().any(is_member)
     };

@@ -1,4 +1,4 @@
-//! The faults. Each makes the leader unable to lead, and leaves a majority that can elect another.
+//! The faults. Those up to `Wipe` disable the leader, and leave a majority that can elect another. `storage` has the rest.
 
 use clap::ValueEnum;
 use rustix::process::Signal;
@@ -22,6 +22,16 @@ pub(crate) enum Fault {
     BlockOutbound,
     /// SIGKILL, and a restart with an empty directory.
     Wipe,
+    /// A bit is flipped in a segment on two nodes.
+    FlipBits,
+    /// The same in different segments, and a third node loses its disk.
+    FlipBitsAndWipe,
+    /// A follower's disk fills up.
+    FullFollower,
+    /// The leader's disk fills up.
+    FullLeader,
+    /// A follower loses its disk, and copies the data during heavy writes.
+    RejoinUnderLoad,
 }
 
 impl Fault {
@@ -39,6 +49,7 @@ impl Fault {
             Fault::DropIncoming => (Some(""), None),
             Fault::BlockInbound => (Some(to_port.as_str()), Some(from_port.as_str())),
             Fault::BlockOutbound => (Some(from_port.as_str()), Some(to_port.as_str())),
+            _ => unreachable!("{self:?} is a fault of the storage"),
         };
         network::block(node, survivors, Filter { incoming, outgoing });
     }
@@ -51,9 +62,7 @@ impl Fault {
                 cluster.start(node);
             }
             Fault::Pause => cluster.signal(node, Signal::CONT),
-            Fault::Isolate | Fault::DropIncoming | Fault::BlockInbound | Fault::BlockOutbound => {
-                network::unblock(node)
-            }
+            _ => network::unblock(node),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Forces failovers in a cluster of real daemons, and checks what its clients saw.
+//! Injects faults into a cluster of real daemons, and checks what its clients saw.
 //!
 //! The program runs itself again in new network, mount and process namespaces. Its nodes, links and firewall rules exist
 //! only there, so the kernel removes them however it ends. A violation is a panic of the inner process.
@@ -7,9 +7,12 @@
 
 mod clients;
 mod cluster;
+mod disk;
 mod fault;
+mod gate;
 mod network;
 mod run;
+mod storage;
 mod upgrade;
 
 use std::io::Read as _;
@@ -17,13 +20,13 @@ use std::path::PathBuf;
 use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
-use clap::Parser;
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
+use clap::{Parser, ValueEnum as _};
 use tokio::signal::unix::{SignalKind, signal};
 
 use fault::Fault;
 
-/// Forces failovers in a local cluster, and checks that no confirmed write, lease, effect or fence is violated.
+/// Injects faults into a local cluster, and checks that no confirmed write, lease, effect or fence is violated.
 ///
 /// Needs unshare, mount, ip and nft, and root or unprivileged user namespaces. Prints progress on standard error and a
 /// JSON report on standard output. After a failure, the nodes' logs and data are kept.
@@ -36,13 +39,13 @@ struct Args {
     /// Instead of forcing failovers, upgrade three nodes one by one from the combd and combctl in this directory.
     #[arg(long, value_name = "DIR", conflicts_with_all = ["failovers", "nodes", "faults"])]
     upgrade_from: Option<PathBuf>,
-    /// Number of failovers.
-    #[arg(long, default_value_t = 14, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    /// Number of faults. The default runs each kind once.
+    #[arg(long, default_value_t = Fault::value_variants().len() as u32, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     failovers: u32,
     /// Number of nodes. With five, a fault hits the leader and, half of the time, a follower.
     #[arg(long, default_value = "3", value_parser = PossibleValuesParser::new(["3", "5"]).try_map(|text| text.parse::<usize>()))]
     nodes: usize,
-    /// The faults to use in turn [default: all]
+    /// The faults to use in turn. If one fills a disk, the data is on tmpfs [default: all]
     #[arg(long, value_delimiter = ',')]
     faults: Vec<Fault>,
     /// Seed of the random choices. It does not fix the timing.

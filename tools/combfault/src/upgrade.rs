@@ -6,15 +6,16 @@ use std::path::{Path, PathBuf};
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use testkit::api::Api;
 use testkit::chance::Chance;
 use testkit::cluster::eventually;
 use testkit::fixtures::children;
+use testkit::history::History;
 use testkit::history::check::Check;
 use testkit::history::load::Load;
 use testkit::storm::Storm;
 
-use crate::cluster::{Cluster, PEER_PORT};
+use crate::cluster::{Cluster, PEER_PORT, view};
+use crate::gate;
 use crate::network::{address, name};
 use crate::run::STORM_PACE;
 
@@ -32,10 +33,6 @@ fn peer(node: usize) -> String {
     format!("{}:{PEER_PORT}", address(node))
 }
 
-async fn status(api: &Api) -> Value {
-    api.try_get("/api/v1/raft/status").await.map(|response| response.json()).unwrap_or_default()
-}
-
 /// The contents of all files of a data directory, except the lock.
 fn contents(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     match path.is_dir() {
@@ -48,6 +45,8 @@ fn contents(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 
 struct Upgrade<'a> {
     cluster: Cluster,
+    history: History,
+    chance: Chance,
     released: &'a Path,
     current: &'a Path,
     /// The snapshots that nodes fetched because they were new or the test had emptied their directories.
@@ -57,11 +56,14 @@ struct Upgrade<'a> {
 /// Returns the report.
 pub(crate) async fn run(seed: u64, released: &Path, current: &Path, home: &Path) -> Value {
     let mut chance = Chance::new(seed);
-    let cluster = Cluster::create(released, home, 3, RETAINED_BYTES);
+    let mut cluster = Cluster::create(released, home, 3, RETAINED_BYTES).await;
+    current.clone_into(&mut cluster.bin);
     let nodes = cluster.nodes.clone();
-    let mut upgrade = Upgrade { cluster, released, current, expected_snapshots: 0 };
-    upgrade.expected_snapshots = upgrade.logged("fetching a snapshot");
     let mut check = Check::new(&nodes[0]);
+    let history = check.history().clone();
+    let mut upgrade =
+        Upgrade { cluster, history, chance: chance.split(), released, current, expected_snapshots: 0 };
+    upgrade.expected_snapshots = upgrade.logged("fetching a snapshot");
     check.prepare().await;
     let load = Load::start_on_cluster(&nodes, check.history(), 0, &mut chance);
     let storm = Storm::start(&nodes, STORM_PACE, &mut chance).await;
@@ -105,7 +107,7 @@ impl Upgrade<'_> {
     async fn complete(&mut self) {
         self.restart(2, self.current).await;
         for api in &self.cluster.nodes {
-            eventually(async || (status(api).await["formatVersion"] == CURRENT).then_some(())).await;
+            eventually(async || (view(api).await["formatVersion"] == CURRENT).then_some(())).await;
         }
         let (status, response) = self.configure(0).await;
         assert_eq!((status, &response["options"]["partitionIdleSeconds"]), (200, &json!(3600)), "{response}");
@@ -115,11 +117,11 @@ impl Upgrade<'_> {
     /// The release neither starts on a member's directory, nor takes a member's place, nor can be added.
     async fn refuse_the_release(&mut self) {
         self.stop(2).await;
-        let before = contents(&self.cluster.path(2, ""));
+        let before = contents(&self.cluster.data(2));
         self.start(2, self.released);
         assert_eq!(self.cluster.exit_status(2).await.code(), Some(1));
         assert_eq!(self.logged("start a newer build"), 1);
-        assert!(before == contents(&self.cluster.path(2, "")), "the release changed an upgraded directory");
+        assert!(before == contents(&self.cluster.data(2)), "the release changed an upgraded directory");
 
         self.cluster.wipe(2);
         self.start(2, self.released);
@@ -130,7 +132,7 @@ impl Upgrade<'_> {
         let add = async || api.post("/api/v1/raft/members", &json!({"address": peer(2)})).await;
         let refused = eventually(async || Some(add().await).filter(|response| response.status != 503)).await;
         assert!(refused.status == 409 && refused.text.contains("has committed version 4"), "{refused:?}");
-        assert_eq!(status(&self.cluster.nodes[2]).await["role"], "waiting");
+        assert_eq!(view(&self.cluster.nodes[2]).await["role"], "waiting");
 
         self.stop(2).await;
         self.check_data();
@@ -152,15 +154,16 @@ impl Upgrade<'_> {
         assert_eq!(self.logged("fetching a snapshot"), self.expected_snapshots, "a node replaced its data");
     }
 
-    /// Lets the load run until every node has applied more commits.
+    /// Lets the load run until every node has applied more commits, and then kills and restarts one.
     async fn work(&mut self, title: &str) {
         let leader = self.cluster.wait_until_healthy().await.node;
         let goal =
-            status(&self.cluster.nodes[leader]).await["commitIndex"].as_u64().unwrap() + COMMITS_PER_STAGE;
+            view(&self.cluster.nodes[leader]).await["commitIndex"].as_u64().unwrap() + COMMITS_PER_STAGE;
         for api in &self.cluster.nodes {
-            eventually(async || status(api).await["appliedIndex"].as_u64().filter(|index| *index >= goal))
+            eventually(async || view(api).await["appliedIndex"].as_u64().filter(|index| *index >= goal))
                 .await;
         }
+        gate::kill_when_healthy(&mut self.cluster, &self.history, &mut self.chance).await;
         self.check_data();
         self.cluster.mark(title);
         eprintln!("index {goal}: {title}");
@@ -168,7 +171,7 @@ impl Upgrade<'_> {
 
     fn start(&mut self, node: usize, programs: &Path) {
         self.cluster.mark(&format!("{} starts from {}", name(node), programs.display()));
-        programs.clone_into(&mut self.cluster.bin);
+        programs.clone_into(&mut self.cluster.programs[node]);
         self.cluster.start(node);
     }
 
@@ -216,13 +219,13 @@ impl Upgrade<'_> {
 
     /// An upgraded leader knows each member's version, and rejects the request through every node.
     async fn expect_rejection(&self, leader: usize, versions: [u64; 3]) {
-        let view = async || {
-            let view = status(&self.cluster.nodes[leader]).await;
+        let informed = async || {
+            let view = view(&self.cluster.nodes[leader]).await;
             let members =
                 view["members"].as_array()?.iter().map(|member| member["newestFormatVersion"].as_u64());
             members.eq(versions.map(Some)).then_some(view)
         };
-        assert_eq!(eventually(view).await["formatVersion"], RELEASED);
+        assert_eq!(eventually(informed).await["formatVersion"], RELEASED);
         for node in 0..3 {
             let (status, response) = self.configure(node).await;
             assert_eq!((status, &response["code"]), (409, &json!("cluster_upgrade_pending")), "{response}");
