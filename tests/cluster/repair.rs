@@ -1,4 +1,4 @@
-//! Corruption that the scrub finds.
+//! Corruption that the scrub finds, and diverged histories.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
@@ -58,4 +58,42 @@ async fn corruption_on_a_follower_is_reported_until_the_only_intact_copy_returns
     wait_for_repair(&cluster).await;
     assert_eq!(metric(&follower.api(), "queen_cluster_repaired_files_total").await, 1.0);
     assert_eq!(metric(&follower.api(), "queen_cluster_snapshots_started_total").await, 1.0);
+}
+
+#[tokio::test]
+async fn a_node_whose_history_was_outvoted_says_so_and_can_be_replaced() {
+    let cluster = start(3, &[]).await;
+    let [truthful, restored, lagging] = cluster.roles().await;
+    truthful.wait_for(|status| status["healthy"] == true).await;
+    lagging.daemon.kill();
+    restored.daemon.kill();
+    let (data, copy) = (restored.daemon.data(), restored.daemon.data().with_extension("copy"));
+    assert!(std::process::Command::new("cp").arg("-a").args([&data, &copy]).status().unwrap().success());
+    restored.rejoin().await;
+    lane(cluster.leader().await).push(&["forgotten"]).await;
+    // The node must know after its restart that the push is committed.
+    let index = truthful.status().await["lastLogIndex"].as_u64();
+    truthful.wait_for(|status| status["appliedIndex"].as_u64() >= index).await;
+    lane(truthful).push(&["also forgotten"]).await;
+    truthful.daemon.kill();
+    restored.daemon.kill();
+    fs::remove_dir_all(&data).unwrap();
+    fs::rename(copy, data).unwrap();
+    restored.daemon.launch();
+    lagging.rejoin().await;
+    lane(lagging).push(&["other history"]).await;
+
+    truthful.daemon.launch();
+    let api = truthful.api();
+    let health =
+        eventually(async || api.try_get("/health").await.filter(|it| it.text.contains("has diverged"))).await;
+    assert_eq!(health.status, 503);
+    let status = lagging.wait_for(|status| status["problems"].to_string().contains("diverged")).await;
+    assert_eq!(status["healthy"], false);
+    lagging.wait_until_voter().await;
+
+    truthful.daemon.kill();
+    fs::remove_dir_all(truthful.daemon.data()).unwrap();
+    truthful.rejoin().await;
+    lagging.wait_for(|status| status["healthy"] == true).await;
 }

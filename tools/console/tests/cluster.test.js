@@ -4,8 +4,7 @@ import { test } from "node:test";
 import { startTrial } from "./daemon.js";
 import { confirm, page, see, signIn } from "./user.js";
 
-const members = () => page.getByRole("table").filter({ hasText: "Peer address" });
-const row = (text = "") => members().getByRole("row").filter({ hasText: text });
+const row = (text = "") => page.getByRole("row").filter({ hasText: text });
 
 test("the cluster page of a single node says so", async () => {
   await signIn("/cluster");
@@ -34,7 +33,7 @@ test("the cluster page transfers leadership, and shows a lost member and a lost 
   try {
     await row(first.address).getByText("Unreachable").waitFor();
     await see("if one more voter fails");
-    await see("Cause and remedy");
+    await see("does not respond");
     process.kill(third.process, "SIGKILL");
     await see("This node has no leader");
     await page.reload();

@@ -90,10 +90,12 @@ function Members({ node, leader }: Views) {
       cell: (row) => (
         <>
           <Text value={row.address} /> {row.id === node.nodeId && <Badge>This node</Badge>}
+          <div class="muted" title="Node id">
+            <Code value={row.id} />
+          </div>
         </>
       ),
     },
-    { title: "Node id", cell: (row) => <Code value={row.id} /> },
     {
       title: "Role",
       cell: (row) => (row.leader ? <Badge tone="info">Leader</Badge> : row.voter ? "Voter" : "Learner"),
@@ -162,11 +164,6 @@ function problemsOf({ node, leader }: Views): Problem[] {
   return [...known, ...(node.problems ?? []).filter(isNew)].sort((a, b) => Number(b.critical) - Number(a.critical));
 }
 
-const PROBLEM_COLUMNS: Column<Problem>[] = [
-  { title: "Problem", cell: (row) => <Badge tone={row.critical ? "bad" : "warn"}>{words(row.code)}</Badge> },
-  { title: "Cause and remedy", cell: (row) => <Text value={row.message} /> },
-];
-
 function Details({ node, leader }: Views) {
   const view = leader ?? node;
   const voters = view.members.filter((member) => member.voter);
@@ -183,6 +180,11 @@ function Details({ node, leader }: Views) {
           <Text value={text} />
         </Notice>
       )}
+      {problems.map(({ code, critical, message }) => (
+        <Notice tone={critical ? "bad" : "warn"}>
+          <b>{words(code)}:</b> <Text value={message} />
+        </Notice>
+      ))}
       <div class="stats">
         <Stat
           label="Safe to stop a node"
@@ -197,11 +199,6 @@ function Details({ node, leader }: Views) {
         <Stat label="Term" value={count(view.term)} note="increases with each election" />
         <Stat label="Commit index" value={count(view.commitIndex)} note="entries stored by a majority" />
       </div>
-      {problems.length > 0 && (
-        <Card title="Problems">
-          <Table rows={problems} columns={PROBLEM_COLUMNS} id={(row) => row.message} empty={null} />
-        </Card>
-      )}
       <Members node={node} leader={leader} />
       <Card title="This node">
         <Facts

@@ -164,12 +164,12 @@ fn combine(node: Value, leader: Option<Value>, allowed: &[String]) -> Value {
 }
 
 fn fetch(client: &Client, allowed: &[String]) -> Result<Value, Failure> {
-    let node = local(client)?;
-    let leader = match node["leader"].is_object().then(|| from_leader(client)).transpose() {
+    let leader = match local(client)?["leader"].is_object().then(|| from_leader(client)).transpose() {
         Err(Failure::Unavailable(_)) => None,
         other => other?,
     };
-    Ok(combine(node, leader, allowed))
+    // The request to the leader can take seconds, so the first local view may be outdated.
+    Ok(combine(local(client)?, leader, allowed))
 }
 
 /// Whether every member has responded since an earlier report. One that has just stopped still counts as reachable.
