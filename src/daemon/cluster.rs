@@ -33,7 +33,9 @@ use crate::encryption::Keyring;
 use crate::http::App;
 use crate::http::app::security::Security;
 use crate::http::server::cluster::{Gateway, Peers, Term, serve_clients};
-use crate::replication::{Change, Event, Exit, Leadership, Node, NodeId, NodeSettings, Role};
+use crate::replication::{
+    ArchivedSegments, Change, Event, Exit, Leadership, Node, NodeId, NodeSettings, Role,
+};
 use crate::wiring::broker_settings;
 
 /// How often the node's status is read between events.
@@ -42,6 +44,8 @@ const REFRESH_INTERVAL: Duration = Duration::from_millis(50);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time that the other nodes get to close their connections to a stopped node.
 const PEERS_DRAIN: Duration = Duration::from_secs(2);
+/// Minimum bytes that a repair keeps from one read of the archive, which always starts at the beginning of the segment.
+const ARCHIVE_READ_BYTES: u64 = 16 << 20;
 
 pub(super) async fn live(
     settings: Settings,
@@ -66,6 +70,7 @@ pub(super) async fn live(
     let (node, join) = Node::start(
         NodeSettings {
             profile: profile::of(&settings, &security, &keys),
+            archive: archive.clone().map(archived_segments),
             ..node_settings(&cluster_settings)
         },
         broker_settings(&settings.config),
@@ -167,6 +172,25 @@ fn with_remedy(mut cause: String) -> String {
 fn node_settings(settings: &ClusterSettings) -> NodeSettings {
     let &ClusterSettings { heartbeat_ms, election_ms, retained_bytes, .. } = settings;
     NodeSettings { heartbeat_ms, election_ms, retained_bytes, ..NodeSettings::new(&settings.address) }
+}
+
+fn archived_segments(options: archive::Options) -> ArchivedSegments {
+    ArchivedSegments::new(Box::new(move |log, segment, range| {
+        let (mut kept, mut position) = (Vec::new(), 0);
+        let end = range.end.max(range.start + ARCHIVE_READ_BYTES);
+        let result = archive::fetch_segment(&options, log, segment, &mut |bytes| {
+            kept.extend_from_slice(
+                bytes.get(range.start.saturating_sub(position) as usize..).unwrap_or_default(),
+            );
+            position += bytes.len() as u64;
+            if position < end { Ok(()) } else { Err(std::io::Error::other("the range is complete")) }
+        });
+        // The repair verifies each frame, so it can use a part of the segment.
+        match result {
+            Err(error) if kept.is_empty() => Err(std::io::Error::other(error.to_string())),
+            _ => Ok(kept.into()),
+        }
+    }))
 }
 
 fn listen_for_peers(settings: &ClusterSettings) -> Result<std::net::TcpListener, DaemonError> {

@@ -61,6 +61,19 @@ async fn corruption_on_a_follower_is_reported_until_the_only_intact_copy_returns
 }
 
 #[tokio::test]
+async fn a_frame_that_is_corrupt_on_every_node_is_repaired_from_the_archive() {
+    let archive = tempfile::tempdir().unwrap();
+    let location = format!("--archive={}", archive.path().display());
+    let cluster = start(3, &[SCRUB, &location, "--archive-interval-ms=20"]).await;
+    fill(&cluster).await;
+    let api = cluster.leader().await.api();
+    let is_complete = |archive: &Value| archive["state"] == "ok" && archive["lagSeconds"] == 0.0;
+    eventually(async || is_complete(&api.health().await["archive"]).then_some(())).await;
+    cluster.nodes.iter().for_each(flip_bit);
+    wait_for_repair(&cluster).await;
+}
+
+#[tokio::test]
 async fn a_node_whose_history_was_outvoted_says_so_and_can_be_replaced() {
     let cluster = start(3, &[]).await;
     let [truthful, restored, lagging] = cluster.roles().await;
