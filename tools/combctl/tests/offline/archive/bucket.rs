@@ -97,7 +97,8 @@ async fn failed_deletions_are_reported_while_requests_and_uploads_continue() {
 
 #[tokio::test]
 async fn invalid_listings_are_reported_while_requests_continue() {
-    let replies: [(fn() -> Reply, &str); 3] = [
+    type Respond = fn() -> Reply;
+    let replies: [(Respond, &str); 3] = [
         (|| page(&["snapshots/a", "snapshots/b"], Some("again")), "unexpected response"),
         (|| page(&[], Some(&"x".repeat(100_000))), "unexpected response"),
         (|| Reply::Stalled(1 << 60), "too large"),
