@@ -177,7 +177,7 @@ impl From<EncryptionError> for Error {
 impl From<RequestError> for Error {
     fn from(error: RequestError) -> Error {
         let (kind, code, retry_seconds) = match error {
-            RequestError::Broker(error) => return Error::of_broker(&error),
+            RequestError::Broker(error) => return error.into(),
             RequestError::Encryption(error) => return error.into(),
             RequestError::NotContractOwner { has_reconcile_claim: false, .. } => {
                 return Error::not_reconciler();
@@ -189,7 +189,6 @@ impl From<RequestError> for Error {
                     error.with("oversized", full.is_too_large()).with("queue", full.queue).retry_in(Some(1));
                 return full.group.into_iter().fold(error, |error, group| error.with("group", &*group));
             }
-            RequestError::MissingKey(_) => (ErrorKind::Unavailable, EncryptionError::NoKey.code(), Some(5)),
             RequestError::MemoryFull { text, is_oversized } => {
                 let error = Error::new(ErrorKind::Overloaded, "memory_full", text);
                 return error.with("oversized", is_oversized).retry_in(Some(1));
@@ -204,13 +203,7 @@ impl From<RequestError> for Error {
 
 impl From<BrokerError> for Error {
     fn from(error: BrokerError) -> Error {
-        RequestError::from(error).into()
-    }
-}
-
-impl Error {
-    fn of_broker(error: &BrokerError) -> Error {
-        let (kind, code, retry_seconds) = match error {
+        let (kind, code, retry_seconds) = match &error {
             BrokerError::Starting(_) | BrokerError::Stopping => (ErrorKind::Unavailable, "retry", Some(1)),
             BrokerError::OutcomeUnknown(_) => (ErrorKind::Unavailable, "outcome_unknown", Some(1)),
             BrokerError::PageTooCostly { .. } => (ErrorKind::InvalidInput, "bad_request", None),
@@ -248,6 +241,17 @@ pub(crate) fn clip(text: &str, bytes: usize) -> &str {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_permission_failure_is_forbidden_and_only_released_callers_see_overload() {
+        for (has_reconcile_claim, reason) in [(true, "owner"), (false, "reconcile")] {
+            let cause = RequestError::NotContractOwner { owner: "payments".into(), has_reconcile_claim };
+            assert_eq!(cause.clone().released(), BrokerError::Overloaded { retry_seconds: 1 });
+            let error = Error::from(cause);
+            assert_eq!((error.kind(), error.retry_after()), (ErrorKind::Forbidden, None));
+            assert!(error.details().any(|(key, value)| key == "reason" && *value == reason));
+        }
+    }
 
     #[test]
     fn clip_cuts_between_characters() {

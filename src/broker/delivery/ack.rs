@@ -289,7 +289,8 @@ impl Dispatcher {
                                 tracing::error!(
                                     free_bytes,
                                     run_bytes,
-                                    "no disk space or memory for a dead letter; the message stays with its lease"
+                                    "no disk space or memory for a dead letter; the message stays leased \
+                                     until space is freed or memory.limit is raised"
                                 );
                                 take_back(cx, &mut plan, &items, AckRefusal::CopyWithoutSpace);
                             }
@@ -535,7 +536,7 @@ pub(in crate::broker) fn plan_ack<'a>(
             Fetched::Unreadable(cause) => {
                 tracing::error!(
                     queue = %queue.name, partition = %partition.id, %offset, cause,
-                    "a message could not be read, so it was not dead-lettered; check the log with the offline tool"
+                    "a message could not be read, so it was not dead-lettered; check the disk and run `combctl verify`"
                 );
                 plan.unfile(&items, AckRefusal::PayloadUnreadable);
             }

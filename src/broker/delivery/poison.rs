@@ -214,7 +214,7 @@ fn retire_poison(cx: &mut Staging<'_, impl Journal>, key: CursorKey) -> Result<R
     match cx.ack_fits(copy.as_ref().map_or(0, |copy| copy.run_bytes()), 4 * DELTA_BYTES) {
         Fit::Now | Fit::Full { copies: true, .. } => {}
         Fit::Later => return Err(Block::Room),
-        Fit::Full { .. } => return Ok(Err("the disk is full, or the memory (memory.limit)".to_owned())),
+        Fit::Full { .. } => return Ok(Err("the disk is full, or memory.limit is reached".to_owned())),
         Fit::TooLarge { .. } => return Ok(Err("it exceeds limits.atomic_group_bytes".to_owned())),
     }
     tracing::warn!(

@@ -10,7 +10,7 @@ use crate::encryption::EncryptionError;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum RequestError {
     #[error(transparent)]
-    Broker(BrokerError),
+    Broker(#[from] BrokerError),
     #[error(transparent)]
     Encryption(#[from] EncryptionError),
     #[error(transparent)]
@@ -30,9 +30,6 @@ pub(crate) enum RequestError {
     /// The caller's token may not change or end a contract.
     #[error("the token may not decide for the contract's owner, {owner:?}")]
     NotContractOwner { owner: String, has_reconcile_claim: bool },
-    /// `Encryption`, after it has passed through a `Reply`.
-    #[error("{0}")]
-    MissingKey(String),
 }
 
 impl RequestError {
@@ -56,31 +53,13 @@ impl RequestError {
             RequestError::BacklogFull(_) | RequestError::NotContractOwner { .. } => {
                 return BrokerError::Overloaded { retry_seconds: 1 };
             }
-            RequestError::Encryption(_) | RequestError::MissingKey(_) => "an encryption key",
-            RequestError::MemoryFull { is_oversized: true, .. } => "a smaller request",
+            RequestError::Encryption(_) => "an encryption key",
             RequestError::MemoryFull { .. } => "memory",
             RequestError::LimitReached(_) => "capacity",
             RequestError::UpgradePending(_) => "the cluster upgrade",
             RequestError::GroupRenamed(_) => "a renamed group's contract to end",
         };
         BrokerError::Starting(format!("waiting for {awaited}: {self}"))
-    }
-}
-
-/// Undoes `released` for the requests that the service still sends as commands.
-impl From<BrokerError> for RequestError {
-    fn from(error: BrokerError) -> RequestError {
-        let BrokerError::Starting(text) = &error else { return RequestError::Broker(error) };
-        match text.strip_prefix("waiting for ").and_then(|text| text.split_once(": ")) {
-            Some(("an encryption key", text)) => RequestError::MissingKey(text.into()),
-            Some((what @ ("memory" | "a smaller request"), text)) => {
-                RequestError::MemoryFull { text: text.into(), is_oversized: what != "memory" }
-            }
-            Some(("capacity", text)) => RequestError::LimitReached(text.into()),
-            Some(("the cluster upgrade", text)) => RequestError::UpgradePending(text.into()),
-            Some((_, text)) => RequestError::GroupRenamed(text.into()),
-            None => RequestError::Broker(error),
-        }
     }
 }
 

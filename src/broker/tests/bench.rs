@@ -312,7 +312,10 @@ impl Bench {
     }
 
     /// Repeats a step until it is no longer blocked.
-    fn drive<T>(&mut self, mut step: impl FnMut(&mut Core<Script>) -> Result<T, Interrupt>) -> T {
+    pub(in crate::broker) fn drive<T>(
+        &mut self,
+        mut step: impl FnMut(&mut Core<Script>) -> Result<T, Interrupt>,
+    ) -> T {
         self.index.seal(&mut self.core);
         loop {
             let result = step(&mut self.core);

@@ -86,7 +86,8 @@ pub(crate) async fn admit(
         let encryption = Arc::clone(&service.status.encryption);
         let work =
             tokio::task::spawn_blocking(move || admissions(encryption.keys(), &claims, &loaded, &versions));
-        work.await.map_err(|error| Error::internal(format!("hashing messages was cut short: {error}")))??
+        work.await
+            .map_err(|error| Error::internal(format!("the task that hashes messages failed: {error}")))??
     };
     let asked = messages.len();
     let admit = Admit { lease, contracted: reply.contracted(), reserve, messages };

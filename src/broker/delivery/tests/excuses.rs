@@ -5,7 +5,10 @@ use crate::broker::delivery::ack::AckWork;
 use crate::broker::protocol::AckStatus::{Completed, Failed, Retry};
 use crate::broker::protocol::pop::{Pop, PopReply};
 use crate::broker::protocol::settings::PolicyPatch;
-use crate::broker::protocol::{AckCall, AckItem, AckStatus, Configure, Patch, Transaction, TransactionAck};
+use crate::broker::protocol::step::Interrupt;
+use crate::broker::protocol::{
+    AckCall, AckItem, AckStatus, Configure, Patch, RequestError, Transaction, TransactionAck,
+};
 use crate::broker::queue::tasks::ConfigureQueue;
 use crate::broker::queue::transaction::TransactionWork;
 use crate::broker::tests::bench::{Bench, GROUP, ack_item, entry_at, pop, span, spans};
@@ -56,11 +59,12 @@ impl Bench {
         let acks =
             items(reply, Completed).into_iter().map(|item| TransactionAck { group: GROUP.to_owned(), item });
         let pushes = vec![self.group_named("sink", "p", &[1], &[id])];
-        let _ = self.run_task(TransactionWork::new(Transaction {
-            acks: acks.collect(),
-            pushes,
-            ..Transaction::default()
-        }));
+        let mut work =
+            TransactionWork::new(Transaction { acks: acks.collect(), pushes, ..Transaction::default() });
+        self.drive(|core| match core.run_step(&mut work) {
+            Err(Interrupt::Failed(RequestError::BacklogFull(_))) => Ok(()),
+            result => result.map(drop),
+        });
     }
 }
 

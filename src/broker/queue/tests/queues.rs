@@ -215,7 +215,7 @@ fn a_lease_on_a_deleted_queue_is_gone_before_its_cursor_is() {
     let mut bench = Bench::new();
     bench.push("q", "p", &["1"]);
     let p = bench.partition("q", "p");
-    let lease = bench.lease(p, "g", 1);
+    let lease = bench.lease(p, "g", 0);
     assert!(delete(&mut bench, "q"));
     assert!(bench.core.state.has_remains() && bench.core.state.leases.contains_key(&lease));
     let extend = Command::Extend { lease: Reference::Id(lease), seconds: 60 };
