@@ -11,6 +11,7 @@
 
 pub(crate) mod bounded;
 mod error;
+mod listed;
 pub mod marks;
 mod repair;
 
@@ -27,7 +28,7 @@ use crate::engine::reasons::RecordFile;
 use crate::engine::superblock;
 use crate::format::DecodeError;
 use crate::format::checkpoint::{CheckpointInfo, Decoder};
-use crate::format::file_header::{FileHeader, FileKind};
+use crate::format::file_header::FileKind;
 use crate::format::frame::{FRAME_HEADER_BYTES, FrameKind, MessageRef, SealBody};
 use crate::format::run::Runs;
 use crate::format::superblock::Superblock;
@@ -42,6 +43,7 @@ use crate::log::walk::{Found, Walk};
 use bounded::{Checks, MemoryGuard, Unbounded};
 pub use error::RecoveryError;
 use error::{LoadError, impossible, undecodable};
+use listed::Listed;
 use marks::{Mark, hit};
 
 use crate::types::{Epoch, FileNumber, IdHash, LogId, LogTime, MessageId, Seq, WallTime};
@@ -171,58 +173,6 @@ fn open_superblock<F: Fs>(
     hit(Mark::FreshDirectory);
     superblock::create_as(fs, layout, &fresh, version)?;
     Ok((fresh, 0))
-}
-
-/// A file of the log whose header was checked. It is open while it is walked and no longer: there may be more files than
-/// the process has descriptors, and memory for windows.
-struct Listed<File> {
-    number: FileNumber,
-    path: PathBuf,
-    header: FileHeader,
-    walk: Option<Walk<File>>,
-}
-
-impl<File: FsFile> Listed<File> {
-    fn open<F: Fs<File = File>>(
-        fs: &F,
-        layout: &Layout,
-        log: LogId,
-        kind: FileKind,
-        number: FileNumber,
-    ) -> Result<Listed<File>, RecoveryError> {
-        let path = layout.path(kind, number);
-        let walk = Listed::begin(fs, &path, log, kind, number)?;
-        Ok(Listed { number, path, header: *walk.header(), walk: Some(walk) })
-    }
-
-    fn begin<F: Fs<File = File>>(
-        fs: &F,
-        path: &Path,
-        log: LogId,
-        kind: FileKind,
-        number: FileNumber,
-    ) -> Result<Walk<File>, RecoveryError> {
-        let file = fs.open(path, OpenMode::Write)?;
-        Walk::open(file, log, kind, number).map_err(|error| RecoveryError::file(path, error))
-    }
-
-    /// Its walk; at the beginning, if the file was closed.
-    fn walk<F: Fs<File = File>>(&mut self, fs: &F) -> Result<&mut Walk<File>, RecoveryError> {
-        let walk = match self.walk.take() {
-            Some(walk) => walk,
-            None => Listed::begin(fs, &self.path, self.header.log, self.header.kind, self.number)?,
-        };
-        Ok(self.walk.insert(walk))
-    }
-
-    /// Syncs what was read and closes the file. What was read may be in a device's cache only, or in pages that are yet
-    /// to be written: the description that it was read through is sure to hear of it if that fails.
-    fn close(&mut self) -> io::Result<()> {
-        match self.walk.take() {
-            Some(walk) => walk.file().sync_data(),
-            None => Ok(()),
-        }
-    }
 }
 
 struct Recovery<'a, M, F: Fs> {
