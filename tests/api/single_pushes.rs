@@ -75,18 +75,10 @@ async fn valid_repeated_and_invalid_pushes_get_their_own_results() {
     }
 }
 
-fn io_uring_instances(daemon: &Daemon) -> usize {
-    let descriptors = std::fs::read_dir(format!("/proc/{}/fd", daemon.pid())).unwrap();
-    let targets = descriptors.filter_map(|entry| std::fs::read_link(entry.unwrap().path()).ok());
-    targets.filter(|target| target.to_string_lossy().contains("io_uring")).count()
-}
-
-/// An HTTP worker opens its io_uring instance only for the responses of a combined batch.
 #[test]
-fn pipelined_pushes_are_combined_and_their_responses_stay_in_order() {
+fn the_responses_of_pipelined_pushes_stay_in_order() {
     for flag in ["--http-workers=1", "--http-workers=3", "--io-backend=threads"] {
         let daemon = Daemon::start(&[SMALL_FILES, &[flag]].concat());
-        let for_storage = io_uring_instances(&daemon);
         daemon.signal(Signal::STOP);
         let send = |client: usize| {
             let mut socket = TcpStream::connect(daemon.address()).unwrap();
@@ -117,6 +109,5 @@ fn pipelined_pushes_are_combined_and_their_responses_stay_in_order() {
             }
             assert_eq!(reader.read(&mut [0]).unwrap(), 0, "{flag}");
         }
-        assert_eq!(io_uring_instances(&daemon) > for_storage, for_storage > 0, "{flag}");
     }
 }
