@@ -4,6 +4,7 @@
 //! An interrupted request is repeated. Each change is followed by a power cut, so later lines check what was recovered.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use comb::auth::Signer;
 use comb::broker::sim::{run_internal_tasks, take_stepped_tasks};
@@ -19,8 +20,12 @@ use crate::state::server::{Pending, Server};
 
 const SECRET: &str = "a secret for simulated tokens only";
 
+/// A listing occupies one thread while it waits for steps, and reads messages on another. The tour cannot wait for these
+/// threads, so a seed does not always repeat the same number of steps.
+const BLOCKING_THREADS: usize = 2;
+
 /// Maximum steps of one request.
-const STEPS_MAX: u32 = 2000;
+const STEPS_MAX: u32 = 10_000;
 
 /// The variables of a script, and where responses have their values.
 const VARIABLES: [(&str, &str); 6] = [
@@ -51,7 +56,7 @@ pub fn run(seed: u64, script: &str) -> Result<BTreeSet<&'static str>, Failure> {
     let settings =
         Startup::load(std::iter::once("combd".into()), environment.into_iter()).map_err(unexpected)?.settings;
     let machine = Machine::new(seed);
-    let server = machine.start_with(seed, settings.clone())?;
+    let server = machine.start_with(seed, settings.clone(), BLOCKING_THREADS)?;
     let (variables, interrupted) = Default::default();
     let mut tour = Tour { random: Chance::new(seed, 12), machine, settings, server, variables, interrupted };
     take_stepped_tasks();
@@ -89,6 +94,8 @@ impl Tour {
             self.variables
                 .extend(response.pointer(pointer).map(|value| (name, value.to_string().replace('"', ""))));
         }
+        // A task that the request has spawned starts in the next step.
+        self.step()?;
         if route.contains("GET ") { Ok(()) } else { self.restart(Crash::Power) }
     }
 
@@ -102,6 +109,7 @@ impl Tour {
             if let Some(response) = pending.get() {
                 return Ok(Some(response.clone()));
             }
+            std::thread::sleep(Duration::from_millis(1));
         }
         Err(unexpected(format!("{route} gets no response")))
     }
@@ -141,7 +149,6 @@ impl Tour {
     fn step(&mut self) -> Result<bool, Failure> {
         self.machine.hands.advance_us(500);
         self.server.step();
-        self.server.finish_reads();
         let tasks = take_stepped_tasks();
         if tasks.is_subset(&self.interrupted) {
             return Ok(false);
@@ -154,7 +161,7 @@ impl Tour {
     fn restart(&mut self, crash: Crash) -> Result<(), Failure> {
         self.machine.disk.crash();
         self.machine.disk.settle(crash);
-        self.server = self.machine.start_with(self.random.bits(), self.settings.clone())?;
+        self.server = self.machine.start_with(self.random.bits(), self.settings.clone(), BLOCKING_THREADS)?;
         Ok(())
     }
 }

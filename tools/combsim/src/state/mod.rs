@@ -58,13 +58,18 @@ impl Machine {
     }
 
     pub(crate) fn start(&self, ids_seed: u64) -> Result<Server, Failure> {
-        self.start_with(ids_seed, Config::defaults().into())
+        self.start_with(ids_seed, Config::defaults().into(), 1)
     }
 
-    pub(crate) fn start_with(&self, ids_seed: u64, settings: Settings) -> Result<Server, Failure> {
+    pub(crate) fn start_with(
+        &self,
+        ids_seed: u64,
+        settings: Settings,
+        blocking_threads: usize,
+    ) -> Result<Server, Failure> {
         let process = Process::start(&self.disk, &self.clock, &self.hands, ids_seed, &self.settings);
         process
-            .map(|process| Server::new(process, settings))
+            .map(|process| Server::new(process, settings, blocking_threads))
             .map_err(|error| Failure::new(Invariant::Recovery, error.to_string()))
     }
 }

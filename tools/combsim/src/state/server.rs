@@ -16,14 +16,16 @@ use crate::process::Process;
 pub(crate) type Pending = Arc<OnceLock<(u16, Value)>>;
 
 pub(crate) struct Server {
+    /// Dropped first, because the runtime waits for a listing, which waits for the process.
+    process: Process,
     runtime: Runtime,
     app: Arc<App>,
-    process: Process,
 }
 
 impl Server {
-    pub(crate) fn new(process: Process, settings: Settings) -> Server {
-        let runtime = Builder::new_current_thread().enable_time().max_blocking_threads(1).build();
+    pub(crate) fn new(process: Process, settings: Settings, blocking_threads: usize) -> Server {
+        let runtime =
+            Builder::new_current_thread().enable_time().max_blocking_threads(blocking_threads).build();
         let app = App::with_settings(settings, Arc::clone(process.handle.status()));
         app.ready(process.handle.clone());
         Server { runtime: runtime.expect("a runtime without I/O needs no resources"), app, process }

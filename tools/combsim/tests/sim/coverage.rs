@@ -25,7 +25,7 @@ fn every_task_type_runs_under_faults() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let script = fs::read_to_string(root.join("tour.txt")).unwrap();
     let mut interrupted = crate::daemon::upgrade::interrupt_first_step();
-    for seed in 0..3 {
+    for seed in 0..std::env::var("COMBSIM_TOUR_SEEDS").map_or(3, |text| text.parse().unwrap()) {
         interrupted.extend(
             combsim::tour::run(seed, &script).unwrap_or_else(|failure| panic!("tour {seed}: {failure}")),
         );
