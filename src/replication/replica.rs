@@ -84,6 +84,8 @@ impl<P: Platform> Replica<P> {
         options: BrokerOptions,
     ) -> Replica<P> {
         settings.engine.reserve_bytes += super::log::reserve_bytes(node.retained_bytes);
+        // A push is also rejected for the disks of other members.
+        settings.core.data_dir.push_str(" or on other members (see `combctl cluster status`)");
         let (version, allowance) = (WrittenVersion::default(), Allowance::UNLIMITED);
         Replica { platform, cx, settings, options, state: State::Idle, data: None, version, allowance }
     }

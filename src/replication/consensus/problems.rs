@@ -97,7 +97,11 @@ fn of_member(
     }
     if let Some(free_bytes) = health.allowance.full_free_bytes {
         let free = mib(free_bytes);
-        add("disk_full", true, &format!("has a full disk ({free} free); enlarge it, or delete messages"));
+        add(
+            "disk_full",
+            true,
+            &format!("has a full disk ({free} free, including its reserve); enlarge it, or delete messages"),
+        );
     }
     if !health.corrupt.is_empty() {
         let files = health.corrupt.join(", ");

@@ -34,8 +34,8 @@ Exit status: 0 healthy, possibly with warnings, 1 degraded or without a leader, 
         /// Wait up to this long for the cluster to become healthy.
         #[arg(long, value_name = "DURATION", value_parser = duration)]
         wait: Option<Duration>,
-        /// Treat these problems as warnings: during a rolling change of settings, or with one or two nodes.
-        #[arg(long, value_name = "PROBLEM", value_delimiter = ',', value_parser = ["weaker_settings", "too_few_voters"])]
+        /// Treat these problems as warnings, for example during a rolling change of settings or disks.
+        #[arg(long, value_name = "PROBLEM", value_delimiter = ',', value_parser = ["weaker_settings", "too_few_voters", "disk_full", "corrupt"])]
         allow: Vec<String>,
     },
     /// Add a node, and wait until it has caught up and votes.
@@ -179,6 +179,13 @@ fn add(Session { client, output }: &Session, address: &str, wait: Duration) -> R
 
 fn progress(view: &Value, learner: &Value) -> String {
     let address = text(&learner["address"]);
+    // Waiting does not solve these.
+    let is_obstacle = |problem: &&Value| {
+        problem["member"] == address && matches!(text(&problem["code"]), "disk_full" | "weaker_settings")
+    };
+    if let Some(problem) = rows(&view["problems"]).iter().find(is_obstacle) {
+        return text(&problem["message"]).to_owned();
+    }
     match number(&learner["matchedIndex"]) {
         _ if learner["reachable"] == false => {
             format!("{address} does not respond; check its log, its certificate and the firewall")
