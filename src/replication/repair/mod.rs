@@ -32,9 +32,7 @@ pub(super) fn begin<F>(
     for suspect in suspects.list() {
         match suspect {
             Suspect::State if engine.renew_state_files() => {
-                tracing::warn!(
-                    "replaced a corrupt cursor file or checkpoint with new checkpoints; check the disk"
-                );
+                tracing::warn!("new checkpoints have made a corrupt file obsolete; check the disk");
                 cx.counters.repaired_files.add_shared(1);
                 suspects.clear(suspect);
             }
@@ -42,7 +40,13 @@ pub(super) fn begin<F>(
             Suspect::Segment(number) => {
                 match LiveSegment::first_from(state, number).filter(|it| it.number == number) {
                     Some(segment) => segments.extend(segment.is_indexed.then_some((number, segment.runs))),
-                    None => suspects.clear(suspect),
+                    None => {
+                        // Recovery reads a dropped segment until two checkpoints have removed it.
+                        if engine.space().dropped_segments > 0 {
+                            suspects.note(Suspect::State);
+                        }
+                        suspects.clear(suspect);
+                    }
                 }
             }
         }
