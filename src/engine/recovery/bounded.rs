@@ -95,7 +95,6 @@ pub(crate) fn read_only<M: Machine + Default, F: Fs>(
     let (superblock, mut guard) =
         (open_superblock(fs, layout, LogId(0), crate::format::FORMAT_VERSION)?, Unbounded);
     let mut recovery = Recovery::<M, F>::begin(fs, layout, settings, superblock, &|_, _| (), &mut guard)?;
-    recovery.restore_checkpoint()?;
     recovery.index_segments()?;
     recovery.replay()?;
     Ok(recovery.machine)

@@ -32,6 +32,11 @@ impl<File: FsFile> Listed<File> {
         Ok(Listed { number, path, header: *walk.header(), walk: Some(walk) })
     }
 
+    /// Stands in for a file whose header is corrupt. It can be removed, but not walked.
+    pub(super) fn unreadable(path: PathBuf, header: FileHeader) -> Listed<File> {
+        Listed { number: header.number, path, header, walk: None }
+    }
+
     fn begin<F: Fs<File = File>>(
         fs: &F,
         path: &Path,

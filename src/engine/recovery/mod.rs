@@ -39,7 +39,7 @@ use crate::log::appender::Resume;
 use crate::log::files::Layout;
 use crate::log::sealed::{IndexError, Sealed};
 use crate::log::tail::Verdict;
-use crate::log::walk::{Found, Walk};
+use crate::log::walk::{Found, OpenError, Walk};
 use bounded::{Checks, MemoryGuard, Unbounded};
 pub use error::RecoveryError;
 use error::{LoadError, impossible, undecodable};
@@ -123,7 +123,6 @@ pub(crate) fn recover_within<M: Machine + Default, F: Fs>(
     layout.create(fs)?;
     let superblock = open_superblock(fs, layout, new_log, version)?;
     let mut recovery = Recovery::<M, F>::begin(fs, layout, settings, superblock, progress, guard)?;
-    recovery.restore_checkpoint()?;
     // Files in front of the checkpoint are on their way out, and a crash may take the later one of two first.
     let first = recovery.checkpoint.map_or(FileNumber(1), |info| FileNumber(info.cursor_file));
     let cursors = recovery.cursors.iter().map(|open| open.number).filter(|number| *number >= first);
@@ -219,6 +218,7 @@ struct Recovery<'a, M, F: Fs> {
 }
 
 impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
+    /// Lists the files and loads the checkpoint.
     fn begin(
         fs: &'a F,
         layout: &'a Layout,
@@ -262,6 +262,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
             report: Report::default(),
         };
         recovery.machine.set_log(log);
+        let mut corrupt = Vec::new();
         for kind in [FileKind::Segment, FileKind::Cursor] {
             let (numbers, strangers) = layout.numbers(fs, kind)?;
             for name in strangers {
@@ -271,7 +272,16 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
                 );
             }
             for number in numbers {
-                let mut listed = Listed::open(fs, layout, log, kind, number)?;
+                let mut listed = match Listed::open(fs, layout, log, kind, number) {
+                    Err(error @ RecoveryError::File { error: OpenError::Header(_), .. }) => {
+                        corrupt.push((kind, number, error));
+                        Listed::unreadable(
+                            layout.path(kind, number),
+                            settings.header(kind, log, number, Epoch(0), Seq(0)),
+                        )
+                    }
+                    listed => listed?,
+                };
                 listed.close()?;
                 recovery.all_bytes += listed.header.file_bytes;
                 match kind {
@@ -280,7 +290,26 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
                 }
             }
         }
+        recovery.restore_checkpoint()?;
+        for (kind, number, error) in corrupt {
+            if !recovery.is_obsolete(kind, number) {
+                return Err(error);
+            }
+            let path = layout.path(kind, number);
+            tracing::error!(
+                "the header of {} is corrupt, but the file is no longer needed; check the disk",
+                path.display()
+            );
+        }
         Ok(recovery)
+    }
+
+    /// Whether the loaded checkpoint does not need a file, which only waits for its removal.
+    fn is_obsolete(&self, kind: FileKind, number: FileNumber) -> bool {
+        self.checkpoint.is_some_and(|info| match kind {
+            FileKind::Segment => number < info.segment && self.machine.is_dropped(number),
+            FileKind::Cursor | FileKind::Checkpoint => number.0 < info.cursor_file,
+        })
     }
 
     /// Refuses gaps from the first file that must be there on.

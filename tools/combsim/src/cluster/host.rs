@@ -128,12 +128,6 @@ impl Host {
         file.sync_data()
     }
 
-    /// Whether a corrupt file may be among the obsolete ones that an unfinished snapshot transfer still pins.
-    pub(super) fn may_pin_corruption(&self) -> bool {
-        !self.corrupted.is_empty()
-            && self.opened.as_ref().is_some_and(|status| status.pins().held_bytes() > 0)
-    }
-
     /// Applies `installed_format`, before `init` or a start.
     pub(super) fn load_build(&mut self) {
         self.running_format = self.installed_format;

@@ -64,12 +64,6 @@ pub fn run(seed: u64) -> Result<Counts, Failure> {
         let victim = chance.index(cluster.hosts.len());
         cluster.host(victim).crash(comb::io::sim::Crash::Power);
         clients.finish(&mut cluster)?;
-        // An obsolete file is not repaired, but recovery reads its header. Such a node needs its peers to start.
-        while let Some(index) = cluster.hosts.iter().position(Host::may_pin_corruption) {
-            cluster.host(index).crash(comb::io::sim::Crash::Power);
-            cluster.become_healthy()?;
-            cluster.count("restarts with pinned files");
-        }
         cluster.compare_states()?;
         Ok(cluster.counts)
     };

@@ -149,8 +149,8 @@ fn random_histories_keep_every_rule() {
 }
 
 #[test]
-fn a_node_rejoins_although_an_obsolete_pinned_segment_is_corrupt() {
-    assert!(combsim::cluster::run(931).unwrap().contains_key("restarts with pinned files"));
+fn a_corrupt_segment_that_was_just_dropped_does_not_stop_the_next_recovery() {
+    assert!(combsim::cluster::run(931).unwrap().contains_key("corrupt segments on two nodes"));
 }
 
 #[test]
