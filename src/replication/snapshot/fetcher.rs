@@ -25,7 +25,7 @@ enum Phase<F: Fs> {
     /// Looks for local copies of the image's segments, from this index in its list on.
     Examining(Plan<F>, u32),
     /// Waits for the donor's frame, to compare it with the local copy at this index.
-    Confirming(Plan<F>, u32, Kept, FrameId),
+    Confirming(Plan<F>, u32, Option<Kept>, FrameId),
     Receiving(Plan<F>, Download<F>),
 }
 
@@ -149,9 +149,12 @@ impl<F: Fs> Fetcher<F> {
             }
             (
                 Image::Chunk { position, bytes, .. } | Image::Excerpt { position, bytes },
-                Phase::Confirming(plan, index, kept, frame),
+                Phase::Confirming(mut plan, index, kept, frame),
             ) if position == frame.position => {
-                self.kept.extend(frame.matches(&bytes).then_some((frame.header.file, kept)));
+                match frame.matches(&bytes) {
+                    true => self.kept.extend(kept.map(|kept| (frame.header.file, kept))),
+                    false => plan.is_contradicted = true,
+                }
                 Phase::Examining(plan, index + 1)
             }
             (Image::Chunk { file, position, bytes }, Phase::Receiving(plan, mut download)) => {
@@ -193,10 +196,11 @@ impl<F: Fs> Fetcher<F> {
                 self.phase = Phase::Examining(plan, index);
                 return Ok(None);
             }
-            if let Some(segment) = finished_segment(file).filter(|segment| !self.kept.contains_key(segment)) {
-                match plan.examine(segment)? {
+            let segment = finished_segment(file);
+            if segment.is_none_or(|segment| !self.kept.contains_key(&segment)) {
+                match plan.examine(file)? {
                     Examined::Unusable => {}
-                    Examined::Usable(kept) => drop(self.kept.insert(segment, kept)),
+                    Examined::Usable(kept) => self.kept.extend(segment.zip(Some(kept))),
                     Examined::Unconfirmed(kept, frame) => {
                         self.phase = Phase::Confirming(plan, index, kept, frame);
                         self.ask();

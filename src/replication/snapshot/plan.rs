@@ -9,7 +9,7 @@ use super::incoming::{Manifest, incoming};
 use crate::engine::export::{ImageFile, Import, log_files};
 use crate::engine::index_file::remove_if_there;
 use crate::engine::integrity::{FrameId, Survey, has_valid_header, indexed_runs, is_valid_checkpoint};
-use crate::engine::{history, superblock};
+use crate::engine::{Layout, history, superblock};
 use crate::format::file_header::FileKind;
 use crate::format::superblock::Superblock;
 use crate::io::{BLOCK_BYTES, Fs, FsFile, OpenMode, ReadAt};
@@ -26,8 +26,8 @@ pub(super) enum Kept {
 pub(super) enum Examined {
     Unusable,
     Usable(Kept),
-    /// It is valid, and usable if the donor's copy has this frame too.
-    Unconfirmed(Kept, FrameId),
+    /// The donor's copy must have this frame too. If it has, a complete local copy is kept.
+    Unconfirmed(Option<Kept>, FrameId),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,6 +48,8 @@ pub(super) struct Plan<F> {
     /// Local segments below this one are kept without being read, if the image has an index for them.
     trusted_below: FileNumber,
     indexed: BTreeSet<FileNumber>,
+    /// Whether the donor lacks a frame that this node has.
+    pub(super) is_contradicted: bool,
 }
 
 fn is_index(file: &ImageFile) -> bool {
@@ -79,7 +81,7 @@ impl<F: Fs> Plan<F> {
         // The newest common one is compared with the donor's, which shows whether the histories are the same.
         let common = cx.layout.indexes(&cx.fs)?.into_iter().filter(|segment| indexed.contains(segment));
         let trusted_below = common.max().filter(|_| is_own && !is_thorough).unwrap_or_default();
-        Ok(Plan { cx, image, manifest, block, is_own, trusted_below, indexed })
+        Ok(Plan { cx, image, manifest, block, is_own, trusted_below, indexed, is_contradicted: false })
     }
 
     /// Whether recovery can do without reading the segment.
@@ -87,26 +89,39 @@ impl<F: Fs> Plan<F> {
         self.indexed.contains(&segment)
     }
 
-    /// Looks for a complete local copy of a finished segment.
-    pub(super) fn examine(&self, segment: FileNumber) -> io::Result<Examined> {
+    /// Looks for a local copy of a segment.
+    pub(super) fn examine(&self, file: &ImageFile) -> io::Result<Examined> {
+        let Some(segment) = segment_of(file).filter(|_| !is_index(file)) else {
+            return Ok(Examined::Unusable);
+        };
+        let is_finished = finished_segment(file).is_some();
         let (fs, layout, log) = (&self.cx.fs, &self.cx.layout, self.block.log);
         let runs = indexed_runs(fs, layout, log, segment);
-        let is_trusted = segment < self.trusted_below && self.is_indexed(segment);
+        let is_trusted = is_finished && segment < self.trusted_below && self.is_indexed(segment);
         if is_trusted && runs.is_some() && has_valid_header(fs, layout, log, segment) {
             return Ok(Examined::Usable(Kept::InPlace { has_index: true }));
         }
-        for (layout, is_in_place) in [(layout, true), (&incoming(layout), false)] {
-            let survey = Survey::of(fs, layout, log, FileKind::Segment, segment);
-            let has_index = is_in_place && runs == Some(survey.records);
-            if let Some(frame) =
-                survey.last_commit.filter(|_| survey.is_sealed || (survey.ends_cleanly && has_index))
-            {
-                fs.open(&layout.path(FileKind::Segment, segment), OpenMode::Write)?.sync_data()?;
-                let kept = if is_in_place { Kept::InPlace { has_index } } else { Kept::Incoming };
-                return Ok(Examined::Unconfirmed(kept, frame));
+        let own = Survey::of(fs, layout, log, FileKind::Segment, segment);
+        let has_index = runs == Some(own.records);
+        let keep = |layout: &Layout, kept, frame| {
+            fs.open(&layout.path(FileKind::Segment, segment), OpenMode::Write)?.sync_data()?;
+            Ok(Examined::Unconfirmed(Some(kept), frame))
+        };
+        match own.last_commit {
+            Some(frame) if is_finished && (own.is_sealed || (own.ends_cleanly && has_index)) => {
+                return keep(layout, Kept::InPlace { has_index }, frame);
             }
+            // A copy from an earlier attempt may not have been compared with this one, so it is not used.
+            Some(frame) if self.is_own && frame.header.seq <= self.block.clean_seq => {
+                return Ok(Examined::Unconfirmed(None, frame));
+            }
+            _ => {}
         }
-        Ok(Examined::Unusable)
+        let received = Survey::of(fs, &incoming(layout), log, FileKind::Segment, segment);
+        match received.last_commit.filter(|_| is_finished && received.is_sealed) {
+            Some(frame) => keep(&incoming(layout), Kept::Incoming, frame),
+            None => Ok(Examined::Unusable),
+        }
     }
 
     /// The files to receive, each with its index in the donor's list.
@@ -148,6 +163,11 @@ impl<F: Fs> Plan<F> {
         }
         if !is_short()? {
             return Ok(());
+        }
+        if self.is_own && self.is_contradicted {
+            let problem =
+                "no old file is deleted for it, because this node has a commit that the donor lacks";
+            return Err(io::Error::new(io::ErrorKind::StorageFull, problem));
         }
         let segments =
             self.manifest.files.iter().filter(|file| file.bytes > BLOCK_BYTES as u64).filter_map(segment_of);

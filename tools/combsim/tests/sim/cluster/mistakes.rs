@@ -20,22 +20,42 @@ fn copy_of(disk: &SimDisk) -> SimDisk {
     copy
 }
 
+/// An old copy and a lagging node commit this many pushes. Returns the stopped node that has the original history.
+fn outvoted(retained_bytes: u64, pushes: u64) -> (Cluster, usize) {
+    let (mut cluster, leader, [restored, lagging]) = three(1, retained_bytes);
+    push(&mut cluster, 0, 10);
+    rounds(&mut cluster, ELECTION_ROUNDS);
+    cluster.host(lagging).crash(Crash::Kill);
+    let copy = copy_of(&cluster.host(restored).disk);
+    (1..7).for_each(|number| push(&mut cluster, number, 15_000));
+    rounds(&mut cluster, ELECTION_ROUNDS);
+    cluster.hosts.iter_mut().for_each(|host| host.crash(Crash::Kill));
+    cluster.host(restored).disk = copy;
+    cluster.start(restored).unwrap();
+    cluster.start(lagging).unwrap();
+    (0..pushes).for_each(|number| push(&mut cluster, 100 + number, 15_000));
+    (cluster, leader)
+}
+
+#[test]
+fn an_outvoted_node_deletes_nothing_to_make_space_for_a_snapshot() {
+    for free_kib in (300..=1200).step_by(100) {
+        let (mut cluster, leader) = outvoted(0, 30);
+        let used = cluster.host(leader).disk.used_bytes();
+        cluster.host(leader).limit_disk(used + (free_kib << 10));
+        cluster.start(leader).unwrap();
+        rounds(&mut cluster, 5 * ELECTION_ROUNDS);
+        let has_superblock = cluster.host(leader).disk.contents("/data/SUPERBLOCK".as_ref()).is_some();
+        assert!(has_superblock && !files(&cluster, leader, "wal").is_empty(), "{free_kib} KiB free");
+        assert!(!cluster.host(leader).problems().is_empty());
+    }
+}
+
 #[test]
 fn a_history_that_an_old_copy_outvotes_is_reported_and_kept() {
     // The new history is shorter, longer, or so long that its Raft log no longer overlaps.
     for (retained_bytes, pushes) in [(1 << 20, 1), (1 << 20, 12), (0, 30)] {
-        let (mut cluster, leader, [restored, lagging]) = three(1, retained_bytes);
-        push(&mut cluster, 0, 10);
-        rounds(&mut cluster, ELECTION_ROUNDS);
-        cluster.host(lagging).crash(Crash::Kill);
-        let copy = copy_of(&cluster.host(restored).disk);
-        (1..7).for_each(|number| push(&mut cluster, number, 15_000));
-        rounds(&mut cluster, ELECTION_ROUNDS);
-        cluster.hosts.iter_mut().for_each(|host| host.crash(Crash::Kill));
-        cluster.host(restored).disk = copy;
-        cluster.start(restored).unwrap();
-        cluster.start(lagging).unwrap();
-        (0..pushes).for_each(|number| push(&mut cluster, 100 + number, 15_000));
+        let (mut cluster, leader) = outvoted(retained_bytes, pushes);
         let history = frames(&cluster, leader, "seg");
         for _ in 0..2 {
             cluster.host(leader).crash(Crash::Kill);
