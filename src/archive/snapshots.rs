@@ -13,6 +13,7 @@ use super::store::Store;
 use super::tail::LogFiles;
 use super::{ArchiveError, Result};
 use crate::engine::export::{Export, ImageFile};
+use crate::engine::integrity::Suspect;
 use crate::format::file_header::FileKind;
 use crate::io::{BLOCK_BYTES, entropy};
 use crate::log::files::is_blank;
@@ -194,7 +195,12 @@ impl<'a> Snapshots<'a> {
                 continue;
             }
             let stored = StoredFile::new(file, upload);
-            match image.read(index, &stored, |name, data| self.upload_part(store, export, name, data))? {
+            let is_valid =
+                image.read(index, &stored, |name, data| self.upload_part(store, export, name, data))?;
+            if !is_valid {
+                self.shared.status.suspects.note(Suspect::of(file.name.as_ref()));
+            }
+            match is_valid {
                 true => files.push(stored),
                 // A restore rebuilds an index.
                 false if stored.is_index() => {}

@@ -74,6 +74,26 @@ async fn a_frame_that_is_corrupt_on_every_node_is_repaired_from_the_archive() {
 }
 
 #[tokio::test]
+async fn corruption_that_only_the_archive_finds_is_repaired() {
+    let archive = tempfile::tempdir().unwrap();
+    let location = format!("--archive={}", archive.path().display());
+    let flags = ["--log-scrub-bytes-per-second=0", &location, "--archive-snapshot-interval-seconds=1"];
+    let cluster = start(3, &flags).await;
+    let leader = cluster.leader().await;
+    let api = leader.api();
+    // Every snapshot reads the active segment.
+    api.push_items(json!([{"queue": "large", "payload": "x".repeat(200_000)}])).await;
+    let committed = leader.status().await["commitIndex"].as_u64();
+    leader.wait_for(|status| status["appliedIndex"].as_u64() >= committed).await;
+    let is_complete = |archive: &Value| archive["state"] == "ok" && archive["lagSeconds"] == 0.0;
+    eventually(async || is_complete(&api.health().await["archive"]).then_some(())).await;
+    flip_bit(leader);
+    lane(leader).push(&["a change"]).await;
+    wait_for_repair(&cluster).await;
+    eventually(async || is_complete(&api.health().await["archive"]).then_some(())).await;
+}
+
+#[tokio::test]
 async fn a_node_whose_history_was_outvoted_says_so_and_can_be_replaced() {
     let cluster = start(3, &[]).await;
     let [truthful, restored, lagging] = cluster.roles().await;
