@@ -2,6 +2,7 @@
 
 pub use crate::broker::state::archive_shares::{ArchiveShares, Round};
 pub use crate::broker::state::usage::Tally;
+pub use crate::log::content::{Content, compress_segment};
 
 /// The size of a span's runs, if a [`Tally`] has measured it.
 #[must_use]

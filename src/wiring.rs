@@ -12,7 +12,7 @@ use crate::broker::state::rows::RowLimits;
 use crate::config::{self, Config, ConfigError, Settings};
 use crate::daemon::{Running, StartFailure};
 use crate::encryption::Keyring;
-use crate::engine::{EngineOptions, EngineSettings, IndexReads};
+use crate::engine::{EngineOptions, EngineSettings, IndexReads, compression};
 use crate::io::Backend;
 use crate::memory::{LIMIT_MIN, Limit, mib};
 
@@ -101,6 +101,11 @@ pub fn broker_options(settings: &Settings) -> Result<BrokerOptions, ConfigError>
         row_limits: row_limits(settings, memory_limit.map_or(u64::MAX, |limit| limit.bytes)),
         queue_defaults,
         engine: EngineOptions {
+            compression: match settings.compression() {
+                "off" => compression::Mode::Off,
+                "eager" => compression::Mode::Eager,
+                _ => compression::Mode::Idle,
+            },
             replayable: Default::default(),
             index_reads: if settings.maps_index_files() {
                 IndexReads::Mapped

@@ -179,7 +179,8 @@ impl LogFiles {
                 None => open.insert(self.open(FileKind::Segment, first.segment)?),
             };
             let bytes = end_of(&references.next_back().unwrap_or(first)) - first.position;
-            span = Some((&*segment, first.position, segment.file().read_at(first.position, bytes as usize)?));
+            span =
+                Some((&*segment, first.position, segment.content().read_at(first.position, bytes as usize)?));
         }
         for Commit { header, messages, records } in chunk {
             let messages = match messages.zip(span.as_ref()) {

@@ -62,6 +62,11 @@ impl Settings {
         self.values.text("io.index_reads") == "mapped"
     }
 
+    /// `log.compression`.
+    pub(crate) fn compression(&self) -> &str {
+        self.values.text("log.compression")
+    }
+
     /// `io.spin_us`, or 0 if the process has only one core.
     pub(crate) fn spin_us(&self) -> u32 {
         match std::thread::available_parallelism().map_or(1, usize::from) {

@@ -260,6 +260,11 @@ pub(super) const SETTINGS: &[Setting] = &[
     number("limits.request_seconds", 1, 60, 25, "Timeout for a request that is waiting for storage"),
     number("limits.queue_commands", 16, 1_000_000, 65_536, "Maximum commands queued for the storage thread"),
     number("log.segment_bytes", MIB, GIB, 64 * MIB, "Size of a segment; a multiple of 4096"),
+    Setting {
+        key: "log.compression",
+        kind: Kind::Word(&["idle", "eager", "off"]),
+        help: "When sealed segments are compressed; idle waits 30 seconds and uses only spare CPU time",
+    },
     number("log.cursor_file_bytes", 256 * KIB, GIB, 16 * MIB, "Size of a cursor file; a multiple of 4096"),
     number("log.group_bytes", 64 * KIB, GIB, 8 * MIB, "Size at which a group commit is closed"),
     number("log.pipeline_depth", 1, 8, 2, "Maximum group commits in flight"),

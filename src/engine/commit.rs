@@ -203,6 +203,7 @@ pub struct Engine<R: Ring> {
     poison: Option<Poison>,
     /// Where group commits are counted.
     pub meters: Arc<Meters>,
+    pub(super) compression: super::compression::Link,
     pub(crate) frame_sizes: FrameSizes,
     pub(crate) unwanted_filters: super::removal::UnwantedFilters,
     /// Bytes of runs that did not fit the active segment; the next `submit` rolls for them.
@@ -273,6 +274,7 @@ impl<R: Ring> Engine<R> {
             completions: Vec::new(),
             poison: None,
             meters: Arc::default(),
+            compression: Default::default(),
             frame_sizes: FrameSizes::default(),
             unwanted_filters: Default::default(),
             wanted: std::cell::Cell::new(0),

@@ -21,6 +21,7 @@ use crate::format::file_header::FileKind;
 use crate::format::frame::{FrameHeader, FrameKind, frame_bytes};
 use crate::format::superblock::Superblock;
 use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, ReadAt};
+use crate::log::content::Content;
 use crate::log::files::Layout;
 use crate::log::walk::{Found, OpenError, Walk};
 use crate::types::{FileNumber, LogId, LogTime, Seq};
@@ -140,12 +141,46 @@ impl Export {
         let left = usize::try_from(file.bytes.saturating_sub(position)).unwrap_or(usize::MAX);
         let read = match left.min(bytes) {
             0 => Ok(Bytes::new()),
-            bytes => fs
-                .open(&self.layout.root().join(&file.name), OpenMode::Read)
-                .and_then(|file| file.read_at(position, bytes)),
+            bytes => self.read_listed(fs, file, position, bytes),
         };
         self.check_pin()?;
         read
+    }
+
+    /// Reads a file in the form that has the listed size. It may have been compressed since it was listed.
+    fn read_listed<F: Fs>(
+        &self,
+        fs: &F,
+        listed: &ImageFile,
+        position: u64,
+        bytes: usize,
+    ) -> io::Result<Bytes> {
+        let file = fs.open(&self.layout.root().join(&listed.name), OpenMode::Read)?;
+        if file.bytes()? == listed.file_bytes {
+            return file.read_at(position, bytes);
+        }
+        let content = Content::new(file)?;
+        if content.bytes()? != listed.file_bytes {
+            return Err(io::Error::other(format!("{} was rewritten while it was copied", listed.name)));
+        }
+        content.read_at(position, bytes)
+    }
+
+    /// Lists complete compressed files as they are stored, so that the copy needs no more space than the original.
+    pub(crate) fn keep_compressed<F: Fs>(&mut self, fs: &F) -> io::Result<()> {
+        if self.format < crate::format::compressed::VERSION {
+            return Ok(());
+        }
+        let stored: std::collections::HashMap<_, _> = log_files(fs, &self.layout)?.into_iter().collect();
+        for listed in self.files.iter_mut().filter(|listed| listed.bytes == listed.file_bytes) {
+            let is_complete =
+                matches!(listed.identity(), Some((FileKind::Segment, number)) if number < self.last_segment);
+            let bytes = stored.get(&self.layout.root().join(&listed.name)).copied().unwrap_or(0);
+            if is_complete && (BLOCK..listed.bytes).contains(&bytes) && bytes.is_multiple_of(BLOCK) {
+                (listed.bytes, listed.file_bytes) = (bytes, bytes);
+            }
+        }
+        Ok(())
     }
 
     /// Adds the no-op frames that a single node wrote after its last messages, before it became a cluster member. They
@@ -154,7 +189,7 @@ impl Export {
         for listed in &mut self.files {
             let Some((FileKind::Segment, number)) = listed.identity() else { continue };
             while number >= self.last_segment && listed.bytes < listed.file_bytes {
-                let file = fs.open(&self.layout.path(FileKind::Segment, number), OpenMode::Read)?;
+                let file = Content::open(fs, &self.layout.path(FileKind::Segment, number), OpenMode::Read)?;
                 match FrameHeader::decode(&file.read_at(listed.bytes, BLOCK_BYTES)?, number) {
                     Ok(header) if header.kind == FrameKind::Noop => listed.bytes += BLOCK,
                     _ => break,
@@ -302,7 +337,7 @@ impl<F: Fs> Source<'_, F> {
             }
             self.add(&self.layout.path(FileKind::Segment, number), bytes, file_bytes);
             let index = self.layout.index(number);
-            match is_covered.then(|| self.fs.open(&index, OpenMode::Read)?.bytes()) {
+            match is_covered.then(|| Content::open(self.fs, &index, OpenMode::Read)?.bytes()) {
                 Some(Ok(bytes)) if bytes > 0 && bytes.is_multiple_of(BLOCK) => self.add(&index, bytes, bytes),
                 Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 // Recovery builds the index.

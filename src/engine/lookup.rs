@@ -133,6 +133,12 @@ impl Lookups {
         let _ = self.asks.send(Ask::Forget(segment));
     }
 
+    /// Like `forget`, for other threads. The lookup thread runs until the function is dropped.
+    pub(super) fn closer(&self) -> impl Fn(FileNumber) + Send + Sync + use<> {
+        let asks = self.asks.clone();
+        move |segment| drop(asks.send(Ask::Forget(segment)))
+    }
+
     fn receive(&mut self) {
         while self.unanswered > 0
             && let Ok(answer) = self.answers.try_recv()

@@ -11,6 +11,7 @@
 
 pub mod checkpoint;
 pub mod commit;
+pub(crate) mod compression;
 pub mod export;
 mod headroom;
 pub mod history;
@@ -34,6 +35,7 @@ pub mod staging;
 pub mod superblock;
 
 pub use self::options::{EngineOptions, IndexReads};
+pub(crate) use crate::log::content::Content;
 pub use crate::log::files::Layout;
 
 use crate::format::file_header::{FileHeader, FileKind};

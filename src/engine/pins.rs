@@ -20,7 +20,11 @@ struct Shared {
     /// Maintenance holds this lock while it removes a file.
     pins: Mutex<Vec<Weak<State>>>,
     held_bytes: AtomicU64,
+    closer: Mutex<Option<Weak<Closer>>>,
 }
+
+/// Closes the engine's descriptors of a segment and its index.
+pub(crate) type Closer = dyn Fn(FileNumber) + Send + Sync;
 
 #[derive(Debug, Default)]
 struct State {
@@ -91,6 +95,19 @@ impl Pins {
     pub(crate) fn without_removal<T>(&self, work: impl FnOnce() -> T) -> T {
         let _locked = self.lock();
         work()
+    }
+
+    /// Call it after the file of a segment or of its index was replaced, so that reads use the new one and the space
+    /// of the old one is freed.
+    pub(crate) fn replaced(&self, segment: FileNumber) {
+        let closer = self.0.closer.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        if let Some(close) = closer.and_then(|closer| closer.upgrade()) {
+            close(segment);
+        }
+    }
+
+    pub(super) fn set_closer(&self, closer: &Arc<Closer>) {
+        *self.0.closer.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::downgrade(closer));
     }
 
     pub(super) fn set_held_bytes(&self, bytes: u64) {

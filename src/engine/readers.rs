@@ -22,24 +22,34 @@
 //!
 //! Must not: be read from by the storage thread.
 
+mod decoded;
 mod prefetch;
 
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::Bytes;
 use hashbrown::HashMap;
 
+use self::decoded::Decoded;
 use self::prefetch::Prefetch;
 use crate::format::file_header::FileKind;
 use crate::io::{CachedRead, Fs, FsFile, OpenMode, ReadAt, page_cache};
+use crate::log::content::Content;
 use crate::log::files::Layout;
 use crate::types::FileNumber;
 
 /// Default maximum of segments that are open for reads: small enough for a limit of 256 descriptors.
 const OPEN_MAX: usize = 64;
+
+/// Default memory for the block tables and dictionaries of open compressed segments.
+const TABLE_BYTES_MAX: usize = 64 << 20;
+
+/// Maximum memory for decoded runs. They also get no more than half as much as the tables.
+const DECODED_BYTES_MAX: usize = 16 << 20;
 
 /// The readers of all segments that were not dropped.
 #[derive(Debug)]
@@ -58,7 +68,16 @@ impl<File: FsFile> Readers<File> {
     }
 
     fn with_places(layout: &Layout, places: usize, open: Opener<File>) -> Readers<File> {
-        let files = Mutex::new(Files { open: HashMap::new(), places, opening: 0, waiting: 0, uses: 0 });
+        let files = Mutex::new(Files {
+            open: HashMap::new(),
+            places,
+            opening: 0,
+            waiting: 0,
+            uses: 0,
+            replacements: 0,
+            table_bytes_max: TABLE_BYTES_MAX,
+            decoded: Decoded::default(),
+        });
         let pool = Arc::new(Pool { open, files, freed: Condvar::new() });
         Readers { layout: layout.clone(), pool, segments: HashMap::new() }
     }
@@ -66,6 +85,21 @@ impl<File: FsFile> Readers<File> {
     /// Sets the maximum of open segments.
     pub(crate) fn set_open_max(&self, places: usize) {
         self.pool.files().places = places;
+    }
+
+    /// Limits the memory for the block tables and dictionaries of compressed segments.
+    pub(crate) fn set_table_bytes_max(&self, bytes: usize) {
+        self.pool.files().table_bytes_max = bytes;
+    }
+
+    /// A function that closes a segment whose file was replaced. Reads that are in progress finish on the old file.
+    pub(crate) fn closer(&self) -> impl Fn(FileNumber) + Send + Sync + use<File> {
+        let pool = Arc::clone(&self.pool);
+        move |segment| {
+            pool.files().replacements += 1;
+            pool.close(segment);
+            pool.freed.notify_all();
+        }
     }
 
     /// Takes in a segment, whose file has so many bytes; one that is known stays as it is.
@@ -77,6 +111,7 @@ impl<File: FsFile> Readers<File> {
                 path: self.layout.path(FileKind::Segment, segment),
                 pool: Arc::clone(&self.pool),
                 kept: OnceLock::new(),
+                is_compressed: false.into(),
                 prefetch: Prefetch::new(file_bytes),
             })
         });
@@ -103,7 +138,9 @@ pub struct Reader<File> {
     path: PathBuf,
     pool: Arc<Pool<File>>,
     /// The file, once its name goes away.
-    kept: OnceLock<File>,
+    kept: OnceLock<Content<File>>,
+    /// As of the last batch of reads.
+    is_compressed: AtomicBool,
     prefetch: Prefetch,
 }
 
@@ -115,7 +152,7 @@ impl<File: FsFile> Reader<File> {
     /// What the operating system said; the name must stay then.
     pub fn keep(&self) -> io::Result<()> {
         if self.kept.get().is_none() {
-            let file = (self.pool.open)(&self.path)?;
+            let file = Content::new((self.pool.open)(&self.path)?)?;
             let _ = self.kept.set(file); // one thread removes, so nobody else can have set it
         }
         Ok(())
@@ -128,10 +165,7 @@ impl<File: FsFile> ReadAt for Reader<File> {
             return file.read_at(position, bytes);
         }
         match self.pool.borrow(self.segment, &self.path) {
-            Ok(borrowed) => match &borrowed.file {
-                Some(file) => file.read_at(position, bytes),
-                None => unreachable!("it was not given back yet"),
-            },
+            Ok(borrowed) => borrowed.read_at(position, bytes),
             // The name may have gone between the two looks; the file was kept before that.
             Err(error) => self.kept.get().ok_or(error)?.read_at(position, bytes),
         }
@@ -142,25 +176,37 @@ impl<File: FsFile> ReadAt for Reader<File> {
         let file = self.pool.files().lend(self.segment)?;
         let borrowed = Borrowed { pool: &self.pool, segment: self.segment, file: Some(file) };
         let mut data = vec![0; bytes];
-        page_cache::read_cached(borrowed.file.as_ref()?.descriptor()?, position, &mut data)?
-            .then(|| data.into())
+        let file = borrowed.content().stored().descriptor()?;
+        let mut read =
+            |position, buffer: &mut [u8]| page_cache::read_cached(file, position, buffer) == Some(true);
+        borrowed.read_through(position, &mut data, &mut read).then(|| data.into())
     }
 
     fn with_cache(&self, reads: &mut dyn FnMut(&mut CachedRead<'_>)) {
         let borrowed = self.pool.borrow(self.segment, &self.path).ok();
-        let Some(file) = borrowed.as_ref().and_then(|borrowed| borrowed.file.as_ref()?.descriptor()) else {
+        let content = borrowed.as_ref().map(Borrowed::content);
+        self.is_compressed.store(content.is_some_and(Content::is_compressed), Relaxed);
+        let Some((borrowed, file)) = borrowed.as_ref().zip(content.and_then(|it| it.stored().descriptor()))
+        else {
             return reads(&mut |_, _| false);
         };
         let mut requested = 0;
-        reads(&mut |position, buffer| {
-            requested += buffer.len() as u64;
+        let mut read = |position, buffer: &mut [u8]| {
             let is_cached = page_cache::read_cached(file, position, buffer);
             if is_cached == Some(false) {
                 page_cache::prefetch(file, self.prefetch.widen(position..position + buffer.len() as u64));
             }
             is_cached == Some(true)
+        };
+        reads(&mut |position, buffer| {
+            requested += buffer.len() as u64;
+            borrowed.read_through(position, buffer, &mut read)
         });
         self.prefetch.count(requested);
+    }
+
+    fn decompresses(&self) -> bool {
+        self.is_compressed.load(Relaxed)
     }
 
     fn path(&self) -> &Path {
@@ -171,7 +217,7 @@ impl<File: FsFile> ReadAt for Reader<File> {
 impl<File> Drop for Reader<File> {
     /// Nobody asks for the file any more.
     fn drop(&mut self) {
-        self.pool.close_if(|open| open.segment == self.segment);
+        self.pool.close(self.segment);
     }
 }
 
@@ -193,21 +239,38 @@ struct Files<File> {
     uses: u64,
     /// Places of files that are being opened.
     opening: usize,
+    /// Counts replaced files, so that a descriptor that was opened meanwhile is not kept.
+    replacements: u64,
+    table_bytes_max: usize,
+    decoded: Decoded,
 }
 
 impl<File> Files<File> {
     /// Starts a read of a segment if it is open.
-    fn lend(&mut self, segment: FileNumber) -> Option<Arc<File>> {
+    fn lend(&mut self, segment: FileNumber) -> Option<Arc<Content<File>>> {
         let open = self.open.get_mut(&segment)?;
         self.uses += 1;
         (open.reads, open.last_use) = (open.reads + 1, self.uses);
         Some(Arc::clone(&open.file))
     }
+
+    /// Removes the least recently used file that is idle and matches.
+    fn evict(&mut self, matches: impl Fn(&Open<File>) -> bool) -> Option<Open<File>> {
+        let idle = self.open.values().filter(|open| open.reads == 0 && matches(open));
+        let (_, oldest) = idle.map(|open| (open.last_use, open.segment)).min()?;
+        self.open.remove(&oldest)
+    }
+
+    /// The entry of a lent file, unless the file was replaced.
+    fn entry_of(&mut self, segment: FileNumber, file: &Content<File>) -> Option<&mut Open<File>> {
+        self.open.get_mut(&segment).filter(|open| std::ptr::eq(&*open.file, file))
+    }
 }
 
 struct Open<File> {
     segment: FileNumber,
-    file: Arc<File>,
+    file: Arc<Content<File>>,
+    table_bytes: usize,
     /// Reads that are under way. Only a file without any is closed for another one: closing it would free no descriptor
     /// before they end.
     reads: usize,
@@ -227,7 +290,10 @@ impl<File> Pool<File> {
     }
 
     /// The file of a segment for one read.
-    fn borrow(&self, segment: FileNumber, path: &Path) -> io::Result<Borrowed<'_, File>> {
+    fn borrow(&self, segment: FileNumber, path: &Path) -> io::Result<Borrowed<'_, File>>
+    where
+        File: FsFile,
+    {
         let mut files = self.files();
         let closed = loop {
             if let Some(file) = files.lend(segment) {
@@ -236,30 +302,39 @@ impl<File> Pool<File> {
             if files.open.len() + files.opening < files.places {
                 break None;
             }
-            let idle = files.open.values().filter(|open| open.reads == 0);
-            if let Some((_, oldest)) = idle.map(|open| (open.last_use, open.segment)).min() {
-                break files.open.remove(&oldest);
+            if let Some(oldest) = files.evict(|_| true) {
+                break Some(oldest);
             }
             files.waiting += 1;
             files = self.freed.wait(files).unwrap_or_else(PoisonError::into_inner);
             files.waiting -= 1;
         };
         files.opening += 1;
+        let replacements = files.replacements;
         drop(files);
         drop(closed); // before the next is opened, and while nobody waits for the lock
-        let opened = self.open_or_make_room(path);
+        let opened = self.open_or_make_room(path).and_then(Content::new);
+        let opened = opened.and_then(|file| Ok((file.load()?, Arc::new(file))));
         let mut files = self.files();
         files.opening -= 1;
-        let file = match opened {
-            Ok(file) => Arc::new(file),
+        let (table_bytes, file) = match opened {
+            Ok(opened) => opened,
             Err(error) => {
                 drop(files);
                 self.freed.notify_one(); // the place is free
                 return Err(error);
             }
         };
+        if files.replacements != replacements {
+            return Ok(Borrowed { pool: self, segment, file: Some(file) });
+        }
+        while table_bytes > 0
+            && files.open.values().map(|open| open.table_bytes).sum::<usize>() + table_bytes
+                > files.table_bytes_max
+            && files.evict(|open| open.table_bytes > 0).is_some()
+        {}
         // If another read opened the segment meanwhile, this descriptor is closed.
-        files.open.entry(segment).or_insert(Open { segment, file, reads: 0, last_use: 0 });
+        files.open.entry(segment).or_insert(Open { segment, file, table_bytes, reads: 0, last_use: 0 });
         Ok(Borrowed { pool: self, segment, file: files.lend(segment) })
     }
 
@@ -278,6 +353,11 @@ impl<File> Pool<File> {
         }
     }
 
+    fn close(&self, segment: FileNumber) {
+        self.close_if(|open| open.segment == segment);
+        self.files().decoded.forget(segment);
+    }
+
     /// Closes files that nobody reads from. Whether there were any.
     fn close_if(&self, is_meant: impl Fn(&Open<File>) -> bool) -> bool {
         let mut files = self.files();
@@ -292,16 +372,64 @@ struct Borrowed<'a, File> {
     pool: &'a Pool<File>,
     segment: FileNumber,
     /// Set until it is given back.
-    file: Option<Arc<File>>,
+    file: Option<Arc<Content<File>>>,
+}
+
+impl<File: FsFile> Borrowed<'_, File> {
+    fn content(&self) -> &Content<File> {
+        self.file.as_ref().unwrap_or_else(|| unreachable!("it was not given back yet"))
+    }
+
+    fn read_at(&self, position: u64, bytes: usize) -> io::Result<Bytes> {
+        if let Some(data) = self.decoded(position, bytes) {
+            return Ok(data);
+        }
+        self.content()
+            .read_at(position, bytes)
+            .inspect(|data| self.remember(position, bytes, || data.clone()))
+    }
+
+    fn read_through(&self, position: u64, out: &mut [u8], read: &mut CachedRead<'_>) -> bool {
+        if let Some(data) = self.decoded(position, out.len()) {
+            out.copy_from_slice(&data);
+        } else if self.content().read_through(position, out, read) {
+            self.remember(position, out.len(), || Bytes::copy_from_slice(out));
+        } else {
+            return false;
+        }
+        true
+    }
+
+    fn is_cacheable(&self, bytes: usize) -> bool {
+        bytes >= decoded::READ_BYTES_MIN && self.content().is_compressed()
+    }
+
+    fn decoded(&self, position: u64, bytes: usize) -> Option<Bytes> {
+        self.is_cacheable(bytes).then(|| self.pool.files().decoded.get((self.segment, position, bytes)))?
+    }
+
+    fn remember(&self, position: u64, bytes: usize, data: impl FnOnce() -> Bytes) {
+        if self.is_cacheable(bytes) {
+            let (data, mut files) = (data(), self.pool.files());
+            let bytes_max = DECODED_BYTES_MAX.min(files.table_bytes_max / 2);
+            // The replaced file may have been a corrupt one.
+            if files.entry_of(self.segment, self.content()).is_some() {
+                files.decoded.insert((self.segment, position, bytes), data, bytes_max);
+            }
+        }
+    }
 }
 
 impl<File> Drop for Borrowed<'_, File> {
     fn drop(&mut self) {
         let Some(file) = self.file.take() else { return };
         let mut files = self.pool.files();
-        if let Some(open) = files.open.get_mut(&self.segment) {
-            open.reads -= 1;
-        }
+        let Some(open) = files.entry_of(self.segment, &file) else {
+            // Closing a replaced file frees its space, which is too slow for the lock.
+            drop(files);
+            return self.pool.freed.notify_all();
+        };
+        open.reads -= 1;
         // Before anybody can close the file for another one and count on its descriptor.
         drop(file);
         if files.waiting > 0 {

@@ -16,6 +16,7 @@ use crate::format::record::Record;
 use crate::format::superblock::Superblock;
 use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode};
 use crate::log::appender::{Appender, Frame, Stamp, empty_body};
+use crate::log::content::expand;
 use crate::log::files::{Blank, prepare_as};
 use crate::types::{Epoch, FileNumber, LogTime, Seq};
 
@@ -64,6 +65,9 @@ impl<F: Fs> Output<F> {
     ) -> io::Result<Self> {
         let mut walk = open_walk(fs, layout, block.log, kind, number)?;
         while walk.next_frame()?.is_some() {}
+        if walk.content().is_compressed() {
+            expand(fs, layout, &layout.path(kind, number), false)?;
+        }
         Ok(Output {
             header: *walk.header(),
             appender: Appender::new(walk.header(), Vec::new(), walk.resume()),

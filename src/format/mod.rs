@@ -13,6 +13,7 @@
 pub mod alike;
 pub mod attribute;
 pub mod checkpoint;
+pub(crate) mod compressed;
 pub mod contract;
 pub mod delta;
 pub mod entry;

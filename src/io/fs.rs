@@ -8,7 +8,7 @@
 //!   failed write or sync left in memory is never served. Elsewhere a file's clean pages are dropped when it is
 //!   opened, which is the next best thing.
 //! - Every error names the path.
-//! - Nothing replaces an existing file.
+//! - Only `replace` replaces an existing file.
 //!
 //! Must not: know names or layouts of the data directory.
 
@@ -382,6 +382,10 @@ impl Fs for OsFs {
             },
             Err(errno) => Err(fail(io::Error::from(errno))),
         }
+    }
+
+    fn replace(&self, from: &Path, to: &Path) -> io::Result<()> {
+        std::fs::rename(from, to).map_err(|error| with_path(&error, "replacing", to))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {

@@ -22,6 +22,7 @@ mod conformance;
 pub(crate) mod entropy;
 mod filesystem;
 mod fs;
+pub(crate) mod idle;
 pub(crate) mod inventory;
 mod lock;
 pub(crate) mod mapped;
@@ -110,6 +111,11 @@ pub trait ReadAt: Send + Sync + 'static {
         None
     }
 
+    /// Whether reads decompress, so that a gap between two ranges costs more than a second read.
+    fn decompresses(&self) -> bool {
+        false
+    }
+
     /// The path, for error texts.
     fn path(&self) -> &Path;
 }
@@ -177,6 +183,14 @@ pub trait Fs: Clone + Send + Sync + 'static {
     /// # Errors
     /// What the operating system said.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
+
+    /// Renames a file over an existing one, atomically. Without it, segments are not compressed.
+    ///
+    /// # Errors
+    /// The error of the operating system, or `Unsupported`.
+    fn replace(&self, _from: &Path, to: &Path) -> io::Result<()> {
+        Err(with_path(&io::ErrorKind::Unsupported.into(), "replacing", to))
+    }
 
     /// Removes a file.
     ///

@@ -143,7 +143,7 @@ fn number_of(name: &str, kind: FileKind) -> Option<FileNumber> {
     numbered(name, extension(kind))
 }
 
-fn numbered(name: &str, extension: &str) -> Option<FileNumber> {
+pub(crate) fn numbered(name: &str, extension: &str) -> Option<FileNumber> {
     let digits = name.strip_suffix(extension)?.strip_suffix('.')?;
     if digits.len() != 16 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;

@@ -10,6 +10,7 @@
 
 pub mod appender;
 pub mod cache;
+pub(crate) mod content;
 pub mod files;
 pub mod sealed;
 pub mod tail;

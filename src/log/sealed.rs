@@ -19,7 +19,8 @@ use crate::format::index::{
     place_of, print_of, span_key,
 };
 use crate::format::{BLOCK_BYTES, DecodeError};
-use crate::io::FsFile;
+use crate::io::{FsFile, ReadAt};
+use crate::log::content::Content;
 use crate::types::{FileNumber, IdHash, LogId, LogTime, MessageId, Offset, PartitionId, WallTime};
 
 /// Why an index file does not answer.
@@ -61,7 +62,7 @@ pub type EachRun<'a> = dyn FnMut(RunRow, &[(IdHash, MessageId)]) + 'a;
 /// An open index file.
 #[derive(Debug)]
 pub struct Sealed<File> {
-    file: File,
+    file: Content<File>,
     info: IndexInfo,
     pages_read: AtomicU64,
 }
@@ -72,9 +73,8 @@ impl<File: FsFile> Sealed<File> {
     /// # Errors
     /// It is not the header of this segment's index.
     pub fn open(file: File, log: LogId, segment: FileNumber) -> Result<Sealed<File>, IndexError> {
-        let file_bytes = file.bytes()?;
-        let most = usize::try_from(file_bytes).unwrap_or(BLOCK_BYTES).min(BLOCK_BYTES);
-        let info = IndexInfo::decode(&file.read_at(0, most)?, log, segment, file_bytes)?;
+        let (file, file_bytes, header) = Content::with_header(file)?;
+        let info = IndexInfo::decode(&header, log, segment, file_bytes)?;
         Ok(Sealed { file, info, pages_read: AtomicU64::new(0) })
     }
 
@@ -83,7 +83,7 @@ impl<File: FsFile> Sealed<File> {
         &self.info
     }
 
-    pub(crate) fn file(&self) -> &File {
+    pub(crate) fn content(&self) -> &Content<File> {
         &self.file
     }
 

@@ -9,8 +9,9 @@ use crate::format::file_header::{FileHeader, FileKind};
 use crate::format::frame::{
     FRAME_HEADER_BYTES, FrameHeader, FrameKind, body_hash, chain_after, frame_bytes, mark,
 };
-use crate::io::{BLOCK_BYTES, FsFile};
+use crate::io::{BLOCK_BYTES, FsFile, ReadAt};
 use crate::log::appender::Resume;
+use crate::log::content::Content;
 use crate::log::files::is_blank;
 use crate::types::{FileNumber, LogId, Seq};
 
@@ -20,7 +21,8 @@ const WINDOW_BYTES: usize = 2 << 20;
 /// A file read through a sliding window.
 #[derive(Debug)]
 pub struct Window<File> {
-    file: File,
+    file: Content<File>,
+    ahead_bytes: usize,
     file_bytes: u64,
     start: u64,
     data: Bytes,
@@ -32,13 +34,17 @@ impl<File: FsFile> Window<File> {
     /// # Errors
     /// Its length cannot be had.
     pub fn new(file: File) -> io::Result<Window<File>> {
-        let file_bytes = file.bytes()?;
-        Ok(Window { file, file_bytes, start: 0, data: Bytes::new() })
+        Window::with_header(file).map(|(window, _)| window)
     }
 
-    /// The file.
+    fn with_header(file: File) -> io::Result<(Window<File>, Bytes)> {
+        let (file, file_bytes, header) = Content::with_header(file)?;
+        Ok((Window { file, ahead_bytes: WINDOW_BYTES, file_bytes, start: 0, data: Bytes::new() }, header))
+    }
+
+    /// The file as it is stored, which may be compressed.
     pub fn file(&self) -> &File {
-        &self.file
+        self.file.stored()
     }
 
     /// Bytes of the file.
@@ -55,7 +61,7 @@ impl<File: FsFile> Window<File> {
             return Ok(None);
         };
         if position < self.start || end > self.start + self.data.len() as u64 {
-            let ahead = (self.file_bytes - position).min(WINDOW_BYTES.max(bytes) as u64);
+            let ahead = (self.file_bytes - position).min(self.ahead_bytes.max(bytes) as u64);
             self.data = self.file.read_at(position, usize::try_from(ahead).unwrap_or(bytes))?;
             self.start = position;
         }
@@ -123,12 +129,10 @@ impl<File: FsFile> Walk<File> {
     /// # Errors
     /// The header is not that of this file.
     pub fn open(file: File, log: LogId, kind: FileKind, number: FileNumber) -> Result<Walk<File>, OpenError> {
-        let window = Window::new(file)?;
+        let (window, block) = Window::with_header(file)?;
         if window.file_bytes() < BLOCK_BYTES as u64 {
             return Err(OpenError::Short { got: window.file_bytes() });
         }
-        // Not through the window: most files are only opened to be checked.
-        let block = window.file().read_at(0, BLOCK_BYTES)?;
         let header = FileHeader::decode(&block, kind, number)?;
         if header.log != log {
             return Err(OpenError::Foreign { got: header.log, want: log });
@@ -163,7 +167,16 @@ impl<File: FsFile> Walk<File> {
         self.resume = resume;
     }
 
-    /// The file.
+    /// The file's uncompressed content.
+    pub(crate) fn content(&self) -> &Content<File> {
+        &self.window.file
+    }
+
+    pub(crate) fn limit_read_ahead(&mut self, bytes: usize) {
+        self.window.ahead_bytes = bytes;
+    }
+
+    /// The file as it is stored, which may be compressed.
     pub fn file(&self) -> &File {
         self.window.file()
     }

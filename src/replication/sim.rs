@@ -112,7 +112,9 @@ impl SimNode {
         let consensus = Consensus::open(cx.clone(), node, &settings.engine, status.clone())?;
         let (donor, mender) = (Donor::new(cx.clone()), Mender::new(cx.clone()));
         let platform = Simulated { disk: disk.clone(), workers: None };
-        let replica = Replica::new(platform, cx, node, settings, BrokerOptions::default());
+        let mut options = BrokerOptions::default();
+        options.engine.compression = crate::engine::compression::Mode::Eager;
+        let replica = Replica::new(platform, cx, node, settings, options);
         Ok(SimNode {
             consensus,
             replica,
@@ -164,6 +166,11 @@ impl SimNode {
         }
         waker.wake();
         true
+    }
+
+    /// One step of the compression thread. Returns whether it had work.
+    pub fn step_compression(&mut self) -> bool {
+        self.replica.platform.workers.as_mut().is_some_and(|(workers, waker)| workers.compressor.step(waker))
     }
 
     /// Like `Node::receive`.

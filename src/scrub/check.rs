@@ -1,4 +1,4 @@
-//! Verifies the checksums of one file. Payloads are neither decompressed nor decrypted.
+//! Verifies the checksums of one file. Clients' batches are not decompressed, and payloads are not decrypted.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,8 +8,9 @@ use crate::format::file_header::FileKind;
 use crate::format::frame::FrameKind;
 use crate::format::index::open_page;
 use crate::format::superblock::Superblock;
-use crate::io::{BLOCK_BYTES, FsFile};
+use crate::io::{BLOCK_BYTES, FsFile, ReadAt};
 use crate::log::appender::Resume;
+use crate::log::content::Content;
 use crate::log::sealed::Sealed;
 use crate::log::walk::Walk;
 use crate::types::{FileNumber, LogId, Seq};
@@ -89,7 +90,14 @@ fn frames(
             records: at.records + u64::from(frame.header.records),
         };
     }
-    Ok(())
+    redundancy(walk.content())
+}
+
+fn redundancy(content: &Content<impl FsFile>) -> Result<(), Problem> {
+    match content.check_redundancy()? {
+        Some((byte, problem)) => Err(format!("{problem} at stored byte {byte}; no message is lost").into()),
+        None => Ok(()),
+    }
 }
 
 fn pages(
@@ -97,10 +105,11 @@ fn pages(
     from: Position,
     mut advance: impl FnMut(Position),
 ) -> Result<(), Problem> {
-    let (block, end) = (BLOCK_BYTES as u64, index.file().bytes()?);
+    let (block, end) = (BLOCK_BYTES as u64, index.content().bytes()?);
     let mut byte = from.byte.max(block);
     while byte < end {
-        for page in index.file().read_at(byte, INDEX_READ_BYTES.min(end - byte) as usize)?.chunks(BLOCK_BYTES)
+        for page in
+            index.content().read_at(byte, INDEX_READ_BYTES.min(end - byte) as usize)?.chunks(BLOCK_BYTES)
         {
             open_page(index.info(), u32::try_from(byte / block - 1)?, page)
                 .map_err(|error| format!("the page at byte {byte} is corrupt: {error}"))?;
@@ -108,5 +117,5 @@ fn pages(
         }
         advance(Position { byte, ..Position::default() });
     }
-    Ok(())
+    redundancy(index.content())
 }

@@ -1,5 +1,6 @@
 //! Retention of messages and compaction of segments.
 
+pub(super) mod outlook;
 pub(crate) mod retention;
 pub(super) mod space;
 

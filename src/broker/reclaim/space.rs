@@ -60,7 +60,7 @@ const MOVED_PER_STEP: u64 = 256 << 10;
 const CHECKED_PER_STEP: usize = 512;
 
 /// A segment is rewritten when what counts in it takes less than one part in so many of its file.
-const SPARSE: u64 = 4;
+pub(super) const SPARSE: u64 = 4;
 
 /// A segment is rewritten as well when more than so much of its file is padding: one part in so many is packed. Groups
 /// of one small message each fill a block with it.
@@ -316,6 +316,13 @@ impl Space {
             }
             let ids_bytes = if free > now { segment.ids_bytes_max() } else { 0 };
             let moved = segment.useful_bytes_max() + ids_bytes;
+            // Moved runs are stored uncompressed at first, so they can take more space than their segment frees.
+            if is_short
+                && engine.compressed_bytes(number).is_some_and(|stored| moved > stored - stored / SPARSE)
+            {
+                wait(self.shortage_end);
+                continue;
+            }
             let freed = segment.packed_bytes().saturating_sub(moved);
             let pays =
                 freed * SPARSE >= file_bytes && segment.live_peak_bytes() <= rows_max - rows_max / SPARSE;

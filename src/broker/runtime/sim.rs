@@ -7,17 +7,27 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use super::handle::ack_and_pop::Report;
 use super::handle::relay::{complete_tasks, wake_storage};
 use super::handle::{Answers, Delivery, Handle};
+use super::status::Status;
 use crate::broker::delivery::tasks::EndPolls;
 use crate::broker::delivery::unreadable::ShortenLease;
 use crate::broker::protocol::pop::Pop;
 use crate::broker::protocol::{AckCall, AckVerdict, BrokerError, PushGroup, PushVerdict, RequestError};
 use crate::broker::query::segments::FindSegment;
 use crate::broker::staging::task::STEPPED;
+pub use crate::engine::compression::Compressor;
+use crate::engine::compression::Mode;
+use crate::engine::maintenance::Maintenance;
+use crate::io::{Clock, Fs};
 use crate::types::{FileNumber, LeaseId, Offset, PartitionId};
 
 /// The daemon's relay, without a runtime.
 pub async fn relay(handle: Handle, batches: UnboundedReceiver<Answers>) {
     tokio::join!(wake_storage(handle.clone()), complete_tasks(handle, batches, 0));
+}
+
+/// The compression thread of assembled storage, as with `log.compression = "eager"`.
+pub fn compressor<F: Fs>(maintenance: &Maintenance<F>, status: &Status, clock: Clock) -> Compressor<F> {
+    Compressor::new(maintenance, &status.compression, clock, Mode::Eager)
 }
 
 /// Stores pushes of one message each in one task. `Ok(None)` marks one that was left untouched.

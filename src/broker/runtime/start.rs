@@ -20,6 +20,7 @@ use crate::broker::state::State;
 use crate::broker::state::rows::RowLimits;
 use crate::encryption::Keyring;
 use crate::engine::commit::{Channels, Engine};
+use crate::engine::compression::Compressor;
 use crate::engine::history::History;
 use crate::engine::lookup::{Ask, LookedUp, LookupWorker, Lookups};
 use crate::engine::maintenance::{Job, Maintenance, Outcome};
@@ -218,13 +219,14 @@ pub fn assemble_with<F: Fs, R: Ring<File = F::File>>(
     let (recovered, workers) = open(seams, settings, options, &status, &WrittenVersion::default())?;
     let (epoch, log) = (recovered.engine.epoch(), recovered.state.log());
     let storage = recovered.serve(epoch, settings, options, (requests, answers), status)?;
-    let Workers { maintenance, jobs, outcomes, lookups, asks, looked_up } = workers;
+    let Workers { maintenance, jobs, outcomes, lookups, asks, looked_up, .. } = workers;
     Ok(Assembled { storage, maintenance, jobs, outcomes, lookups, asks, looked_up, log })
 }
 
-/// The maintenance and lookup sides of an engine.
+/// The maintenance, compression and lookup sides of an engine.
 pub(crate) struct Workers<F: Fs> {
     pub(crate) maintenance: Maintenance<F>,
+    pub(crate) compressor: Compressor<F>,
     pub(crate) jobs: std_mpsc::Receiver<Job<F::File>>,
     pub(crate) outcomes: std_mpsc::Sender<Outcome<F::File>>,
     pub(crate) lookups: LookupWorker<F>,
@@ -235,12 +237,18 @@ pub(crate) struct Workers<F: Fs> {
 impl<F: Fs> Workers<F> {
     /// Starts their threads. The returned function waits for them; they end after the engine is dropped.
     pub(crate) fn spawn(self, waker: &Waker) -> io::Result<impl FnOnce() + use<F>> {
-        let Workers { maintenance, jobs, outcomes, lookups, asks, looked_up } = self;
+        let Workers { maintenance, jobs, outcomes, lookups, asks, looked_up, compressor } = self;
         let (maintenance_waker, lookups_waker) = (waker.clone(), waker.clone());
         let maintenance =
             seam::spawn("maintenance", move || maintenance.run(&jobs, &outcomes, &maintenance_waker))?;
         let lookups = seam::spawn("lookups", move || lookups.run(&asks, &looked_up, &lookups_waker))?;
+        let ((stop, stopped), waker) = (std_mpsc::channel(), waker.clone());
+        let compressor = seam::spawn("compress", move || compressor.run(stopped, &waker))?;
         Ok(move || {
+            drop(stop);
+            if compressor.join().is_err() {
+                tracing::error!("the compression thread panicked");
+            }
             if maintenance.join().is_err() {
                 tracing::error!("the maintenance thread panicked");
             }
@@ -302,6 +310,9 @@ pub(super) fn open<F: Fs, R: Ring<File = F::File>>(
     let open_max = seam::page_cache::open_files_max();
     lookups.serve_storage(status.meters(), open_max);
     recovered.parts.readers.set_open_max(open_max);
+    if let Some(limit) = options.memory_limit {
+        recovered.parts.readers.set_table_bytes_max((limit.bytes / 64) as usize);
+    }
     if options.engine.index_reads == crate::engine::IndexReads::Mapped {
         lookups.enable_mapping();
     }
@@ -324,12 +335,22 @@ pub(super) fn open<F: Fs, R: Ring<File = F::File>>(
     engine.frame_sizes = maintenance.frame_sizes();
     engine.unwanted_filters = maintenance.unwanted_filters();
     engine.watch_disk(&maintenance);
+    engine.link_compression(&status.compression, status.pins());
+    let compressor =
+        Compressor::new(&maintenance, &status.compression, clock.clone(), options.engine.compression);
     engine.meters = Arc::clone(status.meters());
     let mut state = recovered.machine;
     engine.keep_reasons_on_disk(maintenance.fs.clone(), maintenance.layout.clone(), state.reasons.totals());
     state.last_stamp = state.last_stamp.max(recovered.last_stamp);
-    let workers =
-        Workers { maintenance, jobs: jobs_receiver, outcomes, lookups, asks: asks_receiver, looked_up };
+    let workers = Workers {
+        maintenance,
+        compressor,
+        jobs: jobs_receiver,
+        outcomes,
+        lookups,
+        asks: asks_receiver,
+        looked_up,
+    };
     Ok((Opened { state, engine, clock, ids }, workers))
 }
 

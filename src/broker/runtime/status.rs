@@ -9,6 +9,7 @@ use super::task_queue::TaskQueue;
 use crate::broker::protocol::pop::Source;
 use crate::broker::state::State;
 use crate::encryption::Encryption;
+use crate::engine::compression;
 use crate::engine::export::Pins;
 use crate::engine::integrity::{Suspect, Suspects};
 use crate::format::attribute::catalog::ContractVersion;
@@ -59,6 +60,7 @@ pub struct Status {
     backend: Mutex<&'static str>,
     meters: Arc<Meters>,
     pins: Pins,
+    pub(super) compression: Arc<compression::Shared>,
     pub(crate) suspects: Suspects,
     /// The log of a cluster member, once it is recovered.
     pub(crate) member_log: OnceLock<crate::types::LogId>,
@@ -185,6 +187,11 @@ impl Status {
     #[must_use]
     pub fn pins(&self) -> &Pins {
         &self.pins
+    }
+
+    /// The sizes of the compressed segments and index files.
+    pub(crate) fn compression(&self) -> compression::Totals {
+        self.compression.totals()
     }
 
     /// Counts a read that found stored messages corrupt. A cluster member then repairs the file.

@@ -1,5 +1,6 @@
 //! Index and segment upkeep that does not depend on commands, so a follower does it too.
 
+use crate::broker::reclaim::outlook::outlooks;
 use crate::broker::state::State;
 use crate::engine::commit::Engine;
 use crate::engine::machine::Machine;
@@ -38,5 +39,6 @@ pub(super) fn tend_index(state: &mut State, engine: &mut Engine<impl Ring>) {
         let replaced = state.index.set_tiers(filters);
         engine.drop_filters(replaced);
     }
+    engine.advise_compression(|segments| outlooks(state, engine.log_time(), segments));
     state.evict_rows(engine.resident_bytes_max());
 }

@@ -22,6 +22,7 @@ use crate::format::file_header::{FileHeader, FileKind};
 use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind, body_hash, chain_after, mark};
 use crate::format::run::Runs;
 use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode};
+use crate::log::content::{Content, expand};
 use crate::log::files::{prepare, scrub};
 use crate::log::sealed::Sealed;
 use crate::log::walk::Window;
@@ -162,11 +163,18 @@ impl<F: Fs> Mend<F> {
 
     /// Verifies and repairs the next frames, durably. The file must not be removed or recycled during the call.
     pub(crate) fn step(&mut self, copy: &Excerpt) -> io::Result<Step> {
+        let path = self.layout.path(FileKind::Segment, self.segment);
+        // A missing file or an unreadable header is repaired below.
+        if Content::open(&self.fs, &path, OpenMode::Read).is_ok_and(|content| content.is_compressed()) {
+            expand(&self.fs, &self.layout, &path, true)?;
+        }
         if self.position == 0 {
             return self.mend_header(copy);
         }
-        let path = self.layout.path(FileKind::Segment, self.segment);
         let mut window = Window::new(self.fs.open(&path, OpenMode::Write)?)?;
+        if window.file().bytes()? != window.file_bytes() {
+            return Err(invalid(&path, "the file could not be decompressed for its repair"));
+        }
         let (until, mut step) = (self.position + STEP_BYTES, Step::More);
         while step == Step::More && self.position < until {
             step = self.mend_frame(&mut window, copy)?;
@@ -190,6 +198,10 @@ impl<F: Fs> Mend<F> {
         };
         if let Some(file) = file {
             let length = file.bytes()?;
+            // It may be a compressed file whose header could not be read just now, and must not be overwritten then.
+            if own.is_none() && length != header.file_bytes && expand(&self.fs, &self.layout, &path, true)? {
+                return Ok(Step::More);
+            }
             if length > header.file_bytes {
                 return Err(invalid(&path, "the file is longer than its header states"));
             }

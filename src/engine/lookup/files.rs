@@ -118,6 +118,6 @@ impl<F: Fs> IndexFiles<F> {
 
     /// Removes mapped pages from the process's resident memory.
     pub(super) fn release_mapped(&self) {
-        self.open.values().for_each(|(_, sealed)| sealed.file().release());
+        self.open.values().for_each(|(_, sealed)| sealed.content().stored().release());
     }
 }

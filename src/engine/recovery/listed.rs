@@ -16,6 +16,7 @@ pub(super) struct Listed<File> {
     pub(super) number: FileNumber,
     pub(super) path: PathBuf,
     pub(super) header: FileHeader,
+    pub(super) was_compressed: bool,
     walk: Option<Walk<File>>,
 }
 
@@ -29,12 +30,18 @@ impl<File: FsFile> Listed<File> {
     ) -> Result<Listed<File>, RecoveryError> {
         let path = layout.path(kind, number);
         let walk = Listed::begin(fs, &path, log, kind, number)?;
-        Ok(Listed { number, path, header: *walk.header(), walk: Some(walk) })
+        Ok(Listed {
+            number,
+            path,
+            header: *walk.header(),
+            was_compressed: walk.content().is_compressed(),
+            walk: Some(walk),
+        })
     }
 
     /// Stands in for a file whose header is corrupt. It can be removed, but not walked.
     pub(super) fn unreadable(path: PathBuf, header: FileHeader) -> Listed<File> {
-        Listed { number: header.number, path, header, walk: None }
+        Listed { number: header.number, path, header, was_compressed: false, walk: None }
     }
 
     fn begin<F: Fs<File = File>>(

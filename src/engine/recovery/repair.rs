@@ -15,6 +15,7 @@ use crate::engine::superblock;
 use crate::format::file_header::{FileHeader, FileKind};
 use crate::format::frame::FrameKind;
 use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, ReadAt};
+use crate::log::content::expand;
 use crate::log::files::{prepare, scrub};
 use crate::log::tail::{Findings, Verdict, decide};
 use crate::types::{Epoch, FileNumber, Seq, WallTime};
@@ -96,6 +97,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
                 for (kind, index, from, to) in std::mem::take(&mut dirty) {
                     let files = if kind == FileKind::Segment { &self.segments } else { &self.cursors };
                     let Some(listed) = files.get(index) else { continue };
+                    self.make_writable(listed)?;
                     scrub(&self.fs.open(&listed.path, OpenMode::Write)?, from, to)?;
                 }
             }
@@ -257,6 +259,14 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
         self.layout.root().display().to_string()
     }
 
+    /// The log ends in a compressed segment only if durable commits were lost, as before a replay from the Raft log.
+    fn make_writable(&self, listed: &Listed<F::File>) -> io::Result<()> {
+        if listed.was_compressed {
+            expand(self.fs, self.layout, &listed.path, false)?;
+        }
+        Ok(())
+    }
+
     /// Copies a stretch to quarantine, durably, then zeroes it. A start needs no free space: where there is none for
     /// the copy, the stretch, which was never acknowledged, goes without one.
     fn cut(&mut self, kind: FileKind, index: usize, from: u64, to: u64) -> Result<(), RecoveryError> {
@@ -273,6 +283,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
             .layout
             .quarantine_dir()
             .join(format!("{name}.{from}.seq{}.epoch{epoch}", self.last_seq.next()));
+        self.make_writable(open)?;
         let file = self.fs.open(&open.path, OpenMode::Write)?;
         let copied = match copy_of(self.fs, &copy, to - from)? {
             true => {
@@ -446,6 +457,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
             if index < at {
                 continue; // read on demand
             }
+            files.get(index).map_or(Ok(()), |listed| self.make_writable(listed))?;
             let resume = end.filter(|_| index == at).map(|(_, resume)| resume);
             let file = Prepared::open(self.fs, self.layout, header, resume)?;
             if index == at {

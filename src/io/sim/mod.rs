@@ -230,6 +230,14 @@ impl Fs for SimFs {
         self.operate()?.rename(from, to)
     }
 
+    fn replace(&self, from: &Path, to: &Path) -> io::Result<()> {
+        let mut machine = self.operate()?;
+        if machine.names.contains_key(from) && machine.names.remove(to).is_none() {
+            machine.violations.push(format!("{} was replaced after its removal", to.display()));
+        }
+        machine.rename(from, to)
+    }
+
     fn remove(&self, path: &Path) -> io::Result<()> {
         let mut machine = self.operate()?;
         machine.names.remove(path).map(drop).ok_or_else(|| error(io::ErrorKind::NotFound, path))

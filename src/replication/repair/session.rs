@@ -72,7 +72,12 @@ impl<F: Fs> Repair<F> {
         self.silent += usize::from(self.pending.take().is_some());
         let mut step = || self.mend.step(&self.copy);
         let step = match data {
-            Some(data) => data.change_files(step)?,
+            Some(data) => {
+                let step = data.change_files(step);
+                // A step can decompress the file, or create it again.
+                data.status.pins().replaced(self.mend.segment);
+                step?
+            }
             None => step()?,
         };
         let Step::Needs { position, bytes } = step else {

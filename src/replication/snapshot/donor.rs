@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::{CHUNK_BYTES, IDLE_TIMEOUTS};
+use crate::engine::Content;
 use crate::engine::export::{Export, Invalid};
 use crate::engine::integrity::Suspect;
 use crate::format::file_header::FileKind;
@@ -70,7 +71,8 @@ impl<F: Fs> Donor<F> {
 
     /// Reads a part of a segment, even if the directory cannot be recovered. The receiver verifies each frame.
     fn excerpt(&self, segment: FileNumber, position: u64, bytes: u64) -> io::Result<Image> {
-        let file = self.cx.fs.open(&self.cx.layout.path(FileKind::Segment, segment), OpenMode::Read)?;
+        let file =
+            Content::open(&self.cx.fs, &self.cx.layout.path(FileKind::Segment, segment), OpenMode::Read)?;
         let bytes = bytes.min(file.bytes()?.saturating_sub(position));
         Ok(Image::Excerpt { position, bytes: file.read_at(position, bytes as usize)? })
     }
@@ -86,6 +88,7 @@ impl<F: Fs> Donor<F> {
             let mut export =
                 Export::take(&self.cx.fs, &self.cx.layout, data.status.pins(), || data.durable())?;
             export.include_noops(&self.cx.fs)?;
+            export.keep_compressed(&self.cx.fs)?;
             tracing::info!(to = &*from.address, seq = export.seq.0, "sending a snapshot");
             self.sessions.insert(
                 from.id,

@@ -108,7 +108,9 @@ impl<F: Fs> Fetcher<F> {
             Phase::Listing => self.send(Fetch::List { seq: self.seq }),
             // An empty read keeps the session open.
             Phase::Examining(plan, _) => self.read(plan, (0, u64::MAX)),
-            Phase::Confirming(.., FrameId { position, header }) if self.is_upgraded() => {
+            Phase::Confirming(plan, .., FrameId { position, header })
+                if self.is_upgraded() || plan.may_be_compressed() =>
+            {
                 self.send(Fetch::Excerpt {
                     segment: header.file,
                     position: *position,

@@ -9,7 +9,7 @@ use super::incoming::{Manifest, incoming};
 use crate::engine::export::{ImageFile, Import, log_files};
 use crate::engine::index_file::remove_if_there;
 use crate::engine::integrity::{FrameId, Survey, has_valid_header, indexed_runs, is_valid_checkpoint};
-use crate::engine::{Layout, history, superblock};
+use crate::engine::{Content, Layout, history, superblock};
 use crate::format::file_header::FileKind;
 use crate::format::superblock::Superblock;
 use crate::io::{BLOCK_BYTES, Fs, FsFile, OpenMode, ReadAt};
@@ -82,6 +82,12 @@ impl<F: Fs> Plan<F> {
         let common = cx.layout.indexes(&cx.fs)?.into_iter().filter(|segment| indexed.contains(segment));
         let trusted_below = common.max().filter(|_| is_own && !is_thorough).unwrap_or_default();
         Ok(Plan { cx, image, manifest, block, is_own, trusted_below, indexed, is_contradicted: false })
+    }
+
+    /// Whether the image can list compressed files, in which a frame is not at its position.
+    pub(super) fn may_be_compressed(&self) -> bool {
+        Superblock::version(&self.manifest.superblock)
+            .is_some_and(|version| version >= crate::format::compressed::VERSION)
     }
 
     /// Whether recovery can do without reading the segment.
@@ -208,8 +214,7 @@ impl<F: Fs> Plan<F> {
             .then(|| Survey::of(fs, &self.cx.layout, log, kind, number));
         let Some(frame) = old.and_then(|old| old.last_commit) else { return Ok(Verdict::Valid) };
         if frame.position < new.end {
-            let block = fs
-                .open(&incoming.path(kind, number), OpenMode::Read)?
+            let block = Content::open(fs, &incoming.path(kind, number), OpenMode::Read)?
                 .read_at(frame.position, BLOCK_BYTES)?;
             return Ok(if frame.matches(&block) { Verdict::Valid } else { Verdict::Diverged });
         }

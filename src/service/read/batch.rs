@@ -98,9 +98,10 @@ fn wanted((index, piece): (usize, &Piece)) -> Option<Wanted<'_>> {
 fn extents<'a, 'b>(mut runs: &'a [Wanted<'b>]) -> impl Iterator<Item = (Range<u64>, &'a [Wanted<'b>])> {
     std::iter::from_fn(move || {
         let mut range = runs.first()?.range.clone();
+        let gap_bytes = if runs.first()?.file.decompresses() { 0 } else { GAP_BYTES };
         let mut count = 1;
         while let Some(Wanted { range: next, .. }) = runs.get(count)
-            && next.start <= range.end + GAP_BYTES
+            && next.start <= range.end + gap_bytes
             && next.end - range.start <= EXTENT_BYTES
         {
             range.end = range.end.max(next.end);

@@ -271,6 +271,14 @@ impl Copy<'_> {
                 None => {
                     let rebuilt = index_file::rebuild(&self.fs, &self.to, self.log, number);
                     rebuilt.map_err(|error| Failure::Plain(error.to_string()))?;
+                    // The copy must fit on a disk of the source's size.
+                    let source = self
+                        .from
+                        .view
+                        .open(&self.from.layout.path(FileKind::Segment, number), OpenMode::Cached);
+                    if source.is_ok_and(|source| source.compressed().is_some()) {
+                        comb::unstable::compress_segment(&self.fs, &self.to, self.log, number)?;
+                    }
                 }
                 Some((from, to)) => {
                     self.carry_index(number)?;

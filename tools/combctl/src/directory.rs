@@ -387,7 +387,7 @@ fn hold(layout: &Layout) -> Result<(Superblock, Horizon), Failure> {
                 if horizon.held.len() < HELD_MAX {
                     match disk.open(&path, OpenMode::Read) {
                         Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                        file => horizon.held.insert(path, Arc::new(file?)),
+                        file => horizon.held.insert(path, Arc::new(comb::unstable::Content::new(file?)?)),
                     };
                 }
                 seen.push(entry);

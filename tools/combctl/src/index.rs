@@ -1,7 +1,7 @@
 //! Index files against their segments, and `combctl reindex`.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use comb::engine::machine::Machine as _;
@@ -10,6 +10,7 @@ use comb::format::file_header::FileKind;
 use comb::io::{Fs, FsFile as _, LockGuard, OpenMode, OsFs, ReadAt as _};
 use comb::log::sealed::Sealed;
 use comb::types::{FileNumber, LogId};
+use comb::unstable::{Content, compress_segment};
 use serde_json::json;
 
 use crate::directory::{Directory, identify};
@@ -68,6 +69,18 @@ pub(crate) fn compare(
     Ok(Some(Difference::From(same as u64)))
 }
 
+/// The corrupt parts of a compressed segment and its index that reads can do without: file, position and description.
+pub(crate) fn lost_redundancy(layout: &Layout, segment: FileNumber) -> Vec<(PathBuf, u64, String)> {
+    let check = |path: PathBuf| match Content::open(&OsFs::buffered(), &path, OpenMode::Read)
+        .ok()?
+        .check_redundancy()
+    {
+        Ok(found) => found.map(|(position, what)| (path, position, what.to_owned())),
+        Err(error) => Some((path, 0, error.to_string())),
+    };
+    [layout.path(FileKind::Segment, segment), layout.index(segment)].into_iter().filter_map(check).collect()
+}
+
 /// Runs the command: builds index files anew that are missing or not those of their segments.
 ///
 /// # Errors
@@ -96,6 +109,10 @@ pub(crate) fn reindex(path: &Path, output: &Output) -> Result<bool, Failure> {
             let rebuilt = index_file::rebuild(&disk, layout, log, *segment);
             rebuilt.map_err(|error| Failure::Plain(error.to_string()))?;
             built.push(segment.0);
+        }
+        if !lost_redundancy(layout, *segment).is_empty() {
+            compress_segment(&disk, layout, log, *segment)?;
+            built.extend(difference.is_none().then_some(segment.0));
         }
     }
     drop(progress);

@@ -24,6 +24,7 @@ use comb::format::superblock::Superblock;
 use comb::io::{BLOCK_BYTES, Fs as _, FsFile as _, OpenMode, OsFs, ReadAt as _, lock_holder};
 use comb::log::walk::Walk;
 use comb::types::{Epoch, FileNumber, Offset, PartitionId, QueueId, Seq};
+use comb::unstable::Content;
 use serde_json::{Value, json};
 
 use crate::copy::{Damaged, contents, copy_anew, save_state};
@@ -182,7 +183,7 @@ fn make_up(layout: &Layout) -> Result<Superblock, Failure> {
     let mut found: Option<FileHeader> = None;
     for kind in [FileKind::Cursor, FileKind::Segment, FileKind::Checkpoint] {
         for number in layout.numbers(&disk, kind)?.0 {
-            let file = disk.open(&layout.path(kind, number), OpenMode::Read)?;
+            let file = Content::open(&disk, &layout.path(kind, number), OpenMode::Read)?;
             let header =
                 file.read_at(0, BLOCK_BYTES).ok().and_then(|block| FileHeader::decode_any(&block).ok());
             let epoch = found.map_or(Epoch(0), |found| found.epoch);
@@ -224,7 +225,7 @@ fn mend(layout: &Layout, block: &Superblock) -> Result<Vec<Mended>, Failure> {
         let (mut template, mut broken) = (None, Vec::new());
         for number in numbers.iter().copied() {
             let path = layout.path(kind, number);
-            let file = disk.open(&path, OpenMode::Read)?;
+            let file = Content::open(&disk, &path, OpenMode::Read)?;
             let bytes = file.bytes()?;
             let own = file.read_at(0, BLOCK_BYTES).ok();
             let own = own.and_then(|bytes| FileHeader::decode(&bytes, kind, number).ok());

@@ -214,7 +214,7 @@ impl Check {
             file => file?,
         };
         let bytes = file.bytes()?;
-        self.count(bytes);
+        self.count(file.compressed().map_or(Ok(bytes), |file| file.stored().bytes())?);
         let header =
             file.read_at(0, BLOCK_BYTES).ok().and_then(|block| FileHeader::decode(&block, kind, number).ok());
         self.truncated
@@ -319,7 +319,14 @@ impl Check {
                     let cost = self.lost_in(number)?;
                     self.find(&path, position, what, cost);
                 }
-                None if indexes.contains(&number) => self.index(number, walk.resume().position)?,
+                None if indexes.contains(&number) => {
+                    self.index(number, walk.resume().position)?;
+                    for (path, position, what) in crate::index::lost_redundancy(&self.layout, number) {
+                        let cost =
+                            "no message; stop the daemon and run `combctl reindex` to rewrite the file";
+                        self.find(&path, position, what, cost);
+                    }
+                }
                 None => {}
             }
         }

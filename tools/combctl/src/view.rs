@@ -5,6 +5,7 @@
 //!
 //! Invariants:
 //! - Nothing is ever written, created, renamed or removed on disk.
+//! - A compressed file appears uncompressed, so a daemon may compress it at any time.
 //! - Of a directory that a daemon writes to, no more is seen than what was durable when it was opened (`Horizon`).
 //!
 //! Must not: know what the bytes mean, headers excepted that are made up for files without one.
@@ -17,6 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use comb::format::file_header::FileHeader;
 use comb::io::{AlignedBuf, BLOCK_BYTES, DirectFile, Entry, Fs, FsFile, OpenMode, OsFs, ReadAt, with_path};
+use comb::unstable::Content;
 
 use crate::history::History;
 
@@ -32,7 +34,7 @@ pub(crate) struct Horizon {
     /// Files that are there, under these headers and as long as those say, whatever the disk has of them.
     pub(crate) made_up: HashMap<PathBuf, FileHeader>,
     /// Files that were opened before a daemon could remove them: their names may be gone.
-    pub(crate) held: HashMap<PathBuf, Arc<DirectFile>>,
+    pub(crate) held: HashMap<PathBuf, Arc<Content<DirectFile>>>,
     /// If set, retired files appear at their original paths.
     pub(crate) history: Option<Arc<History>>,
 }
@@ -99,7 +101,7 @@ impl View {
         }
     }
 
-    fn on_disk(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<DirectFile>> {
+    fn on_disk(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<Content<DirectFile>>> {
         match self.shared.horizon.held.get(path) {
             Some(file) => Ok(Arc::clone(file)),
             None => {
@@ -108,7 +110,7 @@ impl View {
                     .disk
                     .open(path, mode)
                     .or_else(|error| self.disk.open(&retired().ok_or(error)?, mode));
-                file.map(Arc::new)
+                file.and_then(Content::new).map(Arc::new)
             }
         }
     }
@@ -137,10 +139,17 @@ fn not_there(doing: &str, path: &Path) -> io::Error {
 #[derive(Debug)]
 pub(crate) struct ViewFile {
     path: PathBuf,
-    disk: Option<Arc<DirectFile>>,
+    disk: Option<Arc<Content<DirectFile>>>,
     /// Bytes that the disk is believed for.
     believed: u64,
     node: Arc<Node>,
+}
+
+impl ViewFile {
+    /// The file on disk, if it is compressed.
+    pub(crate) fn compressed(&self) -> Option<&Content<DirectFile>> {
+        self.disk.as_deref().filter(|disk| disk.is_compressed())
+    }
 }
 
 impl ReadAt for ViewFile {
@@ -154,14 +163,16 @@ impl ReadAt for ViewFile {
             );
             return Err(with_path(&io::ErrorKind::UnexpectedEof.into(), &ends, &self.path));
         }
-        let mut changed = changes.blocks.range(position / BLOCK..end.div_ceil(BLOCK)).peekable();
+        let changed = changes.blocks.range(position / BLOCK..end.div_ceil(BLOCK));
+        let changed: Vec<_> = changed.map(|(number, block)| (*number, block.clone())).collect();
+        drop(changes);
         let on_disk = self.believed.min(end).saturating_sub(position);
         let on_disk = usize::try_from(on_disk).unwrap_or(bytes).min(bytes);
         let data = match &self.disk {
             Some(disk) if on_disk > 0 => disk.read_at(position, on_disk)?,
             _ => Bytes::new(),
         };
-        if data.len() == bytes && changed.peek().is_none() {
+        if data.len() == bytes && changed.is_empty() {
             return Ok(data);
         }
         let mut data = data.to_vec();

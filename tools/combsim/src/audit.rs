@@ -75,6 +75,7 @@ fn frames(disk: &SimDisk, log: LogId, kinds: &mut Kinds) -> Vec<Frame> {
     let mut frames = Vec::new();
     for path in disk.files() {
         let Some(bytes) = disk.contents(&path) else { continue };
+        kinds.extend((bytes.starts_with(b"CbZs") && !is_aside(&path)).then_some(("compressed file", 6)));
         let Some(file) = bytes.get(..BLOCK_BYTES).and_then(|block| FileHeader::decode_any(block).ok()) else {
             continue;
         };

@@ -8,6 +8,7 @@ use std::sync::{Arc, mpsc as std_mpsc};
 use std::task::Context;
 
 use comb::broker::handle::Handle;
+use comb::broker::sim::{Compressor, compressor};
 use comb::broker::start::{Assembled, BrokerOptions, BrokerSettings, Seams, StartError, assemble_with};
 use comb::broker::status::{Phase, Status};
 use comb::broker::storage::{Ended, Storage};
@@ -30,6 +31,9 @@ pub struct Process {
     relay: Pin<Box<dyn Future<Output = ()> + Send>>,
     waker: Waker,
     status: Arc<Status>,
+    compressor: Compressor<SimFs>,
+    /// Whether the compression thread takes a step before each turn of the storage thread.
+    pub compresses: bool,
     /// What clients call.
     pub handle: Handle,
 }
@@ -71,6 +75,8 @@ impl Process {
             assemble_with(seams, settings, &options, requests_receiver, answers_sender, Arc::clone(&status))?;
         let handle = Handle::new(requests, waker.clone(), Arc::clone(&status), ids, log, 1000);
         let mut process = Process {
+            compressor: compressor(&maintenance, &status, clock.clone()),
+            compresses: false,
             storage,
             maintenance,
             jobs,
@@ -90,6 +96,9 @@ impl Process {
     /// One turn of the storage thread, which may wait: then time passes up to whatever is due next.
     pub fn step(&mut self) -> Option<Ended> {
         self.run_relay();
+        if self.compresses {
+            self.compressor.step(&self.waker);
+        }
         self.storage.step()
     }
 

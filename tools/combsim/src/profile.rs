@@ -88,6 +88,8 @@ pub struct Profile {
     pub tight: bool,
     /// A start may have other settings than the one before.
     pub resettled: bool,
+    /// Sealed segments are compressed.
+    pub(crate) compresses: bool,
     /// The disk.
     pub weather: Weather,
     /// Options of each queue at the beginning; `None`: created on use.
@@ -188,6 +190,8 @@ impl Profile {
             tight: chance.one_in(4),
             resettled: chance.one_in(4),
             weather: if chance.one_in(3) { Weather::Stormy } else { Weather::Calm },
+            // Not drawn, so that the seeds of known bugs keep their histories.
+            compresses: seed % 8 == 6,
             options,
             memory_limit: (seed >= SMALL_MEMORY)
                 .then(|| chance.pick(&[16 << 10, 24 << 10, 32 << 10, 40 << 10])),

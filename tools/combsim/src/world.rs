@@ -605,7 +605,7 @@ impl World {
     pub(crate) fn start_once(&mut self) -> Result<(), StartError> {
         self.ids_seed = self.ids_seed.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
         let Profile { settings, memory_limit, .. } = &self.profile;
-        let process = Process::start_within(
+        let mut process = Process::start_within(
             &self.disk,
             &self.clock,
             &self.hands,
@@ -613,6 +613,7 @@ impl World {
             settings,
             *memory_limit,
         )?;
+        process.compresses = self.profile.compresses;
         self.log = process.handle.log();
         self.requests = Some(Requests::new(process.handle.clone()));
         take_stepped_tasks();

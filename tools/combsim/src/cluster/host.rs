@@ -31,6 +31,8 @@ pub struct Host {
     pub is_raft_paused: bool,
     /// Whether its disk returns errors, so that the node may exit.
     pub is_stormy: bool,
+    /// Whether its compression thread runs.
+    pub compresses: bool,
     /// The settings of the next start.
     pub settings: BrokerSettings,
     /// The cluster settings of the next start.
@@ -68,6 +70,7 @@ impl Host {
             is_storage_paused: false,
             is_raft_paused: false,
             is_stormy: false,
+            compresses: false,
             settings,
             node_settings,
             installed_format: FORMAT_VERSION,
@@ -167,6 +170,9 @@ impl Host {
                 exit = node.step_consensus();
             }
             for _ in 0..if self.is_storage_paused { 0 } else { self.chance.between(1, 3) } {
+                if self.compresses {
+                    node.step_compression();
+                }
                 node.step_storage();
                 while !self.chance.one_in(3) && node.step_background() {}
             }

@@ -39,6 +39,8 @@ pub fn run(seed: u64) -> Result<Counts, Failure> {
         let mut chance = Chance::new(seed, 20);
         let mut cluster = Cluster::new(seed, chance.pick(&[3, 3, 3, 5]));
         let (mut clients, mut nemesis) = (Clients::new(seed), Nemesis::new(seed));
+        // One member keeps the other form.
+        cluster.hosts.iter_mut().skip(1).for_each(|host| host.compresses = seed % 4 == 2);
         let mut upgrade = Upgrade::new(seed, &mut cluster);
         if cluster.host(0).installed_format == comb::format::FORMAT_VERSION && chance.one_in(3) {
             let sizes: Vec<u64> = (0..chance.below(8)).map(|_| chance.pick(&[10, 12_000])).collect();

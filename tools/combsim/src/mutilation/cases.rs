@@ -109,7 +109,10 @@ pub(super) fn headers(path: &Path, data: &Bytes) -> Vec<(usize, FrameHeader)> {
 pub(super) fn regions(files: &Files) -> Vec<Region> {
     let mut regions = Vec::new();
     for (path, data) in files {
+        let is_compressed = data.starts_with(b"CbZs");
         let role = match extension(path) {
+            "seg" if is_compressed => "compressed segment",
+            "idx" if is_compressed => "compressed index",
             "seg" if files.contains_key(&path.with_extension("idx")) => "sealed segment",
             "seg" => "segment",
             "idx" => "index",
@@ -127,7 +130,7 @@ pub(super) fn regions(files: &Files) -> Vec<Region> {
         add("all of it", 0, data.len());
         add("header", 0, HEADER_BYTES);
         let frames = headers(path, data);
-        if framed(path).is_none() {
+        if framed(path).is_none() || is_compressed {
             if role == "superblock" {
                 add("second header", BLOCK_BYTES, BLOCK_BYTES + HEADER_BYTES);
             }

@@ -86,6 +86,7 @@ impl Prepared {
     pub fn new(seed: u64, rest: Rest) -> Result<Prepared, Failure> {
         let mut world = World::new(seed);
         world.profile.weather = Weather::Calm;
+        world.profile.compresses = false;
         world.begin()?;
         if rest == Rest::Busy {
             world.stop_faults();
@@ -105,6 +106,19 @@ impl Prepared {
         world.judge_all()?;
         let whole = look(&files, &profile).map_err(|no| Failure::new(Invariant::Recovery, no.why))?.0;
         Ok(Prepared { profile, files, log, whole, earlier: RefCell::default() })
+    }
+
+    /// The same directory with its sealed segments compressed. It must still hold the same.
+    ///
+    /// # Errors
+    /// A segment cannot be compressed.
+    pub fn compressed(self) -> std::io::Result<Prepared> {
+        let (disk, layout) = (disk_of(&self.files)?, Layout::new(&self.profile.settings.data));
+        for segment in layout.indexes(&disk.fs())? {
+            comb::unstable::compress_segment(&disk.fs(), &layout, self.log, segment)?;
+        }
+        let files = disk.files().into_iter().filter_map(|path| disk.contents(&path).map(|data| (path, data)));
+        Ok(Prepared { files: files.collect(), ..self })
     }
 
     /// What kinds of files and records are in it. Of a directory whose messages expire, none: later starts take some away.

@@ -108,7 +108,7 @@ impl Reader {
     /// A message as a consumer would get it.
     fn message(&self, partition: PartitionId, run: &Run, offset: Offset) -> Option<u64> {
         let path = self.layout.path(FileKind::Segment, run.place.segment);
-        let file = self.fs.open(&path, OpenMode::Read).ok()?;
+        let file = self.fs.open(&path, OpenMode::Read).and_then(comb::unstable::Content::new).ok()?;
         let read = file.read_at(run.place.position, RUN_HEADER_BYTES + run.bytes as usize).ok()?;
         let header = run.header(partition);
         header.check_place(&read).ok()?;

@@ -81,3 +81,18 @@ fn no_damage_to_any_region_of_any_file_is_silent() {
     }
     assert!(failures.is_empty(), "{} failures:\n{}", failures.len(), failures.join("\n"));
 }
+
+#[test]
+fn no_damage_to_a_compressed_file_is_silent() {
+    let prepared = prepared(70, Rest::Stopped).1.compressed().unwrap();
+    let mut cases = prepared.cases();
+    cases.retain(|case| case.region.part.starts_with("compressed"));
+    if std::env::var_os("COMB_MUTILATION").is_none() {
+        cases = [some(cases.clone(), Rest::Stopped), some(cases, Rest::Idle)].concat();
+    }
+    for file in ["compressed segment", "compressed index"] {
+        assert!(cases.iter().any(|case| case.region.part.starts_with(file)), "no {file}");
+    }
+    let ends: BTreeSet<Ended> = cases.iter().map(|case| prepared.judge(case).unwrap()).collect();
+    assert!(ends.contains(&Ended::Whole) && ends.contains(&Ended::Refused), "{ends:?}");
+}

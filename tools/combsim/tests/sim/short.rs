@@ -78,7 +78,7 @@ fn histories_keep_every_rule_and_reach_every_decision_and_kind_of_record() {
     let records = (0..=u8::MAX).filter(|kind| delta::is_known(*kind)).map(|kind| ("record", kind));
     let runs = [RunForm::Pushed, RunForm::Moved, RunForm::Bare].map(|form| ("run", form as u8));
     let frames = [FrameKind::Commit, FrameKind::Seal, FrameKind::Noop].map(|kind| ("frame", kind as u8));
-    let all = records.chain(runs).chain(frames).chain([("packed run", 1)]);
+    let all = records.chain(runs).chain(frames).chain([("packed run", 1), ("compressed file", 6)]);
     let missed: Vec<_> = all.filter(|kind| !kinds.contains(kind)).collect();
     assert!(missed.is_empty(), "no history wrote any of {missed:?}; docs/FORMAT.md names the kinds");
 }

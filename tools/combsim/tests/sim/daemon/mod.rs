@@ -1,6 +1,7 @@
 //! The daemon's core over a simulated disk, in situations of which each needs a history of its own.
 
 mod backlog;
+mod compression;
 mod padding;
 mod time;
 pub(crate) mod upgrade;

@@ -1,0 +1,289 @@
+//! The compression thread: finds the files to compress, and keeps the totals.
+//!
+//! It does the I/O and takes the locks at normal priority. Only pure computation runs at idle priority, so a busy
+//! machine delays neither the other threads nor a shutdown.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::path::PathBuf;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use super::{Mode, Outlook, Shared, Totals, install, is_original};
+use crate::engine::Layout;
+use crate::engine::maintenance::Maintenance;
+use crate::engine::pins::Pins;
+use crate::engine::superblock::WrittenVersion;
+use crate::format::compressed::{self, Header};
+use crate::format::file_header::FileKind;
+use crate::io::idle::IdleThread;
+use crate::io::{BLOCK_BYTES, Clock, Fs, FsFile, OpenMode, ReadAt, Waker};
+use crate::log::content::{Runner, Staged};
+use crate::log::files::numbered;
+use crate::types::{FileNumber, LogId};
+
+const SECOND_US: u64 = 1_000_000;
+
+/// Consumers that keep up have read a segment by then.
+const DELAY_US: u64 = 30 * SECOND_US;
+
+/// A segment that seemed about to be dropped is compressed after all at this age.
+const PATIENCE_US: u64 = 600 * SECOND_US;
+
+const RETRY_US: u64 = 60 * SECOND_US;
+
+/// Files per question to the storage thread. An answer should still be true when its last file is compressed.
+const QUESTION_FILES: usize = 8;
+
+/// A segment sorts before its index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct FileId {
+    segment: FileNumber,
+    is_index: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Form {
+    /// Times of the boot clock: when the file was found, and when it is considered next.
+    Pending {
+        since_us: u64,
+        due_us: u64,
+    },
+    Compressed {
+        original_bytes: u64,
+    },
+    /// It does not compress, or has another form.
+    Skipped,
+}
+
+/// The state of the compression thread.
+pub struct Compressor<F: Fs> {
+    fs: F,
+    layout: Layout,
+    log: LogId,
+    reserve_bytes: u64,
+    version: WrittenVersion,
+    pins: Pins,
+    shared: Arc<Shared>,
+    clock: Clock,
+    mode: Mode,
+    /// The sealed segments and their index files, with their sizes on disk.
+    files: BTreeMap<FileId, (u64, Form)>,
+    next_listing_us: u64,
+    asked: Vec<FileId>,
+    approved: VecDeque<FileId>,
+    staged: Option<(FileId, Staged<F>)>,
+    idle: IdleThread,
+    /// Disconnects at shutdown.
+    stop: Option<mpsc::Receiver<()>>,
+}
+
+impl<F: Fs> Compressor<F> {
+    pub(crate) fn new(
+        maintenance: &Maintenance<F>,
+        shared: &Arc<Shared>,
+        clock: Clock,
+        mode: Mode,
+    ) -> Compressor<F> {
+        Compressor {
+            fs: maintenance.fs.clone(),
+            layout: maintenance.layout.clone(),
+            log: maintenance.log,
+            reserve_bytes: maintenance.settings.reserve_bytes,
+            version: maintenance.removal.version.clone(),
+            pins: maintenance.pins(),
+            shared: Arc::clone(shared),
+            clock,
+            mode,
+            files: BTreeMap::new(),
+            next_listing_us: 0,
+            asked: Vec::new(),
+            approved: VecDeque::new(),
+            staged: None,
+            idle: IdleThread::new("compress-idle"),
+            stop: None,
+        }
+    }
+
+    /// Works until the sender of `stop` is dropped.
+    pub(crate) fn run(mut self, stop: mpsc::Receiver<()>, storage: &Waker) {
+        self.stop = Some(stop);
+        let mut pause_ms = 0;
+        while self.wait(Duration::from_millis(pause_ms)).is_ok() {
+            pause_ms = match self.step(storage) {
+                true => 0,
+                false if self.asked.is_empty() => 1000,
+                false => (2 * pause_ms).clamp(2, 1000),
+            };
+        }
+    }
+
+    fn wait(&self, pause: Duration) -> io::Result<()> {
+        match self.stop.as_ref().map(|stop| stop.recv_timeout(pause)) {
+            Some(Err(mpsc::RecvTimeoutError::Disconnected)) => Err(io::ErrorKind::Interrupted.into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Does the next piece of work, and returns whether there was one.
+    pub fn step(&mut self, storage: &Waker) -> bool {
+        let now_us = self.clock.boot_us();
+        if let Some((id, staged)) = self.staged.take() {
+            let installed = install(&self.fs, &self.pins, id.segment, staged).and_then(|()| self.inspect(id));
+            self.conclude(id, installed);
+        } else if let Some(id) = self.approved.pop_front() {
+            match self.compress(id) {
+                Ok(Some(staged)) => self.staged = Some((id, staged)),
+                Ok(None) => {
+                    self.files.entry(id).and_modify(|(_, form)| *form = Form::Skipped);
+                    self.publish();
+                }
+                Err(error) => self.conclude(id, Err(error)),
+            }
+        } else if !self.asked.is_empty() {
+            let Some(outlooks) = self.shared.take_answer() else { return false };
+            for (id, outlook) in std::mem::take(&mut self.asked).into_iter().zip(outlooks) {
+                let Some((_, Form::Pending { since_us, due_us })) = self.files.get_mut(&id) else { continue };
+                let age_us = now_us - *since_us;
+                let is_overdue = self.mode == Mode::Eager || age_us >= PATIENCE_US;
+                if outlook == Outlook::Staying || (outlook == Outlook::Leaving && is_overdue) {
+                    self.approved.push_back(id);
+                }
+                *due_us = now_us + (age_us / 4).clamp(SECOND_US, DELAY_US);
+            }
+        } else {
+            if now_us >= self.next_listing_us {
+                // The maintenance thread reports a directory that cannot be read.
+                let _ = self.list();
+                self.next_listing_us = now_us + (self.files.len() as u64 * 2000).clamp(10_000, DELAY_US / 2);
+                self.publish();
+            }
+            if self.mode == Mode::Off || self.version.get() < compressed::VERSION {
+                return false;
+            }
+            // The newest files are kept the longest.
+            let now_us = self.clock.boot_us();
+            let due =
+                self.files.iter().rev().filter(
+                    |(_, (_, form))| matches!(form, Form::Pending { due_us, .. } if *due_us <= now_us),
+                );
+            self.asked = due.map(|(id, _)| *id).take(QUESTION_FILES).collect();
+            if self.asked.is_empty() {
+                return false;
+            }
+            self.asked.reverse();
+            self.shared.ask(self.asked.iter().map(|id| id.segment).collect());
+            storage.wake();
+        }
+        true
+    }
+
+    fn path(&self, id: FileId) -> PathBuf {
+        if id.is_index {
+            self.layout.index(id.segment)
+        } else {
+            self.layout.path(FileKind::Segment, id.segment)
+        }
+    }
+
+    /// Follows the directory, in which other threads add, remove, rebuild and repair files.
+    fn list(&mut self) -> io::Result<()> {
+        let mut sizes = BTreeMap::new();
+        for entry in self.fs.list(&self.layout.dir(FileKind::Segment))? {
+            for (extension, is_index) in [("seg", false), ("idx", true)] {
+                sizes.extend(
+                    numbered(&entry.name, extension)
+                        .map(|segment| (FileId { segment, is_index }, entry.bytes)),
+                );
+            }
+        }
+        self.files.retain(|id, (bytes, _)| sizes.get(id) == Some(bytes));
+        for id in sizes.keys().filter(|id| sizes.contains_key(&FileId { is_index: true, ..**id })) {
+            if !self.files.contains_key(id) {
+                self.wait(Duration::ZERO)?;
+                // The next listing tries again, and the scrub reports an unreadable file.
+                let _ = self.inspect(*id);
+            }
+        }
+        Ok(())
+    }
+
+    fn inspect(&mut self, id: FileId) -> io::Result<()> {
+        let file = self.fs.open(&self.path(id), OpenMode::Read)?;
+        let (first, since_us) = (file.read_at(0, BLOCK_BYTES)?, self.clock.boot_us());
+        let form = match Header::decode(&first) {
+            Ok(header) => Form::Compressed { original_bytes: header.original_bytes.into() },
+            Err(_) if self.mode == Mode::Off || !Header::is_ruled_out(&first) => Form::Skipped,
+            Err(_) => Form::Pending {
+                since_us,
+                due_us: since_us + if self.mode == Mode::Idle { DELAY_US } else { 0 },
+            },
+        };
+        self.files.insert(id, (file.bytes()?, form));
+        Ok(())
+    }
+
+    fn compress(&self, id: FileId) -> io::Result<Option<Staged<F>>> {
+        match id.is_index {
+            _ if !is_original(&self.fs, &self.path(id))? => Ok(None),
+            true => Staged::index(&self.fs, &self.layout, (self.log, id.segment), self),
+            false => Staged::segment(&self.fs, &self.layout, (self.log, id.segment), self),
+        }
+    }
+
+    fn conclude(&mut self, id: FileId, result: io::Result<()>) {
+        let (path, now_us) = (self.path(id), self.clock.boot_us());
+        if let Err(error) = result
+            && let Some((_, Form::Pending { since_us, due_us })) = self.files.get_mut(&id)
+        {
+            // A corrupt file is read less and less often.
+            *due_us = now_us + ((now_us - *since_us) / 4).clamp(RETRY_US, 60 * RETRY_US);
+            let is_expected = matches!(error.kind(), io::ErrorKind::Interrupted | io::ErrorKind::NotFound);
+            // A dropped segment can be overwritten while it is read.
+            if !is_expected && is_original(&self.fs, &path).unwrap_or(true) {
+                tracing::warn!("cannot compress {}, so it stays as it is for now: {error}", path.display());
+            }
+        }
+        self.publish();
+    }
+
+    fn publish(&self) {
+        let (mut totals, mut stored) = (Totals::default(), BTreeMap::new());
+        let mut last_pending = None;
+        for (id, (bytes, form)) in &self.files {
+            match form {
+                Form::Compressed { original_bytes } => {
+                    totals.stored_bytes += bytes;
+                    totals.original_bytes += original_bytes;
+                    stored.extend((!id.is_index).then_some((id.segment, 0)));
+                }
+                Form::Pending { .. } => {
+                    totals.pending_segments += u64::from(last_pending.replace(id.segment) != Some(id.segment))
+                }
+                Form::Skipped => {}
+            }
+            stored.entry(id.segment).and_modify(|sum| *sum += bytes);
+        }
+        self.shared.publish(Totals { segments: stored.len() as u64, ..totals }, stored);
+    }
+}
+
+impl<F: Fs> Runner for Compressor<F> {
+    const NAME: &str = "background";
+
+    fn run<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+        self.wait(Duration::ZERO)?;
+        // It may borrow from the reserve, because it returns more. The other half stays free for acks and checkpoints.
+        let free_bytes = self.fs.free_bytes(self.layout.root())?;
+        if free_bytes < self.reserve_bytes / 2 {
+            return Err(io::Error::new(
+                io::ErrorKind::StorageFull,
+                "less than half of log.reserve_bytes is free; free disk space",
+            ));
+        }
+        if self.mode == Mode::Eager || free_bytes < 2 * self.reserve_bytes {
+            return Ok(job());
+        }
+        self.idle.run(job, || self.wait(Duration::ZERO))
+    }
+}

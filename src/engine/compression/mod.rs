@@ -1,0 +1,69 @@
+//! Compresses sealed segments and their index files in the background (ADR 74).
+//!
+//! Invariants:
+//! - Positions do not change, so compression is local to a node and needs no record.
+//! - A segment is compressed only after a later one has a durable commit, so recovery does not append to it.
+//! - Nothing is compressed before the directory has a format version that older builds refuse.
+
+mod compressor;
+mod shared;
+
+use std::io;
+use std::path::Path;
+
+pub use self::compressor::Compressor;
+pub(crate) use self::shared::{Link, Outlook, Shared, Totals};
+use super::Layout;
+use super::pins::Pins;
+use crate::format::compressed::Header;
+use crate::format::file_header::FileKind;
+use crate::io::{BLOCK_BYTES, Fs, OpenMode, ReadAt};
+use crate::log::content::{Inline, Staged};
+use crate::types::{FileNumber, LogId};
+
+/// The setting `log.compression`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Mode {
+    /// After a delay, with CPU time that nothing else wants.
+    #[default]
+    Idle,
+    /// Without a delay, at normal priority.
+    Eager,
+    Off,
+}
+
+/// Whether the file exists in the form in which it was written.
+fn is_original(fs: &impl Fs, path: &Path) -> io::Result<bool> {
+    match fs.open(path, OpenMode::Read) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        file => Ok(Header::is_ruled_out(&file?.read_at(0, BLOCK_BYTES)?)),
+    }
+}
+
+/// Puts a compressed file in place, unless its original was removed or replaced meanwhile.
+fn install<F: Fs>(fs: &F, pins: &Pins, segment: FileNumber, staged: Staged<F>) -> io::Result<()> {
+    // Freeing the old file is slow. This descriptor delays that until the locks are released.
+    let _old = fs.open(&staged.path, OpenMode::Read);
+    let installed =
+        pins.without_removal(|| if is_original(fs, &staged.path)? { staged.install() } else { Ok(()) });
+    pins.replaced(segment);
+    installed
+}
+
+/// Compresses a segment and its index on the calling thread. One thread may do this beside the [`Compressor`].
+#[allow(dead_code)]
+pub(crate) fn compress_now<F: Fs>(
+    fs: &F,
+    layout: &Layout,
+    id: (LogId, FileNumber),
+    pins: &Pins,
+) -> io::Result<()> {
+    let install = |staged: Option<Staged<F>>| staged.map_or(Ok(()), |staged| install(fs, pins, id.1, staged));
+    if is_original(fs, &layout.path(FileKind::Segment, id.1))? {
+        install(Staged::segment(fs, layout, id, &Inline)?)?;
+    }
+    if is_original(fs, &layout.index(id.1))? {
+        install(Staged::index(fs, layout, id, &Inline)?)?;
+    }
+    Ok(())
+}

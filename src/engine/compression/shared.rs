@@ -1,0 +1,108 @@
+//! What the compression thread shares with the storage thread and with monitoring.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use crate::engine::commit::Engine;
+use crate::engine::pins::{Closer, Pins};
+use crate::io::Ring;
+use crate::types::{FileNumber, Seq};
+
+/// The compressed files of a directory.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Totals {
+    pub(crate) segments: u64,
+    /// Of the compressed segments and index files.
+    pub(crate) stored_bytes: u64,
+    pub(crate) original_bytes: u64,
+    /// Sealed segments that wait for compression.
+    pub(crate) pending_segments: u64,
+}
+
+/// What the state says about a segment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Outlook {
+    /// It is dropped, or may still be written.
+    Unsuitable,
+    /// Retention or compaction is about to drop it.
+    Leaving,
+    Staying,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Shared {
+    /// Spares the storage thread the lock.
+    has_question: AtomicBool,
+    inner: Mutex<Inner>,
+}
+
+#[derive(Debug, Default)]
+struct Inner {
+    question: Vec<FileNumber>,
+    /// It holds once this commit is durable.
+    answer: Option<(Seq, Vec<Outlook>)>,
+    totals: Totals,
+    stored_bytes: BTreeMap<FileNumber, u64>,
+}
+
+impl Shared {
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn totals(&self) -> Totals {
+        self.lock().totals
+    }
+
+    pub(super) fn publish(&self, totals: Totals, mut stored_bytes: BTreeMap<FileNumber, u64>) {
+        let mut inner = self.lock();
+        inner.totals = totals;
+        std::mem::swap(&mut inner.stored_bytes, &mut stored_bytes);
+    }
+
+    pub(super) fn ask(&self, segments: Vec<FileNumber>) {
+        let mut inner = self.lock();
+        (inner.question, inner.answer) = (segments, None);
+        self.has_question.store(true, SeqCst);
+    }
+
+    pub(super) fn take_answer(&self) -> Option<Vec<Outlook>> {
+        self.lock().answer.take_if(|_| !self.has_question.load(SeqCst)).map(|(_, outlooks)| outlooks)
+    }
+}
+
+/// The engine's end.
+#[derive(Default)]
+pub(crate) struct Link {
+    shared: Arc<Shared>,
+    /// The pins refer to it weakly, so that it ends with the engine.
+    _closer: Option<Arc<Closer>>,
+}
+
+impl<R: Ring> Engine<R> {
+    pub(crate) fn link_compression(&mut self, shared: &Arc<Shared>, pins: &Pins) {
+        let (close_segment, close_index) = (self.readers.closer(), self.lookups.closer());
+        let closer: Arc<Closer> = Arc::new(move |segment| {
+            close_segment(segment);
+            close_index(segment);
+        });
+        pins.set_closer(&closer);
+        self.compression = Link { shared: Arc::clone(shared), _closer: Some(closer) };
+    }
+
+    /// Answers the compression thread, if it has asked about segments.
+    pub(crate) fn advise_compression(&self, outlooks: impl FnOnce(&[FileNumber]) -> Vec<Outlook>) {
+        let shared = &self.compression.shared;
+        if shared.has_question.load(SeqCst) {
+            let Inner { question, answer, .. } = &mut *shared.lock();
+            let (seq, _) = answer.get_or_insert_with(|| (self.staged(), outlooks(question)));
+            shared.has_question.store(self.watermark() < *seq, SeqCst);
+        }
+    }
+
+    /// The size on disk of a segment and its index, if the segment is compressed.
+    pub(crate) fn compressed_bytes(&self, segment: FileNumber) -> Option<u64> {
+        self.compression.shared.lock().stored_bytes.get(&segment).copied()
+    }
+}

@@ -1,0 +1,80 @@
+//! Decodes the slices of a block that a read needs.
+
+use std::ops::Range;
+
+use zstd::zstd_safe::{DCtx, DDict};
+
+use super::{COLUMNS, SLICE_BYTES_MAX, VERBATIM, ZSTD, columns};
+use crate::format::wire::Reader;
+
+/// A dictionary that is prepared for decoding, or none.
+#[derive(Default)]
+pub(crate) struct Dictionary(Option<DDict<'static>>);
+
+impl Dictionary {
+    /// `None` if zstd rejects it.
+    pub(crate) fn new(bytes: &[u8]) -> Option<Dictionary> {
+        Some(Dictionary(if bytes.is_empty() { None } else { Some(DDict::try_create(bytes)?) }))
+    }
+
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.0.as_ref().map_or(0, DDict::sizeof)
+    }
+}
+
+/// Working memory, which serves any file.
+pub(crate) struct Decoder {
+    context: DCtx<'static>,
+    scratch: Vec<u8>,
+}
+
+impl Decoder {
+    pub(crate) fn new() -> Decoder {
+        Decoder { context: DCtx::create(), scratch: vec![0; SLICE_BYTES_MAX] }
+    }
+
+    /// Fills `out` with a block's original bytes after the first `skip`. Returns the number of bytes that it decoded
+    /// for this, or `None` if the slices are invalid.
+    pub(crate) fn read(
+        &mut self,
+        dictionary: &Dictionary,
+        slices: &[u8],
+        skip: usize,
+        out: &mut [u8],
+    ) -> Option<usize> {
+        let (mut reader, wanted) = (Reader::new("slice", slices), skip..skip + out.len());
+        let (mut start, mut decoded) = (0, 0);
+        while start < wanted.end {
+            let (length, tag) = (reader.varint32("length").ok()? as usize, reader.varint().ok()?);
+            let stored = reader.bytes(usize::try_from(tag >> 2).ok()?).ok()?;
+            let Range { start: from, end: to } = start.max(wanted.start)..(start + length).min(wanted.end);
+            if from < to {
+                let bytes = self.slice(dictionary, tag & 3, stored).filter(|bytes| bytes.len() <= length)?;
+                decoded += bytes.len();
+                let bytes = bytes.get(from - start..bytes.len().min(to - start)).unwrap_or_default();
+                let (data, zeros) = out.get_mut(from - skip..to - skip)?.split_at_mut(bytes.len());
+                data.copy_from_slice(bytes);
+                zeros.fill(0);
+            }
+            start += length;
+        }
+        Some(decoded)
+    }
+
+    pub(super) fn slice<'a>(
+        &'a mut self,
+        dictionary: &Dictionary,
+        encoding: u64,
+        stored: &'a [u8],
+    ) -> Option<&'a [u8]> {
+        let out = self.scratch.as_mut_slice();
+        let bytes = match (encoding, &dictionary.0) {
+            (VERBATIM, _) => return Some(stored),
+            (ZSTD, Some(dictionary)) => self.context.decompress_using_ddict(out, stored, dictionary).ok()?,
+            (ZSTD, None) => self.context.decompress(out, stored).ok()?,
+            (COLUMNS, _) => columns::decode(stored, out)?,
+            _ => return None,
+        };
+        out.get(..bytes)
+    }
+}

@@ -1,0 +1,165 @@
+//! Encodes a compressed file from its slices. Every slice is decoded again and compared before it is accepted.
+
+use std::io;
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
+use zstd::bulk::Compressor;
+use zstd::zstd_safe::CParameter;
+
+use super::{
+    BLOCK_HEADER_BYTES, BLOCK_TARGET_BYTES, Bound, COLUMNS, DICTIONARY_BYTES_MAX, Decoder, Dictionary,
+    Header, VERBATIM, ZSTD, columns,
+};
+use crate::format::BLOCK_BYTES;
+use crate::format::wire::put_varint;
+
+const LEVEL: i32 = 3;
+
+/// About the size of a message.
+const SAMPLE_BYTES: usize = 512;
+
+/// What a slice holds, which decides its encoding.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Shape {
+    Random,
+    Messages,
+    /// Rows of this size.
+    Rows(usize),
+}
+
+/// Up to `SLICE_BYTES_MAX` original bytes, and the zeros after them.
+#[derive(Debug)]
+pub(crate) struct Slice {
+    pub(crate) bytes: Bytes,
+    pub(crate) zeros: u32,
+    pub(crate) shape: Shape,
+}
+
+/// A quick estimate of what compression leaves of these bytes.
+pub(crate) fn compressed_size(bytes: &[u8]) -> usize {
+    zstd::bulk::compress(bytes, 1).map_or(bytes.len(), |compressed| compressed.len())
+}
+
+/// Builds a dictionary from excerpts of a segment. It is empty if they hold too little.
+pub(crate) fn dictionary(excerpts: &[Bytes]) -> Vec<u8> {
+    let samples = excerpts.iter().flat_map(|excerpt| excerpt.chunks(SAMPLE_BYTES));
+    let samples: Vec<&[u8]> = samples.filter(|sample| **sample != [0; SAMPLE_BYTES]).collect();
+    let bytes = (samples.len() * SAMPLE_BYTES / 16).min(DICTIONARY_BYTES_MAX);
+    if bytes < 2 * SAMPLE_BYTES {
+        return Vec::new();
+    }
+    samples.into_iter().step_by(16).flatten().copied().take(bytes).collect()
+}
+
+pub(crate) struct Encoder {
+    header: Header,
+    compressor: Compressor<'static>,
+    dictionary: Vec<u8>,
+    verifier: (Decoder, Dictionary),
+    /// The start of the open block, its slices, and the end of their original bytes.
+    start: Bound,
+    slices: Vec<u8>,
+    end: u32,
+    table: Vec<u8>,
+    scratch: Vec<u8>,
+    /// The bytes after the header that the caller has not taken yet.
+    pub(crate) output: Vec<u8>,
+}
+
+fn too_large() -> io::Error {
+    io::Error::other("the file is too large to compress")
+}
+
+impl Encoder {
+    /// `first` is the header block of the original file. The slices follow it.
+    pub(crate) fn new(first: &[u8], original_bytes: u64, dictionary: Vec<u8>) -> io::Result<Encoder> {
+        let original = first.split_first_chunk().filter(|(_, rest)| rest.iter().all(|byte| *byte == 0));
+        let header = Header {
+            original_bytes: u32::try_from(original_bytes).map_err(|_| too_large())?,
+            dictionary_bytes: dictionary.len() as u32,
+            blocks: 0,
+            table_position: 0,
+            dictionary_hash: xxh3_64(&dictionary),
+            table_hash: 0,
+            original: *original.ok_or_else(|| io::Error::other("the file header has unknown fields"))?.0,
+        };
+        let mut compressor = Compressor::with_dictionary(LEVEL, &dictionary)?;
+        compressor.set_parameter(CParameter::DictIdFlag(false))?;
+        let prepared =
+            Dictionary::new(&dictionary).ok_or_else(|| io::Error::other("zstd rejects the dictionary"))?;
+        Ok(Encoder {
+            compressor,
+            verifier: (Decoder::new(), prepared),
+            start: header.start(),
+            slices: Vec::new(),
+            end: header.start().original,
+            table: Vec::new(),
+            scratch: Vec::new(),
+            output: dictionary.clone(),
+            dictionary,
+            header,
+        })
+    }
+
+    pub(crate) fn push(&mut self, Slice { bytes, zeros, shape }: &Slice) -> io::Result<()> {
+        self.scratch.clear();
+        let encoding = match *shape {
+            Shape::Random => VERBATIM,
+            Shape::Messages => {
+                self.scratch.reserve(zstd::zstd_safe::compress_bound(bytes.len()));
+                self.compressor.compress_to_buffer(bytes, &mut self.scratch)?;
+                ZSTD
+            }
+            Shape::Rows(width) => {
+                columns::encode(bytes, width, &mut self.scratch);
+                COLUMNS
+            }
+        };
+        let (encoding, stored) = match encoding != VERBATIM && self.scratch.len() < bytes.len() {
+            true => (encoding, self.scratch.as_slice()),
+            false => (VERBATIM, bytes.as_ref()),
+        };
+        if self.verifier.0.slice(&self.verifier.1, encoding, stored) != Some(bytes.as_ref()) {
+            return Err(io::Error::other(
+                "compressed data does not match the original; check the machine's memory",
+            ));
+        }
+        let length = bytes.len() as u32 + zeros;
+        put_varint(&mut self.slices, length.into());
+        put_varint(&mut self.slices, (stored.len() as u64) << 2 | encoding);
+        self.slices.extend_from_slice(stored);
+        self.end += length;
+        if self.slices.len() >= BLOCK_TARGET_BYTES { self.close_block() } else { Ok(()) }
+    }
+
+    fn close_block(&mut self) -> io::Result<()> {
+        let size = (BLOCK_HEADER_BYTES + self.slices.len()) as u32;
+        self.slices.splice(..0, [size, self.end].into_iter().flat_map(u32::to_le_bytes));
+        self.output.extend(self.header.block_hash(self.start, &self.slices).to_le_bytes());
+        self.output.append(&mut self.slices);
+        self.start =
+            Bound { original: self.end, stored: self.start.stored.checked_add(size).ok_or_else(too_large)? };
+        self.table.extend([self.start.original, self.start.stored].into_iter().flat_map(u32::to_le_bytes));
+        self.header.blocks += 1;
+        Ok(())
+    }
+
+    /// Completes `output`, and returns the header that goes before it.
+    pub(crate) fn finish(&mut self) -> io::Result<Header> {
+        if !self.slices.is_empty() {
+            self.close_block()?;
+        }
+        if self.end != self.header.original_bytes {
+            return Err(io::Error::other("the compressed slices do not cover the file"));
+        }
+        (self.header.table_position, self.header.table_hash) = (self.start.stored, xxh3_64(&self.table));
+        for (start, part) in [(self.start.stored as usize, &self.table), (0, &self.dictionary)] {
+            let padded = self.output.len() + (start + part.len()).next_multiple_of(BLOCK_BYTES) - start;
+            self.output.extend_from_slice(part);
+            self.output.resize(padded, 0);
+        }
+        self.output.extend(self.header.encode());
+        Ok(self.header.clone())
+    }
+}

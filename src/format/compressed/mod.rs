@@ -1,0 +1,181 @@
+//! The compressed form of a sealed segment or index file (`docs/FORMAT.md`).
+//!
+//! The original bytes are cut into slices that are decoded independently, and the slices are stored in checksummed
+//! blocks. A table maps positions in the original file to blocks. The header and the dictionary are stored twice and
+//! the table can be rebuilt, so a bad sector loses only the blocks in it.
+
+mod columns;
+mod decode;
+mod encode;
+
+pub(crate) use decode::{Decoder, Dictionary};
+pub(crate) use encode::{Encoder, Shape, Slice, compressed_size, dictionary};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use super::wire::{Cells, Prefix, Reader, seal_block};
+use super::{BLOCK_BYTES, DecodeError};
+
+/// The first format version with compressed files.
+pub(crate) const VERSION: u16 = 4;
+
+const MAGIC: u32 = u32::from_le_bytes(*b"CbZs");
+const KIND: u8 = 6;
+const WHAT: &str = "compressed file header";
+
+/// Maximum decoded size of a slice, without the zeros after it.
+pub(crate) const SLICE_BYTES_MAX: usize = 32 << 10;
+
+/// A block ends with the slice that brings it to this size.
+const BLOCK_TARGET_BYTES: usize = 2 << 10;
+
+/// Maximum size of a block.
+pub(crate) const BLOCK_BYTES_MAX: usize = 2 * SLICE_BYTES_MAX;
+
+/// Checksum, size and the end of the block's original bytes.
+const BLOCK_HEADER_BYTES: usize = 16;
+
+const DICTIONARY_BYTES_MAX: usize = 16 << 10;
+
+/// The part of the original header that is kept. The rest of it is zeros.
+const ORIGINAL_HEADER_BYTES: usize = 128;
+
+const VERBATIM: u64 = 0;
+const ZSTD: u64 = 1;
+const COLUMNS: u64 = 2;
+
+/// A checksummed range of the stored file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Part {
+    pub(crate) position: u64,
+    pub(crate) bytes: usize,
+    hash: u64,
+}
+
+impl Part {
+    pub(crate) fn matches(&self, bytes: &[u8]) -> bool {
+        bytes.len() == self.bytes && xxh3_64(bytes) == self.hash
+    }
+}
+
+/// The boundary between two blocks, as a position in each file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Bound {
+    pub(crate) original: u32,
+    pub(crate) stored: u32,
+}
+
+/// The first and the last 4096 bytes of a compressed file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Header {
+    pub(crate) original_bytes: u32,
+    dictionary_bytes: u32,
+    blocks: u32,
+    table_position: u32,
+    dictionary_hash: u64,
+    table_hash: u64,
+    pub(crate) original: [u8; ORIGINAL_HEADER_BYTES],
+}
+
+impl Header {
+    /// Whether a file that starts with these bytes is an uncompressed log file.
+    pub(crate) fn is_ruled_out(first: &[u8]) -> bool {
+        [b"CbSg", b"CbIx", b"CbCu", b"CbCk", b"CbSb"].iter().any(|magic| first.starts_with(*magic))
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let mut block = vec![0; BLOCK_BYTES];
+        let mut cells = Cells::new(&mut block);
+        Prefix { magic: MAGIC, version: VERSION, kind: KIND }.put(&mut cells);
+        for field in [self.original_bytes, self.dictionary_bytes, self.blocks, self.table_position] {
+            cells.put(field.to_le_bytes());
+        }
+        cells.put(self.dictionary_hash.to_le_bytes());
+        cells.put(self.table_hash.to_le_bytes());
+        cells.put(self.original);
+        seal_block(&mut block);
+        block
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Header, DecodeError> {
+        let (kind, mut reader) = Prefix::check(WHAT, bytes, BLOCK_BYTES, MAGIC)?;
+        let header = Header {
+            original_bytes: reader.u32()?,
+            dictionary_bytes: reader.u32()?,
+            blocks: reader.u32()?,
+            table_position: reader.u32()?,
+            dictionary_hash: reader.u64()?,
+            table_hash: reader.u64()?,
+            original: reader.take()?,
+        };
+        if kind != KIND {
+            return Err(reader.field("kind", kind.into()));
+        }
+        if header.original_bytes == 0 || !(header.original_bytes as usize).is_multiple_of(BLOCK_BYTES) {
+            return Err(reader.field("original bytes", header.original_bytes.into()));
+        }
+        if header.dictionary_bytes as usize > DICTIONARY_BYTES_MAX {
+            return Err(reader.field("dictionary bytes", header.dictionary_bytes.into()));
+        }
+        reader.zeros("reserved")?;
+        Ok(header)
+    }
+
+    /// The start of the first block.
+    pub(crate) fn start(&self) -> Bound {
+        Bound { original: BLOCK_BYTES as u32, stored: BLOCK_BYTES as u32 + self.dictionary_bytes }
+    }
+
+    pub(crate) fn table(&self) -> Part {
+        Part { position: self.table_position.into(), bytes: self.blocks as usize * 8, hash: self.table_hash }
+    }
+
+    /// Both copies of the dictionary. They never share a sector.
+    pub(crate) fn dictionaries(&self) -> [Part; 2] {
+        let (table, block) = (self.table(), BLOCK_BYTES as u64);
+        let (bytes, hash) = (self.dictionary_bytes as usize, self.dictionary_hash);
+        [block, (table.position + table.bytes as u64).next_multiple_of(block)].map(|position| Part {
+            position,
+            bytes,
+            hash,
+        })
+    }
+
+    pub(crate) fn stored_bytes(&self) -> u64 {
+        let [_, copy] = self.dictionaries();
+        copy.position + (copy.bytes.next_multiple_of(BLOCK_BYTES) + BLOCK_BYTES) as u64
+    }
+
+    /// The start of the first block and the end of every block, if the table is valid.
+    pub(crate) fn bounds(&self, table: &[u8]) -> Option<Vec<Bound>> {
+        let mut reader = self.table().matches(table).then(|| Reader::new("block table", table))?;
+        let mut bounds = Vec::with_capacity(table.len() / 8 + 1);
+        bounds.push(self.start());
+        while !reader.rest().is_empty() {
+            let end = Bound { original: reader.u32().ok()?, stored: reader.u32().ok()? };
+            bounds.push(self.can_span(*bounds.last()?, end).then_some(end)?);
+        }
+        Some(bounds)
+    }
+
+    fn can_span(&self, start: Bound, end: Bound) -> bool {
+        let bytes = end.stored.saturating_sub(start.stored) as usize;
+        (BLOCK_HEADER_BYTES..=BLOCK_BYTES_MAX).contains(&bytes)
+            && start.original < end.original
+            && end.original <= self.original_bytes
+    }
+
+    /// The end and the slices of the block with which `bytes` starts, if it is valid at this place.
+    pub(crate) fn block<'a>(&self, start: Bound, bytes: &'a [u8]) -> Option<(Bound, &'a [u8])> {
+        let mut reader = Reader::new("block", bytes);
+        let (hash, size, original) = (reader.u64().ok()?, reader.u32().ok()?, reader.u32().ok()?);
+        let (block, end) =
+            (bytes.get(..size as usize)?, Bound { original, stored: start.stored.checked_add(size)? });
+        let is_valid = self.can_span(start, end) && self.block_hash(start, block.get(8..)?) == hash;
+        is_valid.then_some((end, block.get(BLOCK_HEADER_BYTES..)?))
+    }
+
+    /// The original header names the log, the segment and the kind of file.
+    fn block_hash(&self, start: Bound, bytes: &[u8]) -> u64 {
+        xxh3_64_with_seed(&self.original, start.original.into()) ^ xxh3_64(bytes)
+    }
+}

@@ -1,0 +1,167 @@
+//! Reads a segment or index file by the positions of its uncompressed form, whichever form is stored.
+//!
+//! Invariants:
+//! - A corrupt or missing block reads as `0xFF` bytes. No frame, run, entry or page consists of those, and they are not
+//!   a blank tail, so every reader finds the corruption with the checks that it applies to an uncompressed file.
+//! - An I/O error is passed on unchanged.
+//! - A compressed file is never written; see [`expand`].
+
+mod blocks;
+mod write;
+
+use std::io;
+use std::os::fd::BorrowedFd;
+use std::path::Path;
+
+use bytes::Bytes;
+
+use self::blocks::Blocks;
+pub use self::write::compress_segment;
+pub(crate) use self::write::{Inline, Runner, Staged, expand};
+use crate::format::DecodeError;
+use crate::format::compressed::Header;
+use crate::io::{AlignedBuf, BLOCK_BYTES, CachedRead, Fs, FsFile, OpenMode, ReadAt, with_path};
+
+/// What the bytes of a corrupt block read as.
+const CORRUPT: u8 = 0xFF;
+
+/// The uncompressed content of a file.
+#[derive(Debug)]
+pub struct Content<File> {
+    file: File,
+    blocks: Option<Box<Blocks>>,
+}
+
+impl<File: FsFile> Content<File> {
+    /// Opens a file in either form.
+    ///
+    /// # Errors
+    /// It cannot be read, or a newer version compressed it.
+    pub fn open<F: Fs<File = File>>(fs: &F, path: &Path, mode: OpenMode) -> io::Result<Content<File>> {
+        Content::new(fs.open(path, mode)?)
+    }
+
+    /// Detects the form of an open file.
+    ///
+    /// # Errors
+    /// As [`Content::open`].
+    pub fn new(file: File) -> io::Result<Content<File>> {
+        Content::with_header(file).map(|(content, ..)| content)
+    }
+
+    /// Also returns the content's size and its first block, which is empty if the file is shorter.
+    pub(super) fn with_header(file: File) -> io::Result<(Content<File>, u64, Bytes)> {
+        let stored_bytes = file.bytes()?;
+        let Some(last) = stored_bytes.checked_sub(BLOCK_BYTES as u64) else {
+            return Ok((Content { file, blocks: None }, stored_bytes, Bytes::new()));
+        };
+        let first = file.read_at(0, BLOCK_BYTES);
+        let header = match first.as_deref().map(|first| (Header::is_ruled_out(first), Header::decode(first)))
+        {
+            Ok((true, _)) => None,
+            Ok((_, Ok(header))) => Some(header),
+            Ok((_, Err(error @ DecodeError::Version { .. }))) => {
+                return Err(with_path(
+                    &io::Error::new(io::ErrorKind::InvalidData, error),
+                    "opening",
+                    file.path(),
+                ));
+            }
+            _ => Header::decode(&file.read_at(last, BLOCK_BYTES)?)
+                .ok()
+                .filter(|copy| copy.stored_bytes() == stored_bytes),
+        };
+        let Some(header) = header else { return Ok((Content { file, blocks: None }, stored_bytes, first?)) };
+        let bytes = header.original_bytes.into();
+        let content = Content { file, blocks: Some(Box::new(Blocks::new(header, stored_bytes))) };
+        let first = content.read_at(0, BLOCK_BYTES)?;
+        Ok((content, bytes, first))
+    }
+
+    /// Whether the file is stored compressed.
+    pub fn is_compressed(&self) -> bool {
+        self.blocks.is_some()
+    }
+
+    /// The file as it is stored.
+    pub fn stored(&self) -> &File {
+        &self.file
+    }
+
+    /// The bytes that reads have decompressed.
+    pub fn decoded_bytes(&self) -> u64 {
+        self.blocks.as_ref().map_or(0, |blocks| blocks.decoded_bytes())
+    }
+
+    /// Checks the parts of a compressed file that reads can do without. Returns the position and a description of the
+    /// first corrupt one.
+    ///
+    /// # Errors
+    /// The file cannot be read.
+    pub fn check_redundancy(&self) -> io::Result<Option<(u64, &'static str)>> {
+        self.blocks.as_ref().map_or(Ok(None), |blocks| blocks.check_redundancy(&self.file))
+    }
+
+    /// Loads the block table and the dictionary, and returns the memory that they take.
+    pub(crate) fn load(&self) -> io::Result<usize> {
+        self.blocks.as_ref().map_or(Ok(0), |blocks| blocks.load(&self.file))
+    }
+
+    /// Fills `out` if `read` supplies the stored bytes for it. Call `load` first.
+    pub(crate) fn read_through(&self, position: u64, out: &mut [u8], read: &mut CachedRead<'_>) -> bool {
+        let Some(blocks) = &self.blocks else { return read(position, out) };
+        let stored = |position, bytes| {
+            let mut stored = vec![0; bytes];
+            if read(position, &mut stored) { Ok(stored) } else { Err(io::ErrorKind::WouldBlock.into()) }
+        };
+        blocks.contains(position, out.len()) && blocks.read(&self.file, position, out, stored).is_ok()
+    }
+
+    fn writable(&self) -> io::Result<&File> {
+        match self.blocks {
+            None => Ok(&self.file),
+            Some(_) => {
+                Err(with_path(&io::ErrorKind::Unsupported.into(), "writing the compressed file", self.path()))
+            }
+        }
+    }
+}
+
+impl<File: FsFile> ReadAt for Content<File> {
+    fn read_at(&self, position: u64, bytes: usize) -> io::Result<Bytes> {
+        let Some(blocks) = &self.blocks else { return self.file.read_at(position, bytes) };
+        if !blocks.contains(position, bytes) {
+            let doing = format!("reading {bytes} bytes at {position} of");
+            return Err(with_path(&io::ErrorKind::UnexpectedEof.into(), &doing, self.path()));
+        }
+        let mut out = vec![0; bytes];
+        blocks.read(&self.file, position, &mut out, |position, bytes| self.file.read_at(position, bytes))?;
+        Ok(out.into())
+    }
+
+    fn decompresses(&self) -> bool {
+        self.is_compressed()
+    }
+
+    fn path(&self) -> &Path {
+        self.file.path()
+    }
+}
+
+impl<File: FsFile> FsFile for Content<File> {
+    fn bytes(&self) -> io::Result<u64> {
+        self.blocks.as_ref().map_or_else(|| self.file.bytes(), |blocks| Ok(blocks.original_bytes()))
+    }
+
+    fn write_at(&self, position: u64, data: &AlignedBuf) -> io::Result<()> {
+        self.writable()?.write_at(position, data)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.file.sync_data()
+    }
+
+    fn descriptor(&self) -> Option<BorrowedFd<'_>> {
+        self.file.descriptor().filter(|_| !self.is_compressed())
+    }
+}

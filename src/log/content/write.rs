@@ -1,0 +1,299 @@
+//! Rewrites a sealed segment or an index file in its other form.
+//!
+//! Invariants:
+//! - Only verified frames and pages are compressed, so corruption never gets a new checksum.
+//! - The new file is durable before it atomically takes the name. A crash leaves one whole form, and possibly a
+//!   temporary file that recovery removes.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+
+use super::{CORRUPT, Content};
+use crate::format::compressed::{self, Encoder, SLICE_BYTES_MAX, Shape, Slice};
+use crate::format::file_header::FileKind;
+use crate::format::frame::{FRAME_HEADER_BYTES, FrameKind};
+use crate::format::index::{IdRow, PAGE_ROW_BYTES, Row, RunRow, Section, SlotRow, SpanRow, open_page};
+use crate::format::run::Runs;
+use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, ReadAt};
+use crate::log::files::{Layout, is_blank};
+use crate::log::sealed::Sealed;
+use crate::log::walk::{Found, Walk};
+use crate::types::{FileNumber, LogId};
+
+/// A slice ends with the run that brings it to this size. A read of one run thus decodes little else.
+const SLICE_BYTES_MIN: usize = 256;
+
+/// A commit shares the device with at most one read of this size, or of one frame.
+const READ_BYTES: usize = 128 << 10;
+
+/// Original bytes that are encoded in one job.
+const BATCH_BYTES: usize = 512 << 10;
+
+/// The sample from which the saving is estimated and the dictionary is built.
+const EXCERPTS: u64 = 32;
+const EXCERPT_BYTES: u64 = 16 << 10;
+
+/// Whether the saving is worth the cost of decoding.
+fn pays(stored_bytes: u64, original_bytes: u64) -> bool {
+    stored_bytes * 100 <= original_bytes * 85
+}
+
+fn invalid(error: impl ToString) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, error.to_string())
+}
+
+/// Decides where the CPU-bound parts of a compression run. An error abandons the compression.
+pub(crate) trait Runner {
+    /// Part of the temporary name, so that two runners can work on one file.
+    const NAME: &str;
+
+    fn run<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> io::Result<T>;
+}
+
+/// Runs them on the calling thread.
+pub(crate) struct Inline;
+
+impl Runner for Inline {
+    const NAME: &str = "compressed";
+
+    fn run<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+        Ok(job())
+    }
+}
+
+/// The replacement of a file, under a temporary name. It is removed unless it is installed.
+pub(crate) struct Staged<F: Fs> {
+    fs: F,
+    file: F::File,
+    temporary: PathBuf,
+    pub(crate) path: PathBuf,
+}
+
+impl<F: Fs> Drop for Staged<F> {
+    fn drop(&mut self) {
+        // If this fails, the next attempt or the next start removes the file.
+        let _ = self.fs.remove(&self.temporary);
+    }
+}
+
+impl<F: Fs> Staged<F> {
+    fn create(fs: &F, layout: &Layout, path: &Path, form: &str) -> io::Result<Staged<F>> {
+        let name = path.file_name().unwrap_or_default().display();
+        let temporary = layout.spare_dir().join(format!("{name}.{form}.tmp"));
+        // If a leftover stays, the creation reports it.
+        let _ = fs.remove(&temporary);
+        Ok(Staged {
+            fs: fs.clone(),
+            file: fs.open(&temporary, OpenMode::Create)?,
+            temporary,
+            path: path.to_owned(),
+        })
+    }
+
+    /// Replaces the original, which must not be removed meanwhile.
+    pub(crate) fn install(self) -> io::Result<()> {
+        self.fs.replace(&self.temporary, &self.path)?;
+        self.path.parent().map_or(Ok(()), |directory| self.fs.sync_dir(directory))
+    }
+
+    /// Compresses a segment that has an index. `None` if that saves too little.
+    pub(crate) fn segment<R: Runner>(
+        fs: &F,
+        layout: &Layout,
+        (log, segment): (LogId, FileNumber),
+        runner: &R,
+    ) -> io::Result<Option<Staged<F>>> {
+        let path = layout.path(FileKind::Segment, segment);
+        let index =
+            Sealed::open(fs.open(&layout.index(segment), OpenMode::Read)?, log, segment).map_err(invalid)?;
+        let mut walk =
+            Walk::open(fs.open(&path, OpenMode::Read)?, log, FileKind::Segment, segment).map_err(invalid)?;
+        walk.limit_read_ahead(READ_BYTES);
+        let header = *walk.header();
+        let Some(dictionary) = sample(walk.content(), runner)? else { return Ok(None) };
+        let encoder = Encoder::new(&header.encode(), header.file_bytes, dictionary)?;
+        let mut writer = Writer::new(Staged::create(fs, layout, &path, R::NAME)?, encoder);
+        let (mut runs, mut is_sealed) = (0, false);
+        while !is_sealed && let Some(found) = walk.next_frame()? {
+            writer = writer.flush_if_due(runner)?;
+            writer.frame(&found);
+            runs += u64::from(found.header.records);
+            is_sealed = found.header.kind == FrameKind::Seal;
+        }
+        let end = walk.resume().position;
+        if runs < index.info().runs.into() || !(is_sealed || walk.ends_here()?) {
+            return Err(invalid(format!(
+                "the frame at byte {end} is corrupt or missing; run `combctl verify`"
+            )));
+        }
+        writer.zeros((header.file_bytes - end) as usize);
+        writer.finish(runner)
+    }
+
+    /// Compresses the index of a segment. `None` if that saves too little.
+    pub(crate) fn index<R: Runner>(
+        fs: &F,
+        layout: &Layout,
+        (log, segment): (LogId, FileNumber),
+        runner: &R,
+    ) -> io::Result<Option<Staged<F>>> {
+        let path = layout.index(segment);
+        let index = Sealed::open(fs.open(&path, OpenMode::Read)?, log, segment).map_err(invalid)?;
+        let info = index.info();
+        let encoder = Encoder::new(&info.encode(), info.file_bytes(), Vec::new())?;
+        let mut writer = Writer::new(Staged::create(fs, layout, &path, R::NAME)?, encoder);
+        let (mut number, mut pages) = (0, Bytes::new());
+        for (section, width) in [
+            (Section::Runs, RunRow::BYTES),
+            (Section::Spans, SpanRow::BYTES),
+            (Section::Messages, IdRow::BYTES),
+            (Section::Slots, SlotRow::BYTES),
+            (Section::Filter, 8),
+        ] {
+            for _ in 0..info.pages(section) {
+                if pages.is_empty() {
+                    let position = (u64::from(number) + 1) * BLOCK_BYTES as u64;
+                    pages = index
+                        .content()
+                        .read_at(position, READ_BYTES.min((info.file_bytes() - position) as usize))?;
+                }
+                let page = pages.split_to(BLOCK_BYTES);
+                let rows = open_page(info, number, &page).map_err(invalid)?;
+                let used =
+                    rows.chunks(width).rposition(|row| !is_blank(row)).map_or(0, |last| (last + 1) * width);
+                let used = used.min(PAGE_ROW_BYTES);
+                writer = writer.flush_if_due(runner)?;
+                writer.push(page.slice(..used), Shape::Rows(width));
+                writer.zeros(PAGE_ROW_BYTES - used);
+                writer.push(page.slice(PAGE_ROW_BYTES..), Shape::Random);
+                number += 1;
+            }
+        }
+        writer.finish(runner)
+    }
+}
+
+/// Builds the dictionary of a segment, unless a sample shows that it does not compress.
+fn sample(file: &impl FsFile, runner: &impl Runner) -> io::Result<Option<Vec<u8>>> {
+    let (bytes, block) = (file.bytes()?, BLOCK_BYTES as u64);
+    let step = (bytes / EXCERPTS).next_multiple_of(block).max(EXCERPT_BYTES);
+    let read = |position| file.read_at(position, EXCERPT_BYTES.min(bytes - position) as usize);
+    let excerpts = (block..bytes).step_by(step as usize).map(read).collect::<io::Result<Vec<_>>>()?;
+    runner.run(move || {
+        let total = |size: fn(&[u8]) -> usize| excerpts.iter().map(|bytes| size(bytes) as u64).sum();
+        pays(total(compressed::compressed_size), total(<[u8]>::len))
+            .then(|| compressed::dictionary(&excerpts))
+    })
+}
+
+/// Has slices encoded in batches, and writes the result.
+struct Writer<F: Fs> {
+    staged: Staged<F>,
+    encoder: Encoder,
+    batch: Vec<Slice>,
+    batch_bytes: usize,
+    position: u64,
+}
+
+impl<F: Fs> Writer<F> {
+    fn new(staged: Staged<F>, encoder: Encoder) -> Writer<F> {
+        Writer { staged, encoder, batch: Vec::new(), batch_bytes: 0, position: BLOCK_BYTES as u64 }
+    }
+
+    fn push(&mut self, bytes: Bytes, shape: Shape) {
+        self.batch_bytes += bytes.len();
+        self.batch.push(Slice { bytes, zeros: 0, shape });
+    }
+
+    fn zeros(&mut self, bytes: usize) {
+        match self.batch.last_mut() {
+            Some(last) => last.zeros += bytes as u32,
+            None => self.batch.push(Slice { bytes: Bytes::new(), zeros: bytes as u32, shape: Shape::Random }),
+        }
+    }
+
+    fn frame(&mut self, found: &Found) {
+        let mut header = [0; FRAME_HEADER_BYTES];
+        found.header.encode(&mut header);
+        let frame = Bytes::from([header.as_slice(), &found.body].concat());
+        let runs = Runs::new(&found.body).map_while(Result::ok);
+        let mut start = 0;
+        for end in runs.map(|run| FRAME_HEADER_BYTES + run.position as usize).chain([frame.len()]) {
+            if end - start >= SLICE_BYTES_MIN || end == frame.len() {
+                for from in (start..end).step_by(SLICE_BYTES_MAX) {
+                    self.push(frame.slice(from..end.min(from + SLICE_BYTES_MAX)), Shape::Messages);
+                }
+                start = end;
+            }
+        }
+        self.zeros(found.header.frame_bytes() as usize - frame.len());
+    }
+
+    fn flush_if_due(self, runner: &impl Runner) -> io::Result<Writer<F>> {
+        if self.batch_bytes >= BATCH_BYTES { self.flush(runner) } else { Ok(self) }
+    }
+
+    fn flush(self, runner: &impl Runner) -> io::Result<Writer<F>> {
+        let Writer { staged, mut encoder, batch, position, .. } = self;
+        let encode = move || batch.iter().try_for_each(|slice| encoder.push(slice)).map(|()| encoder);
+        let mut writer = Writer { position, ..Writer::new(staged, runner.run(encode)??) };
+        writer.write()?;
+        Ok(writer)
+    }
+
+    fn write(&mut self) -> io::Result<()> {
+        let output = &mut self.encoder.output;
+        let bytes = output.len() - output.len() % BLOCK_BYTES;
+        if bytes > 0 {
+            self.staged.file.write_at(self.position, &AlignedBuf::from(output.drain(..bytes).as_slice()))?;
+            self.position += bytes as u64;
+        }
+        Ok(())
+    }
+
+    fn finish(self, runner: &impl Runner) -> io::Result<Option<Staged<F>>> {
+        let mut writer = self.flush(runner)?;
+        let header = writer.encoder.finish()?;
+        if !pays(header.stored_bytes(), header.original_bytes.into()) {
+            return Ok(None);
+        }
+        writer.write()?;
+        writer.staged.file.write_at(0, &AlignedBuf::from(header.encode().as_slice()))?;
+        writer.staged.file.sync_data()?;
+        Ok(Some(writer.staged))
+    }
+}
+
+/// Compresses a segment and its index in a directory that no daemon uses, if that saves space.
+///
+/// # Errors
+/// A file is corrupt, or cannot be read or written.
+pub fn compress_segment<F: Fs>(fs: &F, layout: &Layout, log: LogId, segment: FileNumber) -> io::Result<()> {
+    Staged::segment(fs, layout, (log, segment), &Inline)?.map_or(Ok(()), Staged::install)?;
+    Staged::index(fs, layout, (log, segment), &Inline)?.map_or(Ok(()), Staged::install)
+}
+
+/// Replaces a compressed file with its content, so that it can be written. Returns whether it was compressed.
+///
+/// If `is_repair`, a part that repeatedly cannot be read becomes corruption, which the caller replaces.
+pub(crate) fn expand<F: Fs>(fs: &F, layout: &Layout, path: &Path, is_repair: bool) -> io::Result<bool> {
+    let content = Content::open(fs, path, OpenMode::Read)?;
+    if !content.is_compressed() {
+        return Ok(false);
+    }
+    content.load()?;
+    let (staged, bytes) = (Staged::create(fs, layout, path, "expanded")?, content.bytes()?);
+    for position in (0..bytes).step_by(READ_BYTES) {
+        let length = READ_BYTES.min((bytes - position) as usize);
+        let read = || content.read_at(position, length);
+        let data = match read().or_else(|_| read()).or_else(|_| read()) {
+            Err(_) if is_repair => vec![CORRUPT; length].into(),
+            data => data?,
+        };
+        staged.file.write_at(position, &AlignedBuf::from(data.as_ref()))?;
+    }
+    staged.file.sync_data()?;
+    staged.install().map(|()| true)
+}
