@@ -26,6 +26,7 @@ pub(crate) mod runtime;
 pub(crate) mod staging;
 pub mod state;
 pub(crate) mod streams;
+pub(crate) mod teams;
 pub(crate) mod timers;
 pub mod traces;
 

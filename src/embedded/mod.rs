@@ -75,8 +75,9 @@ impl Comb {
     /// An option is unknown or invalid. Nothing is changed then.
     pub fn configure(&self, queue: &str, options: Value) -> Result<QueueConfig, Error> {
         let document = json!({"queue": queue, "options": options}).to_string();
-        let Configured { reply, policy, warnings, .. } =
+        let Configured { change, warnings, .. } =
             self.executor.run(self.service.configure(document.as_bytes()))?;
+        let (reply, policy) = change.after;
         let options = options_with_policy(&reply.namespace, &reply.task, &reply.options, &policy);
         Ok(QueueConfig { options, warnings })
     }

@@ -8,7 +8,7 @@ use hashbrown::{HashMap, HashSet};
 
 use super::cipher::Session;
 use super::{EncryptionError, KeyId, Keyring};
-use crate::auth::KeyError;
+use crate::auth::{KeyError, QueueScope};
 use crate::format::entry::Entry;
 
 /// How a queue stores new messages.
@@ -29,6 +29,8 @@ struct Modes {
     /// Also applies to queues that do not exist yet.
     default: Mode,
     exceptions: HashMap<String, Mode>,
+    /// The names for which a policy makes the mode `Required`.
+    forced: Vec<QueueScope>,
     /// The keys that were missing at startup, with the queues whose messages need them.
     needed: BTreeMap<KeyId, HashSet<String>>,
 }
@@ -70,6 +72,13 @@ impl Encryption {
         *self.modes.write().unwrap_or_else(PoisonError::into_inner) = Modes { default, ..Modes::default() };
     }
 
+    pub(crate) fn set_forced(&self, forced: Vec<QueueScope>) {
+        if !forced.is_empty() {
+            self.activate();
+        }
+        self.modes.write().unwrap_or_else(PoisonError::into_inner).forced = forced;
+    }
+
     /// `None` forgets a deleted queue.
     pub(crate) fn set_mode(&self, queue: &str, mode: Option<Mode>) {
         let mut modes = self.modes.write().unwrap_or_else(PoisonError::into_inner);
@@ -94,7 +103,7 @@ impl Encryption {
         let missing = modes.needed.keys().copied().filter(|key| !self.keys.contains(*key));
         let rejects_pushes = self.is_active()
             && self.keys.is_empty()
-            && modes.exceptions.values().any(|mode| *mode == Mode::Required);
+            && (!modes.forced.is_empty() || modes.exceptions.values().any(|mode| *mode == Mode::Required));
         missing
             .map(EncryptionError::MissingKey)
             .chain(rejects_pushes.then_some(EncryptionError::NoKey))
@@ -110,8 +119,8 @@ impl Encryption {
     pub(crate) fn applies_to(&self, queue: &str) -> bool {
         let modes = self.modes.read().unwrap_or_else(PoisonError::into_inner);
         match modes.exceptions.get(queue).copied().unwrap_or(modes.default) {
-            Mode::Plaintext => false,
-            Mode::Requested => !self.keys.is_empty(),
+            Mode::Requested if !self.keys.is_empty() => true,
+            Mode::Plaintext | Mode::Requested => modes.forced.iter().any(|scope| scope.contains(queue)),
             Mode::Required | Mode::Inherited => true,
         }
     }

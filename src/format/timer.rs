@@ -39,6 +39,11 @@ pub(crate) fn row_key(queue: &str, key: &str) -> Vec<u8> {
     [queue.as_bytes(), &[SEPARATOR], key.as_bytes()].concat()
 }
 
+/// The queue name in a row key.
+pub(crate) fn queue_of(row_key: &[u8]) -> &[u8] {
+    row_key.split(|byte| *byte == SEPARATOR).next().unwrap_or_default()
+}
+
 impl<'a> Timer<'a> {
     /// Size of a value without its partition name and entry.
     pub(crate) const FIXED_BYTES: usize = 29;

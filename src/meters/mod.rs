@@ -13,6 +13,7 @@ mod clock;
 pub(crate) mod evidence;
 pub mod history;
 mod policies;
+pub(crate) mod quotas;
 pub(crate) mod scrub;
 mod streams;
 pub(crate) mod tables;

@@ -1,6 +1,7 @@
 //! Counters of failure handling and backpressure.
 
 use super::Number;
+use super::quotas::TeamReports;
 
 #[derive(Debug, Default)]
 pub(crate) struct PolicyMeters {
@@ -11,6 +12,7 @@ pub(crate) struct PolicyMeters {
     pub(crate) backlog_rejections: Number,
     pub(crate) replayed_letters: Number,
     pub(crate) unknown_statuses: Number,
+    pub(crate) teams: TeamReports,
 }
 
 impl PolicyMeters {

@@ -189,6 +189,15 @@ impl From<RequestError> for Error {
                     error.with("oversized", full.is_too_large()).with("queue", full.queue).retry_in(Some(1));
                 return full.group.into_iter().fold(error, |error, group| error.with("group", &*group));
             }
+            RequestError::QuotaExceeded(full) => {
+                return Error::new(ErrorKind::Overloaded, "quota_exceeded", full.to_string())
+                    .with("oversized", full.incoming > full.limit)
+                    .with("policy", full.policy)
+                    .with("quota", full.quota.name())
+                    .with("used", full.used)
+                    .with("limit", full.limit)
+                    .retry_in(Some(5));
+            }
             RequestError::MemoryFull { text, is_oversized } => {
                 let error = Error::new(ErrorKind::Overloaded, "memory_full", text);
                 return error.with("oversized", is_oversized).retry_in(Some(1));

@@ -13,7 +13,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("index", &["types", "format"]),
     ("ephemeral", &["format"]),
     ("memory", &[]),
-    ("meters", &["types", "io"]),
+    ("meters", &["types", "format", "io"]),
     ("cursor", &["types", "format", "io"]),
     ("log", &["types", "format", "io"]),
     ("engine", &["types", "format", "io", "meters", "log", "index", "cursor"]),

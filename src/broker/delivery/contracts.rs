@@ -11,7 +11,7 @@ use crate::broker::evidence::{EvidenceKeeper, catalog};
 use crate::broker::protocol::evidence::{ContractRefusal, ContractView};
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::protocol::{BrokerError, RequestError};
-use crate::broker::rules::create::queue_on_use;
+use crate::broker::rules::create::{options_on_use, queue_on_use};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
@@ -20,10 +20,11 @@ use crate::broker::state::ledger::versions::Additions;
 use crate::broker::state::{Queue, State};
 use crate::format::attribute::catalog::ContractVersion;
 use crate::format::attribute::contract_options::{ContractOptions, IdOrigin, SINCE_FORMAT};
+use crate::format::attribute::team::Quota;
 use crate::format::contract::Contract;
 use crate::format::delta::{Delta, StartPolicy};
 use crate::format::ledger::{ContractDef, LedgerDelta};
-use crate::types::{GroupId, QueueOptions, name_bytes};
+use crate::types::{GroupId, name_bytes};
 
 /// Partitions that are examined for the history of a new group.
 const COUNTED_PARTITIONS_MAX: usize = 16_384;
@@ -98,7 +99,7 @@ impl Dispatcher {
             return Ok(Err(error));
         }
         let known = cx.state.queue_named(queue);
-        let options = known.map_or_else(QueueOptions::created_on_use, |known| known.options.clone());
+        let options = known.map_or_else(|| options_on_use(cx, queue).base, |known| known.options.clone());
         let horizon_seconds = u64::from(contract.horizon_seconds);
         if let Some(redelivery_seconds) =
             redelivery_seconds(&options).filter(|longest| *longest > horizon_seconds)
@@ -142,6 +143,11 @@ impl Dispatcher {
         let limit = cx.settings.contracts;
         if before.is_none() && cx.state.ledger.contracts.len() as u64 >= u64::from(limit) {
             return Ok(Ok(Err(ContractRefusal::TooMany { limit })));
+        }
+        if before.is_none()
+            && let Err(error) = cx.admit_one(Quota::Contracts, queue)
+        {
+            return Ok(Err(error));
         }
         let names = 3 * queue.len() as u64 + group.len() as u64;
         let stored = catalog::stored_bytes(cx, contract) + catalog::options_bytes(more);

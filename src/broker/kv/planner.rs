@@ -80,6 +80,9 @@ pub(crate) fn plan(cx: &Staging<'_, impl Journal>, ops: &[Op]) -> Result<Plan, R
         }
         plan.outcomes.push(outcome);
     }
+    let writes = plan.outcomes.iter().filter_map(Outcome::effect);
+    cx.check_row_quotas(Space::KeyValue, writes.map(|(key, new)| (key, new.map_or(0, Row::memory_bytes))))
+        .map_err(Rejection::Full)?;
     cx.check_row_memory(Space::KeyValue, plan.added_bytes, plan.freed_bytes).map_err(Rejection::Full)?;
     Ok(plan)
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::BrokerError;
 use crate::encryption::EncryptionError;
+use crate::format::attribute::team::Quota;
 
 /// Why a request failed. Add new causes here: `BrokerError` is released and cannot get another variant.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -15,6 +16,8 @@ pub(crate) enum RequestError {
     Encryption(#[from] EncryptionError),
     #[error(transparent)]
     BacklogFull(Box<BacklogFull>),
+    #[error(transparent)]
+    QuotaExceeded(Box<QuotaExceeded>),
     /// The request would grow the state beyond `memory.limit`.
     #[error("{text}")]
     MemoryFull { text: String, is_oversized: bool },
@@ -50,7 +53,9 @@ impl RequestError {
     pub(crate) fn released(self) -> BrokerError {
         let awaited = match self {
             RequestError::Broker(error) => return error,
-            RequestError::BacklogFull(_) | RequestError::NotContractOwner { .. } => {
+            RequestError::BacklogFull(_)
+            | RequestError::QuotaExceeded(_)
+            | RequestError::NotContractOwner { .. } => {
                 return BrokerError::Overloaded { retry_seconds: 1 };
             }
             RequestError::Encryption(_) => "an encryption key",
@@ -61,6 +66,22 @@ impl RequestError {
         };
         BrokerError::Starting(format!("waiting for {awaited}: {self}"))
     }
+}
+
+/// A request would take a team beyond a quota of its policy.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "policy {policy:?} limits {name} to {limit}, {used} are in use, and this request needs {incoming} more; nothing was \
+     stored: {remedy}, or ask an admin to raise quotas.{name}",
+    name = .quota.name(),
+    remedy = .quota.remedy()
+)]
+pub(crate) struct QuotaExceeded {
+    pub(crate) policy: String,
+    pub(crate) quota: Quota,
+    pub(crate) used: u64,
+    pub(crate) incoming: u64,
+    pub(crate) limit: u64,
 }
 
 /// A push would exceed the `maxBacklog` of its queue.

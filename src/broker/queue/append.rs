@@ -3,6 +3,7 @@
 use super::backpressure::admit_timers;
 use super::growth::admit_growth;
 use super::push::{plan_push, stage_push};
+use super::quotas::admit_quotas;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::protocol::{BrokerError, PushGroup, RequestError};
@@ -27,6 +28,7 @@ pub(in crate::broker) fn append_deferred(
         Err(Interrupt::Failed(RequestError::BacklogFull(full))) if full.backlog == 0 && is_single => {}
         admitted => drop(admitted?),
     }
+    admit_quotas(cx, batches, [])?;
     cx.serve_consumer();
     admit_growth(cx, batches)?;
     let (mut plans, mut lookups, mut run_bytes) = (Vec::with_capacity(batches.len()), Vec::new(), 0);

@@ -9,6 +9,7 @@ use crate::broker::protocol::error::BacklogFull;
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::protocol::{PushGroup, RequestError};
 use crate::broker::reclaim::retention::Retention;
+use crate::broker::rules::create::options_on_use;
 use crate::broker::staging::Staging;
 use crate::broker::staging::backlog::{Reservation, Size};
 use crate::broker::state::cursors::CursorKey;
@@ -75,7 +76,9 @@ fn admit(
     let mut admitted = BTreeMap::new();
     for (name, pushes) in by_queue {
         let queue = cx.state.queue_named(name);
-        let limit = queue.map_or(cx.defaults.policy, |queue| cx.state.policy(queue.id)).max_backlog;
+        let limit = queue
+            .map_or_else(|| options_on_use(cx, name).extensions, |queue| cx.state.policy(queue.id))
+            .max_backlog;
         if limit == BacklogLimit::default() {
             continue;
         }

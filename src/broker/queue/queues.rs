@@ -13,11 +13,13 @@ use crate::broker::evidence::contracts::end_operations;
 use crate::broker::protocol::settings::{PolicyPatch, merged, merged_options};
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::protocol::{BrokerError, Configure, ConfigureReply, Patch};
-use crate::broker::rules::policy::stage_policy;
+use crate::broker::rules::policy::{options_of, stage_policy};
 use crate::broker::staging::Staging;
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::broker::state::memory::queue_bytes;
 use crate::format::attribute::partitions::SINCE_FORMAT;
+use crate::format::attribute::policy::QueuePolicy;
+use crate::format::attribute::team::{AllOptions, Quota};
 use crate::format::delta::{Delta, QueueDef};
 use crate::meters::Event;
 use crate::types::{GroupId, QueueOptions, name_bytes};
@@ -25,12 +27,41 @@ use crate::types::{GroupId, QueueOptions, name_bytes};
 /// The record of a queue with ordinary texts is smaller than this.
 const SMALL_RECORD_BYTES: u64 = 2048;
 
-/// Creates a queue or changes one.
-pub(in crate::broker) fn configure(
-    cx: &mut Staging<'_, impl Journal>,
+/// The labels and options of a queue.
+pub(crate) type Configuration = (ConfigureReply, QueuePolicy);
+
+/// What a configure request does.
+#[derive(Debug)]
+pub(crate) struct QueueChange {
+    /// `None` for a new queue.
+    pub(crate) before: Option<Configuration>,
+    pub(crate) after: Configuration,
+    /// What a reset of every option would give.
+    pub(crate) defaults: Configuration,
+    pub(crate) forced: Vec<ForcedOption>,
+}
+
+#[derive(Debug)]
+pub(crate) struct ForcedOption {
+    pub(crate) name: &'static str,
+    pub(crate) policy: String,
+    pub(crate) overrides_request: bool,
+}
+
+/// The released reply tells only the result.
+impl From<ConfigureReply> for QueueChange {
+    fn from(reply: ConfigureReply) -> QueueChange {
+        let after = (reply, QueuePolicy::default());
+        QueueChange { before: None, defaults: after.clone(), after, forced: Vec::new() }
+    }
+}
+
+/// Decides a configure request without changing anything.
+pub(super) fn plan_change(
+    cx: &Staging<'_, impl Journal>,
     change: &Configure,
     policy: &PolicyPatch,
-) -> Result<ConfigureReply, Interrupt> {
+) -> Result<QueueChange, Interrupt> {
     let limit = cx.settings.name_bytes;
     let bytes = name_bytes(&change.queue, "", "");
     if bytes > limit {
@@ -40,38 +71,58 @@ pub(in crate::broker) fn configure(
         cx.require_format(SINCE_FORMAT, "the option partitionIdleSeconds")?;
     }
     let known = cx.state.queue_named(&change.queue);
-    let before = known.map(|queue| ConfigureReply {
-        queue: queue.id,
-        namespace: queue.namespace.clone(),
-        task: queue.task.clone(),
-        options: queue.options.clone(),
+    let forcing = cx.teams.forcing(&change.queue);
+    let defaults = forcing.over(AllOptions {
+        base: cx.defaults.over(QueueOptions::configured()),
+        extensions: cx.defaults.policy,
     });
-    let created = known.map(|queue| queue.created);
-    let fresh = || ConfigureReply {
-        queue: cx.state.next_queue,
-        namespace: String::new(),
-        task: String::new(),
-        options: cx.defaults.over(QueueOptions::configured()),
+    let stored = known.map(|queue| options_of(cx.state, queue));
+    let mut current = forcing.over(stored.clone().unwrap_or_else(|| defaults.clone()));
+    current.base.encryption_enabled |= cx.inherits_encryption(&change.queue);
+    let asked = AllOptions {
+        base: merged_options(&change.options, current.base, defaults.base.clone(), change.replace),
+        extensions: policy.apply(current.extensions, defaults.extensions, change.replace),
     };
-    let defaults = fresh();
-    let mut current = before.clone().unwrap_or_else(fresh);
-    current.options.encryption_enabled |= cx.inherits_encryption(&change.queue);
-    let after = ConfigureReply {
-        queue: current.queue,
-        namespace: merged(&change.namespace, current.namespace, defaults.namespace, change.replace),
-        task: merged(&change.task, current.task, defaults.task, change.replace),
-        options: merged_options(&change.options, current.options, defaults.options, change.replace),
+    let granted = forcing.over(asked.clone());
+    let forced = forcing.fields().map(|(field, policy)| ForcedOption {
+        name: field.name,
+        policy: policy.to_owned(),
+        overrides_request: (field.differs)(&asked, &granted),
+    });
+    let queue = known.map_or(cx.state.next_queue, |queue| queue.id);
+    let labelled = |namespace, task, all: AllOptions| {
+        (ConfigureReply { queue, namespace, task, options: all.base }, all.extensions)
     };
-    let default_policy = cx.defaults.policy;
-    let current_policy = known.map_or(default_policy, |queue| cx.state.policy(queue.id));
-    let policy = policy.apply(current_policy, default_policy, change.replace);
-    if before.as_ref() == Some(&after) && policy == current_policy {
+    let (namespace, task) =
+        known.map(|queue| (queue.namespace.clone(), queue.task.clone())).unwrap_or_default();
+    let label = |patch, current| merged(patch, current, String::new(), change.replace);
+    Ok(QueueChange {
+        forced: forced.collect(),
+        before: stored.map(|stored| labelled(namespace.clone(), task.clone(), stored)),
+        after: labelled(label(&change.namespace, namespace), label(&change.task, task), granted),
+        defaults: labelled(String::new(), String::new(), defaults),
+    })
+}
+
+/// Creates a queue or changes one.
+pub(in crate::broker) fn configure(
+    cx: &mut Staging<'_, impl Journal>,
+    change: &Configure,
+    policy: &PolicyPatch,
+) -> Result<QueueChange, Interrupt> {
+    let planned = plan_change(cx, change, policy)?;
+    let QueueChange { before, after: (after, policy), .. } = &planned;
+    let created = cx.state.queues.get(&after.queue).map(|queue| queue.created);
+    if before.as_ref() == Some(&planned.after) {
         if after.options.encryption_enabled {
             // The option may have been set before there was a key.
             cx.room(DELTA_BYTES)?;
             cx.apply_encryption_option(after.queue);
         }
-        return Ok(after);
+        return Ok(planned);
+    }
+    if before.is_none() {
+        cx.admit_one(Quota::Queues, &change.queue)?;
     }
     let texts = [&change.queue, &after.namespace, &after.task, &after.options.retention_sink_hold];
     let bytes = DELTA_BYTES + texts.iter().map(|text| text.len() as u64).sum::<u64>();
@@ -95,9 +146,9 @@ pub(in crate::broker) fn configure(
         created,
         options: after.options.clone(),
     }));
-    stage_policy(cx, after.queue, policy);
+    stage_policy(cx, after.queue, *policy);
     cx.apply_encryption_option(after.queue);
-    Ok(after)
+    Ok(planned)
 }
 
 /// Deletes a queue with everything in it. `force`: open operations of its groups are given up.

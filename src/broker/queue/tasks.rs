@@ -2,7 +2,7 @@
 
 use super::dead_letters::removal::{RemovalWork, remove_letters};
 use super::push::{PushWork, push, spare};
-use super::queues::{configure, delete_queue};
+use super::queues::{QueueChange, configure, delete_queue, plan_change};
 use super::transaction::{TransactionWork, transaction};
 use crate::broker::delivery::Dispatcher;
 use crate::broker::evidence::EvidenceKeeper;
@@ -16,6 +16,11 @@ use crate::format::attribute::policy::QueuePolicy;
 const LIGHT_BYTES: usize = 64 << 10;
 
 pub(crate) struct ConfigureQueue(pub(crate) Configure, pub(crate) PolicyPatch);
+
+/// Like `ConfigureQueue`, and also returns what changed.
+pub(crate) struct ChangeQueue(pub(crate) Configure, pub(crate) PolicyPatch);
+
+pub(crate) struct PreviewChange(pub(crate) Configure, pub(crate) PolicyPatch);
 
 pub(crate) struct ReadPolicy(pub(crate) String);
 
@@ -50,11 +55,14 @@ tasks! {
         }
     }
     impl Task for ConfigureQueue => (ConfigureReply, QueuePolicy) {
-        |ConfigureQueue(options, policy), cx| {
-            let reply = configure(cx, options, policy)?;
-            let policy = cx.state.policy(reply.queue);
-            Ok((reply, policy))
-        };
+        |ConfigureQueue(options, policy), cx| Ok(configure(cx, options, policy)?.after);
+    }
+    impl Task for ChangeQueue => QueueChange {
+        |ChangeQueue(options, policy), cx| configure(cx, options, policy);
+    }
+    impl Task for PreviewChange => QueueChange {
+        |PreviewChange(options, policy), cx| plan_change(cx, options, policy);
+        const READ_ONLY: bool = true;
     }
     impl Task for ReadPolicy => QueuePolicy {
         |ReadPolicy(name), cx| Ok(cx.state.queue_named(name).map(|queue| cx.state.policy(queue.id)).unwrap_or_default());

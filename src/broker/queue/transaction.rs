@@ -22,6 +22,7 @@ use super::backpressure::admit_pushes;
 use super::growth::admit_growth;
 use super::metering::count_transaction;
 use super::push::{PushPlan, plan_push, refuse_names, stage_push};
+use super::quotas::admit_quotas;
 use crate::broker::delivery::Dispatcher;
 use crate::broker::delivery::ack::{
     self, AckGroup, AckOutcome, AckPlan, Unit, follow_ack, join_unnamed, plan_ack,
@@ -192,6 +193,7 @@ pub(in crate::broker) fn transaction_with<R: Rider>(
         let rider_plan = rider.plan(cx, &mut footprint)?;
         if rider_plan.is_ok() {
             check_capacity(cx, transaction, &planned, &footprint)?;
+            admit_quotas(cx, &transaction.pushes, planned.acks.iter().map(|plan| plan.key().1))?;
             admit_pushes(cx, keeper, retention, &transaction.pushes, footprint.cursors)?;
             admit_growth(cx, &transaction.pushes)?;
         }

@@ -3,6 +3,7 @@
 use super::policy::stage_policy;
 use crate::broker::staging::Staging;
 use crate::broker::state::journal::Journal;
+use crate::format::attribute::team::AllOptions;
 use crate::format::delta::{Delta, PartitionDef, QueueDef};
 use crate::meters::Event;
 use crate::types::{LogTime, Offset, PartitionId, QueueId, QueueOptions, WallTime};
@@ -14,6 +15,13 @@ pub(in crate::broker) fn dotted(name: &str) -> (&str, &str) {
     (parts.next().unwrap_or_default(), parts.next().unwrap_or_default())
 }
 
+/// The options that a queue of this name gets if its first use creates it.
+pub(in crate::broker) fn options_on_use(cx: &Staging<'_, impl Journal>, name: &str) -> AllOptions {
+    let mut base = cx.defaults.over(QueueOptions::created_on_use());
+    base.encryption_enabled |= cx.inherits_encryption(name);
+    cx.teams.forcing(name).over(AllOptions { base, extensions: cx.defaults.policy })
+}
+
 /// A queue by name, created if there is none. At most `DELTA_BYTES` and three times the name in records.
 pub(in crate::broker) fn queue_on_use(cx: &mut Staging<'_, impl Journal>, name: &str) -> QueueId {
     if let Some(queue) = cx.state.queue_named(name) {
@@ -21,10 +29,9 @@ pub(in crate::broker) fn queue_on_use(cx: &mut Staging<'_, impl Journal>, name: 
     }
     let (namespace, task) = dotted(name);
     let (queue, created) = (cx.state.next_queue, cx.stamp());
-    let mut options = cx.defaults.over(QueueOptions::created_on_use());
-    options.encryption_enabled |= cx.inherits_encryption(name);
+    let AllOptions { base: options, extensions } = options_on_use(cx, name);
     cx.stage(&Delta::Queue(QueueDef { queue, name, namespace, task, created, options }));
-    stage_policy(cx, queue, cx.defaults.policy);
+    stage_policy(cx, queue, extensions);
     cx.apply_encryption_option(queue);
     queue
 }

@@ -6,9 +6,11 @@
 use crate::broker::protocol::settings::QueueDefaults;
 use crate::broker::staging::Staging;
 use crate::broker::state::journal::Journal;
+use crate::broker::state::{Queue, State};
 use crate::format::attribute::Owner;
 use crate::format::attribute::partitions::{PartitionIdle, SINCE_FORMAT};
 use crate::format::attribute::policy::{BacklogLimit, QueuePolicy};
+use crate::format::attribute::team::AllOptions;
 use crate::types::QueueId;
 
 /// Sets the options of new queues. Call it at startup.
@@ -17,6 +19,10 @@ pub(in crate::broker) fn set_queue_defaults(cx: &mut Staging<'_, impl Journal>, 
     cx.backlogs.has_limits =
         stored.chain([&defaults.policy]).any(|policy| policy.max_backlog != BacklogLimit::default());
     *cx.defaults = defaults;
+}
+
+pub(in crate::broker) fn options_of(state: &State, queue: &Queue) -> AllOptions {
+    AllOptions { base: queue.options.clone(), extensions: state.policy(queue.id) }
 }
 
 /// Stages a queue's policy if it changes. The records are smaller than 100 bytes. A default for

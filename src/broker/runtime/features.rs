@@ -17,6 +17,7 @@ use crate::broker::staging::{Staging, View};
 use crate::broker::state::journal::Journal;
 use crate::broker::streams::races::Races;
 use crate::broker::streams::sweep::StreamSweep;
+use crate::broker::teams::upkeep::TeamUpkeep;
 use crate::broker::timers::Timers;
 use crate::types::LogTime;
 
@@ -70,6 +71,7 @@ features! {
     clock_watch: ClockWatch,
     dispatcher: Dispatcher,
     fetches: Waiting,
+    teams: TeamUpkeep,
     timers: Timers,
     retention: Retention,
     traces: TraceExpiry,

@@ -374,6 +374,7 @@ impl<R: Ring> Opened<R> {
         status.encryption.add_keys(&options.keys).map_err(io::Error::other)?;
         core.shared.encryption = Arc::clone(&status.encryption);
         core.with(|cx, _| cx.open_encryption());
+        core.with(|cx, _| cx.open_teams());
         status.set_epoch(epoch.0);
         status.set_positions(core.journal.watermark().0, core.journal.staged().0);
         status.recovered();

@@ -8,6 +8,7 @@ use super::{Staging, View};
 use crate::broker::protocol::RequestError;
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::broker::state::memory::{CONTRACT_BYTES, LETTER_BYTES, PAIR_BYTES, group_bytes, queue_bytes};
+use crate::format::attribute::team::Quota;
 use crate::format::run::RUN_HEADER_BYTES;
 use crate::memory::{Priority, Shares};
 use crate::types::QueueId;
@@ -147,6 +148,7 @@ impl<J: Journal> Staging<'_, J> {
 
     /// Admits a queue that a consumer asks for, with its group.
     pub(in crate::broker) fn admit_queue_for(&self, queue: &str, group: &str) -> Result<(), RequestError> {
+        self.admit_one(Quota::Queues, queue)?;
         self.memory.admit(Priority::Consume, queue_bytes(2 * queue.len()) + group_bytes(group))
     }
 

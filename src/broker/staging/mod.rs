@@ -22,6 +22,7 @@ pub(super) mod span;
 pub(super) mod stamps;
 mod steady;
 pub(crate) mod task;
+pub(super) mod teams;
 pub(super) mod tombstones;
 mod version;
 
@@ -38,6 +39,7 @@ use self::memory::Admission;
 use self::metering::Metering;
 use self::stamps::Stamps;
 use self::task::{AnyTask, Call, Task, Wakeup};
+use self::teams::Teams;
 use crate::auth::Identity;
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::settings::{CoreSettings, QueueDefaults};
@@ -105,6 +107,7 @@ pub(super) struct Shared {
     ids: IdSource,
     defaults: QueueDefaults,
     backlogs: Backlogs,
+    teams: Teams,
     repeated_ids: RepeatedIds,
     pub(super) inflated: InflatedRuns,
 }
@@ -124,6 +127,7 @@ impl Shared {
             ids,
             defaults: QueueDefaults::default(),
             backlogs: Backlogs::default(),
+            teams: Teams::default(),
             repeated_ids: RepeatedIds::default(),
             inflated: InflatedRuns::default(),
         }
@@ -149,6 +153,7 @@ pub(crate) struct Staging<'a, J> {
     pub(super) encryption: &'a Encryption,
     pub(super) defaults: &'a mut QueueDefaults,
     pub(super) backlogs: &'a mut Backlogs,
+    pub(super) teams: &'a mut Teams,
     /// Index lookups to run in the background.
     pub(super) wanted: &'a mut Vec<Lookup>,
     /// Results of the lookups of suspended commands.
@@ -191,6 +196,7 @@ impl<'a, J: Journal> Staging<'a, J> {
             ids,
             defaults,
             backlogs,
+            teams,
             repeated_ids,
             inflated,
         } = shared;
@@ -206,6 +212,7 @@ impl<'a, J: Journal> Staging<'a, J> {
             encryption,
             defaults,
             backlogs,
+            teams,
             wanted,
             finds,
             loaded,

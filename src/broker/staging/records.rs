@@ -15,7 +15,7 @@ use crate::format::attribute::policy::{Isolation, Retries};
 use crate::format::attribute::{Attribute, AttributeRecord, Key, Owner};
 use crate::format::delta::{Cause, CursorDelta, Delta};
 use crate::format::ledger::LedgerDelta;
-use crate::format::run::{Packing, RunForm, RunHeader};
+use crate::format::run::{Packing, RUN_HEADER_BYTES, RunForm, RunHeader};
 use crate::types::{IdHash, LeaseId, MessageId, Offset, PartitionId};
 
 impl<J: Journal> Staging<'_, J> {
@@ -39,9 +39,13 @@ impl<J: Journal> Staging<'_, J> {
     pub(in crate::broker) fn stage_one(&mut self, delta: &Delta<'_>) {
         invariants::check_record(self.state, delta);
         self.follow_policies(delta);
+        let usage = self.teams.before(self.state, delta);
         self.journal.stage(delta);
         if let Err(error) = self.state.apply(delta) {
             unreachable!("invariant violated: {error}: {delta:?}");
+        }
+        if let Some(before) = usage {
+            self.teams.after(self.state, self.now, delta, &before);
         }
     }
 
@@ -80,6 +84,7 @@ impl<J: Journal> Staging<'_, J> {
             created,
             logged: self.now,
         };
+        self.teams.count_run(known.queue, (RUN_HEADER_BYTES + bytes) as u64);
         self.backlogs.touch(self.state, partition);
         let place = self.journal.stage_run(&run, parts);
         if let Err(error) = self.state.apply_run(&run, ids, place) {

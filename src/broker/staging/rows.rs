@@ -20,7 +20,7 @@ pub(crate) struct TableFull {
     pub(crate) space: Space,
     pub(crate) used: u64,
     pub(crate) limit: u64,
-    /// The rejection by `memory.limit`, if the table itself has capacity.
+    /// The rejection by `memory.limit` or by a quota, if the table itself has capacity.
     pub(crate) process: Option<RequestError>,
 }
 
@@ -78,6 +78,7 @@ impl<J: Journal> Staging<'_, J> {
             );
         }
         self.journal.stage_row(&row.record(space));
+        self.teams.count_row(self.state, space, row.key(), row.memory_bytes());
         self.state.store_row(space, row);
         self.table_meters(space).writes.add(1);
         self.publish_table_size(space);
@@ -86,6 +87,7 @@ impl<J: Journal> Staging<'_, J> {
     /// Stages and applies the removal of a row, if it exists. The caller has checked `Journal::fits`.
     pub(in crate::broker) fn remove_row(&mut self, space: Space, key: &[u8]) {
         let (record, rows) = (RowRecord::remove(space, key), self.state.rows(space).len());
+        self.teams.count_row(self.state, space, key, 0);
         self.state.apply_row(&record);
         if self.state.rows(space).len() < rows {
             self.journal.stage_row(&record);

@@ -2,6 +2,7 @@
 
 use super::sweep::StreamSweep;
 use crate::broker::protocol::step::Interrupt;
+use crate::broker::rules::create::options_on_use;
 use crate::broker::staging::Staging;
 use crate::broker::staging::rows::TableFull;
 use crate::broker::staging::task::Task;
@@ -136,8 +137,10 @@ impl Task for LimitsStream {
     const READ_ONLY: bool = true;
 
     fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<bool, Interrupt> {
-        let policy =
-            cx.state.queue_named(&self.0).map_or(cx.defaults.policy, |queue| cx.state.policy(queue.id));
+        let policy = cx
+            .state
+            .queue_named(&self.0)
+            .map_or_else(|| options_on_use(cx, &self.0).extensions, |queue| cx.state.policy(queue.id));
         let mut queries = cx.state.rows(Space::Streams).scan(QUERIES, None);
         Ok(policy.max_deliveries > 0
             && queries.any(|row| Query::decode(row.value()).is_ok_and(|query| query.source == self.0)))

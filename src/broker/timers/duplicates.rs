@@ -5,6 +5,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::agenda::Agenda;
 use super::timer_of;
 use crate::broker::protocol::PushGroup;
+use crate::broker::rules::create::options_on_use;
 use crate::broker::staging::Staging;
 use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::journal::Journal;
@@ -12,7 +13,7 @@ use crate::broker::state::rows::Row;
 use crate::format::entry;
 use crate::format::timer::Timer;
 use crate::index::{IdHit, Lookup};
-use crate::types::{IdHash, Offset, PartitionId, QueueOptions};
+use crate::types::{IdHash, Offset, PartitionId};
 
 /// What else has a timer's transaction id, in its partition and within the deduplication window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,7 +34,7 @@ pub(super) fn identity(timer: &Timer<'_>) -> u64 {
 
 fn window_seconds(cx: &Staging<'_, impl Journal>, queue: &str) -> u64 {
     let stored = cx.state.queue_named(queue).map(|queue| queue.options.dedup_window_seconds);
-    stored.unwrap_or_else(|| cx.defaults.over(QueueOptions::configured()).dedup_window_seconds).into()
+    stored.unwrap_or_else(|| options_on_use(cx, queue).base.dedup_window_seconds).into()
 }
 
 /// The newest message with this id that is still in the deduplication window after `delay_us`, and its partition.

@@ -34,6 +34,12 @@ pub(crate) struct Schedule {
     pub(crate) client_encrypted: bool,
 }
 
+impl Schedule {
+    fn value_bytes(&self) -> usize {
+        Timer::FIXED_BYTES + self.message.partition.len() + self.message.entries.len()
+    }
+}
+
 #[derive(Clone, Debug)]
 pub(crate) enum TimerOutcome {
     Scheduled(Row, Option<Collision>),
@@ -78,10 +84,10 @@ impl Rider for TimerRider<'_> {
             let current = cx.state.rows(Space::Timers).get(&key).cloned();
             freed += current.as_ref().map_or(0, |row| row.memory_bytes() + TIMER_BYTES);
             let (mut value_bytes, mut repeats) = (0, false);
-            if let Some(Schedule { message, .. }) = &op.schedule {
+            if let Some(timer @ Schedule { message, .. }) = &op.schedule {
                 check_appendable(cx, message)?;
                 repeats = repeats_id(cx, message, current.as_ref(), &footprint.cursors, &mut asked);
-                value_bytes = Timer::FIXED_BYTES + message.partition.len() + message.entries.len();
+                value_bytes = timer.value_bytes();
                 added += rows::memory_bytes(key.len(), value_bytes) + TIMER_BYTES;
                 if agenda.queue(&op.queue).is_none() && new_queues.insert(&op.queue) {
                     added += QUEUE_BYTES;
@@ -96,6 +102,13 @@ impl Rider for TimerRider<'_> {
         if added > 0 {
             footprint.adds_data = true;
             footprint.record_bytes += DELTA_BYTES; // the clock's anchor
+        }
+        let writes = self.ops.iter().zip(&plan).map(|(op, (key, ..))| {
+            let bytes = op.schedule.as_ref().map(|timer| rows::memory_bytes(key.len(), timer.value_bytes()));
+            (key.as_slice(), bytes.unwrap_or(0))
+        });
+        if let Err(full) = cx.check_row_quotas(Space::Timers, writes) {
+            return Ok(Err(full));
         }
         let index_bytes = if added > freed { agenda.memory_bytes() } else { 0 };
         let checked = cx.check_row_memory(Space::Timers, added + index_bytes, freed);

@@ -13,6 +13,7 @@ pub(crate) mod lost_interval;
 pub(crate) mod partitions;
 pub(crate) mod position;
 pub(crate) mod steady_clock;
+pub(crate) mod team;
 pub mod timeline;
 pub(crate) mod timer_clock;
 
@@ -46,6 +47,7 @@ const KINDS: &[Kind] = &[
     Kind::of::<encryption::KeyChange>(3),
     Kind::of::<encryption::KeyRequired>(3),
     Kind::of::<encryption::DeletedEncrypted>(encryption::DeletedEncrypted::SINCE_FORMAT),
+    Kind::of::<team::TeamPolicy>(team::TeamPolicy::SINCE_FORMAT),
     Kind::of::<timer_clock::ClockAnchor>(3),
     Kind::of::<position::PositionMetadata>(3),
     Kind::of::<excuse::Excused>(excuse::SINCE_FORMAT),

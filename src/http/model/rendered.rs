@@ -309,6 +309,15 @@ pub(crate) struct ErrorDetails {
     /// With status 429: the request is too large for the limit, so send it in parts.
     #[serde(skip_serializing_if = "Option::is_none")]
     oversized: Option<bool>,
+    /// With `quota_exceeded`: the policy whose `quota` has this `limit`, of which so much is `used`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    policy: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    quota: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    limit: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    used: Option<u64>,
     /// With `backlog_full`: the consumer group that holds most of the backlog.
     #[serde(skip_serializing_if = "Option::is_none")]
     group: Option<String>,

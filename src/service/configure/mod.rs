@@ -1,8 +1,10 @@
 //! Queue options: their JSON form, validation and warnings.
 
+pub(crate) mod changes;
 mod plaintext;
 mod policy;
 mod settings;
+pub(crate) mod teams;
 mod warnings;
 
 use std::time::Duration;
@@ -13,6 +15,7 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 use tracing::warn;
 
+use self::changes::{ValueChange, changes};
 pub(crate) use self::settings::QueueSettings;
 use self::settings::QueueSettingsPatch;
 use self::warnings::warnings;
@@ -23,8 +26,10 @@ use super::json::{Object, Text, envelope, parse};
 use super::names::check_names;
 use super::{Error, Service};
 use crate::broker::protocol::settings::{PolicyPatch, QueueDefaults};
-use crate::broker::protocol::{Configure, ConfigureReply, OptionsPatch, Patch};
-use crate::broker::queue::tasks::ConfigureQueue;
+use crate::broker::protocol::{Configure, OptionsPatch, Patch};
+use crate::broker::queue::queues::QueueChange;
+use crate::broker::queue::tasks::{ChangeQueue, PreviewChange};
+use crate::broker::staging::task::Task;
 use crate::broker::streams::queries::{GATE_WARNING, LimitsStream};
 use crate::config::Limits;
 use crate::config::parse::duration_in;
@@ -48,36 +53,64 @@ envelope!(
     }
 );
 
-/// A queue after a change of its options.
+/// A change of a queue's options.
 pub(crate) struct Configured {
     pub(crate) queue: String,
-    pub(crate) reply: ConfigureReply,
-    pub(crate) policy: QueuePolicy,
+    pub(crate) change: QueueChange,
     pub(crate) warnings: Vec<String>,
+}
+
+impl Configured {
+    /// A new queue is compared with the defaults.
+    pub(crate) fn changes(&self) -> Vec<ValueChange> {
+        let QueueChange { before, after, defaults, .. } = &self.change;
+        let [from, to] =
+            [before.as_ref().unwrap_or(defaults), after].map(|it| to_value(&QueueSettings::of(it)));
+        changes(&from, &to)
+    }
 }
 
 impl Service {
     /// Creates or changes the queue that a JSON document describes.
     pub(crate) async fn configure(&self, document: &[u8]) -> Result<Configured, Error> {
+        let configured = self.decide_options(document, ChangeQueue).await?;
+        if !configured.warnings.is_empty() {
+            // The published clients do not show the response to their users.
+            warn!(queue = configured.queue, "{}", configured.warnings.join(". "));
+        }
+        Ok(configured)
+    }
+
+    /// Returns what `configure` would do.
+    pub(crate) async fn preview_configure(&self, document: &[u8]) -> Result<Configured, Error> {
+        self.decide_options(document, PreviewChange).await
+    }
+
+    async fn decide_options<T: Task<Output = QueueChange>>(
+        &self,
+        document: &[u8],
+        task: fn(Configure, PolicyPatch) -> T,
+    ) -> Result<Configured, Error> {
         self.handle()?;
         let (configure, policy) = read(document, &self.config.limits)?;
         let queue = configure.queue.clone();
         self.check_queue(&queue)?;
         let was_encrypted = self.encrypts(&queue);
         let sent_false = configure.options.encryption_enabled == Patch::Set(false);
-        let (reply, policy) = self.run(ConfigureQueue(configure, policy)).await?;
-        let mut warnings = warnings(&reply.options, &policy, self.keys());
+        let change = self.run(task(configure, policy)).await?;
+        let (reply, policy) = &change.after;
+        let mut warnings = warnings(&reply.options, policy, self.keys());
         if !reply.options.encryption_enabled {
             warnings.splice(..0, self.encryption_off_warning(was_encrypted, sent_false));
         }
         if policy.max_deliveries > 0 && self.run(LimitsStream(queue.clone())).await? {
             warnings.push(GATE_WARNING.to_owned());
         }
-        if !warnings.is_empty() {
-            // The published clients do not show the response to their users.
-            warn!(queue, "{}", warnings.join(". "));
-        }
-        Ok(Configured { queue, reply, policy, warnings })
+        // Not an error, because the published clients send every option when they create a queue.
+        warnings.extend(change.forced.iter().filter(|option| option.overrides_request).map(|option| {
+            format!("{} is forced by policy {:?}, so the requested value is ignored; an admin can change the policy", option.name, option.policy)
+        }));
+        Ok(Configured { queue, change, warnings })
     }
 }
 
@@ -136,14 +169,7 @@ fn read(document: &[u8], limits: &Limits) -> Result<(Configure, PolicyPatch), Er
 /// Parses the daemon's `queues.defaults`.
 pub(crate) fn queue_defaults(value: &Value, limits: &Limits) -> Result<QueueDefaults, String> {
     let options = Object(value.as_object().cloned().unwrap_or_default().into_iter().collect());
-    let fields = Fields { options, top: Object::default() };
-    if fields.get("namespace").or(fields.get("task")).is_some() {
-        return Err("namespace and task can only be set per queue".to_owned());
-    }
-    let parsed =
-        fields.check_known().and_then(|()| Ok((fields.options(limits.lease_seconds_max)?, fields.policy()?)));
-    let (options, policy) = parsed.map_err(Error::into_text)?;
-    Ok(QueueDefaults { options, policy: policy.apply(QueuePolicy::default(), QueuePolicy::default(), false) })
+    Fields { options, top: Object::default() }.shared(limits).map_err(Error::into_text)
 }
 
 /// Logs the warnings that a configure request with these options would get.
@@ -177,6 +203,19 @@ struct Fields {
 }
 
 impl Fields {
+    /// Parses options that apply to many queues.
+    fn shared(&self, limits: &Limits) -> Result<QueueDefaults, Error> {
+        if self.get("namespace").or(self.get("task")).is_some() {
+            return Err(Error::bad_request("namespace and task can only be set per queue"));
+        }
+        self.check_known()?;
+        let options = self.options(limits.lease_seconds_max)?;
+        Ok(QueueDefaults {
+            options,
+            policy: self.policy()?.apply(QueuePolicy::default(), QueuePolicy::default(), false),
+        })
+    }
+
     /// An option that nobody here knows would silently not be in effect. Null is the default, which is what it has.
     fn check_known(&self) -> Result<(), Error> {
         let known = options_value("", "", &QueueOptions::configured());

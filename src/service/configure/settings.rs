@@ -7,6 +7,7 @@ use serde::Serialize;
 use serde_json::{Number, Value, json};
 
 use super::time_unit;
+use crate::broker::queue::queues::Configuration;
 use crate::format::attribute::policy::{BacklogLimit, QueuePolicy, RetryScope};
 use crate::service::json::schema::NumberOrDuration;
 use crate::types::QueueOptions;
@@ -111,6 +112,10 @@ pub(crate) struct MaxBacklog {
 }
 
 impl<'a> QueueSettings<'a> {
+    pub(crate) fn of((reply, policy): &'a Configuration) -> Self {
+        QueueSettings::new(&reply.namespace, &reply.task, &reply.options, policy)
+    }
+
     pub(crate) fn new(
         namespace: &'a str,
         task: &'a str,

@@ -43,6 +43,18 @@ impl Service {
         Ok((view, Vec::from_iter(warning)))
     }
 
+    /// Validates a document, and returns the contract as `put_contract` would store it.
+    pub(crate) fn preview_contract(
+        &self,
+        queue: &str,
+        group: &str,
+        document: &[u8],
+    ) -> Result<contract::ContractTerms, Error> {
+        check_names(queue, "", group, self.config.limits.name_bytes)?;
+        let (contract, additions, _) = contract::read(document, self.config.limits.json_depth)?;
+        Ok(contract::show_with(&contract, &additions))
+    }
+
     /// The further fields of each contract.
     pub(crate) async fn additions_of(&self, views: &[ContractView]) -> Result<Vec<Additions>, Error> {
         if views.is_empty() {

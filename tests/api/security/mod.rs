@@ -7,6 +7,7 @@ mod keys;
 mod matrix;
 mod namespaces;
 mod owners;
+mod policies;
 mod reconcile;
 mod riders;
 mod scopes;

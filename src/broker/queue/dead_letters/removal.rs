@@ -14,6 +14,7 @@ use crate::broker::queue::backpressure::admit_pushes;
 use crate::broker::queue::growth::admit_growth;
 use crate::broker::queue::metering::count_push;
 use crate::broker::queue::push::{plan_push, refuse_names, stage_push};
+use crate::broker::queue::quotas::admit_quotas;
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::rules::create::partition_on_use;
 use crate::broker::staging::Staging;
@@ -136,6 +137,7 @@ pub(in crate::broker) fn replay_letter(
     if verdict.duplicate {
         return Ok(Replayed::Duplicate(verdict));
     }
+    admit_quotas(cx, std::slice::from_ref(group), [failed_in.id])?;
     admit_pushes(cx, keeper, retention, std::slice::from_ref(group), [])?;
     // A replay frees a dead letter, so it must work when dead letters have filled the memory.
     if plan.creates_partition() {

@@ -11,6 +11,7 @@ use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::protocol::{PushGroup, PushVerdict, RequestError};
 use crate::broker::queue::growth::admit_if_ample;
 use crate::broker::queue::metering::count_push;
+use crate::broker::queue::quotas::admit_quotas;
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
@@ -53,6 +54,8 @@ impl Task for CombinedPush {
             let result = cx.encrypt_overtaken([&mut *push]).map_err(Interrupt::from).and_then(|()| {
                 if !are_admitted {
                     admit(cx, keeper, retention, slice::from_ref(push))?;
+                } else {
+                    admit_quotas(cx, slice::from_ref(push), [])?;
                 }
                 let plan = unseen.and_then(|unseen| plan_unseen(cx.state, push, unseen));
                 let plan = plan.unwrap_or_else(|| plan_push(cx, push));

@@ -20,6 +20,7 @@ use self::probe::Unseen;
 use super::backpressure::admit_pushes;
 use super::growth::admit_growth;
 use super::metering::count_push;
+use super::quotas::admit_quotas;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::protocol::{BrokerError, PackedMessages, PushGroup, PushVerdict};
@@ -28,6 +29,7 @@ use crate::broker::rules::create::partition_on_use;
 use crate::broker::staging::Staging;
 use crate::broker::staging::backlog::{Reservation, Size};
 use crate::broker::staging::memory::Promise;
+use crate::broker::staging::teams::admission::QuotaHold;
 use crate::broker::state::State;
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::format::attribute::Owner;
@@ -46,6 +48,7 @@ pub struct PushWork {
     checked: bool,
     reservation: Option<Reservation>,
     memory: Option<Promise>,
+    quotas: Vec<QuotaHold>,
     /// Of the groups that are done.
     verdicts: Vec<Vec<PushVerdict>>,
 }
@@ -60,6 +63,7 @@ impl PushWork {
             checked: false,
             reservation: None,
             memory: None,
+            quotas: Vec::new(),
         }
     }
 }
@@ -134,7 +138,7 @@ pub(in crate::broker) fn push(
     cx.encrypt_overtaken(work.groups.iter_mut().skip(work.verdicts.len()).take(PARTITIONS_PER_STEP))?;
     if !work.checked {
         let growth;
-        (work.reservation, growth) = admit(cx, keeper, retention, &work.groups)?;
+        (work.quotas, work.reservation, growth) = admit(cx, keeper, retention, &work.groups)?;
         work.memory = (work.groups.len() > PARTITIONS_PER_STEP).then(|| cx.promise_memory(growth));
         work.checked = true;
     }
@@ -167,23 +171,25 @@ pub(in crate::broker) fn push(
     }
     count_push(cx, &work.groups, &work.verdicts); // what was stored stays after an error
     (work.reservation, work.memory) = (None, None);
+    work.quotas.clear();
     outcome.map(|()| std::mem::take(&mut work.verdicts))
 }
 
-/// Checks a whole request against all limits. Returns its share of the backlogs, and the memory that it adds.
+/// Checks a whole request against all limits. Returns its share of the quotas and backlogs, and the memory that it adds.
 fn admit(
     cx: &mut Staging<'_, impl Journal>,
     keeper: &mut EvidenceKeeper,
     retention: &mut Retention,
     groups: &[PushGroup],
-) -> Result<(Option<Reservation>, u64), Interrupt> {
+) -> Result<(Vec<QuotaHold>, Option<Reservation>, u64), Interrupt> {
     if let Some(error) = refuse_push(cx, groups) {
         return Err(error.into());
     }
     if let Some(free_bytes) = no_space_for(cx, groups) {
         return Err(cx.storage_full(free_bytes).into());
     }
-    Ok((admit_pushes(cx, keeper, retention, groups, [])?, admit_growth(cx, groups)?))
+    let quotas = admit_quotas(cx, groups, [])?;
+    Ok((quotas, admit_pushes(cx, keeper, retention, groups, [])?, admit_growth(cx, groups)?))
 }
 
 /// Stages a plan that needs no lookup, if it fits the open commit.

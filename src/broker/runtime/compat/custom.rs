@@ -24,7 +24,7 @@ use crate::broker::query::survey_slice::TakeSurvey;
 use crate::broker::queue::dead_letters::bulk::{ReplayLetters, ReplayScope};
 use crate::broker::queue::dead_letters::removal::RemovalWork;
 use crate::broker::queue::push::PushWork;
-use crate::broker::queue::tasks::{ConfigureQueue, DeleteQueue, ReadPolicy};
+use crate::broker::queue::tasks::{ChangeQueue, ConfigureQueue, DeleteQueue, ReadPolicy};
 use crate::broker::queue::transaction::TransactionWork;
 use crate::broker::runtime::handle::Handle;
 use crate::broker::runtime::handle::polls::PopTask;
@@ -64,6 +64,7 @@ impl Handle {
                 Reply::Transaction(out) => out;
             ConfigureQueue where task.1 == Default::default() => Command::Configure(task.0),
                 Reply::Configure(out) => (out, Default::default());
+            ChangeQueue where task.1 == Default::default() => Command::Configure(task.0), Reply::Configure(out) => out.into();
             DeleteQueue => Command::DeleteQueue { queue: task.queue, force: task.force }, Reply::DeleteQueue(out) => out;
             GroupWork => Command::Group(task.change), Reply::Group(out) => out;
             TakeSurvey => Command::Survey(task.0.query), Reply::Survey(out) => (*out).into();

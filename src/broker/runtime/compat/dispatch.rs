@@ -107,7 +107,9 @@ pub(super) fn execute(
                 return ReturnLease(*lease, only.clone()).step(cx, ()).map(|()| None);
             }
             Command::Extend { lease, seconds } => Reply::Extend(ExtendLease(*lease, *seconds).step(cx, ())?),
-            Command::Configure(change) => Reply::Configure(configure(cx, change, &Default::default())?),
+            Command::Configure(change) => {
+                Reply::Configure(configure(cx, change, &Default::default())?.after.0)
+            }
             Command::DeleteQueue { queue, force } => Reply::DeleteQueue(delete_queue(cx, queue, *force)?),
             Command::Trace(task) => task.step(cx, ()).map(|()| Reply::Trace)?,
             Command::Traces(task) => Reply::Traces(task.step(cx, ())?),

@@ -1,4 +1,9 @@
-//! `POST /api/v1/configure` and `DELETE /api/v1/resources/queues/{queue}`
+//! `POST /api/v1/configure`, its preview, and `DELETE /api/v1/resources/queues/{queue}`
+
+use std::collections::BTreeMap;
+
+use schemars::JsonSchema;
+use serde::Serialize;
 
 use super::recreation::BeforeDeletion;
 use crate::http::codec::parameters::parameters;
@@ -6,6 +11,7 @@ use crate::http::codec::response::{Reply, json_value};
 use crate::http::model::resources::{QueueConfigured, QueueDeleted};
 use crate::http::routes::evidence::ended::EndingContracts;
 use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope, Strictness};
+use crate::service::configure::changes::ValueChange;
 use crate::service::configure::{ConfigureRequest, Configured, QueueSettings};
 use crate::service::names::check_names;
 
@@ -19,6 +25,14 @@ pub(super) fn routes() -> Vec<Route> {
             .returns::<QueueConfigured>()
             .example_body(CONFIGURE_EXAMPLE)
             .strictness(Strictness::DryRun),
+        Route::post("/api/v1/configure/preview", preview)
+            .rules(Level::ReadOnly, Scope::Named, Audit::Exempt, Limit::Drain)
+            .id("previewConfigure")
+            .summary("Validate a change of a queue, and show its effect")
+            .body::<ConfigureRequest>()
+            .returns::<QueuePreview>()
+            .example_body(CONFIGURE_EXAMPLE)
+            .strictness(Strictness::Query),
         Route::delete("/api/v1/resources/queues/{queue}", delete)
             .rules(Level::Admin, Scope::Named, Audit::As("queue.delete"), Limit::Drain)
             .id("deleteQueue")
@@ -40,8 +54,12 @@ const CONFIGURE_EXAMPLE: &str = r#"{"queue":"orders","namespace":"shop","task":"
 /// Creates or changes a queue.
 async fn configure(request: &mut Request) -> Reply {
     let received = request.json_body().await?;
-    let app = &*request.app;
-    let Configured { queue, reply, policy, warnings } = app.configure(&received.bytes).await?;
+    let configured = request.app.configure(&received.bytes).await?;
+    if request.audit.is_open() {
+        request.audit_changes(&configured.changes());
+    }
+    let Configured { queue, change, warnings } = configured;
+    let (reply, _) = &change.after;
     Ok(json_value(&QueueConfigured {
         configured: true,
         queue_id: reply.queue.to_string(),
@@ -50,7 +68,48 @@ async fn configure(request: &mut Request) -> Reply {
         namespace: &reply.namespace,
         task: &reply.task,
         storage: "segments",
-        options: QueueSettings::new(&reply.namespace, &reply.task, &reply.options, &policy),
+        options: QueueSettings::of(&change.after),
+        warnings,
+    }))
+}
+
+/// What `POST /api/v1/configure` would do with the same body.
+#[derive(Serialize, JsonSchema)]
+struct QueuePreview<'a> {
+    queue: &'a str,
+    exists: bool,
+    current: Option<QueueSettings<'a>>,
+    /// The resulting options.
+    options: QueueSettings<'a>,
+    /// What a reset of every option would give.
+    defaults: QueueSettings<'a>,
+    /// The name of the policy for each forced option.
+    forced: BTreeMap<&'static str, &'a str>,
+    /// Forced options for which the request has another value.
+    ignored: Vec<&'static str>,
+    /// A new queue is compared with `defaults`.
+    changes: Vec<ValueChange>,
+    warnings: &'a [String],
+}
+
+async fn preview(request: &mut Request) -> Reply {
+    let received = request.json_body().await?;
+    let configured = request.app.preview_configure(&received.bytes).await?;
+    let Configured { queue, change, warnings } = &configured;
+    Ok(json_value(&QueuePreview {
+        queue,
+        exists: change.before.is_some(),
+        current: change.before.as_ref().map(QueueSettings::of),
+        options: QueueSettings::of(&change.after),
+        defaults: QueueSettings::of(&change.defaults),
+        forced: change.forced.iter().map(|option| (option.name, option.policy.as_str())).collect(),
+        ignored: change
+            .forced
+            .iter()
+            .filter(|option| option.overrides_request)
+            .map(|option| option.name)
+            .collect(),
+        changes: configured.changes(),
         warnings,
     }))
 }

@@ -4,6 +4,7 @@ mod configure;
 mod consumer_groups;
 mod dlq;
 mod messages;
+mod policies;
 mod recreation;
 mod rename;
 pub(crate) mod resources;
@@ -16,6 +17,7 @@ pub(super) fn routes() -> Vec<Route> {
     [
         resources::routes(),
         configure::routes(),
+        policies::routes(),
         consumer_groups::routes(),
         rename::routes(),
         subscriptions::routes(),

@@ -22,6 +22,14 @@ pub(super) fn routes() -> Vec<Route> {
             .responds::<EphemeralDeclaration>(StatusCode::CREATED, "The declaration is durable.")
             .example_body(CONFIGURE_EXAMPLE)
             .strictness(Strictness::Query),
+        Route::post("/api/v1/ephemeral/configure/preview", preview)
+            .rules(Level::ReadOnly, Scope::Named, Audit::Exempt, Limit::Normal)
+            .id("previewEphemeralQueue")
+            .summary("Validate a declaration, and fill in its defaults")
+            .body::<EphemeralConfigureRequest>()
+            .returns::<EphemeralDeclaration>()
+            .example_body(CONFIGURE_EXAMPLE)
+            .strictness(Strictness::Query),
         Route::post("/api/v1/ephemeral/reset", reset)
             .rules(Level::ReadWrite, Scope::Named, Audit::As("ephemeral.reset"), Limit::Normal)
             .id("resetEphemeralQueue")
@@ -170,11 +178,22 @@ struct EphemeralDeclaration<'a> {
 }
 
 async fn configure(request: &mut Request) -> Reply {
+    declare(request, false).await
+}
+
+async fn preview(request: &mut Request) -> Reply {
+    declare(request, true).await
+}
+
+async fn declare(request: &mut Request, is_preview: bool) -> Reply {
     let received = request.json_body().await?;
     let app = &*request.app;
     let body: EphemeralConfigureRequest<'_> = parse_body(app, &received.bytes, "configure")?;
     let queue = checked_queue(app, given(&body.queue), None, None)?;
     let options = body.options.flatten().unwrap_or_default().resolve(app.ephemeral.limits.defaults)?;
+    if is_preview {
+        return Ok(json_value(&EphemeralDeclaration { queue, options: options.into() }));
+    }
     app.ephemeral.get(app)?.configure(app, queue, options).await?;
     Ok(json_status(StatusCode::CREATED, &EphemeralDeclaration { queue, options: options.into() }))
 }

@@ -37,6 +37,14 @@ pub(super) fn routes() -> Vec<Route> {
             .returns::<ContractResponse>()
             .example_body(CONTRACT_EXAMPLE)
             .strictness(Strictness::DryRun),
+        Route::post("/api/v1/contracts/{queue}/{group}/preview", preview)
+            .rules(Level::ReadOnly, Scope::Named, Audit::Exempt, Limit::Normal)
+            .id("previewContract")
+            .summary("Validate a contract, and fill in its defaults")
+            .body::<ContractDocument>()
+            .returns::<ContractPreview>()
+            .example_body(CONTRACT_EXAMPLE)
+            .strictness(Strictness::Query),
         Route::delete("/api/v1/contracts/{queue}/{group}", delete)
             .rules(Level::Admin, Scope::Named, Audit::As("contract.delete"), Limit::Drain)
             .id("deleteContract")
@@ -121,6 +129,21 @@ async fn put(request: &mut Request) -> Reply {
     let warnings = (!warnings.is_empty()).then(|| warnings.into());
     let response = shown_with_lost_intervals(app, &[view]).await?.pop();
     Ok(json_value(&response.map(|response| ContractResponse { warnings, ..response })))
+}
+
+/// A contract as it would be stored. The state of its queue and group is not checked.
+#[derive(Serialize, JsonSchema)]
+struct ContractPreview {
+    #[schemars(with = "ContractDocument")]
+    contract: ContractTerms,
+}
+
+async fn preview(request: &mut Request) -> Reply {
+    let received = request.json_body().await?;
+    let (queue, group) = (request.param("queue")?, request.param("group")?);
+    Ok(json_value(&ContractPreview {
+        contract: request.app.preview_contract(&queue, &group, &received.bytes)?,
+    }))
 }
 
 /// `GET /api/v1/contracts/{queue}/{group}`

@@ -7,6 +7,7 @@ use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
 use crate::broker::delivery::positions::Position;
+use crate::config::parse;
 use crate::http::codec::query::Query;
 use crate::http::routing::{Request, Route};
 use crate::service::error::clip;
@@ -40,6 +41,10 @@ const PLAIN: &[&str] = &[
     "errorHash",
     "retryScope",
     "policy",
+    "retentionSinkHold",
+    "localCommit",
+    "route",
+    "start",
     "bytes",
     "owner",
     "order",
@@ -55,6 +60,8 @@ pub(super) struct Change {
     pub(super) action: String,
     pub(super) target: Map<String, Value>,
     pub(super) parameters: Map<String, Value>,
+    /// The stored values that changed.
+    pub(super) values: Option<Value>,
     /// The index in the request's `steps`.
     pub(super) step: Option<usize>,
 }
@@ -93,6 +100,7 @@ impl Change {
                 .map(|outcome| ("outcome".to_owned(), clip(outcome, 32).into()))
                 .collect(),
             step: Some(index),
+            values: None,
         }
     }
 
@@ -107,6 +115,7 @@ impl Change {
             target: Map::from_iter([("queue".to_owned(), text(queue)), ("group".to_owned(), text(group))]),
             parameters: Map::from_iter([("positions".to_owned(), count.into())]),
             step: None,
+            values: None,
         })
     }
 
@@ -141,10 +150,15 @@ fn redact_json(name: &str, value: &RawValue, example: &Value) -> Value {
             })
         }
         (Some(b'{' | b'['), _) => None,
-        (Some(b'"'), _) if !is_plain(name) => None,
+        (Some(b'"'), _) if !is_plain(name) && value.get().len() > MAX_TEXT_BYTES => None,
         _ => tree(value).ok().map(|value| redact(name, &value, example)),
     };
     redacted.unwrap_or_else(|| OMITTED.into())
+}
+
+/// Whether a text is a duration or a size with units.
+fn is_quantity(text: &str) -> bool {
+    text.contains(char::is_alphabetic) && (parse::duration(text).is_ok() || parse::size(text).is_ok())
 }
 
 fn is_plain(name: &str) -> bool {
@@ -157,6 +171,11 @@ fn redact(name: &str, value: &Value, example: &Value) -> Value {
         (Value::Null | Value::Bool(_), _) | (Value::Number(_), Value::Number(_)) => value.clone(),
         (Value::Number(_), _) if is_plain => value.clone(),
         (Value::String(value), _) if is_plain => text(value),
+        (Value::String(value), Value::Number(_)) if is_quantity(value) => text(value),
+        (Value::Number(_), Value::String(example)) if is_quantity(example) => value.clone(),
+        (Value::String(value), Value::String(example)) if is_quantity(example) && is_quantity(value) => {
+            text(value)
+        }
         _ => OMITTED.into(),
     }
 }

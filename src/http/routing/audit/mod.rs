@@ -19,6 +19,7 @@ use self::log::AuditLog;
 use super::{ApiError, Audit, Request, Route};
 use crate::broker::delivery::positions::Position;
 use crate::http::wire::body::Answer;
+use crate::service::configure::changes::ValueChange;
 use crate::service::evidence::steps::EvidenceStep;
 use crate::service::inflight::account::{charge, temporarily};
 use crate::service::json::Items;
@@ -117,7 +118,7 @@ impl Entry {
             let own = change.step.and_then(|index| parts.steps.get(index).or(parts.results.get(index)));
             let own: Option<Verdict> = own.and_then(|json| serde_json::from_str(json.get()).ok());
             let verdict = own.as_ref().unwrap_or(whole);
-            vec![
+            let mut line = vec![
                 ("action", change.action.into()),
                 ("outcome", verdict.outcome(status).into()),
                 ("subject", json!(self.subject)),
@@ -128,7 +129,9 @@ impl Entry {
                 ("status", status.into()),
                 ("code", json!(verdict.code)),
                 ("result", verdict.result()),
-            ]
+            ];
+            line.extend(change.values.map(|values| ("changes", values)));
+            line
         });
         self.log.append(lines)
     }
@@ -223,6 +226,13 @@ impl Request {
             temporarily(|| change.add_body(route, body, self.app.config.limits.json_depth))?;
         }
         Ok(())
+    }
+
+    /// Logs the stored values before and after the request, which do not depend on how it spelled them.
+    pub(crate) fn audit_changes(&mut self, values: &[ValueChange]) {
+        if let Some(change) = self.audit.entry.get_mut().and_then(|entry| entry.changes.first_mut()) {
+            change.values = Some(json!(values));
+        }
     }
 
     /// Writes the entry. Await the result before sending the response, so that a crash cannot lose the line of a confirmed change.

@@ -10,6 +10,7 @@ mod groups;
 mod memory;
 mod page;
 mod prometheus;
+mod quotas;
 mod streams;
 mod tables;
 mod timers;

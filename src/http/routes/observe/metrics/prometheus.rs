@@ -92,6 +92,9 @@ pub(super) async fn prometheus(request: &mut Request) -> Reply {
         super::archive::write(&mut page, &app.status);
         streams::write(&mut page, app.meters());
         tables::write(&mut page, &app.meters().tables);
+        if !is_anonymous {
+            super::quotas::write(&mut page, &app.meters().policies.teams.get());
+        }
         let clock = &app.meters().clock;
         page.counter("queen_clock_jumps", "Steps of the wall clock by a second or more.", clock.jumps.get());
         page.gauge(

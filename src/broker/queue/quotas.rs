@@ -1,0 +1,75 @@
+//! Admits pushes against the quotas of their teams.
+
+use hashbrown::HashMap;
+
+use super::push::plan_push;
+use crate::broker::protocol::PushGroup;
+use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::staging::Staging;
+use crate::broker::staging::teams::admission::{Demand, QuotaHold};
+use crate::broker::state::journal::Journal;
+use crate::format::attribute::team::Quota;
+use crate::format::run::RUN_HEADER_BYTES;
+use crate::types::GroupId;
+
+/// Admits all pushes of a request or none. `finished` are the consumer groups whose messages the same commit acknowledges
+/// or replays. A request that takes several steps keeps the result until it ends.
+#[inline]
+pub(super) fn admit_quotas(
+    cx: &Staging<'_, impl Journal>,
+    pushes: &[PushGroup],
+    finished: impl IntoIterator<Item = GroupId>,
+) -> Result<Vec<QuotaHold>, Interrupt> {
+    if cx.teams.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut demand = demand_of(cx, pushes, |push| ((RUN_HEADER_BYTES + push.entries.len()) as u64, true));
+    if cx.awaits_measurement(&demand) {
+        return Err(Block::Yield.into());
+    }
+    // The upper bound saves planning a single push twice. A batch would hold too much of a quota with it.
+    if pushes.len() > 1 || !cx.fits_quotas(&demand) {
+        let mut lookups = Vec::new();
+        demand = demand_of(cx, pushes, |push| {
+            let mut plan = plan_push(cx, push);
+            lookups.append(&mut plan.asked);
+            (plan.cost(push).0, plan.creates_partition())
+        });
+        let groups = finished.into_iter().filter_map(|id| cx.state.group_of_letters(id));
+        demand.drained.extend(groups.flat_map(|group| cx.teams.of_queue(group.queue)).copied());
+        // The resend of a stored push must succeed even at the quota.
+        if !lookups.is_empty() && !cx.fits_quotas(&demand) {
+            return Err(Block::Index(lookups).into());
+        }
+        cx.admit_demand(&demand)?;
+    }
+    Ok(cx.hold_quotas(&demand))
+}
+
+/// `growth` returns the bytes that a push stores, and whether it creates its partition.
+fn demand_of(
+    cx: &Staging<'_, impl Journal>,
+    pushes: &[PushGroup],
+    mut growth: impl FnMut(&PushGroup) -> (u64, bool),
+) -> Demand {
+    let (mut demand, mut new_queues) = (Demand::default(), HashMap::new());
+    for push in pushes {
+        let teams = match cx.state.queue_named(&push.queue) {
+            Some(queue) => cx.teams.of_queue(queue.id),
+            None => new_queues
+                .entry(&push.queue)
+                .or_insert_with(|| {
+                    let teams = cx.teams.matching(&push.queue);
+                    demand.add(&teams, Quota::Queues, 1);
+                    teams
+                })
+                .as_slice(),
+        };
+        if !teams.is_empty() {
+            let (bytes, creates_partition) = growth(push);
+            demand.add(teams, Quota::StoredBytes, bytes);
+            demand.add(teams, Quota::Partitions, (bytes > 0 && creates_partition).into());
+        }
+    }
+    demand
+}

@@ -1,0 +1,282 @@
+//! Which policies apply to each queue, and what each team uses (ADR 73).
+//!
+//! All of it is derived from the state: `usage` follows the staged records, and `admission` checks requests. Without a
+//! policy, each hook costs one comparison.
+
+pub(in crate::broker) mod admission;
+mod usage;
+
+use std::cell::Cell;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use smallvec::SmallVec;
+
+use self::usage::{Measurement, RowScan};
+use super::Staging;
+use crate::auth::QueueScope;
+use crate::broker::state::journal::Journal;
+use crate::broker::state::{Queue, State};
+use crate::format::attribute::Owner;
+use crate::format::attribute::policy::BacklogLimit;
+use crate::format::attribute::team::{AllOptions, ByQuota, Field, Forced, Quota, TeamPolicy};
+use crate::meters::quotas::TeamReport;
+use crate::types::{LogTime, QueueId};
+
+/// How long pushes wait for the first measurement of their team's stored bytes.
+const MEASUREMENT_WAIT_SECONDS: u64 = 2;
+
+pub(in crate::broker) type TeamId = u64;
+pub(in crate::broker) type TeamIds = SmallVec<[TeamId; 2]>;
+
+/// A policy, ready for matching.
+#[derive(Clone)]
+pub(in crate::broker) struct Rule {
+    pub(in crate::broker) policy: Arc<TeamPolicy>,
+    pub(in crate::broker) scope: QueueScope,
+    /// Includes the implied options.
+    forced: Forced,
+}
+
+impl Rule {
+    pub(in crate::broker) fn new(policy: TeamPolicy) -> Rule {
+        let scope = QueueScope::new(&policy.patterns.iter().map(String::as_str).collect::<Vec<_>>());
+        Rule { scope, forced: policy.forced.with_implied(), policy: Arc::new(policy) }
+    }
+}
+
+/// The forced options of one queue, each with the rule that decides it.
+pub(in crate::broker) struct Forcing<'a>(BTreeMap<&'static str, (&'static Field, &'a Rule)>);
+
+impl<'a> Forcing<'a> {
+    pub(in crate::broker) fn new(rules: impl Iterator<Item = &'a Rule>, queue: &str) -> Forcing<'a> {
+        let mut rules: Vec<_> = rules.filter(|rule| rule.scope.contains(queue)).collect();
+        rules.sort_by_key(|rule| (Reverse(rule.policy.priority), &rule.policy.name));
+        let mut fields = BTreeMap::new();
+        for rule in rules {
+            for field in rule.forced.fields() {
+                fields.entry(field.name).or_insert((field, rule));
+            }
+        }
+        Forcing(fields)
+    }
+
+    /// Each forced option, and the name of its policy.
+    pub(in crate::broker) fn fields(&self) -> impl Iterator<Item = (&'static Field, &str)> {
+        self.0.values().map(|(field, rule)| (*field, rule.policy.name.as_str()))
+    }
+
+    pub(in crate::broker) fn over(&self, mut options: AllOptions) -> AllOptions {
+        let enables =
+            self.0.get("retentionEnabled").is_some_and(|(_, rule)| rule.forced.values.base.retention_enabled);
+        if enables && !options.base.retention_enabled {
+            // Age limits that were switched off must not start to delete messages.
+            (options.base.retention_seconds, options.base.completed_retention_seconds) = (0, 0);
+        }
+        self.0.values().for_each(|(field, rule)| (field.copy)(&rule.forced.values, &mut options));
+        options
+    }
+}
+
+struct Team {
+    rule: Rule,
+    /// Contracts are counted on demand.
+    used: ByQuota<u64>,
+    /// Admitted for pushes that are not finished.
+    reserved: Arc<ByQuota<AtomicU64>>,
+    /// The tables whose rows are still being counted.
+    scans: Vec<RowScan>,
+    /// Its queues whose stored bytes were never measured.
+    unmeasured: u64,
+    waits_until: LogTime,
+    /// A rejection or a reader asks for current numbers.
+    is_watched: Cell<bool>,
+    rejections: Cell<u64>,
+    last_rejection: ByQuota<Cell<Option<LogTime>>>,
+}
+
+impl Team {
+    fn limit(&self, quota: Quota) -> Option<u64> {
+        self.rule.policy.quotas[quota]
+    }
+
+    fn is_measuring(&self) -> bool {
+        !self.scans.is_empty() || (self.unmeasured > 0 && self.limit(Quota::StoredBytes).is_some())
+    }
+
+    /// Adds or subtracts the usage of a queue.
+    fn count(&mut self, member: &Member, operation: fn(u64, u64) -> u64) {
+        let usage =
+            [(Quota::StoredBytes, member.bytes), (Quota::Partitions, member.partitions), (Quota::Queues, 1)];
+        for (quota, amount) in usage {
+            self.used[quota] = operation(self.used[quota], amount);
+        }
+        self.unmeasured = operation(self.unmeasured, member.measured.is_none().into());
+    }
+}
+
+/// A queue that some policy matches.
+struct Member {
+    teams: TeamIds,
+    partitions: u64,
+    /// Once measured, at least its stored bytes.
+    bytes: u64,
+    measured: Option<LogTime>,
+    /// An unknown amount was freed since then.
+    is_stale: bool,
+}
+
+#[derive(Default)]
+pub(in crate::broker) struct Teams {
+    teams: BTreeMap<TeamId, Team>,
+    members: BTreeMap<QueueId, Member>,
+    /// Queues whose stored options may differ from the forced ones.
+    pub(in crate::broker) unenforced: BTreeSet<QueueId>,
+    to_measure: BTreeSet<QueueId>,
+    measurement: Option<Measurement>,
+}
+
+impl Teams {
+    #[inline]
+    pub(in crate::broker) fn is_empty(&self) -> bool {
+        self.teams.is_empty()
+    }
+
+    pub(in crate::broker) fn rules(&self) -> impl Iterator<Item = &Rule> {
+        self.teams.values().map(|team| &team.rule)
+    }
+
+    pub(in crate::broker) fn forcing(&self, queue: &str) -> Forcing<'_> {
+        Forcing::new(self.rules(), queue)
+    }
+
+    pub(in crate::broker) fn of_queue(&self, queue: QueueId) -> &[TeamId] {
+        self.members.get(&queue).map_or(&[], |member| &member.teams)
+    }
+
+    /// The teams of a queue that need not exist.
+    pub(in crate::broker) fn matching(&self, name: &str) -> TeamIds {
+        self.teams.iter().filter(|(_, team)| team.rule.scope.contains(name)).map(|(id, _)| *id).collect()
+    }
+
+    /// `measured` is given for a queue that was just created.
+    fn join(&mut self, id: TeamId, queue: &Queue, measured: Option<LogTime>) {
+        let Some(team) = self.teams.get_mut(&id) else { return };
+        let member = self.members.entry(queue.id).or_insert(Member {
+            teams: TeamIds::new(),
+            partitions: queue.partitions.len() as u64,
+            bytes: 0,
+            measured,
+            is_stale: false,
+        });
+        member.teams.push(id);
+        team.count(member, u64::saturating_add);
+        if member.measured.is_none() && team.limit(Quota::StoredBytes).is_some() {
+            self.to_measure.insert(queue.id);
+        }
+    }
+
+    fn add(&mut self, state: &State, now: LogTime, rule: Rule) {
+        let id = self.teams.last_key_value().map_or(0, |(last, _)| last + 1);
+        let scope = rule.scope.clone();
+        let team = Team {
+            scans: RowScan::for_policy(&rule.policy),
+            rule,
+            used: ByQuota::default(),
+            reserved: Arc::default(),
+            unmeasured: 0,
+            waits_until: now.plus_seconds(MEASUREMENT_WAIT_SECONDS),
+            is_watched: Cell::new(false),
+            rejections: Cell::new(0),
+            last_rejection: ByQuota::default(),
+        };
+        self.teams.entry(id).or_insert(team).scan_rows(state);
+        for queue in state.queues.values().filter(|queue| scope.contains(&queue.name)) {
+            self.join(id, queue, None);
+            self.unenforced.insert(queue.id);
+        }
+    }
+
+    fn remove(&mut self, id: TeamId) {
+        self.teams.remove(&id);
+        self.members.retain(|queue, member| {
+            if member.teams.contains(&id) {
+                member.teams.retain(|team| *team != id);
+                // A policy of lower priority may decide an option now.
+                self.unenforced.insert(*queue);
+            }
+            !member.teams.is_empty()
+        });
+    }
+
+    fn contracts(&self, state: &State) -> BTreeMap<TeamId, u64> {
+        let mut counts = BTreeMap::new();
+        let groups = state.ledger.contracts.keys().filter_map(|group| state.groups.get(group));
+        groups
+            .flat_map(|group| self.of_queue(group.queue))
+            .for_each(|id| *counts.entry(*id).or_default() += 1);
+        counts
+    }
+
+    /// The usage of every team, by name.
+    pub(in crate::broker) fn reports(&self, state: &State, now: LogTime) -> Vec<TeamReport> {
+        let contracts = self.contracts(state);
+        let report = |(id, team): (&TeamId, &Team)| {
+            let (mut used, mut is_rejecting) = (team.used, ByQuota::default());
+            used[Quota::Contracts] = contracts.get(id).copied().unwrap_or(0);
+            for quota in Quota::ALL {
+                is_rejecting[quota] =
+                    team.last_rejection[quota].get().is_some_and(|time| now < time.plus_seconds(60));
+            }
+            let (policy, rejections) = (Arc::clone(&team.rule.policy), team.rejections.get());
+            TeamReport { policy, used, is_rejecting, rejections, is_measuring: team.is_measuring() }
+        };
+        let mut reports: Vec<_> = self.teams.iter().map(report).collect();
+        reports.sort_by(|one, other| one.policy.name.cmp(&other.policy.name));
+        reports
+    }
+
+    /// Whether a new team's first measurement is still worth waiting for.
+    pub(in crate::broker) fn is_starting(&self, now: LogTime) -> bool {
+        self.teams.values().any(|team| team.is_measuring() && now < team.waits_until)
+    }
+}
+
+impl<J: Journal> Staging<'_, J> {
+    /// Loads the recovered policies. It runs after `open_encryption`, before the first request.
+    pub(in crate::broker) fn open_teams(&mut self) {
+        for (_, policy) in self.state.attributes.of::<TeamPolicy>(Owner::Log) {
+            self.teams.add(self.state, self.now, Rule::new(policy.clone()));
+        }
+        self.publish_rules();
+    }
+
+    /// Stages a policy or its removal. The caller has checked `Journal::fits`.
+    pub(in crate::broker) fn set_team_policy(&mut self, name: &str, rule: Option<Rule>) {
+        let old = self.teams.teams.iter().find(|(_, team)| team.rule.policy.name == name).map(|(id, _)| *id);
+        match rule {
+            // Added first, so that the queues of both keep their measurements.
+            Some(rule) => {
+                self.set_attribute(TeamPolicy::key(name), TeamPolicy::clone(&rule.policy));
+                self.teams.add(self.state, self.now, rule);
+            }
+            None => self.remove_attribute::<TeamPolicy>(TeamPolicy::key(name)),
+        }
+        if let Some(old) = old {
+            self.teams.remove(old);
+        }
+        self.publish_rules();
+    }
+
+    /// The first push to a queue is encoded and admitted before the queue has options.
+    fn publish_rules(&mut self) {
+        self.backlogs.has_limits |= self
+            .teams
+            .rules()
+            .any(|rule| rule.forced.values.extensions.max_backlog != BacklogLimit::default());
+        let encrypted = self.teams.rules().filter(|rule| rule.forced.values.base.encryption_enabled);
+        self.encryption.set_forced(encrypted.map(|rule| rule.scope.clone()).collect());
+    }
+}

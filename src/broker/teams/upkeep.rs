@@ -1,0 +1,109 @@
+//! The background work of policies: it finishes interrupted changes, measures usage and publishes it.
+
+use std::sync::{Arc, Weak};
+
+use super::enforce;
+use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::protocol::step::{Block, Interrupt, NoRoom};
+use crate::broker::query::survey::SurveyQuery;
+use crate::broker::query::survey_slice::TakeSurvey;
+use crate::broker::reclaim::retention::Retention;
+use crate::broker::staging::feature::Feature;
+use crate::broker::staging::task::Task;
+use crate::broker::staging::{Staging, View};
+use crate::broker::state::journal::Journal;
+use crate::format::attribute::team::TeamPolicy;
+use crate::meters::quotas::TeamReport;
+use crate::types::LogTime;
+
+/// The pause after a measurement, for each of its steps. A step takes about 0.1 ms.
+const REST_PER_STEP_US: u64 = 10_000;
+
+pub(crate) struct TeamUpkeep {
+    /// `None` without policies.
+    due: Option<LogTime>,
+    measuring: Weak<()>,
+    rests_until: LogTime,
+    /// The meters refer to it weakly, so a node that stops leading reports nothing.
+    published: Arc<Vec<TeamReport>>,
+}
+
+impl TeamUpkeep {
+    pub(super) fn wake(&mut self, now: LogTime) {
+        self.due = Some(now);
+    }
+
+    pub(super) fn publish(&mut self, cx: &Staging<'_, impl Journal>) {
+        let reports = Arc::new(cx.teams.reports(cx.state, cx.now));
+        cx.meters.all.policies.teams.publish(&reports);
+        self.published = reports;
+    }
+}
+
+impl Feature for TeamUpkeep {
+    type Uses<'a> = ();
+
+    fn open(cx: View<'_>) -> TeamUpkeep {
+        let due = (cx.state.attributes.count::<TeamPolicy>() > 0).then_some(cx.now);
+        TeamUpkeep { due, measuring: Weak::new(), rests_until: cx.now, published: Arc::default() }
+    }
+
+    fn due(&self, _: View<'_>) -> Option<LogTime> {
+        self.due
+    }
+
+    fn maintain(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<(), NoRoom> {
+        if self.due.is_none_or(|due| cx.now < due) {
+            return Ok(());
+        }
+        if self.measuring.strong_count() == 0 {
+            if self.rests_until <= cx.now {
+                cx.teams.schedule_stale(cx.now);
+                self.rests_until = cx.now.plus_us(REST_PER_STEP_US);
+            }
+            if cx.teams.needs_measurement() {
+                let alive = Arc::new(());
+                self.measuring = Arc::downgrade(&alive);
+                cx.spawn(MeasureTeams { _alive: alive, survey: None, steps: 0 });
+            }
+        }
+        if enforce(cx)? && !cx.teams.scan_rows(cx.state) {
+            self.publish(cx);
+            self.due = (!cx.teams.is_empty()).then(|| cx.now.plus_seconds(1));
+        }
+        Ok(())
+    }
+}
+
+/// Measures the stored bytes of the scheduled queues.
+struct MeasureTeams {
+    _alive: Arc<()>,
+    survey: Option<TakeSurvey>,
+    steps: u64,
+}
+
+impl Task for MeasureTeams {
+    type Output = ();
+    type Uses<'a> = (&'a mut TeamUpkeep, (&'a mut EvidenceKeeper, &'a mut Retention));
+
+    fn step(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        (upkeep, uses): Self::Uses<'_>,
+    ) -> Result<(), Interrupt> {
+        self.steps += 1;
+        upkeep.rests_until = cx.now.plus_us(self.steps * REST_PER_STEP_US);
+        if self.survey.is_none() {
+            let Some(id) = cx.teams.begin_measurement() else { return Ok(()) };
+            let name = cx.state.queues.get(&id).map(|queue| queue.name.to_string());
+            self.survey =
+                name.map(|name| TakeSurvey::new(SurveyQuery { queue: Some(name), ..SurveyQuery::default() }));
+        }
+        if let Some(survey) = &mut self.survey {
+            let bytes = survey.step(cx, uses)?.queues.iter().map(|queue| queue.bytes).sum();
+            cx.teams.finish_measurement(bytes, cx.now);
+            self.survey = None;
+        }
+        Err(Block::Yield.into())
+    }
+}

@@ -1,0 +1,223 @@
+//! A policy for the queues that match some patterns: the options that it forces, and their shared quotas (ADR 73).
+
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::policy::QueuePolicy;
+use super::{Attribute, Key, Owner};
+use crate::format::wire::{Reader, put_varint, put_varint_text};
+use crate::format::{DecodeError, options};
+use crate::types::QueueOptions;
+
+/// What a quota limits. The order is that of the encoding.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Quota {
+    StoredBytes,
+    Partitions,
+    Queues,
+    KvBytes,
+    TimerBytes,
+    Contracts,
+}
+
+impl Quota {
+    pub(crate) const ALL: [Quota; 6] = [
+        Quota::StoredBytes,
+        Quota::Partitions,
+        Quota::Queues,
+        Quota::KvBytes,
+        Quota::TimerBytes,
+        Quota::Contracts,
+    ];
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Quota::StoredBytes => "storedBytes",
+            Quota::Partitions => "partitions",
+            Quota::Queues => "queues",
+            Quota::KvBytes => "kvBytes",
+            Quota::TimerBytes => "timerBytes",
+            Quota::Contracts => "contracts",
+        }
+    }
+
+    pub(crate) fn is_size(self) -> bool {
+        matches!(self, Quota::StoredBytes | Quota::KvBytes | Quota::TimerBytes)
+    }
+
+    /// How a team reduces its usage.
+    pub(crate) fn remedy(self) -> &'static str {
+        match self {
+            Quota::StoredBytes => {
+                "let consumed messages expire (completedRetentionSeconds), purge dead letters, delete queues"
+            }
+            Quota::Partitions => {
+                "use existing partitions, let empty ones expire (partitionIdleSeconds), delete queues"
+            }
+            Quota::Queues => "delete unused queues",
+            Quota::KvBytes => "delete keys",
+            Quota::TimerBytes => "cancel timers",
+            Quota::Contracts => "end unused contracts",
+        }
+    }
+}
+
+/// One value for each quota.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ByQuota<T>([T; Quota::ALL.len()]);
+
+impl<T> std::ops::Index<Quota> for ByQuota<T> {
+    type Output = T;
+
+    fn index(&self, quota: Quota) -> &T {
+        self.0.get(quota as usize).expect("`Quota::ALL` is complete")
+    }
+}
+
+impl<T> std::ops::IndexMut<Quota> for ByQuota<T> {
+    fn index_mut(&mut self, quota: Quota) -> &mut T {
+        self.0.get_mut(quota as usize).expect("`Quota::ALL` is complete")
+    }
+}
+
+/// All options of a queue except its labels.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct AllOptions {
+    pub(crate) base: QueueOptions,
+    pub(crate) extensions: QueuePolicy,
+}
+
+/// An option that can be forced.
+pub(crate) struct Field {
+    pub(crate) name: &'static str,
+    pub(crate) copy: fn(&AllOptions, &mut AllOptions),
+    pub(crate) differs: fn(&AllOptions, &AllOptions) -> bool,
+}
+
+macro_rules! fields {
+    ($($name:literal $part:ident.$field:ident,)*) => {
+        &[$(Field {
+            name: $name,
+            copy: |from, to| to.$part.$field.clone_from(&from.$part.$field),
+            differs: |one, other| one.$part.$field != other.$part.$field,
+        }),*]
+    };
+}
+
+/// In the order of the bits of [`Forced`], so add new ones at the end.
+const FIELDS: &[Field] = fields! {
+    "leaseTime" base.lease_seconds,
+    "retryLimit" base.retry_limit,
+    "deadLetterQueue" base.dead_letter_queue,
+    "dlqAfterMaxRetries" base.dlq_after_max_retries,
+    "delayedProcessing" base.delayed_processing_seconds,
+    "windowBuffer" base.window_buffer_seconds,
+    "dedupWindowSeconds" base.dedup_window_seconds,
+    "retentionEnabled" base.retention_enabled,
+    "retentionSeconds" base.retention_seconds,
+    "completedRetentionSeconds" base.completed_retention_seconds,
+    "maxWaitTimeSeconds" base.max_wait_seconds,
+    "encryptionEnabled" base.encryption_enabled,
+    "minPopWaitTime" base.min_pop_wait_ms,
+    "priority" base.priority,
+    "retryDelay" base.retry_delay_ms,
+    "ttl" base.ttl_seconds,
+    "maxSize" base.max_size,
+    "retentionSinkHold" base.retention_sink_hold,
+    "retentionSinkHoldMaxSeconds" base.retention_sink_hold_max_seconds,
+    "retryBackoff" extensions.backoff,
+    "retryScope" extensions.retry_scope,
+    "maxDeliveries" extensions.max_deliveries,
+    "maxBacklog" extensions.max_backlog,
+    "partitionIdleSeconds" extensions.partition_idle_seconds,
+};
+
+/// Some options, with their values.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Forced {
+    mask: u32,
+    /// The other options have their built-in defaults.
+    pub(crate) values: AllOptions,
+}
+
+impl Forced {
+    pub(crate) fn new(values: AllOptions, is_forced: impl Fn(&str) -> bool) -> Forced {
+        let mask = FIELDS.iter().rev().fold(0, |mask, field| mask << 1 | u32::from(is_forced(field.name)));
+        Forced { mask, values }
+    }
+
+    pub(crate) fn fields(&self) -> impl Iterator<Item = &'static Field> {
+        FIELDS.iter().enumerate().filter(|(bit, _)| self.mask >> bit & 1 == 1).map(|(_, field)| field)
+    }
+
+    pub(crate) fn contains(&self, name: &str) -> bool {
+        self.fields().any(|field| field.name == name)
+    }
+
+    /// Adds the options with which a client could suspend a forced age limit.
+    pub(crate) fn with_implied(&self) -> Forced {
+        let mut values = self.values.clone();
+        let expires = values.base.retention_seconds > 0 || values.base.completed_retention_seconds > 0;
+        values.base.retention_enabled |= expires && !self.contains("retentionEnabled");
+        Forced::new(values, |name| {
+            self.contains(name) || (expires && matches!(name, "retentionEnabled" | "retentionSinkHold"))
+        })
+    }
+}
+
+/// What the API calls a policy. The queues and key-value namespaces that it matches are its team.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct TeamPolicy {
+    pub(crate) name: String,
+    pub(crate) patterns: Vec<String>,
+    /// If several policies force an option, the highest priority wins, and then the first name.
+    pub(crate) priority: i64,
+    pub(crate) forced: Forced,
+    pub(crate) quotas: ByQuota<Option<u64>>,
+}
+
+impl TeamPolicy {
+    pub(crate) const SINCE_FORMAT: u16 = 4;
+
+    pub(crate) fn key(name: &str) -> Key {
+        Key::new(Owner::Log, xxh3_128(name.as_bytes()))
+    }
+}
+
+impl Attribute for TeamPolicy {
+    const KIND: u8 = 100;
+    const NAME: &'static str = "teamPolicy";
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        put_varint_text(out, &self.name);
+        put_varint(out, self.patterns.len() as u64);
+        self.patterns.iter().for_each(|pattern| put_varint_text(out, pattern));
+        out.extend_from_slice(&self.priority.to_le_bytes());
+        let AllOptions { base, extensions } = &self.forced.values;
+        for optional in self.quotas.0.into_iter().chain([extensions.partition_idle_seconds.map(u64::from)]) {
+            put_varint(out, optional.map_or(0, |number| number.saturating_add(1)));
+        }
+        put_varint(out, self.forced.mask.into());
+        options::encode(base, out);
+        extensions.encode(out);
+    }
+
+    fn decode(bytes: &[u8]) -> Result<TeamPolicy, DecodeError> {
+        let mut reader = Reader::new(Self::NAME, bytes);
+        let name = reader.varint_text("name")?.to_owned();
+        let patterns = (0..reader.varint()?).map(|_| reader.varint_text("pattern").map(str::to_owned));
+        let patterns = patterns.collect::<Result<_, _>>()?;
+        let (priority, mut quotas) = (reader.i64()?, ByQuota::default());
+        for quota in &mut quotas.0 {
+            *quota = reader.varint()?.checked_sub(1);
+        }
+        let partition_idle_seconds = reader.varint32("idle time")?.checked_sub(1);
+        let mask = reader.varint32("forced options")?;
+        if mask >> FIELDS.len() != 0 {
+            return Err(reader.field("forced options", mask.into()));
+        }
+        let base = options::decode(&mut reader)?;
+        let extensions = QueuePolicy { partition_idle_seconds, ..QueuePolicy::decode(reader.rest())? };
+        let forced = Forced { mask, values: AllOptions { base, extensions } };
+        Ok(TeamPolicy { name, patterns, priority, forced, quotas })
+    }
+}

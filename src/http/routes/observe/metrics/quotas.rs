@@ -1,0 +1,24 @@
+//! Metrics of the quotas of policies.
+
+use super::page::{Page, by};
+use crate::meters::quotas::TeamReport;
+
+pub(super) fn write(page: &mut Page, teams: &[TeamReport]) {
+    if teams.is_empty() {
+        return;
+    }
+    let each = |value: fn(u64, u64) -> u64| {
+        teams.iter().flat_map(move |team| {
+            team.quotas().map(move |(quota, used, limit)| {
+                (
+                    [("policy", team.policy.name.clone()), ("quota", quota.name().to_owned())],
+                    value(used, limit) as f64,
+                )
+            })
+        })
+    };
+    page.gauges("queen_quota_used", "What the queues of a policy use.", each(|used, _| used));
+    page.gauges("queen_quota_limit", "The quota of a policy.", each(|_, limit| limit));
+    let rejections = teams.iter().map(|team| (&team.policy.name, team.rejections as f64));
+    page.counters("queen_quota_rejections", "Requests rejected by a quota.", by("policy", rejections));
+}

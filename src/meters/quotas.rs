@@ -1,0 +1,39 @@
+//! The usage of each policy's quotas, as the storage thread last published it.
+
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+use crate::format::attribute::team::{ByQuota, Quota, TeamPolicy};
+
+#[derive(Clone, Debug)]
+pub(crate) struct TeamReport {
+    pub(crate) policy: Arc<TeamPolicy>,
+    /// A size is counted only if it has a quota.
+    pub(crate) used: ByQuota<u64>,
+    /// Whether the quota rejected a request in the last minute.
+    pub(crate) is_rejecting: ByQuota<bool>,
+    /// Since the policy last changed, or this node began to lead.
+    pub(crate) rejections: u64,
+    /// The first count is not finished, so sizes are too low.
+    pub(crate) is_measuring: bool,
+}
+
+impl TeamReport {
+    /// Each quota that is set, with its usage and its limit.
+    pub(crate) fn quotas(&self) -> impl Iterator<Item = (Quota, u64, u64)> {
+        Quota::ALL.into_iter().filter_map(|quota| Some((quota, self.used[quota], self.policy.quotas[quota]?)))
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct TeamReports(Mutex<Weak<Vec<TeamReport>>>);
+
+impl TeamReports {
+    /// The reports stay visible while the caller keeps them.
+    pub(crate) fn publish(&self, reports: &Arc<Vec<TeamReport>>) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Arc::downgrade(reports);
+    }
+
+    pub(crate) fn get(&self) -> Arc<Vec<TeamReport>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).upgrade().unwrap_or_default()
+    }
+}

@@ -1,0 +1,32 @@
+//! Lists the differences between two configurations in their JSON form.
+
+use std::collections::BTreeSet;
+
+use schemars::JsonSchema;
+use serde::Serialize;
+use serde_json::Value;
+
+/// A value that changes. Null means that it is not set.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct ValueChange {
+    /// A dot separates the name of a nested field.
+    key: String,
+    from: Value,
+    to: Value,
+}
+
+pub(crate) fn changes(from: &Value, to: &Value) -> Vec<ValueChange> {
+    let keys: BTreeSet<_> =
+        [from, to].into_iter().filter_map(Value::as_object).flat_map(|it| it.keys()).collect();
+    let mut all = Vec::new();
+    for key in keys {
+        let sides @ [from, to] = [from, to].map(|side| side.get(key).unwrap_or(&Value::Null));
+        if sides.iter().all(|side| side.is_object() || side.is_null()) {
+            let nested = changes(from, to).into_iter();
+            all.extend(nested.map(|inner| ValueChange { key: format!("{key}.{}", inner.key), ..inner }));
+        } else if from != to {
+            all.push(ValueChange { key: key.clone(), from: from.clone(), to: to.clone() });
+        }
+    }
+    all
+}
