@@ -170,7 +170,12 @@ fn set(session: &Session, key: &Key, edits: &Edits, confirm: Confirm) -> Result<
     let current = found(key.get(&session.client))?.unwrap_or_default();
     let (old, is_new) = (&current["contract"], current.is_null());
     let contract = edits.apply(file.or_else(|| old.as_object().cloned()).unwrap_or_default(), &Value::Null);
-    let changes = edits::differences(old, &contract);
+    let new = normalised(&session.client, &key.queue, &key.group, &contract)?;
+    if is_new {
+        edits.check_name("queue", &key.queue, &new)?;
+        edits.check_name("group", &key.group, &new)?;
+    }
+    let changes = edits::differences(old, &new);
     let plan = Plan {
         action: format!("{} the contract of {key}", if is_new { "create" } else { "change" }),
         details: edits::table(&changes),
@@ -181,6 +186,17 @@ fn set(session: &Session, key: &Key, edits: &Edits, confirm: Confirm) -> Result<
         let text = format!("The contract of {key} is at version {}.", response["version"]);
         print::result(session.output, &response, &[text, gaps(&response)])
     })
+}
+
+/// Validates a contract, and returns it as the daemon would show it.
+pub(super) fn normalised(
+    client: &Client,
+    queue: &str,
+    group: &str,
+    contract: &Value,
+) -> Result<Value, Failure> {
+    let preview = edits::preview(client, &Route::api(&["contracts", queue, group, "preview"]), contract)?;
+    Ok(preview.as_ref().map_or(contract, |preview| &preview["contract"]).clone())
 }
 
 pub(super) fn matching(

@@ -12,11 +12,12 @@ use serde::de::{Error as _, MapAccess, Visitor};
 use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
 
-use super::{input, print};
+use super::{Client, Route, input, print};
 use crate::failure::Failure;
 
 /// Keys whose value is a string even if it looks like a number.
-const TEXT_KEYS: [&str; 8] = [
+const TEXT_KEYS: [&str; 9] = [
+    "options.retentionSinkHold",
     "namespace",
     "task",
     "retentionSinkHold",
@@ -27,6 +28,22 @@ const TEXT_KEYS: [&str; 8] = [
     "indeterminate.lookup",
 ];
 
+/// Keys that the daemon shows only while they are in use.
+const OPTIONAL_KEYS: [&str; 12] = [
+    "retryBackoff",
+    "retryScope",
+    "maxDeliveries",
+    "maxBacklog",
+    "partitionIdleSeconds",
+    "subscriptionIdleSeconds",
+    "start",
+    "schemaVersion",
+    "supportedSchemaVersions",
+    "localCommit",
+    "postponement",
+    "retryWithinProviderWindow",
+];
+
 #[derive(Debug, Args)]
 pub(crate) struct Edits {
     /// Values to set. A dotted key sets a nested field, and `null` restores the default.
@@ -35,6 +52,9 @@ pub(crate) struct Edits {
     /// JSON object, or the output of `show --json`; - reads standard input.
     #[arg(short, long, value_parser = crate::arguments::path())]
     file: Option<PathBuf>,
+    /// Accept a new name that looks like KEY=VALUE.
+    #[arg(long)]
+    literal_name: bool,
 }
 
 fn assignment(text: &str) -> Result<(String, Value), String> {
@@ -75,30 +95,50 @@ impl Edits {
 
     /// Applies the arguments to `target`. The siblings of a nested field keep their `current` values.
     pub(super) fn apply(&self, mut target: Map<String, Value>, current: &Value) -> Value {
-        for (key, value) in &self.values {
-            match key.split_once('.') {
-                None => target.insert(key.clone(), value.clone()),
-                Some((parent, field)) => {
-                    let mut object = target
-                        .get(parent)
-                        .unwrap_or(&current[parent])
-                        .as_object()
-                        .cloned()
-                        .unwrap_or_default();
-                    object.insert(field.to_owned(), value.clone());
-                    target.insert(parent.to_owned(), object.into())
-                }
-            };
-        }
+        self.values.iter().for_each(|(key, value)| assign(&mut target, current, key, value));
         target.into()
+    }
+
+    /// Rejects the name of a new queue or group that is a `KEY=VALUE` argument in the wrong place. `fields` has the keys.
+    pub(super) fn check_name(&self, noun: &str, name: &str, fields: &Value) -> Result<(), Failure> {
+        let Some((key, _)) = name.split_once('=').filter(|_| !self.literal_name) else { return Ok(()) };
+        let key = key.split('.').next().unwrap_or_default().replace(['_', '-', ' '], "").to_lowercase();
+        let mut known =
+            fields.as_object().into_iter().flat_map(Map::keys).map(String::as_str).chain(OPTIONAL_KEYS);
+        match known.any(|known| strsim::osa_distance(&key, &known.to_lowercase()) <= known.len() / 5) {
+            true => Err(Failure::Plain(format!(
+                "{name:?} looks like an option; put the {noun} name before the options, or add --literal-name if this is the name"
+            ))),
+            false => Ok(()),
+        }
+    }
+}
+
+fn assign(target: &mut Map<String, Value>, current: &Value, key: &str, value: &Value) {
+    match key.split_once('.') {
+        None => target.insert(key.to_owned(), value.clone()),
+        Some((parent, rest)) => {
+            let mut object =
+                target.get(parent).unwrap_or(&current[parent]).as_object().cloned().unwrap_or_default();
+            assign(&mut object, &Value::Null, rest, value);
+            target.insert(parent.to_owned(), object.into())
+        }
+    };
+}
+
+/// Has the daemon validate a request and fill in its defaults. `None` from a release that cannot do so.
+pub(super) fn preview(client: &Client, route: &Route, body: &Value) -> Result<Option<Value>, Failure> {
+    match client.query(route, body) {
+        Err(Failure::Plain(text)) if text.contains("(no_such_route)") => Ok(None),
+        other => other.map(Some),
     }
 }
 
 /// Rejects a repeated key, of which a `Value` would silently keep the last.
-struct UniqueKeys;
+pub(super) struct UniqueKeys;
 
 impl UniqueKeys {
-    fn check(object: &str) -> serde_json::Result<()> {
+    pub(super) fn check(object: &str) -> serde_json::Result<()> {
         serde_json::Deserializer::from_str(object).deserialize_map(UniqueKeys)
     }
 }
@@ -139,10 +179,18 @@ pub(super) fn differences(old: &Value, new: &Value) -> Vec<Value> {
 
 /// Whether a typed value such as `"2m"` or `"1GiB"` equals the stored one.
 fn is_same(key: &str, stored: &Value, typed: &Value) -> bool {
+    if stored.is_f64() || typed.is_f64() {
+        return stored.as_f64() == typed.as_f64();
+    }
     let (Some(number), Some(text)) = (stored.as_u64(), typed.as_str()) else { return stored == typed };
     let is_millis = key.ends_with("Ms") || matches!(key, "retryDelay" | "minPopWaitTime");
     let unit = Duration::from_millis(if is_millis { 1 } else { 1000 });
-    Ok(number) == if key.ends_with(".bytes") { parse::size(text) } else { parse::duration_in(text, unit) }
+    Ok(number)
+        == if key.to_lowercase().ends_with("bytes") {
+            parse::size(text)
+        } else {
+            parse::duration_in(text, unit)
+        }
 }
 
 /// `differences` as a table.

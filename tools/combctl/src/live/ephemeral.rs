@@ -254,6 +254,13 @@ impl Queue {
                     .into();
             }
         }
+        let body = json!({"queue": self.name, "options": options});
+        let checked =
+            edits::preview(&session.client, &Route::api(&["ephemeral", "configure", "preview"]), &body)?;
+        let options = checked.map_or(options, |checked| checked["options"].clone());
+        if current.is_null() {
+            edits.check_name("queue", &self.name, &options)?;
+        }
         let is_limit_changed = ["maxBytes", "maxLength", "policy", "ttlSeconds", "subscriptionIdleSeconds"]
             .iter()
             .any(|key| old[key] != options[key]);
@@ -266,7 +273,6 @@ impl Queue {
             affected: json!({"queue": self.name, "changes": changes}),
         };
         confirm.only_if(may_drop).run(session, plan, || {
-            let body = json!({"queue": self.name, "options": options});
             let response =
                 session.client.change(Method::POST, &Route::api(&["ephemeral", "configure"]), body)?;
             let parts =

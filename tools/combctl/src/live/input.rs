@@ -39,27 +39,33 @@ pub(super) fn invalid(path: &Path, cause: impl Display) -> Failure {
 
 /// Reads a file, or standard input for `-`. The text is UTF-8, or UTF-16 with a byte order mark.
 pub(super) fn read(path: &Path) -> Result<String, Failure> {
+    unicode(&read_bytes(path)?)
+        .ok_or_else(|| invalid(path, "invalid text encoding; save it as uncompressed UTF-8"))
+}
+
+pub(super) fn read_bytes(path: &Path) -> Result<Vec<u8>, Failure> {
     let bytes = if path == Path::new("-") {
         let mut bytes = Vec::new();
         io::stdin().read_to_end(&mut bytes).map(|_| bytes)
     } else {
         std::fs::read(path)
     };
-    let bytes = bytes.map_err(|error| invalid(path, error))?;
+    bytes.map_err(|error| invalid(path, error))
+}
+
+pub(super) fn unicode(bytes: &[u8]) -> Option<String> {
     let utf16 = |decode: fn([u8; 2]) -> u16| {
         let (units, rest) = bytes.as_chunks();
         String::from_utf16(&units.iter().copied().map(decode).collect::<Vec<_>>())
             .ok()
             .filter(|_| rest.is_empty())
     };
-    let text = match bytes.as_slice() {
+    let text = match bytes {
         [0xff, 0xfe, ..] => utf16(u16::from_le_bytes),
         [0xfe, 0xff, ..] => utf16(u16::from_be_bytes),
-        _ => String::from_utf8(bytes).ok(),
+        _ => String::from_utf8(bytes.to_vec()).ok(),
     };
-    let text = text
-        .filter(|text| !text.contains('\0'))
-        .ok_or_else(|| invalid(path, "invalid text encoding; save it as uncompressed UTF-8"))?;
+    let text = text.filter(|text| !text.contains('\0'))?;
     // Concatenated files have a byte order mark in later lines too.
-    Ok(text.split_inclusive('\n').map(|line| line.trim_start_matches('\u{feff}')).collect())
+    Some(text.split_inclusive('\n').map(|line| line.trim_start_matches('\u{feff}')).collect())
 }

@@ -3,6 +3,7 @@
 #![expect(clippy::indexing_slicing, reason = "reading a missing member of a JSON value yields null")]
 
 mod client;
+mod config;
 mod confirm;
 mod connection;
 mod contracts;
@@ -23,10 +24,12 @@ mod messages;
 mod migrate;
 mod operations;
 mod partitions;
+mod policies;
 mod print;
 mod push;
 mod queues;
 mod record;
+mod spreadsheet;
 mod status;
 mod streams;
 mod subscriptions;
@@ -49,6 +52,12 @@ pub(crate) enum Command {
     /// List, show, configure and delete queues.
     #[command(subcommand, alias = "queue")]
     Queues(queues::Command),
+    /// Force options and set quotas by queue pattern.
+    #[command(subcommand, alias = "policy")]
+    Policies(policies::Command),
+    /// Export, compare and apply queues, contracts, group limits and policies as one file.
+    #[command(subcommand)]
+    Config(config::Command),
     /// Push messages to a queue.
     ///
     /// The whole input is validated before the first message is sent.
@@ -56,6 +65,7 @@ pub(crate) enum Command {
 Examples:
   combctl push orders '{\"total\": 19.99}' --partition eu --transaction-id order-4711
   combctl push orders --file orders.ndjson --id-field /order/id
+  combctl push orders --file orders.csv --partition-field customer --id-field order --number total
   echo hello | combctl push greetings --text")]
     Push(push::Push),
     /// Print stored messages without consuming them.
@@ -140,6 +150,8 @@ impl Command {
         match self {
             Command::Status(command) => command.run(session),
             Command::Queues(command) => command.run(session),
+            Command::Policies(command) => command.run(session),
+            Command::Config(command) => command.run(session),
             Command::Push(command) => command.run(session),
             Command::Peek { selection, all } => messages::peek(session, selection, *all),
             Command::Tail(selection) => messages::tail(session, selection),

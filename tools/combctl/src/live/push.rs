@@ -1,6 +1,7 @@
 //! `combctl push`
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
 
@@ -11,13 +12,18 @@ use serde_json::{Value, json};
 
 use super::input::{self, name};
 use super::print::{self, count, rows};
+use super::spreadsheet::{Csv, Sheet};
 use super::{Route, Session};
 use crate::export::with_raw;
 use crate::failure::Failure;
+use crate::output::warn;
 use crate::progress::Progress;
 
 /// Maximum size of a request with more than one message, until the daemon rejects one as too large.
 const REQUEST_BYTES: usize = 1 << 20;
+
+/// So many messages in the default partition get a warning.
+const MANY_MESSAGES: usize = 1000;
 
 #[derive(Debug, Args)]
 pub(crate) struct Push {
@@ -27,7 +33,7 @@ pub(crate) struct Push {
     /// JSON payload. Without it, payloads are read from --file or standard input.
     #[arg(allow_negative_numbers = true)]
     payload: Option<String>,
-    /// File of JSON payloads, each starting on a new line; - reads standard input.
+    /// File of CSV, or of JSON payloads that each start on a new line; - reads standard input.
     #[arg(short, long, conflicts_with = "payload", value_parser = crate::arguments::path())]
     file: Option<PathBuf>,
     /// Send the argument, or each input line that is not blank, as a JSON string.
@@ -39,6 +45,9 @@ pub(crate) struct Push {
     /// Partition name.
     #[arg(short, long, default_value = "Default", value_parser = name)]
     partition: String,
+    /// Take each partition name from this payload field or CSV column: a name or a JSON pointer.
+    #[arg(long, value_name = "FIELD", conflicts_with_all = ["partition", "text"], value_parser = name)]
+    partition_field: Option<String>,
     /// Transaction id of a single message, for deduplication.
     #[arg(long, alias = "id", value_name = "ID", value_parser = name)]
     transaction_id: Option<String>,
@@ -51,11 +60,29 @@ pub(crate) struct Push {
     /// Maximum messages per request.
     #[arg(long, default_value_t = 100, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=10_000))]
     batch: u16,
+    /// Print the messages, one JSON object per line, and push nothing.
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    csv: Csv,
 }
 
 impl Push {
     pub(super) fn run(&self, session: &Session) -> Result<bool, Failure> {
-        let items = self.items()?;
+        let (items, partitions) = self.items()?;
+        if self.dry_run {
+            items
+                .iter()
+                .skip(self.skip)
+                .try_for_each(|item| session.output.text(&(print::one_line(item) + "\n")))?;
+            return Ok(true);
+        }
+        if items.len() >= MANY_MESSAGES && self.partition_field.is_none() && self.partition == "Default" {
+            warn(
+                "all messages go to one partition, which one worker consumes at a time; --partition-field spreads them",
+            );
+        }
+        let partitions: BTreeSet<_> = partitions.iter().skip(self.skip).collect();
         let progress = Progress::new("pushing");
         let (mut sent, mut duplicates, mut response) = (0, 0, Value::Null);
         let mut request_bytes = REQUEST_BYTES;
@@ -90,7 +117,10 @@ impl Push {
         }
         drop(progress);
         let (stored, last) = (sent as u64 - duplicates, rows(&response).last().unwrap_or(&Value::Null));
-        let place = format!("partition {:?} of queue {:?}", self.partition, self.queue);
+        let place = match partitions.first().filter(|_| partitions.len() == 1) {
+            Some(only) => format!("partition {only:?} of queue {:?}", self.queue),
+            None => format!("{} partitions of queue {:?}", partitions.len(), self.queue),
+        };
         let text = match (stored, duplicates) {
             (1, 0) => format!("Pushed {} to {place} at offset {}.", last["transaction_id"], last["offset"]),
             (_, 0) => format!("Pushed {} to {place}.", count(stored, "message")),
@@ -107,8 +137,8 @@ impl Push {
         )
     }
 
-    /// Reads and validates all messages, and returns them as the items of a push request.
-    fn items(&self) -> Result<Vec<String>, Failure> {
+    /// Reads and validates all messages, and returns them as the items of a push request, with their partitions.
+    fn items(&self) -> Result<(Vec<String>, Vec<String>), Failure> {
         if self.payload.is_none() && self.file.is_none() && std::io::stdin().is_terminal() {
             return Err(Failure::Plain(
                 "no payload; pass it as an argument, with --file or on standard input".into(),
@@ -117,7 +147,7 @@ impl Push {
         let argument = self.payload.as_deref().filter(|payload| *payload != "-");
         let source =
             self.file.as_deref().unwrap_or(Path::new(if argument.is_some() { "payload" } else { "-" }));
-        let text = argument.map_or_else(|| input::read(source), |text| Ok(text.to_owned()))?;
+        let (text, sheet) = argument.map_or_else(|| self.read(source), |text| Ok((text.to_owned(), None)))?;
         let invalid = |cause: &str| input::invalid(source, cause).note("nothing was pushed");
         let quoted = |text: &str| Cow::Owned(Value::from(text).to_string());
         let payloads = match (self.text, argument) {
@@ -125,7 +155,10 @@ impl Push {
             (true, None) => {
                 text.split(['\n', '\r']).filter(|line| !line.trim().is_empty()).map(quoted).collect()
             }
-            (false, _) => documents(&text).map_err(|cause| invalid(&cause))?,
+            (false, _) => match &sheet {
+                Some(sheet) => sheet.payloads.iter().map(Cow::from).collect(),
+                None => documents(&text).map_err(|cause| invalid(&cause))?,
+            },
         };
         let payloads = match (payloads.as_slice(), self.array.as_deref()) {
             ([only], None) if only.starts_with('[') && argument.is_none() => {
@@ -146,20 +179,49 @@ impl Push {
         if payloads.len() > 1 && self.transaction_id.is_some() {
             return Err(invalid("--transaction-id applies to one message; for several, use --id-field"));
         }
-        let item = |(payload, number): (&Cow<'_, str>, u64)| {
-            let id = match &self.id_field {
-                None => self.transaction_id.clone(),
-                Some(field) => Some(id_in(payload, field).ok_or_else(|| {
-                    invalid(&format!("message {number} has no string or 64-bit integer in {field:?}"))
-                })?),
+        let column = |field: &Option<String>| match (field, &sheet) {
+            (Some(field), Some(sheet)) => sheet.column(field).map(Some).map_err(|cause| invalid(&cause)),
+            _ => Ok(field.clone()),
+        };
+        let (id_field, partition_field) = (column(&self.id_field)?, column(&self.partition_field)?);
+        let item = |(index, payload): (usize, &Cow<'_, str>)| {
+            let value_of = |field: &String| {
+                id_in(payload, field).ok_or_else(|| {
+                    let line = sheet.as_ref().and_then(|sheet| sheet.lines.get(index));
+                    let place =
+                        line.map_or_else(|| format!("message {}", index + 1), |line| format!("line {line}"));
+                    invalid(&format!("{place} has no string or 64-bit integer in {field:?}"))
+                })
             };
-            Ok(with_raw(
-                &json!({"queue": self.queue, "partition": self.partition, "transactionId": id}),
+            let id = id_field.as_ref().map(value_of).transpose()?.or_else(|| self.transaction_id.clone());
+            let partition = partition_field.as_ref().map_or_else(|| Ok(self.partition.clone()), value_of)?;
+            let item = with_raw(
+                &json!({"queue": self.queue, "partition": partition, "transactionId": id}),
                 "payload",
                 payload,
-            ))
+            );
+            Ok((item, partition))
         };
-        payloads.iter().zip(1..).map(item).collect()
+        payloads.iter().enumerate().map(item).collect()
+    }
+
+    /// The input's text, and its rows if it is CSV.
+    fn read(&self, source: &Path) -> Result<(String, Option<Sheet>), Failure> {
+        let extension = source.extension().unwrap_or_default().to_ascii_lowercase();
+        if !self.csv.is_requested() && (self.text || (extension != "csv" && extension != "tsv")) {
+            return Ok((input::read(source)?, None));
+        }
+        let text = self.csv.decode(source)?;
+        let keys: Vec<&str> = self.id_field.iter().chain(&self.partition_field).map(String::as_str).collect();
+        // JSON is read as JSON whatever the file's name, but a quoted column name is a JSON string too.
+        if !self.csv.is_requested() && !text.starts_with('"') && documents(&text).is_ok() {
+            return Ok((text, None));
+        }
+        let sheet = self
+            .csv
+            .parse(&text, &keys)
+            .map_err(|cause| input::invalid(source, cause).note("nothing was pushed"))?;
+        Ok((text, Some(sheet)))
     }
 }
 
@@ -168,12 +230,13 @@ fn documents(text: &str) -> Result<Vec<Cow<'_, str>>, String> {
     let mut stream = serde_json::Deserializer::from_str(text).into_iter::<&RawValue>();
     let mut documents = Vec::new();
     while let Some(document) = stream.next() {
-        let document =
-            document.map_err(|error| format!("invalid JSON: {error}; for plain text, add --text"))?;
+        let document = document.map_err(|error| {
+            format!("invalid JSON: {error}; for plain text, add --text, and for CSV, --csv")
+        })?;
         let (before, after) = text.split_at(stream.byte_offset());
         if after.trim_start_matches([' ', '\t']).starts_with(|c| c != '\n' && c != '\r') {
             return Err(format!(
-                "line {} continues after a JSON value; start each payload on a new line, or add --text",
+                "line {} continues after a JSON value; start each payload on a new line, or add --text or --csv",
                 before.lines().count()
             ));
         }

@@ -82,7 +82,7 @@ Examples:
         queue: String,
         #[command(flatten)]
         edits: Edits,
-        /// Reset all other options to their defaults.
+        /// Reset all other options to their defaults. A namespace and task that come from the name are kept.
         #[arg(long)]
         replace: bool,
         #[command(flatten)]
@@ -153,6 +153,44 @@ pub(super) fn require(client: &Client, queue: &str) -> Result<(), Failure> {
     if rows(&response["queues"]).is_empty() { Err(missing(queue)) } else { Ok(()) }
 }
 
+pub(super) fn preview_route() -> Route {
+    Route::api(&["configure", "preview"])
+}
+
+/// The options that the daemon shows only while they are in use, with the values that their absence stands for.
+pub(super) fn optional_options() -> [(&'static str, Value); 5] {
+    [
+        ("retryBackoff", false.into()),
+        ("retryScope", "batch".into()),
+        ("maxDeliveries", 0.into()),
+        ("maxBacklog", false.into()),
+        ("partitionIdleSeconds", "30d".into()),
+    ]
+}
+
+/// Adds the labels that a push infers from the dotted name, unless the queue has others. Resetting them would hide the
+/// queue from pops by namespace or task.
+pub(super) fn keep_inferred_labels(queue: &str, current: &Value, options: &mut Value) {
+    for (label, inferred) in ["namespace", "task"].into_iter().zip(queue.split('.')) {
+        if options.get(label).is_none() && (current.is_null() || current[label] == inferred) {
+            options[label] = inferred.into();
+        }
+    }
+}
+
+/// Describes each option of a preview that a policy overrides.
+pub(super) fn overridden(preview: &Value) -> impl Iterator<Item = String> {
+    rows(&preview["ignored"])
+        .iter()
+        .map(text)
+        .map(|key| format!("{key} is forced by policy {}", preview["forced"][key]))
+}
+
+pub(super) fn changes_retention(changes: &[Value]) -> bool {
+    let mut keys = changes.iter().map(|change| text(&change["key"]));
+    keys.any(|key| key.to_lowercase().contains("retention") || key == "maxWaitTimeSeconds")
+}
+
 fn configure(
     session: &Session,
     queue: &str,
@@ -163,13 +201,30 @@ fn configure(
     let file = edits.file("options")?.unwrap_or_default();
     let current = found(get(&session.client, queue))?.unwrap_or_default();
     let (old, is_new) = (&current["options"], current.is_null());
-    let options = edits.apply(file, if replace { &Value::Null } else { old });
-    let mut overwritten = old.as_object().cloned().unwrap_or_default();
-    overwritten.retain(|key, _| replace || options.get(key).is_some());
-    let changes = edits::differences(&overwritten.into(), &options);
+    let mut options = edits.apply(file, if replace { &Value::Null } else { old });
+    if replace && !is_new {
+        keep_inferred_labels(queue, old, &mut options);
+    }
+    let body = json!({"queue": queue, "options": options, "mode": if replace { "replace" } else { "merge" }});
+    let checked = edits::preview(&session.client, &preview_route(), &body)?.unwrap_or_default();
+    if is_new {
+        edits.check_name("queue", queue, &checked["options"])?;
+    }
+    if let Some(cause) = overridden(&checked).next() {
+        return Err(Failure::Plain(format!(
+            "{cause}; leave it out, or ask an admin to change the policy; nothing was changed"
+        )));
+    }
+    if confirm.is_dry_run() {
+        rows(&checked["warnings"]).iter().map(text).for_each(warn);
+    }
+    let changes = checked["changes"].as_array().cloned().unwrap_or_else(|| {
+        let mut overwritten = old.as_object().cloned().unwrap_or_default();
+        overwritten.retain(|key, _| replace || options.get(key).is_some());
+        edits::differences(&overwritten.into(), &options)
+    });
     let messages = number(&current["totals"]["total"]);
-    let is_retention = |key: &str| key.to_lowercase().contains("retention") || key == "maxWaitTimeSeconds";
-    let may_expire = messages > 0 && changes.iter().any(|change| is_retention(text(&change["key"])));
+    let may_expire = messages > 0 && changes_retention(&changes);
     let plan = Plan {
         action: match (is_new, may_expire) {
             (true, _) => format!("create queue {queue:?}"),
@@ -182,9 +237,7 @@ fn configure(
         details: edits::table(&changes),
         affected: json!({"queue": queue, "changes": changes}),
     };
-    confirm.only_if(may_expire || (replace && !is_new)).run(session, plan, || {
-        let body =
-            json!({"queue": queue, "options": options, "mode": if replace { "replace" } else { "merge" }});
+    confirm.only_if(may_expire || (replace && !is_new && !changes.is_empty())).run(session, plan, || {
         let response = session.client.change(Method::POST, &Route::api(&["configure"]), body)?;
         // The daemon accepts null for any name, even a misspelled one.
         for (key, value) in options.as_object().into_iter().flatten() {

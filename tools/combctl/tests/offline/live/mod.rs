@@ -1,6 +1,7 @@
 //! The live commands against a real daemon.
 
 mod administration;
+mod configuration;
 mod connection;
 mod decisions;
 mod memory;

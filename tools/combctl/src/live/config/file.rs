@@ -1,0 +1,157 @@
+//! The configuration file: reads it, and exports it from a daemon.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use comb::telemetry::escape;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
+
+use crate::failure::Failure;
+use crate::live::edits::UniqueKeys;
+use crate::live::print::{rows, text};
+use crate::live::{Client, Route, contracts, input, policies, queues};
+
+/// Options that are exported only if they differ from their defaults, because few queues use them.
+const RARE: [&str; 7] = [
+    "minPopWaitTime",
+    "priority",
+    "retryDelay",
+    "ttl",
+    "maxSize",
+    "retentionSinkHold",
+    "retentionSinkHoldMaxSeconds",
+];
+
+pub(super) type Table = Map<String, Value>;
+/// By queue, then by consumer group.
+pub(super) type ByGroup = BTreeMap<String, BTreeMap<String, Table>>;
+
+#[derive(Default, Deserialize, Serialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Config {
+    pub(super) policies: BTreeMap<String, Table>,
+    pub(super) queues: BTreeMap<String, Table>,
+    pub(super) contracts: ByGroup,
+    pub(super) limits: ByGroup,
+}
+
+/// An object without nulls and empty objects, which both stand for defaults.
+fn trimmed(object: &Value) -> Table {
+    let members = object.as_object().into_iter().flatten().filter_map(|(key, value)| {
+        let value = if value.is_object() { trimmed(value).into() } else { value.clone() };
+        (!value.is_null() && value != json!({})).then(|| (key.clone(), value))
+    });
+    members.collect()
+}
+
+fn by_group(rows: &[Value], group: &str, part: &str) -> ByGroup {
+    let mut all = ByGroup::new();
+    for (row, table) in
+        rows.iter().map(|row| (row, trimmed(&row[part]))).filter(|(_, table)| !table.is_empty())
+    {
+        all.entry(text(&row["queue"]).to_owned()).or_default().insert(text(&row[group]).to_owned(), table);
+    }
+    all
+}
+
+impl Config {
+    pub(super) fn read(path: &Path) -> Result<Config, Failure> {
+        let text = input::read(path)?;
+        if text.trim().is_empty() {
+            return Err(input::invalid(path, "it is empty; create one with `combctl config export`"));
+        }
+        if text.trim_start().starts_with('{') {
+            let parsed =
+                serde_json::from_str(&text).and_then(|config| UniqueKeys::check(&text).map(|()| config));
+            return parsed.map_err(|error| input::invalid(path, error));
+        }
+        toml::from_str(&text).map_err(|error| {
+            let before = text.bytes().take(error.span().map_or(0, |span| span.start));
+            let line = 1 + before.filter(|byte| *byte == b'\n').count();
+            input::invalid(
+                path,
+                format!(
+                    "line {line}: {}; expected TOML as `combctl config export` prints it",
+                    error.message()
+                ),
+            )
+        })
+    }
+
+    /// The daemon's configuration, without the options of its queues.
+    pub(super) fn outline(client: &Client) -> Result<Config, Failure> {
+        let name = |row: &Value| text(&row["name"]).to_owned();
+        let policy = |row: &Value| (name(row), trimmed(&policies::document(row).into()));
+        let queues: Value = client.get(&Route::api(&["resources", "queues"]))?;
+        let controls: Value = client.get(&Route::api(&["group-controls"]))?;
+        Ok(Config {
+            policies: policies::all(client)?.iter().map(policy).collect(),
+            queues: rows(&queues["queues"]).iter().map(|row| (name(row), Table::new())).collect(),
+            contracts: by_group(&contracts::matching(client, None, None)?, "group", "contract"),
+            limits: by_group(rows(&controls["groups"]), "consumerGroup", "limits"),
+        })
+    }
+
+    pub(super) fn export(client: &Client) -> Result<Config, Failure> {
+        let mut config = Config::outline(client)?;
+        for (queue, options) in &mut config.queues {
+            let shown: Value = client.query(&queues::preview_route(), &json!({"queue": queue}))?;
+            *options = trimmed(&shown["options"]);
+            // Without its value, an option that is switched off would get the daemon's default.
+            for (key, off) in queues::optional_options() {
+                if !shown["defaults"][key].is_null() {
+                    options.entry(key).or_insert(off);
+                }
+            }
+            options.retain(|key, value| {
+                shown["forced"][key].is_null()
+                    && !(RARE.contains(&key.as_str()) && shown["defaults"][key] == *value)
+            });
+        }
+        Ok(config)
+    }
+
+    pub(super) fn to_toml(&self) -> Result<String, Failure> {
+        let mut text = String::from("# Apply with `combctl config apply`.\n");
+        let all = json!(self);
+        for section in ["policies", "queues", "contracts", "limits"] {
+            if all[section] != json!({}) {
+                write_tables(
+                    &mut text,
+                    section,
+                    &all[section],
+                    if matches!(section, "policies" | "queues") { 1 } else { 2 },
+                )?;
+            }
+        }
+        Ok(text)
+    }
+}
+
+/// JSON scalars and arrays are valid TOML. Unlike TOML's literal strings, they can escape every unprintable character.
+fn literal(value: &Value) -> String {
+    escape::json(&value.to_string()).replace('\x7f', "\\u007f")
+}
+
+/// Writes a table for each object that is `depth` names below `path`, with one line for each value.
+fn write_tables(out: &mut String, path: &str, value: &Value, depth: usize) -> Result<(), Failure> {
+    if depth > 0 {
+        for (name, inner) in value.as_object().into_iter().flatten() {
+            write_tables(out, &format!("{path}.{}", literal(&json!(name))), inner, depth - 1)?;
+        }
+        return Ok(());
+    }
+    let lines = crate::live::print::flatten(value)
+        .into_iter()
+        .map(|(key, value)| format!("{key} = {}\n", literal(value)));
+    let table = format!("\n[{path}]\n{}", lines.collect::<String>());
+    if let Err(error) = toml::from_str::<Value>(&table) {
+        return Err(Failure::Plain(format!(
+            "{path} cannot be written as TOML: {}; use --json",
+            error.message()
+        )));
+    }
+    out.push_str(&table);
+    Ok(())
+}

@@ -1,0 +1,182 @@
+//! `combctl policies`
+
+use clap::Subcommand;
+use hyper::Method;
+use serde_json::{Map, Value, json};
+
+use super::client::found;
+use super::confirm::{Confirm, Plan};
+use super::edits::{self, Edits};
+use super::input::name;
+use super::print::{self, Column, count, number, plain, rows, size};
+use super::{Client, Route, Session};
+use crate::failure::Failure;
+use crate::output::warn;
+
+const LIST: &[Column] = &[
+    ("POLICY", "/name", plain),
+    ("QUEUES", "/queues", |patterns| rows(patterns).iter().map(plain).collect::<Vec<_>>().join(", ")),
+    (">PRIORITY", "/priority", plain),
+    (">FORCED OPTIONS", "/options", |options| options.as_object().map_or(0, Map::len).to_string()),
+    ("FULLEST QUOTA", "", fullest),
+    (">REJECTIONS", "/rejections", plain),
+];
+
+const QUOTAS: &[Column] =
+    &[("QUOTA", "/name", plain), (">USED", "/used", plain), (">LIMIT", "/limit", plain)];
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// List policies.
+    #[command(alias = "ls")]
+    List,
+    /// Show a policy's forced options, quotas and usage.
+    Show {
+        /// Policy name.
+        #[arg(value_parser = name)]
+        policy: String,
+    },
+    /// Create or change a policy.
+    ///
+    /// --file replaces the whole policy, and KEY=VALUE changes one field. The quotas are storedBytes, partitions,
+    /// queues, kvBytes, timerBytes and contracts. Changing the retention of existing queues needs confirmation.
+    #[command(
+        alias = "put",
+        after_help = "\
+Examples:
+  combctl policies set billing --queues 'billing.*' quotas.storedBytes=10GiB options.encryptionEnabled=true
+  combctl policies set billing options.maxBacklog.messages=100000 quotas.storedBytes=null"
+    )]
+    Set {
+        /// Policy name.
+        #[arg(value_parser = name)]
+        policy: String,
+        /// Comma-separated patterns of queue names, in which * matches any text.
+        #[arg(short, long, alias = "queue", value_name = "PATTERNS", value_delimiter = ',', value_parser = name)]
+        queues: Vec<String>,
+        #[command(flatten)]
+        edits: Edits,
+        #[command(flatten)]
+        confirm: Confirm,
+    },
+    /// Delete a policy. Its queues keep their options, which clients can then change.
+    #[command(alias = "rm")]
+    Delete {
+        /// Policy name.
+        #[arg(value_parser = name)]
+        policy: String,
+        #[command(flatten)]
+        confirm: Confirm,
+    },
+}
+
+fn quotas(policy: &Value) -> Vec<Value> {
+    let row = |(name, used): (String, &Value)| {
+        let (limit, show) = (&policy["quotas"][&name], if name.ends_with("Bytes") { size } else { plain });
+        let percent = limit.as_u64().and_then(|limit| number(used).saturating_mul(100).checked_div(limit));
+        json!({"name": name, "used": show(used), "limit": show(limit), "percent": percent})
+    };
+    print::flatten(&policy["usage"]).into_iter().map(row).collect()
+}
+
+fn fullest(policy: &Value) -> String {
+    let limited = quotas(policy).into_iter().filter(|quota| quota["percent"].is_number());
+    let fullest = limited.max_by_key(|quota| number(&quota["percent"]));
+    fullest.map_or_else(|| "-".into(), |quota| format!("{} {}%", plain(&quota["name"]), quota["percent"]))
+}
+
+pub(super) fn route(policy: &str) -> Route {
+    Route::api(&["policies", policy])
+}
+
+pub(super) fn all(client: &Client) -> Result<Vec<Value>, Failure> {
+    Ok(rows(&client.get::<Value>(&Route::api(&["policies"]))?["policies"]).to_vec())
+}
+
+fn get(client: &Client, policy: &str) -> Result<Value, Failure> {
+    found(client.get(&route(policy)))?.ok_or_else(|| {
+        Failure::NotFound(format!("there is no policy {policy:?}; see `combctl policies list`"))
+    })
+}
+
+/// A policy without the fields that only responses have.
+pub(super) fn document(shown: &Value) -> Map<String, Value> {
+    let mut policy = shown.as_object().cloned().unwrap_or_default();
+    policy.retain(|key, _| !matches!(key.as_str(), "name" | "usage" | "measuring" | "rejections"));
+    policy
+}
+
+/// The end of a plan's sentence, from the response to a dry run.
+pub(super) fn consequence(preview: &Value) -> String {
+    match (number(&preview["queuesChanged"]), number(&preview["retentionChanged"])) {
+        (0, _) => String::new(),
+        (queues, 0) => format!(" and change the options of {}", count(queues, "queue")),
+        (_, queues) => {
+            format!(" and change the retention of {}, which can expire messages", count(queues, "queue"))
+        }
+    }
+}
+
+fn plan(verb: &str, policy: &str, preview: Value) -> Plan {
+    let action = format!("{verb} policy {policy:?}{}", consequence(&preview));
+    Plan { action, details: edits::table(rows(&preview["changes"])), affected: preview }
+}
+
+impl Command {
+    pub(super) fn run(&self, session: &Session) -> Result<bool, Failure> {
+        let Session { client, output } = session;
+        match self {
+            Command::List => print::list(*output, "policies", LIST, &all(client)?),
+            Command::Show { policy } => {
+                let policy = get(client, policy)?;
+                if policy["measuring"] == true {
+                    warn("the usage is still being counted");
+                }
+                let heading = print::table(LIST, std::slice::from_ref(&policy));
+                let parts =
+                    [heading, print::fields(&policy["options"]), print::table(QUOTAS, &quotas(&policy))];
+                print::result(*output, &policy, &parts)
+            }
+            Command::Set { policy, queues, edits, confirm } => set(session, policy, queues, edits, *confirm),
+            Command::Delete { policy, confirm } => {
+                get(client, policy)?;
+                let preview = client.change(Method::DELETE, &route(policy).with("dryRun", true), "")?;
+                confirm.run(session, plan("delete", policy, preview), || {
+                    let response = client.change(Method::DELETE, &route(policy), "")?;
+                    print::result(*output, &response, &[format!("Deleted policy {policy:?}.")])
+                })
+            }
+        }
+    }
+}
+
+fn set(
+    session: &Session,
+    policy: &str,
+    queues: &[String],
+    edits: &Edits,
+    confirm: Confirm,
+) -> Result<bool, Failure> {
+    let client = &session.client;
+    let base = match edits.file("policy")? {
+        Some(file) => file.into(),
+        None => found(get(client, policy))?.unwrap_or_default(),
+    };
+    let mut body = edits.apply(document(&base), &Value::Null);
+    if !queues.is_empty() {
+        body["queues"] = queues.iter().map(|pattern| pattern.trim()).collect();
+    }
+    if !body["queues"].is_array() {
+        return Err(Failure::Plain("a policy needs a list of patterns; add --queues 'billing.*'".into()));
+    }
+    let preview = client.change(Method::PUT, &route(policy).with("dryRun", true), &body)?;
+    confirm.only_if(preview["retentionChanged"] != 0).run(session, plan("set", policy, preview), || {
+        let response = client.change(Method::PUT, &route(policy), &body)?;
+        let matched = count(number(&get(client, policy)?["usage"]["queues"]), "queue");
+        let text = match rows(&response["changes"]) {
+            [] => format!("Policy {policy:?} is unchanged."),
+            _ => format!("Set policy {policy:?}, which matches {matched}."),
+        };
+        print::result(session.output, &response, &[text, edits::table(rows(&response["changes"]))])
+    })
+}

@@ -1,0 +1,319 @@
+//! Reads CSV as spreadsheets save it, and turns each row into a JSON object.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use clap::Args;
+use encoding_rs::{Encoding, WINDOWS_1252};
+use serde_json::Value;
+
+use super::input;
+use super::print::count;
+use crate::failure::Failure;
+use crate::output::warn;
+
+/// Rows from which the delimiter and the header are detected.
+const SAMPLE_ROWS: usize = 200;
+
+#[derive(Debug, Args)]
+#[command(next_help_heading = "CSV")]
+pub(super) struct Csv {
+    /// Read CSV with a header row; the default for a .csv or .tsv file. Each row becomes an object of strings.
+    #[arg(long, conflicts_with_all = ["text", "array", "payload"])]
+    csv: bool,
+    /// Field delimiter, or `tab`. Commas, semicolons, tabs and bars are detected.
+    #[arg(long, value_name = "CHAR", value_parser = delimiter, conflicts_with_all = ["text", "array", "payload"])]
+    delimiter: Option<u8>,
+    /// Text encoding, such as windows-1250 or shift_jis. Unicode and Western European text are detected.
+    #[arg(long, value_name = "NAME", value_parser = encoding, conflicts_with_all = ["text", "array", "payload"])]
+    encoding: Option<&'static Encoding>,
+    /// Line of the column names. All later rows are then data, including totals.
+    #[arg(long, value_name = "LINE", conflicts_with_all = ["text", "array", "payload"])]
+    header_line: Option<usize>,
+    /// Send this column as a JSON number, or null if it is empty. Repeatable.
+    #[arg(long, value_name = "COLUMN", conflicts_with_all = ["text", "array", "payload"])]
+    number: Vec<String>,
+    /// Decimal separator of the --number columns; needed for values such as 1,234.
+    #[arg(long, value_name = "CHAR", requires = "number", value_parser = [".", ","])]
+    decimal: Option<String>,
+}
+
+fn delimiter(text: &str) -> Result<u8, &'static str> {
+    match text.as_bytes() {
+        b"tab" | b"\\t" => Ok(b'\t'),
+        [byte] if !b"\"\r\n".contains(byte) => Ok(*byte),
+        _ => Err("expected one ASCII character, or tab"),
+    }
+}
+
+fn encoding(label: &str) -> Result<&'static Encoding, &'static str> {
+    Encoding::for_label_no_replacement(label.as_bytes())
+        .ok_or("expected a name such as windows-1252 or macintosh")
+}
+
+/// The rows of a file.
+pub(super) struct Sheet {
+    pub(super) payloads: Vec<String>,
+    /// The line on which each row starts.
+    pub(super) lines: Vec<usize>,
+    columns: Vec<String>,
+}
+
+impl Sheet {
+    /// The column that the user means.
+    pub(super) fn column(&self, asked: &str) -> Result<String, String> {
+        let exact = self.columns.iter().find(|name| *name == asked);
+        let found = exact.or_else(|| self.columns.iter().find(|name| is_named(name, asked)));
+        found
+            .cloned()
+            .ok_or_else(|| format!("there is no column {asked:?}; the header has {:?}", self.columns))
+    }
+}
+
+fn is_named(cell: &str, asked: &str) -> bool {
+    [asked, asked.trim_start_matches('/')]
+        .iter()
+        .any(|name| cell.trim().to_lowercase() == name.to_lowercase())
+}
+
+struct Row {
+    line: usize,
+    cells: csv::StringRecord,
+}
+
+impl Row {
+    fn filled(&self) -> impl Iterator<Item = &str> {
+        self.cells.iter().map(str::trim).filter(|cell| !cell.is_empty())
+    }
+
+    fn is_total(&self) -> bool {
+        let label = self.filled().next().unwrap_or_default().trim_end_matches(':').to_lowercase();
+        ["total", "totals", "grand total", "subtotal", "sum", "summe", "gesamt", "totale"]
+            .contains(&label.as_str())
+            && self.filled().skip(1).all(is_numeric)
+    }
+}
+
+fn is_numeric(cell: &str) -> bool {
+    cell.contains(|c: char| c.is_ascii_digit()) && !cell.contains(char::is_alphabetic)
+}
+
+/// The rows that are not blank. Lines must end with `\n`.
+fn rows(text: &str, delimiter: u8) -> impl Iterator<Item = Row> {
+    let reader = csv::ReaderBuilder::new()
+        .delimiter(delimiter)
+        .has_headers(false)
+        .flexible(true)
+        .from_reader(text.as_bytes());
+    let rows = reader.into_records().map(|cells| {
+        let cells = cells.expect("text in memory that is split at ASCII characters is valid");
+        let (line, byte) = cells.position().map_or((0, 0), |at| (at.line() as usize, at.byte() as usize));
+        // The position is before any empty lines.
+        Row { line: line + text.bytes().skip(byte).take_while(|byte| *byte == b'\n').count(), cells }
+    });
+    rows.filter(|row| row.filled().next().is_some())
+}
+
+/// The delimiter that gives the most rows the same number of fields. With a single column, that is a comma.
+fn detect_delimiter(text: &str) -> Result<u8, String> {
+    let mut scores = b",;\t|".map(|delimiter| {
+        let mut widths = BTreeMap::new();
+        rows(text, delimiter)
+            .take(SAMPLE_ROWS)
+            .for_each(|row| *widths.entry(row.cells.len()).or_insert(0) += 1);
+        let single = widths.remove(&1).unwrap_or(0);
+        let best = widths.into_iter().map(|(width, rows)| (rows, width)).max();
+        (best.filter(|(rows, _)| *rows * 4 >= single), delimiter)
+    });
+    scores.sort_unstable();
+    match scores {
+        [.., (None, _)] => Ok(b','),
+        [.., (second, _), (best, _)] if second == best => {
+            Err("its delimiter is ambiguous; set --delimiter".into())
+        }
+        [.., (_, delimiter)] => Ok(delimiter),
+    }
+}
+
+impl Csv {
+    pub(super) fn is_requested(&self) -> bool {
+        self.csv
+            || self.delimiter.is_some()
+            || self.encoding.is_some()
+            || self.header_line.is_some()
+            || !self.number.is_empty()
+    }
+
+    pub(super) fn decode(&self, path: &Path) -> Result<String, Failure> {
+        let bytes = input::read_bytes(path)?;
+        if bytes.starts_with(b"PK\x03\x04") || bytes.starts_with(b"\xd0\xcf\x11\xe0") {
+            return Err(input::invalid(path, "it is a workbook or an archive; save the sheet as CSV"));
+        }
+        if let (None, Some(text)) = (self.encoding, input::unicode(&bytes)) {
+            return Ok(text);
+        }
+        let (text, _, has_errors) = self.encoding.unwrap_or(WINDOWS_1252).decode(&bytes);
+        // Other code pages, and UTF-8 with a stray byte, read as symbols or as words of accented letters.
+        let is_western = || {
+            text.split(|c: char| c.is_ascii()).all(|run| {
+                run.chars().count() < 3
+                    && run.chars().all(|c| ('À'..='ÿ').contains(&c) || "€£°–—‘’“”\u{a0}".contains(c))
+            }) && bytes.utf8_chunks().all(|chunk| chunk.valid().is_ascii())
+        };
+        if has_errors || text.contains('\0') || (self.encoding.is_none() && !is_western()) {
+            return Err(input::invalid(
+                path,
+                "unknown text encoding; save it as CSV UTF-8, or set --encoding",
+            ));
+        }
+        if self.encoding.is_none() {
+            let word = text.split(|c: char| c.is_ascii() && !c.is_alphabetic()).find(|word| !word.is_ascii());
+            warn(&format!(
+                "reading the input as windows-1252, as in {:?}; --encoding sets another",
+                word.unwrap_or_default()
+            ));
+        }
+        Ok(text.into_owned())
+    }
+
+    /// `keys` are the columns that name partitions and transaction ids.
+    pub(super) fn parse(&self, text: &str, keys: &[&str]) -> Result<Sheet, String> {
+        let rows = self.split(text)?;
+        let (titles, table) = rows.split_at(self.find_header(&rows, keys)?);
+        let Some((header, body)) = table.split_first() else { return Err("it is empty".into()) };
+        let columns: Vec<String> = header.cells.iter().map(|name| name.trim().to_owned()).collect();
+        let mut seen = BTreeSet::new();
+        if let Some(name) = header.filled().find(|name| !seen.insert(*name)) {
+            return Err(format!("line {} names the column {name:?} twice; rename one", header.line));
+        }
+        let mut sheet = Sheet { payloads: Vec::new(), lines: Vec::new(), columns };
+        let keys = keys.iter().map(|name| sheet.column(name)).collect::<Result<Vec<_>, _>>()?;
+        let numbers = self.number.iter().map(|name| sheet.column(name)).collect::<Result<Vec<_>, _>>()?;
+        // Spaces around the column names show that the file is padded for reading.
+        let is_padded = header.cells.iter().any(|name| name != name.trim());
+        let width = sheet.columns.iter().rposition(|name| !name.is_empty()).map_or(0, |last| last + 1);
+        for row in body.iter().filter(|row| !row.filled().eq(header.filled())) {
+            let line = row.line;
+            let is_note =
+                width > 2 && row.filled().count() == 1 && body.last().is_some_and(|last| last.line == line);
+            if self.header_line.is_none() && (row.is_total() || is_note) {
+                return Err(format!(
+                    "line {line} looks like a total or a note; remove it, or push it with --header-line {}",
+                    header.line
+                ));
+            }
+            if row.cells.len() < width {
+                return Err(format!(
+                    "line {line} has {} of {width} fields; complete or remove it",
+                    row.cells.len()
+                ));
+            }
+            let mut members = Vec::new();
+            for (index, cell) in row.cells.iter().enumerate() {
+                let Some(name) = sheet.columns.get(index).filter(|name| !name.is_empty()) else {
+                    if cell.trim().is_empty() {
+                        continue;
+                    }
+                    return Err(format!(
+                        "line {line} has a value in column {}, which has no name in line {}; name it, or quote values that contain the delimiter",
+                        index + 1,
+                        header.line
+                    ));
+                };
+                let invalid = |cause| format!("line {line}: {name} is {cell:?}, {cause}");
+                let value = match cell.trim() {
+                    key if keys.contains(name)
+                        && key.contains("E+")
+                        && key.replace(',', ".").parse::<f64>().is_ok() =>
+                    {
+                        return Err(invalid("which the spreadsheet has rounded; format the column as text"));
+                    }
+                    number if numbers.contains(name) => self.json_number(number).map_err(invalid)?,
+                    trimmed if is_padded || keys.contains(name) => Value::from(trimmed).to_string(),
+                    _ => Value::from(cell).to_string(),
+                };
+                members.push(format!("{}:{value}", Value::from(name.as_str())));
+            }
+            sheet.payloads.push(format!("{{{}}}", members.join(",")));
+            sheet.lines.push(line);
+        }
+        if !titles.is_empty() && self.header_line.is_none() {
+            warn(&format!(
+                "skipping {} above the header in line {}",
+                count(titles.len() as u64, "row"),
+                header.line
+            ));
+        }
+        Ok(sheet)
+    }
+
+    fn split(&self, text: &str) -> Result<Vec<Row>, String> {
+        let mut text =
+            text.trim_end_matches('\x1a').replace("\r\r\n", "\n").replace("\r\n", "\n").replace('\r', "\n");
+        let first = text.lines().next().unwrap_or_default();
+        let declared =
+            first.trim_matches('"').strip_prefix("sep=").and_then(|rest| delimiter(rest.get(..1)?).ok());
+        if declared.is_some() {
+            text.replace_range(..first.len(), "");
+        }
+        let delimiter = self.delimiter.or(declared).map_or_else(|| detect_delimiter(&text), Ok)?;
+        // The reader accepts a quote that is never closed. Such a field swallows this marker.
+        text.push_str("\n\0");
+        let mut rows: Vec<Row> = rows(&text, delimiter).collect();
+        match rows.pop().filter(|last| last.cells.as_slice() != "\0") {
+            Some(last) => Err(format!("the row in line {} has a quote that is never closed", last.line)),
+            None => Ok(rows),
+        }
+    }
+
+    /// The index of the first row that has the named columns, or else of the first that fills most columns.
+    fn find_header(&self, rows: &[Row], keys: &[&str]) -> Result<usize, String> {
+        if let Some(line) = self.header_line {
+            return rows
+                .iter()
+                .position(|row| row.line == line)
+                .ok_or(format!("no row starts in line {line}"));
+        }
+        let sample = || rows.iter().take(SAMPLE_ROWS).enumerate();
+        let width = sample().map(|(_, row)| row.filled().count()).max().unwrap_or(0);
+        let wide = || sample().filter(|(_, row)| row.filled().count() * 2 > width);
+        let has_keys = |row: &Row| keys.iter().all(|key| row.filled().any(|cell| is_named(cell, key)));
+        let named = wide().chain(sample()).find(|(_, row)| !keys.is_empty() && has_keys(row));
+        match (named, wide().next()) {
+            (Some((index, _)), _) => Ok(index),
+            // With so few columns, a title cannot be told from a header whose rows have an unquoted delimiter.
+            (_, Some((index, row))) if row.filled().any(is_numeric) || (index > 0 && width < 3) => {
+                Err(format!(
+                    "line {} may be data, not column names; add a header row, or set --header-line",
+                    row.line
+                ))
+            }
+            (_, first) => Ok(first.map_or(0, |(index, _)| index)),
+        }
+    }
+
+    /// Keeps every digit.
+    fn json_number(&self, cell: &str) -> Result<String, &'static str> {
+        if cell.is_empty() {
+            return Ok("null".into());
+        }
+        let (sign, unsigned) = cell.strip_prefix(['-', '−']).map_or(("", cell), |rest| ("-", rest));
+        let split = match &self.decimal {
+            Some(separator) => unsigned.split_once(separator.as_str()),
+            None => unsigned.rsplit_once(['.', ',']),
+        };
+        let (whole, fraction) = split.map_or((unsigned, None), |(whole, fraction)| (whole, Some(fraction)));
+        if self.decimal.is_none() && whole != "0" && fraction.is_some_and(|digits| digits.len() == 3) {
+            return Err("which is ambiguous; set --decimal");
+        }
+        let groups: Vec<&str> = whole.split(['.', ',', ' ', '\'', '’', '\u{a0}', '\u{202f}']).collect();
+        let is_digits = |text: &&str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+        let is_valid = groups.iter().chain(&fraction).all(is_digits)
+            && groups.iter().skip(1).all(|group| group.len() == 3)
+            && (whole == "0" || !whole.starts_with('0'));
+        let fraction = fraction.map(|digits| format!(".{digits}")).unwrap_or_default();
+        is_valid
+            .then(|| format!("{sign}{}{fraction}", groups.concat()))
+            .ok_or("which is not a plain number; reformat the column, or leave out --number")
+    }
+}

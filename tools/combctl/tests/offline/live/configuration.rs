@@ -1,0 +1,154 @@
+//! `config`, `policies`, previews of options, and pushes from CSV.
+
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+use testkit::lane::Lane;
+use testkit::{Daemon, SMALL_FILES};
+
+use super::Cli;
+
+const FILE: &str = r#"
+[policies.shop]
+queues = ["shop.*"]
+options.maxBacklog.bytes = "1MiB"
+quotas.storedBytes = "1GiB"
+
+[queues."shop.orders"]
+leaseTime = "2m"
+retryBackoff.maxMs = "5m"
+
+[queues."注文 \"\u001b\u202e"]
+
+[contracts."shop.orders".billing]
+attemptMaxSeconds = "1m"
+operationKey = "/id"
+
+[limits."shop.orders".billing]
+ratePerSecond = 100.0
+concurrency = 20
+"#;
+
+fn fresh() -> Cli {
+    Cli::of(&Lane::on(Arc::new(Daemon::start(SMALL_FILES)), "config"))
+}
+
+#[test]
+fn a_file_applies_once_and_its_export_reproduces_the_daemon() {
+    let (cli, copy) = (fresh(), fresh());
+    let empty = cli.text("config export");
+    for (good, bad, hint) in [
+        ("\"2m\"", "\"soon\"", "leaseTime"),
+        ("[queues.\"shop.orders\"]", "[queues.shop.orders]", "quote names"),
+        ("operationKey", "operationkey", "operationkey"),
+        ("= 20", "= 0", "concurrency"),
+        ("limits.\"shop.orders", "limits.\"shop.order", "neither exists"),
+        ("[limits", "[limit", "line 17"),
+    ] {
+        let said = cli.feed("config apply -", FILE.replace(good, bad), 2);
+        assert!(said.error.contains(hint), "{said:?}");
+    }
+    assert!(cli.feed("config diff -", FILE, 1).out.contains("5 changes"));
+    cli.feed("config apply - --dry-run", FILE, 0);
+    assert_eq!(cli.text("config export"), empty);
+    cli.feed("config apply -", FILE, 0);
+    let exported = cli.text("config export");
+    for file in [FILE, &exported, &cli.text("config export --json")] {
+        assert_eq!(cli.feed("config apply - --prune", file, 0).out, "No changes.\n");
+    }
+    copy.feed("config apply -", &exported, 0);
+    assert_eq!(copy.text("config export"), exported);
+    assert_eq!(copy.json("queues show shop.orders")["options"]["namespace"], "shop");
+
+    let bare = "[queues.\"shop.orders\"]";
+    assert!(cli.feed("config apply - --prune", bare, 2).error.contains("--yes"));
+    cli.feed("config apply - --prune --yes", bare, 0);
+    cli.feed("config diff - --prune", bare, 0);
+    let left = cli.json("config export");
+    assert_eq!(json!([left["policies"], left["contracts"], left["limits"]]), json!([{}, {}, {}]));
+    assert_eq!(cli.rows("queues list").len(), 2);
+}
+
+#[test]
+fn previews_are_exact_and_misplaced_options_are_caught() {
+    let cli = fresh();
+    cli.text("push shop.orders 1");
+    for (line, key) in [
+        ("queues configure shop.orders --replace", "leaseTime"),
+        ("contracts set shop.orders g", "attemptMaxSeconds"),
+        ("ephemeral configure e", "ttlSeconds"),
+    ] {
+        let file = json!({key: "1m"}).to_string();
+        cli.feed(&format!("{line} -f - --yes"), &file, 0);
+        let again = cli.feed(&format!("{line} -f - --dry-run --json"), &file, 0).json();
+        assert_eq!(again["affected"]["changes"], json!([]), "{line}");
+        cli.fails(&format!("{line} retryLimit=five --dry-run"), 2, "retryLimit");
+    }
+    assert_eq!(cli.json("queues show shop.orders")["options"]["task"], "orders");
+    for line in [
+        "queues configure leaseTime=30s",
+        "queues configure lese_time=30s retryLimit=1",
+        "queues configure maxBacklog.bytes=1",
+        "contracts set shop.orders evidence.source=bank",
+        "ephemeral configure ttlSeconds=1m",
+    ] {
+        cli.fails(line, 2, "looks like an option");
+    }
+    cli.text("queues configure tenant=7");
+    cli.text("queues configure task=7 --literal-name");
+
+    cli.destroy(
+        "policies set shop -q shop.* options.retentionSeconds=1d quotas.partitions=1",
+        "policies list",
+    );
+    cli.text("policies set shop options.maxBacklog.messages=5");
+    assert!(
+        cli.feed("policies set shop -f -", cli.text("policies show shop --json"), 0)
+            .out
+            .contains("unchanged")
+    );
+    assert!(cli.text("policies list").contains("partitions 100%"));
+    cli.fails("push shop.orders 1 -p new", 5, "quotas.partitions");
+    cli.fails("queues configure shop.orders maxBacklog=false", 2, "forced by policy \"shop\"");
+    cli.destroy("policies delete shop", "policies list");
+}
+
+#[test]
+fn csv_is_read_as_spreadsheets_save_it() {
+    let cli = Cli::of(&Lane::new("csv"));
+    let push = "push Q --csv --partition-field name --id-field id --number total";
+    let plain = "id,name,total\n007,Müller,1234.5\n8,\"Li, \"\"A\"\"\",\n";
+    let excel =
+        "Orders;;\r\n;;\r\nid;name;total;\r\n007;Müller ;1.234,5;\r\n\r\n8;\"Li, \"\"A\"\"\";;\r\n;;;\r\n";
+    let unicode = format!("\u{feff}sep=\t\r{}", excel.replace(';', "\t"));
+    let files: [Vec<u8>; 3] = [
+        plain.into(),
+        excel.chars().map(|c| c as u8).collect(),
+        unicode.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+    ];
+    for file in files {
+        let out = cli.feed(&format!("{push} --dry-run"), file, 0).out;
+        let payloads: Value =
+            out.lines().map(|line| line.parse::<Value>().unwrap()["payload"].take()).collect();
+        assert_eq!(
+            payloads,
+            json!([{"id": "007", "name": "Müller", "total": 1234.5}, {"id": "8", "name": "Li, \"A\"", "total": null}])
+        );
+    }
+    for (row, hint) in [
+        ("9,a,1.234", "--decimal"),
+        ("9,a,1,5", "has no name"),
+        ("9,a", "2 of 3"),
+        ("9,,1", "no string"),
+        ("9,a,\"1\n10,b,2", "never closed"),
+        ("1.23E+11,a,1", "rounded"),
+        ("Total,,1234.5", "a total"),
+    ] {
+        let said = cli.feed(push, format!("{plain}\n{row}"), 2);
+        assert!(said.error.contains(hint) && said.error.contains("line 5"), "{said:?}");
+    }
+    assert!(cli.feed(push, b"id,name,total\n1,\xc8\xe2\xe0\xed,1", 2).error.contains("--encoding"));
+    assert!(cli.feed(push, plain, 0).out.contains("2 messages to 2 partitions"));
+    cli.feed("push Q --partition-field /to/id", r#"{"to":{"id":42}}"#, 0);
+    assert_eq!(cli.json("peek Q -p 42")["payload"]["to"]["id"], 42);
+}
