@@ -4,9 +4,12 @@ use std::time::Duration;
 
 use super::{Error, Service};
 pub(crate) use crate::broker::protocol::pop::PopTicket;
-use crate::broker::query::browse::message::{Message, MessageWork};
+pub(crate) use crate::broker::query::browse::message::Message;
+use crate::broker::query::browse::message::MessageWork;
+use crate::broker::query::browse::search::Stage;
+pub(crate) use crate::broker::query::browse::search::{Position, SearchStage};
 pub(crate) use crate::broker::query::browse::standing::{Reader, Standing, Status};
-pub(crate) use crate::broker::query::browse::{BrowseQuery, Mode, Slice};
+pub(crate) use crate::broker::query::browse::{BrowseQuery, Mode, Slice, end_of_minute};
 use crate::broker::query::browse::{BrowseWork, MessagePage};
 use crate::broker::query::reads::changed::{Changed, ChangedWork};
 pub(crate) use crate::broker::query::reads::changed::{ChangedEntry, ChangedPartition, ChangedQuery};
@@ -14,7 +17,7 @@ pub(crate) use crate::broker::query::reads::fetch::{Fetch, FetchEntry, Fetched};
 pub(crate) use crate::broker::query::reads::times::TimeQuery;
 use crate::broker::query::reads::times::{TimeFound, TimesWork};
 pub(crate) use crate::broker::query::reads::{Bounds, ReadFault};
-use crate::types::PartitionId;
+use crate::types::{Offset, PartitionId};
 
 impl Service {
     pub(crate) async fn browse(&self, query: BrowseQuery) -> Result<MessagePage, Error> {
@@ -28,6 +31,18 @@ impl Service {
     ) -> Result<Option<Message>, Error> {
         let hash = self.id_hash(transaction_id)?;
         self.run(MessageWork::new(partition, hash)).await
+    }
+
+    pub(crate) async fn message_at(
+        &self,
+        partition: PartitionId,
+        offset: Offset,
+    ) -> Result<Option<Message>, Error> {
+        self.run(MessageWork::at(partition, offset)).await
+    }
+
+    pub(crate) async fn search(&self, stage: SearchStage) -> Result<Stage, Error> {
+        self.run(stage).await
     }
 
     /// Identifies a fetch while it waits.

@@ -14,6 +14,7 @@ pub(crate) mod ack;
 pub(crate) mod ack_and_pop;
 pub(crate) mod batch;
 pub(crate) mod configure;
+pub(crate) mod controls;
 mod corruption;
 pub(crate) mod dead_letters;
 pub(crate) mod disk_use;

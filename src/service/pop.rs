@@ -1,5 +1,6 @@
 //! Claims messages, reads them, admits them to the ledger and passes them to the caller's renderer.
 
+use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +15,7 @@ use super::inflight::{Charge, Pool, Priority};
 use super::names::check_names;
 use super::{Error, Service, read};
 pub(crate) use crate::broker::delivery::deliveries::Delivered;
+use crate::broker::delivery::deliveries::Holder;
 use crate::broker::delivery::tasks::IsRegistered;
 use crate::broker::protocol::BrokerError;
 pub(crate) use crate::broker::protocol::pop::{Autopilot, Piece, PopReply, PopTarget, StartRequest};
@@ -56,6 +58,8 @@ pub(crate) struct PopRequest {
     pub(crate) start_error: Option<String>,
     /// Take ownership of the messages' operations.
     reserve: bool,
+    /// The worker's address, which is shown as the holder of its lease.
+    pub(crate) peer: Option<SocketAddr>,
 }
 
 impl PopRequest {
@@ -107,6 +111,7 @@ impl PopRequest {
             start,
             start_error,
             reserve,
+            peer: None,
         })
     }
 
@@ -289,7 +294,8 @@ impl Service {
         let rendered =
             render(Claimed { keys: self.keys(), reply, loaded, operations, delivered: &mut delivered })?;
         if let Some(lease) = reply.lease {
-            self.handle()?.deliveries().remember(lease, &delivered);
+            let holder = Holder { identity: self.caller.clone(), address: request.peer };
+            self.handle()?.deliveries().remember_for(holder, lease, &delivered);
         }
         Ok(Some(rendered))
     }

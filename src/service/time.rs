@@ -1,8 +1,8 @@
-//! Absolute times in requests.
+//! Times in requests.
 
-use super::Error;
 use super::error::clip;
-use crate::config::parse::timestamp;
+use super::{Error, Service};
+use crate::config::parse::{duration, time, timestamp};
 use crate::types::WallTime;
 
 /// An absolute time in a request. A `+` that was decoded as a space is put back.
@@ -10,6 +10,35 @@ pub(crate) fn instant(text: &str) -> Option<WallTime> {
     timestamp(text).ok().or_else(|| {
         let (time, zone) = text.rsplit_once(' ')?;
         timestamp(&format!("{time}+{zone}")).ok()
+    })
+}
+
+impl Service {
+    pub(crate) fn wall_time(&self) -> Result<WallTime, Error> {
+        Ok(WallTime(self.handle()?.ids().wall_us()))
+    }
+}
+
+/// An absolute time, or an age such as `2h`.
+pub(crate) fn time_or_age(key: &str, text: &str, now: WallTime) -> Result<WallTime, Error> {
+    instant(text)
+        .or_else(|| time(text, now).ok())
+        .ok_or_else(|| Error::bad_request(format!("{}, or an age like 2h", bad_time(key, text).into_text())))
+}
+
+/// A time in the future: an absolute one, or a duration such as `30m`.
+pub(crate) fn deadline(key: &str, text: &str, now: WallTime) -> Result<WallTime, Error> {
+    let after = || {
+        // `18:00:00` is a time of day, although it is a valid duration.
+        let length = duration(text).ok().filter(|_| !text.contains(':'))?;
+        let end = jiff::Timestamp::from_microsecond(now.0.cast_signed()).ok()?.checked_add(length).ok()?;
+        Some(WallTime(end.as_microsecond().cast_unsigned()))
+    };
+    instant(text).or_else(after).filter(|end| *end > now).ok_or_else(|| {
+        let text = clip(text, 100);
+        Error::bad_request(format!(
+            "{key} is {text:?}, it must be a future ISO timestamp or a duration like 30m"
+        ))
     })
 }
 

@@ -5,6 +5,7 @@
 mod certificates;
 mod failover;
 mod forwarding;
+mod limits;
 mod members;
 mod repair;
 mod settings;

@@ -17,7 +17,7 @@ use super::Dispatcher;
 use super::metering::count_acks;
 use super::removed::ack_removed;
 use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::evidence::acks::contract_over;
+use crate::broker::evidence::acks::{contract_over, storable_error};
 use crate::broker::evidence::holes::{close_hole, hand_unknown_back, stage_evidence};
 use crate::broker::evidence::judged::{Addressed, Judged};
 use crate::broker::evidence::lane::stage_lane;
@@ -27,6 +27,7 @@ use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::protocol::{AckCall, AckItem, AckRefusal, AckStatus, AckVerdict, DeliveredAt, Reference};
 use crate::broker::rules::dead_letter::stage_dead_letter;
 use crate::broker::rules::decide::{self, Decision, Fate, Found, Item, Meant, Rules, Span};
+use crate::broker::rules::failures::{Failure, HISTORY_BYTES};
 use crate::broker::rules::retry::{Nack, earlier_failures, stage_nack};
 use crate::broker::staging::Staging;
 use crate::broker::staging::messages::{Copy, Fetched};
@@ -169,6 +170,7 @@ pub(in crate::broker) struct AckPlan<'a> {
     decision: Decision<'a>,
     copy: Option<Copy>,
     nack: Option<Nack>,
+    failure: Option<Failure<'a>>,
     /// Whether it removes the first of several failed messages, which may be healthy.
     blames_first: bool,
     /// Under a contract: operations that change with it.
@@ -215,7 +217,9 @@ impl AckPlan<'_> {
     /// Bytes of runs and of records that staging it takes, with the end of the lease behind it.
     pub(in crate::broker) fn cost(&self) -> (u64, u64) {
         let operations: u64 = self.operations.values().map(|operation| record_bytes(operation)).sum();
-        let operations = operations + self.batch.as_deref().map_or(0, batch_bytes);
+        let operations = operations
+            + self.batch.as_deref().map_or(0, batch_bytes)
+            + self.failure.map_or(0, |_| HISTORY_BYTES);
         let operations =
             operations + self.held_up.len() as u64 * DELTA_BYTES + self.nack.map_or(0, Nack::bytes);
         match (&self.copy, self.decision.fate) {
@@ -232,7 +236,7 @@ impl AckPlan<'_> {
     fn unfile(&mut self, items: &[Item<'_>], why: AckRefusal) {
         self.decision.unfiled(&self.before, items, why);
         self.operations.retain(|_, operation| operation.settlement != Settlement::Terminal);
-        (self.copy, self.parked, self.nack) = (None, None, None);
+        (self.copy, self.parked, self.nack, self.failure) = (None, None, None, None);
     }
 }
 
@@ -354,6 +358,9 @@ impl Dispatcher {
             cx.stage(&Delta::Cursor(delta));
             if let (Some(ended), None) = (plan.before.lease, plan.decision.state.lease) {
                 cx.count_redeliveries(group, plan.decision.state.next, ended.end);
+            }
+            if let Some(failure) = plan.failure {
+                failure.stage(cx, plan.key);
             }
             // What expired meanwhile was counted as that.
             let kept = cx.state.partitions.get(&partition).map_or(Offset(0), |partition| partition.start);
@@ -505,6 +512,12 @@ pub(in crate::broker) fn plan_ack<'a>(
     if let Some(nack) = nack.as_mut().filter(|_| is_ambiguous) {
         nack.isolate(&items, &decision, queue.options.retry_limit);
     }
+    let mut failure = Failure::find(&items, &decision);
+    if let Some(failure) = &mut failure
+        && let Some(def) = cx.state.ledger.contract(key.1).and_then(|bound| bound.current())
+    {
+        failure.error = storable_error(&def.contract, failure.error);
+    }
     let blames_first = fate != Fate::Kept
         && items.len() > 1
         && items.iter().all(|item| item.status == AckStatus::Failed)
@@ -519,6 +532,7 @@ pub(in crate::broker) fn plan_ack<'a>(
         decision,
         copy: None,
         nack,
+        failure,
         blames_first,
         operations,
         batch,

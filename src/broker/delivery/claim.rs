@@ -29,6 +29,7 @@ use crate::broker::protocol::pop::{Claim, Conflation, Pop, PopReply, PopTarget};
 use crate::broker::protocol::step::{Block, NoRoom};
 use crate::broker::protocol::{BrokerError, RequestError};
 use crate::broker::reclaim::retention::Retention;
+use crate::broker::rules::failures::{HISTORY_BYTES, stage_expiry};
 use crate::broker::staging::Staging;
 use crate::broker::staging::span::Span;
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
@@ -96,6 +97,8 @@ enum Taken {
     Yield,
     /// The key of its next message is missing. It was moved to the end of the list.
     Locked,
+    /// The group is paused or at a limit, and its list was closed.
+    Denied,
     NoRoom,
 }
 
@@ -111,6 +114,7 @@ impl Dispatcher {
         most: u32,
     ) -> Result<(PopReply, Vec<Lookup>), Stop> {
         let groups = self.groups_of(cx, keeper, pop)?;
+        self.controls.note_pop(cx, pop, &groups);
         let conflation = conflation_of(cx.state, pop, &groups);
         if pop.auto_ack
             && let Some(refusal) = refuse_commit(cx.state, &groups)
@@ -275,7 +279,7 @@ impl Dispatcher {
             match evaluate(cx.state, cx.now, partition, group) {
                 Visibility::Now => match self.take(cx, keeper, retention, taking, partition, group) {
                     Taken::Claimed => {}
-                    Taken::Locked => skipped += 1,
+                    Taken::Locked | Taken::Denied => skipped += 1,
                     Taken::Yield => skipped += EXPIRY_UNITS + groups_in_queue(cx.state, group),
                     end => return end,
                 },
@@ -304,6 +308,7 @@ impl Dispatcher {
         partition: PartitionId,
         group: GroupId,
     ) -> Taken {
+        let Some(allowed) = self.allowance(cx, group) else { return Taken::Denied };
         match retention.expire_before_claim(cx, keeper, partition, group) {
             Ok(false) => {}
             Ok(true) => return Taken::Yield,
@@ -327,9 +332,13 @@ impl Dispatcher {
         let Ok(cursor) = cx.state.cursor_or_seed(known, consumer) else {
             unreachable!("partition {partition} is visible to group {group}, so its cursor is known");
         };
+        if (cursor.lease.is_some() || allowed < u32::MAX) && cx.room(2 * DELTA_BYTES + HISTORY_BYTES).is_err()
+        {
+            return Taken::NoRoom;
+        }
         let visible = |run: &Run| is_over(cx, known, run.logged, run.created);
         let must = taking.claims.is_empty();
-        let wanted = wanted_range(cx, known, consumer, cursor.next, taking.batch);
+        let wanted = wanted_range(cx, known, consumer, cursor.next, taking.batch.min(allowed));
         let contract = cx.state.ledger.contract(group).and_then(|bound| bound.current());
         let contract = contract.map(|def| Contracted {
             queue: queue.id,
@@ -394,7 +403,9 @@ impl Dispatcher {
         // Out of the list: where more is visible it comes back at the end.
         self.ready.set(partition, group, Visibility::Never);
         self.excuse_held_back(cx, (partition, group), &cursor);
+        stage_expiry(cx, (partition, group), &cursor);
         cx.stage(&Delta::Cursor(CursorDelta { partition, group, cause, state }));
+        self.controls.spend(cx, (partition, group), span.messages);
         self.note_delivery(cx, (partition, group), &state, isolation);
         let (now, steady) = (cx.wall_of(cx.now), &cx.stamps.steady);
         let age_us = |created| now.0.saturating_sub(steady.corrected(created).0);

@@ -9,11 +9,13 @@
 //! - No more messages than the limit; the oldest deliveries go first.
 
 use std::collections::VecDeque;
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use hashbrown::hash_table::{Entry, HashTable};
 use hashbrown::{HashMap, HashSet};
 
+use crate::auth::Identity;
 use crate::broker::protocol::{AckItem, DeliveredAt, Reference};
 use crate::types::{IdHash, LeaseId, Offset, PartitionId};
 
@@ -28,6 +30,13 @@ pub struct Deliveries {
     leases: Mutex<Leases>,
 }
 
+/// The worker that took a lease.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Holder {
+    pub(crate) identity: Option<Arc<Identity>>,
+    pub(crate) address: Option<SocketAddr>,
+}
+
 /// What was delivered under one lease.
 #[derive(Debug)]
 struct Delivery {
@@ -36,10 +45,11 @@ struct Delivery {
     /// All offsets of those that are there several times, ascending.
     repeated: HashMap<(PartitionId, IdHash), Arc<[Offset]>>,
     messages: usize,
+    holder: Holder,
 }
 
 impl Delivery {
-    fn new(delivered: &[Delivered]) -> Delivery {
+    fn new(delivered: &[Delivered], holder: Holder) -> Delivery {
         let mut first: HashTable<Delivered> = HashTable::with_capacity(delivered.len());
         let mut repeated: HashMap<(PartitionId, IdHash), Vec<Offset>> = HashMap::new();
         for message @ &(partition, hash, offset) in delivered {
@@ -53,7 +63,7 @@ impl Delivery {
             }
         }
         let repeated = repeated.into_iter().map(|(id, offsets)| (id, offsets.into())).collect();
-        Delivery { first, repeated, messages: delivered.len() }
+        Delivery { first, repeated, messages: delivered.len(), holder }
     }
 
     fn at(&self, partition: PartitionId, hash: IdHash) -> Option<DeliveredAt> {
@@ -99,10 +109,19 @@ impl Deliveries {
 
     /// Remembers what was delivered under a lease, before its answer leaves.
     pub fn remember(&self, lease: LeaseId, delivered: &[Delivered]) {
+        self.remember_for(Holder::default(), lease, delivered);
+    }
+
+    pub(crate) fn holder(&self, lease: LeaseId) -> Holder {
+        self.leases().known.get(&lease).map(|delivery| delivery.holder.clone()).unwrap_or_default()
+    }
+
+    /// Like `remember`, with the worker.
+    pub(crate) fn remember_for(&self, holder: Holder, lease: LeaseId, delivered: &[Delivered]) {
         if delivered.is_empty() || delivered.len() > self.limit {
             return;
         }
-        let delivery = Delivery::new(delivered);
+        let delivery = Delivery::new(delivered, holder);
         let mut leases = self.leases();
         leases.forget(lease);
         leases.messages += delivery.messages;

@@ -25,6 +25,7 @@ use crate::broker::staging::Staging;
 use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::broker::state::{Group, State};
+use crate::format::attribute::controls::GroupControls;
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, GroupDef, StartPolicy};
 use crate::types::{GroupId, Offset, PartitionId, QueueId, WallTime};
 
@@ -324,6 +325,7 @@ impl Dispatcher {
             cx.stage(&Delta::GroupDeleted(id));
         }
         if forget {
+            cx.remove_attribute::<GroupControls>(GroupControls::key(group.queue, &group.name));
             subscribe_anew(cx, &group.name, group.queue);
         } else {
             let (fresh, created) = (cx.state.next_group, cx.stamp());

@@ -5,6 +5,7 @@ pub(crate) mod audience;
 mod autopilot;
 mod claim;
 pub(crate) mod contracts;
+pub(crate) mod controls;
 pub(crate) mod deliveries;
 pub(crate) mod groups;
 pub(super) mod lease;
@@ -25,6 +26,7 @@ pub(crate) mod unreadable;
 use hashbrown::HashSet;
 
 use self::autopilot::Drains;
+use self::controls::Controls;
 use self::parked::Parked;
 use self::poison::Watch;
 use self::read_ahead::ReadAhead;
@@ -47,6 +49,7 @@ pub(crate) struct Dispatcher {
     parked: Parked,
     drains: Drains,
     poison: Watch,
+    controls: Controls,
     /// Cursors with a pending `SkipForeign` task.
     skipping: HashSet<CursorKey>,
 }
@@ -59,7 +62,7 @@ impl Feature for Dispatcher {
     }
 
     fn give_back(&mut self) -> bool {
-        self.ready.give_back() || self.parked.give_back()
+        self.ready.give_back() || self.parked.give_back() || self.controls.give_back()
     }
 }
 

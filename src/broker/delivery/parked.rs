@@ -317,6 +317,12 @@ impl Parked {
         any.into_iter().chain(discovery).min().copied()
     }
 
+    /// Open polls that wait for one partition, by its name.
+    pub(super) fn pinned(&self, queue: &Queue, group: &str) -> impl Iterator<Item = (&Arc<str>, &Turn)> {
+        let waiters = self.open.queues.get(&*queue.name).and_then(|groups| groups.get(group));
+        waiters.into_iter().flat_map(|waiters| &waiters.pinned)
+    }
+
     /// Open polls that wait for any partition of this queue.
     pub(super) fn others(&self, queue: &Queue, group: &str) -> usize {
         let any = self.open.queues.get(&*queue.name).and_then(|groups| Some(groups.get(group)?.any.len()));

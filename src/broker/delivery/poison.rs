@@ -24,7 +24,7 @@ use crate::format::attribute::excuse::Gate;
 use crate::format::attribute::policy::Isolation;
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta};
 use crate::meters::Event;
-use crate::types::{LeaseId, LogTime, Offset};
+use crate::types::{DeadLetterId, LeaseId, LogTime, Offset};
 
 /// This many deliveries with neither an ack nor a failure are reported, unless `maxDeliveries` counts them.
 const REPORTED_DELIVERIES: u32 = 5;
@@ -205,37 +205,51 @@ fn retire_poison(cx: &mut Staging<'_, impl Journal>, key: CursorKey) -> Result<R
         return Ok(Ok(()));
     };
     let Some(queue) = cx.state.queues.get(&partition.queue) else { return Ok(Ok(())) };
-    let copy = match queue.options.dead_letters().then(|| cx.fetch(partition, offset)) {
+    let reason = format!("maxDeliveries reached: delivery {deliveries} was not acknowledged");
+    let reason = queue.options.dead_letters().then_some(reason.as_str());
+    let (queue, partition) = (queue.name.clone(), partition.name.clone());
+    Ok(remove_head(cx, key, &cursor, offset, reason)?.map(|letter| {
+        tracing::warn!(
+            queue = &*queue,
+            partition = &*partition,
+            group = cx.state.groups.get(&key.1).map(|group| &*group.name),
+            offset = offset.0,
+            deliveries,
+            "a message reached maxDeliveries and was {}; if its worker only put it off, send `retry` with retryAfterMs",
+            if letter.is_some() { "dead-lettered" } else { "dropped" }
+        );
+cx.meters.all.policies.poison_messages.add(1);
+}))
+}
+
+/// Moves a cursor past a message, and dead-letters it if there is a reason. The inner error says why that is not possible now.
+pub(super) fn remove_head(
+    cx: &mut Staging<'_, impl Journal>,
+    key: CursorKey,
+    cursor: &CursorState,
+    offset: Offset,
+    reason: Option<&str>,
+) -> Result<Result<Option<DeadLetterId>, String>, Block> {
+    let Some(partition) = cx.state.partitions.get(&key.0) else { return Ok(Ok(None)) };
+    let copy = match reason.map(|_| cx.fetch(partition, offset)) {
         Some(Fetched::Copy(copy)) => Some(copy),
         Some(Fetched::Load(block)) => return Err(block),
         Some(Fetched::Unreadable(cause)) => return Ok(Err(cause)),
         Some(Fetched::Expired) | None => None,
     };
-    match cx.ack_fits(copy.as_ref().map_or(0, |copy| copy.run_bytes()), 4 * DELTA_BYTES) {
+    let (queue, reason) = (partition.queue, reason.unwrap_or_default());
+    match cx.ack_fits(copy.as_ref().map_or(0, |copy| copy.run_bytes()), 4 * DELTA_BYTES + reason.len() as u64)
+    {
         Fit::Now | Fit::Full { copies: true, .. } => {}
         Fit::Later => return Err(Block::Room),
         Fit::Full { .. } => return Ok(Err("the disk is full, or memory.limit is reached".to_owned())),
         Fit::TooLarge { .. } => return Ok(Err("it exceeds limits.atomic_group_bytes".to_owned())),
     }
-    tracing::warn!(
-        queue = &*queue.name,
-        partition = &*partition.name,
-        group = cx.state.groups.get(&key.1).map(|group| &*group.name),
-        offset = offset.0,
-        deliveries,
-        "a message reached maxDeliveries and was {}; if its worker only put it off, send `retry` with retryAfterMs",
-        if copy.is_some() { "dead-lettered" } else { "dropped" }
-    );
-    let queue = queue.id;
-    if let Some(copy) = copy {
-        let reason = format!("maxDeliveries reached: delivery {deliveries} was not acknowledged");
-        stage_dead_letter(cx, key, offset, &copy, cursor.retries_used, &reason);
-    }
+    let letter = copy.map(|copy| stage_dead_letter(cx, key, offset, &copy, cursor.retries_used, reason));
     let state = CursorState { next: offset.next(), settled: cursor.settled, ..CursorState::default() };
     cx.stage(&Delta::Cursor(CursorDelta { partition: key.0, group: key.1, cause: Cause::Nack, state }));
     cx.meters.count(cx.state, queue, &[(Event::Processed, state.next.0 - cursor.next.0)]);
-    cx.meters.all.policies.poison_messages.add(1);
-    Ok(Ok(()))
+    Ok(Ok(letter))
 }
 
 /// Takes an exhausted message out of its cursor's way.

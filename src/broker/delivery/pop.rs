@@ -49,7 +49,7 @@ pub(super) type Groups = SmallVec<[(QueueId, GroupId); 1]>;
 
 /// What came of looking for a waiter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Served {
+pub(super) enum Served {
     /// Look again: a waiter was served or turned out to be none.
     Again,
     /// Nobody waits for this pair.
@@ -192,7 +192,11 @@ impl Dispatcher {
     ) {
         loop {
             self.follow_touched(cx, keeper, retention, fetches);
-            if keeper.end_lapsed(cx).is_err() || self.register_parked(cx, keeper).is_err() {
+            self.reopen_lists(cx);
+            if keeper.end_lapsed(cx).is_err()
+                || self.register_parked(cx, keeper).is_err()
+                || self.serve_reopened(cx, keeper, retention).is_err()
+            {
                 return;
             }
             self.serve(cx, keeper, retention);
@@ -253,13 +257,17 @@ impl Dispatcher {
     }
 
     fn next_deadline(&self, cx: View<'_>, keeper: &EvidenceKeeper, fetches: &Waiting) -> Option<LogTime> {
-        let waiting = self.parked.next_due().into_iter().chain(fetches.next_due());
+        let waiting =
+            self.parked.next_due().into_iter().chain(fetches.next_due()).chain(self.controls.next_due());
         self.ready.next_due().into_iter().chain(waiting).chain(keeper.claims_due(cx)).min()
     }
 
     /// Whether waiters were left unserved for want of room in the open group; `settle` goes on with them.
     pub(in crate::broker) fn wants_room(&self, keeper: &EvidenceKeeper) -> bool {
-        !self.ready.fresh.is_empty() || !self.parked.unregistered.is_empty() || keeper.wants_room()
+        !self.ready.fresh.is_empty()
+            || !self.parked.unregistered.is_empty()
+            || keeper.wants_room()
+            || self.controls.has_reopened()
     }
 
     fn catch_up(
@@ -414,7 +422,7 @@ impl Dispatcher {
         }
     }
 
-    fn serve_one(
+    pub(super) fn serve_one(
         &mut self,
         cx: &mut Staging<'_, impl Journal>,
         keeper: &mut EvidenceKeeper,
@@ -442,7 +450,10 @@ impl Dispatcher {
         // Several waiters share what is there, so that as many as possible are served.
         let most = match self.parked.others(queue, &known.name) {
             0 | 1 => u32::MAX,
-            others => u32::try_from(self.ready.claimable(group).div_ceil(others)).unwrap_or(u32::MAX),
+            others => {
+                let claimable = self.ready.claimable(group).min(self.controls.free_leases(cx, group));
+                u32::try_from(claimable.div_ceil(others)).unwrap_or(u32::MAX)
+            }
         };
         let Some(pop) = self.parked.open_pop(arrival, cx.now) else { return Served::Again };
         if pop.presence.left() {

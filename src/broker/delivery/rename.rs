@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use super::controls::change::{rename_bytes, rename_controls};
 use super::groups::def;
 use super::subscriptions::{move_subscription, subscribe_anew};
 use crate::broker::evidence::catalog;
@@ -167,6 +168,7 @@ impl RenameGroup {
             .cloned();
         let records = (6 + retired.len() + replays.len()) as u64;
         let bytes = records * (DELTA_BYTES + self.from.len().max(self.to.len()) as u64)
+            + rename_bytes(cx.state, queue, &self.from, &self.to)
             + version.as_ref().map_or(0, |version| catalog::stored_bytes(cx, &version.def.contract));
         if !replays.is_empty() && matches!(cx.journal.fits(0, bytes), Fit::TooLarge { .. }) {
             let queue = cx.state.queues.get(&queue).map(|queue| queue.name.to_string()).unwrap_or_default();
@@ -180,6 +182,7 @@ impl RenameGroup {
         for &(key, end) in replays {
             cx.set_attribute(key, Audience { end, group: self.to.as_str().into() });
         }
+        rename_controls(cx, queue, &self.from, &self.to);
         let lost = LostInterval::key(queue, &self.from);
         if let Some(since) = cx.state.attributes.get::<LostInterval>(lost).map(|lost| lost.0) {
             cx.remove_attribute::<LostInterval>(lost);

@@ -47,6 +47,11 @@ const NO_REASON: &str = "failed";
 
 const WITHHELD_REASON: &str = "failed (the reason is withheld by privacy.forbid)";
 
+/// The error of an ack, unless the contract forbids storing it.
+pub(in crate::broker) fn storable_error<'a>(contract: &Contract, error: &'a str) -> &'a str {
+    privacy::check_value(contract, "error", error).map_or(WITHHELD_REASON, |()| error)
+}
+
 /// The operations of a partition and group, over what is known of them.
 struct Changes<'a, J: Journal> {
     cx: &'a Staging<'a, J>,
@@ -369,7 +374,7 @@ impl<J: Journal> Changes<'_, J> {
             || failures.saturating_add(1) >= contract.terminal_after;
         // The dead letter keeps the whole reason.
         let reason = history::prefix(reason, contract.value_bytes_max as usize);
-        let reason = privacy::check_value(contract, "error", reason).map_or(WITHHELD_REASON, |()| reason);
+        let reason = storable_error(contract, reason);
         let subject = self.cx.subject().unwrap_or_default().into();
         let time = self.cx.moment();
         let event = Event { subject, ..Event::new(EventKind::Failed, time).decided("", reason) };

@@ -25,6 +25,7 @@ use crate::broker::operation::budget::{self, charge};
 use crate::broker::operation::steps::{self, Standing};
 use crate::broker::operation::{local_commit, unresolved};
 use crate::broker::protocol::step::{Block, NoRoom};
+use crate::broker::rules::failures::{HISTORY_BYTES, stage_expiry};
 use crate::broker::staging::{Signal, Staging, View};
 use crate::broker::state::cursors::{CursorKey, live_lease};
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
@@ -201,15 +202,17 @@ fn release_expired(
     let Some(lease) = cursor.lease.filter(|lease| lease.expires < cx.now) else { return Ok(()) };
     note_unannounced_runs(cx, key, &lease)?;
     let charged = charged_for_expiry(cx, key, &lease);
-    ledger_room(cx, DELTA_BYTES + charged.as_deref().map_or(0, record_bytes)).map_err(|_| NoRoom)?;
+    ledger_room(cx, DELTA_BYTES + HISTORY_BYTES + charged.as_deref().map_or(0, record_bytes))
+        .map_err(|_| NoRoom)?;
     stage_operations(cx, charged.into_iter().collect());
+    stage_expiry(cx, key, &cursor);
     let state = CursorState { lease: None, ..cursor };
     cx.stage(&Delta::Cursor(CursorDelta { partition, group, cause: Cause::Return, state }));
     Ok(())
 }
 
 /// Under `attempt: "optional"`, the worker of an expired lease may have run any of its messages. Call again after `NoRoom`.
-fn note_unannounced_runs(
+pub(in crate::broker) fn note_unannounced_runs(
     cx: &mut Staging<'_, impl Journal>,
     (partition, group): CursorKey,
     lease: &Lease,

@@ -26,7 +26,7 @@ pub(in crate::broker) fn stage_dead_letter(
     copy: &Copy,
     retries_used: u32,
     reason: &str,
-) {
+) -> DeadLetterId {
     let (partition, offset) = home_of(cx.state, key, offset);
     let copy_partition = dead_letter_partition(cx, key);
     let copy_offset = cx.stage_run(copy_partition, Packing::NONE, &[&copy.entry], &[(copy.hash, copy.id)]);
@@ -47,6 +47,7 @@ pub(in crate::broker) fn stage_dead_letter(
     if let Some(known) = cx.state.groups.get(&group) {
         cx.meters.count(cx.state, known.queue, &[(Event::DeadLetters, 1)]);
     }
+    id
 }
 
 /// The internal partition of a group's dead letters, created on first use.

@@ -3,5 +3,6 @@
 pub(super) mod create;
 pub(crate) mod dead_letter;
 pub(crate) mod decide;
+pub(super) mod failures;
 pub(super) mod policy;
 pub(super) mod retry;

@@ -1,6 +1,7 @@
 //! Gives the simulator the private parts of the request path. This is not a stable API.
 
 use std::collections::BTreeSet;
+use std::num::NonZeroU32;
 
 use tokio::sync::mpsc::UnboundedReceiver;
 
@@ -8,6 +9,7 @@ use super::handle::ack_and_pop::Report;
 use super::handle::relay::{complete_tasks, wake_storage};
 use super::handle::{Answers, Delivery, Handle};
 use super::status::Status;
+use crate::broker::delivery::controls::change::{Change, ChangeControls};
 use crate::broker::delivery::tasks::EndPolls;
 use crate::broker::delivery::unreadable::ShortenLease;
 use crate::broker::protocol::pop::Pop;
@@ -17,6 +19,7 @@ use crate::broker::staging::task::STEPPED;
 pub use crate::engine::compression::Compressor;
 use crate::engine::compression::Mode;
 use crate::engine::maintenance::Maintenance;
+use crate::format::attribute::controls::Limits;
 use crate::io::{Clock, Fs};
 use crate::types::{FileNumber, LeaseId, Offset, PartitionId};
 
@@ -66,4 +69,16 @@ pub async fn run_internal_tasks(handle: Handle, (lease, partition): (LeaseId, Pa
 /// The task types that have run on this thread since the last call. The first call starts recording.
 pub fn take_stepped_tasks() -> BTreeSet<&'static str> {
     STEPPED.replace(Some(BTreeSet::new())).unwrap_or_default()
+}
+
+/// Sets the rate and concurrency of a consumer group; 0 is unlimited. Returns whether that succeeded.
+pub async fn limit_group(handle: Handle, (queue, group): (&str, &str), rate: u32, concurrency: u32) -> bool {
+    let change = Change::Limits(Limits {
+        millirate: NonZeroU32::new(rate * 1000),
+        concurrency: NonZeroU32::new(concurrency),
+    });
+    matches!(
+        handle.run(ChangeControls { queue: queue.into(), group: group.into(), change }).await,
+        Ok(Some(_))
+    )
 }

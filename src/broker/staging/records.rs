@@ -10,6 +10,7 @@ use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::journal::{Fit, Journal};
 use crate::engine::machine::Machine;
 use crate::format::alike::Batch;
+use crate::format::attribute::controls::FailureHistory;
 use crate::format::attribute::excuse::Excused;
 use crate::format::attribute::policy::{Isolation, Retries};
 use crate::format::attribute::{Attribute, AttributeRecord, Key, Owner};
@@ -160,6 +161,10 @@ impl<J: Journal> Staging<'_, J> {
         }
         if self.state.attributes.get(owner).is_some_and(|excused: &Excused| is_passed(excused.next)) {
             self.remove_attribute::<Excused>(owner);
+        }
+        if self.state.attributes.get(owner).is_some_and(|history: &FailureHistory| is_passed(history.offset))
+        {
+            self.remove_attribute::<FailureHistory>(owner);
         }
     }
 

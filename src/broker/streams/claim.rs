@@ -4,6 +4,7 @@
 
 use super::queries::Stream;
 use super::source;
+use crate::broker::delivery::Dispatcher;
 use crate::broker::protocol::Reference;
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::staging::Staging;
@@ -16,7 +17,7 @@ use crate::types::{LeaseId, Offset, PartitionId, WallTime};
 pub(crate) enum ClaimStatus {
     /// The caller holds it until this time.
     Claimed(WallTime),
-    /// Another lease holds it until this time.
+    /// Another lease, or a pause or limit of the group, holds it until this time.
     Busy(WallTime),
     Backlog,
     Missing,
@@ -52,9 +53,13 @@ impl ClaimIdle {
 impl Task for ClaimIdle {
     /// `None` for an unknown query.
     type Output = Option<Claims>;
-    type Uses<'a> = ();
+    type Uses<'a> = &'a mut Dispatcher;
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Option<Claims>, Interrupt> {
+    fn step(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        dispatcher: Self::Uses<'_>,
+    ) -> Result<Option<Claims>, Interrupt> {
         let Some(stream) = Stream::with_id(cx, self.query) else { return Ok(None) };
         let group = self.group.get_or_insert_with(|| stream.group());
         let start = || Claims { lease: cx.mint_lease(), now: cx.moment(), partitions: Vec::new() };
@@ -62,7 +67,7 @@ impl Task for ClaimIdle {
         for requested in self.partitions.iter().skip(claims.partitions.len()) {
             let result = match requested {
                 Reference::Id(id) => {
-                    claim(cx, (stream.query().source, group), *id, claims.lease, self.seconds)?
+                    claim(cx, dispatcher, (stream.query().source, group), *id, claims.lease, self.seconds)?
                 }
                 Reference::Absent | Reference::Malformed => None,
             };
@@ -75,6 +80,7 @@ impl Task for ClaimIdle {
 /// `None` unless the partition and the group belong to the queue.
 fn claim(
     cx: &mut Staging<'_, impl Journal>,
+    dispatcher: &mut Dispatcher,
     (queue, group): (&str, &str),
     id: PartitionId,
     lease: LeaseId,
@@ -97,9 +103,14 @@ fn claim(
             let lease =
                 Lease { id: lease, end: Offset(cursor.next.0 - 1), expires: cx.now.plus_seconds(seconds) };
             let state = CursorState { lease: Some(lease), ..cursor };
-            cx.stage(&Delta::Cursor(CursorDelta { partition: id, group, cause: Cause::Claim, state }));
-            cx.meters.all.streams.claims.add(1);
-            ClaimStatus::Claimed(cx.wall_of(lease.expires))
+            let delta = Delta::Cursor(CursorDelta { partition: id, group, cause: Cause::Claim, state });
+            match dispatcher.lease_if_allowed(cx, (id, group), |cx| cx.stage(&delta)) {
+                Ok(()) => {
+                    cx.meters.all.streams.claims.add(1);
+                    ClaimStatus::Claimed(cx.wall_of(lease.expires))
+                }
+                Err(retry) => ClaimStatus::Busy(cx.wall_of(retry)),
+            }
         }
     };
     Ok(Some((name, status)))

@@ -5,6 +5,7 @@
 
 pub(crate) mod catalog;
 pub(crate) mod contract_options;
+pub(crate) mod controls;
 pub(crate) mod delivery;
 pub(crate) mod encryption;
 pub(crate) mod ephemeral;
@@ -52,6 +53,9 @@ const KINDS: &[Kind] = &[
     Kind::of::<position::PositionMetadata>(3),
     Kind::of::<excuse::Excused>(excuse::SINCE_FORMAT),
     Kind::of::<excuse::StreamGate>(excuse::SINCE_FORMAT),
+    Kind::of::<controls::GroupControls>(controls::SINCE_FORMAT),
+    Kind::of::<controls::RateUsed>(controls::SINCE_FORMAT),
+    Kind::of::<controls::FailureHistory>(controls::SINCE_FORMAT),
     Kind::of::<ephemeral::SubscriptionIdle>(ephemeral::SubscriptionIdle::SINCE_FORMAT),
     Kind::of::<ephemeral::Declaration>(3),
     Kind::of::<partitions::PartitionIdle>(partitions::SINCE_FORMAT),

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use super::query::Query;
+use crate::io::Clock;
 use crate::service::Error;
 use crate::service::json::schema::inline_schema;
-use crate::service::time::{bad_time, instant};
+use crate::service::time::time_or_age;
 use crate::types::WallTime;
 
 /// Defines a struct of query parameters with `read(&Query)` and a JSON Schema. Fields are written as in `envelope!`,
@@ -51,9 +52,9 @@ pub(crate) trait Parameter<'a>: Sized {
 pub(crate) struct Verbatim<'a>(pub(crate) Option<&'a str>);
 inline_schema!(Verbatim<'_>, {"type": "string"});
 
-/// An absolute time.
+/// An absolute time, or an age such as `2h`.
 pub(crate) struct Time(pub(crate) Option<WallTime>);
-inline_schema!(Time, {"type": "string", "format": "date-time"});
+inline_schema!(Time, {"type": "string", "examples": ["2026-11-30T12:00:00Z", "2h"]});
 
 /// A number of seconds, or a duration with units.
 pub(crate) struct Seconds(pub(crate) Option<i64>);
@@ -118,7 +119,11 @@ impl Parameter<'_> for Option<usize> {
 
 impl Parameter<'_> for Time {
     fn read(query: &Query<'_>, key: &str) -> Result<Self, Error> {
-        query.text(key).map(|text| instant(text).ok_or_else(|| bad_time(key, text))).transpose().map(Time)
+        query
+            .text(key)
+            .map(|text| time_or_age(key, text, WallTime(Clock::system().wall_us())))
+            .transpose()
+            .map(Time)
     }
 }
 

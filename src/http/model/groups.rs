@@ -4,6 +4,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
 
+use crate::service::controls::{Diagnosis, GroupStatus};
 use crate::service::evidence::model::EndedContracts;
 use crate::service::json::Scalar;
 use crate::service::json::schema::Timestamp;
@@ -38,6 +39,8 @@ pub(crate) struct ConsumerGroup<'a> {
     pub(crate) subscription_timestamp: Option<Timestamp>,
     pub(crate) subscription_created_at: Timestamp,
     pub(crate) conflation: bool,
+    #[serde(flatten)]
+    pub(crate) status: &'a GroupStatus,
 }
 
 /// A partition in which a consumer group is behind.
@@ -55,12 +58,15 @@ pub(crate) struct LaggingPartition<'a> {
     pub(crate) oldest_unconsumed_at: Option<Timestamp>,
     /// Always null: it is not recorded.
     pub(crate) last_consumed_at: Option<Timestamp>,
+    pub(crate) delivery: &'a Diagnosis,
 }
 
 /// A consumer group's cursors in one queue.
 #[derive(Serialize, JsonSchema)]
 pub(crate) struct GroupCursors<'a> {
     pub(crate) conflation: bool,
+    #[serde(flatten)]
+    pub(crate) status: &'a GroupStatus,
     pub(crate) partitions: Vec<GroupCursor<'a>>,
 }
 
@@ -77,6 +83,8 @@ pub(crate) struct GroupCursor<'a> {
     pub(crate) offset_lag: u64,
     pub(crate) time_lag_seconds: u64,
     pub(crate) lease_active: bool,
+    #[serde(flatten)]
+    pub(crate) delivery: &'a Diagnosis,
 }
 
 /// The result of changing where a consumer group starts.

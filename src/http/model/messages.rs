@@ -8,6 +8,7 @@ use crate::broker::query::browse::Mode;
 use crate::encryption::KeyId;
 use crate::format::entry::Entry;
 use crate::service::configure::QueueSettings;
+use crate::service::controls::Diagnosis;
 use crate::service::evidence::model::OperationLink;
 use crate::service::json::schema::Timestamp;
 
@@ -74,6 +75,9 @@ pub(crate) struct ListedMessageFields<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) payload_error: Option<&'static str>,
     pub(crate) segment: MessagePosition,
+    /// Only in the results of a search.
+    #[serde(flatten)]
+    pub(crate) progress: Option<MessageProgress<'a>>,
 }
 
 /// How many consumer groups have consumed a message.
@@ -97,14 +101,22 @@ pub(crate) struct MessagePosition {
 pub(crate) struct MessageDetailFields<'a> {
     #[serde(flatten)]
     pub(crate) message: MessageFields<'a>,
+    #[serde(flatten)]
+    pub(crate) progress: MessageProgress<'a>,
+    pub(crate) queue_config: QueueSettings<'a>,
+    pub(crate) mode: ConsumptionMode,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct MessageProgress<'a> {
+    /// The retries of its newest dead letter, or else its most `failed` acks in a group that has not consumed it.
     pub(crate) retry_count: u32,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) operations: Vec<OperationLink>,
-    pub(crate) error_message: Option<&'a str>,
+    pub(crate) error_message: Option<String>,
     pub(crate) offset: u64,
-    pub(crate) queue_config: QueueSettings<'a>,
     pub(crate) consumer_groups: Vec<MessageReader<'a>>,
-    pub(crate) mode: ConsumptionMode,
 }
 
 /// A consumer group's progress with a message.
@@ -114,6 +126,11 @@ pub(crate) struct MessageReader<'a> {
     pub(crate) name: &'a str,
     pub(crate) group: &'a str,
     pub(crate) consumed: bool,
+    #[schemars(extend("enum" = ["pending", "processing", "completed", "dead_letter"]))]
+    pub(crate) state: &'static str,
+    pub(crate) dead_letter_id: Option<String>,
+    /// The state of the partition, unless the group has consumed the message.
+    pub(crate) delivery: Option<Diagnosis>,
     pub(crate) lease_expires_at: Option<Timestamp>,
 }
 
@@ -145,6 +162,21 @@ pub(crate) struct MessagePageInfo {
     pub(crate) mode: ConsumptionMode,
     /// Messages on this page.
     pub(crate) total: usize,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) search: Option<SearchProgress>,
+}
+
+/// How far a search by `transactionId` or `pointer` got.
+#[derive(Default, Serialize, JsonSchema)]
+pub(crate) struct SearchProgress {
+    /// Payloads read, or partitions checked for the transaction id.
+    pub(crate) scanned: u64,
+    /// Payloads that could not be read or decrypted.
+    pub(crate) unreadable: u64,
+    /// If false, there may be more matches, even if this page has none.
+    pub(crate) complete: bool,
+    /// The `cursor` that continues the search.
+    pub(crate) next: Option<String>,
 }
 
 /// The result of recording a trace.

@@ -52,6 +52,8 @@ pub(super) struct List {
     timers: BTreeSet<(LogTime, PartitionId)>,
     unknown: BTreeMap<PartitionId, Lookup>,
     slots: ShardedTable<(PartitionId, u64)>,
+    /// While the group is paused or at a limit, `order()` is empty.
+    pub(super) is_closed: bool,
 }
 
 impl List {
@@ -101,7 +103,8 @@ impl List {
 
     /// Claimable partitions by position.
     pub(super) fn order(&self) -> &BTreeMap<u64, PartitionId> {
-        &self.order
+        static NONE: BTreeMap<u64, PartitionId> = BTreeMap::new();
+        if self.is_closed { &NONE } else { &self.order }
     }
 
     pub(super) fn unknown(&self) -> &BTreeMap<PartitionId, Lookup> {

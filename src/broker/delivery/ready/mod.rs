@@ -173,6 +173,14 @@ impl Ready {
         visibility == Visibility::Now
     }
 
+    /// Hides the claimable partitions of a group from pops, or shows them again.
+    pub(super) fn set_closed(&mut self, group: GroupId, is_closed: bool) {
+        if let Some(list) = self.lists.get_mut(&group) {
+            list.is_closed = is_closed;
+            self.views.list_changed(group, list);
+        }
+    }
+
     /// Number of partition changes that were deferred since the start.
     pub(in crate::broker) fn changes(&self) -> u64 {
         self.deferred.changes()
@@ -385,6 +393,7 @@ impl Dispatcher {
             match touched {
                 Touched::Cursor(partition, group) => {
                     self.look_at(cx, keeper, partition, group);
+                    self.controls.cursor_changed(cx, (partition, group));
                     let holders = || cx.state.groups.get(&group).map_or(0, |group| group.holders as usize);
                     self.ready.views.holders_changed(group, holders);
                 }
@@ -408,6 +417,7 @@ impl Dispatcher {
                 Touched::GroupGone(group) => {
                     self.ready.drop_group(group);
                     self.drains.forget(group);
+                    self.controls.forget(group);
                 }
             }
         }

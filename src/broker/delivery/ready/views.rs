@@ -82,6 +82,7 @@ struct View {
     claimable: usize,
     holders: usize,
     delivered: Drain,
+    last_pop: Option<LogTime>,
 }
 
 /// Replaces one optional element of a set with another.
@@ -236,10 +237,16 @@ impl Views {
         Some(Load { claimable: view.claimable, holders: view.holders, rate: view.delivered.per_second(now) })
     }
 
+    /// The last pop through any view of this group.
+    pub(in crate::broker::delivery) fn last_pop(&self, group: GroupId) -> Option<LogTime> {
+        self.members.get(&group)?.views.iter().filter_map(|id| self.by_id.get(id)?.last_pop).max()
+    }
+
     /// Counts delivered messages towards the rate of the pop's view.
     pub(in crate::broker::delivery) fn count_delivered(&mut self, pop: &Pop, messages: u32, now: LogTime) {
         if let Some(view) = self.id_of(pop).and_then(|id| self.by_id.get_mut(&id)) {
             view.delivered.add(u64::from(messages), now);
+            view.last_pop = Some(now);
         }
     }
 

@@ -14,7 +14,7 @@ use crate::broker::rules::create::dotted;
 use crate::broker::staging::Staging;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::letters::LetterKey;
-use crate::broker::state::{DeadLetter, Partition, Queue};
+use crate::broker::state::{DeadLetter, Partition, Queue, State};
 use crate::types::{DeadLetterId, IdHash, LogTime, Offset, PartitionId, QueueOptions, WallTime};
 
 /// A message with everything that is known about it.
@@ -49,6 +49,8 @@ pub struct Message {
 pub struct MessageWork {
     pub(in crate::broker) partition: PartitionId,
     pub(in crate::broker) hash: IdHash,
+    /// Selects the message instead of the hash.
+    offset: Option<Offset>,
     /// For its dead letters, where the message itself is gone.
     walk: Walk,
     /// The newest of them.
@@ -62,8 +64,31 @@ impl MessageWork {
     pub fn new(partition: PartitionId, hash: IdHash) -> MessageWork {
         let filter =
             LetterFilter { transaction: Some(hash), place: Some(partition), ..LetterFilter::default() };
-        MessageWork { partition, hash, walk: Walk::new(filter), found: None, reasons: Reasons::default() }
+        MessageWork {
+            partition,
+            hash,
+            offset: None,
+            walk: Walk::new(filter),
+            found: None,
+            reasons: Reasons::default(),
+        }
     }
+
+    /// Looks for the message with this offset.
+    pub(crate) fn at(partition: PartitionId, offset: Offset) -> MessageWork {
+        MessageWork { offset: Some(offset), ..MessageWork::new(partition, IdHash(0)) }
+    }
+}
+
+fn letters_of(state: &State, partition: PartitionId, offset: Offset) -> impl Iterator<Item = &DeadLetter> {
+    let places = state
+        .letters_at
+        .range((partition, offset, DeadLetterId(0))..(partition, offset.next(), DeadLetterId(0)));
+    places.filter_map(|(_, _, id)| state.dead_letters.get(&(*state.dead_letter_times.get(id)?, *id)))
+}
+
+pub(super) fn newest_letter(state: &State, partition: PartitionId, offset: Offset) -> Option<&DeadLetter> {
+    letters_of(state, partition, offset).max_by_key(|letter| letter.failed)
 }
 
 /// Carries the search for a message on.
@@ -94,24 +119,26 @@ fn find_message(
     let index = |lookup| Block::Index(vec![lookup]);
     let mut asked = Vec::new();
     let is_resident = cx.state.index.is_resident(&partition.spans, partition.start, None);
-    let hits = cx.find_ids(partition.id, work.hash, LogTime(0), |_| is_resident, &mut asked);
+    let offset = work.offset.or_else(|| {
+        let hits = cx.find_ids(partition.id, work.hash, LogTime(0), |_| is_resident, &mut asked);
+        hits.first().map(|hit| hit.offset)
+    });
     if !asked.is_empty() {
         return Err(Block::Index(asked));
     }
-    let kept = hits.iter().map(|hit| hit.offset).find(|offset| *offset >= partition.start);
+    let kept = offset.filter(|offset| *offset >= partition.start);
     let (offset, created, piece, letter) = match kept {
         Some(offset) => {
             let run = cx.state.runs(partition, offset).next().transpose().map_err(index)?;
             let Some(run) = run.filter(|run| run.base <= offset) else { return Ok(None) };
-            let letters =
-                (partition.id, offset, DeadLetterId(0))..(partition.id, offset.next(), DeadLetterId(0));
-            let times = &cx.state.dead_letter_times;
-            let letters =
-                cx.state.letters_at.range(letters).filter_map(|(_, _, id)| Some((*times.get(id)?, *id)));
-            let letter = letters.max().and_then(|key| cx.state.dead_letters.get(&key));
+            let letter = newest_letter(cx.state, partition.id, offset);
             (offset, run.created, cx.piece(partition.id, &run, offset, offset), letter)
         }
         None => {
+            if let Some(offset) = work.offset {
+                let Some(letter) = newest_letter(cx.state, partition.id, offset) else { return Ok(None) };
+                work.found = Some((letter.failed, letter.id));
+            }
             if work.found.is_none() {
                 work.found = walk_letters(cx, &mut work.walk)?.first().copied();
             }
@@ -124,7 +151,10 @@ fn find_message(
             (letter.offset, letter.created, copy, Some(letter))
         }
     };
-    let standing = standing_of(cx, queue, partition).map_err(index)?;
+    let mut standing = standing_of(cx, queue, partition).map_err(index)?;
+    let named =
+        |letter: &DeadLetter| Some((Arc::clone(&cx.state.group_of_letters(letter.group)?.name), letter.id));
+    standing.letters = letters_of(cx.state, partition.id, offset).filter_map(named).collect();
     let with_reason = |letter: &DeadLetter| match work.reasons.get(cx.state, letter) {
         Some(reason) => Ok((reason, letter.retries_used)),
         None => Err(work.reasons.read(cx, [letter])),

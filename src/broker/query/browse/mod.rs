@@ -12,6 +12,7 @@
 
 mod heads;
 pub(crate) mod message;
+pub(crate) mod search;
 pub(crate) mod standing;
 
 use std::collections::{BTreeSet, BinaryHeap};
@@ -187,6 +188,11 @@ impl BrowseWork {
     }
 }
 
+/// A time window includes the whole of its last minute.
+pub(crate) fn end_of_minute(time: WallTime) -> WallTime {
+    WallTime((time.0 / MINUTE_US * MINUTE_US).saturating_add(MINUTE_US - 1))
+}
+
 /// Carries a page on.
 pub(in crate::broker) fn browse(
     cx: &Staging<'_, impl Journal>,
@@ -196,8 +202,7 @@ pub(in crate::broker) fn browse(
         // A clock that was set back does not hide what was pushed before.
         let now = cx.wall_of(cx.now).max(cx.state.last_stamp);
         let from = work.query.from.unwrap_or(WallTime(now.0.saturating_sub(WINDOW_US)));
-        let to = work.query.to.unwrap_or(now).0 / MINUTE_US * MINUTE_US;
-        work.window = (from, WallTime(to.saturating_add(MINUTE_US - 1)));
+        work.window = (from, end_of_minute(work.query.to.unwrap_or(now)));
         let BrowseQuery { queue, namespace, task, .. } = &work.query;
         work.queues = Some(queues_with(cx, queue.as_deref(), namespace.as_deref(), task.as_deref()));
     }

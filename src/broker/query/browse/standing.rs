@@ -13,7 +13,7 @@ use crate::broker::state::journal::Journal;
 use crate::broker::state::ledger::unresolved::Unresolved;
 use crate::broker::state::{Partition, Queue};
 use crate::index::Lookup;
-use crate::types::{Offset, QUEUE_MODE_GROUP, WallTime};
+use crate::types::{DeadLetterId, Offset, QUEUE_MODE_GROUP, WallTime};
 
 /// What became of a message so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -62,6 +62,8 @@ pub struct Standing {
     slowest: Offset,
     /// Passed messages whose operation is parked, by offset.
     unresolved: Vec<Unresolved>,
+    /// For a single message: its dead letters by group, oldest first.
+    pub(crate) letters: Vec<(Arc<str>, DeadLetterId)>,
 }
 
 impl Standing {
@@ -149,7 +151,7 @@ mod tests {
     #[test]
     fn every_message_of_a_stretch_has_the_same_status() {
         let readers = vec![reader(3, Some(5)), reader(8, None), reader(4, Some(11))];
-        let standing = Standing { readers, slowest: Offset(3), unresolved: Vec::new() };
+        let standing = Standing { readers, slowest: Offset(3), ..Standing::default() };
         let all: Vec<Status> = (0..15).map(|offset| standing.status(Offset(offset))).collect();
         assert_eq!(all.iter().filter(|status| **status == Status::Completed).count(), 3);
         assert_eq!(all.iter().filter(|status| **status == Status::Processing).count(), 9);

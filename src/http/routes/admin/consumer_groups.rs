@@ -17,6 +17,7 @@ use crate::http::model::groups::{
 use crate::http::routes::evidence::ended::EndingContracts;
 use crate::http::routing::lists::Rows;
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
+use crate::service::controls::GroupStatus;
 use crate::service::error::clip;
 use crate::service::groups::{GroupChange, SeekOffset, SeekTo};
 use crate::service::json::schema::Timestamp;
@@ -98,10 +99,12 @@ const LAGGING_SECONDS: u64 = 300;
 async fn list(request: &mut Request) -> Reply {
     let app = &*request.app;
     let survey = app.survey(SurveyQuery { groups: true, ..SurveyQuery::default() }).await?;
-    Ok(rendered(&survey, &Rows(|| survey.groups.iter().map(|row| listed(row, survey.now)))))
+    let statuses = app.group_statuses(&survey.groups).await?;
+    let rows = || survey.groups.iter().zip(&statuses).map(|(row, status)| listed(row, status, survey.now));
+    Ok(rendered(&survey, &Rows(rows)))
 }
 
-fn listed(row: &GroupRow, now: WallTime) -> ConsumerGroup<'_> {
+fn listed<'a>(row: &'a GroupRow, status: &'a GroupStatus, now: WallTime) -> ConsumerGroup<'a> {
     let seconds = age(now, row.unread_since).unwrap_or(0);
     let state = match (seconds > LAGGING_SECONDS, row.consumed) {
         (true, _) => GroupState::Lagging,
@@ -127,6 +130,7 @@ fn listed(row: &GroupRow, now: WallTime) -> ConsumerGroup<'_> {
         subscription_timestamp: time,
         subscription_created_at: Timestamp(row.created),
         conflation: row.conflating,
+        status,
     }
 }
 
@@ -143,10 +147,12 @@ async fn lagging(request: &mut Request) -> Reply {
     let pairs = app.config.limits.list_rows as usize;
     let unread_us = Some(seconds.saturating_mul(1_000_000));
     let survey = app.survey(SurveyQuery { pairs, unread_us, ..SurveyQuery::default() }).await?;
+    let diagnoses = app.diagnose_pairs(&survey.pairs).await?;
     let rows: Vec<_> = survey
         .pairs
         .iter()
-        .filter_map(|row| {
+        .zip(&diagnoses)
+        .filter_map(|(row, delivery)| {
             let behind = age(survey.now, row.unread_since).unwrap_or(0);
             (behind >= seconds).then(|| LaggingPartition {
                 consumer_group: &row.group,
@@ -159,6 +165,7 @@ async fn lagging(request: &mut Request) -> Reply {
                 lag_hours: behind / 3600,
                 oldest_unconsumed_at: row.unread_since.map(Timestamp),
                 last_consumed_at: None,
+                delivery,
             })
         })
         .collect();
@@ -173,8 +180,10 @@ async fn detail(request: &mut Request) -> Reply {
     let pairs = app.config.limits.list_rows as usize;
     let query = SurveyQuery { group: Some(group), groups: true, pairs, ..SurveyQuery::default() };
     let survey = app.survey(query).await?;
+    let statuses = app.group_statuses(&survey.groups).await?;
+    let diagnoses = app.diagnose_pairs(&survey.pairs).await?;
     let mut partitions: BTreeMap<&str, Vec<_>> = BTreeMap::new();
-    for row in &survey.pairs {
+    for (row, delivery) in survey.pairs.iter().zip(&diagnoses) {
         partitions.entry(&row.queue).or_default().push(GroupCursor {
             partition: &row.partition,
             worker_id: row.lease.map(|lease| lease.text()),
@@ -183,12 +192,13 @@ async fn detail(request: &mut Request) -> Reply {
             offset_lag: row.lag,
             time_lag_seconds: age(survey.now, row.unread_since).unwrap_or(0),
             lease_active: row.lease.is_some(),
+            delivery,
         });
     }
     let mut queues = BTreeMap::new();
-    for row in &survey.groups {
+    for (row, status) in survey.groups.iter().zip(&statuses) {
         let partitions = partitions.remove(&*row.queue).unwrap_or_default();
-        queues.insert(&*row.queue, GroupCursors { conflation: row.conflating, partitions });
+        queues.insert(&*row.queue, GroupCursors { conflation: row.conflating, status, partitions });
     }
     Ok(rendered(&survey, &queues))
 }

@@ -2,15 +2,17 @@
 
 use hyper::header::HeaderValue;
 
+use super::search::{SearchQuery, search};
 use crate::encryption::KeyId;
 use crate::format::entry::Entry;
+use crate::http::App;
 use crate::http::codec::page;
 use crate::http::codec::page::QueueFilter;
 use crate::http::codec::parameters::{Time, parameters};
 use crate::http::codec::response::Reply;
 use crate::http::model::messages::{
     BusStatus, EntryFields, ListedMessageFields, MessageDetailFields, MessageFields, MessagePageInfo,
-    MessagePosition, MessageReader,
+    MessagePosition, MessageProgress, MessageReader,
 };
 use crate::http::model::rendered::{MessageDetail, MessagePage};
 use crate::http::routes::evidence::links::message_operations;
@@ -20,19 +22,20 @@ use crate::service::configure::QueueSettings;
 use crate::service::error::clip;
 use crate::service::inflight::account::grow;
 use crate::service::json::schema::Timestamp;
-use crate::service::messages::{BrowseQuery, Mode, Reader, Slice, Status};
+use crate::service::messages::{BrowseQuery, Message, Mode, Reader, Slice, Standing, Status};
 use crate::service::names::{Reference, partition_reference};
 use crate::service::read;
-use crate::types::Offset;
+use crate::types::{Offset, PartitionId};
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::get("/api/v1/messages", list)
             .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Normal)
             .id("listMessages")
-            .summary("List messages without consuming them")
+            .summary("List or search messages without consuming them")
             .query::<QueueFilter>()
             .query::<ListQuery>()
+            .query::<SearchQuery>()
             .returns::<MessagePage>()
             .example_query(LIST_EXAMPLE),
         Route::get("/api/v1/messages/{partition}/{transaction}", detail)
@@ -94,6 +97,7 @@ fn status(text: Option<&str>) -> Result<Option<Status>, ApiError> {
 /// `GET /api/v1/messages`
 async fn list(request: &mut Request) -> Reply {
     let (app, query) = (&*request.app, &request.query()?);
+    let searched = SearchQuery::read(query)?;
     let (filter, query) = (QueueFilter::read(query)?, ListQuery::read(query)?);
     let (limit, offset) = (query.limit.unwrap_or(LIMIT_DEFAULT), query.offset.unwrap_or(0));
     let most = app.config.limits.page_offset;
@@ -113,6 +117,9 @@ async fn list(request: &mut Request) -> Reply {
         limit: u32::try_from(limit.max(1)).unwrap_or(u32::MAX).min(page::ROWS_MAX),
         offset,
     };
+    if searched.is_search() {
+        return Box::pin(search(app, searched, asked)).await;
+    }
     let found = app.browse(asked).await?;
     let pieces = found.slices.iter().map(|slice| slice.piece.clone()).collect();
     // The rows of a piece are rendered apart and then copied in reverse order.
@@ -143,7 +150,7 @@ async fn list(request: &mut Request) -> Reply {
             total += 1;
         }
     }
-    page::put_end(&mut out, &MessagePageInfo { mode: found.mode.into(), total });
+    page::put_end(&mut out, &MessagePageInfo { mode: found.mode.into(), total, search: None });
     let mut response = page::respond(out, room);
     if found.truncated {
         response.headers_mut().insert("x-comb-truncated", HeaderValue::from_static("true"));
@@ -158,29 +165,133 @@ fn fields<'a>(
     stored: page::Stored,
 ) -> ListedMessageFields<'a> {
     let status = word(slice.status(offset));
-    let (consumed_by, groups) = slice.standing.read_by(offset);
     let run = &slice.piece.run;
+    let message = MessageFields {
+        entry: EntryFields::default(),
+        partition_id: run.partition.to_string(),
+        queue: &slice.queue,
+        partition: &slice.partition,
+        queue_path: format!("{}/{}", slice.queue, slice.partition),
+        namespace: &slice.namespace,
+        task: &slice.task,
+        status,
+        created_at: Timestamp(run.created),
+        lease_expires_at: slice.standing.leased_until(offset).map(Timestamp),
+        unresolved_operations: unresolved(&slice.standing, offset),
+    };
+    listed(message, &slice.standing, (run.base, offset), entry, stored)
+}
+
+/// `base` is the first offset of the message's run.
+fn listed<'a>(
+    mut message: MessageFields<'a>,
+    standing: &Standing,
+    (base, offset): (Offset, Offset),
+    entry: Option<&Entry<'_>>,
+    stored: page::Stored,
+) -> ListedMessageFields<'a> {
+    let (consumed_by, groups) = standing.read_by(offset);
+    message.entry = entry.map(|entry| EntryFields::new(entry, stored.key)).unwrap_or_default();
     ListedMessageFields {
-        message: MessageFields {
-            entry: entry.map(|entry| EntryFields::new(entry, stored.key)).unwrap_or_default(),
-            partition_id: run.partition.to_string(),
-            queue: &slice.queue,
-            partition: &slice.partition,
-            queue_path: format!("{}/{}", slice.queue, slice.partition),
-            namespace: &slice.namespace,
-            task: &slice.task,
-            status,
-            created_at: Timestamp(run.created),
-            lease_expires_at: slice.standing.leased_until(offset).map(Timestamp),
-            unresolved_operations: unresolved(&slice.standing, offset),
-        },
         txn_hash: entry.map(|entry| format!("{:032x}", entry.hash.0)),
-        queue_status: status,
+        queue_status: message.status,
+        message,
         bus_status: BusStatus { consumed_by, total_groups: groups },
         payload_available: entry.is_some() && stored.error.is_none(),
         payload_error: stored.error.map(|error| error.code()),
-        segment: MessagePosition { seq: run.base.0, frame_idx: offset.0 - run.base.0 },
+        segment: MessagePosition { seq: base.0, frame_idx: offset.0 - base.0 },
+        progress: None,
     }
+}
+
+fn found_fields(partition: PartitionId, found: &Message) -> MessageFields<'_> {
+    MessageFields {
+        entry: EntryFields::default(),
+        partition_id: partition.to_string(),
+        queue: &found.queue,
+        partition: &found.partition,
+        queue_path: format!("{}/{}", found.queue, found.partition),
+        namespace: &found.namespace,
+        task: &found.task,
+        status: word(found.status),
+        created_at: Timestamp(found.created),
+        lease_expires_at: found.standing.leased_until(found.offset).map(Timestamp),
+        unresolved_operations: unresolved(&found.standing, found.offset),
+    }
+}
+
+fn mode_of(found: &Message) -> Mode {
+    let queue_mode = found.standing.readers.iter().any(Reader::is_queue_mode);
+    Mode { queue_mode, groups: found.standing.readers.len() as u64 - u64::from(queue_mode) }
+}
+
+/// What each consumer group has done with a message.
+async fn progress<'a>(
+    app: &App,
+    partition: PartitionId,
+    found: &'a Message,
+    loaded: &[read::Loaded],
+) -> Result<MessageProgress<'a>, ApiError> {
+    let (standing, offset) = (&found.standing, found.offset);
+    let diagnoses = app
+        .diagnose(standing.readers.iter().map(|reader| (partition, reader.group.clone())).collect())
+        .await?;
+    let (retry_count, error) = match &found.letter {
+        Some((reason, retries)) => (*retries, Some(&**reason)),
+        None => {
+            diagnoses.iter().filter_map(|diagnosis| diagnosis.failures_of(offset)).max().unwrap_or_default()
+        }
+    };
+    let error_message = error.map(str::to_owned);
+    let operations = message_operations(app, &found.queue, (partition, offset), loaded).await?;
+    let groups = standing.readers.iter().zip(diagnoses).map(|(reader, diagnosis)| {
+        let (consumed, lease) = (standing.is_consumed_by(reader, offset), reader.leased_until(offset));
+        let letter = standing.letters.iter().rfind(|(group, _)| *group == reader.group);
+        let state = match (consumed, lease, letter) {
+            (true, _, Some(_)) => Status::DeadLetter,
+            (true, _, None) => Status::Completed,
+            (false, Some(_), _) => Status::Processing,
+            (false, None, _) => Status::Pending,
+        };
+        MessageReader {
+            name: &reader.group,
+            group: &reader.group,
+            consumed,
+            state: word(state),
+            dead_letter_id: letter.map(|(_, id)| id.text()),
+            delivery: (!consumed).then_some(diagnosis),
+            lease_expires_at: lease.map(Timestamp),
+        }
+    });
+    Ok(MessageProgress {
+        retry_count,
+        operations,
+        error_message,
+        offset: offset.0,
+        consumer_groups: groups.collect(),
+    })
+}
+
+/// Appends a result of a search.
+pub(super) async fn put_found(
+    app: &App,
+    partition: PartitionId,
+    found: &Message,
+    out: &mut Vec<u8>,
+) -> Result<Mode, ApiError> {
+    let (loaded, _room) = page::load(app, vec![found.piece.clone()], PAYLOAD.len() as u64).await?;
+    let mut progress = Some(progress(app, partition, found, &loaded).await?);
+    // The piece is a copy if the message itself has been removed.
+    let base = if found.piece.run.partition == partition { found.piece.run.base } else { found.offset };
+    for loaded in &loaded {
+        page::rows(app.keys(), loaded, |_, entry, stored| {
+            let listed =
+                listed(found_fields(partition, found), &found.standing, (base, found.offset), entry, stored);
+            let fields = ListedMessageFields { progress: progress.take(), ..listed };
+            page::put_row(out, &fields, &PAYLOAD, entry.map(|entry| entry.payload));
+        });
+    }
+    Ok(mode_of(found))
 }
 
 /// `GET /api/v1/messages/{partition}/{transaction}`
@@ -193,43 +304,11 @@ async fn detail(request: &mut Request) -> Reply {
     let found = app.message(id, transaction).await?.ok_or_else(not_found)?;
     let policy = app.policy(&found.queue).await?;
     let (loaded, room) = page::load(app, vec![found.piece.clone()], PAYLOAD.len() as u64).await?;
-    let (reason, retries) = match &found.letter {
-        Some((reason, retries)) => (Some(&**reason), *retries),
-        None => (None, 0),
-    };
-    let readers = &found.standing.readers;
-    let queue_mode = readers.iter().any(Reader::is_queue_mode);
-    let groups = readers.len() as u64 - u64::from(queue_mode);
-    let consumer_groups = readers
-        .iter()
-        .map(|reader| MessageReader {
-            name: &reader.group,
-            group: &reader.group,
-            consumed: found.standing.is_consumed_by(reader, found.offset),
-            lease_expires_at: reader.leased_until(found.offset).map(Timestamp),
-        })
-        .collect();
     let mut fields = MessageDetailFields {
-        message: MessageFields {
-            entry: EntryFields::default(),
-            partition_id: partition.clone(),
-            queue: &found.queue,
-            partition: &found.partition,
-            queue_path: format!("{}/{}", found.queue, found.partition),
-            namespace: &found.namespace,
-            task: &found.task,
-            status: word(found.status),
-            created_at: Timestamp(found.created),
-            lease_expires_at: found.standing.leased_until(found.offset).map(Timestamp),
-            unresolved_operations: unresolved(&found.standing, found.offset),
-        },
-        retry_count: retries,
-        operations: message_operations(app, &found.queue, (id, found.offset), &loaded).await?,
-        error_message: reason,
-        offset: found.offset.0,
+        message: found_fields(id, &found),
+        progress: progress(app, id, &found, &loaded).await?,
         queue_config: QueueSettings::new(&found.namespace, &found.task, &found.options, &policy),
-        consumer_groups,
-        mode: Mode { queue_mode, groups }.into(),
+        mode: mode_of(&found).into(),
     };
 
     let mut out = Vec::new();

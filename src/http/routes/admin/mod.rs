@@ -2,12 +2,14 @@
 
 mod configure;
 mod consumer_groups;
+mod controls;
 mod dlq;
 mod messages;
 mod policies;
 mod recreation;
 mod rename;
 pub(crate) mod resources;
+mod search;
 mod subscriptions;
 
 use crate::http::routing::Route;
@@ -19,6 +21,7 @@ pub(super) fn routes() -> Vec<Route> {
         configure::routes(),
         policies::routes(),
         consumer_groups::routes(),
+        controls::routes(),
         rename::routes(),
         subscriptions::routes(),
         messages::routes(),

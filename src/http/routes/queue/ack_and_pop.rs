@@ -74,7 +74,8 @@ fn read_query(request: &Request) -> Result<Asked, ApiError> {
 
 async fn ack_and_pop(request: &mut Request) -> Reply {
     let received = request.json_body().await?;
-    let asked = read_query(request)?;
+    let mut asked = read_query(request)?;
+    asked.pop.peer = request.audit.peer;
     request.forget_head();
     let (app, limits) = (&*request.app, &request.app.config.limits);
     let bytes = if received.bytes.trim_ascii().is_empty() { &b"{}"[..] } else { &received.bytes };

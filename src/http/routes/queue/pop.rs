@@ -213,10 +213,11 @@ pub(super) fn target(request: &Request, query: &Query<'_>) -> Result<PopTarget, 
 }
 
 async fn pop(request: &mut Request) -> Reply {
-    let asked = {
+    let mut asked = {
         let query = request.query()?;
         Asked::read(&request.app, target(request, &query)?, &query)?
     };
+    asked.pop.peer = request.audit.peer;
     request.forget_head();
     respond(&request.app, &asked).await
 }

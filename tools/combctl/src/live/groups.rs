@@ -11,9 +11,9 @@ use super::client::found;
 use super::confirm::{Confirm, PREVIEW_ROWS, Plan, preview};
 use super::input::{name, time};
 use super::partitions::{Partitions, Position};
-use super::print::{self, Column, count, number, plain, rows, seconds, text};
+use super::print::{self, Column, count, number, plain, rows, seconds, short, text};
 use super::subscriptions::Selection;
-use super::{Client, Route, Session, contracts, queues};
+use super::{Client, Route, Session, contracts, controls, queues};
 use crate::failure::Failure;
 
 pub(super) const LIST: &[Column] = &[
@@ -22,16 +22,36 @@ pub(super) const LIST: &[Column] = &[
     (">LAG", "/totalLag", plain),
     (">PARTITIONS BEHIND", "/partitionsWithLag", plain),
     (">OLDEST UNREAD", "/maxTimeLag", seconds),
+    (">WAITING", "/waitingWorkers", plain),
+    ("LAST POP", "/lastPopAt", plain),
+    ("CONTROLS", "", controls::describe),
 ];
 
-const LAG: &[Column] = &[
+pub(super) const LAG: &[Column] = &[
     ("QUEUE", "/queue", plain),
     ("PARTITION", "/partition", plain),
     (">NEXT OFFSET", "/nextOffset", plain),
     (">LAG", "/lag", plain),
     (">OLDEST UNREAD", "/lagSeconds", seconds),
     ("LEASED", "/leased", plain),
+    ("REASON", "/reason", plain),
+    (">ATTEMPTS", "/attempts", plain),
+    ("NEXT RETRY", "/nextRetryAt", plain),
+    ("LEASE ENDS", "/leaseExpiresAt", plain),
+    ("HOLDER", "/leaseHolder", holder),
+    ("OPERATION", "/operationId", plain),
+    (">WAITING", "/waitingWorkers", plain),
+    ("LAST POP", "/lastPopAt", plain),
+    ("LAST ERROR", "/lastError", short),
 ];
+
+fn holder(holder: &Value) -> String {
+    match (&holder["subject"], &holder["address"]) {
+        (Value::Null, Value::Null) => plain(&holder["leaseId"]),
+        (Value::Null, known) | (known, Value::Null) => plain(known),
+        (subject, address) => format!("{} at {}", plain(subject), plain(address)),
+    }
+}
 
 const MOVES: &[Column] =
     &[("PARTITION", "/partition", plain), (">FROM", "/from", plain), (">TO", "/to", plain)];
@@ -45,7 +65,7 @@ pub(crate) enum Command {
         #[arg(short, long, value_parser = name)]
         queue: Option<String>,
     },
-    /// Show a group's position and lag in each partition.
+    /// Show a group's lag in each partition, and what it is waiting for.
     #[command(alias = "show")]
     Lag {
         /// Consumer group. Without it, shows the total lag of every group.
@@ -55,6 +75,8 @@ pub(crate) enum Command {
         #[arg(short, long, value_parser = name)]
         queue: Option<String>,
     },
+    #[command(flatten)]
+    Control(controls::Command),
     /// Move a group's cursors, to skip messages or to receive them again.
     ///
     /// Ends the group's leases in the affected partitions.
@@ -165,8 +187,13 @@ impl Command {
                 print::list(*output, "consumer groups", LIST, &groups)
             }
             Command::Lag { group: Some(group), queue } => {
-                print::list(*output, "partitions", LAG, &lag(client, queue.as_deref(), group)?)
+                let partitions = lag(client, queue.as_deref(), group)?;
+                if output.is_json || partitions.is_empty() {
+                    return print::list(*output, "partitions", LAG, &partitions);
+                }
+                print::result(*output, &Value::Null, &[print::sparse_table(LAG, &partitions)])
             }
+            Command::Control(command) => command.run(session),
             Command::Seek(seek) => seek.run(session),
             Command::Rename(rename) => rename.run(session),
             Command::Delete { group, queue, force, confirm } => {
@@ -178,7 +205,7 @@ impl Command {
     }
 }
 
-fn missing(queue: Option<&str>, group: &str) -> Failure {
+pub(super) fn missing(queue: Option<&str>, group: &str) -> Failure {
     let place = queue.map(|queue| format!(" in queue {queue:?}")).unwrap_or_default();
     Failure::NotFound(format!("there is no consumer group {group:?}{place}; see `combctl groups list`"))
 }
@@ -204,19 +231,28 @@ fn lag(client: &Client, queue: Option<&str>, group: &str) -> Result<Vec<Value>, 
     if queues.is_empty() {
         return Err(missing(queue, group));
     }
-    let partitions = queues.iter().flat_map(|(queue, detail)| {
-        rows(&detail["partitions"]).iter().map(move |row| {
-            json!({
-                "queue": queue,
-                "partition": row["partition"],
-                "nextOffset": row["totalConsumed"],
-                "lag": row["offsetLag"],
-                "lagSeconds": row["timeLagSeconds"],
-                "leased": row["leaseActive"],
-            })
-        })
-    });
-    Ok(partitions.collect())
+    let renamed = [
+        ("totalConsumed", "nextOffset"),
+        ("offsetLag", "lag"),
+        ("timeLagSeconds", "lagSeconds"),
+        ("leaseActive", "leased"),
+    ];
+    let mut partitions = Vec::new();
+    for (queue, detail) in queues.iter_mut().filter(|(_, detail)| detail.is_object()) {
+        detail["queue"] = queue.as_str().into();
+        for mut row in rows(&detail["partitions"]).iter().filter_map(Value::as_object).cloned() {
+            row.retain(|name, _| !["workerId", "lastConsumedAt"].contains(&name.as_str()));
+            for (old, new) in renamed {
+                let value = row.remove(old).unwrap_or_default();
+                row.insert(new.into(), value);
+            }
+            row.extend(
+                ["queue", "waitingWorkers", "lastPopAt"].map(|name| (name.into(), detail[name].clone())),
+            );
+            partitions.push(row.into());
+        }
+    }
+    Ok(partitions)
 }
 
 /// The group's next offset by partition name.

@@ -7,6 +7,7 @@ mod config;
 mod confirm;
 mod connection;
 mod contracts;
+mod controls;
 mod decisions;
 mod demo;
 mod dlq;
@@ -15,6 +16,7 @@ mod edits;
 mod ephemeral;
 mod export;
 pub(crate) mod fetch;
+mod find;
 mod groups;
 mod input;
 mod kv;
@@ -87,7 +89,15 @@ Examples:
     /// Follows new partitions too, and reconnects if the daemon restarts.
     #[command(after_help = "Example:\n  combctl tail orders --partition eu --last 5")]
     Tail(messages::Selection),
-    /// List consumer groups, show their lag, seek and delete them.
+    /// Find messages by transaction id or payload, and show what each group did with them.
+    #[command(after_help = "\
+Exit status: 0 found, 1 not found.
+
+Examples:
+  combctl find order-4711
+  combctl find 4711 --queue orders --pointer /order/id --since 2d")]
+    Find(find::Find),
+    /// List, diagnose, pause, limit, seek and delete consumer groups.
     #[command(subcommand, alias = "group")]
     Groups(groups::Command),
     /// List, show, replay and purge dead letters.
@@ -155,6 +165,7 @@ impl Command {
             Command::Push(command) => command.run(session),
             Command::Peek { selection, all } => messages::peek(session, selection, *all),
             Command::Tail(selection) => messages::tail(session, selection),
+            Command::Find(command) => command.run(session),
             Command::Groups(command) => command.run(session),
             Command::Demo(command) => command.run(session),
             Command::Dlq(command) => command.run(session),

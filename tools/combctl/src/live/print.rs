@@ -71,7 +71,13 @@ pub(super) fn table(columns: &[Column], rows: &[Value]) -> String {
     for row in rows {
         table.row(columns.iter().map(|column| cell(column, row)).collect::<Vec<_>>());
     }
-    if rows.is_empty() { String::new() } else { table.text() }
+    if rows.is_empty() || columns.is_empty() { String::new() } else { table.text() }
+}
+
+/// A table without the columns that are empty in every row.
+pub(super) fn sparse_table(columns: &[Column], rows: &[Value]) -> String {
+    let used = columns.iter().filter(|column| rows.iter().any(|row| cell(column, row) != "-"));
+    table(&used.copied().collect::<Vec<_>>(), rows)
 }
 
 /// One object, with a line for each column.

@@ -3,6 +3,7 @@
 mod administration;
 mod configuration;
 mod connection;
+mod controls;
 mod decisions;
 mod memory;
 mod messages;

@@ -3,6 +3,7 @@
 mod compression;
 mod counterexamples;
 mod disks;
+mod limits;
 mod mistakes;
 mod repair;
 mod snapshots;

@@ -1,0 +1,114 @@
+//! Stores the pause and limits of a consumer group.
+
+use super::status::{GroupStatus, stored_controls};
+use crate::broker::delivery::Dispatcher;
+use crate::broker::operation::history::prefix;
+use crate::broker::protocol::RequestError;
+use crate::broker::protocol::step::Interrupt;
+use crate::broker::staging::Staging;
+use crate::broker::staging::task::Task;
+use crate::broker::state::State;
+use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::format::attribute::Owner;
+use crate::format::attribute::controls::{GroupControls, Limits, Pause, RateUsed, SINCE_FORMAT};
+use crate::types::{QueueId, WallTime};
+
+/// Maximum length of a pause's reason and subject.
+pub(crate) const TEXT_BYTES: usize = 256;
+
+/// The size of a change's records, without the group's name.
+const RECORD_BYTES: u64 = DELTA_BYTES + 2 * TEXT_BYTES as u64;
+
+/// A queue has controls for at most this many more names than it has groups.
+const UNREGISTERED_MAX: usize = 1000;
+
+pub(crate) enum Change {
+    Pause { until: Option<WallTime>, reason: String },
+    Resume,
+    Limits(Limits),
+}
+
+/// Changes the controls of a group, which need not be registered. It works on a full disk.
+pub(crate) struct ChangeControls {
+    pub(crate) queue: String,
+    pub(crate) group: String,
+    pub(crate) change: Change,
+}
+
+impl Task for ChangeControls {
+    /// `None` if there is no such queue.
+    type Output = Option<GroupStatus>;
+    type Uses<'a> = &'a mut Dispatcher;
+
+    fn step(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        dispatcher: Self::Uses<'_>,
+    ) -> Result<Self::Output, Interrupt> {
+        let Some(queue) = cx.state.queue_named(&self.queue) else { return Ok(None) };
+        let (key, group) =
+            (GroupControls::key(queue.id, &self.group), queue.groups.get(&*self.group).copied());
+        let mut controls = stored_controls(cx, queue.id, &self.group);
+        controls.group = self.group.as_str().into();
+        match &self.change {
+            Change::Pause { until, reason } => {
+                let by = prefix(cx.subject().unwrap_or_default(), TEXT_BYTES).into();
+                controls.pause = Some(Pause { until: *until, by, reason: reason.into() });
+            }
+            Change::Resume => controls.pause = None,
+            Change::Limits(limits) => controls.limits = *limits,
+        }
+        let (stored, bytes) =
+            (cx.state.attributes.get::<GroupControls>(key), RECORD_BYTES + self.group.len() as u64);
+        let has_rate = controls.limits.millirate.is_some();
+        cx.room(bytes)?;
+        if controls.is_empty() {
+            cx.remove_attribute::<GroupControls>(key);
+        } else if stored != Some(&controls) {
+            cx.require_format(SINCE_FORMAT, "pausing or limiting a consumer group")?;
+            if stored.is_none() && group.is_none() {
+                if cx.state.attributes.of::<GroupControls>(key.owner).count()
+                    >= queue.groups.len() + UNREGISTERED_MAX
+                {
+                    return Err(RequestError::LimitReached(format!(
+                        "the queue has pauses or limits for {UNREGISTERED_MAX} groups that do not read it; find them \
+                         with `combctl groups controls`, and resume them or remove their limits"
+                    ))
+                    .into());
+                }
+                cx.admit_memory(bytes)?;
+            }
+            cx.set_attribute(key, controls);
+        }
+        if let Some(group) = group {
+            if !has_rate {
+                cx.remove_attribute::<RateUsed>(Owner::Group(group));
+            }
+            dispatcher.controls.activity(cx, group).load(cx, group);
+            dispatcher.controls.schedule(group, Some(cx.now));
+        }
+        Ok(cx.state.queue_named(&self.queue).map(|queue| dispatcher.group_status(cx, queue, &self.group)))
+    }
+}
+
+/// The size of the records of `rename_controls`.
+pub(in crate::broker::delivery) fn rename_bytes(state: &State, queue: QueueId, from: &str, to: &str) -> u64 {
+    state
+        .attributes
+        .get::<GroupControls>(GroupControls::key(queue, from))
+        .map_or(0, |_| RECORD_BYTES + to.len() as u64)
+}
+
+/// Moves the controls of a renamed group to its new name.
+pub(in crate::broker::delivery) fn rename_controls(
+    cx: &mut Staging<'_, impl Journal>,
+    queue: QueueId,
+    from: &str,
+    to: &str,
+) {
+    let old = GroupControls::key(queue, from);
+    if let Some(controls) = cx.state.attributes.get::<GroupControls>(old).cloned() {
+        cx.remove_attribute::<GroupControls>(old);
+        cx.set_attribute(GroupControls::key(queue, to), GroupControls { group: to.into(), ..controls });
+    }
+}

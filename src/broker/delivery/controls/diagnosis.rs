@@ -1,0 +1,239 @@
+//! Explains why a consumer group is, or is not, making progress in a partition.
+
+use std::sync::Arc;
+
+use super::status::{ROWS_PER_STEP, stored_controls};
+use super::throttle::Hold;
+use crate::broker::delivery::Dispatcher;
+use crate::broker::delivery::ready::{Visibility, evaluate};
+use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::staging::Staging;
+use crate::broker::staging::task::Task;
+use crate::broker::state::cursors::live_lease;
+use crate::broker::state::journal::Journal;
+use crate::broker::state::policies::attempts;
+use crate::broker::state::{Group, Partition, Queue, State};
+use crate::format::attribute::Owner;
+use crate::format::attribute::controls::FailureHistory;
+use crate::format::attribute::excuse::Gate;
+use crate::format::delta::CursorState;
+use crate::index::Lookup;
+use crate::types::{LeaseId, Offset, OperationId, PartitionId, WallTime};
+
+/// A message that has failed or expired this often is stuck.
+const STUCK_DELIVERIES: u32 = 5;
+
+/// So is one that first failed this long ago, or whose retry is this far away.
+const STUCK_SECONDS: u64 = 300;
+
+/// A group has no worker if nothing waits and it has not popped for this long.
+const ABSENT_SECONDS: u64 = 60;
+
+/// A group counts as rate-limited for this long after a claim was denied.
+const LIMITED_SECONDS: u64 = 2;
+
+/// What a partition is waiting for. `docs/CONTROLS.md` describes each.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, schemars::JsonSchema)]
+#[serde(rename_all = "snake_case")]
+#[schemars(rename = "DeliveryReason", description = "What a consumer group is waiting for in a partition.")]
+pub(crate) enum Reason {
+    #[default]
+    CaughtUp,
+    Leased,
+    LeasesExpiring,
+    Backoff,
+    Retrying,
+    Delayed,
+    Paused,
+    RateLimited,
+    ConcurrencyLimited,
+    AwaitingDecision,
+    DeadLettering,
+    NoWorker,
+    Ready,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Diagnosis {
+    pub(crate) reason: Reason,
+    pub(crate) head: Option<Offset>,
+    pub(crate) attempts: u32,
+    /// Its times are 0 if nothing was recorded.
+    pub(crate) history: FailureHistory,
+    pub(crate) next_retry: Option<WallTime>,
+    pub(crate) lease: Option<(LeaseId, WallTime)>,
+    pub(crate) operation: Option<OperationId>,
+    pub(crate) is_stuck: bool,
+}
+
+fn history_of<'a>(
+    state: &'a State,
+    partition: &Partition,
+    group: &Group,
+    next: Offset,
+) -> Option<&'a FailureHistory> {
+    let history = state.attributes.get::<FailureHistory>(Owner::Cursor(partition.id, group.id));
+    history.filter(|history| history.offset >= next)
+}
+
+/// The first unconsumed message. For a conflating group it is the one that was delivered last, or else the newest.
+pub(super) fn head_of(
+    state: &State,
+    partition: &Partition,
+    group: &Group,
+    cursor: &CursorState,
+) -> Option<Offset> {
+    if cursor.next >= partition.next || !group.conflating {
+        return Some(cursor.next).filter(|next| *next < partition.next);
+    }
+    let leased = cursor.lease.map(|lease| lease.end).filter(|end| *end >= cursor.next);
+    let delivered =
+        leased.max(history_of(state, partition, group, cursor.next).map(|history| history.offset));
+    Some(
+        delivered.unwrap_or_else(|| {
+            state.newest_unmarked(partition.id, cursor.next, Offset(partition.next.0 - 1))
+        }),
+    )
+}
+
+pub(super) fn is_stuck(
+    cx: &Staging<'_, impl Journal>,
+    partition: &Partition,
+    group: &Group,
+    history: &FailureHistory,
+) -> bool {
+    let cursor = cx.state.cursors.get(&(partition.id, group.id)).unwrap_or_default();
+    let retry = cx.state.withheld_until(partition.id, group, &cursor, cx.now);
+    let deliveries = history.failures.saturating_add(history.expired_leases);
+    // A first retry that is still running may just be a long job.
+    let is_recovering = deliveries == 1 && live_lease(&cursor, cx.now).is_some();
+    let is_old = cx.view().age_us(history.first) > STUCK_SECONDS * 1_000_000 && !is_recovering;
+    deliveries > 0
+        && history.offset >= partition.start
+        && partition.lane_of().is_none()
+        && (deliveries >= STUCK_DELIVERIES || is_old || retry > Some(cx.now.plus_seconds(STUCK_SECONDS)))
+        && stored_controls(cx, group.queue, &group.name).pause.is_none()
+}
+
+impl Dispatcher {
+    fn diagnose(
+        &mut self,
+        cx: &Staging<'_, impl Journal>,
+        id: PartitionId,
+        name: &str,
+    ) -> Result<Diagnosis, Lookup> {
+        let state = &*cx.state;
+        let known = state.partitions.get(&id).filter(|partition| cx.sees_queue(partition.queue));
+        let Some((partition, queue)) = known.and_then(|known| Some((known, state.queues.get(&known.queue)?)))
+        else {
+            return Ok(Diagnosis::default());
+        };
+        let is_paused = stored_controls(cx, queue.id, name).pause.is_some();
+        let Some(group) = queue.groups.get(name).and_then(|group| state.groups.get(group)) else {
+            let reason = if is_paused { Reason::Paused } else { Reason::NoWorker };
+            return Ok(Diagnosis { reason, ..Diagnosis::default() });
+        };
+        let cursor = state.cursor_or_seed(partition, group)?;
+        let (lease, head) = (live_lease(&cursor, cx.now), head_of(state, partition, group, &cursor));
+        let recorded = history_of(state, partition, group, cursor.next);
+        let mut history = match recorded {
+            Some(known) => FailureHistory { last: cx.view().corrected(known.last), ..known.clone() },
+            None => {
+                let ended = attempts(&cursor).saturating_sub(cursor.lease.is_some().into());
+                FailureHistory {
+                    offset: cursor.next,
+                    failures: cursor.retries_used.min(ended),
+                    ..FailureHistory::default()
+                }
+            }
+        };
+        // An expiry is recorded with the next delivery.
+        if cursor.lease.is_some_and(|ended| lease.is_none() && cursor.next <= ended.end)
+            && state.gate(group.id) != Gate::Present
+        {
+            (history.last_expired, history.expired_leases) = (true, history.expired_leases.saturating_add(1));
+        }
+        let parked = state.unresolved(id, group.id, cursor.next).next().map(|message| message.operation);
+        let (reason, next_retry) = match evaluate(state, cx.now, id, group.id) {
+            Visibility::Unknown(lookup) => return Err(lookup),
+            _ if lease.is_some() && history.last_expired => (Reason::LeasesExpiring, None),
+            _ if lease.is_some() => (Reason::Leased, None),
+            Visibility::Never if head.is_none() && parked.is_none() => (Reason::CaughtUp, None),
+            Visibility::Never => (Reason::AwaitingDecision, None),
+            _ if state.exhausted_message(id, group, &cursor).is_some() => (Reason::DeadLettering, None),
+            Visibility::At(time) if is_paused => (Reason::Paused, Some(time)),
+            Visibility::At(time) => match state.withheld_until(id, group, &cursor, cx.now) {
+                Some(_) => (Reason::Backoff, Some(time)),
+                None => (Reason::Delayed, Some(time)),
+            },
+            Visibility::Now if is_paused => (Reason::Paused, None),
+            Visibility::Now if history.last_expired => (Reason::LeasesExpiring, None),
+            Visibility::Now if history.failures > 0 => (Reason::Retrying, None),
+            Visibility::Now => (self.why_unclaimed(cx, queue, group), None),
+        };
+        // The cursor restarts its count after a partial ack.
+        let counted =
+            history.failures.saturating_add(history.expired_leases).saturating_add(lease.is_some().into());
+        Ok(Diagnosis {
+            reason,
+            head,
+            attempts: head.map_or(0, |_| attempts(&cursor).max(counted)),
+            history,
+            next_retry: next_retry.map(|time| cx.wall_of(time)),
+            lease: lease.map(|lease| (lease.id, cx.wall_of(lease.expires))),
+            operation: state.ledger.at(group.id, id, cursor.next).map(|operation| operation.id).or(parked),
+            is_stuck: recorded.is_some_and(|history| is_stuck(cx, partition, group, history)),
+        })
+    }
+
+    fn why_unclaimed(&mut self, cx: &Staging<'_, impl Journal>, queue: &Queue, group: &Group) -> Reason {
+        let is_closed = self.controls.check_of.contains_key(&group.id);
+        let has_workers = self.parked.others(queue, &group.name) > 0
+            || self.last_open_pop(group.id).is_some_and(|time| {
+                // Workers that hold a lease may be too busy to pop.
+                let busy = if group.holders > 0 { queue.options.lease_seconds.into() } else { 0 };
+                cx.now < time.plus_seconds(ABSENT_SECONDS.max(busy))
+            });
+        let is_full = self.controls.free_leases(cx, group.id) == 0;
+        match self.controls.groups.get(&group.id).and_then(|activity| activity.last_hold) {
+            _ if is_full => Reason::ConcurrencyLimited,
+            Some((Hold::Rate, time)) if is_closed || cx.now < time.plus_seconds(LIMITED_SECONDS) => {
+                Reason::RateLimited
+            }
+            _ if has_workers => Reason::Ready,
+            _ => Reason::NoWorker,
+        }
+    }
+}
+
+pub(crate) struct Diagnose {
+    /// Partitions with the name of a group.
+    cursors: Vec<(PartitionId, Arc<str>)>,
+    results: Vec<Diagnosis>,
+}
+
+impl Diagnose {
+    pub(crate) fn new(cursors: Vec<(PartitionId, Arc<str>)>) -> Diagnose {
+        Diagnose { results: Vec::with_capacity(cursors.len()), cursors }
+    }
+}
+
+impl Task for Diagnose {
+    type Output = Vec<Diagnosis>;
+    type Uses<'a> = &'a mut Dispatcher;
+    const READ_ONLY: bool = true;
+
+    fn step(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        dispatcher: Self::Uses<'_>,
+    ) -> Result<Self::Output, Interrupt> {
+        for _ in 0..ROWS_PER_STEP {
+            let Some((partition, group)) = self.cursors.get(self.results.len()) else {
+                return Ok(std::mem::take(&mut self.results));
+            };
+            self.results.push(dispatcher.diagnose(cx, *partition, group)?);
+        }
+        Err(Block::Yield.into())
+    }
+}

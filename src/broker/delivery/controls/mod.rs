@@ -1,0 +1,200 @@
+//! The operator's view of delivery, and its controls: pauses, limits and actions on one partition (ADR 72).
+//!
+//! Invariants:
+//! - Every claim asks `Dispatcher::allowance` first, whichever kind of pop makes it.
+//! - If that denies a claim, the group's ready list is closed: it appears empty, and is still kept up to date.
+//! - A closed list has exactly one time at which it is checked again.
+
+pub(crate) mod change;
+pub(crate) mod diagnosis;
+pub(crate) mod partition;
+mod rate;
+pub(crate) mod status;
+mod throttle;
+mod waiters;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use hashbrown::HashMap;
+
+use self::throttle::{Hold, Throttle};
+use super::Dispatcher;
+use super::pop::Groups;
+use super::ready::deferred::SLICE;
+use crate::broker::protocol::pop::{Pop, PopTarget};
+use crate::broker::staging::Staging;
+use crate::broker::state::State;
+use crate::broker::state::cursors::CursorKey;
+use crate::broker::state::journal::Journal;
+use crate::broker::state::slack::Slack;
+use crate::format::attribute::controls::GroupControls;
+use crate::types::{GroupId, LogTime};
+
+/// What is known about a group that has popped since this node started or became the leader.
+#[derive(Debug, Default)]
+struct Activity {
+    last_pop: Option<LogTime>,
+    /// The last pop that named no partition.
+    last_open_pop: Option<LogTime>,
+    /// The last claim that was denied.
+    last_hold: Option<(Hold, LogTime)>,
+    throttle: Option<Box<Throttle>>,
+}
+
+impl Activity {
+    /// Reads the group's stored controls.
+    fn load(&mut self, cx: &Staging<'_, impl Journal>, group: GroupId) {
+        let stored = cx.state.groups.get(&group).and_then(|group| {
+            Some((
+                group,
+                cx.state.attributes.get::<GroupControls>(GroupControls::key(group.queue, &group.name))?,
+            ))
+        });
+        self.last_hold = None;
+        match stored {
+            Some((group, controls)) => self.throttle.get_or_insert_default().configure(cx, group, controls),
+            None => self.throttle = None,
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Controls {
+    groups: HashMap<GroupId, Activity>,
+    /// When each closed list is checked again, by group and by time.
+    check_of: BTreeMap<GroupId, LogTime>,
+    checks: BTreeSet<(LogTime, GroupId)>,
+    /// Groups whose list was reopened, and whose long polls have not been served yet.
+    reopened: BTreeSet<GroupId>,
+}
+
+impl Slack for Controls {
+    fn give_back(&mut self) -> bool {
+        self.groups.give_back()
+    }
+}
+
+fn has_controls(state: &State) -> bool {
+    state.attributes.count::<GroupControls>() > 0
+}
+
+impl Controls {
+    fn activity(&mut self, cx: &Staging<'_, impl Journal>, group: GroupId) -> &mut Activity {
+        self.groups.entry(group).or_insert_with(|| {
+            let mut activity = Activity::default();
+            activity.load(cx, group);
+            activity
+        })
+    }
+
+    fn throttle(&mut self, cx: &Staging<'_, impl Journal>, group: GroupId) -> Option<&mut Throttle> {
+        if has_controls(cx.state) { self.activity(cx, group).throttle.as_deref_mut() } else { None }
+    }
+
+    fn schedule(&mut self, group: GroupId, check: Option<LogTime>) {
+        if let Some(old) = self.check_of.remove(&group) {
+            self.checks.remove(&(old, group));
+        }
+        if let Some(check) = check {
+            self.check_of.insert(group, check);
+            self.checks.insert((check, group));
+        }
+    }
+
+    pub(super) fn next_due(&self) -> Option<LogTime> {
+        self.checks.first().map(|(time, _)| *time)
+    }
+
+    pub(super) fn has_reopened(&self) -> bool {
+        !self.reopened.is_empty()
+    }
+
+    pub(super) fn forget(&mut self, group: GroupId) {
+        self.schedule(group, None);
+        self.groups.remove(&group);
+    }
+
+    pub(super) fn note_pop(&mut self, cx: &Staging<'_, impl Journal>, pop: &Pop, groups: &Groups) {
+        for (_, group) in groups {
+            let activity = self.activity(cx, *group);
+            activity.last_pop = Some(cx.now);
+            if !matches!(pop.target, PopTarget::Partition { .. }) {
+                activity.last_open_pop = Some(cx.now);
+            }
+        }
+    }
+
+    /// Follows the start, extension or end of a lease.
+    pub(super) fn cursor_changed(&mut self, cx: &Staging<'_, impl Journal>, (partition, group): CursorKey) {
+        if has_controls(cx.state)
+            && let Some(Activity { throttle: Some(throttle), last_hold, .. }) = self.groups.get_mut(&group)
+        {
+            throttle.follow(cx.state, partition, group);
+            if matches!(last_hold, Some((Hold::Concurrency, _))) && self.check_of.contains_key(&group) {
+                self.schedule(group, Some(cx.now));
+            }
+        }
+    }
+
+    /// Counts a claim that was just staged. It stages at most one small record.
+    pub(super) fn spend(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        (partition, group): CursorKey,
+        messages: u32,
+    ) {
+        if let Some(throttle) = self.throttle(cx, group) {
+            throttle.follow(cx.state, partition, group);
+            throttle.spend(cx, group, messages);
+        }
+    }
+
+    /// How many more partitions the group may lease.
+    pub(super) fn free_leases(&mut self, cx: &Staging<'_, impl Journal>, group: GroupId) -> usize {
+        self.throttle(cx, group).map_or(usize::MAX, |throttle| throttle.free_leases(cx.now))
+    }
+}
+
+impl Dispatcher {
+    /// The maximum number of messages in the group's next claim. `None` denies the claim and closes the ready list.
+    pub(super) fn allowance(&mut self, cx: &Staging<'_, impl Journal>, group: GroupId) -> Option<u32> {
+        match self.controls.throttle(cx, group).map_or(Ok(u32::MAX), |throttle| throttle.allow(cx)) {
+            Ok(messages) => Some(messages),
+            Err((hold, check)) => {
+                self.controls.activity(cx, group).last_hold = Some((hold, cx.now));
+                self.controls.schedule(group, Some(check));
+                self.ready.set_closed(group, true);
+                None
+            }
+        }
+    }
+
+    /// Calls `stage` if the controls allow a lease without messages. The error says when to ask again.
+    pub(in crate::broker) fn lease_if_allowed<J: Journal>(
+        &mut self,
+        cx: &mut Staging<'_, J>,
+        key: CursorKey,
+        stage: impl FnOnce(&mut Staging<'_, J>),
+    ) -> Result<(), LogTime> {
+        if let Some(throttle) = self.controls.throttle(cx, key.1) {
+            throttle.allow_lease(cx).map_err(|(_, retry)| retry)?;
+        }
+        stage(cx);
+        self.controls.cursor_changed(cx, key);
+        Ok(())
+    }
+
+    /// Reopens the lists whose controls allow a claim again.
+    pub(super) fn reopen_lists(&mut self, cx: &Staging<'_, impl Journal>) {
+        for _ in 0..SLICE {
+            let Some(&(_, group)) = self.controls.checks.first().filter(|(time, _)| *time <= cx.now) else {
+                return;
+            };
+            self.controls.schedule(group, None);
+            if self.allowance(cx, group).is_some() {
+                self.ready.set_closed(group, false);
+                self.controls.reopened.insert(group);
+            }
+        }
+    }
+}

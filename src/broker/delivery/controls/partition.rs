@@ -1,0 +1,146 @@
+//! An operator's actions on one partition of a consumer group: retry now, release the lease, dead-letter the first message.
+
+use super::diagnosis::head_of;
+use crate::broker::delivery::audience::skip_foreign;
+use crate::broker::delivery::poison::remove_head;
+use crate::broker::evidence::follow::note_unannounced_runs;
+use crate::broker::protocol::step::Interrupt;
+use crate::broker::rules::retry::stage_excuse;
+use crate::broker::staging::Staging;
+use crate::broker::staging::task::Task;
+use crate::broker::state::cursors::{CursorKey, live_lease};
+use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::policies::cursor_owner;
+use crate::format::attribute::controls::FailureHistory;
+use crate::format::attribute::policy::Retries;
+use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, Lease};
+use crate::types::{DeadLetterId, LeaseId, Offset, OperationId, PartitionId};
+
+/// The lease and the offset are those that the operator saw. If given, they must still be current.
+pub(crate) enum Action {
+    /// Only resolves the names.
+    Find,
+    Retry,
+    Release {
+        lease: Option<LeaseId>,
+    },
+    DeadLetter {
+        offset: Option<Offset>,
+        reason: Option<String>,
+        force: bool,
+    },
+}
+
+pub(crate) struct ControlPartition {
+    pub(crate) queue: String,
+    pub(crate) group: String,
+    pub(crate) partition: String,
+    pub(crate) action: Action,
+}
+
+pub(crate) struct Outcome {
+    pub(crate) partition: PartitionId,
+    pub(crate) changed: bool,
+    /// The message that was first.
+    pub(crate) offset: Option<Offset>,
+    pub(crate) dead_letter: Option<DeadLetterId>,
+}
+
+pub(crate) enum Rejection {
+    NoQueue,
+    NoGroup,
+    NoPartition,
+    Empty,
+    Changed,
+    Leased,
+    /// Only a decision about the message's operation can move it. It has none before its first delivery.
+    Contract(Option<OperationId>),
+    /// Why the dead letter cannot be stored.
+    Unstorable(String),
+}
+
+impl Task for ControlPartition {
+    type Output = Result<Outcome, Rejection>;
+    type Uses<'a> = ();
+
+    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
+        let Some(queue) = cx.state.queue_named(&self.queue) else { return Ok(Err(Rejection::NoQueue)) };
+        let Some(&group) = queue.groups.get(&*self.group) else { return Ok(Err(Rejection::NoGroup)) };
+        let Some(partition) = queue.partitions.get(&cx.state.partitions, &self.partition) else {
+            return Ok(Err(Rejection::NoPartition));
+        };
+        let key = (partition, group);
+        skip_foreign(cx, key)?;
+        let state = &*cx.state;
+        let Some((partition, group)) = state.partitions.get(&partition).zip(state.groups.get(&group)) else {
+            return Ok(Err(Rejection::NoPartition));
+        };
+        let cursor = state.cursor_or_seed(partition, group)?;
+        let (head, live) = (head_of(state, partition, group, &cursor), live_lease(&cursor, cx.now));
+        let contract =
+            Rejection::Contract(state.ledger.at(group.id, partition.id, cursor.next).map(|known| known.id));
+        let done = |changed| Outcome { partition: key.0, changed, offset: head, dead_letter: None };
+        Ok(match &self.action {
+            Action::Find => Ok(done(false)),
+            Action::Retry if live.is_some() => Err(Rejection::Leased),
+            Action::Retry if state.ledger.holds_up(group.id, partition, cursor.next) => Err(contract),
+            Action::Retry => {
+                let is_withheld = state.withheld_until(partition.id, group, &cursor, cx.now).is_some();
+                Ok(done(is_withheld && end_backoff(cx, key)?))
+            }
+            Action::Release { lease } => match live {
+                None => Ok(done(false)),
+                Some(live) if lease.is_some_and(|seen| seen != live.id) => Err(Rejection::Changed),
+                Some(live) => Ok(release(cx, key, &cursor, &live).map(|()| done(true))?),
+            },
+            Action::DeadLetter { .. } if state.ledger.contract(group.id).is_some() => Err(contract),
+            Action::DeadLetter { offset, .. } if offset.is_some() && *offset != head => {
+                Err(Rejection::Changed)
+            }
+            Action::DeadLetter { force: false, .. } if live.is_some() => Err(Rejection::Leased),
+            Action::DeadLetter { reason, .. } => {
+                let Some(head) = head else { return Ok(Err(Rejection::Empty)) };
+                let mut text = "dead-lettered by an operator".to_owned();
+                text.extend(reason.iter().flat_map(|reason| [": ", reason]));
+                let history = state.attributes.get::<FailureHistory>(cursor_owner(key));
+                let history = history.filter(|history| history.offset == head && !history.error.is_empty());
+                text.extend(history.iter().flat_map(|history| ["; last error: ", &history.error]));
+                match remove_head(cx, key, &cursor, head, Some(&text))? {
+                    Ok(dead_letter) => Ok(Outcome { dead_letter, ..done(true) }),
+                    Err(cause) => Err(Rejection::Unstorable(cause)),
+                }
+            }
+        })
+    }
+}
+
+/// Returns whether there was a delay. The failure counts stay.
+fn end_backoff(cx: &mut Staging<'_, impl Journal>, key: CursorKey) -> Result<bool, Interrupt> {
+    let retries =
+        cx.state.attributes.get::<Retries>(cursor_owner(key)).filter(|retries| retries.delay_us > 0);
+    let Some(retries) = retries.cloned() else { return Ok(false) };
+    cx.room(DELTA_BYTES)?;
+    cx.set_attribute(cursor_owner(key), Retries { delay_us: 0, ..retries });
+    Ok(true)
+}
+
+/// Ends a lease in one partition without counting a failure. Its worker may be running, so under a contract its work
+/// is in doubt, as after an expiry.
+fn release(
+    cx: &mut Staging<'_, impl Journal>,
+    key: CursorKey,
+    cursor: &CursorState,
+    lease: &Lease,
+) -> Result<(), Interrupt> {
+    if cx.state.ledger.contract(key.1).is_some() {
+        note_unannounced_runs(cx, key, lease)?;
+    }
+    cx.room(2 * DELTA_BYTES)?;
+    let state = CursorState { lease: None, ..*cursor };
+    cx.stage(&Delta::Cursor(CursorDelta { partition: key.0, group: key.1, cause: Cause::Return, state }));
+    if cursor.next <= lease.end {
+        stage_excuse(cx, key, cursor, lease.id, false);
+    }
+    cx.count_redeliveries(key.1, cursor.next, lease.end);
+    Ok(())
+}

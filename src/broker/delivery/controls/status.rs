@@ -1,0 +1,167 @@
+//! Reports the controls and workers of consumer groups, and finds the groups that have stuck partitions.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
+
+use super::diagnosis::is_stuck;
+use crate::broker::delivery::Dispatcher;
+use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::staging::Staging;
+use crate::broker::staging::task::Task;
+use crate::broker::state::journal::Journal;
+use crate::broker::state::{Queue, State};
+use crate::format::attribute::controls::{FailureHistory, GroupControls};
+use crate::format::attribute::{Attribute, Key, Owner};
+use crate::types::{GroupId, LogTime, QueueId, WallTime};
+
+/// Groups or cursors per step.
+pub(super) const ROWS_PER_STEP: usize = 256;
+
+/// The names of a queue and of a group.
+pub(crate) type GroupName = (Arc<str>, Arc<str>);
+
+#[derive(Debug, Default)]
+pub(crate) struct GroupStatus {
+    pub(crate) is_registered: bool,
+    pub(crate) controls: GroupControls,
+    /// Long polls.
+    pub(crate) waiting: usize,
+    pub(crate) last_pop: Option<WallTime>,
+}
+
+/// The controls that are in effect now.
+pub(super) fn stored_controls(cx: &Staging<'_, impl Journal>, queue: QueueId, group: &str) -> GroupControls {
+    let stored = cx.state.attributes.get::<GroupControls>(GroupControls::key(queue, group));
+    stored.map(|controls| controls.clone().at(cx.wall_of(cx.now))).unwrap_or_default()
+}
+
+impl Dispatcher {
+    /// The last pop that could have taken any partition of the group.
+    pub(super) fn last_open_pop(&self, group: GroupId) -> Option<LogTime> {
+        let own = self.controls.groups.get(&group).and_then(|activity| activity.last_open_pop);
+        own.max(self.ready.views.last_pop(group))
+    }
+
+    pub(super) fn group_status(
+        &self,
+        cx: &Staging<'_, impl Journal>,
+        queue: &Queue,
+        name: &str,
+    ) -> GroupStatus {
+        let group = queue.groups.get(name).copied();
+        let last_pop = group.and_then(|group| self.controls.groups.get(&group)?.last_pop);
+        let last_pop = last_pop.max(group.and_then(|group| self.last_open_pop(group)));
+        let wall =
+            |time: LogTime| WallTime(cx.wall_of(cx.now).0.saturating_sub(cx.now.0.saturating_sub(time.0)));
+        let pinned: usize = self.parked.pinned(queue, name).map(|(_, turn)| turn.len()).sum();
+        GroupStatus {
+            is_registered: group.is_some(),
+            controls: stored_controls(cx, queue.id, name),
+            waiting: self.parked.others(queue, name) + pinned,
+            last_pop: last_pop.map(wall),
+        }
+    }
+}
+
+pub(crate) struct ReadStatuses {
+    groups: Vec<GroupName>,
+    statuses: Vec<Option<GroupStatus>>,
+}
+
+impl ReadStatuses {
+    pub(crate) fn new(groups: Vec<GroupName>) -> ReadStatuses {
+        ReadStatuses { statuses: Vec::with_capacity(groups.len()), groups }
+    }
+}
+
+impl Task for ReadStatuses {
+    /// `None` for a queue that does not exist.
+    type Output = Vec<Option<GroupStatus>>;
+    type Uses<'a> = &'a mut Dispatcher;
+    const READ_ONLY: bool = true;
+
+    fn step(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        dispatcher: Self::Uses<'_>,
+    ) -> Result<Self::Output, Interrupt> {
+        for (queue, group) in self.groups.iter().skip(self.statuses.len()).take(ROWS_PER_STEP) {
+            let queue = cx.state.queue_named(queue).filter(|queue| cx.sees(&queue.name));
+            self.statuses.push(queue.map(|queue| dispatcher.group_status(cx, queue, group)));
+        }
+        if self.statuses.len() < self.groups.len() {
+            return Err(Block::Yield.into());
+        }
+        Ok(std::mem::take(&mut self.statuses))
+    }
+}
+
+/// The stuck partitions of a group.
+#[derive(Default)]
+pub(crate) struct Stuck {
+    pub(crate) count: u64,
+    pub(crate) example: Option<String>,
+}
+
+/// Lists the groups with a pause, a limit or a stuck partition. It visits only cursors that have failures.
+#[derive(Default)]
+pub(crate) struct ListControlled {
+    queue: Option<String>,
+    last_controls: Option<Key>,
+    last_history: Option<Key>,
+    groups: BTreeMap<GroupName, Stuck>,
+}
+
+/// The next slice of a kind of attribute.
+fn slice_after<'a, A: Attribute>(state: &'a State, last: &mut Option<Key>) -> Vec<(Key, &'a A)> {
+    let keys = (last.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+    let slice: Vec<_> = state.attributes.range::<A>(keys).take(ROWS_PER_STEP).collect();
+    *last = slice.last().map(|(key, _)| *key).or(*last);
+    slice
+}
+
+impl ListControlled {
+    pub(crate) fn new(queue: Option<String>) -> ListControlled {
+        ListControlled { queue, ..ListControlled::default() }
+    }
+
+    fn add(&mut self, cx: &Staging<'_, impl Journal>, queue: QueueId, group: Arc<str>) -> Option<&mut Stuck> {
+        let name = &cx.state.queues.get(&queue)?.name;
+        let is_listed = cx.sees(name) && self.queue.as_deref().is_none_or(|only| *only == **name);
+        is_listed.then(|| self.groups.entry((Arc::clone(name), group)).or_default())
+    }
+}
+
+impl Task for ListControlled {
+    type Output = BTreeMap<GroupName, Stuck>;
+    type Uses<'a> = ();
+    const READ_ONLY: bool = true;
+
+    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
+        let controls = slice_after::<GroupControls>(cx.state, &mut self.last_controls);
+        for (key, controls) in &controls {
+            if let Owner::Queue(queue) = key.owner
+                && !stored_controls(cx, queue, &controls.group).is_empty()
+            {
+                self.add(cx, queue, controls.group.as_str().into());
+            }
+        }
+        let histories = slice_after::<FailureHistory>(cx.state, &mut self.last_history);
+        for (key, history) in &histories {
+            if let Owner::Cursor(partition, group) = key.owner
+                && let Some((partition, group)) =
+                    cx.state.partitions.get(&partition).zip(cx.state.groups.get(&group))
+                && is_stuck(cx, partition, group, history)
+                && let Some(stuck) = self.add(cx, group.queue, Arc::clone(&group.name))
+            {
+                stuck.count += 1;
+                stuck.example.get_or_insert_with(|| partition.name.to_string());
+            }
+        }
+        if controls.len().max(histories.len()) == ROWS_PER_STEP {
+            return Err(Block::Yield.into());
+        }
+        Ok(std::mem::take(&mut self.groups))
+    }
+}

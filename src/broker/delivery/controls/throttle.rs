@@ -1,0 +1,109 @@
+//! Decides whether the pause and limits of one consumer group allow a delivery.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::rate::RateLimit;
+use crate::broker::staging::Staging;
+use crate::broker::state::journal::Journal;
+use crate::broker::state::{Group, State};
+use crate::format::attribute::Owner;
+use crate::format::attribute::controls::{GroupControls, RateUsed};
+use crate::types::{GroupId, LogTime, PartitionId};
+
+/// A pause is checked this often, because the wall clock can step past its end.
+const PAUSE_CHECK_US: u64 = 10_000_000;
+
+/// The control that prevents a delivery.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Hold {
+    Pause,
+    Concurrency,
+    Rate,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Throttle {
+    controls: GroupControls,
+    rate: Option<RateLimit>,
+    /// The group's leases, only while it has a concurrency limit.
+    leases: BTreeMap<PartitionId, LogTime>,
+    lease_ends: BTreeSet<(LogTime, PartitionId)>,
+}
+
+impl Throttle {
+    pub(super) fn configure(
+        &mut self,
+        cx: &Staging<'_, impl Journal>,
+        group: &Group,
+        controls: &GroupControls,
+    ) {
+        let before = std::mem::replace(&mut self.controls, controls.clone()).limits;
+        match (controls.limits.millirate, &mut self.rate) {
+            (None, _) => self.rate = None,
+            (Some(rate), Some(limit)) => limit.set_rate(rate, cx.now),
+            (Some(rate), None) => {
+                let used = cx.state.attributes.get::<RateUsed>(Owner::Group(group.id));
+                self.rate = Some(RateLimit::new(rate, used.map(|used| used.0), cx.now));
+            }
+        }
+        if controls.limits.concurrency.is_none() {
+            (self.leases, self.lease_ends) = Default::default();
+        } else if before.concurrency.is_none() && group.holders > 0 {
+            for (partition, _) in cx.state.leases.values().flatten().filter(|key| key.1 == group.id) {
+                self.follow(cx.state, *partition, group.id);
+            }
+        }
+    }
+
+    /// Takes over the lease of a cursor that has changed.
+    pub(super) fn follow(&mut self, state: &State, partition: PartitionId, group: GroupId) {
+        if self.controls.limits.concurrency.is_none() {
+            return;
+        }
+        if let Some(end) = self.leases.remove(&partition) {
+            self.lease_ends.remove(&(end, partition));
+        }
+        if let Some(lease) = state.cursors.get(&(partition, group)).and_then(|cursor| cursor.lease) {
+            self.leases.insert(partition, lease.expires);
+            self.lease_ends.insert((lease.expires, partition));
+        }
+    }
+
+    /// How many more partitions may be leased.
+    pub(super) fn free_leases(&mut self, now: LogTime) -> usize {
+        while let Some(&(_, partition)) = self.lease_ends.first().filter(|(end, _)| *end < now) {
+            self.lease_ends.pop_first();
+            self.leases.remove(&partition);
+        }
+        let limit = self.controls.limits.concurrency;
+        limit.map_or(usize::MAX, |limit| (limit.get() as usize).saturating_sub(self.leases.len()))
+    }
+
+    /// Whether a partition may be leased. The error says when to ask again.
+    pub(super) fn allow_lease(&mut self, cx: &Staging<'_, impl Journal>) -> Result<(), (Hold, LogTime)> {
+        if let Some(pause) = &self.controls.pause {
+            let left_us = pause.until.map_or(u64::MAX, |until| until.0.saturating_sub(cx.wall_of(cx.now).0));
+            if left_us > 0 {
+                return Err((Hold::Pause, cx.now.plus_us(left_us.min(PAUSE_CHECK_US))));
+            }
+        }
+        match (self.free_leases(cx.now), self.lease_ends.first()) {
+            (0, Some((end, _))) => Err((Hold::Concurrency, end.plus_us(1))),
+            _ => Ok(()),
+        }
+    }
+
+    /// How many messages of one partition may be delivered.
+    pub(super) fn allow(&mut self, cx: &Staging<'_, impl Journal>) -> Result<u32, (Hold, LogTime)> {
+        self.allow_lease(cx)?;
+        let Some(rate) = &mut self.rate else { return Ok(u32::MAX) };
+        rate.available(cx.now).map_err(|retry| (Hold::Rate, retry))
+    }
+
+    /// Counts delivered messages. It stages at most one small record.
+    pub(super) fn spend(&mut self, cx: &mut Staging<'_, impl Journal>, group: GroupId, messages: u32) {
+        if let Some(until) = self.rate.as_mut().and_then(|rate| rate.spend(messages, cx.now)) {
+            cx.set_attribute(Owner::Group(group), RateUsed(until));
+        }
+    }
+}

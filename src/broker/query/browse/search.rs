@@ -1,0 +1,209 @@
+//! One stage of a search by transaction id or payload. It goes through queues, partitions and offsets in ascending order.
+//!
+//! The hash indexes are keyed by partition and id, so a search by id probes them once per partition. It reads only the
+//! partitions and index files that the filters name. A message that retention has removed is found in its dead letter.
+
+use std::collections::BTreeSet;
+
+use crate::broker::protocol::pop::Piece;
+use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::query::dead_letters::list::copy_of;
+use crate::broker::query::dead_letters::{LetterFilter, Walk, walk_letters};
+use crate::broker::query::reads::times::first_from;
+use crate::broker::query::survey::queues_with;
+use crate::broker::staging::Staging;
+use crate::broker::staging::task::Task;
+use crate::broker::state::journal::Journal;
+use crate::index::Lookup;
+use crate::index::id_query::IdQuery;
+use crate::types::{DeadLetterId, IdHash, Offset, PartitionId, QueueId, WallTime};
+
+use super::BrowseQuery;
+use super::message::newest_letter;
+
+/// Partitions and runs per step, and steps per stage.
+const UNITS_PER_STEP: usize = 512;
+const STEPS_MAX: u32 = 64;
+
+/// A stage ends when it has this many candidates, or bytes to read.
+const CANDIDATES_MAX: usize = 1024;
+const BYTES_MAX: u64 = 1 << 20;
+
+/// Where a search continues.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Position {
+    pub(crate) queue: QueueId,
+    pub(crate) partition: PartitionId,
+    pub(crate) offset: Offset,
+}
+
+#[derive(Default)]
+pub(crate) struct Stage {
+    /// Messages with the id. Without an id, the messages to read and the position of their first.
+    pub(crate) candidates: Vec<(Position, Option<Piece>)>,
+    /// Partitions that were probed for the id.
+    pub(crate) probed: u64,
+    /// `None` at the end.
+    pub(crate) next: Option<Position>,
+}
+
+pub(crate) struct SearchStage {
+    query: BrowseQuery,
+    hash: Option<IdHash>,
+    at: Position,
+    /// The queues that remain, the next one last.
+    queues: Option<Vec<QueueId>>,
+    letters: Walk,
+    /// The first dead letters with the id, from the starting position on.
+    dead: BTreeSet<(QueueId, PartitionId, Offset)>,
+    steps: u32,
+    bytes: u64,
+    stage: Stage,
+}
+
+impl SearchStage {
+    /// Of the query, only the names and times apply, and the times only without an id.
+    pub(crate) fn new(query: BrowseQuery, hash: Option<IdHash>, at: Position) -> SearchStage {
+        let (queue, partition) = (query.queue.clone(), query.partition.clone());
+        let letters =
+            Walk::new(LetterFilter { transaction: hash, queue, partition, ..LetterFilter::default() });
+        let (dead, stage) = Default::default();
+        SearchStage { query, hash, at, queues: None, letters, dead, steps: 0, bytes: 0, stage }
+    }
+
+    fn find_letters(&mut self, cx: &Staging<'_, impl Journal>) -> Result<(), Block> {
+        let first = (self.at.queue, self.at.partition, self.at.offset);
+        for letter in
+            walk_letters(cx, &mut self.letters)?.iter().filter_map(|key| cx.state.dead_letters.get(key))
+        {
+            let place = cx
+                .state
+                .group_of_letters(letter.group)
+                .map(|group| (group.queue, letter.partition, letter.offset));
+            let is_searched = |queue| self.queues.iter().flatten().any(|known| *known == queue);
+            self.dead.extend(place.filter(|place| *place >= first && is_searched(place.0)));
+            if self.dead.len() > CANDIDATES_MAX {
+                self.dead.pop_last();
+            }
+        }
+        Ok(())
+    }
+
+    /// The first partition of a queue at or after the position.
+    fn next_partition(&self, cx: &Staging<'_, impl Journal>) -> Option<PartitionId> {
+        let (names, from) = (&cx.state.queues.get(&self.at.queue)?.partitions, self.at.partition);
+        match &self.query.partition {
+            Some(name) => names.get(&cx.state.partitions, name).filter(|id| *id >= from),
+            None => names.behind(PartitionId(from.0.saturating_sub(1))).next(),
+        }
+    }
+
+    /// The next message with the id in the current partition.
+    fn probe(&self, cx: &Staging<'_, impl Journal>, hash: IdHash) -> Result<Option<Offset>, Block> {
+        let Position { queue, partition: id, offset } = self.at;
+        let dead =
+            self.dead.range((queue, id, offset)..=(queue, id, Offset(u64::MAX))).next().map(|place| place.2);
+        let find = |from, asked: &mut Vec<Lookup>| {
+            let query =
+                IdQuery { offsets: from..Offset(u64::MAX), newest_first: false, ..IdQuery::newest(id, hash) };
+            cx.query_ids(&query, |_| false, asked).first().map(|hit| hit.offset)
+        };
+        let mut asked = Vec::new();
+        if find(offset, &mut asked).is_none() && asked.is_empty() {
+            return Ok(dead);
+        }
+        let Some(partition) = cx.state.partitions.get(&id) else { return Ok(None) };
+        let segments: BTreeSet<_> = partition.spans.from(offset).map(|span| span.segment()).collect();
+        asked.retain(|lookup| segments.contains(&lookup.segment()));
+        if !asked.is_empty() {
+            return Err(Block::Index(asked));
+        }
+        Ok(find(offset.max(partition.start), &mut asked).into_iter().chain(dead).min())
+    }
+
+    /// The next messages to read in the current partition, and their first offset.
+    fn next_piece(&mut self, cx: &Staging<'_, impl Journal>) -> Result<Option<(Offset, Piece)>, Lookup> {
+        let (state, id) = (&*cx.state, self.at.partition);
+        let Some(partition) = state.partitions.get(&id) else { return Ok(None) };
+        let removed = state.letters_at.range((id, self.at.offset, DeadLetterId(0))..).next();
+        if let Some(&(_, offset, _)) = removed.filter(|letter| letter.0 == id && letter.1 < partition.start)
+            && let Some(letter) = newest_letter(state, id, offset)
+            && let Some(copy) = copy_of(cx, letter)?
+        {
+            self.bytes += u64::from(copy.run.bytes);
+            return Ok(Some((offset, copy)));
+        }
+        let mut first = self.at.offset.max(partition.start);
+        if let Some(from) = self.query.from {
+            first = first_from(state, partition, from, &mut self.at.offset)?.max(first);
+        }
+        if first >= partition.next {
+            return Ok(None);
+        }
+        let run = state.runs(partition, first).next().transpose()?;
+        Ok(run.filter(|run| run.created <= self.query.to.unwrap_or(WallTime(u64::MAX))).map(|run| {
+            let first = first.max(run.base);
+            self.bytes += run.read_bytes();
+            (first, cx.piece(id, &run, first, Offset(run.end().0 - 1)))
+        }))
+    }
+
+    /// Takes the next candidate of the current partition, or moves past that partition.
+    fn advance(&mut self, cx: &Staging<'_, impl Journal>) -> Result<(), Interrupt> {
+        let found = match self.hash {
+            Some(hash) => self.probe(cx, hash)?.map(|offset| (offset, None)),
+            None => self.next_piece(cx)?.map(|(offset, piece)| (offset, Some(piece))),
+        };
+        let Some((offset, piece)) = found else {
+            self.stage.probed += u64::from(self.hash.is_some());
+            (self.at.partition, self.at.offset) = (PartitionId(self.at.partition.0 + 1), Offset(0));
+            return Ok(());
+        };
+        self.at.offset =
+            Offset(offset.0 + piece.as_ref().map_or(0, |piece| piece.last.0 - piece.first.0) + 1);
+        self.stage.candidates.push((Position { offset, ..self.at }, piece));
+        Ok(())
+    }
+}
+
+impl Task for SearchStage {
+    type Output = Stage;
+    type Uses<'a> = ();
+    const READ_ONLY: bool = true;
+
+    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Stage, Interrupt> {
+        self.queues.get_or_insert_with(|| {
+            let BrowseQuery { queue, namespace, task, .. } = &self.query;
+            let queues = queues_with(cx, queue.as_deref(), namespace.as_deref(), task.as_deref());
+            queues.into_iter().rev().filter(|queue| *queue >= self.at.queue).collect()
+        });
+        if self.hash.is_some() && !self.letters.is_over() {
+            self.find_letters(cx)?;
+            return Err(Block::Yield.into());
+        }
+        self.steps += 1;
+        for _ in 0..UNITS_PER_STEP {
+            let Some(&queue) = self.queues.iter().flatten().next_back() else {
+                return Ok(std::mem::take(&mut self.stage));
+            };
+            if queue != self.at.queue {
+                self.at = Position { queue, ..Position::default() };
+            }
+            let Some(partition) = self.next_partition(cx) else {
+                self.queues.as_mut().map(Vec::pop);
+                continue;
+            };
+            if partition != self.at.partition {
+                (self.at.partition, self.at.offset) = (partition, Offset(0));
+            }
+            self.advance(cx)?;
+            if self.steps > STEPS_MAX
+                || self.bytes >= BYTES_MAX
+                || self.stage.candidates.len() >= CANDIDATES_MAX
+            {
+                return Ok(Stage { next: Some(self.at), ..std::mem::take(&mut self.stage) });
+            }
+        }
+        Err(Block::Yield.into())
+    }
+}

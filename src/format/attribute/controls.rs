@@ -1,0 +1,181 @@
+//! Attributes for the operator's controls of a consumer group, and for the failures of a partition's first message.
+
+use std::num::NonZeroU32;
+
+use smol_str::SmolStr;
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::{Attribute, Key, Owner};
+use crate::format::DecodeError;
+use crate::format::wire::{Reader, put_varint, put_varint_text};
+use crate::types::{LogTime, Offset, QueueId, WallTime};
+
+/// The format version that introduced everything in this file.
+pub(crate) const SINCE_FORMAT: u16 = 4;
+
+/// Limits across all workers of a group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Limits {
+    /// Messages per 1,000 seconds.
+    pub(crate) millirate: Option<NonZeroU32>,
+    /// Partitions leased at once.
+    pub(crate) concurrency: Option<NonZeroU32>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Pause {
+    pub(crate) until: Option<WallTime>,
+    /// The authenticated subject; it can be empty, like the reason.
+    pub(crate) by: SmolStr,
+    pub(crate) reason: SmolStr,
+}
+
+/// The pause and limits of a group. They are stored by name, so they can precede its first pop and survive its reset.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct GroupControls {
+    pub(crate) group: SmolStr,
+    pub(crate) limits: Limits,
+    pub(crate) pause: Option<Pause>,
+}
+
+impl GroupControls {
+    pub(crate) fn key(queue: QueueId, group: &str) -> Key {
+        Key::new(Owner::Queue(queue), xxh3_128(group.as_bytes()))
+    }
+
+    /// Drops a pause that has ended.
+    pub(crate) fn at(mut self, now: WallTime) -> GroupControls {
+        self.pause.take_if(|pause| pause.until.is_some_and(|until| until <= now));
+        self
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.pause.is_none() && self.limits == Limits::default()
+    }
+}
+
+impl Attribute for GroupControls {
+    const KIND: u8 = 114;
+    const NAME: &'static str = "groupControls";
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        put_varint_text(out, &self.group);
+        for limit in [self.limits.millirate, self.limits.concurrency] {
+            put_varint(out, limit.map_or(0, NonZeroU32::get).into());
+        }
+        out.push(self.pause.is_some().into());
+        if let Some(pause) = &self.pause {
+            put_varint(out, pause.until.map_or(0, |until| until.0));
+            put_varint_text(out, &pause.by);
+            put_varint_text(out, &pause.reason);
+        }
+    }
+
+    fn decode(bytes: &[u8]) -> Result<GroupControls, DecodeError> {
+        let mut reader = Reader::new(Self::NAME, bytes);
+        let group = reader.varint_text("group")?.into();
+        let limits = Limits {
+            millirate: NonZeroU32::new(reader.varint32("rate")?),
+            concurrency: NonZeroU32::new(reader.varint32("concurrency")?),
+        };
+        let pause = match reader.u8()? {
+            0 => None,
+            1 => Some(Pause {
+                until: Some(WallTime(reader.varint()?)).filter(|until| until.0 > 0),
+                by: reader.varint_text("subject")?.into(),
+                reason: reader.varint_text("reason")?.into(),
+            }),
+            other => return Err(reader.field("pause", other.into())),
+        };
+        reader.end().map(|()| GroupControls { group, limits, pause })
+    }
+}
+
+/// The log time up to which a group may have used its rate. The next process or leader delivers only after it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct RateUsed(pub(crate) LogTime);
+
+impl Attribute for RateUsed {
+    const KIND: u8 = 115;
+    const NAME: &'static str = "rateUsed";
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.0.0);
+    }
+
+    fn decode(bytes: &[u8]) -> Result<RateUsed, DecodeError> {
+        let mut reader = Reader::new(Self::NAME, bytes);
+        let until = LogTime(reader.varint()?);
+        reader.end().map(|()| RateUsed(until))
+    }
+}
+
+/// The unsuccessful deliveries of a message that its cursor has not passed. Delivery never depends on it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct FailureHistory {
+    pub(crate) offset: Offset,
+    pub(crate) failures: u32,
+    pub(crate) expired_leases: u32,
+    /// Whether the latest one was an expired lease.
+    pub(crate) last_expired: bool,
+    pub(crate) first: WallTime,
+    pub(crate) last: WallTime,
+    /// The start of the latest error that a worker reported.
+    pub(crate) error: SmolStr,
+}
+
+impl Attribute for FailureHistory {
+    const KIND: u8 = 116;
+    const NAME: &'static str = "failureHistory";
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        for number in
+            [self.offset.0, self.failures.into(), self.expired_leases.into(), self.first.0, self.last.0]
+        {
+            put_varint(out, number);
+        }
+        out.push(self.last_expired.into());
+        put_varint_text(out, &self.error);
+    }
+
+    fn decode(bytes: &[u8]) -> Result<FailureHistory, DecodeError> {
+        let mut reader = Reader::new(Self::NAME, bytes);
+        let history = FailureHistory {
+            offset: Offset(reader.varint()?),
+            failures: reader.varint32("failures")?,
+            expired_leases: reader.varint32("expired leases")?,
+            first: WallTime(reader.varint()?),
+            last: WallTime(reader.varint()?),
+            last_expired: match reader.u8()? {
+                flags @ 2.. => return Err(reader.field("flags", flags.into())),
+                flags => flags == 1,
+            },
+            error: reader.varint_text("error")?.into(),
+        };
+        reader.end().map(|()| history)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::format::attribute::tests::check;
+
+    #[test]
+    fn control_attributes_have_a_stable_encoding() {
+        let limits = Limits { millirate: NonZeroU32::new(5), concurrency: None };
+        let pause = Some(Pause { until: Some(WallTime(7)), by: "a".into(), reason: "".into() });
+        check(GroupControls { group: "g".into(), limits, pause }, &[1, b'g', 5, 0, 1, 7, 1, b'a', 0]);
+        check(RateUsed(LogTime(3)), &[3]);
+        let history = FailureHistory {
+            offset: Offset(1),
+            failures: 2,
+            expired_leases: 3,
+            first: WallTime(4),
+            last: WallTime(5),
+            last_expired: true,
+            error: "e".into(),
+        };
+        check(history, &[1, 2, 3, 4, 5, 1, 1, b'e']);
+    }
+}

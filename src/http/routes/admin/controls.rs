@@ -1,0 +1,282 @@
+//! Pauses and limits consumer groups, and unblocks their partitions.
+
+use std::num::NonZeroU32;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+use crate::format::attribute::controls::Limits;
+use crate::http::codec::parameters::parameters;
+use crate::http::codec::response::{Reply, json_value};
+use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope};
+use crate::service::Error;
+use crate::service::controls::{
+    Action, Change, ControlPartition, ControlledGroup, Diagnosis, GroupStatus, TEXT_BYTES,
+};
+use crate::service::json::{Count, Text, envelope, given, parse};
+use crate::service::names::{Reference, check_names, lease_reference};
+use crate::service::time::deadline;
+use crate::types::Offset;
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::get("/api/v1/group-controls", list)
+            .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Listing)
+            .id("listGroupControls")
+            .summary("Consumer groups that are paused, limited or stuck")
+            .query::<ControlsQuery>()
+            .returns::<ControlledGroups>()
+            .example_query("queue=orders"),
+        Route::post("/api/v1/consumer-groups/{group}/queues/{queue}/pause", pause)
+            .rules(Level::ReadWrite, Scope::Named, Audit::As("group.pause"), Limit::Drain)
+            .id("pauseConsumerGroup")
+            .summary("Stop delivering a queue to a consumer group")
+            .optional_body::<PauseRequest>()
+            .returns::<GroupControlled>()
+            .example_body(r#"{"until":"30m","reason":"provider outage"}"#),
+        Route::post("/api/v1/consumer-groups/{group}/queues/{queue}/resume", resume)
+            .rules(Level::ReadWrite, Scope::Named, Audit::As("group.resume"), Limit::Drain)
+            .id("resumeConsumerGroup")
+            .summary("End the pause of a consumer group")
+            .returns::<GroupControlled>(),
+        Route::get("/api/v1/consumer-groups/{group}/queues/{queue}/limits", show)
+            .rules(Level::ReadOnly, Scope::Named, Audit::Exempt, Limit::Normal)
+            .id("getGroupLimits")
+            .summary("The limits and pause of a consumer group")
+            .returns::<GroupControlled>(),
+        Route::put("/api/v1/consumer-groups/{group}/queues/{queue}/limits", limit)
+            .rules(Level::ReadWrite, Scope::Named, Audit::As("group.limits"), Limit::Drain)
+            .id("setGroupLimits")
+            .summary("Replace the rate and concurrency limits of a consumer group")
+            .body::<LimitsRequest>()
+            .returns::<GroupControlled>()
+            .example_body(r#"{"ratePerSecond":100,"concurrency":20}"#),
+        Route::get("/api/v1/consumer-groups/{group}/queues/{queue}/partitions/{partition}", diagnose)
+            .rules(Level::ReadOnly, Scope::Named, Audit::Exempt, Limit::Normal)
+            .id("diagnosePartition")
+            .summary("What a consumer group is waiting for in a partition")
+            .returns::<Diagnosis>(),
+        Route::post("/api/v1/consumer-groups/{group}/queues/{queue}/partitions/{partition}/retry", retry)
+            .rules(Level::ReadWrite, Scope::Named, Audit::As("partition.retry"), Limit::Drain)
+            .id("retryPartition")
+            .summary("End the backoff of a partition")
+            .returns::<PartitionControlled>(),
+        Route::post("/api/v1/consumer-groups/{group}/queues/{queue}/partitions/{partition}/release", release)
+            .rules(Level::ReadWrite, Scope::Named, Audit::As("partition.release"), Limit::Drain)
+            .id("releasePartition")
+            .summary("End the lease of a partition")
+            .optional_body::<ReleasePartitionRequest>()
+            .returns::<PartitionControlled>()
+            .example_body(r#"{"leaseId":"0193aaaa-0000-7000-8000-000000000001"}"#),
+        Route::post(
+            "/api/v1/consumer-groups/{group}/queues/{queue}/partitions/{partition}/dead-letter",
+            dead_letter,
+        )
+        .rules(Level::ReadWrite, Scope::Named, Audit::As("partition.dead_letter"), Limit::Drain)
+        .id("deadLetterFirstMessage")
+        .summary("Dead-letter the first unconsumed message of a partition")
+        .optional_body::<DeadLetterFirstRequest>()
+        .returns::<PartitionControlled>()
+        .example_body(r#"{"offset":3,"reason":"invalid address","force":false}"#),
+    ]
+}
+
+/// The highest rate and concurrency.
+const LIMIT_MAX: u32 = 1_000_000;
+
+const RATE_MIN: f64 = 0.01;
+
+parameters!(ControlsQuery {
+    /// Only the groups of this queue.
+    "queue" queue: Option<String>,
+});
+
+envelope!(
+    /// A pause. It replaces an earlier one.
+    strict PauseRequest {
+        /// When it ends: a time, or a duration such as `30m`. By default it lasts until the group is resumed.
+        "until" until: Option<Text<'a>>,
+        /// A note for other operators.
+        "reason" reason: Option<Text<'a>> => {"maxLength": TEXT_BYTES},
+    }
+);
+
+envelope!(
+    /// Limits across all workers of the group. One that is absent or null is removed.
+    strict LimitsRequest {
+        /// Messages delivered per second.
+        "ratePerSecond" rate: Option<&'a RawValue> as Option<f64> => {"minimum": RATE_MIN, "maximum": LIMIT_MAX},
+        /// Partitions leased at once.
+        "concurrency" concurrency: Option<Count> => {"minimum": 1, "maximum": LIMIT_MAX},
+    }
+);
+
+envelope!(
+    /// The lease to end.
+    strict ReleasePartitionRequest {
+        /// Reject the request if the partition has another lease.
+        "leaseId" lease: Option<Text<'a>>,
+    }
+);
+
+envelope!(
+    /// The message to dead-letter.
+    strict DeadLetterFirstRequest {
+        /// Reject the request if another message is first. This makes it safe to repeat.
+        "offset" offset: Option<Count>,
+        /// Stored in the dead letter's error.
+        "reason" reason: Option<Text<'a>> => {"maxLength": TEXT_BYTES},
+        /// End the lease of a worker that may be processing the message.
+        "force" force: Option<bool>,
+    }
+);
+
+/// Consumer groups that are paused, limited or stuck.
+#[derive(Serialize, JsonSchema)]
+struct ControlledGroups {
+    groups: Vec<ControlledGroup>,
+}
+
+/// The controls of a consumer group after the request.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct GroupControlled {
+    success: bool,
+    queue: String,
+    consumer_group: String,
+    #[serde(flatten)]
+    status: GroupStatus,
+}
+
+/// The result of an action on a partition.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct PartitionControlled {
+    success: bool,
+    /// False if there was no backoff or lease to end.
+    changed: bool,
+    /// The message that was first.
+    offset: Option<u64>,
+    dead_letter_id: Option<String>,
+}
+
+async fn list(request: &mut Request) -> Reply {
+    let queue = ControlsQuery::read(&request.query()?)?.queue;
+    Ok(json_value(&ControlledGroups { groups: request.app.controlled_groups(queue).await? }))
+}
+
+fn optional<'a, T: Deserialize<'a> + Default>(
+    request: &Request,
+    body: &'a [u8],
+    what: &str,
+) -> Result<T, Error> {
+    match body.trim_ascii() {
+        b"" | b"null" => Ok(T::default()),
+        _ => parse(body, request.app.config.limits.json_depth, what),
+    }
+}
+
+fn reason(field: &Option<Option<Text<'_>>>) -> Result<Option<String>, Error> {
+    match given(field) {
+        Some(text) if text.len() > TEXT_BYTES => {
+            Err(Error::bad_request(format!("reason has {} bytes; shorten it to {TEXT_BYTES}", text.len())))
+        }
+        text => Ok(text.map(str::to_owned)),
+    }
+}
+
+async fn on_group(request: &mut Request, change: Option<Change>) -> Reply {
+    let (group, queue) = (request.param("group")?, request.param("queue")?);
+    check_names(&queue, "", &group, request.app.config.limits.name_bytes)?;
+    let status = request.app.control_group(&queue, &group, change).await?;
+    Ok(json_value(&GroupControlled { success: true, queue, consumer_group: group, status }))
+}
+
+async fn show(request: &mut Request) -> Reply {
+    on_group(request, None).await
+}
+
+async fn pause(request: &mut Request) -> Reply {
+    let received = request.receive().await?;
+    let body: PauseRequest<'_> = optional(request, &received.bytes, "pause")?;
+    let now = request.app.wall_time()?;
+    let until = body.until.flatten().map(|text| deadline("until", text.as_str(), now)).transpose()?;
+    on_group(request, Some(Change::Pause { until, reason: reason(&body.reason)?.unwrap_or_default() })).await
+}
+
+async fn resume(request: &mut Request) -> Reply {
+    on_group(request, Some(Change::Resume)).await
+}
+
+async fn limit(request: &mut Request) -> Reply {
+    let received = request.json_body().await?;
+    let body: LimitsRequest<'_> = parse(&received.bytes, request.app.config.limits.json_depth, "limits")?;
+    let invalid = |name: &str, least: f64| {
+        ApiError::bad_request(format!(
+            "{name} must be a number from {least} to {LIMIT_MAX}, or null for no limit; to deliver nothing, pause the group"
+        ))
+    };
+    let millirate = body.rate.flatten().map(|rate| {
+        let rate = rate.get().parse::<f64>().ok().filter(|rate| (RATE_MIN..=LIMIT_MAX.into()).contains(rate));
+        rate.and_then(|rate| NonZeroU32::new((rate * 1000.0).round() as u32))
+            .ok_or_else(|| invalid("ratePerSecond", RATE_MIN))
+    });
+    let concurrency = body.concurrency.flatten().map(|Count(count)| {
+        let count = u32::try_from(count).ok().filter(|count| *count <= LIMIT_MAX);
+        count.and_then(NonZeroU32::new).ok_or_else(|| invalid("concurrency", 1.0))
+    });
+    let limits = Limits { millirate: millirate.transpose()?, concurrency: concurrency.transpose()? };
+    on_group(request, Some(Change::Limits(limits))).await
+}
+
+fn addressed(request: &Request, action: Action) -> Result<ControlPartition, ApiError> {
+    let (group, queue, partition) =
+        (request.param("group")?, request.param("queue")?, request.param("partition")?);
+    check_names(&queue, "", &group, request.app.config.limits.name_bytes)?;
+    Ok(ControlPartition { queue, group, partition, action })
+}
+
+async fn diagnose(request: &mut Request) -> Reply {
+    let find = addressed(request, Action::Find)?;
+    let group = find.group.as_str().into();
+    let partition = request.app.control_partition(find).await?.partition;
+    Ok(json_value(&request.app.diagnose(vec![(partition, group)]).await?.pop()))
+}
+
+async fn on_partition(request: &mut Request, action: Action) -> Reply {
+    let outcome = request.app.control_partition(addressed(request, action)?).await?;
+    Ok(json_value(&PartitionControlled {
+        success: true,
+        changed: outcome.changed,
+        offset: outcome.offset.map(|offset| offset.0),
+        dead_letter_id: outcome.dead_letter.map(|id| id.text()),
+    }))
+}
+
+async fn retry(request: &mut Request) -> Reply {
+    on_partition(request, Action::Retry).await
+}
+
+async fn release(request: &mut Request) -> Reply {
+    let received = request.receive().await?;
+    let body: ReleasePartitionRequest<'_> = optional(request, &received.bytes, "release")?;
+    let lease = match body.lease.flatten().map(|text| lease_reference(Some(text.as_str()))) {
+        None => None,
+        Some(Reference::Id(lease)) => Some(lease),
+        Some(_) => {
+            return Err(ApiError::bad_request(
+                "leaseId must be the id of the partition's lease, or be left out",
+            ));
+        }
+    };
+    on_partition(request, Action::Release { lease }).await
+}
+
+async fn dead_letter(request: &mut Request) -> Reply {
+    let received = request.receive().await?;
+    let body: DeadLetterFirstRequest<'_> = optional(request, &received.bytes, "dead-letter")?;
+    let (offset, force) =
+        (body.offset.flatten().map(|offset| Offset(offset.0)), body.force == Some(Some(true)));
+    on_partition(request, Action::DeadLetter { offset, reason: reason(&body.reason)?, force }).await
+}

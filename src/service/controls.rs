@@ -1,0 +1,276 @@
+//! Pauses, limits and diagnoses consumer groups.
+
+use std::num::NonZeroU32;
+use std::sync::Arc;
+
+use schemars::JsonSchema;
+use serde::Serialize;
+use serde_json::Number;
+
+use super::json::schema::Timestamp;
+use super::{Error, Service};
+use crate::broker::delivery::controls::change::ChangeControls;
+pub(crate) use crate::broker::delivery::controls::change::{Change, TEXT_BYTES};
+use crate::broker::delivery::controls::diagnosis::{Diagnose, Reason};
+pub(crate) use crate::broker::delivery::controls::partition::{Action, ControlPartition};
+use crate::broker::delivery::controls::partition::{Outcome, Rejection};
+use crate::broker::delivery::controls::status::{self, GroupName, ListControlled, ReadStatuses};
+use crate::broker::query::survey::{GroupRow, PairRow};
+use crate::types::{Offset, PartitionId};
+
+/// Limits across all workers of a consumer group in one queue. Null means unlimited.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct GroupLimits {
+    /// Messages delivered per second.
+    rate_per_second: Option<Number>,
+    /// Partitions leased at once.
+    concurrency: Option<u32>,
+}
+
+/// The controls and workers of a consumer group in one queue.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct GroupStatus {
+    /// False until the group first pops this queue.
+    registered: bool,
+    pub(crate) paused: bool,
+    paused_until: Option<Timestamp>,
+    /// The subject of the token that paused it.
+    paused_by: Option<String>,
+    pause_reason: Option<String>,
+    limits: GroupLimits,
+    /// Long polls that are waiting.
+    waiting_workers: usize,
+    /// Null if there was no pop since the last restart or change of leader.
+    last_pop_at: Option<Timestamp>,
+}
+
+fn unless_empty(text: &str) -> Option<String> {
+    (!text.is_empty()).then(|| text.to_owned())
+}
+
+impl From<status::GroupStatus> for GroupStatus {
+    fn from(status: status::GroupStatus) -> GroupStatus {
+        let (pause, limits) = (status.controls.pause.as_ref(), status.controls.limits);
+        let rate_per_second = limits.millirate.map(NonZeroU32::get).and_then(|rate| match rate % 1000 {
+            0 => Some((rate / 1000).into()),
+            _ => Number::from_f64(f64::from(rate) / 1000.0),
+        });
+        GroupStatus {
+            registered: status.is_registered,
+            paused: pause.is_some(),
+            paused_until: pause.and_then(|pause| pause.until).map(Timestamp),
+            paused_by: pause.and_then(|pause| unless_empty(&pause.by)),
+            pause_reason: pause.and_then(|pause| unless_empty(&pause.reason)),
+            limits: GroupLimits { rate_per_second, concurrency: limits.concurrency.map(NonZeroU32::get) },
+            waiting_workers: status.waiting,
+            last_pop_at: status.last_pop.map(Timestamp),
+        }
+    }
+}
+
+/// A consumer group with a pause, a limit or a stuck partition.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct ControlledGroup {
+    pub(crate) queue: String,
+    pub(crate) consumer_group: String,
+    #[serde(flatten)]
+    pub(crate) status: GroupStatus,
+    pub(crate) stuck_partitions: u64,
+    /// The name of one of them.
+    pub(crate) stuck_example: Option<String>,
+}
+
+/// The worker that holds a lease. After a restart or a change of leader, only the id is known.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct LeaseHolder {
+    lease_id: String,
+    /// The subject of its token.
+    subject: Option<String>,
+    /// The IP address and port from which it popped.
+    address: Option<String>,
+}
+
+/// The state of delivery to a consumer group in one partition.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Diagnosis {
+    reason: Reason,
+    /// Whether a failing message has blocked the partition for long, or will.
+    pub(crate) stuck: bool,
+    /// The first unconsumed message.
+    head_offset: Option<u64>,
+    /// Its deliveries so far.
+    attempts: u32,
+    /// The message that failed. It is after the head only if a worker left earlier ones unacknowledged.
+    failed_offset: Option<u64>,
+    /// Its `failed` acks.
+    failures: u32,
+    expired_leases: u32,
+    /// The first 256 bytes of the error in the latest ack.
+    last_error: Option<String>,
+    last_failed_at: Option<Timestamp>,
+    /// The end of a backoff or delay.
+    next_retry_at: Option<Timestamp>,
+    lease_expires_at: Option<Timestamp>,
+    lease_holder: Option<LeaseHolder>,
+    /// Under a contract: the operation of the first message, or else of a parked one.
+    operation_id: Option<String>,
+}
+
+impl Diagnosis {
+    /// The failed acks and the last error of this message, if it is the one that failed.
+    pub(crate) fn failures_of(&self, offset: Offset) -> Option<(u32, Option<&str>)> {
+        (self.failed_offset == Some(offset.0)).then_some((self.failures, self.last_error.as_deref()))
+    }
+}
+
+fn no_queue() -> Error {
+    Error::not_found("there is no such queue; see `combctl queues list`")
+}
+
+impl From<Rejection> for Error {
+    fn from(rejection: Rejection) -> Error {
+        match rejection {
+            Rejection::NoQueue => no_queue(),
+            Rejection::NoGroup => Error::not_found("the queue has no such consumer group; see `combctl groups list`"),
+            Rejection::NoPartition => {
+                Error::not_found("the queue has no partition of this name; see `combctl groups lag GROUP`")
+            }
+            Rejection::Empty => {
+                Error::conflict("partition_empty", "the group has consumed every message of this partition")
+            }
+            Rejection::Changed => Error::conflict(
+                "partition_changed",
+                "the partition has another first message or lease by now, so nothing was changed; check it again",
+            ),
+            Rejection::Leased => Error::conflict(
+                "partition_leased",
+                "a worker holds the lease of this partition; wait for it, release the lease, or dead-letter with force",
+            ),
+            Rejection::Contract(Some(operation)) => Error::conflict(
+                "contract_applies",
+                format!(
+                    "the group has a contract, so only a decision about its operation moves this message; see \
+                     `combctl operations show {operation}`, then resolve or terminate it"
+                ),
+            )
+            .with("operationId", operation.text()),
+            Rejection::Contract(None) => Error::conflict(
+                "contract_applies",
+                "the group has a contract and no operation is waiting in this partition; terminate the operation \
+                 after its delivery, or pass the message with `combctl groups seek --skip`",
+            ),
+            Rejection::Unstorable(cause) => Error::conflict(
+                "dead_letter_failed",
+                format!("the message cannot be dead-lettered: {cause}; `combctl groups seek` skips it without a copy"),
+            ),
+        }
+    }
+}
+
+impl Service {
+    /// Applies a change, if there is one, and returns the status.
+    pub(crate) async fn control_group(
+        &self,
+        queue: &str,
+        group: &str,
+        change: Option<Change>,
+    ) -> Result<GroupStatus, Error> {
+        let status = match change {
+            Some(change) => {
+                self.run(ChangeControls { queue: queue.into(), group: group.into(), change }).await?
+            }
+            None => self.run(ReadStatuses::new(vec![(queue.into(), group.into())])).await?.pop().flatten(),
+        };
+        status.map(GroupStatus::from).ok_or_else(no_queue)
+    }
+
+    pub(crate) async fn control_partition(&self, control: ControlPartition) -> Result<Outcome, Error> {
+        Ok(self.run(control).await??)
+    }
+
+    /// One status for each pair of a queue and a group.
+    pub(crate) async fn statuses(&self, groups: Vec<GroupName>) -> Result<Vec<GroupStatus>, Error> {
+        if groups.is_empty() {
+            return Ok(Vec::new());
+        }
+        let statuses = self.run(ReadStatuses::new(groups)).await?;
+        Ok(statuses.into_iter().map(|status| status.unwrap_or_default().into()).collect())
+    }
+
+    /// One status for each row.
+    pub(crate) fn group_statuses<'a, 's, I: IntoIterator<Item = &'a GroupRow>>(
+        &'s self,
+        rows: I,
+    ) -> impl Future<Output = Result<Vec<GroupStatus>, Error>> + Send + use<'s, I> {
+        self.statuses(rows.into_iter().map(|row| (Arc::clone(&row.queue), Arc::clone(&row.name))).collect())
+    }
+
+    /// The groups with a pause, a limit or a stuck partition, by queue and name.
+    pub(crate) async fn controlled_groups(
+        &self,
+        queue: Option<String>,
+    ) -> Result<Vec<ControlledGroup>, Error> {
+        let groups = self.run(ListControlled::new(queue)).await?;
+        let statuses = self.statuses(groups.keys().cloned().collect()).await?;
+        let rows =
+            groups.into_iter().zip(statuses).map(|(((queue, group), stuck), status)| ControlledGroup {
+                queue: queue.to_string(),
+                consumer_group: group.to_string(),
+                status,
+                stuck_partitions: stuck.count,
+                stuck_example: stuck.example,
+            });
+        Ok(rows.collect())
+    }
+
+    /// One diagnosis for each row.
+    pub(crate) fn diagnose_pairs<'a, 's, I: IntoIterator<Item = &'a PairRow>>(
+        &'s self,
+        rows: I,
+    ) -> impl Future<Output = Result<Vec<Diagnosis>, Error>> + Send + use<'s, I> {
+        self.diagnose(rows.into_iter().map(|row| (row.id, Arc::clone(&row.group))).collect())
+    }
+
+    /// One diagnosis for each partition and group name.
+    pub(crate) async fn diagnose(
+        &self,
+        cursors: Vec<(PartitionId, Arc<str>)>,
+    ) -> Result<Vec<Diagnosis>, Error> {
+        if cursors.is_empty() {
+            return Ok(Vec::new());
+        }
+        let deliveries = self.handle()?.deliveries();
+        let rows = self.run(Diagnose::new(cursors)).await?.into_iter().map(|found| {
+            let history = found.history;
+            let has_failed = history.failures > 0 || history.expired_leases > 0 || !history.error.is_empty();
+            Diagnosis {
+                reason: found.reason,
+                stuck: found.is_stuck,
+                head_offset: found.head.map(|offset| offset.0),
+                attempts: found.attempts,
+                failed_offset: has_failed.then_some(history.offset.0),
+                failures: history.failures,
+                expired_leases: history.expired_leases,
+                last_error: unless_empty(&history.error),
+                last_failed_at: (history.last.0 > 0).then_some(Timestamp(history.last)),
+                next_retry_at: found.next_retry.map(Timestamp),
+                lease_expires_at: found.lease.map(|(_, end)| Timestamp(end)),
+                lease_holder: found.lease.map(|(id, _)| {
+                    let holder = deliveries.holder(id);
+                    LeaseHolder {
+                        lease_id: id.text(),
+                        subject: holder.identity.and_then(|identity| identity.subject.clone()),
+                        address: holder.address.map(|address| address.to_string()),
+                    }
+                }),
+                operation_id: found.operation.map(|id| id.text()),
+            }
+        });
+        Ok(rows.collect())
+    }
+}

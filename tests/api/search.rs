@@ -1,0 +1,116 @@
+//! Finding messages by transaction id and by payload.
+
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+use testkit::Daemon;
+use testkit::cluster::eventually;
+use testkit::desk::Desk;
+use testkit::lane::Lane;
+
+use crate::controls::fail;
+
+/// The rows of all pages.
+async fn find(lane: &Lane, query: &str) -> Vec<Value> {
+    let (mut rows, mut cursor) = (Vec::new(), String::new());
+    loop {
+        let page = lane
+            .api
+            .get(&format!("/api/v1/messages?queue={}&{query}&cursor={cursor}", lane.queue))
+            .await
+            .json();
+        rows.extend(page["messages"].as_array().unwrap_or_else(|| panic!("{page}")).iter().cloned());
+        match page["search"]["next"].as_str() {
+            Some(next) => cursor = next.to_owned(),
+            None => return rows,
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_result_shows_each_group_with_its_dead_letter_and_operation() {
+    let desk = Desk::new("find", json!({})).await;
+    let lane = &desk.lane;
+    desk.push("4711", json!({})).await;
+    desk.push("4712", json!({})).await;
+    let job = desk.reserve().await;
+    let [done, dead, failing] = ["a-done", "a-dead", "a-failing"].map(|name| lane.group(name));
+    done.complete(&done.pop(1).await).await;
+    fail(&failing, "busy", 0).await;
+    fail(&failing, "declined", 60_000).await;
+    let row = &find(lane, "transactionId=4711").await[0];
+    let detail =
+        lane.api.get(&format!("/api/v1/messages/{}/4711", row["partitionId"].as_str().unwrap())).await.json();
+    assert_eq!((&detail["retryCount"], &detail["errorMessage"]), (&json!(2), &json!("declined")));
+    assert_eq!(find(lane, "transactionId=4712").await[0]["retryCount"], 0);
+
+    dead.settle(&dead.pop(1).await, &[("4711", "dlq")]).await;
+    let rows = find(lane, "transactionId=4711").await;
+    let groups = rows[0]["consumerGroups"].as_array().unwrap();
+    let states: Vec<_> = groups.iter().map(|group| &group["state"]).collect();
+    assert_eq!(states, ["dead_letter", "completed", "pending", "processing"]);
+    assert_eq!(groups[0]["deadLetterId"], dead.dead_letters().await[0].rest["id"]);
+    assert_eq!(groups[2]["delivery"]["reason"], "backoff");
+    assert_eq!((rows.len(), &rows[0]["operations"][0]["operationId"]), (1, &json!(job.id())));
+    for query in ["transactionId=471", "transactionId=4711&status=completed", "transactionId=4711&to=1h"] {
+        assert_eq!(find(lane, query).await.len(), 0, "{query}");
+    }
+    for (query, total) in [("from=1h", 1), ("from=2d%20ago&to=15m", 0)] {
+        assert_eq!(
+            lane.api.get(&format!("/api/v1/dlq?queue={}&{query}", lane.queue)).await.json()["total"],
+            total
+        );
+    }
+}
+
+#[tokio::test]
+async fn searches_read_sealed_segments_and_continue_without_gaps_or_repeats() {
+    let daemon = Arc::new(Daemon::start(testkit::SMALL_FILES));
+    let lane = Lane::on(daemon.clone(), "sealed");
+    lane.configure(json!({"dedupWindowSeconds": 0})).await;
+    let mut random = testkit::chance::Chance::new(1);
+    for batch in 0..30 {
+        let items = (batch * 100..batch * 100 + 100).map(|n| {
+            let padding: Vec<_> = (0..150).map(|_| random.between(0, 1 << 60)).collect();
+            let id = if n % 2 == 0 { json!(n % 333) } else { json!((n % 333).to_string()) };
+            json!({"queue": lane.queue, "partition": format!("p{}", n % 7), "transactionId": format!("t{}", n % 333),
+                "payload": {"n": n, "a/b": [{"id": id}], "padding": padding}})
+        });
+        lane.api.push_items(items.collect()).await;
+    }
+    daemon.kill();
+    daemon.restart();
+    let pointer = "pointer=/a~1b/0/id&value=5";
+    for query in [
+        "transactionId=t5",
+        "transactionId=t5&limit=2",
+        &format!("{pointer}&limit=2&from=1h"),
+        &format!("{pointer}&scanLimit=451"),
+    ] {
+        let mut numbers: Vec<_> =
+            find(&lane, query).await.iter().map(|row| row["payload"]["n"].as_u64().unwrap()).collect();
+        numbers.sort_unstable();
+        assert_eq!(numbers, (5..3000).step_by(333).collect::<Vec<_>>(), "{query}");
+    }
+    assert_eq!(find(&lane, "transactionId=t5&partition=p5").await.len(), 2);
+    let page = lane.api.get(&format!("/api/v1/messages?{pointer}&scanLimit=10")).await.json();
+    assert_eq!((&page["search"]["scanned"], &page["search"]["complete"]), (&json!(10), &json!(false)));
+    for query in ["pointer=/id", "value=5", "pointer=order.id&value=5", "transactionId=t&cursor=1-2"] {
+        assert_eq!(lane.api.get(&format!("/api/v1/messages?{query}")).await.status, 400, "{query}");
+    }
+}
+
+#[tokio::test]
+async fn a_removed_message_is_found_in_its_dead_letter() {
+    let lane = Lane::with("removed", &["gone", "dead"]).await;
+    lane.settle(&lane.pop(2).await, &[("gone", "completed"), ("dead", "dlq")]).await;
+    lane.configure(json!({"retentionEnabled": true, "completedRetentionSeconds": 1})).await;
+    eventually(async || find(&lane, "transactionId=gone").await.is_empty().then_some(())).await;
+    for query in ["transactionId=dead", "pointer=/id&value=dead"] {
+        let rows = find(&lane, query).await;
+        assert_eq!(
+            (rows.len(), &rows[0]["status"], &rows[0]["offset"]),
+            (1, &json!("dead_letter"), &json!(1))
+        );
+    }
+}

@@ -1,0 +1,145 @@
+//! `combctl find`
+
+use clap::Args;
+use jiff::Timestamp;
+use serde::Deserialize;
+use serde_json::Value;
+use serde_json::value::RawValue;
+
+use super::input::{name, time};
+use super::print::{self, Column, Listing, Paging, count, number, plain, rows, short};
+use super::{Route, Session, queues};
+use crate::failure::Failure;
+use crate::output::warn;
+
+const MESSAGE: &[Column] = &[
+    ("transaction id", "/transactionId", plain),
+    ("queue", "/queue", plain),
+    ("partition", "/partition", plain),
+    ("offset", "/offset", plain),
+    ("pushed", "/createdAt", plain),
+    ("status", "/status", plain),
+    ("payload", "/payload", plain),
+];
+
+const GROUPS: &[Column] = &[
+    ("GROUP", "/name", plain),
+    ("STATE", "/state", plain),
+    ("REASON", "/delivery/reason", plain),
+    (">AT OFFSET", "/delivery/headOffset", plain),
+    ("NEXT RETRY", "/delivery/nextRetryAt", plain),
+    ("LAST ERROR", "/delivery/lastError", short),
+];
+
+#[derive(Debug, Args)]
+pub(crate) struct Find {
+    /// A transaction id, or with --pointer a value in the payload.
+    #[arg(value_parser = name, allow_negative_numbers = true)]
+    value: String,
+    /// Only this queue.
+    #[arg(short, long, value_parser = name)]
+    queue: Option<String>,
+    /// Only partitions with this name.
+    #[arg(short, long, value_parser = name)]
+    partition: Option<String>,
+    /// Search payloads at this JSON pointer, such as /order/id.
+    #[arg(long, value_parser = name)]
+    pointer: Option<String>,
+    /// Only messages pushed since a time, or an age such as 2h.
+    #[arg(long, value_name = "TIME", value_parser = time, allow_hyphen_values = true)]
+    since: Option<Timestamp>,
+    /// Only messages pushed until a time, or an age.
+    #[arg(long, value_name = "TIME", value_parser = time, allow_hyphen_values = true)]
+    until: Option<Timestamp>,
+    /// Stop after reading this many payloads.
+    #[arg(long, default_value = "1000000", value_name = "MESSAGES")]
+    scan_limit: u64,
+    #[command(flatten)]
+    paging: Paging,
+}
+
+#[derive(Deserialize)]
+struct Page {
+    messages: Vec<Box<RawValue>>,
+    search: Option<Value>,
+}
+
+/// A message, each group's state, and the commands that show more.
+fn describe(json: &RawValue) -> String {
+    // Fields are parsed one by one, so that the payload's numbers and nesting stay as they are.
+    let fields: std::collections::BTreeMap<String, &RawValue> =
+        serde_json::from_str(json.get()).unwrap_or_default();
+    let parse = |(name, json): (String, &RawValue)| match name.as_str() {
+        "payload" | "data" => (name, Value::from(print::one_line(json.get()))),
+        _ => (name, serde_json::from_str(json.get()).unwrap_or_default()),
+    };
+    let message: Value = fields.into_iter().map(parse).collect();
+    let groups = rows(&message["consumerGroups"]);
+    let letters = groups.iter().filter(|group| group["deadLetterId"].is_string()).map(|group| {
+        let [name, id] = [&group["name"], &group["deadLetterId"]].map(plain);
+        format!("Dead letter of {name}: combctl dlq show {id}\n")
+    });
+    let operations = rows(&message["operations"]).iter().map(|link| {
+        let [group, state, id] = [&link["group"], &link["state"], &link["operationId"]].map(plain);
+        format!("Operation of {group} ({state}): combctl operations show {id}\n")
+    });
+    let table = if groups.is_empty() {
+        "No consumer group reads it.".into()
+    } else {
+        print::sparse_table(GROUPS, groups)
+    };
+    print::sections(&[print::summary(MESSAGE, &message), table, letters.chain(operations).collect()])
+}
+
+impl Find {
+    pub(super) fn run(&self, Session { client, output }: &Session) -> Result<bool, Failure> {
+        let route = Route::api(&["messages"])
+            .with(if self.pointer.is_some() { "value" } else { "transactionId" }, &self.value)
+            .with("limit", self.paging.page())
+            .optional("pointer", &self.pointer)
+            .optional("queue", &self.queue)
+            .optional("partition", &self.partition)
+            .optional("from", &self.since)
+            .optional("to", &self.until);
+        let mut listing = Listing::new(*output, "messages", &[], self.paging.limit());
+        let (mut cursor, mut found, mut scanned, mut unreadable) = (None::<String>, 0, 0, 0);
+        let is_cut_short = 'search: loop {
+            let left = self.scan_limit.saturating_sub(scanned).min(u32::MAX.into());
+            let page: Page = client.get(&route.optional("cursor", &cursor).with("scanLimit", left))?;
+            let search =
+                page.search.ok_or_else(|| Failure::Plain("this daemon cannot search; upgrade it".into()))?;
+            for message in &page.messages {
+                if !listing.add(Value::Null, message)? {
+                    break 'search false;
+                }
+                if !output.is_json {
+                    output.text(&format!("{}{}", if found > 0 { "\n" } else { "" }, describe(message)))?;
+                }
+                found += 1;
+            }
+            scanned += number(&search["scanned"]);
+            unreadable += number(&search["unreadable"]);
+            cursor = search["next"].as_str().map(str::to_owned);
+            if cursor.is_none() || (self.pointer.is_some() && scanned >= self.scan_limit) {
+                break cursor.is_some();
+            }
+        };
+        if let Some(queue) = self.queue.as_ref().filter(|_| found == 0) {
+            queues::require(client, queue)?;
+        }
+        listing.finish()?;
+        if unreadable > 0 {
+            warn(&format!(
+                "{} could not be read or decrypted; see `combctl status`",
+                count(unreadable, "payload")
+            ));
+        }
+        if is_cut_short {
+            warn(&format!(
+                "the search stopped after {}; narrow it with --queue, --partition or --since, or raise --scan-limit",
+                count(scanned, "payload")
+            ));
+        }
+        Ok(found > 0)
+    }
+}
