@@ -9,13 +9,14 @@
 //!
 //! Must not: know how storage starts or works; that comes in as one function.
 
+mod check;
 mod cluster;
 mod duties;
 mod memory;
 mod notify;
 mod profile;
+mod reload;
 
-use std::io::IsTerminal as _;
 use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -24,18 +25,17 @@ use std::time::Duration;
 use thiserror::Error;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{error, info, warn};
 
 use self::duties::Duties;
 use self::notify::Notifier;
+use self::reload::KeyFiles;
 use crate::archive;
-use crate::auth::KeyError;
 use crate::broker::runtime::handle::{Answers, Handle};
 use crate::broker::runtime::start::BrokerOptions;
 use crate::broker::runtime::status::{Phase, Status};
 use crate::broker::runtime::storage::Ended;
-use crate::cluster::tls::PeerTls;
 use crate::config::{Config, Settings};
 use crate::encryption::{Encryption, Keyring};
 use crate::http::app::security::Security;
@@ -113,43 +113,49 @@ pub fn run_with<S>(settings: Settings, start: S) -> ExitCode
 where
     S: FnOnce(&Config, Arc<Status>) -> Result<Running, StartFailure> + Send + 'static,
 {
+    if settings.is_check() {
+        return run_node(settings, BrokerOptions::default());
+    }
     if settings.cluster_address().is_some() {
         error!("cluster.address is set, but this program runs only a single node; use combd");
         return ExitCode::from(EXIT_CONFIGURATION);
     }
-    let Ok(archive) = load_archive(&settings) else { return ExitCode::from(EXIT_CONFIGURATION) };
-    match Security::load(&settings) {
-        Ok(security) => run_to_end(settings.config.http.workers, live(settings, security, archive, start)),
-        Err(error) => invalid_keys(&error),
-    }
+    let Some(prepared) = Prepared::load(&settings) else { return ExitCode::from(EXIT_CONFIGURATION) };
+    run_to_end(settings.config.http.workers, live(settings, prepared, start))
 }
 
 /// Runs the daemon to its end: as a cluster node if `cluster.address` is set, and otherwise as a single node.
 pub fn run_node(settings: Settings, options: BrokerOptions) -> ExitCode {
     let settings = crate::wiring::follow_memory_limit(settings);
     options.memory_limit.into_iter().for_each(crate::memory::scale_buffers_to);
+    if settings.is_check() {
+        return check::run(&settings, &options);
+    }
     let Some(cluster) = settings.cluster() else {
         return run_with(settings, |config, status| {
             crate::wiring::start_storage_with(config, options, status)
         });
     };
-    let Ok(archive) = load_archive(&settings) else { return ExitCode::from(EXIT_CONFIGURATION) };
-    match Security::load(&settings).and_then(|security| Ok((security, PeerTls::load(&cluster)?))) {
-        Ok((security, tls)) => run_to_end(
-            settings.config.http.workers,
-            cluster::live(settings, cluster, options, security, Arc::new(tls), archive),
-        ),
-        Err(error) => invalid_keys(&error),
+    let Some(prepared) = Prepared::load(&settings) else { return ExitCode::from(EXIT_CONFIGURATION) };
+    run_to_end(settings.config.http.workers, cluster::live(settings, cluster, options, prepared))
+}
+
+/// What a start reads before it opens a port or the data directory.
+struct Prepared {
+    key_files: KeyFiles,
+    security: Security,
+    archive: Option<archive::Options>,
+}
+
+impl Prepared {
+    /// Logs its errors.
+    fn load(settings: &Settings) -> Option<Prepared> {
+        let key_files = KeyFiles::new(settings);
+        let archive =
+            archive::Options::load(settings).inspect_err(|error| error!(%error, "invalid archive settings"));
+        let security = Security::load(settings).inspect_err(|error| error!(%error, "invalid key material"));
+        Some(Prepared { key_files, security: security.ok()?, archive: archive.ok()? })
     }
-}
-
-fn load_archive(settings: &Settings) -> Result<Option<archive::Options>, archive::ArchiveError> {
-    archive::Options::load(settings).inspect_err(|error| error!(%error, "invalid archive settings"))
-}
-
-fn invalid_keys(error: &KeyError) -> ExitCode {
-    error!(%error, "invalid key material");
-    ExitCode::from(EXIT_CONFIGURATION)
 }
 
 fn run_to_end(workers: u32, life: impl Future<Output = Result<Ended, DaemonError>>) -> ExitCode {
@@ -196,8 +202,7 @@ fn run_to_end(workers: u32, life: impl Future<Output = Result<Ended, DaemonError
 
 async fn live<S>(
     settings: Settings,
-    security: Security,
-    archive: Option<archive::Options>,
+    Prepared { key_files, security, archive }: Prepared,
     start: S,
 ) -> Result<Ended, DaemonError>
 where
@@ -207,13 +212,10 @@ where
     let mut signals = Signals::new().map_err(DaemonError::Signals)?;
     let status = Arc::new(Status::default());
     let notifier = start_notifier(&status);
-    reload_on_hangup(security.clone(), Arc::clone(&notifier)).map_err(DaemonError::Signals)?;
-    let key_reload = match settings.encryption_key_file() {
-        Some(_) => Some((signal(SignalKind::hangup()).map_err(DaemonError::Signals)?, settings.clone())),
-        None => None,
-    };
+    let reloads = key_files.watch(&security).map_err(DaemonError::Signals)?;
+    tokio::spawn(reload_security(reloads.clone(), security.clone(), Arc::clone(&notifier)));
     let listener = listen_for_clients(&settings)?;
-    let app = App::with_security(security, settings.clone(), Arc::clone(&status));
+    let app = App::with_security(security.clone(), settings.clone(), Arc::clone(&status));
     let (stop_http, http_stops) = oneshot::channel::<()>();
     let mut serving = tokio::spawn(server::serve(listener, Arc::clone(&app), async move {
         let _ = http_stops.await;
@@ -241,8 +243,13 @@ where
     let _duties = Duties::start(&settings, &handle, answers);
     let archiver = archive.map(|(_pin, options)| archive::start(&options, &status));
     app.ready(handle);
-    if let Some((hangups, settings)) = key_reload {
-        tokio::spawn(reload_encryption_keys(hangups, settings, Arc::clone(&status.encryption)));
+    if settings.encryption_key_file().is_some() {
+        tokio::spawn(reload_encryption_keys(
+            reloads,
+            settings.clone(),
+            security,
+            Arc::clone(&status.encryption),
+        ));
     }
     let mut ended = tokio::task::spawn_blocking(join);
     info!(backend = status.backend(), "ready");
@@ -287,19 +294,12 @@ where
     }
 }
 
-/// Reloads keys and certificates on SIGHUP. A daemon that has none and runs in a terminal ends with that terminal.
-fn reload_on_hangup(security: Security, notifier: Arc<Notifier>) -> std::io::Result<()> {
-    if security.is_configured() || !std::io::stdin().is_terminal() {
-        let mut hangups = signal(SignalKind::hangup())?;
-        tokio::spawn(async move {
-            while hangups.recv().await.is_some() {
-                notifier.set_reloading(true);
-                security.reload().await;
-                notifier.set_reloading(false);
-            }
-        });
+async fn reload_security(mut reloads: watch::Receiver<()>, security: Security, notifier: Arc<Notifier>) {
+    while reloads.changed().await.is_ok() {
+        notifier.set_reloading(true);
+        security.reload().await;
+        notifier.set_reloading(false);
     }
-    Ok(())
 }
 
 /// Keeps the service manager informed, if there is one.
@@ -318,14 +318,16 @@ fn start_notifier(status: &Arc<Status>) -> Arc<Notifier> {
     notifier
 }
 
-/// Reads `encryption.key_file` again on each SIGHUP.
-async fn reload_encryption_keys(mut hangups: Signal, settings: Settings, encryption: Arc<Encryption>) {
-    while hangups.recv().await.is_some() {
+async fn reload_encryption_keys(
+    mut reloads: watch::Receiver<()>,
+    settings: Settings,
+    security: Security,
+    encryption: Arc<Encryption>,
+) {
+    while reloads.changed().await.is_ok() {
         let settings = settings.clone();
-        if let Ok(keys) = tokio::task::spawn_blocking(move || Keyring::from_settings(&settings)).await
-            && let Err(error) = keys.and_then(|keys| encryption.add_keys(&keys))
-        {
-            error!(%error, "cannot reload the encryption keys; the previous ones stay in use");
+        if let Ok(keys) = tokio::task::spawn_blocking(move || Keyring::from_settings(&settings)).await {
+            security.report_reload("encryption keys", keys.and_then(|keys| encryption.add_keys(&keys)));
         }
     }
 }

@@ -84,6 +84,7 @@ pub mod log;
 mod memory;
 #[doc(hidden)]
 pub mod meters;
+mod problems;
 #[doc(hidden)]
 pub mod replication;
 mod scrub;

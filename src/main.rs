@@ -42,9 +42,12 @@ fn main() -> ExitCode {
             return ExitCode::from(EXIT_CONFIGURATION);
         }
     };
-    if print {
+    if print || settings.is_check() {
         for warning in warnings {
             let _ = writeln!(std::io::stderr(), "combd: warning: {warning}");
+        }
+        if !print {
+            return run_node(settings, options);
         }
         let printed = std::io::stdout().write_all(settings.to_toml().as_bytes());
         return if printed.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE };

@@ -4,6 +4,11 @@ pub use crate::broker::state::archive_shares::{ArchiveShares, Round};
 pub use crate::broker::state::usage::Tally;
 pub use crate::log::content::{Content, compress_segment};
 
+/// A file system that reads a data directory and keeps every write in memory.
+pub mod view {
+    pub use crate::engine::overlay::{Horizon, Retired, View, ViewFile};
+}
+
 /// The size of a span's runs, if a [`Tally`] has measured it.
 #[must_use]
 pub fn span_bytes(span: &crate::index::spans::Span) -> Option<u64> {

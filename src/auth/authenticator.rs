@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jsonwebtoken::{Algorithm, AlgorithmFamily};
@@ -16,9 +16,11 @@ use tokio::time::Instant;
 use super::cache::TokenCache;
 use super::jwks::Endpoint;
 use super::keys::{self, ALGORITHMS, Key};
+use super::subjects::Subjects;
 use super::{Identity, KeyError, Rejection, claims, files};
 use crate::config::security::{AuthSettings, KeySource};
 use crate::io::Clock;
+use crate::problems::{Code, Problem};
 use crate::types::WallTime;
 
 /// Minimum time between JWKS fetches that requests or failures cause.
@@ -47,7 +49,10 @@ pub(crate) struct Authenticator {
     settings: AuthSettings,
     algorithms: Vec<Algorithm>,
     ring: ArcSwap<KeyRing>,
+    subjects: Subjects,
     jwks: Option<Endpoint>,
+    /// Why the last fetch failed or found no key.
+    fetch_error: ArcSwapOption<KeyError>,
     /// When the last fetch for an unknown key ended. Locked during every fetch.
     last_refetch: Mutex<Option<Instant>>,
 }
@@ -62,7 +67,9 @@ impl Authenticator {
         }
         let url = settings.jwks_url.as_ref().filter(|_| is_asymmetric && settings.public_key.is_none());
         let jwks = url.map(|url| Endpoint::new(url, settings.jwks_timeout)).transpose()?;
-        let authenticator = Authenticator { settings, algorithms, jwks, ..Authenticator::default() };
+        let subjects = Subjects::new(&settings.subjects)?;
+        let authenticator =
+            Authenticator { subjects, settings, algorithms, jwks, ..Authenticator::default() };
         authenticator.reload()?;
         Ok(authenticator)
     }
@@ -72,8 +79,7 @@ impl Authenticator {
         let AuthSettings { secret, public_key, .. } = &self.settings;
         let mut keys = load("auth.public_key", public_key.as_ref(), Key::from_pem)?.unwrap_or_default();
         keys.extend(load("auth.secret", secret.as_ref(), Key::from_secret)?);
-        let is_usable = |key: &Key| self.algorithms.iter().any(|algorithm| key.supports(*algorithm));
-        if self.jwks.is_none() && !keys.iter().any(is_usable) {
+        if self.jwks.is_none() && !keys.iter().any(|key| self.accepts(key)) {
             return Err(KeyError::new(format!(
                 "authentication is on, but there is no key for {:?}; HS algorithms need auth.secret_file or JWT_SECRET, the others auth.public_key_file, JWT_PUBLIC_KEY or auth.jwks_url",
                 self.algorithms
@@ -93,6 +99,23 @@ impl Authenticator {
         let keys = ring.configured.iter().filter(|key| key.supports(Algorithm::HS256) == of_secret);
         let digests: BTreeSet<Vec<u8>> = keys.map(|key| key.digest().as_ref().to_vec()).collect();
         digests.into_iter().flatten().collect()
+    }
+
+    pub(crate) fn problem(&self) -> Option<Problem> {
+        let error = self.fetch_error.load_full()?;
+        let has_keys = self.ring.load().fetched.as_ref().is_some_and(|keys| !keys.is_empty());
+        let code = if has_keys { Code::TokenKeysStale } else { Code::TokenKeysUnavailable };
+        Some(code.because(format!("{}: {error}", code.generic().cause)))
+    }
+
+    /// Whether every token is rejected. Until the first fetch has ended, requests wait for it instead.
+    pub(crate) fn has_no_keys(&self) -> bool {
+        self.problem().is_some_and(|problem| problem.code == Code::TokenKeysUnavailable)
+            && !self.ring.load().configured.iter().any(|key| self.accepts(key))
+    }
+
+    fn accepts(&self, key: &Key) -> bool {
+        self.algorithms.iter().any(|algorithm| key.supports(*algorithm))
     }
 
     /// Whether `auth.skip_paths` exempts a path.
@@ -127,7 +150,7 @@ impl Authenticator {
             return claims::check_expiry(&identity, &self.settings, now).map(|()| identity);
         }
         let claims = self.verify(&ring, str::from_utf8(token).map_err(|_| Rejection::Header)?)?;
-        let identity = Arc::new(claims::validate(&claims, &self.settings, now)?);
+        let identity = Arc::new(claims::validate(claims, &self.settings, &self.subjects, now)?);
         ring.verified.write().unwrap_or_else(PoisonError::into_inner).insert(token, Arc::clone(&identity));
         Ok(identity)
     }
@@ -197,10 +220,13 @@ impl Authenticator {
                     fetched: Some(keys.clone()),
                     ..KeyRing::default()
                 });
-                true
+                let error = keys.is_empty().then(|| Arc::new(KeyError::new("the set has no usable key")));
+                self.fetch_error.store(error);
+                !keys.is_empty()
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot fetch auth.jwks_url; any previous keys stay in use");
+                self.fetch_error.store(Some(Arc::new(error)));
                 false
             }
         }

@@ -7,6 +7,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::KeyError;
 use super::files::{pem_blocks, private_key};
+use super::validity::Validity;
 
 /// Named explicitly, because a program that embeds the server may link a second provider.
 #[allow(deprecated, reason = "the ring provider has no post-quantum key exchange; see docs/SECURITY.md")]
@@ -26,11 +27,16 @@ pub(crate) fn certificate_key(text: &str) -> Result<PrivateKeyDer<'static>, KeyE
     PrivateKeyDer::try_from(private_key(text)?.into_contents()).map_err(KeyError::new)
 }
 
-/// The certificates of a PEM text as trust anchors.
-pub(crate) fn authorities(text: &str) -> Result<RootCertStore, KeyError> {
+/// The certificates of a PEM text as trust anchors, and their validity.
+pub(crate) fn authorities(
+    setting: &'static str,
+    text: &str,
+) -> Result<(RootCertStore, Option<Validity>), KeyError> {
+    let all = certificates(text)?;
+    let validity = Validity::of_authorities(setting, &all);
     let mut roots = RootCertStore::empty();
-    for certificate in certificates(text)? {
+    for certificate in all {
         roots.add(certificate).map_err(|error| KeyError::new(error.to_string()))?;
     }
-    Ok(roots)
+    Ok((roots, validity))
 }

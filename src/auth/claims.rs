@@ -2,6 +2,7 @@
 
 use serde_json::{Map, Value};
 
+use super::subjects::Subjects;
 use super::{Identity, QueueScope, Rejection, Role};
 use crate::config::security::AuthSettings;
 use crate::types::WallTime;
@@ -15,10 +16,17 @@ const PATTERNS_MAX: usize = 256;
 
 /// Checks issuer, audience and times, and returns the identity.
 pub(super) fn validate(
-    claims: &Claims,
+    mut claims: Claims,
     settings: &AuthSettings,
+    subjects: &Subjects,
     now: WallTime,
 ) -> Result<Identity, Rejection> {
+    // A token without the configured claim stays limited by `queues`.
+    if let Some(queues) = find(&claims, &settings.queues_claim).cloned() {
+        claims.insert("queues".to_owned(), queues);
+    }
+    let granted = subjects.apply(&mut claims)?;
+    let claims = &claims;
     let mut identity = identity(claims)?;
     check_expiry(&identity, settings, now)?;
     for (claim, rejection) in [("nbf", Rejection::NotYetValid), ("iat", Rejection::IssuedInFuture)] {
@@ -26,22 +34,34 @@ pub(super) fn validate(
             return Err(rejection);
         }
     }
-    let lists = |claim: &str, wanted: &str| match claims.get(claim) {
+    let lists = |claim: &str, wanted: &str| match find(claims, claim) {
+        // Elsewhere a space is part of the name: the role "billing admin" is not "admin".
+        Some(Value::String(text)) if matches!(claim, "scope" | "scp") => {
+            text == wanted || text.split(' ').any(|word| word == wanted)
+        }
         Some(Value::Array(values)) => values.iter().any(|value| value == wanted),
         value => value.is_some_and(|value| value == wanted),
     };
     if settings.issuer.as_ref().is_some_and(|issuer| claims.get("iss").is_none_or(|given| given != issuer)) {
         return Err(Rejection::Issuer);
     }
-    if settings.audience.as_ref().is_some_and(|audience| !lists("aud", audience)) {
+    if settings.audience.as_ref().is_some_and(|audience| !lists(&settings.audience_claim, audience)) {
         return Err(Rejection::Audience);
     }
     for (role, name) in Role::ALL.into_iter().zip(&settings.role_names) {
-        if settings.role_claims.iter().any(|claim| lists(claim, name)) {
+        if granted.contains(&role) || settings.role_claims.iter().any(|claim| lists(claim, name)) {
             identity.roles.push(role);
         }
     }
     Ok(identity)
+}
+
+/// The claim with this name, or else the nested claim at this path. The names in a path may contain dots themselves.
+fn find<'a>(claims: &'a Claims, path: &str) -> Option<&'a Value> {
+    claims.get(path).or_else(|| {
+        path.match_indices('.')
+            .find_map(|(dot, _)| find(claims.get(path.get(..dot)?)?.as_object()?, path.get(dot + 1..)?))
+    })
 }
 
 pub(super) fn check_expiry(
@@ -96,6 +116,6 @@ fn time(claims: &Claims, name: &str) -> Result<Option<WallTime>, Rejection> {
 }
 
 /// One string, or a list of strings.
-fn strings(value: &Value) -> Option<Vec<&str>> {
+pub(super) fn strings(value: &Value) -> Option<Vec<&str>> {
     value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice).iter().map(Value::as_str).collect()
 }

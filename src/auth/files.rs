@@ -1,6 +1,7 @@
 //! Reads keys, certificates and tokens in the forms in which editors and shells save them.
 
 use std::io::Read as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use pem::Pem;
@@ -73,4 +74,13 @@ pub(crate) fn parse_file<T>(
     parse: impl FnOnce(&str) -> Result<T, KeyError>,
 ) -> Result<T, KeyError> {
     parse(&Zeroizing::new(read_credential(path)?)).map_err(|error| error.about(path.display()))
+}
+
+/// Device, inode, length and time of the last change.
+pub(crate) type FileVersion = (u64, u64, u64, i64, i64);
+
+/// Identifies the current content of a regular file, following symbolic links.
+pub(crate) fn version(path: &Path) -> Option<FileVersion> {
+    let file = std::fs::metadata(path).ok().filter(std::fs::Metadata::is_file)?;
+    Some((file.dev(), file.ino(), file.len(), file.ctime(), file.ctime_nsec()))
 }

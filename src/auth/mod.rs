@@ -12,6 +12,8 @@ mod jwks;
 mod keys;
 mod scope;
 mod signer;
+mod subjects;
+pub(crate) mod validity;
 
 use thiserror::Error;
 

@@ -15,6 +15,7 @@ use rustls::{AlertDescription, CertificateError, ClientConfig, ServerConfig};
 use crate::auth::KeyError;
 use crate::auth::certificates::{authorities, certificate_key, certificates, provider};
 use crate::auth::files::parse_file;
+use crate::auth::validity::Validity;
 use crate::config::cluster::{ClusterSettings, peer_address};
 
 /// What a peer connection carries.
@@ -38,6 +39,7 @@ impl Protocol {
 struct Configs {
     server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
+    validities: Vec<Validity>,
 }
 
 pub(crate) struct PeerTls {
@@ -57,6 +59,10 @@ impl PeerTls {
         Ok(())
     }
 
+    pub(crate) fn validities(&self) -> Vec<Validity> {
+        self.configs.load().validities.clone()
+    }
+
     pub(super) fn server(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.configs.load().server)
     }
@@ -72,7 +78,8 @@ pub(super) fn server_name(address: &str) -> Option<ServerName<'static>> {
 }
 
 fn load(settings: &ClusterSettings) -> Result<Configs, KeyError> {
-    let roots = parse_file(&settings.ca_file, authorities).map_err(|error| error.about("cluster.ca_file"))?;
+    let (roots, of_roots) = parse_file(&settings.ca_file, |text| authorities("cluster.ca_file", text))
+        .map_err(|error| error.about("cluster.ca_file"))?;
     let chain =
         parse_file(&settings.cert_file, certificates).map_err(|error| error.about("cluster.cert_file"))?;
     let key =
@@ -96,6 +103,7 @@ fn load(settings: &ClusterSettings) -> Result<Configs, KeyError> {
             })?;
     }
 
+    let validities = Validity::of_chain("cluster.cert_file", &chain).into_iter().chain(of_roots).collect();
     let build = || {
         let mut server = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&TLS13])?
@@ -106,7 +114,7 @@ fn load(settings: &ClusterSettings) -> Result<Configs, KeyError> {
             .with_protocol_versions(&[&TLS13])?
             .with_webpki_verifier(of_servers)
             .with_client_auth_cert(chain, key)?;
-        Ok(Configs { server: Arc::new(server), client: Arc::new(client) })
+        Ok(Configs { server: Arc::new(server), client: Arc::new(client), validities })
     };
     build().map_err(|error| match error {
         rustls::Error::InconsistentKeys(_) => {

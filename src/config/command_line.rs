@@ -24,7 +24,7 @@ const HEADINGS: &[(&str, &[&str])] = &[
 
 const SHORT_FOOTER: &str = "\
 Example:
-  combd --data /var/lib/comb --bind 127.0.0.1:7000
+  combd --data /var/lib/comb/data --bind 127.0.0.1:7000
 
 Run combd --help for the HTTP, security, queue, storage and other settings.";
 
@@ -58,6 +58,13 @@ pub(super) fn grammar() -> Command {
                 .long("print-config")
                 .action(ArgAction::SetTrue)
                 .help("Print the effective configuration and exit"),
+        )
+        .arg(
+            Arg::new("check-config")
+                .long("check-config")
+                .action(ArgAction::SetTrue)
+                .conflicts_with("print-config")
+                .help("Check settings, keys, ports and data without changing anything, and exit"),
         )
 }
 

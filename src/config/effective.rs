@@ -17,6 +17,7 @@ pub struct Settings {
     /// The settings that are plain fields. The others have accessors.
     pub config: Config,
     pub(super) values: Values,
+    is_check: bool,
 }
 
 /// What the command line, the environment and the configuration file request.
@@ -33,6 +34,13 @@ pub struct Startup {
     pub warnings: Vec<String>,
 }
 
+/// The delays that count as problems.
+#[derive(Clone, Copy)]
+pub(crate) struct Thresholds {
+    pub(crate) lag_seconds: u64,
+    pub(crate) late_seconds: u64,
+}
+
 impl Startup {
     /// Reads the configuration of a process with these arguments (the program's name first) and this environment.
     ///
@@ -42,8 +50,8 @@ impl Startup {
         arguments: impl Iterator<Item = OsString>,
         environment: impl Iterator<Item = (OsString, OsString)>,
     ) -> Result<Startup, ConfigError> {
-        let Raw { values, print, without_effect, warnings } = raw::read(arguments, environment)?;
-        let settings = Settings { config: Config::resolve(&values)?, values };
+        let Raw { values, print, is_check, without_effect, warnings } = raw::read(arguments, environment)?;
+        let settings = Settings { config: Config::resolve(&values)?, values, is_check };
         Ok(Startup { settings, print, without_effect, warnings })
     }
 }
@@ -51,11 +59,17 @@ impl Startup {
 impl From<Config> for Settings {
     /// Uses the default for every setting that `Config` does not hold.
     fn from(config: Config) -> Settings {
-        Settings { config, values: Values::defaults() }
+        Settings { config, values: Values::defaults(), is_check: false }
     }
 }
 
 impl Settings {
+    /// Whether `--check-config` was given, so that running the daemon only checks that it could start.
+    #[must_use]
+    pub fn is_check(&self) -> bool {
+        self.is_check
+    }
+
     /// Whether `io.index_reads` is `mapped`.
     #[must_use]
     pub fn maps_index_files(&self) -> bool {
@@ -96,6 +110,13 @@ impl Settings {
     /// `kv.memory_bytes`, `timers.memory_bytes` or `streams.memory_bytes`.
     pub(crate) fn table_memory_bytes(&self, table: &str) -> u64 {
         self.values.number(&format!("{table}.memory_bytes"))
+    }
+
+    pub(crate) fn thresholds(&self) -> Thresholds {
+        Thresholds {
+            lag_seconds: self.values.number("metrics.lag_seconds"),
+            late_seconds: self.values.number("metrics.late_seconds"),
+        }
     }
 
     pub(crate) fn metrics_groups(&self) -> usize {
@@ -140,6 +161,13 @@ impl Settings {
 
     /// Narrows to a `Config`, unless that would drop a setting that differs from its default.
     pub(super) fn into_config(self) -> Result<Config, ConfigError> {
+        if self.is_check {
+            return Err(super::security::invalid(
+                "--check-config",
+                "given",
+                "left out, unless the program uses config::Startup::load",
+            ));
+        }
         let narrowed = Settings::from(self.config.clone());
         if let Some(((key, value), (_, default))) = self.pairs().zip(narrowed.pairs()).find(|(a, b)| a != b) {
             let allowed = format!("{default}, unless the program uses config::Startup::load");

@@ -23,6 +23,7 @@ pub mod parse;
 mod raw;
 pub(crate) mod security;
 mod settings;
+mod suggest;
 
 use std::ffi::OsString;
 use std::net::IpAddr;
@@ -32,6 +33,7 @@ use std::time::Duration;
 use thiserror::Error;
 use tracing::level_filters::LevelFilter;
 
+pub(crate) use self::effective::Thresholds;
 pub use self::effective::{Settings, Startup};
 pub(crate) use self::network::host_and_port;
 use self::raw::Values;

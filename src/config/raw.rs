@@ -113,6 +113,7 @@ const PROTECTION: &[&str] = &["QUEEN_TENANCY_HEADER", "QUEEN_PROXY_EMBEDDED"];
 pub(super) struct Raw {
     pub(super) values: Values,
     pub(super) print: bool,
+    pub(super) is_check: bool,
     pub(super) without_effect: Vec<&'static str>,
     pub(super) warnings: Vec<String>,
 }
@@ -171,7 +172,13 @@ pub(super) fn read(
     split_bind(&mut values, sources.get("bind").cmp(&sources.get("port")))?;
     let data = data_path(values.text("data"), home.as_deref(), &mut warnings)?;
     values.0.insert("data", Value::Text(data));
-    Ok(Raw { values, print: matches.get_flag("print-config"), without_effect, warnings })
+    Ok(Raw {
+        values,
+        print: matches.get_flag("print-config"),
+        is_check: matches.get_flag("check-config"),
+        without_effect,
+        warnings,
+    })
 }
 
 /// Where a value comes from, in ascending precedence.
@@ -313,8 +320,7 @@ fn from_file(path: &Path) -> Result<HashMap<&'static str, Value>, ConfigError> {
         };
         for (key, value) in inner {
             let Some(setting) = SETTINGS.iter().find(|setting| setting.key == key) else {
-                let allowed = SETTINGS.iter().map(|s| s.key).collect::<Vec<_>>().join(", ");
-                return Err(ConfigError::Unknown { what: "configuration key", name: key, allowed });
+                return Err(super::suggest::unknown_key(key, &value));
             };
             values.insert(setting.key, from_toml(setting, value, path)?);
         }

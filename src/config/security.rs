@@ -71,6 +71,9 @@ pub(crate) struct AuthSettings {
     pub(crate) jwks_timeout: Duration,
     pub(crate) issuer: Option<String>,
     pub(crate) audience: Option<String>,
+    pub(crate) audience_claim: String,
+    pub(crate) queues_claim: String,
+    pub(crate) subjects: serde_json::Value,
     pub(crate) clock_skew_seconds: u64,
     pub(crate) skip_paths: Vec<String>,
     pub(crate) role_claims: [String; 2],
@@ -108,6 +111,9 @@ impl Settings {
             jwks_timeout: Duration::from_millis(values.number("auth.jwks_timeout_ms")),
             issuer: optional("auth.issuer"),
             audience: optional("auth.audience"),
+            audience_claim: text("auth.audience_claim"),
+            queues_claim: text("auth.queues_claim"),
+            subjects: values.json("auth.subjects"),
             clock_skew_seconds: values.number("auth.clock_skew_seconds"),
             skip_paths: values.list("auth.skip_paths").to_vec(),
             role_claims: ["auth.roles_claim", "auth.roles_array_claim"].map(text),
@@ -119,6 +125,20 @@ impl Settings {
             ]
             .map(text),
         })
+    }
+
+    /// The files that a reload reads.
+    pub(crate) fn key_files(&self) -> Vec<PathBuf> {
+        let is_reloaded = |key: &&str| {
+            key.ends_with("_file")
+                && ["auth.", "tls.", "cluster.", "encryption."].iter().any(|it| key.starts_with(it))
+        };
+        let keys = SETTINGS.iter().map(|setting| setting.key).filter(is_reloaded);
+        keys.filter_map(|key| self.values.optional(key)).map(PathBuf::from).collect()
+    }
+
+    pub(crate) fn reload_interval(&self) -> Duration {
+        Duration::from_millis(self.values.number("tls.reload_ms"))
     }
 
     pub(crate) fn encryption_key_file(&self) -> Option<&Path> {
@@ -176,6 +196,16 @@ pub(super) fn validate(values: &Values) -> Result<(), ConfigError> {
         && let Some(key) = first_set(&KEYS).or_else(|| first_set(&["auth.issuer", "auth.audience"]))
     {
         return Err(invalid("auth.enabled", "false", &format!("true, because {key} is set")));
+    }
+    if !values.flag("auth.enabled") && values.json("auth.subjects") != serde_json::json!({}) {
+        return Err(invalid("auth.enabled", "false", "true, because auth.subjects is set"));
+    }
+    if values.text("auth.audience_claim") != "aud" && values.optional("auth.audience").is_none() {
+        return Err(invalid(
+            "auth.audience",
+            "not set",
+            "the required value, because auth.audience_claim is set",
+        ));
     }
     if let Some(set) = first_set(&["tls.cert_file", "tls.key_file", "tls.client_ca_file"])
         && let Some(key) =

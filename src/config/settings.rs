@@ -394,6 +394,14 @@ pub(super) const SETTINGS: &[Setting] = &[
         1000,
         "Maximum consumer groups per scrape; those in trouble come first",
     ),
+    number("metrics.lag_seconds", 1, 31_536_000, 300, "Lag at which a consumer group is reported as behind"),
+    number(
+        "metrics.late_seconds",
+        1,
+        31_536_000,
+        60,
+        "Delay at which timers or the archive are reported as late",
+    ),
     number("metrics.slow_ms", 1, 60_000, 50, "Latency above which a push, pop or ack counts as slow"),
     number("http.workers", 0, 1024, 0, "Number of HTTP threads; 0 uses the number of cores minus one"),
     Setting {
@@ -431,6 +439,7 @@ pub(super) const SETTINGS: &[Setting] = &[
     number("auth.jwks_timeout_ms", 10, 60_000, 5000, "Timeout for fetching the key set"),
     optional("auth.issuer", "Required value of the iss claim"),
     optional("auth.audience", "Required value of the aud claim"),
+    text("auth.audience_claim", "aud", "Claim that auth.audience is compared with, such as client_id"),
     number("auth.clock_skew_seconds", 0, 86_400, 30, "Tolerance for the exp, nbf and iat claims"),
     Setting {
         key: "auth.skip_paths",
@@ -440,8 +449,18 @@ pub(super) const SETTINGS: &[Setting] = &[
         },
         help: "Paths that need no token; a trailing slash makes a prefix",
     },
-    text("auth.roles_claim", "role", "Claim that holds one role"),
-    text("auth.roles_array_claim", "roles", "Claim that holds a list of roles"),
+    text(
+        "auth.roles_claim",
+        "role",
+        "Claim that holds one role; scope and scp hold several, separated by spaces",
+    ),
+    text("auth.roles_array_claim", "roles", "Claim that holds a list of roles, such as realm_access.roles"),
+    text("auth.queues_claim", "queues", "Claim that limits a token to some queues"),
+    Setting {
+        key: "auth.subjects",
+        kind: Kind::Table,
+        help: "Roles and queues by subject, for tokens that carry none",
+    },
     text("auth.role_admin", "admin", "Name of the admin role in tokens"),
     text("auth.role_read_write", "read-write", "Name of the read-write role in tokens"),
     text("auth.role_read_only", "read-only", "Name of the read-only role in tokens"),
@@ -456,6 +475,13 @@ pub(super) const SETTINGS: &[Setting] = &[
     },
     number("tls.handshake_timeout_ms", 10, 600_000, 5000, "Timeout for a TLS handshake"),
     number("tls.handshakes", 1, 1_000_000, 1024, "Maximum concurrent TLS handshakes; further ones wait"),
+    number(
+        "tls.reload_ms",
+        0,
+        86_400_000,
+        2000,
+        "Interval between checks of all key and certificate files for changes; 0 reloads only on SIGHUP",
+    ),
     optional("cluster.address", "host:port at which the other nodes reach this one; enables cluster mode"),
     optional(
         "cluster.bind",

@@ -9,7 +9,6 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{MissedTickBehavior, interval, timeout};
@@ -18,14 +17,13 @@ use tracing::{error, info, warn};
 use super::duties::Duties;
 use super::notify::Notifier;
 use super::{
-    DaemonError, LAST_ANSWERS, STORAGE_DRAIN, Signals, StartFailure, listen, listen_for_clients, memory,
-    profile, start_notifier,
+    DaemonError, LAST_ANSWERS, Prepared, STORAGE_DRAIN, Signals, StartFailure, listen, listen_for_clients,
+    memory, profile, start_notifier,
 };
 use crate::archive::{self, Archiver};
 use crate::broker::runtime::start::BrokerOptions;
 use crate::broker::runtime::status::{Phase, Status};
 use crate::broker::runtime::storage::Ended;
-use crate::cluster::tls::PeerTls;
 use crate::cluster::{Cluster, ClusterMeters, Network};
 use crate::config::Settings;
 use crate::config::cluster::ClusterSettings;
@@ -51,12 +49,11 @@ pub(super) async fn live(
     settings: Settings,
     cluster_settings: ClusterSettings,
     options: BrokerOptions,
-    security: Security,
-    tls: Arc<PeerTls>,
-    archive: Option<archive::Options>,
+    Prepared { key_files, security, archive }: Prepared,
 ) -> Result<Ended, DaemonError> {
     let mut signals = Signals::new().map_err(DaemonError::Signals)?;
-    let mut hangups = signal(SignalKind::hangup()).map_err(DaemonError::Signals)?;
+    let tls = security.peers.clone().expect("the settings of a cluster node include its certificates");
+    let mut due_reloads = key_files.watch(&security).map_err(DaemonError::Signals)?;
     let process = Arc::new(Status::default());
     let notifier = start_notifier(&process);
     let peer_listener = listen_for_peers(&cluster_settings)?;
@@ -128,10 +125,10 @@ pub(super) async fn live(
             tokio::select! {
                 Some(event) = events.recv() => roles.handle(event),
                 _ = refresh.tick() => roles.refresh(),
-                Some(()) = hangups.recv() => {
+                Ok(()) = due_reloads.changed() => {
                     notifier.set_reloading(true);
-                    roles.reload_encryption_keys().await;
-                    reloads.spawn(reload_certificates(Arc::clone(&tls), security.clone(), Arc::clone(&notifier)));
+                    roles.reload_encryption_keys(&security).await;
+                    reloads.spawn(reload_certificates(security.clone(), Arc::clone(&notifier)));
                 }
                 Some(_) = reloads.join_next() => {
                     cluster.node.set_profile(profile::of(&roles.settings, &security, &roles.keys));
@@ -162,7 +159,7 @@ pub(super) async fn live(
 }
 
 /// Running `combctl cluster init` as root leaves files that the daemon cannot open.
-fn with_remedy(mut cause: String) -> String {
+pub(super) fn with_remedy(mut cause: String) -> String {
     if cause.contains("Permission denied") {
         cause += "; make the daemon's user the owner of the data directory with `chown -R`";
     }
@@ -193,7 +190,7 @@ fn archived_segments(options: archive::Options) -> ArchivedSegments {
     }))
 }
 
-fn listen_for_peers(settings: &ClusterSettings) -> Result<std::net::TcpListener, DaemonError> {
+pub(super) fn listen_for_peers(settings: &ClusterSettings) -> Result<std::net::TcpListener, DaemonError> {
     let bind = || {
         let resolved: Vec<SocketAddr> = match settings.bind {
             Some(address) => vec![address],
@@ -230,14 +227,7 @@ async fn hand_over(node: &Node) {
     }
 }
 
-async fn reload_certificates(tls: Arc<PeerTls>, security: Security, notifier: Arc<Notifier>) {
-    match spawn_blocking(move || tls.reload()).await {
-        Ok(Ok(())) => info!("reloaded the peer certificates"),
-        Ok(Err(error)) => {
-            error!(%error, "cannot reload the peer certificates; the previous ones stay in use")
-        }
-        Err(_) => {}
-    }
+async fn reload_certificates(security: Security, notifier: Arc<Notifier>) {
     security.reload().await;
     notifier.set_reloading(false);
 }
@@ -369,17 +359,17 @@ impl Roles {
         }
     }
 
-    async fn reload_encryption_keys(&self) {
+    async fn reload_encryption_keys(&self, security: &Security) {
         let (settings, keys) = (self.settings.clone(), Arc::clone(&self.keys));
         if settings.encryption_key_file().is_none() {
             return;
         }
-        match spawn_blocking(move || keys.prepend(&Keyring::from_settings(&settings)?)).await {
-            Ok(Ok(())) => self.leading.iter().for_each(|leading| self.share_keys(&leading.status)),
-            Ok(Err(error)) => {
-                error!(%error, "cannot reload the encryption keys; the previous ones stay in use")
-            }
-            Err(_) => {}
+        if let Ok(result) = spawn_blocking(move || keys.prepend(&Keyring::from_settings(&settings)?)).await {
+            self.leading
+                .iter()
+                .filter(|_| result.is_ok())
+                .for_each(|leading| self.share_keys(&leading.status));
+            security.report_reload("encryption keys", result);
         }
     }
 

@@ -6,8 +6,17 @@ use crate::http::app::security::Security;
 use crate::replication::agreement::{Profile, Rule};
 
 /// Prefixes of the settings in which the leader must have the most common value.
-const COMMON: &[&str] =
-    &["auth.algorithm", "auth.jwks_url", "auth.clock_skew", "auth.role", "groups.", "archive.retention"];
+const COMMON: &[&str] = &[
+    "auth.algorithm",
+    "auth.jwks_url",
+    "auth.clock_skew",
+    "auth.role",
+    "auth.audience_claim",
+    "auth.queues_claim",
+    "auth.subjects",
+    "groups.",
+    "archive.retention",
+];
 
 /// Prefixes of the other settings that change what clients see. Capacities may differ with the hardware.
 const REPORTED: &[&str] = &[

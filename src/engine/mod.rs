@@ -22,6 +22,7 @@ pub mod lookup;
 pub mod machine;
 pub mod maintenance;
 mod options;
+pub(crate) mod overlay;
 mod pins;
 mod preparation;
 pub mod readers;

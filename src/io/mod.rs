@@ -29,6 +29,7 @@ pub(crate) mod mapped;
 mod memory;
 pub(crate) mod page_cache;
 mod pool;
+pub(crate) mod preflight;
 mod process;
 mod progress;
 mod released;

@@ -12,6 +12,7 @@ pub mod appender;
 pub mod cache;
 pub(crate) mod content;
 pub mod files;
+mod location;
 pub mod sealed;
 pub mod tail;
 pub mod walk;

@@ -298,6 +298,7 @@ pub struct Meters {
     pub(crate) timers: timers::TimerMeters,
     pub(crate) tables: tables::Tables,
     pub(crate) clock: clock::ClockMeters,
+    pub(crate) problems: crate::problems::Board,
     /// Queues that history does not know of yet.
     /// Storage steps and index lookups.
     pub steps: Steps,
@@ -321,6 +322,7 @@ impl Default for Meters {
         let times = || Histogram::new(Histogram::TIMES);
         Meters {
             clock: clock::ClockMeters::default(),
+            problems: crate::problems::Board::default(),
             flow: Flow::default(),
             corrupt_reads: Number::default(),
             steps: Steps { duration_us: times(), lookups: Number::default(), index_pages: Number::default() },

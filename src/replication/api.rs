@@ -13,6 +13,7 @@ use tokio::sync::mpsc;
 use super::agreement::Profile;
 use crate::broker::runtime::handle::{Answers, Handle};
 use crate::broker::runtime::status::Status;
+use crate::problems::Problem;
 use crate::types::{FileNumber, LogId};
 
 /// Maximum size of a packet, with all its parts.
@@ -101,34 +102,6 @@ pub struct MemberStatus {
     pub(crate) version: Option<String>,
     /// Rises with every report of the member, so that a caller can tell that it is still running.
     pub(crate) heard: u64,
-}
-
-/// Something that is wrong with the cluster or a member.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Problem {
-    /// One of [`Problem::CODES`].
-    pub(crate) code: &'static str,
-    pub(crate) member: Option<Arc<str>>,
-    /// The cause and the remedy.
-    pub(crate) message: String,
-    /// Whether it is unsafe to stop a node.
-    pub(crate) is_critical: bool,
-}
-
-impl Problem {
-    pub(crate) const CODES: [&str; 11] = [
-        "no_leader",
-        "too_few_voters",
-        "unreachable",
-        "learner",
-        "not_ready",
-        "lagging",
-        "disk_full",
-        "corrupt",
-        "diverged",
-        "weaker_settings",
-        "different_settings",
-    ];
 }
 
 type ReadSegment = dyn Fn(LogId, FileNumber, Range<u64>) -> io::Result<Bytes> + Send + Sync;

@@ -7,6 +7,7 @@ use super::api::{Exit, NodeId};
 use super::log::{LogError, Place, RaftLog};
 use super::membership::{Base, Geometry, Member, Members};
 use crate::broker::state::State;
+use crate::engine::overlay::{Horizon, View};
 use crate::engine::recovery::recover_as;
 use crate::engine::replicated::Mark;
 use crate::engine::{EngineSettings, Layout};
@@ -49,6 +50,7 @@ fn already_joined(data: &Path) -> io::Error {
 /// # Errors
 /// The directory is in use, cannot be recovered, or already belongs to a cluster.
 pub fn init(data: &Path, address: &str, engine: &EngineSettings) -> io::Result<(u128, NodeId)> {
+    Layout::new(data).check_location()?;
     create_data_dir(data)?;
     let _lock = LockGuard::acquire(data)?;
     let ids = IdSource::system(Clock::system());
@@ -101,6 +103,17 @@ pub(super) fn report_lost_log(error: &LogError) {
         "the Raft log is corrupt ({error}). It moves to quarantine/, and the leader will add this node again under a new \
          id. If this was the only member, stop it and run `combctl cluster init`; its last commits may be missing"
     );
+}
+
+/// Opens the Raft log as a start would, with every write kept in memory. Returns whether other members can supply data.
+pub(crate) fn rehearse_opening(data: &Path, address: &str, engine: &EngineSettings) -> Result<bool, String> {
+    let (fs, ids) = (View::new(Horizon::default()), IdSource::system(Clock::system()));
+    let place = Place { fs, layout: Layout::new(data), ids, retained_bytes: u64::MAX };
+    match open_log(place, address, Geometry::of(engine)) {
+        Ok(log) => Ok(log.entries.base_at(log.entries.last_index()).members.0.len() != 1),
+        Err(Exit::Refused(cause) | Exit::Failed(cause)) => Err(cause),
+        Err(Exit::Stopped) => Ok(false),
+    }
 }
 
 /// Opens the Raft log of a starting node, or creates an empty one.

@@ -32,13 +32,14 @@ pub mod sim;
 mod snapshot;
 mod wire;
 
-pub(crate) use self::api::{ArchivedSegments, Problem};
+pub(crate) use self::api::ArchivedSegments;
 pub use self::api::{
     Change, ChangeError, Channel, ClusterStatus, Event, Exit, Leadership, MemberStatus, NodeId, NodeSettings,
     PACKET_BYTES_MAX, Packet, Role,
 };
 #[cfg(feature = "unstable")]
 pub use self::init::check_unjoined;
+pub(crate) use self::init::rehearse_opening;
 pub use self::init::{init, is_member};
 pub use self::node::Node;
 #[cfg(feature = "unstable")]

@@ -59,6 +59,7 @@ impl Node {
         send: Box<dyn Fn(Packet) + Send + Sync>,
         events: Box<dyn Fn(Event) + Send + Sync>,
     ) -> io::Result<(Node, Box<dyn FnOnce() -> Exit + Send>)> {
+        Layout::new(&settings.data).check_location()?;
         create_data_dir(&settings.data)?;
         let lock = Arc::new(LockGuard::acquire(&settings.data)?);
         let (fs, layout, clock) = (OsFs::new(&settings.data)?, Layout::new(&settings.data), Clock::system());

@@ -237,7 +237,7 @@ pub fn report_corruption(status: &Status, path: &std::path::Path) {
 /// The codes of the problems that make it unsafe to stop a node.
 #[must_use]
 pub fn critical_problems(status: &ClusterStatus) -> Vec<&'static str> {
-    status.problems.iter().filter(|problem| problem.is_critical).map(|problem| problem.code).collect()
+    status.problems.iter().filter(|problem| problem.forbids_stop).map(|problem| problem.code.name()).collect()
 }
 
 /// The snapshots that a process has begun to receive, and the bytes of those and of repairs.

@@ -14,6 +14,7 @@ use super::{Error, Service, read};
 use crate::broker::delivery::unreadable::ShortenLease;
 use crate::broker::protocol::pop::{Claim, Piece, PopReply, Source};
 use crate::encryption::Keyring;
+use crate::problems::Code;
 use crate::types::Offset;
 
 /// How closely stored messages are looked at.
@@ -57,7 +58,13 @@ pub(super) async fn leave_out(
             shortened.extend(claim.pieces.last().map(|piece| (claim.partition, piece.last)));
         }
         if let Some(source) = sound.corrupt.take() {
-            service.status.note_corruption(&source);
+            let partition = claim.partition_name.as_str();
+            let cause = format!(
+                "a pop met an unreadable message in partition {partition:?} in the last five minutes"
+            );
+            service
+                .status
+                .note_corruption(&source, Code::UnreadableMessage.because(cause).partition(partition));
         }
         if claim.pieces.is_empty() {
             back.push(claim.partition);

@@ -11,6 +11,7 @@ use crate::broker::query::survey::{QueueRow, SurveyQuery};
 use crate::broker::query::survey_slice::{FullSurvey, SurveySlice};
 use crate::broker::state::expiry::is_limited;
 use crate::config::Settings;
+use crate::problems::{Code, Problem};
 
 /// Maximum queues in a list of warnings.
 const WARNINGS_MAX: usize = 10;
@@ -43,18 +44,25 @@ impl ConsumedWarning {
 
     /// The warning for a queue, with the remedy.
     pub(crate) fn text(self, survey: &FullSurvey, queue: &QueueRow) -> Option<String> {
-        let mib = self.bytes(survey, queue)? as f64 / f64::from(1 << 20);
+        Some(self.problem(survey, queue)?.message())
+    }
+
+    pub(crate) fn problem(self, survey: &FullSurvey, queue: &QueueRow) -> Option<Problem> {
+        let bytes = self.bytes(survey, queue)?;
+        let mib = bytes as f64 / f64::from(1 << 20);
         let side_effect = match queue.options.retention_seconds {
             0 => String::new(),
             seconds => format!(
                 "; that also activates its retentionSeconds of {seconds}, which expires unread messages"
             ),
         };
-        Some(format!(
-            "queue {:?} has no retention and keeps {mib:.1} MiB of messages that every consumer group has consumed; \
-             to free them, set completedRetentionSeconds and retentionEnabled=true{side_effect}",
+        let cause = format!(
+            "queue {:?} has no retention and keeps {mib:.1} MiB of messages that every consumer group has consumed",
             queue.name
-        ))
+        );
+        let remedy =
+            format!("to free them, set completedRetentionSeconds and retentionEnabled=true{side_effect}");
+        Some(Code::NoRetention.because(cause).remedy(remedy).count(bytes))
     }
 
     /// The warnings for the queues with the most such data.

@@ -41,11 +41,32 @@ pub(crate) struct Counted {
     _turn: OwnedMutexGuard<bool>,
 }
 
-pub(crate) async fn count(service: &Service, scrapes: &Scrapes, surveys: &Arc<Surveys>) -> Option<Counted> {
+/// How much a caller may spend on counting messages.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Effort {
+    /// Up to `MAX_LIVE_SIZE` at once, and otherwise in the background.
+    Scrape,
+    /// A few steps at once, and otherwise in the background.
+    Poll,
+    /// A few steps, or the result of a background count that another caller started.
+    Probe,
+}
+
+pub(crate) async fn count(
+    service: &Service,
+    scrapes: &Scrapes,
+    surveys: &Arc<Surveys>,
+    effort: Effort,
+) -> Option<Counted> {
     let deadline = Instant::now() + TIMEOUT;
     let handle = service.handle().ok()?.acting_as(None);
     let mut is_large = timeout_at(deadline, Arc::clone(&scrapes.is_large).lock_owned()).await.ok()?;
     let survey = async {
+        match effort {
+            Effort::Scrape => {}
+            Effort::Poll => return surveys.get(&handle, Subject::All).await.ok()?,
+            Effort::Probe => return surveys.peek(&handle).await,
+        }
         if !*is_large {
             return handle.run(TakeSurvey::new(Subject::All.query())).await.ok().map(Arc::new);
         }
@@ -59,7 +80,9 @@ pub(crate) async fn count(service: &Service, scrapes: &Scrapes, surveys: &Arc<Su
     let groups = handle.run(ListGroupHealth::default());
     let (survey, groups) = tokio::join!(timeout_at(deadline, survey), timeout_at(deadline, groups));
     let survey: Option<Arc<FullSurvey>> = survey.ok().flatten();
-    *is_large = survey.as_deref().is_none_or(|survey| size(survey) > MAX_LIVE_SIZE);
+    if effort == Effort::Scrape {
+        *is_large = survey.as_deref().is_none_or(|survey| size(survey) > MAX_LIVE_SIZE);
+    }
     let groups = groups.ok().and_then(Result::ok).map(|(groups, now)| (groups.into_values().collect(), now));
     Some(Counted { survey, groups, _turn: is_large })
 }

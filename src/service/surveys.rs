@@ -95,6 +95,15 @@ impl Surveys {
         Ok(latest.ok().and_then(|latest| latest.ok()?.clone()))
     }
 
+    /// A survey of everything, if it is small or cached. This neither starts nor prolongs a background task.
+    pub(crate) async fn peek(&self, handle: &Handle) -> Latest {
+        if let Some(entry) = self.live_entries().get(&Subject::All) {
+            return entry.latest.borrow().clone();
+        }
+        let slice = SurveySlice::new(Subject::All.query()).steps(LIVE_STEPS);
+        handle.run(slice).await.ok()?.break_value().map(Arc::new)
+    }
+
     /// Locks the cache and removes the entries that have expired or whose task has ended.
     fn live_entries(&self) -> MutexGuard<'_, HashMap<Subject, Entry>> {
         let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);

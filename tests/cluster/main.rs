@@ -7,6 +7,7 @@ mod failover;
 mod forwarding;
 mod limits;
 mod members;
+mod problems;
 mod repair;
 mod settings;
 mod setup;

@@ -50,7 +50,7 @@ async fn corruption_on_a_follower_is_reported_until_the_only_intact_copy_returns
     [leader, follower].into_iter().for_each(flip_bit);
     let api = leader.api();
     eventually(async || {
-        (metric(&api, r#"queen_cluster_problems{code="corrupt"}"#).await == 2.0).then_some(())
+        (metric(&api, r#"queen_problems{code="corrupt",severity="critical"}"#).await == 2.0).then_some(())
     })
     .await;
     lane(follower).push(&["meanwhile"]).await;
@@ -121,6 +121,7 @@ async fn a_node_whose_history_was_outvoted_says_so_and_can_be_replaced() {
     let health =
         eventually(async || api.try_get("/health").await.filter(|it| it.text.contains("has diverged"))).await;
     assert_eq!(health.status, 503);
+    testkit::problems::expect(&api, "diverged").await;
     let status = lagging.wait_for(|status| status["problems"].to_string().contains("diverged")).await;
     assert_eq!(status["healthy"], false);
     lagging.wait_until_voter().await;

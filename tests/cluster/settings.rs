@@ -86,7 +86,7 @@ async fn authentication_is_turned_on_and_off_by_rolling_restarts() {
 #[tokio::test]
 async fn keys_rotate_by_reloads_and_a_member_that_lacks_one_does_not_lead() {
     let keys = KeyFile::new(&[1]);
-    let cluster = start(3, &[&keys.flag()]).await;
+    let cluster = start(3, &[&keys.flag(), "--tls-reload-ms=0"]).await;
     let [last, first, second] = cluster.roles().await;
     let queue = lane(last);
     queue.configure(json!({"encryptionEnabled": true})).await;

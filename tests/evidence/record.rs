@@ -159,6 +159,7 @@ async fn a_double_effect_shows_in_the_verdict_the_metrics_and_the_log() {
     assert_eq!(statement["fields"]["resultIds"], json!(["charge-1", "charge-2"]));
     assert_eq!(get(&desk, "operations?verdict=double_effect").await["operations"][0]["id"], job.id());
     assert_eq!(events(&desk, "double_effect").await, 1.0);
+    testkit::problems::expect(&desk.lane.api, "double_effect").await;
     wait_for_log(&daemon, "double effect").await;
 }
 

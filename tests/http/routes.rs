@@ -219,6 +219,9 @@ async fn health_tells_readiness_from_liveness() {
     server.status.set_oldest_commit(Some(1)); // when the machine was started
     let health = client.get("/health").await;
     assert_eq!((health.status, health.json()["phase"].clone()), (503, "stalled".into()));
+    let daemon = testkit::Daemon::elsewhere(server.address, &std::env::temp_dir());
+    testkit::problems::expect(&testkit::api::Api::of(daemon.into()), "storage_stalled").await;
+    assert_eq!(client.get("/health/ready").await.status, 503);
     server.status.poison("fsync: \"EIO\"");
     let health = client.get("/health").await;
     assert_eq!((health.status, health.json()["cause"].clone()), (503, "fsync: \"EIO\"".into()));

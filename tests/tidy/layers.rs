@@ -8,6 +8,7 @@ use crate::workspace::{Source, daemon, report};
 /// What each part of `src` may use of the others. Calls go down only.
 const LAYERS: &[(&str, &[&str])] = &[
     ("types", &[]),
+    ("problems", &[]),
     ("format", &["types"]),
     ("io", &["types"]),
     ("index", &["types", "format"]),
@@ -106,7 +107,8 @@ fn layers_use_only_what_is_below_them() {
         for (number, line) in source.code() {
             for used in used_layers(line) {
                 let is_module = known.contains(used.as_str());
-                if is_module && used != layer && !below.contains(&used.as_str()) {
+                // Every layer can report a problem.
+                if is_module && used != layer && used != "problems" && !below.contains(&used.as_str()) {
                     faults.push(format!("{}:{number}: {layer} uses {used}", source.path));
                 }
             }

@@ -7,6 +7,7 @@ mod cycles;
 mod documents;
 mod layers;
 mod paths;
+mod problems;
 mod released_api;
 mod sources;
 mod system;

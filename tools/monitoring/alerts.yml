@@ -1,5 +1,126 @@
 # Prometheus alert rules for Comb; see docs/MONITORING.md. CombDown assumes that the scrape job is named "comb".
 groups:
+  # The daemon's list of problems, which also supplies the severity. The last two rules cover the codes without a rule of their own.
+  - name: comb-problems
+    rules:
+      - alert: CombNotReady
+        expr: queen_problems{code=~"not_ready|storage_stalled"} > 0
+        for: 5m
+        annotations:
+          summary: "{{ $labels.instance }} reports a node that does not accept pushes"
+          runbook: docs/RUNBOOKS.md#the-daemon-is-down-or-restarts
+
+      - alert: CombClusterNoLeader
+        expr: queen_problems{code="no_leader"} > 0
+        for: 1m
+        annotations:
+          summary: "{{ $labels.instance }} knows no leader"
+          runbook: docs/RUNBOOKS.md#a-cluster-is-degraded
+
+      - alert: CombClusterMemberUnreachable
+        expr: queen_problems{code="unreachable"} > 0
+        for: 5m
+        annotations:
+          summary: "{{ $labels.instance }} reports an unreachable member"
+          runbook: docs/RUNBOOKS.md#a-cluster-is-degraded
+
+      - alert: CombClusterMemberBehind
+        expr: queen_problems{code="lagging"} > 0
+        for: 15m
+        annotations:
+          summary: "{{ $labels.instance }} reports a member that stays behind"
+          runbook: docs/RUNBOOKS.md#a-cluster-is-degraded
+
+      - alert: CombDiskFull
+        expr: queen_problems{code="disk_full"} > 0
+        annotations:
+          summary: "{{ $labels.instance }} reports a full disk"
+          runbook: docs/RUNBOOKS.md#full-disk
+
+      - alert: CombCorruptFile
+        expr: queen_problems{code="corrupt"} > 0
+        annotations:
+          summary: "{{ $labels.instance }} reports a corrupt file"
+          runbook: docs/RUNBOOKS.md#corruption
+
+      - alert: CombUnreadableMessage
+        expr: queen_problems{code="unreadable_message"} > 0
+        annotations:
+          summary: "An unreadable message blocks a partition on {{ $labels.instance }}"
+          runbook: docs/RUNBOOKS.md#a-message-is-unreadable
+
+      - alert: CombArchiveBehind
+        expr: queen_problems{code="archive_behind"} > 0
+        for: 2m
+        annotations:
+          summary: "The archive of {{ $labels.instance }} lacks recent commits"
+          runbook: docs/RUNBOOKS.md#the-archive-is-behind
+
+      - alert: CombArchiveConflict
+        expr: queen_problems{code="archive_conflict"} > 0
+        for: 1m
+        annotations:
+          summary: "The archive of {{ $labels.instance }} holds another writer's history"
+          runbook: docs/RUNBOOKS.md#the-archive-is-behind
+
+      - alert: CombArchiveErrors
+        expr: queen_problems{code="archive_failing"} > 0
+        for: 2m
+        annotations:
+          summary: "{{ $labels.instance }} repeatedly fails to use its archive"
+          runbook: docs/RUNBOOKS.md#the-archive-is-behind
+
+      - alert: CombAuditLogFailing
+        expr: queen_problems{code="audit_log_failing"} > 0
+        annotations:
+          summary: "{{ $labels.instance }} cannot write its audit log"
+          runbook: docs/RUNBOOKS.md#monitoring-is-incomplete
+
+      - alert: CombConsumerBehind
+        expr: queen_problems{code="consumer_behind"} > 0
+        for: 15m
+        annotations:
+          summary: "{{ $labels.group }} on {{ $labels.queue }} is behind"
+          runbook: docs/RUNBOOKS.md#a-consumer-group-is-behind
+
+      - alert: CombDeadLetters
+        expr: queen_problems{code="dead_letters"} > 0
+        for: 5m
+        annotations:
+          summary: "{{ $labels.group }} on {{ $labels.queue }} has dead letters"
+          runbook: docs/RUNBOOKS.md#dead-letters
+
+      - alert: CombOperationsOverdue
+        expr: queen_problems{code="operations_overdue"} > 0
+        annotations:
+          summary: "{{ $labels.group }} on {{ $labels.queue }} has operations that are overdue for reconciliation"
+          runbook: docs/RUNBOOKS.md#operations-need-attention
+
+      - alert: CombDoubleEffect
+        expr: queen_problems{code="double_effect"} > 0
+        annotations:
+          summary: "An effect of {{ $labels.group }} on {{ $labels.queue }} happened twice"
+          runbook: docs/RUNBOOKS.md#operations-need-attention
+
+      - alert: CombCriticalProblem
+        expr: >-
+          queen_problems{severity="critical",
+          code!~"not_ready|storage_stalled|no_leader|disk_full|corrupt|unreadable_message|archive_behind|archive_conflict|archive_failing|audit_log_failing|operations_overdue|double_effect"} > 0
+        for: 1m
+        annotations:
+          summary: "{{ $labels.instance }} reports {{ $labels.code }}; run combctl status"
+          runbook: docs/RUNBOOKS.md#problems
+
+      - alert: CombProblem
+        expr: >-
+          queen_problems{severity="warning",
+          code!~"unreachable|lagging|consumer_behind|dead_letters|no_retention|operations_indeterminate"} > 0
+        for: 10m
+        annotations:
+          summary: "{{ $labels.instance }} reports {{ $labels.code }}{{ if $labels.queue }} in {{ $labels.queue }}{{ end }}; run combctl status"
+          runbook: docs/RUNBOOKS.md#problems
+
+  # Outages, rates and trends, which need the history that Prometheus keeps.
   - name: comb
     rules:
       - alert: CombDown
@@ -16,70 +137,6 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} restarts repeatedly"
           runbook: docs/RUNBOOKS.md#the-daemon-is-down-or-restarts
-
-      - alert: CombNotReady
-        expr: queen_ready == 0 unless queen_raft_storage_full == 1
-        for: 5m
-        labels: {severity: critical}
-        annotations:
-          summary: "{{ $labels.instance }} does not accept pushes"
-          runbook: docs/RUNBOOKS.md#the-daemon-is-down-or-restarts
-
-      - alert: CombClusterNoLeader
-        expr: queen_cluster_has_leader == 0
-        for: 1m
-        labels: {severity: critical}
-        annotations:
-          summary: "{{ $labels.instance }} knows no leader"
-          runbook: docs/RUNBOOKS.md#a-cluster-is-degraded
-
-      - alert: CombClusterMemberUnreachable
-        expr: queen_cluster_unreachable_members > 0
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: "The leader {{ $labels.instance }} cannot reach a member"
-          runbook: docs/RUNBOOKS.md#a-cluster-is-degraded
-
-      - alert: CombClusterMemberBehind
-        expr: queen_cluster_lag_entries > 10000
-        for: 15m
-        labels: {severity: warning}
-        annotations:
-          summary: "A member stays far behind the leader {{ $labels.instance }}"
-          runbook: docs/RUNBOOKS.md#a-cluster-is-degraded
-
-      - alert: CombClusterDegraded
-        expr: queen_cluster_healthy == 0
-        for: 15m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.instance }} reports that stopping a node is unsafe"
-          runbook: docs/RUNBOOKS.md#a-cluster-is-degraded
-
-      - alert: CombClusterDataAtRisk
-        expr: queen_cluster_problems{code=~"corrupt|diverged|disk_full"} > 0
-        for: 5m
-        labels: {severity: critical}
-        annotations:
-          summary: "{{ $labels.instance }} reports a member with the problem {{ $labels.code }}"
-          runbook: docs/RUNBOOKS.md#a-cluster-is-degraded
-
-      - alert: CombClusterMemberNotReady
-        expr: queen_cluster_member_ready == 0
-        for: 15m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.instance }} reports that the data of {{ $labels.member }} is not ready"
-          runbook: docs/RUNBOOKS.md#a-cluster-is-degraded
-
-      - alert: CombClusterSettingsDiffer
-        expr: queen_cluster_problems{code=~"weaker_settings|different_settings"} > 0
-        for: 15m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.instance }} reports a member with {{ $labels.code }}"
-          runbook: docs/RUNBOOKS.md#a-cluster-is-degraded
 
       - alert: CombClusterVersionsDiffer
         expr: count without (version) (queen_cluster_version_members) > 1
@@ -111,19 +168,12 @@ groups:
           summary: "TLS handshakes between {{ $labels.instance }} and its peers keep failing"
           runbook: docs/RUNBOOKS.md#a-cluster-is-degraded
 
-      - alert: CombDiskFull
-        expr: queen_raft_storage_full == 1
-        labels: {severity: critical}
-        annotations:
-          summary: "{{ $labels.instance }} rejects pushes because its disk is full"
-          runbook: docs/RUNBOOKS.md#full-disk
-
       - alert: CombDiskFilling
-        expr: queen_disk_free_bytes < 2^30 or predict_linear(queen_disk_free_bytes[1h], 4 * 3600) < 0
+        expr: predict_linear(queen_disk_free_bytes[1h], 4 * 3600) < 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has under 1 GiB or 4 hours of disk space left"
+          summary: "{{ $labels.instance }} has under 4 hours of disk space left"
           runbook: docs/RUNBOOKS.md#full-disk
 
       - alert: CombConsumedDataKept
@@ -133,14 +183,6 @@ groups:
         annotations:
           summary: "{{ $labels.queue }} has no retention and keeps much consumed data; set completedRetentionSeconds and retentionEnabled"
           runbook: docs/RUNBOOKS.md#full-disk
-
-      - alert: CombMemoryNearLimit
-        expr: queen_memory_fullness_ratio > 0.8
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.instance }} has used over 80% of the memory that producers may fill"
-          runbook: docs/RUNBOOKS.md#memory-is-full
 
       - alert: CombMemoryRejections
         expr: increase(queen_memory_rejections_total[5m]) > 0
@@ -165,20 +207,6 @@ groups:
           summary: "{{ $labels.instance }} responds with 429 or 5xx"
           runbook: docs/RUNBOOKS.md#requests-are-slow-or-fail
 
-      - alert: CombCorruptFile
-        expr: queen_scrub_corrupt_files > 0
-        labels: {severity: critical}
-        annotations:
-          summary: "The scrub found corruption on {{ $labels.instance }}"
-          runbook: docs/RUNBOOKS.md#corruption
-
-      - alert: CombUnreadableMessage
-        expr: increase(queen_corrupt_reads_total[15m]) > 0
-        labels: {severity: critical}
-        annotations:
-          summary: "An unreadable message blocks a partition on {{ $labels.instance }}"
-          runbook: docs/RUNBOOKS.md#a-message-is-unreadable
-
       - alert: CombScrubBehind
         expr: time() - queen_scrub_completed_timestamp_seconds > 7 * 86400
         for: 1d
@@ -194,36 +222,6 @@ groups:
           summary: "The scrub on {{ $labels.instance }} cannot check some files"
           runbook: docs/RUNBOOKS.md#monitoring-is-incomplete
 
-      - alert: CombArchiveBehind
-        expr: queen_archive_lag_seconds > 60
-        for: 2m
-        labels: {severity: critical}
-        annotations:
-          summary: "The archive of {{ $labels.instance }} lacks recent commits"
-          runbook: docs/RUNBOOKS.md#the-archive-is-behind
-
-      - alert: CombArchiveConflict
-        expr: queen_archive_conflict > 0
-        for: 1m
-        labels: {severity: critical}
-        annotations:
-          summary: "The archive of {{ $labels.instance }} holds another writer's history"
-          runbook: docs/RUNBOOKS.md#the-archive-is-behind
-
-      - alert: CombArchiveErrors
-        expr: increase(queen_archive_errors_total[15m]) > 10
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.instance }} repeatedly fails to use its archive"
-          runbook: docs/RUNBOOKS.md#the-archive-is-behind
-
-      - alert: CombAuditLogFailing
-        expr: increase(queen_audit_requests_total{outcome!="written"}[15m]) > 0
-        labels: {severity: critical}
-        annotations:
-          summary: "{{ $labels.instance }} cannot write its audit log"
-          runbook: docs/RUNBOOKS.md#monitoring-is-incomplete
-
       - alert: CombGroupsOmitted
         expr: queen_groups_omitted{state="troubled"} > 0
         for: 5m
@@ -232,16 +230,10 @@ groups:
           summary: "{{ $labels.instance }} has consumer groups in trouble that have no series"
           runbook: docs/RUNBOOKS.md#monitoring-is-incomplete
 
-      - alert: CombConsumerBehind
-        expr: queen_group_oldest_unacked_age_seconds > 900
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.group }} on {{ $labels.queue }} is more than 15 minutes behind"
-          runbook: docs/RUNBOOKS.md#a-consumer-group-is-behind
-
       - alert: CombLagGrowing
-        expr: queen_group_lag_messages > 10000 and deriv(queen_group_lag_messages[10m]) > 0
+        expr: >-
+          queen_group_lag_messages > 10000 and deriv(queen_group_lag_messages[10m]) > 0
+          unless queen_group_oldest_unacked_age_seconds < 10
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -270,32 +262,6 @@ groups:
         annotations:
           summary: "Acks of {{ $labels.group }} on {{ $labels.queue }} keep being rejected"
           runbook: docs/RUNBOOKS.md#redeliveries-and-rejected-acks
-
-      - alert: CombDeadLetters
-        expr: queen_group_dead_letters > 0
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.group }} on {{ $labels.queue }} has dead letters"
-          runbook: docs/RUNBOOKS.md#dead-letters
-
-      - alert: CombOperationsOverdue
-        expr: queen_group_overdue_operations > 0
-        labels: {severity: critical}
-        annotations:
-          summary: "{{ $labels.group }} on {{ $labels.queue }} has operations that are overdue for reconciliation"
-          runbook: docs/RUNBOOKS.md#operations-need-attention
-
-      - alert: CombDoubleEffect
-        # increase() misses a series that first appears with a value above 0.
-        expr: >-
-          increase(queen_group_anomalies_total{event="double_effect"}[15m]) > 0
-          or (queen_group_anomalies_total{event="double_effect"} > 0
-          unless last_over_time(queen_group_anomalies_total{event="double_effect"}[1h] offset 15m))
-        labels: {severity: critical}
-        annotations:
-          summary: "An effect of {{ $labels.group }} on {{ $labels.queue }} happened twice"
-          runbook: docs/RUNBOOKS.md#operations-need-attention
 
       - alert: CombLedgerAnomaly
         # increase() misses a series that first appears with a value above 0.

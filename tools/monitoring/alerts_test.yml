@@ -26,95 +26,6 @@ tests:
 
   - interval: 1m
     input_series:
-      - {series: 'queen_ready{job="comb",instance="a"}', values: '0x30'}
-      - {series: 'queen_raft_storage_full{job="comb",instance="a"}', values: '1x9 0x20'}
-    alert_rule_test:
-      - {alertname: CombNotReady, eval_time: 9m, exp_alerts: []}
-      - alertname: CombNotReady
-        eval_time: 16m
-        exp_alerts:
-          - exp_labels: {severity: critical, job: comb, instance: a}
-            exp_annotations: {summary: "a does not accept pushes", runbook: "docs/RUNBOOKS.md#the-daemon-is-down-or-restarts"}
-
-  - interval: 1m
-    input_series:
-      - {series: 'queen_cluster_has_leader{job="comb",instance="a"}', values: '1x9 0x9'}
-    alert_rule_test:
-      - {alertname: CombClusterNoLeader, eval_time: 10m, exp_alerts: []}
-      - alertname: CombClusterNoLeader
-        eval_time: 12m
-        exp_alerts:
-          - exp_labels: {severity: critical, job: comb, instance: a}
-            exp_annotations: {summary: "a knows no leader", runbook: "docs/RUNBOOKS.md#a-cluster-is-degraded"}
-
-  - interval: 1m
-    input_series:
-      - {series: 'queen_cluster_unreachable_members{job="comb",instance="a"}', values: '0x9 1x9'}
-    alert_rule_test:
-      - {alertname: CombClusterMemberUnreachable, eval_time: 14m, exp_alerts: []}
-      - alertname: CombClusterMemberUnreachable
-        eval_time: 16m
-        exp_alerts:
-          - exp_labels: {severity: warning, job: comb, instance: a}
-            exp_annotations: {summary: "The leader a cannot reach a member", runbook: "docs/RUNBOOKS.md#a-cluster-is-degraded"}
-
-  - interval: 1m
-    input_series:
-      - {series: 'queen_cluster_lag_entries{job="comb",instance="a"}', values: '5x9 20000x19'}
-    alert_rule_test:
-      - {alertname: CombClusterMemberBehind, eval_time: 24m, exp_alerts: []}
-      - alertname: CombClusterMemberBehind
-        eval_time: 26m
-        exp_alerts:
-          - exp_labels: {severity: warning, job: comb, instance: a}
-            exp_annotations: {summary: "A member stays far behind the leader a", runbook: "docs/RUNBOOKS.md#a-cluster-is-degraded"}
-
-  - interval: 1m
-    input_series:
-      - {series: 'queen_cluster_healthy{job="comb",instance="a"}', values: '1x9 0x29'}
-    alert_rule_test:
-      - {alertname: CombClusterDegraded, eval_time: 24m, exp_alerts: []}
-      - alertname: CombClusterDegraded
-        eval_time: 26m
-        exp_alerts:
-          - exp_labels: {severity: warning, job: comb, instance: a}
-            exp_annotations: {summary: "a reports that stopping a node is unsafe", runbook: "docs/RUNBOOKS.md#a-cluster-is-degraded"}
-
-  - interval: 1m
-    input_series:
-      - {series: 'queen_cluster_problems{job="comb",instance="a",code="diverged"}', values: '0x9 1x29'}
-    alert_rule_test:
-      - {alertname: CombClusterDataAtRisk, eval_time: 14m, exp_alerts: []}
-      - alertname: CombClusterDataAtRisk
-        eval_time: 16m
-        exp_alerts:
-          - exp_labels: {severity: critical, job: comb, instance: a, code: diverged}
-            exp_annotations: {summary: "a reports a member with the problem diverged", runbook: "docs/RUNBOOKS.md#a-cluster-is-degraded"}
-
-  - interval: 1m
-    input_series:
-      - {series: 'queen_cluster_member_ready{job="comb",instance="a",member="b"}', values: '1x9 0x29'}
-    alert_rule_test:
-      - {alertname: CombClusterMemberNotReady, eval_time: 24m, exp_alerts: []}
-      - alertname: CombClusterMemberNotReady
-        eval_time: 26m
-        exp_alerts:
-          - exp_labels: {severity: warning, job: comb, instance: a, member: b}
-            exp_annotations: {summary: "a reports that the data of b is not ready", runbook: "docs/RUNBOOKS.md#a-cluster-is-degraded"}
-
-  - interval: 1m
-    input_series:
-      - {series: 'queen_cluster_problems{job="comb",instance="a",code="weaker_settings"}', values: '0x9 1x29'}
-    alert_rule_test:
-      - {alertname: CombClusterSettingsDiffer, eval_time: 24m, exp_alerts: []}
-      - alertname: CombClusterSettingsDiffer
-        eval_time: 26m
-        exp_alerts:
-          - exp_labels: {severity: warning, job: comb, instance: a, code: weaker_settings}
-            exp_annotations: {summary: "a reports a member with weaker_settings", runbook: "docs/RUNBOOKS.md#a-cluster-is-degraded"}
-
-  - interval: 1m
-    input_series:
       - {series: 'queen_cluster_version_members{job="comb",instance="a",version="1"}', values: '2x1460'}
       - {series: 'queen_cluster_version_members{job="comb",instance="a",version="2"}', values: '_x10 1x1450'}
     alert_rule_test:
@@ -160,17 +71,6 @@ tests:
 
   - interval: 1m
     input_series:
-      - {series: 'queen_raft_storage_full{job="comb",instance="a"}', values: '0x9 1x9'}
-    alert_rule_test:
-      - {alertname: CombDiskFull, eval_time: 9m, exp_alerts: []}
-      - alertname: CombDiskFull
-        eval_time: 11m
-        exp_alerts:
-          - exp_labels: {severity: critical, job: comb, instance: a}
-            exp_annotations: {summary: "a rejects pushes because its disk is full", runbook: "docs/RUNBOOKS.md#full-disk"}
-
-  - interval: 1m
-    input_series:
       - {series: 'queen_disk_free_bytes{job="comb",instance="a"}', values: '100e9x59 100e9-1e9x70'}
     alert_rule_test:
       - {alertname: CombDiskFilling, eval_time: 59m, exp_alerts: []}
@@ -178,7 +78,7 @@ tests:
         eval_time: 120m
         exp_alerts:
           - exp_labels: {severity: warning, job: comb, instance: a}
-            exp_annotations: {summary: "a has under 1 GiB or 4 hours of disk space left", runbook: "docs/RUNBOOKS.md#full-disk"}
+            exp_annotations: {summary: "a has under 4 hours of disk space left", runbook: "docs/RUNBOOKS.md#full-disk"}
 
   - interval: 1m
     input_series:
@@ -207,28 +107,6 @@ tests:
 
   - interval: 1m
     input_series:
-      - {series: 'queen_scrub_corrupt_files{job="comb",instance="a"}', values: '0x9 1x9'}
-    alert_rule_test:
-      - {alertname: CombCorruptFile, eval_time: 9m, exp_alerts: []}
-      - alertname: CombCorruptFile
-        eval_time: 11m
-        exp_alerts:
-          - exp_labels: {severity: critical, job: comb, instance: a}
-            exp_annotations: {summary: "The scrub found corruption on a", runbook: "docs/RUNBOOKS.md#corruption"}
-
-  - interval: 1m
-    input_series:
-      - {series: 'queen_corrupt_reads_total{job="comb",instance="a"}', values: '0x9 1x30'}
-    alert_rule_test:
-      - {alertname: CombUnreadableMessage, eval_time: 35m, exp_alerts: []}
-      - alertname: CombUnreadableMessage
-        eval_time: 11m
-        exp_alerts:
-          - exp_labels: {severity: critical, job: comb, instance: a}
-            exp_annotations: {summary: "An unreadable message blocks a partition on a", runbook: "docs/RUNBOOKS.md#a-message-is-unreadable"}
-
-  - interval: 1m
-    input_series:
       - {series: 'queen_scrub_completed_timestamp_seconds{job="comb",instance="a"}', values: '-604800x1500'}
     alert_rule_test:
       - {alertname: CombScrubBehind, eval_time: 1400m, exp_alerts: []}
@@ -240,39 +118,6 @@ tests:
 
   - interval: 1m
     input_series:
-      - {series: 'queen_archive_lag_seconds{job="comb",instance="a"}', values: '1x9 61+60x9'}
-    alert_rule_test:
-      - {alertname: CombArchiveBehind, eval_time: 11m, exp_alerts: []}
-      - alertname: CombArchiveBehind
-        eval_time: 13m
-        exp_alerts:
-          - exp_labels: {severity: critical, job: comb, instance: a}
-            exp_annotations: {summary: "The archive of a lacks recent commits", runbook: "docs/RUNBOOKS.md#the-archive-is-behind"}
-
-  - interval: 1m
-    input_series:
-      - {series: 'queen_archive_conflict{job="comb",instance="a"}', values: '0x9 1x9'}
-    alert_rule_test:
-      - {alertname: CombArchiveConflict, eval_time: 10m, exp_alerts: []}
-      - alertname: CombArchiveConflict
-        eval_time: 12m
-        exp_alerts:
-          - exp_labels: {severity: critical, job: comb, instance: a}
-            exp_annotations: {summary: "The archive of a holds another writer's history", runbook: "docs/RUNBOOKS.md#the-archive-is-behind"}
-
-  - interval: 1m
-    input_series:
-      - {series: 'queen_archive_errors_total{job="comb",instance="a"}', values: '0x9 2x9 30x9'}
-    alert_rule_test:
-      - {alertname: CombArchiveErrors, eval_time: 19m, exp_alerts: []}
-      - alertname: CombArchiveErrors
-        eval_time: 25m
-        exp_alerts:
-          - exp_labels: {severity: warning, job: comb, instance: a}
-            exp_annotations: {summary: "a repeatedly fails to use its archive", runbook: "docs/RUNBOOKS.md#the-archive-is-behind"}
-
-  - interval: 1m
-    input_series:
       - {series: 'queen_scrub_errors_total{job="comb",instance="a"}', values: '0x9 1x9 4x9'}
     alert_rule_test:
       - {alertname: CombScrubErrors, eval_time: 19m, exp_alerts: []}
@@ -281,18 +126,6 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: comb, instance: a}
             exp_annotations: {summary: "The scrub on a cannot check some files", runbook: "docs/RUNBOOKS.md#monitoring-is-incomplete"}
-
-  - interval: 1m
-    input_series:
-      - {series: 'queen_audit_requests_total{job="comb",instance="a",outcome="lost"}', values: '0x9 1x9'}
-      - {series: 'queen_audit_requests_total{job="comb",instance="a",outcome="written"}', values: '0+5x19'}
-    alert_rule_test:
-      - {alertname: CombAuditLogFailing, eval_time: 9m, exp_alerts: []}
-      - alertname: CombAuditLogFailing
-        eval_time: 11m
-        exp_alerts:
-          - exp_labels: {severity: critical, job: comb, instance: a, outcome: lost}
-            exp_annotations: {summary: "a cannot write its audit log", runbook: "docs/RUNBOOKS.md#monitoring-is-incomplete"}
 
   - interval: 1m
     input_series:
@@ -308,18 +141,9 @@ tests:
 
   - interval: 1m
     input_series:
-      - {series: 'queen_group_oldest_unacked_age_seconds{job="comb",instance="a",queue="orders",group="billing"}', values: '0+60x30'}
-    alert_rule_test:
-      - {alertname: CombConsumerBehind, eval_time: 18m, exp_alerts: []}
-      - alertname: CombConsumerBehind
-        eval_time: 22m
-        exp_alerts:
-          - exp_labels: {severity: warning, job: comb, instance: a, queue: orders, group: billing}
-            exp_annotations: {summary: "billing on orders is more than 15 minutes behind", runbook: "docs/RUNBOOKS.md#a-consumer-group-is-behind"}
-
-  - interval: 1m
-    input_series:
       - {series: 'queen_group_lag_messages{job="comb",instance="a",queue="orders",group="billing"}', values: '90000-1000x29 60000+1000x30'}
+      - {series: 'queen_group_lag_messages{job="comb",instance="a",queue="delayed",group="billing"}', values: '20000+1000x60'}
+      - {series: 'queen_group_oldest_unacked_age_seconds{job="comb",instance="a",queue="delayed",group="billing"}', values: '0x60'}
     alert_rule_test:
       - {alertname: CombLagGrowing, eval_time: 29m, exp_alerts: []}
       - alertname: CombLagGrowing
@@ -363,39 +187,6 @@ tests:
 
   - interval: 1m
     input_series:
-      - {series: 'queen_group_dead_letters{job="comb",instance="a",queue="orders",group="billing"}', values: '0x9 2x9'}
-    alert_rule_test:
-      - {alertname: CombDeadLetters, eval_time: 12m, exp_alerts: []}
-      - alertname: CombDeadLetters
-        eval_time: 16m
-        exp_alerts:
-          - exp_labels: {severity: warning, job: comb, instance: a, queue: orders, group: billing}
-            exp_annotations: {summary: "billing on orders has dead letters", runbook: "docs/RUNBOOKS.md#dead-letters"}
-
-  - interval: 1m
-    input_series:
-      - {series: 'queen_group_overdue_operations{job="comb",instance="a",queue="orders",group="billing"}', values: '0x9 1x9'}
-    alert_rule_test:
-      - {alertname: CombOperationsOverdue, eval_time: 9m, exp_alerts: []}
-      - alertname: CombOperationsOverdue
-        eval_time: 11m
-        exp_alerts:
-          - exp_labels: {severity: critical, job: comb, instance: a, queue: orders, group: billing}
-            exp_annotations: {summary: "billing on orders has operations that are overdue for reconciliation", runbook: "docs/RUNBOOKS.md#operations-need-attention"}
-
-  - interval: 1m
-    input_series:
-      - {series: 'queen_group_anomalies_total{job="comb",instance="a",queue="orders",group="billing",event="double_effect"}', values: '_x10 1x40'}
-    alert_rule_test:
-      - {alertname: CombDoubleEffect, eval_time: 40m, exp_alerts: []}
-      - alertname: CombDoubleEffect
-        eval_time: 11m
-        exp_alerts:
-          - exp_labels: {severity: critical, job: comb, instance: a, queue: orders, group: billing, event: double_effect}
-            exp_annotations: {summary: "An effect of billing on orders happened twice", runbook: "docs/RUNBOOKS.md#operations-need-attention"}
-
-  - interval: 1m
-    input_series:
       - {series: 'queen_group_anomalies_total{job="comb",instance="a",queue="orders",group="billing",event="ack_without_evidence"}', values: '0x19 1x9'}
       - {series: 'queen_group_anomalies_total{job="comb",instance="a",queue="orders",group="billing",event="outcome_unknown"}', values: '0+1x29'}
     alert_rule_test:
@@ -405,6 +196,183 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: comb, instance: a, queue: orders, group: billing, event: ack_without_evidence}
             exp_annotations: {summary: "billing on orders recorded ack_without_evidence", runbook: "docs/RUNBOOKS.md#operations-need-attention"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_memory_rejections_total{job="comb",instance="a"}', values: '3x9 4x20'}
+    alert_rule_test:
+      - {alertname: CombMemoryRejections, eval_time: 9m, exp_alerts: []}
+      - alertname: CombMemoryRejections
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: comb, instance: a}
+            exp_annotations: {summary: "a rejects requests because of memory.limit", runbook: "docs/RUNBOOKS.md#memory-is-full"}
+      - {alertname: CombMemoryRejections, eval_time: 20m, exp_alerts: []}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_problems{job="comb",instance="a",code="not_ready",severity="critical"}', values: '0x9 1x10'}
+    alert_rule_test:
+      - {alertname: CombNotReady, eval_time: 14m, exp_alerts: []}
+      - alertname: CombNotReady
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {job: comb, instance: a, code: not_ready, severity: critical}
+            exp_annotations: {summary: "a reports a node that does not accept pushes", runbook: "docs/RUNBOOKS.md#the-daemon-is-down-or-restarts"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_problems{job="comb",instance="a",code="no_leader",severity="critical"}', values: '0x9 1x6'}
+    alert_rule_test:
+      - {alertname: CombClusterNoLeader, eval_time: 10m, exp_alerts: []}
+      - alertname: CombClusterNoLeader
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {job: comb, instance: a, code: no_leader, severity: critical}
+            exp_annotations: {summary: "a knows no leader", runbook: "docs/RUNBOOKS.md#a-cluster-is-degraded"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_problems{job="comb",instance="a",code="unreachable",severity="warning"}', values: '0x9 1x10'}
+    alert_rule_test:
+      - {alertname: CombClusterMemberUnreachable, eval_time: 14m, exp_alerts: []}
+      - alertname: CombClusterMemberUnreachable
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {job: comb, instance: a, code: unreachable, severity: warning}
+            exp_annotations: {summary: "a reports an unreachable member", runbook: "docs/RUNBOOKS.md#a-cluster-is-degraded"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_problems{job="comb",instance="a",code="lagging",severity="warning"}', values: '0x9 1x20'}
+    alert_rule_test:
+      - {alertname: CombClusterMemberBehind, eval_time: 24m, exp_alerts: []}
+      - alertname: CombClusterMemberBehind
+        eval_time: 26m
+        exp_alerts:
+          - exp_labels: {job: comb, instance: a, code: lagging, severity: warning}
+            exp_annotations: {summary: "a reports a member that stays behind", runbook: "docs/RUNBOOKS.md#a-cluster-is-degraded"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_problems{job="comb",instance="a",code="disk_full",severity="critical"}', values: '0x9 1x5'}
+    alert_rule_test:
+      - {alertname: CombDiskFull, eval_time: 9m, exp_alerts: []}
+      - alertname: CombDiskFull
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {job: comb, instance: a, code: disk_full, severity: critical}
+            exp_annotations: {summary: "a reports a full disk", runbook: "docs/RUNBOOKS.md#full-disk"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_problems{job="comb",instance="a",code="corrupt",severity="critical"}', values: '0x9 1x5'}
+    alert_rule_test:
+      - {alertname: CombCorruptFile, eval_time: 9m, exp_alerts: []}
+      - alertname: CombCorruptFile
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {job: comb, instance: a, code: corrupt, severity: critical}
+            exp_annotations: {summary: "a reports a corrupt file", runbook: "docs/RUNBOOKS.md#corruption"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_problems{job="comb",instance="a",code="unreadable_message",severity="critical"}', values: '0x9 1x5'}
+    alert_rule_test:
+      - {alertname: CombUnreadableMessage, eval_time: 9m, exp_alerts: []}
+      - alertname: CombUnreadableMessage
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {job: comb, instance: a, code: unreadable_message, severity: critical}
+            exp_annotations: {summary: "An unreadable message blocks a partition on a", runbook: "docs/RUNBOOKS.md#a-message-is-unreadable"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_problems{job="comb",instance="a",code="archive_behind",severity="critical"}', values: '0x9 1x7'}
+    alert_rule_test:
+      - {alertname: CombArchiveBehind, eval_time: 11m, exp_alerts: []}
+      - alertname: CombArchiveBehind
+        eval_time: 13m
+        exp_alerts:
+          - exp_labels: {job: comb, instance: a, code: archive_behind, severity: critical}
+            exp_annotations: {summary: "The archive of a lacks recent commits", runbook: "docs/RUNBOOKS.md#the-archive-is-behind"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_problems{job="comb",instance="a",code="archive_conflict",severity="critical"}', values: '0x9 1x6'}
+    alert_rule_test:
+      - {alertname: CombArchiveConflict, eval_time: 10m, exp_alerts: []}
+      - alertname: CombArchiveConflict
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {job: comb, instance: a, code: archive_conflict, severity: critical}
+            exp_annotations: {summary: "The archive of a holds another writer's history", runbook: "docs/RUNBOOKS.md#the-archive-is-behind"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_problems{job="comb",instance="a",code="archive_failing",severity="critical"}', values: '0x9 1x7'}
+    alert_rule_test:
+      - {alertname: CombArchiveErrors, eval_time: 11m, exp_alerts: []}
+      - alertname: CombArchiveErrors
+        eval_time: 13m
+        exp_alerts:
+          - exp_labels: {job: comb, instance: a, code: archive_failing, severity: critical}
+            exp_annotations: {summary: "a repeatedly fails to use its archive", runbook: "docs/RUNBOOKS.md#the-archive-is-behind"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_problems{job="comb",instance="a",code="audit_log_failing",severity="critical"}', values: '0x9 1x5'}
+    alert_rule_test:
+      - {alertname: CombAuditLogFailing, eval_time: 9m, exp_alerts: []}
+      - alertname: CombAuditLogFailing
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {job: comb, instance: a, code: audit_log_failing, severity: critical}
+            exp_annotations: {summary: "a cannot write its audit log", runbook: "docs/RUNBOOKS.md#monitoring-is-incomplete"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_problems{job="comb",instance="a",code="consumer_behind",severity="warning",queue="orders",group="billing"}', values: '0x9 1x20'}
+    alert_rule_test:
+      - {alertname: CombConsumerBehind, eval_time: 24m, exp_alerts: []}
+      - alertname: CombConsumerBehind
+        eval_time: 26m
+        exp_alerts:
+          - exp_labels: {job: comb, instance: a, code: consumer_behind, severity: warning, queue: orders, group: billing}
+            exp_annotations: {summary: "billing on orders is behind", runbook: "docs/RUNBOOKS.md#a-consumer-group-is-behind"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_problems{job="comb",instance="a",code="dead_letters",severity="warning",queue="orders",group="billing"}', values: '0x9 1x10'}
+    alert_rule_test:
+      - {alertname: CombDeadLetters, eval_time: 14m, exp_alerts: []}
+      - alertname: CombDeadLetters
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {job: comb, instance: a, code: dead_letters, severity: warning, queue: orders, group: billing}
+            exp_annotations: {summary: "billing on orders has dead letters", runbook: "docs/RUNBOOKS.md#dead-letters"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_problems{job="comb",instance="a",code="operations_overdue",severity="critical",queue="orders",group="billing"}', values: '0x9 1x5'}
+    alert_rule_test:
+      - {alertname: CombOperationsOverdue, eval_time: 9m, exp_alerts: []}
+      - alertname: CombOperationsOverdue
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {job: comb, instance: a, code: operations_overdue, severity: critical, queue: orders, group: billing}
+            exp_annotations: {summary: "billing on orders has operations that are overdue for reconciliation", runbook: "docs/RUNBOOKS.md#operations-need-attention"}
+
+  - interval: 1m
+    input_series:
+      - {series: 'queen_problems{job="comb",instance="a",code="double_effect",severity="critical",queue="orders",group="billing"}', values: '0x9 1x5'}
+    alert_rule_test:
+      - {alertname: CombDoubleEffect, eval_time: 9m, exp_alerts: []}
+      - alertname: CombDoubleEffect
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {job: comb, instance: a, code: double_effect, severity: critical, queue: orders, group: billing}
+            exp_annotations: {summary: "An effect of billing on orders happened twice", runbook: "docs/RUNBOOKS.md#operations-need-attention"}
 
   - interval: 1m
     input_series:
@@ -423,23 +391,24 @@ tests:
 
   - interval: 1m
     input_series:
-      - {series: 'queen_memory_fullness_ratio{job="comb",instance="a"}', values: '0.7x14 0.9x20'}
+      - {series: 'queen_problems{job="comb",instance="a",code="certificate_expired",severity="critical"}', values: '0x9 1x6'}
+      - {series: 'queen_problems{job="comb",instance="a",code="disk_full",severity="critical"}', values: '1x30'}
     alert_rule_test:
-      - {alertname: CombMemoryNearLimit, eval_time: 24m, exp_alerts: []}
-      - alertname: CombMemoryNearLimit
-        eval_time: 26m
+      - {alertname: CombCriticalProblem, eval_time: 10m, exp_alerts: []}
+      - alertname: CombCriticalProblem
+        eval_time: 12m
         exp_alerts:
-          - exp_labels: {severity: warning, job: comb, instance: a}
-            exp_annotations: {summary: "a has used over 80% of the memory that producers may fill", runbook: "docs/RUNBOOKS.md#memory-is-full"}
+          - exp_labels: {job: comb, instance: a, code: certificate_expired, severity: critical}
+            exp_annotations: {summary: "a reports certificate_expired; run combctl status", runbook: "docs/RUNBOOKS.md#problems"}
 
   - interval: 1m
     input_series:
-      - {series: 'queen_memory_rejections_total{job="comb",instance="a"}', values: '3x9 4x20'}
+      - {series: 'queen_problems{job="comb",instance="a",code="partition_stuck",severity="warning",queue="orders"}', values: '0x9 1x15'}
+      - {series: 'queen_problems{job="comb",instance="a",code="dead_letters",severity="warning"}', values: '1x30'}
     alert_rule_test:
-      - {alertname: CombMemoryRejections, eval_time: 9m, exp_alerts: []}
-      - alertname: CombMemoryRejections
-        eval_time: 11m
+      - {alertname: CombProblem, eval_time: 19m, exp_alerts: []}
+      - alertname: CombProblem
+        eval_time: 21m
         exp_alerts:
-          - exp_labels: {severity: critical, job: comb, instance: a}
-            exp_annotations: {summary: "a rejects requests because of memory.limit", runbook: "docs/RUNBOOKS.md#memory-is-full"}
-      - {alertname: CombMemoryRejections, eval_time: 20m, exp_alerts: []}
+          - exp_labels: {job: comb, instance: a, code: partition_stuck, severity: warning, queue: orders}
+            exp_annotations: {summary: "a reports partition_stuck in orders; run combctl status", runbook: "docs/RUNBOOKS.md#problems"}

@@ -72,7 +72,9 @@ def rule_problems(prometheus: Prometheus, rule: dict[str, Any]) -> Iterator[str]
     # A silent alert returns nothing, and so does a misspelled one. Its selectors must match.
     labelled, _, threshold = rule["query"].partition("group_left")
     for selector in SELECTOR.findall(labelled) or [rule["query"]]:
-        yield from prometheus.problems(selector, rule["annotations"]["summary"])
+        # A problem has the labels of its queue only while it exists.
+        is_absent = selector.startswith("queen_problems") and name not in EXPECTED_ALERTS
+        yield from prometheus.problems(selector, "" if is_absent else rule["annotations"]["summary"])
     # The right side of a many-to-one match adds no labels to the alert.
     for selector in SELECTOR.findall(threshold):
         yield from prometheus.problems(selector, "")

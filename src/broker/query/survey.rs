@@ -444,6 +444,7 @@ fn count_partition(
     let is_read = query.group.is_some() || queue.is_some_and(|queue| !queue.groups.is_empty());
     let slowest = cursors.iter().map(|(_, _, cursor)| cursor.next).min().filter(|_| is_read).unwrap_or(start);
     let mut unread = partition.next.0.saturating_sub(slowest.0);
+    let delay_us = queue.map_or(0, intended_delay_us);
     let mut leased: Vec<(u64, u64)> = Vec::new();
     let mut parked_offsets = BTreeSet::new();
     for (at, consumer, cursor) in &cursors {
@@ -503,7 +504,7 @@ fn count_partition(
                 .into_iter()
                 .chain(parked_since)
                 .min();
-            since.is_some_and(|since| cx.view().age_us(since) >= least)
+            since.is_some_and(|since| cx.view().age_us(since) >= least.saturating_add(delay_us))
         };
         if query.pairs > 0
             && (stored || lag > 0)
@@ -599,13 +600,21 @@ fn finish_survey(cx: &Staging<'_, impl Journal>, work: &mut SurveyWork) -> Resul
     work.survey.ledger = count_ledger(cx);
     work.survey.now = cx.wall_of(cx.now);
     // Callers subtract these from `now`.
-    let Survey { partitions, groups, pairs, .. } = &mut work.survey;
-    let times = partitions.iter_mut().map(|row| &mut row.unread_since);
-    let times = times.chain(groups.iter_mut().map(|row| &mut row.unread_since));
-    for since in times.chain(pairs.iter_mut().map(|row| &mut row.unread_since)).flatten() {
-        *since = cx.view().corrected(*since);
+    let Survey { partitions, groups, pairs, now, .. } = &mut work.survey;
+    let times = partitions.iter_mut().map(|row| (&row.queue, &mut row.unread_since));
+    let times = times.chain(groups.iter_mut().map(|row| (&row.queue, &mut row.unread_since)));
+    for (queue, since) in times.chain(pairs.iter_mut().map(|row| (&row.queue, &mut row.unread_since))) {
+        let Some(since) = since else { continue };
+        let (pushed, delay_us) =
+            (cx.view().corrected(*since), cx.state.queue_named(queue).map_or(0, intended_delay_us));
+        *since = WallTime(pushed.0 + delay_us).min(*now).max(pushed);
     }
     Ok(Box::new(std::mem::take(&mut work.survey)))
+}
+
+/// How long a queue withholds every message on purpose. Lag begins after that.
+fn intended_delay_us(queue: &Queue) -> u64 {
+    u64::from(queue.options.delayed_processing_seconds.max(queue.options.window_buffer_seconds)) * 1_000_000
 }
 
 /// Offsets covered by any of the spans.

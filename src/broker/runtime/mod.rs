@@ -9,6 +9,7 @@ pub(crate) mod handle;
 mod hold;
 pub(crate) mod member;
 mod memory;
+pub(crate) mod rehearsal;
 mod shrink;
 #[cfg(feature = "sim")]
 pub mod sim;

@@ -297,7 +297,12 @@ pub(super) fn open<F: Fs, R: Ring<File = F::File>>(
         last_seq = recovered.parts.last_seq.0,
         epoch = recovered.parts.epoch.0,
         took_ms = (clock.boot_us() - began_us) / 1000,
-        "recovered {}",
+        "{} {}",
+        if recovered.parts.epoch.0 <= 1 && recovered.parts.last_seq.0 == 0 {
+            "created a new, empty log in"
+        } else {
+            "recovered"
+        },
         layout.root().display()
     );
     let log = recovered.parts.log;
@@ -397,6 +402,19 @@ pub(crate) fn open_ring(fs: &OsFs, backend: Backend, status: &Status) -> io::Res
     Ok(ring)
 }
 
+/// Only a cluster node may write to a directory that has a Raft log.
+pub(crate) fn reject_member(fs: &OsFs, root: &std::path::Path) -> io::Result<()> {
+    if Layout::new(root).raft_files(fs)?.is_empty() {
+        return Ok(());
+    }
+    Err(io::Error::other(format!(
+        "{} belongs to a cluster node; start combd with that node's cluster settings, or make a \
+         single-node copy with `combctl backup`; a node that never joined a cluster has no \
+         SUPERBLOCK file and no data, so its directory can be emptied",
+        root.display()
+    )))
+}
+
 struct Start {
     settings: BrokerSettings,
     options: BrokerOptions,
@@ -414,18 +432,11 @@ impl Start {
     ) -> Result<Ended, StartError> {
         let Start { settings, options, status, clock, ids, ready } = self;
         let root = &settings.data;
+        Layout::new(root).check_location()?;
         seam::create_data_dir(root)?;
         let _lock = LockGuard::acquire(root)?;
         let fs = OsFs::new(root)?;
-        if !Layout::new(root).raft_files(&fs)?.is_empty() {
-            return Err(io::Error::other(format!(
-                "{} belongs to a cluster node; start combd with that node's cluster settings, or make a \
-                 single-node copy with `combctl backup`; a node that never joined a cluster has no \
-                 SUPERBLOCK file and no data, so its directory can be emptied",
-                root.display()
-            ))
-            .into());
-        }
+        reject_member(&fs, root)?;
         let ring = open_ring(&fs, settings.backend, &status)?;
         let waker = ring.waker();
         let seams = Seams { fs, ring, clock, ids };

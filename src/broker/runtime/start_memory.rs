@@ -31,7 +31,11 @@ pub(super) fn recover<F: Fs>(
     let (Some(reached), Some(limit)) = (guard.refused, budget.limit()) else { return Ok(recovered?) };
     release_thread_memory();
     let sizer: Sizer = read_only(fs, layout, settings)?;
-    let needed = Limit::needed_for(sizer.needed_bytes().max(reached));
+    Err(too_little_memory(layout, sizer.needed_bytes().max(reached), limit))
+}
+
+pub(super) fn too_little_memory(layout: &Layout, state_bytes: u64, limit: Limit) -> StartError {
+    let needed = Limit::needed_for(state_bytes);
     let text = format!(
         "not enough memory to start: {} needs a limit of about {}, but the limit is {} (memory.limit). \
          No data was changed. Raise {}, and start again; then drain, purge or delete what is not needed",
@@ -40,7 +44,7 @@ pub(super) fn recover<F: Fs>(
         mib(limit.bytes),
         limit.origin(),
     );
-    Err(io::Error::new(io::ErrorKind::OutOfMemory, text).into())
+    io::Error::new(io::ErrorKind::OutOfMemory, text).into()
 }
 
 struct Guard<'a> {

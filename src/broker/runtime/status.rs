@@ -16,6 +16,7 @@ use crate::format::attribute::catalog::ContractVersion;
 use crate::format::attribute::ephemeral::Declaration;
 use crate::memory::Budget;
 use crate::meters::Meters;
+use crate::problems::Problem;
 
 /// Where the daemon is in its life.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -195,7 +196,8 @@ impl Status {
     }
 
     /// Counts a read that found stored messages corrupt. A cluster member then repairs the file.
-    pub(crate) fn note_corruption(&self, source: &Source) {
+    pub(crate) fn note_corruption(&self, source: &Source, problem: Problem) {
+        self.meters.problems.note(problem);
         self.meters.corrupt_reads.add_shared(1);
         if let Source::File { file, .. } = source {
             self.suspects.note(Suspect::of(file.path()));

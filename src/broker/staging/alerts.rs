@@ -88,6 +88,9 @@ impl<J: Journal> Staging<'_, J> {
         if let Some(meter) = self.meters.groups.of(self.state, first.group) {
             meter.events.add(event, count);
             meter.failures.anomalies.add(count, self.now);
+            if event == EvidenceEvent::DoubleEffect {
+                meter.failures.double_effects.add(count, self.now);
+            }
         }
         let view = self.state.operation_view(first);
         tracing::warn!(

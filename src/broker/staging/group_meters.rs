@@ -35,6 +35,7 @@ pub(crate) struct Failures {
     pub(crate) redeliveries: Tally,
     pub(crate) rejected_acks: Tally,
     pub(crate) anomalies: Tally,
+    pub(crate) double_effects: Tally,
 }
 
 #[derive(Debug, Default)]

@@ -60,7 +60,7 @@ impl<J: Journal> Staging<'_, J> {
                 process: Some(error),
             });
         }
-        self.table_meters(space).rejections.add(1);
+        self.table_meters(space).count_rejection();
         Err(TableFull { space, used, limit, process: None })
     }
 

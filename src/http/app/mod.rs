@@ -3,6 +3,7 @@
 pub(super) mod browser;
 pub(super) mod combiner;
 pub(super) mod memory;
+mod problems;
 pub(super) mod recent;
 pub(crate) mod security;
 pub(super) mod tls;
@@ -20,7 +21,7 @@ use crate::auth::Identity;
 use crate::broker::runtime::handle::Handle;
 use crate::broker::runtime::status::Status;
 use crate::cluster::Cluster;
-use crate::config::{Config, Settings};
+use crate::config::{Config, Settings, Thresholds};
 use crate::io::Clock;
 use crate::meters::history::History;
 use crate::service::Service;
@@ -45,6 +46,8 @@ pub struct App {
     pub(super) connections: Arc<memory::Connections>,
     pub(super) surveys: Arc<Surveys>,
     pub(super) consumed_warning: ConsumedWarning,
+    pub(super) thresholds: Thresholds,
+    pub(super) queue_problems: Arc<problems::QueueProblems>,
     pub(super) ephemeral: Arc<LazyEphemeral>,
     pub(super) browsers: Arc<browser::BrowserPolicy>,
     pub(super) security: Security,
@@ -101,6 +104,7 @@ impl App {
         let consumed_warning = ConsumedWarning::new(&settings);
         let browsers = Arc::new(browser::BrowserPolicy::new(&settings));
         let ephemeral = Arc::new(LazyEphemeral::new(&settings));
+        let thresholds = settings.thresholds();
         let config = settings.config;
         let (minutes, bytes) = (config.metrics.history_minutes, config.metrics.history_bytes);
         let history = History::new(Arc::clone(status.meters()), Clock::system(), minutes, bytes);
@@ -111,6 +115,8 @@ impl App {
             lists,
             scrapes,
             consumed_warning,
+            thresholds,
+            queue_problems: Arc::default(),
             browsers,
             security,
             history,

@@ -5,13 +5,22 @@ use std::sync::Arc;
 use tracing::{error, info, warn};
 
 use super::tls::Tls;
+use crate::auth::validity::Validity;
 use crate::auth::{Authenticator, KeyError};
+use crate::cluster::tls::PeerTls;
 use crate::config::Settings;
+use crate::io::Clock;
+use crate::problems::{Board, Code, Problem};
+use crate::service::json::wire_time;
+use crate::types::WallTime;
 
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(crate) struct Security {
     pub(crate) authenticator: Option<Arc<Authenticator>>,
     pub(crate) tls: Option<Arc<Tls>>,
+    pub(crate) peers: Option<Arc<PeerTls>>,
+    /// Failed reloads.
+    pub(crate) failures: Arc<Board>,
 }
 
 impl Security {
@@ -21,14 +30,15 @@ impl Security {
         if let Some(warning) = exposure(settings) {
             warn!(bind = %settings.config.bind, "{warning}");
         }
-        Ok(Security { authenticator, tls })
+        let peers = settings.cluster().as_ref().map(PeerTls::load).transpose()?.map(Arc::new);
+        Ok(Security { authenticator, tls, peers, failures: Arc::default() })
     }
 
     /// For callers that cannot return an error. If the keys are invalid, every token is rejected.
     pub(crate) fn load_or_deny(settings: &Settings) -> Security {
         Security::load(settings).unwrap_or_else(|error| {
             error!(%error, "invalid key material; only public routes are served");
-            Security { authenticator: Some(Arc::default()), tls: None }
+            Security { authenticator: Some(Arc::default()), ..Security::default() }
         })
     }
 
@@ -36,23 +46,50 @@ impl Security {
         self.authenticator.is_some() || self.tls.is_some()
     }
 
+    pub(crate) fn validities(&self) -> Vec<Validity> {
+        let clients = self.tls.iter().flat_map(|tls| tls.validities());
+        clients.chain(self.peers.iter().flat_map(|tls| tls.validities())).collect()
+    }
+
+    pub(crate) fn certificate_problems(&self) -> Vec<Problem> {
+        let now = WallTime(Clock::system().wall_us());
+        let problem = |validity: Validity| {
+            let (code, verb, time) = match now {
+                now if now < validity.from => (Code::CertificateExpired, "is not valid until", validity.from),
+                now if now > validity.until => (Code::CertificateExpired, "expired at", validity.until),
+                now if now > validity.renew_by() => (Code::CertificateExpiring, "expires at", validity.until),
+                _ => return None,
+            };
+            // rustls does not check the dates of a trust anchor, so connections still work.
+            let code = if validity.is_authority { Code::CertificateExpiring } else { code };
+            let cause = format!("a certificate in {} {verb} {}", validity.setting, wire_time(time));
+            Some(code.because(cause).subject(validity.setting))
+        };
+        self.validities().into_iter().filter_map(problem).collect()
+    }
+
+    /// Logs the result of a reload, and lists a failure until a later reload succeeds.
+    pub(crate) fn report_reload(&self, what: &str, result: Result<(), KeyError>) {
+        match result {
+            Ok(()) => {
+                self.failures.clear_if(Code::ReloadFailed, |it| it.affected.subject.as_deref() == Some(what));
+                info!("reloaded the {what}");
+            }
+            Err(error) => {
+                let cause = format!("the previous {what} stay in use: {error}");
+                self.failures.raise(Code::ReloadFailed.because(cause).subject(what));
+                error!(%error, "cannot reload the {what}; the previous ones stay in use");
+            }
+        }
+    }
+
     /// Reads the key and certificate files again and fetches the JWKS.
     pub(crate) async fn reload(&self) {
-        let Security { authenticator, tls } = self.clone();
+        let this = self.clone();
         let read_files = move || {
-            let results = [
-                ("TLS certificates", tls.map(|tls| tls.reload())),
-                ("token keys", authenticator.map(|keys| keys.reload())),
-            ];
-            for (what, result) in results {
-                match result {
-                    Some(Ok(())) => info!("reloaded the {what}"),
-                    Some(Err(error)) => {
-                        error!(%error, "cannot reload the {what}; the previous ones stay in use")
-                    }
-                    None => {}
-                }
-            }
+            this.peers.iter().for_each(|tls| this.report_reload("peer certificates", tls.reload()));
+            this.tls.iter().for_each(|tls| this.report_reload("TLS certificates", tls.reload()));
+            this.authenticator.iter().for_each(|keys| this.report_reload("token keys", keys.reload()));
         };
         // Fails only if the runtime is shutting down.
         let _ = tokio::task::spawn_blocking(read_files).await;
@@ -63,7 +100,7 @@ impl Security {
 }
 
 /// A warning if other hosts can reach an unprotected port.
-fn exposure(settings: &Settings) -> Option<&'static str> {
+pub(crate) fn exposure(settings: &Settings) -> Option<&'static str> {
     match (settings.auth(), settings.tls()) {
         _ if settings.config.bind.to_canonical().is_loopback() => None,
         (Some(_), Some(_)) => None,

@@ -6,9 +6,9 @@ use std::io;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use rustls::ServerConfig;
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
+use rustls::{RootCertStore, ServerConfig};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
@@ -19,6 +19,7 @@ use self::socket::Socket;
 use crate::auth::KeyError;
 use crate::auth::certificates::{authorities, certificate_key, certificates, provider};
 use crate::auth::files::parse_file;
+use crate::auth::validity::Validity;
 use crate::config::security::TlsSettings;
 use crate::http::wire::ApiError;
 
@@ -27,9 +28,14 @@ const DISCARD_BYTES: u64 = 1 << 20;
 
 type Stream = TlsStream<Socket>;
 
+struct Loaded {
+    server: Arc<ServerConfig>,
+    validities: Vec<Validity>,
+}
+
 pub(crate) struct Tls {
     settings: TlsSettings,
-    config: ArcSwap<ServerConfig>,
+    config: ArcSwap<Loaded>,
     handshakes: Semaphore,
 }
 
@@ -43,6 +49,10 @@ impl Tls {
     pub(crate) fn reload(&self) -> Result<(), KeyError> {
         self.config.store(Arc::new(load(&self.settings)?));
         Ok(())
+    }
+
+    pub(crate) fn validities(&self) -> Vec<Validity> {
+        self.config.load().validities.clone()
     }
 
     /// Performs the handshake within `tls.handshake_timeout_ms`.
@@ -63,17 +73,23 @@ impl Tls {
             return Err(io::Error::other("the client sent plain HTTP"));
         }
         let _permit = self.handshakes.acquire().await.map_err(io::Error::other)?;
-        TlsAcceptor::from(self.config.load_full()).accept(Socket::new(socket)).await
+        let config = Arc::clone(&self.config.load().server);
+        TlsAcceptor::from(config).accept(Socket::new(socket)).await
     }
 }
 
-fn load(settings: &TlsSettings) -> Result<ServerConfig, KeyError> {
+fn load(settings: &TlsSettings) -> Result<Loaded, KeyError> {
     let chain =
         parse_file(&settings.cert_file, certificates).map_err(|error| error.about("tls.cert_file"))?;
     let key = parse_file(&settings.key_file, certificate_key).map_err(|error| error.about("tls.key_file"))?;
+    let mut validities = Vec::from_iter(Validity::of_chain("tls.cert_file", &chain));
     let verifier = match &settings.client_ca_file {
-        Some(path) => parse_file(path, |text| client_verifier(text, settings.requires_client_cert))
-            .map_err(|error| error.about("tls.client_ca_file"))?,
+        Some(path) => parse_file(path, |text| {
+            let (roots, validity) = authorities("tls.client_ca_file", text)?;
+            validities.extend(validity);
+            client_verifier(roots, settings.requires_client_cert)
+        })
+        .map_err(|error| error.about("tls.client_ca_file"))?,
         None => WebPkiClientVerifier::no_client_auth(),
     };
     let mut config = ServerConfig::builder_with_provider(provider())
@@ -86,11 +102,11 @@ fn load(settings: &TlsSettings) -> Result<ServerConfig, KeyError> {
             )),
         })?;
     config.alpn_protocols = vec![b"http/1.1".to_vec(), b"http/1.0".to_vec()];
-    Ok(config)
+    Ok(Loaded { server: Arc::new(config), validities })
 }
 
-fn client_verifier(text: &str, is_required: bool) -> Result<Arc<dyn ClientCertVerifier>, KeyError> {
-    let builder = WebPkiClientVerifier::builder_with_provider(authorities(text)?.into(), provider());
+fn client_verifier(roots: RootCertStore, is_required: bool) -> Result<Arc<dyn ClientCertVerifier>, KeyError> {
+    let builder = WebPkiClientVerifier::builder_with_provider(roots.into(), provider());
     let builder = if is_required { builder } else { builder.allow_unauthenticated() };
     builder.build().map_err(|error| KeyError::new(error.to_string()))
 }

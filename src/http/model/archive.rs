@@ -21,7 +21,7 @@ pub(crate) struct ArchiveHealth {
     archived_seq: u64,
     last_snapshot_at: Option<String>,
     /// The cause of `failing` or `conflict`.
-    error: Option<String>,
+    pub(crate) error: Option<String>,
 }
 
 impl ArchiveHealth {

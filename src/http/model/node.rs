@@ -27,6 +27,14 @@ pub(crate) struct Health {
     /// The cause and remedy for each missing encryption key. Queues that need none of them are still served.
     #[serde(rename = "encryptionErrors")]
     pub(crate) encryption_errors: Vec<String>,
+    /// The worst problem of each code. With authentication on, names and numbers are left out.
+    pub(crate) problems: Vec<crate::problems::Problem>,
+}
+
+/// Whether the node serves clients. `GET /health` has the reason.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct Readiness {
+    pub(crate) ready: bool,
 }
 
 /// How much of the log has been replayed at startup.

@@ -13,6 +13,7 @@ use crate::format::FORMAT_VERSION;
 use crate::http::App;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{ApiError, Audit, Level, Limit, Placement, Request, Route, Scope};
+use crate::problems::{Code, Problem};
 use crate::replication::agreement::Profile;
 use crate::replication::{Change, ChangeError, ClusterStatus, Role};
 use crate::service::Error;
@@ -194,10 +195,10 @@ impl ClusterView {
             reports: member.heard,
         });
         let problems = status.problems.iter().map(|problem| ClusterProblem {
-            code: problem.code,
-            member: problem.member.as_deref().map(str::to_owned),
-            message: problem.message.clone(),
-            critical: problem.is_critical,
+            code: problem.code.name(),
+            member: problem.affected.member.clone(),
+            message: problem.message(),
+            critical: problem.forbids_stop,
         });
         ClusterView {
             enabled: true,
@@ -239,27 +240,27 @@ pub(crate) fn role_name(role: Role) -> &'static str {
 
 /// Whether any one node can be stopped.
 pub(crate) fn is_healthy(status: &ClusterStatus) -> bool {
-    status.is_current && !status.problems.iter().any(|problem| problem.is_critical)
+    status.is_current && !status.problems.iter().any(|problem| problem.forbids_stop)
 }
 
 /// Why this node needs an operator before it can serve clients, and the remedy.
-pub(crate) fn blocked_because(status: &ClusterStatus) -> Option<&str> {
+pub(crate) fn blocked_because(status: &ClusterStatus) -> Option<String> {
     let own =
-        status.members.iter().find(|member| Some(member.id) == status.node).map(|member| &member.address);
-    let mut problems = status.problems.iter().filter(|it| it.member.as_ref() == own);
+        status.members.iter().find(|member| Some(member.id) == status.node).map(|member| &*member.address);
+    let mut problems = status.problems.iter().filter(|it| it.affected.member.as_deref() == own);
     let diverged = problems
-        .find(|problem| problem.code == "diverged" && status.leader.is_none())
-        .map(|problem| problem.message.as_str());
+        .find(|problem| problem.code == Code::Diverged && status.leader.is_none())
+        .map(Problem::message);
     diverged.or_else(|| {
-        status.weaknesses.iter().any(|name| name == Profile::CLIENT_CERTIFICATES).then_some(
+        status.weaknesses.iter().any(|name| name == Profile::CLIENT_CERTIFICATES).then(||
             "another member requires client certificates and this node does not; use that member, and give all \
-             nodes the same tls.client_ca_file and tls.client_auth",
+             nodes the same tls.client_ca_file and tls.client_auth".to_owned(),
         )
     })
 }
 
 /// Why a node in this state may fail to serve requests, and the remedy.
-pub(crate) fn unavailable_because(status: &ClusterStatus) -> &str {
+pub(crate) fn unavailable_because(status: &ClusterStatus) -> String {
     if let Some(cause) = blocked_because(status) {
         return cause;
     }
@@ -279,6 +280,7 @@ pub(crate) fn unavailable_because(status: &ClusterStatus) -> &str {
         _ if !status.is_current => "this node is catching up with the leader",
         _ => "the leader does not accept requests from this node; check the logs of both",
     }
+    .to_owned()
 }
 
 async fn status(request: &mut Request) -> Reply {

@@ -73,7 +73,8 @@ pub async fn serve(listener: TcpListener, app: Arc<App>, shutdown: impl Future<O
 /// Samples the meters and the memory until it is dropped.
 pub(crate) async fn sample(app: Arc<App>) {
     let metrics = metrics::sample(Arc::clone(&app), Clock::system());
-    tokio::join!(metrics, memory::watch(Arc::clone(&app)), app.consumed_warning.log(&app.service));
+    let problems = super::routes::observe::problems::watch(&app);
+    tokio::join!(metrics, problems, memory::watch(Arc::clone(&app)), app.consumed_warning.log(&app.service));
 }
 
 /// Produces the responses of a connection.

@@ -3,6 +3,7 @@
 mod audit;
 mod exposition;
 mod groups;
+mod mistakes;
 mod scrub;
 mod state;
 

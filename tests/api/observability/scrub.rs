@@ -81,6 +81,7 @@ async fn corruption_in_sealed_files_is_found_without_a_consumer() {
     assert_eq!(next_findings(&api).await, (1..=5).map(segment).chain([index]).collect::<Vec<_>>());
     let page = scrape(&api, "").await;
     assert_eq!((page.get("queen_scrub_corrupt_files"), page.get("queen_corrupt_reads_total")), (6.0, 0.0));
+    assert_eq!(testkit::problems::expect(&api, "corrupt").await["count"], 6);
     assert_eq!(api.get("/health").await.status, 200);
     api.daemon.expect_log("the scrub found corruption file=\"segments/0000000000000001.seg\"");
 }

@@ -33,7 +33,10 @@ fn start(document: Option<String>, setting: &str) -> (Server, Arc<Mutex<Provider
             }
         }
     });
-    (Server::start(&["JWT_ENABLED=true", &url, setting]), provider)
+    (
+        Server::start(&["JWT_ENABLED=true", &url, setting, "--auth-skip-paths=/api/v1/status/problems"]),
+        provider,
+    )
 }
 
 /// A new key's JWK, and a token that it signed.
@@ -78,6 +81,8 @@ fn a_failed_refresh_keeps_the_keys_and_an_empty_set_revokes_them() {
     {
         provider.lock().unwrap().document = Some(document);
         eventually(|| server.daemon.log_tail().contains(logged));
+        server.expect(&token, "token_keys_stale");
+        server.get("", "/health");
         assert_eq!(server.verdict(&token), "accepted");
     }
     provider.lock().unwrap().document = set(&[]);
@@ -89,7 +94,12 @@ fn the_daemon_starts_while_the_provider_hangs() {
     let (jwk, token) = key("", Algorithm::EdDSA);
     let (server, provider) = start(None, "--auth-jwks-timeout-ms=500");
     assert_eq!(server.call(&token, "GET /status", &Value::Null).0, 500);
+    server.expect("", "token_keys_unavailable");
+    let probes =
+        || ["", "/ready", "/live"].map(|path| server.send("", &format!("GET /health{path}"), Vec::new()).0);
+    assert_eq!(probes(), [503, 503, 200]);
     provider.lock().unwrap().document = set(&[&jwk]);
     server.reload("fetched the JWKS");
+    eventually(|| probes() == [200; 3]);
     eventually(|| server.verdict(&token) == "accepted");
 }

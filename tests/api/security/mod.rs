@@ -8,6 +8,7 @@ mod matrix;
 mod namespaces;
 mod owners;
 mod policies;
+mod providers;
 mod reconcile;
 mod riders;
 mod scopes;
@@ -80,6 +81,14 @@ impl Server {
         self.call(token, "GET /status", &Value::Null).1["error"].as_str().unwrap_or("accepted").to_owned()
     }
 
+    fn expect(&self, token: &str, code: &str) -> Value {
+        let text = |path: &str| match self.send(token, &format!("GET {path}"), Vec::new()).1 {
+            Value::String(text) => text,
+            json => json.to_string(),
+        };
+        expect(text, code)
+    }
+
     /// Sends SIGHUP and waits for a new log line.
     fn reload(&self, expected: &str) {
         let count = || self.daemon.log_tail().matches(expected).count();
@@ -87,6 +96,16 @@ impl Server {
         kill_process(Pid::from_raw(self.daemon.pid() as i32).unwrap(), Signal::HUP).unwrap();
         eventually(|| count() > before);
     }
+}
+
+/// Waits until every view shows a problem, and returns it.
+fn expect(get: impl Fn(&str) -> String, code: &str) -> Value {
+    let mut problem = Value::Null;
+    eventually(|| {
+        problem = testkit::problems::agreed(&testkit::problems::VIEWS.map(&get), code).unwrap_or_default();
+        problem.is_object()
+    });
+    problem
 }
 
 fn client() -> reqwest::blocking::ClientBuilder {

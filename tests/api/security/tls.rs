@@ -98,3 +98,38 @@ fn unfinished_handshakes_time_out_and_plain_http_gets_a_hint() {
             .is_ok_and(|text| text.contains("use https://"))
     });
 }
+
+#[test]
+fn expiry_is_reported_and_a_swapped_symbolic_link_is_followed() {
+    let files = Files::new();
+    let path = |name: &str| files.0.path().join(name);
+    // The kubelet updates a mounted secret like this.
+    let publish = |version: &str, expiry_seconds: u64| {
+        let (key, mut parameters) = (ec(), rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).unwrap());
+        parameters.not_after = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(expiry_seconds);
+        let pem = parameters.self_signed(&key).unwrap().pem() + &key.serialize_pem();
+        std::fs::create_dir(path(version)).unwrap();
+        files.write(&format!("{version}/server"), &pem);
+        std::os::unix::fs::symlink(version, path("..next")).unwrap();
+        std::fs::rename(path("..next"), path("..data")).unwrap();
+        pem
+    };
+    publish("1", 1_000_000_000);
+    std::os::unix::fs::symlink("..data/server", path("server")).unwrap();
+    let server = start(&files, &["--tls-reload-ms=20"]);
+    let lenient = client().use_rustls_tls().danger_accept_invalid_certs(true).build().unwrap();
+    let text = |path: &str| {
+        lenient.get(format!("https://{}{path}", server.daemon.address())).send().unwrap().text().unwrap()
+    };
+    assert!(expect(text, "certificate_expired")["cause"].to_string().contains("2001-09-09T01:46:40"));
+    server.daemon.expect_log("certificate_expired");
+    let [cert, key] = ["cert", "key"].map(|name| format!("--tls-{name}-file=server"));
+    let check = testkit::run(&["--check-config", "--port=0", &cert, &key], files.0.path());
+    assert!(!check.status.success() && String::from_utf8_lossy(&check.stderr).contains("expired at"));
+
+    publish("2", std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() + 86_400);
+    expect(text, "certificate_expiring");
+    let renewed = trusting(&publish("3", 4_000_000_000), None);
+    eventually(|| get(&server, &renewed, "/health").is_ok_and(|it| !it.to_string().contains("certificate")));
+    assert!(text("/metrics/prometheus").contains(r#"timestamp_seconds{setting="tls.cert_file"} 4000000000"#));
+}

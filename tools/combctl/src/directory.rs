@@ -31,7 +31,7 @@ use crate::history::{History, hide_obsolete};
 use crate::member::{self, Until};
 use crate::messages::Messages;
 use crate::progress::Progress;
-use crate::view::{Horizon, View};
+use crate::view::{Horizon, Retired as _, View};
 
 /// A directory that a daemon writes to is read anew so often.
 const TRIES: u32 = 10;

@@ -13,7 +13,7 @@ use comb::format::superblock::Superblock;
 use comb::io::{Entry, Fs as _, FsFile as _, OpenMode, OsFs, ReadAt as _};
 
 use crate::failure::Failure;
-use crate::view::{Horizon, View};
+use crate::view::{Horizon, Retired, View};
 
 /// The history of a data directory. A running daemon may add to it at any time.
 #[derive(Debug)]
@@ -27,9 +27,10 @@ impl History {
     pub(crate) fn new(layout: &Layout) -> History {
         History { layout: layout.clone(), paths: Mutex::default() }
     }
+}
 
-    /// Where a retired file is now.
-    pub(crate) fn find(&self, original: &Path) -> Option<PathBuf> {
+impl Retired for History {
+    fn find(&self, original: &Path) -> Option<PathBuf> {
         let mut paths = self.paths.lock().unwrap_or_else(PoisonError::into_inner);
         if !paths.contains_key(original) {
             let files = history::list(&OsFs::buffered(), &self.layout).ok()?;
@@ -38,8 +39,7 @@ impl History {
         paths.get(original).cloned()
     }
 
-    /// Adds the files that were retired from a directory to its listing.
-    pub(crate) fn extend(&self, directory: &Path, entries: &mut Vec<Entry>) -> io::Result<()> {
+    fn extend(&self, directory: &Path, entries: &mut Vec<Entry>) -> io::Result<()> {
         for file in history::list(&OsFs::buffered(), &self.layout)? {
             if let Ok(name) = file.original.strip_prefix(directory)
                 && let Ok(metadata) = file.path.metadata()

@@ -84,7 +84,7 @@ impl LostWork {
 /// Also returns the highest version of a later row.
 fn later_changes(directory: &Directory, made_up: &MadeUp) -> Result<(Vec<Arc<Operation>>, u64), Failure> {
     let layout = &directory.layout;
-    let history = Some(Arc::new(History::new(layout)));
+    let history = Some(Arc::new(History::new(layout)) as _);
     let view = View::new(Horizon { made_up: made_up.clone(), history, ..Horizon::default() });
     let mut lacks_contract = false;
     let mut row_version = 0;

@@ -12,6 +12,7 @@ use std::process::ExitCode;
 
 use clap::parser::ValueSource;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use comb::unstable::view;
 
 mod archive;
 mod arguments;
@@ -53,7 +54,6 @@ mod table;
 mod timeline;
 mod token;
 mod verify;
-mod view;
 
 use directory::Directory;
 use failure::Failure;
@@ -105,7 +105,7 @@ enum Command {
 Exit status: 0 complete, 1 not complete, 2 unknown operation or unreadable files.
 
 Example:
-  combctl --data /var/lib/comb evidence 0b9f7c1e-5d0a-4f3b-9a55-6f2f5f1d8c11")]
+  combctl --data /var/lib/comb/data evidence 0b9f7c1e-5d0a-4f3b-9a55-6f2f5f1d8c11")]
     Evidence {
         /// Operation id.
         operation: String,
@@ -120,10 +120,10 @@ Example:
 Exit status: 0 success, 1 the daemon cannot start, 2 missing or unreadable data directory.
 
 Examples:
-  combctl --data /var/lib/comb inspect
-  combctl --data /var/lib/comb inspect --queue orders      # its partitions and cursors, too
+  combctl --data /var/lib/comb/data inspect
+  combctl --data /var/lib/comb/data inspect --queue orders      # its partitions and cursors, too
   combctl inspect --from s3://backups/comb
-  combctl --data /var/lib/comb inspect --json | jq '.segments[] | select(.liveRatio < 0.1)'")]
+  combctl --data /var/lib/comb/data inspect --json | jq '.segments[] | select(.liveRatio < 0.1)'")]
     Inspect {
         /// Show only this queue, with its partitions and cursors.
         #[arg(long, conflicts_with = "from")]
@@ -143,7 +143,7 @@ Examples:
 Exit status: 0 no corruption, 1 corruption found, 2 missing or unreadable data directory.
 
 Examples:
-  combctl --data /var/lib/comb verify
+  combctl --data /var/lib/comb/data verify
   combctl verify --from s3://backups/comb --work-dir /var/tmp")]
     Verify(archive::Source),
     /// List the encryption keys that the retained messages need.
@@ -155,14 +155,14 @@ Examples:
 Exit status: 0 success, 1 a needed key is not among the given ones, 2 invalid key or unreadable directory.
 
 Example:
-  combctl --data /var/lib/comb keys --encryption-key-file /etc/comb/keys")]
+  combctl --data /var/lib/comb/data keys --encryption-key-file /etc/comb/keys")]
     Keys,
     /// Rebuild missing or invalid index files (stop the daemon first).
     #[command(after_help = "\
 Exit status: 0 success, 2 directory in use, recovery failed or corrupt segment.
 
 Example:
-  combctl --data /var/lib/comb reindex")]
+  combctl --data /var/lib/comb/data reindex")]
     Reindex,
     /// Copy the data to a new directory, online or offline.
     ///
@@ -176,7 +176,7 @@ Example:
 Exit status: 0 success, 2 failure.
 
 Example:
-  combctl --data /var/lib/comb backup /backup/comb-monday")]
+  combctl --data /var/lib/comb/data backup /backup/comb-monday")]
     Backup {
         /// Target directory; must be empty or not exist.
         #[arg(value_parser = arguments::path())]
@@ -193,10 +193,10 @@ Example:
 Exit status: 0 success, 2 failure.
 
 Examples:
-  combctl --data /var/lib/comb restore /var/lib/comb-before --to-seq 4710
-  combctl --data /var/lib/comb restore /var/lib/comb-before --to-time 10m
+  combctl --data /var/lib/comb/data restore /var/lib/comb-before --to-seq 4710
+  combctl --data /var/lib/comb/data restore /var/lib/comb-before --to-time 10m
   combctl --data /backup/comb-monday restore /var/lib/comb-new
-  combctl restore /var/lib/comb --from s3://backups/comb")]
+  combctl restore /var/lib/comb/data --from s3://backups/comb")]
     Restore {
         /// Target directory; must be empty or not exist.
         #[arg(value_parser = arguments::path())]
@@ -214,7 +214,7 @@ Examples:
 Exit status: 0 nothing lost, 1 some data lost, 2 nothing recovered.
 
 Example:
-  combctl --data /var/lib/comb salvage /var/lib/comb-saved
+  combctl --data /var/lib/comb/data salvage /var/lib/comb-saved
   combd --data /var/lib/comb-saved &
   combctl import /var/lib/comb-saved.ndjson")]
     Salvage {
@@ -231,10 +231,10 @@ Example:
 Exit status: 0 success, 1 corrupt ranges skipped, 2 unreadable file.
 
 Examples:
-  combctl --data /var/lib/comb dump --seq 4711-4720
-  combctl --data /var/lib/comb dump --partition 3 --offsets 100- --json
-  combctl --data /var/lib/comb dump --file segments/0000000000000001.seg
-  combctl --data /var/lib/comb dump --operation 0b9f7c1e-5d0a-4f3b-9a55-6f2f5f1d8c11")]
+  combctl --data /var/lib/comb/data dump --seq 4711-4720
+  combctl --data /var/lib/comb/data dump --partition 3 --offsets 100- --json
+  combctl --data /var/lib/comb/data dump --file segments/0000000000000001.seg
+  combctl --data /var/lib/comb/data dump --operation 0b9f7c1e-5d0a-4f3b-9a55-6f2f5f1d8c11")]
     Dump(dump::Selection),
     /// Print the messages of a queue as NDJSON, for `import`.
     ///
@@ -246,8 +246,8 @@ With --url also: 3 not found, 4 access denied, 5 daemon unavailable.
 
 Examples:
   combctl --url http://127.0.0.1:6632 export orders > orders.ndjson
-  combctl --data /var/lib/comb export orders > orders.ndjson
-  combctl --data /var/lib/comb export orders --partition customer-42 --since 2026-01-31T08:00:00Z")]
+  combctl --data /var/lib/comb/data export orders > orders.ndjson
+  combctl --data /var/lib/comb/data export orders --partition customer-42 --since 2026-01-31T08:00:00Z")]
     Export {
         #[command(flatten)]
         selection: export::Selection,

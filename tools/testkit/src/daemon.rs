@@ -186,7 +186,13 @@ impl Daemon {
             let answer = health(address).unwrap_or_default();
             let is_tls_ready = answer.contains("requires TLS")
                 && self.log_tail().rsplit("---- start").next().unwrap().contains(" ready ");
-            if answer.starts_with("HTTP/1.1 200") || is_tls_ready || answer.contains("\"phase\":\"full\"") {
+            let lacks_only_keys =
+                answer.contains("token_keys_unavailable") && answer.contains("\"storageReady\":true");
+            if answer.starts_with("HTTP/1.1 200")
+                || lacks_only_keys
+                || is_tls_ready
+                || answer.contains("\"phase\":\"full\"")
+            {
                 return true;
             }
             thread::sleep(Duration::from_millis(5));

@@ -20,6 +20,7 @@ pub mod keys;
 pub mod lane;
 pub mod letters;
 pub mod openapi;
+pub mod problems;
 pub mod provider;
 pub mod storm;
 

@@ -148,13 +148,13 @@ fn totals(queues: &[QueueBacklog<'_>], is_counted: bool) -> QueueFigures {
 fn vitals(app: &App) -> NodeVitals {
     let double_effects = app.meters().evidence.counts().find(|(event, _)| *event == "double_effect");
     let problems = app.cluster.as_ref().map(|cluster| cluster.node.status().problems);
-    let is_repaired = problems.as_ref().is_some_and(|all| all.iter().all(|it| it.code != "corrupt"));
+    let is_repaired = problems.as_ref().is_some_and(|all| all.iter().all(|it| it.code.name() != "corrupt"));
     NodeVitals {
         disk: DiskSpace::read(app),
         memory_bytes: Usage::now().anonymous_bytes,
         cpu_percent: app.recent.cpu_percent(),
         corrupt_reads: if is_repaired { 0 } else { app.meters().corrupt_reads.get() },
-        cluster_problems: problems.into_iter().flatten().map(|problem| problem.message).collect(),
+        cluster_problems: problems.into_iter().flatten().map(|problem| problem.message()).collect(),
         double_effects: double_effects.map_or(0, |(_, count)| count as u64),
     }
 }

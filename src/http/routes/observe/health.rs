@@ -1,28 +1,37 @@
-//! `GET /health` (readiness) and `GET /health/live` (liveness).
+//! `GET /health` (pushes are accepted), `/health/ready` (clients are served) and `/health/live` (the process runs).
 
 use hyper::StatusCode;
 use hyper::header::{HeaderValue, RETRY_AFTER};
 
+use super::problems;
 use crate::http::App;
 use crate::http::codec::response::{Reply, json_status, json_value};
 use crate::http::model::archive::ArchiveHealth;
-use crate::http::model::node::{Health, Liveness, LogStatus, RecoveryProgress};
+use crate::http::model::node::{Health, Liveness, LogStatus, Readiness, RecoveryProgress};
 use crate::http::model::scrub::ScrubHealth;
 use crate::http::routes::cluster::{blocked_because, role_name, unavailable_because};
 use crate::http::routing::{Audit, Level, Limit, Placement, Request, Route, Scope};
 use crate::io::Clock;
+use crate::problems::Code;
 use crate::replication::Role;
 use crate::service::Phase;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::get("/health", readiness)
+        Route::get("/health", health)
             .rules(Level::Public, Scope::Denied, Audit::Exempt, Limit::Normal)
             .id("getHealth")
             .placement(Placement::AnyNode)
             .summary("Whether requests are served")
             .returns::<Health>()
             .responds::<Health>(StatusCode::SERVICE_UNAVAILABLE, "The node does not accept writes."),
+        Route::get("/health/ready", readiness)
+            .rules(Level::Public, Scope::Denied, Audit::Exempt, Limit::Normal)
+            .id("getReadiness")
+            .placement(Placement::AnyNode)
+            .summary("Whether to send clients to this node; still 200 when the disk is full")
+            .returns::<Readiness>()
+            .responds::<Readiness>(StatusCode::SERVICE_UNAVAILABLE, "The node cannot serve clients."),
         Route::get("/health/live", liveness)
             .rules(Level::Public, Scope::Denied, Audit::Exempt, Limit::Normal)
             .id("getLiveness")
@@ -76,11 +85,39 @@ pub(crate) fn raft(app: &App) -> LogStatus {
     }
 }
 
-/// Whether pushes work now: 200, or 503 with what is in the way.
+fn rejects_all_tokens(app: &App) -> bool {
+    app.security.authenticator.as_ref().is_some_and(|it| it.has_no_keys())
+}
+
+pub(super) fn accepts_pushes(app: &App, phase: Phase) -> bool {
+    phase == Phase::Ready && !rejects_all_tokens(app)
+}
+
+fn probe_response(passes: bool, body: &impl serde::Serialize) -> Reply {
+    let mut response =
+        json_status(if passes { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, body);
+    if !passes {
+        response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));
+    }
+    Ok(response)
+}
+
+/// Consumers and operators must reach a node with a full disk, because they free the space.
 async fn readiness(request: &mut Request) -> Reply {
     let app = &*request.app;
+    let ready = matches!(phase(app), Phase::Ready | Phase::Full) && !rejects_all_tokens(app);
+    probe_response(ready, &Readiness { ready })
+}
+
+/// Whether pushes work now: 200, or 503 with what is in the way.
+async fn health(request: &mut Request) -> Reply {
+    let problems = problems::for_probe(&request.app).await;
+    let app = &*request.app;
     let (status, phase) = (&app.status, phase(app));
+    let passes = accepts_pushes(app, phase);
+    let lacks_keys = phase == Phase::Ready && !passes;
     let (word, name) = match phase {
+        _ if lacks_keys => ("settling", "recovering"),
         Phase::Recovering => ("settling", "recovering"),
         Phase::Ready => ("healthy", "ready"),
         Phase::Poisoned => ("poisoned", "poisoned"),
@@ -96,9 +133,8 @@ async fn readiness(request: &mut Request) -> Reply {
         phase: name,
         backend: status.backend(),
         cause: match &app.cluster {
-            Some(cluster) if phase == Phase::Recovering => {
-                Some(unavailable_because(&cluster.node.status()).to_owned())
-            }
+            _ if lacks_keys => Some(Code::TokenKeysUnavailable.generic().message()),
+            Some(cluster) if phase == Phase::Recovering => Some(unavailable_because(&cluster.node.status())),
             _ => status.cause(),
         },
         progress: RecoveryProgress { done_bytes: done, total_bytes: all },
@@ -106,13 +142,9 @@ async fn readiness(request: &mut Request) -> Reply {
         scrub: ScrubHealth::of(app),
         archive: ArchiveHealth::of(status),
         encryption_errors: status.encryption.missing_keys().iter().map(ToString::to_string).collect(),
+        problems,
     };
-    let code = if phase == Phase::Ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    let mut response = json_status(code, &body);
-    if phase != Phase::Ready {
-        response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));
-    }
-    Ok(response)
+    probe_response(passes, &body)
 }
 
 /// The process runs.

@@ -4,13 +4,21 @@ pub(crate) mod analytics;
 mod health;
 mod memory;
 pub(crate) mod metrics;
+pub(crate) mod problems;
 mod traces;
 
 use crate::http::routing::Route;
 
 pub(super) fn routes() -> Vec<Route> {
-    [health::routes(), memory::routes(), metrics::routes(), analytics::routes(), traces::routes()]
-        .into_iter()
-        .flatten()
-        .collect()
+    [
+        health::routes(),
+        problems::routes(),
+        memory::routes(),
+        metrics::routes(),
+        analytics::routes(),
+        traces::routes(),
+    ]
+    .into_iter()
+    .flatten()
+    .collect()
 }

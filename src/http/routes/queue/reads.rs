@@ -301,7 +301,7 @@ fn fetched(
             if error.is_encryption() {
                 return error.code().to_ascii_uppercase();
             }
-            app.status.note_corruption(&piece.source);
+            app.status.note_corruption(&piece.source, crate::problems::Code::UnreadableMessage.generic());
             "CORRUPT_MESSAGE".to_owned()
         });
         // Behind whole messages it is told to the next one who asks.

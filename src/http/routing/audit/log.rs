@@ -74,6 +74,10 @@ impl AuditLog {
             .map(|(outcome, count)| (outcome, count.get() as f64))
     }
 
+    pub(crate) fn failures(&self) -> u64 {
+        self.lost.get() + self.rejected.get()
+    }
+
     /// Call before a request changes anything.
     pub(super) fn admit(&self) -> Result<(), Error> {
         if self.queued_bytes.load(Relaxed) < MAX_QUEUED_BYTES {

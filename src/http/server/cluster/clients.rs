@@ -189,7 +189,7 @@ async fn place(gateway: &Gateway, request: &mut Request, conn: &Conn) -> Outcome
 
 fn unavailable(gateway: &Gateway) -> Outcome {
     gateway.cluster.meters.no_leader.add_shared(1);
-    Outcome::Local(Err(ApiError::no_leader(unavailable_because(&gateway.cluster.node.status()))))
+    Outcome::Local(Err(ApiError::no_leader(&unavailable_because(&gateway.cluster.node.status()))))
 }
 
 /// Whether a large body comes without a valid token. This node then rejects the request itself, so that anonymous clients

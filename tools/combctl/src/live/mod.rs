@@ -28,6 +28,7 @@ mod operations;
 mod partitions;
 mod policies;
 mod print;
+mod problems;
 mod push;
 mod queues;
 mod record;

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use super::client::found;
 use super::print::{self, Column, number, plain, rows, seconds, size, text};
+use super::problems::{self, Severity};
 use super::{Client, Route, Session, input};
 use crate::failure::Failure;
 use crate::output::warn;
@@ -16,6 +17,7 @@ use crate::output::warn;
 const HEALTH: &[Column] = &[
     ("url", "/url", plain),
     ("state", "/state", plain),
+    ("problems", "/problems", problems::codes),
     ("version", "/health/version", plain),
     ("I/O backend", "/health/backend", plain),
 ];
@@ -57,26 +59,18 @@ fn memory_sections(memory: &Value) -> [String; 2] {
     [print::summary(MEMORY, memory), print::table(MEMORY_PARTS, &parts)]
 }
 
-fn memory_warning(memory: &Value) -> Option<String> {
-    let advice = memory["advice"].as_str();
-    match memory["rejecting"] == true {
-        true => Some(format!(
-            "memory is full, so requests that add data are being rejected: {}",
-            advice.unwrap_or("raise memory.limit")
-        )),
-        false => advice.map(|advice| format!("memory is nearly full: {advice}")),
-    }
-}
-
 fn rate(value: &Value) -> String {
     value.as_f64().map_or_else(|| "-".into(), |rate| format!("{rate:.1}/s"))
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Status {
-    /// Wait up to this long for the daemon to become ready.
+    /// Wait up to this long for the daemon to become ready. Problems then fail the command only with --fail-on.
     #[arg(long, value_name = "DURATION", value_parser = input::duration)]
     wait: Option<Duration>,
+    /// Exit with status 1 if a problem is at least this severe [default: critical]. With --wait, wait until none is.
+    #[arg(long, value_name = "SEVERITY")]
+    fail_on: Option<Severity>,
 }
 
 /// The health report, which a daemon that is not ready sends with status 503.
@@ -97,12 +91,16 @@ fn state(health: &Value) -> &str {
 impl Status {
     pub(super) fn run(&self, Session { client, output }: &Session) -> Result<bool, Failure> {
         let started = Instant::now();
-        let health = loop {
-            let health = health(client);
-            if health.as_ref().is_ok_and(|health| state(health) == "ready")
+        let threshold = self.fail_on.or(self.wait.is_none().then_some(Severity::Critical));
+        let passes = |health: &Value, found: &problems::Found| {
+            state(health) == "ready" && threshold.is_none_or(|threshold| !found.reaches(threshold))
+        };
+        let (problems, health) = loop {
+            let checked = health(client).map(|health| (problems::fetch(client, &health), health));
+            if checked.as_ref().is_ok_and(|(found, health)| passes(health, found))
                 || started.elapsed() >= self.wait.unwrap_or_default()
             {
-                break health?;
+                break checked?;
             }
             std::thread::sleep(Duration::from_millis(200));
         };
@@ -121,7 +119,8 @@ impl Status {
         let report = json!({
             "url": client.url,
             "ready": is_ready,
-            "state": state(&health),
+            "state": if is_ready && problems.reaches(Severity::Critical) { "degraded" } else { state(&health) },
+            "problems": problems.rows,
             "health": health,
             "overview": numbers,
             "memory": used,
@@ -129,12 +128,12 @@ impl Status {
         let numbers = numbers.map(|numbers| print::summary(OVERVIEW, numbers)).unwrap_or_default();
         let [limit, parts] = used.map(memory_sections).unwrap_or_default();
         print::result(*output, &report, &[print::summary(HEALTH, &report), numbers, limit, parts])?;
-        used.and_then(memory_warning).as_deref().into_iter().for_each(warn);
-        if let Some(cause) = health["cause"].as_str() {
-            warn(cause);
+        problems.print();
+        // Release 0.2.0 has no list.
+        if health["problems"].is_null() {
+            let texts = rows(&health["encryptionErrors"]).iter().chain(rows(&report["overview"]["warnings"]));
+            health["cause"].as_str().into_iter().chain(texts.map(text)).for_each(warn);
         }
-        rows(&health["encryptionErrors"]).iter().map(text).for_each(warn);
-        rows(&report["overview"]["warnings"]).iter().map(text).for_each(warn);
-        overview.and(memory).map(|_| is_ready)
+        overview.and(memory).map(|_| passes(&health, &problems))
     }
 }

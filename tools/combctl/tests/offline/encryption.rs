@@ -77,6 +77,7 @@ async fn status_reports_a_missing_key_until_it_is_added_or_its_queue_is_deleted(
     keys.write(&[2]);
     daemon.restart();
     let cli = Cli::of(&lane);
+    crate::live::problems::expect(&lane, "encryption_key_missing").await;
     let said = cli.feed("status", "", 1);
     assert!(said.out.contains("encryption key missing") && said.error.contains(FIRST_KEY_ID), "{said:?}");
     keys.write(&[2, 1]);

@@ -6,7 +6,7 @@ use super::page::{Page, by};
 use crate::cluster::Cluster;
 use crate::format::FORMAT_VERSION;
 use crate::http::routes::cluster::{is_healthy, role_name};
-use crate::replication::{ClusterStatus, MemberStatus, Problem, Role};
+use crate::replication::{ClusterStatus, MemberStatus, Role};
 
 fn flag(is: bool) -> f64 {
     f64::from(u8::from(is))
@@ -19,9 +19,6 @@ fn per_member<T>(status: &ClusterStatus, value: fn(&MemberStatus) -> Option<T>) 
 
 fn write_health(page: &mut Page, status: &ClusterStatus) {
     page.gauge("queen_cluster_healthy", "Whether any one node can be stopped.", flag(is_healthy(status)));
-    let count = |code| status.problems.iter().filter(|problem| problem.code == code).count() as f64;
-    let problems = Problem::CODES.iter().map(|code| (*code, count(*code)));
-    page.gauges("queen_cluster_problems", "Problems that this node knows of.", by("code", problems));
     page.gauges(
         "queen_cluster_member_ready",
         "Whether each member's data is usable and close to the leader's.",

@@ -9,6 +9,7 @@ mod ephemeral;
 mod groups;
 mod memory;
 mod page;
+mod problems;
 mod prometheus;
 mod quotas;
 mod streams;

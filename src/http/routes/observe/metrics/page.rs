@@ -77,13 +77,13 @@ impl Page {
     }
 
     /// Gauges that labels tell apart.
-    pub(super) fn gauges<const N: usize>(
+    pub(super) fn gauges<L: Into<Vec<Label>>>(
         &mut self,
         name: &'static str,
         help: &'static str,
-        samples: impl IntoIterator<Item = ([Label; N], f64)>,
+        samples: impl IntoIterator<Item = (L, f64)>,
     ) {
-        let samples = samples.into_iter().map(|(labels, value)| (labels.to_vec(), Value::Gauge(value)));
+        let samples = samples.into_iter().map(|(labels, value)| (labels.into(), Value::Gauge(value)));
         self.0.push(Family(name, help, samples.collect()));
     }
 

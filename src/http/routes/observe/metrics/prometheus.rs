@@ -16,7 +16,8 @@ use crate::auth::Rejection;
 use crate::http::App;
 use crate::http::codec::query::Query;
 use crate::http::codec::response::{Reply, json_response};
-use crate::http::routes::observe::health::phase;
+use crate::http::routes::observe::health::{accepts_pushes, phase};
+use crate::http::routes::observe::problems;
 use crate::http::routing::{ApiError, Level, Request};
 use crate::io::{Fs as _, OsFs, Usage, disk_usage};
 use crate::meters::history::{History, QueuePoint, Window};
@@ -79,7 +80,7 @@ pub(super) async fn prometheus(request: &mut Request) -> Reply {
     let chosen = Chosen::parse(query)?;
     // Before storage is asked: it answers with the next group commit, when little is left unanswered.
     let unanswered = app.meters().unanswered.get();
-    let stored = scrapes::count(&app, &app.scrapes, &app.surveys).await;
+    let stored = scrapes::count(&app, &app.scrapes, &app.surveys, scrapes::Effort::Scrape).await;
     let text = tokio::task::spawn_blocking(move || {
         let mut page = Page::default();
         process(&mut page, &app);
@@ -105,6 +106,7 @@ pub(super) async fn prometheus(request: &mut Request) -> Reply {
         super::ephemeral::write(&mut page, &app);
         super::memory::write(&mut page, &app);
         app.cluster.iter().for_each(|cluster| super::cluster::write(&mut page, cluster));
+        super::problems::write(&mut page, &app, &problems::list(&app, stored.as_ref()), !is_anonymous);
         let in_scope = |queue: &str| app.scope().is_none_or(|scope| scope.contains(queue));
         if let Some(stored) = &stored {
             // An anonymous caller gets no names, and must not be able to probe for them.
@@ -281,7 +283,7 @@ fn counted(page: &mut Page, meters: &Meters) {
 fn log(page: &mut Page, app: &App, unanswered: u64) {
     let (meters, phase) = (app.meters(), phase(app));
     let flag = |is: bool| f64::from(u8::from(is));
-    page.gauge("queen_ready", "Whether pushes work.", flag(phase == Phase::Ready));
+    page.gauge("queen_ready", "Whether pushes work.", flag(accepts_pushes(app, phase)));
     page.gauge(
         "queen_raft_storage_full",
         "Whether pushes are refused because the disk is full.",

@@ -5,7 +5,7 @@ use crate::meters::Number;
 use crate::meters::tables::{TableMeters, Tables};
 
 pub(super) fn write(page: &mut Page, tables: &Tables) {
-    let all = [("kv", &tables.kv), ("timers", &tables.timers), ("streams", &tables.streams)];
+    let all = tables.named();
     let each = |number: fn(&TableMeters) -> &Number| {
         by("table", all.map(|(name, table)| (name, number(table).get() as f64)))
     };

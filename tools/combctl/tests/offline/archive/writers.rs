@@ -36,6 +36,7 @@ async fn a_diverged_copy_reports_a_conflict_and_never_takes_over() {
     let is_diverged = |health: &Value| health["archive"]["error"].to_string().contains("a different history");
     assert_eq!(health_when(&copy, is_diverged).await["archive"]["state"], "conflict");
     assert_eq!(metric(&copy, "queen_archive_conflict").await, 1.0);
+    crate::live::problems::expect(&copy, "archive_conflict").await;
 
     // The conflict outlasts the commits that showed it.
     let cursors = copy.api.daemon.data().join("cursors/0000000000000001.wal");

@@ -7,6 +7,7 @@ use testkit::lane::Lane;
 use testkit::{Daemon, SMALL_FILES};
 
 use super::Cli;
+use super::problems::expect;
 
 #[tokio::test]
 async fn status_shows_the_memory_parts_and_says_when_growth_is_rejected() {
@@ -15,10 +16,14 @@ async fn status_shows_the_memory_parts_and_says_when_growth_is_rejected() {
     let cli = Cli::of(&lane);
     let idle = cli.feed("status", "", 0);
     assert!(idle.out.contains("MiB (setting)") && idle.out.contains("MEMORY PART"), "{idle:?}");
-    assert_eq!(idle.error, "");
+    assert!(!idle.error.contains("memory"), "{idle:?}");
     assert_eq!(cli.json("status")["memory"]["limitBytes"], 64 << 20);
 
+    let mut was_low = false;
     for round in 0.. {
+        if !was_low && lane.api.get("/api/v1/status/memory").await.json()["fullness"].as_f64() > Some(0.87) {
+            was_low = expect(&lane, "memory_low").await.is_object();
+        }
         let item = |n| json!({"queue": lane.queue, "partition": format!("{round}-{n:0200}"), "payload": 1});
         let response =
             lane.api.post("/api/v1/push", &json!({"items": (0..500).map(item).collect::<Value>()})).await;
@@ -27,7 +32,9 @@ async fn status_shows_the_memory_parts_and_says_when_growth_is_rejected() {
             break;
         }
     }
-    let full = cli.feed("status", "", 0);
+    assert!(was_low);
+    expect(&lane, "memory_full").await;
+    let full = cli.feed("status", "", 1);
     assert!(full.error.contains("being rejected") && full.error.contains("memory.limit"), "{full:?}");
     assert!(full.out.split("MEMORY PART").nth(1).unwrap().contains("partitions"), "{full:?}");
 }

@@ -9,6 +9,7 @@ mod memory;
 mod messages;
 mod migrate;
 mod operations;
+pub(crate) mod problems;
 mod security;
 mod state;
 mod transfer;

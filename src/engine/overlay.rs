@@ -16,32 +16,40 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use comb::format::file_header::FileHeader;
-use comb::io::{AlignedBuf, BLOCK_BYTES, DirectFile, Entry, Fs, FsFile, OpenMode, OsFs, ReadAt, with_path};
-use comb::unstable::Content;
 
-use crate::history::History;
+use crate::format::file_header::FileHeader;
+use crate::io::{AlignedBuf, BLOCK_BYTES, DirectFile, Entry, Fs, FsFile, OpenMode, OsFs, ReadAt, with_path};
+use crate::log::content::Content;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
+/// Files that have moved away from their original paths.
+pub trait Retired: std::fmt::Debug + Send + Sync {
+    /// Where a file is now.
+    fn find(&self, path: &Path) -> Option<PathBuf>;
+
+    /// Adds those that were in `dir`.
+    fn extend(&self, dir: &Path, entries: &mut Vec<Entry>) -> io::Result<()>;
+}
+
 /// Where what is seen of files ends that are still being written.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Horizon {
+pub struct Horizon {
     /// Files in these directories, as they were; later ones are not seen.
-    pub(crate) listings: HashMap<PathBuf, Vec<Entry>>,
+    pub listings: HashMap<PathBuf, Vec<Entry>>,
     /// Behind these bytes the files hold zeros, as before anything was written there.
-    pub(crate) ends: HashMap<PathBuf, u64>,
+    pub ends: HashMap<PathBuf, u64>,
     /// Files that are there, under these headers and as long as those say, whatever the disk has of them.
-    pub(crate) made_up: HashMap<PathBuf, FileHeader>,
+    pub made_up: HashMap<PathBuf, FileHeader>,
     /// Files that were opened before a daemon could remove them: their names may be gone.
-    pub(crate) held: HashMap<PathBuf, Arc<Content<DirectFile>>>,
+    pub held: HashMap<PathBuf, Arc<Content<DirectFile>>>,
     /// If set, retired files appear at their original paths.
-    pub(crate) history: Option<Arc<History>>,
+    pub history: Option<Arc<dyn Retired>>,
 }
 
 /// The file system that recovery gets.
 #[derive(Clone, Debug)]
-pub(crate) struct View {
+pub struct View {
     disk: OsFs,
     shared: Arc<Shared>,
 }
@@ -75,7 +83,7 @@ fn held<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl View {
     /// A view of what is on disk, up to the horizon.
     #[must_use]
-    pub(crate) fn new(horizon: Horizon) -> View {
+    pub fn new(horizon: Horizon) -> View {
         let made_up = horizon.made_up.iter().map(|(path, header)| {
             let blocks = BTreeMap::from([(0, Some(Bytes::from(header.encode())))]);
             let changes = Mutex::new(Changes { bytes: header.file_bytes, blocks });
@@ -137,7 +145,7 @@ fn not_there(doing: &str, path: &Path) -> io::Error {
 
 /// An open file of a view.
 #[derive(Debug)]
-pub(crate) struct ViewFile {
+pub struct ViewFile {
     path: PathBuf,
     disk: Option<Arc<Content<DirectFile>>>,
     /// Bytes that the disk is believed for.
@@ -147,7 +155,8 @@ pub(crate) struct ViewFile {
 
 impl ViewFile {
     /// The file on disk, if it is compressed.
-    pub(crate) fn compressed(&self) -> Option<&Content<DirectFile>> {
+    #[cfg(feature = "unstable")]
+    pub fn compressed(&self) -> Option<&Content<DirectFile>> {
         self.disk.as_deref().filter(|disk| disk.is_compressed())
     }
 }

@@ -1,0 +1,37 @@
+//! Recovers a data directory as a start would, with every write kept in memory.
+
+use super::start::{BrokerOptions, BrokerSettings, StartError};
+use super::start_memory::{recover, too_little_memory};
+use crate::broker::state::memory::sizer::Sizer;
+use crate::engine::overlay::{Horizon, View};
+use crate::engine::recovery::RecoveryError;
+use crate::engine::recovery::bounded::read_only;
+use crate::engine::{Layout, superblock};
+use crate::format::FORMAT_VERSION;
+use crate::memory::Budget;
+use crate::types::LogId;
+
+/// For a directory that no daemon has open.
+pub(crate) fn rehearse(settings: &BrokerSettings, options: &BrokerOptions) -> Result<(), StartError> {
+    let (fs, layout, budget) =
+        (View::new(Horizon::default()), Layout::new(&settings.data), Budget::default());
+    options.memory_limit.inspect(|limit| budget.set_limit(*limit));
+    let cluster = (FORMAT_VERSION, options.engine.replayable.clone());
+    recover(&fs, &layout, &settings.engine, LogId(1), &|_, _| (), &budget, cluster).map(drop)
+}
+
+/// Checks the format version and the memory limit beside a running daemon. Its files change meanwhile, so a failure to
+/// replay them proves nothing, and is returned as `Ok`.
+pub(crate) fn estimate(
+    settings: &BrokerSettings,
+    options: &BrokerOptions,
+) -> Result<Option<RecoveryError>, StartError> {
+    let (fs, layout) = (View::new(Horizon::default()), Layout::new(&settings.data));
+    superblock::read(&fs, &layout).map_err(RecoveryError::from)?;
+    match (read_only::<Sizer, _>(&fs, &layout, &settings.engine), options.memory_limit) {
+        (Ok(sizer), Some(limit)) if !limit.starts_with(sizer.needed_bytes()) => {
+            Err(too_little_memory(&layout, sizer.needed_bytes(), limit))
+        }
+        (replayed, _) => Ok(replayed.err()),
+    }
+}

@@ -1,0 +1,155 @@
+//! `combd --check-config`: takes the steps of a start that can fail, and changes nothing.
+
+use std::error::Error;
+use std::fmt::Display;
+use std::io::{self, Write as _};
+use std::net::SocketAddr;
+use std::process::ExitCode;
+
+use super::cluster::{listen_for_peers, with_remedy};
+use super::{DaemonError, EXIT_CONFIGURATION, listen};
+use crate::archive;
+use crate::broker::runtime::rehearsal;
+use crate::broker::runtime::start::{BrokerOptions, StartError, open_ring, reject_member};
+use crate::broker::runtime::status::Status;
+use crate::config::Settings;
+use crate::engine::Layout;
+use crate::format::file_header::FileKind;
+use crate::http::app::security::{Security, exposure};
+use crate::io::inventory::disk_space;
+use crate::io::{OsFs, lock_holder, preflight};
+use crate::memory::mib;
+use crate::problems::{Problem, Severity};
+use crate::replication::rehearse_opening;
+use crate::telemetry::escape;
+use crate::wiring::broker_settings;
+
+#[derive(Default)]
+struct Findings {
+    errors: usize,
+}
+
+impl Findings {
+    fn print(kind: &str, text: &dyn Display) {
+        let _ = writeln!(io::stderr(), "combd: {kind}: {}", escape::text(&text.to_string()));
+    }
+
+    fn warn(text: impl Display) {
+        Findings::print("warning", &text);
+    }
+
+    fn check<T>(&mut self, result: Result<T, impl Display>) -> Option<T> {
+        self.errors += usize::from(result.is_err());
+        result.inspect_err(|error| Findings::print("error", error)).ok()
+    }
+}
+
+pub(super) fn run(settings: &Settings, options: &BrokerOptions) -> ExitCode {
+    let mut findings = Findings::default();
+    let holder = lock_holder(&settings.config.data).ok().flatten();
+    if let Some(runtime) = findings.check(tokio::runtime::Builder::new_current_thread().enable_all().build())
+    {
+        runtime.block_on(async {
+            check_keys(settings, &mut findings).await;
+            check_ports(settings, holder.as_deref(), &mut findings);
+        });
+    }
+    findings.check(archive::Options::load(settings));
+    findings.check(open_ring(
+        &OsFs::buffered(),
+        broker_settings(&settings.config).backend,
+        &Status::default(),
+    ));
+    let data = check_data(settings, options, holder.as_deref());
+    match findings.check(data.map_err(|error| with_remedy(error.to_string()))) {
+        Some(data) if findings.errors == 0 => {
+            let _ = writeln!(io::stdout(), "The configuration is valid. {}", escape::text(&data));
+            ExitCode::SUCCESS
+        }
+        _ => ExitCode::from(EXIT_CONFIGURATION),
+    }
+}
+
+async fn check_keys(settings: &Settings, findings: &mut Findings) {
+    exposure(settings).into_iter().for_each(Findings::warn);
+    let Some(security) = findings.check(Security::load(settings)) else { return };
+    for problem in security.certificate_problems() {
+        // The daemon would start, but no client would connect.
+        match problem.code.severity() {
+            Severity::Critical => drop(findings.check(Err::<(), _>(problem.message()))),
+            _ => Findings::warn(problem.message()),
+        }
+    }
+    if let Some(authenticator) = &security.authenticator {
+        authenticator.refresh().await;
+        authenticator.problem().iter().map(Problem::message).for_each(Findings::warn);
+    }
+}
+
+/// The process that holds the data directory may also hold the ports.
+fn check_ports(settings: &Settings, holder: Option<&str>, findings: &mut Findings) {
+    let is_holders = |error: &io::Error, port: Option<u16>| {
+        error.kind() == io::ErrorKind::AddrInUse
+            && holder
+                .zip(port)
+                .is_some_and(|(holder, port)| preflight::listens_on(holder, port) != Some(false))
+    };
+    // It stays bound, so that using one port for both is found too.
+    let _peers = settings.cluster().and_then(|cluster| match listen_for_peers(&cluster) {
+        Err(DaemonError::ListenForPeers { address, error })
+            if is_holders(&error, address.rsplit(':').next().and_then(|port| port.parse().ok())) =>
+        {
+            None
+        }
+        bound => findings.check(bound),
+    });
+    let address = SocketAddr::new(settings.config.bind, settings.config.port);
+    match listen(address) {
+        Err(error) if is_holders(&error, Some(address.port())) => {}
+        bound => drop(findings.check(bound.map_err(|error| DaemonError::Listen { address, error }))),
+    }
+}
+
+/// Returns what was found, for the last line.
+fn check_data(
+    settings: &Settings,
+    options: &BrokerOptions,
+    holder: Option<&str>,
+) -> Result<String, Box<dyn Error>> {
+    let broker = broker_settings(&settings.config);
+    let (layout, name) = (Layout::new(&broker.data), broker.data.display());
+    layout.check_location()?;
+    let existing = preflight::check_directory(&broker.data)?;
+    let directories =
+        [FileKind::Segment, FileKind::Cursor, FileKind::Checkpoint].map(|kind| layout.dir(kind));
+    let others = [layout.superblock(), broker.data.join("LOCK"), layout.raft_dir(), layout.spare_dir()];
+    others.iter().chain(&directories).try_for_each(|path| preflight::check_contents(path))?;
+    if !layout.is_used() {
+        let (free, needed) =
+            (disk_space(&existing)?.0, broker.engine.segment_bytes + broker.engine.cursor_file_bytes);
+        if free < needed {
+            let (free, needed) = (mib(free), mib(needed));
+            return Err(format!("a new log in {name} needs {needed}, but {free} are free; free space, or lower log.segment_bytes").into());
+        }
+        return Ok(format!("{name} holds no log, so the daemon would start without data."));
+    }
+    let has_peers = match settings.cluster() {
+        Some(cluster) => rehearse_opening(&broker.data, &cluster.address, &broker.engine)?,
+        None => reject_member(&OsFs::buffered(), &broker.data).map(|()| false)?,
+    };
+    if let Some(process) = holder {
+        if let Some(error) = rehearsal::estimate(&broker, options)? {
+            Findings::warn(format!(
+                "the log could not be read while it is in use; run `combctl verify`: {error}"
+            ));
+        }
+        return Ok(format!("{name} is in use by process {process}, which must stop first."));
+    }
+    match rehearsal::rehearse(&broker, options) {
+        Err(StartError::Recovery(error)) if has_peers && error.is_corruption() => {
+            Findings::warn(error);
+            Ok(format!("{name} would be repaired from another member."))
+        }
+        recovered => Ok(recovered.map(|()| format!("The log in {name} can be recovered."))?),
+    }
+}

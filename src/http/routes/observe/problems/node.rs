@@ -1,0 +1,126 @@
+//! The problems of this node and its cluster. Nothing here waits for storage or the disk.
+
+use super::queues::duration;
+use crate::http::App;
+use crate::http::model::archive::ArchiveHealth;
+use crate::http::routes::cluster::unavailable_because;
+use crate::http::routes::observe::health::phase;
+use crate::memory::mib;
+use crate::problems::{Code, Problem};
+use crate::service::Phase;
+
+const SOURCES: &[fn(&App, &mut Vec<Problem>)] = &[storage, memory, tables, timers, corruption, archive, keys];
+
+pub(super) fn list(app: &App) -> Vec<Problem> {
+    let mut list = Vec::new();
+    SOURCES.iter().for_each(|source| source(app, &mut list));
+    list.extend(app.meters().problems.current());
+    let Some(cluster) = &app.cluster else { return list };
+    let own = list.into_iter().map(|problem| match problem.affected.queue {
+        Some(_) => problem,
+        None => problem.member(&cluster.address),
+    });
+    own.chain(cluster.node.status().problems).collect()
+}
+
+fn storage(app: &App, list: &mut Vec<Problem>) {
+    list.push(match (phase(app), &app.cluster) {
+        (Phase::Ready, _) => return,
+        (Phase::Full, _) => Code::DiskFull.generic(),
+        (Phase::Stalled, _) => Code::StorageStalled.generic(),
+        (Phase::Stopping, _) => Code::NotReady.because("the node is shutting down"),
+        (Phase::Recovering, None) => Code::NotReady.because("the node is recovering its data directory"),
+        (Phase::Recovering, Some(cluster)) => {
+            Code::NotReady.because(unavailable_because(&cluster.node.status())).split_remedy()
+        }
+        (Phase::Poisoned, _) => Code::NotReady
+            .because(format!("storage has failed: {}", app.status.cause().unwrap_or_default()))
+            .remedy("check the disk and the kernel log, and restart the daemon"),
+    });
+}
+
+fn memory(app: &App, list: &mut Vec<Problem>) {
+    let budget = &app.status.memory;
+    let Some(shares) = budget.shares() else { return };
+    let code = match budget.rejecting.get() > 0 || shares.fullness() >= 1.0 {
+        true => Code::MemoryFull,
+        false if shares.is_under_pressure() => Code::MemoryLow,
+        false => return,
+    };
+    list.push(code.because(format!("{}: {}", code.generic().cause, shares.summary())).split_remedy());
+}
+
+fn tables(app: &App, list: &mut Vec<Problem>) {
+    let mut check = |name: &str, setting: &str, used: u64, limit: u64, is_full: bool| {
+        let (code, state) = match is_full {
+            true => (Code::TableFull, "rejects writes"),
+            false if limit > 0 && used >= limit - limit / 10 => (Code::TableLow, "is nearly full"),
+            false => return,
+        };
+        let cause = format!("the {name} table {state}: it uses {} of {}", mib(used), mib(limit));
+        let remedy = format!("delete entries, or raise {name}.{setting}");
+        list.push(code.because(cause).remedy(remedy).subject(name).count(used));
+    };
+    for (name, table) in app.meters().tables.named() {
+        check(name, "memory_bytes", table.memory_bytes.get(), table.limit_bytes.get(), table.is_full());
+    }
+    if let Ok(ephemeral) = app.ephemeral.get(app) {
+        // The last eighth is kept for consumers.
+        let (used, limit) = (ephemeral.lock().memory(), app.ephemeral.limits.memory_bytes / 8 * 7);
+        check("ephemeral", "max_bytes", used, limit, limit > 0 && used >= limit - limit / 100);
+    }
+}
+
+fn timers(app: &App, list: &mut Vec<Problem>) {
+    let seconds = app.meters().timers.oldest_late_us.get() / 1_000_000;
+    if seconds >= app.thresholds.late_seconds {
+        let cause = format!("a timer has been due for {} and has not fired", duration(seconds));
+        list.push(Code::TimersLate.because(cause).seconds(seconds));
+    }
+}
+
+fn corruption(app: &App, list: &mut Vec<Problem>) {
+    let findings = app.meters().scrub.findings.load();
+    // A member reports corruption to the cluster until it has repaired it.
+    if let Some(cluster) = &app.cluster
+        && cluster.node.status().problems.iter().all(|it| it.code != Code::Corrupt)
+    {
+        app.meters().problems.clear(Code::UnreadableMessage);
+    }
+    if let Some(first) = findings.first() {
+        let others = match findings.len() {
+            1 => String::new(),
+            files => format!(" ({files} files are affected)"),
+        };
+        let cause = format!("the scrub found corruption in {}: {}{others}", first.file, first.problem);
+        list.push(Code::Corrupt.because(cause).remedy(&first.remedy).count(findings.len() as u64));
+    }
+}
+
+fn archive(app: &App, list: &mut Vec<Problem>) {
+    let Some(ArchiveHealth { state, lag_seconds, error, .. }) = ArchiveHealth::of(&app.status) else {
+        return;
+    };
+    if let Some(error) = error {
+        let code = if state == "conflict" { Code::ArchiveConflict } else { Code::ArchiveFailing };
+        list.push(code.because(error));
+    }
+    let seconds = lag_seconds as u64;
+    if seconds >= app.thresholds.late_seconds {
+        let cause = format!("a restore from the archive would lose the last {}", duration(seconds));
+        list.push(Code::ArchiveBehind.because(cause).seconds(seconds));
+    }
+}
+
+fn keys(app: &App, list: &mut Vec<Problem>) {
+    for error in app.status.encryption.missing_keys() {
+        let problem = Code::EncryptionKeyMissing.because(error.to_string()).split_remedy();
+        list.push(match error {
+            crate::encryption::EncryptionError::MissingKey(id) => problem.subject(&id.to_string()),
+            _ => problem,
+        });
+    }
+    list.extend(app.security.authenticator.as_ref().and_then(|it| it.problem()));
+    list.extend(app.security.certificate_problems());
+    list.extend(app.security.failures.current());
+}

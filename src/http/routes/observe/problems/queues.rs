@@ -1,0 +1,89 @@
+//! The problems of queues and consumer groups, within the caller's scope.
+
+use hashbrown::HashSet;
+
+use crate::http::App;
+use crate::problems::{Code, List, Problem};
+use crate::service::queues::FullSurvey;
+use crate::service::scrapes::{Counted, GroupHealth};
+use crate::types::LogTime;
+
+pub(super) fn list(app: &App, counted: &Counted) -> List {
+    let mut list = List::default();
+    let mut add = |queue: &str, problem: Problem| {
+        if app.scope().is_none_or(|scope| scope.contains(queue)) {
+            list.add(problem.queue(queue));
+        }
+    };
+    if let Some((groups, now)) = &counted.groups {
+        for health in groups {
+            of_group(health, *now, &mut |problem| add(&health.queue, problem.group(&health.group)));
+        }
+    }
+    if let Some(survey) = &counted.survey {
+        of_backlogs(app, survey, &mut add);
+        of_deleted_groups(counted, survey, &mut add);
+    }
+    list
+}
+
+fn of_group(health: &GroupHealth, now: LogTime, add: &mut impl FnMut(Problem)) {
+    let GroupHealth { queue, group, .. } = health;
+    for (code, count, noun) in [
+        (Code::DoubleEffect, health.failures.double_effects.recent(now), "recent double effect"),
+        (Code::OperationsOverdue, health.overdue, "overdue operation"),
+        (Code::OperationsIndeterminate, health.indeterminate, "indeterminate operation"),
+        (Code::DeadLetters, health.dead_letters, "dead letter"),
+    ] {
+        if count > 0 {
+            let cause = format!("group {group:?} of queue {queue:?} has {}", plural(count, noun));
+            add(code.because(cause).count(count));
+        }
+    }
+}
+
+fn of_backlogs(app: &App, survey: &FullSurvey, add: &mut impl FnMut(&str, Problem)) {
+    for row in &survey.groups {
+        let seconds = row.unread_since.map_or(0, |since| survey.now.0.saturating_sub(since.0) / 1_000_000);
+        if seconds >= app.thresholds.lag_seconds {
+            let (group, queue, lag) = (&row.name, &row.queue, plural(row.lag, "message"));
+            let cause =
+                format!("group {group:?} of queue {queue:?} is {} and {lag} behind", duration(seconds));
+            add(queue, Code::ConsumerBehind.because(cause).group(group).count(row.lag).seconds(seconds));
+        }
+    }
+    let consumed: HashSet<&str> = survey.groups.iter().map(|row| &*row.queue).collect();
+    for row in &survey.queues {
+        let (queue, pending) = (&*row.name, row.counts.pending);
+        if let Some(problem) = app.consumed_warning.problem(survey, row) {
+            add(queue, problem);
+        }
+        if pending > 0 && !consumed.contains(queue) {
+            let cause = format!("queue {queue:?} has {} and no consumer group", plural(pending, "message"));
+            add(queue, Code::NoConsumer.because(cause).count(pending));
+        }
+    }
+}
+
+/// Dead letters can outlive their consumer group.
+fn of_deleted_groups(counted: &Counted, survey: &FullSurvey, add: &mut impl FnMut(&str, Problem)) {
+    let groups = counted.groups.iter().flat_map(|(groups, _)| groups);
+    let listed: HashSet<&str> = groups.filter(|it| it.dead_letters > 0).map(|it| &*it.queue).collect();
+    for row in survey.queues.iter().filter(|row| row.counts.dead_letters > 0 && !listed.contains(&*row.name))
+    {
+        let cause = format!("queue {:?} has {}", row.name, plural(row.counts.dead_letters, "dead letter"));
+        add(&row.name, Code::DeadLetters.because(cause).count(row.counts.dead_letters));
+    }
+}
+
+fn plural(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+pub(super) fn duration(seconds: u64) -> String {
+    match seconds {
+        ..120 => plural(seconds, "second"),
+        120..7200 => plural(seconds / 60, "minute"),
+        _ => plural(seconds / 3600, "hour"),
+    }
+}

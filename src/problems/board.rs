@@ -1,0 +1,80 @@
+//! Problems that any thread can post. The board reads no clock, so deterministic code can use it.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use super::list::ROWS_PER_CODE;
+use super::{Affected, Code, Problem};
+
+/// How long an event stays listed.
+const EVENT_SECONDS: u64 = 300;
+
+/// Each problem with its remaining seconds.
+type Posts = BTreeMap<Code, BTreeMap<Affected, (Problem, u64)>>;
+
+#[derive(Debug, Default)]
+pub(crate) struct Board(Mutex<Posts>);
+
+impl Board {
+    fn posts(&self) -> MutexGuard<'_, Posts> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn post(&self, problem: Problem, seconds: u64) {
+        let mut posts = self.posts();
+        let alike = posts.entry(problem.code).or_default();
+        if alike.len() < ROWS_PER_CODE || alike.contains_key(&problem.affected) {
+            alike.insert(problem.affected.clone(), (problem, seconds));
+        }
+    }
+
+    /// Lists an event for five minutes after its last occurrence.
+    pub(crate) fn note(&self, problem: Problem) {
+        self.post(problem, EVENT_SECONDS);
+    }
+
+    /// Lists a problem until it is cleared.
+    pub(crate) fn raise(&self, problem: Problem) {
+        self.post(problem, u64::MAX);
+    }
+
+    pub(crate) fn clear(&self, code: Code) {
+        self.posts().remove(&code);
+    }
+
+    pub(crate) fn clear_if(&self, code: Code, is_resolved: impl Fn(&Problem) -> bool) {
+        if let Some(alike) = self.posts().get_mut(&code) {
+            alike.retain(|_, (problem, _)| !is_resolved(problem));
+        }
+    }
+
+    /// Lets time pass.
+    pub(crate) fn age(&self, seconds: u64) {
+        for alike in self.posts().values_mut() {
+            alike.retain(|_, (_, remaining)| {
+                *remaining = remaining.saturating_sub(seconds);
+                *remaining > 0
+            });
+        }
+    }
+
+    pub(crate) fn current(&self) -> Vec<Problem> {
+        self.posts().values().flat_map(BTreeMap::values).map(|(problem, _)| problem.clone()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn events_are_bounded_and_expire_while_states_stay() {
+        let board = Board::default();
+        (0..1000).for_each(|n| board.note(Code::TableFull.generic().subject(&n.to_string())));
+        board.raise(Code::DiskLow.generic());
+        board.age(EVENT_SECONDS - 1);
+        assert_eq!(board.current().len(), ROWS_PER_CODE + 1);
+        board.age(1);
+        assert_eq!(board.current(), [Code::DiskLow.generic()]);
+    }
+}

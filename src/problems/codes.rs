@@ -1,0 +1,152 @@
+//! Every kind of problem. Alerts and scripts match the names, so they do not change.
+
+use serde::Serialize;
+
+use super::Severity;
+
+macro_rules! codes {
+    ($($code:ident $name:literal $severity:ident $section:literal $cause:literal $remedy:literal;)*) => {
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+        pub(crate) enum Code {
+            $(#[serde(rename = $name)] $code,)*
+        }
+
+        impl Code {
+            pub(crate) const ALL: &[Code] = &[$(Code::$code,)*];
+
+            pub(crate) fn name(self) -> &'static str {
+                match self { $(Code::$code => $name,)* }
+            }
+
+            pub(crate) fn severity(self) -> Severity {
+                match self { $(Code::$code => Severity::$severity,)* }
+            }
+
+            pub(super) fn runbook(self) -> &'static str {
+                match self { $(Code::$code => concat!("docs/RUNBOOKS.md", "#", $section),)* }
+            }
+
+            pub(super) fn cause(self) -> &'static str {
+                match self { $(Code::$code => $cause,)* }
+            }
+
+            pub(super) fn remedy(self) -> &'static str {
+                match self { $(Code::$code => $remedy,)* }
+            }
+        }
+    };
+}
+
+// Name, severity and runbook section; a cause that any caller may read; the usual remedy.
+codes! {
+    NotReady "not_ready" Critical "the-daemon-is-down-or-restarts"
+        "the node does not serve requests"
+        "wait, or check its log";
+    StorageStalled "storage_stalled" Critical "the-daemon-is-down-or-restarts"
+        "a write has been outstanding for more than five seconds"
+        "check the disk and the kernel log";
+    DiskFull "disk_full" Critical "full-disk"
+        "the disk is full, so pushes are rejected"
+        "enlarge it, or delete messages";
+    DiskLow "disk_low" Warning "full-disk"
+        "the disk is nearly full"
+        "enlarge it, or shorten the retention of the largest queues";
+    MemoryFull "memory_full" Critical "memory-is-full"
+        "memory is full, so requests that add data are being rejected"
+        "drain or delete queues, or raise memory.limit";
+    MemoryLow "memory_low" Warning "memory-is-full"
+        "memory is nearly full"
+        "drain or delete queues, or raise memory.limit";
+    TableFull "table_full" Critical "a-table-is-full"
+        "a table is full, so writes that add to it are rejected"
+        "delete entries, or raise the table's memory limit";
+    TableLow "table_low" Warning "a-table-is-full"
+        "a table is nearly full"
+        "delete entries, or raise the table's memory limit";
+    TimersLate "timers_late" Critical "timers-are-late"
+        "timers are due but have not fired"
+        "read their last error with `combctl timers list`; usually the queue is at maxBacklog, or the disk or memory is full";
+    Corrupt "corrupt" Critical "corruption"
+        "a data file is corrupt or missing"
+        "check the disk, and run `combctl verify`";
+    UnreadableMessage "unreadable_message" Critical "a-message-is-unreadable"
+        "a pop or fetch met an unreadable message in the last five minutes"
+        "run `combctl verify`, and seek past the message";
+    ArchiveFailing "archive_failing" Critical "the-archive-is-behind"
+        "the archive cannot be written"
+        "restore access to archive.url; the daemon then catches up by itself";
+    ArchiveConflict "archive_conflict" Critical "the-archive-is-behind"
+        "the archive holds the history of another writer"
+        "stop the wrong daemon, or give this one a new prefix in archive.url";
+    ArchiveBehind "archive_behind" Critical "the-archive-is-behind"
+        "the archive lacks recent commits"
+        "wait for a running snapshot, or check the speed of the store";
+    EncryptionKeyMissing "encryption_key_missing" Critical "keys-and-certificates"
+        "an encryption key is missing"
+        "add it to encryption.key_file";
+    TokenKeysUnavailable "token_keys_unavailable" Critical "keys-and-certificates"
+        "no key could be fetched from auth.jwks_url, so the provider's tokens are rejected"
+        "check auth.jwks_url and the identity provider; the daemon logs the error and keeps trying";
+    TokenKeysStale "token_keys_stale" Warning "keys-and-certificates"
+        "auth.jwks_url cannot be fetched, so new and revoked keys go unnoticed"
+        "check auth.jwks_url and the identity provider; the daemon logs the error and keeps trying";
+    CertificateExpired "certificate_expired" Critical "keys-and-certificates"
+        "a certificate has expired or is not valid yet"
+        "check the clock, and replace the certificate and key files";
+    CertificateExpiring "certificate_expiring" Warning "keys-and-certificates"
+        "a certificate expires soon"
+        "replace the certificate and key files";
+    ReloadFailed "reload_failed" Warning "keys-and-certificates"
+        "a key or certificate file is unusable, so the previous one stays in use"
+        "correct the file before the next restart, and confirm with `combd --check-config`";
+    AuditLogFailing "audit_log_failing" Critical "monitoring-is-incomplete"
+        "audit lines were lost, or audited requests rejected, in the last five minutes"
+        "check the process or disk that receives the daemon's standard error";
+
+    NoLeader "no_leader" Critical "a-cluster-is-degraded"
+        "this node knows no leader that serves requests"
+        "start the missing members, and check the network between them";
+    Diverged "diverged" Critical "a-cluster-is-degraded"
+        "the histories of two members have diverged"
+        "follow docs/CLUSTER.md#diverged-histories";
+    TooFewVoters "too_few_voters" Warning "a-cluster-is-degraded"
+        "fewer than three members vote, so the cluster stops if one does"
+        "add nodes with `combctl cluster add`";
+    Unreachable "unreachable" Warning "a-cluster-is-degraded"
+        "a member does not respond"
+        "start it, check the network, or remove it";
+    Learner "learner" Warning "a-cluster-is-degraded"
+        "a member does not vote yet"
+        "it will when it has caught up and its settings agree";
+    Lagging "lagging" Warning "a-cluster-is-degraded"
+        "a member has not applied recent commits"
+        "wait, reduce the load, or check its disk";
+    WeakerSettings "weaker_settings" Warning "a-cluster-is-degraded"
+        "a member does not lead because of its settings"
+        "give it the other members' values";
+    DifferentSettings "different_settings" Warning "a-cluster-is-degraded"
+        "the members have different settings"
+        "give all members the same values";
+
+    DoubleEffect "double_effect" Critical "operations-need-attention"
+        "an effect happened twice"
+        "check the results with the provider, undo one, and record that with `combctl operations compensate`";
+    OperationsOverdue "operations_overdue" Critical "operations-need-attention"
+        "operations have been unresolved for longer than their contract allows"
+        "find them with `combctl operations list`, and reconcile them or record their local commit";
+    OperationsIndeterminate "operations_indeterminate" Warning "operations-need-attention"
+        "the outcome of operations is unknown"
+        "ask the provider, and record the results with `combctl operations reconcile`";
+    ConsumerBehind "consumer_behind" Warning "a-consumer-group-is-behind"
+        "a consumer group is behind"
+        "`combctl groups lag` shows the reason for each partition";
+    DeadLetters "dead_letters" Warning "dead-letters"
+        "a queue has dead letters"
+        "read their errors with `combctl dlq list`, then replay or purge them";
+    NoRetention "no_retention" Warning "full-disk"
+        "a queue has no retention and keeps much consumed data"
+        "set completedRetentionSeconds and retentionEnabled=true";
+    NoConsumer "no_consumer" Info "a-consumer-group-is-behind"
+        "a queue has messages and no consumer group"
+        "start a worker, or check the queue name that the producer uses";
+}

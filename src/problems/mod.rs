@@ -1,0 +1,139 @@
+//! What is wrong, and what to do about it (ADR 71).
+//!
+//! A feature declares a [`Code`], and posts its problems on a [`Board`] or adds them to a [`List`] in
+//! `http::routes::observe::problems`. Every view is derived from that list.
+
+mod board;
+mod codes;
+mod list;
+
+use schemars::JsonSchema;
+use serde::Serialize;
+
+pub(crate) use self::board::Board;
+pub(crate) use self::codes::Code;
+pub(crate) use self::list::List;
+
+/// `critical`: requests fail or data is at risk. `warning`: act soon. `info`: this may be intended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Severity {
+    Critical,
+    Warning,
+    Info,
+}
+
+impl Severity {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Severity::Critical => "critical",
+            Severity::Warning => "warning",
+            Severity::Info => "info",
+        }
+    }
+}
+
+/// What a problem affects.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, JsonSchema)]
+pub(crate) struct Affected {
+    /// The peer address of a cluster member.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) member: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) queue: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) group: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) partition: Option<String>,
+    /// A file, table, setting or policy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) subject: Option<String>,
+}
+
+/// A condition that needs attention.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+pub(crate) struct Problem {
+    /// Its kind, such as `disk_full`. Later releases add codes.
+    #[schemars(with = "String")]
+    pub(crate) code: Code,
+    severity: Severity,
+    pub(crate) cause: String,
+    remedy: String,
+    /// The page and section of the manual.
+    runbook: &'static str,
+    #[serde(flatten)]
+    pub(crate) affected: Affected,
+    /// The number of messages, operations or bytes that the cause names.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) count: Option<u64>,
+    /// The age or delay that the cause names.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) seconds: Option<u64>,
+    /// Whether it is unsafe to stop a cluster node.
+    #[serde(skip)]
+    pub(crate) forbids_stop: bool,
+}
+
+impl Code {
+    /// A problem of this kind, with the usual remedy.
+    pub(crate) fn because(self, cause: impl Into<String>) -> Problem {
+        Problem {
+            code: self,
+            severity: self.severity(),
+            cause: cause.into(),
+            remedy: self.remedy().to_owned(),
+            runbook: self.runbook(),
+            affected: Affected::default(),
+            count: None,
+            seconds: None,
+            forbids_stop: false,
+        }
+    }
+
+    /// A problem of this kind that reveals no names or numbers.
+    pub(crate) fn generic(self) -> Problem {
+        self.because(self.cause())
+    }
+}
+
+macro_rules! setters {
+    ($($field:ident),*) => {$(
+        pub(crate) fn $field(mut self, name: &str) -> Problem {
+            self.affected.$field = Some(name.to_owned());
+            self
+        }
+    )*};
+}
+
+impl Problem {
+    setters!(member, queue, group, partition, subject);
+
+    pub(crate) fn count(self, count: u64) -> Problem {
+        Problem { count: Some(count), ..self }
+    }
+
+    pub(crate) fn seconds(self, seconds: u64) -> Problem {
+        Problem { seconds: Some(seconds), ..self }
+    }
+
+    pub(crate) fn remedy(self, remedy: impl Into<String>) -> Problem {
+        Problem { remedy: remedy.into(), ..self }
+    }
+
+    pub(crate) fn forbidding_stop(self, forbids_stop: bool) -> Problem {
+        Problem { forbids_stop, ..self }
+    }
+
+    /// Takes the remedy from a cause that has the usual form of an error, `cause; remedy`.
+    pub(crate) fn split_remedy(self) -> Problem {
+        match self.cause.split_once("; ") {
+            Some((cause, remedy)) => Problem { cause: cause.to_owned(), remedy: remedy.to_owned(), ..self },
+            None => self,
+        }
+    }
+
+    /// The cause and the remedy.
+    pub(crate) fn message(&self) -> String {
+        format!("{}; {}", self.cause, self.remedy)
+    }
+}

@@ -1,0 +1,32 @@
+//! Every problem code has an entry in the runbook, and a test that provokes it.
+
+use std::fs::read_to_string;
+
+use crate::workspace::{report, root, rust};
+
+#[test]
+fn every_problem_has_a_runbook_entry_and_a_test() {
+    let [codes, runbook] =
+        ["src/problems/codes.rs", "docs/RUNBOOKS.md"].map(|path| read_to_string(root().join(path)).unwrap());
+    let sources = rust();
+    let tests = sources.iter().filter(|source| source.path.contains("tests/"));
+    let calls: Vec<_> =
+        tests.flat_map(|source| source.text.lines()).filter(|line| line.contains("expect(")).collect();
+    let (mut faults, mut count) = (Vec::new(), 0);
+    for line in codes.lines() {
+        let words: Vec<_> = line.split_whitespace().map(|word| word.trim_matches('"')).collect();
+        let [_, code, severity @ ("Critical" | "Warning" | "Info"), section, ..] = words[..] else {
+            continue;
+        };
+        count += 1;
+        let row = format!("| `{code}` | {} |", severity.to_lowercase());
+        if !runbook.lines().any(|line| line.starts_with(&row) && line.contains(&format!("(#{section})"))) {
+            faults.push(format!("docs/RUNBOOKS.md needs a row {row} that links to #{section}"));
+        }
+        if !calls.iter().any(|line| line.contains(&format!("\"{code}\""))) {
+            faults.push(format!("no test calls testkit::problems::expect with {code}"));
+        }
+    }
+    assert!(count > 30);
+    report("problem codes", &faults);
+}

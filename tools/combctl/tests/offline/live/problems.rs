@@ -1,0 +1,144 @@
+//! Provokes problems, and checks the API, `/health`, the metrics and `combctl status`.
+
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+use testkit::desk::Desk;
+use testkit::lane::Lane;
+use testkit::problems::expect_none;
+use testkit::{Daemon, SMALL_FILES};
+
+use super::Cli;
+
+fn start(flags: &[&str]) -> Lane {
+    Lane::on(Arc::new(Daemon::start(&[SMALL_FILES, flags].concat())), "orders")
+}
+
+/// Waits until every view of the daemon shows a problem, and checks that `combctl status` does too.
+pub(crate) async fn expect(lane: &Lane, code: &str) -> Value {
+    let problem = testkit::problems::expect(&lane.api, code).await;
+    let line = match problem["severity"].as_str().unwrap() {
+        "critical" => "status".to_owned(),
+        severity => format!("status --fail-on {severity}"),
+    };
+    let said = Cli::of(lane).feed(&line, "", 1);
+    assert!(said.out.contains(code) && said.error.contains(problem["runbook"].as_str().unwrap()), "{said:?}");
+    problem
+}
+
+#[tokio::test]
+async fn problems_of_a_queue_come_and_go_and_an_intended_delay_is_not_lag() {
+    let lane = start(&["--metrics-lag-seconds=1", "--log-consumed-warning-bytes=1"]);
+    for option in ["delayedProcessing", "windowBuffer"] {
+        let delayed = Lane::on(lane.api.daemon.clone(), option);
+        delayed.configure(json!({option: 3600})).await;
+        delayed.push(&["later"]).await;
+        assert!(delayed.ids().await.is_empty());
+    }
+    lane.push(&["a", "b"]).await;
+    assert_eq!(expect(&lane, "no_consumer").await["count"], 2);
+    let popped = lane.pop(2).await;
+    // The delayed messages are older, so they would come first.
+    let behind = expect(&lane, "consumer_behind").await;
+    assert_eq!((&behind["queue"], &behind["group"]), (&json!(lane.queue), &json!(lane.group)));
+    lane.settle(&popped, &[("a", "completed"), ("b", "dlq")]).await;
+    expect_none(&lane.api, "consumer_behind").await;
+    expect(&lane, "dead_letters").await;
+    expect(&lane, "no_retention").await;
+    let cli = Cli::of(&lane);
+    let status = cli.json("status");
+    assert_eq!((&status["state"], &status["overview"]["lag"]["time"]["max"]), (&json!("ready"), &json!(0)));
+    cli.text("dlq purge Q --yes");
+    expect_none(&lane.api, "dead_letters").await;
+}
+
+#[tokio::test]
+async fn health_finds_problems_of_queues_by_itself_and_the_list_is_bounded() {
+    let lane = start(&[]);
+    let items = (0..130).chain([77]).map(|n| json!({"queue": format!("q{n}"), "payload": 1}));
+    lane.api.push_items(items.collect()).await;
+    let names_the_worst = async || lane.api.get("/health").await.text.contains("q77").then_some(());
+    testkit::cluster::eventually(names_the_worst).await;
+    assert_eq!(lane.api.get("/api/v1/problems").await.json()["omitted"], 30);
+    assert!(Cli::of(&lane).feed("status", "", 0).error.contains("120 more problems"));
+}
+
+#[tokio::test]
+async fn unknown_and_overdue_outcomes_are_problems() {
+    let desk =
+        Desk::on(start(&[]).api.daemon.clone(), "pay", json!({"indeterminate": {"maxAgeSeconds": 1}})).await;
+    desk.push("order-1", json!(1)).await;
+    let job = desk.reserve().await;
+    for step in ["attempt", "unknown"] {
+        desk.take(&job, step, json!({"attemptId": "a"})).await;
+    }
+    expect(&desk.lane, "operations_indeterminate").await;
+    expect(&desk.lane, "operations_overdue").await;
+}
+
+#[tokio::test]
+async fn late_timers_and_full_tables_are_problems() {
+    let lane = start(&["--metrics-late-seconds=1", "--kv-memory-bytes=20000"]);
+    let cli = Cli::of(&lane);
+    lane.configure(json!({"maxBacklog": {"messages": 1}})).await;
+    lane.push(&["a"]).await;
+    let popped = lane.pop(1).await;
+    cli.text("timers schedule Q reminder 1 --in 1s");
+    expect(&lane, "timers_late").await;
+    lane.complete(&popped).await;
+    expect_none(&lane.api, "timers_late").await;
+
+    let put =
+        |key, bytes| cli.command(&format!("kv put n {key} {} --text --forever", "x".repeat(bytes))).output();
+    assert!(!put("oversized", 30_000).unwrap().status.success());
+    assert!(put("a", 18_200).unwrap().status.success());
+    assert_eq!(expect(&lane, "table_low").await["subject"], "kv");
+    assert!(!put("b", 5000).unwrap().status.success());
+    assert!(expect(&lane, "table_full").await["remedy"].to_string().contains("kv.memory_bytes"));
+    cli.text("kv delete n a --yes");
+    expect_none(&lane.api, "table_full").await;
+}
+
+#[tokio::test]
+async fn a_full_disk_fails_health_but_stays_ready_for_consumers() {
+    let lane = start(&[]);
+    lane.push(&["a"]).await;
+    lane.api.daemon.kill();
+    lane.api.daemon.add_flag("--log-reserve-bytes=1125899906842624");
+    lane.api.daemon.restart();
+    let large = json!({"items": [{"queue": "large", "payload": "x".repeat(100_000)}]});
+    while lane.api.post("/api/v1/push", &large).await.status == 201 {}
+    expect(&lane, "disk_low").await;
+    expect(&lane, "disk_full").await;
+    assert_eq!(lane.api.get("/health").await.status, 503);
+    assert_eq!(lane.api.get("/health/ready").await.status, 200);
+    assert_eq!(lane.ids().await, ["a"]);
+}
+
+#[tokio::test]
+async fn a_failing_archive_fails_status_but_not_the_probes() {
+    let home = tempfile::tempdir().unwrap();
+    let [archive, away] = ["archive", "away"].map(|name| home.path().join(name));
+    let lane = start(&[&format!("--archive={}", archive.display()), "--metrics-late-seconds=1"]);
+    testkit::cluster::eventually(async || {
+        (lane.api.health().await["archive"]["state"] == "ok").then_some(())
+    })
+    .await;
+    std::fs::rename(&archive, &away).unwrap();
+    lane.push(&["a"]).await;
+    expect(&lane, "archive_failing").await;
+    expect(&lane, "archive_behind").await;
+    assert_eq!(lane.api.get("/health").await.status, 200);
+    let cli = Cli::of(&lane);
+    assert_eq!(cli.json("status --wait 1m")["state"], "degraded");
+    std::fs::rename(&away, &archive).unwrap();
+    assert_eq!(cli.json("status --wait 1m --fail-on critical")["state"], "ready");
+}
+
+#[tokio::test]
+async fn a_lost_audit_line_is_a_problem() {
+    let daemon = Daemon::start_through(&["sh", "-c", "exec \"$0\" \"$@\" 2>/dev/full"], None, SMALL_FILES);
+    let lane = Lane::on(Arc::new(daemon), "orders");
+    lane.configure(json!({})).await;
+    expect(&lane, "audit_log_failing").await;
+}
