@@ -97,6 +97,7 @@ pub fn broker_options(settings: &Settings) -> Result<BrokerOptions, ConfigError>
     let memory_limit = memory_limit(settings);
     Ok(BrokerOptions {
         memory_limit,
+        resident_partitions: settings.resident_partitions(),
         keys: Arc::new(keys),
         row_limits: row_limits(settings, memory_limit.map_or(u64::MAX, |limit| limit.bytes)),
         queue_defaults,

@@ -8,6 +8,10 @@ use super::{Config, Settings};
 const ENOUGH_BYTES: u64 = 1 << 30;
 
 impl Settings {
+    pub(crate) fn resident_partitions(&self) -> Option<usize> {
+        usize::try_from(self.values.number("memory.partitions")).ok().filter(|partitions| *partitions > 0)
+    }
+
     /// `memory.limit`, unless it is derived from the cgroup or the machine.
     pub(crate) fn memory_limit(&self) -> Option<u64> {
         Some(self.values.number("memory.limit")).filter(|bytes| *bytes > 0)

@@ -375,6 +375,13 @@ pub(super) const SETTINGS: &[Setting] = &[
         0,
         "Maximum memory of the process; 0 uses the limit of the cgroup, or the memory of the machine",
     ),
+    number(
+        "memory.partitions",
+        0,
+        1 << 40,
+        0,
+        "Partitions that stay in memory while idle; 0 derives it from memory.limit",
+    ),
     number("kv.memory_bytes", 0, TIB, GIB, "Maximum memory for key-value entries and locks"),
     number("timers.memory_bytes", 0, TIB, 512 * MIB, "Maximum memory for pending timers"),
     number("streams.memory_bytes", 0, TIB, 512 * MIB, "Maximum memory for stream state"),

@@ -25,7 +25,9 @@ use crate::engine::machine::{Machine, Snapshot};
 use crate::engine::maintenance::{Job, Maintenance};
 use crate::engine::reasons::Reasons;
 use crate::engine::reasons::copy::{Copied, Copier};
+use crate::engine::tables::work::TableJob;
 use crate::format::checkpoint::{CheckpointInfo, Encoder, Ending};
+use crate::format::table::manifest::EncodedManifest;
 use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, Ring};
 use crate::log::files::Layout;
 use crate::types::{FileNumber, Seq, WallTime};
@@ -62,6 +64,8 @@ pub(super) struct Checkpointing {
     /// One failed: until then nothing hurries another.
     pub(super) hurries_at_us: u64,
     pub(super) headroom: Arc<Headroom>,
+    /// The first records of the checkpoint that begins next.
+    manifest: EncodedManifest,
 }
 
 #[derive(Debug)]
@@ -101,6 +105,7 @@ impl Checkpointing {
             copied: Copied::default(),
             hurries_at_us: 0,
             headroom: Arc::default(),
+            manifest: EncodedManifest::default(),
         }
     }
 
@@ -174,13 +179,37 @@ impl<R: Ring> Engine<R> {
     }
 
     /// Bytes of the newest checkpoint.
-    pub(super) fn checkpoint_bytes(&self) -> u64 {
+    pub(crate) fn checkpoint_bytes(&self) -> u64 {
         self.checkpointing.file_bytes
     }
 
     /// Where the newest checkpoint began.
     pub(super) fn newest_checkpoint(&self) -> Seq {
         self.checkpointing.newest
+    }
+
+    /// Whether nothing was staged since the newest checkpoint began.
+    pub(crate) fn is_checkpoint_current(&self) -> bool {
+        self.staged() == self.checkpointing.newest
+    }
+
+    /// Whether a checkpoint begins as soon as the open commit allows it.
+    pub(crate) fn awaits_checkpoint(&self) -> bool {
+        self.wants_checkpoint() && !self.is_checkpointing() && !self.is_checkpoint_current()
+    }
+
+    /// Whether the next call of `checkpoint` begins one.
+    pub(crate) fn is_checkpoint_due(&self) -> bool {
+        self.awaits_checkpoint() && self.can_begin_checkpoint() && !self.reasons.is_moving()
+    }
+
+    pub(crate) fn is_taking_records(&self) -> bool {
+        matches!(self.checkpointing.stage, Stage::Scanning(_))
+    }
+
+    /// Call it just before a checkpoint that is due.
+    pub(crate) fn set_manifest(&mut self, manifest: EncodedManifest) {
+        self.checkpointing.manifest = manifest;
     }
 
     fn wants_checkpoint(&self) -> bool {
@@ -241,7 +270,12 @@ impl<R: Ring> Engine<R> {
         };
         self.checkpointing.cursor_bytes = 0;
         self.checkpointing.message_bytes = 0;
-        let encoder = Encoder::new(self.log, seq);
+        let (mut encoder, manifest) =
+            (Encoder::new(self.log, seq), std::mem::take(&mut self.checkpointing.manifest));
+        if !manifest.files.is_empty() {
+            manifest.records().for_each(|record| encoder.push_record(&record));
+            self.send_table_job(TableJob::Listed(seq, manifest.files));
+        }
         let copier = Copier::new(&self.reasons);
         let scanning = Scanning { info, cursor: Snapshot::default(), encoder, copier, is_taken: false };
         self.checkpointing.stage = Stage::Scanning(Box::new(scanning));

@@ -10,6 +10,9 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
+use crate::format::record::Record;
+use crate::format::table::manifest::{EncodedManifest, TableFile};
+
 use super::index_file::remove_if_there;
 pub use super::pins::{Pin, Pins};
 use super::superblock;
@@ -61,7 +64,7 @@ impl ImageFile {
         let kind = match (directory, extension) {
             ("segments", "seg" | "idx") => FileKind::Segment,
             ("cursors", "wal") => FileKind::Cursor,
-            ("checkpoints", "ckpt") => FileKind::Checkpoint,
+            ("checkpoints", "ckpt" | "tab" | "copy") => FileKind::Checkpoint,
             _ => return None,
         };
         let is_number = digits.len() == 16 && digits.bytes().all(|byte| byte.is_ascii_digit());
@@ -211,6 +214,7 @@ impl Export {
 struct Start {
     info: CheckpointInfo,
     dropped: Vec<RangeInclusive<FileNumber>>,
+    tables: Vec<TableFile>,
 }
 
 /// Where the messages of an image end.
@@ -254,7 +258,7 @@ impl<F: Fs> Source<'_, F> {
                 segment: FileNumber(1),
                 segment_position: BLOCK,
             };
-            return Ok(Start { info, dropped: Vec::new() });
+            return Ok(Start { info, dropped: Vec::new(), tables: Vec::new() });
         }
         // As in recovery, the older checkpoint replaces a corrupt newer one.
         let (start, bytes) = self.read_checkpoint(block.checkpoint).or_else(|error| {
@@ -264,6 +268,23 @@ impl<F: Fs> Source<'_, F> {
         // The superblock names a checkpoint only when `until` is durable, which can be just before that is published.
         self.seq = self.seq.max(start.info.until);
         self.add(&self.layout.checkpoint(start.info.seq), bytes, bytes);
+        for table in &start.tables {
+            // The importer rewrites a table of which it has only one copy.
+            let is_whole = |path: &PathBuf| {
+                self.fs
+                    .open(path, OpenMode::Read)
+                    .and_then(|file| file.bytes())
+                    .is_ok_and(|bytes| bytes == table.bytes)
+            };
+            let copies: Vec<_> = self.layout.table(table.number).into_iter().filter(is_whole).collect();
+            if copies.is_empty() {
+                return Err(invalid(
+                    &self.layout.table(table.number)[0],
+                    "both copies are missing or truncated",
+                ));
+            }
+            copies.iter().for_each(|path| self.add(path, table.bytes, table.bytes));
+        }
         Ok(start)
     }
 
@@ -271,14 +292,15 @@ impl<F: Fs> Source<'_, F> {
         let file = self.fs.open(&self.layout.checkpoint(seq), OpenMode::Read)?;
         let read = |position, bytes| file.read_at(position, bytes).map_err(CheckpointError::from);
         let mut decoder = Decoder::new(read, file.bytes()?, self.log, seq)?;
-        let mut dropped = Vec::new();
-        decoder.for_each(|delta| {
-            if let Delta::SegmentsDropped { first, last } = delta {
+        let (mut dropped, mut manifest) = (Vec::new(), EncodedManifest::default());
+        decoder.for_each_record(|record| {
+            manifest.collect(record);
+            if let Record::Delta(Delta::SegmentsDropped { first, last }) = record {
                 dropped.push(*first..=*last);
             }
             Ok(())
         })?;
-        Ok((Start { info: *decoder.info(), dropped }, decoder.header().file_bytes))
+        Ok((Start { info: *decoder.info(), dropped, tables: manifest.files }, decoder.header().file_bytes))
     }
 
     fn add_cursor_files(&mut self, info: &CheckpointInfo) -> io::Result<End> {

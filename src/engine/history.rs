@@ -53,7 +53,7 @@ pub fn list<F: Fs>(fs: &F, layout: &Layout) -> io::Result<Vec<Retired>> {
         let kind = match original.split_once('.')?.1 {
             "seg" | "idx" => FileKind::Segment,
             "wal" => FileKind::Cursor,
-            "ckpt" => FileKind::Checkpoint,
+            "ckpt" | "tab" | "copy" => FileKind::Checkpoint,
             _ => return None,
         };
         let (path, original) = (directory.join(name), layout.dir(kind).join(original));

@@ -235,7 +235,7 @@ impl<F: Fs> Maintenance<F> {
     }
 
     /// Deletes history, and then pinned files, until this many bytes are free.
-    fn make_space(&mut self, bytes: u64) {
+    pub(super) fn make_space(&mut self, bytes: u64) {
         self.removal.history.make_space(&self.fs, bytes);
         self.remove_held(bytes);
         // With a recovery window, the released files have only moved to the history.
@@ -264,6 +264,7 @@ impl<F: Fs> Maintenance<F> {
                 match self.end_checkpoint(seq, &ending, cursor_file) {
                     Ok(()) => {
                         self.remove_dropped();
+                        self.retire_tables();
                         Outcome::Checkpointed { seq, waiting: self.removal.dropped.len() }
                     }
                     Err(error) => Outcome::NotCheckpointed(error),
@@ -295,7 +296,13 @@ impl<F: Fs> Maintenance<F> {
             }
             Job::Filters(replaced) => {
                 drop(replaced);
-                self.tend_filters()
+                let has_tables = self.tend_tables();
+                match self.tend_filters() {
+                    Outcome::Filtered { filters, more } => {
+                        Outcome::Filtered { filters, more: more || has_tables }
+                    }
+                    other => other,
+                }
             }
             Job::Close { seq } => {
                 if let Some(unended) = self.writing.take() {

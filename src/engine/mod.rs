@@ -34,6 +34,7 @@ pub(crate) mod replicated;
 pub mod space;
 pub mod staging;
 pub mod superblock;
+pub(crate) mod tables;
 
 pub use self::options::{EngineOptions, IndexReads};
 pub(crate) use crate::log::content::Content;

@@ -58,6 +58,7 @@ pub struct Dropped<File> {
 pub(super) enum Obsolete<File> {
     Checkpoint(Seq),
     CursorFile(FileNumber),
+    Table(u64),
     Segment(Dropped<File>),
 }
 
@@ -65,6 +66,7 @@ impl<File> Obsolete<File> {
     fn id(&self) -> FileId {
         let (kind, number, dropped) = match self {
             Obsolete::Checkpoint(seq) => (FileKind::Checkpoint, FileNumber(seq.0), None),
+            Obsolete::Table(number) => (FileKind::Checkpoint, FileNumber(*number), None),
             Obsolete::CursorFile(number) => (FileKind::Cursor, *number, None),
             Obsolete::Segment(dropped) => (FileKind::Segment, dropped.segment, Some(dropped.seq)),
         };
@@ -99,6 +101,7 @@ pub struct Removal<File> {
     pub(super) headroom: Arc<Headroom>,
     /// For the superblock writes that release files.
     pub(super) version: WrittenVersion,
+    pub(super) tables: super::tables::work::TableWork,
     pins: Pins,
     /// Obsolete files that wait for a pin, with their sizes.
     held: Vec<(Obsolete<File>, u64)>,
@@ -121,6 +124,7 @@ impl<File> Removal<File> {
             history,
             pins,
             held: Vec::new(),
+            tables: Default::default(),
             dropped: Vec::new(),
             recyclable: Vec::new(),
             owes: false,
@@ -162,8 +166,12 @@ impl<F: Fs> Maintenance<F> {
         if !self.removal.holds_checkpoint() && !locked.holds(id) {
             return self.discard(file);
         }
-        let opened = self.fs.open(&self.layout.path(id.kind, id.number), OpenMode::Read);
-        let bytes = opened.and_then(|file| file.bytes()).unwrap_or(0);
+        let size =
+            |path: &PathBuf| self.fs.open(path, OpenMode::Read).and_then(|file| file.bytes()).unwrap_or(0);
+        let bytes = match file {
+            Obsolete::Table(number) => self.layout.table(number).iter().map(size).sum(),
+            _ => size(&self.layout.path(id.kind, id.number)),
+        };
         pins.set_held_bytes(pins.held_bytes() + bytes);
         self.removal.held.push((file, bytes));
         Ok(())
@@ -203,6 +211,13 @@ impl<F: Fs> Maintenance<F> {
 
     fn discard(&mut self, file: Obsolete<F::File>) -> io::Result<()> {
         let FileId { kind, number, .. } = file.id();
+        if let Obsolete::Table(number) = file {
+            return self
+                .layout
+                .table(number)
+                .iter()
+                .try_for_each(|path| self.removal.history.discard(&self.fs, path));
+        }
         let Obsolete::Segment(dropped) = file else {
             return self.removal.history.discard(&self.fs, &self.layout.path(kind, number));
         };

@@ -32,6 +32,7 @@ pub mod run;
 pub(crate) mod stream;
 pub mod subscription;
 pub mod superblock;
+pub(crate) mod table;
 pub mod timer;
 pub mod trace;
 pub(crate) mod uuid_text;

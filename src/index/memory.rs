@@ -31,6 +31,10 @@ pub(crate) struct IndexMemory {
 }
 
 impl Segment {
+    pub(super) fn filter_bytes(&self) -> u64 {
+        (self.messages + self.bare) * 9 / 2
+    }
+
     /// [`unindexed_bytes`] of this segment.
     pub(crate) fn peak_bytes(&self) -> u64 {
         unindexed_bytes(self.runs, self.messages + self.bare)
@@ -62,10 +66,12 @@ impl Index {
         }
         memory.filters = self.tiers.bytes() + self.segments.len() as u64 * SEGMENT_BYTES;
         let mut released = 0;
-        for (number, segment) in self.unknown.iter().filter_map(|it| self.segments.get_key_value(it)) {
+        for (number, segment) in
+            self.unknown.difference(&self.paged.segments).filter_map(|it| self.segments.get_key_value(it))
+        {
             let sum =
                 if self.resting.released.contains(number) { &mut released } else { &mut memory.filters };
-            *sum += (segment.messages + segment.bare) * 9 / 2;
+            *sum += segment.filter_bytes();
         }
         // A filter that several segments share is built beside their own.
         memory.build += released + (memory.filters + released) / 3;

@@ -17,12 +17,14 @@
 pub mod cold;
 pub(crate) mod id_query;
 pub(crate) mod memory;
+pub(crate) mod paged;
 pub(crate) mod resting;
 mod row_lists;
 pub mod rows;
 pub mod runs;
 pub(crate) mod sizes;
 pub mod spans;
+mod stored;
 pub mod tiers;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -272,6 +274,7 @@ pub struct Index {
     /// `changes` when the last search for resident rows of finished segments found none.
     searched: u64,
     resting: resting::Resting,
+    paged: paged::Paged,
 }
 
 /// Partitions seen to in one step of an eviction: some ten microseconds.
@@ -364,6 +367,7 @@ impl Index {
         for number in numbers {
             self.unknown.remove(&number);
             self.resting.released.remove(&number);
+            self.paged.segments.remove(&number);
             self.with_rows.remove(&number);
             let known = self.segments.remove(&number);
             let rows = known.and_then(|known| known.rows);
@@ -637,9 +641,8 @@ impl Index {
         hashes: impl Iterator<Item = (PartitionId, IdHash)> + Clone,
         not_before: LogTime,
     ) -> Vec<bool> {
-        let is_recent = |number| self.segments.get(number).is_some_and(|it| it.last_logged >= not_before);
         self.resting.count(hashes.size_hint().0.max(1));
-        if self.unknown.iter().any(is_recent) {
+        if self.unfiltered_since(not_before).next().is_some() {
             return hashes.map(|_| true).collect();
         }
         let keys: SmallVec<[Keys; 4]> =
@@ -682,8 +685,9 @@ impl Index {
     #[must_use]
     pub fn elsewhere(&self, partition: PartitionId, hash: IdHash, not_before: LogTime) -> Candidates {
         self.resting.count(1);
+        self.paged.count(1, not_before);
         let mut candidates = self.tiers.candidates(Keys::of(partition, hash), not_before);
-        candidates.extend(self.unknown.iter().copied());
+        candidates.extend(self.unfiltered_since(not_before));
         candidates.retain(|number| {
             let segment = self.segments.get(number);
             segment.is_some_and(|segment| segment.rows.is_none() && segment.last_logged >= not_before)

@@ -57,8 +57,9 @@ impl Index {
         if is_first || self.tiers.bytes() <= kept_bytes {
             return None;
         }
-        let finished =
-            self.segments.iter().filter(|(number, it)| it.is_finished() && self.tiers.knows(**number));
+        let finished = self.segments.iter().filter(|(number, it)| {
+            it.is_finished() && !self.is_paged(**number) && self.tiers.knows(**number)
+        });
         let finished: Vec<FileNumber> = finished.map(|(number, _)| *number).collect();
         if finished.is_empty()
             || searches * (finished.len() + self.resting.released.len()) as u64 >= READS_MAX

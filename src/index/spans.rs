@@ -6,6 +6,7 @@ use smallvec::SmallVec;
 
 use super::row_lists::{RowList, RowLists};
 use super::runs::Run;
+use crate::format::table::row::StoredSpan;
 use crate::types::{FileNumber, LogTime, Offset, WallTime};
 
 /// Consecutive messages of a partition in one segment. 40 bytes: a partition has one at least.
@@ -59,6 +60,23 @@ impl Span {
         Span { bytes: bytes.and_then(|bytes| bytes.try_into().ok()).unwrap_or(UNKNOWN), ..self }
     }
 
+    pub(crate) fn of_stored(span: &StoredSpan) -> Span {
+        Span::cold(span.segment, span.base, span.end, span.first_created, span.last_logged)
+            .with_bytes(span.bytes)
+    }
+
+    pub(crate) fn stored(&self) -> StoredSpan {
+        let Span { base, first_created, last_logged, .. } = *self;
+        StoredSpan {
+            segment: self.segment(),
+            base,
+            end: self.end(),
+            first_created,
+            last_logged,
+            bytes: self.stored_bytes(),
+        }
+    }
+
     /// Offset behind the last.
     #[must_use]
     pub fn end(&self) -> Offset {
@@ -104,6 +122,22 @@ pub type Covered = SmallVec<[(FileNumber, u64); 1]>;
 pub struct Spans(SmallVec<[Span; 1]>);
 
 impl Spans {
+    pub(crate) fn of_stored(spans: &[StoredSpan]) -> Spans {
+        let mut all = SmallVec::with_capacity(spans.len());
+        all.extend(spans.iter().map(Span::of_stored));
+        Spans(all)
+    }
+
+    /// Joins now what `forget_rows` would join later. All segments must have index files.
+    pub(crate) fn join_moved(&mut self) {
+        self.0.dedup_by(|next, before| {
+            if before.segment == next.segment {
+                (before.rows, next.rows) = (RowList::NONE, RowList::NONE);
+            }
+            before.join(next)
+        });
+    }
+
     /// Places a run whose row in its segment has this number. Nothing where it continues the last span; otherwise what
     /// its own span covers.
     pub(super) fn place(&mut self, run: &Run, row: u32, lists: &mut RowLists) -> Option<Covered> {

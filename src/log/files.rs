@@ -89,6 +89,12 @@ impl Layout {
         self.path(FileKind::Checkpoint, FileNumber(seq.0))
     }
 
+    /// Paths of the two copies of a partition table.
+    pub(crate) fn table(&self, number: u64) -> [PathBuf; 2] {
+        TABLE_EXTENSIONS
+            .map(|extension| self.dir(FileKind::Checkpoint).join(format!("{number:016}.{extension}")))
+    }
+
     /// Creates the directories and makes their names durable.
     ///
     /// # Errors
@@ -114,6 +120,7 @@ impl Layout {
             match number_of(&entry.name, kind) {
                 Some(number) if !entry.directory => numbers.push(number),
                 None if kind == FileKind::Segment && numbered(&entry.name, "idx").is_some() => {}
+                None if kind == FileKind::Checkpoint && table_number(&entry.name).is_some() => {}
                 _ => strangers.push(entry.name),
             }
         }
@@ -129,6 +136,13 @@ impl Layout {
         let entries = fs.list(&self.dir(FileKind::Segment))?;
         Ok(entries.iter().filter_map(|entry| numbered(&entry.name, "idx")).collect())
     }
+}
+
+const TABLE_EXTENSIONS: [&str; 2] = ["tab", "copy"];
+
+/// The partition table of which a file with this name is a copy.
+pub(crate) fn table_number(name: &str) -> Option<u64> {
+    TABLE_EXTENSIONS.iter().find_map(|extension| Some(numbered(name, extension)?.0))
 }
 
 fn extension(kind: FileKind) -> &'static str {

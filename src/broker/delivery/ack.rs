@@ -258,6 +258,7 @@ impl Dispatcher {
         work: &mut AckWork,
     ) -> Result<Vec<AckVerdict>, Interrupt> {
         let AckWork { call, groups, done, verdicts } = work;
+        cx.state.need(groups.iter().map(|group| group.partition))?;
         if *done == 0 {
             join_unnamed(cx, groups, |_| &call.group);
         }

@@ -14,9 +14,11 @@ use crate::broker::protocol::{BrokerError, RequestError};
 use crate::broker::rules::create::{options_on_use, queue_on_use};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
+use crate::broker::state::consumers::Consumer;
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::broker::state::ledger::Bound;
 use crate::broker::state::ledger::versions::Additions;
+use crate::broker::state::store::counts::Position;
 use crate::broker::state::{Queue, State};
 use crate::format::attribute::catalog::ContractVersion;
 use crate::format::attribute::contract_options::{ContractOptions, IdOrigin, SINCE_FORMAT};
@@ -65,16 +67,21 @@ fn check_distinct(
 }
 
 /// How many retained messages a group will receive, at least. 0 if it has passed any, or does not start at the first.
-fn history_of(state: &State, group: GroupId) -> u64 {
+fn history_of(state: &mut State, group: GroupId) -> u64 {
     let known = state.groups.get(&group).filter(|group| group.start == StartPolicy::All);
-    let ids = known.and_then(|group| state.queues.get(&group.queue)).into_iter();
-    let ids = ids.flat_map(|queue| queue.partitions.values()).take(COUNTED_PARTITIONS_MAX);
+    let Some(queue) = known.map(|group| group.queue) else { return 0 };
+    let (stored, others) =
+        (state.stored_sum(queue, Position::Of(Consumer::Registered(group))), state.uncounted(queue));
+    if stored.messages < state.stored_sum(queue, Position::Start).messages {
+        return 0;
+    }
+    let ids = others.iter().take(COUNTED_PARTITIONS_MAX);
     let unread = ids.filter_map(|id| state.partitions.get(&id)).map(|partition| {
         let has_passed =
             state.cursors.get(&(partition.id, group)).is_some_and(|cursor| cursor.next > partition.start);
         (!has_passed).then(|| partition.next.0.saturating_sub(partition.start.0))
     });
-    unread.sum::<Option<u64>>().unwrap_or(0)
+    unread.sum::<Option<u64>>().map_or(0, |unread| unread + stored.messages)
 }
 
 impl Dispatcher {

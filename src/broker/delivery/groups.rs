@@ -22,23 +22,27 @@ use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::protocol::{BrokerError, GroupChange, GroupReply, SeekTo};
 use crate::broker::query::reads::times::first_from;
 use crate::broker::staging::Staging;
+use crate::broker::state::consumers::Consumer;
 use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::store::counts::Position;
+use crate::broker::state::store::walk::PartitionWalk;
 use crate::broker::state::{Group, State};
 use crate::format::attribute::controls::GroupControls;
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, GroupDef, StartPolicy};
-use crate::types::{GroupId, Offset, PartitionId, QueueId, WallTime};
+use crate::format::table::ids::IdSet;
+use crate::types::{GroupId, Offset, QueueId, WallTime};
 
 /// Cursors counted before others have their turn: about 100 ns each.
 const CURSORS_PER_STEP: usize = 1024;
 
 /// A queue with more partitions has a step of its own for that.
-const FEW: usize = 16;
+const FEW: u64 = 16;
 
 /// Records staged before others have their turn.
 const TARGETS_PER_STEP: usize = 128;
 
-/// Groups compared by name, or partitions turned into targets, in one step.
+/// Groups compared by name in one step.
 const GATHERED_PER_STEP: usize = 4096;
 
 /// A change being carried out.
@@ -59,17 +63,17 @@ pub struct GroupWork {
     /// Where the search for a time goes on in the partition that is next.
     walked: Offset,
     /// Partitions of the queue that is being looked at.
-    partitions: Vec<PartitionId>,
-    /// All of them are there.
-    collected: bool,
+    partitions: Option<PartitionWalk>,
+    /// The partitions of a seek.
+    sought: IdSet,
 }
 
 /// Something that is to be changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Target {
     Group(GroupId),
-    /// It goes to this offset, once it was looked at.
-    Cursor(PartitionId, GroupId, Offset),
+    /// Its cursors in the `sought` partitions.
+    Cursors(GroupId),
 }
 
 impl GroupWork {
@@ -85,8 +89,8 @@ impl GroupWork {
             is_decided: false,
             reply: GroupReply::default(),
             walked: Offset(0),
-            partitions: Vec::new(),
-            collected: false,
+            partitions: None,
+            sought: IdSet::default(),
         }
     }
 }
@@ -101,7 +105,6 @@ impl Dispatcher {
     ) -> Result<GroupReply, Interrupt> {
         if work.left.is_none() {
             if let GroupChange::Seek { group, queue, .. } = &work.change
-                && work.partitions.is_empty()
                 && let Some(queue) =
                     cx.state.queue_named(queue).filter(|queue| !queue.groups.contains_key(group.as_str()))
             {
@@ -128,19 +131,19 @@ impl Dispatcher {
     ) -> Result<bool, Interrupt> {
         let left = work.left.as_deref().unwrap_or_default();
         if let Some(target) = left.get(work.looked_at).copied() {
-            let target = look_at_target(cx.state, work, target)?;
-            if let Some(known) = work.left.as_mut().and_then(|left| left.get_mut(work.looked_at)) {
-                *known = target;
-            }
-            (work.looked_at, work.walked) = (work.looked_at + 1, Offset(0));
+            work.looked_at += usize::from(look_at_target(cx.state, work, target)?);
             return Ok(true);
         }
         if !work.is_decided {
             refuse_unproven(cx, &work.change, left)?;
-            if let (GroupChange::Seek { to: SeekTo::Time(_), .. }, Some(Target::Cursor(_, group, _))) =
+            if let (GroupChange::Seek { to: SeekTo::Time(_), .. }, Some(Target::Cursors(group))) =
                 (&work.change, left.first())
             {
-                cx.admit_rewind(left.len().saturating_sub(self.pending_for(*group)) as u64)?;
+                let partitions = work.sought.len();
+                // Under a contract, a rewound partition stays in memory.
+                let partitions =
+                    cx.state.ledger.contract(*group).map_or(cx.in_memory(partitions), |_| partitions);
+                cx.admit_rewind(partitions.saturating_sub(self.pending_for(*group) as u64))?;
             }
             if let GroupChange::Delete { group, queue: None, forget: true, .. } = &work.change
                 && cx.scope().is_none()
@@ -155,8 +158,9 @@ impl Dispatcher {
             work.is_decided = true;
         }
         let Some(target) = left.last().copied() else { return Ok(false) };
-        self.change_target(cx, keeper, work, target)?;
-        work.left.as_mut().map(Vec::pop);
+        if self.change_target(cx, keeper, work, target)? {
+            work.left.as_mut().map(Vec::pop);
+        }
         Ok(true)
     }
 
@@ -172,17 +176,18 @@ impl Dispatcher {
             GroupChange::Subscribe { group, .. } => (group, None),
             GroupChange::Delete { group, queue, .. } => (group, queue.as_deref()),
             GroupChange::Seek { group, queue, partition, .. } => {
-                reply.queue_known = cx.state.queue_named(queue).is_some();
-                let partitions = (&mut work.partitions, &mut work.collected);
-                self.seek_targets(
-                    cx,
-                    keeper,
-                    group,
-                    (queue, partition.as_deref()),
-                    partitions,
-                    &mut work.gathered,
-                )?;
-                return Ok(std::mem::take(&mut work.gathered));
+                cx.state.need_named(partition.as_deref().map(|partition| (&**queue, partition)))?;
+                let Some(queue) = cx.state.queue_named(queue) else { return Ok(Vec::new()) };
+                reply.queue_known = true;
+                work.sought = match partition {
+                    Some(name) => queue.partitions.get(&cx.state.partitions, name).into_iter().collect(),
+                    None => queue.partitions.ids().clone(),
+                };
+                return Ok(match (queue.id, queue.groups.get(group.as_str()).copied()) {
+                    _ if work.sought.is_empty() => Vec::new(),
+                    (_, Some(group)) => vec![Target::Cursors(group)],
+                    (queue, None) => vec![Target::Cursors(self.register_at_first(cx, keeper, queue, group)?)],
+                });
             }
         };
         if let Some(queue) = queue {
@@ -206,39 +211,6 @@ impl Dispatcher {
         work.gathered.sort_unstable();
         work.gathered.dedup();
         Ok(std::mem::take(&mut work.gathered))
-    }
-
-    /// Gathers the cursors of a seek in descending order. They are moved last to first, so partitions become
-    /// claimable in partition-id order.
-    fn seek_targets(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        keeper: &mut EvidenceKeeper,
-        name: &str,
-        (queue, partition): (&str, Option<&str>),
-        (all, collected): (&mut Vec<PartitionId>, &mut bool),
-        targets: &mut Vec<Target>,
-    ) -> Result<(), Block> {
-        let Some(known) = cx.state.queue_named(queue) else { return Ok(()) };
-        let (id, group) = (known.id, known.groups.get(name).copied());
-        match partition {
-            _ if *collected => {}
-            Some(partition) => all.extend(known.partitions.get(&cx.state.partitions, partition)),
-            None if known.partitions.collect(all) => {}
-            None => return Err(Block::Yield),
-        }
-        *collected = true;
-        if all.is_empty() {
-            return Ok(());
-        }
-        let group = match group {
-            Some(group) => group,
-            None => self.register_at_first(cx, keeper, id, name)?,
-        };
-        targets.reserve_exact(all.len());
-        let slice = all.drain(all.len().saturating_sub(GATHERED_PER_STEP)..).rev();
-        targets.extend(slice.map(|partition| Target::Cursor(partition, group, Offset(0))));
-        if all.is_empty() { Ok(()) } else { Err(Block::Yield) }
     }
 
     /// Registers a group that begins at the first message: nobody asked to skip anything.
@@ -277,31 +249,42 @@ impl Dispatcher {
         Ok(group)
     }
 
+    /// Returns whether the target is done.
     fn change_target(
         &mut self,
         cx: &mut Staging<'_, impl Journal>,
         keeper: &mut EvidenceKeeper,
         work: &mut GroupWork,
         target: Target,
-    ) -> Result<(), Interrupt> {
+    ) -> Result<bool, Interrupt> {
         let (change, reply) = (&work.change, &mut work.reply);
         match (change, target) {
             (GroupChange::Subscribe { start, .. }, Target::Group(id)) => {
-                subscribe(cx, id, *start, reply).map_err(Interrupt::Blocked)
+                subscribe(cx, id, *start, reply)?;
+                Ok(true)
             }
             (GroupChange::Delete { forget, .. }, Target::Group(id)) => {
                 cx.recheck_contract_owner(id)?;
                 end_operations(cx, &[id], true)?; // those that were opened since it was decided
-                self.delete_group(cx, keeper, id, *forget).map_err(Interrupt::Blocked)
+                self.delete_group(cx, keeper, id, *forget)?;
+                Ok(true)
             }
-            (GroupChange::Seek { to, skip, .. }, Target::Cursor(partition, group, next)) => {
+            (GroupChange::Seek { to, skip, .. }, Target::Cursors(group)) => {
                 if *skip {
                     cx.recheck_contract_owner(group)?;
                 }
-                // The end may have moved on since it was looked at, and consumers with it.
-                let end = cx.state.partitions.get(&partition).map(|known| known.next);
-                let next = end.filter(|_| *to == SeekTo::End).unwrap_or(next);
-                seek(cx, (partition, group), next, *skip, reply).map_err(Interrupt::Blocked)
+                // In this order, partitions become claimable by their ids.
+                let walk = work
+                    .partitions
+                    .get_or_insert_with(|| PartitionWalk::ascending(std::mem::take(&mut work.sought)));
+                let Some(partition) = walk.load(cx.state)? else { return Ok(true) };
+                // Messages that arrived since the check are not skipped.
+                let (next, unproven) =
+                    seek_offset(cx.state, (partition, group), *to, *skip, &mut work.walked)?;
+                seek(cx, (partition, group), Offset(next.0 - unproven), *skip, reply)?;
+                walk.advance();
+                work.walked = Offset(0);
+                Ok(false)
             }
             (change, target) => unreachable!("{target:?} is no target of {change:?}"),
         }
@@ -346,19 +329,29 @@ fn group_room(cx: &Staging<'_, impl Journal>, records: u64, name: &str) -> Resul
     }
 }
 
-/// Finds out about a target what takes long.
-fn look_at_target(state: &State, work: &mut GroupWork, target: Target) -> Result<Target, Interrupt> {
+/// Finds out about a target what takes long. Returns whether that is complete.
+fn look_at_target(state: &mut State, work: &mut GroupWork, target: Target) -> Result<bool, Interrupt> {
     match (&work.change, target) {
-        (GroupChange::Seek { to, skip, .. }, Target::Cursor(partition, group, _)) => {
-            let next = seek_offset(state, (partition, group), *to, *skip, &mut work.walked)?;
-            Ok(Target::Cursor(partition, group, next))
+        (GroupChange::Seek { to, skip: false, .. }, Target::Cursors(group))
+            if state.ledger.contract(group).is_some() =>
+        {
+            let walk = work.partitions.get_or_insert_with(|| PartitionWalk::descending(work.sought.clone()));
+            if let Some(partition) = walk.load(state)? {
+                if let (_, messages @ 1..) =
+                    seek_offset(state, (partition, group), *to, false, &mut work.walked)?
+                {
+                    return Err(BrokerError::SkipsMessages { messages }.into());
+                }
+                walk.advance();
+                work.walked = Offset(0);
+                return Ok(false);
+            }
         }
-        (GroupChange::Delete { .. }, Target::Group(id)) => {
-            count_cursors(state, id, work)?;
-            Ok(target)
-        }
-        _ => Ok(target),
+        (GroupChange::Delete { .. }, Target::Group(id)) => count_cursors(state, id, work)?,
+        _ => {}
     }
+    work.partitions = None;
+    Ok(true)
 }
 
 /// Refuses what a contract does not allow for one of these groups. Cursors were looked at one by one.
@@ -369,7 +362,7 @@ fn refuse_unproven(
 ) -> Result<(), Interrupt> {
     let groups = left.iter().filter_map(|target| match target {
         Target::Group(id) => Some(*id),
-        Target::Cursor(..) => None,
+        Target::Cursors(_) => None,
     });
     match change {
         GroupChange::Subscribe { start, .. } => {
@@ -412,35 +405,32 @@ fn subscribe(
 }
 
 /// Counts the cursors of a group that is to go, step by step.
-fn count_cursors(state: &State, id: GroupId, work: &mut GroupWork) -> Result<(), Block> {
-    let Some(group) = state.groups.get(&id) else { return Ok(()) };
-    if !work.collected {
-        let queue = state.queues.get(&group.queue);
-        work.collected = queue.is_none_or(|queue| queue.partitions.collect(&mut work.partitions));
-        if !work.collected || work.partitions.len() > FEW {
-            return Err(Block::Yield);
-        }
+fn count_cursors(state: &mut State, id: GroupId, work: &mut GroupWork) -> Result<(), Block> {
+    let Some(queue) = state.groups.get(&id).map(|group| group.queue) else { return Ok(()) };
+    let is_first = work.partitions.is_none();
+    let walk = work.partitions.get_or_insert_with(|| {
+        let stored = state.stored_sum(queue, Position::Of(Consumer::Registered(id))).cursors;
+        work.reply.changed = work.reply.changed.saturating_add(stored.try_into().unwrap_or(u32::MAX));
+        PartitionWalk::descending(state.uncounted(queue))
+    });
+    for _ in 0..if is_first && walk.len() > FEW { 0 } else { CURSORS_PER_STEP } {
+        let Some(partition) = walk.try_load(state)? else { return Ok(()) };
+        work.reply.changed =
+            work.reply.changed.saturating_add(state.cursors.contains_key(&(partition, id)).into());
+        walk.advance();
     }
-    for _ in 0..CURSORS_PER_STEP {
-        let Some(partition) = work.partitions.pop() else { break };
-        work.reply.changed += u32::from(state.cursors.contains_key(&(partition, id)));
-    }
-    if !work.partitions.is_empty() {
-        return Err(Block::Yield);
-    }
-    (work.partitions, work.collected) = (Vec::new(), false);
-    Ok(())
+    Err(Block::Yield)
 }
 
-/// Where a cursor is to go. Under a contract it passes nothing unproven, unless somebody says so.
+/// Where a cursor is to go, and how many messages it would pass without the evidence that its contract requires.
 fn seek_offset(
     state: &State,
     (partition, group): CursorKey,
     to: SeekTo,
     skip: bool,
     walked: &mut Offset,
-) -> Result<Offset, Interrupt> {
-    let Some(known) = state.partitions.get(&partition) else { return Ok(Offset(0)) };
+) -> Result<(Offset, u64), Interrupt> {
+    let Some(known) = state.partitions.get(&partition) else { return Ok((Offset(0), 0)) };
     let asked = |lookup| Interrupt::Blocked(Block::Index(vec![lookup]));
     let next = match to {
         SeekTo::End => known.next,
@@ -451,12 +441,9 @@ fn seek_offset(
         && let Some(group) = state.groups.get(&group)
     {
         let at = state.cursor_or_seed(known, group).map_err(asked)?.next;
-        if next > at {
-            let messages = next.0 - at.0;
-            return Err(BrokerError::SkipsMessages { messages }.into());
-        }
+        return Ok((next, next.0.saturating_sub(at.0)));
     }
-    Ok(next)
+    Ok((next, 0))
 }
 
 pub(super) fn seek(

@@ -90,6 +90,9 @@ impl Dispatcher {
             return Err(BrokerError::NameTooLong { bytes, limit }.into());
         }
         cx.admit_pop()?;
+        if let PopTarget::Partition { queue, partition } = &pop.target {
+            cx.state.need_named([(&**queue, &**partition)])?;
+        }
         // Settled once: what waits for room or for its queue keeps the instant at which it arrived.
         if pop.group == QUEUE_MODE_GROUP {
             pop.start = StartRequest::All;
@@ -138,6 +141,7 @@ impl Dispatcher {
         pop: &Pop,
         mut units: usize,
     ) -> Result<(PopReply, Vec<Lookup>), Stop> {
+        let has_waited = units > ARRIVAL_UNITS;
         let (mut freshness, mut claimable) = (Freshness::Current, 0);
         if self.prepare_view(cx, keeper, pop, &mut units)? {
             freshness = self.refresh_view(cx, keeper, pop, &mut units);
@@ -155,6 +159,9 @@ impl Dispatcher {
                     freshness = Freshness::Current;
                 }
             }
+        }
+        if cx.state.store.is_used() {
+            self.refill_for(cx, keeper, pop, has_waited)?;
         }
         if pop.presence.left() || (freshness == Freshness::Behind && claimable < partitions_wanted(cx, pop)) {
             return Err(Stop::Yield);

@@ -70,6 +70,7 @@ pub(in crate::broker) fn plan(
     positions: &[Position],
     acked: &[(CursorKey, Offset)],
 ) -> Result<Result<Planned, (usize, PositionError)>, Block> {
+    cx.state.need_named(positions.iter().map(|position| (&*position.queue, &*position.partition)))?;
     let acked: HashMap<_, _> =
         if positions.is_empty() { HashMap::new() } else { acked.iter().copied().collect() };
     let (mut moves, mut bytes, mut lookups) = (Vec::with_capacity(positions.len()), 0, Vec::new());

@@ -68,6 +68,7 @@ impl Task for SeekOffset {
         (dispatcher, keeper): Self::Uses<'_>,
     ) -> Result<Self::Output, Interrupt> {
         let state = &*cx.state;
+        state.need_named([(&*self.queue, &*self.partition)])?;
         let Some(queue) = state.queue_named(&self.queue) else { return Ok(Ok(GroupReply::default())) };
         let mut reply = GroupReply { queue_known: true, ..GroupReply::default() };
         let partition = queue.partitions.get(&state.partitions, &self.partition);

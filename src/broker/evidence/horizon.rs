@@ -7,7 +7,10 @@
 use std::collections::BTreeMap;
 
 use crate::broker::staging::{Staging, View};
+use crate::broker::state::consumers::Consumer;
 use crate::broker::state::journal::Journal;
+use crate::broker::state::store::counts::{Detail, Position};
+use crate::broker::state::store::walk::PartitionWalk;
 use crate::broker::state::{Group, Partition, Queue, State};
 use crate::index::Lookup;
 use crate::types::{GroupId, LogTime, Offset, PartitionId, QueueId, WallTime};
@@ -34,8 +37,8 @@ struct Scan {
     found: Oldest,
     /// Remaining groups; the last is being examined.
     groups: Vec<GroupId>,
-    partitions: Vec<PartitionId>,
-    is_collected: bool,
+    partitions: Option<PartitionWalk>,
+    awaits_load: bool,
     oldest_of_group: Option<WallTime>,
     examined: u64,
 }
@@ -89,12 +92,14 @@ impl Backlogs {
     }
 
     pub(super) fn scan_due(&self, cx: View<'_>) -> Option<LogTime> {
-        shortest_horizon(cx.state).map(|_| self.next_scan.max(cx.now))
+        let awaits_load =
+            cx.state.store.is_loading() && self.scan.as_ref().is_some_and(|scan| scan.awaits_load);
+        shortest_horizon(cx.state).filter(|_| !awaits_load).map(|_| self.next_scan.max(cx.now))
     }
 
     /// Runs one slice of the scan if it is due.
     pub(super) fn scan_some(&mut self, cx: &mut Staging<'_, impl Journal>) {
-        if self.next_scan > cx.now {
+        if self.next_scan > cx.now || self.scan_due(cx.view()).is_none() {
             return;
         }
         let Some(horizon) = shortest_horizon(cx.state) else { return };
@@ -124,20 +129,27 @@ fn shortest_horizon(state: &State) -> Option<u32> {
         .min()
 }
 
-fn scan_slice(state: &State, scan: &mut Scan) {
+fn scan_slice(state: &mut State, scan: &mut Scan) {
     let until = scan.examined + PARTITIONS_PER_STEP as u64;
     while scan.examined < until
         && let Some(id) = scan.groups.last()
     {
         scan.examined += 1;
-        let group = state.groups.get(id);
-        let queue = group.and_then(|group| state.queues.get(&group.queue));
-        scan.is_collected =
-            scan.is_collected || queue.is_none_or(|queue| queue.partitions.collect(&mut scan.partitions));
-        if !scan.is_collected {
+        let walk = scan.partitions.get_or_insert_with(|| {
+            let Some(queue) = state.groups.get(id).map(|group| group.queue) else {
+                return PartitionWalk::default();
+            };
+            let consumer = Consumer::Registered(*id);
+            let uncounted = state.begin_count(queue, &Detail { oldest: vec![consumer], ..Detail::default() });
+            scan.oldest_of_group = state.stored_sum(queue, Position::Of(consumer)).oldest;
+            PartitionWalk::descending(uncounted)
+        });
+        scan.awaits_load = walk.try_load(state).is_err();
+        if scan.awaits_load {
             return;
         }
-        if let Some(partition) = scan.partitions.pop() {
+        let group = state.groups.get(id);
+        if let Some(partition) = walk.advance() {
             let since = group.and_then(|group| waiting_since(state, partition, group));
             scan.oldest_of_group = scan.oldest_of_group.into_iter().chain(since).min();
             continue;
@@ -150,13 +162,16 @@ fn scan_slice(state: &State, scan: &mut Scan) {
             }
         }
         scan.groups.pop();
-        scan.is_collected = false;
+        scan.partitions = None;
     }
 }
 
 /// A lower bound on the push time of the first message that the group has never passed. It needs no index lookup.
 fn waiting_since(state: &State, partition: PartitionId, group: &Group) -> Option<WallTime> {
-    let partition = state.partitions.get(&partition)?;
+    // Nothing is known of a partition that cannot be read.
+    let Some(partition) = state.partitions.get(&partition) else {
+        return state.is_cold(partition).then_some(WallTime(0));
+    };
     let next = Some(first_unpassed(state, partition, group)).filter(|next| *next < partition.next)?;
     match state.runs(partition, next).next()? {
         Ok(run) => Some(run.created),

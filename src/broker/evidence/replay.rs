@@ -66,6 +66,7 @@ impl EvidenceKeeper {
         audience: Option<&str>,
     ) -> Result<Vec<Again>, Block> {
         let destination = cx.state.queue_named(&moved.queue).map(|queue| queue.id);
+        cx.state.need(asked.iter().map(|asked| asked.before.partition))?;
         let mut all = Vec::new();
         for AskedAgain { group, before, seems } in asked {
             let Some(group) = cx.state.ledger.contract(*group).and(cx.state.groups.get(group)) else {

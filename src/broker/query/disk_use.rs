@@ -79,6 +79,7 @@ impl Weighing {
         budget: &mut usize,
     ) -> Result<(), Block> {
         let Some((tally, is_copies)) = &mut self.tally else { return Ok(()) };
+        state.need_next([tally.partition()].into_iter())?;
         let is_complete = tally.advance(state, budget).map_err(|lookup| {
             let ahead = upcoming.iter().rev().take(LOOKED_AHEAD).filter_map(|id| state.tally_lookup(*id));
             // The needed rows come last, so that the others cannot push them out of the cache.

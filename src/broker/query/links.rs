@@ -72,6 +72,11 @@ impl Task for Describe {
             let Some(view) = self.views.get(self.done.len()) else {
                 return Ok(std::mem::take(&mut self.done));
             };
+            cx.state.need(
+                linked_deliveries(&view.operation)
+                    .filter(|_| self.with_messages)
+                    .map(|delivery| delivery.partition),
+            )?;
             let mut messages = Vec::new();
             for delivery in linked_deliveries(&view.operation).filter(|_| self.with_messages) {
                 // The copy in the review queue stands in for an expired original.
@@ -133,6 +138,9 @@ impl WithTransactionId {
         let query = IdQuery { limit: Self::FOUND_MAX - self.found.len(), ..IdQuery::newest(id, self.hash) };
         let (mut asked, mut found) = (Vec::new(), Vec::new());
         let hits = cx.query_ids(&query, |_| false, &mut asked);
+        if hits.len() + asked.len() > 0 {
+            cx.state.need_next(self.candidates.iter().rev().copied())?;
+        }
         if !asked.is_empty() {
             return Err(Block::Index(asked).into());
         }

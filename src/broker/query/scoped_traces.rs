@@ -24,6 +24,7 @@ impl Task for SeesPartition {
     const READ_ONLY: bool = true;
 
     fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<bool, Interrupt> {
+        cx.state.need([self.0])?;
         Ok(cx.sees_partition(self.0))
     }
 }

@@ -14,6 +14,8 @@
 //!
 //! Must not: change anything.
 
+mod stored;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -29,6 +31,7 @@ use crate::broker::staging::Staging;
 use crate::broker::state::consumers::Consumer;
 use crate::broker::state::cursors::live_lease;
 use crate::broker::state::journal::Journal;
+use crate::broker::state::store::walk::PartitionWalk;
 use crate::broker::state::{Partition, Queue, State};
 use crate::format::delta::StartPolicy;
 use crate::index::Lookup;
@@ -247,9 +250,7 @@ struct Unsure {
 struct Open {
     row: QueueRow,
     /// Partitions that are not counted yet.
-    partitions: Vec<PartitionId>,
-    /// All of them are there.
-    collected: bool,
+    partitions: PartitionWalk,
     groups: BTreeMap<Consumer, GroupRow>,
     weighing: Weighing,
 }
@@ -286,14 +287,9 @@ pub(in crate::broker) fn survey(
     let mut left = PAIRS_PER_STEP;
     while left > 0 {
         if let Some(open) = &mut work.open {
-            open.weighing.finish_partition(cx.state, &open.partitions, &mut left)?;
-            if !open.collected {
-                let queue = cx.state.queues.get(&open.row.id);
-                open.collected = queue.is_none_or(|queue| queue.partitions.collect(&mut open.partitions));
-                open.row.partitions = open.partitions.len() as u64;
-                left = left.saturating_sub(1 + open.partitions.len().min(PAIRS_PER_STEP / 4));
-            } else if let Some(partition) = open.partitions.last() {
-                let known = cx.state.partitions.get(partition);
+            open.weighing.finish_partition(cx.state, open.partitions.upcoming(), &mut left)?;
+            if let Some(partition) = open.partitions.load(cx.state)? {
+                let known = cx.state.partitions.get(&partition);
                 let count = |known| {
                     count_partition(
                         cx,
@@ -311,7 +307,7 @@ pub(in crate::broker) fn survey(
                     Some(Err(lookup)) => return Err(Block::Index(vec![lookup]).into()),
                 };
                 left = left.saturating_sub(1 + looks);
-                open.partitions.pop();
+                open.partitions.advance();
                 trim(&mut work.survey, &work.query, 2);
             } else if open.weighing.begin_internal(cx.state) {
                 left = left.saturating_sub(2);
@@ -335,8 +331,9 @@ pub(in crate::broker) fn survey(
             trim(&mut work.survey, &work.query, 1);
             return finish_survey(cx, work);
         };
-        left = left.saturating_sub(4);
+        left = left.saturating_sub(6);
         work.open = cx.state.queues.get(&queue).map(|queue| open_queue(cx.state, queue, &work.query));
+        work.open.iter_mut().for_each(|open| stored::begin(cx, &work.query, open));
     }
     Err(Block::Yield.into())
 }
@@ -398,7 +395,7 @@ fn open_queue(state: &State, queue: &Queue, query: &SurveyQuery) -> Open {
             task: queue.task.clone(),
             created: queue.created,
             options: queue.options.clone(),
-            partitions: 0,
+            partitions: queue.partitions.len() as u64,
             partitions_pending: 0,
             counts: Counts { dead_letters: queue.letters.len() as u64, ..Counts::default() },
             leases: 0,
@@ -406,8 +403,7 @@ fn open_queue(state: &State, queue: &Queue, query: &SurveyQuery) -> Open {
             bytes: 0,
             conflating: query.group.is_some() && groups.values().any(|group| group.conflating),
         },
-        partitions: Vec::new(),
-        collected: false,
+        partitions: PartitionWalk::default(),
         groups,
         weighing: Weighing::new(state, queue),
     }
@@ -560,6 +556,7 @@ fn finish_survey(cx: &Staging<'_, impl Journal>, work: &mut SurveyWork) -> Resul
     // The oldest first: it may settle the others.
     work.unsure.sort_by_key(|unsure| std::cmp::Reverse(unsure.not_before));
     while let Some(Unsure { row, partition, offset, not_before }) = work.unsure.last() {
+        cx.state.need_next(work.unsure.iter().rev().map(|unsure| unsure.partition))?;
         if let Some(row) = work.survey.groups.get_mut(*row)
             && row.unread_since.is_none_or(|since| *not_before < since)
         {
@@ -570,7 +567,8 @@ fn finish_survey(cx: &Staging<'_, impl Journal>, work: &mut SurveyWork) -> Resul
         }
         work.unsure.pop();
     }
-    while let Some(row) = work.survey.partitions.get_mut(work.timed.0) {
+    while let Some([row, later @ ..]) = work.survey.partitions.get_mut(work.timed.0..) {
+        cx.state.need_next([&*row].into_iter().chain(&*later).map(|row| row.id))?;
         let times =
             created(row.id, Offset(0)).and_then(|oldest| Ok((oldest, created(row.id, row.unread_from)?)));
         match times {
@@ -583,7 +581,8 @@ fn finish_survey(cx: &Staging<'_, impl Journal>, work: &mut SurveyWork) -> Resul
             return Err(Block::Yield.into());
         }
     }
-    while let Some(row) = work.survey.pairs.get_mut(work.timed.1) {
+    while let Some([row, later @ ..]) = work.survey.pairs.get_mut(work.timed.1..) {
+        cx.state.need_next([&*row].into_iter().chain(&*later).map(|row| row.id))?;
         match created(row.id, row.next) {
             Ok(since) => row.unread_since = row.unread_since.into_iter().chain(since).min(),
             Err(lookup) => return Err(Block::Index(vec![lookup]).into()),

@@ -75,9 +75,9 @@ fn admit(
     let (moved, mut budget): (BTreeMap<CursorKey, Offset>, _) = (moved.into_iter().collect(), STEP_BUDGET);
     let mut admitted = BTreeMap::new();
     for (name, pushes) in by_queue {
-        let queue = cx.state.queue_named(name);
+        let queue = cx.state.queue_named(name).map(|queue| queue.id);
         let limit = queue
-            .map_or_else(|| options_on_use(cx, name).extensions, |queue| cx.state.policy(queue.id))
+            .map_or_else(|| options_on_use(cx, name).extensions, |queue| cx.state.policy(queue))
             .max_backlog;
         if limit == BacklogLimit::default() {
             continue;
@@ -94,7 +94,7 @@ fn admit(
         // The queue's own consumers must not wait for timers, which wait for them.
         let is_consumer = || {
             let mut groups = moved.keys().filter_map(|(_, group)| cx.state.groups.get(group));
-            groups.any(|group| queue.is_some_and(|queue| queue.id == group.queue))
+            groups.any(|group| queue.is_some_and(|queue| queue == group.queue))
         };
         let timers = cx.backlogs.due_timers(name).filter(|_| !are_timers && !is_consumer());
         let check = |incoming| {
@@ -108,8 +108,8 @@ fn admit(
         }
         if let Some(mut full) = check(incoming) {
             if let Some(queue) = queue {
-                full.group = cx.backlogs.holder(cx.state, queue.id, full.unit == "bytes");
-                expire_backlog(cx, keeper, retention, queue.id)?;
+                full.group = cx.backlogs.holder(cx.state, queue, full.unit == "bytes");
+                expire_backlog(cx, keeper, retention, queue)?;
             }
             cx.meters.all.policies.backlog_rejections.add(1);
             return Err(RequestError::BacklogFull(Box::new(full)).into());

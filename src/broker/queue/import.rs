@@ -45,6 +45,7 @@ impl Import {
     }
 
     fn stored_at(&mut self, cx: &Staging<'_, impl Journal>) -> Result<Option<Offset>, Block> {
+        cx.state.need_named([(&*self.queue, &*self.partition)])?;
         let Some(queue) = cx.state.queue_named(&self.queue) else { return Ok(None) };
         let window = u64::from(queue.options.dedup_window_seconds);
         let partition = queue.partitions.get(&cx.state.partitions, &self.partition);

@@ -174,6 +174,10 @@ pub(in crate::broker) fn transaction_with<R: Rider>(
     rider: R,
 ) -> Result<Decided<R::Output, R::Rejection>, Interrupt> {
     let TransactionWork { transaction, steps: requests, groups, malformed, skips_duplicates } = work;
+    // One load serves both.
+    cx.state
+        .need(groups.iter().map(|group| group.partition))
+        .and(super::push::need_partitions(cx.state, &transaction.pushes))?;
     if let Err(error) = cx.encrypt_overtaken(&mut transaction.pushes) {
         excuse_deliveries(cx, dispatcher, transaction, groups, true)?;
         return Err(error.into());

@@ -16,6 +16,7 @@ use bytes::Bytes;
 use hashbrown::HashMap;
 
 use crate::broker::staging::Staging;
+use crate::broker::state::State;
 use crate::broker::state::cursors::live_lease;
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::engine::commit::Engine;
@@ -86,13 +87,16 @@ enum Task {
 }
 
 /// What counts in a segment, as far as it was looked at.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Weighing {
     segment: FileNumber,
     /// Messages that counted before, by the index. Without any, the segment is dropped if that is right.
     known: u64,
     live: u64,
     bytes: u64,
+    /// The messages and bytes of cold partitions, whether they are live or not.
+    cold: (u64, u64),
+    awaits_load: bool,
 }
 
 #[derive(Debug)]
@@ -159,7 +163,9 @@ impl Space {
     /// When there is something to do, if nothing else happens before.
     pub(in crate::broker) fn next_due(&self, changes: u64) -> Option<LogTime> {
         match &self.task {
-            Task::Checking(_, stretches) if stretches.len() > 0 => Some(LogTime(0)),
+            Task::Checking(weighing, stretches) if stretches.len() > 0 && !weighing.awaits_load => {
+                Some(LogTime(0))
+            }
             Task::Rewriting(rewriting) if !rewriting.frames.is_empty() && !rewriting.waits => {
                 Some(LogTime(0))
             }
@@ -196,7 +202,7 @@ impl Space {
             (SegmentNews::Listed { segment, stretches }, Task::Listing(asked))
                 if asked.segment == segment =>
             {
-                let weighing = Weighing { segment, known: asked.known, live: 0, bytes: 0 };
+                let weighing = Weighing { segment, known: asked.known, ..Weighing::default() };
                 self.task = match stretches {
                     Ok(stretches) => Task::Checking(weighing, stretches.into_iter()),
                     Err(error) => self.give_up(cx, segment, &error),
@@ -291,7 +297,13 @@ impl Space {
             if is_ids {
                 wait(free);
             }
-            let is_dense = |parts: u64| is_ids || segment.live_peak_bytes() * parts >= rows_max;
+            // The same if it was sealed by the number of its partitions.
+            let runs = cx.state.index.runs_of(number) * live / segment.messages().max(1);
+            let has_many = |parts: u64| {
+                cx.state.store.is_used() && runs * parts >= cx.state.store.limits.resident as u64
+            };
+            let is_dense =
+                |parts: u64| is_ids || has_many(parts) || segment.live_peak_bytes() * parts >= rows_max;
             let is_sparse = |bytes: u64| bytes * SPARSE < file_bytes && !is_dense(SPARSE);
             let is_padded = segment.packed_bytes() * PADDED < file_bytes && !is_dense(PADDED);
             let settles = segment.last_logged().plus_us(PADDED_US);
@@ -308,7 +320,7 @@ impl Space {
             }
             if is_free {
                 engine.list(number);
-                self.task = Task::Listing(Weighing { segment: number, known: 0, live: 0, bytes: 0 });
+                self.task = Task::Listing(Weighing { segment: number, known: 0, ..Weighing::default() });
                 return;
             }
             if is_unknown {
@@ -340,7 +352,7 @@ impl Space {
         }
         if let Some((segment, known)) = unknown {
             engine.list(segment);
-            self.task = Task::Listing(Weighing { segment, known, live: 0, bytes: 0 });
+            self.task = Task::Listing(Weighing { segment, known, ..Weighing::default() });
             return;
         }
         if let Some((_, number, moved)) = best {
@@ -396,7 +408,29 @@ impl Space {
         mut stretches: std::vec::IntoIter<Stretch>,
     ) {
         let segment = weighing.segment;
-        for stretch in stretches.by_ref().take(CHECKED_PER_STEP) {
+        weighing.awaits_load = false;
+        for _ in 0..CHECKED_PER_STEP {
+            // A weight is an estimate, so partitions are loaded only before the segment is dropped.
+            match load_first(
+                cx.state,
+                stretches
+                    .as_slice()
+                    .iter()
+                    .map(|stretch| stretch.partition)
+                    .take_while(|_| weighing.known == 0),
+            ) {
+                Ok(()) => {}
+                Err(Stuck::Broken(error)) => return self.task = self.give_up(cx, segment, &error),
+                Err(_) => {
+                    weighing.awaits_load = true;
+                    break;
+                }
+            }
+            let Some(stretch) = stretches.next() else { break };
+            if cx.state.is_cold(stretch.partition) {
+                weighing.cold =
+                    (weighing.cold.0 + stretch.end.0 - stretch.base.0, weighing.cold.1 + stretch.bytes);
+            }
             let live = self.counts(cx, segment, &stretch);
             weighing.live += live;
             weighing.bytes += stretch.bytes * live / (stretch.end.0 - stretch.base.0).max(1);
@@ -412,7 +446,10 @@ impl Space {
             }
             // If messages ceased to count meanwhile, it is lighter than that.
             let live = if weighing.known == 0 { weighing.live } else { weighing.known };
-            index.set_weighed(segment, Weighed { live, bytes: weighing.bytes, at: cx.now });
+            let (cold_messages, cold_bytes) = weighing.cold;
+            let cold_bytes =
+                cold_bytes * live.saturating_sub(weighing.live).min(cold_messages) / cold_messages.max(1);
+            index.set_weighed(segment, Weighed { live, bytes: weighing.bytes + cold_bytes, at: cx.now });
         }
     }
 
@@ -445,7 +482,10 @@ impl Space {
                     return;
                 }
             };
-            match self.move_run(cx, rewriting.segment, &item) {
+            let bodies = [&rest].into_iter().chain(rewriting.frames.iter().skip(1).map(|(_, body)| body));
+            let upcoming =
+                bodies.flat_map(|body| Runs::new(body).map_while(Result::ok)).map(|run| run.header.partition);
+            match load_first(cx.state, upcoming).and_then(|()| self.move_run(cx, rewriting.segment, &item)) {
                 Ok((fate, bytes)) => {
                     moved += bytes;
                     rewriting.moved += if fate == Fate::Moved { bytes } else { 0 };
@@ -553,6 +593,19 @@ impl Space {
             unreachable!("a run that was there must apply again: {error}: {run:?}");
         }
         Ok((fate, bytes))
+    }
+}
+
+/// Has the first of these partitions loaded if it is cold, and some of the others with it.
+fn load_first(state: &State, ids: impl Iterator<Item = PartitionId>) -> Result<(), Stuck> {
+    let mut ids = ids.peekable();
+    match state.store.is_used().then(|| ids.peek().copied()).flatten().filter(|id| state.is_cold(*id)) {
+        None => Ok(()),
+        Some(id) if state.store.is_unreadable(id) => {
+            Err(Stuck::Broken(format!("partition {id} cannot be loaded")))
+        }
+        Some(_) if state.store.is_loading() => Err(Stuck::Later),
+        Some(_) => state.need_next(ids).map_err(|_| Stuck::Later),
     }
 }
 

@@ -48,6 +48,10 @@ pub(in crate::broker) fn partition_on_use(
     if let Some(partition) = known {
         return partition;
     }
+    assert!(
+        cx.state.queues.get(&queue).is_some_and(|queue| cx.state.knows_name(queue, name)),
+        "invariant violated: partition {name:?} may exist on disk"
+    );
     let (partition, created) = (cx.state.next_partition, cx.stamp());
     cx.stage(&Delta::Partition(PartitionDef {
         partition,

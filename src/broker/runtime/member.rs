@@ -12,6 +12,7 @@ use tokio::sync::mpsc;
 
 use super::handle::{Answers, Handle};
 use super::memory::Accountant;
+use super::paging::{Pager, Pins};
 use super::start::{BrokerOptions, BrokerSettings, Opened, Seams, StartError, Workers, open};
 use super::status::{Phase, Status};
 use super::storage::{Ended, Storage};
@@ -22,7 +23,10 @@ use crate::engine::machine::Impossible;
 use crate::engine::replicated::{Commit, Mark};
 use crate::engine::superblock::WrittenVersion;
 use crate::format::DecodeError;
+use crate::format::delta::Deltas;
+use crate::format::run::{RunForm, Runs};
 use crate::io::{Fs, Ring, Waker};
+use crate::types::PartitionId;
 use crate::types::{Epoch, LogTime, Seq};
 
 /// The leader commits the log time this often while leases, delays or long polls run, in microseconds. A failover
@@ -43,6 +47,14 @@ pub(crate) enum NotApplied {
     Contradiction(Impossible),
 }
 
+/// The existing partitions that a group needs in memory. Applying it reports what cannot be decoded.
+fn partitions_of(commit: &Commit) -> impl Iterator<Item = PartitionId> {
+    let runs =
+        Runs::new(&commit.messages).map_while(Result::ok).filter(|run| run.header.form != RunForm::Bare);
+    let records = Deltas::new(&commit.deltas).records().map_while(Result::ok);
+    records.flat_map(|record| State::partitions_of(&record)).chain(runs.map(|run| run.header.partition))
+}
+
 /// A member that applies committed groups.
 pub(crate) struct Follower<R: Ring> {
     opened: Opened<R>,
@@ -53,6 +65,9 @@ pub(crate) struct Follower<R: Ring> {
     /// The first step does not wait: recovery leaves work that no event announces.
     has_started: bool,
     accountant: Accountant,
+    pager: Pager<Pins>,
+    /// The partitions that were loaded for the next group.
+    pins: Pins,
 }
 
 impl<R: Ring> Follower<R> {
@@ -71,8 +86,16 @@ impl<R: Ring> Follower<R> {
         upkeep::resume(&opened.state, &mut opened.engine);
         status.member_log.get_or_init(|| opened.state.log());
         let accountant = Accountant::new(Arc::clone(&status.memory));
-        let follower =
-            Follower { opened, status, waker, inbox: VecDeque::new(), has_started: false, accountant };
+        let follower = Follower {
+            pager: Pager::new(&status),
+            pins: None,
+            opened,
+            status,
+            waker,
+            inbox: VecDeque::new(),
+            has_started: false,
+            accountant,
+        };
         follower.report();
         follower.status.recovered();
         Ok((follower, workers))
@@ -99,10 +122,15 @@ impl<R: Ring> Follower<R> {
     /// Waits for a completion or the waker.
     pub(crate) fn wait(&mut self) {
         let engine = &mut self.opened.engine;
-        let measures =
-            self.accountant.due().map(|due| Duration::from_micros(due.0.saturating_sub(engine.log_time().0)));
+        let measures = self
+            .accountant
+            .due()
+            .into_iter()
+            .chain(self.pager.due(&self.opened.state))
+            .min()
+            .map(|due| Duration::from_micros(due.0.saturating_sub(engine.log_time().0)));
         let timeout = engine.idle_timeout().into_iter().chain(measures).min();
-        engine.poll(if self.has_started { timeout } else { Some(Duration::ZERO) });
+        engine.poll(if self.has_started && !self.pager.has_more { timeout } else { Some(Duration::ZERO) });
     }
 
     /// Applies as many groups as the pipeline takes.
@@ -110,7 +138,14 @@ impl<R: Ring> Follower<R> {
         let Opened { state, engine, .. } = &mut self.opened;
         upkeep::tend_index(state, engine);
         upkeep::tend_reasons(state, engine);
+        let now = engine.log_time();
+        for (pins, failure) in self.pager.finish_batch(state, now) {
+            self.pins = pins;
+            failure.map_or(Ok(()), |error| Err(NotApplied::Contradiction(Impossible(error))))?;
+        }
         while let Some((commit, epoch)) = self.inbox.front()
+            && self.pager.waiters() == 0
+            && state.need_all(partitions_of(commit)).is_ok()
             && engine.poison().is_none()
             && engine.append(commit, *epoch, state).map_err(|error| match commit.decode_error() {
                 Some(unknown) => NotApplied::Unknown(commit.mark.seq, unknown),
@@ -118,10 +153,21 @@ impl<R: Ring> Follower<R> {
             })?
         {
             self.inbox.pop_front();
+            self.pins.take().inspect(|pins| state.store.unpin(pins));
+        }
+        if let Some(wanted) = state.store.take_wanted() {
+            self.pager.wait(self.pins.take(), wanted);
+            state.store.prefetch(
+                self.inbox
+                    .iter()
+                    .skip(1)
+                    .flat_map(|(commit, _)| partitions_of(commit))
+                    .take(state.store.batch()),
+            );
         }
         engine.submit();
         engine.hurry_removal();
-        engine.checkpoint(state, state.last_stamp);
+        self.pager.end_step(state, engine, now, |_, _| true);
         self.accountant.follow(state, engine);
         self.has_started = true;
         self.report();

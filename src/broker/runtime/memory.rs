@@ -4,11 +4,13 @@ use std::sync::Arc;
 
 use super::storage::Storage;
 use crate::broker::delivery::ready::Pending;
+use crate::broker::state::Queue;
 use crate::broker::state::State;
 use crate::broker::state::cursors::Cursors;
 use crate::broker::state::memory::{Footprint, Meter, READY_BYTES};
 use crate::engine::commit::Engine;
 use crate::index::cold;
+use crate::index::paged::FilterBound;
 use crate::index::resting::FilterChange;
 use crate::io::{Ring, release_thread_memory};
 use crate::memory::{Budget, Part, Priority, Shares};
@@ -42,6 +44,8 @@ pub(super) struct Accountant {
     rejecting_until: Option<LogTime>,
     /// When unused filters may be released.
     filters_due: Option<LogTime>,
+    /// When the bound of the filters is next checked.
+    next_bound: LogTime,
 }
 
 impl Accountant {
@@ -88,8 +92,9 @@ impl Accountant {
     }
 
     fn measure(&mut self, state: &State, engine: &Engine<impl Ring>) -> Footprint {
-        let has_changed =
-            std::mem::replace(&mut self.seq, engine.staged()) != engine.staged() || state.has_remains();
+        let has_changed = std::mem::replace(&mut self.seq, engine.staged()) != engine.staged()
+            || state.has_remains()
+            || state.store.is_loading();
         let footprint = self.meter.measure(state, has_changed);
         self.due = engine.log_time().plus_us(INTERVAL_US);
         self.is_behind = has_changed || !self.meter.is_current();
@@ -116,6 +121,7 @@ impl Accountant {
         sizes.add(Part::Caches, engine.tail_bytes());
         self.budget.set_storage(&sizes, footprint.reserve);
         let shares = self.budget.shares()?;
+        state.store.limits.follow(&shares, footprint.partition_bytes);
         // A census of many blocks needs one measurement for each.
         if shares.headroom(Priority::Produce) >= AMPLE_BYTES && state.partitions.len() < 100_000 {
             self.due = engine.log_time().plus_us(AMPLE_INTERVAL_US);
@@ -127,10 +133,17 @@ impl Accountant {
         engine.limit_caches(share);
         state.index.cold.limit(share(cold::BYTES_MAX));
         let kept_bytes = shares.limit.bytes / KEPT_FILTERS_DIVISOR;
-        match state.index.tend_filters(engine.log_time(), kept_bytes) {
-            Some(FilterChange::Release(segments)) => engine.release_filters(segments),
-            Some(FilterChange::Load(segments)) => engine.load_filters(segments),
-            None => {}
+        let now = engine.log_time();
+        let bounded = (self.next_bound <= now).then(|| {
+            self.next_bound = now.plus_seconds(1);
+            let bound = filter_bound(state, &shares, now);
+            state.index.page_filters(now, bound)
+        });
+        for change in bounded.into_iter().flatten().chain(state.index.tend_filters(now, kept_bytes)) {
+            match change {
+                FilterChange::Release(segments) => engine.release_filters(segments),
+                FilterChange::Load(segments) => engine.load_filters(segments),
+            }
         }
         self.filters_due = state.index.filters_due(kept_bytes);
         Some((shares, share(inflated_max)))
@@ -150,6 +163,27 @@ impl Accountant {
             );
         }
         budget.rejecting.set(self.rejecting_until.is_some().into());
+    }
+}
+
+/// Filters can grow until the memory is 70 % full, and shrink when it is 80 % full.
+fn filter_bound(state: &State, shares: &Shares, now: LogTime) -> FilterBound {
+    let (limit, kept, fullness) = (shares.limit.bytes, state.index.kept_filter_bytes(), shares.fullness());
+    let least_bytes = limit / KEPT_FILTERS_DIVISOR;
+    // The cold ledger is searched for as long as it keeps evidence.
+    let window = |queue: &Queue| {
+        queue.options.id_horizon_seconds().max(if queue.name.is_empty() {
+            queue.options.retention_seconds.into()
+        } else {
+            0
+        })
+    };
+    let seconds = if 2 * kept < least_bytes { None } else { state.queues.values().map(window).max() };
+    let change = (fullness.clamp(0.7, 0.8) - fullness) * limit as f64 / 2.0;
+    FilterBound {
+        since: seconds.map_or(LogTime(0), |seconds| now.minus_seconds(seconds)),
+        least_bytes,
+        most_bytes: ((kept as f64 + change) as u64).max(limit / 16),
     }
 }
 

@@ -9,6 +9,7 @@ pub(crate) mod handle;
 mod hold;
 pub(crate) mod member;
 mod memory;
+mod paging;
 pub(crate) mod rehearsal;
 mod shrink;
 #[cfg(feature = "sim")]

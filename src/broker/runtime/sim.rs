@@ -1,5 +1,6 @@
 //! Gives the simulator the private parts of the request path. This is not a stable API.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::num::NonZeroU32;
 
@@ -81,4 +82,26 @@ pub async fn limit_group(handle: Handle, (queue, group): (&str, &str), rate: u32
         handle.run(ChangeControls { queue: queue.into(), group: group.into(), change }).await,
         Ok(Some(_))
     )
+}
+
+/// The partitions that running storage threads have loaded.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Loads {
+    /// In any way.
+    pub all: u64,
+    /// Those that the thread itself had to read.
+    pub blocking: u64,
+}
+
+thread_local! {
+    pub(super) static RESIDENT: Cell<Option<usize>> = const { Cell::new(None) };
+    pub(super) static LOADS: Cell<Loads> = const { Cell::new(Loads { all: 0, blocking: 0 }) };
+}
+
+/// Sets `memory.partitions` for every broker that `run` starts on this thread.
+pub fn with_few_partitions<T>(resident: usize, run: impl FnOnce() -> T) -> (T, Loads) {
+    let (outer, before) = (RESIDENT.replace(Some(resident)), LOADS.get());
+    let (result, after) = (run(), LOADS.get());
+    RESIDENT.set(outer);
+    (result, Loads { all: after.all - before.all, blocking: after.blocking - before.blocking })
 }

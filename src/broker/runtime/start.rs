@@ -67,6 +67,8 @@ pub struct BrokerOptions {
     pub row_limits: RowLimits,
     /// `None`: memory is neither measured nor limited.
     pub(crate) memory_limit: Option<Limit>,
+    /// Overrides the number of partitions that the memory limit keeps resident.
+    pub(crate) resident_partitions: Option<usize>,
 }
 
 #[cfg(feature = "sim")]
@@ -339,12 +341,16 @@ pub(super) fn open<F: Fs, R: Ring<File = F::File>>(
     let mut engine = Engine::new(ring, clock.clone(), settings.engine.clone(), recovered.parts, channels);
     engine.frame_sizes = maintenance.frame_sizes();
     engine.unwanted_filters = maintenance.unwanted_filters();
+    engine.table_queues = maintenance.table_queues();
     engine.watch_disk(&maintenance);
     engine.link_compression(&status.compression, status.pins());
     let compressor =
         Compressor::new(&maintenance, &status.compression, clock.clone(), options.engine.compression);
     engine.meters = Arc::clone(status.meters());
     let mut state = recovered.machine;
+    #[cfg(feature = "sim")]
+    super::sim::RESIDENT.get().inspect(|partitions| state.store.limits.fix(*partitions));
+    options.resident_partitions.inspect(|partitions| state.store.limits.fix(*partitions));
     engine.keep_reasons_on_disk(maintenance.fs.clone(), maintenance.layout.clone(), state.reasons.totals());
     state.last_stamp = state.last_stamp.max(recovered.last_stamp);
     let workers = Workers {

@@ -10,10 +10,15 @@ use crate::broker::state::memory::{Meter, READY_BYTES};
 use crate::engine::reasons::LongReasons;
 use crate::engine::recovery::bounded::{MemoryGuard, read_only};
 use crate::engine::recovery::{Progress, Recovered, recover_within};
+use crate::engine::tables::work::TableJob;
+use crate::engine::tables::{self, Directory};
 use crate::engine::{EngineSettings, Layout};
+use crate::format::table::manifest::Manifest;
+use crate::index::paged::FilterBound;
 use crate::index::rows::SegmentRows;
 use crate::io::{Fs, Usage, release_thread_memory};
 use crate::memory::{Budget, Limit, Part, Priority, mib};
+use crate::types::LogTime;
 use crate::types::{FileNumber, LogId};
 
 /// Like `recover`, within the limit of the budget. Long reasons of dead letters stay on disk.
@@ -26,9 +31,35 @@ pub(super) fn recover<F: Fs>(
     budget: &Budget,
     cluster: (u16, std::ops::Range<crate::types::Seq>),
 ) -> Result<Recovered<State, F::File>, StartError> {
-    let mut guard = Guard { budget, meter: Meter::default(), refused: None };
+    layout.create(fs)?;
+    let mut guard = Guard {
+        budget,
+        meter: Meter::default(),
+        refused: None,
+        directory: Directory::new(fs, layout),
+        salt: new_log.0 as u64,
+        version: cluster.0,
+        copies: tables::copies(fs, layout)?,
+        spilled_at: 0,
+    };
     let recovered = recover_within(fs, layout, settings, new_log, progress, &mut guard, cluster);
-    let (Some(reached), Some(limit)) = (guard.refused, budget.limit()) else { return Ok(recovered?) };
+    if recovered.is_err() {
+        // Those that this attempt has written.
+        let written = tables::copies(fs, layout)
+            .unwrap_or_default()
+            .into_iter()
+            .filter(|copy| !guard.copies.contains(copy));
+        written.for_each(|(number, _)| guard.directory.remove(number));
+    }
+    let (Some(reached), Some(limit)) = (guard.refused, budget.limit()) else {
+        let mut recovered = recovered?;
+        let store = &mut recovered.machine.store;
+        guard.copies.dedup_by_key(|(number, _)| *number);
+        guard.copies.retain(|(number, _)| store.tables().all(|table| table.file.number != *number));
+        store.jobs.extend(guard.copies.iter().map(|(number, _)| TableJob::Release(*number)));
+        store.reset_counters();
+        return Ok(recovered);
+    };
     release_thread_memory();
     let sizer: Sizer = read_only(fs, layout, settings)?;
     Err(too_little_memory(layout, sizer.needed_bytes().max(reached), limit))
@@ -52,9 +83,32 @@ struct Guard<'a> {
     meter: Meter,
     /// The bytes at which recovery was stopped.
     refused: Option<u64>,
+    directory: Directory,
+    salt: u64,
+    version: u16,
+    /// The number and size of each table file that was there before.
+    copies: Vec<(u64, u64)>,
+    /// The resident partitions after the last spill.
+    spilled_at: usize,
 }
 
 impl Guard<'_> {
+    /// Moves partitions to tables if they take much of the memory, and returns whether it did.
+    fn spill(&mut self, state: &mut State, partition_bytes: u64, limit: Limit) -> bool {
+        let bytes = |partitions: usize| partitions as u64 * partition_bytes;
+        let resident = state.partitions.len();
+        if !state.can_page()
+            || bytes(resident) < limit.bytes / 2
+            || bytes(resident.saturating_sub(self.spilled_at)) < limit.bytes / 16
+        {
+            return false;
+        }
+        state.spill_partitions();
+        state.store.remove_spilled_tables(&self.copies.iter().map(|(number, _)| *number).collect::<Vec<_>>());
+        (self.spilled_at, self.meter) = (state.partitions.len(), Meter::default());
+        true
+    }
+
     /// The larger of an estimate and the memory of the process, if that is a daemon's and could matter.
     fn in_use(&self, estimate: u64, extra: u64, limit: Limit) -> u64 {
         let sampled = self.budget.anonymous.get();
@@ -69,12 +123,41 @@ impl Guard<'_> {
 }
 
 impl MemoryGuard<State> for Guard<'_> {
-    fn fits(&mut self, state: &State, is_complete: bool) -> bool {
+    fn prepare(&mut self, state: &mut State) -> bool {
+        self.salt = self.salt.wrapping_add(1 << 32);
+        state.store.attach(&self.directory, self.salt);
+        state.set_format_version(self.version);
+        true
+    }
+
+    fn open_tables(&mut self, state: &mut State, manifest: Manifest, segment: FileNumber) -> io::Result<()> {
+        state.open_tables(manifest, segment);
+        for table in state.store.tables() {
+            match self.copies.iter().filter(|copy| **copy == (table.file.number, table.file.bytes)).count() {
+                0 => {
+                    return Err(table.invalid("both copies of this partition table are missing or truncated"));
+                }
+                1 => table.degrade("it is missing or truncated"),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn fits(&mut self, state: &mut State, is_complete: bool) -> bool {
         let Some(limit) = self.budget.limit() else { return true };
         if is_complete {
             self.meter = Meter::default(); // counts every entry again
         }
-        let footprint = self.meter.measure(state, true);
+        if state.index.memory().filters > limit.bytes / 8 {
+            // None is loaded yet. The running daemon decides again.
+            let bound = FilterBound { since: LogTime(0), least_bytes: 0, most_bytes: limit.bytes / 16 };
+            drop(state.index.page_filters(LogTime(0), bound));
+        }
+        let mut footprint = self.meter.measure(state, true);
+        if self.spill(state, footprint.partition_bytes, limit) {
+            footprint = self.meter.measure(state, true);
+        }
         self.budget.set_storage(&footprint.sizes, footprint.reserve);
         let mut extra = footprint.reserve.rebuild.max(footprint.reserve.resize);
         if is_complete {
@@ -101,7 +184,7 @@ impl MemoryGuard<State> for Guard<'_> {
     fn surplus_rows(&self, state: &State, segment: FileNumber) -> Option<Arc<SegmentRows>> {
         let shares = self.budget.shares()?;
         let is_short = state.index.resident_bytes() > shares.for_caches().min(shares.limit.bytes / 16);
-        state.index.rows(segment).filter(|_| is_short)
+        state.index.rows(segment).filter(|_| is_short || (state.can_page() && shares.fullness() > 0.5))
     }
 
     fn forget_rows(&mut self, state: &mut State, segment: FileNumber) {

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use super::task_queue::TaskQueue;
 use crate::broker::protocol::pop::Source;
 use crate::broker::state::State;
+use crate::broker::state::store::TableReport;
 use crate::encryption::Encryption;
 use crate::engine::compression;
 use crate::engine::export::Pins;
@@ -72,9 +73,19 @@ pub struct Status {
     /// The ephemeral queues that were declared when the process started.
     pub(crate) recovered_ephemeral: OnceLock<Vec<Declaration>>,
     pub(super) tasks: TaskQueue,
+    tables: Mutex<TableReport>,
 }
 
 impl Status {
+    /// The partitions in memory and on disk.
+    pub(crate) fn tables(&self) -> TableReport {
+        self.tables.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone()
+    }
+
+    pub(super) fn set_tables(&self, report: TableReport) {
+        *self.tables.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = report;
+    }
+
     /// The phase.
     #[must_use]
     pub fn phase(&self) -> Phase {

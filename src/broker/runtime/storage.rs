@@ -14,6 +14,7 @@ use super::completions::Completions;
 use super::core::Core;
 use super::hold::Hold;
 use super::memory::Accountant;
+use super::paging::{Pager, Pins};
 use super::shrink::Looks;
 use super::status::{Phase, Status};
 use super::task_queue::Queued;
@@ -85,11 +86,12 @@ pub(super) struct Job {
     finds: Vec<Lookup>,
     /// Segments that are being looked into for it.
     asked: Vec<FileNumber>,
+    pub(super) pins: Pins,
 }
 
 impl Job {
     fn new(caller: Caller, entry: Queued) -> Job {
-        Job { caller, entry, loaded: Vec::new(), bytes: 0, finds: Vec::new(), asked: Vec::new() }
+        Job { caller, entry, loaded: Vec::new(), bytes: 0, finds: Vec::new(), asked: Vec::new(), pins: None }
     }
 
     /// Whether a segment that it looked into was dropped.
@@ -117,6 +119,7 @@ pub struct Storage<R: Ring> {
     /// Long work that lets others go first; one of them has its turn in each step.
     yielded: VecDeque<Job>,
     loading: HashMap<u64, Job>,
+    pub(super) pager: Pager<Job>,
     /// Lookups for parked polls that are under way.
     looking: Option<u64>,
     /// Bytes of runs held for blocked tasks.
@@ -148,6 +151,7 @@ impl<R: Ring> Storage<R> {
             core,
             space: Space::default(),
             looks: Looks::default(),
+            pager: Pager::new(&status),
             accountant: Accountant::new(Arc::clone(&status.memory)),
             tasks: status.tasks.open(requests.max_capacity()),
             channels: Channels { requests, answers },
@@ -216,6 +220,7 @@ impl<R: Ring> Storage<R> {
         self.account();
         self.finish_loads();
         self.finish_lookups();
+        self.finish_partition_loads();
         self.go_on();
         self.start_spawned();
         let drained = self.take_tasks();
@@ -243,10 +248,12 @@ impl<R: Ring> Storage<R> {
             self.timeline.record(cx);
         });
         self.handle_signals();
+        if !stopping {
+            self.stage_for_tables();
+        }
         let made_room = self.hold.remaining(self.core.now).is_none() && self.core.journal.submit();
         // Behind `submit`: under steady load this is where the open group is empty every now and then.
-        let last_stamp = self.core.state.last_stamp;
-        self.core.journal.checkpoint(&self.core.state, last_stamp);
+        self.checkpoint_and_page();
         self.core.state.free_some(FREED_PER_STEP);
         self.give_back();
         self.publish();
@@ -276,6 +283,7 @@ impl<R: Ring> Storage<R> {
             + self.yielded.len()
             + self.resumed.len()
             + self.loading.len()
+            + self.pager.waiters()
     }
 
     fn is_done(&self) -> bool {
@@ -312,13 +320,19 @@ impl<R: Ring> Storage<R> {
             return Some(Duration::ZERO);
         }
         let pause = Duration::from_micros((self.last_step_us / 2).min(PAUSE_US_MAX));
-        if has_more || self.core.state.has_remains() {
+        if has_more || self.pager.has_more || self.core.state.has_remains() {
             return Some(pause);
         }
         let space = self.space.next_due(self.core.state.index.changes());
         // Nothing is swept while it stops, so that is not due either.
         let core = if stopping { self.core.tick_due() } else { self.core.next_due() };
-        let due = core.into_iter().chain(space).chain(self.looks.due()).chain(self.accountant.due()).min();
+        let due = core
+            .into_iter()
+            .chain(space)
+            .chain(self.looks.due())
+            .chain(self.accountant.due())
+            .chain(self.pager.due(&self.core.state))
+            .min();
         let due = due.map(|due| Duration::from_micros(due.0.saturating_sub(self.core.now.0)).max(pause));
         // Blocked work with nothing in flight waits for maintenance, which wakes; the cap only bounds the wait.
         let retry = can_retry.then_some(Duration::from_millis(100));
@@ -375,7 +389,8 @@ impl<R: Ring> Storage<R> {
     }
 
     /// Runs one step of a task.
-    fn carry_on(&mut self, mut job: Job) {
+    pub(super) fn carry_on(&mut self, mut job: Job) {
+        self.pager.collect_background(&mut self.core.state);
         (self.core.shared.caller, self.core.shared.identity) = (job.caller, job.entry.identity.take());
         let progress = self.core.step_task(&mut job.entry.task);
         job.entry.identity = self.core.shared.identity.take();
@@ -406,7 +421,10 @@ impl<R: Ring> Storage<R> {
                     self.yielded.push_back(job)
                 }
                 Block::Index(lookups) if reads < LOADS_MAX => self.look_up(job, lookups),
-                Block::Yield => self.yield_or_read(job),
+                Block::Yield => match self.core.state.store.take_wanted() {
+                    Some(wanted) => self.pager.wait(job, wanted),
+                    None => self.yield_or_read(job),
+                },
                 _ => self.blocked.push_front(job),
             },
         }
@@ -525,7 +543,13 @@ impl<R: Ring> Storage<R> {
         }
     }
 
+    pub(super) fn fail_job(&mut self, mut job: Job, error: crate::broker::protocol::error::RequestError) {
+        let progress = job.entry.task.fail(error);
+        self.schedule(job, progress);
+    }
+
     fn forget(&mut self, job: &Job) {
+        job.pins.iter().for_each(|pins| self.core.state.store.unpin(pins));
         self.load_bytes -= job.bytes;
         for at in &job.loaded {
             self.core.loaded.remove(at);
@@ -591,7 +615,7 @@ impl<R: Ring> Storage<R> {
         self.publish();
         self.tasks.close();
         let jobs = self.blocked.drain(..).chain(self.yielded.drain(..)).chain(self.resumed.drain(..));
-        let jobs = jobs.chain(self.loading.drain().map(|(_, job)| job));
+        let jobs = jobs.chain(self.loading.drain().map(|(_, job)| job)).chain(self.pager.abandon());
         let started: BTreeMap<_, _> =
             jobs.map(|job| (job.caller, job.entry)).chain(self.parked.drain()).collect();
         let queued = std::iter::from_fn(|| self.tasks.try_recv().ok().or_else(|| self.channels.receive()));

@@ -56,7 +56,7 @@ impl<J: Journal> Host for Staging<'_, J> {
 
 tasks! {
     impl Task for NewTrace => () {
-        |trace, cx| record_trace(cx, trace);
+        |trace, cx| { cx.state.need([trace.partition])?; record_trace(cx, trace) };
     }
     impl Task for TraceQuery => TracePage {
         |query, cx| Ok(match query.of {

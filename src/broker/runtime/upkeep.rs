@@ -14,7 +14,7 @@ pub(super) fn resume(state: &State, engine: &mut Engine<impl Ring>) {
     for segment in engine.take_dropped() {
         engine.drop_segment(segment);
     }
-    engine.load_filters(state.index.unknown().collect());
+    engine.load_filters(state.index.unknown().filter(|segment| !state.index.is_paged(*segment)).collect());
 }
 
 /// Frees the long reasons of dead letters that are now on disk, and follows them into a new checkpoint.

@@ -5,6 +5,7 @@
 use std::collections::VecDeque;
 
 use super::Staging;
+use crate::broker::state::Partition;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::slack::Slack;
 use crate::index::id_query::IdQuery;
@@ -43,6 +44,15 @@ impl<J: Journal> Staging<'_, J> {
         }
         let IdQuery { partition, hash, since, .. } = *query;
         for segment in self.state.index.elsewhere(partition, hash, since) {
+            // Unless retention has removed messages, only the segments of the spans can have the ids.
+            let is_absent = |known: &Partition| {
+                known.start <= query.offsets.start && known.spans.iter().all(|span| span.segment() != segment)
+            };
+            if self.state.index.is_paged(segment)
+                && self.state.partitions.get(&partition).is_some_and(is_absent)
+            {
+                continue;
+            }
             let lookup = Lookup::Find { segment, partition, hash };
             let found = match self.finds.get(&lookup) {
                 Some(Found::Ids(ids)) => Some(ids),

@@ -163,8 +163,14 @@ impl<J: Journal> Staging<'_, J> {
         if queue.groups.is_empty() && !queue.partitions.is_empty() {
             return self.admit_pop();
         }
-        let pairs = if reads_backlog { queue.partitions.len() as u64 } else { 0 };
+        let pairs = if reads_backlog { self.in_memory(queue.partitions.len() as u64) } else { 0 };
         self.memory.admit(Priority::Consume, group_bytes(name) + pairs * PAIR_BYTES)
+    }
+
+    /// How many of so many partitions are in memory at once.
+    pub(in crate::broker) fn in_memory(&self, partitions: u64) -> u64 {
+        let resident = self.state.partitions.len().max(4 * self.state.store.batch());
+        if self.state.can_page() { partitions.min(resident as u64) } else { partitions }
     }
 
     /// Admits a version of a contract whose records take `bytes`. Replaced versions are retained, so each one grows the state.

@@ -25,6 +25,8 @@ pub struct Attributes {
     orphans: Vec<RangeInclusive<Key>>,
     /// The encoded size of all values, which is about what they allocate.
     pub(super) text_bytes: u64,
+    /// One bit for each kind that a partition or cursor has had.
+    of_partitions: u64,
 }
 
 fn encoded_bytes(value: Option<&Arc<dyn Value>>) -> u64 {
@@ -35,6 +37,13 @@ fn encoded_bytes(value: Option<&Arc<dyn Value>>) -> u64 {
 
 fn keys(first: Owner, last: Owner) -> RangeInclusive<Key> {
     Key::new(first, 0)..=Key::new(last, u128::MAX)
+}
+
+fn partition_keys(id: PartitionId) -> [RangeInclusive<Key>; 2] {
+    [
+        keys(Owner::Partition(id), Owner::Partition(id)),
+        keys(Owner::Cursor(id, GroupId(0)), Owner::Cursor(id, GroupId(u64::MAX))),
+    ]
 }
 
 impl Attributes {
@@ -79,6 +88,30 @@ impl Attributes {
         })
     }
 
+    pub(super) fn apply(&mut self, record: &AttributeRecord) {
+        let table = self.tables.entry(record.kind).or_default();
+        let old = match &record.value {
+            None => table.remove(&record.key),
+            Some(value) => table.insert(record.key, Arc::clone(value)),
+        };
+        self.text_bytes =
+            self.text_bytes + encoded_bytes(record.value.as_ref()) - encoded_bytes(old.as_ref());
+        self.of_partitions |= u64::from(record.key.owner.partition().is_some()) << (record.kind % 64);
+    }
+
+    /// The attributes of a partition and of its cursors.
+    pub(super) fn of_partition(&self, id: PartitionId) -> impl Iterator<Item = AttributeRecord> {
+        let tables = self.tables.iter().filter(|(kind, _)| self.of_partitions >> (**kind % 64) & 1 == 1);
+        tables.flat_map(move |(kind, table)| {
+            let entries = partition_keys(id).into_iter().flat_map(|keys| table.range(keys));
+            entries.map(|(key, value)| AttributeRecord {
+                kind: *kind,
+                key: *key,
+                value: Some(Arc::clone(value)),
+            })
+        })
+    }
+
     /// Frees the attributes of a deleted owner.
     pub(in crate::broker) fn release(&mut self, owner: Owner) {
         self.free(keys(owner, owner));
@@ -86,8 +119,7 @@ impl Attributes {
 
     /// Frees the attributes of a deleted partition and of its cursors.
     pub(super) fn release_partition(&mut self, id: PartitionId) {
-        self.release(Owner::Partition(id));
-        self.free(keys(Owner::Cursor(id, GroupId(0)), Owner::Cursor(id, GroupId(u64::MAX))));
+        partition_keys(id).into_iter().for_each(|keys| self.free(keys));
     }
 
     /// Continues freeing, up to about `budget` attributes.
@@ -104,7 +136,8 @@ impl Attributes {
 
     fn free(&mut self, keys: RangeInclusive<Key>) {
         let mut left = FREE_BATCH;
-        for table in self.tables.values_mut() {
+        let kinds = keys.start().owner.partition().map_or(u64::MAX, |_| self.of_partitions);
+        for (_, table) in self.tables.iter_mut().filter(|(kind, _)| kinds >> (**kind % 64) & 1 == 1) {
             while let Some(key) = table.range(keys.clone()).next().map(|(key, _)| *key) {
                 if left == 0 {
                     return self.orphans.push(keys);
@@ -117,7 +150,7 @@ impl Attributes {
 }
 
 impl State {
-    fn has_owner(&self, owner: Owner) -> bool {
+    pub(super) fn has_owner(&self, owner: Owner) -> bool {
         match owner {
             Owner::Log => true,
             Owner::Queue(queue) => self.queues.contains_key(&queue),
@@ -130,16 +163,14 @@ impl State {
     }
 
     pub(in crate::broker) fn store_attribute(&mut self, record: &AttributeRecord) -> Result<(), Impossible> {
+        record.key.owner.partition().map_or(Ok(()), |id| self.will_change(id))?;
         let (key, has_owner) = (record.key, self.has_owner(record.key.owner));
-        let table = self.attributes.tables.entry(record.kind).or_default();
-        let (old, new) = match &record.value {
-            None => (table.remove(&key), None),
-            Some(value) if has_owner => (table.insert(key, Arc::clone(value)), Some(value)),
-            Some(_) if self.catching_up => (None, None),
-            Some(_) => return Err(impossible(format!("{} of unknown {:?}", record.name(), key.owner))),
-        };
-        self.attributes.text_bytes =
-            self.attributes.text_bytes + encoded_bytes(new) - encoded_bytes(old.as_ref());
+        if has_owner || record.value.is_none() {
+            self.attributes.apply(record);
+        } else if !self.catching_up {
+            return Err(impossible(format!("{} of unknown {:?}", record.name(), key.owner)));
+        }
+        self.store.groups_version += u64::from(record.kind == Subscriber::KIND);
         if record.kind == Subscriber::KIND && record.value.is_none() {
             self.subscriptions.remove(&Subscriber::subscription(key));
         }

@@ -13,14 +13,11 @@
 //! Must not: change what any answer says.
 
 use std::collections::BTreeSet;
-use std::ops::Range;
 
 use super::State;
-use super::names::{IntoValues, Names};
+use super::store::walk::PartitionWalk;
+use crate::format::table::ids::IdSet;
 use crate::types::{DeadLetterId, GroupId, PartitionId, WallTime};
-
-/// A queue's partitions are visited by id range, instead of being copied, if it owns at least one id in this many.
-const DENSITY_MIN: u64 = 8;
 
 /// Keys of dead letters.
 pub(in crate::broker) type Letters = BTreeSet<(WallTime, DeadLetterId)>;
@@ -29,13 +26,12 @@ pub(in crate::broker) type Letters = BTreeSet<(WallTime, DeadLetterId)>;
 #[derive(Debug)]
 pub(in crate::broker) struct Grave {
     /// Partitions of the queue that are not open yet.
-    partitions: IntoValues,
+    partitions: PartitionWalk,
     /// Whether they stay: only cursors go.
     keep: bool,
     /// Partitions beside those that the queue names.
     more: Vec<PartitionId>,
-    /// Further partition ids to try; some may belong to other queues or to none.
-    range: Range<u64>,
+
     /// The groups, which are gone already.
     groups: Vec<GroupId>,
     /// The dead letters.
@@ -47,30 +43,29 @@ pub(in crate::broker) struct Grave {
 impl Grave {
     /// Of a queue: its partitions, the internal ones of its groups, its groups and the keys of its dead letters.
     pub(in crate::broker) fn of_queue(
-        partitions: IntoValues,
+        partitions: IdSet,
         internal: Vec<PartitionId>,
         groups: Vec<GroupId>,
         letters: Letters,
     ) -> Grave {
-        Grave { partitions, keep: false, more: internal, range: 0..0, groups, letters, open: None }
+        Grave {
+            partitions: PartitionWalk::ascending(partitions),
+            keep: false,
+            more: internal,
+            groups,
+            letters,
+            open: None,
+        }
     }
 
     /// Of a group: the partitions that only it got.
     pub(super) fn of_lanes(lanes: Vec<PartitionId>, group: GroupId) -> Grave {
-        Grave::of_queue(Names::new(0).into_values(), lanes, vec![group], Letters::new())
+        Grave::of_queue(IdSet::default(), lanes, vec![group], Letters::new())
     }
 
-    /// Of a group: the partitions in which it may have cursors. They are not ordered by id while a checkpoint is loaded.
-    pub(super) fn of_group(partitions: &Names, is_ordered: bool, group: GroupId) -> Grave {
-        let ends = partitions.values().next().zip(partitions.values().next_back());
-        let range = ends.map_or(0..0, |(first, last)| first.0..last.0 + 1);
-        let is_dense = range
-            .end
-            .checked_sub(range.start)
-            .is_some_and(|ids| ids <= DENSITY_MIN * partitions.len() as u64);
-        let (more, range) =
-            if is_dense && is_ordered { (Vec::new(), range) } else { (partitions.values().collect(), 0..0) };
-        Grave { keep: true, range, ..Grave::of_lanes(more, group) }
+    /// Of a group: the partitions in which it may have cursors.
+    pub(super) fn of_group(partitions: IdSet, group: GroupId) -> Grave {
+        Grave { keep: true, ..Grave::of_queue(partitions, Vec::new(), vec![group], Letters::new()) }
     }
 }
 
@@ -107,11 +102,7 @@ impl State {
     /// Frees one thing; `false` if there was none.
     fn free_one(&mut self, grave: &mut Grave) -> bool {
         if grave.open.is_none() {
-            let next = grave
-                .partitions
-                .next()
-                .or_else(|| grave.more.pop())
-                .or_else(|| grave.range.next_back().map(PartitionId));
+            let next = grave.partitions.advance().or_else(|| grave.more.pop());
             grave.open = next.map(|id| (id, 0));
         }
         let Some((partition, gone)) = &mut grave.open else {
@@ -123,10 +114,11 @@ impl State {
             self.set_cursor(*partition, *group, None);
             *gone += 1;
         } else {
-            let known = if grave.keep { None } else { self.partitions.swap_remove(partition) };
+            let known = if grave.keep { None } else { self.take_partition(*partition) };
             if let Some(known) = known {
                 self.attributes.release_partition(known.id);
-                for span in known.spans.iter() {
+                // The summary has accounted for a stored partition.
+                for span in known.spans.iter().filter(|_| !known.is_stored) {
                     let messages = span.end().0.saturating_sub(span.base.max(known.start).0);
                     self.index.died(span.segment(), messages);
                 }

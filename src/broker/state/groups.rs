@@ -88,7 +88,7 @@ impl State {
             return Err(impossible(format!("a record deletes group {id}, which still has dead letters")));
         }
         if let Some(internal) = group.dead_letter_partition {
-            self.partitions.swap_remove(&internal);
+            self.take_partition(internal);
             self.attributes.release_partition(internal);
         }
         Ok(())
@@ -102,7 +102,7 @@ impl State {
             if queue.groups.get(&group.name) == Some(&id) {
                 queue.groups.remove(&group.name);
             }
-            self.graveyard.push(Grave::of_group(&queue.partitions, !self.catching_up, id));
+            self.graveyard.push(Grave::of_group(queue.partitions.resident_ids(), id));
             self.graveyard.push(Grave::of_lanes(self.ledger.forget_group(id), id));
         }
         self.touched.push(Touched::GroupGone(id));

@@ -8,12 +8,16 @@ use crate::format::delta::Delta;
 use crate::format::index::{IndexInfo, SpanRow};
 use crate::format::row::{RowRecord, Space};
 use crate::format::run::{RunForm, RunHeader};
+use crate::format::table::manifest::{SpanList, TableFile};
+use crate::format::table::row::StoredSpan;
 use crate::index::runs::Place;
 use crate::index::spans::{Span, Spans};
+use crate::types::PartitionId;
 use crate::types::{DeadLetterId, FileNumber, IdHash, LogId, MessageId, Offset};
 
 impl Machine for State {
     fn apply(&mut self, delta: &Delta<'_>) -> Result<(), Impossible> {
+        self.before_delta(delta)?;
         match delta {
             Delta::Queue(def) => self.apply_queue(def)?,
             Delta::QueueDeleted(id) => self.apply_queue_deleted(*id),
@@ -44,14 +48,30 @@ impl Machine for State {
     }
 
     fn apply_attribute(&mut self, record: &AttributeRecord) -> Result<(), Impossible> {
+        if let Some(SpanList(spans)) = record.value() {
+            spans.iter().for_each(|(id, span)| {
+                self.attach_kept(*id, span, &|from| span.bytes.filter(|_| from == span.base))
+            });
+            return Ok(());
+        }
+        if record.value::<TableFile>().is_some() {
+            return Err(impossible(
+                "this checkpoint needs its partition tables; load it with `recover`".to_owned(),
+            ));
+        }
         self.store_attribute(record)
     }
 
     fn attribute_after(&self, previous: Option<&AttributeRecord>) -> Option<AttributeRecord> {
-        self.attributes.after(previous)
+        if self.store.frozen.is_some() {
+            self.unstored_attribute_after(previous)
+        } else {
+            self.attributes.after(previous)
+        }
     }
 
     fn apply_row(&mut self, record: &RowRecord<'_>) {
+        self.before_row(record);
         self.store_row_record(record);
     }
 
@@ -67,7 +87,8 @@ impl Machine for State {
     }
 
     fn row_bytes(&self) -> u64 {
-        Space::ALL.iter().map(|space| self.rows(*space).checkpoint_bytes()).sum()
+        Space::ALL.iter().map(|space| self.rows(*space).checkpoint_bytes()).sum::<u64>()
+            + self.store.live_bytes()
     }
 
     fn rows_after<'a>(
@@ -90,7 +111,19 @@ impl Machine for State {
         place: Place,
     ) -> Result<(), Impossible> {
         self.note_stamp(run.created);
-        let Some(partition) = self.partitions.get_mut(&run.partition) else {
+        let has_spans = place.segment < self.store.spans_before;
+        if has_spans {
+            self.index.reopen(place.segment);
+        }
+        let Some(partition) = self.partitions.get_mut(&run.partition).filter(|known| !known.is_stored) else {
+            let is_resident = self.partitions.contains_key(&run.partition);
+            // Ids without messages change no partition.
+            if run.form != RunForm::Bare && (is_resident || self.is_cold(run.partition)) {
+                self.will_change(run.partition)?;
+                self.mark_changed(run.partition);
+                self.store.note_push_to_stored();
+                return self.apply_run(run, ids, place);
+            }
             if run.partition < self.next_partition {
                 // Deleted since. The index of its segment has the run all the same: that follows from the segment alone.
                 self.index.add(&mut Spans::default(), run, ids, place, false);
@@ -121,7 +154,9 @@ impl Machine for State {
             )));
         }
         // Ids outlive the messages.
-        let readable = run.form != RunForm::Bare && end > partition.start;
+        let readable = run.form != RunForm::Bare
+            && end > partition.start
+            && (!has_spans || partition.spans.overlap(place.segment, run.base, end) > 0);
         self.index.add(&mut partition.spans, run, ids, place, readable);
         if readable && partition.dead_letters_of().is_some() {
             // Only the copies of existing dead letters count, and a tally finds out which those are.
@@ -152,18 +187,14 @@ impl Machine for State {
         row: &SpanRow,
         bytes_from: &dyn Fn(Offset) -> Option<u64>,
     ) {
-        let Some(partition) = self.partitions.get_mut(&row.partition) else { return };
-        if row.bare || row.end <= partition.start {
+        let SpanRow { partition, base, end, first_created, last_logged, bare: false, .. } = *row else {
             return;
-        }
-        let base = row.base.max(partition.start); // retention took what is in front
-        let span = Span::cold(segment, base, row.end, row.first_created, row.last_logged);
-        if partition.dead_letters_of().is_some() {
-            self.index.attach(&mut partition.spans, span);
-            self.discount_copies(row.partition, segment, base, row.end);
-        } else {
-            self.index.attach(&mut partition.spans, span.with_bytes(bytes_from(base)));
-        }
+        };
+        self.attach_kept(
+            partition,
+            &StoredSpan { segment, base, end, first_created, last_logged, bytes: None },
+            bytes_from,
+        );
     }
 
     fn forget_notes(&mut self) {
@@ -172,6 +203,7 @@ impl Machine for State {
     }
 
     fn verify(&self) -> Result<(), Impossible> {
+        self.verify_stored()?;
         // Of internal partitions only the copies of dead letters count.
         for (partition, offset) in self.copies.keys() {
             let known = self.partitions.get(partition);
@@ -215,7 +247,6 @@ impl Machine for State {
         self.catching_up = catching_up;
         if !catching_up {
             self.row_tables.finish_loading();
-            self.queues.values_mut().for_each(|queue| queue.partitions.settle());
         }
     }
 
@@ -226,5 +257,28 @@ impl Machine for State {
         each: &mut dyn FnMut(&Delta<'_>),
     ) -> bool {
         snapshot::slice(self, cursor, budget, each)
+    }
+}
+
+impl State {
+    /// Adds the part of a span that retention has left.
+    fn attach_kept(
+        &mut self,
+        id: PartitionId,
+        span: &StoredSpan,
+        bytes_from: &dyn Fn(Offset) -> Option<u64>,
+    ) {
+        // After a failure, `verify` reports the partition.
+        let is_loaded = self.will_change(id).is_ok();
+        let Some(partition) = self.partitions.get_mut(&id).filter(|it| is_loaded && span.end > it.start)
+        else {
+            return;
+        };
+        let (base, is_copies) = (span.base.max(partition.start), partition.dead_letters_of().is_some());
+        let bytes = bytes_from(base).filter(|_| !is_copies);
+        self.index.attach(&mut partition.spans, Span::of_stored(&StoredSpan { base, bytes, ..*span }));
+        if is_copies {
+            self.discount_copies(id, span.segment, base, span.end);
+        }
     }
 }

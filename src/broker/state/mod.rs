@@ -28,6 +28,7 @@ mod reasons;
 pub mod rows;
 pub(super) mod slack;
 mod snapshot;
+pub(crate) mod store;
 mod streams;
 mod subscriptions;
 pub(crate) mod usage;
@@ -117,6 +118,10 @@ pub struct Partition {
     pub created: WallTime,
     /// Where its messages are.
     pub spans: Spans,
+    /// A table has its current row; see `store`.
+    pub(super) is_stored: bool,
+    /// It is among the candidates for eviction.
+    is_queued: bool,
 }
 
 /// The one group of an internal partition, in as many bytes as its number: there are a million partitions without one.
@@ -132,6 +137,44 @@ impl Audience {
 }
 
 impl Partition {
+    fn new(def: &PartitionDef<'_>) -> Partition {
+        let PartitionDef { partition: id, queue, next, start, last_created, last_logged, created, .. } = *def;
+        let (name, audience, spans) = (def.name.into(), Audience::new(def), Spans::default());
+        Partition {
+            id,
+            queue,
+            name,
+            audience,
+            next,
+            start,
+            last_created,
+            last_logged,
+            created,
+            spans,
+            is_stored: false,
+            is_queued: false,
+        }
+    }
+
+    fn def(&self) -> PartitionDef<'_> {
+        let Partition {
+            id: partition, queue, ref name, next, start, last_created, last_logged, created, ..
+        } = *self;
+        let (dead_letters_of, lane_of) = (self.dead_letters_of(), self.lane_of());
+        PartitionDef {
+            partition,
+            queue,
+            name,
+            dead_letters_of,
+            lane_of,
+            next,
+            start,
+            last_created,
+            last_logged,
+            created,
+        }
+    }
+
     /// The group whose dead letters' copies are in it. No client sees such a partition.
     #[must_use]
     pub fn dead_letters_of(&self) -> Option<GroupId> {
@@ -275,6 +318,8 @@ pub struct State {
     pub attributes: Attributes,
     /// Key-value entries, timers and stream state.
     pub(super) row_tables: rows::RowTables,
+    /// The partitions that are on disk. Only the daemon has any, and its `partitions` and `cursors` can lack them.
+    pub(super) store: store::Store,
     /// Next queue id.
     pub next_queue: QueueId,
     /// Next partition id.
@@ -325,6 +370,7 @@ impl Default for State {
             ledger: Ledger::default(),
             attributes: Attributes::default(),
             row_tables: rows::RowTables::default(),
+            store: store::Store::default(),
             // Ids start at 1: a client that takes 0 for nothing must never meet one.
             next_queue: QueueId(1),
             next_partition: PartitionId(1),
@@ -476,7 +522,7 @@ impl State {
                 task: def.task.to_owned(),
                 created: def.created,
                 options: def.options.clone(),
-                partitions: Names::new(self.seed ^ def.queue.0),
+                partitions: Names::of_cold(self.seed ^ def.queue.0, self.store.stored_in(def.queue)),
                 groups: HashMap::new(),
                 letters: Letters::new(),
                 is_read_by_offset: false,
@@ -487,6 +533,7 @@ impl State {
     }
 
     fn apply_queue_deleted(&mut self, id: QueueId) {
+        self.drop_stored(id);
         let Some(queue) = self.queues.swap_remove(&id) else { return };
         self.queue_names.remove(&queue.name);
         self.ledger.archives.remove(&id);
@@ -508,7 +555,12 @@ impl State {
             stays
         });
         self.touched.push(Touched::Queue(id));
-        self.graveyard.push(Grave::of_queue(queue.partitions.into_values(), internal, groups, queue.letters));
+        self.graveyard.push(Grave::of_queue(
+            queue.partitions.resident_ids(),
+            internal,
+            groups,
+            queue.letters,
+        ));
     }
 
     fn apply_partition(&mut self, def: &PartitionDef<'_>) -> Result<(), Impossible> {
@@ -556,23 +608,14 @@ impl State {
                 }
             }
         }
-        self.partitions_peak = self.partitions_peak.max(self.partitions.len() + 1);
-        self.partitions.insert(
-            def.partition,
-            Partition {
-                id: def.partition,
-                queue: def.queue,
-                name: def.name.into(),
-                audience: Audience::new(def),
-                next: def.next,
-                start: def.start,
-                last_created: def.last_created,
-                last_logged: def.last_logged,
-                created: def.created,
-                spans: Spans::default(),
-            },
-        );
+        self.store.changed.insert(def.partition);
+        self.add_partition(Partition::new(def));
         Ok(())
+    }
+
+    fn add_partition(&mut self, partition: Partition) {
+        self.partitions_peak = self.partitions_peak.max(self.partitions.len() + 1);
+        self.partitions.insert(partition.id, partition);
     }
 
     /// Messages below `start` are gone. It may be ahead of `next` for a moment in recovery, which applies the records of
@@ -608,7 +651,7 @@ impl State {
         for group in groups {
             self.set_cursor(id, group, None);
         }
-        let Some(partition) = self.partitions.swap_remove(&id) else { return Ok(()) };
+        let Some(partition) = self.take_partition(id) else { return Ok(()) };
         self.attributes.release_partition(id);
         self.index.cold.forget_partition(id);
         if let Some(group) = partition.lane_of() {

@@ -54,9 +54,7 @@ use super::cursors::CursorKey;
 use super::letters::LetterKey;
 use super::{DeadLetter, Group, State};
 use crate::engine::machine::SnapshotCursor;
-use crate::format::delta::{
-    Cause, CursorDelta, CursorState, DeadLetterDef, Delta, GroupDef, PartitionDef, QueueDef,
-};
+use crate::format::delta::{Cause, CursorDelta, CursorState, DeadLetterDef, Delta, GroupDef, QueueDef};
 use crate::format::ledger::LedgerDelta;
 use crate::format::subscription::Subscription;
 use crate::types::{DeadLetterId, GroupId, LeaseId, PartitionId, WallTime};
@@ -120,6 +118,8 @@ pub(super) fn slice(state: &State, cursor: &mut SnapshotCursor, budget: usize, e
             RETIRED => down(&mut cursor.below, state.retired.len(), &mut left, |at| {
                 group(state.retired.get_index(at), true, each);
             }),
+            PARTITIONS if state.store.frozen.is_some() => frozen_partitions(state, cursor, &mut left, each),
+            IDLE_CURSORS | FULL_CURSORS if state.store.frozen.is_some() => true,
             PARTITIONS => {
                 down(&mut cursor.below, state.partitions.len(), &mut left, |at| partition(state, at, each))
             }
@@ -239,18 +239,26 @@ fn group(at: Option<(&GroupId, &Group)>, retired: bool, each: Each<'_>) {
 
 fn partition(state: &State, at: usize, each: Each<'_>) {
     let Some((_, partition)) = state.partitions.get_index(at) else { return };
-    each(&Delta::Partition(PartitionDef {
-        partition: partition.id,
-        queue: partition.queue,
-        name: &partition.name,
-        dead_letters_of: partition.dead_letters_of(),
-        lane_of: partition.lane_of(),
-        next: partition.next,
-        start: partition.start,
-        last_created: partition.last_created,
-        last_logged: partition.last_logged,
-        created: partition.created,
-    }));
+    each(&Delta::Partition(partition.def()));
+}
+
+/// The partitions that the manifest does not have, each with its cursors.
+fn frozen_partitions(state: &State, cursor: &mut SnapshotCursor, left: &mut usize, each: Each<'_>) -> bool {
+    let after = PartitionId(cursor.below.unwrap_or(0) as u64);
+    for id in state.store.frozen.iter().flat_map(|(frozen, _)| frozen.after(after)) {
+        if *left == 0 {
+            return false;
+        }
+        (cursor.below, *left) = (Some(id.0 as usize), *left - 1);
+        let Some(partition) = state.partitions.get(&id) else { continue };
+        each(&Delta::Partition(partition.def()));
+        let groups = state.queues.get(&partition.queue).into_iter().flat_map(|queue| queue.groups.values());
+        let mut keys: smallvec::SmallVec<[CursorKey; 4]> = groups.map(|group| (id, *group)).collect();
+        keys.sort_unstable();
+        *left = left.saturating_sub(keys.len() / 4);
+        keys.into_iter().for_each(|key| cursor_at(Some(key).zip(state.cursors.get(&key)), each));
+    }
+    true
 }
 
 fn cursor_at(at: Option<(CursorKey, CursorState)>, each: Each<'_>) {

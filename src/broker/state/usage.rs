@@ -40,6 +40,10 @@ impl Tally {
         Tally { partition, consumed_end, next: Offset(0), measuring: None, bytes: 0, consumed: 0 }
     }
 
+    pub(in crate::broker) fn partition(&self) -> PartitionId {
+        self.partition
+    }
+
     /// The bytes that were counted so far.
     #[must_use]
     pub fn bytes(&self) -> u64 {
@@ -83,10 +87,13 @@ impl Tally {
                 self.add(bytes, consumed, span.end());
             };
             let base = unknown.base;
-            if let Some(bytes) = self.measure(state, partition, unknown, rows)?
-                && let Some(partition) = state.partitions.get_mut(&self.partition)
-            {
-                partition.spans.set_bytes(base, Some(bytes));
+            if let Some(bytes) = self.measure(state, partition, unknown, rows)? {
+                state.mark_changed(self.partition);
+                state
+                    .partitions
+                    .get_mut(&self.partition)
+                    .into_iter()
+                    .for_each(|it| it.spans.set_bytes(base, Some(bytes)));
             }
         }
         Ok(true)

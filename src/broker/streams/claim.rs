@@ -61,6 +61,11 @@ impl Task for ClaimIdle {
         dispatcher: Self::Uses<'_>,
     ) -> Result<Option<Claims>, Interrupt> {
         let Some(stream) = Stream::with_id(cx, self.query) else { return Ok(None) };
+        cx.state.need(
+            self.partitions
+                .iter()
+                .filter_map(|requested| if let Reference::Id(id) = requested { Some(*id) } else { None }),
+        )?;
         let group = self.group.get_or_insert_with(|| stream.group());
         let start = || Claims { lease: cx.mint_lease(), now: cx.moment(), partitions: Vec::new() };
         let claims = self.progress.get_or_insert_with(start);

@@ -207,6 +207,7 @@ impl Task for Cycle {
         (dispatcher, keeper, retention, races): Self::Uses<'_>,
     ) -> Result<Self::Output, Interrupt> {
         cx.serve_consumer();
+        cx.state.need([self.partition])?;
         let (partition, lease) = (self.partition, self.ack.as_ref().and_then(|ack| ack.lease));
         let Some(stream) = Stream::with_id(cx, self.query) else {
             lease.map_or(Ok(()), |lease| dispatcher.excuse_rejected(cx, lease, false))?;

@@ -59,6 +59,7 @@ impl Task for ReadState {
     fn step(&mut self, cx: &mut Staging<'_, impl Journal>, races: &mut Races) -> Result<Vec<Row>, Interrupt> {
         let Selection { query, partition, ref mut keys, ref prefix, ref after, limit, is_flush } =
             self.selection;
+        cx.state.need([partition])?;
         let is_first_slice = self.state.is_none();
         let Some(id) = source(cx, partition).and(pinned(cx, query, &mut self.state)) else {
             return Ok(Vec::new());

@@ -7,6 +7,7 @@ use super::duplicates::{Collision, collision, repeats_id};
 use super::{Timers, timer_of};
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::protocol::{BrokerError, PushGroup, RequestError};
+use crate::broker::queue::push::need_partitions;
 use crate::broker::queue::transaction::rider::{Footprint, Rider};
 use crate::broker::staging::Staging;
 use crate::broker::staging::rows::TableFull;
@@ -76,6 +77,7 @@ impl Rider for TimerRider<'_> {
         cx: &Staging<'_, impl Journal>,
         footprint: &mut Footprint,
     ) -> Result<Result<Self::Plan, TableFull>, Interrupt> {
+        need_partitions(cx.state, self.ops.iter().filter_map(|op| Some(&op.schedule.as_ref()?.message)))?;
         let agenda = &self.timers.agenda;
         let (mut added, mut freed, mut new_queues) = (0, 0, HashSet::new());
         let (mut plan, mut asked) = (Vec::with_capacity(self.ops.len()), Vec::new());

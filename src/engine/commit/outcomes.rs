@@ -136,6 +136,11 @@ impl<R: Ring> Engine<R> {
     /// Has the filters of these segments freed.
     pub(crate) fn release_filters(&mut self, segments: Vec<FileNumber>) {
         self.unwanted_filters.lock().extend(segments);
+        self.wake_background_work();
+    }
+
+    /// Has the maintenance thread take a step of its work on filters and partition tables.
+    pub(in crate::engine) fn wake_background_work(&mut self) {
         if self.jobs.send(Job::Filters(None)).is_ok() {
             self.filter_steps += 1;
         }

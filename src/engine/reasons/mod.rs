@@ -180,8 +180,13 @@ impl<R: Ring> Engine<R> {
     /// Starts a read on an I/O thread. `take_loaded` reports its end under `key`, if there is one.
     pub(crate) fn read_reasons(&mut self, read: Arc<ReasonRead>, key: Option<u64>) {
         let files = self.reasons.files.clone().expect("only this engine gives reasons a location");
+        self.run_read(&read::job(files, read), key);
+    }
+
+    /// Calls `read_at` of a job on an I/O thread.
+    pub(super) fn run_read(&mut self, job: &Arc<dyn crate::io::ReadAt>, key: Option<u64>) {
         self.next_ticket += 1;
         self.loads.extend(key.map(|key| (self.next_ticket, key)));
-        self.ring.read(&read::job(files, read), 0, 0, self.next_ticket << 1 | LOAD);
+        self.ring.read(job, 0, 0, self.next_ticket << 1 | LOAD);
     }
 }

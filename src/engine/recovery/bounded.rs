@@ -7,6 +7,7 @@ use super::{Recovery, RecoveryError, open_superblock};
 use crate::engine::machine::Machine;
 use crate::engine::reasons::LongReasons;
 use crate::engine::{EngineSettings, index_file};
+use crate::format::table::manifest::Manifest;
 use crate::index::rows::SegmentRows;
 use crate::io::{Fs, OpenMode};
 use crate::log::files::Layout;
@@ -23,8 +24,18 @@ pub(crate) trait MemoryGuard<M> {
         LongReasons::InMemory
     }
 
+    /// Prepares a new machine. Returns whether it can leave partitions in their tables.
+    fn prepare(&mut self, _machine: &mut M) -> bool {
+        false
+    }
+
+    /// Gives such a machine the manifest of a checkpoint that began in `segment`.
+    fn open_tables(&mut self, _machine: &mut M, _manifest: Manifest, _segment: FileNumber) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Whether recovery may go on. `is_complete`: everything has been applied.
-    fn fits(&mut self, machine: &M, is_complete: bool) -> bool;
+    fn fits(&mut self, machine: &mut M, is_complete: bool) -> bool;
 
     /// The rows of a finished segment, if they should leave memory.
     fn surplus_rows(&self, machine: &M, segment: FileNumber) -> Option<Arc<SegmentRows>>;
@@ -37,7 +48,7 @@ pub(crate) trait MemoryGuard<M> {
 pub(super) struct Unbounded;
 
 impl<M> MemoryGuard<M> for Unbounded {
-    fn fits(&mut self, _: &M, _: bool) -> bool {
+    fn fits(&mut self, _: &mut M, _: bool) -> bool {
         true
     }
 
@@ -61,7 +72,7 @@ impl<'a, M> Checks<'a, M> {
     }
 
     /// Counts one entry that is about to be applied, and returns whether it may be. After `false`, recovery must fail.
-    pub(super) fn allows(&mut self, machine: &M) -> bool {
+    pub(super) fn allows(&mut self, machine: &mut M) -> bool {
         self.unchecked += 1;
         if self.unchecked >= CHECK_EVERY && !self.has_failed {
             self.unchecked = 0;
@@ -75,12 +86,12 @@ impl<'a, M> Checks<'a, M> {
         if self.has_failed { Err(io::ErrorKind::OutOfMemory.into()) } else { Ok(()) }
     }
 
-    pub(super) fn check(&mut self, machine: &M) -> io::Result<()> {
+    pub(super) fn check(&mut self, machine: &mut M) -> io::Result<()> {
         self.allows(machine);
         self.result()
     }
 
-    pub(super) fn complete(&mut self, machine: &M) -> io::Result<()> {
+    pub(super) fn complete(&mut self, machine: &mut M) -> io::Result<()> {
         self.has_failed = !self.guard.fits(machine, true);
         self.result()
     }

@@ -10,6 +10,7 @@
 //! the files that go on.
 
 pub(crate) mod bounded;
+mod checkpoint;
 mod error;
 mod listed;
 pub mod marks;
@@ -27,14 +28,14 @@ use crate::engine::machine::Machine;
 use crate::engine::reasons::RecordFile;
 use crate::engine::superblock;
 use crate::format::DecodeError;
-use crate::format::checkpoint::{CheckpointInfo, Decoder};
+use crate::format::checkpoint::CheckpointInfo;
 use crate::format::file_header::FileKind;
 use crate::format::frame::{FRAME_HEADER_BYTES, FrameKind, MessageRef, SealBody};
 use crate::format::run::Runs;
 use crate::format::superblock::Superblock;
 use crate::index::runs::Place;
 use crate::index::sizes::RunSizes;
-use crate::io::{Fs, FsFile, OpenMode, ReadAt};
+use crate::io::{Fs, OpenMode};
 use crate::log::appender::Resume;
 use crate::log::files::Layout;
 use crate::log::sealed::{IndexError, Sealed};
@@ -42,7 +43,7 @@ use crate::log::tail::Verdict;
 use crate::log::walk::{Found, OpenError, Walk};
 use bounded::{Checks, MemoryGuard, Unbounded};
 pub use error::RecoveryError;
-use error::{LoadError, impossible, undecodable};
+use error::{impossible, undecodable};
 use listed::Listed;
 use marks::{Mark, hit};
 
@@ -138,7 +139,7 @@ pub(crate) fn recover_within<M: Machine + Default, F: Fs>(
     if let Err(error) = is_complete {
         return Err(recovery.reject_newer_frames().err().filter(|it| !it.is_corruption()).unwrap_or(error));
     }
-    recovery.checks.complete(&recovery.machine)?;
+    recovery.checks.complete(&mut recovery.machine)?;
     recovery.judge_tail(&replayable)?;
     recovery.finish(version)
 }
@@ -189,6 +190,8 @@ struct Recovery<'a, M, F: Fs> {
     cursor_at: usize,
     checkpoint: Option<CheckpointInfo>,
     checkpoint_bytes: u64,
+    /// The checkpoint has supplied the spans of the segments before it.
+    has_spans: bool,
     checkpoints: Vec<(Seq, FileNumber)>,
     /// Last seq that is whole.
     last_seq: Seq,
@@ -241,6 +244,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
             cursor_at: 0,
             checkpoint: None,
             checkpoint_bytes: 0,
+            has_spans: false,
             checkpoints: Vec::new(),
             last_seq: Seq(0),
             log_time: LogTime(0),
@@ -262,6 +266,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
             report: Report::default(),
         };
         recovery.machine.set_log(log);
+        recovery.checks.guard.prepare(&mut recovery.machine);
         let mut corrupt = Vec::new();
         for kind in [FileKind::Segment, FileKind::Cursor] {
             let (numbers, strangers) = layout.numbers(fs, kind)?;
@@ -351,83 +356,6 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
         Ok(())
     }
 
-    /// Restores the newest checkpoint that is whole; the older one stands in for a damaged newer one.
-    fn restore_checkpoint(&mut self) -> Result<(), RecoveryError> {
-        let block = self.superblock.0;
-        if block.checkpoint == Seq(0) {
-            if let Some(first) = self.cursors.first()
-                && first.number != FileNumber(1)
-            {
-                return Err(RecoveryError::MissingFile {
-                    path: self.layout.path(FileKind::Cursor, FileNumber(1)),
-                    why: "there is no checkpoint, so every cursor file is needed".to_owned(),
-                });
-            }
-            hit(Mark::NoCheckpoint);
-            return Ok(());
-        }
-        let mut failure = None;
-        for seq in [block.checkpoint, block.previous_checkpoint] {
-            if seq == Seq(0) {
-                continue;
-            }
-            let path = self.layout.checkpoint(seq);
-            let loaded = self.load_checkpoint(&path, seq);
-            self.checks.result()?;
-            match loaded {
-                Ok(info) => {
-                    if self.checkpoint.is_none() {
-                        let newest = seq == block.checkpoint;
-                        hit(if newest { Mark::CheckpointNewest } else { Mark::CheckpointOlder });
-                        self.last_seq = seq;
-                        self.log_time = info.log_time;
-                        self.report.checkpoint = seq;
-                        self.vouched = self.vouched.max(info.until);
-                        self.checkpoint = Some(info);
-                    }
-                    self.checkpoints.insert(0, (seq, FileNumber(info.cursor_file)));
-                }
-                Err(LoadError::Decode(error)) if crate::format::checkpoint::is_from_newer_build(&error) => {
-                    return Err(RecoveryError::Newer { path, error });
-                }
-                Err(error) => {
-                    hit(Mark::CheckpointDamaged);
-                    tracing::error!("checkpoint {} cannot be used: {error}", path.display());
-                    failure.get_or_insert(RecoveryError::Checkpoint { path, error: error.to_string() });
-                }
-            }
-        }
-        match (self.checkpoint, failure) {
-            (None, Some(error)) => Err(error),
-            _ => Ok(()),
-        }
-    }
-
-    /// Verifies a checkpoint as a whole, chunk by chunk; then its records are applied if no other one's were.
-    fn load_checkpoint(&mut self, path: &Path, seq: Seq) -> Result<CheckpointInfo, LoadError> {
-        let file = self.fs.open(path, OpenMode::Read)?;
-        let read = |position, bytes| file.read_at(position, bytes).map_err(LoadError::from);
-        let mut decoder = Decoder::new(read, file.bytes()?, self.superblock.0.log, seq)?;
-        let info = *decoder.info();
-        if self.checkpoint.is_none() {
-            let mut machine = M::default();
-            machine.set_log(self.superblock.0.log);
-            // Its records are of different moments; replay of the groups up to `until` makes them one state.
-            machine.set_catching_up(true);
-            let reasons = self.checks.guard.long_reasons();
-            decoder.for_each_located(|record, end| {
-                self.checks.check(&machine)?;
-                machine.apply_record(record)?;
-                reasons.place(&mut machine, record, RecordFile::Checkpoint(seq), end);
-                machine.forget_notes();
-                Ok(())
-            })?;
-            self.machine = machine;
-            self.checkpoint_bytes = decoder.header().file_bytes;
-        }
-        Ok(info)
-    }
-
     /// The strict checks hold again once every group is in that a checkpoint's records may know of.
     fn end_catching_up(&mut self) {
         if self.checkpoint.is_none_or(|info| self.last_seq >= info.until) {
@@ -510,6 +438,10 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
     fn attach_spans(&mut self, path: &Path, segment: FileNumber) -> Result<(), IndexError> {
         let file = self.fs.open(path, OpenMode::Read)?;
         let sealed = Sealed::open(file, self.superblock.0.log, segment)?;
+        if self.has_spans {
+            self.machine.attach_segment(sealed.info());
+            return Ok(());
+        }
         // Checked as a whole before anything of it is taken in.
         sealed.spans(&mut |_| ())?;
         self.machine.attach_segment(sealed.info());
@@ -593,7 +525,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
         let mut ids = std::mem::take(&mut self.ids);
         for item in Runs::new(&found.body) {
             let item = item.map_err(|error| undecodable(path, found, error))?;
-            self.checks.check(&self.machine)?;
+            self.checks.check(&mut self.machine)?;
             ids.clear();
             item.ids(&mut ids).map_err(|error| undecodable(path, found, error))?;
             let position = found.position + FRAME_HEADER_BYTES as u64 + u64::from(item.position);
@@ -710,7 +642,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
         let body_end = found.position + (FRAME_HEADER_BYTES + found.body.len()) as u64;
         for (record, end) in deltas.records().with_ends(body_end) {
             let record = record.map_err(|error| undecodable(path, found, error))?;
-            self.checks.check(&self.machine)?;
+            self.checks.check(&mut self.machine)?;
             self.machine.apply_record(&record).map_err(|error| impossible(path, found, &error))?;
             self.checks.guard.long_reasons().place(&mut self.machine, &record, file, end);
             records += 1;

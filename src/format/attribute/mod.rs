@@ -25,6 +25,7 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use super::DecodeError;
+use super::table::{self, manifest};
 use super::wire::{Reader, put_varint};
 use crate::types::{GroupId, PartitionId, QueueId};
 
@@ -61,6 +62,9 @@ const KINDS: &[Kind] = &[
     Kind::of::<partitions::PartitionIdle>(partitions::SINCE_FORMAT),
     Kind::of::<partitions::TombstonesUntil>(partitions::SINCE_FORMAT),
     Kind::of::<partitions::Predecessors>(partitions::SINCE_FORMAT),
+    Kind::of::<manifest::TableFile>(table::SINCE_FORMAT),
+    Kind::of::<manifest::ManifestPart>(table::SINCE_FORMAT),
+    Kind::of::<manifest::SpanList>(table::SINCE_FORMAT),
     #[cfg(test)]
     Kind::of::<tests::Label>(super::FORMAT_VERSION),
 ];
@@ -137,6 +141,12 @@ pub enum Owner {
     Partition(PartitionId),
     /// A consumer group in one partition.
     Cursor(PartitionId, GroupId),
+}
+
+impl Owner {
+    pub(crate) fn partition(self) -> Option<PartitionId> {
+        if let Owner::Partition(id) | Owner::Cursor(id, _) = self { Some(id) } else { None }
+    }
 }
 
 /// Identifies an attribute among those of its kind.

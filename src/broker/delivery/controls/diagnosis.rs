@@ -232,6 +232,8 @@ impl Task for Diagnose {
             let Some((partition, group)) = self.cursors.get(self.results.len()) else {
                 return Ok(std::mem::take(&mut self.results));
             };
+            cx.state
+                .need_next(self.cursors.iter().skip(self.results.len()).map(|(partition, _)| *partition))?;
             self.results.push(dispatcher.diagnose(cx, *partition, group)?);
         }
         Err(Block::Yield.into())

@@ -64,6 +64,7 @@ impl Task for ControlPartition {
     type Uses<'a> = ();
 
     fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
+        cx.state.need_named([(&*self.queue, &*self.partition)])?;
         let Some(queue) = cx.state.queue_named(&self.queue) else { return Ok(Err(Rejection::NoQueue)) };
         let Some(&group) = queue.groups.get(&*self.group) else { return Ok(Err(Rejection::NoGroup)) };
         let Some(partition) = queue.partitions.get(&cx.state.partitions, &self.partition) else {

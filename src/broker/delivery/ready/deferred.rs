@@ -14,12 +14,14 @@ use std::ops::Bound::{Excluded, Unbounded};
 use smallvec::SmallVec;
 
 use super::INLINE_PARTITIONS;
+use super::cold::IDLE_AHEAD;
 use super::list::List;
 use crate::broker::delivery::Dispatcher;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::staging::{Staging, View};
 use crate::broker::state::State;
 use crate::broker::state::journal::Journal;
+use crate::format::table::ids::IdSet;
 use crate::types::{GroupId, PartitionId, QueueId};
 
 /// Units of work in one slice. A unit is the evaluation of one partition for one group.
@@ -48,6 +50,8 @@ struct Scan {
     after: PartitionId,
     /// Partitions from this id on are newer than the scan; the push that creates them evaluates them.
     end: PartitionId,
+    /// If the queue has stored partitions, the others.
+    changed: Option<IdSet>,
     /// The group's review partitions, which are evaluated last.
     lanes: std::vec::IntoIter<PartitionId>,
     /// Another scan was requested meanwhile. Restarting instead could starve the last partitions.
@@ -102,6 +106,7 @@ pub(super) struct Deferred {
     discarded: Vec<List>,
     /// Round-robin positions.
     last_scan: GroupId,
+    last_refill: GroupId,
     last_fan_out: QueueId,
     /// Number of the newest fan-out entry.
     changes: u64,
@@ -130,7 +135,7 @@ impl Deferred {
     /// An upper bound of the pairs that scans and fan-outs have yet to evaluate.
     pub(super) fn unevaluated(&self, state: &State) -> u64 {
         let scans = self.scans.values().filter_map(|scan| {
-            let partitions = state.queues.get(&scan.queue)?.partitions.len() as u64;
+            let partitions = state.queues.get(&scan.queue)?.partitions.resident_len() as u64;
             Some(if scan.repeat {
                 partitions
             } else {
@@ -163,13 +168,18 @@ fn rotate<K: Ord + Copy, V>(map: &BTreeMap<K, V>, last: &mut K) -> Option<K> {
 
 impl Dispatcher {
     /// Schedules the evaluation of every partition of the queue for a group.
-    pub(super) fn start_scan(&mut self, state: &State, queue: QueueId, group: GroupId) {
+    pub(super) fn start_scan(&mut self, state: &mut State, queue: QueueId, group: GroupId) {
         if let Some(scan) = self.ready.deferred.scans.get_mut(&group) {
             scan.repeat = true;
             return;
         }
         let lanes = state.ledger.lanes_of(group).collect::<Vec<_>>().into_iter();
-        let scan = Scan { queue, after: PartitionId(0), end: state.next_partition, lanes, repeat: false };
+        if let Some(work) = state.stored_work(queue, group) {
+            self.ready.change_cold(group, |cold, position| cold.next_round(position).add_all(work));
+        }
+        let changed = state.store.is_used().then(|| state.changed_in(queue));
+        let scan =
+            Scan { changed, queue, after: PartitionId(0), end: state.next_partition, lanes, repeat: false };
         self.ready.deferred.scans.insert(group, scan);
         self.ready.views.mark_behind(group);
     }
@@ -183,7 +193,11 @@ impl Dispatcher {
         units: &mut usize,
     ) -> bool {
         let Some(scan) = self.ready.deferred.scans.get_mut(&group) else { return true };
-        let rest = cx.state.queues.get(&scan.queue).map(|queue| queue.partitions.behind(scan.after));
+        let rest = cx
+            .state
+            .queues
+            .get(&scan.queue)
+            .map(|queue| scan.changed.as_ref().unwrap_or(queue.partitions.ids()).after(scan.after));
         let mut slice: SmallVec<[PartitionId; 32]> =
             rest.into_iter().flatten().take_while(|id| *id < scan.end).take(*units).collect();
         scan.after = slice.last().copied().unwrap_or(scan.after);
@@ -286,12 +300,42 @@ impl Dispatcher {
             return Freshness::Behind;
         }
         if !self.ready.deferred.scans.contains_key(&group) {
+            return self.refresh_cold(cx, keeper, group);
+        }
+        if self.ready.lists.get(&group).is_some_and(|list| list.unknown().len() >= UNKNOWN_MAX) {
+            return Freshness::NeedsLookups;
+        }
+        if self.advance_scan(cx, keeper, group, units) {
+            self.refresh_cold(cx, keeper, group)
+        } else {
+            Freshness::Behind
+        }
+    }
+
+    /// Lists the oldest cold partition. If it has to be loaded, a pop that yields waits for that.
+    fn refresh_cold(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        group: GroupId,
+    ) -> Freshness {
+        if !self.ready.unfilled.contains(&group) {
             return Freshness::Current;
         }
         if self.ready.lists.get(&group).is_some_and(|list| list.unknown().len() >= UNKNOWN_MAX) {
             return Freshness::NeedsLookups;
         }
-        if self.advance_scan(cx, keeper, group, units) { Freshness::Current } else { Freshness::Behind }
+        match self.refill(cx, keeper, group, IDLE_AHEAD) {
+            Some((0, next)) => {
+                drop(cx.state.need([next]));
+                Freshness::Behind
+            }
+            _ => Freshness::Current,
+        }
+    }
+
+    fn may_refill(&self, cx: View<'_>) -> bool {
+        !self.ready.unfilled.is_empty() && !cx.state.store.is_loading() && self.may_scan(cx)
     }
 
     fn may_scan(&self, cx: View<'_>) -> bool {
@@ -302,6 +346,7 @@ impl Dispatcher {
     pub(in crate::broker) fn has_deferred(&self, cx: View<'_>) -> bool {
         let deferred = &self.ready.deferred;
         !deferred.discarded.is_empty()
+            || self.may_refill(cx)
             || !deferred.fan_outs.is_empty()
             || (!deferred.scans.is_empty() && self.may_scan(cx))
     }
@@ -312,6 +357,16 @@ impl Dispatcher {
         cx: &mut Staging<'_, impl Journal>,
         keeper: &mut EvidenceKeeper,
     ) {
+        if self.may_refill(cx.view()) {
+            let (groups, last) = (&self.ready.unfilled, self.ready.deferred.last_refill);
+            let in_turn = groups.range((Excluded(last), Unbounded)).chain(groups.range(..=last));
+            for group in in_turn.take(INLINE_PARTITIONS).copied().collect::<Vec<_>>() {
+                // The same groups come first until their partitions are loaded.
+                if !matches!(self.refill(cx, keeper, group, IDLE_AHEAD), Some((0, _))) {
+                    self.ready.deferred.last_refill = group;
+                }
+            }
+        }
         let mut units = if self.may_scan(cx.view()) { SLICE } else { 0 };
         while units > 0
             && let Some(group) = rotate(&self.ready.deferred.scans, &mut self.ready.deferred.last_scan)

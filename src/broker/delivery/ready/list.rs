@@ -5,13 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::Visibility;
+use super::cold::ColdList;
 use crate::broker::state::cursors::sharded::ShardedTable;
 use crate::index::Lookup;
 use crate::types::{LogTime, PartitionId};
 
 /// Which collection holds a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Slot {
+pub(super) enum Slot {
     /// Claimable, at this position.
     Listed(u64),
     /// Waiting for this time.
@@ -48,16 +49,17 @@ fn hash(partition: PartitionId) -> u64 {
 /// A partition is in at most one of `order`, `timers` and `unknown`; `slots` says which.
 #[derive(Debug, Default)]
 pub(super) struct List {
-    order: BTreeMap<u64, PartitionId>,
+    order: BTreeSet<(u64, PartitionId)>,
     timers: BTreeSet<(LogTime, PartitionId)>,
     unknown: BTreeMap<PartitionId, Lookup>,
     slots: ShardedTable<(PartitionId, u64)>,
     /// While the group is paused or at a limit, `order()` is empty.
     pub(super) is_closed: bool,
+    pub(super) cold: Option<Box<ColdList>>,
 }
 
 impl List {
-    fn slot(&self, partition: PartitionId) -> Option<Slot> {
+    pub(super) fn slot(&self, partition: PartitionId) -> Option<Slot> {
         let (_, bits) = self.slots.find(hash(partition), |(id, _)| *id == partition)?;
         Some(Slot::unpack(*bits))
     }
@@ -65,19 +67,21 @@ impl List {
     /// Files a partition by its visibility and returns whether it moved. `position`, which is above 0, is used if the
     /// partition becomes claimable.
     pub(super) fn set(&mut self, partition: PartitionId, visibility: Visibility, position: u64) -> bool {
+        let position =
+            self.cold.as_mut().and_then(|cold| cold.take(partition, visibility)).unwrap_or(position);
         let (hashed, is_same) = (hash(partition), |(id, _): &(PartitionId, u64)| *id == partition);
         let entry = self.slots.find_mut(hashed, is_same);
         match (entry.as_ref().map(|(_, bits)| Slot::unpack(*bits)), visibility) {
             (Some(Slot::Listed(_)), Visibility::Now) | (None, Visibility::Never) => return false,
             (Some(Slot::Timed(set)), Visibility::At(time)) if set <= time => return false,
-            (Some(Slot::Listed(position)), _) => _ = self.order.remove(&position),
+            (Some(Slot::Listed(position)), _) => _ = self.order.remove(&(position, partition)),
             (Some(Slot::Timed(time)), _) => _ = self.timers.remove(&(time, partition)),
             (Some(Slot::Unknown), _) => _ = self.unknown.remove(&partition),
             (None, _) => {}
         }
         let slot = match visibility {
             Visibility::Now => {
-                self.order.insert(position, partition);
+                self.order.insert((position, partition));
                 Slot::Listed(position)
             }
             Visibility::At(time) => {
@@ -102,8 +106,8 @@ impl List {
     }
 
     /// Claimable partitions by position.
-    pub(super) fn order(&self) -> &BTreeMap<u64, PartitionId> {
-        static NONE: BTreeMap<u64, PartitionId> = BTreeMap::new();
+    pub(super) fn order(&self) -> &BTreeSet<(u64, PartitionId)> {
+        static NONE: BTreeSet<(u64, PartitionId)> = BTreeSet::new();
         if self.is_closed { &NONE } else { &self.order }
     }
 
@@ -116,7 +120,11 @@ impl List {
     }
 
     pub(super) fn first_timer(&self) -> Option<(LogTime, PartitionId)> {
-        self.timers.first().copied()
+        let own = self.timers.first().copied();
+        match &self.cold {
+            None => own,
+            Some(cold) => own.into_iter().chain(cold.first_timer()).min(),
+        }
     }
 
     /// Number of partitions in any of the collections.
@@ -126,8 +134,8 @@ impl List {
 
     /// Removes any one partition; returns `false` if the list is empty.
     pub(super) fn remove_one(&mut self) -> bool {
-        let listed = self.order.values().chain(self.unknown.keys()).next().copied();
-        let partition = listed.or_else(|| Some(self.first_timer()?.1));
+        let listed = self.order.iter().map(|(_, id)| id).chain(self.unknown.keys()).next().copied();
+        let partition = listed.or_else(|| Some(self.timers.first()?.1));
         partition.is_some_and(|partition| self.set(partition, Visibility::Never, 0))
     }
 }

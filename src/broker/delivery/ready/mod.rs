@@ -13,6 +13,7 @@
 //!
 //! Must not: change the state, know who waits.
 
+mod cold;
 pub(super) mod deferred;
 mod list;
 mod views;
@@ -119,6 +120,8 @@ pub(in crate::broker) struct Ready {
     /// The first timer of each list.
     timers: BTreeSet<(LogTime, GroupId)>,
     deferred: Deferred,
+    /// Groups whose oldest partition has to be loaded.
+    unfilled: BTreeSet<GroupId>,
     last_place: u64,
     /// Entries of all lists.
     listed: usize,
@@ -160,17 +163,33 @@ impl Ready {
         if visibility == Visibility::Never && !self.lists.contains_key(&group) {
             return false;
         }
+        self.change(group, |list, position| list.set(partition, visibility, position))
+            && visibility == Visibility::Now
+    }
+
+    /// Changes a list. `change` gets the next position, and returns whether an entry has moved.
+    #[inline]
+    fn change(&mut self, group: GroupId, change: impl FnOnce(&mut List, u64) -> bool) -> bool {
         let list = self.lists.entry(group).or_default();
         let first_timer = |list: &List| list.first_timer().map(|(time, _)| (time, group));
         let (before, entries) = (first_timer(list), list.len());
-        if !list.set(partition, visibility, self.last_place + 1) {
+        let has_moved = change(list, self.last_place + 1);
+        match list.cold.as_ref().map(|cold| cold.needs_refill()) {
+            Some(true) => {
+                self.unfilled.insert(group);
+                self.views.mark_behind(group);
+            }
+            Some(false) => _ = self.unfilled.remove(&group),
+            None => {}
+        }
+        if !has_moved {
             return false;
         }
         self.last_place += 1;
         self.listed = self.listed + list.len() - entries;
         views::replace(&mut self.timers, before, first_timer(list));
         self.views.list_changed(group, list);
-        visibility == Visibility::Now
+        true
     }
 
     /// Hides the claimable partitions of a group from pops, or shows them again.
@@ -188,8 +207,7 @@ impl Ready {
 
     /// The partition that has been claimable for longest, with its place; places are ordered over all groups.
     pub(in crate::broker) fn front(&self, group: GroupId) -> Option<(u64, PartitionId)> {
-        let (place, partition) = self.lists.get(&group)?.order().first_key_value()?;
-        Some((*place, *partition))
+        self.lists.get(&group)?.order().first().copied()
     }
 
     /// What these groups can claim, whatever has been claimable for longest first.
@@ -197,13 +215,13 @@ impl Ready {
         &self,
         groups: impl Iterator<Item = GroupId>,
     ) -> impl Iterator<Item = (PartitionId, GroupId)> {
-        let fronts = groups.filter_map(|group| Some(Reverse((self.front(group)?.0, group))));
-        let mut fronts: BinaryHeap<Reverse<(u64, GroupId)>> = fronts.collect();
+        let fronts = groups.filter_map(|group| Some(Reverse((self.front(group)?, group))));
+        let mut fronts: BinaryHeap<Reverse<((u64, PartitionId), GroupId)>> = fronts.collect();
         std::iter::from_fn(move || {
             let Reverse((place, group)) = fronts.pop()?;
             let mut rest = self.lists.get(&group)?.order().range(place..);
             let (_, partition) = rest.next()?;
-            if let Some((next, _)) = rest.next() {
+            if let Some(next) = rest.next() {
                 fronts.push(Reverse((*next, group)));
             }
             Some((*partition, group))
@@ -232,6 +250,7 @@ impl Ready {
         if let Some((time, _)) = list.as_ref().and_then(List::first_timer) {
             self.timers.remove(&(time, group));
         }
+        self.unfilled.remove(&group);
         self.views.remove_member(group);
         self.deferred.discard(group, list);
     }
@@ -299,6 +318,13 @@ impl Dispatcher {
         partition: PartitionId,
         group: GroupId,
     ) {
+        if cx.state.is_cold(partition) {
+            if cx.state.groups.contains_key(&group) {
+                self.ready
+                    .change_cold(group, |cold, position| _ = cold.next_round(position).insert(partition));
+            }
+            return;
+        }
         let visibility = evaluate(cx.state, cx.now, partition, group);
         keeper.watch(cx, (partition, group));
         self.watch_poison(cx, (partition, group));
@@ -473,6 +499,9 @@ impl Dispatcher {
         partition: PartitionId,
         group: GroupId,
     ) {
+        if partition == cold::LATER {
+            return self.ready.change_cold(group, cold::ColdList::fire_timer);
+        }
         self.ready.set(partition, group, Visibility::Never);
         self.look_at(cx, keeper, partition, group);
     }

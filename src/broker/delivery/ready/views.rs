@@ -48,7 +48,7 @@ struct Summary {
 impl Summary {
     fn with_list(self, list: &List) -> Summary {
         Summary {
-            front: list.order().keys().next().copied(),
+            front: list.order().first().map(|(position, _)| *position),
             timer: list.first_timer().map(|(time, _)| time),
             has_unknown: !list.unknown().is_empty(),
             claimable: list.order().len(),

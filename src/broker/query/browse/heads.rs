@@ -45,6 +45,11 @@ impl Heads {
         }
     }
 
+    /// No older message can be among the `wanted` newest.
+    pub(super) fn oldest_needed(&self, wanted: u64) -> WallTime {
+        self.all.peek().filter(|_| self.sure >= wanted).map_or(WallTime(0), |Reverse(head)| head.newest)
+    }
+
     /// Heads that may turn out to be older than they seem, or to be none.
     pub(super) fn unsure(&self) -> u64 {
         self.all.len() as u64 - self.sure

@@ -96,6 +96,7 @@ pub(in crate::broker) fn read_message(
     cx: &Staging<'_, impl Journal>,
     work: &mut MessageWork,
 ) -> Result<Option<Box<Message>>, Interrupt> {
+    cx.state.need([work.partition])?;
     let none = || Ok(None);
     let partition = cx.state.partitions.get(&work.partition);
     let Some(partition) = partition.filter(|partition| partition.dead_letters_of().is_none()) else {

@@ -29,6 +29,7 @@ use crate::broker::protocol::pop::Piece;
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::staging::Staging;
 use crate::broker::state::journal::Journal;
+use crate::broker::state::store::walk::PartitionWalk;
 use crate::broker::state::{Partition, Queue, State};
 use crate::index::runs::Run;
 use crate::index::{Found, Lookup};
@@ -149,7 +150,7 @@ pub struct BrowseWork {
 #[derive(Debug)]
 struct Open {
     queue: QueueId,
-    partitions: Vec<PartitionId>,
+    partitions: PartitionWalk,
     /// Groups that were not seen to read anything yet.
     unseen: Vec<GroupId>,
 }
@@ -209,6 +210,7 @@ pub(in crate::broker) fn browse(
     let mut left = UNITS_PER_STEP;
     while left > 0 {
         if work.is_merging {
+            cx.state.need_next(work.merge.iter().map(|head| head.partition))?;
             match merge_one(cx, work) {
                 Ok(true) => return Ok(finish_page(work)),
                 Ok(false) => left -= 1,
@@ -220,7 +222,7 @@ pub(in crate::broker) fn browse(
             }
             continue;
         }
-        left = left.saturating_sub(collect_one(cx, work));
+        left = left.saturating_sub(collect_one(cx, work)?);
         check_cost(cx, work.heads.unsure())?;
     }
     Err(Block::Yield.into())
@@ -239,8 +241,15 @@ fn finish_page(work: &mut BrowseWork) -> MessagePage {
 }
 
 /// Looks at one partition, or opens a queue; what it cost.
-fn collect_one(cx: &Staging<'_, impl Journal>, work: &mut BrowseWork) -> usize {
+fn collect_one(cx: &Staging<'_, impl Journal>, work: &mut BrowseWork) -> Result<usize, Block> {
     let Some(open) = &mut work.open else {
+        let next = work.queues.as_ref().and_then(|queues| cx.state.queues.get(queues.last()?));
+        cx.state.need_named(next.map(|queue| &*queue.name).zip(work.query.partition.as_deref()))?;
+        if let Some(queue) = next.filter(|_| work.query.partition.is_none()) {
+            let readers =
+                queue.groups.iter().filter(|(_, group)| cx.state.has_stored_cursor(queue.id, **group));
+            work.groups.extend(readers.map(|(name, _)| Arc::clone(name)));
+        }
         match work.queues.as_mut().and_then(Vec::pop) {
             Some(queue) => work.open = open_queue(cx.state, queue, work.query.partition.as_deref()),
             None => {
@@ -248,10 +257,24 @@ fn collect_one(cx: &Staging<'_, impl Journal>, work: &mut BrowseWork) -> usize {
                 work.is_merging = true;
             }
         }
-        return 4;
+        return Ok(4);
     };
+    // Cold partitions that are too old for the page are not loaded.
+    let from = work.window.0.max(work.heads.oldest_needed(work.left.0.saturating_add(work.left.1)));
+    let is_old = |id| {
+        work.query.partition.is_none()
+            && cx.state.cold_since(open.queue, id).is_some_and(|newest| newest < from)
+    };
+    if !open.partitions.peek().is_some_and(is_old) {
+        open.partitions.load(cx.state)?;
+    }
+    Ok(collect_partition(cx, work))
+}
+
+fn collect_partition(cx: &Staging<'_, impl Journal>, work: &mut BrowseWork) -> usize {
+    let Some(open) = &mut work.open else { return 1 };
     let queue = cx.state.queues.get(&open.queue);
-    let Some((queue, id)) = queue.and_then(|queue| Some((queue, open.partitions.pop()?))) else {
+    let Some((queue, id)) = queue.and_then(|queue| Some((queue, open.partitions.advance()?))) else {
         work.open = None;
         return 1;
     };
@@ -292,9 +315,13 @@ fn open_queue(state: &State, id: QueueId, partition: Option<&str>) -> Option<Ope
     let queue = state.queues.get(&id)?;
     let partitions = match partition {
         Some(name) => queue.partitions.get(&state.partitions, name).into_iter().collect(),
-        None => queue.partitions.values().collect(),
+        None => queue.partitions.ids().clone(),
     };
-    Some(Open { queue: id, partitions, unseen: queue.groups.values().copied().collect() })
+    Some(Open {
+        queue: id,
+        partitions: PartitionWalk::descending(partitions),
+        unseen: queue.groups.values().copied().collect(),
+    })
 }
 
 /// Takes or passes over the newest messages that are left. Whether the page is whole.

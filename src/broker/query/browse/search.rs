@@ -98,6 +98,17 @@ impl SearchStage {
         }
     }
 
+    /// Loads the current partition, and some that follow it.
+    fn load(&self, cx: &Staging<'_, impl Journal>) -> Result<(), Block> {
+        let following = cx
+            .state
+            .queues
+            .get(&self.at.queue)
+            .into_iter()
+            .flat_map(|queue| queue.partitions.behind(self.at.partition));
+        cx.state.need_next([self.at.partition].into_iter().chain(following))
+    }
+
     /// The next message with the id in the current partition.
     fn probe(&self, cx: &Staging<'_, impl Journal>, hash: IdHash) -> Result<Option<Offset>, Block> {
         let Position { queue, partition: id, offset } = self.at;
@@ -112,6 +123,7 @@ impl SearchStage {
         if find(offset, &mut asked).is_none() && asked.is_empty() {
             return Ok(dead);
         }
+        self.load(cx)?;
         let Some(partition) = cx.state.partitions.get(&id) else { return Ok(None) };
         let segments: BTreeSet<_> = partition.spans.from(offset).map(|span| span.segment()).collect();
         asked.retain(|lookup| segments.contains(&lookup.segment()));
@@ -152,7 +164,10 @@ impl SearchStage {
     fn advance(&mut self, cx: &Staging<'_, impl Journal>) -> Result<(), Interrupt> {
         let found = match self.hash {
             Some(hash) => self.probe(cx, hash)?.map(|offset| (offset, None)),
-            None => self.next_piece(cx)?.map(|(offset, piece)| (offset, Some(piece))),
+            None => {
+                self.load(cx)?;
+                self.next_piece(cx)?.map(|(offset, piece)| (offset, Some(piece)))
+            }
         };
         let Some((offset, piece)) = found else {
             self.stage.probed += u64::from(self.hash.is_some());
@@ -189,6 +204,9 @@ impl Task for SearchStage {
             if queue != self.at.queue {
                 self.at = Position { queue, ..Position::default() };
             }
+            cx.state.need_named(
+                cx.state.queues.get(&queue).map(|queue| &*queue.name).zip(self.query.partition.as_deref()),
+            )?;
             let Some(partition) = self.next_partition(cx) else {
                 self.queues.as_mut().map(Vec::pop);
                 continue;

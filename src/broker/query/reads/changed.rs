@@ -122,6 +122,16 @@ pub(in crate::broker) fn changed(state: &State, work: &mut ChangedWork) -> Resul
             }
             left -= 1;
             let Some(id) = partitions.next() else { break true };
+            if state.is_cold(id)
+                && state.cold_since(queue.id, id).is_none_or(|newest| Some(newest) >= entry.since)
+            {
+                work.open = Some((found, behind));
+                return Err(state
+                    .need_next(queue.partitions.behind(behind))
+                    .err()
+                    .unwrap_or(Block::Yield)
+                    .into());
+            }
             behind = id;
             let Some(known) = state.partitions.get(&id) else { continue };
             if entry.since.is_none_or(|since| known.last_created >= since) {

@@ -148,6 +148,7 @@ impl Waiting {
         parked_pops: usize,
     ) -> Result<Vec<Fetched>, Interrupt> {
         let ends = *work.ends.get_or_insert(cx.now.plus_us(work.fetch.wait_us));
+        cx.state.need_named(work.fetch.entries.iter().map(|entry| (&*entry.queue, &*entry.partition)))?;
         let mut left = UNITS_PER_STEP;
         while let Some(entry) = work.fetch.entries.get(work.found.len()) {
             let Some(rest) = left.checked_sub(1) else { return Err(Block::Yield.into()) };

@@ -49,6 +49,8 @@ impl TimesWork {
 }
 
 pub(in crate::broker) fn times(state: &State, work: &mut TimesWork) -> Result<Vec<TimeFound>, Interrupt> {
+    let next = work.queries.iter().skip(work.found.len()).take(QUERIES_PER_STEP);
+    state.need_named(next.map(|query| (&*query.queue, &*query.partition)))?;
     for _ in 0..QUERIES_PER_STEP {
         let Some(query) = work.queries.get(work.found.len()) else {
             return Ok(std::mem::take(&mut work.found));

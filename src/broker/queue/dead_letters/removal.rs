@@ -129,6 +129,7 @@ pub(in crate::broker) fn replay_letter(
     if let Some(error) = refuse_names(cx, std::slice::from_ref(group)) {
         return Err(error.into());
     }
+    cx.state.need_named([(&*group.queue, &*group.partition)])?;
     let plan = plan_push(cx, group);
     if !plan.asked.is_empty() {
         return Err(Block::Index(plan.asked).into());

@@ -52,6 +52,9 @@ impl Task for CombinedPush {
             }
             let (Some(push), unseen) = (rest.first_mut(), probes.next().flatten()) else { break };
             let result = cx.encrypt_overtaken([&mut *push]).map_err(Interrupt::from).and_then(|()| {
+                if unseen.is_none() {
+                    super::need_partitions(cx.state, [&*push])?;
+                }
                 if !are_admitted {
                     admit(cx, keeper, retention, slice::from_ref(push))?;
                 } else {

@@ -136,6 +136,14 @@ pub(in crate::broker) fn push(
     work: &mut PushWork,
 ) -> Result<Vec<Vec<PushVerdict>>, Interrupt> {
     cx.encrypt_overtaken(work.groups.iter_mut().skip(work.verdicts.len()).take(PARTITIONS_PER_STEP))?;
+    need_partitions(
+        cx.state,
+        work.groups.iter().skip(work.verdicts.len()).take(if work.checked {
+            PARTITIONS_PER_STEP
+        } else {
+            usize::MAX
+        }),
+    )?;
     if !work.checked {
         let growth;
         (work.quotas, work.reservation, growth) = admit(cx, keeper, retention, &work.groups)?;
@@ -173,6 +181,15 @@ pub(in crate::broker) fn push(
     (work.reservation, work.memory) = (None, None);
     work.quotas.clear();
     outcome.map(|()| std::mem::take(&mut work.verdicts))
+}
+
+/// Suspends the task until the partitions of these pushes are in memory or known to be new.
+#[inline]
+pub(in crate::broker) fn need_partitions<'a>(
+    state: &State,
+    pushes: impl IntoIterator<Item = &'a PushGroup>,
+) -> Result<(), Block> {
+    state.need_named(pushes.into_iter().map(|push| (&*push.queue, &*push.partition)))
 }
 
 /// Checks a whole request against all limits. Returns its share of the quotas and backlogs, and the memory that it adds.

@@ -30,6 +30,11 @@ const REMOVAL_BYTES: u64 = 16;
 
 /// When an empty partition is due, without and with memory pressure. It is removed after that time.
 fn deadlines(state: &State, queue: &Queue, partition: &Partition) -> (LogTime, LogTime) {
+    empty_deadlines(state, queue, partition.last_logged)
+}
+
+/// The same by the time of its last push.
+pub(super) fn empty_deadlines(state: &State, queue: &Queue, pushed: LogTime) -> (LogTime, LogTime) {
     let (idle, hurried) = match state.policy(queue.id).partition_idle_seconds {
         // An evidence archive is searched through its partition, however old the ids are.
         _ if queue.name.is_empty() => (DEFAULT_IDLE_SECONDS, DEFAULT_IDLE_SECONDS),
@@ -39,7 +44,7 @@ fn deadlines(state: &State, queue: &Queue, partition: &Partition) -> (LogTime, L
         Some(0) => (u32::MAX.into(), u32::MAX.into()),
         Some(seconds) => (seconds.into(), PRESSURE_IDLE_SECONDS),
     };
-    (partition.last_logged.plus_seconds(idle), partition.last_logged.plus_seconds(hurried))
+    (pushed.plus_seconds(idle), pushed.plus_seconds(hurried))
 }
 
 /// Whether deduplication or an ack can still ask for one of the partition's transaction ids.

@@ -18,6 +18,7 @@
 mod idle;
 pub(in crate::broker) mod on_demand;
 mod settled;
+mod stored;
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -38,6 +39,7 @@ use crate::format::delta::Delta;
 use crate::index::Lookup;
 use crate::meters::Event;
 use crate::types::{GroupId, LogTime, Offset, PartitionId, QueueId};
+use smallvec::SmallVec;
 
 /// What one step does, in units: a partition is one, each of its groups another, and so are some runs. About 100 µs.
 const UNITS_PER_STEP: usize = 512;
@@ -53,9 +55,6 @@ const RUNS_PER_LOOK: usize = 2048;
 
 /// Partitions whose rows are being looked up at once.
 const WAITING_MAX: usize = 256;
-
-/// New partitions that are noted in one step.
-const NOTED_PER_STEP: u64 = 1024;
 
 /// Partitions of which the age of the first message is remembered, because it took a lookup. 32 bytes each.
 const FIRSTS_MAX: usize = 100_000;
@@ -84,13 +83,6 @@ impl Expired {
     }
 }
 
-/// A sweep on its way over the list of partitions, which it compacts.
-#[derive(Clone, Copy, Debug, Default)]
-struct Walk {
-    read: usize,
-    write: usize,
-}
-
 /// The schedule of sweeps under memory pressure.
 #[derive(Clone, Copy, Debug, Default)]
 struct Hurry {
@@ -106,11 +98,9 @@ struct Hurry {
 /// Where the sweep is, and what it knows.
 #[derive(Debug, Default)]
 pub(crate) struct Retention {
-    /// Partitions that are swept, ascending. Deleted ones leave with the next sweep.
-    partitions: Vec<PartitionId>,
-    /// The first partition that may be missing in the list.
-    unnoted: PartitionId,
-    walk: Option<Walk>,
+    /// The last changed partition that the current sweep has visited.
+    walk: Option<PartitionId>,
+    stored: stored::StoredSweep,
     /// When the next sweep begins.
     due: Option<LogTime>,
     /// Queues with a limit.
@@ -134,7 +124,16 @@ pub(crate) struct Retention {
 impl Retention {
     /// The memory of the tables that have an entry per partition.
     pub(in crate::broker) fn memory_bytes(&self) -> u64 {
-        (self.firsts.allocation_size() + self.partitions.capacity() * size_of::<PartitionId>()) as u64
+        self.firsts.allocation_size() as u64
+    }
+
+    /// Whether a partition must stay in memory until its index rows have arrived.
+    pub(in crate::broker) fn is_examining(&self, id: PartitionId) -> bool {
+        self.waiting.contains_key(&id)
+    }
+
+    fn can_look_up(&self) -> bool {
+        self.waiting.len() < WAITING_MAX
     }
 }
 
@@ -143,7 +142,11 @@ impl Feature for Retention {
 
     fn open(cx: View<'_>) -> Retention {
         let first = cx.now.plus_us(cx.settings.retention_sweep_us);
-        Retention { settled: Settled::new(cx.now), ..Retention::new(cx.state, first) }
+        Retention {
+            settled: Settled::new(cx.now),
+            stored: stored::StoredSweep::new(cx.now),
+            ..Retention::new(cx.state, first)
+        }
     }
 
     fn due(&self, cx: View<'_>) -> Option<LogTime> {
@@ -155,10 +158,7 @@ impl Feature for Retention {
     }
 
     fn give_back(&mut self) -> bool {
-        self.partitions.give_back()
-            || self.again.give_back()
-            || self.waiting.give_back()
-            || self.firsts.give_back()
+        self.again.give_back() || self.waiting.give_back() || self.firsts.give_back()
     }
 }
 
@@ -166,26 +166,11 @@ impl Retention {
     /// Retention over a recovered state; its first sweep begins at `first`, if there is anything to be done at all.
     pub(in crate::broker) fn new(state: &State, first: LogTime) -> Retention {
         let is_empty = |partition: &Partition| partition.start == partition.next;
-        let swept = state.partitions.values().filter(|partition| is_swept(partition));
-        let mut partitions: Vec<PartitionId> = swept.map(|partition| partition.id).collect();
-        partitions.sort_unstable();
+
         let limited = state.queues.values().filter(|queue| is_limited(&queue.options));
         let limited: HashSet<QueueId> = limited.map(|queue| queue.id).collect();
         let is_due = !limited.is_empty() || state.partitions.values().any(is_empty);
-        Retention {
-            partitions,
-            unnoted: state.next_partition,
-            due: is_due.then_some(first),
-            limited,
-            ..Retention::default()
-        }
-    }
-
-    fn note_new_partitions(&mut self, state: &State) {
-        let end = state.next_partition.0.min(self.unnoted.0 + NOTED_PER_STEP);
-        let new = (self.unnoted.0..end).map(PartitionId);
-        self.partitions.extend(new.filter(|id| state.partitions.get(id).is_some_and(is_swept)));
-        self.unnoted = PartitionId(end);
+        Retention { due: is_due.then_some(first), limited, ..Retention::default() }
     }
 
     fn schedule_empty_check(&mut self, time: LogTime) {
@@ -322,12 +307,13 @@ impl Retention {
     ) -> Result<(), NoRoom> {
         save_downtime(cx);
         if self.walk.is_none() && self.next_sweep(cx.view()).is_some_and(|due| due <= cx.now) {
-            self.walk = Some(Walk::default());
+            self.walk = Some(PartitionId(0));
             self.next_empty = None;
             self.due = Some(cx.now.plus_us(cx.settings.retention_sweep_us));
         }
         let mut units = UNITS_PER_STEP;
         let swept = self.sweep_step(cx, keeper, &mut units);
+        let swept = swept.and_then(|is_over| self.sweep_stored(cx, keeper, UNITS_PER_STEP).map(|()| is_over));
         if !self.idle.is_empty() {
             self.remove_idle(cx)?;
         }
@@ -345,10 +331,10 @@ impl Retention {
     fn sweep_due(&self, cx: View<'_>) -> Option<LogTime> {
         let swept = match self.walk {
             _ if !self.again.is_empty() => Some(cx.now),
-            Some(_) => (self.waiting.len() < WAITING_MAX).then_some(cx.now),
+            Some(_) => self.can_look_up().then_some(cx.now),
             None => self.next_sweep(cx),
         };
-        swept.into_iter().chain(self.forget_due(cx)).min()
+        swept.into_iter().chain(self.forget_due(cx)).chain(self.stored_due(cx)).min()
     }
 
     /// Has the next sweep begin after so many microseconds.
@@ -401,32 +387,47 @@ impl Retention {
             self.check_idle(cx, partition, units);
             self.again.pop_front();
         }
-        let Some(mut walk) = self.walk else { return Ok(false) };
-        self.note_new_partitions(cx.state);
-        while *units > 0 && self.waiting.len() < WAITING_MAX {
-            let Some(partition) = self.partitions.get(walk.read).copied() else {
-                return Ok(self.unnoted >= cx.state.next_partition);
-            };
-            if cx.state.partitions.contains_key(&partition) {
-                self.look_for_expired(cx, keeper, partition, Offset(0), None, units)?;
-                idle::forget_predecessors(cx, partition)?;
-                self.check_idle(cx, partition, units);
-                if let Some(cell) = self.partitions.get_mut(walk.write) {
-                    *cell = partition;
-                    walk.write += 1;
-                }
-            } else {
-                *units -= 1;
+        while *units > 0
+            && self.can_look_up()
+            && let Some(after) = self.walk
+        {
+            let next: SmallVec<[PartitionId; 32]> = cx.state.store.changed.after(after).take(32).collect();
+            if next.is_empty() {
+                return Ok(true);
             }
-            walk.read += 1;
-            self.walk = Some(walk);
+            for partition in next {
+                if *units == 0 || !self.can_look_up() {
+                    break;
+                }
+                self.visit(cx, keeper, partition, units)?;
+                self.walk = Some(partition);
+            }
         }
         Ok(false)
     }
 
+    /// Does everything that a sweep does to one partition.
+    fn visit(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        id: PartitionId,
+        units: &mut usize,
+    ) -> Result<(), NoRoom> {
+        if !cx.state.partitions.get(&id).is_some_and(is_swept) {
+            *units = units.saturating_sub(1);
+            return Ok(());
+        }
+        self.look_for_expired(cx, keeper, id, Offset(0), None, units)?;
+        idle::forget_predecessors(cx, id)?;
+        self.check_idle(cx, id, units);
+        Ok(())
+    }
+
     fn end_sweep(&mut self, cx: View<'_>) {
-        let Some(walk) = self.walk.take() else { return };
-        self.partitions.truncate(walk.write);
+        if self.walk.take().is_none() {
+            return;
+        }
         let is_fruitless = !std::mem::take(&mut self.hurry.has_freed) && cx.memory_pressure();
         let doubled = if is_fruitless { 2 * self.hurry.pause_us } else { 0 };
         self.hurry.pause_us = doubled.clamp(HURRY_PAUSE_US, HURRY_PAUSE_MAX_US);

@@ -14,8 +14,11 @@ use self::holders::Holders;
 use self::window::Window;
 use crate::broker::protocol::step::Block;
 use crate::broker::state::cursors::CursorKey;
+use crate::broker::state::store::counts::Position;
 use crate::broker::state::{Partition, Queue, State};
 use crate::format::delta::{Cause, Delta};
+use crate::format::run::RUN_HEADER_BYTES;
+use crate::format::table::ids::IdSet;
 use crate::index::Lookup;
 use crate::types::{Offset, PartitionId, QueueId};
 
@@ -27,6 +30,9 @@ const EXPIRY_CHECKS: usize = 32;
 
 /// Small runs are merged into chunks of up to this fraction of the byte limit.
 const CHUNKS_PER_LIMIT: u64 = 1 << 16;
+
+/// If more partitions have entered or left a summary, visiting the uncounted ones is quicker.
+const RECOUNTED_MAX: u64 = 1 << 18;
 
 /// An amount of messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -73,9 +79,11 @@ struct Backlog {
     holders: Holders,
     /// Partitions with a backlog.
     windows: BTreeMap<PartitionId, Window>,
-    stale: BTreeSet<PartitionId>,
-    /// All partitions with a higher id are stale too. A new backlog starts at 0.
-    scanned: PartitionId,
+    stale: IdSet,
+    /// Otherwise every partition is stale.
+    is_scanned: bool,
+    /// The partitions that the queue's summary counts, if it has one. They have no windows.
+    stored: Option<Size>,
     /// Where the next check for expired messages starts.
     next_expiry_check: PartitionId,
 }
@@ -89,7 +97,9 @@ fn measure(
     budget: &mut usize,
 ) -> Result<bool, Lookup> {
     let is_shared = |partition: &&Partition| partition.dead_letters_of().or(partition.lane_of()).is_none();
-    let Some(partition) = state.partitions.get(&id).filter(is_shared) else {
+    let Some(partition) =
+        state.partitions.get(&id).filter(is_shared).filter(|_| !state.is_counted(queue.id, id))
+    else {
         *window = Window::default();
         return Ok(true);
     };
@@ -113,10 +123,29 @@ fn measure(
 }
 
 impl Backlog {
-    fn next_stale(&mut self, queue: &Queue) -> Option<PartitionId> {
-        self.stale
-            .pop_first()
-            .or_else(|| queue.partitions.behind(self.scanned).next().inspect(|id| self.scanned = *id))
+    /// Takes the sum of the stored partitions, and finds out which others are stale.
+    fn prepare(&mut self, state: &mut State, queue: QueueId) {
+        let recounted = state.take_recounted(queue);
+        let has_summary = recounted.is_some();
+        match recounted.filter(|_| self.stored.is_some()).flatten() {
+            Some(ids) if ids.len() < RECOUNTED_MAX => self.stale.add_all(&ids),
+            _ => self.is_scanned &= !has_summary && self.stored.is_none(),
+        }
+        if !std::mem::replace(&mut self.is_scanned, true) {
+            if has_summary {
+                self.stale = IdSet::default();
+            }
+            self.stale.add_all(&state.uncounted(queue));
+            self.windows.keys().filter(|_| has_summary).for_each(|id| _ = self.stale.insert(*id));
+        }
+        self.stored = has_summary.then(|| {
+            let is_read = state.queues.get(&queue).is_some_and(|queue| !queue.groups.is_empty());
+            let sum = state.stored_sum(queue, if is_read { Position::Slowest } else { Position::Start });
+            Size {
+                messages: sum.messages,
+                bytes: sum.bytes.saturating_sub(sum.partitions * RUN_HEADER_BYTES as u64),
+            }
+        });
     }
 
     /// Measures stale partitions until `total` is exact.
@@ -124,8 +153,15 @@ impl Backlog {
         let mut lookups: Vec<Lookup> = Vec::new();
         while *budget > 0
             && lookups.len() < STEP_LOOKUPS
-            && let Some(id) = self.next_stale(queue)
+            && let Some(id) = self.stale.first()
         {
+            if state.is_cold(id) && !state.is_counted(queue.id, id) {
+                if !lookups.is_empty() {
+                    break;
+                }
+                state.need_next(self.stale.iter())?;
+            }
+            self.stale.remove(id);
             let mut window = self.windows.remove(&id).unwrap_or_default();
             let before = window.size();
             self.holders.remove(&mut window);
@@ -141,7 +177,7 @@ impl Backlog {
                 self.windows.insert(id, window);
             }
         }
-        self.stale.extend(lookups.iter().map(Lookup::partition));
+        lookups.iter().for_each(|lookup| _ = self.stale.insert(lookup.partition()));
         match (lookups.is_empty(), *budget) {
             (false, _) => Err(Block::Index(lookups)),
             (true, 0) => Err(Block::Yield),
@@ -179,19 +215,35 @@ impl Backlogs {
     /// The backlog of a queue, and the part of it that moving these cursors would free.
     pub(in crate::broker) fn measure(
         &mut self,
-        state: &State,
-        queue: &Queue,
+        state: &mut State,
+        queue: QueueId,
         moved: &BTreeMap<CursorKey, Offset>,
         budget: &mut usize,
     ) -> Result<(Size, Size), Block> {
-        let backlog = self.queues.entry(queue.id).or_default();
+        let backlog = self.queues.entry(queue).or_default();
+        backlog.prepare(state, queue);
+        let Some(queue) = state.queues.get(&queue) else { return Ok(Default::default()) };
         backlog.refresh(state, queue, budget)?;
-        Ok((backlog.total, backlog.freed_by(state, queue, moved)))
+        Ok((backlog.total + backlog.stored.unwrap_or_default(), backlog.freed_by(state, queue, moved)))
     }
 
     /// The consumer group that holds most of a measured backlog, by `bytes` or by messages.
-    pub(in crate::broker) fn holder(&self, state: &State, queue: QueueId, bytes: bool) -> Option<Arc<str>> {
-        self.queues.get(&queue)?.holders.largest(state, |size| if bytes { size.bytes } else { size.messages })
+    pub(in crate::broker) fn holder(
+        &self,
+        state: &mut State,
+        queue: QueueId,
+        bytes: bool,
+    ) -> Option<Arc<str>> {
+        let backlog = self.queues.get(&queue)?;
+        if backlog.stored.is_some_and(|stored| stored.messages > backlog.total.messages) {
+            let consumers: BTreeSet<_> = state.consumers(state.queues.get(&queue)?).collect();
+            let slowest = consumers
+                .into_iter()
+                .rev()
+                .max_by_key(|consumer| state.stored_sum(queue, Position::Of(*consumer)).messages);
+            return Some(state.describe(slowest?)?.0);
+        }
+        backlog.holders.largest(state, |size| if bytes { size.bytes } else { size.messages })
     }
 
     /// Counts admitted messages until the reservation is dropped.
@@ -234,7 +286,7 @@ impl Backlogs {
 
     /// Notes that subscriptions end, which can shrink any backlog.
     pub(in crate::broker) fn measure_again(&mut self) {
-        self.queues.values_mut().for_each(|backlog| backlog.scanned = PartitionId(0));
+        self.queues.values_mut().for_each(|backlog| backlog.is_scanned = false);
     }
 
     /// Notes that a partition's messages or cursors change.
@@ -262,7 +314,7 @@ impl Backlogs {
             _ => None,
         };
         if let Some(backlog) = regrouped.and_then(|queue| self.queues.get_mut(&queue)) {
-            backlog.scanned = PartitionId(0);
+            backlog.is_scanned = false;
         }
     }
 

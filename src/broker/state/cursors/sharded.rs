@@ -25,10 +25,8 @@ impl<T> Default for ShardedTable<T> {
 }
 
 impl<T> ShardedTable<T> {
-    /// A table that holds `capacity` entries without splitting a shard.
-    pub(in crate::broker) fn with_capacity(capacity: usize) -> Self {
-        let shard = |_| HashTable::with_capacity(capacity.min(SPLIT_LOAD));
-        ShardedTable { shards: (0..capacity.div_ceil(SPLIT_LOAD)).map(shard).collect(), len: 0 }
+    pub(in crate::broker) fn iter(&self) -> impl Iterator<Item = &T> {
+        self.shards.iter().flatten()
     }
 
     /// Uses the middle bits of the hash, because `HashTable` uses the lowest and the highest.

@@ -90,3 +90,13 @@ impl State {
         })
     }
 }
+
+impl super::Ledger {
+    /// Whether an operation in memory, or a floor, refers to this cursor.
+    pub(in crate::broker::state) fn refers_to(&self, partition: PartitionId, group: GroupId) -> bool {
+        let keys = (group, partition, Offset(0))..=(group, partition, Offset(u64::MAX));
+        self.floors.contains_key(&(partition, group))
+            || self.originals.0.range(keys.clone()).next().is_some()
+            || self.places().range(keys).next().is_some()
+    }
+}

@@ -21,7 +21,7 @@ const PARTITION_ENTRY_BYTES: u64 = 16 + size_of::<Partition>() as u64;
 const PARTITION_BYTES: u64 = PARTITION_ENTRY_BYTES + 40;
 
 /// A queue without its texts, including its meters and its entries in the index of namespaces.
-const QUEUE_BYTES: u64 = size_of::<Queue>() as u64 + 1100;
+const QUEUE_BYTES: u64 = size_of::<Queue>() as u64 + 1500;
 
 /// A consumer group without its name, including its empty ready list and its meters.
 const GROUP_BYTES: u64 = 900;
@@ -32,6 +32,8 @@ pub(in crate::broker) const READY_BYTES: u64 = 68;
 /// Everything that a partition takes for one group that consumes it.
 pub(in crate::broker) const PAIR_BYTES: u64 = READY_BYTES + Cursors::FULL_BYTES;
 
+/// A partition with a short name, one span and one group.
+pub(in crate::broker) const PLAIN_BYTES: u64 = PARTITION_BYTES + PAIR_BYTES;
 /// A lease's entry, and its entry among the remembered deliveries.
 const LEASE_BYTES: u64 = 250;
 
@@ -82,6 +84,8 @@ pub(in crate::broker) fn run_bytes(messages: u64) -> u64 {
 #[derive(Clone, Copy, Debug, Default)]
 struct QueueTally {
     bytes: u64,
+    /// Of their stored partitions.
+    summary_bytes: u64,
     /// Partitions of queues that have no consumer group.
     unread: u64,
     /// Partitions, once for each group of their queue.
@@ -93,6 +97,7 @@ impl Tally for QueueTally {
     fn and(self, other: QueueTally) -> QueueTally {
         QueueTally {
             bytes: self.bytes + other.bytes,
+            summary_bytes: self.summary_bytes + other.summary_bytes,
             unread: self.unread + other.unread,
             pairs: self.pairs + other.pairs,
             groups_max: self.groups_max.max(other.groups_max),
@@ -101,11 +106,12 @@ impl Tally for QueueTally {
 }
 
 impl QueueTally {
-    fn of(queue: &Queue) -> QueueTally {
-        let (partitions, groups) = (queue.partitions.len() as u64, queue.groups.len() as u64);
+    fn of(state: &State, queue: &Queue) -> QueueTally {
+        let (partitions, groups) = (queue.partitions.resident_len() as u64, queue.groups.len() as u64);
         let texts = [&*queue.name, &queue.namespace, &queue.task, &queue.options.retention_sink_hold];
         QueueTally {
             bytes: queue_bytes(texts.iter().map(|text| text.len()).sum()),
+            summary_bytes: state.store.summary_bytes(queue.id),
             unread: if groups == 0 { partitions } else { 0 },
             pairs: partitions * groups,
             groups_max: groups,
@@ -118,6 +124,8 @@ impl QueueTally {
 pub(in crate::broker) struct Footprint {
     pub(in crate::broker) sizes: Sizes,
     pub(in crate::broker) reserve: Reserve,
+    /// The mean memory of a resident partition, including what its groups will need.
+    pub(in crate::broker) partition_bytes: u64,
     /// Partitions, once for each group of their queue.
     pub(in crate::broker) pairs: u64,
     /// An upper bound of `pairs`, which can be out of date if there are many queues.
@@ -142,7 +150,11 @@ impl Meter {
             partition_bytes(&partition.name) + block(partition.spans.heap_bytes())
         });
         let queues = self.queues.update(state.queues.len(), has_changed, |position| {
-            state.queues.get_index(position).map(|(_, queue)| QueueTally::of(queue)).unwrap_or_default()
+            state
+                .queues
+                .get_index(position)
+                .map(|(_, queue)| QueueTally::of(state, queue))
+                .unwrap_or_default()
         });
         let groups = self.groups.update(state.groups.len(), has_changed, |position| {
             state.groups.get_index(position).map_or(0, |(_, group)| group_bytes(&group.name))
@@ -151,7 +163,7 @@ impl Meter {
         let count = |entries: usize, bytes: u64| entries as u64 * bytes;
         let mut sizes = Sizes::default();
         for (part, bytes) in [
-            (Part::Partitions, partitions),
+            (Part::Partitions, partitions + queues.summary_bytes + state.store.memory_bytes()),
             // The entries of removed partitions, and their slots in the index.
             (
                 Part::Partitions,
@@ -186,12 +198,23 @@ impl Meter {
         let reserve = Reserve {
             cursors: queues.unread * PAIR_BYTES + u64::from(needs_archive) * (QUEUE_BYTES + PARTITION_BYTES),
             scans: 0,
-            next_group: count(state.partitions.len(), PAIR_BYTES),
+            next_group: if state.can_page() { 0 } else { count(state.partitions.len(), PAIR_BYTES) },
             rebuild: index.build,
             resize: state.resize_bytes(0),
         };
         let pairs_max = if self.queues.is_current() { queues.pairs } else { u64::MAX };
-        Footprint { sizes, reserve, pairs: queues.pairs, pairs_max, groups_max: queues.groups_max }
+        let resident_bytes = partitions + (queues.pairs + queues.unread) * PAIR_BYTES;
+        let attributes = sizes.get(Part::Attributes).min(count(state.partitions.len(), 2 * ATTRIBUTE_BYTES));
+        let partition_bytes =
+            ((resident_bytes + attributes) / state.partitions.len().max(1) as u64).max(PLAIN_BYTES);
+        Footprint {
+            sizes,
+            reserve,
+            partition_bytes,
+            pairs: queues.pairs,
+            pairs_max,
+            groups_max: queues.groups_max,
+        }
     }
 
     /// Whether the last measurement included every change.

@@ -1,0 +1,222 @@
+//! The part of a ready list whose partitions are not in memory.
+//!
+//! Such partitions are served in rounds, each in the order of their ids, which is also their order on disk. A round has
+//! the position of its oldest member, so no partition waits for more than two rounds.
+
+use std::collections::BTreeMap;
+
+use smallvec::SmallVec;
+
+use super::list::{List, Slot};
+use super::{Ready, Visibility};
+use crate::broker::delivery::Dispatcher;
+use crate::broker::delivery::autopilot::partitions_wanted;
+use crate::broker::delivery::claim::{Stop, partitions_named};
+use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::protocol::pop::{Pop, PopTarget};
+use crate::broker::staging::Staging;
+use crate::broker::state::journal::Journal;
+use crate::broker::state::store::RETRY_US;
+use crate::broker::state::{Partition, State};
+use crate::format::table::ids::IdSet;
+use crate::types::{GroupId, LogTime, PartitionId};
+
+/// Stands for `ColdList::later` among the timers of a list.
+pub(super) const LATER: PartitionId = PartitionId(0);
+/// The partitions that are kept listed for a group that is not popping.
+pub(super) const IDLE_AHEAD: usize = 4;
+/// The pops for which partitions are listed ahead.
+const POPS_AHEAD: usize = 32;
+/// Maximum partitions that one refill evaluates.
+const REFILL_MAX: usize = 1024;
+/// A partition that becomes claimable within this time stays in memory, in microseconds.
+const SOON_US: u64 = 1_000_000;
+
+/// Partitions that share a position.
+#[derive(Debug, Default)]
+struct Round {
+    position: u64,
+    ids: IdSet,
+}
+
+/// Partitions that may be claimable and have yet to be evaluated.
+#[derive(Debug, Default)]
+pub(super) struct ColdList {
+    current: Round,
+    next: Round,
+    /// Partitions that are not claimable before a time.
+    later: BTreeMap<LogTime, IdSet>,
+    /// Partitions that were loaded for the next pops and are listed. They are not evicted.
+    ahead: IdSet,
+    /// Loads were requested for the current round up to this partition.
+    requested: PartitionId,
+}
+
+impl ColdList {
+    pub(super) fn len(&self) -> u64 {
+        self.current.ids.len() + self.next.ids.len()
+    }
+
+    /// Whether the list lacks its oldest partition.
+    pub(super) fn needs_refill(&self) -> bool {
+        self.ahead.is_empty() && self.len() > 0
+    }
+
+    pub(super) fn first_timer(&self) -> Option<(LogTime, PartitionId)> {
+        self.later.keys().next().map(|time| (*time, LATER))
+    }
+
+    /// A partition was evaluated. Returns the position that it has waited at.
+    pub(super) fn take(&mut self, id: PartitionId, visibility: Visibility) -> Option<u64> {
+        if visibility != Visibility::Now {
+            self.ahead.remove(id);
+        }
+        let [current, next] =
+            [&mut self.current, &mut self.next].map(|round| round.ids.remove(id).then_some(round.position));
+        current.or(next)
+    }
+
+    /// The next round, after moving it forward to `position` if that is earlier.
+    pub(super) fn next_round(&mut self, position: u64) -> &mut IdSet {
+        self.next.position =
+            if self.next.ids.is_empty() { position } else { self.next.position.min(position) };
+        &mut self.next.ids
+    }
+
+    /// Times are rounded down, the more the further away they are, so that there are few sets.
+    fn postpone(&mut self, id: PartitionId, until: LogTime, now: LogTime) {
+        let step = 1 << (until.0.saturating_sub(now.0) / 16).max(1).ilog2();
+        self.later.entry(LogTime(until.0 / step * step)).or_default().insert(id);
+    }
+
+    pub(super) fn fire_timer(&mut self, position: u64) {
+        if let Some((_, due)) = self.later.pop_first() {
+            self.next_round(position).add_all(&due);
+        }
+    }
+}
+
+impl Ready {
+    /// Changes the cold part of a list. `change` also gets a position at the end of all lists.
+    pub(super) fn change_cold(&mut self, group: GroupId, change: impl FnOnce(&mut ColdList, u64)) {
+        self.change(group, |list, position| {
+            change(list.cold.get_or_insert_default(), position);
+            true
+        });
+    }
+
+    fn cold(&mut self, group: GroupId) -> Option<&mut ColdList> {
+        self.lists.get_mut(&group)?.cold.as_deref_mut()
+    }
+}
+
+impl Dispatcher {
+    /// Moves a partition to the cold part of its lists, unless a pop is about to need it.
+    pub(in crate::broker) fn release_partition(
+        &mut self,
+        state: &State,
+        partition: &Partition,
+        now: LogTime,
+    ) -> bool {
+        let (Some(queue), id) = (state.queues.get(&partition.queue), partition.id) else { return true };
+        let mut slots = SmallVec::<[(GroupId, Slot); 4]>::new();
+        for (name, group) in &queue.groups {
+            let list = self.ready.lists.get(group);
+            let slot = list.and_then(|list| list.slot(id));
+            let is_needed = match slot {
+                Some(Slot::Unknown) => true,
+                Some(Slot::Timed(time)) => time <= now.plus_us(SOON_US),
+                _ => list
+                    .and_then(|list: &List| list.cold.as_ref())
+                    .is_some_and(|cold| cold.ahead.contains(id)),
+            };
+            if is_needed
+                || (self.parked.any_pinned() && self.parked.first_pinned(queue, partition, name).is_some())
+            {
+                return false;
+            }
+            slots.extend(slot.map(|slot| (*group, slot)));
+        }
+        for (group, slot) in slots {
+            self.ready.change(group, |list, position| {
+                list.set(id, Visibility::Never, position);
+                let cold = list.cold.get_or_insert_default();
+                match slot {
+                    Slot::Listed(position) => _ = cold.next_round(position).insert(id),
+                    Slot::Timed(time) => cold.postpone(id, time, now),
+                    Slot::Unknown => {}
+                }
+                true
+            });
+        }
+        true
+    }
+
+    /// Lists cold partitions until `target` of them are ahead, and has the following ones loaded. Returns how many are
+    /// ahead and the next partition, if there is one.
+    pub(super) fn refill(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        group: GroupId,
+        target: usize,
+    ) -> Option<(usize, PartitionId)> {
+        for evaluated in 0.. {
+            let cold = self.ready.cold(group)?;
+            if cold.current.ids.is_empty() {
+                (cold.current, cold.requested) = (std::mem::take(&mut cold.next), PartitionId(0));
+            }
+            let (id, ahead) = (cold.current.ids.first()?, cold.ahead.len() as usize);
+            if ahead >= target || evaluated == REFILL_MAX {
+                return Some((ahead, id));
+            }
+            if !cx.state.is_cold(id) {
+                cold.ahead.insert(id);
+                self.look_at(cx, keeper, id, group);
+            } else if cx.state.store.is_unreadable(id) {
+                self.ready.change_cold(group, |cold, _| {
+                    cold.take(id, Visibility::Never);
+                    cold.postpone(id, cx.now.plus_us(2 * RETRY_US), cx.now);
+                });
+            } else {
+                if id > cold.requested || !cx.state.store.is_loading() {
+                    // More are loaded while the evaluated ones turn out not to be claimable.
+                    let wanted = target.max(2 * evaluated).min(cx.state.store.batch());
+                    cx.state
+                        .store
+                        .prefetch(cold.current.ids.iter().take(wanted).inspect(|id| cold.requested = *id));
+                }
+                return Some((ahead, id));
+            }
+        }
+        None
+    }
+
+    /// Lists the cold partitions that a pop would claim. It waits for them once, so that it gets the oldest.
+    pub(in crate::broker::delivery) fn refill_for(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &mut EvidenceKeeper,
+        pop: &Pop,
+        has_waited: bool,
+    ) -> Result<(), Stop> {
+        let (groups, mut result) = (self.groups_of(cx, keeper, pop)?, Ok(()));
+        let wanted = partitions_wanted(cx, pop).div_ceil(groups.len().max(1));
+        let target = (POPS_AHEAD * wanted).min(2 * cx.state.store.batch()).max(wanted);
+        for (queue, group) in groups {
+            if let PopTarget::Partition { partition, .. } = &pop.target {
+                partitions_named(cx.state, queue, partition, group)
+                    .into_iter()
+                    .for_each(|id| self.look_at(cx, keeper, id, group));
+            } else if let Some((ahead, _)) = self.refill(cx, keeper, group, target)
+                && ahead < wanted
+                && !has_waited
+                && let Some(cold) = self.ready.cold(group)
+            {
+                let next = cold.current.ids.iter().chain(cold.next.ids.iter()).take(wanted - ahead);
+                result = result.and(cx.state.need(next).map_err(|_| Stop::Yield));
+            }
+        }
+        result
+    }
+}

@@ -1,0 +1,247 @@
+//! Runs the loads, writes and evictions of partitions (`docs/adr/0069`), on a leader and on a follower.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use super::features::Features;
+use super::status::Status;
+use super::storage::{Job, Storage};
+use crate::broker::protocol::BrokerError;
+use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::store::loads::{Failures, Wanted};
+use crate::broker::state::{Partition, State};
+use crate::engine::commit::Engine;
+use crate::engine::tables::fetch::Fetched;
+use crate::format::delta::Delta;
+use crate::io::Ring;
+use crate::types::LogTime;
+
+/// A batch takes no further task once it has this many partitions.
+const BATCH_MAX: usize = 2048;
+/// Time between two checks of the tables, in microseconds, unless their work has advanced.
+const TEND_US: u64 = 20_000;
+
+/// The partitions that a task keeps in memory.
+pub(super) type Pins = Option<Box<Wanted>>;
+
+/// Something that can wait for partitions.
+pub(super) trait Waiter {
+    fn pins(&mut self) -> &mut Pins;
+}
+
+impl Waiter for Pins {
+    fn pins(&mut self) -> &mut Pins {
+        self
+    }
+}
+
+/// One batch is read at a time, and the requests that arrive meanwhile form the next.
+pub(super) struct Pager<W> {
+    status: Arc<Status>,
+    queued: VecDeque<(W, Wanted)>,
+    /// What background work wants. It asks again until it has it.
+    background: Wanted,
+    reading: Option<Batch<W>>,
+    tended: Option<LogTime>,
+    is_tending_due: bool,
+    /// The next step should not wait.
+    pub(super) has_more: bool,
+}
+
+struct Batch<W> {
+    wanted: Wanted,
+    waiters: Vec<(W, Wanted)>,
+    fetched: Fetched,
+}
+
+impl<W: Waiter> Pager<W> {
+    pub(super) fn new(status: &Arc<Status>) -> Pager<W> {
+        Pager {
+            status: Arc::clone(status),
+            queued: VecDeque::new(),
+            background: Wanted::default(),
+            reading: None,
+            tended: None,
+            is_tending_due: false,
+            has_more: false,
+        }
+    }
+
+    pub(super) fn waiters(&self) -> usize {
+        self.queued.len() + self.reading.as_ref().map_or(0, |batch| batch.waiters.len())
+    }
+
+    pub(super) fn abandon(&mut self) -> impl Iterator<Item = W> {
+        let reading = self.reading.take().into_iter().flat_map(|batch| batch.waiters);
+        reading.chain(self.queued.drain(..)).map(|(waiter, _)| waiter)
+    }
+
+    pub(super) fn wait(&mut self, waiter: W, wanted: Wanted) {
+        self.queued.push_back((waiter, wanted));
+    }
+
+    /// Takes what was asked for outside a task that waits for it.
+    #[inline]
+    pub(super) fn collect_background(&mut self, state: &mut State) {
+        if let Some(wanted) = state.store.take_wanted().filter(|_| self.background.len() < 4 * BATCH_MAX) {
+            self.background.add(&wanted);
+        }
+    }
+
+    pub(super) fn due(&self, state: &State) -> Option<LogTime> {
+        let tending = self.tended.filter(|_| self.is_tending_due).map(|time| time.plus_us(TEND_US));
+        tending.into_iter().chain(state.store.due()).min()
+    }
+
+    /// Takes in a batch that has been read. Returns its waiters, each with the cause if its load failed.
+    #[inline]
+    pub(super) fn finish_batch(&mut self, state: &mut State, now: LogTime) -> Vec<(W, Option<String>)> {
+        let Some(hits) = self.reading.as_ref().and_then(|batch| batch.fetched.take()) else {
+            return Vec::new();
+        };
+        let Some(Batch { wanted, waiters, .. }) = self.reading.take() else { return Vec::new() };
+        let failures = hits.map_or_else(Failures::default, |hits| state.finish_load(&wanted, hits, now));
+        state.store.set_loading(false, false);
+        waiters.into_iter().map(|(waiter, wanted)| (waiter, failures.of(&wanted).cloned())).collect()
+    }
+
+    /// Ends a step of the storage thread: checkpoints, stores, evicts, and starts the next batch.
+    pub(super) fn end_step(
+        &mut self,
+        state: &mut State,
+        engine: &mut Engine<impl Ring>,
+        now: LogTime,
+        release: impl FnMut(&State, &Partition) -> bool,
+    ) {
+        let has_tables = state.store.has_work() || self.is_tending_due;
+        if has_tables {
+            self.tend(state, engine, now);
+        }
+        if engine.is_checkpointing() || !state.store.is_flushing() {
+            if engine.is_checkpoint_due() {
+                engine.set_manifest(state.store.freeze(engine.active_segment()));
+            }
+            engine.checkpoint(state, state.last_stamp);
+        }
+        let is_scanning = engine.is_taking_records();
+        if !is_scanning {
+            state.store.thaw();
+        }
+        // A checkpoint that is due gets its turn between two tables.
+        let may_flush = !is_scanning && (state.store.is_flushing() || !engine.awaits_checkpoint());
+        self.has_more = may_flush && state.flush_partitions(now);
+        if !has_tables && !self.has_more && self.queued.is_empty() {
+            return;
+        }
+        state.store.jobs.drain(..).for_each(|job| engine.send_table_job(job));
+        let is_congested =
+            state.store.is_behind() && (self.has_more || is_scanning || state.store.is_flushing());
+        self.has_more |= state.touched.is_empty() && state.evict_partitions(release);
+        self.collect_background(state);
+        self.background.ids.append(&mut state.store.take_prefetched());
+        let is_wanted = !self.queued.is_empty() || self.background.len() > 0;
+        if is_wanted && self.reading.is_none() && !is_congested {
+            self.start_batch(state, engine);
+        }
+        state.store.set_loading(is_wanted || self.reading.is_some(), is_congested);
+    }
+
+    fn tend(&mut self, state: &mut State, engine: &mut Engine<impl Ring>, now: LogTime) {
+        let (store, news) = (&mut state.store, engine.take_table_news());
+        store.pass_time(now);
+        self.is_tending_due = news.is_empty() && self.tended.is_some_and(|time| now < time.plus_us(TEND_US));
+        news.into_iter().for_each(|news| store.take_news(news, now));
+        if !self.is_tending_due {
+            self.tended = Some(now);
+            store.tend_tables();
+            let report = store.report();
+            #[cfg(feature = "sim")]
+            super::sim::LOADS.set({
+                let (sum, last) = (super::sim::LOADS.get(), self.status.tables());
+                super::sim::Loads {
+                    all: sum.all + report.loaded - last.loaded,
+                    blocking: sum.blocking + report.blocking_loads - last.blocking_loads,
+                }
+            });
+            self.status.set_tables(report);
+        }
+        // A checkpoint shortens the next start and frees released tables. It must not cost much more than they did.
+        let pays = store.unlisted_bytes > 0
+            && (8 * store.unlisted_bytes >= engine.checkpoint_bytes() || engine.is_full());
+        if pays && store.checkpoints_owed == 0 {
+            // The next step stages the commit that the checkpoint needs.
+            self.is_tending_due = true;
+            store.checkpoints_owed = if store.is_used() && !engine.is_full() { 1 } else { 2 };
+        }
+        if store.checkpoints_owed > 0 && !engine.is_checkpoint_current() {
+            engine.request_checkpoint();
+        }
+    }
+
+    fn start_batch(&mut self, state: &mut State, engine: &mut Engine<impl Ring>) {
+        let (mut wanted, mut waiters) = (Wanted::default(), Vec::new());
+        while wanted.len() < BATCH_MAX
+            && let Some((mut waiter, own)) = self.queued.pop_front()
+        {
+            let pins = waiter.pins().get_or_insert_default();
+            state.store.pin(&own);
+            if !own.walked.is_empty() {
+                state.store.unpin(&Wanted { walked: std::mem::take(&mut pins.walked), ..Wanted::default() });
+            }
+            pins.add(&own);
+            wanted.add(&own);
+            waiters.push((waiter, own));
+        }
+        // A name is known to be absent only if it was pinned during the whole read.
+        wanted.add(&Wanted { names: Vec::new(), ..std::mem::take(&mut self.background) });
+        wanted.dedup();
+        let fetched = engine.fetch_partitions(state.queries(&wanted));
+        self.reading = Some(Batch { wanted, waiters, fetched });
+    }
+}
+
+impl Waiter for Job {
+    fn pins(&mut self) -> &mut Pins {
+        &mut self.pins
+    }
+}
+
+impl<R: Ring> Storage<R> {
+    /// Resumes the tasks whose partitions have been read.
+    pub(super) fn finish_partition_loads(&mut self) {
+        for (job, failure) in self.pager.finish_batch(&mut self.core.state, self.core.now) {
+            match failure {
+                None => self.carry_on(job),
+                Some(error) => self.fail_job(job, BrokerError::IndexUnreadable(error).into()),
+            }
+        }
+    }
+
+    /// Stages what the tables need from a leader. Call it before the commit is submitted.
+    pub(super) fn stage_for_tables(&mut self) {
+        let (state, engine) = (&self.core.state, &mut self.core.journal);
+        // The partitions in the active segment cannot be stored before it is sealed.
+        if state.is_crowded()
+            && state.can_page()
+            && !engine.is_full()
+            && state.index.partitions_in(engine.active_segment()) >= state.store.limits.resident
+        {
+            engine.roll_soon();
+        }
+        // Each checkpoint needs a commit of its own.
+        if state.store.checkpoints_owed > 0
+            && engine.is_checkpoint_current()
+            && engine.fits(0, DELTA_BYTES) == Fit::Now
+        {
+            let (queue, partition, group) = (state.next_queue, state.next_partition, state.next_group);
+            self.core.with(|cx, _| cx.stage(&Delta::NextIds { queue, partition, group }));
+        }
+    }
+
+    pub(super) fn checkpoint_and_page(&mut self) {
+        let (now, Features { dispatcher, retention, .. }) = (self.core.now, &mut self.core.features);
+        self.pager.end_step(&mut self.core.state, &mut self.core.journal, now, |state, partition| {
+            !retention.is_examining(partition.id) && dispatcher.release_partition(state, partition, now)
+        });
+    }
+}

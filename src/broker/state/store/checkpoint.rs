@@ -1,0 +1,136 @@
+//! Stored partitions in a checkpoint and in recovery.
+//!
+//! The manifest is taken in one step when the checkpoint begins, so its sums are exact for that seq. A partition that
+//! changes later is left to the replay, which loads its row and subtracts it as the first run did.
+
+use super::summary::Stored;
+use super::{OpenTable, Store};
+use crate::broker::state::State;
+use crate::engine::machine::{Impossible, Machine};
+use crate::engine::tables::read::Table;
+use crate::format::attribute::{Attribute, AttributeRecord, Key, Owner};
+use crate::format::table::ids::IdSet;
+use crate::format::table::manifest::{EncodedManifest, Manifest, SpanList};
+use crate::types::{FileNumber, GroupId, Offset, PartitionId, QueueId};
+
+/// Partitions and spans that one `SpanList` covers.
+const LIST_UNITS: usize = 16;
+
+impl Store {
+    /// Begins a checkpoint. Without stored partitions it has no manifest, and holds everything itself.
+    pub(in crate::broker) fn freeze(&mut self, active_segment: FileNumber) -> EncodedManifest {
+        assert!(!self.is_flushing(), "a checkpoint would refer to a table that is not durable");
+        (self.unlisted_bytes, self.checkpoints_owed) = (0, self.checkpoints_owed.saturating_sub(1));
+        self.queues.retain(|_, stored| !stored.summary.stored.is_empty());
+        if self.queues.is_empty() {
+            return EncodedManifest::default();
+        }
+        self.frozen = Some((self.changed.clone(), active_segment));
+        self.tables.iter_mut().for_each(|open| open.live.compact());
+        for summary in self.queues.values_mut().map(|stored| &mut stored.summary) {
+            let work = summary.readers.iter_mut().map(|reader| &mut reader.partitions);
+            work.chain([&mut summary.stored, &mut summary.nonempty, &mut summary.uncounted])
+                .for_each(IdSet::compact);
+        }
+        let tables =
+            self.tables.iter().filter(|open| !open.live.is_empty()).map(|open| (open.table.file, &open.live));
+        EncodedManifest::new(
+            tables,
+            self.seed,
+            self.queues.iter().map(|(queue, stored)| (queue, &stored.summary)),
+        )
+    }
+
+    /// All records of the checkpoint are taken.
+    pub(in crate::broker) fn thaw(&mut self) {
+        self.frozen = None;
+    }
+
+    pub(in crate::broker::state) fn stored_in(&self, queue: QueueId) -> IdSet {
+        self.queues.get(&queue).map(|stored| stored.summary.stored.clone()).unwrap_or_default()
+    }
+}
+
+impl State {
+    /// Takes the manifest of a checkpoint, before its other records. `segment` was active at its start.
+    pub(in crate::broker) fn open_tables(&mut self, manifest: Manifest, segment: FileNumber) {
+        let directory = self.store.directory.as_ref().expect("the state is attached to its directory");
+        let tables = manifest.tables.into_iter().map(|(file, live)| OpenTable {
+            table: Table::new(directory, file),
+            live,
+            filter: None,
+        });
+        self.store.tables = tables.collect();
+        (self.store.seed, self.store.spans_before) = (manifest.seed, segment);
+        for (queue, summary) in manifest.summaries {
+            summary.segments.iter().for_each(|(segment, messages)| self.index.add_live(*segment, *messages));
+            self.store.queues.insert(queue, Stored::of(summary));
+        }
+    }
+
+    /// Checks what recovery can know of the stored partitions without reading them.
+    pub(in crate::broker::state) fn verify_stored(&self) -> Result<(), Impossible> {
+        if let Some((failure, _)) =
+            self.store.failure.as_ref().filter(|_| !self.store.loads.unreadable.is_empty())
+        {
+            return Err(Impossible(failure.clone()));
+        }
+        let incomplete =
+            self.store.incomplete.first().map(|id| format!("messages of partition {id} are missing"));
+        let mut segments = self.store.queues.values().flat_map(|stored| stored.summary.segments.keys());
+        let short =
+            segments.find(|number| self.index.segment(**number).is_none_or(|it| it.live() > it.messages()));
+        match incomplete.or(short.map(|number| format!("messages of segment {number} are missing"))) {
+            Some(problem) => Err(Impossible(format!("{problem}: a segment was truncated or removed"))),
+            None => Ok(()),
+        }
+    }
+
+    /// The next attribute of a checkpoint that has a manifest: those that are not in a table, and then the spans.
+    pub(in crate::broker::state) fn unstored_attribute_after(
+        &self,
+        previous: Option<&AttributeRecord>,
+    ) -> Option<AttributeRecord> {
+        if let Some(list) = previous.filter(|record| record.kind == SpanList::KIND) {
+            return self.spans_from(PartitionId((list.key.id >> 64) as u64), Offset(list.key.id as u64));
+        }
+        let mut next = self.attributes.after(previous);
+        while let Some(record) = &mut next
+            && let Some(id) = record.key.owner.partition().filter(|id| !self.store.changed.contains(*id))
+        {
+            let skipped =
+                PartitionId(self.store.changed.after(id).next().map_or(u64::MAX, |changed| changed.0 - 1));
+            let is_cursor = matches!(record.key.owner, Owner::Cursor(..));
+            let owner =
+                if is_cursor { Owner::Cursor(skipped, GroupId(u64::MAX)) } else { Owner::Partition(skipped) };
+            record.key = Key::new(owner, u128::MAX);
+            next = self.attributes.after(Some(record));
+        }
+        next.or_else(|| self.spans_from(PartitionId(1), Offset(0)))
+    }
+
+    /// The next list of spans. Its id says where the following one starts.
+    fn spans_from(&self, mut id: PartitionId, mut offset: Offset) -> Option<AttributeRecord> {
+        let ((frozen, active), mut list, mut units) = (self.store.frozen.as_ref()?, SpanList::default(), 0);
+        'list: for next in frozen.after(PartitionId(id.0 - 1)).take(LIST_UNITS) {
+            (id, units) = (next, units + 1);
+            for span in
+                self.partitions.get(&id).map(|partition| partition.spans.from(offset)).unwrap_or_default()
+            {
+                if list.0.len() == LIST_UNITS {
+                    offset = span.base;
+                    break 'list;
+                }
+                // Recovery reads the frames of later segments.
+                list.0.extend(
+                    (span.segment() < *active && !self.is_dropped(span.segment()))
+                        .then(|| (id, span.stored())),
+                );
+            }
+            (id, offset) = (PartitionId(id.0 + 1), Offset(0));
+        }
+        (units > 0).then(|| {
+            AttributeRecord::set(Key::new(Owner::Log, u128::from(id.0) << 64 | u128::from(offset.0)), list)
+        })
+    }
+}

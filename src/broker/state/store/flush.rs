@@ -1,0 +1,337 @@
+//! Writes changed partitions to a new table. They stay in memory until they are evicted.
+
+use std::io;
+
+use super::{BATCH, OpenTable, RETRY_US, Store};
+use crate::broker::state::{Partition, State};
+use crate::engine::tables::work::TableJob;
+use crate::engine::tables::write::{Rows, Writer, Written};
+use crate::format::attribute::Attribute;
+use crate::format::attribute::controls::FailureHistory;
+use crate::format::attribute::policy::Audience;
+use crate::format::delta::{Cause, CursorDelta, Delta};
+use crate::format::table::SINCE_FORMAT;
+use crate::format::table::ids::IdSet;
+use crate::format::table::row::PartitionRow;
+use crate::index::spans::Span;
+use crate::memory::buffer_bytes;
+use crate::types::{FileNumber, GroupId, LogTime, PartitionId};
+
+/// Maximum bytes of rows for one new table.
+const TABLE_BYTES: u64 = 32 << 20;
+/// A partition with more attributes is not stored, because they could not be freed in one step.
+const ATTRIBUTES_MAX: usize = 32;
+/// With enough memory, the first table is written at this multiple of `Limits::changed`. Below it a start takes about
+/// a second anyway.
+const FIRST_TABLE_FACTOR: u64 = 4;
+
+/// A walk over the changed partitions.
+#[derive(Clone, Copy, Debug)]
+struct Pass {
+    after: PartitionId,
+    end: PartitionId,
+    held: u64,
+    failing: usize,
+    is_complete: bool,
+}
+
+/// Why a partition cannot be stored.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Obstacle {
+    /// Only rows in memory locate some of its messages.
+    Unindexed,
+    /// Other state refers to it.
+    Held,
+    /// Diagnoses and the list of problems look for failures in memory.
+    Failing,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Flush {
+    pass: Option<Pass>,
+    rows: Rows,
+    /// The partitions in `rows`, or in the table that is being written, that have not changed since.
+    pub(super) live: IdSet,
+    /// The number of that table and the memory of its rows.
+    writing: Option<(u64, u64)>,
+    has_failed: bool,
+    /// When to try again after a failure, or after a pass that left too many partitions.
+    pub(super) retry: Option<LogTime>,
+    /// The changed partitions after the last pass, and those of them that were `Held`.
+    left: u64,
+    held: u64,
+    /// The oldest segment without an index file when the last pass began.
+    unindexed: Option<FileNumber>,
+    /// Partitions that were stored, and stored ones that were pushed to, since the last pass began.
+    stored: u64,
+    repushed: u64,
+    /// Storing active partitions gains nothing, so the threshold doubles while that happens.
+    doublings: u32,
+}
+
+impl Flush {
+    pub(super) fn memory_bytes(&self) -> u64 {
+        (self.rows.bytes.capacity() + 24 * self.rows.entries.capacity()) as u64
+            + self.writing.map_or(0, |(_, bytes)| bytes)
+    }
+}
+
+impl Store {
+    /// Whether some stored partitions are not in a durable table yet. No checkpoint may begin then.
+    pub(in crate::broker) fn is_flushing(&self) -> bool {
+        self.flush.writing.is_some() || !self.flush.rows.entries.is_empty() || !self.flush.live.is_empty()
+    }
+
+    /// Whether changed partitions grow faster than they are stored.
+    pub(in crate::broker) fn is_behind(&self) -> bool {
+        self.limits.is_tight
+            && !self.flush.has_failed
+            && self.changed.len().saturating_sub(self.flush.held) + self.flush.live.len()
+                > self.limits.resident as u64 * 3 / 2
+    }
+
+    pub(in crate::broker::state) fn note_push_to_stored(&mut self) {
+        self.flush.repushed += 1;
+    }
+
+    /// Takes the result of a write if it belongs to the flush; otherwise returns it.
+    pub(super) fn end_flush(
+        &mut self,
+        number: u64,
+        result: io::Result<Written>,
+        now: LogTime,
+    ) -> Option<io::Result<Written>> {
+        if self.flush.writing.take_if(|(writing, _)| *writing == number).is_none() {
+            return Some(result);
+        }
+        self.flush.has_failed = result.is_err();
+        match result {
+            Ok((table, filter)) => {
+                self.unlisted_bytes += table.file.bytes;
+                self.tables.push(OpenTable {
+                    table,
+                    live: std::mem::take(&mut self.flush.live),
+                    filter: Some(filter),
+                });
+            }
+            Err(error) => {
+                (self.flush.pass, self.flush.retry) = (None, Some(now.plus_us(RETRY_US)));
+                self.fail(
+                    format!("cannot write a partition table, so changed partitions stay in memory: {error}"),
+                    now,
+                );
+            }
+        }
+        None
+    }
+}
+
+impl State {
+    /// Whether partitions can leave memory.
+    pub(in crate::broker) fn can_page(&self) -> bool {
+        self.store.directory.is_some() && self.allows_format(SINCE_FORMAT)
+    }
+
+    /// Stores a bounded number of partitions if that is due. Returns whether the next step can continue.
+    pub(in crate::broker) fn flush_partitions(&mut self, now: LogTime) -> bool {
+        if self.store.flush.writing.is_some() {
+            return false;
+        }
+        if self.store.flush.pass.is_none() {
+            if !self.store.flush.live.is_empty() {
+                // Their table could not be written.
+                self.store
+                    .flush
+                    .live
+                    .iter()
+                    .take(BATCH)
+                    .collect::<Vec<_>>()
+                    .into_iter()
+                    .for_each(|id| self.mark_changed(id));
+                return true;
+            }
+            if !self.is_flush_due(now) {
+                return false;
+            }
+            self.begin_pass();
+        }
+        if let Some(writer) = self.continue_pass(now) {
+            self.store.jobs.push(TableJob::Write(Box::new(writer)));
+        }
+        true
+    }
+
+    fn is_flush_due(&mut self, now: LogTime) -> bool {
+        let (limits, changed) = (self.store.limits, self.store.changed.len());
+        let threshold = match limits.is_tight {
+            true => limits.changed.min(limits.resident as u64 / 2).max(1),
+            false if self.store.is_used() => limits.changed << self.store.flush.doublings,
+            false => limits.changed * FIRST_TABLE_FACTOR,
+        };
+        let is_retry = self.store.flush.retry.take_if(|time| *time <= now).is_some();
+        self.store.flush.left = self.store.flush.left.min(changed);
+        let flush = &self.store.flush;
+        if changed < threshold || !self.can_page() || (flush.has_failed && flush.retry.is_some()) {
+            return false;
+        }
+        is_retry || changed >= flush.left + threshold || self.index.first_unindexed() != flush.unindexed
+    }
+
+    fn begin_pass(&mut self) {
+        let flush = &mut self.store.flush;
+        if flush.stored > 0 {
+            let is_wasted = std::mem::take(&mut flush.repushed) * 2 > std::mem::take(&mut flush.stored);
+            flush.doublings =
+                if is_wasted { (flush.doublings + 1).min(4) } else { flush.doublings.saturating_sub(1) };
+        }
+        flush.unindexed = self.index.first_unindexed();
+        flush.pass = Some(Pass {
+            after: PartitionId(0),
+            end: self.next_partition,
+            held: 0,
+            failing: 0,
+            is_complete: false,
+        });
+    }
+
+    /// Returns the writer of a table when its rows are complete.
+    fn continue_pass(&mut self, now: LogTime) -> Option<Writer> {
+        let mut pass = self.store.flush.pass?;
+        let ids: Vec<_> =
+            self.store.changed.after(pass.after).take_while(|id| *id < pass.end).take(BATCH).collect();
+        let step_end = self.store.flush.rows.bytes.len() + 128 * BATCH;
+        pass.is_complete = ids.is_empty();
+        for id in ids {
+            pass.after = id;
+            let keeps_failing =
+                !self.store.limits.is_urgent || pass.failing <= self.store.limits.resident / 4;
+            let obstacle = self.store_partition(id, now, keeps_failing).err();
+            pass.held += u64::from(obstacle.is_some_and(|obstacle| obstacle != Obstacle::Unindexed));
+            pass.failing += usize::from(obstacle == Some(Obstacle::Failing));
+            if self.store.flush.rows.bytes.len() > step_end {
+                break;
+            }
+        }
+        let (is_crowded, store) = (self.is_crowded(), &mut self.store);
+        store.flush.pass = Some(pass).filter(|pass| !pass.is_complete);
+        if pass.is_complete {
+            (store.flush.left, store.flush.held) = (store.changed.len(), pass.held);
+            let may_free = is_crowded && pass.held > store.limits.resident as u64 / 2;
+            store.flush.retry = may_free.then(|| now.plus_us(RETRY_US + 20 * pass.held));
+        }
+        let is_full = store.flush.rows.bytes.len() as u64 >= buffer_bytes(TABLE_BYTES) * 7 / 8;
+        if store.flush.rows.entries.is_empty() || !(is_full || pass.is_complete) {
+            return None;
+        }
+        let number = store.new_number();
+        store.flush.writing = Some((number, store.flush.memory_bytes()));
+        Some(Writer::of_rows(store.directory.as_ref()?, number, std::mem::take(&mut store.flush.rows)))
+    }
+
+    /// Whether a partition may leave memory.
+    fn can_store(&self, partition: &Partition, now: LogTime) -> Result<(), Obstacle> {
+        let id = partition.id;
+        let queue = self.queues.get(&partition.queue).filter(|queue| !queue.name.is_empty());
+        let queue = queue
+            .filter(|_| partition.dead_letters_of().or(partition.lane_of()).is_none())
+            .ok_or(Obstacle::Held)?;
+        if partition.spans.iter().rev().any(|span| !self.index.is_indexed(span.segment())) {
+            return Err(Obstacle::Unindexed);
+        }
+        let holds = |group: &GroupId| {
+            self.ledger.refers_to(id, *group)
+                || self
+                    .cursors
+                    .get(&(id, *group))
+                    .filter(|cursor| cursor.attempts > 0 || cursor.lease.is_some())
+                    .is_some_and(|cursor| {
+                        cursor.lease.is_some_and(|lease| {
+                            lease.expires >= now || self.ledger.contract(*group).is_some()
+                        }) || self
+                            .groups
+                            .get(group)
+                            .is_some_and(|group| self.exhausted_message(id, group, &cursor).is_some())
+                    })
+        };
+        let is_held = queue.groups.values().any(holds)
+            || self.letters_from.contains_key(&id)
+            || self.traces.mentions(id)
+            || self.has_stream_state(id, &mut 0);
+        if is_held { Err(Obstacle::Held) } else { Ok(()) }
+    }
+
+    fn store_partition(
+        &mut self,
+        id: PartitionId,
+        now: LogTime,
+        keeps_failing: bool,
+    ) -> Result<(), Obstacle> {
+        let partition = self.partitions.get(&id).ok_or(Obstacle::Held)?;
+        self.can_store(partition, now)?;
+        let attributes: Vec<_> = self.attributes.of_partition(id).take(ATTRIBUTES_MAX + 1).collect();
+        if attributes.len() > ATTRIBUTES_MAX || attributes.iter().any(|record| record.kind == Audience::KIND)
+        {
+            return Err(Obstacle::Held);
+        }
+        let queue = partition.queue;
+        let groups = self.queues.get(&queue).into_iter().flat_map(|queue| queue.groups.values());
+        let has_failure = groups
+            .filter_map(|group| self.cursors.get(&(id, *group)))
+            .any(|cursor| cursor.attempts > 0 || cursor.lease.is_some());
+        if keeps_failing
+            && (has_failure || attributes.iter().any(|record| record.kind == FailureHistory::KIND))
+        {
+            return Err(Obstacle::Failing);
+        }
+        self.store.queues.entry(queue).or_default();
+        self.update_summary(queue);
+        let partition = self.partitions.get_mut(&id).ok_or(Obstacle::Held)?;
+        partition.is_stored = true;
+        if !std::mem::replace(&mut partition.is_queued, true) {
+            self.store.cached.push_back(id);
+        }
+        partition.spans.join_moved();
+        let partition = self.partitions.get(&id).ok_or(Obstacle::Held)?;
+        let (share, cursors, store) = (self.share(partition), &self.cursors, &mut self.store);
+        let (hash, zone_size) = (store.name_hash(queue, &partition.name), 4 * store.batch() as u64);
+        let (stored, rows) = (store.queues.entry(queue).or_default(), &mut store.flush.rows);
+        stored.add(partition, &share, zone_size);
+        PartitionRow::begin(&partition.def(), partition.spans.iter().map(Span::stored), &mut rows.bytes);
+        for group in stored.summary.readers.iter().map(|reader| reader.group) {
+            if let Some(state) = cursors.get(&(id, group)) {
+                Delta::Cursor(CursorDelta { partition: id, group, cause: Cause::Checkpoint, state })
+                    .encode(&mut rows.bytes);
+            }
+        }
+        attributes.iter().for_each(|record| record.encode(&mut rows.bytes));
+        rows.entries.push((id, hash, rows.bytes.len()));
+        store.flush.live.insert(id);
+        store.flush.stored += 1;
+        store.changed.remove(id);
+        if partition.start > partition.next || partition.spans.gap(partition.start, partition.next).is_some()
+        {
+            store.incomplete.insert(id);
+        }
+        Ok(())
+    }
+
+    /// Stores and evicts all that it can, on this thread. Recovery does this when memory is short.
+    pub(in crate::broker) fn spill_partitions(&mut self) {
+        let limits = self.store.limits;
+        (self.store.limits.resident, self.store.limits.is_urgent) = (16 * BATCH, true);
+        self.begin_pass();
+        while self.store.flush.pass.is_some() {
+            if let Some(mut writer) = self.continue_pass(LogTime(0))
+                && let Some(result) = writer.step().transpose()
+            {
+                self.store.end_flush(writer.file.number, result, LogTime(0));
+                self.store.tables.last_mut().into_iter().for_each(|open| open.filter = None);
+            }
+        }
+        // Those of a table that could not be written.
+        self.store.flush.live.clone().iter().for_each(|id| self.mark_changed(id));
+        (self.store.limits.resident, self.store.limits.is_tight) = (0, true);
+        while self.evict_partitions(|_, _| true) {}
+        (self.store.limits, self.store.flush.doublings, self.store.checkpoints_owed) = (limits, 0, 1);
+    }
+}

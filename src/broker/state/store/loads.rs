@@ -1,0 +1,324 @@
+//! Asks for cold partitions, and takes them in when they have been read.
+//!
+//! Invariant: a partition is not evicted while its id or the hash of its name is pinned. So a task gets further with
+//! every load, and a name that was found absent cannot be created and evicted unnoticed.
+
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use hashbrown::{HashMap, HashSet};
+
+use super::{RETRY_US, Store};
+use crate::broker::protocol::step::Block;
+use crate::broker::state::{Partition, Queue, State};
+use crate::engine::machine::Impossible;
+use crate::engine::tables::fetch::{Hits, Query};
+use crate::format::table::ids::IdSet;
+use crate::types::{LogTime, PartitionId};
+
+/// Partitions to load.
+#[derive(Clone, Debug, Default)]
+pub(in crate::broker) struct Wanted {
+    pub(in crate::broker) ids: Vec<PartitionId>,
+    /// Hashes of names.
+    pub(in crate::broker) names: Vec<u64>,
+    /// Those that a walk needs only briefly.
+    pub(in crate::broker) walked: Vec<PartitionId>,
+}
+
+impl Wanted {
+    pub(in crate::broker) fn len(&self) -> usize {
+        self.ids.len() + self.names.len() + self.walked.len()
+    }
+
+    pub(in crate::broker) fn add(&mut self, other: &Wanted) {
+        self.ids.extend(&other.ids);
+        self.names.extend(&other.names);
+        self.walked.extend(&other.walked);
+    }
+
+    pub(in crate::broker) fn dedup(&mut self) {
+        fn dedup<T: Ord>(list: &mut Vec<T>) {
+            list.sort_unstable();
+            list.dedup();
+        }
+        dedup(&mut self.ids);
+        dedup(&mut self.names);
+        dedup(&mut self.walked);
+    }
+
+    fn all_ids(&self) -> impl Iterator<Item = PartitionId> {
+        self.ids.iter().chain(&self.walked).copied()
+    }
+}
+
+/// What a batch could not read.
+#[derive(Debug, Default)]
+pub(in crate::broker) struct Failures {
+    ids: HashMap<PartitionId, String>,
+    names: HashMap<u64, String>,
+}
+
+impl Failures {
+    /// Why a part of the batch failed, if it did.
+    pub(in crate::broker) fn of(&self, wanted: &Wanted) -> Option<&String> {
+        let mut needed = wanted.ids.iter().chain(wanted.walked.first());
+        needed
+            .find_map(|id| self.ids.get(id))
+            .or_else(|| wanted.names.iter().find_map(|hash| self.names.get(hash)))
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Loads {
+    /// What the running step waits for. Only the storage thread uses these; `State` has to stay `Sync`.
+    wanted: Mutex<Wanted>,
+    is_wanted: AtomicBool,
+    /// Partitions to load without waiting for them.
+    prefetched: Vec<PartitionId>,
+    pinned_ids: HashMap<PartitionId, u32>,
+    /// With whether every partition that has the hash is in memory.
+    pinned_names: HashMap<u64, (u32, bool)>,
+    pub(super) unreadable: IdSet,
+    pub(super) retry: Option<LogTime>,
+    /// A batch is being read or waits for its turn.
+    is_busy: bool,
+    /// No partition may be added to memory until some have been stored.
+    is_congested: bool,
+    pub(super) loaded: u64,
+    pub(super) blocking: u64,
+}
+
+impl Store {
+    /// Returns the block that the task must return.
+    #[cold]
+    fn want(&self, wanted: &Wanted) -> Block {
+        self.loads.wanted.lock().unwrap_or_else(PoisonError::into_inner).add(wanted);
+        self.loads.is_wanted.store(true, Relaxed);
+        Block::Yield
+    }
+
+    #[inline]
+    pub(in crate::broker) fn take_wanted(&mut self) -> Option<Wanted> {
+        let loads = &mut self.loads;
+        std::mem::take(loads.is_wanted.get_mut())
+            .then(|| std::mem::take(loads.wanted.get_mut().unwrap_or_else(PoisonError::into_inner)))
+    }
+
+    pub(in crate::broker) fn prefetch(&mut self, ids: impl Iterator<Item = PartitionId>) {
+        self.loads.prefetched.extend(ids);
+    }
+
+    pub(in crate::broker) fn take_prefetched(&mut self) -> Vec<PartitionId> {
+        std::mem::take(&mut self.loads.prefetched)
+    }
+
+    pub(in crate::broker) fn set_loading(&mut self, is_busy: bool, is_congested: bool) {
+        (self.loads.is_busy, self.loads.is_congested) = (is_busy, is_congested);
+    }
+
+    /// Whether the end of a load will cause another step. Background work that waits for a partition is not due until then.
+    pub(in crate::broker) fn is_loading(&self) -> bool {
+        self.loads.is_busy
+    }
+
+    /// Whether a load of the partition has just failed.
+    pub(in crate::broker) fn is_unreadable(&self, id: PartitionId) -> bool {
+        self.loads.unreadable.contains(id)
+    }
+
+    pub(in crate::broker) fn pin(&mut self, wanted: &Wanted) {
+        wanted.all_ids().for_each(|id| *self.loads.pinned_ids.entry(id).or_default() += 1);
+        wanted.names.iter().for_each(|hash| self.loads.pinned_names.entry(*hash).or_default().0 += 1);
+    }
+
+    pub(in crate::broker) fn unpin(&mut self, wanted: &Wanted) {
+        for id in wanted.all_ids() {
+            self.loads.pinned_ids.entry(id).and_replace_entry_with(|_, pins| (pins > 1).then(|| pins - 1));
+        }
+        for hash in &wanted.names {
+            self.loads
+                .pinned_names
+                .entry(*hash)
+                .and_replace_entry_with(|_, (pins, is_known)| (pins > 1).then(|| (pins - 1, is_known)));
+        }
+    }
+
+    pub(super) fn is_pinned(&self, partition: &Partition) -> bool {
+        let names = &self.loads.pinned_names;
+        self.loads.pinned_ids.contains_key(&partition.id)
+            || (!names.is_empty() && names.contains_key(&self.name_hash(partition.queue, &partition.name)))
+    }
+
+    /// Recovery is over, and its loads do not count.
+    pub(in crate::broker) fn reset_counters(&mut self) {
+        (self.loads.loaded, self.loads.blocking) = (0, 0);
+    }
+}
+
+impl State {
+    /// Whether a partition exists but is not in memory.
+    #[inline]
+    pub(in crate::broker) fn is_cold(&self, id: PartitionId) -> bool {
+        self.store.is_used() && !self.partitions.contains_key(&id) && self.store.table_of(id).is_some()
+    }
+
+    /// Suspends the task until these partitions are in memory. Call it in every step, before anything is staged.
+    #[inline]
+    pub(in crate::broker) fn need(&self, ids: impl IntoIterator<Item = PartitionId>) -> Result<(), Block> {
+        if !self.store.is_used() {
+            return Ok(());
+        }
+        let ids: Vec<_> = ids.into_iter().filter(|id| self.is_cold(*id)).collect();
+        if ids.is_empty() { Ok(()) } else { Err(self.store.want(&Wanted { ids, ..Wanted::default() })) }
+    }
+
+    /// Like `need`, for a follower, which also waits while changed partitions pile up.
+    pub(in crate::broker) fn need_all(
+        &self,
+        ids: impl IntoIterator<Item = PartitionId>,
+    ) -> Result<(), Block> {
+        self.need(ids)?;
+        if self.store.loads.is_congested { Err(self.store.want(&Wanted::default())) } else { Ok(()) }
+    }
+
+    /// Like `need` for the first partition of a walk. Some of the following ones are loaded with it.
+    pub(in crate::broker) fn need_next(
+        &self,
+        mut ids: impl Iterator<Item = PartitionId>,
+    ) -> Result<(), Block> {
+        let Some(first) = ids.next().filter(|id| self.is_cold(*id)) else { return Ok(()) };
+        let following = ids.take(self.store.batch() - 1).filter(|id| !self.partitions.contains_key(id));
+        Err(self
+            .store
+            .want(&Wanted { walked: [first].into_iter().chain(following).collect(), ..Wanted::default() }))
+    }
+
+    /// The hash of a name that is not in memory, if a cold partition may have it.
+    fn undecided(&self, queue: &Queue, name: &str) -> Option<u64> {
+        let hash = queue.partitions.has_cold().then(|| self.store.name_hash(queue.id, name))?;
+        let is_known = self.store.loads.pinned_names.get(&hash).is_some_and(|(_, is_known)| *is_known);
+        let filters = self.store.tables.iter().map(|open| open.filter.as_ref());
+        // Without an early exit, the cache misses overlap.
+        (!is_known && filters.fold(false, |may, filter| may | filter.is_none_or(|it| it.may_hold(hash))))
+            .then_some(hash)
+    }
+
+    /// Whether memory alone tells which partition has a name.
+    pub(in crate::broker) fn knows_name(&self, queue: &Queue, name: &str) -> bool {
+        self.undecided(queue, name).is_none() || queue.partitions.get(&self.partitions, name).is_some()
+    }
+
+    /// Like `need`, by the names of queues and partitions. Afterwards, a name that is not in memory does not exist.
+    #[inline]
+    pub(in crate::broker) fn need_named<'a>(
+        &self,
+        names: impl IntoIterator<Item = (&'a str, &'a str)>,
+    ) -> Result<(), Block> {
+        if !self.store.is_used() {
+            return Ok(());
+        }
+        let (mut wanted, mut has_new, mut queue) = (Wanted::default(), false, None::<&Queue>);
+        for (queue_name, name) in names {
+            queue = queue.filter(|queue| *queue.name == *queue_name).or_else(|| self.queue_named(queue_name));
+            if let Some(queue) = queue.filter(|queue| queue.partitions.get(&self.partitions, name).is_none())
+            {
+                wanted.names.extend(self.undecided(queue, name));
+                has_new = true;
+            }
+        }
+        if wanted.len() > 0 || (has_new && self.store.loads.is_congested) {
+            Err(self.store.want(&wanted))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// The reads for a batch without duplicates, whose names are pinned.
+    pub(in crate::broker) fn queries(&self, wanted: &Wanted) -> Vec<Query> {
+        let queries = self.store.tables.iter().map(|open| {
+            let names = wanted
+                .names
+                .iter()
+                .filter(|hash| open.filter.as_ref().is_none_or(|filter| filter.may_hold(**hash)));
+            Query {
+                table: Arc::clone(&open.table),
+                ids: Vec::new(),
+                names: names.copied().collect(),
+                is_filtered: open.filter.is_some(),
+            }
+        });
+        let (mut queries, mut last): (Vec<_>, _) = (queries.collect(), None);
+        for id in wanted.all_ids().filter(|id| !self.partitions.contains_key(id)) {
+            let is_same = last
+                .and_then(|at: usize| self.store.tables.get(at))
+                .is_some_and(|open| open.live.contains(id));
+            last = if is_same { last } else { self.store.table_of(id) };
+            last.and_then(|at| queries.get_mut(at)).into_iter().for_each(|query| query.ids.push(id));
+        }
+        queries.retain(|query| query.ids.len() + query.names.len() > 0);
+        queries
+    }
+
+    /// Takes in the current rows of a batch. What was read from a table that has been merged since is asked for again.
+    pub(in crate::broker) fn finish_load(
+        &mut self,
+        wanted: &Wanted,
+        hits: Vec<Hits>,
+        now: LogTime,
+    ) -> Failures {
+        let (mut failures, mut undecided) = (Failures::default(), HashSet::new());
+        for Hits { table, names, rows } in hits {
+            let Some(at) = self.store.tables.iter().position(|open| open.number() == table) else {
+                undecided.extend(names.iter().map(|(hash, _)| *hash));
+                continue;
+            };
+            for (id, row) in rows {
+                let is_current = self.store.tables.get(at).is_some_and(|open| open.live.contains(id));
+                let is_walked =
+                    wanted.walked.binary_search(&id).is_ok() && wanted.ids.binary_search(&id).is_err();
+                if is_current
+                    && !self.partitions.contains_key(&id)
+                    && let Err(error) = row.and_then(|row| self.install(id, &row, is_walked))
+                {
+                    self.store.loads.unreadable.insert(id);
+                    self.store.loads.retry.get_or_insert(now.plus_us(RETRY_US));
+                    failures.ids.insert(id, error.to_string());
+                }
+            }
+            for (hash, id) in names {
+                let error =
+                    id.map_or_else(|error| Some(error.to_string()), |id| failures.ids.get(&id).cloned());
+                failures.names.extend(error.map(|error| (hash, error)));
+            }
+        }
+        for hash in wanted
+            .names
+            .iter()
+            .filter(|hash| !undecided.contains(*hash) && !failures.names.contains_key(*hash))
+        {
+            self.store
+                .loads
+                .pinned_names
+                .get_mut(hash)
+                .into_iter()
+                .for_each(|(_, is_known)| *is_known = true);
+        }
+        if let Some(error) = failures.ids.values().chain(failures.names.values()).min() {
+            self.store.fail(format!("cannot load partitions: {error}"), now);
+        }
+        failures
+    }
+
+    /// Reads a cold partition on this thread, as recovery does.
+    #[cold]
+    pub(super) fn load_now(&mut self, id: PartitionId) -> Result<(), Impossible> {
+        self.store.loads.blocking += 1;
+        let wanted = Wanted { ids: vec![id], ..Wanted::default() };
+        let hits = self.queries(&wanted).iter().map(Query::run).collect();
+        match self.finish_load(&wanted, hits, LogTime(0)).of(&wanted) {
+            Some(error) => Err(Impossible(format!("partition {id} cannot be loaded: {error}"))),
+            None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,140 @@
+//! Decides which tables are merged, rewritten or released, and which Bloom filters are in memory.
+//!
+//! Each partition is current in one table, so any tables can be merged, in any order.
+
+use std::sync::Arc;
+
+use super::{OpenTable, RETRY_US, Store};
+use crate::engine::tables::work::{TableJob, TableNews};
+use crate::engine::tables::write::Writer;
+use crate::format::table::ids::IdSet;
+use crate::types::LogTime;
+
+/// Tables of a similar size are merged when there are this many.
+const FAN_IN: usize = 4;
+/// Maximum size of a merged table, which bounds the temporary memory and disk space of a merge.
+const ROWS_MAX: u64 = 8 << 20;
+const BYTES_MAX: u64 = 512 << 20;
+
+#[derive(Debug, Default)]
+pub(super) struct Merge {
+    /// The table that is being written, and its inputs.
+    running: Option<(u64, Vec<u64>)>,
+    is_loading_filter: bool,
+    /// Tables that could not be merged or whose filter could not be read, until `retry`.
+    failed: Vec<u64>,
+    pub(super) retry: Option<LogTime>,
+}
+
+impl Store {
+    pub(in crate::broker) fn take_news(&mut self, news: TableNews, now: LogTime) {
+        let (failed, error) = match news {
+            TableNews::Filter(number, filter) => {
+                self.merge.is_loading_filter = false;
+                let Some(open) = self.tables.iter_mut().find(|open| open.number() == number) else { return };
+                match filter {
+                    Ok(filter) => return open.filter = Some(filter),
+                    Err(error) => {
+                        (vec![number], format!("cannot read the Bloom filter of a partition table: {error}"))
+                    }
+                }
+            }
+            TableNews::Written(number, result) => {
+                let Some(result) = self.end_flush(number, result, now) else { return };
+                let Some((_, inputs)) = self.merge.running.take() else { return };
+                match result {
+                    Ok((table, filter)) => {
+                        let mut live = IdSet::default();
+                        for open in self.tables.iter_mut().filter(|open| inputs.contains(&open.number())) {
+                            live.add_all(&std::mem::take(&mut open.live));
+                        }
+                        self.tables.push(OpenTable { table, live, filter: Some(filter) });
+                        return self.release_empty_tables();
+                    }
+                    Err(error) => (inputs, format!("cannot merge partition tables: {error}")),
+                }
+            }
+        };
+        self.merge.failed.extend(failed);
+        self.merge.retry.get_or_insert(now.plus_us(6 * RETRY_US));
+        self.fail(error, now);
+    }
+
+    /// Removes at once the empty tables that recovery has written, which are those not `listed` by its checkpoint.
+    pub(in crate::broker) fn remove_spilled_tables(&mut self, listed: &[u64]) {
+        for open in
+            self.tables.extract_if(.., |open| open.live.is_empty() && !listed.contains(&open.number()))
+        {
+            self.directory.iter().for_each(|directory| directory.remove(open.number()));
+        }
+    }
+
+    fn release_empty_tables(&mut self) {
+        let inputs = self.merge.running.as_ref().map_or(&[][..], |(_, inputs)| inputs);
+        for open in
+            self.tables.extract_if(.., |open| open.live.is_empty() && !inputs.contains(&open.number()))
+        {
+            self.unlisted_bytes += open.table.file.bytes;
+            self.checkpoints_owed = if open.table.is_degraded() { 2 } else { self.checkpoints_owed };
+            self.jobs.push(TableJob::Release(open.number()));
+        }
+    }
+
+    /// Starts the background work that the tables need.
+    pub(in crate::broker) fn tend_tables(&mut self) {
+        if self.merge.retry.is_none() {
+            self.merge.failed.clear();
+        }
+        self.release_empty_tables();
+        // The largest first, because most searches end there.
+        self.tables.sort_by_key(|open| std::cmp::Reverse(open.table.file.rows));
+        self.tend_filters();
+        let inputs = if self.merge.running.is_none() { self.merge_inputs() } else { Vec::new() };
+        let inputs: Vec<_> =
+            inputs.into_iter().map(|open| (Arc::clone(&open.table), open.live.clone())).collect();
+        if !inputs.is_empty()
+            && let Some(directory) = self.directory.clone()
+        {
+            let number = self.new_number();
+            self.merge.running = Some((number, inputs.iter().map(|(table, _)| table.file.number).collect()));
+            self.jobs.push(TableJob::Write(Box::new(Writer::of_tables(&directory, number, inputs))));
+        }
+    }
+
+    /// Every filter saves one read for a new name, so the smallest are kept.
+    fn tend_filters(&mut self) {
+        let mut bytes = 0;
+        for open in self.tables.iter_mut().rev() {
+            bytes += 2 * open.table.file.rows;
+            if bytes > self.limits.filter_bytes {
+                open.filter = None;
+            } else if open.filter.is_none()
+                && !self.merge.failed.contains(&open.number())
+                && !self.merge.is_loading_filter
+            {
+                self.merge.is_loading_filter = true;
+                self.jobs.push(TableJob::LoadFilter(Arc::clone(&open.table)));
+            }
+        }
+    }
+
+    fn merge_inputs(&self) -> Vec<&OpenTable> {
+        let mut usable: Vec<_> =
+            self.tables.iter().filter(|open| !self.merge.failed.contains(&open.number())).collect();
+        if let Some(open) = usable.iter().find(|open| open.table.is_degraded()) {
+            return vec![*open];
+        }
+        usable.sort_by_key(|open| open.live.len());
+        // The filter of the result is built in memory.
+        let rows_max = (self.limits.filter_bytes / 8).clamp(ROWS_MAX / 8, ROWS_MAX);
+        let similar = usable.windows(FAN_IN).find(|tables| {
+            let rows: u64 = tables.iter().map(|open| open.live.len()).sum();
+            let bytes: u64 = tables.iter().map(|open| open.table.file.bytes).sum();
+            rows <= rows_max && bytes <= BYTES_MAX && tables.iter().all(|open| 2 * open.live.len() <= rows)
+        });
+        let sparse = || {
+            usable.chunks(1).find(|table| table.iter().all(|open| 3 * open.live.len() < open.table.file.rows))
+        };
+        similar.or_else(sparse).unwrap_or_default().to_vec()
+    }
+}

@@ -1,0 +1,259 @@
+//! Partitions outside memory (`docs/adr/0069`).
+//!
+//! A partition is *changed* or *stored*. A changed one is in memory and in the next checkpoint. A stored one has a current
+//! row in exactly one table and is part of its queue's summary. It is *cold* if it is not also in memory.
+//!
+//! Invariants:
+//! - A record makes the partitions that it names changed before it is applied.
+//! - A partition that other state refers to stays changed (`State::can_store`), so only requests and walks meet cold ones.
+//! - Nothing here is in a commit, so every node decides for itself.
+
+mod checkpoint;
+pub(in crate::broker) mod counts;
+mod flush;
+pub(in crate::broker) mod loads;
+mod merge;
+mod residence;
+mod summary;
+pub(in crate::broker) mod walk;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use self::summary::Stored;
+use super::memory::PLAIN_BYTES;
+use crate::engine::tables::Directory;
+use crate::engine::tables::read::Table;
+use crate::engine::tables::work::TableJob;
+use crate::format::index::Filter;
+use crate::format::table::ids::IdSet;
+use crate::memory::Shares;
+use crate::types::{FileNumber, LogTime, PartitionId, QueueId};
+
+/// Maximum partitions that a walk loads at a time, and that one step stores or evicts.
+const BATCH: usize = 1024;
+/// The pause after a table could not be read or written.
+pub(in crate::broker) const RETRY_US: u64 = 5_000_000;
+
+/// What the memory budget allows.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::broker) struct Limits {
+    /// The partitions that stay in memory when it `is_tight`.
+    pub(in crate::broker) resident: usize,
+    pub(in crate::broker) is_tight: bool,
+    /// Partitions with failures are stored too.
+    pub(in crate::broker) is_urgent: bool,
+    /// So many changed partitions are worth a table.
+    pub(in crate::broker) changed: u64,
+    /// For the Bloom filters of names.
+    pub(in crate::broker) filter_bytes: u64,
+    /// `memory.partitions`.
+    fixed: Option<usize>,
+}
+
+impl Limits {
+    pub(in crate::broker) fn fix(&mut self, resident: usize) {
+        *self = Limits { resident, is_tight: true, is_urgent: true, fixed: Some(resident), ..*self };
+    }
+
+    /// Follows the budget, given the mean memory of a resident partition.
+    pub(in crate::broker) fn follow(&mut self, shares: &Shares, partition_bytes: u64) {
+        let share = shares.limit.bytes / 8;
+        *self = Limits {
+            resident: ((share / partition_bytes) as usize).clamp(1, self.fixed.unwrap_or(usize::MAX)),
+            is_tight: self.fixed.is_some() || shares.fullness() > 0.5,
+            is_urgent: self.fixed.is_some() || shares.fullness() > 0.7,
+            changed: (Limits::default().changed * PLAIN_BYTES / partition_bytes).max(BATCH as u64),
+            filter_bytes: share,
+            fixed: self.fixed,
+        };
+    }
+}
+
+impl Default for Limits {
+    fn default() -> Limits {
+        Limits {
+            resident: 1 << 40,
+            is_tight: false,
+            is_urgent: false,
+            changed: 1 << 17,
+            filter_bytes: u64::MAX,
+            fixed: None,
+        }
+    }
+}
+
+/// A table in use.
+#[derive(Debug)]
+struct OpenTable {
+    table: Arc<Table>,
+    /// The partitions whose row in it is current.
+    live: IdSet,
+    filter: Option<Filter>,
+}
+
+impl OpenTable {
+    fn number(&self) -> u64 {
+        self.table.file.number
+    }
+}
+
+/// Everything that the state knows about partition tables.
+#[derive(Debug, Default)]
+pub(in crate::broker) struct Store {
+    /// `None` in a state that keeps everything in memory.
+    directory: Option<Directory>,
+    pub(in crate::broker) limits: Limits,
+    /// The source of table numbers.
+    salt: u64,
+    /// The seed of the hashes of names.
+    seed: u64,
+    tables: Vec<OpenTable>,
+    queues: BTreeMap<QueueId, Stored>,
+    /// Includes internal partitions.
+    pub(in crate::broker) changed: IdSet,
+    /// Rises when the consumer groups of any queue may have changed.
+    pub(super) groups_version: u64,
+    /// Candidates for eviction, oldest first. Those that a walk loaded do not displace the others.
+    cached: VecDeque<PartitionId>,
+    walked: VecDeque<PartitionId>,
+    loads: loads::Loads,
+    flush: flush::Flush,
+    merge: merge::Merge,
+    /// While a checkpoint is taken: the partitions that were changed at its start, and the active segment then.
+    pub(super) frozen: Option<(IdSet, FileNumber)>,
+    /// Recovery took the spans in earlier segments from the checkpoint.
+    pub(super) spans_before: FileNumber,
+    /// Partitions that recovery stored before it had found all their messages.
+    incomplete: IdSet,
+    /// For the maintenance thread.
+    pub(in crate::broker) jobs: Vec<TableJob>,
+    /// The bytes of the tables that were written or released since the last checkpoint began.
+    pub(in crate::broker) unlisted_bytes: u64,
+    /// Checkpoints that are needed before no kept one refers to a corrupt table.
+    pub(in crate::broker) checkpoints_owed: u8,
+    /// The last error of reading or writing, and when it happened.
+    failure: Option<(String, LogTime)>,
+}
+
+/// Numbers for operators.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct TableReport {
+    pub(crate) stored: u64,
+    pub(crate) tables: u64,
+    /// Of both copies.
+    pub(crate) bytes: u64,
+    pub(crate) degraded: u64,
+    pub(crate) loaded: u64,
+    /// Loads that the storage thread had to wait for.
+    pub(crate) blocking_loads: u64,
+    /// An error of the last minute.
+    pub(crate) failure: Option<String>,
+}
+
+impl Store {
+    /// Lets the state use the tables of a directory.
+    pub(in crate::broker) fn attach(&mut self, directory: &Directory, salt: u64) {
+        (self.directory, self.salt, self.seed) = (Some(directory.clone()), salt, salt);
+    }
+
+    /// Whether any partition is stored.
+    #[inline]
+    pub(in crate::broker) fn is_used(&self) -> bool {
+        !self.queues.is_empty()
+    }
+
+    /// Whether the runtime has anything to do for it.
+    #[inline]
+    pub(in crate::broker) fn has_work(&self) -> bool {
+        self.is_used()
+            || !self.tables.is_empty()
+            || !self.jobs.is_empty()
+            || self.is_flushing()
+            || self.is_loading()
+            || self.checkpoints_owed > 0
+            || self.due().is_some()
+    }
+
+    /// How many partitions to load ahead.
+    pub(in crate::broker) fn batch(&self) -> usize {
+        (self.limits.resident / 4).clamp(1, BATCH)
+    }
+
+    /// The bytes that writing all stored partitions once more would take in one copy.
+    pub(in crate::broker) fn live_bytes(&self) -> u64 {
+        self.tables
+            .iter()
+            .map(|open| open.table.file.bytes / open.table.file.rows.max(1) * open.live.len())
+            .sum()
+    }
+
+    pub(in crate::broker) fn tables(&self) -> impl Iterator<Item = &Arc<Table>> {
+        self.tables.iter().map(|open| &open.table)
+    }
+
+    fn table_of(&self, id: PartitionId) -> Option<usize> {
+        self.tables.iter().position(|open| open.live.contains(id))
+    }
+
+    fn name_hash(&self, queue: QueueId, name: &str) -> u64 {
+        xxh3_64_with_seed(name.as_bytes(), self.seed ^ queue.0.wrapping_mul(0x9E37_79B9_7F4A_7C15))
+    }
+
+    /// A number of 16 digits, which no checkpoint has.
+    fn new_number(&mut self) -> u64 {
+        const FIRST: u64 = 10_u64.pow(15);
+        self.salt = self.salt.wrapping_add(1);
+        FIRST + xxh3_64_with_seed(&self.salt.to_le_bytes(), self.seed) % (8 * FIRST)
+    }
+
+    fn fail(&mut self, text: String, now: LogTime) {
+        if self.failure.as_ref().is_none_or(|(_, time)| time.plus_seconds(1) <= now) {
+            tracing::error!("{text}");
+            self.failure = Some((text, now));
+        }
+    }
+
+    /// When timed work is next due.
+    pub(in crate::broker) fn due(&self) -> Option<LogTime> {
+        let forgets = self.failure.as_ref().map(|(_, time)| time.plus_seconds(60));
+        [self.flush.retry, self.merge.retry, self.loads.retry, forgets].into_iter().flatten().min()
+    }
+
+    /// Ends the pauses that are over.
+    pub(in crate::broker) fn pass_time(&mut self, now: LogTime) {
+        self.failure.take_if(|(_, time)| time.plus_seconds(60) <= now);
+        self.merge.retry.take_if(|time| *time <= now);
+        if self.loads.retry.take_if(|time| *time <= now).is_some() {
+            self.loads.unreadable = IdSet::default();
+        }
+    }
+
+    /// The memory that does not belong to a resident partition.
+    pub(super) fn memory_bytes(&self) -> u64 {
+        let filter = |open: &OpenTable| open.filter.as_ref().map_or(0, |filter| filter.bytes().len() as u64);
+        let tables =
+            self.tables.iter().map(|open| open.live.bytes() + open.table.memory_bytes() + filter(open));
+        tables.sum::<u64>()
+            + 8 * (self.cached.capacity() + self.walked.capacity()) as u64
+            + self.flush.memory_bytes()
+    }
+
+    pub(super) fn summary_bytes(&self, queue: QueueId) -> u64 {
+        self.queues.get(&queue).map_or(0, Stored::memory_bytes)
+    }
+
+    pub(in crate::broker) fn report(&self) -> TableReport {
+        TableReport {
+            stored: self.tables.iter().map(|open| open.live.len()).sum(),
+            tables: self.tables.len() as u64,
+            bytes: self.tables().map(|table| 2 * table.file.bytes).sum(),
+            degraded: self.tables().filter(|table| table.is_degraded()).count() as u64,
+            loaded: self.loads.loaded,
+            blocking_loads: self.loads.blocking,
+            failure: self.failure.as_ref().map(|(text, _)| text.clone()),
+        }
+    }
+}

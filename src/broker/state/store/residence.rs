@@ -1,0 +1,221 @@
+//! Moves a partition into memory and out of it, and from stored to changed.
+
+use std::io;
+
+use smallvec::SmallVec;
+
+use super::BATCH;
+use crate::broker::state::{Partition, State};
+use crate::engine::machine::Impossible;
+use crate::format::delta::Delta;
+use crate::format::ledger::{LedgerDelta, Operation, Place};
+use crate::format::record::Record;
+use crate::format::row::{RowRecord, Space};
+use crate::format::stream::StateId;
+use crate::format::table::row::PartitionRow;
+use crate::index::spans::Spans;
+use crate::types::{GroupId, PartitionId, QueueId};
+
+/// The partitions in which an operation still has a message to account for.
+fn open_partitions(operation: &Operation) -> impl Iterator<Item = PartitionId> {
+    let open = operation
+        .deliveries
+        .iter()
+        .filter(|delivery| delivery.place != Place::Passed || operation.lane.is_some());
+    open.map(|delivery| delivery.partition)
+}
+
+/// The existing partitions that a record changes, or makes other state refer to.
+fn named_by(delta: &Delta<'_>) -> SmallVec<[PartitionId; 2]> {
+    let id = match delta {
+        Delta::Cursor(cursor) => cursor.partition,
+        Delta::DeadLetter(def) => def.partition,
+        Delta::Trace(def) => def.partition,
+        Delta::PartitionStart { partition, .. }
+        | Delta::PartitionDeleted(partition)
+        | Delta::Ledger(LedgerDelta::Floor { partition, .. }) => *partition,
+        Delta::Ledger(delta) => {
+            return delta.operations().iter().flat_map(|it| open_partitions(it)).collect();
+        }
+        _ => return SmallVec::new(),
+    };
+    smallvec::smallvec![id]
+}
+
+fn named_by_row(row: &RowRecord<'_>) -> Option<PartitionId> {
+    (row.space == Space::Streams && row.value.is_some()).then(|| Some(StateId::split(row.key)?.1))?
+}
+
+impl State {
+    /// The partitions that must be in memory before a record is applied.
+    pub(in crate::broker) fn partitions_of(record: &Record<'_>) -> SmallVec<[PartitionId; 2]> {
+        match record {
+            Record::Delta(delta) => named_by(delta),
+            Record::Attribute(attribute) => attribute.key.owner.partition().into_iter().collect(),
+            Record::Row(row) => named_by_row(row).into_iter().collect(),
+        }
+    }
+
+    #[inline]
+    pub(in crate::broker::state) fn before_delta(&mut self, delta: &Delta<'_>) -> Result<(), Impossible> {
+        if !self.store.is_used() {
+            return Ok(());
+        }
+        match delta {
+            Delta::Queue(_)
+            | Delta::Group(_)
+            | Delta::GroupDeleted(_)
+            | Delta::Subscribed { .. }
+            | Delta::Unsubscribed { .. } => {
+                self.store.groups_version += 1;
+                Ok(())
+            }
+            Delta::Partition(def) if def.partition < self.next_partition => self.will_change(def.partition),
+            _ => named_by(delta).into_iter().try_for_each(|id| self.will_change(id)),
+        }
+    }
+
+    /// A failure leaves the partition unreadable, which `verify` reports.
+    pub(in crate::broker::state) fn before_row(&mut self, row: &RowRecord<'_>) {
+        named_by_row(row).inspect(|id| drop(self.will_change(*id)));
+    }
+
+    /// Must precede every change of a partition, its spans, cursors or attributes.
+    #[inline]
+    pub(in crate::broker::state) fn will_change(&mut self, id: PartitionId) -> Result<(), Impossible> {
+        if !self.store.is_used() || self.partitions.get(&id).is_some_and(|partition| !partition.is_stored) {
+            return Ok(());
+        }
+        if self.is_cold(id) {
+            self.load_now(id)?;
+        }
+        self.mark_changed(id);
+        Ok(())
+    }
+
+    /// Takes a resident partition out of its table and its summary.
+    pub(in crate::broker::state) fn mark_changed(&mut self, id: PartitionId) {
+        let Some(queue) = self.partitions.get(&id).filter(|it| it.is_stored).map(|it| it.queue) else {
+            return;
+        };
+        self.update_summary(queue);
+        let share = self.partitions.get(&id).map(|partition| self.share(partition));
+        let (Some(partition), Some(share)) = (self.partitions.get_mut(&id), share) else { return };
+        partition.is_stored = false;
+        self.store.changed.insert(id);
+        self.store.incomplete.remove(id);
+        let Some(stored) = self.store.queues.get_mut(&queue) else {
+            // Its queue is deleted, and its messages no longer count in their segments.
+            return partition.spans = Spans::default();
+        };
+        stored.remove(partition, &share);
+        if !self.store.flush.live.remove(id) {
+            self.store.tables.iter_mut().any(|open| open.live.remove(id));
+        }
+    }
+
+    /// Removes a partition from the table in memory for good.
+    pub(in crate::broker::state) fn take_partition(&mut self, id: PartitionId) -> Option<Partition> {
+        self.store.changed.remove(id);
+        self.partitions.swap_remove(&id)
+    }
+
+    /// Forgets the stored partitions of a deleted queue, without reading them.
+    pub(in crate::broker::state) fn drop_stored(&mut self, queue: QueueId) {
+        let Some(summary) = self.store.queues.remove(&queue).map(|stored| stored.summary) else { return };
+        summary.segments.iter().for_each(|(segment, messages)| self.index.died(*segment, *messages));
+        let tables = self.store.tables.iter_mut().map(|open| &mut open.live);
+        tables
+            .chain([&mut self.store.flush.live, &mut self.store.incomplete])
+            .for_each(|ids| ids.remove_all(&summary.stored));
+    }
+
+    /// Adds a cold partition to memory.
+    pub(super) fn install(&mut self, id: PartitionId, row: &[u8], is_walked: bool) -> io::Result<()> {
+        let PartitionRow { def, spans, records } = PartitionRow::decode(id, row).map_err(io::Error::other)?;
+        let Some(queue) = self.queues.get_mut(&def.queue) else {
+            // It was deleted while the checkpoint was taken.
+            self.drop_stored(def.queue);
+            return Ok(());
+        };
+        queue.partitions.add_resident(def.name, id);
+        self.add_partition(Partition {
+            spans: Spans::of_stored(&spans),
+            is_stored: true,
+            is_queued: true,
+            ..Partition::new(&def)
+        });
+        for record in records {
+            match record {
+                Record::Delta(Delta::Cursor(cursor)) if self.groups.contains_key(&cursor.group) => {
+                    self.set_cursor(id, cursor.group, Some(cursor.state));
+                }
+                Record::Attribute(attribute) if self.has_owner(attribute.key.owner) => {
+                    self.attributes.apply(&attribute)
+                }
+                _ => {}
+            }
+        }
+        if is_walked { &mut self.store.walked } else { &mut self.store.cached }.push_back(id);
+        self.store.loads.loaded += 1;
+        Ok(())
+    }
+
+    /// Whether memory is short and holds more partitions than it should.
+    pub(in crate::broker) fn is_crowded(&self) -> bool {
+        self.store.limits.is_tight && self.partitions.len() > self.store.limits.resident
+    }
+
+    /// Evicts a bounded number of stored partitions, and returns whether it made progress. `release` can keep one in
+    /// memory; if it agrees, it must stop relying on the partition.
+    pub(in crate::broker) fn evict_partitions(
+        &mut self,
+        mut release: impl FnMut(&State, &Partition) -> bool,
+    ) -> bool {
+        let mut has_progressed = false;
+        for _ in 0..BATCH.min(self.store.walked.len() + self.store.cached.len()) {
+            let next = match self.store.walked.len() > 4 * self.store.batch() {
+                true => self.store.walked.pop_front(),
+                false if self.is_crowded() => self.store.cached.pop_front(),
+                false => None,
+            };
+            let Some(id) = next else { break };
+            match self.partitions.get(&id).filter(|it| it.is_stored && self.queues.contains_key(&it.queue)) {
+                // Its table is not written yet. Waiting for it keeps the order of evictions.
+                Some(_) if self.store.flush.live.contains(id) => {
+                    self.store.cached.push_front(id);
+                    break;
+                }
+                Some(partition) if self.store.is_pinned(partition) || !release(self, partition) => {
+                    self.store.cached.push_back(id);
+                    continue;
+                }
+                Some(partition) => self.evict(partition.queue, id),
+                None => {
+                    self.partitions.get_mut(&id).into_iter().for_each(|partition| partition.is_queued = false)
+                }
+            }
+            has_progressed = true;
+        }
+        // Deleted partitions leave their entries behind.
+        if self.store.cached.len() > 2 * self.partitions.len() + BATCH {
+            self.store.cached.retain(|id| self.partitions.contains_key(id));
+            self.store.cached.shrink_to_fit();
+        }
+        has_progressed
+    }
+
+    fn evict(&mut self, queue: QueueId, id: PartitionId) {
+        self.update_summary(queue);
+        let Some(partition) = self.partitions.swap_remove(&id) else { return };
+        if self.store.queues.get(&queue).is_some_and(|stored| stored.summary.uncounted.contains(id)) {
+            let share = self.share(&partition);
+            self.store.queues.get_mut(&queue).into_iter().for_each(|stored| stored.recount(id, &share));
+        }
+        let Some(queue) = self.queues.get_mut(&queue) else { return };
+        queue.partitions.remove_resident(&partition.name, id);
+        let groups: SmallVec<[GroupId; 8]> = queue.groups.values().copied().collect();
+        groups.into_iter().for_each(|group| self.set_cursor(id, group, None));
+        self.attributes.release_partition(id);
+    }
+}

@@ -1,0 +1,117 @@
+//! Loads the checkpoint from which replay starts.
+
+use std::path::Path;
+
+use super::error::LoadError;
+use super::marks::{Mark, hit};
+use super::{Recovery, RecoveryError};
+use crate::engine::machine::Machine;
+use crate::engine::reasons::RecordFile;
+use crate::engine::tables::Directory;
+use crate::engine::tables::expand::Expander;
+use crate::format::checkpoint::{CheckpointInfo, Decoder};
+use crate::format::file_header::FileKind;
+use crate::format::record::Record;
+use crate::format::table::manifest::EncodedManifest;
+use crate::io::{Fs, FsFile, OpenMode, ReadAt};
+use crate::types::{FileNumber, Seq};
+
+impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
+    /// Restores the newest checkpoint that is whole; the older one stands in for a damaged newer one.
+    pub(super) fn restore_checkpoint(&mut self) -> Result<(), RecoveryError> {
+        let block = self.superblock.0;
+        if block.checkpoint == Seq(0) {
+            if let Some(first) = self.cursors.first()
+                && first.number != FileNumber(1)
+            {
+                return Err(RecoveryError::MissingFile {
+                    path: self.layout.path(FileKind::Cursor, FileNumber(1)),
+                    why: "there is no checkpoint, so every cursor file is needed".to_owned(),
+                });
+            }
+            hit(Mark::NoCheckpoint);
+            return Ok(());
+        }
+        let mut failure = None;
+        for seq in [block.checkpoint, block.previous_checkpoint] {
+            if seq == Seq(0) {
+                continue;
+            }
+            let path = self.layout.checkpoint(seq);
+            let loaded = self.load_checkpoint(&path, seq);
+            self.checks.result()?;
+            match loaded {
+                Ok(info) => {
+                    if self.checkpoint.is_none() {
+                        let newest = seq == block.checkpoint;
+                        hit(if newest { Mark::CheckpointNewest } else { Mark::CheckpointOlder });
+                        self.last_seq = seq;
+                        self.log_time = info.log_time;
+                        self.report.checkpoint = seq;
+                        self.vouched = self.vouched.max(info.until);
+                        self.checkpoint = Some(info);
+                    }
+                    self.checkpoints.insert(0, (seq, FileNumber(info.cursor_file)));
+                }
+                Err(LoadError::Decode(error)) if crate::format::checkpoint::is_from_newer_build(&error) => {
+                    return Err(RecoveryError::Newer { path, error });
+                }
+                Err(error) => {
+                    hit(Mark::CheckpointDamaged);
+                    tracing::error!("checkpoint {} cannot be used: {error}", path.display());
+                    failure.get_or_insert(RecoveryError::Checkpoint { path, error: error.to_string() });
+                }
+            }
+        }
+        match (self.checkpoint, failure) {
+            (None, Some(error)) => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Verifies a checkpoint as a whole, chunk by chunk; then its records are applied if no other one's were.
+    fn load_checkpoint(&mut self, path: &Path, seq: Seq) -> Result<CheckpointInfo, LoadError> {
+        let file = self.fs.open(path, OpenMode::Read)?;
+        let read = |position, bytes| file.read_at(position, bytes).map_err(LoadError::from);
+        let mut decoder = Decoder::new(read, file.bytes()?, self.superblock.0.log, seq)?;
+        let info = *decoder.info();
+        if self.checkpoint.is_none() {
+            let mut machine = M::default();
+            machine.set_log(self.superblock.0.log);
+            // Its records are of different moments; replay of the groups up to `until` makes them one state.
+            machine.set_catching_up(true);
+            let reasons = self.checks.guard.long_reasons();
+            let keeps_tables = self.checks.guard.prepare(&mut machine);
+            let (mut manifest, mut expander) =
+                (EncodedManifest::default(), Expander::new(Directory::new(self.fs, self.layout)));
+            let apply = |machine: &mut M, record: &Record<'_>| -> Result<(), LoadError> {
+                machine.apply_record(record)?;
+                machine.forget_notes();
+                Ok(())
+            };
+            self.has_spans = false;
+            decoder.for_each_located(|record, end| {
+                self.checks.check(&mut machine)?;
+                if !keeps_tables {
+                    expander.push(record, &mut |record| apply(&mut machine, record))?;
+                } else if !manifest.collect(record) {
+                    if !manifest.files.is_empty() {
+                        self.checks.guard.open_tables(
+                            &mut machine,
+                            std::mem::take(&mut manifest).decode()?,
+                            info.segment,
+                        )?;
+                        self.has_spans = true;
+                    }
+                    apply(&mut machine, record)?;
+                }
+                reasons.place(&mut machine, record, RecordFile::Checkpoint(seq), end);
+                Ok(())
+            })?;
+            expander.finish(&mut |record| apply(&mut machine, record))?;
+            self.machine = machine;
+            self.checkpoint_bytes = decoder.header().file_bytes;
+        }
+        Ok(info)
+    }
+}

@@ -1,0 +1,105 @@
+//! Reads a batch of partitions on an I/O thread.
+
+use std::io;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+
+use super::read::Table;
+use crate::engine::commit::Engine;
+use crate::format::table::{Section, id_of_value};
+use crate::io::{ReadAt, Ring};
+use crate::types::PartitionId;
+
+/// What to read from one table.
+#[derive(Debug)]
+pub(crate) struct Query {
+    pub(crate) table: Arc<Table>,
+    pub(crate) ids: Vec<PartitionId>,
+    /// Hashes of names, ascending and distinct.
+    pub(crate) names: Vec<u64>,
+    /// Whether they have passed the table's Bloom filter.
+    pub(crate) is_filtered: bool,
+}
+
+/// What one table has. Its rows can be out of date.
+#[derive(Debug)]
+pub(crate) struct Hits {
+    pub(crate) table: u64,
+    pub(crate) names: Vec<(u64, io::Result<PartitionId>)>,
+    /// One for each id and each name that was found, in ascending order.
+    pub(crate) rows: Vec<(PartitionId, io::Result<Bytes>)>,
+}
+
+impl Query {
+    pub(crate) fn run(&self) -> Hits {
+        let (table, mut hashes, mut names) = (&self.table, self.names.clone(), Vec::new());
+        if !self.is_filtered {
+            table.retain_possible(&mut hashes);
+        }
+        table.get_all(Section::Names, &hashes, |hash, value| {
+            names.push((hash, value.map(|value| id_of_value(&value))))
+        });
+        let named = names.iter().filter_map(|(_, id)| id.as_ref().ok());
+        let (mut ids, mut found): (Vec<u64>, _) =
+            (self.ids.iter().chain(named).map(|id| id.0).collect(), Vec::new());
+        ids.sort_unstable();
+        ids.dedup();
+        // A copy, so that a row does not keep its whole block in memory.
+        table.get_all(Section::Rows, &ids, |id, row| {
+            found.push((id, row.map(|row| Bytes::copy_from_slice(&row))))
+        });
+        let mut found = found.into_iter().peekable();
+        let rows = ids.into_iter().map(|id| {
+            let missing = || Err(table.invalid(format!("partition {id} is missing; run `combctl verify`")));
+            (PartitionId(id), found.next_if(|(key, _)| *key == id).map_or_else(missing, |(_, row)| row))
+        });
+        Hits { table: table.file.number, names, rows: rows.collect() }
+    }
+}
+
+/// The results of a batch.
+#[derive(Clone, Default)]
+pub(crate) struct Fetched(Arc<Mutex<Option<Option<Vec<Hits>>>>>);
+
+impl Fetched {
+    fn lock(&self) -> MutexGuard<'_, Option<Option<Vec<Hits>>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// `Some` once the batch has ended, and `Some(None)` if no thread could run it.
+    pub(crate) fn take(&self) -> Option<Option<Vec<Hits>>> {
+        self.lock().take()
+    }
+}
+
+/// The ring calls `read_at` on an I/O thread.
+struct Job(Vec<Query>, Fetched);
+
+impl ReadAt for Job {
+    fn read_at(&self, _: u64, _: usize) -> io::Result<Bytes> {
+        let hits = self.0.iter().map(Query::run).collect();
+        *self.1.lock() = Some(Some(hits));
+        Ok(Bytes::new())
+    }
+
+    fn path(&self) -> &Path {
+        Path::new("partition tables")
+    }
+}
+
+impl Drop for Job {
+    fn drop(&mut self) {
+        self.1.lock().get_or_insert(None);
+    }
+}
+
+impl<R: Ring> Engine<R> {
+    /// Starts a batch. Its end wakes the storage thread.
+    pub(crate) fn fetch_partitions(&mut self, queries: Vec<Query>) -> Fetched {
+        let fetched = Fetched::default();
+        self.run_read(&(Arc::new(Job(queries, fetched.clone())) as Arc<dyn ReadAt>), None);
+        fetched
+    }
+}

@@ -1,0 +1,89 @@
+//! The files of partition tables (`docs/adr/0069`). Every table is written twice, because both kept checkpoints can
+//! depend on it and the segments cannot rebuild it.
+
+pub(crate) mod expand;
+pub(crate) mod fetch;
+pub(crate) mod read;
+pub(crate) mod work;
+pub(crate) mod write;
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fmt, io};
+
+use crate::format::checkpoint::Decoder;
+use crate::format::file_header::FileKind;
+use crate::format::table::manifest::{EncodedManifest, TableFile};
+use crate::io::{Fs, FsFile, OpenMode, ReadAt};
+use crate::log::files::{Layout, table_number};
+use crate::types::{LogId, Seq};
+
+/// A file system without its type, so that the state can hold it.
+trait AnyFs: Send + Sync {
+    fn open_file(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn FsFile>>;
+    fn remove_file(&self, path: &Path) -> io::Result<()>;
+    fn sync_directory(&self, path: &Path) -> io::Result<()>;
+}
+
+impl<F: Fs> AnyFs for F {
+    fn open_file(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn FsFile>> {
+        Ok(Box::new(self.open(path, mode)?))
+    }
+
+    fn remove_file(&self, path: &Path) -> io::Result<()> {
+        self.remove(path)
+    }
+
+    fn sync_directory(&self, path: &Path) -> io::Result<()> {
+        self.sync_dir(path)
+    }
+}
+
+/// Where the tables of a data directory are.
+#[derive(Clone)]
+pub(crate) struct Directory {
+    fs: Arc<dyn AnyFs>,
+    layout: Layout,
+}
+
+impl Directory {
+    pub(crate) fn new(fs: &impl Fs, layout: &Layout) -> Directory {
+        Directory { fs: Arc::new(fs.clone()), layout: layout.clone() }
+    }
+
+    /// Removes a table that no checkpoint has ever listed. After an error, the next start removes it.
+    pub(crate) fn remove(&self, number: u64) {
+        self.layout.table(number).iter().for_each(|path| drop(self.fs.remove_file(path)));
+    }
+
+    fn path(&self) -> PathBuf {
+        self.layout.dir(FileKind::Checkpoint)
+    }
+}
+
+impl fmt::Debug for Directory {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.path().fmt(f)
+    }
+}
+
+/// The number and size of every copy of a table in the directory.
+pub(crate) fn copies(fs: &impl Fs, layout: &Layout) -> io::Result<Vec<(u64, u64)>> {
+    let entries = fs.list(&layout.dir(FileKind::Checkpoint))?;
+    Ok(entries.iter().filter_map(|entry| Some((table_number(&entry.name)?, entry.bytes))).collect())
+}
+
+/// The tables that a checkpoint needs.
+pub(crate) fn listed_in(fs: &impl Fs, layout: &Layout, log: LogId, seq: Seq) -> io::Result<Vec<TableFile>> {
+    type Failure = Box<dyn std::error::Error + Send + Sync>;
+    let (file, mut manifest) =
+        (fs.open(&layout.checkpoint(seq), OpenMode::Read)?, EncodedManifest::default());
+    let read = |position, bytes| file.read_at(position, bytes).map_err(Failure::from);
+    let collected = Decoder::new(read, file.bytes()?, log, seq).and_then(|mut decoder| {
+        decoder.for_each_record(|record| {
+            manifest.collect(record);
+            Ok(())
+        })
+    });
+    collected.map(|()| manifest.files).map_err(io::Error::other)
+}

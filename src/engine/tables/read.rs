@@ -1,0 +1,209 @@
+//! Reads a partition table. A block that is invalid in the first copy is read from the second.
+
+use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
+use std::{fmt, io};
+
+use bytes::Bytes;
+
+use super::Directory;
+use crate::engine::export::invalid;
+use crate::format::index::Filter;
+use crate::format::index::{FILTER_BLOCK_BYTES, place_of};
+use crate::format::table::manifest::TableFile;
+use crate::format::table::{
+    BlockIndex, Entries, FILTER_PART_BYTES, FOOTER_BYTES, Section, index_range, open_block,
+};
+use crate::io::{FsFile, OpenMode, page_cache};
+
+/// A table. Its files are opened, and its index is read, on first use.
+pub(crate) struct Table {
+    pub(crate) file: TableFile,
+    directory: Directory,
+    copies: [OnceLock<Box<dyn FsFile>>; 2],
+    index: OnceLock<BlockIndex>,
+    is_degraded: AtomicBool,
+}
+
+impl fmt::Debug for Table {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.file.fmt(f)
+    }
+}
+
+impl Table {
+    pub(crate) fn new(directory: &Directory, file: TableFile) -> Arc<Table> {
+        let (copies, index, is_degraded) = Default::default();
+        Arc::new(Table { file, directory: directory.clone(), copies, index, is_degraded })
+    }
+
+    fn path(&self, copy: usize) -> PathBuf {
+        let [first, second] = self.directory.layout.table(self.file.number);
+        if copy == 0 { first } else { second }
+    }
+
+    /// An error that names the table.
+    pub(crate) fn invalid(&self, problem: impl fmt::Display) -> io::Error {
+        invalid(&self.path(0), problem)
+    }
+
+    /// Whether a copy is known to be corrupt or missing, so that the table should be rewritten.
+    pub(crate) fn is_degraded(&self) -> bool {
+        self.is_degraded.load(Relaxed)
+    }
+
+    pub(crate) fn degrade(&self, cause: impl fmt::Display) {
+        if !self.is_degraded.swap(true, Relaxed) {
+            tracing::error!(
+                table = self.file.number,
+                "one copy of a partition table is unusable, so the other one is used: {cause}; check the disk"
+            );
+        }
+    }
+
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        self.index.get().map_or(0, BlockIndex::memory_bytes)
+    }
+
+    fn open(&self, copy: usize) -> io::Result<&dyn FsFile> {
+        let slot = self.copies.get(copy).expect("a table has two copies");
+        if let Some(file) = slot.get() {
+            return Ok(&**file);
+        }
+        let file = self.directory.fs.open_file(&self.path(copy), OpenMode::Cached)?;
+        Ok(&**slot.get_or_init(|| file))
+    }
+
+    fn read(&self, range: Range<u64>) -> io::Result<Bytes> {
+        let from = |copy| read_block(self.open(copy)?, self.file.number, range.clone());
+        from(0).or_else(|first| match from(1) {
+            Ok(contents) => {
+                self.degrade(first);
+                Ok(contents)
+            }
+            Err(second) => Err(self.invalid(format!(
+                "both copies of this partition table are unreadable ({first}; {second}); check the disk and run \
+                 `combctl verify`"
+            ))),
+        })
+    }
+
+    fn index(&self) -> io::Result<&BlockIndex> {
+        if let Some(index) = self.index.get() {
+            return Ok(index);
+        }
+        let footer = self.file.bytes.saturating_sub(FOOTER_BYTES);
+        let range =
+            index_range(&self.read(footer..self.file.bytes)?, footer).map_err(|error| self.invalid(error))?;
+        let index = BlockIndex::decode(&self.read(range.clone())?, range.start)
+            .map_err(|error| self.invalid(error))?;
+        Ok(self.index.get_or_init(|| index))
+    }
+
+    /// Reports the values of ascending, distinct keys. Each block is read once, and the device reads overlap.
+    pub(super) fn get_all(
+        &self,
+        section: Section,
+        keys: &[u64],
+        mut each: impl FnMut(u64, io::Result<Bytes>),
+    ) {
+        let copy_of = |error: &io::Error| Err(io::Error::new(error.kind(), error.to_string()));
+        let index = match self.index() {
+            Ok(index) => index,
+            Err(error) => return keys.iter().for_each(|key| each(*key, copy_of(&error))),
+        };
+        let located: Vec<_> =
+            keys.iter().filter_map(|key| Some((index.find(section, *key)?, *key))).collect();
+        let blocks =
+            located.chunk_by(|one, other| one.0 == other.0).filter_map(|keys| Some((keys.first()?.0, keys)));
+        if let Some(descriptor) = self.open(0).ok().and_then(FsFile::descriptor) {
+            blocks
+                .clone()
+                .skip(1)
+                .for_each(|(block, _)| page_cache::prefetch(descriptor, index.range(block)));
+        }
+        for (block, keys) in blocks {
+            let mut entries = self.read(index.range(block)).map(Entries::new);
+            for (_, key) in keys {
+                while let Ok(open) = &mut entries {
+                    match open.next_within(*key, *key) {
+                        Ok(Some((_, value))) => each(*key, Ok(value)),
+                        Ok(None) => break,
+                        Err(error) => entries = Err(self.invalid(error)),
+                    }
+                }
+                entries.as_ref().err().inspect(|error| each(*key, copy_of(error)));
+            }
+        }
+    }
+
+    /// The whole Bloom filter of its names.
+    pub(super) fn filter(self: &Arc<Table>) -> io::Result<Filter> {
+        let (mut scan, mut bytes) =
+            (self.scan(Section::Filter)?, Vec::with_capacity(self.index()?.filter_bytes as usize));
+        while let Some((_, part)) = scan.next()? {
+            bytes.extend_from_slice(&part);
+        }
+        Filter::from_bytes(bytes).ok_or_else(|| self.invalid("the Bloom filter has an invalid size"))
+    }
+
+    /// Removes the ascending hashes that the filter on disk rules out. An unreadable part rules out nothing.
+    pub(super) fn retain_possible(&self, hashes: &mut Vec<u64>) {
+        let Ok(index) = self.index() else { return };
+        let blocks = (index.filter_bytes / FILTER_BLOCK_BYTES as u64) as u32;
+        let position = |hash: u64| place_of(hash, blocks) as usize * FILTER_BLOCK_BYTES;
+        let part_of = |hash: u64| (position(hash) / FILTER_PART_BYTES) as u64;
+        let (mut numbers, mut parts): (Vec<u64>, _) =
+            (hashes.iter().copied().map(part_of).collect(), hashbrown::HashMap::new());
+        numbers.dedup();
+        self.get_all(Section::Filter, &numbers, |number, part| parts.extend(part.map(|part| (number, part))));
+        hashes.retain(|hash| {
+            let start = position(*hash) % FILTER_PART_BYTES;
+            let block =
+                parts.get(&part_of(*hash)).and_then(|part| part.get(start..start + FILTER_BLOCK_BYTES));
+            block
+                .and_then(|block| Filter::from_bytes(block.to_vec()))
+                .is_none_or(|block| block.may_hold(*hash))
+        });
+    }
+
+    pub(crate) fn scan(self: &Arc<Table>, section: Section) -> io::Result<Scan> {
+        Ok(Scan {
+            blocks: self.index()?.blocks(section),
+            table: Arc::clone(self),
+            entries: Entries::default(),
+        })
+    }
+}
+
+/// Reads and verifies a block of one copy.
+pub(crate) fn read_block(file: &dyn FsFile, table: u64, range: Range<u64>) -> io::Result<Bytes> {
+    let block = file.read_at(range.start, (range.end - range.start) as usize)?;
+    open_block(table, range.start, &block)
+        .map_err(|_| invalid(file.path(), format!("the block at byte {} is corrupt", range.start)))
+}
+
+/// The entries of a section, in order.
+#[derive(Debug)]
+pub(crate) struct Scan {
+    table: Arc<Table>,
+    blocks: Range<usize>,
+    entries: Entries,
+}
+
+impl Scan {
+    /// After an error, the next call continues with the next block.
+    pub(crate) fn next(&mut self) -> io::Result<Option<(u64, Bytes)>> {
+        loop {
+            let entry =
+                self.entries.next_within(0, u64::MAX).inspect_err(|_| self.entries = Entries::default());
+            if let Some(entry) = entry.map_err(|error| self.table.invalid(error))? {
+                return Ok(Some(entry));
+            }
+            let Some(block) = self.blocks.next() else { return Ok(None) };
+            self.entries = Entries::new(self.table.read(self.table.index()?.range(block))?);
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! The maintenance thread's work on partition tables. `Job` and `Outcome` are released types, so this work has queues of
+//! its own and advances with each `Job::Filters`.
+//!
+//! Invariant: a table is removed only when the state has released it, and neither a checkpoint in the superblock nor the
+//! one in progress lists it.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use super::listed_in;
+use super::read::Table;
+use super::write::{Writer, Written};
+use crate::engine::commit::Engine;
+use crate::engine::maintenance::Maintenance;
+use crate::engine::removal::Obsolete;
+use crate::format::index::Filter;
+use crate::format::table::manifest::TableFile;
+use crate::io::{Fs, Ring};
+use crate::types::Seq;
+
+#[derive(Debug)]
+pub(crate) enum TableJob {
+    Write(Box<Writer>),
+    LoadFilter(Arc<Table>),
+    /// The state no longer uses this table.
+    Release(u64),
+    /// A checkpoint that needs these tables has begun.
+    Listed(Seq, Vec<TableFile>),
+}
+
+/// The result of a job, with the number of its table.
+#[derive(Debug)]
+pub(crate) enum TableNews {
+    Written(u64, io::Result<Written>),
+    Filter(u64, io::Result<Filter>),
+}
+
+/// The queues between the storage thread and the maintenance thread.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct TableQueues(Arc<Mutex<(Vec<TableJob>, Vec<TableNews>)>>);
+
+impl TableQueues {
+    fn lock(&self) -> MutexGuard<'_, (Vec<TableJob>, Vec<TableNews>)> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The maintenance thread's side.
+#[derive(Debug, Default)]
+pub(in crate::engine) struct TableWork {
+    queues: TableQueues,
+    writers: Vec<Writer>,
+    released: Vec<u64>,
+    listed: BTreeMap<Seq, Vec<TableFile>>,
+}
+
+impl<F: Fs> Maintenance<F> {
+    pub(crate) fn table_queues(&self) -> TableQueues {
+        self.removal.tables.queues.clone()
+    }
+
+    /// Does one step, and returns whether there is more to do.
+    pub(in crate::engine) fn tend_tables(&mut self) -> bool {
+        let (work, mut has_released) = (&mut self.removal.tables, false);
+        let jobs = std::mem::take(&mut work.queues.lock().0);
+        for job in jobs {
+            match job {
+                TableJob::Write(writer) => work.writers.push(*writer),
+                TableJob::LoadFilter(table) => {
+                    let news = TableNews::Filter(table.file.number, table.filter());
+                    work.queues.lock().1.push(news);
+                }
+                TableJob::Release(number) => {
+                    work.released.push(number);
+                    has_released = true;
+                }
+                TableJob::Listed(seq, files) => drop(work.listed.insert(seq, files)),
+            }
+        }
+        // Requests can be waiting for the memory of new rows, so those go first.
+        work.writers.sort_by_key(|writer| !writer.is_merge());
+        if has_released {
+            self.retire_tables();
+        }
+        let Some(mut writer) = self.removal.tables.writers.pop() else { return false };
+        match self.check_space(&writer).and_then(|()| writer.step()).transpose() {
+            None => self.removal.tables.writers.push(writer),
+            Some(result) => {
+                self.removal.tables.queues.lock().1.push(TableNews::Written(writer.file.number, result))
+            }
+        }
+        !self.removal.tables.writers.is_empty()
+    }
+
+    /// A table may use the reserve, but must leave space for the cursor file that the next commits need.
+    fn check_space(&mut self, writer: &Writer) -> io::Result<()> {
+        if writer.has_begun() {
+            return Ok(());
+        }
+        let needed = 2 * writer.file.bytes + self.settings.cursor_file_bytes;
+        self.make_space(needed);
+        match self.fs.free_bytes(self.layout.root())? {
+            free if free < needed => Err(io::Error::new(
+                io::ErrorKind::StorageFull,
+                format!("{needed} bytes are needed, and {free} are free"),
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// Removes the released tables that no checkpoint needs.
+    pub(in crate::engine) fn retire_tables(&mut self) {
+        let (work, named) =
+            (&mut self.removal.tables, [self.superblock.0.checkpoint, self.superblock.0.previous_checkpoint]);
+        // After a failed write of the superblock, the disk may name a newer checkpoint than this copy does.
+        work.listed.retain(|seq, _| named.contains(seq) || *seq > self.superblock.0.checkpoint);
+        if work.released.is_empty() {
+            return;
+        }
+        for seq in named {
+            if seq != Seq(0) && !work.listed.contains_key(&seq) {
+                // Later checkpoints replace one that cannot be read.
+                let Ok(files) = listed_in(&self.fs, &self.layout, self.log, seq) else { return };
+                work.listed.insert(seq, files);
+            }
+        }
+        let is_unlisted =
+            |number: &mut u64| work.listed.values().flatten().all(|file| file.number != *number);
+        for number in work.released.extract_if(.., is_unlisted).collect::<Vec<_>>() {
+            if let Err(error) = self.retire(Obsolete::Table(number)) {
+                tracing::error!(
+                    "cannot remove a partition table: {error}; check the disk and the directory's permissions"
+                );
+                self.removal.tables.released.push(number);
+            }
+        }
+    }
+}
+
+impl<R: Ring> Engine<R> {
+    pub(crate) fn send_table_job(&mut self, job: TableJob) {
+        self.table_queues.lock().0.push(job);
+        self.wake_background_work();
+    }
+
+    pub(crate) fn take_table_news(&mut self) -> Vec<TableNews> {
+        std::mem::take(&mut self.table_queues.lock().1)
+    }
+}

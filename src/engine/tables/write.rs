@@ -1,0 +1,193 @@
+//! Writes a partition table in bounded steps, from rows in memory or from other tables.
+
+use std::sync::Arc;
+use std::{fmt, io};
+
+use bytes::Bytes;
+
+use super::Directory;
+use super::read::{Scan, Table};
+use crate::format::index::Filter;
+use crate::format::table::ids::IdSet;
+use crate::format::table::manifest::TableFile;
+use crate::format::table::{Builder, Section, id_of_value, id_value};
+use crate::io::{AlignedBuf, FsFile, OpenMode};
+use crate::types::PartitionId;
+
+/// A step of a merge ends after this many entries or bytes.
+const STEP_ENTRIES: usize = 32_768;
+const STEP_BYTES: usize = 1 << 20;
+/// A row's entry among the names and its share of the filter.
+const NAME_BYTES: u64 = 16;
+
+/// Rows in ascending order of their ids.
+#[derive(Debug, Default)]
+pub(crate) struct Rows {
+    pub(crate) bytes: Vec<u8>,
+    /// Each row's id, the hash of its name, and its end in `bytes`.
+    pub(crate) entries: Vec<(PartitionId, u64, usize)>,
+}
+
+/// A table that is merged, with the partitions that are taken from it.
+struct Input {
+    table: Arc<Table>,
+    live: IdSet,
+    scan: Option<Scan>,
+    head: Option<(u64, Bytes)>,
+}
+
+enum Source {
+    Rows(Rows),
+    Tables(Section, Vec<Input>),
+}
+
+/// A durable table and its filter.
+pub(crate) type Written = (Arc<Table>, Filter);
+
+/// A table in progress. Dropping it removes the files, unless it is complete.
+pub(crate) struct Writer {
+    directory: Directory,
+    /// Until the table is complete, its size is an estimate.
+    pub(crate) file: TableFile,
+    source: Source,
+    builder: Builder,
+    filter: Option<Filter>,
+    /// The rows and the names that were written.
+    counts: [u64; 2],
+    copies: Vec<Box<dyn FsFile>>,
+}
+
+impl fmt::Debug for Writer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.file.fmt(f)
+    }
+}
+
+impl Writer {
+    fn new(directory: &Directory, file: TableFile, source: Source) -> Writer {
+        let (directory, builder) = (directory.clone(), Builder::new(file.number));
+        Writer { directory, file, source, builder, filter: None, counts: [0; 2], copies: Vec::new() }
+    }
+
+    pub(crate) fn of_rows(directory: &Directory, number: u64, source: Rows) -> Writer {
+        let rows = source.entries.len() as u64;
+        let file = TableFile { number, rows, bytes: source.bytes.len() as u64 + rows * NAME_BYTES };
+        Writer::new(directory, file, Source::Rows(source))
+    }
+
+    pub(crate) fn of_tables(directory: &Directory, number: u64, tables: Vec<(Arc<Table>, IdSet)>) -> Writer {
+        let rows = tables.iter().map(|(_, live)| live.len()).sum();
+        let bytes =
+            tables.iter().map(|(table, live)| table.file.bytes / table.file.rows.max(1) * live.len()).sum();
+        let inputs = tables.into_iter().map(|(table, live)| Input { table, live, scan: None, head: None });
+        Writer::new(
+            directory,
+            TableFile { number, rows, bytes },
+            Source::Tables(Section::Rows, inputs.collect()),
+        )
+    }
+
+    pub(super) fn is_merge(&self) -> bool {
+        matches!(self.source, Source::Tables(..))
+    }
+
+    pub(super) fn has_begun(&self) -> bool {
+        !self.copies.is_empty()
+    }
+
+    /// Writes the next part. Rows from memory take one step.
+    pub(crate) fn step(&mut self) -> io::Result<Option<Written>> {
+        for path in self.directory.layout.table(self.file.number).iter().skip(self.copies.len()) {
+            self.copies.push(self.directory.fs.open_file(path, OpenMode::Create)?);
+        }
+        // 16 bits for each name.
+        let size = u32::try_from(self.file.rows * 4 / 3).unwrap_or(u32::MAX);
+        let mut filter = self.filter.take().unwrap_or_else(|| Filter::for_messages(size));
+        if let Source::Rows(rows) = &mut self.source {
+            let rows = std::mem::take(rows);
+            self.add_rows(rows, &mut filter)?;
+        } else if !self.merge_some(&mut filter)? {
+            self.filter = Some(filter);
+            return self.flush().map(|_| None);
+        }
+        if self.counts != [self.file.rows; 2] {
+            return Err(io::Error::other(
+                "the merged tables lack partitions that they should have; run `combctl verify`",
+            ));
+        }
+        self.builder.finish(filter.bytes());
+        self.file.bytes = self.flush()?;
+        self.copies.iter().try_for_each(|copy| copy.sync_data())?;
+        self.directory.fs.sync_directory(&self.directory.path())?;
+        self.copies.clear();
+        Ok(Some((Table::new(&self.directory, self.file), filter)))
+    }
+
+    fn add_rows(&mut self, Rows { bytes, mut entries }: Rows, filter: &mut Filter) -> io::Result<()> {
+        let mut start = 0;
+        for (id, _, end) in &entries {
+            let row =
+                bytes.get(std::mem::replace(&mut start, *end)..*end).expect("a row lies within the buffer");
+            self.builder.push(Section::Rows, id.0, row);
+            if self.builder.pending_bytes() >= STEP_BYTES {
+                self.flush()?;
+            }
+        }
+        drop(bytes);
+        entries.sort_unstable_by_key(|(_, hash, _)| *hash);
+        for (id, hash, _) in &entries {
+            let (value, length) = id_value(*id);
+            self.builder.push(Section::Names, *hash, value.split_at(length).0);
+            filter.insert(*hash);
+        }
+        self.counts = [entries.len() as u64; 2];
+        Ok(())
+    }
+
+    /// Returns whether all inputs are used up.
+    fn merge_some(&mut self, filter: &mut Filter) -> io::Result<bool> {
+        let Source::Tables(section, inputs) = &mut self.source else { return Ok(true) };
+        for input in inputs.iter_mut().filter(|input| input.scan.is_none()) {
+            input.head = input.scan.insert(input.table.scan(*section)?).next()?;
+        }
+        for _ in 0..STEP_ENTRIES {
+            let heads = inputs.iter_mut().filter_map(|input| Some((input.head.as_ref()?.0, input)));
+            let Some((key, Input { live, scan: Some(scan), head, .. })) = heads.min_by_key(|(key, _)| *key)
+            else {
+                inputs.iter_mut().for_each(|input| input.scan = None);
+                return Ok(std::mem::replace(section, Section::Names) == Section::Names);
+            };
+            let (_, value) = std::mem::replace(head, scan.next()?).unwrap_or_default();
+            match *section {
+                Section::Rows if live.contains(PartitionId(key)) => self.counts[0] += 1,
+                Section::Names if live.contains(id_of_value(&value)) => {
+                    self.counts[1] += 1;
+                    filter.insert(key);
+                }
+                _ => continue,
+            }
+            self.builder.push(*section, key, &value);
+            if self.builder.pending_bytes() >= STEP_BYTES {
+                break;
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns the size of the file so far.
+    fn flush(&mut self) -> io::Result<u64> {
+        let (mut position, bytes) = self.builder.take();
+        for part in bytes.chunks(STEP_BYTES).map(AlignedBuf::from) {
+            self.copies.iter().try_for_each(|copy| copy.write_at(position, &part))?;
+            position += part.len() as u64;
+        }
+        Ok(position)
+    }
+}
+
+impl Drop for Writer {
+    fn drop(&mut self) {
+        // After an error, the next start removes the file.
+        self.copies.iter().for_each(|copy| drop(self.directory.fs.remove_file(copy.path())));
+    }
+}

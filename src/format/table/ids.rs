@@ -1,0 +1,100 @@
+//! Compressed sets of partition ids.
+
+use std::ops::RangeInclusive;
+
+use roaring::RoaringTreemap;
+
+use crate::types::PartitionId;
+
+/// A set of partition ids. A member takes at most about two bytes, and consecutive members almost nothing.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct IdSet {
+    pub(super) bits: RoaringTreemap,
+    /// The bitmap would count its members on every call.
+    len: u64,
+}
+
+impl IdSet {
+    pub(super) fn of(bits: RoaringTreemap) -> IdSet {
+        IdSet { len: bits.len(), bits }
+    }
+
+    pub(crate) fn len(&self) -> u64 {
+        self.len
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    pub(crate) fn contains(&self, id: PartitionId) -> bool {
+        self.len > 0 && self.bits.contains(id.0)
+    }
+
+    pub(crate) fn insert(&mut self, id: PartitionId) -> bool {
+        let is_new = self.bits.insert(id.0);
+        self.len += u64::from(is_new);
+        is_new
+    }
+
+    pub(crate) fn remove(&mut self, id: PartitionId) -> bool {
+        let was_member = self.len > 0 && self.bits.remove(id.0);
+        self.len -= u64::from(was_member);
+        was_member
+    }
+
+    pub(crate) fn first(&self) -> Option<PartitionId> {
+        self.iter().next()
+    }
+
+    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = PartitionId> {
+        self.bits.iter().map(PartitionId)
+    }
+
+    /// The members above `id`, in ascending order.
+    pub(crate) fn after(&self, id: PartitionId) -> impl Iterator<Item = PartitionId> {
+        let mut members = self.bits.iter();
+        members.advance_to(id.0.saturating_add(1));
+        members.map(PartitionId)
+    }
+
+    pub(crate) fn insert_range(&mut self, range: RangeInclusive<PartitionId>) {
+        self.len += self.bits.insert_range(range.start().0..=range.end().0);
+    }
+
+    pub(crate) fn remove_range(&mut self, range: RangeInclusive<PartitionId>) {
+        self.len -= self.bits.remove_range(range.start().0..=range.end().0);
+    }
+
+    pub(crate) fn add_all(&mut self, other: &IdSet) {
+        if !other.is_empty() {
+            self.bits |= &other.bits;
+            self.len = self.bits.len();
+        }
+    }
+
+    pub(crate) fn remove_all(&mut self, other: &IdSet) {
+        self.bits -= &other.bits;
+        self.len = self.bits.len();
+    }
+
+    pub(crate) fn intersection(&self, other: &IdSet) -> IdSet {
+        IdSet::of(&self.bits & &other.bits)
+    }
+
+    /// Chooses the smallest representation.
+    pub(crate) fn compact(&mut self) {
+        self.bits.optimize();
+    }
+
+    /// Approximate memory.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bits.serialized_size() as u64
+    }
+}
+
+impl FromIterator<PartitionId> for IdSet {
+    fn from_iter<I: IntoIterator<Item = PartitionId>>(ids: I) -> IdSet {
+        IdSet::of(ids.into_iter().map(|id| id.0).collect())
+    }
+}

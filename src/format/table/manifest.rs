@@ -1,0 +1,143 @@
+//! The records by which a checkpoint refers to partition tables. They are encoded as attributes of the log, but only
+//! occur in checkpoints and never become a part of the state.
+
+use std::collections::BTreeMap;
+
+use super::ids::IdSet;
+use super::row::StoredSpan;
+use super::summary::{Field, Summary, put_map};
+use crate::format::DecodeError;
+use crate::format::attribute::{Attribute, AttributeRecord, Key, Owner};
+use crate::format::record::Record;
+use crate::format::wire::Reader;
+use crate::types::{PartitionId, QueueId};
+
+const PART_BYTES: usize = 256 << 10;
+
+/// A table that a checkpoint needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct TableFile {
+    /// Random, so that tables of different nodes and restores never share a name.
+    pub(crate) number: u64,
+    pub(crate) bytes: u64,
+    pub(crate) rows: u64,
+}
+
+impl Attribute for TableFile {
+    const KIND: u8 = 124;
+    const NAME: &'static str = "partitionTable";
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        [self.number, self.bytes, self.rows].iter().for_each(|number| number.put(out));
+    }
+
+    fn decode(bytes: &[u8]) -> Result<TableFile, DecodeError> {
+        let mut reader = Reader::new(Self::NAME, bytes);
+        let file = TableFile { number: reader.varint()?, bytes: reader.varint()?, rows: reader.varint()? };
+        reader.end().map(|()| file)
+    }
+}
+
+/// A part of the encoded id sets and summaries.
+#[derive(Debug)]
+pub(crate) struct ManifestPart(Vec<u8>);
+
+impl Attribute for ManifestPart {
+    const KIND: u8 = 125;
+    const NAME: &'static str = "manifestPart";
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.0);
+    }
+
+    fn decode(bytes: &[u8]) -> Result<ManifestPart, DecodeError> {
+        Ok(ManifestPart(bytes.to_vec()))
+    }
+}
+
+/// Spans of the partitions that the checkpoint itself holds. With them, a start need not read the index files.
+#[derive(Debug, Default)]
+pub(crate) struct SpanList(pub(crate) Vec<(PartitionId, StoredSpan)>);
+
+impl Attribute for SpanList {
+    const KIND: u8 = 126;
+    const NAME: &'static str = "spans";
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        let mut near = Default::default();
+        for (partition, span) in &self.0 {
+            partition.put(out);
+            span.encode(std::mem::replace(&mut near, (span.first_created, span.last_logged)), out);
+        }
+    }
+
+    fn decode(bytes: &[u8]) -> Result<SpanList, DecodeError> {
+        let (mut reader, mut spans, mut near) =
+            (Reader::new(Self::NAME, bytes), Vec::new(), Default::default());
+        while !reader.rest().is_empty() {
+            let (partition, span) = (PartitionId::get(&mut reader)?, StoredSpan::decode(near, &mut reader)?);
+            near = (span.first_created, span.last_logged);
+            spans.push((partition, span));
+        }
+        Ok(SpanList(spans))
+    }
+}
+
+/// The stored partitions at the seq at which a checkpoint began.
+#[derive(Debug)]
+pub(crate) struct Manifest {
+    /// Each table with the partitions whose current row it has. The sets are disjoint.
+    pub(crate) tables: Vec<(TableFile, IdSet)>,
+    /// The seed of the hashes of names.
+    pub(crate) seed: u64,
+    pub(crate) summaries: BTreeMap<QueueId, Summary>,
+}
+
+/// A manifest as the first records of a checkpoint hold it.
+#[derive(Debug, Default)]
+pub(crate) struct EncodedManifest {
+    pub(crate) files: Vec<TableFile>,
+    bytes: Vec<u8>,
+}
+
+impl EncodedManifest {
+    pub(crate) fn new<'a>(
+        tables: impl Iterator<Item = (TableFile, &'a IdSet)>,
+        seed: u64,
+        summaries: impl ExactSizeIterator<Item = (&'a QueueId, &'a Summary)>,
+    ) -> EncodedManifest {
+        let mut encoded = EncodedManifest::default();
+        for (file, live) in tables {
+            encoded.files.push(file);
+            live.put(&mut encoded.bytes);
+        }
+        seed.put(&mut encoded.bytes);
+        put_map(summaries, &mut encoded.bytes);
+        encoded
+    }
+
+    pub(crate) fn records(&self) -> impl Iterator<Item = Record<'static>> {
+        let keys = (0..).map(|id| Key::new(Owner::Log, id));
+        let files = keys.clone().zip(&self.files).map(|(key, file)| AttributeRecord::set(key, *file));
+        let parts = keys.zip(self.bytes.chunks(PART_BYTES));
+        files
+            .chain(parts.map(|(key, part)| AttributeRecord::set(key, ManifestPart(part.to_vec()))))
+            .map(Record::Attribute)
+    }
+
+    /// Adds a record of a checkpoint if it belongs to the manifest, and returns whether it does.
+    pub(crate) fn collect(&mut self, record: &Record<'_>) -> bool {
+        let Record::Attribute(record) = record else { return false };
+        self.files.extend(record.value::<TableFile>());
+        record.value().inspect(|part: &&ManifestPart| self.bytes.extend_from_slice(&part.0));
+        [TableFile::KIND, ManifestPart::KIND].contains(&record.kind)
+    }
+
+    pub(crate) fn decode(&self) -> Result<Manifest, DecodeError> {
+        let mut reader = Reader::new("manifest", &self.bytes);
+        let tables = self.files.iter().map(|file| Ok((*file, IdSet::get(&mut reader)?)));
+        let tables = tables.collect::<Result<_, DecodeError>>()?;
+        let manifest = Manifest { tables, seed: reader.varint()?, summaries: Field::get(&mut reader)? };
+        reader.end().map(|()| manifest)
+    }
+}

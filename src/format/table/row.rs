@@ -1,0 +1,97 @@
+//! One partition in a table: its definition, its spans, and the records of its cursors and attributes.
+
+use smallvec::SmallVec;
+
+use crate::format::DecodeError;
+use crate::format::delta::{Deltas, PartitionDef};
+use crate::format::record::Record;
+use crate::format::wire::{Reader, put_varint, put_varint_text, unzigzag, zigzag};
+use crate::types::{FileNumber, LogTime, Offset, PartitionId, QueueId, WallTime};
+
+/// Consecutive messages in one segment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct StoredSpan {
+    pub(crate) segment: FileNumber,
+    pub(crate) base: Offset,
+    pub(crate) end: Offset,
+    pub(crate) first_created: WallTime,
+    pub(crate) last_logged: LogTime,
+    pub(crate) bytes: Option<u64>,
+}
+
+impl StoredSpan {
+    /// Times are stored as differences from `near`.
+    pub(super) fn encode(&self, near: (WallTime, LogTime), out: &mut Vec<u8>) {
+        let (created, logged) =
+            (zigzag(near.0.0, self.first_created.0), zigzag(near.1.0, self.last_logged.0));
+        let bytes = self.bytes.map_or(0, |bytes| bytes + 1);
+        for number in [self.segment.0, self.base.0, self.end.0 - self.base.0, created, logged, bytes] {
+            put_varint(out, number);
+        }
+    }
+
+    pub(super) fn decode(
+        near: (WallTime, LogTime),
+        reader: &mut Reader<'_>,
+    ) -> Result<StoredSpan, DecodeError> {
+        let (segment, base, count) =
+            (reader.varint32("segment")?, reader.varint()?, reader.varint32("messages")?);
+        Ok(StoredSpan {
+            segment: FileNumber(segment.into()),
+            base: Offset(base),
+            end: Offset(base.checked_add(count.into()).ok_or_else(|| reader.field("first offset", base))?),
+            first_created: WallTime(unzigzag(near.0.0, reader.varint()?)),
+            last_logged: LogTime(unzigzag(near.1.0, reader.varint()?)),
+            bytes: reader.varint()?.checked_sub(1),
+        })
+    }
+}
+
+/// A decoded row. Internal partitions are never in a table.
+#[derive(Debug)]
+pub(crate) struct PartitionRow<'a> {
+    pub(crate) def: PartitionDef<'a>,
+    pub(crate) spans: SmallVec<[StoredSpan; 2]>,
+    pub(crate) records: SmallVec<[Record<'a>; 1]>,
+}
+
+impl<'a> PartitionRow<'a> {
+    /// Appends a row up to its records, which the caller appends.
+    pub(crate) fn begin(
+        def: &PartitionDef<'_>,
+        spans: impl ExactSizeIterator<Item = StoredSpan>,
+        out: &mut Vec<u8>,
+    ) {
+        put_varint_text(out, def.name);
+        let last_created = zigzag(def.created.0, def.last_created.0);
+        for number in [def.created.0, def.queue.0, def.next.0, def.start.0, last_created, def.last_logged.0] {
+            put_varint(out, number);
+        }
+        put_varint(out, spans.len() as u64);
+        spans.for_each(|span| span.encode((def.last_created, def.last_logged), out));
+    }
+
+    pub(crate) fn decode(partition: PartitionId, bytes: &'a [u8]) -> Result<PartitionRow<'a>, DecodeError> {
+        let mut reader = Reader::new("stored partition", bytes);
+        let (name, created) = (reader.varint_text("name")?, reader.varint()?);
+        let def = PartitionDef {
+            partition,
+            name,
+            created: WallTime(created),
+            queue: QueueId(reader.varint()?),
+            next: Offset(reader.varint()?),
+            start: Offset(reader.varint()?),
+            last_created: WallTime(unzigzag(created, reader.varint()?)),
+            last_logged: LogTime(reader.varint()?),
+            dead_letters_of: None,
+            lane_of: None,
+        };
+        let (count, near) = (reader.varint_len()?, (def.last_created, def.last_logged));
+        let spans = (0..count).map(|_| StoredSpan::decode(near, &mut reader)).collect::<Result<_, _>>()?;
+        Ok(PartitionRow {
+            def,
+            spans,
+            records: Deltas::new(reader.rest()).records().collect::<Result<_, _>>()?,
+        })
+    }
+}

@@ -1,0 +1,208 @@
+//! What a checkpoint keeps about the stored partitions of a queue, so that counts and sweeps need not read them.
+
+use std::collections::BTreeMap;
+
+use roaring::RoaringTreemap;
+
+use super::ids::IdSet;
+use crate::format::DecodeError;
+use crate::format::delta::StartPolicy;
+use crate::format::envelope::KeyId;
+use crate::format::wire::{Reader, put_varint};
+use crate::types::{FileNumber, GroupId, LogTime, PartitionId, QueueId, WallTime};
+
+/// A part of the manifest. Numbers are varints, and a collection starts with its length.
+pub(super) trait Field: Sized {
+    fn put(&self, out: &mut Vec<u8>);
+    fn get(reader: &mut Reader<'_>) -> Result<Self, DecodeError>;
+}
+
+/// Declares structs that are encoded as their fields in order.
+macro_rules! fields {
+    ($($(#[$meta:meta])* struct $name:ident { $($(#[$doc:meta])* $field:ident: $type:ty,)* })*) => {$(
+        $(#[$meta])*
+        pub(crate) struct $name { $($(#[$doc])* pub(crate) $field: $type,)* }
+
+        impl Field for $name {
+            fn put(&self, out: &mut Vec<u8>) {
+                $(self.$field.put(out);)*
+            }
+
+            fn get(reader: &mut Reader<'_>) -> Result<$name, DecodeError> {
+                Ok($name { $($field: Field::get(reader)?,)* })
+            }
+        }
+    )*};
+}
+
+fields! {
+    /// The messages after some position in each counted partition of a zone.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    struct Unread {
+        messages: u64,
+        bytes: u64,
+        /// Partitions that have such messages.
+        partitions: u64,
+        /// Partitions in which the position is a stored cursor, and those in which that cursor is above 0.
+        cursors: u64,
+        advanced: u64,
+        /// No partition has more of these messages, and `at_most` partitions have that many.
+        most: u64,
+        at_most: u64,
+        /// None of the messages is older.
+        oldest: Option<WallTime>,
+        /// One of them has exactly that time.
+        is_oldest_exact: bool,
+    }
+
+    /// Lower bounds of the times from which retention counts.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    struct Ages {
+        message: Option<LogTime>,
+        /// Of a message that every group has passed.
+        consumed: Option<LogTime>,
+        /// Of the last push to a partition that is now empty.
+        empty: Option<LogTime>,
+    }
+
+    /// The stored partitions of a queue in a range of ids.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    struct Zone {
+        last: PartitionId,
+        members: u64,
+        /// No member was pushed to later.
+        newest: WallTime,
+        ages: Ages,
+        /// The following sums include only so many members; the others are in `Summary::uncounted`.
+        counted: u64,
+        spans: u64,
+        /// From the first retained message.
+        retained: Unread,
+        /// From the lowest position of any reader, or from the end without readers.
+        slowest: Unread,
+        /// In the order of `Summary::readers`.
+        readers: Vec<Unread>,
+    }
+
+    /// A consumer group for which the zones have sums.
+    #[derive(Clone, Debug, PartialEq)]
+    struct GroupWork {
+        /// 0 for groups that are only subscribed.
+        group: GroupId,
+        start: StartPolicy,
+        /// Includes every stored partition in which it has unread messages.
+        partitions: IdSet,
+    }
+
+    /// The stored partitions of a queue.
+    #[derive(Clone, Debug, Default, PartialEq)]
+    struct Summary {
+        stored: IdSet,
+        nonempty: IdSet,
+        uncounted: IdSet,
+        readers: Vec<GroupWork>,
+        /// By their first id.
+        zones: BTreeMap<PartitionId, Zone>,
+        /// Retained messages by segment and by encryption key.
+        segments: BTreeMap<FileNumber, u64>,
+        keys: BTreeMap<KeyId, u64>,
+    }
+}
+
+/// Implements `Field` through a conversion to and from another field.
+macro_rules! converted {
+    ($($type:ty as $other:ty: $to:expr, $from:expr;)*) => {$(
+        impl Field for $type {
+            fn put(&self, out: &mut Vec<u8>) {
+                let convert: fn($type) -> $other = $to;
+                convert(*self).put(out);
+            }
+
+            fn get(reader: &mut Reader<'_>) -> Result<$type, DecodeError> {
+                <$other>::get(reader).map($from)
+            }
+        }
+    )*};
+}
+
+converted! {
+    bool as u64: u64::from, |number| number != 0;
+    PartitionId as u64: |id| id.0, PartitionId;
+    QueueId as u64: |id| id.0, QueueId;
+    GroupId as u64: |id| id.0, GroupId;
+    FileNumber as u64: |number| number.0, FileNumber;
+    WallTime as u64: |time| time.0, WallTime;
+    LogTime as u64: |time| time.0, LogTime;
+    KeyId as u64: |key| u32::from_le_bytes(key.0).into(), |number| KeyId((number as u32).to_le_bytes());
+    StartPolicy as Option<WallTime>:
+        |start| if let StartPolicy::From(time) = start { Some(time) } else { None },
+        |time| time.map_or(StartPolicy::All, StartPolicy::From);
+}
+
+impl Field for u64 {
+    fn put(&self, out: &mut Vec<u8>) {
+        put_varint(out, *self);
+    }
+
+    fn get(reader: &mut Reader<'_>) -> Result<u64, DecodeError> {
+        reader.varint()
+    }
+}
+
+impl<T: Field> Field for Option<T> {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.is_some().put(out);
+        self.iter().for_each(|value| value.put(out));
+    }
+
+    fn get(reader: &mut Reader<'_>) -> Result<Option<T>, DecodeError> {
+        bool::get(reader)?.then(|| T::get(reader)).transpose()
+    }
+}
+
+impl<T: Field> Field for Vec<T> {
+    fn put(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.len() as u64);
+        self.iter().for_each(|item| item.put(out));
+    }
+
+    fn get(reader: &mut Reader<'_>) -> Result<Vec<T>, DecodeError> {
+        (0..reader.varint_len()?).map(|_| T::get(reader)).collect()
+    }
+}
+
+pub(super) fn put_map<'a, K: Field + 'a, V: Field + 'a>(
+    entries: impl ExactSizeIterator<Item = (&'a K, &'a V)>,
+    out: &mut Vec<u8>,
+) {
+    put_varint(out, entries.len() as u64);
+    for (key, value) in entries {
+        key.put(out);
+        value.put(out);
+    }
+}
+
+impl<K: Field + Ord, V: Field> Field for BTreeMap<K, V> {
+    fn put(&self, out: &mut Vec<u8>) {
+        put_map(self.iter(), out);
+    }
+
+    fn get(reader: &mut Reader<'_>) -> Result<BTreeMap<K, V>, DecodeError> {
+        (0..reader.varint_len()?).map(|_| Ok((K::get(reader)?, V::get(reader)?))).collect()
+    }
+}
+
+impl Field for IdSet {
+    fn put(&self, out: &mut Vec<u8>) {
+        let mut bytes = Vec::new();
+        self.bits.serialize_into(&mut bytes).expect("writing to memory cannot fail");
+        put_varint(out, bytes.len() as u64);
+        out.append(&mut bytes);
+    }
+
+    fn get(reader: &mut Reader<'_>) -> Result<IdSet, DecodeError> {
+        let length = reader.varint_len()?;
+        let bits = RoaringTreemap::deserialize_from(reader.bytes(length)?);
+        bits.map(IdSet::of).map_err(|_| reader.field("bitmap of this size", length as u64))
+    }
+}

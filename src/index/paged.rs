@@ -1,0 +1,132 @@
+//! Bounds the memory of the Bloom filters. A segment whose filter is not in memory is searched in its index file.
+//!
+//! Filters are kept for the newest segments within the deduplication window. Older ones return while they are searched
+//! often.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use super::Index;
+use super::resting::FilterChange;
+use crate::types::{FileNumber, LogTime};
+
+/// Older filters are loaded if their absence could cause so many reads between two checks.
+const READS_MAX: u64 = 2_000;
+/// They then stay for this long.
+const WANTED_SECONDS: u64 = 600;
+
+/// Which filters may be in memory.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FilterBound {
+    /// The start of the longest deduplication window.
+    pub(crate) since: LogTime,
+    /// The newest filters stay up to this size, whatever their age.
+    pub(crate) least_bytes: u64,
+    pub(crate) most_bytes: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Paged {
+    pub(super) segments: BTreeSet<FileNumber>,
+    /// The last append to any of them.
+    newest: LogTime,
+    /// All earlier segments are among them.
+    unpaged: FileNumber,
+    /// Ids that were searched in them since the last check.
+    searches: AtomicU64,
+    wanted_until: LogTime,
+    /// The size of the other filters at the last check.
+    kept_bytes: u64,
+}
+
+impl Paged {
+    #[inline]
+    pub(super) fn count(&self, ids: usize, not_before: LogTime) {
+        if not_before <= self.newest {
+            self.searches.store(self.searches.load(Relaxed) + ids as u64, Relaxed);
+        }
+    }
+}
+
+impl Index {
+    /// The size of the filters that the last `page_filters` has kept.
+    pub(crate) fn kept_filter_bytes(&self) -> u64 {
+        self.paged.kept_bytes
+    }
+
+    /// Whether a search has to read the index file of this segment, and will have to for a while.
+    pub(crate) fn is_paged(&self, segment: FileNumber) -> bool {
+        self.paged.segments.contains(&segment)
+    }
+
+    /// The segments without rows or a filter in memory that were written to at or after a time.
+    #[inline]
+    pub(super) fn unfiltered_since(&self, not_before: LogTime) -> impl Iterator<Item = FileNumber> {
+        // There can be thousands of old ones.
+        let first = if self.paged.newest < not_before { self.paged.unpaged } else { FileNumber(0) };
+        let is_recent = move |number: &FileNumber| {
+            self.segments.get(number).is_some_and(|it| it.last_logged >= not_before)
+        };
+        self.unknown.range(first..).rev().copied().filter(is_recent)
+    }
+
+    /// Decides which filters are released or loaded.
+    pub(crate) fn page_filters(
+        &mut self,
+        now: LogTime,
+        bound: FilterBound,
+    ) -> impl Iterator<Item = FilterChange> + use<> {
+        let paged = &mut self.paged;
+        if std::mem::take(paged.searches.get_mut()) * paged.segments.len() as u64 >= READS_MAX {
+            paged.wanted_until = now.plus_seconds(WANTED_SECONDS);
+        }
+        let (mut bytes, mut released, mut loaded) = (0, Vec::new(), Vec::new());
+        (paged.kept_bytes, paged.newest) = (0, LogTime(0));
+        for (number, segment) in self.segments.iter().rev().filter(|(_, segment)| segment.indexed) {
+            bytes += segment.filter_bytes();
+            let is_useful = segment.last_logged >= bound.since || now < paged.wanted_until;
+            if bytes <= bound.least_bytes || (is_useful && bytes <= bound.most_bytes) {
+                paged.kept_bytes = bytes;
+                loaded.extend(paged.segments.take(number));
+            } else {
+                paged.newest = paged.newest.max(segment.last_logged);
+                self.resting.released.remove(number);
+                released.extend(paged.segments.insert(*number).then_some(*number));
+            }
+        }
+        paged.unpaged = self
+            .segments
+            .keys()
+            .copied()
+            .find(|number| !paged.segments.contains(number))
+            .unwrap_or(paged.unpaged);
+        let released = (!released.is_empty()).then_some(FilterChange::Release(released));
+        released.into_iter().chain((!loaded.is_empty()).then_some(FilterChange::Load(loaded)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn filters_follow_the_window_the_bound_and_the_searches() {
+        let mut index = Index::default();
+        for number in 1..=4 {
+            let segment = index.known(FileNumber(number));
+            (segment.indexed, segment.messages, segment.last_logged) = (true, 1000, LogTime(number));
+        }
+        let check = |index: &mut Index, filters: u64| {
+            let bound = FilterBound { since: LogTime(2), least_bytes: 4500, most_bytes: filters * 4500 };
+            index.page_filters(LogTime(5), bound).collect::<Vec<_>>()
+        };
+        let numbers = |numbers: &[u64]| numbers.iter().copied().map(FileNumber).collect();
+        assert_eq!(check(&mut index, 9), [FilterChange::Release(numbers(&[1]))]);
+        assert_eq!(check(&mut index, 0), [FilterChange::Release(numbers(&[3, 2]))]);
+        assert_eq!(check(&mut index, 9), [FilterChange::Load(numbers(&[3, 2]))]);
+        index.paged.count(READS_MAX as usize, LogTime(2));
+        assert_eq!(check(&mut index, 9), []);
+        index.paged.count(READS_MAX as usize, LogTime(0));
+        assert_eq!(check(&mut index, 9), [FilterChange::Load(numbers(&[1]))]);
+    }
+}

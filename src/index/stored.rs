@@ -1,0 +1,35 @@
+//! What the index needs to know about spans that are not in memory.
+
+use std::sync::Arc;
+
+use super::Index;
+use super::rows::SegmentRows;
+use crate::types::FileNumber;
+
+impl Index {
+    /// Counts messages whose spans are in a partition table.
+    pub(crate) fn add_live(&mut self, segment: FileNumber, messages: u64) {
+        self.known(segment).live += messages;
+    }
+
+    pub(crate) fn is_indexed(&self, segment: FileNumber) -> bool {
+        self.segments.get(&segment).is_some_and(|segment| segment.indexed)
+    }
+
+    /// The oldest segment whose rows are only in memory.
+    pub(crate) fn first_unindexed(&self) -> Option<FileNumber> {
+        self.with_rows.iter().copied().find(|number| !self.is_indexed(*number))
+    }
+
+    /// About how many partitions have messages in a segment whose rows are in memory.
+    pub(crate) fn partitions_in(&self, segment: FileNumber) -> usize {
+        self.resident(segment).map_or(0, |rows| rows.partitions().len())
+    }
+
+    /// Lets `add` collect the rows of a segment that spans already name, because there is no space for its index file.
+    pub(crate) fn reopen(&mut self, segment: FileNumber) {
+        self.known(segment).rows.get_or_insert_with(|| Arc::new(SegmentRows::with_capacity(0)));
+        self.with_rows.insert(segment);
+        self.unknown.remove(&segment);
+    }
+}
