@@ -11,6 +11,7 @@ use std::str::FromStr;
 
 use crate::damage::Hurt;
 use crate::failure::{Failure, Invariant};
+use crate::profile::{FEW_PARTITIONS, SMALL_MEMORY};
 use crate::world::{Finished, World};
 
 /// Where the chances of a step begin.
@@ -54,6 +55,19 @@ impl History {
     /// # Errors
     /// It fails.
     pub fn run(&self) -> Result<Finished, Box<Broken>> {
+        if !(FEW_PARTITIONS..SMALL_MEMORY).contains(&self.seed) {
+            return self.run_world();
+        }
+        match comb::broker::sim::with_few_partitions(1 + self.seed as usize % 2, || self.run_world()) {
+            (Ok(_), loads) if loads.blocking > 0 => {
+                let failure = Failure::new(Invariant::Progress, "the storage thread waited for a partition");
+                Err(Box::new(Broken { history: self.clone(), failure }))
+            }
+            (result, _) => result,
+        }
+    }
+
+    fn run_world(&self) -> Result<Finished, Box<Broken>> {
         let mut world = World::new(self.seed);
         world.given.clone_from(&self.steps);
         let ended = catch_unwind(AssertUnwindSafe(|| match self.hurt {

@@ -12,6 +12,9 @@ use comb::io::Backend;
 
 use crate::chance::Chance;
 
+/// Histories from this seed up to `SMALL_MEMORY` keep only one or two partitions in memory.
+pub const FEW_PARTITIONS: u64 = 1_000_000_000_000;
+
 /// Histories from this seed on run with a memory limit that they soon reach.
 pub const SMALL_MEMORY: u64 = 1 << 40;
 

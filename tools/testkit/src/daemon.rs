@@ -173,6 +173,11 @@ impl Daemon {
                 command.env_remove(name);
             }
         }
+        // For running a suite with other defaults; see docs/TESTING.md.
+        command.envs(
+            std::env::vars()
+                .filter_map(|(name, value)| Some((name.strip_prefix("TESTKIT_SET_")?.to_owned(), value))),
+        );
         command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap()
     }
 

@@ -7,6 +7,7 @@ mod cluster;
 mod coverage;
 mod daemon;
 mod mutilation;
+mod paging;
 mod power;
 mod short;
 mod spares;

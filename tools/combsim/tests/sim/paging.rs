@@ -1,0 +1,60 @@
+//! Every kind of history, with memory for only one or two partitions.
+
+use comb::broker::sim::{Loads, with_few_partitions};
+use combsim::history::History;
+use combsim::profile::FEW_PARTITIONS;
+
+/// `COMBSIM_PAGING_SEEDS` asks for another number.
+pub(crate) fn seeds() -> u64 {
+    std::env::var("COMBSIM_PAGING_SEEDS").map_or(200, |text| text.parse().unwrap())
+}
+
+/// Runs histories, and checks that they have loaded partitions without blocking the storage thread.
+pub(crate) fn check<T, E: std::fmt::Display>(count: u64, run: impl Fn(u64) -> Result<T, E>) {
+    let (mut loaded, mut failures) = (0, Vec::new());
+    for seed in 0..count {
+        let (result, Loads { all, blocking }) = with_few_partitions(1 + seed as usize % 2, || run(seed));
+        failures.extend(result.err().map(|failure| format!("seed {seed}: {failure}")));
+        failures.extend((blocking > 0).then(|| format!("seed {seed}: {blocking} blocking loads")));
+        loaded += all;
+    }
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+    assert!(loaded >= count, "{count} histories loaded only {loaded} partitions");
+}
+
+#[test]
+fn main_histories() {
+    let run =
+        |history: History| history.run().map(drop).map_err(|broken| format!("{history}: {}", broken.failure));
+    check(seeds(), |seed| History::of(FEW_PARTITIONS + seed).try_for_each(run));
+}
+
+#[test]
+fn queue_policies() {
+    check(seeds() / 20, combsim::policies::run);
+}
+
+#[test]
+fn removed_partitions() {
+    check(seeds() / 20, combsim::orders::run);
+}
+
+#[test]
+fn effects() {
+    check(seeds() / 50, combsim::effects::run);
+}
+
+#[test]
+fn keys_locks_timers_and_streams() {
+    check(seeds() / 100, combsim::state::run);
+}
+
+#[test]
+fn every_task_type() {
+    check(seeds() / 100, |seed| combsim::tour::run(seed, include_str!("../../tour.txt")));
+}
+
+#[test]
+fn clusters() {
+    check(seeds() / 5, combsim::cluster::run);
+}
