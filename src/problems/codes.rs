@@ -63,6 +63,12 @@ codes! {
     TableLow "table_low" Warning "a-table-is-full"
         "a table is nearly full"
         "delete entries, or raise the table's memory limit";
+    QuotaReached "quota_reached" Critical "a-team-is-at-its-quota"
+        "a team is at a quota of its policy, and its writes are being rejected"
+        "free what the quota counts, or raise it with `combctl policies set`";
+    QuotaLow "quota_low" Warning "a-team-is-at-its-quota"
+        "a team is near a quota of its policy"
+        "free what the quota counts, or raise it with `combctl policies set`";
     TimersLate "timers_late" Critical "timers-are-late"
         "timers are due but have not fired"
         "read their last error with `combctl timers list`; usually the queue is at maxBacklog, or the disk or memory is full";

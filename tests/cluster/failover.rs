@@ -56,6 +56,22 @@ async fn all_kinds_of_state_survive_the_loss_of_the_leader() {
 }
 
 #[tokio::test]
+async fn a_quota_holds_after_the_loss_of_the_leader() {
+    let cluster = start(3, &[]).await;
+    let [leader, follower, _] = cluster.roles().await;
+    let queue = lane(follower);
+    queue.push(&["stored"]).await;
+    let policy = json!({"queues": [queue.queue], "quotas": {"storedBytes": 1000}});
+    assert_eq!(queue.api.put("/api/v1/policies/team", &policy).await.status, 200);
+    let push = json!({"items": [{"queue": queue.queue, "payload": "x".repeat(500)}]});
+    assert_eq!(queue.api.post("/api/v1/push", &push).await.status, 201);
+    leader.daemon.kill();
+    cluster.leader().await;
+    assert_eq!(queue.api.post("/api/v1/push", &push).await.json()["code"], "quota_exceeded");
+    lane(follower).push(&["another team"]).await;
+}
+
+#[tokio::test]
 async fn a_paused_leader_does_not_hang_the_clients_of_a_follower() {
     let cluster = start(3, &[]).await;
     let [leader, follower, _] = cluster.roles().await;

@@ -23,12 +23,16 @@ pub(super) fn admit_quotas(
     if cx.teams.is_empty() {
         return Ok(Vec::new());
     }
-    let mut demand = demand_of(cx, pushes, |push| ((RUN_HEADER_BYTES + push.entries.len()) as u64, true));
+    let mut demand = demand_of(cx, pushes, |push| {
+        let queue = cx.state.queue_named(&push.queue);
+        let partition = queue.and_then(|queue| queue.partitions.get(&cx.state.partitions, &push.partition));
+        ((RUN_HEADER_BYTES + push.entries.len()) as u64, partition.is_none())
+    });
     if cx.awaits_measurement(&demand) {
         return Err(Block::Yield.into());
     }
-    // The upper bound saves planning a single push twice. A batch would hold too much of a quota with it.
-    if pushes.len() > 1 || !cx.fits_quotas(&demand) {
+    // Only a request that may not fit is planned twice.
+    if !cx.fits_quotas(&demand) {
         let mut lookups = Vec::new();
         demand = demand_of(cx, pushes, |push| {
             let mut plan = plan_push(cx, push);

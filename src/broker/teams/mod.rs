@@ -127,8 +127,8 @@ impl Task for ChangePolicy {
             self.examine_queues(cx)?;
             self.stage(cx)?;
             self.is_staged = true;
+            upkeep.wake(cx.now);
         }
-        upkeep.wake(cx.now);
         if !enforce(cx)? || cx.teams.is_starting(cx.now) {
             return Err(Block::Yield.into());
         }

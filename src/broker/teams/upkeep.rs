@@ -16,14 +16,13 @@ use crate::format::attribute::team::TeamPolicy;
 use crate::meters::quotas::TeamReport;
 use crate::types::LogTime;
 
-/// The pause after a measurement, for each of its steps. A step takes about 0.1 ms.
+/// The pause before a queue is measured again, for each step that its measurement took.
 const REST_PER_STEP_US: u64 = 10_000;
 
 pub(crate) struct TeamUpkeep {
     /// `None` without policies.
     due: Option<LogTime>,
     measuring: Weak<()>,
-    rests_until: LogTime,
     /// The meters refer to it weakly, so a node that stops leading reports nothing.
     published: Arc<Vec<TeamReport>>,
 }
@@ -45,7 +44,7 @@ impl Feature for TeamUpkeep {
 
     fn open(cx: View<'_>) -> TeamUpkeep {
         let due = (cx.state.attributes.count::<TeamPolicy>() > 0).then_some(cx.now);
-        TeamUpkeep { due, measuring: Weak::new(), rests_until: cx.now, published: Arc::default() }
+        TeamUpkeep { due, measuring: Weak::new(), published: Arc::default() }
     }
 
     fn due(&self, _: View<'_>) -> Option<LogTime> {
@@ -56,20 +55,18 @@ impl Feature for TeamUpkeep {
         if self.due.is_none_or(|due| cx.now < due) {
             return Ok(());
         }
-        if self.measuring.strong_count() == 0 {
-            if self.rests_until <= cx.now {
-                cx.teams.schedule_stale(cx.now);
-                self.rests_until = cx.now.plus_us(REST_PER_STEP_US);
-            }
-            if cx.teams.needs_measurement() {
-                let alive = Arc::new(());
-                self.measuring = Arc::downgrade(&alive);
-                cx.spawn(MeasureTeams { _alive: alive, survey: None, steps: 0 });
-            }
-        }
+        let is_idle = self.measuring.strong_count() == 0;
         if enforce(cx)? && !cx.teams.scan_rows(cx.state) {
+            if is_idle {
+                cx.teams.schedule_stale(cx.now);
+            }
             self.publish(cx);
             self.due = (!cx.teams.is_empty()).then(|| cx.now.plus_seconds(1));
+        }
+        if is_idle && cx.teams.needs_measurement() {
+            let alive = Arc::new(());
+            self.measuring = Arc::downgrade(&alive);
+            cx.spawn(MeasureTeams { _alive: alive, survey: None, steps: 0 });
         }
         Ok(())
     }
@@ -84,15 +81,10 @@ struct MeasureTeams {
 
 impl Task for MeasureTeams {
     type Output = ();
-    type Uses<'a> = (&'a mut TeamUpkeep, (&'a mut EvidenceKeeper, &'a mut Retention));
+    type Uses<'a> = (&'a mut EvidenceKeeper, &'a mut Retention);
 
-    fn step(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        (upkeep, uses): Self::Uses<'_>,
-    ) -> Result<(), Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, uses: Self::Uses<'_>) -> Result<(), Interrupt> {
         self.steps += 1;
-        upkeep.rests_until = cx.now.plus_us(self.steps * REST_PER_STEP_US);
         if self.survey.is_none() {
             let Some(id) = cx.teams.begin_measurement() else { return Ok(()) };
             let name = cx.state.queues.get(&id).map(|queue| queue.name.to_string());
@@ -101,7 +93,7 @@ impl Task for MeasureTeams {
         }
         if let Some(survey) = &mut self.survey {
             let bytes = survey.step(cx, uses)?.queues.iter().map(|queue| queue.bytes).sum();
-            cx.teams.finish_measurement(bytes, cx.now);
+            cx.teams.finish_measurement(bytes, cx.now, std::mem::take(&mut self.steps) * REST_PER_STEP_US);
             self.survey = None;
         }
         Err(Block::Yield.into())

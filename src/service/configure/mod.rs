@@ -115,7 +115,7 @@ impl Service {
 }
 
 fn read(document: &[u8], limits: &Limits) -> Result<(Configure, PolicyPatch), Error> {
-    temporarily(|| policy::check_nested(document, limits.json_depth))??;
+    temporarily(|| policy::check_nested(document, limits.json_depth, "configure"))??;
     // Read twice, so that a key that is there twice is refused and a wrong value is named in the options, too. Values are
     // parsed recursively, which serde_json bounds by itself at 128.
     let parts: ConfigureRequest<'_> = parse(document, limits.json_depth, "configure")?;

@@ -32,12 +32,12 @@ envelope!(
 );
 
 /// Rejects a repeated or unreadable field inside such an option by name, which parsing it as a `Value` would not.
-pub(super) fn check_nested(body: &[u8], depth: u32) -> Result<(), Error> {
-    let top: Nested<'_> = parse_json(body, depth, "configure")?;
+pub(super) fn check_nested(body: &[u8], depth: u32, what: &str) -> Result<(), Error> {
+    let top: Nested<'_> = parse_json(body, depth, what)?;
     let inner = top.options.flatten().unwrap_or_default();
     for raw in [top.backoff, top.backlog, inner.backoff, inner.backlog].into_iter().flatten() {
         if raw.get().starts_with('{') {
-            parse_json::<Object>(raw.get().as_bytes(), depth, "configure")?;
+            parse_json::<Object>(raw.get().as_bytes(), depth, what)?;
         }
     }
     Ok(())

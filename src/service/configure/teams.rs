@@ -132,8 +132,8 @@ impl Service {
             return Err(wrong("name", &name.into(), allowed));
         }
         let depth = self.config.limits.json_depth;
+        temporarily(|| policy::check_nested(document, depth, "policy"))??;
         let body: PolicyRequest<'_> = parse(document, depth, "policy")?;
-        temporarily(|| policy::check_nested(document, depth))??;
         let policy = TeamPolicy {
             name: name.clone(),
             patterns: patterns(body.queues.as_ref().map_or(&[], |Items(patterns)| patterns))?,

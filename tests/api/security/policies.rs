@@ -1,5 +1,7 @@
 //! Policies by queue pattern: forced options and quotas.
 
+use testkit::problems;
+
 use super::*;
 
 const KEY: &str = "--encryption-key=00112233445566778899aabbccddeeff00112233445566778899aabbccddeeff";
@@ -268,4 +270,36 @@ fn mistakes_are_rejected_and_changes_are_audited_with_their_values() {
     assert_eq!(last()["changes"], json!([{"key": "leaseTime", "from": 120, "to": 300}]));
     team.ok("PUT contracts/b/g", json!({"attemptMaxSeconds": "1m", "requiredEffect": "5s"}));
     assert_eq!(last()["parameters"], json!({"attemptMaxSeconds": "1m", "requiredEffect": "[omitted]"}));
+}
+
+#[test]
+fn a_policy_reaches_many_queues_and_binds_the_embedded_api() {
+    let team = Team::start(&[]);
+    let items: Vec<_> = (0..300).map(|queue| item(&format!("a.{queue}"), "p", "1")).collect();
+    team.ok("POST push", json!({"items": items}));
+    let policy = json!({"queues": ["a.*"], "options": {"leaseTime": 9}, "quotas": {"partitions": 300}});
+    assert_eq!(team.ok("PUT policies/a", policy)["queuesChanged"], 300);
+    assert_eq!(team.queue("a.299")["options"]["leaseTime"], 9);
+    team.server.daemon.kill();
+    let flags = SMALL_FILES.iter().map(|flag| flag.trim_start_matches('-').split_once('=').unwrap());
+    let builder = comb::Comb::builder(team.server.daemon.data());
+    let comb = flags.fold(builder, |builder, (key, value)| builder.set(key, value)).open().unwrap();
+    assert_eq!(comb.push(comb::Push::new("a.0", json!(1))).unwrap_err().code(), "quota_exceeded");
+    assert_eq!(comb.configure("a.0", json!({"leaseTime": 1})).unwrap().options["leaseTime"], 9);
+}
+
+#[tokio::test]
+async fn a_team_near_or_at_its_quota_is_a_problem() {
+    let api = &testkit::api::Api::of(Daemon::start(SMALL_FILES).into());
+    let policy = |limit: u32| json!({"queues": ["a.*"], "quotas": {"partitions": limit}});
+    api.post("/api/v1/push", &push("a.1", "p", "1")).await;
+    api.put("/api/v1/policies/a", &policy(1)).await;
+    assert_eq!(problems::expect(api, "quota_low").await["subject"], "a partitions");
+    assert_eq!(api.post("/api/v1/push", &push("a.1", "q", "1")).await.json()["quota"], "partitions");
+    problems::expect(api, "quota_reached").await;
+    let metrics = api.get("/metrics/prometheus").await.text;
+    assert!(metrics.contains("queen_quota_used{policy=\"a\",quota=\"partitions\"} 1"), "{metrics}");
+    api.put("/api/v1/policies/a", &policy(9)).await;
+    problems::expect_none(api, "quota_reached").await;
+    assert_eq!(api.get("/api/v1/policies").await.json()["policies"][0]["usage"]["partitions"], 1);
 }

@@ -126,6 +126,8 @@ struct Member {
     measured: Option<LogTime>,
     /// An unknown amount was freed since then.
     is_stale: bool,
+    /// It is not measured again before this time.
+    rests_until: LogTime,
 }
 
 #[derive(Default)]
@@ -170,6 +172,7 @@ impl Teams {
             bytes: 0,
             measured,
             is_stale: false,
+            rests_until: LogTime(0),
         });
         member.teams.push(id);
         team.count(member, u64::saturating_add);

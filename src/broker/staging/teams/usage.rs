@@ -3,6 +3,8 @@
 //! Stored bytes are measured once, then raised by each run and lowered by retention. If the size of removed data is not
 //! in memory, the count stays too high until the queue is measured again.
 
+use std::collections::BTreeMap;
+
 use super::{Member, Team, Teams};
 use crate::broker::state::State;
 use crate::broker::state::rows::namespace_of;
@@ -217,11 +219,11 @@ impl Teams {
             (team.used[Quota::StoredBytes] > team.limit(Quota::StoredBytes)? / 4 * 3 || is_watched)
                 .then_some((id, is_watched))
         });
-        let wanting: std::collections::BTreeMap<_, _> = wanting.collect();
+        let wanting: BTreeMap<_, _> = wanting.collect();
         if wanting.is_empty() {
             return;
         }
-        for (queue, member) in &self.members {
+        for (queue, member) in self.members.iter().filter(|(_, member)| member.rests_until <= now) {
             let is_old = member.measured.is_none_or(|time| time.plus_seconds(MEASUREMENT_LIFE_SECONDS) < now);
             let mut teams = member.teams.iter().filter_map(|id| wanting.get(id));
             if teams.any(|is_watched| member.is_stale || (is_old && *is_watched)) {
@@ -241,7 +243,7 @@ impl Teams {
         Some(queue)
     }
 
-    pub(in crate::broker) fn finish_measurement(&mut self, bytes: u64, now: LogTime) {
+    pub(in crate::broker) fn finish_measurement(&mut self, bytes: u64, now: LogTime, rest_us: u64) {
         let Some(Measurement { queue, appended, has_changed }) = self.measurement.take() else { return };
         self.update(queue, |member| {
             // The survey saw an unknown part of what was appended while it ran.
@@ -250,6 +252,7 @@ impl Teams {
                 _ => bytes + appended,
             };
             (member.measured, member.is_stale) = (Some(now), has_changed);
+            member.rests_until = now.plus_us(rest_us);
         });
     }
 }

@@ -86,6 +86,13 @@ impl Row {
         self.cells.iter().map(str::trim).filter(|cell| !cell.is_empty())
     }
 
+    fn is_units(&self) -> bool {
+        self.filled().all(|cell| {
+            cell.trim_matches('-').is_empty()
+                || (cell.starts_with(['(', '[']) && !cell.contains(char::is_numeric))
+        })
+    }
+
     fn is_total(&self) -> bool {
         let label = self.filled().next().unwrap_or_default().trim_end_matches(':').to_lowercase();
         ["total", "totals", "grand total", "subtotal", "sum", "summe", "gesamt", "totale"]
@@ -196,9 +203,11 @@ impl Csv {
             let line = row.line;
             let is_note =
                 width > 2 && row.filled().count() == 1 && body.last().is_some_and(|last| last.line == line);
-            if self.header_line.is_none() && (row.is_total() || is_note) {
+            if self.header_line.is_none()
+                && (row.is_total() || is_note || (sheet.lines.is_empty() && row.is_units()))
+            {
                 return Err(format!(
-                    "line {line} looks like a total or a note; remove it, or push it with --header-line {}",
+                    "line {line} looks like a total, a note or units; remove it, or push it with --header-line {}",
                     header.line
                 ));
             }
@@ -296,6 +305,10 @@ impl Csv {
     fn json_number(&self, cell: &str) -> Result<String, &'static str> {
         if cell.is_empty() {
             return Ok("null".into());
+        }
+        let scientific = cell.replace(',', ".");
+        if cell.contains(['e', 'E']) && scientific.parse::<serde_json::Number>().is_ok() {
+            return Ok(scientific);
         }
         let (sign, unsigned) = cell.strip_prefix(['-', '−']).map_or(("", cell), |rest| ("-", rest));
         let split = match &self.decimal {

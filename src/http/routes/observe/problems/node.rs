@@ -9,7 +9,8 @@ use crate::memory::mib;
 use crate::problems::{Code, Problem};
 use crate::service::Phase;
 
-const SOURCES: &[fn(&App, &mut Vec<Problem>)] = &[storage, memory, tables, timers, corruption, archive, keys];
+const SOURCES: &[fn(&App, &mut Vec<Problem>)] =
+    &[storage, memory, tables, quotas, timers, corruption, archive, keys];
 
 pub(super) fn list(app: &App) -> Vec<Problem> {
     let mut list = Vec::new();
@@ -68,6 +69,24 @@ fn tables(app: &App, list: &mut Vec<Problem>) {
         // The last eighth is kept for consumers.
         let (used, limit) = (ephemeral.lock().memory(), app.ephemeral.limits.memory_bytes / 8 * 7);
         check("ephemeral", "max_bytes", used, limit, limit > 0 && used >= limit - limit / 100);
+    }
+}
+
+fn quotas(app: &App, list: &mut Vec<Problem>) {
+    for team in app.meters().policies.teams.get().iter() {
+        for (quota, used, limit) in team.quotas() {
+            let (code, state) = match (team.is_rejecting[quota], used > 0 && used >= limit - limit / 10) {
+                (true, true) => (Code::QuotaReached, ", and rejects requests"),
+                (true, false) => (Code::QuotaLow, ", and rejected a request in the last minute"),
+                (false, true) => (Code::QuotaLow, ""),
+                (false, false) => continue,
+            };
+            let (policy, name) = (&team.policy.name, quota.name());
+            let cause = format!("policy {policy:?} has {used} of {limit} {name} in use{state}");
+            let remedy =
+                format!("{}, or run `combctl policies set {policy} quotas.{name}=LIMIT`", quota.remedy());
+            list.push(code.because(cause).subject(&format!("{policy} {name}")).remedy(remedy));
+        }
     }
 }
 

@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 
 use crate::failure::Failure;
 use crate::live::edits::UniqueKeys;
-use crate::live::print::{rows, text};
+use crate::live::print::{flatten, rows, text};
 use crate::live::{Client, Route, contracts, input, policies, queues};
 
 /// Options that are exported only if they differ from their defaults, because few queues use them.
@@ -82,7 +82,11 @@ impl Config {
     /// The daemon's configuration, without the options of its queues.
     pub(super) fn outline(client: &Client) -> Result<Config, Failure> {
         let name = |row: &Value| text(&row["name"]).to_owned();
-        let policy = |row: &Value| (name(row), trimmed(&policies::document(row).into()));
+        let policy = |row: &Value| {
+            let mut table = trimmed(&policies::document(row).into());
+            table.retain(|key, value| key != "priority" || *value != 0);
+            (name(row), table)
+        };
         let queues: Value = client.get(&Route::api(&["resources", "queues"]))?;
         let controls: Value = client.get(&Route::api(&["group-controls"]))?;
         Ok(Config {
@@ -142,9 +146,7 @@ fn write_tables(out: &mut String, path: &str, value: &Value, depth: usize) -> Re
         }
         return Ok(());
     }
-    let lines = crate::live::print::flatten(value)
-        .into_iter()
-        .map(|(key, value)| format!("{key} = {}\n", literal(value)));
+    let lines = flatten(value).into_iter().map(|(key, value)| format!("{key} = {}\n", literal(value)));
     let table = format!("\n[{path}]\n{}", lines.collect::<String>());
     if let Err(error) = toml::from_str::<Value>(&table) {
         return Err(Failure::Plain(format!(

@@ -148,6 +148,8 @@ fn csv_is_read_as_spreadsheets_save_it() {
         assert!(said.error.contains(hint) && said.error.contains("line 5"), "{said:?}");
     }
     assert!(cli.feed(push, b"id,name,total\n1,\xc8\xe2\xe0\xed,1", 2).error.contains("--encoding"));
+    assert!(cli.feed("push Q --csv", "id,total\n-,(EUR)\n1,2", 2).error.contains("units"));
+    assert_eq!(cli.feed("push Q --number n --dry-run", "id;n\n1;1,5E+03", 0).json()["payload"]["n"], 1500.0);
     assert!(cli.feed(push, plain, 0).out.contains("2 messages to 2 partitions"));
     cli.feed("push Q --partition-field /to/id", r#"{"to":{"id":42}}"#, 0);
     assert_eq!(cli.json("peek Q -p 42")["payload"]["to"]["id"], 42);
