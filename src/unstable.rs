@@ -20,3 +20,11 @@ pub fn span_bytes(span: &crate::index::spans::Span) -> Option<u64> {
 pub fn bare_bytes(segment: &crate::index::Segment) -> u64 {
     segment.bare_bytes()
 }
+
+/// Sets how many index files a worker keeps open.
+pub fn set_open_indexes_max<F: crate::io::Fs>(
+    worker: &mut crate::engine::lookup::LookupWorker<F>,
+    files: usize,
+) {
+    worker.serve_storage(&std::sync::Arc::default(), files);
+}

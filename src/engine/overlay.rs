@@ -154,6 +154,11 @@ pub struct ViewFile {
 }
 
 impl ViewFile {
+    /// Starts loading a range into the page cache.
+    pub fn prefetch(&self, position: u64, bytes: usize) {
+        self.disk.iter().for_each(|disk| disk.prefetch(position, bytes));
+    }
+
     /// The file on disk, if it is compressed.
     #[cfg(feature = "unstable")]
     pub fn compressed(&self) -> Option<&Content<DirectFile>> {

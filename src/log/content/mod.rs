@@ -117,6 +117,15 @@ impl<File: FsFile> Content<File> {
         blocks.contains(position, out.len()) && blocks.read(&self.file, position, out, stored).is_ok()
     }
 
+    /// Starts loading a range into the page cache.
+    pub fn prefetch(&self, position: u64, bytes: usize) {
+        let Some(file) = self.file.descriptor() else { return };
+        self.read_through(position, &mut vec![0; bytes], &mut |position, stored| {
+            crate::io::page_cache::prefetch(file, position..position + stored.len() as u64);
+            false
+        });
+    }
+
     fn writable(&self) -> io::Result<&File> {
         match self.blocks {
             None => Ok(&self.file),

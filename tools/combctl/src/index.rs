@@ -90,6 +90,8 @@ pub(crate) fn reindex(path: &Path, output: &Output) -> Result<bool, Failure> {
     let _lock = LockGuard::acquire(path)?;
     let directory = Directory::open(path)?;
     let (layout, log, disk) = (&directory.layout, directory.log(), OsFs::new(path)?);
+    // A copy may lack the empty directories.
+    layout.create(&disk)?;
     let active = directory.segment_end.0;
     let all = layout.numbers(&disk, FileKind::Segment)?.0;
     let sealed = all.into_iter().filter(|number| *number < active && !directory.state.is_dropped(*number));

@@ -247,10 +247,13 @@ With --url also: 3 not found, 4 access denied, 5 daemon unavailable.
 Examples:
   combctl --url http://127.0.0.1:6632 export orders > orders.ndjson
   combctl --data /var/lib/comb/data export orders > orders.ndjson
+  combctl --data /var/lib/comb/data export orders --output orders.ndjson --resume
   combctl --data /var/lib/comb/data export orders --partition customer-42 --since 2026-01-31T08:00:00Z")]
     Export {
         #[command(flatten)]
         selection: export::Selection,
+        #[command(flatten)]
+        file: export::OutputFile,
         #[command(flatten)]
         archive: archive::MessageSource,
     },
@@ -279,7 +282,7 @@ Examples:
     /// Export and import in one step.
     ///
     /// An interrupted replay can be repeated like an import. A failed replay prints the --after value to resume
-    /// with, which also works after the deduplication window.
+    /// with, which also works after the deduplication window. With --progress-file, a killed replay resumes too.
     #[command(after_help = "\
 Exit status: 0 success, 1 unreadable or conflicting messages skipped, 2 incomplete.
 
@@ -288,12 +291,16 @@ Examples:
   combctl --data /backup/comb replay orders --since 2026-01-31T08:00:00Z --to-data /var/lib/comb-new
   combctl --data /backup/comb replay orders --seq 4711-4720 --rate 100
   combctl --data /backup/comb replay orders --after customer-42:117
+  combctl --data /backup/comb replay orders --progress-file orders.progress
   combctl replay orders --from s3://backups/comb --as-of 2h --into orders-again")]
     Replay {
         #[command(flatten)]
         selection: export::Selection,
         #[command(flatten)]
         target: push::Target,
+        /// Record progress in this file, and resume from it if it exists. Use the same selection as before.
+        #[arg(long, value_name = "FILE", value_parser = arguments::path())]
+        progress_file: Option<PathBuf>,
         #[command(flatten)]
         archive: archive::MessageSource,
     },
@@ -374,19 +381,30 @@ fn run(args: &Args, has_data: bool, exports_live: bool) -> Result<bool, Failure>
             Directory::look(&args.data, |directory| evidence::run(directory, operation, &output))
         }
         Command::Dump(selection) => dump::run(&args.data, selection, &args.keys.load()?, &output),
-        Command::Export { selection, archive } if exports_live && archive.source.from.is_none() => {
-            live::export(&args.connection, selection)
-        }
-        Command::Export { selection, archive } => {
+        Command::Export { selection, file, archive } => {
+            let (printer, selection) = file.open(selection)?;
+            if exports_live && archive.source.from.is_none() {
+                return live::export(&args.connection, &selection, printer);
+            }
             let keys = args.keys.load()?;
-            archive.read(&args.data, |directory| export::run(directory, selection, &keys))
+            archive.read(&args.data, |directory| export::run(directory, &selection, &keys, printer))
         }
         Command::Import { file, skip, target } => {
             push::import(file, *skip, target, &args.connection, &args.keys, &output)
         }
-        Command::Replay { selection, target, archive } => archive.read(&args.data, |directory| {
-            push::replay(directory, selection, target, &args.connection, &args.keys, &output)
-        }),
+        Command::Replay { selection, target, progress_file, archive } => {
+            archive.read(&args.data, |directory| {
+                push::replay(
+                    directory,
+                    selection,
+                    target,
+                    progress_file.as_deref(),
+                    &args.connection,
+                    &args.keys,
+                    &output,
+                )
+            })
+        }
         Command::Token(arguments) => token::run(arguments, &output),
         Command::Reindex => index::reindex(&args.data, &output),
         Command::Backup { target } => copy::backup(&args.data, target, &output),

@@ -5,7 +5,6 @@
 use std::io;
 use std::path::PathBuf;
 
-use bytes::Buf as _;
 use comb::broker::state::{Partition, State};
 use comb::engine::Layout;
 use comb::engine::lookup::{Ask, LookedUp, LookupWorker};
@@ -42,7 +41,12 @@ impl Messages {
         Messages { layout, view, log, worker, open: None }
     }
 
-    fn look(&mut self, lookup: Lookup) -> Result<Found, Failure> {
+    /// Sets the maximum number of open index files.
+    pub(crate) fn set_open_max(&mut self, files: usize) {
+        comb::unstable::set_open_indexes_max(&mut self.worker, files);
+    }
+
+    pub(crate) fn look(&mut self, lookup: Lookup) -> Result<Found, Failure> {
         let asked = self.worker.work(Ask::Look { key: 0, lookups: vec![lookup] });
         let Some(LookedUp::Index(_, answers)) = asked else {
             unreachable!("a question about the index has an answer from it")
@@ -138,7 +142,7 @@ impl Messages {
     fn segment(&mut self, segment: FileNumber) -> Result<&ViewFile, Failure> {
         let file = match self.open.take() {
             Some((number, file)) if number == segment => file,
-            _ => self.view.open(&self.path(segment), OpenMode::Read)?,
+            _ => self.view.open(&self.path(segment), OpenMode::Cached)?,
         };
         Ok(&self.open.insert((segment, file)).1)
     }
@@ -228,20 +232,10 @@ impl Messages {
         (first, last): (Offset, Offset),
         each: impl FnMut(Offset, &Entry<'_>),
     ) -> Result<(), Failure> {
-        let Place { segment, position } = run.place;
-        let path = self.path(segment);
-        let file = self.segment(segment)?;
-        let begins = position + RUN_HEADER_BYTES as u64;
-        let mut body = file.read_at(position, RUN_HEADER_BYTES + run.bytes as usize)?;
-        let header = run.header(partition);
-        let read = header.check_place(&body).map_err(|error| Damage { at: 0, error });
-        body.advance(RUN_HEADER_BYTES);
-        let read = read.and_then(|()| header.messages(&body, first, last, each));
-        read.map_err(|damage| match path.exists() {
-            true => Failure::file(&path, begins + damage.at, damage.error),
-            // A daemon writes over dead files once their names are gone.
-            false => Failure::file(&path, begins, "it was removed while it was read; try again"),
-        })
+        let bytes = self
+            .segment(run.place.segment)?
+            .read_at(run.place.position, RUN_HEADER_BYTES + run.bytes as usize)?;
+        decode_run(&self.layout, partition, run, &bytes, (first, last), each)
     }
 
     /// The messages of a run that cannot be read, one by one as a consumer would ask for them.
@@ -296,4 +290,32 @@ impl Messages {
         }
         Err(Failure::file(&path, walk.resume().position, "no valid frame at a position where one is needed"))
     }
+}
+
+/// Like [`Messages::read`], for a run that was read with its header.
+pub(crate) fn decode_run(
+    layout: &Layout,
+    partition: PartitionId,
+    run: &Run,
+    bytes: &[u8],
+    (first, last): (Offset, Offset),
+    each: impl FnMut(Offset, &Entry<'_>),
+) -> Result<(), Failure> {
+    let (header, body) = (run.header(partition), bytes.get(RUN_HEADER_BYTES..).unwrap_or_default());
+    let read = header.check_place(bytes).map_err(|error| Damage { at: 0, error });
+    read.and_then(|()| header.messages(body, first, last, each)).map_err(|damage| {
+        let (path, begins) =
+            (layout.path(FileKind::Segment, run.place.segment), run.place.position + RUN_HEADER_BYTES as u64);
+        match path.exists() {
+            true => Failure::file(&path, begins + damage.at, damage.error),
+            // A daemon writes over dead files once their names are gone.
+            false => Failure::file(&path, begins, "it was removed while it was read; try again"),
+        }
+    })
+}
+
+/// Whether a read failed because the data is gone: a missing or truncated file, or a bad sector.
+pub(crate) fn is_loss(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof)
+        || error.to_string().ends_with(&io::Error::from(rustix::io::Errno::IO).to_string())
 }

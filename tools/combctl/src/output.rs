@@ -78,7 +78,7 @@ pub(crate) struct Lines(BufWriter<StdoutLock<'static>>);
 impl Lines {
     /// On standard output.
     pub(crate) fn new() -> Lines {
-        Lines(BufWriter::new(io::stdout().lock()))
+        Lines(BufWriter::with_capacity(64 << 10, io::stdout().lock()))
     }
 
     /// Prints a line.

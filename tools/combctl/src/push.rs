@@ -20,7 +20,7 @@ use serde_json::json;
 use crate::conflicts::Conflicts;
 use crate::destination::{Destination, Item, Rejection, Status};
 use crate::directory::Directory;
-use crate::export::{Selection, each_message};
+use crate::export::{ProgressFile, Selection, each_message};
 use crate::failure::Failure;
 use crate::import_line::Line;
 use crate::inside::Inside;
@@ -49,9 +49,9 @@ pub(crate) struct Target {
     /// Maximum messages per second.
     #[arg(long, value_name = "MESSAGES", value_parser = clap::value_parser!(u32).range(1..))]
     rate: Option<u32>,
-    /// Maximum messages per request.
-    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=10_000))]
-    batch: u32,
+    /// Maximum messages per request [default: 100, or 1000 for a replay without --rate]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    batch: Option<u32>,
 }
 
 impl Target {
@@ -80,6 +80,7 @@ struct Pusher<'a> {
     request_bytes: usize,
     /// The place of the last stored item.
     stored_place: Option<String>,
+    progress_file: Option<ProgressFile>,
     stored: u64,
     duplicates: u64,
     conflicts: Conflicts,
@@ -114,6 +115,7 @@ impl<'a> Pusher<'a> {
             bytes: 0,
             request_bytes: REQUEST_BYTES,
             stored_place: None,
+            progress_file: None,
             stored: 0,
             duplicates: 0,
             conflicts: Conflicts::default(),
@@ -157,7 +159,7 @@ impl<'a> Pusher<'a> {
         }
         self.bytes += item.bytes();
         self.items.push(item);
-        if keeps_id || self.items.len() >= self.target.batch as usize {
+        if keeps_id || self.items.len() >= self.target.batch.unwrap_or(100) as usize {
             self.send()?;
         }
         Ok(())
@@ -194,6 +196,9 @@ impl<'a> Pusher<'a> {
                 verdicts.iter().filter(|verdict| verdict.status == Status::Duplicate).count() as u64;
             self.stored_place = self.items.drain(..count).next_back().map(|item| item.place);
             self.bytes -= bytes;
+            if let Some(file) = &mut self.progress_file {
+                file.save(self.stored_place.clone())?;
+            }
             if let Some(rate) = self.target.rate {
                 let due = Duration::from_secs_f64(self.stored as f64 / f64::from(rate));
                 thread::sleep(due.saturating_sub(self.began.elapsed()));
@@ -290,7 +295,7 @@ pub(crate) fn import(
 /// As `import`.
 pub(crate) fn import_into(file: &Path, data: &Path, keys: &KeySource) -> Result<(), Failure> {
     let to_data = Some(data.to_owned());
-    let target = Target { to: None, to_data, into: None, rate: None, batch: 1000 };
+    let target = Target { to: None, to_data, into: None, rate: None, batch: Some(1000) };
     let mut pusher = Pusher::new(&target, &Connection::default(), keys, "salvaged message")?;
     pusher.add_file(open(file)?, 0)?;
     pusher.conflicts.report(pusher.unit);
@@ -305,6 +310,7 @@ pub(crate) fn replay(
     directory: &mut Directory,
     selection: &Selection,
     target: &Target,
+    progress_file: Option<&Path>,
     connection: &Connection,
     keys: &KeySource,
     output: &Output,
@@ -318,14 +324,23 @@ pub(crate) fn replay(
             path.display()
         )));
     }
-    let mut pusher = Pusher::new(target, connection, keys, "message")?;
+    let target = &Target { batch: target.batch.or(target.rate.is_none().then_some(1000)), ..target.clone() };
+    let (mut pusher, mut selection) = (Pusher::new(target, connection, keys, "message")?, selection.clone());
+    if let Some(path) = progress_file {
+        let Selection { queue, partition, .. } = &selection;
+        let partition = partition.as_ref().map(|name| format!(", partition {name},")).unwrap_or_default();
+        let replay = format!(
+            "queue {queue}{partition} of log {} into {} at {}",
+            directory.log(),
+            target.into.as_ref().unwrap_or(queue),
+            pusher.name
+        );
+        pusher.progress_file = Some(ProgressFile::open(path, replay, &mut selection)?);
+    }
     let progress = Progress::new("replaying");
-    let pushed = each_message(directory, selection, &progress, |message| {
-        pusher.add(
-            &Line::parse(&message.line())?,
-            message.is_repeat,
-            format!("{}:{}", message.partition, message.offset),
-        )
+    let pushed = each_message(directory, &selection, None, &progress, |message| {
+        let line = Line::parse(message.line)?;
+        pusher.add(&line, line.repeats_id, format!("{}:{}", message.partition, message.offset))
     });
     let pushed = pushed.and_then(|lost| pusher.send().map(|()| lost));
     let resume = |place: Option<&str>| place.map(|place| format!("--after {place:?}"));

@@ -19,7 +19,11 @@ struct Exporter<'a> {
 }
 
 /// Runs the command, and returns whether every message could be read.
-pub(crate) fn export(connection: &Connection, selection: &Selection) -> Result<bool, Failure> {
+pub(crate) fn export(
+    connection: &Connection,
+    selection: &Selection,
+    printer: Printer,
+) -> Result<bool, Failure> {
     if selection.seq.is_some() {
         return Err(Failure::Plain(
             "--seq reads the log's files; use --data, or select by --since or --offsets".into(),
@@ -34,7 +38,7 @@ pub(crate) fn export(connection: &Connection, selection: &Selection) -> Result<b
             Partitions { only: Some(name), ..partitions }.pages(None, |_| Ok(false))?;
         }
     }
-    let mut exporter = Exporter { client, selection, printer: Printer::new(), has_skipped: false };
+    let mut exporter = Exporter { client, selection, printer, has_skipped: false };
     // Partitions are listed in the order of their creation, to which `--after` refers.
     Partitions { only: only.filter(|_| after.is_none()), ..partitions }.pages(None, |mut page| {
         let starts: Vec<u64> = page.iter().map(|partition| partition.next).collect();

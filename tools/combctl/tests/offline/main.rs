@@ -6,6 +6,7 @@
 
 mod archive;
 mod cluster;
+mod compressed;
 mod copies;
 mod ctl;
 mod diagnosis;

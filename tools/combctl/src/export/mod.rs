@@ -1,11 +1,16 @@
 //! `combctl export`: messages of a queue, as lines that can be pushed again.
 
+mod earlier;
+mod pipeline;
+mod render;
+mod resume;
+
 use std::collections::HashMap;
-use std::io::{self, IsTerminal as _};
+use std::fs::File;
+use std::io::{self, BufWriter, IsTerminal as _, Write as _};
 use std::str::FromStr;
 
 use clap::Args;
-use comb::broker::state::State;
 use comb::cursor::read_body;
 use comb::encryption::Keyring;
 use comb::format::entry::Entry;
@@ -17,14 +22,15 @@ use serde::Serialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
+pub(crate) use self::pipeline::each_message;
+pub(crate) use self::resume::{OutputFile, ProgressFile};
 use crate::directory::Directory;
 use crate::failure::Failure;
 use crate::groups::each_group;
 use crate::messages::Messages;
-use crate::output::{Lines, warn};
+use crate::output::Lines;
 use crate::progress::Progress;
 use crate::range::Range;
-use crate::repeats::Repeats;
 
 /// Which messages are meant.
 #[derive(Clone, Debug, Args)]
@@ -113,41 +119,71 @@ impl Message<'_> {
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Head<'a> {
-    pub(crate) queue: &'a str,
-    pub(crate) partition: &'a str,
-    pub(crate) offset: u64,
-    pub(crate) transaction_id: &'a str,
+    pub(crate) created_at: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) message_id: Option<&'a str>,
-    pub(crate) created_at: &'a str,
+    pub(crate) offset: u64,
+    pub(crate) partition: &'a str,
     pub(crate) producer_sub: Option<&'a str>,
+    pub(crate) queue: &'a str,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) repeats_id: bool,
+    pub(crate) transaction_id: &'a str,
 }
 
 impl Head<'_> {
     pub(crate) fn line(&self, payload: &str) -> String {
-        with_raw(&json!(self), "payload", &payload.replace(['\n', '\r'], " "))
+        let mut line = Vec::with_capacity(payload.len() + 320);
+        serde_json::to_writer(&mut line, self).expect("strings and numbers can be serialized");
+        line.pop();
+        line.extend_from_slice(br#","payload":"#);
+        line.extend(payload.bytes().map(|byte| if matches!(byte, b'\n' | b'\r') { b' ' } else { byte }));
+        line.push(b'}');
+        String::from_utf8(line).expect("only ASCII characters were replaced")
     }
 }
 
+/// Sets `repeatsId` in a line. The pattern cannot occur in an earlier field, where quotes are escaped.
+fn mark_repeat(line: &mut String) {
+    *line = line.replacen(r#","transactionId":"#, r#","repeatsId":true,"transactionId":"#, 1);
+}
+
 /// Prints exported lines. A file or pipe gets payloads byte for byte, and a terminal gets them escaped.
-pub(crate) struct Printer {
-    lines: Lines,
-    is_terminal: bool,
+pub(crate) enum Printer {
+    Terminal(Lines),
+    Redirected(Lines),
+    File(BufWriter<File>),
 }
 
 impl Printer {
     pub(crate) fn new() -> Printer {
-        Printer { lines: Lines::new(), is_terminal: io::stdout().is_terminal() }
+        if io::stdout().is_terminal() {
+            Printer::Terminal(Lines::new())
+        } else {
+            Printer::Redirected(Lines::new())
+        }
+    }
+
+    fn to_file(file: File) -> Printer {
+        Printer::File(BufWriter::with_capacity(256 << 10, file))
     }
 
     pub(crate) fn put(&mut self, line: &str) -> io::Result<()> {
-        if self.is_terminal { self.lines.put(&escape::json(line)) } else { self.lines.put(line) }
+        match self {
+            Printer::Terminal(lines) => lines.put(&escape::json(line)),
+            Printer::Redirected(lines) => lines.put(line),
+            Printer::File(file) => writeln!(file, "{line}"),
+        }
     }
 
     pub(crate) fn end(self) -> io::Result<()> {
-        self.lines.end()
+        match self {
+            Printer::Terminal(lines) | Printer::Redirected(lines) => lines.end(),
+            Printer::File(file) => {
+                let file = file.into_inner()?;
+                if file.metadata()?.is_file() { file.sync_data() } else { Ok(()) }
+            }
+        }
     }
 }
 
@@ -157,20 +193,24 @@ pub(crate) fn with_raw(object: &Value, field: &str, json: &str) -> String {
     format!("{},\"{field}\":{json}}}", object.strip_suffix('}').unwrap_or(&object))
 }
 
-/// Hands out the selected messages, partition by partition in the order of offsets. How many cannot be read; each is
-/// named on standard error.
-///
-/// # Errors
-/// There is no such queue or partition, or the first error of `each`.
-pub(crate) fn each_message(
-    directory: &mut Directory,
+/// The selected offsets of one partition.
+struct Stretch {
+    partition: PartitionId,
+    name: String,
+    /// The partition's first retained offset.
+    start: Offset,
+    first: Offset,
+    end: Offset,
+}
+
+/// Resolves a selection. Only `--seq` reads segments for this.
+fn stretches(
+    directory: &Directory,
+    messages: &mut Messages,
     selection: &Selection,
-    progress: &Progress,
-    mut each: impl FnMut(&Message<'_>) -> Result<(), Failure>,
-) -> Result<u64, Failure> {
+) -> Result<Vec<Stretch>, Failure> {
     let committed = selection.seq.map(|seqs| committed(directory, seqs)).transpose()?;
-    let mut messages = directory.messages();
-    let state = &mut directory.state;
+    let state = &directory.state;
     let queue = state.queue_named(&selection.queue);
     let queue = queue.ok_or_else(|| Failure::Plain(format!("there is no queue {:?}", selection.queue)))?;
     let named = |name: &str| {
@@ -198,18 +238,25 @@ pub(crate) fn each_message(
             let Some(only) = committed.get(&partition.id) else { continue };
             (first, last) = (first.max(only.first), last.min(only.last));
         }
-        let first = partition.start.max(Offset(first));
-        let end = partition.next.min(Offset(last.saturating_add(1)));
-        stretches.push((partition.id, first, end.max(first)));
+        let mut first = partition.start.max(Offset(first));
+        let mut end = partition.next.min(Offset(last.saturating_add(1)));
+        if let Some(since) = selection.since.filter(|_| first < end) {
+            first = first.max(messages.first_since(state, partition, since)?);
+        }
+        if let Some(before) = selection.before.filter(|_| first < end) {
+            end = end.min(messages.first_since(state, partition, before)?);
+        }
+        if first < end {
+            stretches.push(Stretch {
+                partition: partition.id,
+                name: partition.name.to_string(),
+                start: partition.start,
+                first,
+                end,
+            });
+        }
     }
-    let all = stretches.iter().map(|(_, first, end)| end.0 - first.0).sum();
-    let (mut lost, mut before) = (0, 0);
-    for (partition, first, end) in stretches {
-        let told = |offset: Offset| progress.set(before + offset.0.saturating_sub(first.0), all);
-        lost += of_partition(&mut messages, state, partition, (first, end), selection, &told, &mut each)?;
-        before += end.0 - first.0;
-    }
-    Ok(lost)
+    Ok(stretches)
 }
 
 /// Which offsets of which partitions these group commits stored. Those of one partition have no gap.
@@ -249,91 +296,23 @@ fn committed(directory: &Directory, seqs: Range) -> Result<HashMap<PartitionId, 
     Ok(committed)
 }
 
-fn of_partition(
-    messages: &mut Messages,
-    state: &mut State,
-    id: PartitionId,
-    (mut offset, end): (Offset, Offset),
-    selection: &Selection,
-    told: &dyn Fn(Offset),
-    each: &mut dyn FnMut(&Message<'_>) -> Result<(), Failure>,
-) -> Result<u64, Failure> {
-    let Some(partition) = state.partitions.get(&id) else { return Ok(0) };
-    let name = partition.name.clone();
-    if let Some(since) = selection.since {
-        offset = offset.max(messages.first_since(state, partition, since)?);
-    }
-    if offset >= end {
-        return Ok(0);
-    }
-    let start = partition.start;
-    let mut repeats = ids_before(messages, state, id, start..offset);
-    let mut lost = 0;
-    while offset < end {
-        told(offset);
-        let Some(run) = messages.run(state, id, offset)? else { break };
-        if selection.before.is_some_and(|before| run.created >= before) {
-            break;
-        }
-        let last = Offset(run.end().min(end).0 - 1);
-        let mut next = offset.max(run.base);
-        while next <= last {
-            let mut result = Ok(());
-            let read = messages.read(id, &run, (next, last), |offset, entry| {
-                let (queue, partition, created) = (&*selection.queue, &*name, run.created);
-                if result.is_ok() {
-                    let is_repeat = repeats.note(id, &entry.transaction_id, &entry.id.text());
-                    result = each(&Message { queue, partition, offset, created, entry, is_repeat });
-                }
-                next = offset.next();
-            });
-            result?;
-            // One damaged message does not hide those behind it.
-            if let Err(error) = read {
-                lost += 1;
-                let place = format!("message {next} of partition {name} of queue {}", selection.queue);
-                warn(&format!("{place} is lost: {error}"));
-                next = next.next();
-            }
-        }
-        offset = run.end();
-    }
-    Ok(lost)
-}
-
-/// The ids of the readable messages before a selection, which an earlier replay may have stored in the same target.
-fn ids_before(
-    messages: &mut Messages,
-    state: &mut State,
-    id: PartitionId,
-    mut offsets: std::ops::Range<Offset>,
-) -> Repeats {
-    let mut repeats = Repeats::default();
-    while !offsets.is_empty()
-        && let Ok(Some(run)) = messages.run(state, id, offsets.start)
-    {
-        let last = Offset(run.end().min(offsets.end).0 - 1);
-        // Corruption outside the selection is not an error of this export.
-        let _ = messages.read(id, &run, (offsets.start.max(run.base), last), |_, entry| {
-            repeats.note(id, &entry.transaction_id, &entry.id.text());
-        });
-        offsets.start = run.end();
-    }
-    repeats
-}
-
 /// Runs the command; whether every message could be read.
 ///
 /// # Errors
 /// As `each_message`.
-pub(crate) fn run(directory: &mut Directory, selection: &Selection, keys: &Keyring) -> Result<bool, Failure> {
-    let mut lines = Printer::new();
-    let progress = Progress::beside_output("exporting");
-    let mut decryptor = keys.decryptor();
-    let lost = each_message(directory, selection, &progress, |message| {
-        let line = Message { entry: &decryptor.entry(message.entry)?, ..*message }.line();
-        Ok(lines.put(&line)?)
-    })?;
+pub(crate) fn run(
+    directory: &mut Directory,
+    selection: &Selection,
+    keys: &Keyring,
+    mut lines: Printer,
+) -> Result<bool, Failure> {
+    let progress = if let Printer::File(_) = lines {
+        Progress::new("exporting")
+    } else {
+        Progress::beside_output("exporting")
+    };
+    let lost =
+        each_message(directory, selection, Some(keys), &progress, |message| Ok(lines.put(message.line)?))?;
     lines.end()?;
     Ok(lost == 0)
 }

@@ -1,0 +1,137 @@
+//! Where an interrupted export or replay continues.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use comb::io::with_path;
+use comb::types::Offset;
+use serde::{Deserialize, Serialize};
+
+use super::{After, Printer, Selection};
+use crate::failure::Failure;
+
+/// Where an export goes.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct OutputFile {
+    /// Write to this new file instead of standard output.
+    #[arg(long, short, value_name = "FILE", value_parser = crate::arguments::path())]
+    output: Option<PathBuf>,
+    /// If the --output file exists, continue after its last complete line. Use the same selection as before.
+    #[arg(long, requires = "output")]
+    resume: bool,
+}
+
+#[derive(Deserialize)]
+struct Place {
+    queue: String,
+    partition: String,
+    offset: u64,
+}
+
+impl OutputFile {
+    /// Returns the output, and the part of the selection that it lacks.
+    pub(crate) fn open(&self, selection: &Selection) -> Result<(Printer, Selection), Failure> {
+        let mut selection = selection.clone();
+        let Some(path) = &self.output else { return Ok((Printer::new(), selection)) };
+        let rejected = |problem: &str| Failure::Plain(format!("{} {problem}", path.display()));
+        let file = File::options().read(true).append(true).create(true).open(path);
+        let file = file.map_err(|error| with_path(&error, "opening", path))?;
+        if let Err(fs::TryLockError::WouldBlock) = file.try_lock() {
+            return Err(rejected("is being written by another export; wait for it or stop it"));
+        }
+        let bytes = file.metadata()?.len();
+        if bytes > 0 && !self.resume {
+            return Err(rejected("already exists; continue it with --resume, or name another file"));
+        }
+        let foreign =
+            || rejected(&format!("is not an export of queue {:?}; name another file", selection.queue));
+        let end = line_start(&file, bytes)?;
+        if end > 0 {
+            let line = read(&file, line_start(&file, end - 1)?, end)?;
+            let place =
+                serde_json::from_slice::<Place>(&line).ok().filter(|place| place.queue == selection.queue);
+            let Place { partition, offset, .. } = place.ok_or_else(foreign)?;
+            selection.after = Some(After { partition, offset: Offset(offset) });
+        } else if !br#"{"createdAt":"#.starts_with(&read(&file, 0, bytes.min(13))?) {
+            return Err(foreign());
+        }
+        if end < bytes {
+            file.set_len(end)?;
+        }
+        Ok((Printer::to_file(file), selection))
+    }
+}
+
+fn read(file: &File, start: u64, end: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; (end - start) as usize];
+    file.read_exact_at(&mut bytes, start).map(|()| bytes)
+}
+
+/// The position after the last line break before `end`, or 0.
+fn line_start(file: &File, mut end: u64) -> io::Result<u64> {
+    while end > 0 {
+        let start = end.saturating_sub(64 << 10);
+        if let Some(at) = read(file, start, end)?.iter().rposition(|byte| *byte == b'\n') {
+            return Ok(start + at as u64 + 1);
+        }
+        end = start;
+    }
+    Ok(0)
+}
+
+/// The `--progress-file` of a replay. It never names a message that the target has not confirmed.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ProgressFile {
+    #[serde(skip)]
+    path: PathBuf,
+    /// Describes the source and the target.
+    replay: String,
+    after: Option<String>,
+}
+
+impl ProgressFile {
+    /// Reads or creates the file, and removes from the selection what is already stored.
+    pub(crate) fn open(
+        path: &Path,
+        replay: String,
+        selection: &mut Selection,
+    ) -> Result<ProgressFile, Failure> {
+        let rejected = |problem: &str| {
+            Failure::Plain(format!("{} {problem}; name another --progress-file", path.display()))
+        };
+        let mut file = ProgressFile { path: path.to_owned(), replay, after: None };
+        let bytes = match fs::read(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            bytes => bytes.map_err(|error| with_path(&error, "reading", path))?,
+        };
+        if !bytes.is_empty() {
+            let saved: ProgressFile =
+                serde_json::from_slice(&bytes).map_err(|_| rejected("is not a progress file"))?;
+            if saved.replay != file.replay {
+                return Err(rejected(&format!("belongs to the replay of {}", saved.replay)));
+            }
+            file.after = saved.after;
+        }
+        if let Some(after) = &file.after {
+            selection.after = Some(after.parse().map_err(Failure::Plain)?);
+        }
+        file.save(file.after.clone())?;
+        Ok(file)
+    }
+
+    pub(crate) fn save(&mut self, after: Option<String>) -> io::Result<()> {
+        self.after = after;
+        let mut temporary = self.path.clone().into_os_string();
+        temporary.push(".tmp");
+        let write = || {
+            let file = File::create(&temporary)?;
+            file.write_all_at(&serde_json::to_vec(self)?, 0)?;
+            file.sync_data()?;
+            fs::rename(&temporary, &self.path)
+        };
+        write().map_err(|error| with_path(&error, "writing", &self.path))
+    }
+}

@@ -1,0 +1,171 @@
+//! Directories with compressed segments, and exports and replays that are selective or interrupted.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+use testkit::Daemon;
+use testkit::lane::Lane;
+
+use crate::ctl::{copy, ctl, ctl_still};
+use crate::setups::{FIRST_SEGMENT, SECOND_SEGMENT, small, target, write};
+
+const MESSAGES: usize = 1200;
+
+fn payload(number: usize) -> Value {
+    json!({"order": number, "note": format!("item {} ", number * 7919).repeat(400)})
+}
+
+fn is_compressed(data: &Path, file: &str) -> bool {
+    fs::read(data.join(file)).is_ok_and(|bytes| bytes.starts_with(b"CbZs"))
+}
+
+fn wait_until(what: &str, is_done: impl Fn() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(90);
+    while !is_done() {
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
+/// A stopped daemon with six uncompressed segments and ten partitions, and its export. The last message of partition
+/// `p9` has the transaction id of its first.
+async fn written(name: &str) -> (Arc<Daemon>, Lane, String) {
+    let (daemon, lane) = small(name);
+    lane.api.configure(&lane.queue, json!({"dedupWindowSeconds": 0})).await;
+    for first in (0..MESSAGES).step_by(20) {
+        let item = |number| {
+            let (partition, id) =
+                (format!("p{}", number % 10), if number == MESSAGES - 1 { 9 } else { number });
+            json!({"queue": lane.queue, "partition": partition, "transactionId": format!("t{id}"), "payload": payload(number)})
+        };
+        lane.api.push_items((first..first + 20).map(item).collect()).await;
+    }
+    daemon.terminate(Duration::from_secs(60));
+    let exported = ctl(&daemon.data(), &["export", &lane.queue]);
+    let expected = (0..10).flat_map(|partition| (partition..MESSAGES).step_by(10)).map(payload);
+    assert!(
+        exported.lines().into_iter().map(|mut line| line["payload"].take()).eq(expected),
+        "{}",
+        exported.error
+    );
+    (daemon, lane, exported.out)
+}
+
+fn compress(daemon: &Daemon, until: &str) {
+    daemon.add_flag("--log-compression=eager");
+    daemon.restart();
+    wait_until("the files are compressed", || {
+        [until, &until.replace(".seg", ".idx")].iter().all(|file| is_compressed(&daemon.data(), file))
+    });
+}
+
+#[tokio::test]
+async fn the_daemon_and_every_command_read_compressed_segments() {
+    let (daemon, lane, exported) = written("compressed").await;
+    compress(&daemon, FIRST_SEGMENT);
+    let (data, route) = (daemon.data(), format!("/api/v1/pop/queue/{}/partition/p3?batch=1000", lane.queue));
+    let popped = lane.api.get(&route).await.json();
+    let delivered = popped["messages"].as_array().unwrap().iter().map(|message| message["data"].clone());
+    assert!(delivered.eq((3..MESSAGES).step_by(10).map(payload)));
+    wait_until("the replaced files are closed", || {
+        let open = fs::read_dir(format!("/proc/{}/fd", daemon.pid())).unwrap().flatten();
+        !open
+            .filter_map(|fd| fs::read_link(fd.path()).ok())
+            .any(|path| path.to_string_lossy().ends_with("(deleted)"))
+    });
+    daemon.kill();
+    assert!(fs::metadata(data.join(FIRST_SEGMENT)).unwrap().len() < 128 << 10);
+    for command in [&["verify"][..], &["inspect"], &["dump", "--file", FIRST_SEGMENT]] {
+        let said = ctl_still(&data, command);
+        assert_eq!(said.status, 0, "{command:?}: {}", said.error);
+    }
+    for command in ["backup", "restore"] {
+        let (_home, copy) = target();
+        assert_eq!(ctl(&data, &[command, copy.to_str().unwrap()]).status, 0);
+        assert!(is_compressed(&copy, FIRST_SEGMENT));
+        assert!(ctl(&copy, &["export", &lane.queue]).out == exported, "{command}");
+    }
+}
+
+#[tokio::test]
+async fn a_bad_sector_of_a_compressed_segment_is_reported_and_loses_only_its_own_messages() {
+    let (daemon, lane, exported) = written("sector").await;
+    compress(&daemon, FIRST_SEGMENT);
+    daemon.terminate(Duration::from_secs(60));
+    let stored = fs::read(daemon.data().join(FIRST_SEGMENT)).unwrap();
+    let table = u64::from(u32::from_le_bytes(stored[24..28].try_into().unwrap()));
+    for (position, loses) in [(0, false), (4096, false), (table, false), (table - 5000, true)] {
+        let data = copy(&daemon.data());
+        write(data.path(), FIRST_SEGMENT, position, b"corrupt!");
+        let verified = ctl(data.path(), &["--json", "verify"]);
+        assert_eq!(verified.status, 1, "{position}: {verified:?}");
+        let lost = verified.json()["lostMessages"].as_u64().unwrap() as usize;
+        assert!((lost > 0) == loses && lost < 50, "{position}: {verified:?}");
+        let (_home, saved) = target();
+        let repaired = if loses { saved.as_path() } else { data.path() };
+        let said =
+            ctl(data.path(), &if loses { vec!["salvage", saved.to_str().unwrap()] } else { vec!["reindex"] });
+        assert!(said.status < 2, "{said:?}");
+        let left = ctl(repaired, &["export", &lane.queue]).out;
+        assert_eq!(left.lines().count(), MESSAGES - lost);
+        assert!(loses || (left == exported && ctl(repaired, &["verify"]).status == 0), "{position}");
+    }
+}
+
+#[tokio::test]
+async fn a_corrupt_segment_is_not_compressed() {
+    let (daemon, lane, _) = written("corrupt").await;
+    write(&daemon.data(), FIRST_SEGMENT, 50_000, b"corrupt!");
+    compress(&daemon, SECOND_SEGMENT);
+    daemon.expect_log("cannot compress");
+    assert!(!is_compressed(&daemon.data(), FIRST_SEGMENT));
+}
+
+#[tokio::test]
+async fn a_selection_finds_a_repeated_id_without_reading_earlier_segments() {
+    let (daemon, lane, exported) = written("skipped").await;
+    write(&daemon.data(), FIRST_SEGMENT, 4096, &vec![1; 900_000]);
+    let said = ctl(&daemon.data(), &["export", &lane.queue, "--partition", "p9", "--offsets", "118-"]);
+    let repeats: Vec<bool> = said.lines().iter().map(|line| line["repeatsId"] == true).collect();
+    assert_eq!((said.status, repeats), (0, vec![false, true]));
+    assert!(exported.ends_with(&said.out));
+}
+
+#[tokio::test]
+async fn an_interrupted_export_or_replay_resumes() {
+    let (daemon, lane, exported) = written("resumed").await;
+    let (data, (home, path)) = (daemon.data(), target());
+    let export = ["export", &lane.queue, "--output", path.to_str().unwrap(), "--resume"];
+    for written in [5, exported.len() / 2, exported.len() - 1, exported.len()] {
+        fs::write(&path, &exported[..written]).unwrap();
+        assert!(ctl(&data, &export[..4]).error.contains("--resume"));
+        assert_eq!(ctl(&data, &export).status, 0);
+        assert!(fs::read_to_string(&path).unwrap() == exported, "after {written} bytes");
+    }
+    for other in ["notes", "notes\nmore"] {
+        fs::write(&path, other).unwrap();
+        assert!(ctl(&data, &export).error.contains("is not an export"));
+        assert_eq!(fs::read_to_string(&path).unwrap(), other);
+    }
+
+    let ((new, _), progress) = (small("target"), home.path().join("progress"));
+    let replay =
+        ["--json", "replay", &lane.queue, "--to", &new.url(), "--progress-file", progress.to_str().unwrap()];
+    let mut slow = Command::new(env!("CARGO_BIN_EXE_combctl"));
+    let mut slow =
+        slow.arg("--data").arg(&data).args(replay).args(["--rate=1", "--batch=80"]).spawn().unwrap();
+    wait_until("a batch is stored", || {
+        fs::read_to_string(&progress).is_ok_and(|text| text.contains("p0:79"))
+    });
+    slow.kill().unwrap();
+    slow.wait().unwrap();
+    assert_eq!(ctl(&data, &replay).json(), json!({"stored": MESSAGES - 80, "duplicates": 0}));
+    assert_eq!(ctl(&data, &replay).json(), json!({"stored": 0, "duplicates": 0}));
+    assert!(
+        ctl(&data, &[&replay[..], &["--into", "other"]].concat()).error.contains("belongs to the replay")
+    );
+}
