@@ -8,6 +8,7 @@ import backlog
 import catchup
 import cluster
 import comparison
+import compressed
 import console
 import contracts
 import failover
@@ -26,5 +27,5 @@ if __name__ == "__main__":
     comparison.publish(check)
     failover.publish(check)
     queues = (backlog, stalls, catchup, growth, sustained, contracts, security)
-    for module in (*queues, console, state, timers, keys, cluster, archive):
+    for module in (*queues, console, state, timers, keys, cluster, archive, compressed):
         module.BENCHMARK.publish(check)

@@ -130,6 +130,8 @@ impl Cluster {
         let mut command = network::command_in(node);
         command.arg(self.programs[node].join("combd")).arg("--config").arg(self.path(node, "toml"));
         command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+        // The storage faults find messages in the files, and fill disks with repeated letters.
+        command.env("COMB_LOG_COMPRESSION", "off");
         command.stdin(Stdio::null()).stdout(self.log(node)).stderr(self.log(node));
         // The kernel would resume a paused node if the caller's process group were orphaned.
         command.process_group(0);

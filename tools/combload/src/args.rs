@@ -48,6 +48,7 @@ pub(crate) enum Command {
     Schedule(Schedule),
     /// Push, pop and acknowledge at the same time; latencies are from push to delivery.
     #[command(mut_arg("fixed_payload", |arg| arg.hide(true).value_parser(push_only)))]
+    #[command(mut_arg("payload_file", |arg| arg.hide(true).value_parser(push_only)))]
     Pipeline(Pipeline),
     /// Check a queue's contents against the file written by `push --ledger`.
     Verify(Verify),
@@ -101,6 +102,10 @@ pub(crate) struct Messages {
     /// Send this JSON document as every payload. Such messages do not name their producer, so `verify` cannot check them.
     #[arg(long, value_name = "JSON", value_parser = document, conflicts_with = "payload")]
     pub(crate) fixed_payload: Option<String>,
+    /// Send the lines of this file as payloads, in rotation. Like `--fixed-payload`, this rules out `verify`.
+    #[arg(long, value_name = "FILE", value_parser = documents, conflicts_with_all = ["payload", "fixed_payload"])]
+    #[serde(skip)]
+    pub(crate) payload_file: Option<std::sync::Arc<[String]>>,
     /// Send each message of a request to a different partition.
     #[arg(long)]
     pub(crate) spread: bool,
@@ -132,7 +137,7 @@ pub(crate) struct Push {
     #[arg(long, value_parser = rate)]
     pub(crate) rate: Option<f64>,
     /// Append every completed request to this file, for `verify`.
-    #[arg(long, conflicts_with = "fixed_payload")]
+    #[arg(long, conflicts_with_all = ["fixed_payload", "payload_file"])]
     pub(crate) ledger: Option<PathBuf>,
     /// Append one line per request to this file: connection, due time (Unix microseconds), latency (microseconds),
     /// and `stored` or `unknown`.
@@ -377,6 +382,14 @@ fn document(text: &str) -> Result<String, String> {
         Ok(_) => Ok(text.to_owned()),
         Err(error) => Err(format!("expected one JSON document: {error}")),
     }
+}
+
+fn documents(path: &str) -> Result<std::sync::Arc<[String]>, String> {
+    let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
+    if text.is_empty() {
+        return Err("expected one JSON document per line".to_owned());
+    }
+    Ok(text.lines().map(str::to_owned).collect())
 }
 
 fn push_only(_: &str) -> Result<String, String> {

@@ -119,11 +119,21 @@ impl Template {
         shape: Shape,
         fixed: Option<&str>,
     ) -> Result<Template, LoadError> {
+        Template::with_payloads(queue, producer, shape, || fixed)
+    }
+
+    /// Like `new`, but asks `fixed` for each message.
+    pub(crate) fn with_payloads<'a>(
+        queue: &str,
+        producer: Producer,
+        shape: Shape,
+        mut fixed: impl FnMut() -> Option<&'a str>,
+    ) -> Result<Template, LoadError> {
         let Shape { form, batch, payload, spread } = shape;
         check_payload(payload, PAYLOAD_LEAST)?;
-        let (mut template, payload) = (Template::default(), fixed.map_or(payload, str::len));
+        let mut template = Template::default();
         let (mut noise, id) = (Noise::seeded(producer), producer.transaction_id(0));
-        let mut put_payload = |template: &mut Template, transaction| match fixed {
+        let mut put_payload = |template: &mut Template, transaction, fixed: Option<&str>| match fixed {
             Some(text) => {
                 template.put(text.as_bytes());
                 template.places.push(Places { transaction, stamp: None });
@@ -140,7 +150,7 @@ impl Template {
                     template.put(b"0000000\",\"transactionId\":\"");
                     let transaction = template.bytes.len() + TRANSACTION_HEAD;
                     template.put(format!("{id}\",\"payload\":").as_bytes());
-                    put_payload(&mut template, transaction);
+                    put_payload(&mut template, transaction, fixed());
                     template.put(b"}");
                 }
                 template.put(b"]}");
@@ -159,8 +169,9 @@ impl Template {
                     for _ in 0..messages {
                         template.put_text(&id);
                         let transaction = template.bytes.len() - id.len() + TRANSACTION_HEAD;
-                        template.put(&number(payload));
-                        put_payload(&mut template, transaction);
+                        let fixed = fixed();
+                        template.put(&number(fixed.map_or(payload, str::len)));
+                        put_payload(&mut template, transaction, fixed);
                     }
                 }
             }

@@ -50,6 +50,8 @@ pub(crate) async fn gather(mut workers: JoinSet<Result<Tally, LoadError>>) -> Re
 pub(crate) struct Pusher {
     client: Client,
     template: Template,
+    /// The queue, and the lines of `--payload-file`.
+    payloads: Option<(String, std::sync::Arc<[String]>)>,
     shape: Shape,
     producer: Producer,
     keys: Keys,
@@ -77,6 +79,7 @@ impl Pusher {
         let producer = Producer { run, number: u16::try_from(worker).unwrap_or(u16::MAX) };
         Ok(Pusher {
             template: Template::new(&messages.queue, producer, shape, messages.fixed_payload.as_deref())?,
+            payloads: messages.payload_file.clone().map(|lines| (messages.queue.clone(), lines)),
             shape,
             client: Client::connect(&args.address).await?,
             producer,
@@ -124,6 +127,12 @@ impl Pusher {
     pub(crate) async fn push(&mut self, time_us: u64, tally: &mut Tally) -> Result<bool, LoadError> {
         let first = self.requests * self.shape.batch as u64;
         let mut template = std::mem::take(&mut self.template);
+        if let Some((queue, lines)) = &self.payloads {
+            let mut numbers =
+                first as usize + usize::from(self.producer.number) * lines.len() / self.workers..;
+            let next = || lines.get(numbers.next()? % lines.len()).map(String::as_str);
+            template = Template::with_payloads(queue, self.producer, self.shape, next)?;
+        }
         let body = template.fill(|index| self.partition(index), first, time_us);
         self.requests += 1;
         let response = self.client.send("POST", wire::PUSH, body).await;

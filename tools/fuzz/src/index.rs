@@ -136,7 +136,7 @@ fn open(file: Vec<u8>) -> Result<Sealed<File>, IndexError> {
 }
 
 /// Panics on a write, or on a read outside the file.
-struct File(Bytes);
+pub(crate) struct File(pub(crate) Bytes);
 
 impl ReadAt for File {
     fn read_at(&self, position: u64, length: usize) -> io::Result<Bytes> {

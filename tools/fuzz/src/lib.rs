@@ -8,6 +8,7 @@
 pub mod binary_forms;
 pub mod canonical_json;
 pub mod checkpoint;
+pub mod compressed;
 mod disk;
 pub mod frames;
 pub mod index;
@@ -55,5 +56,5 @@ mod tests {
         )*};
     }
 
-    targets!(binary_forms, canonical_json, checkpoint, frames, index, request_head);
+    targets!(binary_forms, canonical_json, checkpoint, compressed, frames, index, request_head);
 }

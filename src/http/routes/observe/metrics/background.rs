@@ -1,8 +1,9 @@
-//! Metrics of timers, the scrub and the audit log.
+//! Metrics of timers, compression, the scrub and the audit log.
 
 use super::page::{Page, by};
 use crate::http::routing::audit::log::AuditLog;
 use crate::meters::Meters;
+use crate::service::Service;
 
 pub(super) fn write(page: &mut Page, meters: &Meters) {
     super::timers::write(page, &meters.timers);
@@ -33,4 +34,24 @@ pub(super) fn write(page: &mut Page, meters: &Meters) {
             by("outcome", log.counts()),
         );
     }
+}
+
+pub(super) fn compression(page: &mut Page, service: &Service) {
+    let totals = service.status.compression();
+    page.gauge("queen_compressed_segments", "Segments that are stored compressed.", totals.segments as f64);
+    page.gauge(
+        "queen_compressed_stored_bytes",
+        "Size on disk of the compressed segments and index files.",
+        totals.stored_bytes as f64,
+    );
+    page.gauge(
+        "queen_compressed_original_bytes",
+        "Size of those files before compression.",
+        totals.original_bytes as f64,
+    );
+    page.gauge(
+        "queen_compression_pending_segments",
+        "Sealed segments that wait for compression.",
+        totals.pending_segments as f64,
+    );
 }

@@ -90,6 +90,7 @@ pub(super) async fn prometheus(request: &mut Request) -> Reply {
         let history = || app.lock_history();
         recent(&mut page, &mut history(), most);
         background::write(&mut page, app.meters());
+        background::compression(&mut page, &app);
         super::archive::write(&mut page, &app.status);
         streams::write(&mut page, app.meters());
         tables::write(&mut page, &app.meters().tables);
