@@ -2,7 +2,7 @@
 """What the compression of sealed segments saves and costs, paired with `log.compression = "off"`.
 
 The payloads are generated JSON orders with realistic fields, each pushed to a random one of 20,000 partitions. They
-repeat only after more than a segment. The backlog is written once, and each side gets a copy. Needs 12 GB of disk space.
+repeat only after more than a segment. The backlog is written once, and each side gets a copy. Needs 16 GB of disk space.
 """
 
 import json
@@ -47,7 +47,7 @@ def order(rng: random.Random, number: int) -> str:
             "quantity": rng.choice((1, 1, 1, 2, 3)),
             "price": rng.randrange(3, 200) * 100 + 99,
         }
-        for _ in range(rng.choice((1, 1, 2, 2, 3)))
+        for _ in range(rng.choice((1, 2, 2, 3, 3, 3)))
     ]
     document = {
         "orderId": str(uuid.UUID(int=rng.getrandbits(128), version=4)),
@@ -149,7 +149,7 @@ class Backlog:
         def side(daemon: Daemon, number: int) -> Json:
             daemon.evict_page_cache()
             daemon.start({MODE: "off"})
-            sample = daemon.drain([f"g{number}"], self.messages)
+            sample = daemon.drain([f"g{number}"], self.messages, seconds=10 * self.options.seconds)
             daemon.stop()
             return {**sample, "value": sample["rate"]}
 
@@ -198,7 +198,7 @@ TITLES = {
 BENCHMARK = Benchmark("compressed", TITLES, ("uncompressed", "compressed", "ratio (range)"), cells)
 
 if __name__ == "__main__":
-    arguments = BENCHMARK.parser(__doc__, seconds=3.0).parse_args()
+    arguments = BENCHMARK.parser(__doc__, seconds=4.0, rounds=2).parse_args()
     with ExitStack() as stack:
         backlogs: list[Backlog] = []
 

@@ -340,7 +340,7 @@ impl<'a> Entry<'a> {
 
 /// What the crc32 of a message's entry is combined with. Two offsets of a partition have the same one only if they are a multiple
 /// of 2³² apart.
-fn seal_of(partition: PartitionId, offset: Offset) -> u32 {
+pub(super) fn seal_of(partition: PartitionId, offset: Offset) -> u32 {
     let place = partition.0 ^ offset.0.rotate_left(32);
     (place.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32) as u32
 }

@@ -51,6 +51,9 @@ codes! {
     DiskLow "disk_low" Warning "full-disk"
         "the disk is nearly full"
         "enlarge it, or shorten the retention of the largest queues";
+    CompressionFailing "compression_failing" Warning "full-disk"
+        "a sealed file could not be compressed, so it takes more disk space"
+        "free disk space, or run `combctl verify` if the file is corrupt";
     MemoryFull "memory_full" Critical "memory-is-full"
         "memory is full, so requests that add data are being rejected"
         "drain or delete queues, or raise memory.limit";

@@ -31,7 +31,7 @@ pub async fn relay(handle: Handle, batches: UnboundedReceiver<Answers>) {
 
 /// The compression thread of assembled storage, as with `log.compression = "eager"`.
 pub fn compressor<F: Fs>(maintenance: &Maintenance<F>, status: &Status, clock: Clock) -> Compressor<F> {
-    Compressor::new(maintenance, &status.compression, clock, Mode::Eager)
+    Compressor::new(maintenance, &status.compression, status.meters(), clock, Mode::Eager)
 }
 
 /// Stores pushes of one message each in one task. `Ok(None)` marks one that was left untouched.

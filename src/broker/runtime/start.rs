@@ -344,8 +344,13 @@ pub(super) fn open<F: Fs, R: Ring<File = F::File>>(
     engine.table_queues = maintenance.table_queues();
     engine.watch_disk(&maintenance);
     engine.link_compression(&status.compression, status.pins());
-    let compressor =
-        Compressor::new(&maintenance, &status.compression, clock.clone(), options.engine.compression);
+    let compressor = Compressor::new(
+        &maintenance,
+        &status.compression,
+        status.meters(),
+        clock.clone(),
+        options.engine.compression,
+    );
     engine.meters = Arc::clone(status.meters());
     let mut state = recovered.machine;
     #[cfg(feature = "sim")]

@@ -20,6 +20,8 @@ use crate::io::idle::IdleThread;
 use crate::io::{BLOCK_BYTES, Clock, Fs, FsFile, OpenMode, ReadAt, Waker};
 use crate::log::content::{Runner, Staged};
 use crate::log::files::numbered;
+use crate::meters::Meters;
+use crate::problems::Code;
 use crate::types::{FileNumber, LogId};
 
 const SECOND_US: u64 = 1_000_000;
@@ -65,6 +67,7 @@ pub struct Compressor<F: Fs> {
     version: WrittenVersion,
     pins: Pins,
     shared: Arc<Shared>,
+    meters: Arc<Meters>,
     clock: Clock,
     mode: Mode,
     /// The sealed segments and their index files, with their sizes on disk.
@@ -82,6 +85,7 @@ impl<F: Fs> Compressor<F> {
     pub(crate) fn new(
         maintenance: &Maintenance<F>,
         shared: &Arc<Shared>,
+        meters: &Arc<Meters>,
         clock: Clock,
         mode: Mode,
     ) -> Compressor<F> {
@@ -93,6 +97,7 @@ impl<F: Fs> Compressor<F> {
             version: maintenance.removal.version.clone(),
             pins: maintenance.pins(),
             shared: Arc::clone(shared),
+            meters: Arc::clone(meters),
             clock,
             mode,
             files: BTreeMap::new(),
@@ -242,6 +247,10 @@ impl<F: Fs> Compressor<F> {
             // A dropped segment can be overwritten while it is read.
             if !is_expected && is_original(&self.fs, &path).unwrap_or(true) {
                 tracing::warn!("cannot compress {}, so it stays as it is for now: {error}", path.display());
+                let cause = format!("segment {} could not be compressed: {error}", id.segment);
+                // `/health` is public, so it does not show where the data directory is.
+                let cause = cause.replace(&format!("{}/", self.layout.root().display()), "");
+                self.meters.problems.note(Code::CompressionFailing.because(cause));
             }
         }
         self.publish();

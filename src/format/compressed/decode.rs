@@ -4,33 +4,38 @@ use std::ops::Range;
 
 use zstd::zstd_safe::{DCtx, DDict};
 
-use super::{COLUMNS, SLICE_BYTES_MAX, VERBATIM, ZSTD, columns};
+use super::{COLUMNS, Header, SLICE_BYTES_MAX, VERBATIM, ZSTD, ZSTD_MAGIC, columns, derived};
 use crate::format::wire::Reader;
 
-/// A dictionary that is prepared for decoding, or none.
+/// What the slices of one file are decoded with.
 #[derive(Default)]
-pub(crate) struct Dictionary(Option<DDict<'static>>);
+pub(crate) struct Dictionary {
+    prepared: Option<DDict<'static>>,
+    seed: u64,
+}
 
 impl Dictionary {
     /// `None` if zstd rejects it.
-    pub(crate) fn new(bytes: &[u8]) -> Option<Dictionary> {
-        Some(Dictionary(if bytes.is_empty() { None } else { Some(DDict::try_create(bytes)?) }))
+    pub(crate) fn new(header: &Header, bytes: &[u8]) -> Option<Dictionary> {
+        let prepared = if bytes.is_empty() { None } else { Some(DDict::try_create(bytes)?) };
+        Some(Dictionary { prepared, seed: header.seed() })
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
-        self.0.as_ref().map_or(0, DDict::sizeof)
+        self.prepared.as_ref().map_or(0, DDict::sizeof)
     }
 }
 
 /// Working memory, which serves any file.
 pub(crate) struct Decoder {
     context: DCtx<'static>,
+    frame: Vec<u8>,
     scratch: Vec<u8>,
 }
 
 impl Decoder {
     pub(crate) fn new() -> Decoder {
-        Decoder { context: DCtx::create(), scratch: vec![0; SLICE_BYTES_MAX] }
+        Decoder { context: DCtx::create(), frame: ZSTD_MAGIC.into(), scratch: vec![0; SLICE_BYTES_MAX] }
     }
 
     /// Fills `out` with a block's original bytes after the first `skip`. Returns the number of bytes that it decoded
@@ -68,11 +73,19 @@ impl Decoder {
         stored: &'a [u8],
     ) -> Option<&'a [u8]> {
         let out = self.scratch.as_mut_slice();
-        let bytes = match (encoding, &dictionary.0) {
-            (VERBATIM, _) => return Some(stored),
-            (ZSTD, Some(dictionary)) => self.context.decompress_using_ddict(out, stored, dictionary).ok()?,
-            (ZSTD, None) => self.context.decompress(out, stored).ok()?,
-            (COLUMNS, _) => columns::decode(stored, out)?,
+        let bytes = match encoding {
+            VERBATIM => return Some(stored),
+            ZSTD => {
+                self.frame.truncate(ZSTD_MAGIC.len());
+                self.frame.extend_from_slice(stored);
+                let bytes = match &dictionary.prepared {
+                    Some(prepared) => self.context.decompress_using_ddict(out, &self.frame, prepared).ok()?,
+                    None => self.context.decompress(out, &self.frame).ok()?,
+                };
+                derived::restore(out.get_mut(..bytes)?, dictionary.seed);
+                bytes
+            }
+            COLUMNS => columns::decode(stored, out)?,
             _ => return None,
         };
         out.get(..bytes)

@@ -9,15 +9,17 @@ use zstd::zstd_safe::CParameter;
 
 use super::{
     BLOCK_HEADER_BYTES, BLOCK_TARGET_BYTES, Bound, COLUMNS, DICTIONARY_BYTES_MAX, Decoder, Dictionary,
-    Header, VERBATIM, ZSTD, columns,
+    Header, VERBATIM, ZSTD, ZSTD_MAGIC, columns, derived,
 };
 use crate::format::BLOCK_BYTES;
+use crate::format::run::RunHeader;
 use crate::format::wire::put_varint;
+use crate::types::LogId;
 
 const LEVEL: i32 = 3;
 
-/// About the size of a message.
-const SAMPLE_BYTES: usize = 512;
+/// Maximum size of a sample for the dictionary.
+const SAMPLE_BYTES: usize = 2048;
 
 /// What a slice holds, which decides its encoding.
 #[derive(Clone, Copy, Debug)]
@@ -42,14 +44,27 @@ pub(crate) fn compressed_size(bytes: &[u8]) -> usize {
 }
 
 /// Builds a dictionary from excerpts of a segment. It is empty if they hold too little.
-pub(crate) fn dictionary(excerpts: &[Bytes]) -> Vec<u8> {
-    let samples = excerpts.iter().flat_map(|excerpt| excerpt.chunks(SAMPLE_BYTES));
-    let samples: Vec<&[u8]> = samples.filter(|sample| **sample != [0; SAMPLE_BYTES]).collect();
-    let bytes = (samples.len() * SAMPLE_BYTES / 16).min(DICTIONARY_BYTES_MAX);
-    if bytes < 2 * SAMPLE_BYTES {
+pub(crate) fn dictionary(log: LogId, excerpts: &[Bytes]) -> Vec<u8> {
+    // The samples should resemble slices, so they begin where runs do.
+    let begins_run = |bytes: &[u8]| bytes.starts_with(b"R") && RunHeader::decode(bytes).is_ok();
+    let mut samples: Vec<Vec<u8>> = Vec::new();
+    for mut rest in excerpts.iter().map(Bytes::as_ref) {
+        while !rest.is_empty() {
+            let end =
+                (1..rest.len()).find(|at| rest.get(*at..).is_some_and(begins_run)).unwrap_or(rest.len());
+            let mut run = rest.split_off(..end).unwrap_or_default().to_vec();
+            derived::remove(&mut run, log.0 as u64);
+            for sample in run.chunks(SAMPLE_BYTES) {
+                let last = sample.iter().rposition(|byte| *byte != 0);
+                samples.extend(last.and_then(|last| sample.get(..=last)).map(<[u8]>::to_vec));
+            }
+        }
+    }
+    let bytes = (samples.iter().map(Vec::len).sum::<usize>() / 16).min(DICTIONARY_BYTES_MAX);
+    if bytes < 1024 {
         return Vec::new();
     }
-    samples.into_iter().step_by(16).flatten().copied().take(bytes).collect()
+    zstd::dict::from_samples(&samples, bytes).unwrap_or_default()
 }
 
 pub(crate) struct Encoder {
@@ -86,8 +101,8 @@ impl Encoder {
         };
         let mut compressor = Compressor::with_dictionary(LEVEL, &dictionary)?;
         compressor.set_parameter(CParameter::DictIdFlag(false))?;
-        let prepared =
-            Dictionary::new(&dictionary).ok_or_else(|| io::Error::other("zstd rejects the dictionary"))?;
+        let prepared = Dictionary::new(&header, &dictionary)
+            .ok_or_else(|| io::Error::other("zstd rejects the dictionary"))?;
         Ok(Encoder {
             compressor,
             verifier: (Decoder::new(), prepared),
@@ -108,7 +123,10 @@ impl Encoder {
             Shape::Random => VERBATIM,
             Shape::Messages => {
                 self.scratch.reserve(zstd::zstd_safe::compress_bound(bytes.len()));
-                self.compressor.compress_to_buffer(bytes, &mut self.scratch)?;
+                let mut input = bytes.to_vec();
+                derived::remove(&mut input, self.header.seed());
+                self.compressor.compress_to_buffer(&input, &mut self.scratch)?;
+                self.scratch.drain(..ZSTD_MAGIC.len());
                 ZSTD
             }
             Shape::Rows(width) => {

@@ -6,6 +6,7 @@
 
 mod columns;
 mod decode;
+mod derived;
 mod encode;
 
 pub(crate) use decode::{Decoder, Dictionary};
@@ -42,6 +43,9 @@ const ORIGINAL_HEADER_BYTES: usize = 128;
 const VERBATIM: u64 = 0;
 const ZSTD: u64 = 1;
 const COLUMNS: u64 = 2;
+
+/// The start of every zstd frame, which is not stored.
+const ZSTD_MAGIC: [u8; 4] = zstd::zstd_safe::MAGICNUMBER.to_le_bytes();
 
 /// A checksummed range of the stored file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -118,6 +122,11 @@ impl Header {
         }
         reader.zeros("reserved")?;
         Ok(header)
+    }
+
+    /// The low half of the log id, from the original header.
+    fn seed(&self) -> u64 {
+        self.original.as_chunks().0.get(2).map_or(0, |half| u64::from_le_bytes(*half))
     }
 
     /// The start of the first block.

@@ -28,7 +28,29 @@ pub(super) struct Blocks {
 
 struct Tables {
     bounds: Vec<Bound>,
+    /// The position of every `STRIDE`th bound. A search of the whole table would miss the CPU cache at most steps.
+    sparse: Vec<u32>,
     dictionary: Dictionary,
+}
+
+const STRIDE: usize = 32;
+
+impl Tables {
+    fn new(bounds: Vec<Bound>, dictionary: Dictionary) -> Tables {
+        Tables {
+            sparse: bounds.iter().step_by(STRIDE).map(|bound| bound.original).collect(),
+            bounds,
+            dictionary,
+        }
+    }
+
+    /// The bounds from the start of the block that holds a position.
+    fn bounds_from(&self, position: usize) -> &[Bound] {
+        let stride = self.sparse.partition_point(|start| *start as usize <= position).saturating_sub(1);
+        let bounds = self.bounds.get(stride * STRIDE..).unwrap_or_default();
+        let passed = bounds.iter().take(STRIDE).filter(|bound| bound.original as usize <= position).count();
+        bounds.get(passed.saturating_sub(1)..).unwrap_or_default()
+    }
 }
 
 impl fmt::Debug for Blocks {
@@ -84,12 +106,12 @@ impl Blocks {
             Ok(Some(bytes)) => Some(bytes),
             failed => self.part(file, copy)?.map_or(failed, |bytes| Ok(Some(bytes)))?,
         };
-        let tables = match dictionary.and_then(|bytes| Dictionary::new(&bytes)) {
-            None => Tables { bounds: Vec::new(), dictionary: Dictionary::default() },
+        let tables = match dictionary.and_then(|bytes| Dictionary::new(&self.header, &bytes)) {
+            None => Tables::new(Vec::new(), Dictionary::default()),
             Some(dictionary) => {
                 let table = self.read_available(file, table.position, table.bytes);
                 let bounds = table.ok().and_then(|table| self.header.bounds(&table));
-                Tables { bounds: bounds.map_or_else(|| self.scan(file), Ok)?, dictionary }
+                Tables::new(bounds.map_or_else(|| self.scan(file), Ok)?, dictionary)
             }
         };
         Ok(self.tables.get_or_init(|| tables))
@@ -126,9 +148,8 @@ impl Blocks {
         if out.is_empty() {
             return Ok(());
         }
-        let (Tables { bounds, dictionary }, mut position) = (self.tables(file)?, position + head.len());
-        let first = bounds.partition_point(|bound| bound.original as usize <= position).saturating_sub(1);
-        let bounds = bounds.get(first..).unwrap_or_default();
+        let (tables, mut position) = (self.tables(file)?, position + head.len());
+        let bounds = tables.bounds_from(position);
         let count =
             bounds.iter().take_while(|bound| (bound.original as usize) < position + out.len()).count();
         let bounds = bounds.get(..=count).unwrap_or(bounds);
@@ -145,7 +166,7 @@ impl Blocks {
                 let block = stored.as_ref().get((start.stored - first.stored) as usize..);
                 let block = block.and_then(|block| self.header.block(*start, block));
                 let skip = position - start.original as usize;
-                match block.and_then(|(_, slices)| decoder.read(dictionary, slices, skip, part)) {
+                match block.and_then(|(_, slices)| decoder.read(&tables.dictionary, slices, skip, part)) {
                     Some(bytes) => _ = self.decoded_bytes.fetch_add(bytes as u64, Relaxed),
                     None => part.fill(CORRUPT),
                 }

@@ -112,7 +112,7 @@ impl<F: Fs> Staged<F> {
             Walk::open(fs.open(&path, OpenMode::Read)?, log, FileKind::Segment, segment).map_err(invalid)?;
         walk.limit_read_ahead(READ_BYTES);
         let header = *walk.header();
-        let Some(dictionary) = sample(walk.content(), runner)? else { return Ok(None) };
+        let Some(dictionary) = sample(walk.content(), log, runner)? else { return Ok(None) };
         let encoder = Encoder::new(&header.encode(), header.file_bytes, dictionary)?;
         let mut writer = Writer::new(Staged::create(fs, layout, &path, R::NAME)?, encoder);
         let (mut runs, mut is_sealed) = (0, false);
@@ -176,7 +176,7 @@ impl<F: Fs> Staged<F> {
 }
 
 /// Builds the dictionary of a segment, unless a sample shows that it does not compress.
-fn sample(file: &impl FsFile, runner: &impl Runner) -> io::Result<Option<Vec<u8>>> {
+fn sample(file: &impl FsFile, log: LogId, runner: &impl Runner) -> io::Result<Option<Vec<u8>>> {
     let (bytes, block) = (file.bytes()?, BLOCK_BYTES as u64);
     let step = (bytes / EXCERPTS).next_multiple_of(block).max(EXCERPT_BYTES);
     let read = |position| file.read_at(position, EXCERPT_BYTES.min(bytes - position) as usize);
@@ -184,7 +184,7 @@ fn sample(file: &impl FsFile, runner: &impl Runner) -> io::Result<Option<Vec<u8>
     runner.run(move || {
         let total = |size: fn(&[u8]) -> usize| excerpts.iter().map(|bytes| size(bytes) as u64).sum();
         pays(total(compressed::compressed_size), total(<[u8]>::len))
-            .then(|| compressed::dictionary(&excerpts))
+            .then(|| compressed::dictionary(log, &excerpts))
     })
 }
 

@@ -56,7 +56,8 @@ async fn nothing_answered_is_lost_or_changed_by_sigkill() {
 /// Rounds on one data directory.
 async fn kill_again_and_again(rounds: Range<u64>, backend: &str, chance: &mut Chance) {
     let backend = format!("--io-backend={backend}");
-    let daemon = Arc::new(Daemon::start(&[SMALL_FILES, &[backend.as_str(), "--log-compression=eager"]].concat()));
+    let daemon =
+        Arc::new(Daemon::start(&[SMALL_FILES, &[backend.as_str(), "--log-compression=eager"]].concat()));
     let api = Api::of(Arc::clone(&daemon));
     let mut check = Check::new(&api);
     check.prepare().await;

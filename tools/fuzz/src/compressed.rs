@@ -20,7 +20,10 @@ pub fn check(input: &[u8]) -> bool {
     let is_intact = content.check_redundancy().unwrap().is_none();
     let bytes = (content.bytes().unwrap() as usize).min(1 << 16);
     let whole = content.read_at(0, bytes).unwrap();
-    let is_valid = content.is_compressed() && is_intact && !whole.contains(&0xFF);
+    let is_valid = content.is_compressed()
+        && is_intact
+        && !whole.ends_with(&[0xFF])
+        && whole.get(BLOCK_BYTES) != Some(&0xFF);
     for position in (0..bytes).step_by(1021) {
         let length = 1500.min(bytes - position);
         let part = content.read_at(position as u64, length).unwrap();
@@ -65,11 +68,14 @@ fn build(dictionary: &[u8], slices: &[u8], edits: [[u8; 3]; 2]) -> Vec<u8> {
 /// A slice of each encoding, with and without a dictionary.
 pub fn seeds() -> Vec<Vec<u8>> {
     let verbatim = b"\x05\x0cabc".as_slice();
-    let zstd = b"\x0b\x29\x28\xb5\x2f\xfd\x20\x08\x43\0\0z".as_slice();
+    let zstd = b"\x0b\x19\x20\x08\x43\0\0z".as_slice();
     let columns = b"\xf0\x1f\x22\x02\x03\x02r1123".as_slice();
-    [b"\0".as_slice(), b"\x0adictionary"]
-        .map(|dictionary| [&[0; 6], dictionary, verbatim, zstd, columns].concat())
-        .into()
+    let run = [b"R\x08".as_slice(), &[0; 38], &numbers([1, 43, 35]), &[0; 37], b"{}"].concat();
+    // A slice of 4096 bytes whose zstd frame has these 91 in a raw block.
+    let run = [b"\0\x80\x20\x81\x03\x20\x5b\xd9\x02\0".as_slice(), &run].concat();
+    let mixed = [b"\0".as_slice(), b"\x0adictionary"]
+        .map(|dictionary| [dictionary, verbatim, zstd, columns].concat());
+    mixed.iter().chain([&run]).map(|seed| [&[0; 6], seed.as_slice()].concat()).collect()
 }
 
 #[cfg(test)]
@@ -81,5 +87,17 @@ mod tests {
         let content = Content::new(File(build(b"", &seeds()[0][7..], [[0; 3]; 2]).into())).unwrap();
         assert_eq!(content.read_at(127, 2).unwrap(), [7, 0].as_slice());
         assert_eq!(content.read_at(8191, 24).unwrap(), b"\0abc\0\0zzzzzzzz\0\0\0r1r2r3\0".as_slice());
+    }
+
+    #[test]
+    fn derived_fields_that_are_stored_as_zeros_are_valid() {
+        let content = Content::new(File(build(b"", &seeds()[2][7..], [[0; 3]; 2]).into())).unwrap();
+        let bytes = content.read_at(4096, 91).unwrap();
+        let run = comb::format::run::RunHeader::decode(&bytes).unwrap();
+        let log = comb::types::LogId(u128::from_le_bytes([7; 16]));
+        run.messages(&bytes[48..], run.base, run.base, |_, entry| {
+            assert_eq!(entry.hash, comb::format::id_hash(log, &entry.transaction_id))
+        })
+        .unwrap();
     }
 }

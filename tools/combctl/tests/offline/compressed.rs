@@ -121,7 +121,7 @@ async fn a_corrupt_segment_is_not_compressed() {
     let (daemon, lane, _) = written("corrupt").await;
     write(&daemon.data(), FIRST_SEGMENT, 50_000, b"corrupt!");
     compress(&daemon, SECOND_SEGMENT);
-    daemon.expect_log("cannot compress");
+    testkit::problems::expect(&lane.api, "compression_failing").await;
     assert!(!is_compressed(&daemon.data(), FIRST_SEGMENT));
 }
 

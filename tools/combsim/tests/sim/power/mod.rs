@@ -23,7 +23,8 @@ use mount::Disk;
 /// A daemon that begins on an empty disk, and what is known of it. It has to be dropped before the disk.
 async fn start(disk: &Disk, backend: &str) -> (Arc<Daemon>, Api, Check) {
     let backend = format!("--io-backend={backend}");
-    let flags = [SMALL_FILES, &[backend.as_str(), "--log-compression=eager", "--log-reserve-bytes=4194304"]].concat();
+    let flags =
+        [SMALL_FILES, &[backend.as_str(), "--log-compression=eager", "--log-reserve-bytes=4194304"]].concat();
     let daemon = Arc::new(Daemon::start_through(&[], Some(&disk.data()), &flags));
     let api = Api::of(Arc::clone(&daemon));
     let check = Check::new(&api);
