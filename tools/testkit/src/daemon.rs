@@ -173,13 +173,13 @@ impl Daemon {
                 command.env_remove(name);
             }
         }
+        // On a slow machine, files would otherwise change under the tests that corrupt or measure them. A flag overrides it.
+        command.env("COMB_LOG_COMPRESSION", "off");
         // For running a suite with other defaults; see docs/TESTING.md.
         command.envs(
             std::env::vars()
                 .filter_map(|(name, value)| Some((name.strip_prefix("TESTKIT_SET_")?.to_owned(), value))),
         );
-        // On a slow machine, files would otherwise change under the tests that corrupt or measure them. A flag overrides it.
-        command.env("COMB_LOG_COMPRESSION", "off");
         command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap()
     }
 
