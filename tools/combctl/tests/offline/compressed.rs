@@ -104,7 +104,8 @@ async fn a_bad_sector_of_a_compressed_segment_is_reported_and_loses_only_its_own
         let verified = ctl(data.path(), &["--json", "verify"]);
         assert_eq!(verified.status, 1, "{position}: {verified:?}");
         let lost = verified.json()["lostMessages"].as_u64().unwrap() as usize;
-        assert!((lost > 0) == loses && lost < 50, "{position}: {verified:?}");
+        // The segment has 200 messages, and a block about 50. The bytes may touch two blocks.
+        assert!((lost > 0) == loses && lost < 130, "{position}: {verified:?}");
         let (_home, saved) = target();
         let repaired = if loses { saved.as_path() } else { data.path() };
         let said =
