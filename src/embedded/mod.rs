@@ -4,6 +4,7 @@
 
 mod ack;
 mod builder;
+mod controls;
 mod evidence;
 mod executor;
 mod kv;

@@ -146,6 +146,9 @@ codes! {
     OperationsIndeterminate "operations_indeterminate" Warning "operations-need-attention"
         "the outcome of operations is unknown"
         "ask the provider, and record the results with `combctl operations reconcile`";
+    PartitionStuck "partition_stuck" Warning "a-partition-is-stuck"
+        "a failing message blocks a partition"
+        "see the error with `combctl groups lag GROUP`, then use `groups retry` or `groups dead-letter`";
     ConsumerBehind "consumer_behind" Warning "a-consumer-group-is-behind"
         "a consumer group is behind"
         "`combctl groups lag` shows the reason for each partition";
@@ -155,6 +158,9 @@ codes! {
     NoRetention "no_retention" Warning "full-disk"
         "a queue has no retention and keeps much consumed data"
         "set completedRetentionSeconds and retentionEnabled=true";
+    GroupPaused "group_paused" Info "a-provider-is-down"
+        "a consumer group is paused"
+        "`combctl groups controls` shows why, and `combctl groups resume` ends the pause";
     NoConsumer "no_consumer" Info "a-consumer-group-is-behind"
         "a queue has messages and no consumer group"
         "start a worker, or check the queue name that the producer uses";

@@ -8,6 +8,7 @@ use serde::Serialize;
 use serde_json::Number;
 
 use super::json::schema::Timestamp;
+use super::names::check_names;
 use super::{Error, Service};
 use crate::broker::delivery::controls::change::ChangeControls;
 pub(crate) use crate::broker::delivery::controls::change::{Change, TEXT_BYTES};
@@ -16,7 +17,30 @@ pub(crate) use crate::broker::delivery::controls::partition::{Action, ControlPar
 use crate::broker::delivery::controls::partition::{Outcome, Rejection};
 use crate::broker::delivery::controls::status::{self, GroupName, ListControlled, ReadStatuses};
 use crate::broker::query::survey::{GroupRow, PairRow};
+use crate::format::attribute::controls::Limits;
 use crate::types::{Offset, PartitionId};
+
+/// The highest rate and concurrency.
+pub(crate) const LIMIT_MAX: u32 = 1_000_000;
+
+pub(crate) const RATE_MIN: f64 = 0.01;
+
+/// Validates new limits.
+pub(crate) fn limits(rate: Option<f64>, concurrency: Option<u64>) -> Result<Change, Error> {
+    let scaled = |name: &str, value: f64, least: f64, scale: f64| {
+        let is_valid = (least..=LIMIT_MAX.into()).contains(&value);
+        NonZeroU32::new((value * scale).round() as u32).filter(|_| is_valid).ok_or_else(|| {
+            Error::bad_request(format!(
+                "{name} must be a number from {least} to {LIMIT_MAX}, or null for no limit; to deliver \
+                 nothing, pause the group"
+            ))
+        })
+    };
+    Ok(Change::Limits(Limits {
+        millirate: rate.map(|rate| scaled("ratePerSecond", rate, RATE_MIN, 1000.0)).transpose()?,
+        concurrency: concurrency.map(|count| scaled("concurrency", count as f64, 1.0, 1.0)).transpose()?,
+    }))
+}
 
 /// Limits across all workers of a consumer group in one queue. Null means unlimited.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
@@ -180,6 +204,7 @@ impl Service {
         group: &str,
         change: Option<Change>,
     ) -> Result<GroupStatus, Error> {
+        check_names(queue, "", group, self.config.limits.name_bytes)?;
         let status = match change {
             Some(change) => {
                 self.run(ChangeControls { queue: queue.into(), group: group.into(), change }).await?
@@ -218,12 +243,12 @@ impl Service {
         let groups = self.run(ListControlled::new(queue)).await?;
         let statuses = self.statuses(groups.keys().cloned().collect()).await?;
         let rows =
-            groups.into_iter().zip(statuses).map(|(((queue, group), stuck), status)| ControlledGroup {
+            groups.into_iter().zip(statuses).map(|(((queue, group), holdups), status)| ControlledGroup {
                 queue: queue.to_string(),
                 consumer_group: group.to_string(),
                 status,
-                stuck_partitions: stuck.count,
-                stuck_example: stuck.example,
+                stuck_partitions: holdups.stuck,
+                stuck_example: holdups.example,
             });
         Ok(rows.collect())
     }

@@ -1,5 +1,6 @@
 //! Gets the numbers that a scrape needs from the storage thread, at a bounded cost.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Service;
 use super::surveys::{Subject, Surveys};
+use crate::broker::delivery::controls::status::{GroupName, Holdups, ListControlled};
 pub(crate) use crate::broker::query::group_health::GroupHealth;
 use crate::broker::query::group_health::ListGroupHealth;
 use crate::broker::query::survey::Survey;
@@ -38,6 +40,7 @@ impl Scrapes {
 pub(crate) struct Counted {
     pub(crate) survey: Option<Arc<FullSurvey>>,
     pub(crate) groups: Option<(Vec<GroupHealth>, LogTime)>,
+    pub(crate) holdups: BTreeMap<GroupName, Holdups>,
     _turn: OwnedMutexGuard<bool>,
 }
 
@@ -77,14 +80,17 @@ pub(crate) async fn count(
             sleep(TIMEOUT / 20).await;
         }
     };
-    let groups = handle.run(ListGroupHealth::default());
+    let groups = async {
+        tokio::try_join!(handle.run(ListGroupHealth::default()), handle.run(ListControlled::default()))
+    };
     let (survey, groups) = tokio::join!(timeout_at(deadline, survey), timeout_at(deadline, groups));
     let survey: Option<Arc<FullSurvey>> = survey.ok().flatten();
     if effort == Effort::Scrape {
         *is_large = survey.as_deref().is_none_or(|survey| size(survey) > MAX_LIVE_SIZE);
     }
-    let groups = groups.ok().and_then(Result::ok).map(|(groups, now)| (groups.into_values().collect(), now));
-    Some(Counted { survey, groups, _turn: is_large })
+    let (groups, holdups) = groups.ok().and_then(Result::ok).unzip();
+    let groups = groups.map(|(groups, now)| (groups.into_values().collect(), now));
+    Some(Counted { survey, groups, holdups: holdups.unwrap_or_default(), _turn: is_large })
 }
 
 fn size(survey: &Survey) -> u64 {

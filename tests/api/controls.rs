@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use testkit::Daemon;
 use testkit::api::Popped;
 use testkit::cluster::eventually;
 use testkit::desk::Desk;
 use testkit::lane::{Lane, all_succeed};
+use testkit::{Daemon, problems};
 
 fn path(lane: &Lane, rest: &str) -> String {
     format!("/api/v1/consumer-groups/{}/queues/{}/{rest}", lane.group, lane.queue)
@@ -263,4 +263,36 @@ async fn contracts_still_apply() {
     assert_eq!(act(lane, "retry", json!({})).await["code"], "contract_applies");
     assert_eq!(act(lane, "dead-letter", json!({"force": true})).await["operationId"], job.id());
     assert_eq!(lane.ids().await, [""; 0]);
+}
+
+#[tokio::test]
+async fn a_stuck_partition_is_a_problem_and_is_listed_among_many_busy_ones() {
+    let lane = Lane::on(Arc::new(Daemon::start(&["--limits-list-rows=10"])), "problem");
+    let busy =
+        (0..60).map(|n| json!({"queue": lane.queue, "partition": format!("p{}", n / 2), "payload": n}));
+    lane.api.push_items(busy.collect()).await;
+    lane.push(&["a"]).await;
+    fail(&lane, "declined", 1_800_000).await;
+    assert_eq!(problems::expect(&lane.api, "partition_stuck").await["partition"], "Default");
+    expect(&lane, json!({"stuck": true})).await;
+    control(&lane, "pause", json!({})).await;
+    assert_eq!(problems::expect(&lane.api, "group_paused").await["group"], *lane.group);
+    problems::expect_none(&lane.api, "partition_stuck").await;
+}
+
+#[tokio::test]
+async fn a_postponed_message_has_no_age_until_it_holds_up_another() {
+    let lane = Lane::with("postponed", &["a"]).await;
+    let partition = lane.pop(1).await.partition_id;
+    lane.ack_raw(json!([{"transactionId": "a", "partitionId": partition, "status": "retry", "retryAfterMs": 1_800_000}])).await;
+    tokio::time::sleep(Duration::from_millis(1100)).await;
+    let age = async || {
+        let groups = lane.api.get("/api/v1/consumer-groups").await.json();
+        groups.as_array().unwrap().iter().find(|row| row["queueName"] == *lane.queue).unwrap()["maxTimeLag"]
+            .clone()
+    };
+    assert_eq!(age().await, 0);
+    expect(&lane, json!({"reason": "backoff", "stuck": false})).await;
+    lane.push(&["b"]).await;
+    assert_ne!(age().await, 0);
 }

@@ -315,3 +315,16 @@ async fn max_deliveries_on_a_source_queue_gets_a_warning() {
         assert!(response.text.contains("a stream's gate"), "{response:?}");
     }
 }
+
+#[tokio::test]
+async fn a_paused_group_finishes_its_cycle_and_claims_nothing() {
+    let (stream, batch) = Stream::on(Daemon::shared()).await;
+    let Lane { api, queue, group, .. } = &stream.source;
+    let route = |action| format!("/api/v1/consumer-groups/{group}/queues/{queue}/{action}");
+    api.post(&route("pause"), &json!({})).await;
+    stream.cycle("running", ack(&batch.lease_id, "c")).await;
+    stream.assert_committed(&["running"]).await;
+    stream.claim("busy").await;
+    api.post(&route("resume"), &json!({})).await;
+    stream.claim("claimed").await;
+}

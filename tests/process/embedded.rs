@@ -280,3 +280,16 @@ async fn it_can_be_opened_used_and_dropped_inside_an_async_task() {
         assert_eq!(comb.push(Push::new("orders", json!(offset))).unwrap().offset, offset);
     }
 }
+
+#[test]
+fn pauses_and_limits_survive_reopening() {
+    let (directory, comb) = fresh();
+    comb.push_batch(&[order("a"), order("b"), order("c")]).unwrap();
+    comb.pause("orders", "billing").unwrap();
+    comb.set_limits("orders", "billing", Some(2.0), None).unwrap();
+    comb.close().unwrap();
+    let comb = open(directory.path());
+    assert!(comb.pop(billing().start(Start::All)).unwrap().is_empty());
+    comb.resume("orders", "billing").unwrap();
+    assert_eq!(comb.pop(billing().batch(3)).unwrap().len(), 2);
+}

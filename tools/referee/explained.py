@@ -129,6 +129,13 @@ EXPLAINED = [
     Explained("fields", "ack.*|transaction", r".*\.warning", comb='"unknown status .*', first="absent"),
     Explained("fields", "timers|transaction", rf"results{ITEM}(duplicate|warning)", first="absent",
               holds=lambda comb, _: "timerKey" in comb),
+    Explained("fields", "groups?", r".*(registered|pause\w+|limits|waitingWorkers|lastPopAt)", first="absent"),
+    Explained(
+        "fields", "group",
+        r".*(reason|stuck|(head|failed)Offset|attempts|failures|expiredLeases|lastError|lastFailedAt|nextRetryAt"
+        r"|leaseExpiresAt|leaseHolder|operationId)",
+        first="absent",
+    ),
     Explained("fields", "queue", "options", first="absent"),
     Explained("fields", "configure", r"warnings|options\.(namespace|task|retentionSink.*)", first="absent"),
     Explained("fields", "seek", "consumerGroup|partitionName|queueName|updated", first="absent", holds=both_refuse),

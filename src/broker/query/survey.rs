@@ -308,7 +308,7 @@ pub(in crate::broker) fn survey(
                 };
                 left = left.saturating_sub(1 + looks);
                 open.partitions.advance();
-                trim(&mut work.survey, &work.query, 2);
+                trim(cx.state, &mut work.survey, &work.query, 2);
             } else if open.weighing.begin_internal(cx.state) {
                 left = left.saturating_sub(2);
             } else if let Some(Open { row, groups, weighing, .. }) = work.open.take() {
@@ -328,7 +328,7 @@ pub(in crate::broker) fn survey(
             continue;
         }
         let Some(queue) = work.queues.as_mut().and_then(Iterator::next) else {
-            trim(&mut work.survey, &work.query, 1);
+            trim(cx.state, &mut work.survey, &work.query, 1);
             return finish_survey(cx, work);
         };
         left = left.saturating_sub(6);
@@ -478,6 +478,8 @@ fn count_partition(
         if query.groups
             && let Some(not_before) = not_before
             && row.unread_since.is_none_or(|since| not_before < since)
+            && !(lag == 1
+                && consumer.id().is_some_and(|id| cx.state.is_postponed((partition.id, id), cursor, cx.now)))
         {
             looks += 1;
             match pushed_at(cx.state, partition, cursor.next) {
@@ -631,16 +633,25 @@ fn union(mut spans: Vec<(u64, u64)>) -> u64 {
 }
 
 /// Sorts rows and leaves out what is beyond the limits, once there are `slack` times as many.
-fn trim(survey: &mut Survey, query: &SurveyQuery, slack: usize) {
+fn trim(state: &State, survey: &mut Survey, query: &SurveyQuery, slack: usize) {
     if slack == 1 || survey.partitions.len() >= query.partitions.saturating_mul(slack).max(1) {
         survey.partitions.sort_by_key(|row| (std::cmp::Reverse(row.counts.pending), row.id));
         survey.truncated |= survey.partitions.len() > query.partitions;
         survey.partitions.truncate(query.partitions);
     }
     if slack == 1 || survey.pairs.len() >= query.pairs.saturating_mul(slack).max(1) {
-        survey.pairs.sort_by_key(|row| (std::cmp::Reverse(row.lag), row.id));
+        // A failing partition stays in the list, however small its lag is.
+        survey.pairs.sort_by_cached_key(|row| {
+            let group = state.queue_named(&row.queue).and_then(|queue| queue.groups.get(&row.group));
+            (
+                !group.is_some_and(|group| state.is_failing((row.id, *group))),
+                std::cmp::Reverse(row.lag),
+                row.id,
+            )
+        });
         survey.truncated |= survey.pairs.len() > query.pairs;
         survey.pairs.truncate(query.pairs);
+        survey.pairs.sort_by_key(|row| (std::cmp::Reverse(row.lag), row.id));
     }
 }
 

@@ -3,6 +3,7 @@
 use super::cursors::CursorKey;
 use super::{Group, State};
 use crate::format::attribute::Owner;
+use crate::format::attribute::controls::FailureHistory;
 use crate::format::attribute::excuse::{Excused, Gate, StreamGate};
 use crate::format::attribute::partitions::PartitionIdle;
 use crate::format::attribute::policy::{Isolation, QueuePolicy, Retries, RetryScope};
@@ -31,6 +32,19 @@ impl State {
 
     pub(in crate::broker) fn has_policies(&self) -> bool {
         self.attributes.count::<QueuePolicy>() > 0
+    }
+
+    /// Whether a failed ack or an expired lease is recorded for this cursor.
+    pub(in crate::broker) fn is_failing(&self, key: CursorKey) -> bool {
+        self.attributes
+            .get::<FailureHistory>(cursor_owner(key))
+            .is_some_and(|it| it.failures > 0 || it.expired_leases > 0)
+    }
+
+    /// Whether a worker has put the cursor's next message off without a failure.
+    pub(in crate::broker) fn is_postponed(&self, key: CursorKey, cursor: &CursorState, now: LogTime) -> bool {
+        let until = self.groups.get(&key.1).and_then(|group| self.withheld_until(key.0, group, cursor, now));
+        until.is_some() && cursor.retries_used == 0 && !self.is_failing(key)
     }
 
     /// The time until which a policy withholds a partition that has no live lease.

@@ -126,10 +126,14 @@ pub(crate) struct MessageReader<'a> {
     pub(crate) name: &'a str,
     pub(crate) group: &'a str,
     pub(crate) consumed: bool,
+    /// The message detail leaves out `completed`, which `consumed` implies.
     #[schemars(extend("enum" = ["pending", "processing", "completed", "dead_letter"]))]
-    pub(crate) state: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) state: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) dead_letter_id: Option<String>,
     /// The state of the partition, unless the group has consumed the message.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) delivery: Option<Diagnosis>,
     pub(crate) lease_expires_at: Option<Timestamp>,
 }

@@ -1,5 +1,6 @@
 //! Tokens, roles, queue scopes, the reconcile permission and TLS.
 
+mod controls;
 mod fixture;
 mod jwks;
 mod key_pairs;

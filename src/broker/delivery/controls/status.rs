@@ -97,10 +97,12 @@ impl Task for ReadStatuses {
     }
 }
 
-/// The stuck partitions of a group.
+/// What holds a group up.
 #[derive(Default)]
-pub(crate) struct Stuck {
-    pub(crate) count: u64,
+pub(crate) struct Holdups {
+    pub(crate) is_paused: bool,
+    /// The number of stuck partitions, and the name of one.
+    pub(crate) stuck: u64,
     pub(crate) example: Option<String>,
 }
 
@@ -110,7 +112,7 @@ pub(crate) struct ListControlled {
     queue: Option<String>,
     last_controls: Option<Key>,
     last_history: Option<Key>,
-    groups: BTreeMap<GroupName, Stuck>,
+    groups: BTreeMap<GroupName, Holdups>,
 }
 
 /// The next slice of a kind of attribute.
@@ -126,7 +128,12 @@ impl ListControlled {
         ListControlled { queue, ..ListControlled::default() }
     }
 
-    fn add(&mut self, cx: &Staging<'_, impl Journal>, queue: QueueId, group: Arc<str>) -> Option<&mut Stuck> {
+    fn add(
+        &mut self,
+        cx: &Staging<'_, impl Journal>,
+        queue: QueueId,
+        group: Arc<str>,
+    ) -> Option<&mut Holdups> {
         let name = &cx.state.queues.get(&queue)?.name;
         let is_listed = cx.sees(name) && self.queue.as_deref().is_none_or(|only| *only == **name);
         is_listed.then(|| self.groups.entry((Arc::clone(name), group)).or_default())
@@ -134,7 +141,7 @@ impl ListControlled {
 }
 
 impl Task for ListControlled {
-    type Output = BTreeMap<GroupName, Stuck>;
+    type Output = BTreeMap<GroupName, Holdups>;
     type Uses<'a> = ();
     const READ_ONLY: bool = true;
 
@@ -142,9 +149,11 @@ impl Task for ListControlled {
         let controls = slice_after::<GroupControls>(cx.state, &mut self.last_controls);
         for (key, controls) in &controls {
             if let Owner::Queue(queue) = key.owner
-                && !stored_controls(cx, queue, &controls.group).is_empty()
+                && let current = stored_controls(cx, queue, &controls.group)
+                && !current.is_empty()
+                && let Some(holdups) = self.add(cx, queue, controls.group.as_str().into())
             {
-                self.add(cx, queue, controls.group.as_str().into());
+                holdups.is_paused = current.pause.is_some();
             }
         }
         let histories = slice_after::<FailureHistory>(cx.state, &mut self.last_history);
@@ -153,10 +162,10 @@ impl Task for ListControlled {
                 && let Some((partition, group)) =
                     cx.state.partitions.get(&partition).zip(cx.state.groups.get(&group))
                 && is_stuck(cx, partition, group, history)
-                && let Some(stuck) = self.add(cx, group.queue, Arc::clone(&group.name))
+                && let Some(holdups) = self.add(cx, group.queue, Arc::clone(&group.name))
             {
-                stuck.count += 1;
-                stuck.example.get_or_insert_with(|| partition.name.to_string());
+                holdups.stuck += 1;
+                holdups.example.get_or_insert_with(|| partition.name.to_string());
             }
         }
         if controls.len().max(histories.len()) == ROWS_PER_STEP {

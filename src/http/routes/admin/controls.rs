@@ -1,18 +1,16 @@
 //! Pauses and limits consumer groups, and unblocks their partitions.
 
-use std::num::NonZeroU32;
-
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use crate::format::attribute::controls::Limits;
 use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope};
 use crate::service::Error;
 use crate::service::controls::{
-    Action, Change, ControlPartition, ControlledGroup, Diagnosis, GroupStatus, TEXT_BYTES,
+    Action, Change, ControlPartition, ControlledGroup, Diagnosis, GroupStatus, LIMIT_MAX, RATE_MIN,
+    TEXT_BYTES, limits,
 };
 use crate::service::json::{Count, Text, envelope, given, parse};
 use crate::service::names::{Reference, check_names, lease_reference};
@@ -81,11 +79,6 @@ pub(super) fn routes() -> Vec<Route> {
         .example_body(r#"{"offset":3,"reason":"invalid address","force":false}"#),
     ]
 }
-
-/// The highest rate and concurrency.
-const LIMIT_MAX: u32 = 1_000_000;
-
-const RATE_MIN: f64 = 0.01;
 
 parameters!(ControlsQuery {
     /// Only the groups of this queue.
@@ -188,7 +181,6 @@ fn reason(field: &Option<Option<Text<'_>>>) -> Result<Option<String>, Error> {
 
 async fn on_group(request: &mut Request, change: Option<Change>) -> Reply {
     let (group, queue) = (request.param("group")?, request.param("queue")?);
-    check_names(&queue, "", &group, request.app.config.limits.name_bytes)?;
     let status = request.app.control_group(&queue, &group, change).await?;
     Ok(json_value(&GroupControlled { success: true, queue, consumer_group: group, status }))
 }
@@ -212,22 +204,8 @@ async fn resume(request: &mut Request) -> Reply {
 async fn limit(request: &mut Request) -> Reply {
     let received = request.json_body().await?;
     let body: LimitsRequest<'_> = parse(&received.bytes, request.app.config.limits.json_depth, "limits")?;
-    let invalid = |name: &str, least: f64| {
-        ApiError::bad_request(format!(
-            "{name} must be a number from {least} to {LIMIT_MAX}, or null for no limit; to deliver nothing, pause the group"
-        ))
-    };
-    let millirate = body.rate.flatten().map(|rate| {
-        let rate = rate.get().parse::<f64>().ok().filter(|rate| (RATE_MIN..=LIMIT_MAX.into()).contains(rate));
-        rate.and_then(|rate| NonZeroU32::new((rate * 1000.0).round() as u32))
-            .ok_or_else(|| invalid("ratePerSecond", RATE_MIN))
-    });
-    let concurrency = body.concurrency.flatten().map(|Count(count)| {
-        let count = u32::try_from(count).ok().filter(|count| *count <= LIMIT_MAX);
-        count.and_then(NonZeroU32::new).ok_or_else(|| invalid("concurrency", 1.0))
-    });
-    let limits = Limits { millirate: millirate.transpose()?, concurrency: concurrency.transpose()? };
-    on_group(request, Some(Change::Limits(limits))).await
+    let rate = body.rate.flatten().map(|json| json.get().parse().unwrap_or(f64::NAN));
+    on_group(request, Some(limits(rate, body.concurrency.flatten().map(|count| count.0))?)).await
 }
 
 fn addressed(request: &Request, action: Action) -> Result<ControlPartition, ApiError> {

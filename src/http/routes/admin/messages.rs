@@ -257,7 +257,7 @@ async fn progress<'a>(
             name: &reader.group,
             group: &reader.group,
             consumed,
-            state: word(state),
+            state: Some(word(state)),
             dead_letter_id: letter.map(|(_, id)| id.text()),
             delivery: (!consumed).then_some(diagnosis),
             lease_expires_at: lease.map(Timestamp),
@@ -310,6 +310,9 @@ async fn detail(request: &mut Request) -> Reply {
         queue_config: QueueSettings::new(&found.namespace, &found.task, &found.options, &policy),
         mode: mode_of(&found).into(),
     };
+    for group in &mut fields.progress.consumer_groups {
+        group.state.take_if(|state| *state == word(Status::Completed));
+    }
 
     let mut out = Vec::new();
     for (piece, bytes) in loaded {

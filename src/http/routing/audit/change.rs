@@ -31,6 +31,7 @@ const PLAIN: &[&str] = &[
     "from",
     "to",
     "timestamp",
+    "until",
     "subscriptionTimestamp",
     "offset",
     "skip",

@@ -20,8 +20,9 @@ pub(super) fn list(app: &App, counted: &Counted) -> List {
             of_group(health, *now, &mut |problem| add(&health.queue, problem.group(&health.group)));
         }
     }
+    of_holdups(counted, &mut add);
     if let Some(survey) = &counted.survey {
-        of_backlogs(app, survey, &mut add);
+        of_backlogs(app, counted, survey, &mut add);
         of_deleted_groups(counted, survey, &mut add);
     }
     list
@@ -42,10 +43,30 @@ fn of_group(health: &GroupHealth, now: LogTime, add: &mut impl FnMut(Problem)) {
     }
 }
 
-fn of_backlogs(app: &App, survey: &FullSurvey, add: &mut impl FnMut(&str, Problem)) {
+fn of_holdups(counted: &Counted, add: &mut impl FnMut(&str, Problem)) {
+    for ((queue, group), holdups) in &counted.holdups {
+        let name = format!("group {group:?} of queue {queue:?}");
+        if holdups.is_paused {
+            add(queue, Code::GroupPaused.because(format!("{name} is paused")).group(group));
+        }
+        if let Some(partition) = &holdups.example {
+            let others =
+                if holdups.stuck > 1 { format!(" and {} more", holdups.stuck - 1) } else { String::new() };
+            let cause = format!("{name} is stuck at a failing message in partition {partition:?}{others}");
+            add(
+                queue,
+                Code::PartitionStuck.because(cause).group(group).partition(partition).count(holdups.stuck),
+            );
+        }
+    }
+}
+
+fn of_backlogs(app: &App, counted: &Counted, survey: &FullSurvey, add: &mut impl FnMut(&str, Problem)) {
     for row in &survey.groups {
         let seconds = row.unread_since.map_or(0, |since| survey.now.0.saturating_sub(since.0) / 1_000_000);
-        if seconds >= app.thresholds.lag_seconds {
+        let is_paused =
+            || counted.holdups.get(&(row.queue.clone(), row.name.clone())).is_some_and(|it| it.is_paused);
+        if seconds >= app.thresholds.lag_seconds && !is_paused() {
             let (group, queue, lag) = (&row.name, &row.queue, plural(row.lag, "message"));
             let cause =
                 format!("group {group:?} of queue {queue:?} is {} and {lag} behind", duration(seconds));
