@@ -102,7 +102,8 @@ async fn searches_read_sealed_segments_and_continue_without_gaps_or_repeats() {
 
 #[tokio::test]
 async fn a_removed_message_is_found_in_its_dead_letter() {
-    let lane = Lane::with("removed", &["gone", "dead"]).await;
+    let lane = Lane::on(Arc::new(Daemon::start(&["--log-retention-sweep-ms=50"])), "removed");
+    lane.push(&["gone", "dead"]).await;
     lane.settle(&lane.pop(2).await, &[("gone", "completed"), ("dead", "dlq")]).await;
     lane.configure(json!({"retentionEnabled": true, "completedRetentionSeconds": 1})).await;
     eventually(async || find(&lane, "transactionId=gone").await.is_empty().then_some(())).await;

@@ -91,6 +91,8 @@ async fn limits_and_pauses_hold_across_a_failover() {
     let [rate, mut slots] = groups.map(|group| group.lock().unwrap().clone());
     let arrivals = |all: &[(Instant, Instant)]| all.iter().map(|(_, at)| (*at, *at)).collect::<Vec<_>>();
     let (per_second, jobs) = (rate.len() as f64 / elapsed, slots.len() as f64 * JOB.as_secs_f64() / elapsed);
+    let in_second = |second| rate.iter().filter(|(_, at)| (*at - began).as_secs() == second).count();
+    eprintln!("messages in each second: {:?}", (0..elapsed as u64).map(in_second).collect::<Vec<_>>());
     eprintln!("rate: mean {per_second:.1}, peak {}", peak(&arrivals(&rate), SECOND));
     eprintln!("concurrency: mean {jobs:.1}, peak {}", peak(&arrivals(&slots), JOB));
     assert!(peak(&rate, SECOND) <= RATE && rate.len() <= RATE * elapsed.ceil() as usize);

@@ -306,6 +306,9 @@ pub(crate) struct ErrorDetails {
     detail: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     queue: Option<String>,
+    /// With `contract_applies`: the operation that needs a decision.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    operation_id: Option<String>,
     /// With status 429: the request is too large for the limit, so send it in parts.
     #[serde(skip_serializing_if = "Option::is_none")]
     oversized: Option<bool>,

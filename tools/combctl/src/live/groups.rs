@@ -11,10 +11,11 @@ use super::client::found;
 use super::confirm::{Confirm, PREVIEW_ROWS, Plan, preview};
 use super::input::{name, time};
 use super::partitions::{Partitions, Position};
-use super::print::{self, Column, count, number, plain, rows, seconds, short, text};
+use super::print::{self, Column, count, number, plain, rows, seconds, text};
 use super::subscriptions::Selection;
 use super::{Client, Route, Session, contracts, controls, queues};
 use crate::failure::Failure;
+use crate::output::{Output, warn};
 
 pub(super) const LIST: &[Column] = &[
     ("GROUP", "/name", plain),
@@ -36,14 +37,40 @@ pub(super) const LAG: &[Column] = &[
     ("LEASED", "/leased", plain),
     ("REASON", "/reason", plain),
     (">ATTEMPTS", "/attempts", plain),
-    ("NEXT RETRY", "/nextRetryAt", plain),
-    ("LEASE ENDS", "/leaseExpiresAt", plain),
-    ("HOLDER", "/leaseHolder", holder),
-    ("OPERATION", "/operationId", plain),
-    (">WAITING", "/waitingWorkers", plain),
-    ("LAST POP", "/lastPopAt", plain),
-    ("LAST ERROR", "/lastError", short),
+    ("DETAIL", "", detail),
 ];
+
+/// The parts of a partition's diagnosis that apply.
+fn detail(row: &Value) -> String {
+    const PARTS: &[Column] = &[
+        ("retry at", "nextRetryAt", plain),
+        ("held by", "leaseHolder", holder),
+        ("until", "leaseExpiresAt", plain),
+        ("operation", "operationId", plain),
+        ("error:", "lastError", plain),
+    ];
+    let parts = PARTS.iter().filter(|(_, name, _)| !row[name].is_null());
+    let parts: Vec<_> =
+        parts.map(|(label, name, format)| format!("{label} {}", format(&row[name]))).collect();
+    if parts.is_empty() { "-".into() } else { parts.join(", ") }
+}
+
+/// Prints stuck partitions first, and then the workers of each queue on standard error.
+fn print_lag(output: Output, mut partitions: Vec<Value>) -> Result<bool, Failure> {
+    let mut workers = Vec::new();
+    if !output.is_json {
+        workers.extend(partitions.iter().map(|row| {
+            let waiting = count(number(&row["waitingWorkers"]), "waiting worker");
+            let last = row["lastPopAt"].as_str().unwrap_or("unknown");
+            format!("queue {:?}: {waiting}, last pop {last}", text(&row["queue"]))
+        }));
+        workers.dedup();
+        partitions.sort_by_key(|row| (row["stuck"] != true, row["reason"] == "caught_up"));
+    }
+    print::list(output, "partitions", LAG, &partitions)?;
+    workers.iter().for_each(|line| warn(line));
+    Ok(true)
+}
 
 fn holder(holder: &Value) -> String {
     match (&holder["subject"], &holder["address"]) {
@@ -187,11 +214,7 @@ impl Command {
                 print::list(*output, "consumer groups", LIST, &groups)
             }
             Command::Lag { group: Some(group), queue } => {
-                let partitions = lag(client, queue.as_deref(), group)?;
-                if output.is_json || partitions.is_empty() {
-                    return print::list(*output, "partitions", LAG, &partitions);
-                }
-                print::result(*output, &Value::Null, &[print::sparse_table(LAG, &partitions)])
+                print_lag(*output, lag(client, queue.as_deref(), group)?)
             }
             Command::Control(command) => command.run(session),
             Command::Seek(seek) => seek.run(session),
