@@ -64,7 +64,7 @@ pub(super) fn grammar() -> Command {
                 .long("check-config")
                 .action(ArgAction::SetTrue)
                 .conflicts_with("print-config")
-                .help("Check settings, keys, ports and data without changing anything, and exit"),
+                .help("Check that the daemon could start, and exit"),
         )
 }
 

@@ -16,8 +16,9 @@ pub(crate) enum Failure {
     Io(#[from] io::Error),
     /// There is no superblock.
     #[error(
-        "no data directory at {}: SUPERBLOCK is missing; set --data to the directory used by `combd --data`",
-        .0.display()
+        "no data directory at {}: SUPERBLOCK is missing; set --data to the directory used by `combd --data`{}",
+        .0.display(),
+        suggestion(.0)
     )]
     NoDirectory(PathBuf),
     /// Bytes are not what they should be; nobody has said yet in which file.
@@ -95,4 +96,10 @@ impl Failure {
             other => other,
         }
     }
+}
+
+/// The package keeps its log in `data`, one level below the directory that operators know.
+fn suggestion(path: &Path) -> String {
+    let inner = path.join("data");
+    if inner.join("SUPERBLOCK").is_file() { format!(", probably {}", inner.display()) } else { String::new() }
 }

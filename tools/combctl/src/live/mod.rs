@@ -49,8 +49,8 @@ use crate::output::Output;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Show the daemon's health, backlog and throughput.
-    #[command(after_help = "Exit status: 0 ready, 1 running but not ready, 5 unreachable.")]
+    /// Show the daemon's problems, backlog and throughput.
+    #[command(after_help = "Exit status: 0 ready, 1 not ready or a critical problem, 5 unreachable.")]
     Status(status::Status),
     /// List, show, configure and delete queues.
     #[command(subcommand, alias = "queue")]

@@ -80,10 +80,11 @@ fn health(client: &Client) -> Result<Value, Failure> {
     health.filter(|health| health["phase"].is_string()).ok_or_else(|| client.rejection(&response))
 }
 
-/// The daemon's phase, unless it is ready but cannot serve its encrypted queues.
+/// The daemon's phase, unless its storage is ready and only a key is missing.
 fn state(health: &Value) -> &str {
     match text(&health["phase"]) {
         "ready" if !rows(&health["encryptionErrors"]).is_empty() => "encryption key missing",
+        "recovering" if health["raft"]["storageReady"] == true => "token keys unavailable",
         phase => phase,
     }
 }

@@ -136,6 +136,16 @@ async fn a_failing_archive_fails_status_but_not_the_probes() {
 }
 
 #[tokio::test]
+async fn status_explains_missing_token_keys_without_a_token() {
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("--auth-jwks-url=http://{}", silent.local_addr().unwrap());
+    let lane = start(&[&url, "--auth-jwks-timeout-ms=10"]);
+    testkit::cluster::eventually(async || (lane.api.get("/health").await.status == 503).then_some(())).await;
+    let said = Cli::of(&lane).feed("status", "", 1);
+    assert!(said.out.contains("token keys unavailable") && said.error.contains("auth.jwks_url"), "{said:?}");
+}
+
+#[tokio::test]
 async fn a_lost_audit_line_is_a_problem() {
     let daemon = Daemon::start_through(&["sh", "-c", "exec \"$0\" \"$@\" 2>/dev/full"], None, SMALL_FILES);
     let lane = Lane::on(Arc::new(daemon), "orders");
