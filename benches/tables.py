@@ -18,6 +18,7 @@ import security
 import stalls
 import state
 import sustained
+import tiering
 import timers
 
 if __name__ == "__main__":
@@ -27,5 +28,5 @@ if __name__ == "__main__":
     comparison.publish(check)
     failover.publish(check)
     queues = (backlog, stalls, catchup, growth, sustained, contracts, security)
-    for module in (*queues, console, state, timers, keys, cluster, archive, compressed):
+    for module in (*queues, console, state, timers, keys, cluster, archive, compressed, tiering):
         module.BENCHMARK.publish(check)

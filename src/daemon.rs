@@ -241,6 +241,7 @@ where
     let Running { handle, answers, stop, join } = running;
     crate::scrub::start(&settings, handle.clone());
     let _duties = Duties::start(&settings, &handle, answers);
+    archive::start_tiering(&settings, archive.as_ref().map(|(_, options)| options), &status);
     let archiver = archive.map(|(_pin, options)| archive::start(&options, &status));
     app.ready(handle);
     if settings.encryption_key_file().is_some() {

@@ -1,5 +1,8 @@
 //! Internals for the tools in this repository. They need the feature `unstable`, and can change in any release.
 
+pub use crate::archive::tiering::offline::{Dependency, RemoteSegments, reencode_stub};
+#[cfg(feature = "sim")]
+pub use crate::archive::tiering::sim::{SimStore, SimTiering};
 pub use crate::broker::state::archive_shares::{ArchiveShares, Round};
 pub use crate::broker::state::usage::Tally;
 pub use crate::log::content::{Content, compress_segment};

@@ -11,6 +11,7 @@ use super::object::{self, Entry};
 use super::shipper::Shipper;
 use super::snapshots::Snapshots;
 use super::store::Store;
+use super::tiering::Connection;
 use super::{Access, ArchiveError, Location, Result};
 use crate::broker::runtime::status::Status;
 use crate::config::Settings;
@@ -18,6 +19,7 @@ use crate::config::archive::ArchiveSettings;
 use crate::engine::export::Pin;
 use crate::engine::{Layout, superblock};
 use crate::format::file_header::FileKind;
+use crate::io::background::read_hint;
 use crate::io::{Clock, OsFs};
 use crate::meters::archive::{ArchiveMeters, Problem};
 use crate::types::Seq;
@@ -33,6 +35,10 @@ const FINISH_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct Options {
     pub(super) location: Location,
     pub(super) data: PathBuf,
+    pub(super) access: Access,
+    /// Whether tiering is on.
+    pub(super) offloads: bool,
+    pub(super) compresses: bool,
     pub(super) limits: crate::config::archive::ArchiveLimits,
 }
 
@@ -54,7 +60,21 @@ impl Options {
             let problem = "the archive is inside the data directory; choose a directory on another disk";
             return Err(ArchiveError::Invalid(problem.to_owned()));
         }
-        Ok(Some(Options { location, data, limits: archive.limits }))
+        let (offloads, compresses) = (settings.tiering().is_enabled(), settings.compression() != "off");
+        Ok(Some(Options { location, data, access, offloads, compresses, limits: archive.limits }))
+    }
+
+    pub(super) fn connection(&self) -> Connection {
+        Connection { own: Some(self.location.clone()), access: self.access.clone(), is_command: false }
+    }
+
+    /// Remembers a conflict across restarts, when the commits that showed it may be gone.
+    pub(super) fn conflict_hint(&self) -> PathBuf {
+        self.data.join("ARCHIVE-CONFLICT")
+    }
+
+    pub(super) fn has_conflict_hint(&self) -> bool {
+        read_hint(self.conflict_hint()).is_ok_and(|hint| hint == self.location.to_string().as_bytes())
     }
 
     /// Pins the files that may hold commits which are not archived. Take one before storage starts and keep it until

@@ -10,6 +10,7 @@ use crate::engine::export::Export;
 use crate::format::file_header::FileKind;
 use crate::format::index::{IndexInfo, open_page};
 use crate::io::{BLOCK_BYTES, Fs as _, OpenMode};
+use crate::log::offloaded::read_stub;
 use crate::log::sealed::Sealed;
 use crate::types::FileNumber;
 
@@ -27,20 +28,27 @@ impl Image<'_> {
         mut each: impl FnMut(&str, &Bytes) -> Result<()>,
     ) -> Result<bool> {
         let Some((kind, number)) = file.image_file().identity() else { return Ok(false) };
+        let path = self.files.layout.root().join(&file.name);
+        let is_stub = match read_stub(&self.files.fs.open(&path, OpenMode::Read)?) {
+            Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {
+                return Err(super::snapshots::corrupt_source(&file.name));
+            }
+            stub => stub?.is_some(),
+        };
         let info = (kind == FileKind::Segment).then(|| self.index_info(number)).flatten();
         let mut frames = Frames::new(self.files.log, kind, number);
         for (name, position) in file.parts() {
             let data = self.export.read(&self.files.fs, index, position, PART_BYTES as usize)?;
             if !file.is_index() {
                 frames.feed(&data);
-            } else if !info.as_ref().is_some_and(|info| has_valid_pages(info, position, &data)) {
+            } else if !is_stub && !info.as_ref().is_some_and(|info| has_valid_pages(info, position, &data)) {
                 return Ok(false);
             }
             each(&name, &data)?;
         }
         Ok(match frames.end {
             // The export has just verified the checkpoint.
-            _ if file.is_index() || kind == FileKind::Checkpoint => true,
+            _ if is_stub || file.is_index() || kind == FileKind::Checkpoint => true,
             End::Sealed => true,
             End::Corrupt => false,
             // Only the index shows whether the zeros have replaced frames.

@@ -8,10 +8,11 @@
 //! - A writer extends the log only after it has checked that the last archived commit is in its own history. If it can no
 //!   longer check that, it records a gap, which no restore crosses.
 //!
-//! Must not: change log files, or depend on how one node lays out its cursor files.
+//! Must not: change log files, except through `engine::tier`, or depend on how one node lays out its cursor files.
 
 mod archiver;
 mod batch;
+mod copies;
 mod frames;
 mod image;
 mod location;
@@ -26,6 +27,7 @@ mod store;
 mod tail;
 #[cfg(test)]
 mod tests;
+pub(crate) mod tiering;
 mod transport;
 
 use thiserror::Error;
@@ -34,6 +36,7 @@ pub(crate) use self::archiver::{Archiver, Options, start};
 pub use self::location::{Access, Location};
 pub use self::reader::{Archive, Audit, Contents, Downloaded, Point, SnapshotInfo};
 pub(crate) use self::segment::fetch_segment;
+pub(crate) use self::tiering::start_tiering;
 
 /// Why the archive cannot be read or written.
 #[derive(Debug, Error)]

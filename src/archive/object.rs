@@ -8,11 +8,12 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 use super::{ArchiveError, Result};
 use crate::engine::export::ImageFile;
 use crate::format::file_header::FileKind;
-use crate::types::LogId;
+use crate::types::{FileNumber, LogId};
 
 pub(super) const LOG: &str = "log";
 pub(super) const SNAPSHOTS: &str = "snapshots";
 pub(super) const FILES: &str = "files";
+pub(super) const HOLDS: &str = "holds";
 
 /// The size of the parts in which a snapshot's files are stored.
 pub(super) const PART_BYTES: u64 = 16 << 20;
@@ -174,6 +175,9 @@ pub(super) struct StoredFile {
     /// It was corrupt on the node, and the archive had no valid copy.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_corrupt: bool,
+    /// The receipt of the copy that tiering shares with snapshots. Such a file has no parts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) copy: Option<String>,
 }
 
 impl StoredFile {
@@ -184,6 +188,7 @@ impl StoredFile {
             file_bytes: file.file_bytes,
             upload,
             is_corrupt: false,
+            copy: None,
         }
     }
 
@@ -191,9 +196,14 @@ impl StoredFile {
         self.name.ends_with(".idx")
     }
 
+    /// The segment, if it is one or its index.
+    pub(super) fn segment(&self) -> Option<FileNumber> {
+        self.image_file().identity().filter(|(kind, _)| *kind == FileKind::Segment).map(|(_, number)| number)
+    }
+
     /// Whether it is a segment or index that no commit after its snapshot changes.
     pub(super) fn is_finished_in(&self, manifest: &Manifest) -> bool {
-        matches!(self.image_file().identity(), Some((FileKind::Segment, number)) if number.0 < manifest.last_segment)
+        self.segment().is_some_and(|number| number.0 < manifest.last_segment)
     }
 
     /// The name of its parts, without their numbers.
@@ -208,8 +218,8 @@ impl StoredFile {
 
     /// The name of each part, with its position in the file.
     pub(super) fn parts(&self) -> impl Iterator<Item = (String, u64)> {
-        let stem = self.stem();
-        (0..self.bytes.div_ceil(PART_BYTES)).map(move |part| (format!("{stem}.{part}"), part * PART_BYTES))
+        let (stem, bytes) = (self.stem(), if self.copy.is_some() { 0 } else { self.bytes });
+        (0..bytes.div_ceil(PART_BYTES)).map(move |part| (format!("{stem}.{part}"), part * PART_BYTES))
     }
 
     /// The seq of the snapshot that uploaded a part.

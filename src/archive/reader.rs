@@ -12,6 +12,7 @@ use super::{ArchiveError, Location, Result, batch};
 use crate::engine::Layout;
 use crate::engine::export::Import;
 use crate::engine::rebuild::Rebuild;
+use crate::format::stub::{FOLDER, Half, segment_in};
 use crate::io::background::link_new;
 use crate::io::{Fs as _, OsFs, create_data_dir};
 use crate::types::{Epoch, FileNumber, Seq, WallTime};
@@ -112,6 +113,8 @@ pub struct Contents {
     pub last: Option<(Seq, WallTime)>,
     /// Whether a snapshot follows the latest gap, so that the last commit can be restored.
     pub is_current: bool,
+    /// The holds of restores and backups on offloaded segments: the name of each object, and where its copy was made.
+    pub holds: Vec<(String, String)>,
     /// The number of objects.
     pub objects: u64,
     /// Their total size.
@@ -189,10 +192,13 @@ impl Archive {
             snapshots: snapshots.iter().map(info).collect(),
             last: head.map(|head| (Seq(head.last_seq), WallTime(head.time_us))),
             is_current: snapshots.last().zip(head).is_some_and(|(id, head)| id.entry > head.base),
+            holds: self.store.holds()?.into_iter().map(|(name, hold)| (name, hold.holder)).collect(),
             objects: 0,
             bytes: 0,
         };
-        for object in [LOG, SNAPSHOTS, FILES].into_iter().flat_map(|folder| self.store.list(folder, None)) {
+        for object in
+            [LOG, SNAPSHOTS, FILES, FOLDER].into_iter().flat_map(|folder| self.store.list(folder, None))
+        {
             contents.bytes += object?.bytes;
             contents.objects += 1;
         }
@@ -206,9 +212,16 @@ impl Archive {
     pub fn audit(&self, progress: Progress<'_>) -> Result<Audit> {
         let (snapshots, _, end) = self.survey()?;
         let (mut audit, mut parts) = (Audit::default(), BTreeSet::new());
+        let (mut segments, mut newest) = (BTreeSet::new(), BTreeSet::new());
         for (name, data) in self.store.get_all(snapshots.iter().map(SnapshotId::name)) {
             let manifest = audit.check(&name, data, "this snapshot", |manifest: Manifest, _| Ok(manifest))?;
             let files = manifest.iter().flat_map(|manifest| &manifest.files);
+            newest = files
+                .clone()
+                .filter(|file| file.copy.is_none() && !file.is_index())
+                .filter_map(StoredFile::segment)
+                .collect();
+            segments.extend(files.clone().filter_map(StoredFile::segment));
             parts.extend(files.flat_map(|file| file.parts().map(|(name, _)| name)));
         }
         let entries = snapshots.iter().map(|id| id.entry).min().unwrap_or(end)..end;
@@ -224,6 +237,22 @@ impl Archive {
             let gap = entry.filter(Entry::is_gap);
             audit.gaps.extend(gap.map(|gap| (Seq(gap.first_seq.saturating_sub(1)), Seq(gap.last_seq))));
             progress(audit.objects, total);
+        }
+        // The check of the latest state reads its offloaded segments.
+        let is_unread = |name: &&String| {
+            segment_in(name).is_some_and(|it| segments.contains(&it) && !newest.contains(&it))
+        };
+        for name in self.store.receipts()?.iter().filter(is_unread) {
+            let mut count = |_, data: &[u8]| {
+                (audit.objects, audit.bytes) = (audit.objects + 1, audit.bytes + data.len() as u64);
+                Ok(())
+            };
+            match Half::BOTH.into_iter().try_for_each(|half| self.store.read_copy(name, half, &mut count)) {
+                Err(error) if error.damaged_object().is_some() => {
+                    audit.damaged.push((error, "the messages of this segment".to_owned()))
+                }
+                result => result?,
+            }
         }
         // Retention may have deleted objects meanwhile.
         if !audit.damaged.is_empty() && self.store.snapshots()?.first() != snapshots.first() {
@@ -298,10 +327,26 @@ impl Archive {
         let (fs, layout) = (OsFs::new(directory)?, Layout::new(directory));
         // A complete file that replay does not change gets a second name, under which a later attempt finds it.
         let kept = |file: &StoredFile| layout.spare_dir().join(file.stem().replace('/', "-"));
+        layout.create(&fs)?;
+        let copied =
+            manifest.files.iter().filter(|file| file.is_finished_in(&manifest) && !kept(file).is_file());
+        let copied: Vec<_> = copied.filter_map(|file| Some((file, file.copy.as_ref()?))).collect();
+        for ((file, name), done) in copied.iter().zip(1..) {
+            self.store.download_copy(
+                name,
+                if file.is_index() { Half::Index } else { Half::Messages },
+                &fs,
+                &kept(file),
+            )?;
+            progress(done, copied.len() as u64);
+        }
         let (present, wanted): (Vec<_>, Vec<_>) =
             manifest.files.iter().partition(|file| file.is_finished_in(&manifest) && kept(file).is_file());
         let mut import = Import::begin(&fs, &layout, wanted.iter().map(|file| file.image_file()).collect())?;
-        present.iter().try_for_each(|file| link_new(&kept(file), &directory.join(&file.name)))?;
+        for file in present {
+            let (kept, path) = (kept(file), directory.join(&file.name));
+            link_new(&kept, &path).or_else(|_| fs.rename(&kept, &path))?;
+        }
         let parts: Vec<String> = wanted.iter().flat_map(|file| file.parts().map(|(name, _)| name)).collect();
         let total = parts.len() as u64;
         for ((name, data), done) in self.store.get_all(parts).zip(1..) {

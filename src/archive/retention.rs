@@ -1,11 +1,12 @@
 //! Deletes expired objects. An expiry reads only the manifests that are new, and does not list the log that it keeps.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::Result;
 use super::object::{Entry, FILES, LOG, SnapshotId, StoredFile};
 use super::snapshots::readable;
 use super::store::{Store, TEMPORARY};
+use crate::types::FileNumber;
 
 /// How often the files are listed, to find those of snapshots that were never finished.
 const SWEEP_INTERVAL_US: u64 = 86_400_000_000;
@@ -15,8 +16,8 @@ const TEMPORARY_SECONDS: i64 = 3600;
 
 #[derive(Default)]
 pub(super) struct Retention {
-    /// The snapshots whose files are in `files`.
-    known: BTreeSet<SnapshotId>,
+    /// The snapshots whose files are in `files`, each with the segment of its last messages.
+    known: BTreeMap<SnapshotId, u64>,
     /// Each file by its stem, with the newest snapshot that contains it.
     files: HashMap<String, (StoredFile, SnapshotId)>,
     swept_us: Option<u64>,
@@ -59,21 +60,31 @@ impl Retention {
         Ok(())
     }
 
+    /// The segments that a restore can need: those in the set, and all from the second value on.
+    ///
+    /// Any other segment was dropped before the oldest snapshot. That never changes, so a former leader may act on it too.
+    pub(super) fn segments(&mut self, store: &Store) -> Result<(BTreeSet<FileNumber>, FileNumber)> {
+        let snapshots = store.snapshots()?;
+        self.learn(store, &snapshots, &snapshots)?;
+        let listed = self.files.values().filter_map(|(file, _)| file.segment()).collect();
+        Ok((listed, FileNumber(self.known.values().copied().min().unwrap_or(0))))
+    }
+
     fn learn(&mut self, store: &Store, all: &[SnapshotId], kept: &[SnapshotId]) -> Result<()> {
         // Only a sweep finds the files of a snapshot that expired before it was read.
-        if all.iter().take(all.len() - kept.len()).any(|id| !self.known.contains(id)) {
+        if all.iter().take(all.len() - kept.len()).any(|id| !self.known.contains_key(id)) {
             self.swept_us = None;
         }
-        self.known.retain(|id| kept.binary_search(id).is_ok());
+        self.known.retain(|id, _| kept.binary_search(id).is_ok());
         for id in kept {
-            if !self.known.contains(id)
+            if !self.known.contains_key(id)
                 && let Some((manifest, _)) = readable(store.manifest(id))?
             {
                 for file in manifest.files {
                     let (_, user) = self.files.entry(file.stem()).or_insert((file, *id));
                     *user = (*user).max(*id);
                 }
-                self.known.insert(*id);
+                self.known.insert(*id, manifest.last_segment);
             }
         }
         Ok(())

@@ -5,13 +5,16 @@
 use std::io;
 
 use super::archiver::Options;
+use super::copies::read_segment;
 use super::frames::{End, Frames};
 use super::object::{self, Entry, Manifest, Part, SnapshotId, fingerprint};
 use super::snapshots::readable;
 use super::store::Store;
+use super::tiering::Stores;
 use super::{ArchiveError, Result, batch};
 use crate::format::file_header::{FileHeader, FileKind};
 use crate::format::frame::{FrameKind, frame_bytes};
+use crate::format::stub::Header;
 use crate::io::{BLOCK_BYTES, Clock};
 use crate::log::appender::{Appender, Stamp, empty_body};
 use crate::types::{Epoch, FileNumber, LogId, LogTime, Seq};
@@ -34,7 +37,7 @@ pub(crate) fn fetch_segment(
 ) -> Result<bool> {
     let (store, clock) = (Store::open(&options.location)?, Clock::system());
     let (frames, deadline_us) = (Frames::new(log, FileKind::Segment, segment), clock.boot_us() + TIMEOUT_US);
-    let mut fetch = Fetch { store: &store, log, segment, frames, sink, sent: 0, clock, deadline_us };
+    let mut fetch = Fetch { options, store: &store, log, segment, frames, sink, sent: 0, clock, deadline_us };
     for id in store.snapshots()?.iter().rev() {
         fetch.check_time()?;
         if let Some((manifest, _)) = readable(store.manifest(id))? {
@@ -45,6 +48,7 @@ pub(crate) fn fetch_segment(
 }
 
 struct Fetch<'a> {
+    options: &'a Options,
     store: &'a Store,
     log: LogId,
     segment: FileNumber,
@@ -63,9 +67,17 @@ impl Fetch<'_> {
             let Some(file) = files.find(|file| file.image_file().identity() == wanted) else {
                 return Ok(false);
             };
-            for (name, _) in file.parts() {
+            let mut copy = file.copy.as_ref().map(|name| self.store.copy(name)).transpose()?;
+            for (name, position) in file.parts() {
                 self.check_time()?;
-                self.send(&Part::contents(&name, self.store.get(&name)?)?)?;
+                let contents = Part::contents(&name, self.store.get(&name)?)?;
+                match Header::decode(&contents) {
+                    Ok(stub) if position == 0 => copy = Some(stub.copy),
+                    _ => self.send(&contents)?,
+                }
+            }
+            if let Some(copy) = copy {
+                read_segment(&Stores::new(self.options.connection()), copy, |bytes| self.send(bytes))?;
             }
         }
         if self.segment.0 >= manifest.last_segment && !self.replay(id, manifest)? {
@@ -207,7 +219,8 @@ mod tests {
             snapshot_bytes,
             backlog_bytes,
         };
-        let options = Options { location, data, limits };
+        let options =
+            Options { location, data, limits, access: Access::default(), offloads: false, compresses: false };
         for watermark in [commits(FileNumber(2)).remove(0).0, block.clean_seq] {
             let status = Arc::new(Status::default());
             status.set_positions(watermark.0, watermark.0);

@@ -1,6 +1,5 @@
 //! The thread that appends commits to the archive's log, and that detects other writers.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,7 +11,7 @@ use super::store::Store;
 use super::tail::{LogFiles, Position, is_lost};
 use crate::engine::export::Pin;
 use crate::format::file_header::FileKind;
-use crate::io::background::{read_hint, write_hint};
+use crate::io::background::write_hint;
 use crate::io::entropy;
 use crate::meters::archive::Problem;
 use crate::types::Seq;
@@ -238,7 +237,7 @@ impl<'a> Shipper<'a> {
                 head.lineage
             }
             // The node ran without the archive for so long that the histories cannot be compared.
-            None if self.end.is_none() && !self.has_conflict_hint() => next,
+            None if self.end.is_none() && !self.shared.options.has_conflict_hint() => next,
             _ => {
                 let cause =
                     format!("another daemon has archived a different history up to seq {}", head.last_seq);
@@ -331,22 +330,12 @@ impl<'a> Shipper<'a> {
         self.shared.publish(|meters| meters.note_current(current_us));
     }
 
-    /// Remembers a conflict across restarts, when the commits that showed it may be gone.
-    fn conflict_hint(&self) -> PathBuf {
-        self.files.layout.root().join("ARCHIVE-CONFLICT")
-    }
-
-    fn has_conflict_hint(&self) -> bool {
-        read_hint(self.conflict_hint())
-            .is_ok_and(|hint| hint == self.shared.options.location.to_string().as_bytes())
-    }
-
     fn set_conflict_hint(&self, is_set: bool) {
         let content = if is_set { self.shared.options.location.to_string() } else { String::new() };
-        if is_set != self.has_conflict_hint()
-            && let Err(error) = write_hint(&self.conflict_hint(), content.as_bytes())
+        if is_set != self.shared.options.has_conflict_hint()
+            && let Err(error) = write_hint(&self.shared.options.conflict_hint(), content.as_bytes())
         {
-            tracing::warn!(%error, "cannot write {}", self.conflict_hint().display());
+            tracing::warn!(%error, "cannot write {}", self.shared.options.conflict_hint().display());
         }
     }
 }

@@ -11,13 +11,19 @@ use super::object::{Entry, FILES, Manifest, Part, SnapshotId, StoredFile};
 use super::retention::Retention;
 use super::store::Store;
 use super::tail::LogFiles;
+use super::tiering::{Stores, compress};
 use super::{ArchiveError, Result};
 use crate::engine::export::{Export, ImageFile};
+use crate::engine::history;
 use crate::engine::integrity::Suspect;
+use crate::engine::tier::copies::{Local, Objects as _, Receipt, is_damage};
 use crate::format::file_header::FileKind;
-use crate::io::{BLOCK_BYTES, entropy};
+use crate::format::stub::SINCE_FORMAT;
+use crate::io::{BLOCK_BYTES, Fs as _, OpenMode, entropy};
 use crate::log::files::is_blank;
+use crate::log::offloaded::copy_of;
 use crate::meters::archive::Problem;
+use crate::problems::Code;
 use crate::types::FileNumber;
 
 /// How often the thread checks whether a snapshot is due.
@@ -28,6 +34,9 @@ const LIST_INTERVAL_US: u64 = 60_000_000;
 
 /// The maximum pause after repeated failures. Each attempt reads the checkpoint again.
 const MAX_PAUSE: Duration = Duration::from_secs(60);
+
+/// The longest pause between two searches for unused copies of segments.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// When a task that failed is tried again.
 #[derive(Default)]
@@ -56,6 +65,8 @@ pub(super) struct Snapshots<'a> {
     /// `Control::resets` when the snapshots were listed.
     resets: u64,
     retention: Retention,
+    /// When the unused copies of segments were last deleted.
+    swept_us: u64,
     /// The corrupt file that stopped the last snapshot. The next one checks it before it uploads anything.
     suspect: Option<String>,
 }
@@ -70,6 +81,7 @@ impl<'a> Snapshots<'a> {
             next_list_us: 0,
             resets: 0,
             retention: Retention::default(),
+            swept_us: shared.clock.boot_us(),
             suspect: None,
         }
     }
@@ -184,19 +196,39 @@ impl<'a> Snapshots<'a> {
             }
         }
         self.suspect = None;
+        let stores = Stores::new(shared.options.connection());
         let (mut reusable, mut files) = (self.reusable(store, head)?, Vec::new());
         for ((index, file), (kind, number)) in export.files.iter().enumerate().zip(identities) {
             export.pin.release_before(kind, number);
             if kind != FileKind::Checkpoint {
                 export.pin.release(FileKind::Checkpoint);
             }
-            if let Some(stored) = reusable.remove(&file.name).filter(|_| number < export.last_segment) {
+            // A stub has another size than the file that it replaced.
+            let is_same =
+                |stored: &StoredFile| number < export.last_segment && stored.file_bytes == file.file_bytes;
+            if let Some(stored) = reusable.remove(&file.name).filter(is_same) {
                 files.push(stored);
                 continue;
             }
             let stored = StoredFile::new(file, upload);
+            let is_indexed =
+                export.files.get(index + 1).is_some_and(|next| next.identity() == Some((kind, number)));
+            let copy = match stored.is_index() {
+                _ if shared.status.tier.is_remote(number) => None,
+                true => files.last().and_then(|segment: &StoredFile| segment.copy.clone()),
+                false if is_indexed => self.tiered_copy(&stores, export, number)?,
+                false => None,
+            };
+            if copy.is_some() {
+                files.push(StoredFile { copy, ..stored });
+                continue;
+            }
             let is_valid =
                 image.read(index, &stored, |name, data| self.upload_part(store, export, name, data))?;
+            // The index of an offloaded segment cannot be rebuilt.
+            if !is_valid && kind == FileKind::Segment && shared.status.tier.repair(number) {
+                return Err(corrupt_source(&file.name));
+            }
             if !is_valid {
                 self.shared.status.suspects.note(Suspect::of(file.name.as_ref()));
             }
@@ -228,6 +260,31 @@ impl<'a> Snapshots<'a> {
         self.repeat(publish, || shared.clock.boot_us() >= deadline_us)
     }
 
+    /// With tiering, uploads a finished segment in the form that offloading needs, so that it is stored once. Returns the
+    /// name of its receipt, or `None` if the segment has to be archived in parts.
+    fn tiered_copy(&self, stores: &Stores, export: &Export, segment: FileNumber) -> Result<Option<String>> {
+        let (Shared { options, status, .. }, LogFiles { fs, layout, log }) = (self.shared, &self.files);
+        let Some(url) = stores.own().filter(|_| options.offloads && export.format >= SINCE_FORMAT) else {
+            return Ok(None);
+        };
+        let is_stub = copy_of(&fs.open(&layout.path(FileKind::Segment, segment), OpenMode::Read)?)?.is_some();
+        if is_stub || self.shared.control().is_stopped {
+            return Ok(None);
+        }
+        let open = || Local::open(fs, layout, *log, segment);
+        let receipt = open().and_then(|local| match Receipt::read(stores, url, &local.name()) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+                compress(options, status, *log, segment);
+                open()?.upload(stores, url)
+            }
+            found => found,
+        });
+        match receipt {
+            Err(error) if is_damage(&error) => Ok(None),
+            receipt => Ok(Some(receipt?.copy().name())),
+        }
+    }
+
     /// Whether the newest snapshot and the log after it hold the valid contents of a file.
     fn has_valid_copy(&self, name: &str, head: &Entry) -> bool {
         self.newest.as_ref().is_some_and(|(id, _)| id.entry > head.base)
@@ -252,6 +309,12 @@ impl<'a> Snapshots<'a> {
                 missing.remove(&name?);
             }
         }
+        let receipts = if finished.clone().any(|file| file.copy.is_some()) {
+            store.receipts()?
+        } else {
+            Default::default()
+        };
+        let finished = finished.filter(|file| file.copy.as_ref().is_none_or(|name| receipts.contains(name)));
         let complete = finished.filter(|file| file.parts().all(|(name, _)| !missing.contains(&name)));
         Ok(complete.map(|file| (file.name.clone(), file.clone())).collect())
     }
@@ -308,15 +371,43 @@ impl<'a> Snapshots<'a> {
     fn expire(&mut self, store: &Store) -> Result<()> {
         let now_us = self.shared.clock.wall_us();
         let cutoff_us = now_us.saturating_sub(self.shared.options.limits.retention.as_micros() as u64);
-        if !self.retention.is_due(&self.listed, cutoff_us) {
-            return Ok(());
+        if self.retention.is_due(&self.listed, cutoff_us) {
+            self.retention.expire(store, cutoff_us, now_us)?;
+            self.list(store)?;
         }
-        self.retention.expire(store, cutoff_us, now_us)?;
-        self.list(store)
+        let has_copies =
+            self.shared.options.offloads || self.shared.status.meters().tiering.enabled.get() == 1;
+        let interval = if has_copies {
+            self.shared.options.limits.snapshot_interval.min(SWEEP_INTERVAL)
+        } else {
+            24 * SWEEP_INTERVAL
+        };
+        if self.shared.clock.boot_us() >= self.swept_us + interval.as_micros() as u64 {
+            self.sweep_copies(store)?;
+            self.swept_us = self.shared.clock.boot_us();
+        }
+        Ok(())
+    }
+
+    /// Deletes the copies of segments that neither a snapshot nor this node's files refer to.
+    fn sweep_copies(&mut self, store: &Store) -> Result<()> {
+        let LogFiles { fs, layout, .. } = &self.files;
+        let (mut needed, newer) = self.retention.segments(store)?;
+        needed.extend(layout.numbers(fs, FileKind::Segment)?.0);
+        let retired: HashSet<_> = history::list(fs, layout)?.into_iter().map(|file| file.original).collect();
+        let held = store.sweep_copies(|segment| {
+            segment >= newer
+                || needed.contains(&segment)
+                || retired.contains(&layout.path(FileKind::Segment, segment))
+        })?;
+        let problems = &self.shared.status.meters().problems;
+        problems.clear(Code::ArchiveHeld);
+        held.into_iter().for_each(|problem| problems.raise(problem));
+        Ok(())
     }
 }
 
-fn corrupt_source(name: &str) -> ArchiveError {
+pub(super) fn corrupt_source(name: &str) -> ArchiveError {
     ArchiveError::Invalid(format!(
         "{name} is corrupt on this node, so the archive keeps its earlier snapshot and all commits since; \
          run `combctl verify`, and repair the node or restore it from the archive"

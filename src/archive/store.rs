@@ -2,6 +2,7 @@
 
 use std::error::Error;
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,11 +12,13 @@ use futures_util::{StreamExt as _, stream};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path as ObjectPath;
 use object_store::prefix::PrefixStore;
-use object_store::{BackoffConfig, ObjectStore, ObjectStoreExt as _, PutMode, PutPayload, RetryConfig};
+use object_store::{
+    BackoffConfig, GetOptions, ObjectStore, ObjectStoreExt as _, PutMode, PutPayload, RetryConfig,
+};
 use tokio::runtime::Runtime;
 
 use super::location::{Backend, Location};
-use super::object::{FILES, LOG, SNAPSHOTS};
+use super::object::{FILES, HOLDS, LOG, SNAPSHOTS};
 use super::panics::contain;
 use super::transport::Connector;
 use super::{ArchiveError, Result};
@@ -102,7 +105,7 @@ impl Store {
         let Some(root) = location.directory() else { return Store::open(location) };
         create_data_dir(root).map_err(failure)?;
         let fs = OsFs::new(root).map_err(failure)?;
-        for folder in [LOG, SNAPSHOTS, FILES, TEMPORARY] {
+        for folder in [LOG, SNAPSHOTS, FILES, crate::format::stub::FOLDER, HOLDS, TEMPORARY] {
             fs.create_dir(&root.join(folder)).map_err(failure)?;
         }
         fs.sync_dir(root).map_err(failure)?;
@@ -152,7 +155,11 @@ impl Store {
     }
 
     pub(super) fn get(&self, name: &str) -> Result<Bytes> {
-        self.run(self.download(name))?
+        self.get_range(name, None)
+    }
+
+    pub(super) fn get_range(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes> {
+        self.run(self.download(name, range))?
     }
 
     /// Downloads objects in order, several ahead. Do not continue after a `Store` error.
@@ -161,7 +168,7 @@ impl Store {
         names: impl IntoIterator<Item = String>,
     ) -> impl Iterator<Item = (String, Result<Bytes>)> {
         let downloads = stream::iter(names).map(move |name| async move {
-            let result = self.download(&name).await;
+            let result = self.download(&name, None).await;
             (name, result)
         });
         let mut downloads = Box::pin(downloads.buffered(self.policy.downloads));
@@ -170,8 +177,8 @@ impl Store {
         })
     }
 
-    async fn download(&self, name: &str) -> Result<Bytes> {
-        match self.objects.get(&ObjectPath::from(name)).await {
+    async fn download(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes> {
+        match self.objects.get_opts(&ObjectPath::from(name), GetOptions::new().with_range(range)).await {
             Ok(found) => found.bytes().await.map_err(failure),
             Err(object_store::Error::NotFound { .. }) => Err(ArchiveError::Missing(name.to_owned())),
             Err(error) => Err(failure(error)),

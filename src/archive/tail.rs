@@ -71,6 +71,7 @@ impl Commit {
 /// Whether an error means that commits are gone or corrupt, so that trying again cannot help.
 pub(super) fn is_lost(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidData)
+        || crate::io::Unavailable::of(error).is_some()
 }
 
 impl LogFiles {

@@ -28,7 +28,31 @@ pub(crate) struct ArchiveLimits {
     pub(crate) backlog_bytes: u64,
 }
 
+/// The `[tiering]` table. A limit of 0 is none.
+pub(crate) struct TieringSettings {
+    pub(crate) local_bytes: u64,
+    pub(crate) local_seconds: u64,
+    pub(crate) cache_bytes: u64,
+}
+
+impl TieringSettings {
+    fn of(values: &Values) -> TieringSettings {
+        let [local_bytes, local_seconds, cache_bytes] =
+            ["tiering.local_bytes", "tiering.local_seconds", "tiering.cache_bytes"]
+                .map(|key| values.number(key));
+        TieringSettings { local_bytes, local_seconds, cache_bytes }
+    }
+
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.local_bytes > 0 || self.local_seconds > 0
+    }
+}
+
 impl Settings {
+    pub(crate) fn tiering(&self) -> TieringSettings {
+        TieringSettings::of(&self.values)
+    }
+
     /// `None` if archiving is off.
     pub(crate) fn archive(&self) -> Option<ArchiveSettings> {
         let values = &self.values;
@@ -61,6 +85,21 @@ pub(super) fn validate(values: &Values) -> Result<(), ConfigError> {
                 "a plain URL; keys belong in archive.access_key_id and archive.secret_access_key_file";
             return Err(invalid(key, "a URL with credentials or a query", allowed));
         }
+    }
+    let tiering = TieringSettings::of(values);
+    if tiering.is_enabled() && values.optional("archive.url").is_none() {
+        return Err(invalid(
+            "archive.url",
+            "not set",
+            "s3://BUCKET/PREFIX or a directory, because tiering moves segments there",
+        ));
+    }
+    if tiering.is_enabled() && tiering.cache_bytes < 2 * values.number("log.segment_bytes") {
+        return Err(invalid(
+            "tiering.cache_bytes",
+            &tiering.cache_bytes.to_string(),
+            "at least twice log.segment_bytes",
+        ));
     }
     let needs_url =
         ["archive.endpoint", "archive.access_key_id"].into_iter().find(|key| values.optional(key).is_some());

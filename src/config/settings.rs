@@ -358,6 +358,27 @@ pub(super) const SETTINGS: &[Setting] = &[
         4 * GIB,
         "Maximum size of obsolete log files kept while the archive is behind",
     ),
+    number(
+        "tiering.local_bytes",
+        0,
+        1024 * TIB,
+        0,
+        "Size of the sealed segments above which the oldest move to the archive; 0 is no limit",
+    ),
+    number(
+        "tiering.local_seconds",
+        0,
+        3_153_600_000,
+        0,
+        "Age at which a sealed segment moves to the archive; 0 is no limit",
+    ),
+    number(
+        "tiering.cache_bytes",
+        8 * MIB,
+        TIB,
+        GIB,
+        "Maximum disk space for messages that were read back from the archive",
+    ),
     Setting {
         key: "queues.defaults",
         kind: Kind::Table,

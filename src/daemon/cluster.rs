@@ -330,6 +330,7 @@ impl Roles {
     fn refresh(&mut self) {
         if let Some(opened) = self.unscrubbed.take_if(|opened| opened.phase().serves()) {
             let node = self.cluster.node.clone();
+            archive::start_tiering(&self.settings, self.archive.as_ref(), &opened);
             crate::scrub::start_member(&self.settings, opened, move |from| node.find_segment(from));
         }
         let status = self.cluster.node.status();

@@ -57,10 +57,12 @@ impl Builder {
     pub fn open(self) -> Result<Comb, Error> {
         let settings = self.load()?;
         let options = broker_options(&settings).map_err(invalid_setting)?;
-        let (config, status) = (follow_memory_limit(settings).config, Arc::new(Status::default()));
+        let settings = follow_memory_limit(settings);
+        let (config, status) = (settings.config.clone(), Arc::new(Status::default()));
         let executor = Executor::new().map_err(|error| open_failed(StartFailure(error.into())))?;
         let Running { handle, stop, join, .. } =
             start_storage_with(&config, options, Arc::clone(&status)).map_err(open_failed)?;
+        crate::archive::start_tiering(&settings, None, &status);
         let service = Service::new(config, status);
         service.attach(handle);
         let shutdown = Box::new(move || {

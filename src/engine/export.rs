@@ -341,7 +341,11 @@ impl<F: Fs> Source<'_, F> {
                 continue;
             }
             let mut walk = open_walk(self.fs, self.layout, self.log, FileKind::Segment, number)?;
-            let file_bytes = walk.header().file_bytes;
+            // A stub is copied as it is.
+            let size = |file: &Content<F::File>| {
+                if file.offloaded().is_some() { file.stored().bytes() } else { file.bytes() }
+            };
+            let file_bytes = size(walk.content())?;
             let mut bytes = BLOCK;
             if number == end.segment {
                 // Recovery would take a seal after the last messages for a torn write.
@@ -359,7 +363,7 @@ impl<F: Fs> Source<'_, F> {
             }
             self.add(&self.layout.path(FileKind::Segment, number), bytes, file_bytes);
             let index = self.layout.index(number);
-            match is_covered.then(|| Content::open(self.fs, &index, OpenMode::Read)?.bytes()) {
+            match is_covered.then(|| size(&Content::open(self.fs, &index, OpenMode::Read)?)) {
                 Some(Ok(bytes)) if bytes > 0 && bytes.is_multiple_of(BLOCK) => self.add(&index, bytes, bytes),
                 Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 // Recovery builds the index.

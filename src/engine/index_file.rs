@@ -149,6 +149,15 @@ fn read_into<File: FsFile>(
     tiers: &mut tiers::Builder,
 ) -> Result<bool, IndexError> {
     let info = *sealed.info();
+    // A stub has the filter, but not the ids.
+    let due = match (due, sealed.content().offloaded()) {
+        (Due::Leaf(segment), Some(_)) => Due::Filter(segment),
+        (Due::Ids(_), Some(_)) => {
+            tiers.fail(due);
+            return Ok(false);
+        }
+        _ => due,
+    };
     match due {
         Due::Filter(segment) => {
             tiers.insert(segment, Leaf::new(sealed.filter()?, info.messages, info.last_logged));
@@ -207,9 +216,17 @@ pub fn carry<F: Fs, File: FsFile>(
     log: LogId,
     segment: FileNumber,
 ) -> Result<(), IndexError> {
+    Ok(store(fs, layout, segment, builder_from(from, log, segment)?)?)
+}
+
+pub(super) fn builder_from(
+    from: &Sealed<impl FsFile>,
+    log: LogId,
+    segment: FileNumber,
+) -> Result<Builder, IndexError> {
     let mut builder = Builder::new(log, segment);
     from.contents(&mut |run, ids| builder.push_run(run, ids))?;
-    Ok(store(fs, layout, segment, builder)?)
+    Ok(builder)
 }
 
 /// Writes the index file of a segment from frames of it that need not be whole: for one that is damaged, and whose index is as
@@ -259,14 +276,20 @@ fn add_frame(builder: &mut Builder, found: &Found) -> Result<(), DecodeError> {
 }
 
 /// Writes the file under a temporary name and gives it its own once it is durable.
-fn store<F: Fs>(fs: &F, layout: &Layout, segment: FileNumber, builder: Builder) -> io::Result<()> {
+pub(super) fn store<F: Fs>(fs: &F, layout: &Layout, segment: FileNumber, builder: Builder) -> io::Result<()> {
     let path = layout.index(segment);
     let temporary = layout.spare_dir().join(format!("{:016}.idx.tmp", segment.0));
     remove_if_there(fs, &temporary)?;
     let written = fs.open(&temporary, OpenMode::Create).and_then(|file| fill(&file, builder));
-    let named = written.and_then(|()| {
-        remove_if_there(fs, &path)?;
-        fs.rename(&temporary, &path)
+    let named = written.and_then(|()| match fs.rename(&temporary, &path) {
+        // The index of an offloaded segment must never be missing.
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => match fs.replace(&temporary, &path) {
+            Err(error) if error.kind() == io::ErrorKind::Unsupported => {
+                remove_if_there(fs, &path).and_then(|()| fs.rename(&temporary, &path))
+            }
+            replaced => replaced,
+        },
+        renamed => renamed,
     });
     if let Err(error) = named {
         // What could not be written must not keep its space: the disk is probably full.

@@ -19,6 +19,7 @@ use bytes::{Buf as _, Bytes};
 use crate::engine::staging::Bytesource;
 use crate::format::run::{RUN_HEADER_BYTES, RunHeader};
 use crate::index::{Found, Lookup};
+use crate::io::Unavailable;
 use crate::types::{FileNumber, Offset};
 
 /// Default maximum of open index files.
@@ -81,6 +82,14 @@ impl Unpack {
 
 /// A question and its answer, or why there is none.
 pub type Answer = (Lookup, Result<Found, String>);
+
+/// Starts the error of an answer that needs the archive. `Answer` is a released type, so the text carries the kind.
+const REMOTE: &str = "remote: ";
+
+/// Why a lookup failed, if the archive is the cause.
+pub(crate) fn remote_cause(error: &str) -> Option<Unavailable> {
+    error.strip_prefix(REMOTE).map(Unavailable::from_text)
+}
 
 /// What was asked for under a key.
 #[derive(Debug)]

@@ -35,6 +35,7 @@ pub mod space;
 pub mod staging;
 pub mod superblock;
 pub(crate) mod tables;
+pub(crate) mod tier;
 
 pub use self::options::{EngineOptions, IndexReads};
 pub(crate) use crate::log::content::Content;

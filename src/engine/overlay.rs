@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::Bytes;
 
@@ -22,6 +22,11 @@ use crate::io::{AlignedBuf, BLOCK_BYTES, DirectFile, Entry, Fs, FsFile, OpenMode
 use crate::log::content::Content;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
+
+/// Connects a stub to its archive.
+type Attach = fn(&Content<DirectFile>) -> io::Result<()>;
+
+static ATTACH: OnceLock<Attach> = OnceLock::new();
 
 /// Files that have moved away from their original paths.
 pub trait Retired: std::fmt::Debug + Send + Sync {
@@ -81,6 +86,12 @@ fn held<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl View {
+    /// Lets every view of this process read offloaded files. Otherwise they see only what a start sees.
+    #[cfg(feature = "unstable")]
+    pub fn read_offloaded_with(attach: Attach) {
+        ATTACH.get_or_init(|| attach);
+    }
+
     /// A view of what is on disk, up to the horizon.
     #[must_use]
     pub fn new(horizon: Horizon) -> View {
@@ -118,7 +129,11 @@ impl View {
                     .disk
                     .open(path, mode)
                     .or_else(|error| self.disk.open(&retired().ok_or(error)?, mode));
-                file.and_then(Content::new).map(Arc::new)
+                let content = Content::new(file?)?;
+                if let (Some(_), Some(attach)) = (content.offloaded(), ATTACH.get()) {
+                    attach(&content)?;
+                }
+                Ok(Arc::new(content))
             }
         }
     }
@@ -157,6 +172,12 @@ impl ViewFile {
     /// Starts loading a range into the page cache.
     pub fn prefetch(&self, position: u64, bytes: usize) {
         self.disk.iter().for_each(|disk| disk.prefetch(position, bytes));
+    }
+
+    /// The file on disk, if it is the stub of an offloaded one.
+    #[cfg(feature = "unstable")]
+    pub fn stub(&self) -> Option<&DirectFile> {
+        self.disk.as_deref().filter(|disk| disk.offloaded_by().is_some()).map(Content::stored)
     }
 
     /// The file on disk, if it is compressed.
@@ -213,6 +234,10 @@ impl ReadAt for ViewFile {
 }
 
 impl FsFile for ViewFile {
+    fn offloaded_by(&self) -> Option<crate::types::LogId> {
+        self.disk.as_ref()?.offloaded_by()
+    }
+
     fn bytes(&self) -> io::Result<u64> {
         Ok(held(&self.node.changes).bytes)
     }

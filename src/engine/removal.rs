@@ -22,7 +22,7 @@ use crate::engine::superblock::WrittenVersion;
 use crate::format::file_header::{FileHeader, FileKind};
 use crate::format::frame::FRAME_HEADER_BYTES;
 use crate::format::run::RUN_HEADER_BYTES;
-use crate::io::{Fs, FsFile, OpenMode};
+use crate::io::{Fs, FsFile, OpenMode, Unavailable};
 use crate::log::files::Blank;
 use crate::log::sealed::{IndexError, Sealed};
 use crate::log::walk::Walk;
@@ -31,6 +31,7 @@ use crate::types::{FileNumber, Offset, Seq};
 use super::headroom::Headroom;
 use super::index_file::IndexFileError;
 use super::pins::{FileId, Pins};
+use super::tier::{Tier, Wait};
 
 /// Dead files that are kept to be written over.
 const RECYCLABLE_MAX: usize = 2;
@@ -96,6 +97,7 @@ pub struct Removal<File> {
     pub(super) owes: bool,
     pub(super) collecting: Option<(FileNumber, Walk<File>)>,
     pub(super) history: History,
+    pub(crate) tier: Arc<Tier>,
     pub(super) frame_sizes: FrameSizes,
     pub(super) unwanted_filters: UnwantedFilters,
     pub(super) headroom: Arc<Headroom>,
@@ -125,6 +127,7 @@ impl<File> Removal<File> {
             pins,
             held: Vec::new(),
             tables: Default::default(),
+            tier: Arc::default(),
             dropped: Vec::new(),
             recyclable: Vec::new(),
             owes: false,
@@ -290,6 +293,7 @@ impl<F: Fs> Maintenance<F> {
                 let file = self.fs.open(&path, OpenMode::Read)?;
                 let walk = Walk::open(file, self.log, FileKind::Segment, segment)
                     .map_err(|error| IndexFileError::segment(&path, error))?;
+                self.removal.tier.attach(walk.content(), Wait::Never);
                 Some(walk)
             }
             _ => None,
@@ -298,7 +302,13 @@ impl<F: Fs> Maintenance<F> {
         let Some(mut walk) = walk else { return Ok(frames) };
         let mut bytes = 0;
         while bytes < COLLECTED_BYTES {
-            let Some(found) = walk.next_message_frame(&path)? else { return Ok(frames) };
+            let found = match walk.next_message_frame(&path) {
+                Err(IndexFileError::Io(error)) if Unavailable::of(&error) == Some(&Unavailable::Pending) => {
+                    break;
+                }
+                found => found?,
+            };
+            let Some(found) = found else { return Ok(frames) };
             bytes += found.body.len();
             frames.push((found.position + FRAME_HEADER_BYTES as u64, found.body));
         }
@@ -310,6 +320,7 @@ impl<F: Fs> Maintenance<F> {
     pub(super) fn list(&self, segment: FileNumber) -> Result<Vec<Stretch>, IndexError> {
         let file = self.fs.open(&self.layout.index(segment), OpenMode::Read)?;
         let sealed = Sealed::open(file, self.log, segment)?;
+        self.removal.tier.attach(sealed.content(), Wait::Never);
         let mut stretches: Vec<Stretch> = Vec::new();
         sealed.each_run(&mut |run| {
             if run.bare {

@@ -118,6 +118,7 @@ impl<R: Ring> Engine<R> {
     pub fn drop_segment(&mut self, segment: FileNumber) {
         let seq = self.staged();
         self.lookups.forget(segment);
+        self.tier().forget(segment);
         let Some(reader) = self.readers.remove(segment) else { return };
         self.waiting += 1;
         let _ = self.jobs.send(Job::Remove(Dropped { segment, seq, reader }));
@@ -126,7 +127,8 @@ impl<R: Ring> Engine<R> {
     /// Asks for checkpoints while they pay: when dropped segments that wait take twice as many bytes as a checkpoint,
     /// or the reasons of removed dead letters do, or when there is no space. Whether that takes a group more, because nothing was written since the last one.
     pub fn hurry_removal(&mut self) -> bool {
-        let is_wasteful = self.reasons.is_wasteful(self.settings.cursor_file_bytes);
+        let is_wasteful =
+            self.reasons.is_wasteful(self.settings.cursor_file_bytes) || self.tier().wants_checkpoint();
         let is_soon = self.clock.boot_us() < self.checkpointing.hurries_at_us;
         if (self.waiting == 0 && !is_wasteful) || self.is_checkpointing() || self.has_open() || is_soon {
             return false;
@@ -135,6 +137,7 @@ impl<R: Ring> Engine<R> {
         if !pays && !self.is_full() {
             return false;
         }
+        self.tier().note_checkpoint();
         self.request_checkpoint();
         self.staged() == self.newest_checkpoint()
     }

@@ -195,10 +195,14 @@ impl<R: Ring> Engine<R> {
         {
             return Bytesource::Memory(bytes);
         }
-        match self.readers.get(segment) {
-            Some(reader) => Bytesource::File(Arc::clone(reader) as Arc<dyn ReadAt>, at),
+        Bytesource::File(self.reader(segment), at)
+    }
+
+    fn reader(&self, segment: FileNumber) -> Arc<dyn ReadAt> {
+        self.tier().source(segment).unwrap_or_else(|| match self.readers.get(segment) {
+            Some(reader) => Arc::clone(reader) as Arc<dyn ReadAt>,
             None => unreachable!("the index names segments that are there"),
-        }
+        })
     }
 
     /// Bytes that are being written: a rewrite may move a message under a lease, and its holder may have it filed before
@@ -214,10 +218,7 @@ impl<R: Ring> Engine<R> {
     /// Reads a run's entries from its file; the result comes through `take_loaded` under `key`.
     pub fn load(&mut self, run: &Run, key: u64) {
         let at = run.place.position + RUN_HEADER_BYTES as u64;
-        let Some(reader) = self.readers.get(run.place.segment) else {
-            unreachable!("the index names segments that are there")
-        };
-        let reader = Arc::clone(reader) as Arc<dyn ReadAt>;
+        let reader = self.reader(run.place.segment);
         self.next_ticket += 1;
         let ticket = self.next_ticket;
         self.loads.insert(ticket, key);

@@ -30,6 +30,7 @@ pub mod record;
 pub mod row;
 pub mod run;
 pub(crate) mod stream;
+pub(crate) mod stub;
 pub mod subscription;
 pub mod superblock;
 pub(crate) mod table;

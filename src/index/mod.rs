@@ -133,7 +133,7 @@ pub struct Segment {
     rows: Option<Arc<SegmentRows>>,
     /// Its index file is there and answers.
     indexed: bool,
-    /// A lookup in it has failed.
+    /// A lookup in it has failed, or its index is in the archive. Sizes and ages are then estimated.
     is_unreadable: bool,
     /// Newest append in it.
     last_logged: LogTime,

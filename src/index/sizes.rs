@@ -91,7 +91,7 @@ impl Index {
     /// Notes that a segment's index file can be neither read nor rebuilt.
     pub(crate) fn set_unreadable(&mut self, segment: FileNumber) {
         if let Some(segment) = self.segments.get_mut(&segment) {
-            segment.is_unreadable = true;
+            self.changes += u64::from(!std::mem::replace(&mut segment.is_unreadable, true));
         }
     }
 

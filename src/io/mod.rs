@@ -33,6 +33,7 @@ pub(crate) mod preflight;
 mod process;
 mod progress;
 mod released;
+pub(crate) mod remote;
 pub(crate) mod schedule;
 #[cfg(any(test, feature = "sim"))]
 pub mod sim;
@@ -59,6 +60,7 @@ pub use memory::{free_kept_blocks, keep_large_blocks_apart, set_memory_release, 
 pub(crate) use process::machine_memory;
 pub use process::{Usage, disk_usage, host_name, memory_limit};
 pub use released::PrefetchingAllocator;
+pub(crate) use remote::Unavailable;
 pub use spawn::{create_data_dir, raise_file_limit, spawn};
 pub use wake::Waker;
 
@@ -117,6 +119,11 @@ pub trait ReadAt: Send + Sync + 'static {
         false
     }
 
+    /// Discards a local cache of remote bytes, after they failed a checksum. Returns whether there is one.
+    fn discard_cached(&self) -> bool {
+        false
+    }
+
     /// The path, for error texts.
     fn path(&self) -> &Path;
 }
@@ -148,6 +155,11 @@ pub trait FsFile: ReadAt {
     /// The error of the operating system; the content is then unspecified.
     fn allocate_zeroed(&self, _bytes: u64) -> io::Result<bool> {
         Ok(false)
+    }
+
+    /// If this reads the contents of an offloaded file, the log that wrote them.
+    fn offloaded_by(&self) -> Option<crate::types::LogId> {
+        None
     }
 
     /// The descriptor, if this is a file of the operating system that is read through the page cache.

@@ -13,6 +13,7 @@ pub mod cache;
 pub(crate) mod content;
 pub mod files;
 mod location;
+pub(crate) mod offloaded;
 pub mod sealed;
 pub mod tail;
 pub mod walk;

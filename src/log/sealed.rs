@@ -74,6 +74,7 @@ impl<File: FsFile> Sealed<File> {
     /// It is not the header of this segment's index.
     pub fn open(file: File, log: LogId, segment: FileNumber) -> Result<Sealed<File>, IndexError> {
         let (file, file_bytes, header) = Content::with_header(file)?;
+        let log = super::offloaded::writer_of(&file, log);
         let info = IndexInfo::decode(&header, log, segment, file_bytes)?;
         Ok(Sealed { file, info, pages_read: AtomicU64::new(0) })
     }
@@ -331,6 +332,21 @@ impl<File: FsFile> Sealed<File> {
         found.sort_unstable_by_key(|hit| std::cmp::Reverse(hit.0));
         found.dedup_by_key(|hit| hit.0);
         Ok(found)
+    }
+
+    /// Whether a partition has ids here. The stub of an index can tell without the archive.
+    pub(crate) fn has_partition(&self, partition: PartitionId) -> Result<bool, IndexError> {
+        Ok(self
+            .bucket::<SpanRow>(Section::Spans, span_key(partition))?
+            .iter()
+            .any(|row| row.partition == partition))
+    }
+
+    /// Checks every page.
+    #[cfg(feature = "unstable")]
+    pub(crate) fn verify(&self) -> Result<(), IndexError> {
+        (0..self.info.first_page(Section::Filter) + self.info.pages(Section::Filter))
+            .try_for_each(|page| self.page(page).map(drop))
     }
 
     /// The filter over its ids.

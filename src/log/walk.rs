@@ -134,6 +134,7 @@ impl<File: FsFile> Walk<File> {
             return Err(OpenError::Short { got: window.file_bytes() });
         }
         let header = FileHeader::decode(&block, kind, number)?;
+        let log = super::offloaded::writer_of(&window.file, log);
         if header.log != log {
             return Err(OpenError::Foreign { got: header.log, want: log });
         }

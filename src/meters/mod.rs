@@ -17,6 +17,7 @@ pub(crate) mod quotas;
 pub(crate) mod scrub;
 mod streams;
 pub(crate) mod tables;
+pub(crate) mod tiering;
 pub(crate) mod timers;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -292,6 +293,7 @@ pub struct Meters {
     pub requests: Requests,
     pub(crate) policies: policies::PolicyMeters,
     pub(crate) scrub: scrub::ScrubMeters,
+    pub(crate) tiering: tiering::TieringMeters,
     pub(crate) archive: archive::ArchiveMeters,
     pub(crate) locks: streams::LockMeters,
     pub(crate) streams: streams::StreamMeters,
@@ -321,6 +323,7 @@ impl Default for Meters {
     fn default() -> Meters {
         let times = || Histogram::new(Histogram::TIMES);
         Meters {
+            tiering: tiering::TieringMeters::default(),
             clock: clock::ClockMeters::default(),
             problems: crate::problems::Board::default(),
             flow: Flow::default(),

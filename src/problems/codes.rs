@@ -84,6 +84,15 @@ codes! {
     ArchiveFailing "archive_failing" Critical "the-archive-is-behind"
         "the archive cannot be written"
         "restore access to archive.url; the daemon then catches up by itself";
+    RemoteUnavailable "remote_unavailable" Critical "old-messages-cannot-be-read"
+        "offloaded messages cannot be read from the archive"
+        "check the store and the credentials; consumers resume by themselves";
+    TieringFailing "tiering_failing" Warning "old-messages-cannot-be-read"
+        "segments cannot be moved to the archive"
+        "check the store, and watch the free disk space";
+    ArchiveHeld "archive_held" Info "old-messages-cannot-be-read"
+        "deleted messages stay in the archive for a restore or a backup"
+        "if that copy is no longer needed, delete its object under holds/ in the archive";
     ArchiveConflict "archive_conflict" Critical "the-archive-is-behind"
         "the archive holds the history of another writer"
         "stop the wrong daemon, or give this one a new prefix in archive.url";

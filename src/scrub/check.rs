@@ -38,6 +38,11 @@ pub(super) fn check(
     advance: impl FnMut(Position),
 ) -> Result<(), Problem> {
     let number = FileNumber(live.id.number);
+    if matches!(live.id.kind, Kind::Segment | Kind::Index)
+        && crate::log::offloaded::read_stub(&file)?.is_some()
+    {
+        return Ok(());
+    }
     match live.id.kind {
         Kind::Segment => frames(Walk::open(file, log, FileKind::Segment, number)?, live, from, advance),
         Kind::Cursor => frames(Walk::open(file, log, FileKind::Cursor, number)?, live, from, advance),

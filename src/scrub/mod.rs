@@ -262,10 +262,14 @@ impl Scrub {
     }
 
     fn report(&mut self, file: FileId, position: Position, problem: String) {
+        let is_remote = matches!(file.kind, Kind::Segment | Kind::Index)
+            && self.files.status.tier.repair(FileNumber(file.number));
         let finding = Finding {
             file: file.path(&Layout::new("".as_ref())).display().to_string(),
             problem,
-            remedy: if self.files.status.member_log.get().is_some() {
+            remedy: if is_remote {
+                "no message is lost, and the daemon fetches this file from the archive again; check the disk"
+            } else if self.files.status.member_log.get().is_some() {
                 MEMBER_REMEDY
             } else {
                 file.kind.remedy()
@@ -279,7 +283,9 @@ impl Scrub {
             remedy = finding.remedy,
             "the scrub found corruption"
         );
-        self.files.status.suspects.note(Suspect::of(&file.path(&self.files.layout)));
+        if !is_remote {
+            self.files.status.suspects.note(Suspect::of(&file.path(&self.files.layout)));
+        }
         self.progress.corrupt.push(CorruptFile { file, position, finding });
         self.progress.corrupt.sort_by_key(|known| known.finding.found_us);
         self.progress.corrupt.truncate(MAX_FINDINGS);

@@ -90,7 +90,7 @@ pub(super) async fn leave_out(
 fn locate(error: Error, claim: &Claim, offset: Offset) -> Error {
     let (partition, next) = (claim.partition_name.as_str(), offset.next());
     tracing::error!(partition, partition_id = %claim.partition, %offset, "a pop cannot deliver an unreadable message");
-    let error = if error.is_encryption() {
+    let error = if error.is_encryption() || error.is_remote() {
         error
     } else {
         error.followed_by(&format!(
@@ -131,7 +131,7 @@ impl Sound<'_> {
             self.parts.push((piece, bytes));
             return false;
         };
-        if !error.is_encryption() {
+        if !error.is_encryption() && !error.is_remote() {
             self.corrupt = Some(piece.source.clone());
         }
         if end > piece.first {

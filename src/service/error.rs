@@ -158,6 +158,11 @@ impl Error {
         EncryptionError::CODES.contains(&self.code())
     }
 
+    /// Whether offloaded messages could not be fetched. This is not corruption.
+    pub(crate) fn is_remote(&self) -> bool {
+        self.code() == "remote_unavailable"
+    }
+
     /// Whether storage did not respond in time.
     pub(crate) fn is_timeout(&self) -> bool {
         self.code() == "timeout"
@@ -202,6 +207,7 @@ impl From<RequestError> for Error {
                 let error = Error::new(ErrorKind::Overloaded, "memory_full", text);
                 return error.with("oversized", is_oversized).retry_in(Some(1));
             }
+            RequestError::RemoteUnavailable(_) => (ErrorKind::Unavailable, "remote_unavailable", Some(1)),
             RequestError::LimitReached(_) => (ErrorKind::Overloaded, "limit_reached", Some(5)),
             RequestError::UpgradePending(_) => (ErrorKind::Conflict, "cluster_upgrade_pending", None),
             RequestError::GroupRenamed(_) => (ErrorKind::Conflict, "group_renamed", None),

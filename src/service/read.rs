@@ -8,13 +8,14 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use self::batch::Batch;
 use super::inflight::Priority;
 use super::{Error, Service};
-use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::pop::{Piece, Source};
+use crate::broker::protocol::{BrokerError, RequestError};
 use crate::encryption::{KeyId, Keyring};
 use crate::format::entry::Entry;
 use crate::format::packed::Packed;
 use crate::format::run::RUN_HEADER_BYTES;
 use crate::format::{DecodeError, entry};
+use crate::io::Unavailable;
 use crate::types::Offset;
 
 /// Read at once of a run of which only a part is wanted.
@@ -87,7 +88,13 @@ pub(crate) async fn load(pieces: Vec<Piece>) -> Result<Vec<Loaded>, Error> {
         return Ok(loaded);
     }
     match tokio::task::spawn_blocking(move || load_now(pieces)).await {
-        Ok(loaded) => Ok(loaded),
+        // No caller may skip a message because the archive is unavailable.
+        Ok(loaded) => {
+            match loaded.iter().find_map(|(_, bytes)| bytes.as_ref().err().filter(|it| it.is_remote())) {
+                Some(error) => Err(error.clone()),
+                None => Ok(loaded),
+            }
+        }
         Err(error) => Err(Error::internal(format!("the task that reads messages failed: {error}"))),
     }
 }
@@ -95,13 +102,18 @@ pub(crate) async fn load(pieces: Vec<Piece>) -> Result<Vec<Loaded>, Error> {
 /// As `load`, on the spot.
 pub(crate) fn load_now(pieces: Vec<Piece>) -> Vec<Loaded> {
     let batch = Batch::read(&pieces);
+    let mut outage = None;
     let load = |(index, piece): (usize, Piece)| {
         let bytes = match (&piece.source, batch.run(index)) {
             _ if is_inflated(&piece) => Ok(Bytes::new()),
             (Source::Memory(bytes), _) => Ok(bytes.clone()),
             (Source::File { .. }, Some(run)) => without_header(&piece, run),
-            (Source::File { .. }, None) => read_file(&piece),
+            // Each further read could wait for the archive again.
+            (Source::File { .. }, None) => outage.clone().map_or_else(|| read_file(&piece), Err),
         };
+        if let Some(error) = bytes.as_ref().err().filter(|error| error.is_remote()) {
+            outage = Some(error.clone());
+        }
         (piece, bytes)
     };
     pieces.into_iter().enumerate().map(load).collect()
@@ -134,9 +146,10 @@ fn read_file(piece: &Piece) -> Result<Bytes, Error> {
         let header = if done == 0 { RUN_HEADER_BYTES } else { 0 };
         let at = position + u64::from(done) - header as u64;
         let length = window as usize + header;
-        let mut got = file
-            .read_at(at, length)
-            .map_err(|error| unreadable(piece, u64::from(done), &format!("cannot be read: {error}")))?;
+        let mut got = file.read_at(at, length).map_err(|error| match Unavailable::of(&error) {
+            Some(cause) => RequestError::RemoteUnavailable(cause.to_string()).into(),
+            None => unreadable(piece, u64::from(done), &format!("cannot be read: {error}")),
+        })?;
         if header > 0 {
             got = without_header(piece, got)?;
         }
@@ -229,6 +242,12 @@ pub(crate) fn frame<'a>(piece: &Piece, bytes: &'a [u8]) -> Result<Option<&'a [u8
 }
 
 fn damaged(piece: &Piece, at: u64, error: &DecodeError) -> Error {
+    if matches!(&piece.source, Source::File { file, .. } if file.discard_cached()) {
+        return RequestError::RemoteUnavailable(
+            "the local cache returned other bytes than were fetched".to_owned(),
+        )
+        .into();
+    }
     unreadable(piece, at, &format!("is damaged: {error}"))
 }
 

@@ -22,6 +22,7 @@ use super::pop::Groups;
 use super::read_ahead::Pass;
 use super::ready::deferred::SLICE;
 use super::ready::{Visibility, evaluate};
+use super::remote::{self, Missing, Passed};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::follow::{most_under_contract, pass_aside};
 use crate::broker::protocol::evidence::Contracted;
@@ -58,6 +59,8 @@ struct Taking<'a> {
     asked: Vec<Lookup>,
     /// The first partition that was passed over because an encryption key is missing.
     locked: Option<(PartitionId, KeyId)>,
+    /// The partitions that were passed over because their messages are only in the archive.
+    passed: Passed,
 }
 
 /// Why nothing is claimed.
@@ -95,7 +98,7 @@ enum Taken {
     Enough,
     /// Stale list entries or expired messages were skipped, and there may be more to claim.
     Yield,
-    /// The key of its next message is missing. It was moved to the end of the list.
+    /// Its next message lacks its key or is not cached. It was moved to the end of the list.
     Locked,
     /// The group is paused or at a limit, and its list was closed.
     Denied,
@@ -126,7 +129,8 @@ impl Dispatcher {
         (size.batch, bytes) = pop.presence.clamp(size.batch, cx.settings.pop_bytes);
         let mut reply = PopReply { conflation, autopilot: size.said, ..PopReply::default() };
         let partitions = size.partitions.min(most).max(1);
-        let asked = self.rows_missing(cx, pop, &groups, partitions, size.batch);
+        let mut asked = self.rows_missing(cx, pop, &groups, partitions, size.batch);
+        asked.retain(|it| !(cx.tier.is_remote(it.segment()) && cx.tier.fetcher.is_failing(it.segment())));
         if !matches!(pop.target, PopTarget::Partition { .. }) {
             self.prefetch_runs(cx, &groups, (partitions, size.batch), !asked.is_empty());
         }
@@ -142,6 +146,7 @@ impl Dispatcher {
             partitions,
             asked,
             locked: None,
+            passed: Passed::default(),
         };
         let taken = match (&pop.target, groups.first()) {
             (_, None) => Taken::Enough,
@@ -150,6 +155,8 @@ impl Dispatcher {
             }
             _ => self.take_ready(cx, keeper, retention, &mut taking, &groups),
         };
+        let awaited = taking.passed.fetch(cx.tier);
+        taking.asked.extend(awaited);
         if taken == Taken::NoRoom && taking.claims.is_empty() {
             return Err(Stop::NoRoom);
         }
@@ -157,7 +164,7 @@ impl Dispatcher {
             return Err(Stop::Refused(EncryptionError::MissingKey(key).into()));
         }
         self.ready.views.count_delivered(pop, size.batch - taking.batch, cx.now);
-        if taken == Taken::Yield && taking.claims.is_empty() {
+        if taken == Taken::Yield && taking.claims.is_empty() && awaited.is_none() {
             return Err(Stop::Yield);
         }
         if taking.claims.is_empty() && !matches!(pop.target, PopTarget::Partition { .. }) {
@@ -298,6 +305,22 @@ impl Dispatcher {
         if skipped >= SLICE || (skipped > 0 && view_has_more()) { Taken::Yield } else { Taken::Enough }
     }
 
+    /// Prefers other partitions to one whose messages have to be fetched first.
+    fn pass_over(
+        &mut self,
+        cx: &Staging<'_, impl Journal>,
+        taking: &mut Taking<'_>,
+        (partition, group): (PartitionId, GroupId),
+        missing: Missing,
+    ) -> Taken {
+        if !taking.passed.add(cx.tier, missing, &taking.claims) {
+            return Taken::Enough;
+        }
+        self.ready.set(partition, group, Visibility::Never);
+        self.ready.set(partition, group, Visibility::Now);
+        Taken::Locked
+    }
+
     /// Claims a partition that is visible to the group.
     fn take(
         &mut self,
@@ -367,17 +390,26 @@ impl Dispatcher {
             let batch = batch.min(most);
             Span::gather(cx.state.runs(known, from), from, visible, (batch, taking.bytes), must)
         });
-        let span = match span {
+        let mut span = match span {
             Ok(span) => span,
+            Err(lookup) if cx.tier.is_remote(lookup.segment()) => {
+                return self.pass_over(cx, taking, (partition, group), lookup.into());
+            }
             Err(lookup) => {
                 // What was at hand a moment ago was pushed out of memory: the next try asks again.
                 taking.asked.push(lookup);
                 return Taken::Enough;
             }
         };
+        let held = match remote::hold(cx.tier, partition, &mut span, taking.pop.looks) {
+            Ok(held) => held,
+            Err(missing) => return self.pass_over(cx, taking, (partition, group), missing),
+        };
         let Some(last) = span.last() else { return Taken::Enough };
         let first = cursor.next;
-        let pieces = cx.pieces(partition, &span);
+        let mut pieces = cx.pieces(partition, &span);
+        taking.passed.has_alternative |= !held.is_empty();
+        remote::attach(held, &mut pieces);
         let partition_name = known.name.clone();
         let own = taking.pop.lease_seconds.unwrap_or(queue.options.lease_seconds);
         let seconds = u64::from(if own == 0 { LEASE_SECONDS } else { own });
@@ -489,6 +521,7 @@ fn wanted_range(
     batch: u32,
 ) -> Result<(Offset, u32), Lookup> {
     if !group.conflating {
+        let batch = remote::within_window(cx, partition, next, batch);
         return Ok((next, cx.state.addressed_to(partition.id, group, next, batch)));
     }
     let newest = newest_visible(cx, partition, next)?.unwrap_or(next);

@@ -17,6 +17,7 @@ mod pop;
 pub(crate) mod positions;
 mod read_ahead;
 pub(super) mod ready;
+mod remote;
 mod removed;
 pub(crate) mod rename;
 pub(crate) mod subscriptions;

@@ -277,7 +277,7 @@ impl EvidenceKeeper {
 }
 
 /// The partition of each archive.
-pub(super) fn archive_partitions(state: &State) -> impl Iterator<Item = PartitionId> {
+pub(in crate::broker) fn archive_partitions(state: &State) -> impl Iterator<Item = PartitionId> {
     state.ledger.archives.iter().filter_map(|queue| archive_of(state, *queue))
 }
 

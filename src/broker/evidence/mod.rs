@@ -19,7 +19,7 @@ pub(crate) mod access;
 pub(super) mod acks;
 pub(crate) mod admit;
 mod annotation;
-mod archive;
+pub(super) mod archive;
 pub(crate) mod audit;
 pub(crate) mod catalog;
 pub(super) mod contracts;

@@ -30,6 +30,11 @@ pub(crate) enum RequestError {
     /// A contract would share its operations with that of a renamed consumer group.
     #[error("{0}")]
     GroupRenamed(String),
+    /// The request needs offloaded messages, and the archive does not deliver them.
+    #[error(
+        "old messages are in the archive and cannot be read now: {0}; nothing was skipped, so repeat the request"
+    )]
+    RemoteUnavailable(String),
     /// The caller's token may not change or end a contract.
     #[error("the token may not decide for the contract's owner, {owner:?}")]
     NotContractOwner { owner: String, has_reconcile_claim: bool },
@@ -59,6 +64,7 @@ impl RequestError {
                 return BrokerError::Overloaded { retry_seconds: 1 };
             }
             RequestError::Encryption(_) => "an encryption key",
+            RequestError::RemoteUnavailable(_) => "the archive",
             RequestError::MemoryFull { .. } => "memory",
             RequestError::LimitReached(_) => "capacity",
             RequestError::UpgradePending(_) => "the cluster upgrade",

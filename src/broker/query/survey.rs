@@ -411,7 +411,13 @@ fn open_queue(state: &State, queue: &Queue, query: &SurveyQuery) -> Open {
 
 /// When the first message from an offset on was pushed; nothing if there is none.
 fn pushed_at(state: &State, partition: &Partition, offset: Offset) -> Result<Option<WallTime>, Lookup> {
-    state.runs(partition, offset).next().map(|run| run.map(|run| run.created)).transpose()
+    match state.runs(partition, offset).next() {
+        // Metrics must not depend on an index in the archive. The span's first message is at most one segment older.
+        Some(Err(Lookup::Runs { segment, from, .. })) if state.index.is_unreadable(segment) => {
+            Ok(partition.spans.holding(from).map(|span| span.first_created))
+        }
+        run => run.map(|run| run.map(|run| run.created)).transpose(),
+    }
 }
 
 /// Counts one partition; how much there was to look at. Nothing is counted if something has to be looked up first.

@@ -28,7 +28,7 @@ use crate::format::run::{
 };
 use crate::index::Weighed;
 use crate::index::runs::Place;
-use crate::io::Ring;
+use crate::io::{Ring, Unavailable};
 use crate::types::{FileNumber, LogTime, Offset, PartitionId};
 
 /// Time between two looks for something to do when the last one found nothing, in microseconds.
@@ -72,6 +72,15 @@ const PADDED_US: u64 = 600_000_000;
 
 /// For this long after the disk was full, in microseconds, a segment is compacted as soon as that frees one part in `SPARSE`.
 const SHORTAGE_US: u64 = 600_000_000;
+
+/// At most one offloaded segment is compacted in this time, in microseconds. A failed read of one is repeated after it too.
+const REMOTE_US: u64 = 2_000_000;
+
+/// How long work pauses while its data is being fetched, in microseconds.
+const FETCH_US: u64 = 20_000;
+
+/// An offloaded segment is compacted when deleted partitions take one part in so many of it.
+const DELETED: u64 = 10;
 
 /// What is being done.
 #[derive(Debug, Default)]
@@ -157,15 +166,23 @@ pub(in crate::broker) struct Space {
     due: Option<LogTime>,
     /// When the shortage that a full disk began ends.
     shortage_end: LogTime,
+    /// Until when a fetch from the archive is awaited.
+    paused: Option<LogTime>,
+    /// When the next offloaded segment may be compacted.
+    remote_due: LogTime,
+    /// The bytes of deleted partitions in the segments that were weighed.
+    deleted: HashMap<FileNumber, u64>,
 }
 
 impl Space {
     /// When there is something to do, if nothing else happens before.
     pub(in crate::broker) fn next_due(&self, changes: u64) -> Option<LogTime> {
         match &self.task {
+            _ if self.paused.is_some() => self.paused,
             Task::Checking(weighing, stretches) if stretches.len() > 0 && !weighing.awaits_load => {
                 Some(LogTime(0))
             }
+
             Task::Rewriting(rewriting) if !rewriting.frames.is_empty() && !rewriting.waits => {
                 Some(LogTime(0))
             }
@@ -183,7 +200,9 @@ impl Space {
         for news in cx.journal.take_segment_news() {
             self.take_news(cx, news);
         }
+        self.paused.take_if(|until| *until <= cx.now);
         match std::mem::take(&mut self.task) {
+            task if self.paused.is_some() => self.task = task,
             Task::Idle => self.look_for_work(cx),
             Task::Checking(weighing, stretches) => self.check(cx, weighing, stretches),
             Task::Rewriting(rewriting) => self.rewrite(cx, rewriting),
@@ -203,6 +222,8 @@ impl Space {
                 if asked.segment == segment =>
             {
                 let weighing = Weighing { segment, known: asked.known, ..Weighing::default() };
+
+                self.deleted.remove(&segment);
                 self.task = match stretches {
                     Ok(stretches) => Task::Checking(weighing, stretches.into_iter()),
                     Err(error) => self.give_up(cx, segment, &error),
@@ -214,6 +235,7 @@ impl Space {
                 rewriting.asked = false;
                 rewriting.more = more;
                 match frames {
+                    Ok(frames) if frames.is_empty() && more => self.paused = Some(cx.now.plus_us(FETCH_US)),
                     Ok(frames) => rewriting.frames.extend(frames),
                     Err(error) => self.task = self.give_up(cx, segment, &error),
                 }
@@ -223,6 +245,14 @@ impl Space {
     }
 
     fn give_up(&mut self, cx: &Staging<'_, Engine<impl Ring>>, segment: FileNumber, error: &str) -> Task {
+        if Unavailable::from_text(error) == Unavailable::Pending {
+            self.paused = Some(cx.now.plus_us(FETCH_US));
+            return Task::Idle;
+        }
+        if cx.tier.is_remote(segment) && cx.tier.fetcher.is_failing(segment) {
+            self.remote_due = cx.now.plus_us(REMOTE_US);
+            return self.leave(cx, segment, 5 * REMOTE_US);
+        }
         tracing::error!(
             "segment {segment} cannot be freed: {error}; retrying in ten minutes. If this persists, run `combctl verify`"
         );
@@ -284,13 +314,19 @@ impl Space {
                 wait(left.until);
                 continue;
             }
+            let is_remote = engine.tier().is_remote(number);
+            // During an outage, local segments must get their turn.
+            if is_remote && now < self.remote_due && engine.tier().fetcher.is_failing(number) {
+                wait(self.remote_due);
+                continue;
+            }
             // Then nobody asks for an id in it any more.
             let free = segment.last_logged().plus_seconds(horizon).plus_us(1);
             let is_free = live == 0 && free <= now;
             if live == 0 && !is_free {
                 wait(free);
             }
-            let file_bytes = engine.file_bytes(number);
+            let file_bytes = if is_remote { segment.packed_bytes() } else { engine.file_bytes(number) };
             // With little memory, segments are sealed by the size of their index. A copy of such a segment is no fuller.
             let is_ids =
                 segment.bare() >= BARE_MANY && live == segment.messages() && free > now && !engine.is_full();
@@ -311,6 +347,9 @@ impl Space {
                 wait(settles);
             }
             let is_light = is_sparse(segment.useful_bytes_max()) || (is_padded && settles <= now);
+            let is_light = is_light
+                || (is_remote
+                    && self.deleted.get(&number).is_some_and(|bytes| bytes * DELETED >= file_bytes));
             let mut is_unknown = live > 0 && segment.is_lighter() && !is_light;
             if is_unknown {
                 let pause_us = if is_short { FULL_WEIGH_US } else { WEIGH_US };
@@ -338,13 +377,16 @@ impl Space {
             let freed = segment.packed_bytes().saturating_sub(moved);
             let pays =
                 freed * SPARSE >= file_bytes && segment.live_peak_bytes() <= rows_max - rows_max / SPARSE;
-            if is_short && live > 0 && !is_light && pays {
+            if is_short && live > 0 && !is_light && pays && !is_remote {
                 best = best.max(Some((freed, number, moved)));
             }
             if is_light {
-                if !engine.can_move(moved) {
+                if (is_remote && (now < self.remote_due || engine.is_full())) || !engine.can_move(moved) {
                     wait(now.plus_us(LOOK_US));
                     continue;
+                }
+                if is_remote {
+                    self.remote_due = now.plus_us(REMOTE_US);
                 }
                 self.task = begin_rewrite(engine, number);
                 return;
@@ -433,6 +475,12 @@ impl Space {
             }
             let live = self.counts(cx, segment, &stretch);
             weighing.live += live;
+            let queue = cx.state.partitions.get(&stretch.partition).map(|partition| partition.queue);
+            if !cx.state.is_cold(stretch.partition)
+                && queue.is_none_or(|queue| !cx.state.queues.contains_key(&queue))
+            {
+                *self.deleted.entry(segment).or_default() += stretch.bytes;
+            }
             weighing.bytes += stretch.bytes * live / (stretch.end.0 - stretch.base.0).max(1);
         }
         self.looked = LogTime(0); // there may be more to do right away
@@ -460,6 +508,7 @@ impl Space {
         }
         cx.stage(&Delta::SegmentsDropped { first: segment, last: segment });
         cx.journal.drop_segment(segment);
+        self.deleted.remove(&segment);
         true
     }
 

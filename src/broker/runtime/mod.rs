@@ -11,6 +11,7 @@ pub(crate) mod member;
 mod memory;
 mod paging;
 pub(crate) mod rehearsal;
+mod remote;
 mod shrink;
 #[cfg(feature = "sim")]
 pub mod sim;

@@ -316,6 +316,7 @@ pub(super) fn open<F: Fs, R: Ring<File = F::File>>(
     let mut lookups = LookupWorker::new(fs.clone(), layout.clone(), log);
     let open_max = seam::page_cache::open_files_max();
     lookups.serve_storage(status.meters(), open_max);
+    lookups.set_tier(&status.tier);
     recovered.parts.readers.set_open_max(open_max);
     if let Some(limit) = options.memory_limit {
         recovered.parts.readers.set_table_bytes_max((limit.bytes / 64) as usize);
@@ -324,7 +325,7 @@ pub(super) fn open<F: Fs, R: Ring<File = F::File>>(
         lookups.enable_mapping();
     }
     let history = History::open(&fs, &layout, options.engine.recovery_window_seconds, clock.clone())?;
-    let maintenance = Maintenance {
+    let mut maintenance = Maintenance {
         fs,
         layout,
         settings: settings.engine.clone(),
@@ -352,6 +353,8 @@ pub(super) fn open<F: Fs, R: Ring<File = F::File>>(
         options.engine.compression,
     );
     engine.meters = Arc::clone(status.meters());
+    engine.open_tier(&status.tier, crate::engine::tier::stubs_in(&maintenance.fs, &maintenance.layout)?);
+    maintenance.removal.tier = Arc::clone(&status.tier);
     let mut state = recovered.machine;
     #[cfg(feature = "sim")]
     super::sim::RESIDENT.get().inspect(|partitions| state.store.limits.fix(*partitions));
@@ -389,6 +392,7 @@ impl<R: Ring> Opened<R> {
         core.with(|cx, _| cx.set_row_limits(options.row_limits));
         status.encryption.add_keys(&options.keys).map_err(io::Error::other)?;
         core.shared.encryption = Arc::clone(&status.encryption);
+        core.shared.tier = Arc::clone(&status.tier);
         core.with(|cx, _| cx.open_encryption());
         core.with(|cx, _| cx.open_teams());
         status.set_epoch(epoch.0);

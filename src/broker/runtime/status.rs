@@ -62,6 +62,7 @@ pub struct Status {
     backend: Mutex<&'static str>,
     meters: Arc<Meters>,
     pins: Pins,
+    pub(crate) tier: Arc<crate::engine::tier::Tier>,
     pub(super) compression: Arc<compression::Shared>,
     pub(crate) suspects: Suspects,
     /// The log of a cluster member, once it is recovered.

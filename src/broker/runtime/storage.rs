@@ -15,22 +15,24 @@ use super::core::Core;
 use super::hold::Hold;
 use super::memory::Accountant;
 use super::paging::{Pager, Pins};
+use super::remote::{AwaitingFetch, obstacle};
 use super::shrink::Looks;
 use super::status::{Phase, Status};
 use super::task_queue::Queued;
 use super::timeline::TimelineRecorder;
 use super::upkeep::{self, FREED_PER_STEP};
 use crate::broker::evidence::tasks::MoveToReview;
-use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::step::{Block, Caller};
+use crate::broker::protocol::{BrokerError, RequestError};
 use crate::broker::reclaim::space::Space;
 use crate::broker::staging::Signal;
 use crate::broker::staging::task::{AnyTask, Call, Progress, Release};
 use crate::broker::state::State;
 use crate::engine::commit::Engine;
 use crate::engine::machine::Machine;
+use crate::engine::tier::{Held, Need};
 use crate::index::Lookup;
-use crate::io::Ring;
+use crate::io::{Ring, Unavailable};
 use crate::memory::buffer_bytes;
 use crate::types::{FileNumber, Offset, PartitionId, Seq};
 
@@ -87,11 +89,27 @@ pub(super) struct Job {
     /// Segments that are being looked into for it.
     asked: Vec<FileNumber>,
     pub(super) pins: Pins,
+    /// Offloaded messages that are being loaded for it.
+    held: Held,
+    /// `AwaitingFetch::fetches` when its lookups were sent.
+    fetches: u64,
+    has_met_outage: bool,
 }
 
 impl Job {
     fn new(caller: Caller, entry: Queued) -> Job {
-        Job { caller, entry, loaded: Vec::new(), bytes: 0, finds: Vec::new(), asked: Vec::new(), pins: None }
+        Job {
+            caller,
+            entry,
+            loaded: Vec::new(),
+            bytes: 0,
+            finds: Vec::new(),
+            asked: Vec::new(),
+            held: Held::default(),
+            fetches: 0,
+            has_met_outage: false,
+            pins: None,
+        }
     }
 
     /// Whether a segment that it looked into was dropped.
@@ -120,6 +138,7 @@ pub struct Storage<R: Ring> {
     yielded: VecDeque<Job>,
     loading: HashMap<u64, Job>,
     pub(super) pager: Pager<Job>,
+    remote: AwaitingFetch<Job>,
     /// Lookups for parked polls that are under way.
     looking: Option<u64>,
     /// Bytes of runs held for blocked tasks.
@@ -163,6 +182,7 @@ impl<R: Ring> Storage<R> {
             blocked: VecDeque::new(),
             yielded: VecDeque::new(),
             loading: HashMap::new(),
+            remote: AwaitingFetch::default(),
             looking: None,
             load_bytes: 0,
             next_id: 0,
@@ -221,6 +241,7 @@ impl<R: Ring> Storage<R> {
         self.finish_loads();
         self.finish_lookups();
         self.finish_partition_loads();
+        self.retry_remote();
         self.go_on();
         self.start_spawned();
         let drained = self.take_tasks();
@@ -284,6 +305,7 @@ impl<R: Ring> Storage<R> {
             + self.resumed.len()
             + self.loading.len()
             + self.pager.waiters()
+            + self.remote.jobs.len()
     }
 
     fn is_done(&self) -> bool {
@@ -336,7 +358,10 @@ impl<R: Ring> Storage<R> {
         let due = due.map(|due| Duration::from_micros(due.0.saturating_sub(self.core.now.0)).max(pause));
         // Blocked work with nothing in flight waits for maintenance, which wakes; the cap only bounds the wait.
         let retry = can_retry.then_some(Duration::from_millis(100));
-        [due, engine.idle_timeout(), retry, self.hold.remaining(self.core.now)].into_iter().flatten().min()
+        [due, engine.idle_timeout(), retry, self.remote.timeout(), self.hold.remaining(self.core.now)]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Takes tasks while the open group has room; whether all that came were taken.
@@ -438,6 +463,9 @@ impl<R: Ring> Storage<R> {
             self.blocked.push_front(job);
             return;
         };
+        if let Err(cause) = self.status.tier.hold(&run, Need::Now, &mut job.held) {
+            return self.await_fetch(job, Vec::new(), cause);
+        }
         let bytes = run.read_bytes();
         if self.load_bytes > 0 && job.bytes == 0 && self.load_bytes + bytes > buffer_bytes(LOAD_BYTES_MAX) {
             self.blocked.push_front(job);
@@ -474,6 +502,11 @@ impl<R: Ring> Storage<R> {
         job.asked = lookups.iter().map(Lookup::segment).collect();
         job.asked.dedup();
         job.finds.extend(lookups.iter().filter(|lookup| !matches!(lookup, Lookup::Runs { .. })));
+        self.send_lookups(job, lookups);
+    }
+
+    fn send_lookups(&mut self, mut job: Job, lookups: Vec<Lookup>) {
+        job.fetches = self.remote.fetches();
         self.next_id += 1;
         self.loading.insert(self.next_id, job);
         self.core.journal.look_up(self.next_id, lookups);
@@ -493,8 +526,18 @@ impl<R: Ring> Storage<R> {
 
     fn finish_lookups(&mut self) {
         for (key, answers) in self.core.journal.take_looked_up() {
-            let mut failure = None;
-            for (lookup, found) in answers {
+            let (mut failure, mut remote, mut cause) = (None, Vec::new(), Unavailable::Pending);
+            for answer in answers {
+                if let Some(obstacle) = obstacle(&self.status.tier, &answer)
+                    && !self.core.state.is_dropped(answer.0.segment())
+                {
+                    remote.push(answer.0);
+                    if cause == Unavailable::Pending {
+                        cause = obstacle;
+                    }
+                    continue;
+                }
+                let (lookup, found) = answer;
                 match found {
                     Ok(found) => {
                         self.core.answer_lookup(lookup, found);
@@ -516,9 +559,14 @@ impl<R: Ring> Storage<R> {
             }
             if self.looking == Some(key) {
                 self.looking = None;
+                self.remote.partitions.extend(remote.iter().map(Lookup::partition));
             }
             let Some(mut job) = self.loading.remove(&key) else { continue };
             match failure {
+                None if !remote.is_empty() => {
+                    self.remote.missed_at(job.fetches);
+                    self.await_fetch(job, remote, cause);
+                }
                 None => self.carry_on(job),
                 // What was asked for moved on meanwhile: decide again.
                 Some(_) if job.dropped_since(&self.core.state) => self.carry_on(job),
@@ -530,9 +578,50 @@ impl<R: Ring> Storage<R> {
         }
     }
 
+    /// Suspends a job until a fetch has ended, or fails it.
+    fn await_fetch(&mut self, mut job: Job, lookups: Vec<Lookup>, cause: Unavailable) {
+        // What it has loaded would keep other jobs from loading.
+        self.load_bytes -= std::mem::take(&mut job.bytes);
+        let is_patient = job.entry.task.is_background() && self.status.phase().serves();
+        match cause {
+            // A pop may find other partitions now.
+            Unavailable::Failed(_) if !std::mem::replace(&mut job.has_met_outage, true) => {
+                self.resumed.push_back(job)
+            }
+            Unavailable::Failed(cause) if !is_patient => {
+                self.fail_job(job, RequestError::RemoteUnavailable(cause));
+            }
+            _ => self.remote.jobs.push((job, lookups)),
+        }
+    }
+
+    fn retry_remote(&mut self) {
+        if !self.remote.is_due(&self.status.tier, self.core.now) {
+            return;
+        }
+        for partition in std::mem::take(&mut self.remote.partitions) {
+            self.core.rows_arrived(partition);
+        }
+        for (job, lookups) in std::mem::take(&mut self.remote.jobs) {
+            match lookups.is_empty() {
+                true => self.resumed.push_back(job),
+                false if self.loading.len() < LOOKS_MAX => self.send_lookups(job, lookups),
+                false => {
+                    self.remote.missed_at(0);
+                    self.remote.jobs.push((job, lookups));
+                }
+            }
+        }
+    }
+
     fn finish_loads(&mut self) {
         for (key, result) in self.core.journal.take_loaded() {
-            let Some(job) = self.loading.remove(&key) else { continue };
+            let Some(mut job) = self.loading.remove(&key) else { continue };
+            job.held = Held::default();
+            if let Some(cause) = result.as_ref().err().and_then(Unavailable::of) {
+                self.await_fetch(job, Vec::new(), cause.clone());
+                continue;
+            }
             if let Some(at) = job.loaded.last() {
                 if let Err(error) = &result {
                     tracing::error!("cannot read a message: {error}");
@@ -616,6 +705,8 @@ impl<R: Ring> Storage<R> {
         self.tasks.close();
         let jobs = self.blocked.drain(..).chain(self.yielded.drain(..)).chain(self.resumed.drain(..));
         let jobs = jobs.chain(self.loading.drain().map(|(_, job)| job)).chain(self.pager.abandon());
+
+        let jobs = jobs.chain(self.remote.jobs.drain(..).map(|(job, _)| job));
         let started: BTreeMap<_, _> =
             jobs.map(|job| (job.caller, job.entry)).chain(self.parked.drain()).collect();
         let queued = std::iter::from_fn(|| self.tasks.try_recv().ok().or_else(|| self.channels.receive()));

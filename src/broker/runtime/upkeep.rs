@@ -24,6 +24,7 @@ pub(super) fn tend_reasons(state: &mut State, engine: &mut Engine<impl Ring>) {
 
 /// Has index files written for sealed segments, and evicts the rows that such files hold.
 pub(super) fn tend_index(state: &mut State, engine: &mut Engine<impl Ring>) {
+    super::remote::answer_offloader(state, engine);
     for segment in engine.take_sealed() {
         if let Some(rows) = state.index.rows(segment) {
             engine.index(segment, rows);

@@ -50,6 +50,7 @@ use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::broker::state::slack::Slack;
 use crate::encryption::Encryption;
 use crate::engine::reasons::read::ReasonRead;
+use crate::engine::tier::Tier;
 use crate::index::{Found, Lookup};
 use crate::io::IdSource;
 use crate::memory::Priority;
@@ -99,6 +100,7 @@ pub(super) struct Shared {
     pub(super) stamps: Stamps,
     pub(super) memory: Admission,
     pub(super) encryption: Arc<Encryption>,
+    pub(super) tier: Arc<Tier>,
     pub(super) signals: Vec<Signal>,
     /// Background tasks that the storage thread has not started yet.
     pub(super) spawned: VecDeque<AnyTask>,
@@ -119,6 +121,7 @@ impl Shared {
             identity: None,
             meters: Metering::default(),
             encryption: Arc::default(),
+            tier: Arc::default(),
             stamps,
             memory: Admission::default(),
             signals: Vec::new(),
@@ -151,6 +154,7 @@ pub(crate) struct Staging<'a, J> {
     pub(super) meters: &'a mut Metering,
     pub(super) ids: &'a IdSource,
     pub(super) encryption: &'a Encryption,
+    pub(super) tier: &'a Tier,
     pub(super) defaults: &'a mut QueueDefaults,
     pub(super) backlogs: &'a mut Backlogs,
     pub(super) teams: &'a mut Teams,
@@ -188,6 +192,7 @@ impl<'a, J: Journal> Staging<'a, J> {
             identity,
             meters,
             encryption,
+            tier,
             stamps,
             memory,
             signals,
@@ -210,6 +215,7 @@ impl<'a, J: Journal> Staging<'a, J> {
             meters,
             ids,
             encryption,
+            tier,
             defaults,
             backlogs,
             teams,

@@ -71,6 +71,19 @@ impl Span {
         Ok(span)
     }
 
+    /// Its runs, each with the first offset that the span has of it.
+    pub(in crate::broker) fn runs(&self) -> impl Iterator<Item = (&Run, Offset)> {
+        self.parts.iter().map(|(run, first, _)| (run, *first))
+    }
+
+    /// Keeps only this many runs.
+    pub(in crate::broker) fn truncate(&mut self, runs: usize) {
+        for (run, first, last) in self.parts.drain(runs..) {
+            self.messages -= (last.0 + 1 - first.0) as u32;
+            self.bytes -= run.read_bytes();
+        }
+    }
+
     /// Last offset; none without messages.
     pub(in crate::broker) fn last(&self) -> Option<Offset> {
         self.parts.last().map(|(_, _, last)| *last)

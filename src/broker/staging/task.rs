@@ -201,6 +201,10 @@ pub(in crate::broker) trait ErasedCall: Any + Send {
     /// Replaces the result, if there is one.
     fn fail(&mut self, error: RequestError) -> Progress;
     fn is_read_only(&self) -> bool;
+    /// Whether a failure would reach nobody.
+    fn is_background(&self) -> bool {
+        false
+    }
     /// Frees the finished task while its result waits.
     fn shed(&mut self, keeps_light: bool);
     /// Sends the result to the caller.
@@ -223,6 +227,10 @@ impl<T: Task> ErasedCall for Call<T> {
 
     fn is_read_only(&self) -> bool {
         T::READ_ONLY
+    }
+
+    fn is_background(&self) -> bool {
+        self.caller.is_none()
     }
 
     fn shed(&mut self, keeps_light: bool) {

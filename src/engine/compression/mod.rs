@@ -51,7 +51,6 @@ fn install<F: Fs>(fs: &F, pins: &Pins, segment: FileNumber, staged: Staged<F>) -
 }
 
 /// Compresses a segment and its index on the calling thread. One thread may do this beside the [`Compressor`].
-#[allow(dead_code)]
 pub(crate) fn compress_now<F: Fs>(
     fs: &F,
     layout: &Layout,

@@ -5,5 +5,7 @@ mod survey;
 mod suspects;
 
 pub(crate) use self::mend::{Excerpt, Flaw, Mend, Step};
-pub(crate) use self::survey::{FrameId, Survey, has_valid_header, indexed_runs, is_valid_checkpoint};
+pub(crate) use self::survey::{
+    FrameId, Survey, has_valid_header, indexed_runs, is_valid_checkpoint, is_valid_stub,
+};
 pub(crate) use self::suspects::{Suspect, Suspects};

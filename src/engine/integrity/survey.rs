@@ -76,6 +76,15 @@ pub(crate) fn indexed_runs(fs: &impl Fs, layout: &Layout, log: LogId, segment: F
     Some(index.info().runs.into())
 }
 
+/// Whether a stub is valid; `None` for any other file.
+pub(crate) fn is_valid_stub(fs: &impl Fs, path: &std::path::Path) -> Option<bool> {
+    let stub = fs.open(path, OpenMode::Read).and_then(|file| crate::log::offloaded::read_stub(&file));
+    match stub {
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => Some(false),
+        stub => stub.ok()?.map(|_| true),
+    }
+}
+
 pub(crate) fn is_valid_checkpoint(fs: &impl Fs, layout: &Layout, log: LogId, seq: Seq) -> bool {
     let check = || -> Result<(), Box<dyn std::error::Error>> {
         let file = fs.open(&layout.checkpoint(seq), OpenMode::Read)?;

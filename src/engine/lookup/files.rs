@@ -8,6 +8,7 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 
 use crate::engine::index_file::{self, IndexFileError};
+use crate::engine::tier::{Tier, Wait};
 use crate::io::mapped::{MapBudget, MappedFile};
 use crate::io::{Fs, OpenMode};
 use crate::log::files::Layout;
@@ -24,6 +25,7 @@ pub(super) struct IndexFiles<F: Fs> {
     pub(super) layout: Layout,
     log: LogId,
     pub(super) open_max: usize,
+    pub(super) tier: Arc<Tier>,
     /// Each file with the value of `uses` at its last use.
     open: HashMap<FileNumber, (u64, IndexFile<F>)>,
     uses: u64,
@@ -45,6 +47,7 @@ impl<F: Fs> IndexFiles<F> {
             open_max,
             open,
             uses: 0,
+            tier: Arc::default(),
             batch: (0, Vec::new()),
             searches,
             budget: None,
@@ -62,6 +65,7 @@ impl<F: Fs> IndexFiles<F> {
         }
         if !self.open.contains_key(&segment) {
             let file = self.open_file(segment)?;
+            self.tier.attach(file.content(), Wait::Never);
             self.open.insert(segment, (0, file));
         }
         let Some((used, file)) = self.open.get_mut(&segment) else { unreachable!("it was just opened") };

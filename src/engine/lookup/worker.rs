@@ -6,11 +6,12 @@ use std::time::Duration;
 use hashbrown::HashMap;
 
 use super::files::{IndexFile, IndexFiles};
-use super::{Answer, Ask, LookedUp, OPEN_MAX};
+use super::{Answer, Ask, LookedUp, OPEN_MAX, REMOTE};
+use crate::engine::tier::Tier;
 use crate::format::index::RunRow;
 use crate::index::runs::{Place, Run};
 use crate::index::{Found, IdHit, Lookup, RUNS_PER_LOOKUP};
-use crate::io::{Fs, Waker};
+use crate::io::{Fs, Unavailable, Waker};
 use crate::log::files::Layout;
 use crate::log::sealed::{IndexError, RunSearch};
 use crate::meters::Meters;
@@ -50,6 +51,10 @@ impl<F: Fs> LookupWorker<F> {
     /// first, so that the storage thread's cost is per partition, not per partition and segment.
     pub(crate) fn serve_storage(&mut self, meters: &Arc<Meters>, open_max: usize) {
         (self.joins_runs, self.meters, self.files.open_max) = (true, Arc::clone(meters), open_max);
+    }
+
+    pub(crate) fn set_tier(&mut self, tier: &Arc<Tier>) {
+        self.files.tier = Arc::clone(tier);
     }
 
     /// Reads index files through memory mappings if the file system has them.
@@ -112,6 +117,9 @@ impl<F: Fs> LookupWorker<F> {
                     Ok(Found::Created(first.map_or(end, |row| row.base.clamp(base, end))))
                 }),
                 Lookup::Find { segment, partition, hash } => self.read(segment, |file, _| {
+                    if file.content().offloaded().is_some() && !file.has_partition(partition)? {
+                        return Ok(Found::Ids(Default::default()));
+                    }
                     let ids = file.find(partition, hash)?.into_iter();
                     Ok(Found::Ids(ids.map(|(offset, id, logged)| IdHit { offset, id, logged }).collect()))
                 }),
@@ -174,6 +182,13 @@ impl<F: Fs> LookupWorker<F> {
             result
         };
         attempt(files).or_else(|error| {
+            if matches!(&error, LookupError::Index(IndexError::Io(error)) if Unavailable::of(error).is_some())
+            {
+                return Err(format!("{REMOTE}{error}"));
+            }
+            if files.tier.repair(segment) {
+                return Err(format!("{REMOTE}the index of segment {segment} is being fetched again"));
+            }
             let rebuilt = rebuilds.entry(segment).or_insert_with(|| {
                 tracing::warn!("rebuilding the index of segment {segment}: {error}");
                 files.rebuild(segment).map_err(|error| error.to_string())

@@ -35,7 +35,7 @@ use crate::format::run::Runs;
 use crate::format::superblock::Superblock;
 use crate::index::runs::Place;
 use crate::index::sizes::RunSizes;
-use crate::io::{Fs, OpenMode};
+use crate::io::{Fs, FsFile as _, OpenMode};
 use crate::log::appender::Resume;
 use crate::log::files::Layout;
 use crate::log::sealed::{IndexError, Sealed};
@@ -446,7 +446,8 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
         sealed.spans(&mut |_| ())?;
         self.machine.attach_segment(sealed.info());
         let mut sizes = RunSizes::default();
-        if sealed.each_run(&mut |run| sizes.push(&run)).is_err() {
+        if sealed.content().offloaded_by().is_some() || sealed.each_run(&mut |run| sizes.push(&run)).is_err()
+        {
             // The start does not depend on these rows. The first lookup that needs them rebuilds the file.
             sizes = RunSizes::default();
         }

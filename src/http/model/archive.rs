@@ -19,6 +19,8 @@ pub(crate) struct ArchiveHealth {
     pub(crate) lag_seconds: f64,
     /// The last commit in the archive.
     archived_seq: u64,
+    /// The stored size of the segments that tiering has removed from the local disk.
+    remote_bytes: u64,
     last_snapshot_at: Option<String>,
     /// The cause of `failing` or `conflict`.
     pub(crate) error: Option<String>,
@@ -38,6 +40,7 @@ impl ArchiveHealth {
             },
             lag_seconds: archive.lag_us(status.positions().1, Clock::system().boot_us()) as f64 / 1e6,
             archived_seq: archive.archived_seq.get(),
+            remote_bytes: status.meters().tiering.remote_bytes.get(),
             last_snapshot_at: (snapshot_us > 0).then(|| wire_time(WallTime(snapshot_us))),
             error: problem.map(|problem| problem.text.clone()),
         })

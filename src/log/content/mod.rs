@@ -18,6 +18,7 @@ use bytes::Bytes;
 use self::blocks::Blocks;
 pub use self::write::compress_segment;
 pub(crate) use self::write::{Inline, Runner, Staged, expand};
+use super::offloaded::Offloaded;
 use crate::format::DecodeError;
 use crate::format::compressed::Header;
 use crate::io::{AlignedBuf, BLOCK_BYTES, CachedRead, Fs, FsFile, OpenMode, ReadAt, with_path};
@@ -30,6 +31,7 @@ const CORRUPT: u8 = 0xFF;
 pub struct Content<File> {
     file: File,
     blocks: Option<Box<Blocks>>,
+    stub: Option<Box<Offloaded>>,
 }
 
 impl<File: FsFile> Content<File> {
@@ -53,9 +55,13 @@ impl<File: FsFile> Content<File> {
     pub(super) fn with_header(file: File) -> io::Result<(Content<File>, u64, Bytes)> {
         let stored_bytes = file.bytes()?;
         let Some(last) = stored_bytes.checked_sub(BLOCK_BYTES as u64) else {
-            return Ok((Content { file, blocks: None }, stored_bytes, Bytes::new()));
+            return Ok((Content { file, stub: None, blocks: None }, stored_bytes, Bytes::new()));
         };
         let first = file.read_at(0, BLOCK_BYTES);
+        if let Some(stub) = Offloaded::open(&file, first.as_deref().unwrap_or_default())? {
+            let (bytes, first) = (stub.bytes(), stub.read_at(&file, 0, BLOCK_BYTES)?);
+            return Ok((Content { file, stub: Some(Box::new(stub)), blocks: None }, bytes, first));
+        }
         let header = match first.as_deref().map(|first| (Header::is_ruled_out(first), Header::decode(first)))
         {
             Ok((true, _)) => None,
@@ -71,9 +77,11 @@ impl<File: FsFile> Content<File> {
                 .ok()
                 .filter(|copy| copy.stored_bytes() == stored_bytes),
         };
-        let Some(header) = header else { return Ok((Content { file, blocks: None }, stored_bytes, first?)) };
+        let Some(header) = header else {
+            return Ok((Content { file, stub: None, blocks: None }, stored_bytes, first?));
+        };
         let bytes = header.original_bytes.into();
-        let content = Content { file, blocks: Some(Box::new(Blocks::new(header, stored_bytes))) };
+        let content = Content { file, stub: None, blocks: Some(Box::new(Blocks::new(header, stored_bytes))) };
         let first = content.read_at(0, BLOCK_BYTES)?;
         Ok((content, bytes, first))
     }
@@ -81,6 +89,11 @@ impl<File: FsFile> Content<File> {
     /// Whether the file is stored compressed.
     pub fn is_compressed(&self) -> bool {
         self.blocks.is_some()
+    }
+
+    /// The stub, if the contents are in the archive.
+    pub(crate) fn offloaded(&self) -> Option<&Offloaded> {
+        self.stub.as_deref()
     }
 
     /// The file as it is stored.
@@ -109,7 +122,7 @@ impl<File: FsFile> Content<File> {
 
     /// Fills `out` if `read` supplies the stored bytes for it. Call `load` first.
     pub(crate) fn read_through(&self, position: u64, out: &mut [u8], read: &mut CachedRead<'_>) -> bool {
-        let Some(blocks) = &self.blocks else { return read(position, out) };
+        let Some(blocks) = &self.blocks else { return self.stub.is_none() && read(position, out) };
         let stored = |position, bytes| {
             let mut stored = vec![0; bytes];
             if read(position, &mut stored) { Ok(stored) } else { Err(io::ErrorKind::WouldBlock.into()) }
@@ -128,8 +141,8 @@ impl<File: FsFile> Content<File> {
 
     fn writable(&self) -> io::Result<&File> {
         match self.blocks {
-            None => Ok(&self.file),
-            Some(_) => {
+            None if self.stub.is_none() => Ok(&self.file),
+            _ => {
                 Err(with_path(&io::ErrorKind::Unsupported.into(), "writing the compressed file", self.path()))
             }
         }
@@ -138,6 +151,9 @@ impl<File: FsFile> Content<File> {
 
 impl<File: FsFile> ReadAt for Content<File> {
     fn read_at(&self, position: u64, bytes: usize) -> io::Result<Bytes> {
+        if let Some(stub) = &self.stub {
+            return stub.read_at(&self.file, position, bytes);
+        }
         let Some(blocks) = &self.blocks else { return self.file.read_at(position, bytes) };
         if !blocks.contains(position, bytes) {
             let doing = format!("reading {bytes} bytes at {position} of");
@@ -158,7 +174,14 @@ impl<File: FsFile> ReadAt for Content<File> {
 }
 
 impl<File: FsFile> FsFile for Content<File> {
+    fn offloaded_by(&self) -> Option<crate::types::LogId> {
+        self.offloaded().map(|stub| stub.header.copy.log).or_else(|| self.file.offloaded_by())
+    }
+
     fn bytes(&self) -> io::Result<u64> {
+        if let Some(stub) = &self.stub {
+            return Ok(stub.bytes());
+        }
         self.blocks.as_ref().map_or_else(|| self.file.bytes(), |blocks| Ok(blocks.original_bytes()))
     }
 
@@ -171,6 +194,6 @@ impl<File: FsFile> FsFile for Content<File> {
     }
 
     fn descriptor(&self) -> Option<BorrowedFd<'_>> {
-        self.file.descriptor().filter(|_| !self.is_compressed())
+        self.file.descriptor().filter(|_| !self.is_compressed() && self.stub.is_none())
     }
 }

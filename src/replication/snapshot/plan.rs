@@ -8,7 +8,9 @@ use std::path::PathBuf;
 use super::incoming::{Manifest, incoming};
 use crate::engine::export::{ImageFile, Import, log_files};
 use crate::engine::index_file::remove_if_there;
-use crate::engine::integrity::{FrameId, Survey, has_valid_header, indexed_runs, is_valid_checkpoint};
+use crate::engine::integrity::{
+    FrameId, Survey, has_valid_header, indexed_runs, is_valid_checkpoint, is_valid_stub,
+};
 use crate::engine::{Content, Layout, history, superblock};
 use crate::format::file_header::FileKind;
 use crate::format::superblock::Superblock;
@@ -198,6 +200,9 @@ impl<F: Fs> Plan<F> {
     /// Verifies a received file. An index needs no check, because it can be rebuilt.
     pub(super) fn verify(&self, file: &ImageFile) -> io::Result<Verdict> {
         let (fs, incoming, log) = (&self.cx.fs, incoming(&self.cx.layout), self.block.log);
+        if let Some(is_valid) = is_valid_stub(fs, &incoming.root().join(&file.name)) {
+            return Ok(if is_valid { Verdict::Valid } else { Verdict::Corrupt });
+        }
         let Some((kind, number)) = file.identity().filter(|_| !is_index(file)) else {
             return Ok(Verdict::Valid);
         };

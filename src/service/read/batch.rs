@@ -12,7 +12,7 @@ use bytes::Bytes;
 use super::is_inflated;
 use crate::broker::protocol::pop::{Piece, Source};
 use crate::format::run::RUN_HEADER_BYTES;
-use crate::io::ReadAt;
+use crate::io::{ReadAt, Unavailable};
 
 /// Runs that are at most this far apart are read together: a system call costs as much as copying this many bytes.
 const GAP_BYTES: u64 = 4 << 10;
@@ -74,8 +74,10 @@ impl Batch {
             });
         }
         for (file, range, runs) in uncached {
-            if let Ok(extent) = file.read_at(range.start, (range.end - range.start) as usize) {
-                keep(runs, range.start, &extent);
+            match file.read_at(range.start, (range.end - range.start) as usize) {
+                Ok(extent) => keep(runs, range.start, &extent),
+                Err(error) if Unavailable::of(&error).is_some() => break,
+                Err(_) => {}
             }
         }
         Batch { bytes: packed.into(), places }

@@ -8,8 +8,9 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use crate::remote::{Offloaded, Store};
 use clap::Args;
-use comb::archive::{Access, Archive, ArchiveError, Downloaded, Location, Point};
+use comb::archive::{Archive, ArchiveError, Downloaded, Location, Point};
 use comb::engine::Layout;
 use comb::http::wire_time;
 use comb::io::{Clock, Fs as _, IdSource, OsFs};
@@ -31,21 +32,8 @@ pub(crate) struct Source {
     /// Read this archive instead of --data: s3://BUCKET/PREFIX or a directory, as given to `combd --archive`.
     #[arg(long, value_name = "URL")]
     pub(crate) from: Option<String>,
-    /// URL of an S3-compatible server [default: AWS_ENDPOINT_URL, or Amazon S3].
-    #[arg(long, value_name = "URL", env = "COMB_ARCHIVE_ENDPOINT")]
-    archive_endpoint: Option<String>,
-    /// Region of the bucket [default: AWS_REGION, or us-east-1].
-    #[arg(long, value_name = "NAME", env = "COMB_ARCHIVE_REGION")]
-    archive_region: Option<String>,
-    /// Access key id [default: AWS_ACCESS_KEY_ID].
-    #[arg(long, value_name = "ID", env = "COMB_ARCHIVE_ACCESS_KEY_ID", hide_env_values = true)]
-    archive_access_key_id: Option<String>,
-    /// File with the secret access key [default: COMB_ARCHIVE_SECRET_ACCESS_KEY or AWS_SECRET_ACCESS_KEY].
-    #[arg(long, value_name = "FILE", env = "COMB_ARCHIVE_SECRET_ACCESS_KEY_FILE")]
-    archive_secret_access_key_file: Option<String>,
-    /// Without keys, use the role of this pod, container or instance.
-    #[arg(long)]
-    archive_instance_credentials: bool,
+    #[command(flatten)]
+    store: Store,
     /// Where to put the temporary download [default: the target of a restore, otherwise TMPDIR].
     #[arg(long, value_name = "DIR", requires = "from", value_parser = crate::arguments::path())]
     work_dir: Option<PathBuf>,
@@ -88,20 +76,9 @@ impl Drop for WorkDir {
 impl Source {
     /// `None` without `--from`.
     pub(crate) fn open(&self) -> Result<Option<Remote<'_>>, Failure> {
+        self.store.select(self.from.as_ref());
         let Some(url) = &self.from else { return Ok(None) };
-        let given = |value: &Option<String>| value.clone().filter(|text| !text.is_empty());
-        let mut access = Access::default();
-        access.endpoint = given(&self.archive_endpoint);
-        access.region = given(&self.archive_region);
-        access.access_key_id = given(&self.archive_access_key_id);
-        access.instance_credentials = self.archive_instance_credentials;
-        match given(&self.archive_secret_access_key_file).map(comb::config::parse::path) {
-            Some(path) => {
-                access.secret_access_key_file = Some(path.map_err(|error| Failure::Plain(error.to_string()))?)
-            }
-            None => access.secret_access_key = given(&std::env::var("COMB_ARCHIVE_SECRET_ACCESS_KEY").ok()),
-        }
-        let location = Location::new(url, &access)?;
+        let location = Location::new(url, &self.store.access()?)?;
         Ok(Some(Remote { archive: Archive::open(&location)?, url: location.to_string(), source: self }))
     }
 }
@@ -187,7 +164,13 @@ impl Remote<'_> {
     }
 
     /// Runs `restore`.
-    pub(crate) fn restore(&self, target: &Path, moment: &Moment, output: &Output) -> Result<bool, Failure> {
+    pub(crate) fn restore(
+        &self,
+        target: &Path,
+        moment: &Moment,
+        offloaded: Offloaded,
+        output: &Output,
+    ) -> Result<bool, Failure> {
         copy::require_empty(target)?;
         comb::io::create_data_dir(target)?;
         let point = match (moment.to_seq, moment.to_time) {
@@ -224,7 +207,7 @@ impl Remote<'_> {
         directory.epoch = Epoch(directory.epoch.max(downloaded.epoch).0 + copy::EPOCH_MARGIN);
         // Versions of keys and tokens of locks must exceed those of later commits, even if this machine's clock is behind.
         directory.state.last_stamp = directory.state.last_stamp.max(archived_time);
-        copy::write_restored(&directory, &lost, target, output)
+        copy::write_restored(&directory, &lost, target, offloaded, output)
     }
 
     /// Runs `inspect`. The result is whether the last commit can be restored.
@@ -235,6 +218,8 @@ impl Remote<'_> {
             .map(|it| json!({"seq": it.seq.0, "time": wire_time(it.time), "object": it.name}))
             .collect();
         let oldest = contents.snapshots.first();
+        let holds: Vec<Value> =
+            contents.holds.iter().map(|(name, copy)| json!({"object": name, "copy": copy})).collect();
         let document = json!({
             "url": self.url,
             "restorableFromSeq": oldest.map(|snapshot| snapshot.seq.0),
@@ -246,6 +231,7 @@ impl Remote<'_> {
             "objects": contents.objects,
             "sizeBytes": contents.bytes,
             "snapshots": snapshots,
+            "holds": holds,
         });
         if output.is_json {
             output.json(&document)?;
@@ -259,6 +245,9 @@ impl Remote<'_> {
                 "{summary}\nSnapshots\n{}",
                 Table::of(&["seq", "time", "object"], &snapshots).text()
             ))?;
+            if !holds.is_empty() {
+                output.text(&format!("\nHolds\n{}", Table::of(&["object", "copy"], &holds).text()))?;
+            }
         }
         Ok(contents.is_current)
     }

@@ -12,6 +12,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use crate::remote::{self, Offloaded};
 use clap::Args;
 use comb::engine::checkpoint::Writing;
 use comb::engine::machine::{Machine as _, Snapshot};
@@ -66,7 +67,12 @@ pub(crate) struct Moment {
 ///
 /// # Errors
 /// A start would be refused, a segment is damaged, or the target cannot be written.
-pub(crate) fn backup(path: &Path, target: &Path, output: &Output) -> Result<bool, Failure> {
+pub(crate) fn backup(
+    path: &Path,
+    target: &Path,
+    offloaded: Offloaded,
+    output: &Output,
+) -> Result<bool, Failure> {
     let mut directory = Directory::open_whole(path)?;
     let mut lost = LostWork::default();
     // A member's peers continue while it is stopped.
@@ -77,7 +83,7 @@ pub(crate) fn backup(path: &Path, target: &Path, output: &Output) -> Result<bool
             "if a daemon runs on the source again, use this backup only through `combctl restore`; otherwise effects under a contract can repeat",
         );
     }
-    name_damage(&copy(&directory, target, directory.log())?);
+    name_damage(&copy(&directory, target, directory.log(), offloaded)?);
     report(&directory, &lost, target, output)
 }
 
@@ -85,14 +91,20 @@ pub(crate) fn backup(path: &Path, target: &Path, output: &Output) -> Result<bool
 ///
 /// # Errors
 /// The files do not reach back so far, or as `backup`.
-pub(crate) fn restore(path: &Path, target: &Path, moment: &Moment, output: &Output) -> Result<bool, Failure> {
+pub(crate) fn restore(
+    path: &Path,
+    target: &Path,
+    moment: &Moment,
+    offloaded: Offloaded,
+    output: &Output,
+) -> Result<bool, Failure> {
     let mut directory = match (moment.to_seq, moment.to_time) {
         (Some(seq), _) => crate::member::open_at(path, Seq(seq))?,
         (None, Some(time)) => crate::timeline::open_at(path, time)?,
         (None, None) => Directory::open_whole(path)?,
     };
     let lost = LostWork::mark(&mut directory, &MadeUp::new())?;
-    write_restored(&directory, &lost, target, output)
+    write_restored(&directory, &lost, target, offloaded, output)
 }
 
 /// Writes a state whose lost work is marked as a new log, and reports the result.
@@ -100,9 +112,10 @@ pub(crate) fn write_restored(
     directory: &Directory,
     lost: &LostWork,
     target: &Path,
+    offloaded: Offloaded,
     output: &Output,
 ) -> Result<bool, Failure> {
-    name_damage(&copy_anew(directory, target)?);
+    name_damage(&copy_anew(directory, target, offloaded)?);
     report(directory, lost, target, output)
 }
 
@@ -142,10 +155,14 @@ fn name_damage(damaged: &[Damaged]) {
 ///
 /// # Errors
 /// The target cannot be written.
-pub(crate) fn copy_anew(directory: &Directory, target: &Path) -> Result<Vec<Damaged>, Failure> {
+pub(crate) fn copy_anew(
+    directory: &Directory,
+    target: &Path,
+    offloaded: Offloaded,
+) -> Result<Vec<Damaged>, Failure> {
     const LOWER: u128 = u64::MAX as u128;
     let random = IdSource::system(Clock::system()).random_u128();
-    copy(directory, target, LogId(random & !LOWER | directory.log().0 & LOWER))
+    copy(directory, target, LogId(random & !LOWER | directory.log().0 & LOWER), offloaded)
 }
 
 /// Reads the copy as a start would, and says what it is.
@@ -162,15 +179,16 @@ fn report(directory: &Directory, lost: &LostWork, target: &Path, output: &Output
         0 => String::new(),
         count => format!("the last {count} commits are from the member's Raft log\n"),
     };
+    let mut document = output.about(&copy);
+    let remote = remote::hold(target, Some(copy.log()).filter(|log| *log != directory.log()), &mut document)?;
     match output.is_json {
         true => {
-            let mut document = output.about(&copy);
             crate::inspect::add(&mut document, "inDoubt", lost.rows().into());
             crate::inspect::add(&mut document, "raftLogCommits", directory.raft_commits.into());
             output.json(&document)?;
         }
         false => output.text(&format!(
-            "{} contains all commits up to seq {} and passed the recovery check\n{origin}{}",
+            "{} contains all commits up to seq {} and passed the recovery check\n{remote}{origin}{}",
             target.display(),
             copy.last_seq,
             lost.text()
@@ -180,7 +198,12 @@ fn report(directory: &Directory, lost: &LostWork, target: &Path, output: &Output
 }
 
 /// Writes the log as it is behind the last group of a directory, under this id.
-fn copy(directory: &Directory, target: &Path, log: LogId) -> Result<Vec<Damaged>, Failure> {
+fn copy(
+    directory: &Directory,
+    target: &Path,
+    log: LogId,
+    offloaded: Offloaded,
+) -> Result<Vec<Damaged>, Failure> {
     if directory.last_seq == Seq(0) {
         return Err(Failure::Plain("nothing was ever written to this log".to_owned()));
     }
@@ -188,7 +211,7 @@ fn copy(directory: &Directory, target: &Path, log: LogId) -> Result<Vec<Damaged>
     create_data_dir(target)?;
     let copy = Copy { from: directory, fs: OsFs::new(target)?, to: Layout::new(target), log };
     copy.to.create(&copy.fs)?;
-    let damaged = copy.segments()?;
+    let damaged = copy.segments(offloaded)?;
     copy.cursor_file()?;
     copy.checkpoint(FileNumber(1))?;
     let block = Superblock {
@@ -247,7 +270,7 @@ impl Copy<'_> {
         self.log != self.from.log()
     }
 
-    fn segments(&self) -> Result<Vec<Damaged>, Failure> {
+    fn segments(&self, offloaded: Offloaded) -> Result<Vec<Damaged>, Failure> {
         let mut damaged = Vec::new();
         let active = self.from.segment_end.0;
         let all = self.from.layout.numbers(&self.from.view, FileKind::Segment)?.0;
@@ -256,6 +279,15 @@ impl Copy<'_> {
         let progress = Progress::new("copying segments");
         for (done, number) in all.iter().copied().enumerate() {
             progress.set(done as u64, all.len() as u64);
+            if offloaded == Offloaded::Refer
+                && number < active
+                && self.stub(&self.from.layout.path(FileKind::Segment, number))?
+            {
+                if !self.stub(&self.from.layout.index(number))? {
+                    self.carry_index(number)?;
+                }
+                continue;
+            }
             let copied = self.segment(number).map_err(|error| {
                 let path = self.from.layout.path(FileKind::Segment, number);
                 if path.exists() {
@@ -276,7 +308,7 @@ impl Copy<'_> {
                         .from
                         .view
                         .open(&self.from.layout.path(FileKind::Segment, number), OpenMode::Cached);
-                    if source.is_ok_and(|source| source.compressed().is_some()) {
+                    if source.is_ok_and(|source| source.compressed().is_some() || source.stub().is_some()) {
                         comb::unstable::compress_segment(&self.fs, &self.to, self.log, number)?;
                     }
                 }
@@ -289,6 +321,14 @@ impl Copy<'_> {
         }
         self.fs.sync_dir(&self.to.dir(FileKind::Segment))?;
         Ok(damaged)
+    }
+
+    /// Copies a file if it is a stub, and returns whether it is one.
+    fn stub(&self, path: &Path) -> io::Result<bool> {
+        match self.from.view.open(path, OpenMode::Read).as_ref().ok().and_then(|file| file.stub()) {
+            Some(stub) => remote::segments()?.copy_stub(stub, &self.fs, &self.to),
+            None => Ok(false),
+        }
     }
 
     /// Of a damaged segment its index tells best what is left. Consumers meet the damage in the copy as they did before.

@@ -86,8 +86,9 @@ pub(crate) fn lost_redundancy(layout: &Layout, segment: FileNumber) -> Vec<(Path
 /// # Errors
 /// A daemon runs on the directory, a start would be refused, or a segment is damaged.
 pub(crate) fn reindex(path: &Path, output: &Output) -> Result<bool, Failure> {
-    identify(path)?; // before a lock file is made where none belongs
+    let (layout, block, _) = identify(path)?; // before a lock file is made where none belongs
     let _lock = LockGuard::acquire(path)?;
+    let repaired = crate::remote::segments()?.repair(&layout, block.log)?;
     let directory = Directory::open(path)?;
     let (layout, log, disk) = (&directory.layout, directory.log(), OsFs::new(path)?);
     // A copy may lack the empty directories.
@@ -97,9 +98,12 @@ pub(crate) fn reindex(path: &Path, output: &Output) -> Result<bool, Failure> {
     let sealed = all.into_iter().filter(|number| *number < active && !directory.state.is_dropped(*number));
     let sealed: Vec<FileNumber> = sealed.collect();
     let progress = Progress::new("building indexes");
-    let mut built = Vec::new();
+    let mut built: Vec<u64> = repaired.iter().map(|segment| segment.0).collect();
     for (done, segment) in sealed.iter().enumerate() {
         progress.set(done as u64, sealed.len() as u64);
+        if comb::unstable::RemoteSegments::check_files(layout, log, *segment).is_some() {
+            continue;
+        }
         let difference = compare(layout, log, *segment)?;
         if difference == Some(Difference::SegmentIsShort) {
             return Err(Failure::Plain(format!(

@@ -45,6 +45,7 @@ mod progress;
 mod push;
 mod range;
 mod records;
+mod remote;
 mod repeats;
 mod rows;
 mod salvage;
@@ -59,6 +60,7 @@ use directory::Directory;
 use failure::Failure;
 use live::Connection;
 use output::Output;
+use remote::Offloaded;
 
 /// Operate a Comb daemon, and inspect, back up and recover its data directory.
 ///
@@ -163,7 +165,7 @@ Exit status: 0 success, 2 directory in use, recovery failed or corrupt segment.
 
 Example:
   combctl --data /var/lib/comb/data reindex")]
-    Reindex,
+    Reindex(remote::Store),
     /// Copy the data to a new directory, online or offline.
     ///
     /// The backup contains everything that was durable when the command started, and is checked by running
@@ -181,6 +183,11 @@ Example:
         /// Target directory; must be empty or not exist.
         #[arg(value_parser = arguments::path())]
         target: PathBuf,
+        /// Refer to the segments that tiering has moved to the archive, instead of downloading them.
+        #[arg(long)]
+        local_only: bool,
+        #[command(flatten)]
+        store: remote::Store,
     },
     /// Restore a backup, an archive or an earlier point in time to a new directory.
     ///
@@ -203,6 +210,9 @@ Examples:
         target: PathBuf,
         #[command(flatten)]
         moment: copy::Moment,
+        /// Download the segments that tiering has moved to the archive, instead of referring to them.
+        #[arg(long)]
+        self_contained: bool,
         #[command(flatten)]
         archive: archive::Source,
     },
@@ -221,6 +231,8 @@ Example:
         /// Target directory; must be empty or not exist.
         #[arg(value_parser = arguments::path())]
         target: PathBuf,
+        #[command(flatten)]
+        store: remote::Store,
     },
     /// Print raw log records and messages, one per line.
     ///
@@ -372,6 +384,12 @@ fn check_target(args: &Args, has_data: bool) -> Result<(), Failure> {
 
 fn run(args: &Args, has_data: bool, exports_live: bool) -> Result<bool, Failure> {
     let output = Output { is_json: args.json };
+    view::View::read_offloaded_with(|stub| remote::segments()?.attach(stub));
+    if let Command::Backup { store, .. } | Command::Salvage { store, .. } | Command::Reindex(store) =
+        &args.command
+    {
+        store.select(None);
+    }
     match &args.command {
         Command::Live(command) => command.run(&args.connection, output),
         Command::Cluster(command) => command.run(&args.data, has_data, &args.connection, output),
@@ -406,13 +424,17 @@ fn run(args: &Args, has_data: bool, exports_live: bool) -> Result<bool, Failure>
             })
         }
         Command::Token(arguments) => token::run(arguments, &output),
-        Command::Reindex => index::reindex(&args.data, &output),
-        Command::Backup { target } => copy::backup(&args.data, target, &output),
-        Command::Restore { target, moment, archive } => match archive.open()? {
-            Some(remote) => remote.restore(target, moment, &output),
-            None => copy::restore(&args.data, target, moment, &output),
+        Command::Reindex(_) => index::reindex(&args.data, &output),
+        Command::Backup { target, local_only, .. } => {
+            copy::backup(&args.data, target, Offloaded::download_if(!local_only), &output)
+        }
+        Command::Restore { target, moment, self_contained, archive } => match archive.open()? {
+            Some(remote) => remote.restore(target, moment, Offloaded::download_if(*self_contained), &output),
+            None => {
+                copy::restore(&args.data, target, moment, Offloaded::download_if(*self_contained), &output)
+            }
         },
-        Command::Salvage { target } => salvage::run(&args.data, target, &args.keys, &output),
+        Command::Salvage { target, .. } => salvage::run(&args.data, target, &args.keys, &output),
         Command::Keys => keys::run(&Directory::open(&args.data)?, &args.keys.load()?, &output),
         Command::Verify(archive) => match archive.open()? {
             Some(remote) => remote.verify(&output),

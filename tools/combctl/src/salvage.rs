@@ -65,6 +65,13 @@ pub(crate) fn run(path: &Path, target: &Path, keys: &KeySource, output: &Output)
     };
     name_newest(&layout, &mut block);
     let mended = mend(&layout, &block)?;
+    if mended.iter().any(|file| file.header.kind == FileKind::Segment)
+        && !comb::unstable::RemoteSegments::dependencies(&layout)?.is_empty()
+    {
+        warn(
+            "this directory has offloaded segments; if one of them is reported as lost, run `combctl reindex` and salvage again",
+        );
+    }
     let made_up = mended.iter().map(|file| (file.path.clone(), file.header)).collect();
     let mut found = match newest(&layout, &block, &made_up)?.map(|data| member::extend(data, Until::End)) {
         Ok(Ok(directory)) => Ok(directory),
@@ -148,7 +155,7 @@ fn has_contract(directory: &Directory, queue: &str) -> bool {
 /// Restores a moment; what is damaged in the copy, or why there is none. Where a segment and its index are both damaged, the copy
 /// may lack messages that a start asks for.
 fn restore(directory: &Directory, target: &Path) -> Result<Result<Vec<Damaged>, String>, Failure> {
-    let damaged = copy_anew(directory, target)?;
+    let damaged = copy_anew(directory, target, crate::remote::Offloaded::Refer)?;
     // A relative one may be a word of the refusal, such as `backup`.
     let copy = std::path::absolute(target)?;
     match Directory::open(&copy) {
@@ -574,24 +581,28 @@ impl<'a> Rest<'a> {
         };
         let segments = self.layout.numbers(&self.view, FileKind::Segment)?.0.into_iter().filter(is_named);
         let loss = losses::count(self.layout, &self.view, self.block.log, segments)?;
+        let mut document = json!({
+            "restoredTo": restored.map(|_| target.display().to_string()),
+            "lastSeq": last,
+            "notRestored": self.why,
+            "groupsBehind": groups,
+            "messages": self.saved.messages,
+            "messagesImported": self.contracted.messages,
+            "inDoubt": self.in_doubt.rows(),
+            "messagesIn": file,
+            "lost": self.lost,
+            "lostMessages": loss.messages,
+            "lostMessagesIsMinimum": loss.is_minimum,
+        });
+        let hold =
+            |_| crate::remote::hold(target, Some(crate::directory::identify(target)?.1.log), &mut document);
+        let remote = restored.map(hold).transpose()?.unwrap_or_default();
         if output.is_json {
-            output.json(&json!({
-                "restoredTo": restored.map(|_| target.display().to_string()),
-                "lastSeq": last,
-                "notRestored": self.why,
-                "groupsBehind": groups,
-                "messages": self.saved.messages,
-                "messagesImported": self.contracted.messages,
-                "inDoubt": self.in_doubt.rows(),
-                "messagesIn": file,
-                "lost": self.lost,
-                "lostMessages": loss.messages,
-                "lostMessagesIsMinimum": loss.is_minimum,
-            }))?;
+            output.json(&document)?;
             return Ok(is_whole);
         }
         let mut text = match last {
-            Some(last) => format!("{} contains all commits up to seq {last}\n", target.display()),
+            Some(last) => format!("{} contains all commits up to seq {last}\n{remote}", target.display()),
             None => {
                 format!("no consistent state can be restored: {}\n", self.why.as_deref().unwrap_or_default())
             }

@@ -238,6 +238,9 @@ impl Check {
 
     /// Every frame of every cursor file, and its pair in a segment.
     fn cursor_files(&mut self) -> Result<(), Failure> {
+        let archives = comb::unstable::RemoteSegments::dependencies(&self.layout).unwrap_or_default();
+        let offloaded: std::collections::BTreeSet<u64> =
+            archives.into_values().flat_map(|it| it.segments).collect();
         let needed = self.directory.as_ref().and_then(|directory| directory.checkpoints.first().copied());
         for number in self.layout.numbers(&self.view, FileKind::Cursor)?.0 {
             let path = self.layout.path(FileKind::Cursor, number);
@@ -253,7 +256,9 @@ impl Check {
                     Err(error) => Some(error.to_string()),
                     Ok((reference, mut deltas)) => {
                         // This frame's checksum is valid, so the fault is the segment's.
-                        if let Some(at) = reference.filter(|at| self.messages.pair(seq, at).is_err()) {
+                        if let Some(at) = reference.filter(|at| {
+                            !offloaded.contains(&at.segment.0) && self.messages.pair(seq, at).is_err()
+                        }) {
                             let what = format!("the messages of seq {seq} are missing at this position");
                             self.unpaired.entry(at.segment).or_insert((at.position, what));
                         }
@@ -299,6 +304,9 @@ impl Check {
             if self.directory.as_ref().is_some_and(|directory| directory.state.is_dropped(number)) {
                 continue;
             }
+            if self.offloaded(number)? {
+                continue;
+            }
             let Some(mut walk) = self.walk(FileKind::Segment, number)? else { continue };
             let mut damage = None;
             loop {
@@ -338,6 +346,34 @@ impl Check {
             }
         }
         Ok(())
+    }
+
+    /// Checks the stubs of an offloaded segment and its copy in the archive. Returns `false` for a local segment.
+    fn offloaded(&mut self, segment: FileNumber) -> Result<bool, Failure> {
+        let Some(corrupt) = comb::unstable::RemoteSegments::check_files(&self.layout, self.log, segment)
+        else {
+            return Ok(false);
+        };
+        for (path, what) in corrupt {
+            self.find(
+                &path,
+                0,
+                what,
+                "no message, but a start can fail until `combctl reindex` has fetched the file again",
+            );
+        }
+        let (bytes, damaged) = crate::remote::segments()?.check_copy(&self.layout, segment)?;
+        self.count(bytes);
+        for what in damaged {
+            self.lost.is_minimum = true;
+            self.find(
+                &self.layout.path(FileKind::Segment, segment),
+                0,
+                what,
+                "the messages in that object, unless the store can restore it",
+            );
+        }
+        Ok(true)
     }
 
     /// Holds the index of a segment, which seems whole and ends at this byte, against one that is built anew.

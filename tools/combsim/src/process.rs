@@ -142,6 +142,13 @@ impl Process {
         Seq(self.status.positions().1)
     }
 
+    /// Its tiering threads, which the caller steps.
+    #[must_use]
+    pub fn tiering(&self, clock: &Clock) -> comb::unstable::SimTiering {
+        let Maintenance { fs, layout, log, .. } = &self.maintenance;
+        comb::unstable::SimTiering::new(fs.clone(), layout.root(), *log, &self.status, clock.clone())
+    }
+
     /// Asks for a clean end.
     pub fn stop(&self) {
         self.status.enter(Phase::Stopping);

@@ -13,6 +13,7 @@ mod disk;
 pub mod frames;
 pub mod index;
 pub mod request_head;
+pub mod stub;
 
 use std::path::Path;
 
@@ -56,5 +57,5 @@ mod tests {
         )*};
     }
 
-    targets!(binary_forms, canonical_json, checkpoint, compressed, frames, index, request_head);
+    targets!(binary_forms, canonical_json, checkpoint, compressed, frames, index, request_head, stub);
 }

@@ -109,7 +109,20 @@ fn measure(
         window.extend(Size { messages: partition.next.0 - window.end().0, bytes: 0 }, 0);
         return Ok(true);
     }
-    for run in state.runs(partition, window.end()) {
+    let mut runs = state.runs(partition, window.end());
+    while let Some(run) = runs.next() {
+        // A push must not depend on an index in the archive.
+        if let Err(Lookup::Runs { segment, from, .. }) = run
+            && let Some(span) = partition.spans.holding(from).filter(|_| state.index.is_unreadable(segment))
+        {
+            let messages = span.end().0 - window.end().0;
+            window.extend(
+                Size { messages, bytes: messages * state.index.mean_bytes(segment) },
+                byte_limit / CHUNKS_PER_LIMIT,
+            );
+            runs = state.runs(partition, window.end());
+            continue;
+        }
         let run = run?;
         let whole = Size { messages: run.count.into(), bytes: run.read_bytes() };
         let messages = run.end().0.saturating_sub(window.end().0);

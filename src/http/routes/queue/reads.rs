@@ -298,7 +298,7 @@ fn fetched(
         out.extend_from_slice(b",\"logStartOffset\":");
         put_number(&mut out, found.bounds.start.0);
         let failure = failure.map(|(error, piece)| {
-            if error.is_encryption() {
+            if error.is_encryption() || error.is_remote() {
                 return error.code().to_ascii_uppercase();
             }
             app.status.note_corruption(&piece.source, crate::problems::Code::UnreadableMessage.generic());

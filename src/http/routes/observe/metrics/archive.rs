@@ -2,9 +2,47 @@
 
 use super::page::Page;
 use crate::http::model::archive::ArchiveHealth;
+use crate::meters::tiering::TieringMeters;
 use crate::service::Status;
 
+fn write_tiering(page: &mut Page, meters: &TieringMeters) {
+    for (name, help, number) in [
+        (
+            "queen_tiering_remote_segments",
+            "Segments that exist only in the archive.",
+            &meters.remote_segments,
+        ),
+        (
+            "queen_tiering_remote_bytes",
+            "Stored size of the offloaded segments and their indexes.",
+            &meters.remote_bytes,
+        ),
+        (
+            "queen_tiering_foreign_segments",
+            "Offloaded segments in another daemon's archive.",
+            &meters.foreign_segments,
+        ),
+        ("queen_tiering_cache_bytes", "Disk space of the cache for offloaded segments.", &meters.cache_bytes),
+    ] {
+        page.gauge(name, help, number.get() as f64);
+    }
+    page.counter("queen_tiering_fetches", "Requests for offloaded data.", meters.fetches.get());
+    page.counter(
+        "queen_tiering_fetched_bytes",
+        "Offloaded bytes that were read.",
+        meters.fetched_bytes.get(),
+    );
+    page.counter(
+        "queen_tiering_fetch_errors",
+        "Failed requests for offloaded data.",
+        meters.fetch_errors.get(),
+    );
+}
+
 pub(super) fn write(page: &mut Page, status: &Status) {
+    if status.meters().tiering.enabled.get() == 1 {
+        write_tiering(page, &status.meters().tiering);
+    }
     let Some(health) = ArchiveHealth::of(status) else { return };
     let archive = &status.meters().archive;
     page.gauge(

@@ -86,12 +86,19 @@ impl Bucket {
         let mut body = vec![0; fields.get("content-length").map_or(0, |length| length.parse().unwrap())];
         reader.read_exact(&mut body)?;
         let reply = self.state().answer(method, path.strip_prefix("/bucket/").unwrap_or(""), &fields, body);
+        let (mut extra, range) =
+            (String::new(), fields.get("range").and_then(|it| it.strip_prefix("bytes=")?.split_once('-')));
         let (status, length, body) = match reply {
+            Reply::Whole(200, body) if range.is_some() => {
+                let [first, last] = <[_; 2]>::from(range.unwrap()).map(|byte| byte.parse::<usize>().unwrap());
+                extra = format!("Content-Range: bytes {first}-{last}/{}\r\n", body.len());
+                (206, (last + 1 - first) as u64, body[first..=last].to_vec())
+            }
             Reply::Whole(status, body) => (status, body.len() as u64, body),
             Reply::Stalled(length) => (200, length, vec![0]),
         };
         let head = format!(
-            "HTTP/1.1 {status} -\r\nContent-Length: {length}\r\nETag: \"1\"\r\nConnection: close\r\n\r\n"
+            "HTTP/1.1 {status} -\r\nContent-Length: {length}\r\n{extra}ETag: \"1\"\r\nConnection: close\r\n\r\n"
         );
         stream.write_all(&[head.as_bytes(), if method == "HEAD" { &[] } else { &body }].concat())?;
         reader.read_to_end(&mut Vec::new()).map(drop)

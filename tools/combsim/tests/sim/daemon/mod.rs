@@ -3,6 +3,7 @@
 mod backlog;
 mod compression;
 mod padding;
+mod tiering;
 mod time;
 pub(crate) mod upgrade;
 

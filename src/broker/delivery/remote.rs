@@ -1,0 +1,140 @@
+//! Claims of offloaded messages.
+//!
+//! Invariants:
+//! - A message is claimed only when it is in the local cache, where it stays until it is read. An outage therefore costs
+//!   no delivery attempt, and loses nothing that is acknowledged on delivery.
+//! - A claim ends with a window of segments that fits in the cache. All partitions pass one window before the next, so a
+//!   group fetches each segment about once.
+
+use crate::broker::protocol::pop::{Claim, Piece, Source};
+use crate::broker::staging::Staging;
+use crate::broker::staging::span::Span;
+use crate::broker::state::Partition;
+use crate::broker::state::journal::Journal;
+use crate::engine::tier::{Held, Need, Tier};
+use crate::index::Lookup;
+use crate::index::runs::Run;
+use crate::types::{Offset, PartitionId};
+
+/// How often a pop waits for the rest of a batch before it takes the cached part.
+const WAITS_MAX: u32 = 16;
+
+/// The maximum number of partitions that a pop passes over to find a cached one, while the store works.
+const PASSED_MAX: usize = 64;
+
+/// Reduces a batch to the messages in the window of the first one. Local messages form a window of their own.
+pub(super) fn within_window(
+    cx: &Staging<'_, impl Journal>,
+    partition: &Partition,
+    from: Offset,
+    batch: u32,
+) -> u32 {
+    if cx.tier.is_unused() {
+        return batch;
+    }
+    let mut size = None;
+    let mut window = |segment| {
+        cx.tier
+            .is_remote(segment)
+            .then(|| segment.0 / *size.get_or_insert_with(|| cx.tier.fetcher.window_segments()))
+    };
+    let mut spans = partition.spans.from(from);
+    let Some((first, start)) = spans.next().map(|span| (window(span.segment()), span.base.max(from).0))
+    else {
+        return batch;
+    };
+    let beyond = spans
+        .take_while(|span| span.base.0 < start + u64::from(batch))
+        .find(|span| window(span.segment()) != first);
+    beyond.map_or(batch, |span| (span.base.0 - start) as u32)
+}
+
+/// What a partition lacks. Asking `lookup` waits for the fetch of the first of `runs`.
+pub(super) struct Missing {
+    lookup: Lookup,
+    runs: Vec<Run>,
+}
+
+impl From<Lookup> for Missing {
+    fn from(lookup: Lookup) -> Missing {
+        Missing { lookup, runs: Vec::new() }
+    }
+}
+
+/// Keeps the messages of a span in the cache, and shortens it if the pop should not wait for the rest.
+pub(super) fn hold(
+    tier: &Tier,
+    partition: PartitionId,
+    span: &mut Span,
+    waits: u32,
+) -> Result<Held, Missing> {
+    let mut held = Held::default();
+    if !span.runs().next().is_some_and(|(run, _)| tier.is_remote(run.place.segment)) {
+        return Ok(held);
+    }
+    let missing =
+        span.runs().enumerate().find(|(_, (run, _))| tier.hold(run, Need::IfCached, &mut held).is_err());
+    if let Some((cached, (run, from))) = missing {
+        let segment = run.place.segment;
+        if cached == 0 || (waits < WAITS_MAX && !tier.fetcher.is_failing(segment)) {
+            let runs = span.runs().skip(cached).map(|(run, _)| *run).collect();
+            return Err(Missing { lookup: Lookup::Runs { segment, partition, from }, runs });
+        }
+        span.truncate(cached);
+    }
+    Ok(held)
+}
+
+/// Ties cached chunks to the pieces of a claim.
+pub(super) fn attach(held: Held, pieces: &mut [Piece]) {
+    if !held.is_empty()
+        && let Some(Source::File { file, .. }) = pieces
+            .iter_mut()
+            .map(|piece| &mut piece.source)
+            .find(|source| matches!(source, Source::File { .. }))
+    {
+        *file = held.with(file.clone());
+    }
+}
+
+/// The partitions that one attempt of a pop has passed over.
+#[derive(Default)]
+pub(super) struct Passed {
+    first: Option<PartitionId>,
+    count: usize,
+    /// The one that is furthest behind in the log.
+    oldest: Option<Missing>,
+    /// Offloaded messages were claimed instead.
+    pub(super) has_alternative: bool,
+}
+
+impl Passed {
+    /// Notes a partition. Returns whether the pop should move it to the end of the list and try the next one.
+    pub(super) fn add(&mut self, tier: &Tier, missing: Missing, claims: &[Claim]) -> bool {
+        let (segment, partition) = (missing.lookup.segment(), missing.lookup.partition());
+        let is_repeated = self.first == Some(partition);
+        self.first.get_or_insert(partition);
+        self.count += 1;
+        // At the end of the list, its turn could come after the data has left the cache again.
+        let is_coming = missing.runs.first().is_none_or(|run| tier.is_coming(run));
+        // A missing object must not keep the other partitions from being fetched.
+        let rank = |segment| (tier.fetcher.is_failing(segment), segment);
+        if self.oldest.as_ref().is_none_or(|oldest| rank(segment) < rank(oldest.lookup.segment())) {
+            self.oldest = Some(missing);
+        }
+        !is_repeated
+            && ((claims.is_empty() && !is_coming && self.count < PASSED_MAX)
+                || tier.fetcher.is_failing(segment))
+    }
+
+    /// Starts the fetches for the oldest one, unless the cache still has work for the group. Returns what to wait for.
+    pub(super) fn fetch(self, tier: &Tier) -> Option<Lookup> {
+        let Missing { lookup, runs } = self.oldest.filter(|_| !self.has_alternative)?;
+        let mut held = Held::default();
+        for (index, run) in runs.iter().enumerate() {
+            // The lookup reports the outcome.
+            let _ = tier.hold(run, if index == 0 { Need::Now } else { Need::Soon }, &mut held);
+        }
+        Some(lookup)
+    }
+}

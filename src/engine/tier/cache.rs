@@ -1,0 +1,161 @@
+//! The chunks that were fetched from the archive, in a scratch file. The least recently used one leaves first.
+//!
+//! A chunk stays while anyone else holds its `Arc`. If the disk has no space, a few chunks are kept in memory, so that a
+//! backlog on a full disk can still be consumed.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+
+use super::lock;
+use crate::format::stub::{CHUNK_BYTES, Half};
+use crate::io::remote::Scratch;
+use crate::types::FileNumber;
+
+/// A chunk by its number in a file. The chunks of messages sort in log order.
+pub(super) type Key = (Half, FileNumber, usize);
+
+/// The scratch file, divided into slots of one chunk.
+pub(super) struct Slots {
+    pub(super) file: Scratch,
+    /// The positions of the free slots, and the end of the file.
+    free: Mutex<(Vec<u64>, u64)>,
+}
+
+impl Slots {
+    pub(super) fn new(file: Scratch) -> Slots {
+        Slots { file, free: Mutex::default() }
+    }
+
+    pub(super) fn store(self: &Arc<Slots>, data: &[u8]) -> io::Result<Block> {
+        let position = {
+            let (free, end) = &mut *lock(&self.free);
+            free.pop().unwrap_or_else(|| std::mem::replace(end, *end + CHUNK_BYTES))
+        };
+        let block = Block::Disk { slots: Arc::clone(self), position, bytes: data.len() as u64 };
+        self.file.write(position, data).map(|()| block)
+    }
+}
+
+/// The contents of a chunk.
+pub(super) enum Block {
+    Disk { slots: Arc<Slots>, position: u64, bytes: u64 },
+    Memory(Bytes),
+}
+
+impl Block {
+    pub(super) fn read(&self, at: u64, buffer: &mut [u8]) -> io::Result<()> {
+        match self {
+            Block::Disk { slots, position, .. } => slots.file.read(position + at, buffer),
+            Block::Memory(data) => {
+                io::Read::read_exact(&mut data.get(at as usize..).unwrap_or_default(), buffer)
+            }
+        }
+    }
+
+    /// Its size on disk and in memory.
+    fn size(&self) -> (u64, u64) {
+        match self {
+            Block::Disk { bytes, .. } => (*bytes, 0),
+            Block::Memory(data) => (0, data.len() as u64),
+        }
+    }
+}
+
+impl Drop for Block {
+    fn drop(&mut self) {
+        if let Block::Disk { slots, position, .. } = self {
+            slots.file.discard(*position, CHUNK_BYTES);
+            lock(&slots.free).0.push(*position);
+        }
+    }
+}
+
+struct Entry {
+    block: Arc<Block>,
+    last_use: u64,
+    /// Messages were read from it.
+    is_read: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Cache {
+    entries: BTreeMap<Key, Entry>,
+    by_use: BTreeMap<u64, Key>,
+    uses: u64,
+    pub(super) disk_bytes: u64,
+    pub(super) memory_bytes: u64,
+    /// Removed chunks. Freeing them is disk I/O, which a fetcher does outside the lock.
+    pub(super) removed: Vec<Arc<Block>>,
+}
+
+impl Cache {
+    pub(super) fn contains(&self, key: Key) -> bool {
+        self.entries.contains_key(&key)
+    }
+
+    pub(super) fn get(&mut self, key: Key) -> Option<Arc<Block>> {
+        let entry = self.entries.get_mut(&key)?;
+        // One of the most recent entries need not move.
+        if entry.last_use + 4 <= self.uses {
+            self.uses += 1;
+            self.by_use.remove(&std::mem::replace(&mut entry.last_use, self.uses));
+            self.by_use.insert(self.uses, key);
+        }
+        Some(Arc::clone(&entry.block))
+    }
+
+    pub(super) fn is_read(&self, key: Key) -> bool {
+        self.entries.get(&key).is_some_and(|entry| entry.is_read)
+    }
+
+    /// Returns whether this is the first read of a cached chunk.
+    pub(super) fn mark_read(&mut self, key: Key) -> bool {
+        self.entries.get_mut(&key).is_some_and(|entry| !std::mem::replace(&mut entry.is_read, true))
+    }
+
+    pub(super) fn insert(&mut self, key: Key, block: Block) {
+        self.remove(key);
+        self.uses += 1;
+        self.disk_bytes += block.size().0;
+        self.memory_bytes += block.size().1;
+        self.by_use.insert(self.uses, key);
+        self.entries.insert(key, Entry { block: Arc::new(block), last_use: self.uses, is_read: false });
+    }
+
+    fn remove(&mut self, key: Key) {
+        let Some(entry) = self.entries.remove(&key) else { return };
+        self.by_use.remove(&entry.last_use);
+        self.disk_bytes -= entry.block.size().0;
+        self.memory_bytes -= entry.block.size().1;
+        self.removed.push(entry.block);
+    }
+
+    pub(super) fn remove_segment(&mut self, segment: FileNumber) {
+        for half in Half::BOTH {
+            while let Some((&key, _)) =
+                self.entries.range((half, segment, 0)..(half, segment.next(), 0)).next()
+            {
+                self.remove(key);
+            }
+        }
+    }
+
+    /// Evicts chunks until the cache is within both limits. Returns whether it is.
+    pub(super) fn shrink(&mut self, disk_bytes: u64, memory_bytes: u64) -> bool {
+        while self.disk_bytes > disk_bytes || self.memory_bytes > memory_bytes {
+            let helps = |entry: &Entry| match *entry.block {
+                _ if Arc::strong_count(&entry.block) > 1 => false,
+                Block::Disk { .. } => self.disk_bytes > disk_bytes,
+                Block::Memory(_) => self.memory_bytes > memory_bytes,
+            };
+            match self.by_use.values().find(|key| self.entries.get(*key).is_some_and(helps)) {
+                Some(&key) => self.remove(key),
+                None => return false,
+            }
+        }
+        true
+    }
+}

@@ -1,0 +1,324 @@
+//! Makes, finds and verifies the copies of segments in an archive.
+//!
+//! A copy is complete when its receipt exists: one object with both stubs, created after all others were read back.
+
+use std::io;
+use std::ops::Range;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{lock, path_of};
+use crate::engine::Layout;
+use crate::engine::export::invalid;
+use crate::format::file_header::FileKind;
+use crate::format::index::{IndexInfo, Section, open_page};
+use crate::format::stub::{
+    CHUNK_BYTES, Chunk, EXCERPT_BYTES, Half, OBJECT_CHUNKS, RemoteCopy, Stored, Stub, receipt_name,
+};
+use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, ReadAt};
+use crate::log::content::Content;
+use crate::log::sealed::Sealed;
+use crate::log::walk::Walk;
+use crate::types::{FileNumber, LogId, Seq};
+
+const BLOCK: u64 = BLOCK_BYTES as u64;
+
+/// The precision with which logical bytes are mapped to chunks.
+const STEP_BYTES: u64 = 128 << 10;
+
+/// Blocking access to archives by URL.
+pub(crate) trait Objects {
+    /// The URL of the configured archive.
+    fn own(&self) -> Option<&str>;
+
+    /// Reads an object or a part of it. `NotFound` means that the store is reachable and lacks the object.
+    fn read(&self, archive: &str, name: &str, range: Option<Range<u64>>) -> io::Result<Bytes>;
+
+    /// Stores an object durably and atomically. An existing one stays as it is.
+    fn create(&self, archive: &str, name: &str, data: Bytes) -> io::Result<()>;
+
+    fn delete(&self, archive: &str, name: &str) -> io::Result<()>;
+}
+
+pub(crate) fn is_damage(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidData)
+}
+
+fn mismatch(name: &str) -> io::Error {
+    let text = format!("the archive object {name} differs from what was uploaded; restore it in the store");
+    io::Error::new(io::ErrorKind::InvalidData, text)
+}
+
+/// Reads and verifies chunks of one object.
+pub(crate) fn read_chunks(
+    objects: &dyn Objects,
+    archive: &str,
+    copy: &RemoteCopy,
+    half: Half,
+    chunks: &Range<usize>,
+) -> io::Result<Bytes> {
+    let (name, range) = (copy.object_name(half, chunks.start), copy.file(half).range(chunks));
+    let start = range.start % (OBJECT_CHUNKS as u64 * CHUNK_BYTES);
+    let data = objects.read(archive, &name, Some(start..start + range.end - range.start))?;
+    if copy.file(half).matches(chunks, &data) { Ok(data) } else { Err(mismatch(&name)) }
+}
+
+/// Tries the configured archive, to which a copy may have moved, and then the one that the copy names.
+pub(crate) fn in_either<T>(
+    objects: &dyn Objects,
+    copy: &RemoteCopy,
+    read: impl Fn(&str) -> io::Result<T>,
+) -> io::Result<T> {
+    let moved = objects.own().filter(|own| *own != copy.archive).and_then(|own| read(own).ok());
+    moved.map_or_else(|| read(&copy.archive), Ok)
+}
+
+pub(crate) fn download(
+    objects: &dyn Objects,
+    copy: &RemoteCopy,
+    half: Half,
+    chunks: &Range<usize>,
+) -> io::Result<Bytes> {
+    in_either(objects, copy, |archive| read_chunks(objects, archive, copy, half, chunks))
+}
+
+/// The stubs of a segment and of its index.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct Receipt {
+    messages: Stub,
+    index: Stub,
+}
+
+impl Receipt {
+    pub(crate) fn read(objects: &dyn Objects, archive: &str, name: &str) -> io::Result<Receipt> {
+        Ok(Receipt::decode(name, &objects.read(archive, name, None)?)?.moved_to(archive))
+    }
+
+    pub(crate) fn decode(name: &str, data: &[u8]) -> io::Result<Receipt> {
+        let stubs = Stub::decode(data).and_then(|(first, rest)| Ok((first, Stub::decode(rest)?.0)));
+        let (messages, index) =
+            stubs.ok().filter(|it| it.0.header.copy.name() == name).ok_or(mismatch(name))?;
+        Ok(Receipt { messages, index })
+    }
+
+    pub(super) fn moved_to(mut self, archive: &str) -> Receipt {
+        archive.clone_into(&mut self.messages.header.copy.archive);
+        archive.clone_into(&mut self.index.header.copy.archive);
+        self
+    }
+
+    pub(crate) fn copy(&self) -> &RemoteCopy {
+        &self.messages.header.copy
+    }
+
+    pub(crate) fn stub(&self, half: Half) -> &Stub {
+        if half == Half::Index { &self.index } else { &self.messages }
+    }
+
+    /// Reads the whole copy from the store.
+    pub(super) fn verify(&self, objects: &dyn Objects) -> io::Result<()> {
+        let copy = self.copy();
+        copy.objects()
+            .try_for_each(|(half, chunks)| read_chunks(objects, &copy.archive, copy, half, &chunks).map(drop))
+    }
+
+    /// Uploads and verifies the objects, and then the receipt. Returns the stored receipt, which another node may have made.
+    pub(super) fn upload(
+        self,
+        objects: &dyn Objects,
+        source: impl Fn(Half, &Range<usize>) -> io::Result<Bytes>,
+    ) -> io::Result<Receipt> {
+        let (copy, archive) = (self.copy(), &self.copy().archive);
+        for (half, chunks) in copy.objects() {
+            let name = copy.object_name(half, chunks.start);
+            objects.create(archive, &name, source(half, &chunks)?)?;
+            if let Err(error) = read_chunks(objects, archive, copy, half, &chunks) {
+                // Otherwise the next attempt would find the name taken.
+                if error.kind() == io::ErrorKind::InvalidData {
+                    objects.delete(archive, &name)?;
+                }
+                return Err(error);
+            }
+        }
+        objects.create(
+            archive,
+            &copy.name(),
+            [self.messages.encode(), self.index.encode()].concat().into(),
+        )?;
+        let stored = Receipt::read(objects, archive, &copy.name())?;
+        if stored != self {
+            stored.verify(objects)?;
+        }
+        Ok(stored)
+    }
+}
+
+/// An open file that records which bytes are read. Its name may be given to a compressed file meanwhile.
+struct Recorder<File>(Arc<(File, Mutex<Vec<Range<u64>>>)>);
+
+impl<File: FsFile> ReadAt for Recorder<File> {
+    fn read_at(&self, position: u64, bytes: usize) -> io::Result<Bytes> {
+        lock(&self.0.1).push(position..position + bytes as u64);
+        self.0.0.read_at(position, bytes)
+    }
+
+    fn path(&self) -> &Path {
+        self.0.0.path()
+    }
+}
+
+impl<File: FsFile> FsFile for Recorder<File> {
+    fn bytes(&self) -> io::Result<u64> {
+        self.0.0.bytes()
+    }
+
+    fn write_at(&self, position: u64, data: &AlignedBuf) -> io::Result<()> {
+        self.0.0.write_at(position, data)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.0.0.sync_data()
+    }
+}
+
+impl<File: FsFile> Recorder<File> {
+    fn share(&self) -> Recorder<File> {
+        Recorder(Arc::clone(&self.0))
+    }
+
+    /// Updates the chunks that were read since the last call.
+    fn mark(&self, chunks: &mut [Chunk], update: impl Fn(&mut Chunk)) {
+        for range in lock(&self.0.1).drain(..) {
+            let numbers = (range.start / CHUNK_BYTES) as usize..range.end.div_ceil(CHUNK_BYTES) as usize;
+            chunks.get_mut(numbers).unwrap_or_default().iter_mut().for_each(&update);
+        }
+    }
+
+    /// Hashes the chunks, and finds out which reads need them. `check` sees all logical bytes.
+    fn describe(&self, check: impl Fn(u64, &[u8]) -> io::Result<()>) -> io::Result<Stored> {
+        let (bytes, mut chunks) = (self.bytes()?, Vec::new());
+        for position in (0..bytes).step_by(CHUNK_BYTES as usize) {
+            let hash = xxh3_64(&self.read_at(position, CHUNK_BYTES.min(bytes - position) as usize)?);
+            chunks.push(Chunk { hash, ..Chunk::default() });
+        }
+        lock(&self.0.1).clear();
+        let content = Content::new(self.share())?;
+        content.load()?;
+        self.mark(&mut chunks, |chunk| chunk.opens = true);
+        let logical_bytes = content.bytes()?;
+        for start in (0..logical_bytes).step_by(STEP_BYTES as usize) {
+            let end = logical_bytes.min(start + STEP_BYTES);
+            check(start, &content.read_at(start, (end - start) as usize)?)?;
+            self.mark(&mut chunks, |chunk| {
+                chunk.serves = if chunk.serves.is_empty() { start..end } else { chunk.serves.start..end };
+            });
+        }
+        Ok(Stored { logical_bytes, bytes, chunks })
+    }
+
+    fn stub(&self, half: Half, copy: RemoteCopy, sections: &[Range<u64>]) -> io::Result<Stub> {
+        let (content, mut stub) = (Content::new(self.share())?, Stub::new(half, copy));
+        stub.keep(0, &content.read_at(0, BLOCK_BYTES)?)?;
+        for section in sections {
+            for position in section.clone().step_by(EXCERPT_BYTES as usize) {
+                stub.keep(
+                    position,
+                    &content.read_at(position, EXCERPT_BYTES.min(section.end - position) as usize)?,
+                )?;
+            }
+        }
+        Ok(stub)
+    }
+}
+
+/// A sealed segment and its index on the local disk.
+pub(crate) struct Local<File> {
+    messages: Recorder<File>,
+    index: Recorder<File>,
+    info: IndexInfo,
+    digest: u64,
+}
+
+impl<File: FsFile> Local<File> {
+    pub(crate) fn open(
+        fs: &impl Fs<File = File>,
+        layout: &Layout,
+        log: LogId,
+        segment: FileNumber,
+    ) -> io::Result<Self> {
+        let open = |half| {
+            let file = fs.open(&path_of(layout, segment, half), OpenMode::Cached);
+            file.map(|file| Recorder(Arc::new((file, Mutex::default()))))
+        };
+        let (messages, index, mut digest) = (open(Half::Messages)?, open(Half::Index)?, 0_u64);
+        let sealed =
+            Sealed::open(index.share(), log, segment).map_err(|error| invalid(index.path(), error))?;
+        // The times of the runs tell apart two histories of one log.
+        let hashed = sealed.each_run(&mut |run| {
+            let place = u64::from(run.position) << 32 | u64::from(run.bytes);
+            let fields = [run.partition.0, run.base.0, run.count.into(), place, run.created.0, run.logged.0];
+            digest = digest.wrapping_add(xxh3_64(fields.map(u64::to_le_bytes).as_flattened()));
+        });
+        hashed.map_err(|error| invalid(index.path(), error))?;
+        Ok(Local { messages, index, info: *sealed.info(), digest })
+    }
+
+    /// The name of its receipt.
+    pub(crate) fn name(&self) -> String {
+        receipt_name(self.info.segment, self.digest)
+    }
+
+    /// Verifies the local files and uploads them.
+    pub(crate) fn upload(&self, objects: &dyn Objects, archive: &str) -> io::Result<Receipt> {
+        let info = &self.info;
+        let index = self.index.describe(|position, data| {
+            let mut pages =
+                data.chunks(BLOCK_BYTES).zip((position / BLOCK) as u32..).filter(|page| page.1 > 0);
+            let checked = pages.try_for_each(|(page, block)| open_page(info, block - 1, page).map(drop));
+            checked.map_err(|error| invalid(self.index.path(), error))
+        })?;
+        let messages = self.messages.describe(|_, _| Ok(()))?;
+        let (archive, (last_seq, last_frame)) = (archive.to_owned(), self.verify_frames()?);
+        let copy = RemoteCopy {
+            archive,
+            log: info.log,
+            segment: info.segment,
+            digest: self.digest,
+            last_seq,
+            messages,
+            index,
+        };
+        let sections = [Section::Spans, Section::Filter].map(|section| {
+            let first = u64::from(info.first_page(section)) + 1;
+            first * BLOCK..(first + u64::from(info.pages(section))) * BLOCK
+        });
+        // Cluster members compare their histories by the last frame.
+        let messages = self.messages.stub(
+            Half::Messages,
+            copy.clone(),
+            std::slice::from_ref(&(last_frame..last_frame + BLOCK)),
+        )?;
+        let receipt = Receipt { messages, index: self.index.stub(Half::Index, copy.clone(), &sections)? };
+        receipt.upload(objects, |half, chunks| {
+            let (file, range) = (
+                if half == Half::Index { &self.index } else { &self.messages },
+                copy.file(half).range(chunks),
+            );
+            file.read_at(range.start, (range.end - range.start) as usize)
+        })
+    }
+
+    /// Returns the last commit with messages, and the position of its frame.
+    fn verify_frames(&self) -> io::Result<(Seq, u64)> {
+        let (path, mut runs, mut last) = (self.messages.path(), 0, (Seq(0), BLOCK));
+        let walk = Walk::open(self.messages.share(), self.info.log, FileKind::Segment, self.info.segment);
+        let mut walk = walk.map_err(|error| invalid(path, error))?;
+        while let Some(found) = walk.next_message_frame(path).map_err(|error| invalid(path, error))? {
+            (runs, last) = (runs + found.header.records, (found.header.seq, found.position));
+        }
+        if runs == self.info.runs { Ok(last) } else { Err(invalid(path, "it does not match its index")) }
+    }
+}

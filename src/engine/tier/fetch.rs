@@ -1,0 +1,441 @@
+//! Decides which chunks are fetched, reads ahead of sequential readers, and fills the cache.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::ops::Range;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use smallvec::SmallVec;
+
+use super::cache::{Block, Cache, Key, Slots};
+use super::copies::{Objects, download};
+use super::lock;
+use crate::format::stub::{CHUNK_BYTES, Chunk, Half, RemoteCopy};
+use crate::io::remote::Scratch;
+use crate::io::{Clock, Unavailable};
+use crate::meters::Meters;
+use crate::problems::Code;
+use crate::types::FileNumber;
+
+/// One request fetches the wanted chunks of an aligned group of this many.
+const GROUP_CHUNKS: usize = 8;
+
+/// Of this many chunks before a read, each that was read adds one group to the read-ahead.
+const LOOK_BACK_CHUNKS: usize = 16;
+
+/// A chunk whose fetch failed is not requested again for this long.
+const RETRY_US: u64 = 500_000;
+
+/// Readers stop waiting when no fetch has succeeded for this long. The fetches continue.
+const STALL_US: u64 = 5_000_000;
+
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Limits {
+    pub(crate) cache_bytes: u64,
+    /// The cache shrinks to leave this much of its disk free.
+    pub(crate) keep_free_bytes: u64,
+    /// For chunks that do not fit on the disk.
+    pub(crate) memory_bytes: u64,
+    /// Readers wait until a fetch has failed, however long that takes.
+    pub(crate) waits_for_failure: bool,
+}
+
+/// What to do about a chunk that is not cached.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Need {
+    /// Fetch it before others, because a request waits for it.
+    Now,
+    /// Fetch it if the cache has capacity.
+    Soon,
+    IfCached,
+}
+
+/// Chunks that stay in the cache.
+#[derive(Default)]
+pub(crate) struct Held(SmallVec<[(Key, Arc<Block>); 3]>);
+
+impl Held {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+struct Wanted {
+    copy: Arc<RemoteCopy>,
+    /// The lowest is fetched first.
+    rank: (Need, u64),
+    is_fetching: bool,
+}
+
+#[derive(Default)]
+struct State {
+    clock: Clock,
+    meters: Arc<Meters>,
+    limits: Limits,
+    slots: Option<Arc<Slots>>,
+    /// What the cache may take on the disk now.
+    disk_limit: u64,
+    copies: BTreeMap<FileNumber, Arc<RemoteCopy>>,
+    stored_bytes: u64,
+    cache: Cache,
+    wanted: BTreeMap<Key, Wanted>,
+    requests: u64,
+    /// Recent failures, each with the time until which it stands.
+    failed: BTreeMap<Key, (u64, Unavailable)>,
+    /// The last fetch could not reach the store.
+    is_down: bool,
+    /// Segments with a missing or corrupt object.
+    damaged: BTreeSet<FileNumber>,
+    /// When a fetch last succeeded, or the first one after a pause was requested.
+    progress_us: u64,
+    finished: u64,
+    is_closed: bool,
+}
+
+fn stored_bytes(copy: &RemoteCopy) -> u64 {
+    copy.messages.bytes + copy.index.bytes
+}
+
+fn serves(chunk: &Chunk, range: &Range<u64>) -> bool {
+    chunk.serves.start < range.end && range.start < chunk.serves.end
+}
+
+/// The chunks that a read needs, each with whether it holds bytes of the range.
+fn needed(copy: &RemoteCopy, half: Half, range: &Range<u64>) -> impl Iterator<Item = (Key, bool)> {
+    let chunks = copy.file(half).chunks.iter().enumerate().filter(|(_, it)| it.opens || serves(it, range));
+    chunks.map(move |(number, chunk)| ((half, copy.segment, number), serves(chunk, range)))
+}
+
+impl State {
+    fn capacity(&self) -> u64 {
+        if self.disk_limit > 0 { self.disk_limit } else { self.limits.memory_bytes }
+    }
+
+    fn is_stalled(&self) -> bool {
+        !self.limits.waits_for_failure
+            && !self.wanted.is_empty()
+            && self.clock.boot_us() >= self.progress_us + STALL_US
+    }
+
+    fn failure(&self, key: Key) -> Option<Unavailable> {
+        let recent = self.failed.get(&key).filter(|(until_us, _)| self.clock.boot_us() < *until_us);
+        recent.map(|(_, failure)| failure.clone())
+    }
+
+    /// Why a chunk is not there yet.
+    fn obstacle(&self, key: Key) -> Unavailable {
+        match self.failure(key) {
+            Some(failure) => failure,
+            None if self.is_closed => Unavailable::Failed("this node is stopping".to_owned()),
+            None if self.is_stalled() => self.report("the archive does not respond".to_owned()),
+            None => Unavailable::Pending,
+        }
+    }
+
+    fn report(&self, cause: String) -> Unavailable {
+        self.meters
+            .problems
+            .note(Code::RemoteUnavailable.because(format!("old messages cannot be read: {cause}")));
+        Unavailable::Failed(cause)
+    }
+
+    fn request(&mut self, copy: &Arc<RemoteCopy>, key: Key, need: Need) {
+        if let Some(wanted) = self.wanted.get_mut(&key) {
+            wanted.rank.0 = wanted.rank.0.min(need);
+            return;
+        }
+        let has_capacity = self.wanted.len() as u64 * CHUNK_BYTES < self.capacity() / 2;
+        let is_allowed = need == Need::Now || (need == Need::Soon && has_capacity && !self.is_down);
+        if !is_allowed || self.cache.contains(key) || self.failure(key).is_some() {
+            return;
+        }
+        if self.wanted.is_empty() {
+            self.progress_us = self.clock.boot_us();
+        }
+        self.requests += 1;
+        self.wanted
+            .insert(key, Wanted { copy: Arc::clone(copy), rank: (need, self.requests), is_fetching: false });
+    }
+
+    /// Requests the chunks after one that is read for the first time, in proportion to those read before it.
+    fn read_ahead(&mut self, copy: &Arc<RemoteCopy>, (half, segment, chunk): Key) {
+        let keys = |copy: &Arc<RemoteCopy>, end: usize| {
+            let segment = copy.segment;
+            (0..end.min(copy.file(half).chunks.len())).rev().map(move |chunk| (half, segment, chunk))
+        };
+        // Only messages are read in order across files.
+        let files = if half == Half::Messages { LOOK_BACK_CHUNKS } else { 0 };
+        let earlier = self.copies.range(..segment).rev().take(files).flat_map(|(_, it)| keys(it, usize::MAX));
+        let before = keys(copy, chunk).chain(earlier).take(LOOK_BACK_CHUNKS);
+        // One read can touch two chunks, and a sparse reader gains nothing.
+        let read = before.filter(|key| self.cache.is_read(*key)).count().saturating_sub(1);
+        let mut left = (read * GROUP_CHUNKS).min((self.capacity() / 4 / CHUNK_BYTES) as usize);
+        let later = self.copies.range(segment.next()..).take(files).map(|(_, copy)| (Arc::clone(copy), 0));
+        for (copy, first) in [(Arc::clone(copy), chunk + 1)].into_iter().chain(later).collect::<Vec<_>>() {
+            if left == 0 {
+                break;
+            }
+            let end = (first + left).next_multiple_of(GROUP_CHUNKS).min(copy.file(half).chunks.len());
+            let opening = needed(&copy, half, &(0..0)).map(|(key, _)| key);
+            for key in (first..end).map(|chunk| (half, copy.segment, chunk)).chain(opening) {
+                self.request(&copy, key, Need::Soon);
+            }
+            left = left.saturating_sub(end.saturating_sub(first));
+            // A reader that needed this segment's index from the archive will need the next one too.
+            if first == 0 && self.cache.contains((Half::Index, segment, 0)) {
+                needed(&copy, Half::Index, &(0..1)).for_each(|(key, _)| self.request(&copy, key, Need::Soon));
+            }
+        }
+    }
+
+    /// Takes the most urgent chunk, with its wanted neighbours.
+    fn next_fetch(&mut self) -> Option<(Arc<RemoteCopy>, Half, Range<usize>)> {
+        let waiting = self.wanted.iter().filter(|(_, wanted)| !wanted.is_fetching);
+        let (&(half, segment, chunk), wanted) = waiting.min_by_key(|(_, wanted)| wanted.rank)?;
+        let (copy, group) = (Arc::clone(&wanted.copy), chunk - chunk % GROUP_CHUNKS);
+        let mut take = |chunk: &usize| {
+            let wanted = self.wanted.get_mut(&(half, segment, *chunk));
+            wanted.is_some_and(|wanted| !std::mem::replace(&mut wanted.is_fetching, true))
+        };
+        let first = chunk - (group..chunk).rev().take_while(&mut take).count();
+        Some((copy, half, first..chunk + (chunk..group + GROUP_CHUNKS).take_while(take).count()))
+    }
+
+    fn fail(&mut self, keys: Range<Key>, error: &io::Error) {
+        let was_failing = self.is_down || self.damaged.contains(&keys.start.1);
+        if !was_failing {
+            tracing::error!("cannot read segment {} from the archive: {error}", keys.start.1);
+        }
+        match error.kind() {
+            io::ErrorKind::NotFound | io::ErrorKind::InvalidData => _ = self.damaged.insert(keys.start.1),
+            _ => self.is_down = true,
+        }
+        self.meters.tiering.fetch_errors.add_shared(1);
+        let (failure, now_us) = (self.report(error.to_string()), self.clock.boot_us());
+        self.failed.retain(|_, (until_us, _)| now_us < *until_us);
+        self.wanted.retain(|key, wanted| {
+            let fails = keys.contains(key) || (self.is_down && !wanted.is_fetching);
+            if fails && wanted.rank.0 == Need::Now {
+                self.failed.insert(*key, (now_us + RETRY_US, failure.clone()));
+            }
+            !fails
+        });
+    }
+
+    fn publish(&self) {
+        let meters = &self.meters.tiering;
+        meters.remote_segments.set(self.copies.len() as u64);
+        meters.remote_bytes.set(self.stored_bytes);
+        meters.cache_bytes.set(self.cache.disk_bytes);
+    }
+}
+
+/// The queue of fetches and their cache. Its lock is never held during I/O.
+#[derive(Default)]
+pub(crate) struct Fetcher {
+    state: Mutex<State>,
+    requested: Condvar,
+    finished: Condvar,
+    /// Held while a chunk is written, so that the limits are exact.
+    storing: Mutex<()>,
+}
+
+fn wait<'a>(signal: &Condvar, state: MutexGuard<'a, State>, timeout: Duration) -> MutexGuard<'a, State> {
+    signal.wait_timeout(state, timeout).unwrap_or_else(PoisonError::into_inner).0
+}
+
+impl Fetcher {
+    pub(super) fn observe(&self, clock: Clock, meters: Arc<Meters>) {
+        let mut state = lock(&self.state);
+        (state.clock, state.meters) = (clock, meters);
+    }
+
+    /// Without a file, chunks are cached only in memory.
+    pub(crate) fn configure(&self, limits: Limits, file: Option<Scratch>) {
+        let mut state = lock(&self.state);
+        (state.limits, state.slots) = (limits, file.map(|file| Arc::new(Slots::new(file))));
+        drop(state);
+        self.make_space(0);
+    }
+
+    pub(super) fn add(&self, copy: &Arc<RemoteCopy>) {
+        let mut state = lock(&self.state);
+        let old = state.copies.insert(copy.segment, Arc::clone(copy));
+        state.stored_bytes = state.stored_bytes + stored_bytes(copy) - old.as_deref().map_or(0, stored_bytes);
+        state.publish();
+    }
+
+    pub(super) fn forget(&self, segment: FileNumber) {
+        let mut state = lock(&self.state);
+        state.stored_bytes -= state.copies.remove(&segment).as_deref().map_or(0, stored_bytes);
+        state.damaged.remove(&segment);
+        state.publish();
+    }
+
+    pub(super) fn evict(&self, segment: FileNumber) {
+        lock(&self.state).cache.remove_segment(segment);
+    }
+
+    pub(crate) fn copies(&self) -> Vec<Arc<RemoteCopy>> {
+        lock(&self.state).copies.values().cloned().collect()
+    }
+
+    pub(super) fn close(&self) {
+        lock(&self.state).is_closed = true;
+        self.requested.notify_all();
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        lock(&self.state).is_closed
+    }
+
+    /// The number of fetches that have ended.
+    pub(crate) fn finished(&self) -> u64 {
+        lock(&self.state).finished
+    }
+
+    /// Whether a fetch from this segment will probably fail.
+    pub(crate) fn is_failing(&self, segment: FileNumber) -> bool {
+        let state = lock(&self.state);
+        state.is_down || state.is_stalled() || state.damaged.contains(&segment)
+    }
+
+    /// How many average segments fit in a quarter of the cache, as a power of two so that it rarely changes.
+    pub(crate) fn window_segments(&self) -> u64 {
+        let state = lock(&self.state);
+        let mean = state.stored_bytes / state.copies.len().max(1) as u64;
+        1 << (state.capacity() / 4 / mean.max(1)).max(1).ilog2()
+    }
+
+    /// Adds the cached chunks that a read of these logical bytes needs to `held`. Fails if any is missing.
+    pub(super) fn hold(
+        &self,
+        copy: &Arc<RemoteCopy>,
+        half: Half,
+        range: &Range<u64>,
+        need: Need,
+        held: &mut Held,
+    ) -> Result<(), Unavailable> {
+        let (mut state, mut result) = (lock(&self.state), Ok(()));
+        let requests = state.requests;
+        for (key, has_bytes) in needed(copy, half, range) {
+            if !held.0.iter().rev().take(8).any(|(known, _)| *known == key) {
+                let Some(block) = state.cache.get(key) else {
+                    state.request(copy, key, need);
+                    if !matches!(result, Err(Unavailable::Failed(_))) {
+                        result = Err(state.obstacle(key));
+                    }
+                    continue;
+                };
+                held.0.push((key, block));
+            }
+            if has_bytes && need == Need::Now && state.cache.mark_read(key) {
+                state.read_ahead(copy, key);
+            }
+        }
+        if state.requests != requests {
+            self.requested.notify_all();
+        }
+        result
+    }
+
+    /// Waits briefly, unless more than `finished` fetches have ended.
+    pub(super) fn wait(&self, finished: u64) {
+        let state = lock(&self.state);
+        if state.finished == finished {
+            drop(wait(&self.finished, state, Duration::from_millis(100)));
+        }
+    }
+
+    pub(super) fn awaited(&self, copy: &RemoteCopy, range: &Range<u64>) -> Result<(), Unavailable> {
+        let state = lock(&self.state);
+        let is_awaited = |key: &Key| {
+            state.wanted.get(key).is_some_and(|it| it.rank.0 == Need::Now) || state.failure(*key).is_some()
+        };
+        let awaited = needed(copy, Half::Messages, range).map(|(key, _)| key).find(is_awaited);
+        awaited.map_or(Ok(()), |key| Err(state.obstacle(key)))
+    }
+
+    pub(super) fn is_coming(&self, copy: &RemoteCopy, range: &Range<u64>) -> bool {
+        let state = lock(&self.state);
+        needed(copy, Half::Messages, range).any(|(key, _)| state.wanted.contains_key(&key))
+    }
+
+    pub(super) fn cached(&self, key: Key) -> Option<Arc<Block>> {
+        lock(&self.state).cache.get(key)
+    }
+
+    /// Makes one request to the store, after waiting up to `timeout` for work. Returns whether there was any.
+    pub(crate) fn fetch(&self, objects: &dyn Objects, timeout: Duration) -> bool {
+        let mut state = lock(&self.state);
+        if !timeout.is_zero() && !state.is_closed && state.wanted.values().all(|wanted| wanted.is_fetching) {
+            state = wait(&self.requested, state, timeout);
+        }
+        let Some((copy, half, chunks)) = state.next_fetch() else { return false };
+        drop(state);
+        let key = |chunk| (half, copy.segment, chunk);
+        let result = download(objects, &copy, half, &chunks).and_then(|data| {
+            let mut pieces = chunks.clone().zip(data.chunks(CHUNK_BYTES as usize));
+            pieces.try_for_each(|(chunk, piece)| self.store(key(chunk), piece)).map(|()| data.len())
+        });
+        let mut state = lock(&self.state);
+        state.meters.tiering.fetches.add_shared(1);
+        match result {
+            Ok(bytes) => {
+                state.meters.tiering.fetched_bytes.add_shared(bytes as u64);
+                state.progress_us = state.clock.boot_us();
+                let was_failing = std::mem::take(&mut state.is_down) | state.damaged.remove(&copy.segment);
+                if was_failing && state.damaged.is_empty() {
+                    state.meters.problems.clear(Code::RemoteUnavailable);
+                }
+            }
+            Err(error) => state.fail(key(chunks.start)..key(chunks.end), &error),
+        }
+        state.finished += 1;
+        self.finished.notify_all();
+        true
+    }
+
+    /// Adapts the cache to the free space of its disk.
+    pub(crate) fn trim(&self) {
+        let _storing = lock(&self.storing);
+        self.make_space(0);
+    }
+
+    /// Returns the file, if it can take this many more bytes.
+    fn make_space(&self, bytes: u64) -> Option<Arc<Slots>> {
+        let slots = lock(&self.state).slots.clone();
+        let free_bytes = slots.as_ref().map_or(0, |slots| slots.file.free_bytes());
+        let mut state = lock(&self.state);
+        let available = (state.cache.disk_bytes + free_bytes).saturating_sub(state.limits.keep_free_bytes);
+        // A cache of a few chunks would evict them before they are read.
+        let is_useful = available >= state.limits.memory_bytes;
+        let limit = if is_useful { state.limits.cache_bytes.min(available) } else { 0 };
+        state.disk_limit = limit;
+        let fits = state.cache.shrink(limit.saturating_sub(bytes), u64::MAX) && bytes <= limit;
+        let removed = std::mem::take(&mut state.cache.removed);
+        state.publish();
+        drop(state);
+        drop(removed);
+        slots.filter(|_| fits)
+    }
+
+    fn store(&self, key: Key, data: &[u8]) -> io::Result<()> {
+        let _storing = lock(&self.storing);
+        let stored = self.make_space(data.len() as u64).and_then(|slots| slots.store(data).ok());
+        let block = stored.unwrap_or_else(|| Block::Memory(Bytes::copy_from_slice(data)));
+        let mut state = lock(&self.state);
+        let memory_bytes = state.limits.memory_bytes.saturating_sub(data.len() as u64);
+        if matches!(block, Block::Memory(_)) && !state.cache.shrink(u64::MAX, memory_bytes) {
+            return Err(io::Error::other(
+                "the whole cache is in use; raise tiering.cache_bytes or free disk space",
+            ));
+        }
+        state.cache.insert(key, block);
+        state.wanted.remove(&key);
+        state.publish();
+        Ok(())
+    }
+}

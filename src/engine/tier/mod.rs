@@ -1,0 +1,231 @@
+//! Tiering: segments whose local files were replaced by stubs, and the reads from their copies in the archive.
+//!
+//! `docs/TIERING.md` describes its use, and ADR 75 the design. This module starts no threads; `archive::tiering` does.
+//!
+//! Invariants:
+//! - The storage, lookup and maintenance threads never wait for the store. They get `Unavailable::Pending` and try again.
+//! - Only bytes that match the checksums in the stub enter the cache. Any other outcome of a fetch is `Unavailable`.
+//! - A segment becomes remote only on the storage thread, so it does not change within a step.
+
+mod cache;
+pub(crate) mod copies;
+mod fetch;
+pub(crate) mod offload;
+mod reader;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::{fmt, io};
+
+pub(crate) use self::fetch::{Fetcher, Held, Limits, Need};
+use self::offload::Survey;
+pub(crate) use self::reader::Wait;
+use self::reader::{OpenFiles, RemoteReader};
+use super::Layout;
+use super::commit::Engine;
+use crate::format::file_header::FileKind;
+use crate::format::run::RUN_HEADER_BYTES;
+use crate::format::stub::{Half, RemoteCopy};
+use crate::index::runs::Run;
+use crate::io::{Fs, FsFile, OpenMode, ReadAt, Ring, Unavailable, Waker};
+use crate::log::content::Content;
+use crate::log::offloaded::copy_of;
+use crate::types::FileNumber;
+
+/// The stub of a segment is smaller than this.
+pub(crate) const STUB_BYTES_MAX: u64 = 128 << 10;
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+pub(crate) fn path_of(layout: &Layout, segment: FileNumber, half: Half) -> PathBuf {
+    match half {
+        Half::Messages => layout.path(FileKind::Segment, segment),
+        Half::Index => layout.index(segment),
+    }
+}
+
+/// The copies that the segments of a directory refer to.
+pub(crate) fn stubs_in(fs: &impl Fs, layout: &Layout) -> io::Result<Vec<RemoteCopy>> {
+    let (directory, mut copies) = (layout.dir(FileKind::Segment), Vec::new());
+    for entry in fs.list(&directory)? {
+        if entry.bytes < STUB_BYTES_MAX && !entry.directory && entry.name.ends_with(".seg") {
+            match fs.open(&directory.join(entry.name), OpenMode::Read) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                file => copies.extend(copy_of(&file?)?),
+            }
+        }
+    }
+    Ok(copies)
+}
+
+/// What the offloader and the storage thread hand to each other.
+#[derive(Default)]
+struct Exchange {
+    /// Verified copies that reads should use from now on.
+    verified: Vec<RemoteCopy>,
+    survey: Option<Survey>,
+    /// Remote segments with a corrupt stub or local index.
+    corrupt: BTreeSet<FileNumber>,
+}
+
+/// The remote segments of one open data directory.
+#[derive(Default)]
+pub(crate) struct Tier {
+    pub(crate) fetcher: Arc<Fetcher>,
+    files: Arc<OpenFiles>,
+    readers: Mutex<BTreeMap<FileNumber, Arc<RemoteReader>>>,
+    /// No remote segment has a higher number, so reads of recent messages take no lock.
+    highest: AtomicU64,
+    exchange: Mutex<Exchange>,
+    wants_survey: AtomicBool,
+    /// Segments are due that a kept checkpoint still needs for its replay.
+    wants_checkpoint: AtomicBool,
+
+    waker: OnceLock<Waker>,
+    /// Whether the engine has ended. The offloader holds this lock while it replaces a file.
+    is_closed: Mutex<bool>,
+}
+
+impl fmt::Debug for Tier {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Tier").finish_non_exhaustive()
+    }
+}
+
+fn extent(run: &Run) -> Range<u64> {
+    run.place.position..run.place.position + RUN_HEADER_BYTES as u64 + u64::from(run.bytes)
+}
+
+impl Tier {
+    pub(crate) fn add(&self, copy: RemoteCopy) {
+        let copy = Arc::new(copy);
+        self.fetcher.add(&copy);
+        self.highest.fetch_max(copy.segment.0, SeqCst);
+        let reader = self.reader(Arc::clone(&copy), Half::Messages, Wait::Block);
+        let old = lock(&self.readers).insert(copy.segment, reader);
+        // A copy that was uploaded again can have other stored bytes.
+        if let Some(old) =
+            old.filter(|old| (&old.copy.messages, &old.copy.index) != (&copy.messages, &copy.index))
+        {
+            old.discard_cached();
+        }
+    }
+
+    /// Forgets a dropped segment. Reads that are under way continue.
+    pub(crate) fn forget(&self, segment: FileNumber) {
+        if lock(&self.readers).remove(&segment).is_some() {
+            self.fetcher.forget(segment);
+        }
+    }
+
+    fn get(&self, segment: FileNumber) -> Option<Arc<RemoteReader>> {
+        (segment.0 <= self.highest.load(SeqCst)).then(|| lock(&self.readers).get(&segment).cloned())?
+    }
+
+    /// Whether no segment has been remote since the start.
+    pub(crate) fn is_unused(&self) -> bool {
+        self.highest.load(SeqCst) == 0
+    }
+
+    pub(crate) fn is_remote(&self, segment: FileNumber) -> bool {
+        self.get(segment).is_some()
+    }
+
+    /// The reader of a remote segment. It waits for the store, unless the range is held.
+    pub(crate) fn source(&self, segment: FileNumber) -> Option<Arc<dyn ReadAt>> {
+        Some(self.get(segment)?)
+    }
+
+    /// Reads the logical bytes of a file of a copy.
+    pub(crate) fn reader(&self, copy: Arc<RemoteCopy>, half: Half, wait: Wait) -> Arc<RemoteReader> {
+        Arc::new(RemoteReader::new(&self.fetcher, &self.files, copy, half, wait))
+    }
+
+    /// Lets a file read from the archive, if it is a stub.
+    pub(crate) fn attach(&self, content: &Content<impl FsFile>, wait: Wait) {
+        if let Some(stub) = content.offloaded() {
+            stub.remote
+                .get_or_init(|| self.reader(Arc::new(stub.header.copy.clone()), stub.header.half, wait));
+        }
+    }
+
+    /// Keeps a run in the cache until `held` is dropped. A local run needs nothing.
+    pub(crate) fn hold(&self, run: &Run, need: Need, held: &mut Held) -> Result<(), Unavailable> {
+        let Some(reader) = self.get(run.place.segment) else { return Ok(()) };
+        self.fetcher.hold(&reader.copy, Half::Messages, &extent(run), need, held)
+    }
+
+    /// Whether a fetch for this run is queued or under way.
+    pub(crate) fn is_coming(&self, run: &Run) -> bool {
+        self.get(run.place.segment).is_some_and(|reader| self.fetcher.is_coming(&reader.copy, &extent(run)))
+    }
+
+    /// The outcome of the fetch that a request has started for this run, if any.
+    pub(crate) fn awaited(&self, run: &Run) -> Result<(), Unavailable> {
+        self.get(run.place.segment).map_or(Ok(()), |reader| self.fetcher.awaited(&reader.copy, &extent(run)))
+    }
+
+    /// Has everything that this node keeps of a remote segment fetched again. Returns `false` for a local segment.
+    pub(crate) fn repair(&self, segment: FileNumber) -> bool {
+        let Some(reader) = self.get(segment) else { return false };
+        lock(&self.exchange).corrupt.insert(segment);
+        reader.discard_cached()
+    }
+
+    pub(crate) fn wants_checkpoint(&self) -> bool {
+        self.wants_checkpoint.load(SeqCst)
+    }
+
+    /// A checkpoint was requested. The offloader asks again if it needs another.
+    pub(super) fn note_checkpoint(&self) {
+        self.wants_checkpoint.store(false, SeqCst);
+    }
+
+    pub(crate) fn close(&self) {
+        *lock(&self.is_closed) = true;
+        self.fetcher.close();
+    }
+}
+
+/// The engine's reference to its tier, which closes with the engine.
+#[derive(Default)]
+pub(crate) struct OwnedTier(Arc<Tier>);
+
+impl Drop for OwnedTier {
+    fn drop(&mut self) {
+        self.0.close();
+    }
+}
+
+impl<R: Ring> Engine<R> {
+    /// Reads these segments from the archive.
+    pub(crate) fn open_tier(&mut self, tier: &Arc<Tier>, copies: Vec<RemoteCopy>) {
+        tier.waker.get_or_init(|| self.ring.waker());
+        tier.fetcher.observe(self.clock.clone(), Arc::clone(&self.meters));
+        copies.into_iter().for_each(|copy| tier.add(copy));
+        self.tier = OwnedTier(Arc::clone(tier));
+    }
+
+    pub(crate) fn tier(&self) -> &Arc<Tier> {
+        &self.tier.0
+    }
+
+    /// Answers the offloader, if it has asked. `survey` gets a test for whether a request still reads a local segment.
+    pub(crate) fn answer_offloader(&self, survey: impl FnOnce(&dyn Fn(FileNumber) -> bool) -> Survey) {
+        let tier = self.tier();
+        if !tier.wants_survey.load(SeqCst) {
+            return;
+        }
+        let mut exchange = lock(&tier.exchange);
+        tier.wants_survey.store(false, SeqCst);
+        let in_use = exchange.verified.drain(..).filter(|copy| self.readers.get(copy.segment).is_some());
+        in_use.for_each(|copy| tier.add(copy));
+        let is_read = |segment| self.readers.get(segment).is_some_and(|reader| Arc::strong_count(reader) > 1);
+        exchange.survey = Some(survey(&is_read));
+    }
+}

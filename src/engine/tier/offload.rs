@@ -1,0 +1,429 @@
+//! Chooses the segments that leave this node's disk, and replaces their files with stubs.
+//!
+//! A segment takes these steps. Only the last two change the directory, each with one atomic rename.
+//! 1. The node that writes the archive uploads it. Every node reads the whole copy back.
+//! 2. The storage thread directs new reads to the copy.
+//! 3. When no request, snapshot or upload of commits needs the local file, a stub replaces it.
+//! 4. When no deduplication window covers the segment, a stub replaces its index.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+
+use super::copies::{Local, Objects, Receipt, in_either, is_damage, read_chunks};
+use super::{Tier, Wait, lock, path_of};
+use crate::engine::index_file::{self, remove_if_there};
+use crate::engine::pins::{FileId, Pins};
+use crate::engine::{Layout, superblock};
+use crate::format::checkpoint::Decoder;
+use crate::format::file_header::FileKind;
+use crate::format::stub::{Half, RemoteCopy, SINCE_FORMAT, Stub};
+use crate::io::{AlignedBuf, Clock, Fs, FsFile, OpenMode, ReadAt};
+use crate::log::offloaded::{copy_of, read_stub};
+use crate::log::sealed::Sealed;
+use crate::types::{FileNumber, LogId, PartitionId, Seq};
+
+/// The maximum number of segments that are uploaded and still local, and of other transfers in a step.
+const BATCH: usize = 4;
+
+/// A sparse segment is given this long to be compacted or dropped instead.
+const COMPACTION_GRACE_US: u64 = 120_000_000;
+
+/// The first and the longest pause before a segment is tried again.
+const PAUSES_US: (u64, u64) = (500_000, 60_000_000);
+
+/// When a segment is due. With both limits at 0, none is.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Policy {
+    pub(crate) local_bytes: u64,
+    pub(crate) local_seconds: u64,
+    /// With less free space, segments leave before they reach a limit.
+    pub(crate) free_bytes: u64,
+}
+
+impl Policy {
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.local_bytes > 0 || self.local_seconds > 0
+    }
+}
+
+/// A sealed and indexed segment, as the storage thread sees it.
+pub(crate) struct Seen {
+    pub(crate) number: FileNumber,
+    /// Of its newest message.
+    pub(crate) age_seconds: u64,
+    pub(crate) is_sparse: bool,
+    /// A request holds the reader of its local file.
+    pub(crate) is_read: bool,
+}
+
+pub(crate) struct Survey {
+    /// Oldest first.
+    pub(crate) segments: Vec<Seen>,
+    /// The longest deduplication window of any queue.
+    pub(crate) dedup_seconds: u64,
+    /// The partitions of the cold ledger, which every new operation searches.
+    pub(crate) ledger: BTreeSet<PartitionId>,
+}
+
+/// What the offloader remembers of a segment.
+#[derive(Default)]
+struct Known {
+    /// Set from step 1 to step 3.
+    receipt: Option<Box<Receipt>>,
+    /// `None` until the index of a remote segment was examined.
+    has_index: Option<bool>,
+    has_ledger: bool,
+    is_corrupt: bool,
+    sparse_since_us: Option<u64>,
+    retry_us: u64,
+    pause_us: u64,
+    failure: Option<String>,
+}
+
+/// Replaces a file with its stub, if `rename` agrees by calling its argument.
+pub(crate) fn write_stub(
+    fs: &impl Fs,
+    layout: &Layout,
+    stub: &Stub,
+    rename: impl FnOnce(&dyn Fn() -> io::Result<()>) -> io::Result<()>,
+) -> io::Result<()> {
+    let temporary = layout.spare_dir().join("stub.tmp");
+    remove_if_there(fs, &temporary)?;
+    let file = fs.open(&temporary, OpenMode::Create)?;
+    file.write_at(0, &AlignedBuf::from(&stub.encode()[..]))?;
+    file.sync_data()?;
+    rename(&|| fs.replace(&temporary, &path_of(layout, stub.header.copy.segment, stub.header.half)))?;
+    fs.sync_dir(&layout.dir(FileKind::Segment))?;
+    fs.sync_dir(&layout.spare_dir())
+}
+
+/// The data directory of a running node.
+pub(crate) struct Node<F> {
+    pub(crate) fs: F,
+    pub(crate) layout: Layout,
+    pub(crate) log: LogId,
+    pub(crate) pins: Pins,
+    pub(crate) tier: Arc<Tier>,
+    pub(crate) clock: Clock,
+}
+
+/// Compresses a segment before its upload. Only the node that writes the archive has one.
+pub(crate) type Uploader<'a> = Option<&'a dyn Fn(FileNumber)>;
+
+pub(crate) struct Offloader<F> {
+    node: Node<F>,
+    policy: Policy,
+    known: BTreeMap<FileNumber, Known>,
+    /// The older kept checkpoint, and the segment in which its replay starts.
+    replay: (Seq, FileNumber),
+    /// The transfers that this step may still make.
+    budget: usize,
+}
+
+impl<F: Fs> Offloader<F> {
+    pub(crate) fn new(node: Node<F>, policy: Policy) -> Offloader<F> {
+        Offloader { node, policy, known: BTreeMap::new(), replay: (Seq(0), FileNumber(0)), budget: 0 }
+    }
+
+    /// The number of sealed segments at the last step.
+    pub(crate) fn segments(&self) -> usize {
+        self.known.len()
+    }
+
+    /// Why a segment cannot take its next step.
+    pub(crate) fn failure(&self) -> Option<String> {
+        self.known
+            .iter()
+            .find_map(|(number, known)| Some(format!("segment {number}: {}", known.failure.as_ref()?)))
+    }
+
+    /// Asks the storage thread for the survey that the next step needs.
+    pub(crate) fn ask(&self) {
+        let tier = &self.node.tier;
+        if lock(&tier.exchange).survey.is_none() {
+            tier.wants_survey.store(true, SeqCst);
+            tier.waker.get().inspect(|waker| waker.wake());
+        }
+    }
+
+    /// Returns whether the next step should follow soon.
+    pub(crate) fn step(&mut self, objects: &dyn Objects, uploader: Uploader<'_>) -> io::Result<bool> {
+        let tier = Arc::clone(&self.node.tier);
+        let survey = {
+            let mut exchange = lock(&tier.exchange);
+            // The next survey must be taken after this step.
+            exchange.survey.take().inspect(|_| tier.wants_survey.store(false, SeqCst))
+        };
+        let Some(survey) = survey else { return Ok(true) };
+        self.known
+            .retain(|number, _| survey.segments.binary_search_by_key(number, |seen| seen.number).is_ok());
+        for segment in std::mem::take(&mut lock(&tier.exchange).corrupt) {
+            self.known.entry(segment).or_default().is_corrupt = true;
+        }
+        self.budget = 2 * BATCH;
+        for seen in &survey.segments {
+            self.known.entry(seen.number).or_default();
+            if let Some(reader) = tier.get(seen.number) {
+                self.attempt(seen.number, |node, known| {
+                    node.settle(objects, (&survey, seen), &reader.copy, known)
+                });
+            }
+        }
+        let has_changed = self.budget < 2 * BATCH;
+        let Some(own) = objects.own() else { return Ok(has_changed) };
+        self.budget =
+            BATCH.saturating_sub(self.known.values().filter(|known| known.receipt.is_some()).count());
+        let budget = self.budget;
+        for segment in self.due(&survey)? {
+            self.attempt(segment, |node, known| {
+                if node.is_pinned(segment, Seq(0)) {
+                    return Ok(Step::Idle);
+                }
+                let Some(receipt) = node.secure(objects, own, segment, uploader)? else {
+                    return Ok(Step::Awaited);
+                };
+                lock(&tier.exchange).verified.push(receipt.copy().clone());
+                known.receipt = Some(Box::new(receipt));
+                Ok(Step::Taken)
+            });
+        }
+        for copy in tier.fetcher.copies().iter().filter(|copy| copy.archive != own) {
+            self.attempt(copy.segment, |node, _| node.adopt(objects, own, copy, uploader.is_some()));
+        }
+        Ok(has_changed || self.budget < budget)
+    }
+
+    fn attempt(&mut self, segment: FileNumber, work: impl FnOnce(&Node<F>, &mut Known) -> io::Result<Step>) {
+        let (node, known) = (&self.node, self.known.entry(segment).or_default());
+        if self.budget == 0 || node.clock.boot_us() < known.retry_us {
+            return;
+        }
+        let result = work(node, known);
+        known.pause_us = match result {
+            Ok(Step::Idle) => return,
+            Ok(Step::Taken) => 0,
+            Ok(Step::Awaited) => (known.pause_us * 2).clamp(PAUSES_US.0, PAUSES_US.1 / 10),
+            Err(_) => (known.pause_us * 2).clamp(PAUSES_US.0, PAUSES_US.1),
+        };
+        known.retry_us = node.clock.boot_us() + known.pause_us;
+        known.failure = result.err().map(|error| error.to_string());
+        self.budget -= 1;
+    }
+
+    /// The local segments that should leave and that no start would replay, oldest first.
+    fn due(&mut self, survey: &Survey) -> io::Result<Vec<FileNumber>> {
+        let (Node { fs, layout, tier, clock, .. }, policy) = (&self.node, self.policy);
+        if !policy.is_enabled() {
+            return Ok(Vec::new());
+        }
+        let directory = layout.dir(FileKind::Segment);
+        let sizes: BTreeMap<_, _> =
+            fs.list(&directory)?.into_iter().map(|it| (directory.join(it.name), it.bytes)).collect();
+        let size = |seen: &Seen, half| sizes.get(&path_of(layout, seen.number, half)).copied().unwrap_or(0);
+        let total: u64 =
+            survey.segments.iter().flat_map(|seen| Half::BOTH.map(|half| size(seen, half))).sum();
+        let over_limit = if policy.local_bytes > 0 { total.saturating_sub(policy.local_bytes) } else { 0 };
+        let mut excess = over_limit.max(policy.free_bytes.saturating_sub(fs.free_bytes(layout.root())?));
+        let (mut due, now_us) = (Vec::new(), clock.boot_us());
+        for seen in &survey.segments {
+            let (known, is_remote) =
+                (self.known.entry(seen.number).or_default(), tier.is_remote(seen.number));
+            let is_due = excess > 0 || (1..=seen.age_seconds).contains(&policy.local_seconds);
+            if is_remote && known.receipt.is_none() {
+                continue;
+            }
+            excess = excess.saturating_sub(size(seen, Half::Messages));
+            let waits =
+                seen.is_sparse && now_us < *known.sparse_since_us.get_or_insert(now_us) + COMPACTION_GRACE_US;
+            match is_due && !waits {
+                _ if is_remote => {}
+                true => due.push(seen.number),
+                false => known.failure = None,
+            }
+        }
+        let mut is_held_back = false;
+        if let Some(&last) = due.last().filter(|last| **last >= self.replay.1) {
+            let ((block, _), format) = superblock::read_with_version(fs, layout)
+                .map_err(io::Error::other)?
+                .ok_or(io::ErrorKind::NotFound)?;
+            // An older member could not read a snapshot with stubs.
+            if format >= SINCE_FORMAT {
+                let seq = block.previous_checkpoint;
+                // A checkpoint that was just removed, or is corrupt, is followed by another.
+                if seq != self.replay.0
+                    && let Ok(segment) = self.node.replay_start(seq)
+                {
+                    self.replay = (seq, segment);
+                }
+                is_held_back = last >= self.replay.1;
+            }
+        }
+        tier.wants_checkpoint.store(is_held_back, SeqCst);
+        due.retain(|segment| *segment < self.replay.1);
+        Ok(due)
+    }
+}
+
+enum Step {
+    Idle,
+    Taken,
+    /// Another node has to upload the segment first.
+    Awaited,
+}
+
+impl<F: Fs> Node<F> {
+    fn open(&self, segment: FileNumber, half: Half) -> io::Result<F::File> {
+        self.fs.open(&path_of(&self.layout, segment, half), OpenMode::Cached)
+    }
+
+    fn replay_start(&self, seq: Seq) -> Result<FileNumber, Box<dyn std::error::Error>> {
+        let file = self.fs.open(&self.layout.checkpoint(seq), OpenMode::Read)?;
+        let read =
+            |position, bytes| file.read_at(position, bytes).map_err(Box::<dyn std::error::Error>::from);
+        Ok(Decoder::new(read, file.bytes()?, self.log, seq)?.info().segment)
+    }
+
+    fn file_id(segment: FileNumber, last_seq: Seq) -> FileId {
+        FileId { kind: FileKind::Segment, number: segment, dropped: Some(last_seq.next()) }
+    }
+
+    /// Whether a snapshot is copying the segment, or the archive's log has not passed this commit.
+    fn is_pinned(&self, segment: FileNumber, last_seq: Seq) -> bool {
+        self.pins.lock().holds(Self::file_id(segment, last_seq))
+    }
+
+    /// Returns the receipt of a copy that this node has just verified.
+    fn secure(
+        &self,
+        objects: &dyn Objects,
+        own: &str,
+        segment: FileNumber,
+        uploader: Uploader<'_>,
+    ) -> io::Result<Option<Receipt>> {
+        let open = || Local::open(&self.fs, &self.layout, self.log, segment);
+        // A snapshot from another member can bring the stub of an index alone.
+        let name = match copy_of(&self.open(segment, Half::Index)?)? {
+            Some(copy) => copy.name(),
+            None => open()?.name(),
+        };
+        match Receipt::read(objects, own, &name) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            found => match found.and_then(|receipt| receipt.verify(objects).map(|()| receipt)) {
+                Err(error) if is_damage(&error) && uploader.is_some() => objects.delete(own, &name)?,
+                verified => return verified.map(Some),
+            },
+        }
+        let Some(compress) = uploader else { return Ok(None) };
+        compress(segment);
+        open()?.upload(objects, own).map(Some)
+    }
+
+    /// Brings the local files of a remote segment into the form that they should have.
+    fn settle(
+        &self,
+        objects: &dyn Objects,
+        (survey, seen): (&Survey, &Seen),
+        copy: &RemoteCopy,
+        known: &mut Known,
+    ) -> io::Result<Step> {
+        let (segment, needs_ids) = (seen.number, seen.age_seconds <= survey.dedup_seconds);
+        let is_pinned = || self.is_pinned(segment, copy.last_seq);
+        let read_receipt =
+            || in_either(objects, copy, |archive| Receipt::read(objects, archive, &copy.name()));
+        let has_index = match known.has_index {
+            Some(has_index) => has_index,
+            None => *known
+                .has_index
+                .insert(known.is_corrupt || copy_of(&self.open(segment, Half::Index)?)?.is_none()),
+        };
+        if let Some(receipt) = &known.receipt {
+            if seen.is_read || is_pinned() || !self.install(receipt.stub(Half::Messages))? {
+                return Ok(Step::Idle);
+            }
+            tracing::info!(%segment, bytes = copy.messages.bytes, "offloaded a segment");
+            known.receipt = None;
+        } else if known.is_corrupt && !is_pinned() {
+            let receipt = read_receipt()?;
+            known.has_index = None;
+            known.is_corrupt =
+                !(self.install(receipt.stub(Half::Messages))? && self.install(receipt.stub(Half::Index))?);
+        } else if has_index == (needs_ids || known.has_ledger) || is_pinned() {
+            return Ok(Step::Idle);
+        } else if has_index {
+            let note = &mut |span: crate::format::index::SpanRow| {
+                known.has_ledger |= survey.ledger.contains(&span.partition)
+            };
+            let index = Sealed::open(self.open(segment, Half::Index)?, self.log, segment);
+            known.is_corrupt = index.and_then(|index| index.spans(note)).is_err();
+            if !known.has_ledger {
+                known.has_index = Some(!self.install(read_receipt()?.stub(Half::Index))?);
+            }
+        } else {
+            let index = Sealed::open(self.open(segment, Half::Index)?, self.log, segment)
+                .map_err(io::Error::other)?;
+            self.tier.attach(index.content(), Wait::Block);
+            let builder = index_file::builder_from(&index, self.log, segment).map_err(io::Error::other)?;
+            let restored =
+                self.change(copy, || index_file::store(&self.fs, &self.layout, segment, builder))?;
+            known.has_index = Some(restored);
+        }
+        Ok(Step::Taken)
+    }
+
+    /// Copies a segment from another archive into this node's own, and then points the stubs at it.
+    fn adopt(
+        &self,
+        objects: &dyn Objects,
+        own: &str,
+        copy: &RemoteCopy,
+        may_upload: bool,
+    ) -> io::Result<Step> {
+        if self.is_pinned(copy.segment, copy.last_seq) {
+            return Ok(Step::Idle);
+        }
+        let found = Receipt::read(objects, own, &copy.name());
+        let receipt = match found.and_then(|receipt| receipt.verify(objects).map(|()| receipt)) {
+            Err(error) if is_damage(&error) && !may_upload => return Ok(Step::Awaited),
+            Err(error) if is_damage(&error) => {
+                let source = Receipt::read(objects, &copy.archive, &copy.name())?;
+                let read =
+                    |half, chunks: &_| read_chunks(objects, &copy.archive, source.copy(), half, chunks);
+                source.clone().moved_to(own).upload(objects, read)?
+            }
+            found => found?,
+        };
+        // The stub of the messages comes last, because it tells the next start that this is done.
+        let has_index = read_stub(&self.open(copy.segment, Half::Index)?)?.is_none();
+        if (has_index || self.install(receipt.stub(Half::Index))?)
+            && self.install(receipt.stub(Half::Messages))?
+        {
+            lock(&self.tier.exchange).verified.push(receipt.copy().clone());
+        }
+        Ok(Step::Taken)
+    }
+
+    fn install(&self, stub: &Stub) -> io::Result<bool> {
+        let mut is_replaced = false;
+        write_stub(&self.fs, &self.layout, stub, |replace| {
+            self.change(&stub.header.copy, replace).map(|is_done| is_replaced = is_done)
+        })?;
+        Ok(is_replaced)
+    }
+
+    /// Replaces a file, unless its segment was dropped or pinned, or the engine has ended. Returns whether it did.
+    fn change(&self, copy: &RemoteCopy, replace: impl FnOnce() -> io::Result<()>) -> io::Result<bool> {
+        let (is_closed, pins) = (lock(&self.tier.is_closed), self.pins.lock());
+        if *is_closed
+            || !self.tier.is_remote(copy.segment)
+            || pins.holds(Self::file_id(copy.segment, copy.last_seq))
+        {
+            return Ok(false);
+        }
+        replace()?;
+        drop(pins);
+        self.pins.replaced(copy.segment);
+        Ok(true)
+    }
+}

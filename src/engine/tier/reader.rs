@@ -1,0 +1,202 @@
+//! Reads the logical bytes of a remote file from the cache.
+
+use std::collections::VecDeque;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+
+use super::{Fetcher, Held, Need, lock};
+use crate::format::stub::{CHUNK_BYTES, Half, RemoteCopy};
+use crate::io::{AlignedBuf, FsFile, ReadAt, Unavailable};
+use crate::log::content::Content;
+use crate::types::FileNumber;
+
+/// The maximum number of remote files whose block tables are in memory.
+const OPEN_MAX: usize = 64;
+
+/// How often a read fetches its chunks if the cache fails to return them.
+const READ_ATTEMPTS: u32 = 3;
+
+/// What a read does while its chunks are being fetched.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Wait {
+    Block,
+    /// It fails with `Unavailable::Pending`.
+    Never,
+}
+
+/// The stored bytes of a remote file. The caller holds the chunks that it reads.
+#[derive(Clone)]
+struct CachedFile {
+    fetcher: Arc<Fetcher>,
+    id: (Half, FileNumber),
+    bytes: u64,
+    path: PathBuf,
+}
+
+impl ReadAt for CachedFile {
+    fn read_at(&self, mut position: u64, bytes: usize) -> io::Result<Bytes> {
+        if position.saturating_add(bytes as u64) > self.bytes {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        let mut data = vec![0; bytes];
+        let mut rest = data.as_mut_slice();
+        while !rest.is_empty() {
+            let (chunk, at) = ((position / CHUNK_BYTES) as usize, position % CHUNK_BYTES);
+            let (piece, later) = rest.split_at_mut(rest.len().min((CHUNK_BYTES - at) as usize));
+            self.fetcher
+                .cached((self.id.0, self.id.1, chunk))
+                .ok_or(io::ErrorKind::NotFound)?
+                .read(at, piece)?;
+            (position, rest) = (position + piece.len() as u64, later);
+        }
+        Ok(data.into())
+    }
+
+    fn path(&self) -> &Path {
+        &self.path
+    }
+}
+
+impl FsFile for CachedFile {
+    fn bytes(&self) -> io::Result<u64> {
+        Ok(self.bytes)
+    }
+
+    fn write_at(&self, _: u64, _: &AlignedBuf) -> io::Result<()> {
+        Err(io::ErrorKind::ReadOnlyFilesystem.into())
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// The most recently opened files, newest first.
+#[derive(Default)]
+pub(super) struct OpenFiles(Mutex<VecDeque<Arc<Content<CachedFile>>>>);
+
+impl OpenFiles {
+    fn open(&self, file: &CachedFile) -> io::Result<Arc<Content<CachedFile>>> {
+        if let Some(open) = lock(&self.0).iter().find(|open| open.stored().id == file.id) {
+            return Ok(Arc::clone(open));
+        }
+        let opened = Arc::new(Content::new(file.clone())?);
+        let mut all = lock(&self.0);
+        all.truncate(OPEN_MAX - 1);
+        all.push_front(Arc::clone(&opened));
+        Ok(opened)
+    }
+
+    pub(super) fn close(&self, segment: FileNumber) {
+        lock(&self.0).retain(|open| open.stored().id.1 != segment);
+    }
+}
+
+pub(crate) struct RemoteReader {
+    pub(super) copy: Arc<RemoteCopy>,
+    file: CachedFile,
+    files: Arc<OpenFiles>,
+    wait: Wait,
+}
+
+impl RemoteReader {
+    pub(super) fn new(
+        fetcher: &Arc<Fetcher>,
+        files: &Arc<OpenFiles>,
+        copy: Arc<RemoteCopy>,
+        half: Half,
+        wait: Wait,
+    ) -> RemoteReader {
+        let (id, bytes, path) = ((half, copy.segment), copy.file(half).bytes, copy.name().into());
+        let file = CachedFile { fetcher: Arc::clone(fetcher), id, bytes, path };
+        RemoteReader { copy, file, files: Arc::clone(files), wait }
+    }
+}
+
+impl ReadAt for RemoteReader {
+    fn read_at(&self, position: u64, bytes: usize) -> io::Result<Bytes> {
+        let (CachedFile { fetcher, id: (half, _), .. }, mut held, mut attempts) =
+            (&self.file, Held::default(), 0);
+        let range = position..position.saturating_add(bytes as u64);
+        if range.end > self.copy.file(*half).logical_bytes {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        loop {
+            let finished = fetcher.finished();
+            match fetcher.hold(&self.copy, *half, &range, Need::Now, &mut held) {
+                Err(Unavailable::Pending) if self.wait == Wait::Block => {
+                    fetcher.wait(finished);
+                    continue;
+                }
+                result => result?,
+            }
+            let error = match self.files.open(&self.file).and_then(|file| file.read_at(position, bytes)) {
+                Ok(data) => return Ok(data),
+                Err(error) => error,
+            };
+            // Otherwise another reader has just discarded the chunks.
+            if error.kind() != io::ErrorKind::NotFound {
+                self.discard_cached();
+            }
+            (held, attempts) = (Held::default(), attempts + 1);
+            if attempts == READ_ATTEMPTS {
+                return Err(Unavailable::Failed(format!("cannot read the local cache: {error}")).into());
+            }
+        }
+    }
+
+    /// Starts the fetches for all runs of a response together.
+    fn with_cache(&self, reads: &mut dyn FnMut(&mut crate::io::CachedRead<'_>)) {
+        let mut held = Held::default();
+        reads(&mut |position, buffer| {
+            let range = position..position + buffer.len() as u64;
+            // The read that follows reports a failure.
+            let _ = self.file.fetcher.hold(&self.copy, self.file.id.0, &range, Need::Soon, &mut held);
+            false
+        });
+    }
+
+    fn decompresses(&self) -> bool {
+        self.file.bytes < self.copy.file(self.file.id.0).logical_bytes
+    }
+
+    fn discard_cached(&self) -> bool {
+        self.files.close(self.copy.segment);
+        self.file.fetcher.evict(self.copy.segment);
+        true
+    }
+
+    fn path(&self) -> &Path {
+        &self.file.path
+    }
+}
+
+/// A reader that keeps chunks in the cache.
+struct Holding {
+    file: Arc<dyn ReadAt>,
+    _held: Held,
+}
+
+impl Held {
+    /// Keeps the chunks for as long as the returned reader exists.
+    pub(crate) fn with(self, file: Arc<dyn ReadAt>) -> Arc<dyn ReadAt> {
+        Arc::new(Holding { file, _held: self })
+    }
+}
+
+impl ReadAt for Holding {
+    fn read_at(&self, position: u64, bytes: usize) -> io::Result<Bytes> {
+        self.file.read_at(position, bytes)
+    }
+
+    fn discard_cached(&self) -> bool {
+        self.file.discard_cached()
+    }
+
+    fn path(&self) -> &Path {
+        self.file.path()
+    }
+}
