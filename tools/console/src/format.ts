@@ -1,4 +1,5 @@
 // Numbers and names as text. An unknown value is a dash, never 0.
+import type { GroupStatus } from "./api/types";
 
 type Maybe = number | null | undefined;
 
@@ -32,6 +33,18 @@ export function milliseconds(value: Maybe): string {
 
 /** "effect_confirmed" becomes "Effect confirmed". */
 export const words = (code: string) => code.charAt(0).toUpperCase() + code.slice(1).replaceAll("_", " ");
+
+/** Capitalizes a message of the daemon, unless it starts with the name of a setting or a file, and ends it. */
+export const sentence = (text: string) => text.replace(/^[a-z]+(?= )/, words).replace(/\.?$/, ".");
+
+/** Empty if there are no limits. */
+export const limitsText = ({ ratePerSecond, concurrency }: GroupStatus["limits"]) =>
+  [
+    ratePerSecond && `${plural(ratePerSecond, "message")} per second`,
+    concurrency && `${plural(concurrency, "partition")} at once`,
+  ]
+    .filter(Boolean)
+    .join(" and ");
 
 /** Escapes control characters, including those that reverse the direction of text, so that one name cannot pose as another. */
 export const visible = (text: string) =>

@@ -20,6 +20,8 @@ export const links = {
   operation: (id: string) => `/operations/${encodeURIComponent(id)}`,
   operations: (filter: Params) => withQuery("/operations", filter),
   messages: (filter: Params) => withQuery("/messages", filter),
+  find: (filter: Params) => withQuery("/find", filter),
+  timers: (queue?: string) => withQuery("/timers", { queue }),
   keys: (namespace?: string) => withQuery("/kv", { namespace }),
   deadLetters: (filter: Params) => withQuery("/dlq", filter),
 };

@@ -12,6 +12,7 @@ export function permissions(identity: Identity) {
     write,
     admin: has("admin"),
     node: identity.queues === null,
+    policies: has("admin") && identity.queues === null,
     reconcile: write && identity.reconcile,
     actFor: (owner?: string) =>
       !owner || identity.standalone || [identity.subject, ...(identity.owners ?? [])].includes(owner),

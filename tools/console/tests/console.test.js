@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { loaded } from "./browser.js";
 import { startDaemon } from "./daemon.js";
-import { click, confirm, daemon, dialog, field, follow, page, pop, see, signIn, visit } from "./user.js";
+import { click, confirm, daemon, dialog, field, follow, page, pop, problem, see, signIn, visit } from "./user.js";
 
 const PAGES = [
   "/",
@@ -12,6 +12,8 @@ const PAGES = [
   "/queues",
   "/consumers",
   "/messages",
+  "/find?id=receipt-4711",
+  "/policies",
   "/kv",
   "/timers",
   "/streams",
@@ -33,20 +35,12 @@ const drain = async (queue = "", group = "") => (await pop(queue, group)).map((m
 
 async function deadLetter(queue = "", consumerGroup = "", id = "", error = "", partition = "p") {
   await daemon.call("push", { items: [{ queue, partition, transactionId: id, payload: id }] });
-  const [message] = await pop(queue, consumerGroup, "batch=1");
-  await daemon.call("ack", {
-    consumerGroup,
-    transactionId: id,
-    partitionId: message?.partitionId,
-    leaseId: message?.leaseId,
-    status: "dlq",
-    error,
-  });
+  await daemon.settle(queue, consumerGroup, { status: "dlq", error });
 }
 
 test("an order is found from the overview and reconciled", async () => {
   await signIn();
-  await page.getByRole("link", { name: "3 operations with an unknown outcome" }).click();
+  await problem("3 indeterminate operations").getByRole("link").click();
   await search(" order-4711 ");
   await follow("order-4711");
   await click("Reconcile");
@@ -237,10 +231,10 @@ test("markup in names, errors and payloads stays text", async () => {
   const text = `<img src=x onerror=alert(1)><b id='x'>/a?b#c%2F&d+é</b>`;
   await deadLetter(text, text, text, text, text);
   await signIn();
-  for (const path of ["/", "/queues", "/consumers", "/messages", "/dlq"]) {
+  for (const path of ["/", "/queues", "/consumers", "/messages", `/find?id=${encodeURIComponent(text)}`, "/dlq"]) {
     await visit(path);
     assert.equal(await page.locator("main img, #x").count(), 0, path);
-    await page.locator("td:first-child a, .issues a").filter({ hasText: text }).last().click();
+    await page.locator("td:first-child, .issues li, dd").filter({ hasText: text }).locator("a").last().click();
     await page.reload();
     await loaded(page);
     await see(text);
@@ -297,10 +291,10 @@ test("an empty daemon suggests the demo, and an outage keeps the last data", asy
   empty.demo();
   empty.demo();
   await click("Refresh");
-  await see("6 operations with an unknown outcome");
+  await see("6 indeterminate operations");
   await empty.stop();
   await click("Refresh");
   await see("Unreachable");
   await see("Showing data from");
-  await see("6 operations with an unknown outcome");
+  await see("6 indeterminate operations");
 });

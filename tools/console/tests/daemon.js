@@ -1,6 +1,6 @@
 // A real combd on a private directory and a free loopback port.
 import assert from "node:assert/strict";
-import { execFileSync, spawn } from "node:child_process";
+import { execFileSync, spawn, spawnSync } from "node:child_process";
 import { randomBytes } from "node:crypto";
 import { once } from "node:events";
 import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
@@ -14,14 +14,40 @@ const BIN = process.env.COMB_BIN ?? join(import.meta.dirname, "../../../target/d
 /** @param {string[]} args */
 const combctl = (args) => execFileSync(join(BIN, "combctl"), args, { encoding: "utf8", env: {} }).trim();
 
-export async function startDaemon({ authenticated = true, settings = /** @type {string[]} */ ([]) } = {}) {
+/**
+ * Repeats a check until it returns a truthy value.
+ * @template T
+ * @param {string} what
+ * @param {() => Promise<T>} check
+ */
+export async function eventually(what, check) {
+  for (const deadline = Date.now() + 90_000; Date.now() < deadline; await setTimeout(100)) {
+    const result = await check();
+    if (result) return result;
+  }
+  throw new Error(`timed out waiting for ${what}`);
+}
+
+/** @typedef {Awaited<ReturnType<typeof startDaemon>>} Daemon */
+
+/** With `disk`, such as "24m", the data is on a file system of that size, which ends with the daemon. */
+export async function startDaemon({ authenticated = true, disk = "", settings = /** @type {string[]} */ ([]) } = {}) {
   const home = mkdtempSync(join(tmpdir(), "comb-console-"));
   const secret = join(home, "secret");
   writeFileSync(secret, randomBytes(32).toString("hex"), { mode: 0o600 });
-  const flags = ["--data", join(home, "data"), "--port", "0", ...(authenticated ? ["--auth-secret-file", secret] : [])];
-  const child = spawn(join(BIN, "combd"), [...flags, ...settings], { env: {} });
+  const data = join(home, "data");
+  const flags = ["--data", data, "--port", "0", ...(authenticated ? ["--auth-secret-file", secret] : [])];
+  const mount = `mkdir "$0" && mount -t tmpfs -o size=${disk} tmpfs "$0" && exec "$@"`;
+  const child = disk
+    ? spawn(
+        "unshare",
+        ["--map-root-user", "--mount", "sh", "-c", mount, data, join(BIN, "combd"), ...flags, ...settings],
+        { env: {} },
+      )
+    : spawn(join(BIN, "combd"), [...flags, ...settings], { env: {} });
   const exited = once(child, "exit");
-  process.on("exit", () => child.kill("SIGKILL"));
+  const kill = () => child.kill("SIGKILL");
+  process.on("exit", kill);
   let log = "";
   for (const stream of [child.stdout, child.stderr]) stream.on("data", (text) => (log += String(text)));
 
@@ -53,11 +79,46 @@ export async function startDaemon({ authenticated = true, settings = /** @type {
         body: JSON.stringify(body),
       });
       const text = await response.text();
-      assert(response.ok, `${path}: ${text}`);
+      assert(response.ok, `${path}: status ${response.status}: ${text}`);
       return text;
     },
+    async pop(queue = "", group = "", options = "autoAck=true&batch=100") {
+      const text = await this.call(
+        `pop/queue/${encodeURIComponent(queue)}?consumerGroup=${encodeURIComponent(group)}&subscriptionMode=all&${options}`,
+      );
+      const body = /** @type {unknown} */ (JSON.parse(text || '{"messages":[]}'));
+      return /** @type {{messages: {data: unknown, transactionId: string, partitionId: string, leaseId: string}[]}} */ (
+        body
+      ).messages;
+    },
+    /** Pops one message, and acknowledges it with the fields of `outcome`. */
+    async settle(queue = "", consumerGroup = "", outcome = {}) {
+      const [message] = await this.pop(queue, consumerGroup, "batch=1");
+      assert(message, `${consumerGroup} received no message from ${queue}`);
+      const { transactionId, partitionId, leaseId } = message;
+      assert.match(
+        await this.call("ack", { consumerGroup, transactionId, partitionId, leaseId, ...outcome }),
+        /"success":true/,
+      );
+    },
+    /** Runs commands in a terminal on the daemon's host, confirms their prompt, and returns the output. */
+    shell: (commands = "", expectedStatus = 0) => {
+      const enter = disk ? `nsenter --target ${child.pid} --user --mount --preserve-credentials` : "";
+      const env = { PATH: `${BIN}:${process.env.PATH}`, COMB_URL: url, COMB_TOKEN: admin, data, commands };
+      // Discards an unused "y", for which script would wait two seconds.
+      const line = `${enter} sh -ec "$commands"; status=$?; cat >/dev/null; exit $status`;
+      const { status, stdout, error } = spawnSync("script", ["-qec", line, "/dev/null"], {
+        env,
+        input: "y\n",
+        encoding: "utf8",
+        timeout: 90_000,
+      });
+      assert.equal(status, expectedStatus, `${commands}\n${error?.message ?? ""}${stdout}`);
+      return stdout;
+    },
     async stop() {
-      child.kill("SIGKILL");
+      kill();
+      process.off("exit", kill);
       await exited;
       rmSync(home, { recursive: true, force: true });
     },

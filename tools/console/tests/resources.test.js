@@ -1,8 +1,11 @@
 // Disk and memory use in the console.
 import assert from "node:assert/strict";
+import { mkdtempSync, rmSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
 import { test } from "node:test";
-import { startDaemon } from "./daemon.js";
-import { follow, page, see } from "./user.js";
+import { eventually, startDaemon } from "./daemon.js";
+import { follow, page, problem, see } from "./user.js";
 
 test("queues show their own size, and consumed data without retention needs attention", async (context) => {
   const own = await startDaemon({ authenticated: false, settings: ["--log-consumed-warning-bytes=1MiB"] });
@@ -19,8 +22,8 @@ test("queues show their own size, and consumed data without retention needs atte
   assert.match(rows[0] ?? "", /^scans.*2 MiBNo retention 2 MiB$/);
   assert.match(rows[1] ?? "", /^orders.*8\.4 KiB 0 B$/);
   await follow("Overview");
-  await page.getByRole("link", { name: /scans keeps 2 MiB of consumed messages/ }).click();
-  await see("To free them, set completedRetentionSeconds and retentionEnabled");
+  await problem("No retention").getByRole("link").click();
+  await page.getByRole("note").getByText("completedRetentionSeconds").waitFor();
 });
 
 test("memory is shown with its parts, and rejections need attention", async (context) => {
@@ -38,10 +41,40 @@ test("memory is shown with its parts, and rejections need attention", async (con
   };
   await assert.rejects(fill, /memory\.limit/);
   await page.goto(own.url);
-  await page.getByRole("link", { name: /Memory full.*being rejected.*memory\.limit/ }).click();
+  await problem("Memory full").filter({ hasText: "memory.limit" }).getByRole("link").click();
   await page.getByRole("alert").getByText("being rejected").waitFor();
   await page
     .getByRole("region", { name: "Memory" })
     .getByRole("row", { name: /Partitions.*MiB/ })
     .waitFor();
+});
+
+test("the storage page shows compressed bytes", async (context) => {
+  const own = await startDaemon({
+    authenticated: false,
+    settings: ["--log-segment-bytes=1MiB", "--log-compression=eager"],
+  });
+  context.after(() => own.stop());
+  for (let round = 0; round < 4; round++)
+    await own.call("push", { items: [{ queue: "scans", payload: "x".repeat(400_000) }] });
+  await eventually("compression", async () =>
+    /"compressed":\{"segments":[1-9]/.test(await own.call("console/storage")),
+  );
+  await page.goto(`${own.url}/storage`);
+  assert.match(
+    await page.locator(".stats").first().innerText(),
+    /Local\s+[\d.]+ MiB.*Compressed\s+[1-9].*originally [1-9].*tiering is off/s,
+  );
+});
+
+test("the storage page shows remote bytes", async (context) => {
+  const store = mkdtempSync(join(tmpdir(), "comb-console-"));
+  const tiering = [`--archive=${store}`, "--tiering-local-bytes=1", "--log-compression=eager"];
+  const own = await startDaemon({ authenticated: false, settings: ["--log-segment-bytes=1MiB", ...tiering] });
+  context.after(() => own.stop().then(() => rmSync(store, { recursive: true })));
+  for (let round = 0; round < 8; round++)
+    await own.call("push", { items: [{ queue: "scans", payload: "x".repeat(400_000) }] });
+  await eventually("tiering", async () => /"remote":\{"segments":[1-9]/.test(await own.call("console/storage")));
+  await page.goto(`${own.url}/storage`);
+  assert.match(await page.locator(".stats").first().innerText(), /Remote\s+[1-9].*only in the archive/s);
 });

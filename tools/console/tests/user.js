@@ -30,6 +30,8 @@ export const field = (label = "") => dialog().getByLabel(label, { exact: true })
 export const click = (name = "") => page.getByRole("button", { name, exact: true }).last().click();
 export const follow = (name = "") => page.getByRole("link", { name, exact: true }).first().click();
 export const see = (text = "") => page.getByText(text).first().waitFor();
+export const row = (name = "") => page.getByRole("row").filter({ has: page.getByRole("link", { name, exact: true }) });
+export const problem = (text = "") => page.locator(".issues li").filter({ hasText: text });
 export const visit = (path = "") => page.goto(daemon.url + path).then(() => loaded(page));
 
 export async function confirm(name = "", result = "") {
@@ -38,19 +40,11 @@ export async function confirm(name = "", result = "") {
 }
 
 export async function signIn(path = "/", token = daemon.admin) {
-  await page.goto(daemon.url + path);
+  await page.goto(new URL(path, daemon.url).href);
   await page.getByLabel("Token").fill(token);
   await click("Sign in");
   await see("Sign out");
   await loaded(page);
 }
 
-export async function pop(queue = "", group = "", options = "autoAck=true&batch=100") {
-  const text = await daemon.call(
-    `pop/queue/${encodeURIComponent(queue)}?consumerGroup=${encodeURIComponent(group)}&subscriptionMode=all&${options}`,
-  );
-  const body = /** @type {unknown} */ (JSON.parse(text || '{"messages":[]}'));
-  return /** @type {{messages: {data: unknown, transactionId: string, partitionId: string, leaseId: string}[]}} */ (
-    body
-  ).messages;
-}
+export const pop = daemon.pop.bind(daemon);

@@ -9,6 +9,7 @@ use serde::Serialize;
 use super::is_visible;
 use crate::http::App;
 use crate::http::routing::ApiError;
+use crate::service::controls::GroupStatus;
 use crate::service::disk_use::ConsumedWarning;
 use crate::service::queues::{Catalog, FullSurvey};
 use crate::service::surveys::Subject;
@@ -59,6 +60,17 @@ pub(super) struct GroupBacklog<'a> {
     /// Age of the oldest unacknowledged message.
     pub(super) lag_seconds: Option<u64>,
     pub(super) partitions_behind: Option<u64>,
+    status: Option<GroupStatus>,
+}
+
+/// Reads the controls and workers of the groups that a response shows.
+pub(super) async fn add_statuses(app: &App, groups: &mut [GroupBacklog<'_>]) -> Result<(), ApiError> {
+    let names = groups.iter().map(|group| (group.queue.into(), group.name.into())).collect();
+    let statuses = app.statuses(names).await?;
+    for (group, status) in groups.iter_mut().zip(statuses) {
+        group.status = Some(status);
+    }
+    Ok(())
 }
 
 pub(super) struct Backlog {
@@ -106,6 +118,7 @@ impl Backlog {
                     lag: lag.map(|row| row.lag),
                     lag_seconds: lag.map(|row| self.age(row.unread_since).unwrap_or(0)),
                     partitions_behind: lag.map(|row| row.lagging),
+                    status: None,
                 })
             }));
             let figures = QueueFigures {

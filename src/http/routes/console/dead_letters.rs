@@ -8,7 +8,7 @@ use serde::Serialize;
 use super::backlog::keep_first;
 use super::is_visible;
 use crate::format::reason::PREFIX_CHARACTERS;
-use crate::http::codec::parameters::parameters;
+use crate::http::codec::parameters::{Time, parameters};
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::Request;
 use crate::service::dead_letters::LetterFilter;
@@ -23,6 +23,8 @@ pub(super) struct ErrorGroups<'a> {
     rows: Vec<ErrorGroup<'a>>,
     /// Older dead letters or rare errors were left out.
     truncated: bool,
+    /// The parameter `from` as a time, if it was given.
+    from: Option<String>,
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -45,12 +47,15 @@ parameters!(ErrorsQuery {
     "consumerGroup" consumer_group: Option<String>,
     /// Only errors that contain this text.
     "error" error: Option<String>,
+    /// Only failures at or after this time, or within an age such as `2h`.
+    "from" from: Time,
 });
 
 pub(super) async fn by_error(request: &mut Request) -> Reply {
     let (app, query) = (&*request.app, request.query()?);
-    let ErrorsQuery { queue, consumer_group: group, error } = ErrorsQuery::read(&query)?;
-    let counts = app.count_by_error(LetterFilter { queue, group, error, ..LetterFilter::default() }).await?;
+    let ErrorsQuery { queue, consumer_group: group, error, from: Time(from) } = ErrorsQuery::read(&query)?;
+    let counts =
+        app.count_by_error(LetterFilter { queue, group, error, from, ..LetterFilter::default() }).await?;
     let mut groups: Vec<_> = counts.groups.iter().filter(|(key, _)| is_visible(app, &key.queue)).collect();
     let truncated = counts.truncated || groups.len() > MAX_ROWS;
     keep_first(&mut groups, MAX_ROWS, |(key, error)| (Reverse((error.count, error.last_failed)), *key));
@@ -62,5 +67,5 @@ pub(super) async fn by_error(request: &mut Request) -> Reply {
         count: error.count,
         last_failed_at: wire_time(error.last_failed),
     });
-    Ok(json_value(&ErrorGroups { rows: rows.collect(), truncated }))
+    Ok(json_value(&ErrorGroups { rows: rows.collect(), truncated, from: from.map(wire_time) }))
 }

@@ -5,12 +5,13 @@ use std::cmp::Reverse;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::backlog::{Backlog, GroupBacklog, QueueBacklog, keep_first};
+use super::backlog::{Backlog, GroupBacklog, QueueBacklog, add_statuses, keep_first};
 use crate::http::codec::page::ROWS_MAX;
 use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{ApiError, Request};
 use crate::service::configure::QueueSettings;
+use crate::service::controls::Diagnosis;
 use crate::service::json::wire_time;
 use crate::service::surveys::Subject;
 
@@ -26,7 +27,7 @@ pub(super) struct BacklogDetail<'a> {
     groups: Vec<GroupBacklog<'a>>,
     /// Without `group`: the partitions with the most pending messages.
     partitions: Vec<PartitionBacklog<'a>>,
-    /// With `group`: the cursors that are furthest behind.
+    /// With `group`: the cursors that are stuck or furthest behind.
     cursors: Vec<CursorBacklog<'a>>,
     /// There are more partitions or cursors.
     truncated: bool,
@@ -52,6 +53,8 @@ struct CursorBacklog<'a> {
     lag: u64,
     lag_seconds: Option<u64>,
     leased: bool,
+    #[serde(flatten)]
+    diagnosis: Diagnosis,
 }
 
 parameters!(DetailQuery<'a> {
@@ -82,9 +85,11 @@ pub(super) async fn queue(request: &mut Request) -> Reply {
         }
     }
     keep_first(&mut groups, ROWS_MAX as usize, |group| (Reverse(group.lag), group.name));
+    add_statuses(app, &mut groups).await?;
     let policy = app.policy(name).await?;
     let evidence = app.evidence_bytes().await?;
     let survey = backlog.survey.clone().filter(|_| queue.figures.stored.is_some()).unwrap_or_default();
+    let diagnoses = app.diagnose_pairs(&survey.pairs).await?;
     let partitions = survey.partitions.iter().map(|row| PartitionBacklog {
         name: &row.name,
         stored: row.counts.total,
@@ -94,13 +99,16 @@ pub(super) async fn queue(request: &mut Request) -> Reply {
         lag_seconds: backlog.age(row.unread_since),
         newest: row.newest.map(wire_time),
     });
-    let cursors = survey.pairs.iter().map(|row| CursorBacklog {
+    let cursors = survey.pairs.iter().zip(diagnoses).map(|(row, diagnosis)| CursorBacklog {
         partition: &row.partition,
         offset: row.next.0,
         lag: row.lag,
         lag_seconds: backlog.age(row.unread_since),
         leased: row.lease.is_some(),
+        diagnosis,
     });
+    let mut cursors: Vec<_> = cursors.collect();
+    cursors.sort_by_key(|cursor| !cursor.diagnosis.stuck);
     Ok(json_value(&BacklogDetail {
         count_age_seconds: backlog.count_age(),
         queue,
@@ -108,7 +116,7 @@ pub(super) async fn queue(request: &mut Request) -> Reply {
         options: QueueSettings::new(namespace, task, options, &policy),
         groups,
         partitions: partitions.collect(),
-        cursors: cursors.collect(),
+        cursors,
         truncated: survey.truncated,
     }))
 }

@@ -20,12 +20,14 @@ const FILES: [(&str, &str, &[u8]); 5] = [
 ];
 
 /// The first path segments of the console's pages. Other unknown paths remain 404.
-const SECTIONS: [&str; 12] = [
+const SECTIONS: [&str; 14] = [
     "operations",
     "dlq",
     "queues",
     "consumers",
     "messages",
+    "find",
+    "policies",
     "kv",
     "timers",
     "locks",

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::backlog::{Backlog, GroupBacklog, QueueBacklog, keep_first};
+use super::backlog::{Backlog, GroupBacklog, QueueBacklog, add_statuses, keep_first};
 use crate::http::codec::page::{PageQuery, ROWS_MAX};
 use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
@@ -45,7 +45,7 @@ pub(super) async fn queues(request: &mut Request) -> Reply {
         ("partitions", |row| Some(row.figures.partitions)),
         ("bytes", |row| row.figures.bytes),
     ];
-    page(request, &backlog, backlog.rows().0, orders, |row| [row.name])
+    Ok(json_value(&page(request, &backlog, backlog.rows().0, orders, |row| [row.name])?))
 }
 
 pub(super) async fn groups(request: &mut Request) -> Reply {
@@ -57,17 +57,19 @@ pub(super) async fn groups(request: &mut Request) -> Reply {
         ("deadLetters", |row| Some(row.dead_letters)),
         ("partitions", |row| row.partitions_behind),
     ];
-    page(request, &backlog, backlog.rows().1, orders, |row| [row.name, row.queue])
+    let mut page = page(request, &backlog, backlog.rows().1, orders, |row| [row.name, row.queue])?;
+    add_statuses(&request.app, &mut page.rows).await?;
+    Ok(json_value(&page))
 }
 
 /// `names` are searched, and break ties in the order.
-fn page<'a, Row: Serialize, const N: usize>(
+fn page<'a, Row, const N: usize>(
     request: &Request,
     backlog: &Backlog,
     mut rows: Vec<Row>,
     orders: &[Order<Row>],
     names: impl Fn(&Row) -> [&'a str; N],
-) -> Reply {
+) -> Result<BacklogPage<Row>, ApiError> {
     let query = request.query()?;
     let (ListQuery { search, sort }, page) = (ListQuery::read(&query)?, PageQuery::read(&query)?);
     let Some((_, value)) = orders.iter().find(|(name, _)| *name == sort.unwrap_or("name")) else {
@@ -81,9 +83,5 @@ fn page<'a, Row: Serialize, const N: usize>(
     let offset = page.offset.unwrap_or(0).min(total as u64) as usize;
     let limit = page.limit.unwrap_or(DEFAULT_ROWS).min(ROWS_MAX.into()) as usize;
     keep_first(&mut rows, offset + limit, |row| (Reverse(value(row)), names(row)));
-    Ok(json_value(&BacklogPage {
-        rows: rows.split_off(offset),
-        total,
-        count_age_seconds: backlog.count_age(),
-    }))
+    Ok(BacklogPage { rows: rows.split_off(offset), total, count_age_seconds: backlog.count_age() })
 }

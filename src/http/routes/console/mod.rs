@@ -5,6 +5,7 @@ mod backlog;
 mod dead_letters;
 mod detail;
 pub(crate) mod files;
+mod issues;
 mod lists;
 mod storage;
 mod summary;
@@ -50,7 +51,7 @@ pub(super) fn routes() -> Vec<Route> {
             .summary("Dead letters counted by error")
             .query::<dead_letters::ErrorsQuery>()
             .returns::<dead_letters::ErrorGroups>()
-            .example_query("queue=orders&consumerGroup=billing&error=customer"),
+            .example_query("queue=orders&consumerGroup=billing&error=customer&from=2026-11-30T12:00:00Z"),
         Route::get("/api/v1/console/activity", activity::activity)
             .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Listing)
             .id("getConsoleActivity")

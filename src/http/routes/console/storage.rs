@@ -11,7 +11,8 @@ use crate::http::routing::{ApiError, Request};
 use crate::io::inventory::{FileInfo, disk_space, list_files};
 use crate::service::json::wire_time;
 
-const DIRECTORIES: [&str; 5] = ["segments", "cursors", "checkpoints", "spare", "quarantine"];
+const DIRECTORIES: [&str; 7] =
+    ["segments", "cursors", "checkpoints", "spare", "quarantine", "history", "raft"];
 const NEWEST_FILES: usize = 100;
 
 #[derive(Serialize, JsonSchema)]
@@ -21,6 +22,9 @@ pub(super) struct StorageReport {
     durable_commit: u64,
     disk: Option<DiskSpace>,
     files: Vec<FileSet>,
+    compressed: CompressedSegments,
+    /// Null without tiering.
+    remote: Option<RemoteSegments>,
     /// Commits since the daemon started.
     commit_latency: Vec<LatencyBucket>,
 }
@@ -32,6 +36,27 @@ pub(super) struct DiskSpace {
     total_bytes: u64,
     /// Pushes are rejected when less is free.
     reserve_bytes: u64,
+}
+
+/// The compressed segments on the local disk, with their index files.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct CompressedSegments {
+    segments: u64,
+    bytes: u64,
+    original_bytes: u64,
+    /// Sealed segments that wait for compression.
+    pending_segments: u64,
+}
+
+/// The segments that exist only in the archive.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct RemoteSegments {
+    segments: u64,
+    bytes: u64,
+    /// The size of their local cache, which is not part of `files`.
+    cache_bytes: u64,
 }
 
 impl DiskSpace {
@@ -102,11 +127,23 @@ pub(super) async fn storage(request: &mut Request) -> Reply {
         .sync_us
         .buckets()
         .map(|(bound, count)| LatencyBucket { up_to_ms: bound.map(|us| us as f64 / 1e3), count });
+    let (compression, tiering) = (app.status.compression(), &app.meters().tiering);
     Ok(json_value(&StorageReport {
         backend: app.status.backend(),
         durable_commit: app.status.positions().1,
         disk: DiskSpace::read(app),
         files,
+        compressed: CompressedSegments {
+            segments: compression.segments,
+            bytes: compression.stored_bytes,
+            original_bytes: compression.original_bytes,
+            pending_segments: compression.pending_segments,
+        },
+        remote: (tiering.enabled.get() == 1).then(|| RemoteSegments {
+            segments: tiering.remote_segments.get(),
+            bytes: tiering.remote_bytes.get(),
+            cache_bytes: tiering.cache_bytes.get(),
+        }),
         commit_latency: buckets.collect(),
     }))
 }

@@ -5,18 +5,17 @@ use std::cmp::Reverse;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::backlog::{Backlog, GroupBacklog, QueueBacklog, QueueFigures, keep_first};
+use super::backlog::{Backlog, GroupBacklog, QueueBacklog, QueueFigures, add_statuses, keep_first};
+use super::issues::{Issue, issues};
 use super::scope;
 use super::storage::DiskSpace;
 use crate::http::App;
 use crate::http::codec::response::{Reply, json_value};
+use crate::http::routes::observe::problems;
 use crate::http::routing::Request;
 use crate::io::Usage;
 use crate::service::surveys::Subject;
 
-/// A group needs attention when its oldest unacknowledged message reaches this age.
-const LAGGING_SECONDS: u64 = 300;
-const MAX_ISSUES: usize = 100;
 const SLOWEST_GROUPS: usize = 5;
 
 #[derive(Serialize, JsonSchema)]
@@ -26,36 +25,12 @@ pub(super) struct ConsoleSummary<'a> {
     count_age_seconds: Option<u64>,
     queues: usize,
     totals: QueueFigures,
-    /// The most urgent issues, of `issueCount` in total.
+    /// The most urgent issues, of `issueCount` in total. `/api/v1/problems` has the complete list.
     issues: Vec<Issue<'a>>,
     issue_count: usize,
     slowest: Vec<GroupBacklog<'a>>,
     /// Null for a token with a queue scope.
     node: Option<NodeVitals>,
-}
-
-/// Most urgent first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, JsonSchema)]
-#[serde(rename_all = "snake_case")]
-enum IssueKind {
-    Overdue,
-    Indeterminate,
-    Lag,
-    DeadLetters,
-    NoRetention,
-    NoConsumer,
-}
-
-#[derive(Serialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
-struct Issue<'a> {
-    kind: IssueKind,
-    queue: &'a str,
-    group: Option<&'a str>,
-    /// The operations or messages affected; bytes for `no_retention`.
-    count: u64,
-    /// Age of the oldest of them.
-    seconds: Option<u64>,
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -77,15 +52,16 @@ pub(super) async fn summary(request: &mut Request) -> Reply {
     let app = &*request.app;
     let backlog = Backlog::load(app, Subject::All).await?;
     let (queues, mut groups) = backlog.rows();
-    let mut issues: Vec<_> =
-        queues.iter().flat_map(queue_issues).chain(groups.iter().filter_map(lag_issue)).collect();
-    let issue_count = issues.len();
-    keep_first(&mut issues, MAX_ISSUES, |issue| {
-        (issue.kind, Reverse((issue.seconds, issue.count)), issue.queue, issue.group)
-    });
+    let (mut problems, is_complete) = problems::check(app).await;
+    if !is_complete && backlog.survey.is_some() {
+        // The check timed out, which this response has no field to report.
+        problems = problems::check(app).await.0;
+    }
+    let (issues, issue_count) = issues(&problems, &queues);
     keep_first(&mut groups, SLOWEST_GROUPS, |group| {
         (Reverse((group.lag_seconds, group.lag)), group.queue, group.name)
     });
+    add_statuses(app, &mut groups).await?;
     Ok(json_value(&ConsoleSummary {
         count_age_seconds: backlog.count_age(),
         queues: queues.len(),
@@ -95,36 +71,6 @@ pub(super) async fn summary(request: &mut Request) -> Reply {
         slowest: groups,
         node: scope(app).is_none().then(|| vitals(app)),
     }))
-}
-
-fn queue_issues<'a>(queue: &QueueBacklog<'a>) -> impl Iterator<Item = Issue<'a>> {
-    let figures = &queue.figures;
-    let unknown = if figures.overdue > 0 { IssueKind::Overdue } else { IssueKind::Indeterminate };
-    let candidates = [
-        (unknown, figures.indeterminate, queue.indeterminate_seconds),
-        (IssueKind::DeadLetters, figures.dead_letters, None),
-        (IssueKind::NoRetention, figures.consumed_bytes.filter(|_| queue.needs_retention).unwrap_or(0), None),
-        (IssueKind::NoConsumer, figures.pending.filter(|_| figures.groups == 0).unwrap_or(0), None),
-    ];
-    let issues = candidates.map(|(kind, count, seconds)| Issue {
-        kind,
-        queue: queue.name,
-        group: None,
-        count,
-        seconds,
-    });
-    issues.into_iter().filter(|issue| issue.count > 0)
-}
-
-fn lag_issue<'a>(group: &GroupBacklog<'a>) -> Option<Issue<'a>> {
-    let seconds = group.lag_seconds.filter(|seconds| *seconds >= LAGGING_SECONDS)?;
-    Some(Issue {
-        kind: IssueKind::Lag,
-        queue: group.queue,
-        group: Some(group.name),
-        count: group.lag?,
-        seconds: Some(seconds),
-    })
 }
 
 fn totals(queues: &[QueueBacklog<'_>], is_counted: bool) -> QueueFigures {

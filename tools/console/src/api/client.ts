@@ -87,8 +87,12 @@ async function request(url: string, init: RequestInit, isChange = false): Promis
 
 export const get = async <T>(url: string, signal?: AbortSignal) => JSON.parse(await request(url, { signal })) as T;
 
+/** A POST that changes nothing. */
+export const query = async <T>(url: string, body: object, signal: AbortSignal) =>
+  JSON.parse(await request(url, { method: "POST", body: JSON.stringify(body), signal })) as T;
+
 /** Sends a change. A string body is sent as it is. */
-export async function send<T>(method: "POST" | "DELETE", url: string, body?: object | string): Promise<T> {
+export async function send<T>(method: "POST" | "PUT" | "DELETE", url: string, body?: object | string): Promise<T> {
   return JSON.parse(
     await request(url, { method, body: typeof body === "string" ? body : JSON.stringify(body) }, true),
   ) as T;

@@ -12,9 +12,26 @@ export interface Identity {
 export interface Health {
   phase: string;
   version: string;
-  cause: string | null;
-  scrub?: { corruptFiles: number; findings?: { file: string; problem: string; remedy: string }[] } | null;
   progress: { doneBytes: number; totalBytes: number };
+}
+
+export interface Problem {
+  code: string;
+  severity: "critical" | "warning" | "info";
+  cause: string;
+  remedy: string;
+  runbook: string;
+  member?: string;
+  queue?: string;
+  group?: string;
+  partition?: string;
+  subject?: string;
+}
+
+export interface ProblemList {
+  problems: Problem[];
+  omitted: number;
+  queuesChecked: boolean;
 }
 
 export interface Counted {
@@ -52,14 +69,42 @@ export interface Group {
   lag: number | null;
   lagSeconds: number | null;
   partitionsBehind: number | null;
+  status: GroupStatus | null;
 }
 
-export interface Issue {
-  kind: "overdue" | "indeterminate" | "lag" | "dead_letters" | "no_retention" | "no_consumer";
-  queue: string;
-  group: string | null;
-  count: number;
-  seconds: number | null;
+export interface GroupStatus {
+  paused: boolean;
+  pausedUntil: string | null;
+  pausedBy: string | null;
+  pauseReason: string | null;
+  limits: { ratePerSecond: number | null; concurrency: number | null };
+  waitingWorkers: number;
+  lastPopAt: string | null;
+}
+
+/** The state of the first unacknowledged message of a partition. */
+export interface Diagnosis {
+  reason: string;
+  stuck: boolean;
+  headOffset: number | null;
+  attempts: number;
+  expiredLeases: number;
+  lastError: string | null;
+  nextRetryAt: string | null;
+  leaseExpiresAt: string | null;
+  leaseHolder: { leaseId: string; subject: string | null; address: string | null } | null;
+  operationId: string | null;
+}
+
+export interface Policy {
+  name: string;
+  queues: string[];
+  priority: number;
+  options: Record<string, unknown>;
+  quotas: Record<string, number | null>;
+  usage?: Record<string, number | null>;
+  measuring: boolean;
+  rejections: number;
 }
 
 export interface Disk {
@@ -75,26 +120,18 @@ export interface Memory {
   accountedBytes: number;
   anonymousBytes: number;
   reservedBytes: number;
-  rejecting: boolean;
-  /** What fills the memory and what to do, if it is nearly full. */
-  advice: string | null;
   parts: { name: string; bytes: number }[];
 }
 
 export interface Summary extends Counted {
   totals: Omit<Queue, "name" | "needsRetention">;
   queues: number;
-  issues: Issue[];
-  issueCount: number;
   slowest: Group[];
   /** Null for a token that is limited to some queues. */
   node: {
     disk: Disk | null;
     memoryBytes: number;
     cpuPercent: number | null;
-    corruptReads: number;
-    clusterProblems?: string[];
-    doubleEffects: number;
   } | null;
 }
 
@@ -108,12 +145,12 @@ export interface Partition {
   newest: string | null;
 }
 
-export interface Cursor {
+export interface Cursor extends Diagnosis {
   partition: string;
-  offset: number;
-  lag: number;
-  lagSeconds: number | null;
-  leased: boolean;
+  /** The counts are absent for a partition that was looked up by name. */
+  offset?: number;
+  lag?: number;
+  lagSeconds?: number | null;
 }
 
 export interface QueueDetail extends Counted {
@@ -136,6 +173,15 @@ export interface Point {
   commitMs: number | null;
 }
 
+export interface MessageGroup {
+  name: string;
+  consumed: boolean;
+  /** Can be absent if the group completed the message. */
+  state?: string;
+  deadLetterId?: string;
+  delivery?: Diagnosis;
+}
+
 export interface Message {
   queue: string;
   partition: string;
@@ -146,7 +192,7 @@ export interface Message {
   offset?: number;
   producerSub: string | null;
   errorMessage?: string | null;
-  consumerGroups?: { name: string; consumed: boolean; leaseExpiresAt: string | null }[];
+  consumerGroups?: MessageGroup[];
   operations?: { group: string; operationId: string; state: string }[];
   /** The payload's JSON text as stored, or null if it cannot be read. */
   source: string | null;
@@ -257,5 +303,8 @@ export interface Storage {
   durableCommit: number;
   disk: Disk | null;
   files: FileSet[];
+  compressed: { segments: number; bytes: number; originalBytes: number; pendingSegments: number };
+  /** Null without tiering. */
+  remote: { segments: number; bytes: number; cacheBytes: number } | null;
   commitLatency: { upToMs: number | null; count: number }[];
 }

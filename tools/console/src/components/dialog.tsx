@@ -26,7 +26,7 @@ export function Modal({
   useLayoutEffect(() => {
     const dialog = ref.current;
     dialog?.showModal();
-    dialog?.querySelector<HTMLElement>("input, select, textarea")?.focus();
+    dialog?.querySelector<HTMLElement>(":is(input, select, textarea):enabled")?.focus();
     return () => dialog?.close();
   }, []);
   const cancel = (event: Event) => {
@@ -98,12 +98,15 @@ interface ConfirmProps {
   verb: string;
   danger?: boolean;
   disabled?: boolean;
-  /** Makes the change and describes the result. An error keeps the dialog open. */
-  run: (values: Values) => Promise<string>;
+  /** Stays in view above the buttons. */
+  summary?: ComponentChildren;
+  onEdit?: () => void;
+  /** Makes the change and describes the result. An error or null keeps the dialog open. */
+  run: (values: Values) => Promise<string | null>;
   children: ComponentChildren;
 }
 
-export function Confirm({ title, verb, danger, disabled, run, children }: ConfirmProps) {
+export function Confirm({ title, verb, danger, disabled, summary, onEdit, run, children }: ConfirmProps) {
   const { open, toast } = useContext(Overlay);
   const [busy, setBusy] = useState(false);
   const [error, setError] = useState("");
@@ -111,8 +114,11 @@ export function Confirm({ title, verb, danger, disabled, run, children }: Confir
     setBusy(true);
     setError("");
     try {
-      toast(await run(values));
-      open(null);
+      const result = await run(values);
+      if (result !== null) {
+        toast(result);
+        open(null);
+      }
     } catch (cause) {
       setError(asError(cause).message);
     }
@@ -121,9 +127,10 @@ export function Confirm({ title, verb, danger, disabled, run, children }: Confir
   };
   return (
     <Modal title={title} locked={busy} onClose={() => open(null)}>
-      <form onSubmit={(event) => void submit(submitted(event))}>
+      <form onInput={onEdit} onSubmit={(event) => void submit(submitted(event))}>
         <div class="stack">{children}</div>
         <footer>
+          {summary}
           {error && (
             <Notice tone="bad">
               <Text value={error} />
@@ -132,7 +139,12 @@ export function Confirm({ title, verb, danger, disabled, run, children }: Confir
           <button type="button" disabled={busy} onClick={() => open(null)}>
             Cancel
           </button>
-          <button class={danger ? "primary danger" : "primary"} disabled={busy || disabled}>
+          <button
+            class={danger ? "primary danger" : "primary"}
+            disabled={busy || disabled}
+            // A double click must not confirm the summary that its first click brought up.
+            onClick={(event) => summary && event.detail > 1 && event.preventDefault()}
+          >
             {busy ? "Working…" : verb}
           </button>
         </footer>

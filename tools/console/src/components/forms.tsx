@@ -28,7 +28,9 @@ interface FieldProps {
   defaultValue?: string;
   placeholder?: string;
   required?: boolean;
+  disabled?: boolean;
   pattern?: string;
+  list?: string;
   step?: number;
 }
 
@@ -51,26 +53,29 @@ export function Field({ label, hint, type = "text", ...input }: FieldProps) {
   );
 }
 
-export function Select({
-  label,
-  name,
-  options,
-  onChange,
-}: {
-  label: string;
-  name: string;
+interface SelectProps extends Pick<FieldProps, "label" | "name" | "hint" | "defaultValue" | "disabled"> {
   options: Record<string, string>;
   onChange?: (value: string) => void;
-}) {
+}
+
+export function Select({ label, hint, options, defaultValue, onChange, ...select }: SelectProps) {
   const id = useId();
   return (
     <div class="field">
       <label for={id}>{label}</label>
-      <select id={id} name={name} onChange={(event) => onChange?.(event.currentTarget.value)}>
+      <select
+        id={id}
+        aria-describedby={hint && `${id}-hint`}
+        onChange={(event) => onChange?.(event.currentTarget.value)}
+        {...select}
+      >
         {Object.entries(options).map(([value, text]) => (
-          <option value={value}>{text}</option>
+          <option value={value} selected={value === defaultValue || undefined}>
+            {text}
+          </option>
         ))}
       </select>
+      {hint && <small id={`${id}-hint`}>{hint}</small>}
     </div>
   );
 }
@@ -94,7 +99,7 @@ function QueueSuggestions({ search }: { search: string }) {
 }
 
 /** A queue name, with suggestions while the field has the focus. */
-export function QueueField() {
+export function QueueField({ required }: { required?: boolean }) {
   const id = useId();
   const [search, setSearch] = useState<string>();
   const suggest = (event: Event) => setSearch((event.target as HTMLInputElement).value);
@@ -105,7 +110,8 @@ export function QueueField() {
         id={id}
         name="queue"
         list={`${id}-list`}
-        placeholder="All queues"
+        placeholder={required ? "" : "All queues"}
+        required={required}
         autocomplete="off"
         onFocus={suggest}
         onInput={suggest}
@@ -113,6 +119,21 @@ export function QueueField() {
       />
       <datalist id={`${id}-list`}>{search !== undefined && <QueueSuggestions search={search} />}</datalist>
     </div>
+  );
+}
+
+/** The start of a period, as an age. */
+export function AgeField({ label }: { label: string }) {
+  const id = useId();
+  return (
+    <>
+      <Field label={label} name="from" placeholder="15m, 2h or 7d" list={id} />
+      <datalist id={id}>
+        {["15m", "1h", "6h", "24h", "7d"].map((age) => (
+          <option value={age} />
+        ))}
+      </datalist>
+    </>
   );
 }
 

@@ -93,7 +93,17 @@ export function Loaded<T>({
   );
 }
 
-export function Stat({ label, value, note, href }: { label: string; value: string; note?: string; href?: string }) {
+export function Stat({
+  label,
+  value,
+  note,
+  href,
+}: {
+  label: string;
+  value: string;
+  note?: ComponentChildren;
+  href?: string;
+}) {
   const content = (
     <>
       <span>{label}</span>

@@ -19,15 +19,17 @@ interface Props<Row> {
   /** Keeps the focus with its row when a refresh reorders the table. */
   id: (row: Row) => unknown;
   empty?: ComponentChildren;
+  /** On a phone, shows each row as a list, so that no column is out of view. */
+  stacked?: boolean;
   sort?: string;
 }
 
-export function Table<Row>({ rows, columns, id, empty, sort }: Props<Row>) {
+export function Table<Row>({ rows, columns, id, empty, stacked, sort }: Props<Row>) {
   if (!rows.length) return <>{empty}</>;
   const direction = sort === "name" ? "ascending" : "descending";
   return (
     <div class="scroll">
-      <table>
+      <table class={stacked ? "stacked" : ""}>
         <thead>
           <tr>
             {columns.map((column) => (
@@ -49,7 +51,9 @@ export function Table<Row>({ rows, columns, id, empty, sort }: Props<Row>) {
           {rows.map((row) => (
             <tr key={JSON.stringify(id(row))}>
               {columns.map((column) => (
-                <td class={column.right ? "right" : ""}>{column.cell(row)}</td>
+                <td data-title={column.title} class={column.right ? "right" : ""}>
+                  {column.cell(row)}
+                </td>
               ))}
             </tr>
           ))}

@@ -6,9 +6,6 @@ import { links } from "../router";
 
 export type Tone = "good" | "warn" | "bad" | "info" | "plain";
 
-/** The daemon lists a group under "Needs attention" from the same age. */
-const LAGGING_SECONDS = 300;
-
 const TONES: Record<string, Tone> = {
   complete: "good",
   completed: "good",
@@ -59,8 +56,6 @@ export const GroupLink = ({ queue, name }: { queue: string; name: string }) =>
   name ? <Link href={links.group(queue, name)} text={groupName(name)} /> : <>(deleted)</>;
 export const CountLink = ({ value, href }: { value: number; href: string }) =>
   value ? <a href={href}>{count(value)}</a> : <>0</>;
-export const Lag = ({ seconds }: { seconds: number | null }) =>
-  (seconds ?? 0) >= LAGGING_SECONDS ? <Badge tone="warn">{duration(seconds)}</Badge> : <>{duration(seconds)}</>;
 
 const local = new Intl.DateTimeFormat("en", {
   month: "short",

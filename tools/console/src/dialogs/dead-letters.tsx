@@ -52,15 +52,24 @@ export function ReplayOne({ letter }: { letter: DeadLetter }) {
   );
 }
 
-/** Counts the matches and fixes the end of the selection, so that later failures are not changed unseen. */
+/** Counts the matches and fixes the period of the selection, so that later failures are not changed unseen. */
 function useSelection(filter: Params) {
   const end = useRef<string>(null);
+  const start = useRef<string>(null);
   const load = async (_: string, signal: AbortSignal) => {
     const {
       messages: [newest],
     } = await get<{ messages: DeadLetter[] }>(api(["dlq"], { queue: filter.queue, limit: 1 }), signal);
     end.current ??= new Date(newest ? Date.parse(newest.failedAt) + 1 : 0).toISOString();
-    const query = { ...filter, to: end.current };
+    // The daemon converts an age, because the browser's clock can be wrong.
+    if (filter.from)
+      start.current ??= (
+        await get<{ from: string }>(
+          api(["console", "dead-letters"], { queue: filter.queue, from: filter.from }),
+          signal,
+        )
+      ).from;
+    const query = { ...filter, from: start.current, to: end.current };
     const { matched } = await send<Replayed>("POST", api(["dlq", "replay"], { ...query, dryRun: true }), {});
     return { query, matched };
   };
@@ -76,6 +85,7 @@ function Selection({ filter, error }: { filter: Values; error?: string }) {
         Group: code(groupName(filter.consumerGroup ?? "")) || "All groups",
         Error: code(error),
         "Error contains": code(filter.error),
+        "Failed in the last": code(filter.from),
         "Transaction id": code(filter.transactionId),
       }}
     />

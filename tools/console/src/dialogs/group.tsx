@@ -17,14 +17,14 @@ const TARGETS = {
   offset: "An offset in one partition",
 };
 
-const path = (group: Group) => ["consumer-groups", group.name, "queues", group.queue];
+export const groupPath = (group: Group) => ["consumer-groups", group.name, "queues", group.queue];
 
 export function Seek({ group, partition }: { group: Group; partition?: string }) {
   const can = usePermissions();
   const [target, setTarget] = useState("time");
   const run = async ({ partition, timestamp = new Date(0).toISOString(), offset, skip }: Values) => {
     const position = target === "end" ? { toEnd: true } : target === "offset" ? { offset } : { timestamp };
-    const url = api([...path(group), ...(partition ? ["partitions", partition] : []), "seek"]);
+    const url = api([...groupPath(group), ...(partition ? ["partitions", partition] : []), "seek"]);
     const { partitionsUpdated = 1 } = await send<{ partitionsUpdated?: number }>("POST", url, {
       ...position,
       ...(skip && { skip: true }),
@@ -74,7 +74,7 @@ export function Seek({ group, partition }: { group: Group; partition?: string })
 
 export function DeleteGroup({ group }: { group: Group }) {
   const run = async () => {
-    await send("DELETE", api(path(group)));
+    await send("DELETE", api(groupPath(group)));
     navigate("/consumers");
     return `Deleted ${groupName(group.name)} from ${group.queue}.`;
   };

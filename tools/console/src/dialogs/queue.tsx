@@ -4,46 +4,11 @@ import type { Queue } from "../api/types";
 import { Confirm } from "../components/dialog";
 import { Field, type Values } from "../components/forms";
 import { Notice } from "../components/layout";
+import { OptionFields } from "../components/options";
 import { Code } from "../components/text";
 import { plural, visible } from "../format";
+import { changedOptions, type OptionValues } from "../options";
 import { links, navigate } from "../router";
-
-/** The options that can be edited. The daemon reports others, which are shown read-only. */
-export const OPTIONS: Record<string, string> = {
-  leaseTime: "Seconds that a consumer has to acknowledge",
-  retryLimit: "Redeliveries before a failure is dead-lettered",
-  retryScope: "What retryLimit counts: batch or message",
-  retryBackoff: 'Delay after a failure, such as {"initialMs":1000}',
-  maxDeliveries: "Maximum deliveries of a message; 0 is unlimited",
-  maxBacklog: 'Rejects pushes above, such as {"messages":100000}',
-  deadLetterQueue: "Keep exhausted messages as dead letters",
-  dlqAfterMaxRetries: "The same; messages are dropped if both are false",
-  delayedProcessing: "Seconds before a message can be delivered",
-  windowBuffer: "Seconds without a push before delivery",
-  dedupWindowSeconds: "How long a transaction id counts as a duplicate",
-  retentionEnabled: "Enables the two retention periods",
-  retentionSeconds: "Maximum age of any message; 0 is unlimited",
-  completedRetentionSeconds: "Maximum age of an acknowledged message",
-  maxWaitTimeSeconds: "Maximum age, regardless of retentionEnabled",
-  partitionIdleSeconds: "Seconds until an empty partition is removed; 0 is never",
-  encryptionEnabled: "Encrypts new payloads if the daemon has a key",
-  namespace: "Label for pops by namespace",
-  task: "Label for pops by task",
-};
-
-export const optionText = (value: unknown) =>
-  value == null ? "" : typeof value === "string" ? value : JSON.stringify(value);
-
-function optionValue(name: string, text = ""): unknown {
-  if (!text.trim()) return null;
-  if (name === "namespace" || name === "task") return text;
-  try {
-    return JSON.parse(text);
-  } catch {
-    // A word, or a duration such as 30s. The daemon validates it.
-    return text.trim();
-  }
-}
 
 const configure = (queue: string, options: object) =>
   send<{ warnings?: string[] }>("POST", api(["configure"]), { queue, options });
@@ -66,27 +31,30 @@ export function CreateQueue() {
   );
 }
 
-export function EditOptions({ queue, options }: { queue: string; options: Record<string, unknown> }) {
+export function EditOptions({
+  queue,
+  options,
+  forced,
+}: {
+  queue: string;
+  options: OptionValues;
+  forced?: Record<string, string>;
+}) {
   const run = async (values: Values) => {
-    const changed = Object.keys(OPTIONS).filter((name) => values[name] !== optionText(options[name]));
-    if (!changed.length) return "No options were changed.";
-    const { warnings = [] } = await configure(
-      queue,
-      Object.fromEntries(changed.map((name) => [name, optionValue(name, values[name])])),
-    );
-    return [`Saved ${changed.join(", ")}.`, ...warnings].join(" Warning: ");
+    const changes = changedOptions(options, values);
+    const names = Object.keys(changes).join(", ");
+    if (!names) return "No options were changed.";
+    const { warnings = [] } = await configure(queue, changes);
+    return [`Saved ${names}.`, ...warnings].join(" Warning: ");
   };
   return (
     <Confirm title="Edit options" verb="Save" run={run}>
       <Notice tone="warn">
         Changes to <Code value={queue} /> apply immediately. A shorter retention period permanently deletes older
-        messages. Clear a field to restore its default.
+        messages.
       </Notice>
-      <div class="field-grid">
-        {Object.entries(OPTIONS).map(([name, hint]) => (
-          <Field label={name} name={name} hint={hint} defaultValue={optionText(options[name])} />
-        ))}
-      </div>
+      <p class="muted">Write times as 30s, 5m or 7d, and sizes as 64MiB. Clear a field to restore its default.</p>
+      <OptionFields values={options} unset="Default" forced={forced} />
     </Confirm>
   );
 }

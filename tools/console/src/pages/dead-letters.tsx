@@ -1,9 +1,9 @@
 // Dead letters, grouped by error and listed one by one.
-import { api, getMessages } from "../api/client";
+import { api, getMessages, type Params } from "../api/client";
 import { useConsole, useResource } from "../api/resource";
 import type { DeadLetter, ErrorGroup } from "../api/types";
 import { Action, Modal } from "../components/dialog";
-import { Field, Filters, QueueField, type Values } from "../components/forms";
+import { AgeField, Field, Filters, QueueField, type Values } from "../components/forms";
 import { Bar, Card, Empty, Facts, Loaded, Page } from "../components/layout";
 import { Payload } from "../components/payload";
 import { PAGE_ROWS, PagedTable, pageOffset, Pager, Table, type Column } from "../components/table";
@@ -20,11 +20,11 @@ interface Letters {
   total: number;
 }
 
-const COLUMNS: Column<DeadLetter>[] = [
+export const letterColumns = (href: (selection: Params) => string): Column<DeadLetter>[] => [
   {
     title: "Transaction id",
     cell: (row) => (
-      <Link href={here({ letter: row.id, message: row.transactionId })} text={row.transactionId ?? row.id} />
+      <Link href={href({ letter: row.id, message: row.transactionId })} text={row.transactionId ?? row.id} />
     ),
   },
   { title: "Queue", cell: (row) => <Text value={row.queue} /> },
@@ -44,7 +44,12 @@ function ByError({ filter }: { filter: Values }) {
       cell: (row) => (
         <span class="wrap">
           <Link
-            href={links.deadLetters({ queue: row.queue, consumerGroup: row.group, error: row.error })}
+            href={links.deadLetters({
+              queue: row.queue,
+              consumerGroup: row.group,
+              error: row.error,
+              from: filter.from,
+            })}
             text={row.error || NO_ERROR}
           />
         </span>
@@ -70,7 +75,7 @@ function ByError({ filter }: { filter: Values }) {
       cell: (row) => (
         <Action label="Replay">
           <ReplayMany
-            filter={{ queue: row.queue, consumerGroup: row.group, errorHash: row.errorHash }}
+            filter={{ queue: row.queue, consumerGroup: row.group, errorHash: row.errorHash, from: filter.from }}
             error={row.error || NO_ERROR}
           />
         </Action>
@@ -162,8 +167,8 @@ function Linked() {
 
 export function DeadLetters() {
   const can = usePermissions();
-  const { queue, consumerGroup, error, transactionId, letter } = params();
-  const filter = { queue, consumerGroup, error, transactionId };
+  const { queue, consumerGroup, error, transactionId, from, letter } = params();
+  const filter = { queue, consumerGroup, error, transactionId, from };
   const page = useResource<Letters>(api(["dlq"], { ...filter, offset: pageOffset(), limit: PAGE_ROWS }), {
     load: getMessages,
     poll: !error && !transactionId,
@@ -198,13 +203,14 @@ export function DeadLetters() {
         <QueueField />
         <Field label="Group" name="consumerGroup" placeholder="All groups" />
         <Field label="Transaction id" name="transactionId" />
+        <AgeField label="Failed in the last" />
       </Filters>
       {!transactionId && <ByError filter={filter} />}
       <Card title="Newest first" actions={actions}>
         <Loaded from={page}>
           {({ messages, total }) => (
             <>
-              <Table rows={messages} columns={COLUMNS} id={(row) => row.id} empty={empty} />
+              <Table rows={messages} columns={letterColumns(here)} id={(row) => row.id} empty={empty} />
               <Pager shown={messages.length} total={total} />
             </>
           )}

@@ -12,7 +12,7 @@ export function Groups() {
   const { search, sort = "age" } = params();
   const groups = useConsole<Listing<Group>>("groups", { search, sort, offset: pageOffset(), limit: PAGE_ROWS });
   return (
-    <Page title="Consumer groups" note="Open a group to see its partitions or to seek.">
+    <Page title="Consumer groups" note="Open a group to see why it is behind, or to pause, limit or seek it.">
       <Filters keep={{ sort }}>
         <Field label="Group or queue contains" name="search" />
       </Filters>

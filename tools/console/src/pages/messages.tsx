@@ -2,12 +2,13 @@
 import { api, getMessages } from "../api/client";
 import { useResource, type Resource } from "../api/resource";
 import type { Message, Summary } from "../api/types";
+import { GroupStates } from "../components/delivery";
 import { Action, Modal } from "../components/dialog";
 import { Field, Filters, QueueField, Select } from "../components/forms";
 import { Card, Empty, Facts, Loaded, Page } from "../components/layout";
 import { Payload, Preview } from "../components/payload";
 import { PAGE_ROWS, pageOffset, Pager, Table, type Column } from "../components/table";
-import { Badge, Code, GroupLink, Link, QueueLink, State, Text, Time } from "../components/text";
+import { Code, Link, QueueLink, State, Text, Time } from "../components/text";
 import { PushMessage } from "../dialogs/queue";
 import { plural } from "../format";
 import { here, links, navigate, params } from "../router";
@@ -80,12 +81,6 @@ function Results() {
 function Details({ message }: { message: Message }) {
   const can = usePermissions();
   const { queue, partition, transactionId, source } = message;
-  const groups = message.consumerGroups?.map((group) => (
-    <p>
-      <GroupLink queue={queue} name={group.name} />{" "}
-      <Badge>{group.consumed ? "Consumed" : group.leaseExpiresAt ? "Leased" : "Waiting"}</Badge>
-    </p>
-  ));
   return (
     <div class="split">
       <Payload source={source} />
@@ -102,13 +97,7 @@ function Details({ message }: { message: Message }) {
             "Dead letter": message.status === "dead_letter" && (
               <Link href={links.deadLetters({ queue, transactionId })} text={message.errorMessage || "Show"} />
             ),
-            Groups: groups?.length ? groups : "None",
-            Operations: message.operations?.map((operation) => (
-              <p>
-                <Link href={links.operation(operation.operationId)} text={operation.group} />{" "}
-                <State value={operation.state} />
-              </p>
-            )),
+            Groups: <GroupStates message={message} />,
           }}
         />
         {can.push && source !== null && (

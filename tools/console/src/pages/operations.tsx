@@ -47,7 +47,7 @@ const VIEWS: Record<string, Omit<typeof INBOX, "query"> & { query: Params }> = {
   },
 };
 
-const COLUMNS: Column<Operation>[] = [
+export const OPERATION_COLUMNS: Column<Operation>[] = [
   { title: "Key", cell: (row) => <Link href={links.operation(row.id)} text={row.key ?? row.id} /> },
   { title: "State", cell: (row) => <State value={row.verdict === "double_effect" ? row.verdict : row.state} /> },
   { title: "Queue", cell: (row) => <Text value={row.queue} /> },
@@ -77,7 +77,7 @@ async function scan(query: Params, signal: AbortSignal, budgetMs: number): Promi
   return page;
 }
 
-async function find(text: string, filter: Params, signal: AbortSignal): Promise<OperationPage> {
+export async function findOperations(text: string, filter: Params, signal: AbortSignal): Promise<OperationPage> {
   const lookUp = (field: string) => scan({ ...filter, [field]: text }, signal, Infinity);
   const [byKey, byTransaction] = await Promise.all([lookUp("key"), lookUp("transactionId")]);
   const found = merge(byKey, byTransaction);
@@ -91,7 +91,7 @@ async function find(text: string, filter: Params, signal: AbortSignal): Promise<
   if (found.operations.length)
     found.warning =
       byKey.next || byTransaction.next ? "There may be more matches. Choose a queue and a group." : undefined;
-  else if (text.trim() && text.trim() !== text) return find(text.trim(), filter, signal);
+  else if (text.trim() && text.trim() !== text) return findOperations(text.trim(), filter, signal);
   return { ...found, next: null };
 }
 
@@ -100,7 +100,7 @@ export function Operations() {
   const view = (Object.hasOwn(VIEWS, name) && VIEWS[name]) || INBOX;
   const isArchive = view !== INBOX && name !== "open";
   const load = async (_: string, signal: AbortSignal) => {
-    if (search) return find(search, { queue, group }, signal);
+    if (search) return findOperations(search, { queue, group }, signal);
     const page = await scan({ ...view.query, queue, group, after, from }, signal, SCAN_MS);
     // A double effect can also be recorded before its operation settles.
     return name === "double" && !after
@@ -146,7 +146,7 @@ export function Operations() {
                   <Text value={warning} />
                 </Notice>
               )}
-              <Table rows={operations} columns={COLUMNS} id={(row) => row.id} empty={empty} />
+              <Table rows={operations} columns={OPERATION_COLUMNS} id={(row) => row.id} empty={empty} />
               {(after || next) && (
                 <footer>
                   {after && (

@@ -1,14 +1,17 @@
 // One queue: its consumer groups, partitions and options.
-import { useConsole } from "../api/resource";
+import { api, query } from "../api/client";
+import { useConsole, useResource } from "../api/resource";
 import type { Partition, QueueDetail } from "../api/types";
 import { Activity } from "../components/chart";
 import { Action } from "../components/dialog";
 import { groupTable } from "../components/groups";
-import { Card, Empty, Loaded, Notice, Page, Stat, Tabs } from "../components/layout";
+import { Card, Empty, Loaded, Page, Stat, Tabs } from "../components/layout";
+import { ProblemNotices } from "../components/problems";
 import { PagedTable, Table, type Column } from "../components/table";
-import { Code, countAge, Lag, Link, Time } from "../components/text";
-import { DeleteQueue, EditOptions, OPTIONS, optionText, PushMessage } from "../dialogs/queue";
-import { bytes, count } from "../format";
+import { Badge, Code, countAge, Link, Time } from "../components/text";
+import { DeleteQueue, EditOptions, PushMessage } from "../dialogs/queue";
+import { bytes, count, duration } from "../format";
+import { OPTIONS, optionText } from "../options";
 import { here, links, params } from "../router";
 import { usePermissions } from "../session";
 
@@ -28,7 +31,7 @@ function Partitions({ detail }: { detail: QueueDetail }) {
     { title: "In progress", right: true, cell: (row) => count(row.processing) },
     { title: "Stored", right: true, cell: (row) => count(row.stored) },
     { title: "Dead letters", right: true, cell: (row) => count(row.deadLetters) },
-    { title: "Oldest pending", right: true, cell: (row) => <Lag seconds={row.lagSeconds} /> },
+    { title: "Oldest pending", right: true, cell: (row) => duration(row.lagSeconds) },
     { title: "Last push", right: true, cell: (row) => <Time value={row.newest} /> },
   ];
   const empty = detail.queue.partitions ? (
@@ -52,13 +55,23 @@ function Partitions({ detail }: { detail: QueueDetail }) {
 
 function Options({ detail: { queue, options } }: { detail: QueueDetail }) {
   const can = usePermissions();
+  const preview = useResource(queue.name, {
+    load: (queue, signal) =>
+      query<{ forced: Record<string, string> }>(api(["configure", "preview"]), { queue }, signal),
+  });
+  const forced = preview.data?.forced;
   const columns: Column<string>[] = [
     { title: "Option", cell: (name) => name },
     {
       title: "Value",
       cell: (name) => (
         <span class="wrap">
-          <Code value={optionText(options[name])} />
+          <Code value={optionText(name, options[name])} />{" "}
+          {forced?.[name] && (
+            <Badge tone="info">
+              Forced by <Link href="/policies" text={forced[name]} />
+            </Badge>
+          )}
         </span>
       ),
     },
@@ -66,7 +79,7 @@ function Options({ detail: { queue, options } }: { detail: QueueDetail }) {
       title: "Meaning",
       cell: (name) => (
         <span class="muted wrap">
-          {UNENFORCED.includes(name) ? "Stored for compatibility; has no effect" : OPTIONS[name]}
+          {UNENFORCED.includes(name) ? "Stored for compatibility; has no effect" : OPTIONS[name]?.hint}
         </span>
       ),
     },
@@ -75,14 +88,17 @@ function Options({ detail: { queue, options } }: { detail: QueueDetail }) {
     <Card
       title="Options"
       actions={
-        can.write && (
+        can.write &&
+        forced && (
           <Action label="Edit options">
-            <EditOptions queue={queue.name} options={options} />
+            <EditOptions queue={queue.name} options={options} forced={forced} />
           </Action>
         )
       }
     >
-      <Table rows={Object.keys({ ...OPTIONS, ...options })} columns={columns} id={(name) => name} />
+      <Loaded from={preview}>
+        {() => <Table rows={Object.keys({ ...OPTIONS, ...options })} columns={columns} id={(name) => name} />}
+      </Loaded>
     </Card>
   );
 }
@@ -113,17 +129,7 @@ export function QueuePage({ name }: { name: string }) {
       <Loaded from={resource}>
         {(detail) => (
           <>
-            {detail.queue.needsRetention && (
-              <Notice tone="warn">
-                <p>
-                  This queue has no retention and keeps {bytes(detail.queue.consumedBytes)} of messages that every
-                  consumer group has consumed. To free them, set <code>completedRetentionSeconds</code> and{" "}
-                  <code>retentionEnabled</code> under Options.
-                  {Boolean(detail.options.retentionSeconds) &&
-                    " That also activates its retentionSeconds, which expires unread messages."}
-                </p>
-              </Notice>
-            )}
+            <ProblemNotices only={({ queue, group }) => queue === name && !group} />
             <div class="stats">
               <Stat label="Pending" value={count(detail.queue.pending)} note={countAge(detail)} />
               <Stat label="In progress" value={count(detail.queue.processing)} />

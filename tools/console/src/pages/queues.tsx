@@ -5,9 +5,9 @@ import { Action } from "../components/dialog";
 import { Field, Filters } from "../components/forms";
 import { Card, Empty, Loaded, Page } from "../components/layout";
 import { PAGE_ROWS, pageOffset, Pager, Table, type Column } from "../components/table";
-import { Badge, countAge, CountLink, Lag, QueueLink } from "../components/text";
+import { Badge, countAge, CountLink, QueueLink } from "../components/text";
 import { CreateQueue } from "../dialogs/queue";
-import { bytes, count } from "../format";
+import { bytes, count, duration } from "../format";
 import { links, params } from "../router";
 import { usePermissions } from "../session";
 
@@ -15,7 +15,7 @@ const COLUMNS: Column<Queue>[] = [
   { title: "Queue", sort: "name", cell: (row) => <QueueLink name={row.name} /> },
   { title: "Pending", sort: "pending", right: true, cell: (row) => count(row.pending) },
   { title: "In progress", right: true, cell: (row) => count(row.processing) },
-  { title: "Longest lag", sort: "age", right: true, cell: (row) => <Lag seconds={row.lagSeconds} /> },
+  { title: "Longest lag", sort: "age", right: true, cell: (row) => duration(row.lagSeconds) },
   {
     title: "Dead letters",
     sort: "deadLetters",

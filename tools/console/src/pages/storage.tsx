@@ -1,9 +1,10 @@
 // Disk and memory use, commit latency, segments and checkpoints.
 import { useConsole } from "../api/resource";
-import type { FileSet, Health, Point, Storage, StoredFile } from "../api/types";
+import type { FileSet, Point, Storage, StoredFile } from "../api/types";
 import { Chart } from "../components/chart";
-import { Bar, Card, Empty, Loaded, Notice, Page, Stat } from "../components/layout";
+import { Bar, Card, Empty, Loaded, Page, Stat } from "../components/layout";
 import { MemoryUse } from "../components/memory";
+import { concernsStorage, isOutage, ProblemNotices } from "../components/problems";
 import { PagedTable, Table, type Column } from "../components/table";
 import { Code, Time } from "../components/text";
 import { bytes, compact, count, DASH, milliseconds, plural, words } from "../format";
@@ -41,8 +42,14 @@ function Files({ storage, kind, hint }: { storage: Storage; kind: string; hint: 
   );
 }
 
+function compressionNote({ segments, originalBytes, pendingSegments }: Storage["compressed"]) {
+  const done = segments ? `${plural(segments, "segment")}, originally ${bytes(originalBytes)}` : "no segments yet";
+  return pendingSegments ? `${done}; ${count(pendingSegments)} waiting` : done;
+}
+
 function Details({ storage }: { storage: Storage }) {
   const activity = useConsole<{ points: Point[] }>("activity");
+  const { compressed, remote } = storage;
   const used = storage.files.reduce((sum, set) => sum + set.bytes, 0);
   const usage: Column<FileSet>[] = [
     { title: "Kind", cell: (row) => words(row.kind) },
@@ -60,12 +67,24 @@ function Details({ storage }: { storage: Storage }) {
   return (
     <>
       <div class="stats">
-        <Stat label="Data files" value={bytes(used)} note="with preallocation" />
+        <Stat label="Local" value={bytes(used + (remote?.cacheBytes ?? 0))} note="all data files, with preallocation" />
+        <Stat label="Compressed" value={bytes(compressed.bytes)} note={compressionNote(compressed)} />
+        <Stat
+          label="Remote"
+          value={bytes(remote?.bytes)}
+          note={
+            remote
+              ? `${plural(remote.segments, "segment")} only in the archive; ${bytes(remote.cacheBytes)} cached`
+              : "tiering is off"
+          }
+        />
         <Stat
           label="Disk free"
           value={bytes(storage.disk?.freeBytes)}
           note={`pushes stop below ${bytes(storage.disk?.reserveBytes)}`}
         />
+      </div>
+      <div class="stats">
         <Stat label="Median commit" value={quantile(storage.commitLatency, 0.5)} note="since the daemon started" />
         <Stat label="p99 commit" value={quantile(storage.commitLatency, 0.99)} note="since the daemon started" />
         <Stat
@@ -101,18 +120,11 @@ function Details({ storage }: { storage: Storage }) {
   );
 }
 
-export function StoragePage({ health }: { health?: Health }) {
+export function StoragePage() {
   const storage = useConsole<Storage>("storage");
   return (
     <Page title="Storage" note="The log, the disk that holds it, and memory.">
-      {health?.scrub?.findings?.map(({ file, problem, remedy }) => (
-        <Notice tone="bad">
-          <p>
-            <Code value={file} />: {problem}
-          </p>
-          <p>{remedy}</p>
-        </Notice>
-      ))}
+      <ProblemNotices only={(problem) => concernsStorage(problem) && !isOutage(problem)} />
       <Loaded from={storage}>{(data) => <Details storage={data} />}</Loaded>
       {storage.data && <MemoryUse />}
     </Page>

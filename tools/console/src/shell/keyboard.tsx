@@ -7,7 +7,7 @@ import { navigate } from "../router";
 import { SECTIONS } from "./sections";
 
 const HELP = {
-  "/": "Search on this page",
+  "/": "Search on this page, or find a message",
   "j, k": "Next or previous row",
   Enter: "Open the row",
   Esc: "Close a dialog or leave a field",
@@ -24,7 +24,11 @@ export function Shortcuts() {
   const [help, setHelp] = useState(false);
   useLayoutEffect(() => {
     const actions: Record<string, () => void> = {
-      "/": () => document.querySelector<HTMLElement>("[role=search] input")?.focus(),
+      "/": () =>
+        (
+          document.querySelector<HTMLElement>("main [role=search] input") ??
+          document.querySelector<HTMLElement>(".top input")
+        )?.focus(),
       "?": () => setHelp(true),
       j: () => moveFocus(1),
       k: () => moveFocus(-1),

@@ -1,14 +1,18 @@
 // The frame around every page: navigation, the daemon's health, and the choice of page.
 import { useLayoutEffect, useRef } from "preact/hooks";
+import { Problems, useProblemList } from "../api/problems";
 import { refresh, useConsole, useResource, type Resource } from "../api/resource";
 import type { Health, Summary } from "../api/types";
 import { Overlays } from "../components/dialog";
+import { submitted } from "../components/forms";
 import { Empty, Notice } from "../components/layout";
+import { isOutage, ProblemCount, ProblemNotices } from "../components/problems";
 import { Badge, Text } from "../components/text";
-import { bytes, compact, count, words } from "../format";
+import { bytes, compact, count } from "../format";
 import { Cluster } from "../pages/cluster";
 import { DeadLetters } from "../pages/dead-letters";
 import { EphemeralPage, EphemeralQueues } from "../pages/ephemeral";
+import { Find } from "../pages/find";
 import { GroupPage } from "../pages/group";
 import { Groups } from "../pages/groups";
 import { KeyValue } from "../pages/kv";
@@ -16,31 +20,24 @@ import { Locks } from "../pages/locks";
 import { Messages } from "../pages/messages";
 import { OperationPage } from "../pages/operation";
 import { Operations } from "../pages/operations";
-import { isLow, Overview } from "../pages/overview";
+import { Overview } from "../pages/overview";
+import { Policies } from "../pages/policies";
 import { QueuePage } from "../pages/queue";
 import { Queues } from "../pages/queues";
 import { StoragePage } from "../pages/storage";
 import { StreamPage, Streams } from "../pages/streams";
 import { Timers } from "../pages/timers";
-import { params, useRoute } from "../router";
+import { links, navigate, params, useRoute } from "../router";
 import { useIdentity, usePermissions } from "../session";
 import { Shortcuts } from "./keyboard";
 import { SECTIONS } from "./sections";
 import { ThemePicker } from "./theme";
 
-const PHASES: Record<string, string> = {
-  full: "The disk is full, so pushes are rejected. Free disk space, or delete or expire messages.",
-  stalled: "A commit has been waiting for the disk for several seconds. Check the device and the kernel log.",
-  poisoned: "A write or fsync failed. Repair the disk, then restart the daemon.",
-  recovering: "The daemon is recovering its log and will serve requests afterwards.",
-  stopping: "The daemon is shutting down.",
-};
-
-function page(section: string, item: string, summary: Resource<Summary>, health?: Health) {
+function page(section: string, item: string, summary: Resource<Summary>) {
   const { queue, group, name = item } = params();
   switch (section) {
     case "/":
-      return <Overview summary={summary} health={health} />;
+      return <Overview summary={summary} />;
     case "/operations":
       return item ? <OperationPage id={item} /> : <Operations />;
     case "/dlq":
@@ -51,6 +48,10 @@ function page(section: string, item: string, summary: Resource<Summary>, health?
       return queue && group ? <GroupPage queue={queue} name={group} /> : <Groups />;
     case "/messages":
       return <Messages summary={summary} />;
+    case "/find":
+      return <Find />;
+    case "/policies":
+      return <Policies />;
     case "/kv":
       return <KeyValue />;
     case "/timers":
@@ -62,7 +63,7 @@ function page(section: string, item: string, summary: Resource<Summary>, health?
     case "/ephemeral":
       return name ? <EphemeralPage name={name} /> : <EphemeralQueues />;
     case "/storage":
-      return <StoragePage health={health} />;
+      return <StoragePage />;
     case "/cluster":
       return <Cluster />;
     default:
@@ -91,99 +92,116 @@ function Navigation({ section, summary }: { section: string; summary?: Summary }
   );
 }
 
-function Vitals({ health: { data, error }, node }: { health: Resource<Health>; node?: Summary["node"] }) {
-  if (error) return <Badge tone="bad">Unreachable</Badge>;
+function Vitals({ node }: { node: NonNullable<Summary["node"]> }) {
   return (
-    <>
-      {data && <Badge tone={data.phase === "ready" ? "good" : "bad"}>{words(data.phase)}</Badge>}
-      {node && (
-        <span class="vitals wide-only">
-          <span title="Percent of one core">
-            CPU{" "}
-            <b>
-              {count(node.cpuPercent)}
-              {node.cpuPercent !== null && "%"}
-            </b>
-          </span>
-          <span>
-            Memory <b>{bytes(node.memoryBytes)}</b>
-          </span>
-          <span class={node.disk && isLow(node.disk) ? "badge bad" : ""}>
-            Disk <b>{bytes(node.disk?.freeBytes)}</b> free
-          </span>
-        </span>
-      )}
-    </>
+    <span class="vitals">
+      <span title="Percent of one core">
+        CPU{" "}
+        <b>
+          {count(node.cpuPercent)}
+          {node.cpuPercent !== null && "%"}
+        </b>
+      </span>
+      <span>
+        Memory <b>{bytes(node.memoryBytes)}</b>
+      </span>
+      <span>
+        Disk <b>{bytes(node.disk?.freeBytes)}</b> free
+      </span>
+    </span>
   );
 }
 
-function HealthBanner({ health: { phase, cause, progress } }: { health: Health }) {
-  if (phase === "ready") return null;
-  // A cluster node reports this phase whenever it cannot serve, and gives the reason.
-  if (phase === "recovering" && cause) return <Notice tone="bad">{words(cause)}.</Notice>;
+function SearchBox() {
+  const submit = (event: Event) => {
+    const before = location.href;
+    navigate(links.find({ id: submitted(event).id?.trim() }));
+    if (location.href === before) refresh();
+    (event.currentTarget as HTMLFormElement).reset();
+  };
   return (
-    <Notice tone="bad">
-      {PHASES[phase]} {cause}{" "}
-      {phase === "recovering" && `${bytes(progress.doneBytes)} of ${bytes(progress.totalBytes)} read.`}
-    </Notice>
+    <form role="search" onSubmit={submit}>
+      <input
+        type="search"
+        name="id"
+        aria-label="Find a message"
+        placeholder="Find a transaction id"
+        autocomplete="off"
+        spellcheck={false}
+      />
+    </form>
   );
 }
+
+const Recovery = ({ health: { phase, progress } }: { health: Health }) =>
+  phase === "recovering" && progress.doneBytes < progress.totalBytes ? (
+    <Notice tone="info">
+      Recovery has read {bytes(progress.doneBytes)} of {bytes(progress.totalBytes)}.
+    </Notice>
+  ) : null;
 
 export function Shell({ onSignOut }: { onSignOut: () => void }) {
   const [section, item] = useRoute();
   const identity = useIdentity();
   const health = useResource<Health>("/health");
   const summary = useConsole<Summary>("summary");
+  const problems = useProblemList();
   const main = useRef<HTMLElement>(null);
   useLayoutEffect(() => {
     scrollTo(0, 0);
     main.current?.focus({ preventScroll: true });
   }, [section, item]);
   return (
-    <Overlays>
-      <div class="shell">
-        <aside>
-          <a class="brand" href="/" aria-label="Comb">
-            <img src="/assets/icon.svg" alt="" />
-            <span class="wide-only">Comb</span>
-          </a>
-          <Navigation section={section} summary={summary.data} />
-          <small class="wide-only">
-            Version <Text value={health.data?.version} /> ·{" "}
-            <a href="/assets/licenses.txt" target="_blank">
-              Licences
+    <Problems.Provider value={problems}>
+      <Overlays>
+        <div class="shell">
+          <aside>
+            <a class="brand" href="/" aria-label="Comb">
+              <img src="/assets/icon.svg" alt="" />
+              <span class="wide-only">Comb</span>
             </a>
-          </small>
-        </aside>
-        <div class="content">
-          <header class="top">
-            <Vitals health={health} node={summary.data?.node} />
-            <div class="actions">
-              {identity.standalone ? (
-                <span class="muted wide-only">Authentication is off</span>
-              ) : (
-                <>
-                  <Text value={identity.subject} />
-                  <Badge>{identity.roles.join(", ")}</Badge>
-                  {identity.queues && (
-                    <span class="badge info" title={identity.queues.join(", ")}>
-                      Some queues only
-                    </span>
-                  )}
-                  <button onClick={onSignOut}>Sign out</button>
-                </>
-              )}
-              <button onClick={refresh}>Refresh</button>
-              <ThemePicker />
-              <Shortcuts />
-            </div>
-          </header>
-          <main ref={main} tabIndex={-1}>
-            {health.data && !health.error && <HealthBanner health={health.data} />}
-            {page(section, item, summary, health.data)}
-          </main>
+            <Navigation section={section} summary={summary.data} />
+            <small class="wide-only">
+              {summary.data?.node && !summary.error && <Vitals node={summary.data.node} />}
+              Version <Text value={health.data?.version} /> ·{" "}
+              <a href="/assets/licenses.txt" target="_blank">
+                Licences
+              </a>
+            </small>
+          </aside>
+          <div class="content">
+            <header class="top">
+              <ProblemCount />
+
+              <SearchBox />
+              <div class="actions">
+                {identity.standalone ? (
+                  <span class="muted wide-only">Authentication is off</span>
+                ) : (
+                  <>
+                    <Text value={identity.subject} />
+                    <Badge>{identity.roles.join(", ")}</Badge>
+                    {identity.queues && (
+                      <span class="badge info" title={identity.queues.join(", ")}>
+                        Some queues only
+                      </span>
+                    )}
+                    <button onClick={onSignOut}>Sign out</button>
+                  </>
+                )}
+                <button onClick={refresh}>Refresh</button>
+                <ThemePicker />
+                <Shortcuts />
+              </div>
+            </header>
+            <main ref={main} tabIndex={-1}>
+              {section !== "/" && <ProblemNotices only={isOutage} />}
+              {health.data && !health.error && <Recovery health={health.data} />}
+              {page(section, item, summary)}
+            </main>
+          </div>
         </div>
-      </div>
-    </Overlays>
+      </Overlays>
+    </Problems.Provider>
   );
 }

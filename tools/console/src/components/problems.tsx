@@ -1,0 +1,113 @@
+// Problems as a list, as notices on the page that they concern, and as a count. The daemon decides what is a problem.
+import { problemKey, useProblems } from "../api/problems";
+import type { Problem } from "../api/types";
+import { plural, sentence, words } from "../format";
+import { links } from "../router";
+import { usePermissions } from "../session";
+import { Notice } from "./layout";
+import { Badge, Text } from "./text";
+
+const TONES = { critical: "bad", warning: "warn", info: "info" } as const;
+const MAX_NOTICES = 3;
+
+/** These affect all traffic, so every page shows them. */
+export const isOutage = ({ code }: Problem) => ["not_ready", "storage_stalled", "disk_full"].includes(code);
+export const concernsStorage = ({ code }: Problem) =>
+  /^(disk|memory|storage|table|archive|remote|tiering|compression|corrupt)/.test(code);
+
+/** The page on which to continue, if the user may open one. */
+function destination(problem: Problem, seesNode: boolean): [label: string, href: string] | undefined {
+  const { code, queue, group } = problem;
+  if (code === "double_effect") return ["Review", links.operations({ view: "double", queue, group })];
+  if (code.startsWith("operations_")) return ["Reconcile", links.operations({ queue, group })];
+  if (code === "dead_letters") return ["Review errors", links.deadLetters({ queue, consumerGroup: group })];
+  if (code.startsWith("quota_")) return ["Inspect policies", "/policies"];
+  if (code === "timers_late") return ["Inspect timers", links.timers(queue)];
+  if (queue) return group ? ["Inspect group", links.group(queue, group)] : ["Inspect queue", links.queue(queue)];
+  if (!seesNode) return undefined;
+  if (concernsStorage(problem) && !problem.member) return ["Inspect storage", "/storage"];
+  return problem.member || problem.runbook.includes("cluster") ? ["Inspect cluster", "/cluster"] : undefined;
+}
+
+/** Text in which `backticks` mark commands. */
+const Prose = ({ text }: { text: string }) => (
+  <>
+    {sentence(text)
+      .split(/`([^`]+)`/)
+      .map(
+        (part, index) =>
+          part &&
+          (index % 2 ? (
+            <code>
+              <Text value={part} />
+            </code>
+          ) : (
+            <Text value={part} />
+          )),
+      )}
+  </>
+);
+
+const Description = ({ problem }: { problem: Problem }) => (
+  <div class="problem">
+    <p>
+      <Text value={sentence(problem.cause)} />
+    </p>
+    <p class="muted">
+      <Prose text={problem.remedy} />
+    </p>
+    <small>
+      {words(problem.severity)}
+      {problem.member != null && ` · member ${problem.member}`} · {problem.runbook}
+    </small>
+  </div>
+);
+
+export function ProblemRow({ problem }: { problem: Problem }) {
+  const [label, href] = destination(problem, usePermissions().node) ?? [];
+  return (
+    <li>
+      <Badge tone={TONES[problem.severity]}>{words(problem.code)}</Badge>
+      <Description problem={problem} />
+      {href && <a href={href}>{label} →</a>}
+    </li>
+  );
+}
+
+export function ProblemNotices({ only }: { only: (problem: Problem) => boolean }) {
+  const { data, error } = useProblems();
+  const problems = (!error && data?.problems.filter(only)) || [];
+  return (
+    <>
+      {problems.slice(0, MAX_NOTICES).map((problem) => (
+        <Notice key={problemKey(problem)} tone={TONES[problem.severity]}>
+          <Description problem={problem} />
+        </Notice>
+      ))}
+      {problems.length > MAX_NOTICES && <a href="/">{plural(problems.length - MAX_NOTICES, "more problem")} →</a>}
+    </>
+  );
+}
+
+/** Green only if everything was checked and nothing is wrong. */
+export function ProblemCount() {
+  const { data, error } = useProblems();
+  const total = (severity: string) => data?.problems.filter((problem) => problem.severity === severity).length ?? 0;
+  const [critical, warnings] = [total("critical"), total("warning")];
+  return (
+    <a class="actions health" href="/" title="Problems">
+      {error ? (
+        <Badge tone="bad">{error.status ? "Health unknown" : "Unreachable"}</Badge>
+      ) : critical || warnings ? (
+        <>
+          {critical > 0 && <Badge tone="bad">{critical} critical</Badge>}
+          {warnings > 0 && <Badge tone="warn">{plural(warnings, "warning")}</Badge>}
+        </>
+      ) : data?.queuesChecked ? (
+        <Badge tone="good">Healthy</Badge>
+      ) : (
+        <Badge>Checking…</Badge>
+      )}
+    </a>
+  );
+}

@@ -1,0 +1,172 @@
+// Finds a message by its transaction id or by a field of its payload, and shows what became of it.
+import { api, getMessages, type Params } from "../api/client";
+import { useResource } from "../api/resource";
+import type { DeadLetter, Message } from "../api/types";
+import { GroupStates } from "../components/delivery";
+import { AgeField, Field, Filters, QueueField } from "../components/forms";
+import { Card, Empty, Facts, Loaded, Notice, Page, Tabs } from "../components/layout";
+import { Preview } from "../components/payload";
+import { PAGE_ROWS, Table } from "../components/table";
+import { Link, QueueLink, Text, Time } from "../components/text";
+import { plural } from "../format";
+import { here, links, params } from "../router";
+import { letterColumns } from "./dead-letters";
+import { findOperations, OPERATION_COLUMNS } from "./operations";
+
+const TABS = { id: "By transaction id", payload: "By payload" };
+
+interface Matches {
+  messages: Message[];
+  search: { scanned: number; unreadable: number; complete: boolean; next: string | null };
+}
+
+function Match({ message }: { message: Message }) {
+  const { queue, partition, partitionId, transactionId } = message;
+  return (
+    <article class="split">
+      <Facts
+        of={{
+          "Transaction id": (
+            <Link
+              href={links.messages({ queue, partition, partitionId, message: transactionId })}
+              text={transactionId}
+            />
+          ),
+          Queue: <QueueLink name={queue} />,
+          Partition: (
+            <>
+              <Text value={partition} />, offset {message.offset}
+            </>
+          ),
+          Pushed: <Time value={message.createdAt} />,
+          Payload: <Preview source={message.source} />,
+        }}
+      />
+      <GroupStates message={message} />
+    </article>
+  );
+}
+
+function Messages({ query }: { query: Params }) {
+  const { cursor } = params();
+  const page = useResource<Matches>(api(["messages"], { ...query, cursor, limit: PAGE_ROWS }), {
+    load: getMessages,
+    poll: false,
+  });
+  const empty = !page.data?.search.complete ? (
+    <Empty title="No matches so far">The search stopped at its limit.</Empty>
+  ) : cursor ? (
+    <Empty title="No more matches" />
+  ) : (
+    <Empty title="No stored message matches">
+      The match must be exact. The message may have expired, or may never have been pushed.{" "}
+      {query.transactionId && (
+        <a href={links.find({ by: "payload", queue: query.queue, value: query.transactionId })}>Search payloads →</a>
+      )}
+    </Empty>
+  );
+  return (
+    <Card
+      title="Messages"
+      note={query.pointer && page.data && `searched ${plural(page.data.search.scanned, "message")}`}
+    >
+      <Loaded from={page}>
+        {({ messages, search }) => (
+          <>
+            {search.unreadable > 0 && (
+              <Notice tone="warn">
+                The result is incomplete: {plural(search.unreadable, "payload")} could not be read or decrypted.
+              </Notice>
+            )}
+            {messages.length ? messages.map((message) => <Match message={message} />) : empty}
+            {search.next && (
+              <footer>
+                <a class="button" href={here({ cursor: search.next })}>
+                  Continue the search
+                </a>
+              </footer>
+            )}
+          </>
+        )}
+      </Loaded>
+    </Card>
+  );
+}
+
+/** Dead letters and operations outlive their message, so they are looked up separately. */
+function Records({ id, queue }: { id: string; queue?: string }) {
+  const letters = useResource<{ messages: DeadLetter[] }>(
+    api(["dlq"], { queue, transactionId: id, limit: PAGE_ROWS }),
+    { poll: false },
+  );
+  const operations = useResource(JSON.stringify([id, queue]), {
+    load: (_, signal) => findOperations(id, { queue }, signal),
+    poll: false,
+  });
+  const columns = letterColumns((selection) => links.deadLetters({ queue, transactionId: id, ...selection }));
+  return (
+    <>
+      <Loaded from={letters}>
+        {({ messages }) =>
+          messages.length > 0 && (
+            <Card title="Dead letters">
+              <Table rows={messages} columns={columns} id={(row) => row.id} />
+            </Card>
+          )
+        }
+      </Loaded>
+      <Loaded from={operations}>
+        {({ operations, warning }) =>
+          operations.length > 0 && (
+            <Card title="Operations" note={warning}>
+              <Table rows={operations} columns={OPERATION_COLUMNS} id={(row) => row.id} />
+            </Card>
+          )
+        }
+      </Loaded>
+    </>
+  );
+}
+
+function ById() {
+  const { id, queue } = params();
+  return (
+    <>
+      <Filters>
+        <Field label="Transaction id" name="id" placeholder="order-4711" required />
+        <QueueField />
+      </Filters>
+      {id && (
+        <>
+          <Messages query={{ queue, transactionId: id }} />
+          <Records id={id} queue={queue} />
+        </>
+      )}
+    </>
+  );
+}
+
+function ByPayload() {
+  const { queue, pointer, value, from } = params();
+  return (
+    <>
+      <Filters keep={{ by: "payload" }}>
+        <QueueField required />
+        <Field label="JSON pointer" name="pointer" placeholder="/order/id" required />
+        <Field label="Value" name="value" placeholder="4711" required />
+        <AgeField label="Pushed in the last" />
+      </Filters>
+      {queue && pointer && value && <Messages query={{ queue, pointer, value, from }} />}
+    </>
+  );
+}
+
+export function Find() {
+  const { by = "id", queue } = params();
+  return (
+    <Page title="Find a message" note="See what each consumer group has done with it.">
+      <Tabs label="Kind of search" current={by} tabs={TABS} href={(by) => links.find({ by, queue })} />
+      {by === "payload" ? <ByPayload /> : <ById />}
+    </Page>
+  );
+}
