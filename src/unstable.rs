@@ -7,6 +7,14 @@ pub use crate::broker::state::archive_shares::{ArchiveShares, Round};
 pub use crate::broker::state::usage::Tally;
 pub use crate::log::content::{Content, compress_segment};
 
+/// Partition tables, for offline commands.
+pub mod tables {
+    pub use crate::broker::runtime::start_memory::recover_paged;
+    pub use crate::broker::state::store::offline::{TableFiles, copy_tables, load_contracted};
+    pub use crate::broker::state::store::salvage::recover_salvaging;
+    pub use crate::format::table::manifest::reencode_manifest;
+}
+
 /// A file system that reads a data directory and keeps every write in memory.
 pub mod view {
     pub use crate::engine::overlay::{Horizon, Retired, View, ViewFile};

@@ -28,6 +28,13 @@ impl Image<'_> {
         mut each: impl FnMut(&str, &Bytes) -> Result<()>,
     ) -> Result<bool> {
         let Some((kind, number)) = file.image_file().identity() else { return Ok(false) };
+        if file.is_table() {
+            // The export verifies every block that it reads.
+            for (name, position) in file.parts() {
+                each(&name, &self.export.read(&self.files.fs, index, position, PART_BYTES as usize)?)?;
+            }
+            return Ok(true);
+        }
         let path = self.files.layout.root().join(&file.name);
         let is_stub = match read_stub(&self.files.fs.open(&path, OpenMode::Read)?) {
             Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {

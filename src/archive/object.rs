@@ -196,6 +196,10 @@ impl StoredFile {
         self.name.ends_with(".idx")
     }
 
+    pub(super) fn is_table(&self) -> bool {
+        self.image_file().table().is_some()
+    }
+
     /// The segment, if it is one or its index.
     pub(super) fn segment(&self) -> Option<FileNumber> {
         self.image_file().identity().filter(|(kind, _)| *kind == FileKind::Segment).map(|(_, number)| number)

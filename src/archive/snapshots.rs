@@ -204,8 +204,9 @@ impl<'a> Snapshots<'a> {
                 export.pin.release(FileKind::Checkpoint);
             }
             // A stub has another size than the file that it replaced.
-            let is_same =
-                |stored: &StoredFile| number < export.last_segment && stored.file_bytes == file.file_bytes;
+            let is_same = |stored: &StoredFile| {
+                (stored.is_table() || number < export.last_segment) && stored.file_bytes == file.file_bytes
+            };
             if let Some(stored) = reusable.remove(&file.name).filter(is_same) {
                 files.push(stored);
                 continue;
@@ -291,7 +292,7 @@ impl<'a> Snapshots<'a> {
             && self.corrupt_files().all(|corrupt| corrupt != name)
     }
 
-    /// The finished segments and index files of the previous snapshot whose parts all exist. Another node may have
+    /// The tables, finished segments and index files of the previous snapshot whose parts all exist. Another node may have
     /// uploaded them: within one lineage, a finished segment has the same messages at the same positions on every node.
     fn reusable(&self, store: &Store, head: &Entry) -> Result<HashMap<String, StoredFile>> {
         let Some((_, previous)) =
@@ -299,7 +300,10 @@ impl<'a> Snapshots<'a> {
         else {
             return Ok(HashMap::new());
         };
-        let finished = previous.files.iter().filter(|file| file.is_finished_in(previous) && !file.is_corrupt);
+        let finished = previous
+            .files
+            .iter()
+            .filter(|file| (file.is_table() || file.is_finished_in(previous)) && !file.is_corrupt);
         let mut missing: HashSet<String> =
             finished.clone().flat_map(|file| file.parts().map(|(name, _)| name)).collect();
         if store.is_directory() {

@@ -1,6 +1,7 @@
 //! A consistent image of a running data directory, taken without the storage thread, and its import elsewhere.
 //!
 //! An image is one checkpoint, the cursor files from that checkpoint on, and the segments and index files that they need.
+//! It lists each partition table of the checkpoint once, and the import writes both copies.
 //! Files end after the last frame of the image's seq, and the rest of each file is zeros. Recovery of an imported image
 //! ends at exactly that seq, and treats anything less as corruption.
 
@@ -16,6 +17,7 @@ use crate::format::table::manifest::{EncodedManifest, TableFile};
 use super::index_file::remove_if_there;
 pub use super::pins::{Pin, Pins};
 use super::superblock;
+use super::tables::{Directory, read::Table};
 use crate::cursor::read_body;
 use crate::format::DecodeError;
 use crate::format::checkpoint::{CheckpointInfo, Decoder};
@@ -56,6 +58,17 @@ impl ImageFile {
         ImageFile { name, bytes, file_bytes }
     }
 
+    /// Its number, if it is a partition table.
+    pub(crate) fn table(&self) -> Option<u64> {
+        crate::log::files::table_number(self.name.strip_prefix("checkpoints/")?)
+    }
+
+    /// The files that an import makes of it.
+    pub(crate) fn paths(&self, layout: &Layout) -> Vec<PathBuf> {
+        self.table()
+            .map_or_else(|| vec![layout.root().join(&self.name)], |number| layout.table(number).into())
+    }
+
     /// The kind and number in the name; an index file counts as its segment. `None` if no log file has such a name.
     #[must_use]
     pub fn identity(&self) -> Option<(FileKind, FileNumber)> {
@@ -64,7 +77,7 @@ impl ImageFile {
         let kind = match (directory, extension) {
             ("segments", "seg" | "idx") => FileKind::Segment,
             ("cursors", "wal") => FileKind::Cursor,
-            ("checkpoints", "ckpt" | "tab" | "copy") => FileKind::Checkpoint,
+            ("checkpoints", "ckpt" | "tab") => FileKind::Checkpoint,
             _ => return None,
         };
         let is_number = digits.len() == 16 && digits.bytes().all(|byte| byte.is_ascii_digit());
@@ -84,7 +97,7 @@ pub struct Export {
     pub log_time: LogTime,
     /// One encoded superblock slot, for [`Import::finish`].
     pub superblock: Vec<u8>,
-    /// The checkpoint, the cursor files, and the segments with their index files, each kind in ascending order.
+    /// The checkpoint, its tables, the cursor files, and the segments with their index files, each kind in ascending order.
     pub files: Vec<ImageFile>,
     /// The segment that holds the last messages of the image. Earlier segments receive no more messages.
     pub last_segment: FileNumber,
@@ -158,6 +171,10 @@ impl Export {
         position: u64,
         bytes: usize,
     ) -> io::Result<Bytes> {
+        if let Some(number) = listed.table() {
+            let file = TableFile { number, bytes: listed.bytes, rows: 0 };
+            return Table::new(&Directory::new(fs, &self.layout), file).read_valid(position, bytes);
+        }
         let file = fs.open(&self.layout.root().join(&listed.name), OpenMode::Read)?;
         if file.bytes()? == listed.file_bytes {
             return file.read_at(position, bytes);
@@ -261,29 +278,17 @@ impl<F: Fs> Source<'_, F> {
             return Ok(Start { info, dropped: Vec::new(), tables: Vec::new() });
         }
         // As in recovery, the older checkpoint replaces a corrupt newer one.
-        let (start, bytes) = self.read_checkpoint(block.checkpoint).or_else(|error| {
+        let (mut start, bytes) = self.read_checkpoint(block.checkpoint).or_else(|error| {
             let older = self.read_checkpoint(block.previous_checkpoint);
             older.map_err(|_| invalid(&self.layout.checkpoint(block.checkpoint), error))
         })?;
         // The superblock names a checkpoint only when `until` is durable, which can be just before that is published.
         self.seq = self.seq.max(start.info.until);
         self.add(&self.layout.checkpoint(start.info.seq), bytes, bytes);
+        // Pins are released in the order of the numbers.
+        start.tables.sort_unstable_by_key(|table| table.number);
         for table in &start.tables {
-            // The importer rewrites a table of which it has only one copy.
-            let is_whole = |path: &PathBuf| {
-                self.fs
-                    .open(path, OpenMode::Read)
-                    .and_then(|file| file.bytes())
-                    .is_ok_and(|bytes| bytes == table.bytes)
-            };
-            let copies: Vec<_> = self.layout.table(table.number).into_iter().filter(is_whole).collect();
-            if copies.is_empty() {
-                return Err(invalid(
-                    &self.layout.table(table.number)[0],
-                    "both copies are missing or truncated",
-                ));
-            }
-            copies.iter().for_each(|path| self.add(path, table.bytes, table.bytes));
+            self.add(&self.layout.table(table.number)[0], table.bytes, table.bytes);
         }
         Ok(start)
     }
@@ -501,6 +506,14 @@ impl<F: Fs> Import<F> {
             filled += zeros.len() as u64;
         }
         file.sync_data()?;
+        for path in listed.paths(&self.layout).iter().skip(1) {
+            let second = self.fs.open(path, OpenMode::Create)?;
+            for position in (0..end).step_by(FILL_BYTES as usize) {
+                let chunk = file.read_at(position, FILL_BYTES.min(end - position) as usize)?;
+                second.write_at(position, &AlignedBuf::from(&*chunk))?;
+            }
+            second.sync_data()?;
+        }
         (self.index, self.position) = (index + 1, 0);
         Ok(())
     }

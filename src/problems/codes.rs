@@ -78,6 +78,15 @@ codes! {
     Corrupt "corrupt" Critical "corruption"
         "a data file is corrupt or missing"
         "check the disk, and run `combctl verify`";
+    PartitionTableDegraded "partition_table_degraded" Warning "a-partition-table-is-damaged"
+        "one copy of a partition table is corrupt or missing"
+        "check the disk; the daemon rewrites the table by itself";
+    PartitionTableLost "partition_table_lost" Critical "a-partition-table-is-damaged"
+        "both copies of a partition table are corrupt, so requests for some partitions fail"
+        "check the disk, and run `combctl verify` to see what is affected";
+    PartitionTableFailing "partition_table_failing" Critical "a-partition-table-is-damaged"
+        "a partition table could not be read or written in the last minute"
+        "check the disk and its free space; the daemon logs the error and keeps trying";
     UnreadableMessage "unreadable_message" Critical "a-message-is-unreadable"
         "a pop or fetch met an unreadable message in the last five minutes"
         "run `combctl verify`, and seek past the message";

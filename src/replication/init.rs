@@ -6,9 +6,8 @@ use std::path::Path;
 use super::api::{Exit, NodeId};
 use super::log::{LogError, Place, RaftLog};
 use super::membership::{Base, Geometry, Member, Members};
-use crate::broker::state::State;
+use crate::broker::runtime::start_memory::recover_paged;
 use crate::engine::overlay::{Horizon, View};
-use crate::engine::recovery::recover_as;
 use crate::engine::replicated::Mark;
 use crate::engine::{EngineSettings, Layout};
 use crate::format::FORMAT_VERSION;
@@ -75,7 +74,7 @@ pub(super) fn init_at<F: Fs>(
         Err(error) => return Err(io::Error::other(error)),
     }
     let log_id = LogId(place.ids.random_u128());
-    let parts = recover_as::<State, F>(&place.fs, &place.layout, engine, log_id, &|_, _| (), format)
+    let parts = recover_paged(&place.fs, &place.layout, engine, log_id, &|_, _| (), format)
         .map_err(io::Error::other)?
         .parts;
     let cluster = place.ids.random_u128().max(1);

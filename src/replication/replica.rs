@@ -145,6 +145,19 @@ impl<P: Platform> Replica<P> {
             (Order::Image { session, response }, State::Fetching(fetcher)) => {
                 fetcher.receive(session, response).unwrap_or_else(|error| self.end_fetch(&error));
             }
+            // With fewer donors, the cluster would stop during the transfer.
+            (Order::Repair(donors), State::Following { .. } | State::Leading { .. })
+                if donors.members.len() >= 2
+                    && self
+                        .data
+                        .as_ref()
+                        .is_some_and(|data| data.status.suspects.contains(Suspect::Table)) =>
+            {
+                self.close(Report::Unusable(
+                    Some("both copies of a partition table are corrupt".to_owned()),
+                    None,
+                ));
+            }
             (Order::Repair(donors), state) => {
                 if let Some(((state, engine), data)) = state.parts().zip(self.data.as_ref()) {
                     repair::begin(&self.cx, state, engine, data, donors);
@@ -251,8 +264,8 @@ impl<P: Platform> Replica<P> {
         if let Some(((state, engine), data)) = self.state.parts().zip(self.data.as_ref()) {
             let seal = Some(engine.active_segment())
                 .filter(|active| data.status.suspects.contains(Suspect::Segment(*active)));
-            let (wishes, live_segments) =
-                (Wishes { commit: engine.wants_commit(), seal }, state.index.segment_count());
+            let commit = engine.wants_commit() || (state.owes_checkpoint() && engine.is_checkpoint_current());
+            let (wishes, live_segments) = (Wishes { commit, seal }, state.index.segment_count());
             *data.facts() = Facts { space: engine.space(), live_segments, wishes, is_serving };
         }
     }

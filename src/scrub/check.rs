@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::files::{Kind, LiveFile};
+use crate::engine::tables::check::check_copy;
 use crate::format::checkpoint::Decoder;
 use crate::format::file_header::FileKind;
 use crate::format::frame::FrameKind;
@@ -35,7 +36,7 @@ pub(super) fn check(
     log: LogId,
     live: &LiveFile,
     from: Position,
-    advance: impl FnMut(Position),
+    mut advance: impl FnMut(Position),
 ) -> Result<(), Problem> {
     let number = FileNumber(live.id.number);
     if matches!(live.id.kind, Kind::Segment | Kind::Index)
@@ -50,6 +51,10 @@ pub(super) fn check(
         Kind::Checkpoint => {
             let read = |position, bytes| file.read_at(position, bytes).map_err(Problem::from);
             Decoder::new(read, file.bytes()?, log, Seq(number.0)).map(drop)
+        }
+        Kind::Table | Kind::TableCopy => {
+            let bytes = live.table.as_ref().map_or(0, |table| table.file.bytes);
+            Ok(check_copy(&file, number.0, bytes, from.byte, |byte| advance(Position { byte, ..from }))?)
         }
         // One invalid slot is normal during an update and after a crash.
         Kind::Superblock => {

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::broker::query::segments::LiveSegment;
 use crate::broker::runtime::status::Status;
+use crate::engine::tables::read::Table;
 use crate::engine::{Layout, superblock};
 use crate::format::file_header::FileKind;
 use crate::io::OsFs;
@@ -20,16 +21,24 @@ pub(super) enum Kind {
     Index,
     Cursor,
     Checkpoint,
+    Table,
+    TableCopy,
     Superblock,
 }
 
 impl Kind {
+    pub(super) fn is_table(self) -> bool {
+        matches!(self, Kind::Table | Kind::TableCopy)
+    }
+
     pub(super) fn next(self) -> Option<Kind> {
         match self {
             Kind::Segment => Some(Kind::Index),
             Kind::Index => Some(Kind::Cursor),
             Kind::Cursor => Some(Kind::Checkpoint),
-            Kind::Checkpoint => Some(Kind::Superblock),
+            Kind::Checkpoint => Some(Kind::Table),
+            Kind::Table => Some(Kind::TableCopy),
+            Kind::TableCopy => Some(Kind::Superblock),
             Kind::Superblock => None,
         }
     }
@@ -41,6 +50,9 @@ impl Kind {
             }
             Kind::Index => {
                 "no message is lost; check the disk, stop the daemon and run `combctl reindex` (docs/RUNBOOKS.md#corruption)"
+            }
+            Kind::Table | Kind::TableCopy => {
+                "the daemon rewrites this partition table from the valid blocks of its two copies; check the disk (docs/RUNBOOKS.md#corruption)"
             }
             Kind::Cursor | Kind::Checkpoint | Kind::Superblock => {
                 "the state in memory is intact, but a restart may fail until later checkpoints replace this file; keep the daemon running, check the disk and run `combctl verify` (docs/RUNBOOKS.md#corruption)"
@@ -63,6 +75,8 @@ impl FileId {
             Kind::Index => layout.index(number),
             Kind::Cursor => layout.path(FileKind::Cursor, number),
             Kind::Checkpoint => layout.path(FileKind::Checkpoint, number),
+            Kind::Table => layout.table(self.number)[0].clone(),
+            Kind::TableCopy => layout.table(self.number)[1].clone(),
             Kind::Superblock => layout.superblock(),
         }
     }
@@ -75,6 +89,7 @@ pub(super) struct LiveFile {
     pub(super) runs: u64,
     pub(super) is_sealed: bool,
     pub(super) watermark: Seq,
+    pub(super) table: Option<Arc<Table>>,
 }
 
 /// Finds the first segment in use from this one on, and waits until its runs are durable.
@@ -101,6 +116,15 @@ impl Files {
             .filter(|seq| *seq > 0)
     }
 
+    fn tables(&self) -> impl Iterator<Item = Arc<Table>> {
+        self.status.tables().tables.into_iter().filter_map(|table| table.upgrade())
+    }
+
+    /// Whether it is a copy of a table that is no longer in use.
+    pub(super) fn is_replaced_table(&self, file: FileId) -> bool {
+        file.kind.is_table() && self.tables().all(|table| table.file.number != file.number)
+    }
+
     /// No file of this kind has a higher number now.
     pub(super) fn last(&self, kind: Kind) -> io::Result<u64> {
         let last = |kind| Ok(self.listed(kind)?.last().map_or(u64::MAX, |number| number.0));
@@ -108,6 +132,7 @@ impl Files {
             Kind::Segment | Kind::Index => last(FileKind::Segment),
             Kind::Cursor => last(FileKind::Cursor),
             Kind::Checkpoint => Ok(self.checkpoints().max().unwrap_or(0)),
+            Kind::Table | Kind::TableCopy => Ok(u64::MAX),
             Kind::Superblock => Ok(0),
         }
     }
@@ -116,7 +141,13 @@ impl Files {
     pub(super) fn first_from(&self, FileId { kind, number }: FileId) -> io::Result<Option<LiveFile>> {
         let segment = (self.find)(FileNumber(number))?;
         let watermark = Seq(self.status.positions().1);
-        let live = |number| LiveFile { id: FileId { kind, number }, runs: 0, is_sealed: false, watermark };
+        let live = |number| LiveFile {
+            id: FileId { kind, number },
+            runs: 0,
+            is_sealed: false,
+            watermark,
+            table: None,
+        };
         Ok(match kind {
             Kind::Segment | Kind::Index => segment.map(|segment| LiveFile {
                 runs: segment.runs,
@@ -129,6 +160,12 @@ impl Files {
                 range.map(|(first, _)| live(number.max(first.0)))
             }
             Kind::Checkpoint => self.checkpoints().filter(|seq| *seq >= number).min().map(live),
+            Kind::Table | Kind::TableCopy => {
+                let later = self.tables().filter(|table| table.file.number >= number);
+                later
+                    .min_by_key(|table| table.file.number)
+                    .map(|table| LiveFile { table: Some(Arc::clone(&table)), ..live(table.file.number) })
+            }
             Kind::Superblock => (number == 0).then(|| live(0)),
         })
     }

@@ -150,6 +150,11 @@ impl Scrub {
             self.to_recheck =
                 self.progress.corrupt.iter().map(|known| (known.file, known.position)).collect();
         }
+        if self.to_recheck.is_empty() {
+            let replaced =
+                self.progress.corrupt.iter().filter(|known| self.files.is_replaced_table(known.file));
+            self.to_recheck = replaced.map(|known| (known.file, known.position)).collect();
+        }
         self.to_recheck.pop().map_or(Ok(()), |(file, position)| self.verify(file, position, false))
     }
 
@@ -203,11 +208,16 @@ impl Scrub {
 
     /// Checks a file, and adds or removes its finding.
     fn verify(&mut self, file: FileId, mut position: Position, is_pass: bool) -> io::Result<()> {
-        let (mut earlier, mut latest) = (None, None);
+        let (mut earlier, mut latest) = (None, None::<String>);
         while let Some(live) = self.files.get(file)? {
             if earlier == Some(position)
                 && let Some(problem) = latest
             {
+                if let Some(table) = &live.table {
+                    table.degrade(&problem);
+                    // This wakes the storage thread, which starts the rewrite.
+                    self.files.get(file)?;
+                }
                 self.report(file, position, problem);
                 return Ok(());
             }
@@ -283,7 +293,7 @@ impl Scrub {
             remedy = finding.remedy,
             "the scrub found corruption"
         );
-        if !is_remote {
+        if !is_remote && !file.kind.is_table() {
             self.files.status.suspects.note(Suspect::of(&file.path(&self.files.layout)));
         }
         self.progress.corrupt.push(CorruptFile { file, position, finding });

@@ -16,7 +16,7 @@ mod shrink;
 #[cfg(feature = "sim")]
 pub mod sim;
 pub(crate) mod start;
-mod start_memory;
+pub(crate) mod start_memory;
 pub(crate) mod status;
 pub(crate) mod storage;
 mod task_queue;

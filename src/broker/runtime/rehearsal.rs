@@ -2,7 +2,7 @@
 
 use super::start::{BrokerOptions, BrokerSettings, StartError};
 use super::start_memory::{recover, too_little_memory};
-use crate::broker::state::memory::sizer::Sizer;
+use crate::broker::state::memory::sizer::{CountTables, Sizer};
 use crate::engine::overlay::{Horizon, View};
 use crate::engine::recovery::RecoveryError;
 use crate::engine::recovery::bounded::read_only;
@@ -28,9 +28,9 @@ pub(crate) fn estimate(
 ) -> Result<Option<RecoveryError>, StartError> {
     let (fs, layout) = (View::new(Horizon::default()), Layout::new(&settings.data));
     superblock::read(&fs, &layout).map_err(RecoveryError::from)?;
-    match (read_only::<Sizer, _>(&fs, &layout, &settings.engine), options.memory_limit) {
-        (Ok(sizer), Some(limit)) if !limit.starts_with(sizer.needed_bytes()) => {
-            Err(too_little_memory(&layout, sizer.needed_bytes(), limit))
+    match (read_only::<Sizer, _>(&fs, &layout, &settings.engine, &mut CountTables), options.memory_limit) {
+        (Ok(sizer), Some(limit)) if !limit.starts_with(sizer.needed_bytes(true)) => {
+            Err(too_little_memory(&layout, sizer.needed_bytes(true), limit))
         }
         (replayed, _) => Ok(replayed.err()),
     }

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use super::start::StartError;
 use crate::broker::state::State;
-use crate::broker::state::memory::sizer::Sizer;
+use crate::broker::state::memory::sizer::{CountTables, Sizer};
 use crate::broker::state::memory::{Meter, READY_BYTES};
 use crate::engine::reasons::LongReasons;
 use crate::engine::recovery::bounded::{MemoryGuard, read_only};
-use crate::engine::recovery::{Progress, Recovered, recover_within};
+use crate::engine::recovery::{Progress, Recovered, RecoveryError, recover_within};
 use crate::engine::tables::work::TableJob;
 use crate::engine::tables::{self, Directory};
 use crate::engine::{EngineSettings, Layout};
@@ -31,17 +31,7 @@ pub(super) fn recover<F: Fs>(
     budget: &Budget,
     cluster: (u16, std::ops::Range<crate::types::Seq>),
 ) -> Result<Recovered<State, F::File>, StartError> {
-    layout.create(fs)?;
-    let mut guard = Guard {
-        budget,
-        meter: Meter::default(),
-        refused: None,
-        directory: Directory::new(fs, layout),
-        salt: new_log.0 as u64,
-        version: cluster.0,
-        copies: tables::copies(fs, layout)?,
-        spilled_at: 0,
-    };
+    let mut guard = Guard::new(fs, layout, budget, new_log, cluster.0)?;
     let recovered = recover_within(fs, layout, settings, new_log, progress, &mut guard, cluster);
     if recovered.is_err() {
         // Those that this attempt has written.
@@ -61,8 +51,30 @@ pub(super) fn recover<F: Fs>(
         return Ok(recovered);
     };
     release_thread_memory();
-    let sizer: Sizer = read_only(fs, layout, settings)?;
-    Err(too_little_memory(layout, sizer.needed_bytes().max(reached), limit))
+    let sizer: Sizer = read_only(fs, layout, settings, &mut CountTables)?;
+    Err(too_little_memory(
+        layout,
+        sizer.needed_bytes(guard.version >= crate::format::table::SINCE_FORMAT).max(reached),
+        limit,
+    ))
+}
+
+/// For offline commands: recovers without a limit, and leaves stored partitions in their tables.
+///
+/// # Errors
+/// A start would be refused.
+pub fn recover_paged<F: Fs>(
+    fs: &F,
+    layout: &Layout,
+    settings: &EngineSettings,
+    new_log: LogId,
+    progress: Progress<'_>,
+    version: u16,
+) -> Result<Recovered<State, F::File>, RecoveryError> {
+    let budget = Budget::default();
+    let mut guard =
+        Guard { reasons: LongReasons::InMemory, ..Guard::new(fs, layout, &budget, new_log, version)? };
+    recover_within(fs, layout, settings, new_log, progress, &mut guard, (version, Default::default()))
 }
 
 pub(super) fn too_little_memory(layout: &Layout, state_bytes: u64, limit: Limit) -> StartError {
@@ -90,15 +102,37 @@ struct Guard<'a> {
     copies: Vec<(u64, u64)>,
     /// The resident partitions after the last spill.
     spilled_at: usize,
+    reasons: LongReasons,
 }
 
-impl Guard<'_> {
-    /// Moves partitions to tables if they take much of the memory, and returns whether it did.
-    fn spill(&mut self, state: &mut State, partition_bytes: u64, limit: Limit) -> bool {
+impl<'a> Guard<'a> {
+    fn new(
+        fs: &impl Fs,
+        layout: &Layout,
+        budget: &'a Budget,
+        new_log: LogId,
+        version: u16,
+    ) -> io::Result<Guard<'a>> {
+        layout.create(fs)?;
+        Ok(Guard {
+            budget,
+            meter: Meter::default(),
+            refused: None,
+            directory: Directory::new(fs, layout),
+            salt: new_log.0 as u64,
+            version,
+            copies: tables::copies(fs, layout)?,
+            spilled_at: 0,
+            reasons: LongReasons::OnDisk,
+        })
+    }
+
+    /// Moves partitions to tables if the state takes much of the memory, and returns whether it did.
+    fn spill(&mut self, state: &mut State, partition_bytes: u64, total: u64, limit: Limit) -> bool {
         let bytes = |partitions: usize| partitions as u64 * partition_bytes;
         let resident = state.partitions.len();
         if !state.can_page()
-            || bytes(resident) < limit.bytes / 2
+            || bytes(resident).max(total) < limit.bytes / 2
             || bytes(resident.saturating_sub(self.spilled_at)) < limit.bytes / 16
         {
             return false;
@@ -133,7 +167,12 @@ impl MemoryGuard<State> for Guard<'_> {
     fn open_tables(&mut self, state: &mut State, manifest: Manifest, segment: FileNumber) -> io::Result<()> {
         state.open_tables(manifest, segment);
         for table in state.store.tables() {
-            match self.copies.iter().filter(|copy| **copy == (table.file.number, table.file.bytes)).count() {
+            match self
+                .copies
+                .iter()
+                .filter(|(number, bytes)| *number == table.file.number && *bytes >= table.file.bytes)
+                .count()
+            {
                 0 => {
                     return Err(table.invalid("both copies of this partition table are missing or truncated"));
                 }
@@ -155,7 +194,12 @@ impl MemoryGuard<State> for Guard<'_> {
             drop(state.index.page_filters(LogTime(0), bound));
         }
         let mut footprint = self.meter.measure(state, true);
-        if self.spill(state, footprint.partition_bytes, limit) {
+        if self.spill(
+            state,
+            footprint.partition_bytes,
+            footprint.sizes.total() + footprint.reserve.rebuild.max(footprint.reserve.resize),
+            limit,
+        ) {
             footprint = self.meter.measure(state, true);
         }
         self.budget.set_storage(&footprint.sizes, footprint.reserve);
@@ -178,7 +222,7 @@ impl MemoryGuard<State> for Guard<'_> {
     }
 
     fn long_reasons(&self) -> LongReasons {
-        LongReasons::OnDisk
+        self.reasons
     }
 
     fn surplus_rows(&self, state: &State, segment: FileNumber) -> Option<Arc<SegmentRows>> {

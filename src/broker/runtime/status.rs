@@ -84,6 +84,10 @@ impl Status {
     }
 
     pub(super) fn set_tables(&self, report: TableReport) {
+        match report.lost.is_empty() {
+            true => self.suspects.clear(Suspect::Table),
+            false => self.suspects.note(Suspect::Table),
+        }
         *self.tables.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = report;
     }
 

@@ -16,6 +16,8 @@ const SUSPECTS_MAX: usize = 256;
 pub(crate) enum Suspect {
     /// A cursor file, a checkpoint or the superblock. The state in memory has their contents.
     State,
+    /// Both copies of a partition table. Only a snapshot replaces them.
+    Table,
     /// A segment or its index.
     Segment(FileNumber),
 }
@@ -32,6 +34,7 @@ impl fmt::Display for Suspect {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Suspect::State => f.write_str("a cursor file or checkpoint"),
+            Suspect::Table => f.write_str("a partition table"),
             Suspect::Segment(number) => write!(f, "segment {}", number.0),
         }
     }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::{Recovery, RecoveryError, open_superblock};
 use crate::engine::machine::Machine;
 use crate::engine::reasons::LongReasons;
+use crate::engine::tables::expand::Remnants;
 use crate::engine::{EngineSettings, index_file};
 use crate::format::table::manifest::Manifest;
 use crate::index::rows::SegmentRows;
@@ -34,30 +35,29 @@ pub(crate) trait MemoryGuard<M> {
         Ok(())
     }
 
+    /// Replacements for the partitions whose rows are lost.
+    fn remnants(&self) -> Option<Remnants> {
+        None
+    }
+
     /// Whether recovery may go on. `is_complete`: everything has been applied.
-    fn fits(&mut self, machine: &mut M, is_complete: bool) -> bool;
+    fn fits(&mut self, _machine: &mut M, _is_complete: bool) -> bool {
+        true
+    }
 
     /// The rows of a finished segment, if they should leave memory.
-    fn surplus_rows(&self, machine: &M, segment: FileNumber) -> Option<Arc<SegmentRows>>;
+    fn surplus_rows(&self, _machine: &M, _segment: FileNumber) -> Option<Arc<SegmentRows>> {
+        None
+    }
 
     /// The segment has an index file now.
-    fn forget_rows(&mut self, machine: &mut M, segment: FileNumber);
+    fn forget_rows(&mut self, _machine: &mut M, _segment: FileNumber) {}
 }
 
 /// No limit.
 pub(super) struct Unbounded;
 
-impl<M> MemoryGuard<M> for Unbounded {
-    fn fits(&mut self, _: &mut M, _: bool) -> bool {
-        true
-    }
-
-    fn surplus_rows(&self, _: &M, _: FileNumber) -> Option<Arc<SegmentRows>> {
-        None
-    }
-
-    fn forget_rows(&mut self, _: &mut M, _: FileNumber) {}
-}
+impl<M> MemoryGuard<M> for Unbounded {}
 
 /// Asks a guard at intervals.
 pub(super) struct Checks<'a, M> {
@@ -102,10 +102,10 @@ pub(crate) fn read_only<M: Machine + Default, F: Fs>(
     fs: &F,
     layout: &Layout,
     settings: &EngineSettings,
+    guard: &mut dyn MemoryGuard<M>,
 ) -> Result<M, RecoveryError> {
-    let (superblock, mut guard) =
-        (open_superblock(fs, layout, LogId(0), crate::format::FORMAT_VERSION)?, Unbounded);
-    let mut recovery = Recovery::<M, F>::begin(fs, layout, settings, superblock, &|_, _| (), &mut guard)?;
+    let superblock = open_superblock(fs, layout, LogId(0), crate::format::FORMAT_VERSION)?;
+    let mut recovery = Recovery::<M, F>::begin(fs, layout, settings, superblock, &|_, _| (), guard)?;
     recovery.index_segments()?;
     recovery.replay()?;
     Ok(recovery.machine)

@@ -82,8 +82,10 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
             machine.set_catching_up(true);
             let reasons = self.checks.guard.long_reasons();
             let keeps_tables = self.checks.guard.prepare(&mut machine);
-            let (mut manifest, mut expander) =
-                (EncodedManifest::default(), Expander::new(Directory::new(self.fs, self.layout)));
+            let (mut manifest, mut expander) = (
+                EncodedManifest::default(),
+                Expander::new(Directory::new(self.fs, self.layout), self.checks.guard.remnants()),
+            );
             let apply = |machine: &mut M, record: &Record<'_>| -> Result<(), LoadError> {
                 machine.apply_record(record)?;
                 machine.forget_notes();

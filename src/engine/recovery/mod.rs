@@ -96,22 +96,11 @@ pub fn recover<M: Machine + Default, F: Fs>(
     new_log: LogId,
     progress: Progress<'_>,
 ) -> Result<Recovered<M, F::File>, RecoveryError> {
-    recover_as(fs, layout, settings, new_log, progress, crate::format::FORMAT_VERSION)
-}
-
-/// Like [`recover`], and leaves the directory at format `version`.
-pub(crate) fn recover_as<M: Machine + Default, F: Fs>(
-    fs: &F,
-    layout: &Layout,
-    settings: &EngineSettings,
-    new_log: LogId,
-    progress: Progress<'_>,
-    version: u16,
-) -> Result<Recovered<M, F::File>, RecoveryError> {
+    let version = crate::format::FORMAT_VERSION;
     recover_within(fs, layout, settings, new_log, progress, &mut Unbounded, (version, Seq(0)..Seq(0)))
 }
 
-/// Like [`recover_as`]. It fails with `io::ErrorKind::OutOfMemory` if the guard stops it.
+/// Like [`recover`], and leaves the directory at format `version`. It fails with `io::ErrorKind::OutOfMemory` if the guard stops it.
 pub(crate) fn recover_within<M: Machine + Default, F: Fs>(
     fs: &F,
     layout: &Layout,

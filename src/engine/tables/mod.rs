@@ -1,6 +1,7 @@
 //! The files of partition tables (`docs/adr/0069`). Every table is written twice, because both kept checkpoints can
 //! depend on it and the segments cannot rebuild it.
 
+pub(crate) mod check;
 pub(crate) mod expand;
 pub(crate) mod fetch;
 pub(crate) mod read;
@@ -75,6 +76,15 @@ pub(crate) fn copies(fs: &impl Fs, layout: &Layout) -> io::Result<Vec<(u64, u64)
 
 /// The tables that a checkpoint needs.
 pub(crate) fn listed_in(fs: &impl Fs, layout: &Layout, log: LogId, seq: Seq) -> io::Result<Vec<TableFile>> {
+    Ok(manifest_of(fs, layout, log, seq)?.files)
+}
+
+pub(crate) fn manifest_of(
+    fs: &impl Fs,
+    layout: &Layout,
+    log: LogId,
+    seq: Seq,
+) -> io::Result<EncodedManifest> {
     type Failure = Box<dyn std::error::Error + Send + Sync>;
     let (file, mut manifest) =
         (fs.open(&layout.checkpoint(seq), OpenMode::Read)?, EncodedManifest::default());
@@ -85,5 +95,5 @@ pub(crate) fn listed_in(fs: &impl Fs, layout: &Layout, log: LogId, seq: Seq) -> 
             Ok(())
         })
     });
-    collected.map(|()| manifest.files).map_err(io::Error::other)
+    collected.map(|()| manifest).map_err(io::Error::other)
 }

@@ -25,6 +25,7 @@ pub(crate) struct Table {
     copies: [OnceLock<Box<dyn FsFile>>; 2],
     index: OnceLock<BlockIndex>,
     is_degraded: AtomicBool,
+    is_lost: AtomicBool,
 }
 
 impl fmt::Debug for Table {
@@ -35,8 +36,8 @@ impl fmt::Debug for Table {
 
 impl Table {
     pub(crate) fn new(directory: &Directory, file: TableFile) -> Arc<Table> {
-        let (copies, index, is_degraded) = Default::default();
-        Arc::new(Table { file, directory: directory.clone(), copies, index, is_degraded })
+        let (copies, index, is_degraded, is_lost) = Default::default();
+        Arc::new(Table { file, directory: directory.clone(), copies, index, is_degraded, is_lost })
     }
 
     fn path(&self, copy: usize) -> PathBuf {
@@ -54,6 +55,11 @@ impl Table {
         self.is_degraded.load(Relaxed)
     }
 
+    /// Whether a block is known to be corrupt or missing in both copies.
+    pub(crate) fn is_lost(&self) -> bool {
+        self.is_lost.load(Relaxed)
+    }
+
     pub(crate) fn degrade(&self, cause: impl fmt::Display) {
         if !self.is_degraded.swap(true, Relaxed) {
             tracing::error!(
@@ -67,7 +73,7 @@ impl Table {
         self.index.get().map_or(0, BlockIndex::memory_bytes)
     }
 
-    fn open(&self, copy: usize) -> io::Result<&dyn FsFile> {
+    pub(super) fn open(&self, copy: usize) -> io::Result<&dyn FsFile> {
         let slot = self.copies.get(copy).expect("a table has two copies");
         if let Some(file) = slot.get() {
             return Ok(&**file);
@@ -77,26 +83,39 @@ impl Table {
     }
 
     fn read(&self, range: Range<u64>) -> io::Result<Bytes> {
-        let from = |copy| read_block(self.open(copy)?, self.file.number, range.clone());
+        self.either(|file| read_block(file, self.file.number, range.clone()))
+    }
+
+    /// Reads from the first copy in which that succeeds.
+    pub(super) fn either(&self, read: impl Fn(&dyn FsFile) -> io::Result<Bytes>) -> io::Result<Bytes> {
+        let from = |copy| read(self.open(copy)?);
         from(0).or_else(|first| match from(1) {
             Ok(contents) => {
                 self.degrade(first);
                 Ok(contents)
             }
-            Err(second) => Err(self.invalid(format!(
-                "both copies of this partition table are unreadable ({first}; {second}); check the disk and run \
-                 `combctl verify`"
-            ))),
+            Err(second) => {
+                use io::ErrorKind::{InvalidData, NotFound, UnexpectedEof};
+                let lasts = |error: &io::Error| matches!(error.kind(), InvalidData | NotFound | UnexpectedEof);
+                self.is_lost.fetch_or(lasts(&first) && lasts(&second), Relaxed);
+                Err(self.invalid(format!(
+                    "both copies of this partition table are unreadable ({first}; {second}); check the disk and run \
+                     `combctl verify`"
+                )))
+            }
         })
     }
 
-    fn index(&self) -> io::Result<&BlockIndex> {
+    pub(super) fn index_range(&self) -> io::Result<Range<u64>> {
+        let footer = self.file.bytes.saturating_sub(FOOTER_BYTES);
+        index_range(&self.read(footer..self.file.bytes)?, footer).map_err(|error| self.invalid(error))
+    }
+
+    pub(super) fn index(&self) -> io::Result<&BlockIndex> {
         if let Some(index) = self.index.get() {
             return Ok(index);
         }
-        let footer = self.file.bytes.saturating_sub(FOOTER_BYTES);
-        let range =
-            index_range(&self.read(footer..self.file.bytes)?, footer).map_err(|error| self.invalid(error))?;
+        let range = self.index_range()?;
         let index = BlockIndex::decode(&self.read(range.clone())?, range.start)
             .map_err(|error| self.invalid(error))?;
         Ok(self.index.get_or_init(|| index))

@@ -141,3 +141,11 @@ impl EncodedManifest {
         reader.end().map(|()| manifest)
     }
 }
+
+/// Decodes the parts of a manifest without tables, and encodes them again.
+#[cfg(feature = "unstable")]
+#[must_use]
+pub fn reencode_manifest(bytes: &[u8]) -> Option<Vec<u8>> {
+    let manifest = EncodedManifest { files: Vec::new(), bytes: bytes.to_vec() }.decode().ok()?;
+    Some(EncodedManifest::new(std::iter::empty(), manifest.seed, manifest.summaries.iter()).bytes)
+}

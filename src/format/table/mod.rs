@@ -63,6 +63,20 @@ pub(crate) fn open_block(table: u64, position: u64, block: &Bytes) -> Result<Byt
     }
 }
 
+/// The contents and size of the block with which `data` begins, found without the index.
+pub(crate) fn find_block(table: u64, position: u64, data: &Bytes) -> Option<(Bytes, usize)> {
+    let mut entries = Entries::new(data.clone());
+    // Every row but the last ends before the target size.
+    while entries.at < BLOCK_TARGET_BYTES {
+        entries.next_within(0, u64::MAX).ok()??;
+        let block = data.slice(..data.len().min(entries.at + size_of::<u64>()));
+        if let Ok(contents) = open_block(table, position, &block) {
+            return Some((contents, block.len()));
+        }
+    }
+    None
+}
+
 /// Where the index is, given the contents of the footer and its position.
 pub(crate) fn index_range(footer: &[u8], position: u64) -> Result<Range<u64>, DecodeError> {
     let mut reader = Reader::new(WHAT, footer);
@@ -164,6 +178,12 @@ impl BlockIndex {
     pub(crate) fn range(&self, block: usize) -> Range<u64> {
         let end = |block| self.blocks.get(block).map_or(0, |(_, end): &(u64, u64)| *end);
         block.checked_sub(1).map_or(0, end)..end(block)
+    }
+
+    /// The block that holds a byte of the file.
+    pub(crate) fn range_at(&self, position: u64) -> Option<Range<u64>> {
+        let block = self.blocks.partition_point(|(_, end)| *end <= position);
+        (block < self.blocks.len()).then(|| self.range(block))
     }
 
     pub(crate) fn memory_bytes(&self) -> u64 {

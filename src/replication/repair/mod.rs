@@ -36,7 +36,7 @@ pub(super) fn begin<F>(
                 cx.counters.repaired_files.add_shared(1);
                 suspects.clear(suspect);
             }
-            Suspect::State => {}
+            Suspect::State | Suspect::Table => {}
             Suspect::Segment(number) => {
                 match LiveSegment::first_from(state, number).filter(|it| it.number == number) {
                     Some(segment) => segments.extend(segment.is_indexed.then_some((number, segment.runs))),

@@ -86,8 +86,7 @@ fn exchange(fs: &impl Fs, layout: &Layout, manifest: &Manifest) -> io::Result<()
     fs.sync_dir(layout.root())?;
     // The history continues the old cursor files, not the new ones.
     history::list(fs, layout)?.iter().try_for_each(|retired| remove_if_there(fs, &retired.path))?;
-    let listed: BTreeSet<PathBuf> =
-        manifest.files.iter().map(|file| layout.root().join(&file.name)).collect();
+    let listed: BTreeSet<PathBuf> = manifest.files.iter().flat_map(|file| file.paths(layout)).collect();
     for (path, _) in log_files(fs, layout)?.iter().filter(|(path, _)| !listed.contains(path)) {
         fs.remove(path)?;
     }

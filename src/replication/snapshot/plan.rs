@@ -11,6 +11,7 @@ use crate::engine::index_file::remove_if_there;
 use crate::engine::integrity::{
     FrameId, Survey, has_valid_header, indexed_runs, is_valid_checkpoint, is_valid_stub,
 };
+use crate::engine::tables::check::check_copy;
 use crate::engine::{Content, Layout, history, superblock};
 use crate::format::file_header::FileKind;
 use crate::format::superblock::Superblock;
@@ -151,7 +152,9 @@ impl<F: Fs> Plan<F> {
         let received = kept.iter().filter(|(_, kept)| **kept == Kept::Incoming);
         let received: BTreeSet<_> =
             received.map(|(segment, _)| incoming.path(FileKind::Segment, *segment)).collect();
-        let bytes = files.iter().fold(0, |sum, file| file.file_bytes.saturating_add(sum));
+        let bytes = files.iter().fold(0, |sum, file| {
+            file.file_bytes.saturating_mul(file.paths(&incoming).len() as u64).saturating_add(sum)
+        });
         let import = Import::resume(&self.cx.fs, &incoming, files, |path| received.contains(path))?;
         self.make_space(bytes)?;
         Ok(import)
@@ -200,6 +203,15 @@ impl<F: Fs> Plan<F> {
     /// Verifies a received file. An index needs no check, because it can be rebuilt.
     pub(super) fn verify(&self, file: &ImageFile) -> io::Result<Verdict> {
         let (fs, incoming, log) = (&self.cx.fs, incoming(&self.cx.layout), self.block.log);
+        if let Some(table) = file.table() {
+            let check =
+                |path: &PathBuf| check_copy(&fs.open(path, OpenMode::Read)?, table, file.bytes, 0, drop);
+            return Ok(file
+                .paths(&incoming)
+                .iter()
+                .try_for_each(check)
+                .map_or(Verdict::Corrupt, |()| Verdict::Valid));
+        }
         if let Some(is_valid) = is_valid_stub(fs, &incoming.root().join(&file.name)) {
             return Ok(if is_valid { Verdict::Valid } else { Verdict::Corrupt });
         }

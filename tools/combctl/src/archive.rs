@@ -22,6 +22,7 @@ use crate::directory::{Directory, MadeUp};
 use crate::failure::Failure;
 use crate::lost_work::LostWork;
 use crate::output::{Output, warn};
+use crate::partitions::Loading;
 use crate::progress::Progress;
 use crate::table::{self, Table};
 
@@ -186,7 +187,8 @@ impl Remote<'_> {
             let advice = format!("; repeat the command to resume the download in {}", work.path.display());
             Failure::Plain(format!("{error}{}", if work.is_kept { &advice } else { "" }))
         })?;
-        let (mut directory, downloaded) = Remote::recover(point, &work, downloaded)?;
+        let (mut directory, downloaded) =
+            Loading::ForCopy.during(|| Remote::recover(point, &work, downloaded))?;
         let Downloaded { seq, archived_seq, archived_time, .. } = downloaded;
         if let Some(obstacle) = &downloaded.obstacle {
             return Err(Failure::Plain(format!(
@@ -207,7 +209,7 @@ impl Remote<'_> {
         directory.epoch = Epoch(directory.epoch.max(downloaded.epoch).0 + copy::EPOCH_MARGIN);
         // Versions of keys and tokens of locks must exceed those of later commits, even if this machine's clock is behind.
         directory.state.last_stamp = directory.state.last_stamp.max(archived_time);
-        copy::write_restored(&directory, &lost, target, offloaded, output)
+        copy::write_restored(&mut directory, &lost, target, offloaded, output)
     }
 
     /// Runs `inspect`. The result is whether the last commit can be restored.

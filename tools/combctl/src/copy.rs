@@ -1,6 +1,7 @@
 //! `combctl backup` and `restore`: the log behind one group, as a data directory of its own.
 //!
-//! Method: segments are copied frame by frame, each verified, damage as it is; everything else becomes one checkpoint of the state. A
+//! Method: segments are copied frame by frame, each verified, damage as it is, and partition tables block by block;
+//! everything else becomes one checkpoint of the state. A
 //! restored log is another log: its frames are sealed under an id of its own. What somebody held at that moment has run out there,
 //! which the daemon finds at its first start and treats by its own rules, so that open attempts are unknown.
 //!
@@ -40,6 +41,7 @@ use crate::failure::Failure;
 use crate::index::known_runs;
 use crate::lost_work::LostWork;
 use crate::output::{Output, warn};
+use crate::partitions::Loading;
 use crate::progress::Progress;
 use crate::scan::{Scan, headed};
 
@@ -73,7 +75,7 @@ pub(crate) fn backup(
     offloaded: Offloaded,
     output: &Output,
 ) -> Result<bool, Failure> {
-    let mut directory = Directory::open_whole(path)?;
+    let mut directory = Loading::ForCopy.during(|| Directory::open_whole(path))?;
     let mut lost = LostWork::default();
     // A member's peers continue while it is stopped.
     if directory.live.is_some() || is_member(path) {
@@ -83,7 +85,8 @@ pub(crate) fn backup(
             "if a daemon runs on the source again, use this backup only through `combctl restore`; otherwise effects under a contract can repeat",
         );
     }
-    name_damage(&copy(&directory, target, directory.log(), offloaded)?);
+    let log = directory.log();
+    name_damage(&copy(&mut directory, target, log, offloaded)?);
     report(&directory, &lost, target, output)
 }
 
@@ -98,18 +101,18 @@ pub(crate) fn restore(
     offloaded: Offloaded,
     output: &Output,
 ) -> Result<bool, Failure> {
-    let mut directory = match (moment.to_seq, moment.to_time) {
-        (Some(seq), _) => crate::member::open_at(path, Seq(seq))?,
-        (None, Some(time)) => crate::timeline::open_at(path, time)?,
-        (None, None) => Directory::open_whole(path)?,
-    };
+    let mut directory = Loading::ForCopy.during(|| match (moment.to_seq, moment.to_time) {
+        (Some(seq), _) => crate::member::open_at(path, Seq(seq)),
+        (None, Some(time)) => crate::timeline::open_at(path, time),
+        (None, None) => Directory::open_whole(path),
+    })?;
     let lost = LostWork::mark(&mut directory, &MadeUp::new())?;
-    write_restored(&directory, &lost, target, offloaded, output)
+    write_restored(&mut directory, &lost, target, offloaded, output)
 }
 
 /// Writes a state whose lost work is marked as a new log, and reports the result.
 pub(crate) fn write_restored(
-    directory: &Directory,
+    directory: &mut Directory,
     lost: &LostWork,
     target: &Path,
     offloaded: Offloaded,
@@ -156,18 +159,19 @@ fn name_damage(damaged: &[Damaged]) {
 /// # Errors
 /// The target cannot be written.
 pub(crate) fn copy_anew(
-    directory: &Directory,
+    directory: &mut Directory,
     target: &Path,
     offloaded: Offloaded,
 ) -> Result<Vec<Damaged>, Failure> {
     const LOWER: u128 = u64::MAX as u128;
     let random = IdSource::system(Clock::system()).random_u128();
-    copy(directory, target, LogId(random & !LOWER | directory.log().0 & LOWER), offloaded)
+    let log = LogId(random & !LOWER | directory.log().0 & LOWER);
+    copy(directory, target, log, offloaded)
 }
 
 /// Reads the copy as a start would, and says what it is.
 fn report(directory: &Directory, lost: &LostWork, target: &Path, output: &Output) -> Result<bool, Failure> {
-    let copy = Directory::open(target)?;
+    let copy = Loading::Paged.during(|| Directory::open(target))?;
     if copy.last_seq != directory.last_seq {
         let (one, other) = (copy.last_seq, directory.last_seq);
         return Err(Failure::Plain(format!(
@@ -199,7 +203,7 @@ fn report(directory: &Directory, lost: &LostWork, target: &Path, output: &Output
 
 /// Writes the log as it is behind the last group of a directory, under this id.
 fn copy(
-    directory: &Directory,
+    directory: &mut Directory,
     target: &Path,
     log: LogId,
     offloaded: Offloaded,
@@ -209,11 +213,14 @@ fn copy(
     }
     require_empty(target)?;
     create_data_dir(target)?;
-    let copy = Copy { from: directory, fs: OsFs::new(target)?, to: Layout::new(target), log };
-    copy.to.create(&copy.fs)?;
+    let (fs, to) = (OsFs::new(target)?, Layout::new(target));
+    to.create(&fs)?;
+    let manifest =
+        comb::unstable::tables::copy_tables(&mut directory.state, directory.segment_end.0, &fs, &to)?;
+    let copy = Copy { from: directory, fs, to, log };
     let damaged = copy.segments(offloaded)?;
     copy.cursor_file()?;
-    copy.checkpoint(FileNumber(1))?;
+    copy.checkpoint(FileNumber(1), &manifest)?;
     let block = Superblock {
         generation: 1,
         log,
@@ -243,7 +250,7 @@ pub(crate) fn save_state(directory: &Directory) -> Result<(), Failure> {
     for number in layout.numbers(&copy.fs, FileKind::Checkpoint)?.0 {
         copy.fs.remove(&layout.path(FileKind::Checkpoint, number))?;
     }
-    copy.checkpoint(directory.cursor_file)?;
+    copy.checkpoint(directory.cursor_file, &[])?;
     Ok(superblock::write(&copy.fs, layout, &mut block, |block| {
         (block.checkpoint, block.previous_checkpoint) = (seq, Seq(0))
     })?)
@@ -419,10 +426,11 @@ impl Copy<'_> {
         Ok(prepare(&self.fs, &self.to, &header)?)
     }
 
-    fn checkpoint(&self, cursor_file: FileNumber) -> Result<(), Failure> {
+    fn checkpoint(&self, cursor_file: FileNumber, manifest: &[Record<'_>]) -> Result<(), Failure> {
         let Directory { state, last_seq, log_time, epoch, segment_end, .. } = self.from;
         let mut writing = Writing::begin(&self.fs, &self.to, *last_seq)?;
         let mut encoder = Encoder::new(self.log, *last_seq);
+        manifest.iter().for_each(|record| encoder.push_record(record));
         let mut snapshot = Snapshot::default();
         let mut is_done = false;
         while !is_done {

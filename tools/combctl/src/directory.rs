@@ -13,9 +13,8 @@ use std::thread;
 use std::time::Duration;
 
 use comb::broker::state::State;
-use comb::config::Config;
 use comb::cursor::read_body;
-use comb::engine::recovery::{RecoveryError, Report, recover};
+use comb::engine::recovery::{RecoveryError, Report};
 use comb::engine::{Layout, superblock};
 use comb::format::checkpoint::{CheckpointInfo, Decoder};
 use comb::format::file_header::{FileHeader, FileKind};
@@ -24,7 +23,6 @@ use comb::format::superblock::Superblock;
 use comb::io::{BLOCK_BYTES, Fs, FsFile, OpenMode, OsFs, ReadAt, lock_holder};
 use comb::log::walk::Walk;
 use comb::types::{Epoch, FileNumber, LogId, LogTime, Seq};
-use comb::wiring::broker_settings;
 
 use crate::failure::Failure;
 use crate::history::{History, hide_obsolete};
@@ -243,10 +241,9 @@ impl Directory {
         live: Option<String>,
         view: View,
     ) -> Result<Directory, Failure> {
-        let settings = broker_settings(&Config::defaults()).engine;
         let progress = Progress::new("reading the log");
         let told = |done, all| progress.set(done, all);
-        let mut recovered = recover::<State, View>(&view, &layout, &settings, block.log, &told)?;
+        let mut recovered = crate::partitions::recover_state(&view, &layout, &block, &told)?;
         // The newest stamp may be the version of a deleted key, which only the checkpoint's footer remembers.
         recovered.machine.last_stamp = recovered.machine.last_stamp.max(recovered.last_stamp);
         let active = &recovered.parts.segments.active;

@@ -16,6 +16,7 @@ use comb::io::{Fs as _, OpenMode};
 use comb::log::walk::{Found, Walk};
 use comb::telemetry::escape;
 use comb::types::{FileNumber, Offset, OperationId, Seq};
+use comb::unstable::tables::TableFiles;
 use serde_json::{Value, json};
 
 use crate::directory::{Directory, identify};
@@ -92,7 +93,16 @@ struct At<'a> {
 
 impl Dump<'_> {
     fn put(&mut self, at: &At<'_>, position: u64, kind: &str, fields: &str) -> Result<(), Failure> {
-        let (file, seq) = (at.file, at.found.header.seq);
+        self.line((at.file, at.found.header.seq), position, kind, fields)
+    }
+
+    fn line(
+        &mut self,
+        (file, seq): (&str, Seq),
+        position: u64,
+        kind: &str,
+        fields: &str,
+    ) -> Result<(), Failure> {
         let line = match self.is_json {
             true => {
                 let head = json!({"seq": seq.0, "file": file, "position": position, "kind": kind});
@@ -128,6 +138,14 @@ impl Dump<'_> {
     fn file(&mut self, root: &Path, name: &str) -> Result<bool, Failure> {
         let (layout, superblock, _) = identify(root)?;
         let view = View::new(Horizon::default());
+        if let Some(table) =
+            TableFiles::present(&view, &layout)?.iter().find(|it| it.paths.contains(&root.join(name)))
+        {
+            table.each_record(|record| self.record((name, Seq(0)), 0, record))?;
+            let invalid = table.check(&view);
+            invalid.iter().for_each(|(.., error)| warn(&error.to_string()));
+            return Ok(invalid.is_empty());
+        }
         let known = [FileKind::Segment, FileKind::Cursor].into_iter().find_map(|kind| {
             let numbers = layout.numbers(&view, kind).ok()?.0;
             let number = numbers.into_iter().find(|number| layout.path(kind, *number) == root.join(name))?;
@@ -135,7 +153,7 @@ impl Dump<'_> {
         });
         let Some((kind, number)) = known else {
             return Err(Failure::Plain(format!(
-                "{name:?} is neither a segment nor a cursor file of {}; use a name such as cursors/0000000000000001.wal",
+                "{name:?} is neither a segment nor a cursor file or partition table of {}; use a name such as cursors/0000000000000001.wal",
                 root.display()
             )));
         };
@@ -170,26 +188,28 @@ impl Dump<'_> {
     fn records(&mut self, at: &At<'_>) -> Result<(), Failure> {
         let damaged = |error| Failure::file(Path::new(at.file), at.found.position, error);
         let (_, deltas) = read_body(&at.found.body).map_err(damaged)?;
+        let origin = (at.file, at.found.header.seq);
+        deltas
+            .records()
+            .try_for_each(|record| self.record(origin, at.found.position, &record.map_err(damaged)?))
+    }
+
+    fn record(&mut self, origin: (&str, Seq), position: u64, record: &Record<'_>) -> Result<(), Failure> {
         let operation = self.selection.operation.map(|id| OperationId(id.as_u128()));
-        for record in deltas.records() {
-            let (kind, fields) = match record.map_err(damaged)? {
-                Record::Delta(delta) if operation.is_none_or(|id| names(&delta, id)) => {
-                    described(&delta, &self.state)
-                }
-                Record::Attribute(record) if operation.is_none() => {
-                    (record.name(), attribute_fields(&record))
-                }
-                Record::Row(row) if operation.is_none() && self.selection.partition.is_none() => {
-                    let (kind, fields) = crate::rows::described(&row);
-                    self.put(at, at.found.position, kind, &fields)?;
-                    continue;
-                }
-                _ => continue,
-            };
-            let is_of = |partition| fields.get("partition").and_then(Value::as_u64) == Some(partition);
-            if self.selection.partition.is_none_or(is_of) {
-                self.put(at, at.found.position, kind, &fields.to_string())?;
+        let (kind, fields) = match record {
+            Record::Delta(delta) if operation.is_none_or(|id| names(delta, id)) => {
+                described(delta, &self.state)
             }
+            Record::Attribute(record) if operation.is_none() => (record.name(), attribute_fields(record)),
+            Record::Row(row) if operation.is_none() && self.selection.partition.is_none() => {
+                let (kind, fields) = crate::rows::described(row);
+                return self.line(origin, position, kind, &fields);
+            }
+            _ => return Ok(()),
+        };
+        let is_of = |partition| fields.get("partition").and_then(Value::as_u64) == Some(partition);
+        if self.selection.partition.is_none_or(is_of) {
+            self.line(origin, position, kind, &fields.to_string())?;
         }
         Ok(())
     }

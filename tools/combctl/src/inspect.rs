@@ -89,6 +89,8 @@ fn files(layout: &Layout) -> Result<Value, Failure> {
     listed("segment indexes", &layout.dir(FileKind::Segment), ".idx")?;
     listed("cursor files", &layout.dir(FileKind::Cursor), ".wal")?;
     listed("checkpoints", &layout.dir(FileKind::Checkpoint), ".ckpt")?;
+    listed("partition tables", &layout.dir(FileKind::Checkpoint), ".tab")?;
+    listed("partition table copies", &layout.dir(FileKind::Checkpoint), ".copy")?;
     listed("being prepared", &layout.spare_dir(), "")?;
     listed("quarantine", &layout.quarantine_dir(), "")?;
     listed("history", &history::directory(layout), "")?;
@@ -114,6 +116,7 @@ fn checkpoints(directory: &Directory) -> Value {
             "seq": seq.0,
             "until": info.until.0,
             "records": info.records,
+            "tables": comb::unstable::tables::TableFiles::listed(&directory.view, &directory.layout, block.log, seq).len(),
             "replayFrom": directory.layout.path(FileKind::Cursor, FileNumber(info.cursor_file)).file_name().map(|name| name.to_string_lossy().into_owned()),
             "usable": true,
         }),
@@ -274,7 +277,7 @@ fn text(document: &Value) -> String {
     }
     let tables: [(&str, &[&str]); 10] = [
         ("files", &["kind", "files", "bytes"]),
-        ("checkpoints", &["seq", "until", "records", "replayFrom", "usable", "error"]),
+        ("checkpoints", &["seq", "until", "records", "tables", "replayFrom", "usable", "error"]),
         ("segments", &["segment", "messages", "live", "liveRatio", "usefulBytes", "indexed"]),
         (
             "queues",

@@ -37,6 +37,7 @@ impl LostWork {
     /// # Errors
     /// The cursor files cannot be read.
     pub(crate) fn mark(directory: &mut Directory, made_up: &MadeUp) -> Result<LostWork, Failure> {
+        comb::unstable::tables::load_contracted(&mut directory.state)?;
         let (operations, row_version) = later_changes(directory, made_up)?;
         let groups = mark_lost_interval(&mut directory.state, directory.log_time, operations).groups;
         // The copy must not issue a version or fencing token again, even if its clock is behind.

@@ -41,6 +41,7 @@ mod member;
 mod messages;
 mod ndjson;
 mod output;
+mod partitions;
 mod progress;
 mod push;
 mod range;

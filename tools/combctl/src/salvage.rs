@@ -25,6 +25,7 @@ use comb::io::{BLOCK_BYTES, Fs as _, FsFile as _, OpenMode, OsFs, ReadAt as _, l
 use comb::log::walk::Walk;
 use comb::types::{Epoch, FileNumber, Offset, PartitionId, QueueId, Seq};
 use comb::unstable::Content;
+use comb::unstable::tables::TableFiles;
 use serde_json::{Value, json};
 
 use crate::copy::{Damaged, contents, copy_anew, save_state};
@@ -37,6 +38,7 @@ use crate::lost_work::{CONTRACT_LOST, LostWork};
 use crate::member::{self, Until};
 use crate::messages::Messages;
 use crate::output::{Output, relative, warn};
+use crate::partitions::Loading;
 use crate::progress::Progress;
 use crate::scan::Scan;
 use crate::spool::Spool;
@@ -73,20 +75,32 @@ pub(crate) fn run(path: &Path, target: &Path, keys: &KeySource, output: &Output)
         );
     }
     let made_up = mended.iter().map(|file| (file.path.clone(), file.header)).collect();
-    let mut found = match newest(&layout, &block, &made_up)?.map(|data| member::extend(data, Until::End)) {
-        Ok(Ok(directory)) => Ok(directory),
+    let find = || match newest(&layout, &block, &made_up)?.map(|data| member::extend(data, Until::End)) {
+        Ok(Ok(directory)) => Ok(Ok(directory)),
         Ok(Err(error)) => {
             warn(&format!("cannot use the Raft log, so confirmed writes may be missing: {error}"));
-            newest(&layout, &block, &made_up)?
+            newest(&layout, &block, &made_up)
         }
-        Err(why) => Err(why),
+        Err(why) => Ok(Err(why)),
     };
+    let mut found = find()?;
+    if found.is_err()
+        && [block.checkpoint, block.previous_checkpoint]
+            .iter()
+            .any(|seq| !lost_rows(&layout, &block, *seq).is_empty())
+    {
+        found = Loading::Salvage.during(find)?;
+    }
+    let tables =
+        found.as_ref().map(|it| lost_rows(&layout, &block, it.report.checkpoint)).unwrap_or_default();
     let mut in_doubt = match &mut found {
-        Ok(directory) if may_lack_commits(directory, &mended) => LostWork::mark(directory, &made_up)?,
+        Ok(directory) if may_lack_commits(directory, &mended) || !tables.is_empty() => {
+            LostWork::mark(directory, &made_up)?
+        }
         _ => LostWork::default(),
     };
     let (restored, why) = match found {
-        Ok(directory) => match restore(&directory, target)? {
+        Ok(mut directory) => match restore(&mut directory, target)? {
             Ok(damaged) => (Some((directory, damaged)), None),
             Err(why) => (None, Some(why)),
         },
@@ -102,6 +116,12 @@ pub(crate) fn run(path: &Path, target: &Path, keys: &KeySource, output: &Output)
     };
     for Damaged { path, from, to } in damaged.into_iter().flatten().filter(|it| !is_named(it)) {
         rest.lose(&path, from, to, "messages; run `combctl verify` on the new directory to list them");
+    }
+    for (table, partitions) in &tables {
+        let why = format!(
+            "the names and cursors of {partitions} partitions; they are now named salvaged-ID, and their messages are delivered again"
+        );
+        rest.lose(&table.paths[0], 0, table.bytes, &why);
     }
     let lost_in_copy = rest.lost.len();
     rest.learn_names(restored.as_ref())?;
@@ -124,6 +144,14 @@ pub(crate) fn run(path: &Path, target: &Path, keys: &KeySource, output: &Output)
     }
     rest.in_doubt = if restored.is_some() { in_doubt } else { LostWork::default() };
     rest.report(restored.as_ref(), target, output)
+}
+
+/// The tables of a checkpoint that have lost partitions, each with their number.
+fn lost_rows(layout: &Layout, block: &Superblock, checkpoint: Seq) -> Vec<(TableFiles, u64)> {
+    let tables = TableFiles::listed(&OsFs::buffered(), layout, block.log, checkpoint).into_iter();
+    tables
+        .filter_map(|table| Some(table.lost_partitions()).filter(|lost| *lost > 0).map(|lost| (table, lost)))
+        .collect()
 }
 
 /// Whether commits may have followed the recovered ones. The end of a mended file can pass for the end of the log.
@@ -154,7 +182,7 @@ fn has_contract(directory: &Directory, queue: &str) -> bool {
 
 /// Restores a moment; what is damaged in the copy, or why there is none. Where a segment and its index are both damaged, the copy
 /// may lack messages that a start asks for.
-fn restore(directory: &Directory, target: &Path) -> Result<Result<Vec<Damaged>, String>, Failure> {
+fn restore(directory: &mut Directory, target: &Path) -> Result<Result<Vec<Damaged>, String>, Failure> {
     let damaged = copy_anew(directory, target, crate::remote::Offloaded::Refer)?;
     // A relative one may be a word of the refusal, such as `backup`.
     let copy = std::path::absolute(target)?;
@@ -411,6 +439,14 @@ impl<'a> Rest<'a> {
 
     /// Names of queues and partitions, from checkpoints that are whole and all records that can be read.
     fn learn_names(&mut self, restored: Option<&Directory>) -> Result<(), Failure> {
+        for table in TableFiles::present(&self.view, self.layout)? {
+            table.each_record(|record| {
+                if let comb::format::record::Record::Delta(delta) = record {
+                    self.learn(delta);
+                }
+                Ok::<(), Failure>(())
+            })?;
+        }
         for seq in [self.block.previous_checkpoint, self.block.checkpoint] {
             let Ok(file) = self.view.open(&self.layout.checkpoint(seq), OpenMode::Read) else { continue };
             let read = |position, bytes| file.read_at(position, bytes).map_err(Failure::from);
@@ -462,7 +498,10 @@ impl<'a> Rest<'a> {
         run: &RunHeader,
         read: impl FnOnce(&mut dyn FnMut(Offset, &Entry<'_>)),
     ) -> Result<(), Failure> {
-        let unknown = (QueueId(0), format!("partition-{}", run.partition));
+        let unknown = match restored.and_then(|directory| directory.state.partitions.get(&run.partition)) {
+            Some(replaced) => (replaced.queue, replaced.name.to_string()),
+            None => (QueueId(0), format!("partition-{}", run.partition)),
+        };
         let (queue, partition) = self.partitions.get(&run.partition).unwrap_or(&unknown);
         if partition.is_empty() {
             return Ok(()); // copies that the broker keeps for itself

@@ -19,6 +19,7 @@ use comb::io::{BLOCK_BYTES, Fs as _, FsFile as _, OpenMode, OsFs, ReadAt as _};
 use comb::log::walk::{Found, Walk};
 use comb::telemetry::escape;
 use comb::types::{FileNumber, LogId, Offset, PartitionId, Seq};
+use comb::unstable::tables::TableFiles;
 use serde_json::{Value, json};
 
 use crate::directory::{Directory, MadeUp, checkpoint_info, identify};
@@ -27,6 +28,7 @@ use crate::index::{Difference, compare};
 use crate::losses::{self, Loss};
 use crate::messages::Messages;
 use crate::output::{Output, relative};
+use crate::partitions::Loading;
 use crate::progress::Progress;
 use crate::view::{Horizon, View, ViewFile};
 
@@ -72,7 +74,7 @@ pub(crate) struct Report {
 /// Checks a data directory.
 pub(crate) fn examine(path: &Path) -> Result<Report, Failure> {
     let (layout, superblock, live) = identify(path)?;
-    let (directory, refused) = match Directory::open(path) {
+    let (directory, refused) = match Loading::Paged.during(|| Directory::open(path)) {
         Ok(directory) => (Some(directory), None),
         Err(Failure::Refused { why, .. }) => (None, Some(why)),
         Err(other) => return Err(other),
@@ -95,9 +97,11 @@ pub(crate) fn examine(path: &Path) -> Result<Report, Failure> {
         unpaired: BTreeMap::new(),
         truncated: MadeUp::new(),
         lost: Loss::default(),
+        lacks_partitions: false,
     };
     check.superblock()?;
     check.checkpoints(&superblock);
+    check.tables(&superblock);
     check.tail()?;
     check.cursor_files()?;
     check.segments()?;
@@ -121,6 +125,8 @@ struct Check {
     /// Truncated files, which are read at their full size to count what is left in them.
     truncated: MadeUp,
     lost: Loss,
+    /// The state has left partitions in their tables.
+    lacks_partitions: bool,
 }
 
 impl Check {
@@ -178,6 +184,56 @@ impl Check {
                         None => "a start is refused",
                     };
                     self.find(&path, 0, what, cost);
+                }
+            }
+        }
+    }
+
+    /// Both copies of every table that a kept checkpoint needs.
+    fn tables(&mut self, block: &Superblock) {
+        let mut seen = std::collections::BTreeSet::new();
+        for seq in [block.checkpoint, block.previous_checkpoint] {
+            let is_used = self.directory.as_ref().is_none_or(|directory| directory.report.checkpoint == seq);
+            for table in TableFiles::listed(&self.view, &self.layout, self.log, seq) {
+                self.lacks_partitions = true;
+                // A daemon may have replaced it meanwhile.
+                let is_gone = || {
+                    table.paths.iter().all(|path| !path.exists())
+                        && identify(self.layout.root())
+                            .is_ok_and(|(_, now, _)| now.checkpoint != block.checkpoint)
+                };
+                if !seen.insert(table.paths.clone()) {
+                    continue;
+                }
+                let invalid = table.check(&self.view);
+                (self.files, self.bytes) = (self.files + 2, self.bytes + 2 * table.bytes);
+                if invalid.is_empty() || is_gone() {
+                    continue;
+                }
+                let cost = match (!table.is_complete()).then(|| table.lost_partitions()) {
+                    None => "nothing: the other copy has these blocks, and the daemon replaces the table"
+                        .to_owned(),
+                    Some(_) if !is_used => "nothing yet: startup uses the other checkpoint".to_owned(),
+                    Some(0) => {
+                        "no partition, but requests can fail; stop the daemon and run `combctl salvage`"
+                            .to_owned()
+                    }
+                    Some(lost) => format!(
+                        "the names and cursors of {lost} partitions; restore a backup, or run `combctl salvage`"
+                    ),
+                };
+                for (path, position, error) in invalid {
+                    let what = match error.kind() {
+                        std::io::ErrorKind::NotFound => "the file is missing".to_owned(),
+                        _ => error.to_string().replace(&format!("{}: ", path.display()), ""),
+                    };
+                    self.findings.push(Finding {
+                        path: relative(&self.layout, &path),
+                        position,
+                        what,
+                        cost: cost.clone(),
+                        is_harmless: false,
+                    });
                 }
             }
         }
@@ -405,6 +461,12 @@ impl Check {
             self.lost = self.lost.plus(loss);
             return Ok(format!("{loss}; a start is refused"));
         };
+        if std::mem::take(&mut self.lacks_partitions) {
+            match Directory::open(self.layout.root()) {
+                Ok(whole) => directory.state = whole.state,
+                Err(_) => self.lost.is_minimum = true,
+            }
+        }
         let messages = &mut self.messages;
         let state = &mut directory.state;
         let holds = |partition: &comb::broker::state::Partition| {
@@ -426,6 +488,9 @@ impl Check {
                 }
                 offset = run.end();
             }
+        }
+        if lost.is_empty() && self.lost.is_minimum {
+            return Ok("an unknown number of messages".to_owned());
         }
         if lost.is_empty() {
             return Ok("no message that is still needed".to_owned());

@@ -54,7 +54,10 @@ impl Process {
     }
 
     /// Like `start`, with a memory limit in bytes.
-    pub(crate) fn start_within(
+    ///
+    /// # Errors
+    /// The start is refused.
+    pub fn start_within(
         disk: &SimDisk,
         clock: &Clock,
         hands: &ManualClock,

@@ -14,6 +14,7 @@ pub mod frames;
 pub mod index;
 pub mod request_head;
 pub mod stub;
+pub mod table;
 
 use std::path::Path;
 
@@ -57,5 +58,5 @@ mod tests {
         )*};
     }
 
-    targets!(binary_forms, canonical_json, checkpoint, compressed, frames, index, request_head, stub);
+    targets!(binary_forms, canonical_json, checkpoint, compressed, frames, index, request_head, stub, table);
 }

@@ -11,12 +11,14 @@ use super::{
 };
 use crate::broker::state::{reasons, rows};
 use crate::engine::machine::{Impossible, Machine, SnapshotCursor};
+use crate::engine::recovery::bounded::MemoryGuard;
 use crate::format::attribute::AttributeRecord;
-use crate::format::delta::Delta;
+use crate::format::delta::{CursorDelta, Delta};
 use crate::format::index::{IndexInfo, SpanRow};
 use crate::format::ledger::LedgerDelta;
 use crate::format::row::RowRecord;
 use crate::format::run::RunHeader;
+use crate::format::table::manifest::{Manifest, SpanList};
 use crate::index::memory::unindexed_bytes;
 use crate::index::runs::Place;
 use crate::index::spans::Span;
@@ -25,11 +27,38 @@ use crate::types::{FileNumber, IdHash, MessageId, QueueId};
 /// Keys that are remembered, so that an entry that is written repeatedly counts once.
 const KEYS_MAX: usize = 400_000;
 
+/// The memory of a partition in a table: its share of the block index, the sums and the bitmaps.
+const STORED_BYTES: u64 = 1;
+
+/// Lets a `Sizer` count the partitions in tables without reading them.
+pub(in crate::broker) struct CountTables;
+
+impl MemoryGuard<Sizer> for CountTables {
+    fn prepare(&mut self, _: &mut Sizer) -> bool {
+        true
+    }
+
+    fn open_tables(&mut self, sizer: &mut Sizer, manifest: Manifest, _: FileNumber) -> std::io::Result<()> {
+        sizer.stored = manifest.tables.iter().map(|(_, live)| live.len()).sum();
+        Ok(())
+    }
+}
+
 /// A machine that only counts. Where a record does not show what it replaces, the estimate is too high.
 #[derive(Default)]
 pub(in crate::broker) struct Sizer {
     bytes: u64,
     peak: u64,
+    /// The same for partitions and Bloom filters, which can stay on disk.
+    pageable: u64,
+    pageable_peak: u64,
+    filters: u64,
+    /// The partitions in tables.
+    stored: u64,
+    /// Records that can keep a partition in memory.
+    holders: u64,
+    /// The most runs in one replayed segment. Its partitions stay in memory until it has an index file.
+    runs_max: u64,
     /// Partitions and groups.
     queues: HashMap<QueueId, (u64, u64)>,
     keys: HashSet<u64>,
@@ -44,14 +73,35 @@ pub(in crate::broker) struct Sizer {
 
 impl Sizer {
     /// The peak of the state, and the reserve for draining it.
-    pub(in crate::broker) fn needed_bytes(&self) -> u64 {
+    pub(in crate::broker) fn needed_bytes(&self, can_page: bool) -> u64 {
         let spans = self.spans.saturating_sub(self.partitions) * 2 * size_of::<Span>() as u64;
-        self.peak + spans + self.rows_max + self.partitions * PARTITION_ENTRY_BYTES
+        let listed = self.pageable_peak + spans + self.partitions * PARTITION_ENTRY_BYTES;
+        let fixed = self.peak + self.rows_max;
+        if !can_page {
+            return fixed + listed;
+        }
+        let all = self.partitions + self.stored;
+        let each = (self.pageable_peak.saturating_sub(self.filters) / self.partitions.max(1))
+            .max(PARTITION_BYTES + PAIR_BYTES)
+            + PARTITION_ENTRY_BYTES;
+        let least = fixed + all * STORED_BYTES + (self.runs_max + self.holders).min(all) * each;
+        // Recovery lets partitions and filters take a share of the limit before it moves them out.
+        least + listed.min(least / 4)
     }
 
     fn add(&mut self, bytes: u64) {
         self.bytes += bytes;
         self.peak = self.peak.max(self.bytes);
+    }
+
+    fn add_pageable(&mut self, bytes: u64) {
+        self.pageable += bytes;
+        self.pageable_peak = self.pageable_peak.max(self.pageable);
+    }
+
+    fn add_filters(&mut self, messages: u64) {
+        self.filters += FILTER_BYTES * messages;
+        self.add_pageable(FILTER_BYTES * messages);
     }
 
     fn remove(&mut self, bytes: u64) {
@@ -63,6 +113,16 @@ impl Sizer {
         if !self.keys.contains(&key) {
             self.keys.extend((self.keys.len() < KEYS_MAX).then_some(key));
             self.add(bytes);
+        }
+    }
+
+    fn count_lease(&mut self, cursor: &CursorDelta) {
+        let key = BuildHasherDefault::<DefaultHasher>::default().hash_one((cursor.partition, cursor.group));
+        if cursor.state.lease.is_none() {
+            self.holders -= u64::from(self.keys.remove(&key));
+        } else {
+            self.holders += u64::from(!self.keys.contains(&key));
+            self.add_once(key, 0);
         }
     }
 
@@ -79,6 +139,7 @@ impl Sizer {
 
 impl Machine for Sizer {
     fn apply(&mut self, delta: &Delta<'_>) -> Result<(), Impossible> {
+        self.holders += u64::from(matches!(delta, Delta::DeadLetter(_) | Delta::Trace(_) | Delta::Ledger(_)));
         match delta {
             Delta::Queue(def) if !self.queues.contains_key(&def.queue) => {
                 self.queues.insert(def.queue, (0, 0));
@@ -86,26 +147,30 @@ impl Machine for Sizer {
             }
             Delta::QueueDeleted(queue) => {
                 let (partitions, groups) = self.queues.remove(queue).unwrap_or_default();
-                self.remove(queue_bytes(0) + partitions * (PARTITION_BYTES + groups.max(1) * PAIR_BYTES));
+                self.remove(queue_bytes(0));
+                self.pageable =
+                    self.pageable.saturating_sub(partitions * (PARTITION_BYTES + groups.max(1) * PAIR_BYTES));
             }
             Delta::Partition(def) => {
                 let (partitions, groups) = self.queues.entry(def.queue).or_default();
                 *partitions += 1;
                 let pairs = (*groups).max(1);
                 self.partitions += 1;
-                self.add(partition_bytes(def.name) + pairs * PAIR_BYTES);
+                self.add_pageable(partition_bytes(def.name) + pairs * PAIR_BYTES);
             }
             Delta::PartitionDeleted(_) => {
                 self.partitions = self.partitions.saturating_sub(1);
-                self.remove(PARTITION_BYTES + PAIR_BYTES);
+                self.pageable = self.pageable.saturating_sub(PARTITION_BYTES + PAIR_BYTES);
             }
             Delta::Group(def) => {
                 let (partitions, groups) = self.queues.entry(def.queue).or_default();
                 let pairs = if *groups == 0 { 0 } else { *partitions };
                 *groups += 1;
-                self.add(group_bytes(def.name) + pairs * PAIR_BYTES);
+                self.add(group_bytes(def.name));
+                self.add_pageable(pairs * PAIR_BYTES);
             }
             Delta::DeadLetter(def) => self.add(LETTER_BYTES + reasons::long_bytes(def.error)),
+            Delta::Cursor(cursor) => self.count_lease(cursor),
             Delta::DeadLetterRemoved(_) => self.remove(LETTER_BYTES),
             Delta::SegmentsDropped { first, last } => self.dropped.push((*first, *last)),
             Delta::Ledger(delta) => self.count_ledger(delta),
@@ -115,6 +180,10 @@ impl Machine for Sizer {
     }
 
     fn apply_attribute(&mut self, record: &AttributeRecord) -> Result<(), Impossible> {
+        if let Some(SpanList(spans)) = record.value() {
+            self.spans += spans.len() as u64;
+            return Ok(());
+        }
         let (hasher, mut text) = (BuildHasherDefault::<DefaultHasher>::default(), Vec::new());
         record.value.iter().for_each(|value| value.append_to(&mut text));
         self.add_once(hasher.hash_one((record.kind, record.key)), ATTRIBUTE_BYTES + text.len() as u64);
@@ -138,12 +207,13 @@ impl Machine for Sizer {
         self.segment = (place.segment, runs + 1, messages + ids.len() as u64);
         self.rows_max = self.rows_max.max(unindexed_bytes(self.segment.1, self.segment.2));
         self.spans += u64::from(runs < self.partitions);
-        self.add(FILTER_BYTES * ids.len() as u64);
+        self.runs_max = self.runs_max.max(runs + 1);
+        self.add_filters(ids.len() as u64);
         Ok(())
     }
 
     fn attach_segment(&mut self, info: &IndexInfo) {
-        self.add(FILTER_BYTES * u64::from(info.messages));
+        self.add_filters(info.messages.into());
     }
 
     fn attach_span(&mut self, _: FileNumber, _: &SpanRow) {

@@ -52,6 +52,11 @@ impl Store {
 }
 
 impl State {
+    /// Whether the tables wait for a checkpoint.
+    pub(crate) fn owes_checkpoint(&self) -> bool {
+        self.store.checkpoints_owed > 0
+    }
+
     /// Takes the manifest of a checkpoint, before its other records. `segment` was active at its start.
     pub(in crate::broker) fn open_tables(&mut self, manifest: Manifest, segment: FileNumber) {
         let directory = self.store.directory.as_ref().expect("the state is attached to its directory");

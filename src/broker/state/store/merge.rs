@@ -21,6 +21,7 @@ pub(super) struct Merge {
     /// The table that is being written, and its inputs.
     running: Option<(u64, Vec<u64>)>,
     is_loading_filter: bool,
+    pub(super) repaired: u64,
     /// Tables that could not be merged or whose filter could not be read, until `retry`.
     failed: Vec<u64>,
     pub(super) retry: Option<LogTime>,
@@ -76,6 +77,7 @@ impl Store {
         {
             self.unlisted_bytes += open.table.file.bytes;
             self.checkpoints_owed = if open.table.is_degraded() { 2 } else { self.checkpoints_owed };
+            self.merge.repaired += u64::from(open.table.is_degraded());
             self.jobs.push(TableJob::Release(open.number()));
         }
     }

@@ -13,12 +13,16 @@ pub(in crate::broker) mod counts;
 mod flush;
 pub(in crate::broker) mod loads;
 mod merge;
+#[cfg(feature = "unstable")]
+pub(crate) mod offline;
 mod residence;
+#[cfg(feature = "unstable")]
+pub(crate) mod salvage;
 mod summary;
 pub(in crate::broker) mod walk;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -142,10 +146,14 @@ pub(in crate::broker) struct Store {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TableReport {
     pub(crate) stored: u64,
-    pub(crate) tables: u64,
+    pub(crate) tables: Vec<Weak<Table>>,
     /// Of both copies.
     pub(crate) bytes: u64,
-    pub(crate) degraded: u64,
+    /// The numbers of the tables with a corrupt copy, and of those with a block that is corrupt in both.
+    pub(crate) degraded: Vec<u64>,
+    pub(crate) lost: Vec<u64>,
+    /// Degraded tables that were replaced.
+    pub(crate) repaired: u64,
     pub(crate) loaded: u64,
     /// Loads that the storage thread had to wait for.
     pub(crate) blocking_loads: u64,
@@ -248,9 +256,15 @@ impl Store {
     pub(in crate::broker) fn report(&self) -> TableReport {
         TableReport {
             stored: self.tables.iter().map(|open| open.live.len()).sum(),
-            tables: self.tables.len() as u64,
+            tables: self.tables().map(Arc::downgrade).collect(),
             bytes: self.tables().map(|table| 2 * table.file.bytes).sum(),
-            degraded: self.tables().filter(|table| table.is_degraded()).count() as u64,
+            degraded: self
+                .tables()
+                .filter(|table| table.is_degraded())
+                .map(|table| table.file.number)
+                .collect(),
+            lost: self.tables().filter(|table| table.is_lost()).map(|table| table.file.number).collect(),
+            repaired: self.merge.repaired,
             loaded: self.loads.loaded,
             blocking_loads: self.loads.blocking,
             failure: self.failure.as_ref().map(|(text, _)| text.clone()),

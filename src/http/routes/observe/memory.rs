@@ -44,6 +44,10 @@ pub(crate) struct MemoryStatus {
     /// What fills the memory and what to do, while `fullness` is at least 0.8.
     advice: Option<String>,
     pub(super) parts: Vec<MemoryPart>,
+    /// Partitions that are in a table on disk, and need memory only while they are used.
+    stored_partitions: u64,
+    /// The size of those tables on disk.
+    partition_table_bytes: u64,
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -55,8 +59,15 @@ pub(super) struct MemoryPart {
 impl MemoryStatus {
     pub(crate) fn of(app: &App) -> MemoryStatus {
         let (anonymous_bytes, budget) = (publish(app), &app.status.memory);
+        let tables = app.status.tables();
+        let base = MemoryStatus {
+            anonymous_bytes,
+            stored_partitions: tables.stored,
+            partition_table_bytes: tables.bytes,
+            ..MemoryStatus::default()
+        };
         let Some(shares) = budget.shares() else {
-            return MemoryStatus { limit_source: "none", anonymous_bytes, ..MemoryStatus::default() };
+            return MemoryStatus { limit_source: "none", ..base };
         };
         let part = |part: &Part| MemoryPart { name: part.name(), bytes: shares.sizes.get(*part) };
         let rejecting = budget.rejecting.get() > 0 || shares.fullness() >= 1.0;
@@ -64,13 +75,13 @@ impl MemoryStatus {
             limit_bytes: shares.limit.bytes,
             limit_source: shares.limit.source,
             accounted_bytes: shares.sizes.total(),
-            anonymous_bytes,
             other_bytes: shares.other,
             reserved_bytes: shares.reserved(Priority::Produce),
             fullness: (shares.fullness() * 1000.0).round() / 1000.0,
             rejecting,
             advice: (rejecting || shares.is_under_pressure()).then(|| shares.summary()),
             parts: Part::ALL.iter().map(part).collect(),
+            ..base
         }
     }
 }

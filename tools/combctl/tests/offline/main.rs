@@ -25,5 +25,6 @@ mod rows;
 mod salvage;
 mod setups;
 mod survivor;
+mod tables;
 mod transfer;
 mod verify;

@@ -5,6 +5,7 @@ use crate::http::App;
 use crate::http::routes::observe::memory::MemoryStatus;
 
 pub(super) fn write(page: &mut Page, app: &App) {
+    partition_tables(page, app);
     let memory = MemoryStatus::of(app);
     let parts = memory.parts.iter().map(|part| (part.name, part.bytes as f64));
     page.gauges("queen_memory_part_bytes", "Estimated memory by use.", by("part", parts));
@@ -31,5 +32,24 @@ pub(super) fn write(page: &mut Page, app: &App) {
         "queen_memory_rejections",
         "Requests rejected by memory.limit.",
         app.status.memory.rejections.get(),
+    );
+}
+
+fn partition_tables(page: &mut Page, app: &App) {
+    let report = app.status.tables();
+    page.gauge("queen_stored_partitions", "Partitions that are in a table on disk.", report.stored as f64);
+    page.gauge("queen_partition_tables", "Partition tables in use.", report.tables.len() as f64);
+    page.gauge("queen_partition_table_bytes", "Size of both copies of those tables.", report.bytes as f64);
+    page.gauge(
+        "queen_partition_tables_degraded",
+        "Tables with a corrupt or missing copy.",
+        report.degraded.len() as f64,
+    );
+    page.counter("queen_partition_table_repairs", "Degraded tables that were replaced.", report.repaired);
+    page.counter("queen_partition_loads", "Partitions read from a table.", report.loaded);
+    page.counter(
+        "queen_partition_blocking_loads",
+        "Loads that the storage thread waited for.",
+        report.blocking_loads,
     );
 }

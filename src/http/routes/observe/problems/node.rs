@@ -10,7 +10,7 @@ use crate::problems::{Code, Problem};
 use crate::service::Phase;
 
 const SOURCES: &[fn(&App, &mut Vec<Problem>)] =
-    &[storage, memory, tables, quotas, timers, corruption, archive, keys];
+    &[storage, memory, tables, quotas, timers, corruption, partition_tables, archive, keys];
 
 pub(super) fn list(app: &App) -> Vec<Problem> {
     let mut list = Vec::new();
@@ -113,6 +113,22 @@ fn corruption(app: &App, list: &mut Vec<Problem>) {
         };
         let cause = format!("the scrub found corruption in {}: {}{others}", first.file, first.problem);
         list.push(Code::Corrupt.because(cause).remedy(&first.remedy).count(findings.len() as u64));
+    }
+}
+
+fn partition_tables(app: &App, list: &mut Vec<Problem>) {
+    let mut report = app.status.tables();
+    report.degraded.retain(|number| !report.lost.contains(number));
+    for (code, numbers) in
+        [(Code::PartitionTableLost, &report.lost), (Code::PartitionTableDegraded, &report.degraded)]
+    {
+        list.extend(
+            numbers.iter().map(|number| code.generic().subject(&format!("checkpoints/{number}.tab"))),
+        );
+    }
+    // The error has the path of the data directory, which `/health` must not show.
+    if report.failure.is_some() && report.lost.is_empty() {
+        list.push(Code::PartitionTableFailing.generic());
     }
 }
 

@@ -5,6 +5,7 @@ mod cluster;
 mod failures;
 mod mock;
 mod restores;
+mod tables;
 mod tiering;
 mod writers;
 

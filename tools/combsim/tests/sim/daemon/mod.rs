@@ -2,6 +2,7 @@
 
 mod backlog;
 mod compression;
+mod migration;
 mod padding;
 mod tiering;
 mod time;

@@ -1,0 +1,153 @@
+//! Checks, reads and copies partition tables without loading their partitions.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use crate::broker::state::State;
+use crate::engine::Layout;
+use crate::engine::tables::check::check_copy;
+use crate::engine::tables::read::Table;
+use crate::engine::tables::{Directory, copies, manifest_of};
+use crate::format::delta::Delta;
+use crate::format::file_header::FileKind;
+use crate::format::record::Record;
+use crate::format::table::ids::IdSet;
+use crate::format::table::manifest::TableFile;
+use crate::format::table::row::PartitionRow;
+use crate::io::{AlignedBuf, Fs, FsFile, OpenMode};
+use crate::types::{FileNumber, LogId, PartitionId, Seq};
+
+const CHUNK_BYTES: usize = 1 << 20;
+
+/// Loads the partitions of the queues that have a contract.
+///
+/// # Errors
+/// A table is unreadable.
+pub fn load_contracted(state: &mut State) -> io::Result<()> {
+    let groups = state.ledger.contracts.keys().filter_map(|group| state.groups.get(group));
+    for queue in groups.map(|group| group.queue).collect::<Vec<_>>() {
+        state
+            .store
+            .stored_in(queue)
+            .iter()
+            .try_for_each(|id| state.will_change(id))
+            .map_err(io::Error::other)?;
+    }
+    Ok(())
+}
+
+/// Copies the tables of a state. Returns the first records of its checkpoint, which a snapshot of the unchanged state
+/// completes.
+///
+/// # Errors
+/// A table cannot be read or written.
+pub fn copy_tables(
+    state: &mut State,
+    active_segment: FileNumber,
+    fs: &impl Fs,
+    to: &Layout,
+) -> io::Result<Vec<Record<'static>>> {
+    let manifest = state.store.freeze(active_segment);
+    for table in state.store.tables().filter(|table| manifest.files.contains(&table.file)) {
+        let [first, second] = to.table(table.file.number).map(|path| fs.open(&path, OpenMode::Create));
+        let files = [first?, second?];
+        for position in (0..table.file.bytes).step_by(CHUNK_BYTES) {
+            let chunk = AlignedBuf::from(&*table.read_valid(position, CHUNK_BYTES)?);
+            files.iter().try_for_each(|file| file.write_at(position, &chunk))?;
+        }
+        files.iter().try_for_each(FsFile::sync_data)?;
+    }
+    fs.sync_dir(&to.dir(FileKind::Checkpoint))?;
+    Ok(manifest.records().collect())
+}
+
+/// The two copies of a partition table.
+#[derive(Debug)]
+pub struct TableFiles {
+    /// Where they should be.
+    pub paths: [PathBuf; 2],
+    /// The size that each should have.
+    pub bytes: u64,
+    table: Arc<Table>,
+    live: IdSet,
+}
+
+impl TableFiles {
+    fn new(fs: &impl Fs, layout: &Layout, file: TableFile, live: IdSet) -> TableFiles {
+        TableFiles {
+            paths: layout.table(file.number),
+            bytes: file.bytes,
+            table: Table::new(&Directory::new(fs, layout), file),
+            live,
+        }
+    }
+
+    /// The tables that a checkpoint needs; none if it is unreadable.
+    pub fn listed(fs: &impl Fs, layout: &Layout, log: LogId, checkpoint: Seq) -> Vec<TableFiles> {
+        let manifest =
+            manifest_of(fs, layout, log, checkpoint).ok().and_then(|encoded| encoded.decode().ok());
+        manifest
+            .into_iter()
+            .flat_map(|it| it.tables)
+            .map(|(file, live)| TableFiles::new(fs, layout, file, live))
+            .collect()
+    }
+
+    /// The tables of which the directory has a copy.
+    ///
+    /// # Errors
+    /// The directory cannot be listed.
+    pub fn present(fs: &impl Fs, layout: &Layout) -> io::Result<Vec<TableFiles>> {
+        let mut found = copies(fs, layout)?;
+        found.sort_unstable_by(|one, other| other.cmp(one));
+        found.dedup_by_key(|(number, _)| *number);
+        let open = |(number, bytes)| {
+            TableFiles::new(fs, layout, TableFile { number, bytes, rows: 0 }, IdSet::default())
+        };
+        Ok(found.into_iter().map(open).collect())
+    }
+
+    /// The invalid copies, each with the bytes that were verified and the error.
+    pub fn check(&self, fs: &impl Fs) -> Vec<(PathBuf, u64, io::Error)> {
+        let check = |path: &PathBuf| {
+            let (mut reached, file) = (0, fs.open(path, OpenMode::Read));
+            let error = file
+                .and_then(|file| check_copy(&file, self.table.file.number, self.bytes, 0, |at| reached = at))
+                .err()?;
+            Some((path.clone(), reached, error))
+        };
+        self.paths.iter().filter_map(check).collect()
+    }
+
+    /// Whether every block is valid in at least one copy.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        (0..self.bytes)
+            .step_by(CHUNK_BYTES)
+            .all(|position| self.table.read_valid(position, CHUNK_BYTES).is_ok())
+    }
+
+    /// The number of partitions that the checkpoint needs from it and that neither copy has.
+    #[must_use]
+    pub fn lost_partitions(&self) -> u64 {
+        let mut lost = self.live.clone();
+        for (id, _) in self.table.rows().flatten() {
+            lost.remove(PartitionId(id));
+        }
+        lost.len()
+    }
+
+    /// Passes on the records of every readable row, including outdated ones.
+    ///
+    /// # Errors
+    /// The first error of `each`.
+    pub fn each_record<E>(&self, mut each: impl FnMut(&Record<'_>) -> Result<(), E>) -> Result<(), E> {
+        for (id, bytes) in self.table.rows().flatten() {
+            let Ok(row) = PartitionRow::decode(PartitionId(id), &bytes) else { continue };
+            each(&Record::Delta(Delta::Partition(row.def.clone())))?;
+            row.records.iter().try_for_each(&mut each)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,149 @@
+//! Recovers a directory in which rows of a table are lost. Each such partition keeps its id, queue and messages, and
+//! gets a new name and no cursors. A first pass over the log finds its offsets.
+
+use std::collections::BTreeMap;
+use std::ops::{Range, RangeInclusive};
+use std::sync::Arc;
+
+use crate::broker::state::State;
+use crate::engine::machine::{Impossible, Machine, SnapshotCursor};
+use crate::engine::overlay::{View, ViewFile};
+use crate::engine::recovery::bounded::{MemoryGuard, read_only};
+use crate::engine::recovery::{Progress, Recovered, RecoveryError, recover_within};
+use crate::engine::tables::expand::{Remnant, Remnants};
+use crate::engine::{EngineSettings, Layout};
+use crate::format::FORMAT_VERSION;
+use crate::format::delta::Delta;
+use crate::format::index::{IndexInfo, SpanRow};
+use crate::format::run::{RunForm, RunHeader};
+use crate::index::runs::Place;
+use crate::types::{FileNumber, IdHash, LogId, MessageId, Offset, PartitionId, WallTime};
+
+/// Like `recover`, and replaces the partitions whose rows are lost.
+///
+/// # Errors
+/// Something else is damaged.
+pub fn recover_salvaging(
+    view: &View,
+    layout: &Layout,
+    settings: &EngineSettings,
+    log: LogId,
+    progress: Progress<'_>,
+) -> Result<Recovered<State, ViewFile>, RecoveryError> {
+    let survey: Survey = read_only(view, layout, settings, &mut Remnants::default())?;
+    let mut remnants: Remnants =
+        Arc::new(survey.lost.iter().map(|(id, clues)| (*id, survey.remnant(clues))).collect());
+    recover_within(view, layout, settings, log, progress, &mut remnants, (FORMAT_VERSION, Range::default()))
+}
+
+impl<M> MemoryGuard<M> for Remnants {
+    fn remnants(&self) -> Option<Remnants> {
+        Some(Arc::clone(self))
+    }
+}
+
+/// What the log says about one lost partition.
+#[derive(Default)]
+struct Clues {
+    /// The highest offset and times that were seen.
+    highest: Remnant,
+    /// The offset of the first push after the checkpoint.
+    first_push: Option<Offset>,
+    messages: Vec<(FileNumber, Range<Offset>)>,
+    is_deleted: bool,
+}
+
+#[derive(Default)]
+struct Survey {
+    lost: BTreeMap<PartitionId, Clues>,
+    dropped: Vec<RangeInclusive<FileNumber>>,
+}
+
+impl Survey {
+    fn reach(&mut self, id: PartitionId, offset: Offset) -> Option<&mut Clues> {
+        let clues = self.lost.get_mut(&id)?;
+        clues.highest.next = clues.highest.next.max(offset);
+        Some(clues)
+    }
+
+    /// The partition at the checkpoint, with all consecutive messages that are still stored.
+    fn remnant(&self, clues: &Clues) -> Remnant {
+        let next = clues.first_push.unwrap_or(clues.highest.next);
+        let mut kept: Vec<_> = clues
+            .messages
+            .iter()
+            .filter(|(segment, _)| !clues.is_deleted && !self.is_dropped(*segment))
+            .collect();
+        kept.sort_unstable_by_key(|(_, offsets)| offsets.end);
+        let start =
+            kept.iter().rfold(
+                next,
+                |start, (_, offsets)| if offsets.end >= start { start.min(offsets.start) } else { start },
+            );
+        Remnant { start, next, ..clues.highest }
+    }
+}
+
+impl Machine for Survey {
+    fn apply(&mut self, delta: &Delta<'_>) -> Result<(), Impossible> {
+        match delta {
+            Delta::Partition(def)
+                if def.created == WallTime(0) && def.name == Remnant::name(def.partition) =>
+            {
+                self.lost.insert(def.partition, Clues::default());
+            }
+            Delta::Cursor(cursor) => {
+                self.reach(cursor.partition, cursor.state.next);
+            }
+            Delta::PartitionStart { partition, start } => {
+                self.reach(*partition, *start);
+            }
+            Delta::PartitionDeleted(id) => {
+                self.lost.entry(*id).and_modify(|clues| clues.is_deleted = true);
+            }
+            Delta::SegmentsDropped { first, last } => self.dropped.push(*first..=*last),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn apply_run(
+        &mut self,
+        run: &RunHeader,
+        _: &[(IdHash, MessageId)],
+        place: Place,
+    ) -> Result<(), Impossible> {
+        if let Some(clues) = self.reach(run.partition, run.end()) {
+            // The earlier pushes of a stored partition are all in index files.
+            clues.first_push = clues.first_push.or((run.form == RunForm::Pushed).then_some(run.base));
+            clues.messages.extend((run.form == RunForm::Moved).then(|| (place.segment, run.base..run.end())));
+        }
+        Ok(())
+    }
+
+    fn attach_span(&mut self, segment: FileNumber, span: &SpanRow) {
+        if let Some(Clues { highest, messages, .. }) = self.reach(span.partition, span.end) {
+            highest.last_created = highest.last_created.max(span.first_created);
+            highest.last_logged = highest.last_logged.max(span.last_logged);
+            messages.extend((!span.bare).then_some((segment, span.base..span.end)));
+        }
+    }
+
+    fn attach_segment(&mut self, _: &IndexInfo) {}
+
+    fn set_catching_up(&mut self, _: bool) {}
+
+    fn is_dropped(&self, segment: FileNumber) -> bool {
+        self.dropped.iter().any(|range| range.contains(&segment))
+    }
+
+    fn verify(&self) -> Result<(), Impossible> {
+        Ok(())
+    }
+
+    fn forget_notes(&mut self) {}
+
+    fn snapshot_slice(&self, _: &mut SnapshotCursor, _: usize, _: &mut dyn FnMut(&Delta<'_>)) -> bool {
+        true
+    }
+}
