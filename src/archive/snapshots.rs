@@ -16,6 +16,7 @@ use super::{ArchiveError, Result};
 use crate::engine::export::{Export, ImageFile};
 use crate::engine::history;
 use crate::engine::integrity::Suspect;
+use crate::engine::tier::STUB_BYTES_MAX;
 use crate::engine::tier::copies::{Local, Objects as _, Receipt, is_damage};
 use crate::format::file_header::FileKind;
 use crate::format::stub::SINCE_FORMAT;
@@ -37,6 +38,9 @@ const MAX_PAUSE: Duration = Duration::from_secs(60);
 
 /// The longest pause between two searches for unused copies of segments.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// A snapshot is taken when as many segments were offloaded as the last one had locally, but at least this many.
+const OFFLOADED_MIN: u64 = 8;
 
 /// When a task that failed is tried again.
 #[derive(Default)]
@@ -67,6 +71,8 @@ pub(super) struct Snapshots<'a> {
     retention: Retention,
     /// When the unused copies of segments were last deleted.
     swept_us: u64,
+    /// A snapshot is due when this segment has been offloaded. A restore from the last one would copy too much.
+    offloaded_due: u64,
     /// The corrupt file that stopped the last snapshot. The next one checks it before it uploads anything.
     suspect: Option<String>,
 }
@@ -82,6 +88,7 @@ impl<'a> Snapshots<'a> {
             resets: 0,
             retention: Retention::default(),
             swept_us: shared.clock.boot_us(),
+            offloaded_due: u64::MAX,
             suspect: None,
         }
     }
@@ -125,6 +132,7 @@ impl<'a> Snapshots<'a> {
             Some((id, manifest)) if id.entry > head.base => {
                 let age = Duration::from_micros(self.shared.clock.wall_us().abs_diff(id.time_us));
                 let is_large = head.log_bytes.saturating_sub(manifest.log_bytes) >= limits.snapshot_bytes;
+                let is_large = is_large || self.shared.status.tier.highest() >= self.offloaded_due;
                 let has_changed = control.changed_seq > id.seq || self.corruption().is_some();
                 !control.is_finishing
                     && ((has_changed && age >= limits.snapshot_interval)
@@ -160,6 +168,13 @@ impl<'a> Snapshots<'a> {
                 Some(id) => readable(store.manifest(id))?.map(|(manifest, _)| (*id, manifest)),
                 None => None,
             };
+            let files = self.newest.iter().flat_map(|(_, manifest)| &manifest.files);
+            let local = files
+                .filter(|file| {
+                    !file.is_index() && file.file_bytes >= STUB_BYTES_MAX && file.segment().is_some()
+                })
+                .count();
+            self.offloaded_due = self.shared.status.tier.highest() + OFFLOADED_MIN.max(local as u64);
             if let Some(problem) = self.corruption() {
                 self.shared.report(Task::Snapshots, Some(problem));
             }

@@ -408,7 +408,11 @@ impl Dispatcher {
         let Some(last) = span.last() else { return Taken::Enough };
         let first = cursor.next;
         let mut pieces = cx.pieces(partition, &span);
-        taking.passed.has_alternative |= !held.is_empty();
+        if !held.is_empty() {
+            taking.passed.has_alternative = true;
+            let has_more = last.next() < known.next && remote::within_window(cx, known, last, 2) == 2;
+            self.ready.keep_place((partition, group), has_more);
+        }
         remote::attach(held, &mut pieces);
         let partition_name = known.name.clone();
         let own = taking.pop.lease_seconds.unwrap_or(queue.options.lease_seconds);

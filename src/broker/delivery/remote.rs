@@ -6,10 +6,13 @@
 //! - A claim ends with a window of segments that fits in the cache. All partitions pass one window before the next, so a
 //!   group fetches each segment about once.
 
+use std::collections::BTreeMap;
+
 use crate::broker::protocol::pop::{Claim, Piece, Source};
 use crate::broker::staging::Staging;
 use crate::broker::staging::span::Span;
 use crate::broker::state::Partition;
+use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::journal::Journal;
 use crate::engine::tier::{Held, Need, Tier};
 use crate::index::Lookup;
@@ -47,6 +50,36 @@ pub(super) fn within_window(
         .take_while(|span| span.base.0 < start + u64::from(batch))
         .find(|span| window(span.segment()) != first);
     beyond.map_or(batch, |span| (span.base.0 - start) as u32)
+}
+
+/// The partitions that have more messages in their window after a claim. They keep their positions in the ready list,
+/// because the window would leave the cache before their next turn. Each has the number of turns that it has had.
+#[derive(Debug, Default)]
+pub(super) struct KeptPlaces(BTreeMap<CursorKey, (Option<u64>, u32)>);
+
+impl KeptPlaces {
+    /// After this many turns in a row, a partition goes to the end of the list.
+    const TURNS_MAX: u32 = 64;
+    const ENTRIES_MAX: usize = 4096;
+
+    pub(super) fn keep(&mut self, key: CursorKey, position: u64) {
+        let turns = self.0.remove(&key).map_or(0, |(_, turns)| turns) + 1;
+        // Entries of deleted groups and partitions are never taken.
+        if self.0.len() >= Self::ENTRIES_MAX {
+            self.0.clear();
+        }
+        if turns < Self::TURNS_MAX {
+            self.0.insert(key, (Some(position), turns));
+        }
+    }
+
+    pub(super) fn take(&mut self, key: CursorKey) -> Option<u64> {
+        self.0.get_mut(&key)?.0.take()
+    }
+
+    pub(super) fn forget(&mut self, key: CursorKey) {
+        self.0.remove(&key);
+    }
 }
 
 /// What a partition lacks. Asking `lookup` waits for the fetch of the first of `runs`.

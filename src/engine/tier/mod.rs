@@ -127,6 +127,10 @@ impl Tier {
         (segment.0 <= self.highest.load(SeqCst)).then(|| lock(&self.readers).get(&segment).cloned())?
     }
 
+    pub(crate) fn highest(&self) -> u64 {
+        self.highest.load(SeqCst)
+    }
+
     /// Whether no segment has been remote since the start.
     pub(crate) fn is_unused(&self) -> bool {
         self.highest.load(SeqCst) == 0

@@ -123,6 +123,7 @@ pub(in crate::broker) struct Ready {
     /// Groups whose oldest partition has to be loaded.
     unfilled: BTreeSet<GroupId>,
     last_place: u64,
+    kept: super::remote::KeptPlaces,
     /// Entries of all lists.
     listed: usize,
     /// Pairs that became claimable while polls were parked and that no waiter was looked for yet.
@@ -163,8 +164,17 @@ impl Ready {
         if visibility == Visibility::Never && !self.lists.contains_key(&group) {
             return false;
         }
-        self.change(group, |list, position| list.set(partition, visibility, position))
+        let kept = if visibility == Visibility::Now { self.kept.take((partition, group)) } else { None };
+        self.change(group, |list, position| list.set(partition, visibility, kept.unwrap_or(position)))
             && visibility == Visibility::Now
+    }
+
+    /// Decides whether a partition that is being claimed returns to its present position, or to the end of the list.
+    pub(super) fn keep_place(&mut self, pair @ (partition, group): (PartitionId, GroupId), keeps: bool) {
+        match self.lists.get(&group).and_then(|list| list.slot(partition)) {
+            Some(list::Slot::Listed(position)) if keeps => self.kept.keep(pair, position),
+            _ => self.kept.forget(pair),
+        }
     }
 
     /// Changes a list. `change` gets the next position, and returns whether an entry has moved.

@@ -110,9 +110,12 @@ async fn deduplication_does_not_use_the_store() {
 async fn interleaved_partitions_fetch_each_segment_about_once_through_a_small_cache() {
     let archive = Archive::new(&[&TIERED[..2], &["--log-compression=off"]].concat());
     let (daemon, lane) = archive.start().await;
-    let lanes: Vec<Lane> = (0..40).map(|number| lane.partition(&number.to_string())).collect();
+    // Half of the messages are in one partition.
+    let lanes: Vec<Lane> = (0..40).map(|number| lane.partition(&number.max(19).to_string())).collect();
     fill(&lanes, 2400).await;
     offloaded(&daemon, 22).await;
+    // Otherwise a restore would rebuild all these segments from the log.
+    eventually(async || (archive.objects("snapshots").len() > 1).then_some(())).await;
     daemon.kill();
     daemon.restart();
     assert_eq!(drain(&lane).await, 2400);
