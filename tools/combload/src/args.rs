@@ -6,6 +6,9 @@ use std::path::PathBuf;
 use clap::{Parser, Subcommand, ValueEnum};
 use serde::Serialize;
 
+/// A partition's name has seven hexadecimal digits.
+const PARTITIONS_MAX: usize = 1 << 28;
+
 /// Generate load for a queue broker and verify what it stored.
 ///
 /// Each run prints one line of JSON; `abuse` prints a table.
@@ -91,7 +94,7 @@ pub(crate) struct Messages {
     #[arg(long, default_value = "load", value_parser = name)]
     pub(crate) queue: String,
     /// Number of partitions, used round-robin: one per request, or one per message with `--spread`.
-    #[arg(long, default_value_t = 16, value_parser = one_to(1_000_000))]
+    #[arg(long, default_value_t = 16, value_parser = one_to(PARTITIONS_MAX))]
     pub(crate) partitions: usize,
     /// Messages per push request.
     #[arg(long, default_value_t = 100, value_parser = one_to(100_000))]
@@ -113,6 +116,9 @@ pub(crate) struct Messages {
     /// With `--spread`, a request can then contain several messages for one partition.
     #[arg(long, value_name = "EXPONENT", value_parser = exponent)]
     pub(crate) zipf: Option<f64>,
+    /// Runs with the same seed choose the same random partitions.
+    #[arg(long, default_value_t = 0, requires = "zipf")]
+    pub(crate) seed: u32,
     /// Use the binary push format, whose response contains only counts.
     #[arg(long)]
     pub(crate) binary: bool,
@@ -198,7 +204,7 @@ pub(crate) struct Schedule {
     #[arg(long, default_value = "load", value_parser = name)]
     pub(crate) queue: String,
     /// Number of destination partitions, used round-robin.
-    #[arg(long, default_value_t = 16, value_parser = one_to(1_000_000))]
+    #[arg(long, default_value_t = 16, value_parser = one_to(PARTITIONS_MAX))]
     pub(crate) partitions: usize,
     /// When the timers are due, in seconds since the Unix epoch.
     #[arg(long)]
@@ -233,6 +239,9 @@ pub(crate) struct Drain {
     /// Acknowledge each batch in the request that pops the next one (Comb only).
     #[arg(long)]
     pub(crate) ack_and_pop: bool,
+    /// Check for lost, repeated and misordered messages against this file, written by `push --ledger`.
+    #[arg(long, conflicts_with = "ack_and_pop")]
+    pub(crate) ledger: Option<PathBuf>,
     /// Stop after this many seconds even if the queue is not empty.
     #[arg(long, default_value_t = 3600.0, value_parser = seconds)]
     pub(crate) seconds: f64,

@@ -1,7 +1,7 @@
 //! `drain`, `ack` and `transact`: pop and acknowledge until nothing is left.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -11,9 +11,11 @@ use tokio::task::JoinSet;
 use crate::LoadError;
 use crate::args::{Args, Drain};
 use crate::client::{Client, SendError};
+use crate::ledger::Ledger;
 use crate::push::gather;
 use crate::stats::{Pacer, Report, Tally};
 use crate::transact;
+use crate::verify::{conclude, judge};
 use crate::wire::{self, Acked, AckedAndPopped, Message, Pop, Popped};
 
 /// Pause before another look at a queue that is empty while others still hold leases.
@@ -165,6 +167,7 @@ enum Mode {
 
 async fn run(args: &Args, options: &Drain, mode: Mode) -> Result<Report, LoadError> {
     let single = mode != Mode::Batches;
+    let ledger = options.ledger.as_deref().map(Ledger::read).transpose()?.map(Mutex::new).map(Arc::new);
     let mut clients = Vec::with_capacity(options.connections);
     for _ in 0..options.connections {
         clients.push(Client::connect(&args.address).await?);
@@ -193,10 +196,16 @@ async fn run(args: &Args, options: &Drain, mode: Mode) -> Result<Report, LoadErr
             pops: pacer(options.rate.filter(|_| !single)),
             acks: single.then(|| pacer(options.rate)),
             holding: Arc::clone(&holding),
+            ledger: ledger.clone(),
         };
         workers.spawn(work.run(client));
     }
-    Ok(gather(workers).await?.report(start.elapsed()))
+    let mut tally = gather(workers).await?;
+    let elapsed = start.elapsed();
+    if let Some(ledger) = ledger {
+        conclude(&ledger.lock().unwrap_or_else(PoisonError::into_inner), &mut tally);
+    }
+    Ok(tally.report(elapsed))
 }
 
 struct Work {
@@ -212,6 +221,7 @@ struct Work {
     acks: Option<Pacer>,
     /// Workers that hold a lease.
     holding: Arc<AtomicUsize>,
+    ledger: Option<Arc<Mutex<Ledger>>>,
 }
 
 impl Work {
@@ -288,6 +298,13 @@ impl Work {
         tally: &mut Tally,
     ) -> Result<(), LoadError> {
         let messages = messages(answer, tally);
+        // The lease keeps other workers away from these partitions, so this is the order of delivery.
+        if let Some(ledger) = &self.ledger {
+            let mut ledger = ledger.lock().unwrap_or_else(PoisonError::into_inner);
+            for message in &messages {
+                judge(&mut ledger, message, tally);
+            }
+        }
         let group = self.group.as_deref();
         if let Some(acks) = &mut self.acks {
             for message in &messages {

@@ -54,7 +54,7 @@ impl Shared {
 pub(crate) async fn run(args: &Args, options: &Pipeline) -> Result<Report, LoadError> {
     check_stamped(options.messages.payload)?;
     allow_connections(options.producers + options.consumers)?;
-    let keys = Keys::new(options.messages.partitions, options.messages.zipf);
+    let keys = Keys::new(options.messages.partitions, options.messages.zipf, options.messages.seed);
     let run = run_number();
     let mut pushers = Vec::with_capacity(options.producers);
     for worker in 0..options.producers {

@@ -210,7 +210,7 @@ pub(crate) async fn run(args: &Args, options: &Push) -> Result<Report, LoadError
     }
     let ledger = options.ledger.as_deref().map(LedgerWriter::open).transpose()?;
     let samples = options.samples.as_deref().map(Samples::open).transpose()?.map(Arc::new);
-    let keys = Keys::new(options.messages.partitions, options.messages.zipf);
+    let keys = Keys::new(options.messages.partitions, options.messages.zipf, options.messages.seed);
     let run = run_number();
     let mut pushers = Vec::with_capacity(options.connections);
     for worker in 0..options.connections {
