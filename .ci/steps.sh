@@ -45,7 +45,7 @@ use_copy_of_debug() {
 }
 
 # These tests of the suite `sim` only compute. `simulation` runs them in an optimized build, and `test` leaves them out.
-simulations=(short:: cluster::)
+simulations=(short:: cluster:: paging::)
 
 step format main "" "rustfmt"
 step_format() { cargo fmt --all -- --check; }

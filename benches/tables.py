@@ -14,6 +14,7 @@ import contracts
 import failover
 import growth
 import keys
+import partitions
 import security
 import stalls
 import state
@@ -27,6 +28,6 @@ if __name__ == "__main__":
     check = parser.parse_args().check
     comparison.publish(check)
     failover.publish(check)
-    queues = (backlog, stalls, catchup, growth, sustained, contracts, security)
+    queues = (backlog, partitions, stalls, catchup, growth, sustained, contracts, security)
     for module in (*queues, console, state, timers, keys, cluster, archive, compressed, tiering):
         module.BENCHMARK.publish(check)
