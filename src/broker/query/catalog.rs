@@ -83,7 +83,7 @@ impl ListCatalog {
         let row = CatalogQueue {
             name: Arc::clone(&queue.name),
             partitions: queue.partitions.len() as u64,
-            dead_letters: queue.letters.len() as u64,
+            dead_letters: state.letters_in_queue(queue),
             groups: groups.collect(),
             indeterminate: 0,
             overdue: 0,

@@ -38,7 +38,7 @@ pub(super) struct Weighing {
 impl Weighing {
     pub(super) fn new(state: &State, queue: &Queue) -> Weighing {
         let mut weighing = Weighing::default();
-        if !queue.letters.is_empty() {
+        if state.letters_in_queue(queue) > 0 {
             let groups = state.groups_with_letters(Some(queue.id));
             weighing.copies.extend(groups.filter_map(|group| group.dead_letter_partition));
         }

@@ -10,7 +10,6 @@ use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::ledger::report::{OperationReport, linked_deliveries};
-use crate::index::Lookup;
 use crate::index::id_query::IdQuery;
 use crate::types::{IdHash, LogTime, Offset, PartitionId, QueueId};
 
@@ -31,7 +30,8 @@ fn locate(
     cx: &Staging<'_, impl Journal>,
     id: PartitionId,
     offset: Offset,
-) -> Result<Option<Located>, Lookup> {
+) -> Result<Option<Located>, Interrupt> {
+    cx.state.need_letters_of(id, offset)?;
     let Some(partition) = cx.state.partitions.get(&id) else { return Ok(None) };
     let piece = match cx.state.letters_of(id, offset).next() {
         Some(letter) => copy_of(cx, letter)?,
@@ -77,6 +77,8 @@ impl Task for Describe {
                     .filter(|_| self.with_messages)
                     .map(|delivery| delivery.partition),
             )?;
+            linked_deliveries(&view.operation)
+                .try_for_each(|delivery| cx.state.need_letters_of(delivery.partition, delivery.offset))?;
             let mut messages = Vec::new();
             for delivery in linked_deliveries(&view.operation).filter(|_| self.with_messages) {
                 // The copy in the review queue stands in for an expired original.
@@ -144,9 +146,9 @@ impl WithTransactionId {
         if !asked.is_empty() {
             return Err(Block::Index(asked).into());
         }
+        cx.state.need(hits.iter().filter_map(|hit| cx.state.row_of_copy(id, hit.offset)))?;
         for hit in hits {
-            let letter =
-                cx.state.copies.get(&(id, hit.offset)).and_then(|key| cx.state.dead_letters.get(key));
+            let letter = cx.state.letter_of_copy(id, hit.offset);
             let (partition, offset) =
                 letter.map_or((id, hit.offset), |letter| (letter.partition, letter.offset));
             found.extend(locate(cx, partition, offset)?);

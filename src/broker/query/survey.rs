@@ -397,7 +397,7 @@ fn open_queue(state: &State, queue: &Queue, query: &SurveyQuery) -> Open {
             options: queue.options.clone(),
             partitions: queue.partitions.len() as u64,
             partitions_pending: 0,
-            counts: Counts { dead_letters: queue.letters.len() as u64, ..Counts::default() },
+            counts: Counts { dead_letters: state.letters_in_queue(queue), ..Counts::default() },
             leases: 0,
             spans: 0,
             bytes: 0,
@@ -528,9 +528,8 @@ fn count_partition(
     }
     let unread = unread + parked_offsets.range(start..slowest.max(start)).count() as u64;
     let processing = union(leased);
-    let dead_letters = cx.state.letters_from.get(&partition.id).copied().unwrap_or_default();
-    let counts =
-        Counts { total, pending: unread - processing, processing, dead_letters: u64::from(dead_letters) };
+    let dead_letters = cx.state.letters_in_partition(partition.id);
+    let counts = Counts { total, pending: unread - processing, processing, dead_letters };
     open.row.counts.add(&Counts { dead_letters: 0, ..counts });
     open.row.partitions_pending += u64::from(counts.pending > 0);
     open.row.spans += partition.spans.iter().len() as u64;

@@ -419,8 +419,7 @@ impl Space {
         }
         let here = partition.spans.overlap(segment, base.max(partition.start), end);
         if partition.dead_letters_of().is_some() {
-            let copies = state.copies.range((partition.id, base)..(partition.id, end));
-            return if here == 0 { 0 } else { copies.count() as u64 };
+            return if here == 0 { 0 } else { state.count_copies(partition.id, base..end) };
         }
         if here > 0 { here } else { u64::from(self.is_leased(cx, partition.id, base, end)) }
     }
@@ -594,8 +593,8 @@ impl Space {
         // Elsewhere is a later copy.
         let is_here = partition.spans.overlap(segment, run.base, run.end()) > 0;
         if partition.dead_letters_of().is_some() {
-            let mut copies = state.copies.range((run.partition, run.base)..(run.partition, run.end()));
-            return if is_here && copies.next().is_some() { Fate::Moved } else { Fate::Gone };
+            let copy = state.first_copy(run.partition, run.base..run.end());
+            return if is_here && copy.is_some() { Fate::Moved } else { Fate::Gone };
         }
         if run.form != RunForm::Bare && run.end() > partition.start {
             return if is_here { Fate::Moved } else { Fate::Gone };

@@ -23,11 +23,12 @@ use crate::engine::machine::Impossible;
 use crate::engine::replicated::{Commit, Mark};
 use crate::engine::superblock::WrittenVersion;
 use crate::format::DecodeError;
-use crate::format::delta::Deltas;
+use crate::format::delta::{Delta, Deltas};
+use crate::format::record::Record;
 use crate::format::run::{RunForm, Runs};
 use crate::io::{Fs, Ring, Waker};
 use crate::types::PartitionId;
-use crate::types::{Epoch, LogTime, Seq};
+use crate::types::{DeadLetterId, Epoch, LogTime, Seq};
 
 /// The leader commits the log time this often while leases, delays or long polls run, in microseconds. A failover
 /// lengthens them by the time since the last commit.
@@ -53,6 +54,14 @@ fn partitions_of(commit: &Commit) -> impl Iterator<Item = PartitionId> {
         Runs::new(&commit.messages).map_while(Result::ok).filter(|run| run.header.form != RunForm::Bare);
     let records = Deltas::new(&commit.deltas).records().map_while(Result::ok);
     records.flat_map(|record| State::partitions_of(&record)).chain(runs.map(|run| run.header.partition))
+}
+
+/// The dead letters that a group needs in memory.
+fn removed_letters(commit: &Commit) -> impl Iterator<Item = DeadLetterId> {
+    Deltas::new(&commit.deltas).records().map_while(Result::ok).filter_map(|record| match record {
+        Record::Delta(Delta::DeadLetterRemoved(id)) => Some(id),
+        _ => None,
+    })
 }
 
 /// A member that applies committed groups.
@@ -146,6 +155,7 @@ impl<R: Ring> Follower<R> {
         while let Some((commit, epoch)) = self.inbox.front()
             && self.pager.waiters() == 0
             && state.need_all(partitions_of(commit)).is_ok()
+            && state.need_letter_ids(removed_letters(commit)).is_ok()
             && engine.poison().is_none()
             && engine.append(commit, *epoch, state).map_err(|error| match commit.decode_error() {
                 Some(unknown) => NotApplied::Unknown(commit.mark.seq, unknown),

@@ -130,6 +130,7 @@ impl<W: Waiter> Pager<W> {
         // A checkpoint that is due gets its turn between two tables.
         let may_flush = !is_scanning && (state.store.is_flushing() || !engine.awaits_checkpoint());
         self.has_more = may_flush && state.flush_partitions(now);
+        self.has_more |= !is_scanning && state.flush_letters(now, |read| engine.read_reasons(read, None));
         if !has_tables && !self.has_more && self.queued.is_empty() {
             return;
         }
@@ -137,6 +138,7 @@ impl<W: Waiter> Pager<W> {
         let is_congested =
             state.store.is_behind() && (self.has_more || is_scanning || state.store.is_flushing());
         self.has_more |= state.touched.is_empty() && state.evict_partitions(release);
+        state.store.evict_letters();
         self.collect_background(state);
         self.background.ids.append(&mut state.store.take_prefetched());
         let is_wanted = !self.queued.is_empty() || self.background.len() > 0;
@@ -160,6 +162,7 @@ impl<W: Waiter> Pager<W> {
                 let (sum, last) = (super::sim::LOADS.get(), self.status.tables());
                 super::sim::Loads {
                     all: sum.all + report.loaded - last.loaded,
+                    letters: sum.letters + report.loaded_letters - last.loaded_letters,
                     blocking: sum.blocking + report.blocking_loads - last.blocking_loads,
                 }
             });

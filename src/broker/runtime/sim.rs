@@ -89,13 +89,15 @@ pub async fn limit_group(handle: Handle, (queue, group): (&str, &str), rate: u32
 pub struct Loads {
     /// In any way.
     pub all: u64,
+    /// Dead letters, which `all` does not include.
+    pub letters: u64,
     /// Those that the thread itself had to read.
     pub blocking: u64,
 }
 
 thread_local! {
     pub(super) static RESIDENT: Cell<Option<usize>> = const { Cell::new(None) };
-    pub(super) static LOADS: Cell<Loads> = const { Cell::new(Loads { all: 0, blocking: 0 }) };
+    pub(super) static LOADS: Cell<Loads> = const { Cell::new(Loads { all: 0, letters: 0, blocking: 0 }) };
 }
 
 /// Sets `memory.partitions` for every broker that `run` starts on this thread.
@@ -103,5 +105,12 @@ pub fn with_few_partitions<T>(resident: usize, run: impl FnOnce() -> T) -> (T, L
     let (outer, before) = (RESIDENT.replace(Some(resident)), LOADS.get());
     let (result, after) = (run(), LOADS.get());
     RESIDENT.set(outer);
-    (result, Loads { all: after.all - before.all, blocking: after.blocking - before.blocking })
+    (
+        result,
+        Loads {
+            all: after.all - before.all,
+            letters: after.letters - before.letters,
+            blocking: after.blocking - before.blocking,
+        },
+    )
 }

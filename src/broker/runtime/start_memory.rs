@@ -137,6 +137,8 @@ impl<'a> Guard<'a> {
         {
             return false;
         }
+        // A dead letter in memory keeps its partition there.
+        state.spill_letters();
         state.spill_partitions();
         state.store.remove_spilled_tables(&self.copies.iter().map(|(number, _)| *number).collect::<Vec<_>>());
         (self.spilled_at, self.meter) = (state.partitions.len(), Meter::default());
@@ -192,6 +194,9 @@ impl MemoryGuard<State> for Guard<'_> {
             // None is loaded yet. The running daemon decides again.
             let bound = FilterBound { since: LogTime(0), least_bytes: 0, most_bytes: limit.bytes / 16 };
             drop(state.index.page_filters(LogTime(0), bound));
+        }
+        if state.can_page() && state.letter_bytes() > limit.bytes / 4 {
+            state.spill_letters();
         }
         let mut footprint = self.meter.measure(state, true);
         if self.spill(

@@ -36,7 +36,7 @@ impl State {
             return Err(impossible(format!("group {} was deleted", def.group)));
         }
         if def.retired {
-            let mut group = self.take_group(def.group).unwrap_or_else(|| Group::new(def));
+            let mut group = self.take_group(def.group).unwrap_or_else(|| self.new_group(def));
             // The record is absolute: who meets the group in it only must come to the same.
             (group.name, group.start, group.conflating) = (def.name.into(), def.start, def.conflating);
             self.retired.insert(def.group, group);
@@ -65,7 +65,7 @@ impl State {
         self.fulfil_subscription(&name, &queue_name);
         match self.groups.get_mut(&def.group) {
             None => {
-                self.groups.insert(def.group, Group::new(def));
+                self.groups.insert(def.group, self.new_group(def));
             }
             Some(group) => {
                 if group.start != def.start {
@@ -77,6 +77,12 @@ impl State {
             }
         }
         Ok(())
+    }
+
+    /// In recovery, the manifest and its dead letters precede the group.
+    fn new_group(&self, def: &GroupDef<'_>) -> Group {
+        let stored = self.store.letters.of_group(def.queue, def.group).map_or(0, |copies| copies.rows.len());
+        Group { letters: u32::try_from(stored).unwrap_or(u32::MAX), ..Group::new(def) }
     }
 
     /// A group is gone that has no dead letters.

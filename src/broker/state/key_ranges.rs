@@ -53,7 +53,7 @@ impl State {
             for (Range { start, end }, key) in self.key_ranges(id, partition.start..partition.next) {
                 // Dead letters are removed in any order.
                 *counts.entry((key, &*queue.name)).or_default() += match partition.dead_letters_of() {
-                    Some(_) => self.copies.range((id, start)..(id, end)).count() as u64,
+                    Some(_) => self.count_copies(id, start..end),
                     None => end.0 - start.0,
                 };
             }

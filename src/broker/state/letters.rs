@@ -20,8 +20,46 @@ const TREE_BYTES: usize = 2
         + size_of::<(PartitionId, Offset, DeadLetterId)>()
         + size_of::<((PartitionId, Offset), LetterKey)>());
 
+impl DeadLetter {
+    pub(super) fn new(def: &DeadLetterDef<'_>) -> DeadLetter {
+        let DeadLetterDef { id, partition, group, offset, retries_used, created, failed, .. } = *def;
+        let (copy_partition, copy_offset, error) = (def.copy_partition, def.copy_offset, def.error.into());
+        DeadLetter {
+            id,
+            partition,
+            group,
+            offset,
+            copy_partition,
+            copy_offset,
+            retries_used,
+            created,
+            failed,
+            error,
+        }
+    }
+
+    pub(super) fn def(&self) -> DeadLetterDef<'_> {
+        DeadLetterDef {
+            id: self.id,
+            partition: self.partition,
+            group: self.group,
+            offset: self.offset,
+            copy_partition: self.copy_partition,
+            copy_offset: self.copy_offset,
+            retries_used: self.retries_used,
+            created: self.created,
+            failed: self.failed,
+            error: &self.error,
+        }
+    }
+
+    pub(in crate::broker) fn key(&self) -> LetterKey {
+        (self.failed, self.id)
+    }
+}
+
 impl State {
-    /// Estimates the heap bytes of all dead-letter tables and of the reasons in them, in constant time.
+    /// Estimates the heap bytes of the dead letters that are not stored, with their reasons, in constant time.
     pub(in crate::broker) fn letter_bytes(&self) -> u64 {
         let hashed = self.dead_letter_times.allocation_size() + self.letters_from.allocation_size();
         (self.dead_letters.len() * TREE_BYTES + hashed + self.reasons.heap_bytes()) as u64
@@ -43,19 +81,13 @@ impl State {
                 def.partition, def.group
             )));
         };
+        let copies = self.store.letters.of_group(queue.id, def.group);
+        if self.catching_up && copies.is_some_and(|copies| copies.row_at(def.copy_offset).is_some()) {
+            // The checkpoint had it too, and recovery has stored it since.
+            return Ok(());
+        }
         queue.letters.insert((def.failed, def.id));
-        let letter = DeadLetter {
-            id: def.id,
-            partition: def.partition,
-            group: def.group,
-            offset: def.offset,
-            copy_partition: def.copy_partition,
-            copy_offset: def.copy_offset,
-            retries_used: def.retries_used,
-            error: def.error.into(),
-            created: def.created,
-            failed: def.failed,
-        };
+        let letter = DeadLetter::new(def);
         self.copies.insert((def.copy_partition, def.copy_offset), (def.failed, def.id));
         let known = self.dead_letters.insert((def.failed, def.id), letter);
         self.dead_letter_times.insert(def.id, def.failed);
@@ -73,9 +105,12 @@ impl State {
     }
 
     /// A dead letter is gone, and its copy does not count any more.
-    pub(super) fn remove_dead_letter(&mut self, id: DeadLetterId) {
-        let Some(time) = self.dead_letter_times.get(&id).copied() else { return };
-        let Some(letter) = self.take_letter((time, id)) else { return };
+    pub(super) fn remove_dead_letter(&mut self, id: DeadLetterId) -> Result<(), Impossible> {
+        let letter = match self.dead_letter_times.get(&id) {
+            Some(time) => self.take_letter((*time, id)),
+            None => self.take_stored_letter(id)?,
+        };
+        let Some(letter) = letter else { return Ok(()) };
         if let Some(copies) = self.partitions.get_mut(&letter.copy_partition)
             && let Some(span) = copies.spans.holding(letter.copy_offset)
         {
@@ -87,8 +122,9 @@ impl State {
         }
         let partition = self.partitions.get(&letter.partition);
         if let Some(queue) = partition.and_then(|partition| self.queues.get_mut(&partition.queue)) {
-            queue.letters.remove(&(time, id));
+            queue.letters.remove(&letter.key());
         }
+        Ok(())
     }
 
     /// Takes a dead letter out of every table that it is in for itself.
@@ -105,17 +141,6 @@ impl State {
             }
         }
         Some(letter)
-    }
-
-    /// The newest offset from `from` to before `to` whose message became a dead letter.
-    #[must_use]
-    pub fn last_dead(&self, partition: PartitionId, from: Offset, to: Offset) -> Option<Offset> {
-        if from >= to {
-            return None;
-        }
-        let low = (partition, from, DeadLetterId(0));
-        let high = (partition, to, DeadLetterId(0));
-        self.letters_at.range(low..high).next_back().map(|(_, offset, _)| *offset)
     }
 
     /// The groups that have dead letters, deleted ones included: of one queue, or of all.

@@ -26,7 +26,7 @@ impl Machine for State {
             Delta::GroupDeleted(id) => self.apply_group_deleted(*id)?,
             Delta::Cursor(delta) => self.apply_cursor(delta)?,
             Delta::DeadLetter(def) => self.apply_dead_letter(def)?,
-            Delta::DeadLetterRemoved(id) => self.remove_dead_letter(*id),
+            Delta::DeadLetterRemoved(id) => self.remove_dead_letter(*id)?,
             Delta::Trace(def) => {
                 self.note_stamp(def.created);
                 self.traces.apply(def, self.catching_up)?;

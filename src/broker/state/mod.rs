@@ -296,7 +296,7 @@ pub struct State {
     pub seeds: HashMap<(PartitionId, GroupId), Offset>,
     /// Segments that hold nothing that counts any more: ranges that do not touch, from first to last.
     pub dropped: BTreeMap<FileNumber, FileNumber>,
-    /// Dead letters by time of failure.
+    /// Dead letters by time of failure. Inside the daemon, this and the next four fields lack the stored ones.
     pub dead_letters: BTreeMap<(WallTime, DeadLetterId), DeadLetter>,
     /// Partitions that dead letters came from, and how many: they are not deleted while there are any.
     pub letters_from: HashMap<PartitionId, u32>,
@@ -640,7 +640,7 @@ impl State {
     fn apply_partition_deleted(&mut self, id: PartitionId) -> Result<(), Impossible> {
         let Some(partition) = self.partitions.get(&id) else { return Ok(()) };
         if partition.start < partition.next
-            || self.letters_from.contains_key(&id)
+            || self.letters_in_partition(id) > 0
             || partition.dead_letters_of().is_some()
         {
             return Err(impossible(format!("a record deletes partition {id}, which is not empty")));

@@ -54,7 +54,7 @@ use super::cursors::CursorKey;
 use super::letters::LetterKey;
 use super::{DeadLetter, Group, State};
 use crate::engine::machine::SnapshotCursor;
-use crate::format::delta::{Cause, CursorDelta, CursorState, DeadLetterDef, Delta, GroupDef, QueueDef};
+use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, GroupDef, QueueDef};
 use crate::format::ledger::LedgerDelta;
 use crate::format::subscription::Subscription;
 use crate::types::{DeadLetterId, GroupId, LeaseId, PartitionId, WallTime};
@@ -268,18 +268,7 @@ fn cursor_at(at: Option<(CursorKey, CursorState)>, each: Each<'_>) {
 
 fn dead_letters(state: &State, cursor: &mut SnapshotCursor, left: &mut usize, each: Each<'_>) -> bool {
     let mut letter = |key: &LetterKey, letter: &DeadLetter| {
-        each(&Delta::DeadLetter(DeadLetterDef {
-            id: letter.id,
-            partition: letter.partition,
-            group: letter.group,
-            offset: letter.offset,
-            copy_partition: letter.copy_partition,
-            copy_offset: letter.copy_offset,
-            retries_used: letter.retries_used,
-            error: &letter.error,
-            created: letter.created,
-            failed: letter.failed,
-        }));
+        each(&Delta::DeadLetter(letter.def()));
         (key.0, key.1.0)
     };
     up(&state.dead_letters, cursor, left, &mut letter, |(time, id)| (time, DeadLetterId(id)))

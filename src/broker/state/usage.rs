@@ -151,7 +151,7 @@ impl State {
         if from >= end || partition.dead_letters_of().is_none() {
             return (from < end).then_some(from);
         }
-        self.copies.range((partition.id, from)..(partition.id, end)).next().map(|((_, offset), _)| *offset)
+        self.first_copy(partition.id, from..end)
     }
 
     /// The lookup with which a tally of this partition would begin, if its first span needs one.
@@ -171,7 +171,7 @@ impl State {
         base: Offset,
         end: Offset,
     ) {
-        let live = self.copies.range((id, base)..(id, end)).count() as u64;
+        let live = self.count_copies(id, base..end);
         self.index.died(segment, end.0 - base.0 - live);
     }
 

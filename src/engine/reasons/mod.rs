@@ -16,6 +16,7 @@ use self::read::{Files, ReasonRead};
 use super::Layout;
 use super::commit::{Engine, LOAD};
 use super::machine::Machine;
+use super::tables::Directory;
 use crate::format::frame::FRAME_HEADER_BYTES;
 use crate::format::reason;
 use crate::format::record::Record;
@@ -159,7 +160,11 @@ impl<R: Ring> Engine<R> {
     /// the recovered state.
     pub(crate) fn keep_reasons_on_disk(&mut self, fs: impl Fs, layout: Layout, totals: ReasonTotals) {
         let other_bytes = self.checkpoint_bytes().saturating_sub(totals.live_bytes + totals.removed_bytes);
-        self.reasons = Reasons { files: Some(Arc::new((fs, layout))), other_bytes, ..Reasons::default() };
+        self.reasons = Reasons {
+            files: Some(Arc::new(Directory::new(&fs, &layout))),
+            other_bytes,
+            ..Reasons::default()
+        };
     }
 
     /// Tells the state a bounded number of new locations.

@@ -7,10 +7,10 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 
 use super::{ReasonPlace, RecordFile, StoredReason};
-use crate::engine::Layout;
+use crate::engine::tables::Directory;
 use crate::format::file_header::FileKind;
 use crate::format::reason;
-use crate::io::{Fs, OpenMode, ReadAt, with_path};
+use crate::io::{ReadAt, with_path};
 
 /// A batch is full at this size or count.
 const BATCH_BYTES: usize = 256 << 10;
@@ -28,20 +28,20 @@ pub(super) trait Files: Send + Sync {
     fn root(&self) -> &Path;
 }
 
-impl<F: Fs> Files for (F, Layout) {
+impl Files for Directory {
     fn read(&self, file: RecordFile, position: u64, bytes: usize) -> io::Result<Bytes> {
-        self.0.open(&self.path(file), OpenMode::Read)?.read_at(position, bytes)
+        self.open_to_read(&Files::path(self, file))?.read_at(position, bytes)
     }
 
     fn path(&self, file: RecordFile) -> std::path::PathBuf {
         match file {
-            RecordFile::Cursor(number) => self.1.path(FileKind::Cursor, number),
-            RecordFile::Checkpoint(seq) => self.1.checkpoint(seq),
+            RecordFile::Cursor(number) => self.layout.path(FileKind::Cursor, number),
+            RecordFile::Checkpoint(seq) => self.layout.checkpoint(seq),
         }
     }
 
     fn root(&self) -> &Path {
-        self.1.root()
+        self.layout.root()
     }
 }
 
@@ -49,7 +49,7 @@ impl<F: Fs> Files for (F, Layout) {
 pub(crate) type Text = io::Result<Arc<str>>;
 
 /// Whether an error means that the bytes are gone or wrong. After any other error, a later read may succeed.
-pub(super) fn is_lost(error: &io::Error) -> bool {
+pub(crate) fn is_lost(error: &io::Error) -> bool {
     use io::ErrorKind::{InvalidData, NotFound, UnexpectedEof};
     matches!(error.kind(), InvalidData | NotFound | UnexpectedEof)
 }
@@ -63,7 +63,7 @@ pub(crate) struct ReasonRead {
 
 impl ReasonRead {
     /// A read of all these reasons.
-    pub(super) fn of(wanted: Vec<StoredReason>) -> Arc<ReasonRead> {
+    pub(crate) fn of(wanted: Vec<StoredReason>) -> Arc<ReasonRead> {
         Arc::new(ReasonRead { wanted, texts: OnceLock::new() })
     }
 
@@ -83,7 +83,7 @@ impl ReasonRead {
     }
 
     /// The results in the order of the request, when the read has ended.
-    pub(super) fn texts(&self) -> Option<&[Text]> {
+    pub(crate) fn texts(&self) -> Option<&[Text]> {
         self.texts.get().map(Vec::as_slice)
     }
 
@@ -93,6 +93,11 @@ impl ReasonRead {
         let found =
             results.find(|(wanted, text)| wanted.hash == reason.hash && (text.is_ok() || *wanted == reason));
         found.map(|(_, text)| text)
+    }
+
+    /// Reads on this thread.
+    pub(crate) fn run_now(&self, directory: &Directory) {
+        self.texts.get_or_init(|| self.run(directory));
     }
 
     fn run(&self, files: &dyn Files) -> Vec<Text> {

@@ -9,8 +9,11 @@ use super::read::Table;
 use crate::format::attribute::Attribute;
 use crate::format::delta::{Delta, PartitionDef};
 use crate::format::record::Record;
-use crate::format::table::manifest::{EncodedManifest, SpanList};
+use crate::format::table::ids::IdSet;
+use crate::format::table::letters::{END, FIRST_LETTER, LetterRow, is_letter};
+use crate::format::table::manifest::{EncodedManifest, SpanList, TableFile};
 use crate::format::table::row::PartitionRow;
+use crate::format::table::summary::Summary;
 use crate::types::{LogTime, Offset, PartitionId, QueueId, WallTime};
 
 /// For salvage: what the log tells about a partition whose row is lost.
@@ -50,13 +53,15 @@ impl Remnant {
 pub(crate) struct Expander {
     directory: Directory,
     manifest: EncodedManifest,
-    /// If set, a lost row is replaced instead of being an error.
+    /// Stored dead letters. They come last, because their partitions can be in the checkpoint.
+    letters: Vec<(TableFile, IdSet)>,
+    /// If set, a lost row is no error: a partition is replaced, and a dead letter is left out.
     remnants: Option<Remnants>,
 }
 
 impl Expander {
     pub(crate) fn new(directory: Directory, remnants: Option<Remnants>) -> Expander {
-        Expander { directory, remnants, manifest: EncodedManifest::default() }
+        Expander { directory, remnants, manifest: EncodedManifest::default(), letters: Vec::new() }
     }
 
     pub(crate) fn push<E: From<io::Error>>(
@@ -71,24 +76,53 @@ impl Expander {
             Record::Delta(
                 Delta::NextIds { .. } | Delta::SegmentsDropped { .. } | Delta::Queue(_) | Delta::Group(_),
             ) => each(record),
-            _ => self.finish(each).and_then(|()| each(record)),
+            _ => self.partitions(each).and_then(|()| each(record)),
         }
     }
 
-    /// Passes on the stored partitions, unless that has happened. Call it after the last record.
+    /// Passes on the rows that remain. Call it after the last record.
     pub(crate) fn finish<E: From<io::Error>>(
+        &mut self,
+        each: &mut impl FnMut(&Record<'_>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        self.partitions(each)?;
+        let letters = std::mem::take(&mut self.letters);
+        self.rows(letters, &BTreeMap::new(), each)
+    }
+
+    /// Passes on the stored partitions, unless that has happened.
+    fn partitions<E: From<io::Error>>(
         &mut self,
         each: &mut impl FnMut(&Record<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
         if self.manifest.files.is_empty() {
             return Ok(());
         }
-        let manifest = std::mem::take(&mut self.manifest).decode().map_err(io::Error::other)?;
-        for (file, mut live) in manifest.tables {
+        let mut manifest = std::mem::take(&mut self.manifest).decode().map_err(io::Error::other)?;
+        for (file, live) in &mut manifest.tables {
+            let mut letters = live.clone();
+            live.remove_range(FIRST_LETTER..=END);
+            letters.remove_all(live);
+            self.letters.push((*file, letters));
+        }
+        self.rows(manifest.tables, &manifest.summaries, each)
+    }
+
+    fn rows<E: From<io::Error>>(
+        &self,
+        tables: Vec<(TableFile, IdSet)>,
+        summaries: &BTreeMap<QueueId, Summary>,
+        each: &mut impl FnMut(&Record<'_>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        for (file, mut live) in tables.into_iter().filter(|(_, live)| !live.is_empty()) {
             let table = Table::new(&self.directory, file);
             let mut failure = None;
             for entry in table.rows() {
                 match entry {
+                    Ok((id, bytes)) if is_letter(PartitionId(id)) && live.remove(PartitionId(id)) => {
+                        let row = LetterRow::decode(&bytes).map_err(|error| table.invalid(error))?;
+                        each(&Record::Delta(Delta::DeadLetter(row.def)))?;
+                    }
                     Ok((id, bytes)) if live.remove(PartitionId(id)) => {
                         let row = PartitionRow::decode(PartitionId(id), &bytes)
                             .map_err(|error| table.invalid(error))?;
@@ -101,7 +135,7 @@ impl Expander {
                 }
             }
             if let Some(remnants) = &self.remnants {
-                for (queue, summary) in &manifest.summaries {
+                for (queue, summary) in summaries {
                     for id in summary.stored.intersection(&live).iter() {
                         let (remnant, name) =
                             (remnants.get(&id).copied().unwrap_or_default(), Remnant::name(id));

@@ -44,12 +44,16 @@ impl<F: Fs> AnyFs for F {
 #[derive(Clone)]
 pub(crate) struct Directory {
     fs: Arc<dyn AnyFs>,
-    layout: Layout,
+    pub(super) layout: Layout,
 }
 
 impl Directory {
     pub(crate) fn new(fs: &impl Fs, layout: &Layout) -> Directory {
         Directory { fs: Arc::new(fs.clone()), layout: layout.clone() }
+    }
+
+    pub(super) fn open_to_read(&self, path: &Path) -> io::Result<Box<dyn FsFile>> {
+        self.fs.open_file(path, OpenMode::Read)
     }
 
     /// Removes a table that no checkpoint has ever listed. After an error, the next start removes it.

@@ -1,6 +1,6 @@
 //! Compressed sets of partition ids.
 
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 
 use roaring::RoaringTreemap;
 
@@ -56,6 +56,20 @@ impl IdSet {
         let mut members = self.bits.iter();
         members.advance_to(id.0.saturating_add(1));
         members.map(PartitionId)
+    }
+
+    pub(super) fn count_below(&self, id: PartitionId) -> u64 {
+        id.0.checked_sub(1).map_or(0, |last| self.bits.rank(last))
+    }
+
+    /// The member that has so many below it.
+    pub(super) fn nth(&self, rank: u64) -> Option<PartitionId> {
+        self.bits.select(rank).map(PartitionId)
+    }
+
+    /// The members in a range. Each takes a search, so this suits a few from either end.
+    pub(crate) fn within(&self, range: Range<PartitionId>) -> impl DoubleEndedIterator<Item = PartitionId> {
+        (self.count_below(range.start)..self.count_below(range.end)).filter_map(|rank| self.nth(rank))
     }
 
     pub(crate) fn insert_range(&mut self, range: RangeInclusive<PartitionId>) {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use super::ids::IdSet;
 use super::row::StoredSpan;
-use super::summary::{Field, Summary, put_map};
+use super::summary::{Field, LetterSummary, Pairs, Summary, put_map};
 use crate::format::DecodeError;
 use crate::format::attribute::{Attribute, AttributeRecord, Key, Owner};
 use crate::format::record::Record;
@@ -91,6 +91,9 @@ pub(crate) struct Manifest {
     /// The seed of the hashes of names.
     pub(crate) seed: u64,
     pub(crate) summaries: BTreeMap<QueueId, Summary>,
+    pub(crate) letters: LetterSummary,
+    /// The stored dead letters of the partitions that the checkpoint itself holds.
+    pub(crate) origins: BTreeMap<PartitionId, Vec<Pairs>>,
 }
 
 /// A manifest as the first records of a checkpoint hold it.
@@ -116,6 +119,19 @@ impl EncodedManifest {
         encoded
     }
 
+    /// Appends the part about dead letters, which is left out if none was ever stored.
+    pub(crate) fn with_letters(
+        mut self,
+        letters: &LetterSummary,
+        origins: Vec<(&PartitionId, &Vec<Pairs>)>,
+    ) -> EncodedManifest {
+        if letters.numbered > 0 {
+            letters.put(&mut self.bytes);
+            put_map(origins.into_iter(), &mut self.bytes);
+        }
+        self
+    }
+
     pub(crate) fn records(&self) -> impl Iterator<Item = Record<'static>> {
         let keys = (0..).map(|id| Key::new(Owner::Log, id));
         let files = keys.clone().zip(&self.files).map(|(key, file)| AttributeRecord::set(key, *file));
@@ -137,8 +153,12 @@ impl EncodedManifest {
         let mut reader = Reader::new("manifest", &self.bytes);
         let tables = self.files.iter().map(|file| Ok((*file, IdSet::get(&mut reader)?)));
         let tables = tables.collect::<Result<_, DecodeError>>()?;
-        let manifest = Manifest { tables, seed: reader.varint()?, summaries: Field::get(&mut reader)? };
-        reader.end().map(|()| manifest)
+        let (seed, summaries) = (reader.varint()?, Field::get(&mut reader)?);
+        let (letters, origins) = match reader.rest() {
+            [] => Default::default(),
+            _ => (Field::get(&mut reader)?, Field::get(&mut reader)?),
+        };
+        reader.end().map(|()| Manifest { tables, seed, summaries, letters, origins })
     }
 }
 

@@ -3,6 +3,7 @@
 //! A file is three sections of sorted entries in checksummed blocks, an index of those blocks, zeros, and a footer.
 
 pub(crate) mod ids;
+pub(crate) mod letters;
 pub(crate) mod manifest;
 pub(crate) mod row;
 pub(crate) mod summary;

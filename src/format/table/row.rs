@@ -2,11 +2,15 @@
 
 use smallvec::SmallVec;
 
+use super::summary::{Field, Pairs};
 use crate::format::DecodeError;
 use crate::format::delta::{Deltas, PartitionDef};
 use crate::format::record::Record;
 use crate::format::wire::{Reader, put_varint, put_varint_text, unzigzag, zigzag};
 use crate::types::{FileNumber, LogTime, Offset, PartitionId, QueueId, WallTime};
+
+/// Precedes each `Pairs` of a row. No record has this kind.
+const LETTERS_TAG: u8 = 0;
 
 /// Consecutive messages in one segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,6 +56,8 @@ impl StoredSpan {
 pub(crate) struct PartitionRow<'a> {
     pub(crate) def: PartitionDef<'a>,
     pub(crate) spans: SmallVec<[StoredSpan; 2]>,
+    /// Its stored dead letters when the row was written.
+    pub(crate) letters: Vec<Pairs>,
     pub(crate) records: SmallVec<[Record<'a>; 1]>,
 }
 
@@ -71,6 +77,14 @@ impl<'a> PartitionRow<'a> {
         spans.for_each(|span| span.encode((def.last_created, def.last_logged), out));
     }
 
+    /// Appends the stored dead letters, between `begin` and the records.
+    pub(crate) fn put_letters(letters: &[Pairs], out: &mut Vec<u8>) {
+        for pairs in letters {
+            out.push(LETTERS_TAG);
+            pairs.put(out);
+        }
+    }
+
     pub(crate) fn decode(partition: PartitionId, bytes: &'a [u8]) -> Result<PartitionRow<'a>, DecodeError> {
         let mut reader = Reader::new("stored partition", bytes);
         let (name, created) = (reader.varint_text("name")?, reader.varint()?);
@@ -88,9 +102,15 @@ impl<'a> PartitionRow<'a> {
         };
         let (count, near) = (reader.varint_len()?, (def.last_created, def.last_logged));
         let spans = (0..count).map(|_| StoredSpan::decode(near, &mut reader)).collect::<Result<_, _>>()?;
+        let mut letters = Vec::new();
+        while reader.rest().first() == Some(&LETTERS_TAG) {
+            reader.u8()?;
+            letters.push(Pairs::get(&mut reader)?);
+        }
         Ok(PartitionRow {
             def,
             spans,
+            letters,
             records: Deltas::new(reader.rest()).records().collect::<Result<_, _>>()?,
         })
     }

@@ -107,6 +107,27 @@ fields! {
         segments: BTreeMap<FileNumber, u64>,
         keys: BTreeMap<KeyId, u64>,
     }
+
+    /// Offsets and the rows of their dead letters. Both ascend together, so the nth offset belongs to the nth row.
+    #[derive(Clone, Debug, Default, PartialEq)]
+    struct Pairs {
+        offsets: IdSet,
+        rows: IdSet,
+    }
+
+    /// The stored dead letters.
+    #[derive(Clone, Debug, Default, PartialEq)]
+    struct LetterSummary {
+        /// How many keys of rows have been used.
+        numbered: u64,
+        /// None of them failed later.
+        newest: WallTime,
+        live: IdSet,
+        /// Some of the rows, by their time of failure.
+        marks: BTreeMap<WallTime, PartitionId>,
+        /// The offsets of their copies.
+        copies: BTreeMap<QueueId, BTreeMap<GroupId, Pairs>>,
+    }
 }
 
 /// Implements `Field` through a conversion to and from another field.

@@ -7,6 +7,7 @@ mod kills;
 mod letters;
 mod pages;
 mod reasons;
+mod stored;
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;

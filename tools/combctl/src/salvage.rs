@@ -117,9 +117,9 @@ pub(crate) fn run(path: &Path, target: &Path, keys: &KeySource, output: &Output)
     for Damaged { path, from, to } in damaged.into_iter().flatten().filter(|it| !is_named(it)) {
         rest.lose(&path, from, to, "messages; run `combctl verify` on the new directory to list them");
     }
-    for (table, partitions) in &tables {
+    for (table, (partitions, letters)) in &tables {
         let why = format!(
-            "the names and cursors of {partitions} partitions; they are now named salvaged-ID, and their messages are delivered again"
+            "{letters} dead letters, and the names and cursors of {partitions} partitions; those are now named salvaged-ID, and their messages are delivered again"
         );
         rest.lose(&table.paths[0], 0, table.bytes, &why);
     }
@@ -146,11 +146,11 @@ pub(crate) fn run(path: &Path, target: &Path, keys: &KeySource, output: &Output)
     rest.report(restored.as_ref(), target, output)
 }
 
-/// The tables of a checkpoint that have lost partitions, each with their number.
-fn lost_rows(layout: &Layout, block: &Superblock, checkpoint: Seq) -> Vec<(TableFiles, u64)> {
+/// The tables of a checkpoint that have lost partitions or dead letters, each with those numbers.
+fn lost_rows(layout: &Layout, block: &Superblock, checkpoint: Seq) -> Vec<(TableFiles, (u64, u64))> {
     let tables = TableFiles::listed(&OsFs::buffered(), layout, block.log, checkpoint).into_iter();
     tables
-        .filter_map(|table| Some(table.lost_partitions()).filter(|lost| *lost > 0).map(|lost| (table, lost)))
+        .filter_map(|table| Some(table.lost_rows()).filter(|lost| *lost != (0, 0)).map(|lost| (table, lost)))
         .collect()
 }
 

@@ -210,16 +210,16 @@ impl Check {
                 if invalid.is_empty() || is_gone() {
                     continue;
                 }
-                let cost = match (!table.is_complete()).then(|| table.lost_partitions()) {
+                let cost = match (!table.is_complete()).then(|| table.lost_rows()) {
                     None => "nothing: the other copy has these blocks, and the daemon replaces the table"
                         .to_owned(),
                     Some(_) if !is_used => "nothing yet: startup uses the other checkpoint".to_owned(),
-                    Some(0) => {
+                    Some((0, 0)) => {
                         "no partition, but requests can fail; stop the daemon and run `combctl salvage`"
                             .to_owned()
                     }
-                    Some(lost) => format!(
-                        "the names and cursors of {lost} partitions; restore a backup, or run `combctl salvage`"
+                    Some((partitions, letters)) => format!(
+                        "{letters} dead letters, and the names and cursors of {partitions} partitions; restore a backup, or run `combctl salvage`"
                     ),
                 };
                 for (path, position, error) in invalid {

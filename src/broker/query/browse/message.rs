@@ -15,7 +15,7 @@ use crate::broker::staging::Staging;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::letters::LetterKey;
 use crate::broker::state::{DeadLetter, Partition, Queue, State};
-use crate::types::{DeadLetterId, IdHash, LogTime, Offset, PartitionId, QueueOptions, WallTime};
+use crate::types::{IdHash, LogTime, Offset, PartitionId, QueueOptions, WallTime};
 
 /// A message with everything that is known about it.
 #[derive(Clone, Debug)]
@@ -80,15 +80,13 @@ impl MessageWork {
     }
 }
 
-fn letters_of(state: &State, partition: PartitionId, offset: Offset) -> impl Iterator<Item = &DeadLetter> {
-    let places = state
-        .letters_at
-        .range((partition, offset, DeadLetterId(0))..(partition, offset.next(), DeadLetterId(0)));
-    places.filter_map(|(_, _, id)| state.dead_letters.get(&(*state.dead_letter_times.get(id)?, *id)))
-}
-
-pub(super) fn newest_letter(state: &State, partition: PartitionId, offset: Offset) -> Option<&DeadLetter> {
-    letters_of(state, partition, offset).max_by_key(|letter| letter.failed)
+pub(super) fn newest_letter(
+    state: &State,
+    partition: PartitionId,
+    offset: Offset,
+) -> Result<Option<&DeadLetter>, Block> {
+    state.need_letters_of(partition, offset)?;
+    Ok(state.letters_of(partition, offset).max_by_key(|letter| letter.failed))
 }
 
 /// Carries the search for a message on.
@@ -132,12 +130,12 @@ fn find_message(
         Some(offset) => {
             let run = cx.state.runs(partition, offset).next().transpose().map_err(index)?;
             let Some(run) = run.filter(|run| run.base <= offset) else { return Ok(None) };
-            let letter = newest_letter(cx.state, partition.id, offset);
+            let letter = newest_letter(cx.state, partition.id, offset)?;
             (offset, run.created, cx.piece(partition.id, &run, offset, offset), letter)
         }
         None => {
             if let Some(offset) = work.offset {
-                let Some(letter) = newest_letter(cx.state, partition.id, offset) else { return Ok(None) };
+                let Some(letter) = newest_letter(cx.state, partition.id, offset)? else { return Ok(None) };
                 work.found = Some((letter.failed, letter.id));
             }
             if work.found.is_none() {
@@ -146,7 +144,8 @@ fn find_message(
             if work.found.is_none() && !work.walk.is_over() {
                 return Err(Block::Yield);
             }
-            let letter = work.found.and_then(|key| cx.state.dead_letters.get(&key));
+            work.found.iter().try_for_each(|key| cx.state.need_letter(key))?;
+            let letter = work.found.and_then(|key| cx.state.letter(&key));
             let Some(letter) = letter else { return Ok(None) };
             let Some(copy) = copy_of(cx, letter).map_err(index)? else { return Ok(None) };
             (letter.offset, letter.created, copy, Some(letter))
@@ -155,7 +154,8 @@ fn find_message(
     let mut standing = standing_of(cx, queue, partition).map_err(index)?;
     let named =
         |letter: &DeadLetter| Some((Arc::clone(&cx.state.group_of_letters(letter.group)?.name), letter.id));
-    standing.letters = letters_of(cx.state, partition.id, offset).filter_map(named).collect();
+    cx.state.need_letters_of(partition.id, offset)?;
+    standing.letters = cx.state.letters_of(partition.id, offset).filter_map(named).collect();
     let with_reason = |letter: &DeadLetter| match work.reasons.get(cx.state, letter) {
         Some(reason) => Ok((reason, letter.retries_used)),
         None => Err(work.reasons.read(cx, [letter])),

@@ -33,7 +33,7 @@ use crate::broker::state::store::walk::PartitionWalk;
 use crate::broker::state::{Partition, Queue, State};
 use crate::index::runs::Run;
 use crate::index::{Found, Lookup};
-use crate::types::{DeadLetterId, GroupId, Offset, PartitionId, QUEUE_MODE_GROUP, QueueId, WallTime};
+use crate::types::{GroupId, Offset, PartitionId, QUEUE_MODE_GROUP, QueueId, WallTime};
 
 /// What one step looks at: partitions, groups of them, runs. Some 100 ns each.
 const UNITS_PER_STEP: usize = 1024;
@@ -397,7 +397,6 @@ fn take_slice(
     let end = Offset(high.0 - std::mem::take(&mut work.left.0));
     let first = low.max(Offset(end.0.saturating_sub(work.left.1)));
     work.left.1 -= end.0 - first.0;
-    let dead = (partition.id, first, DeadLetterId(0))..(partition.id, end, DeadLetterId(0));
     work.page.slices.push(Slice {
         queue: Arc::clone(&queue.name),
         namespace: queue.namespace.clone(),
@@ -405,7 +404,7 @@ fn take_slice(
         partition: partition.name.clone(),
         piece: cx.piece(partition.id, run, first, Offset(end.0 - 1)),
         standing,
-        dead: cx.state.letters_at.range(dead).map(|(_, offset, _)| *offset).collect(),
+        dead: cx.state.dead_offsets(partition.id, first..end),
     });
     Ok(())
 }

@@ -16,7 +16,7 @@ use crate::broker::staging::task::Task;
 use crate::broker::state::journal::Journal;
 use crate::index::Lookup;
 use crate::index::id_query::IdQuery;
-use crate::types::{DeadLetterId, IdHash, Offset, PartitionId, QueueId, WallTime};
+use crate::types::{IdHash, Offset, PartitionId, QueueId, WallTime};
 
 use super::BrowseQuery;
 use super::message::newest_letter;
@@ -73,9 +73,7 @@ impl SearchStage {
 
     fn find_letters(&mut self, cx: &Staging<'_, impl Journal>) -> Result<(), Block> {
         let first = (self.at.queue, self.at.partition, self.at.offset);
-        for letter in
-            walk_letters(cx, &mut self.letters)?.iter().filter_map(|key| cx.state.dead_letters.get(key))
-        {
+        for letter in walk_letters(cx, &mut self.letters)?.iter().filter_map(|key| cx.state.letter(key)) {
             let place = cx
                 .state
                 .group_of_letters(letter.group)
@@ -134,12 +132,11 @@ impl SearchStage {
     }
 
     /// The next messages to read in the current partition, and their first offset.
-    fn next_piece(&mut self, cx: &Staging<'_, impl Journal>) -> Result<Option<(Offset, Piece)>, Lookup> {
+    fn next_piece(&mut self, cx: &Staging<'_, impl Journal>) -> Result<Option<(Offset, Piece)>, Interrupt> {
         let (state, id) = (&*cx.state, self.at.partition);
         let Some(partition) = state.partitions.get(&id) else { return Ok(None) };
-        let removed = state.letters_at.range((id, self.at.offset, DeadLetterId(0))..).next();
-        if let Some(&(_, offset, _)) = removed.filter(|letter| letter.0 == id && letter.1 < partition.start)
-            && let Some(letter) = newest_letter(state, id, offset)
+        if let Some(offset) = state.first_dead(id, self.at.offset..partition.start)
+            && let Some(letter) = newest_letter(state, id, offset)?
             && let Some(copy) = copy_of(cx, letter)?
         {
             self.bytes += u64::from(copy.run.bytes);

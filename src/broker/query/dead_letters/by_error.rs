@@ -8,6 +8,7 @@ use super::{LetterFilter, Walk, origin, walk_letters};
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::staging::{Staging, task::Task};
 use crate::broker::state::journal::Journal;
+use crate::format::reason;
 use crate::types::WallTime;
 
 /// Enough for 100,000 dead letters, or fewer if long error texts are searched.
@@ -54,15 +55,18 @@ impl Task for CountByError {
     fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<ErrorCounts, Interrupt> {
         // The limit also ends a search that reads one batch of reasons after another without a match.
         let keys = if self.walk.units < MAX_UNITS { walk_letters(cx, &mut self.walk)? } else { Vec::new() };
-        for letter in keys.iter().filter_map(|key| cx.state.dead_letters.get(key)) {
+        for letter in keys.iter().filter_map(|key| cx.state.letter(key)) {
             let Some((queue, _, group)) = origin(cx.state, letter) else { continue };
             let key = ErrorKey {
                 queue: Arc::clone(&queue.name),
                 group: Arc::clone(&group.name),
                 hash: cx.state.reasons.hash(letter),
             };
-            let newest =
-                || ErrorCount { text: Arc::clone(&letter.error), count: 0, last_failed: letter.failed };
+            let newest = || ErrorCount {
+                text: reason::prefix(&letter.error).map_or_else(|| Arc::clone(&letter.error), Arc::from),
+                count: 0,
+                last_failed: letter.failed,
+            };
             self.counts.groups.entry(key).or_insert_with(newest).count += 1;
         }
         self.counts.truncated = !self.walk.is_over();

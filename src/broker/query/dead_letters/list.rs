@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use smol_str::SmolStr;
 
+use super::stored::need_origin;
 use super::{LetterFilter, UNITS_PER_STEP, Walk, letters_counted, origin, walk_letters};
 use crate::broker::protocol::pop::Piece;
 use crate::broker::protocol::step::{Block, Interrupt};
@@ -107,6 +108,7 @@ pub(in crate::broker) fn dead_letters(
     let end = work.offset.saturating_add(work.limit);
     let mut walked = false;
     while work.page.is_none() {
+        need_origin(cx.state, &work.walk.filter)?;
         let sees_all = work.walk.filter.queue.as_ref().map_or(cx.scope().is_none(), |queue| cx.sees(queue));
         let counted = letters_counted(cx.state, &work.walk.filter).filter(|_| sees_all);
         if work.walk.is_over() || counted.is_some_and(|total| work.matched >= end.min(total)) {
@@ -136,12 +138,13 @@ pub(in crate::broker) fn dead_letters(
         if !page.rows.is_empty() && work.bytes >= cx.settings.pages.bytes {
             break;
         }
+        cx.state.need_letter(key)?;
         match letter_row(cx, *key) {
             Ok(row) => {
-                if let Some((row, letter)) = row.zip(cx.state.dead_letters.get(key)) {
+                if let Some((row, letter)) = row.zip(cx.state.letter(key)) {
                     let Some(error) = work.walk.reasons.get(cx.state, letter) else {
                         let next = work.picked.iter().skip(work.done).take(UNITS_PER_STEP);
-                        let next = next.filter_map(|key| cx.state.dead_letters.get(key));
+                        let next = next.filter_map(|key| cx.state.letter(key));
                         return Err(work.walk.reasons.read(cx, next).into());
                     };
                     work.bytes += row.copy.run.read_bytes() + error.len() as u64;
@@ -161,18 +164,18 @@ pub(in crate::broker) fn dead_letters(
     Ok(std::mem::take(page))
 }
 
-/// A row with the part of the reason that is in memory; nothing if the letter is gone by now.
+/// A row with the part of the reason that is in memory; nothing if the letter is gone by now. Call `need_letter` first.
 pub(in crate::broker) fn letter_row(
     cx: &Staging<'_, impl Journal>,
     key: LetterKey,
 ) -> Result<Option<DeadLetterRow>, Lookup> {
-    let Some(letter) = cx.state.dead_letters.get(&key) else { return Ok(None) };
+    let Some(letter) = cx.state.letter(&key) else { return Ok(None) };
     let Some((queue, partition, group)) = origin(cx.state, letter) else { return Ok(None) };
     let copy = copy_of(cx, letter)?;
     Ok(copy.map(|copy| DeadLetterRow {
         id: letter.id,
         queue: queue.name.clone(),
-        partition_name: partition.name.clone(),
+        partition_name: partition.clone(),
         partition: letter.partition,
         group: group.name.clone(),
         offset: letter.offset,

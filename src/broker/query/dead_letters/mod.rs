@@ -11,15 +11,19 @@
 pub(crate) mod by_error;
 pub(crate) mod list;
 pub(super) mod reasons;
+mod stored;
 
 use std::collections::BTreeSet;
+
+use smol_str::SmolStr;
 
 use self::reasons::Reasons;
 use crate::broker::protocol::step::Block;
 use crate::broker::staging::Staging;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::letters::LetterKey;
-use crate::broker::state::{DeadLetter, Group, Partition, Queue, State};
+use crate::broker::state::{DeadLetter, Group, Queue, State};
+use crate::format::table::letters::{END, RowKey};
 use crate::index::id_query::IdQuery;
 use crate::types::{DeadLetterId, IdHash, Offset, PartitionId, WallTime};
 
@@ -61,6 +65,8 @@ pub(in crate::broker) struct Walk {
     pub(in crate::broker) filter: LetterFilter,
     /// It goes on below this key; nothing before the first step.
     below: Option<LetterKey>,
+    /// It has passed the stored dead letters from this row on.
+    below_row: RowKey,
     /// Partitions of copies that are still to be searched for the transaction id, each below an offset.
     unsearched: Vec<(PartitionId, Offset)>,
     /// The letters that were looked up by an id, in ascending order. Nothing: any letter may match.
@@ -77,6 +83,7 @@ impl Walk {
         Walk {
             filter,
             below: None,
+            below_row: END,
             unsearched: Vec::new(),
             named: None,
             over: false,
@@ -101,6 +108,8 @@ pub(in crate::broker) fn walk_letters(
     walk: &mut Walk,
 ) -> Result<Vec<LetterKey>, Block> {
     let Some(below) = walk.below else {
+        cx.state.need_letter_ids(walk.filter.id)?;
+        cx.state.need(walk.filter.place)?;
         begin_walk(cx.state, walk);
         return Ok(Vec::new());
     };
@@ -113,7 +122,7 @@ pub(in crate::broker) fn walk_letters(
         walk.over = true;
         return Ok(Vec::new());
     }
-    let keys: Vec<LetterKey> = match (&walk.named, &walk.filter.queue) {
+    let mut keys: Vec<LetterKey> = match (&walk.named, &walk.filter.queue) {
         (Some(named), _) => named.range(above..below).rev().take(UNITS_PER_STEP).copied().collect(),
         (None, Some(queue)) => {
             let letters = cx.state.queue_named(queue).map(|queue| queue.letters.range(above..below));
@@ -124,11 +133,9 @@ pub(in crate::broker) fn walk_letters(
             letters.take(UNITS_PER_STEP).map(|(key, _)| *key).collect()
         }
     };
-    let candidate = |key: &LetterKey| {
-        let letter = cx.state.dead_letters.get(key);
-        letter
-            .filter(|letter| is_meant(cx.state, letter, &walk.filter) && cx.sees_partition(letter.partition))
-    };
+    let has_more = stored::merge_stored(cx.state, walk, above..below, &mut keys)?;
+    let candidate =
+        |key: &LetterKey| cx.state.letter(key).filter(|letter| is_meant(cx, letter, &walk.filter));
     let full = walk.units + UNITS_PER_STEP;
     let mut matching = Vec::new();
     for (at, key) in keys.iter().enumerate() {
@@ -144,13 +151,14 @@ pub(in crate::broker) fn walk_letters(
             (letter, _) => (letter.is_some(), 0),
         };
         walk.below = Some(*key);
+        walk.below_row = cx.state.store.letters.row_of(key.1).unwrap_or(walk.below_row);
         matching.extend(is_match.then_some(*key));
         walk.units += 1 + searched / TEXT_PER_UNIT;
         if walk.units >= full {
             return Ok(matching);
         }
     }
-    walk.over = true;
+    walk.over = !has_more;
     Ok(matching)
 }
 
@@ -159,8 +167,7 @@ fn begin_walk(state: &State, walk: &mut Walk) {
     let now = WallTime(state.last_stamp.0 + 1);
     walk.below = Some((filter.to.map_or(now, |to| to.min(now)), DeadLetterId(0)));
     if let Some(id) = filter.id {
-        let time = state.dead_letter_times.get(&id);
-        walk.named = Some(time.map(|time| (*time, id)).into_iter().collect());
+        walk.named = Some(state.letter_with_id(id).map(DeadLetter::key).into_iter().collect());
     } else if filter.transaction.is_some() {
         let queue = match (filter.place, &filter.queue) {
             (Some(place), _) => state.partitions.get(&place).map(|partition| partition.queue),
@@ -194,7 +201,10 @@ fn search_copies(cx: &Staging<'_, impl Journal>, walk: &mut Walk) -> Result<(), 
         if !asked.is_empty() {
             return Err(Block::Index(asked));
         }
-        named.extend(hits.iter().filter_map(|hit| cx.state.copies.get(&(*id, hit.offset))));
+        cx.state.need_letter_rows(hits.iter().filter_map(|hit| cx.state.row_of_copy(*id, hit.offset)))?;
+        named.extend(
+            hits.iter().filter_map(|hit| cx.state.letter_of_copy(*id, hit.offset)).map(DeadLetter::key),
+        );
         left -= hits.len();
         if let Some(oldest) = hits.last().filter(|_| left == 0) {
             *end = oldest.offset;
@@ -205,13 +215,14 @@ fn search_copies(cx: &Staging<'_, impl Journal>, walk: &mut Walk) -> Result<(), 
     Ok(())
 }
 
-/// Whether a dead letter matches the names in a filter.
-fn is_meant(state: &State, letter: &DeadLetter, filter: &LetterFilter) -> bool {
-    let Some((queue, partition, group)) = origin(state, letter) else { return false };
+/// Whether a dead letter matches the names in a filter, and the caller may see it.
+fn is_meant(cx: &Staging<'_, impl Journal>, letter: &DeadLetter, filter: &LetterFilter) -> bool {
+    let Some((queue, partition, group)) = origin(cx.state, letter) else { return false };
     let fits = |asked: &Option<String>, known: &str| asked.as_deref().is_none_or(|asked| asked == known);
     fits(&filter.queue, &queue.name)
         && fits(&filter.group, &group.name)
-        && fits(&filter.partition, &partition.name)
+        && fits(&filter.partition, partition)
+        && cx.sees(&queue.name)
         && filter.place.is_none_or(|place| place == letter.partition)
 }
 
@@ -219,10 +230,10 @@ fn is_meant(state: &State, letter: &DeadLetter, filter: &LetterFilter) -> bool {
 pub(in crate::broker) fn origin<'a>(
     state: &'a State,
     letter: &DeadLetter,
-) -> Option<(&'a Queue, &'a Partition, &'a Group)> {
-    let partition = state.partitions.get(&letter.partition)?;
+) -> Option<(&'a Queue, &'a SmolStr, &'a Group)> {
+    let partition = state.origin_name(letter)?;
     let group = state.group_of_letters(letter.group)?;
-    Some((state.queues.get(&partition.queue)?, partition, group))
+    Some((state.queues.get(&group.queue)?, partition, group))
 }
 
 /// How many letters match, where that is counted already.
@@ -234,16 +245,17 @@ fn letters_counted(state: &State, filter: &LetterFilter) -> Option<u64> {
     let known = queue.as_deref().map(|name| state.queue_named(name));
     Some(match (known, group, partition) {
         (Some(None), ..) => 0,
-        (None, None, None) => state.dead_letters.len().saturating_sub(state.buried_letters()) as u64,
-        (Some(Some(queue)), None, None) => queue.letters.len() as u64,
+        (None, None, None) => {
+            state.dead_letters.len().saturating_sub(state.buried_letters()) as u64 + state.store.letters.len()
+        }
+        (Some(Some(queue)), None, None) => state.letters_in_queue(queue),
         (known, Some(group), None) => {
             let groups = state.groups_with_letters(known.flatten().map(|queue| queue.id));
             groups.filter(|known| *known.name == **group).map(|known| u64::from(known.letters)).sum()
         }
         (Some(Some(queue)), None, Some(partition)) => {
             let partition = queue.partitions.get(&state.partitions, partition);
-            let letters = partition.and_then(|partition| state.letters_from.get(&partition));
-            letters.copied().unwrap_or(0).into()
+            partition.map_or(0, |partition| state.letters_in_partition(partition))
         }
         (_, _, Some(_)) => return None,
     })

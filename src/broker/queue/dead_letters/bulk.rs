@@ -66,7 +66,7 @@ impl Task for SelectLetters {
     fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
         for key in walk_letters(cx, &mut self.walk)? {
             if let Some(hash) = self.error_hash
-                && cx.state.dead_letters.get(&key).is_none_or(|letter| cx.state.reasons.hash(letter) != hash)
+                && cx.state.letter(&key).is_none_or(|letter| cx.state.reasons.hash(letter) != hash)
             {
                 continue;
             }
@@ -105,6 +105,7 @@ impl Task for LocateLetters {
     fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
         for _ in self.rows.len()..BATCH_LETTERS {
             let Some(key) = self.keys.front().filter(|_| self.bytes < BATCH_BYTES) else { break };
+            cx.state.need_letter(key)?;
             if let Some(row) = letter_row(cx, *key)? {
                 self.bytes += row.copy.run.read_bytes();
                 self.rows.push(row);
@@ -138,6 +139,13 @@ impl Task for ReplayLetters {
         cx: &mut Staging<'_, impl Journal>,
         (keeper, retention): Self::Uses<'_>,
     ) -> Result<Self::Output, Interrupt> {
+        if self.results.is_empty() {
+            // One read for the whole batch.
+            cx.state.need_letter_ids(self.replays.iter().map(|replay| replay.letter))?;
+            cx.state.need_named(
+                self.replays.iter().map(|replay| (&*replay.group.queue, &*replay.group.partition)),
+            )?;
+        }
         while self.results.last().is_none_or(Result::is_ok)
             && let Some(replay) = self.replays.get_mut(self.results.len())
         {

@@ -75,7 +75,7 @@ pub(in crate::broker) fn remove_letters(
 ) -> Result<u64, Interrupt> {
     let (mut steps, mut looked) = (REMOVED_PER_STEP, false);
     loop {
-        while let Some((_, letter)) = work.left.last().copied() {
+        while let Some(key) = work.left.last().copied() {
             if steps == 0 {
                 return Err(Block::Yield.into());
             }
@@ -84,7 +84,8 @@ pub(in crate::broker) fn remove_letters(
                 Fit::Later => return Err(Block::Room.into()),
                 Fit::Now | Fit::Full { .. } | Fit::TooLarge { .. } => {}
             }
-            work.removed += u64::from(end_letter(cx, letter));
+            cx.state.need_letter(&key)?;
+            work.removed += u64::from(end_letter(cx, key.1));
             work.left.pop();
         }
         if work.walk.is_over() {
@@ -100,7 +101,7 @@ pub(in crate::broker) fn remove_letters(
 /// Stages the end of a dead letter, and of its group if that was deleted and this was its last one. Whether it was
 /// still there.
 fn end_letter(cx: &mut Staging<'_, impl Journal>, id: DeadLetterId) -> bool {
-    let letter = cx.state.dead_letter_times.get(&id).and_then(|time| cx.state.dead_letters.get(&(*time, id)));
+    let letter = cx.state.letter_with_id(id);
     let Some((_, _, group)) = letter.and_then(|letter| origin(cx.state, letter)) else { return false };
     let group = group.id;
     cx.stage(&Delta::DeadLetterRemoved(id));
@@ -120,8 +121,8 @@ pub(in crate::broker) fn replay_letter(
 ) -> Result<Replayed, Interrupt> {
     cx.encrypt_overtaken([&mut replay.group])?;
     let Replay { letter, group, asked } = &*replay;
-    let time = cx.state.dead_letter_times.get(letter);
-    let known = time.and_then(|time| cx.state.dead_letters.get(&(*time, *letter)));
+    cx.state.need_letter_ids([*letter])?;
+    let known = cx.state.letter_with_id(*letter);
     let Some((.., failed_in)) = known.and_then(|known| origin(cx.state, known)) else {
         return Ok(Replayed::Gone);
     };

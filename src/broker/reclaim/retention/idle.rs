@@ -78,7 +78,7 @@ fn is_held(cx: &Staging<'_, impl Journal>, queue: &Queue, partition: &Partition,
     let predecessors = state.attributes.get::<Predecessors>(Owner::Partition(id));
     (has_ids && (queue.name.is_empty() || !cx.allows_format(SINCE_FORMAT)))
         || predecessors.is_some_and(|known| known.since(window).count() >= PREDECESSORS_MAX)
-        || state.letters_from.contains_key(&id)
+        || state.letters_in_partition(id) > 0
         || state.traces.mentions(id)
         || queue.groups.values().any(holds)
         || state.has_stream_state(id, units)

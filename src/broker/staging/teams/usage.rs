@@ -142,7 +142,7 @@ impl Teams {
             Delta::PartitionDeleted(partition) => queue_of(partition)?,
             Delta::GroupDeleted(group) => state.groups.get(group)?.queue,
             Delta::DeadLetterRemoved(id) => {
-                let letter = state.dead_letters.get(&(*state.dead_letter_times.get(id)?, *id))?;
+                let letter = state.letter_with_id(*id)?;
                 state.group_of_letters(letter.group)?.queue
             }
             _ => return None,

@@ -9,7 +9,7 @@ use crate::format::attribute::Owner;
 use crate::format::attribute::catalog::{ContractVersion, HistorySince};
 use crate::format::ledger::{ContractDef, Delivery, Effect, Operation};
 use crate::format::note;
-use crate::types::{DeadLetterId, Offset, PartitionId, QueueId, WallTime};
+use crate::types::{QueueId, WallTime};
 
 /// Maximum number of messages, and of dead letters, that an operation links to.
 const LINKS_MAX: usize = 16;
@@ -62,18 +62,6 @@ impl State {
             letters: letters.take(LINKS_MAX).cloned().collect(),
             view,
         }
-    }
-
-    /// The dead letters of a message.
-    pub(in crate::broker) fn letters_of(
-        &self,
-        partition: PartitionId,
-        offset: Offset,
-    ) -> impl Iterator<Item = &DeadLetter> {
-        let ids = self
-            .letters_at
-            .range((partition, offset, DeadLetterId(0))..(partition, offset.next(), DeadLetterId(0)));
-        ids.filter_map(|(.., id)| self.dead_letters.get(&(*self.dead_letter_times.get(id)?, *id)))
     }
 
     /// The contract versions of a queue that took effect between two times, oldest first.

@@ -175,7 +175,7 @@ impl Meter {
             (Part::Cursors, state.cursors.memory_bytes() + count(state.leases.len(), LEASE_BYTES)),
             (Part::Cursors, state.seeds.allocation_size() as u64),
             (Part::Queues, queues.bytes + groups + count(state.retired.len(), GROUP_BYTES)),
-            (Part::DeadLetters, state.letter_bytes()),
+            (Part::DeadLetters, state.letter_bytes() + state.store.letters.memory_bytes()),
             (Part::Evidence, count(ledger.operations.len(), OPERATION_BYTES)),
             (Part::Evidence, count(ledger.contracts.len(), CONTRACT_BYTES)),
             (Part::Evidence, count(ledger.uses.len() + ledger.floors.len() + ledger.lanes.len(), 80)),
@@ -203,7 +203,8 @@ impl Meter {
             resize: state.resize_bytes(0),
         };
         let pairs_max = if self.queues.is_current() { queues.pairs } else { u64::MAX };
-        let resident_bytes = partitions + (queues.pairs + queues.unread) * PAIR_BYTES;
+        let resident_bytes =
+            partitions + state.store.letters.origin_bytes + (queues.pairs + queues.unread) * PAIR_BYTES;
         let attributes = sizes.get(Part::Attributes).min(count(state.partitions.len(), 2 * ATTRIBUTE_BYTES));
         let partition_bytes =
             ((resident_bytes + attributes) / state.partitions.len().max(1) as u64).max(PLAIN_BYTES);

@@ -22,7 +22,7 @@ impl Store {
         assert!(!self.is_flushing(), "a checkpoint would refer to a table that is not durable");
         (self.unlisted_bytes, self.checkpoints_owed) = (0, self.checkpoints_owed.saturating_sub(1));
         self.queues.retain(|_, stored| !stored.summary.stored.is_empty());
-        if self.queues.is_empty() {
+        if !self.is_used() {
             return EncodedManifest::default();
         }
         self.frozen = Some((self.changed.clone(), active_segment));
@@ -39,6 +39,7 @@ impl Store {
             self.seed,
             self.queues.iter().map(|(queue, stored)| (queue, &stored.summary)),
         )
+        .with_letters(&self.letters.summary, self.letters.origins_in(&self.changed))
     }
 
     /// All records of the checkpoint are taken.
@@ -67,6 +68,9 @@ impl State {
         });
         self.store.tables = tables.collect();
         (self.store.seed, self.store.spans_before) = (manifest.seed, segment);
+        self.note_stamp(manifest.letters.newest);
+        self.store.letters.summary = manifest.letters;
+        manifest.origins.into_iter().for_each(|(id, origin)| self.store.letters.load_origin(id, origin));
         for (queue, summary) in manifest.summaries {
             summary.segments.iter().for_each(|(segment, messages)| self.index.add_live(*segment, *messages));
             self.store.queues.insert(queue, Stored::of(summary));
@@ -80,6 +84,7 @@ impl State {
         {
             return Err(Impossible(failure.clone()));
         }
+        self.verify_stored_letters()?;
         let incomplete =
             self.store.incomplete.first().map(|id| format!("messages of partition {id} are missing"));
         let mut segments = self.store.queues.values().flat_map(|stored| stored.summary.segments.keys());

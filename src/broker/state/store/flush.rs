@@ -70,6 +70,11 @@ pub(super) struct Flush {
 }
 
 impl Flush {
+    /// So many partitions may no longer be `Held`.
+    pub(super) fn note_released(&mut self, partitions: u64) {
+        (self.left, self.held) = (self.left.saturating_sub(partitions), self.held.saturating_sub(partitions));
+    }
+
     pub(super) fn memory_bytes(&self) -> u64 {
         (self.rows.bytes.capacity() + 24 * self.rows.entries.capacity()) as u64
             + self.writing.map_or(0, |(_, bytes)| bytes)
@@ -297,6 +302,7 @@ impl State {
         let (stored, rows) = (store.queues.entry(queue).or_default(), &mut store.flush.rows);
         stored.add(partition, &share, zone_size);
         PartitionRow::begin(&partition.def(), partition.spans.iter().map(Span::stored), &mut rows.bytes);
+        PartitionRow::put_letters(store.letters.of_partition(id), &mut rows.bytes);
         for group in stored.summary.readers.iter().map(|reader| reader.group) {
             if let Some(state) = cursors.get(&(id, group)) {
                 Delta::Cursor(CursorDelta { partition: id, group, cause: Cause::Checkpoint, state })

@@ -14,6 +14,7 @@ use crate::broker::state::{Partition, Queue, State};
 use crate::engine::machine::Impossible;
 use crate::engine::tables::fetch::{Hits, Query};
 use crate::format::table::ids::IdSet;
+use crate::format::table::letters::is_letter;
 use crate::types::{LogTime, PartitionId};
 
 /// Partitions to load.
@@ -92,7 +93,7 @@ pub(super) struct Loads {
 impl Store {
     /// Returns the block that the task must return.
     #[cold]
-    fn want(&self, wanted: &Wanted) -> Block {
+    pub(super) fn want(&self, wanted: &Wanted) -> Block {
         self.loads.wanted.lock().unwrap_or_else(PoisonError::into_inner).add(wanted);
         self.loads.is_wanted.store(true, Relaxed);
         Block::Yield
@@ -145,22 +146,31 @@ impl Store {
     }
 
     pub(super) fn is_pinned(&self, partition: &Partition) -> bool {
+        self.has_pin(partition.id, || self.name_hash(partition.queue, &partition.name))
+    }
+
+    pub(super) fn has_pin(&self, id: PartitionId, hash: impl FnOnce() -> u64) -> bool {
         let names = &self.loads.pinned_names;
-        self.loads.pinned_ids.contains_key(&partition.id)
-            || (!names.is_empty() && names.contains_key(&self.name_hash(partition.queue, &partition.name)))
+        self.loads.pinned_ids.contains_key(&id) || (!names.is_empty() && names.contains_key(&hash()))
     }
 
     /// Recovery is over, and its loads do not count.
     pub(in crate::broker) fn reset_counters(&mut self) {
-        (self.loads.loaded, self.loads.blocking) = (0, 0);
+        (self.loads.loaded, self.loads.blocking, self.letters.loaded) = (0, 0, 0);
     }
 }
 
 impl State {
+    /// Whether the partition or dead letter of a row is in memory.
+    #[inline]
+    fn is_resident(&self, id: PartitionId) -> bool {
+        if is_letter(id) { self.store.letters.is_cached(id) } else { self.partitions.contains_key(&id) }
+    }
+
     /// Whether a partition exists but is not in memory.
     #[inline]
     pub(in crate::broker) fn is_cold(&self, id: PartitionId) -> bool {
-        self.store.is_used() && !self.partitions.contains_key(&id) && self.store.table_of(id).is_some()
+        self.store.is_used() && !self.is_resident(id) && self.store.table_of(id).is_some()
     }
 
     /// Suspends the task until these partitions are in memory. Call it in every step, before anything is staged.
@@ -188,7 +198,7 @@ impl State {
         mut ids: impl Iterator<Item = PartitionId>,
     ) -> Result<(), Block> {
         let Some(first) = ids.next().filter(|id| self.is_cold(*id)) else { return Ok(()) };
-        let following = ids.take(self.store.batch() - 1).filter(|id| !self.partitions.contains_key(id));
+        let following = ids.take(self.store.batch() - 1).filter(|id| !self.is_resident(*id));
         Err(self
             .store
             .want(&Wanted { walked: [first].into_iter().chain(following).collect(), ..Wanted::default() }))
@@ -197,6 +207,10 @@ impl State {
     /// The hash of a name that is not in memory, if a cold partition may have it.
     fn undecided(&self, queue: &Queue, name: &str) -> Option<u64> {
         let hash = queue.partitions.has_cold().then(|| self.store.name_hash(queue.id, name))?;
+        self.undecided_hash(hash)
+    }
+
+    pub(super) fn undecided_hash(&self, hash: u64) -> Option<u64> {
         let is_known = self.store.loads.pinned_names.get(&hash).is_some_and(|(_, is_known)| *is_known);
         let filters = self.store.tables.iter().map(|open| open.filter.as_ref());
         // Without an early exit, the cache misses overlap.
@@ -249,7 +263,7 @@ impl State {
             }
         });
         let (mut queries, mut last): (Vec<_>, _) = (queries.collect(), None);
-        for id in wanted.all_ids().filter(|id| !self.partitions.contains_key(id)) {
+        for id in wanted.all_ids().filter(|id| !self.is_resident(*id)) {
             let is_same = last
                 .and_then(|at: usize| self.store.tables.get(at))
                 .is_some_and(|open| open.live.contains(id));
@@ -278,7 +292,7 @@ impl State {
                 let is_walked =
                     wanted.walked.binary_search(&id).is_ok() && wanted.ids.binary_search(&id).is_err();
                 if is_current
-                    && !self.partitions.contains_key(&id)
+                    && !self.is_resident(id)
                     && let Err(error) = row.and_then(|row| self.install(id, &row, is_walked))
                 {
                     self.store.loads.unreadable.insert(id);
@@ -313,12 +327,13 @@ impl State {
     /// Reads a cold partition on this thread, as recovery does.
     #[cold]
     pub(super) fn load_now(&mut self, id: PartitionId) -> Result<(), Impossible> {
+        self.read_now(&Wanted { ids: vec![id], ..Wanted::default() })
+            .map_err(|error| Impossible(format!("partition {id} cannot be loaded: {error}")))
+    }
+
+    pub(super) fn read_now(&mut self, wanted: &Wanted) -> Result<(), String> {
         self.store.loads.blocking += 1;
-        let wanted = Wanted { ids: vec![id], ..Wanted::default() };
-        let hits = self.queries(&wanted).iter().map(Query::run).collect();
-        match self.finish_load(&wanted, hits, LogTime(0)).of(&wanted) {
-            Some(error) => Err(Impossible(format!("partition {id} cannot be loaded: {error}"))),
-            None => Ok(()),
-        }
+        let hits = self.queries(wanted).iter().map(Query::run).collect();
+        self.finish_load(wanted, hits, LogTime(0)).of(wanted).cloned().map_or(Ok(()), Err)
     }
 }

@@ -41,6 +41,7 @@ impl Store {
                 }
             }
             TableNews::Written(number, result) => {
+                let Some(result) = self.end_letter_write(number, result) else { return };
                 let Some(result) = self.end_flush(number, result, now) else { return };
                 let Some((_, inputs)) = self.merge.running.take() else { return };
                 match result {

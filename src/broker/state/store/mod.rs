@@ -11,6 +11,7 @@
 mod checkpoint;
 pub(in crate::broker) mod counts;
 mod flush;
+mod letters;
 pub(in crate::broker) mod loads;
 mod merge;
 #[cfg(feature = "unstable")]
@@ -123,6 +124,7 @@ pub(in crate::broker) struct Store {
     /// Candidates for eviction, oldest first. Those that a walk loaded do not displace the others.
     cached: VecDeque<PartitionId>,
     walked: VecDeque<PartitionId>,
+    pub(in crate::broker) letters: letters::Letters,
     loads: loads::Loads,
     flush: flush::Flush,
     merge: merge::Merge,
@@ -146,6 +148,8 @@ pub(in crate::broker) struct Store {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TableReport {
     pub(crate) stored: u64,
+    pub(crate) stored_letters: u64,
+    pub(crate) loaded_letters: u64,
     pub(crate) tables: Vec<Weak<Table>>,
     /// Of both copies.
     pub(crate) bytes: u64,
@@ -167,10 +171,10 @@ impl Store {
         (self.directory, self.salt, self.seed) = (Some(directory.clone()), salt, salt);
     }
 
-    /// Whether any partition is stored.
+    /// Whether any partition or dead letter is stored.
     #[inline]
     pub(in crate::broker) fn is_used(&self) -> bool {
-        !self.queues.is_empty()
+        !self.queues.is_empty() || !self.letters.is_empty()
     }
 
     /// Whether the runtime has anything to do for it.
@@ -180,6 +184,7 @@ impl Store {
             || !self.tables.is_empty()
             || !self.jobs.is_empty()
             || self.is_flushing()
+            || self.letters.is_flushing()
             || self.is_loading()
             || self.checkpoints_owed > 0
             || self.due().is_some()
@@ -227,13 +232,17 @@ impl Store {
     /// When timed work is next due.
     pub(in crate::broker) fn due(&self) -> Option<LogTime> {
         let forgets = self.failure.as_ref().map(|(_, time)| time.plus_seconds(60));
-        [self.flush.retry, self.merge.retry, self.loads.retry, forgets].into_iter().flatten().min()
+        [self.flush.retry, self.merge.retry, self.loads.retry, self.letters.retry, forgets]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Ends the pauses that are over.
     pub(in crate::broker) fn pass_time(&mut self, now: LogTime) {
         self.failure.take_if(|(_, time)| time.plus_seconds(60) <= now);
         self.merge.retry.take_if(|time| *time <= now);
+        self.letters.retry.take_if(|time| *time <= now);
         if self.loads.retry.take_if(|time| *time <= now).is_some() {
             self.loads.unreadable = IdSet::default();
         }
@@ -255,7 +264,9 @@ impl Store {
 
     pub(in crate::broker) fn report(&self) -> TableReport {
         TableReport {
-            stored: self.tables.iter().map(|open| open.live.len()).sum(),
+            stored: self.tables.iter().map(|open| open.live.len()).sum::<u64>() - self.letters.len(),
+            stored_letters: self.letters.len(),
+            loaded_letters: self.letters.loaded,
             tables: self.tables().map(Arc::downgrade).collect(),
             bytes: self.tables().map(|table| 2 * table.file.bytes).sum(),
             degraded: self

@@ -13,6 +13,7 @@ use crate::format::delta::Delta;
 use crate::format::file_header::FileKind;
 use crate::format::record::Record;
 use crate::format::table::ids::IdSet;
+use crate::format::table::letters::{LetterRow, is_letter};
 use crate::format::table::manifest::TableFile;
 use crate::format::table::row::PartitionRow;
 use crate::io::{AlignedBuf, Fs, FsFile, OpenMode};
@@ -128,14 +129,15 @@ impl TableFiles {
             .all(|position| self.table.read_valid(position, CHUNK_BYTES).is_ok())
     }
 
-    /// The number of partitions that the checkpoint needs from it and that neither copy has.
+    /// The numbers of partitions and of dead letters that the checkpoint needs from it and that neither copy has.
     #[must_use]
-    pub fn lost_partitions(&self) -> u64 {
+    pub fn lost_rows(&self) -> (u64, u64) {
         let mut lost = self.live.clone();
         for (id, _) in self.table.rows().flatten() {
             lost.remove(PartitionId(id));
         }
-        lost.len()
+        let letters = lost.iter().filter(|key| is_letter(*key)).count() as u64;
+        (lost.len() - letters, letters)
     }
 
     /// Passes on the records of every readable row, including outdated ones.
@@ -144,6 +146,11 @@ impl TableFiles {
     /// The first error of `each`.
     pub fn each_record<E>(&self, mut each: impl FnMut(&Record<'_>) -> Result<(), E>) -> Result<(), E> {
         for (id, bytes) in self.table.rows().flatten() {
+            if is_letter(PartitionId(id)) {
+                LetterRow::decode(&bytes)
+                    .map_or(Ok(()), |row| each(&Record::Delta(Delta::DeadLetter(row.def))))?;
+                continue;
+            }
             let Ok(row) = PartitionRow::decode(PartitionId(id), &bytes) else { continue };
             each(&Record::Delta(Delta::Partition(row.def.clone())))?;
             row.records.iter().try_for_each(&mut each)?;

@@ -12,6 +12,7 @@ use crate::format::ledger::{LedgerDelta, Operation, Place};
 use crate::format::record::Record;
 use crate::format::row::{RowRecord, Space};
 use crate::format::stream::StateId;
+use crate::format::table::letters::is_letter;
 use crate::format::table::row::PartitionRow;
 use crate::index::spans::Spans;
 use crate::types::{GroupId, PartitionId, QueueId};
@@ -117,11 +118,13 @@ impl State {
     /// Removes a partition from the table in memory for good.
     pub(in crate::broker::state) fn take_partition(&mut self, id: PartitionId) -> Option<Partition> {
         self.store.changed.remove(id);
+        self.store.letters.take_origin(id);
         self.partitions.swap_remove(&id)
     }
 
     /// Forgets the stored partitions of a deleted queue, without reading them.
     pub(in crate::broker::state) fn drop_stored(&mut self, queue: QueueId) {
+        self.store.drop_letters(queue);
         let Some(summary) = self.store.queues.remove(&queue).map(|stored| stored.summary) else { return };
         summary.segments.iter().for_each(|(segment, messages)| self.index.died(*segment, *messages));
         let tables = self.store.tables.iter_mut().map(|open| &mut open.live);
@@ -130,15 +133,20 @@ impl State {
             .for_each(|ids| ids.remove_all(&summary.stored));
     }
 
-    /// Adds a cold partition to memory.
+    /// Adds a cold partition or dead letter to memory.
     pub(super) fn install(&mut self, id: PartitionId, row: &[u8], is_walked: bool) -> io::Result<()> {
-        let PartitionRow { def, spans, records } = PartitionRow::decode(id, row).map_err(io::Error::other)?;
+        if is_letter(id) {
+            return self.store.letters.install(id, row);
+        }
+        let PartitionRow { def, spans, letters, records } =
+            PartitionRow::decode(id, row).map_err(io::Error::other)?;
         let Some(queue) = self.queues.get_mut(&def.queue) else {
             // It was deleted while the checkpoint was taken.
             self.drop_stored(def.queue);
             return Ok(());
         };
         queue.partitions.add_resident(def.name, id);
+        self.store.letters.load_origin(id, letters);
         self.add_partition(Partition {
             spans: Spans::of_stored(&spans),
             is_stored: true,
@@ -208,6 +216,7 @@ impl State {
     fn evict(&mut self, queue: QueueId, id: PartitionId) {
         self.update_summary(queue);
         let Some(partition) = self.partitions.swap_remove(&id) else { return };
+        self.store.letters.take_origin(id);
         if self.store.queues.get(&queue).is_some_and(|stored| stored.summary.uncounted.contains(id)) {
             let share = self.share(&partition);
             self.store.queues.get_mut(&queue).into_iter().for_each(|stored| stored.recount(id, &share));

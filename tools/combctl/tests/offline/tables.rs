@@ -11,6 +11,7 @@ use testkit::chance::Chance;
 use testkit::cluster::{eventually, metric};
 use testkit::desk::Desk;
 use testkit::lane::Lane;
+use testkit::letters::{assert_whole, fail, purge};
 use testkit::problems::{expect, expect_none};
 use testkit::{Daemon, SMALL_FILES};
 
@@ -94,6 +95,20 @@ async fn drain(lane: &Lane) -> usize {
 
 async fn drain_on(data: &Path, lane: &Lane) -> usize {
     drain(&lane_on(Daemon::start_on(data, SMALL_FILES), lane)).await
+}
+
+#[tokio::test]
+async fn a_backup_keeps_stored_dead_letters() {
+    let lane = Lane::on(Arc::new(Daemon::start(&[SMALL_FILES, PAGED].concat())), "orders");
+    let (failed, home) = (Lane::on(Arc::clone(&lane.api.daemon), "failed"), target().0);
+    fail(&failed, 0..20).await;
+    eventually(async || (metric(&lane.api, "queen_stored_dead_letters").await == 20.0).then_some(())).await;
+    fill(&lane).await;
+    assert_eq!(purge(&failed, "&partition=p0").await, 1);
+    lane.api.daemon.kill();
+    run(&lane.api.daemon.data(), &["backup", home.path().to_str().unwrap()]);
+    run(home.path(), &["verify"]);
+    assert_whole(&lane_on(Daemon::start_on(home.path(), SMALL_FILES), &failed), "", 1..20).await;
 }
 
 #[tokio::test]

@@ -13,7 +13,7 @@ pub(crate) fn seeds() -> u64 {
 pub(crate) fn check<T, E: std::fmt::Display>(count: u64, run: impl Fn(u64) -> Result<T, E>) {
     let (mut loaded, mut failures) = (0, Vec::new());
     for seed in 0..count {
-        let (result, Loads { all, blocking }) = with_few_partitions(1 + seed as usize % 2, || run(seed));
+        let (result, Loads { all, blocking, .. }) = with_few_partitions(1 + seed as usize % 2, || run(seed));
         failures.extend(result.err().map(|failure| format!("seed {seed}: {failure}")));
         failures.extend((blocking > 0).then(|| format!("seed {seed}: {blocking} blocking loads")));
         loaded += all;
@@ -22,11 +22,16 @@ pub(crate) fn check<T, E: std::fmt::Display>(count: u64, run: impl Fn(u64) -> Re
     assert!(loaded >= count, "{count} histories loaded only {loaded} partitions");
 }
 
+fn with_stored_letters(run: impl FnOnce()) {
+    let ((), Loads { letters, .. }) = with_few_partitions(1, run);
+    assert!(letters > 0, "no dead letter was read from a table");
+}
+
 #[test]
 fn main_histories() {
     let run =
         |history: History| history.run().map(drop).map_err(|broken| format!("{history}: {}", broken.failure));
-    check(seeds(), |seed| History::of(FEW_PARTITIONS + seed).try_for_each(run));
+    with_stored_letters(|| check(seeds(), |seed| History::of(FEW_PARTITIONS + seed).try_for_each(run)));
 }
 
 #[test]
@@ -56,5 +61,5 @@ fn every_task_type() {
 
 #[test]
 fn clusters() {
-    check(seeds() / 5, combsim::cluster::run);
+    with_stored_letters(|| check(seeds() / 5, combsim::cluster::run));
 }

@@ -18,6 +18,13 @@ pub(super) fn write(page: &mut Page, app: &App) {
     ] {
         page.gauge(name, help, bytes as f64);
     }
+    let tables = app.status.tables();
+    page.gauge(
+        "queen_stored_dead_letters",
+        "Dead letters that are in a table on disk.",
+        tables.stored_letters as f64,
+    );
+    page.counter("queen_dead_letter_loads", "Dead letters read from a table.", tables.loaded_letters);
     page.gauge(
         "queen_memory_fullness_ratio",
         "Used and reserved share of the memory that producers may fill; they are rejected at 1.",

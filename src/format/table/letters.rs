@@ -1,0 +1,108 @@
+//! Dead letters in tables (`docs/adr/0070`). Their rows are numbered in order of failure, above all partition ids.
+
+use std::ops::Range;
+
+use super::ids::IdSet;
+use super::summary::Pairs;
+use crate::format::DecodeError;
+use crate::format::delta::{DeadLetterDef, Delta};
+use crate::format::record::Record;
+use crate::format::wire::{Reader, put_varint, put_varint_text};
+use crate::types::{Offset, PartitionId, QueueId};
+
+/// The key of a dead letter's row. It has the type of the other keys, so that loads and merges treat all rows alike.
+pub(crate) type RowKey = PartitionId;
+
+pub(crate) const FIRST_LETTER: RowKey = PartitionId(1 << 63);
+/// Above every key.
+pub(crate) const END: RowKey = PartitionId(u64::MAX);
+
+pub(crate) fn is_letter(key: RowKey) -> bool {
+    key >= FIRST_LETTER
+}
+
+/// A dead letter with its whole reason. It repeats the name of its partition, which can then stay cold.
+#[derive(Debug)]
+pub(crate) struct LetterRow<'a> {
+    pub(crate) queue: QueueId,
+    pub(crate) partition_name: &'a str,
+    pub(crate) def: DeadLetterDef<'a>,
+}
+
+impl<'a> LetterRow<'a> {
+    pub(crate) fn encode(self, out: &mut Vec<u8>) {
+        put_varint(out, self.queue.0);
+        put_varint_text(out, self.partition_name);
+        Delta::DeadLetter(self.def).encode(out);
+    }
+
+    pub(crate) fn decode(bytes: &'a [u8]) -> Result<LetterRow<'a>, DecodeError> {
+        let mut reader = Reader::new("stored dead letter", bytes);
+        let (queue, partition_name) = (QueueId(reader.varint()?), reader.varint_text("partition")?);
+        let mut rest = reader.rest();
+        match Record::decode(&mut rest)? {
+            Record::Delta(Delta::DeadLetter(def)) if rest.is_empty() => {
+                Ok(LetterRow { queue, partition_name, def })
+            }
+            _ => Err(reader.field("record in a row of this size", bytes.len() as u64)),
+        }
+    }
+}
+
+/// An offset as a member of an `IdSet`.
+fn member(offset: Offset) -> PartitionId {
+    PartitionId(offset.0)
+}
+
+impl Pairs {
+    /// Whether an offset is above all that it has.
+    pub(crate) fn accepts(&self, offset: Offset) -> bool {
+        self.offsets.bits.max() < Some(offset.0)
+    }
+
+    /// Both values must be the highest so far.
+    pub(crate) fn push(&mut self, offset: Offset, row: RowKey) {
+        self.offsets.insert(member(offset));
+        self.rows.insert(row);
+    }
+
+    pub(crate) fn remove(&mut self, offset: Offset, row: RowKey) {
+        if self.rows.remove(row) {
+            self.offsets.remove(member(offset));
+        }
+    }
+
+    pub(crate) fn row_at(&self, offset: Offset) -> Option<RowKey> {
+        self.offsets
+            .contains(member(offset))
+            .then(|| self.rows.nth(self.offsets.count_below(member(offset))))?
+    }
+
+    pub(crate) fn offsets_in(
+        &self,
+        range: &Range<Offset>,
+    ) -> impl DoubleEndedIterator<Item = Offset> + use<'_> {
+        self.offsets.within(member(range.start)..member(range.end)).map(|offset| Offset(offset.0))
+    }
+
+    pub(crate) fn count_in(&self, range: &Range<Offset>) -> u64 {
+        self.offsets
+            .count_below(member(range.end))
+            .saturating_sub(self.offsets.count_below(member(range.start)))
+    }
+
+    /// Keeps the pairs whose row is in `live`.
+    pub(crate) fn retain(&mut self, live: &IdSet) {
+        let rows = self.rows.intersection(live);
+        if rows.len() < self.rows.len() {
+            let kept = self.offsets.iter().zip(self.rows.iter()).filter(|(_, row)| rows.contains(*row));
+            let offsets = kept.take(rows.len() as usize).map(|(offset, _)| offset).collect();
+            *self = Pairs { offsets, rows };
+        }
+    }
+
+    /// Approximate memory. Most of a small one is the first node of each set.
+    pub(crate) fn bytes(&self) -> u64 {
+        1000 + 4 * self.rows.len()
+    }
+}
