@@ -1,4 +1,4 @@
-//! The main job in a small cgroup: `combload orders` fills the memory while the daemon is restarted. See
+//! The main job in a small cgroup: `combload orders` outgrows the memory while the daemon is restarted. See
 //! `docs/TESTING.md` for the checks and the environment variables.
 
 use std::env;
@@ -44,7 +44,7 @@ impl Drop for Load {
 #[test]
 #[ignore = "needs root to make a control group"]
 fn a_partition_per_order_survives_in_a_small_container() {
-    let (seconds, limit) = (setting("COMB_ORDERS_SECONDS", 30), setting("COMB_ORDERS_MIB", 96) * MIB);
+    let (seconds, limit) = (setting("COMB_ORDERS_SECONDS", 20), setting("COMB_ORDERS_MIB", 96) * MIB);
     let memory = SmallMemory::new(limit);
     let mut enter = memory.enter();
     if env::var_os("COMBD").is_some() {
@@ -57,12 +57,14 @@ fn a_partition_per_order_survives_in_a_small_container() {
     sleep(Duration::from_secs(2));
     let idle = anonymous_bytes(&daemon);
 
+    // In memory, these would take about the whole limit.
+    let stored = limit / 700;
     let mut load = Command::new(program);
     load.args([
         "orders",
         "--threads=2",
-        // On a slow machine, filling the memory takes longer than the short form.
-        "--rejections=50",
+        // On a slow machine, this takes longer than the short form.
+        &format!("--stored-partitions={stored}"),
         &format!("--address={}", daemon.address()),
         &format!("--seconds={seconds}"),
     ]);
@@ -113,14 +115,11 @@ fn a_partition_per_order_survives_in_a_small_container() {
     println!("idle {}, and {} after {:.0?} of rest", mib(idle), mib(after), resting.elapsed());
     // The state of the short form is small beside the free memory that its large requests leave.
     let tolerance = if limit >= 256 * MIB { 20 } else { 40 };
-    let percent = results["accountedPercentWhileRejecting"]["median"].as_u64();
+    let percent = results["accountedPercentUnderPressure"]["median"].as_u64();
     let checks = [
         (memory.oom_kills() == 0, "the kernel killed the daemon"),
         (load.0.wait().unwrap().success(), "combload failed"),
-        (
-            results["rejections"]["push"]["429 memory_full"].is_u64(),
-            "no producer was rejected with memory_full",
-        ),
+        (results["storedPartitionsMax"].as_u64() >= Some(stored), "the backlog did not outgrow the memory"),
         (results["counts"]["deadLetters"].as_u64() > Some(0), "nothing was dead-lettered"),
         (after <= idle + RETAINED_MAX, "memory did not return to within 20 MiB of idle"),
         (

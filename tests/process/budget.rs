@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use testkit::api::{Answer, Api};
+use testkit::api::{Answer, Api, Message, Popped, Verdict};
+use testkit::cluster::metric;
 use testkit::{Daemon, run};
 
 const MIB: u64 = 1 << 20;
@@ -62,10 +63,25 @@ fn order(number: usize) -> Value {
     json!({"queue": "orders", "partition": format!("order-{number}"), "transactionId": "t", "payload": number})
 }
 
-/// A push whose response is not checked against the schema, which would take most of the test's time.
+fn to_new_queue(number: usize) -> Value {
+    json!({"queue": format!("q{number}"), "transactionId": "t", "payload": 1})
+}
+
+/// The response is not checked against the schema, which would take most of the test's time.
+async fn post(api: &Api, path: &str, body: &Value) -> Answer {
+    api.post_bytes(path, "application/json; charset=utf-8", body.to_string()).await
+}
+
 async fn push(api: &Api, items: impl Iterator<Item = Value>) -> Answer {
-    let body = json!({ "items": items.collect::<Vec<_>>() }).to_string();
-    api.post_bytes("/api/v1/push", "application/json; charset=utf-8", body).await
+    post(api, "/api/v1/push", &json!({ "items": items.collect::<Vec<_>>() })).await
+}
+
+/// Pushes so many items, none of which may be rejected.
+async fn push_all(api: &Api, count: usize, item: fn(usize) -> Value) {
+    for first in (0..count).step_by(BATCH) {
+        let answer = push(api, (first..first + BATCH).map(item)).await;
+        assert_eq!(answer.status, 201, "after {first}: {answer:?}");
+    }
 }
 
 /// Pushes batches until the rejections last. Returns the number of stored items and the last rejection.
@@ -87,22 +103,25 @@ async fn fill(api: &Api, item: impl Fn(usize) -> Value) -> (usize, Answer) {
 
 /// Pops and acks until the queue is empty. Returns the number of acks that succeeded, and stops at the first that fails.
 async fn drain(api: &Api, group: &str, status: &str) -> (usize, Option<String>) {
-    let query =
-        [("consumerGroup", group), ("subscriptionMode", "all"), ("batch", "64"), ("partitions", "64")];
+    let pop =
+        format!("/api/v1/pop/queue/orders?consumerGroup={group}&subscriptionMode=all&batch=64&partitions=64");
     let mut acked = 0;
     loop {
-        let popped = api.pop("/queue/orders", &query).await;
-        let ack = |message: &testkit::api::Message| {
+        let (code, _, body) = api.get_bytes(&pop).await;
+        if code == 204 {
+            return (acked, None);
+        }
+        assert_eq!(code, 200, "{}", String::from_utf8_lossy(&body));
+        let popped: Popped = serde_json::from_slice(&body).unwrap();
+        let ack = |message: &Message| {
             json!({"transactionId": message.transaction_id, "partitionId": message.partition_id,
                    "leaseId": message.lease_id, "status": status, "error": "declined"})
         };
         let acks: Vec<Value> = popped.messages.iter().map(ack).collect();
-        if acks.is_empty() {
-            return (acked, None);
-        }
-        for verdict in
-            api.ack("/api/v1/ack/batch", &json!({"consumerGroup": group, "acknowledgments": acks})).await
-        {
+        let answer =
+            post(api, "/api/v1/ack/batch", &json!({"consumerGroup": group, "acknowledgments": acks})).await;
+        assert_eq!(answer.status, 200, "{answer:?}");
+        for verdict in serde_json::from_str::<Vec<Verdict>>(&answer.text).unwrap() {
             if !verdict.success {
                 return (acked, verdict.error);
             }
@@ -112,10 +131,33 @@ async fn drain(api: &Api, group: &str, status: &str) -> (usize, Option<String>) 
 }
 
 #[tokio::test]
-async fn a_backlog_that_fills_the_memory_is_drained_by_two_groups_and_survives_restarts() {
+async fn a_backlog_that_exceeds_the_memory_is_accepted_and_drained_after_a_restart() {
+    const ORDERS: usize = 80_000;
     let api = start();
-    let (stored, rejection) = fill(&api, order).await;
-    assert!(stored >= 15_000, "{stored}");
+    push_all(&api, ORDERS, order).await;
+    eventually(&api, |status| number(status, "storedPartitions") > ORDERS as u64 / 2).await;
+    assert_estimate_is_close(&api).await;
+    assert!(peak_bytes(&api) < LIMIT);
+    api.daemon.kill();
+    api.daemon.restart();
+    assert_eq!(api.push_items(json!([order(7)])).await[0].status, "duplicate");
+    assert_eq!(drain(&api, "billing", "completed").await, (ORDERS, None));
+    assert_estimate_is_close(&api).await;
+    let query = [("consumerGroup", "mail"), ("subscriptionMode", "all"), ("batch", "1")];
+    assert_eq!(api.pop("/queue/orders", &query).await.messages.len(), 1);
+
+    assert_eq!(api.delete("/api/v1/resources/queues/orders").await.status, 200);
+    eventually(&api, |status| number(status, "storedPartitions") == 0).await;
+    assert_eq!(api.push_items(json!([order(7)])).await[0].status, "queued");
+    assert!(peak_bytes(&api) < LIMIT);
+}
+
+#[tokio::test]
+async fn a_backlog_is_drained_by_two_groups_while_the_memory_is_full() {
+    const ORDERS: usize = 8000;
+    let api = start();
+    push_all(&api, ORDERS, order).await;
+    let (_, rejection) = fill(&api, to_new_queue).await;
     assert_memory_full(&rejection, "reserved for draining");
     let status = memory(&api).await;
     assert_eq!((number(&status, "limitBytes"), &status["limitSource"]), (LIMIT, &json!("setting")));
@@ -131,27 +173,33 @@ async fn a_backlog_that_fills_the_memory_is_drained_by_two_groups_and_survives_r
         assert!(peak_bytes(&api) < LIMIT);
         api.daemon.kill();
         api.daemon.restart();
-        assert_eq!(drain(&api, group, "completed").await, (stored, None));
+        assert_eq!(drain(&api, group, "completed").await, (ORDERS, None));
     }
     assert_estimate_is_close(&api).await;
     let mut refused = None;
-    for group in 0..20 {
+    for group in 0..200 {
         let answer =
             api.get(&format!("/api/v1/pop/queue/orders?consumerGroup=g{group}&subscriptionMode=all")).await;
-        refused = refused.or((answer.status == 429).then_some(answer));
+        if answer.status == 429 {
+            refused = Some(answer);
+            break;
+        }
     }
     assert!(refused.unwrap().text.contains("not enough memory"));
     assert!(peak_bytes(&api) < LIMIT);
 
     assert_eq!(api.delete("/api/v1/resources/queues/orders").await.status, 200);
-    eventually(&api, |status| status["fullness"].as_f64() < Some(0.7)).await;
+    for number in 0..2 * BATCH {
+        assert_eq!(api.delete(&format!("/api/v1/resources/queues/q{number}")).await.status, 200);
+    }
+    eventually(&api, |status| status["rejecting"] == false).await;
     assert_eq!(api.push_items(json!([order(7)])).await[0].status, "queued");
 }
 
 #[tokio::test]
 async fn everything_that_grows_is_rejected_when_queues_have_filled_the_memory() {
     let api = start();
-    let (stored, rejection) = fill(&api, |number| json!({"queue": format!("q{number}"), "payload": 1})).await;
+    let (stored, rejection) = fill(&api, to_new_queue).await;
     assert_memory_full(&rejection, "delete unused queues");
     assert_estimate_is_close(&api).await;
     let large = "x".repeat(30_000);
@@ -200,32 +248,48 @@ async fn everything_that_grows_is_rejected_when_queues_have_filled_the_memory() 
 }
 
 #[tokio::test]
-async fn dead_letters_stop_at_the_limit_and_a_purge_lets_them_continue() {
+async fn dead_letters_that_exceed_the_memory_are_stored_recovered_and_purged() {
+    const ORDERS: usize = 40_000;
     let api = start();
-    let (stored, _) = fill(&api, order).await;
-    let (dead, error) = drain(&api, "billing", "dlq").await;
-    assert!(dead > 3000 && dead < stored, "{dead} of {stored}");
-    assert!(error.unwrap().contains("memory.limit"));
+    push_all(&api, ORDERS, order).await;
+    assert_eq!(drain(&api, "billing", "dlq").await, (ORDERS, None));
+    assert!(metric(&api, "queen_stored_dead_letters").await > 0.0);
     assert_estimate_is_close(&api).await;
     assert!(peak_bytes(&api) < LIMIT);
     api.daemon.kill();
     api.daemon.restart();
+    let total = async || number(&api.get("/api/v1/dlq?queue=orders&limit=1").await.json(), "total");
+    assert_eq!(total().await, ORDERS as u64);
     assert_eq!(api.delete("/api/v1/dlq?queue=orders").await.status, 200);
+    assert_eq!(total().await, 0);
     eventually(&api, |status| status["parts"][3]["bytes"].as_u64() < Some(2 * MIB)).await;
-    assert!(drain(&api, "billing", "dlq").await.0 > 1000);
+    assert!(peak_bytes(&api) < LIMIT);
+}
+
+fn start_without_limit() -> Api {
+    Api::of(Arc::new(Daemon::start(&["--log-segment-bytes=1MiB", "--log-checkpoint-message-bytes=4MiB"])))
+}
+
+#[tokio::test]
+async fn a_start_moves_the_partitions_that_do_not_fit_to_disk() {
+    const ORDERS: usize = 100_000;
+    let api = start_without_limit();
+    push_all(&api, ORDERS, order).await;
+    assert!(peak_bytes(&api) > LIMIT);
+    api.daemon.kill();
+    api.daemon.add_flag("--memory-limit=48MiB");
+    api.daemon.restart();
+    let pushed = api.push_items(json!([order(0), order(ORDERS - 1)])).await;
+    assert!(pushed.iter().all(|item| item.status == "duplicate"), "{pushed:?}");
+    assert_eq!(api.pop("/queue/orders", &[("batch", "1")]).await.messages.len(), 1);
     assert!(peak_bytes(&api) < LIMIT);
 }
 
 #[tokio::test]
 async fn a_start_that_does_not_fit_names_a_limit_that_works() {
-    const ORDERS: usize = 120_000;
-    let api = Api::of(Arc::new(Daemon::start(&[
-        "--log-segment-bytes=4MiB",
-        "--log-checkpoint-message-bytes=12MiB",
-    ])));
-    for first in (0..ORDERS).step_by(5000) {
-        assert_eq!(push(&api, (first..first + 5000).map(order)).await.status, 201);
-    }
+    const QUEUES: usize = 40_000;
+    let api = start_without_limit();
+    push_all(&api, QUEUES, to_new_queue).await;
     api.daemon.kill();
     let data = api.daemon.data();
     let refused = run(&[&format!("--data={}", data.display()), "--port=0", "--memory-limit=32MiB"], &data);
@@ -237,8 +301,11 @@ async fn a_start_that_does_not_fit_names_a_limit_that_works() {
     assert!(needed <= 192, "{text}");
     api.daemon.add_flag(&format!("--memory-limit={needed}MiB"));
     api.daemon.restart();
-    assert_eq!(api.push_items(json!([order(0), order(ORDERS - 1)])).await[1].status, "duplicate");
-    assert_eq!(api.pop("/queue/orders", &[("batch", "1")]).await.messages.len(), 1);
+    assert_eq!(
+        api.push_items(json!([to_new_queue(0), to_new_queue(QUEUES - 1)])).await[1].status,
+        "duplicate"
+    );
+    assert_eq!(api.pop("/queue/q0", &[("batch", "1")]).await.messages.len(), 1);
     assert!(peak_bytes(&api) < needed * MIB);
 }
 

@@ -10,6 +10,7 @@ mod embedded;
 mod encryption;
 mod linearizable;
 mod memory;
+mod paging;
 mod polling;
 mod service;
 mod space;

@@ -36,6 +36,9 @@ pub(crate) struct Options {
     /// half of `--drain-seconds`.
     #[arg(long, default_value_t = 0)]
     rejections: u64,
+    /// Likewise, until the daemon has this many partitions on disk.
+    #[arg(long, default_value_t = 0)]
+    stored_partitions: u64,
     /// Orders per second that consumers finish while producers run. Producers run at full speed.
     #[arg(long, default_value_t = 1000, value_parser = one_to(10_000_000))]
     consume_rate: usize,
@@ -64,10 +67,12 @@ impl Run {
     }
 
     fn is_producing(&self) -> bool {
-        let (elapsed, Options { seconds, drain_seconds, rejections, .. }) =
+        let (elapsed, Options { seconds, drain_seconds, rejections, stored_partitions, .. }) =
             (self.started.elapsed().as_secs_f64(), &self.options);
-        elapsed < *seconds
-            || (elapsed < seconds + drain_seconds / 2.0 && self.book().rejected_pushes() < *rejections)
+        let is_short = |book: &Book| {
+            book.rejected_pushes() < *rejections || book.stored_partitions_max < *stored_partitions
+        };
+        elapsed < *seconds || (elapsed < seconds + drain_seconds / 2.0 && is_short(&self.book()))
     }
 
     /// Whether the backlog has drained, or the time for that is up.

@@ -20,6 +20,7 @@ pub(super) struct Memory {
     limit_bytes: u64,
     accounted_bytes: u64,
     anonymous_bytes: u64,
+    stored_partitions: u64,
     rejecting: bool,
     parts: Value,
 }
@@ -39,7 +40,8 @@ pub(super) struct Book {
     /// The reading with the most accounted memory.
     peak: Option<Memory>,
     anonymous_bytes_max: u64,
-    /// Accounted memory as a percentage of anonymous memory, in the readings that were taken while rejecting.
+    pub(super) stored_partitions_max: u64,
+    /// Accounted memory as a percentage of anonymous memory, while the daemon rejects or has partitions on disk.
     percentages: BTreeMap<u64, u64>,
 }
 
@@ -86,7 +88,8 @@ impl Book {
 
     pub(super) fn observe(&mut self, memory: Memory) {
         self.anonymous_bytes_max = self.anonymous_bytes_max.max(memory.anonymous_bytes);
-        if memory.rejecting {
+        self.stored_partitions_max = self.stored_partitions_max.max(memory.stored_partitions);
+        if memory.rejecting || memory.stored_partitions > 0 {
             *self
                 .percentages
                 .entry(memory.accounted_bytes * 100 / memory.anonymous_bytes.max(1))
@@ -104,8 +107,8 @@ impl Book {
         json!({
             "confirmed": with(CONFIRMED), "completed": with(COMPLETED), "writtenOff": with(WRITTEN_OFF), "missing": self.open,
             "counts": self.counts, "rejections": self.rejections, "peak": self.peak,
-            "anonymousBytesMax": self.anonymous_bytes_max,
-            "accountedPercentWhileRejecting": {
+            "anonymousBytesMax": self.anonymous_bytes_max, "storedPartitionsMax": self.stored_partitions_max,
+            "accountedPercentUnderPressure": {
                 "min": percentages.first(), "median": percentages.get(percentages.len() / 2), "max": percentages.last(),
             },
         })
