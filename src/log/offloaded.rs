@@ -30,6 +30,7 @@ impl Offloaded {
         Ok(header.map(|header| Offloaded { header, header_bytes: bytes as u64, remote: OnceLock::new() }))
     }
 
+    #[expect(clippy::misnamed_getters, reason = "readers address the uncompressed file")]
     pub(crate) fn bytes(&self) -> u64 {
         self.header.copy.file(self.header.half).logical_bytes
     }

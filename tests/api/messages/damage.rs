@@ -94,7 +94,7 @@ async fn a_corrupt_message_is_reported_immediately_and_can_be_skipped_alone() {
         );
     }
     assert!(api.get("/metrics/prometheus").await.text.contains("queen_corrupt_reads_total 3"));
-    testkit::problems::expect(&api, "unreadable_message").await;
+    testkit::problems::expect(api, "unreadable_message").await;
 
     let seek =
         |group: &str| format!("/api/v1/consumer-groups/{group}/queues/{queue}/partitions/{partition}/seek");
