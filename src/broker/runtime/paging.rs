@@ -174,7 +174,9 @@ impl<W: Waiter> Pager<W> {
         if pays && store.checkpoints_owed == 0 {
             // The next step stages the commit that the checkpoint needs.
             self.is_tending_due = true;
-            store.checkpoints_owed = if store.is_used() && !engine.is_full() { 1 } else { 2 };
+            // Released tables go when neither kept checkpoint lists them.
+            let frees_most = store.unlisted_bytes > 4 * store.live_bytes();
+            store.checkpoints_owed = if frees_most || engine.is_full() { 2 } else { 1 };
         }
         if store.checkpoints_owed > 0 && !engine.is_checkpoint_current() {
             engine.request_checkpoint();

@@ -54,6 +54,8 @@ pub(crate) struct Writer {
     filter: Option<Filter>,
     /// The rows and the names that were written.
     counts: [u64; 2],
+    /// Why a block of an input was skipped.
+    skipped: Option<io::Error>,
     copies: Vec<Box<dyn FsFile>>,
 }
 
@@ -66,7 +68,16 @@ impl fmt::Debug for Writer {
 impl Writer {
     fn new(directory: &Directory, file: TableFile, source: Source) -> Writer {
         let (directory, builder) = (directory.clone(), Builder::new(file.number));
-        Writer { directory, file, source, builder, filter: None, counts: [0; 2], copies: Vec::new() }
+        Writer {
+            directory,
+            file,
+            source,
+            builder,
+            filter: None,
+            counts: [0; 2],
+            skipped: None,
+            copies: Vec::new(),
+        }
     }
 
     pub(crate) fn of_rows(directory: &Directory, number: u64, source: Rows) -> Writer {
@@ -111,9 +122,11 @@ impl Writer {
             return self.flush().map(|_| None);
         }
         if self.counts != [self.file.rows; 2] {
-            return Err(io::Error::other(
-                "the merged tables lack partitions that they should have; run `combctl verify`",
-            ));
+            return Err(self.skipped.take().unwrap_or_else(|| {
+                io::Error::other(
+                    "the merged tables lack partitions that they should have; run `combctl verify`",
+                )
+            }));
         }
         self.builder.finish(filter.bytes());
         self.file.bytes = self.flush()?;
@@ -147,8 +160,15 @@ impl Writer {
     /// Returns whether all inputs are used up.
     fn merge_some(&mut self, filter: &mut Filter) -> io::Result<bool> {
         let Source::Tables(section, inputs) = &mut self.source else { return Ok(true) };
+        // An unreadable block may hold only outdated rows. If not, the counts differ at the end.
+        let mut next = |scan: &mut Scan| loop {
+            match scan.next() {
+                Ok(entry) => break entry,
+                Err(error) => self.skipped = Some(error),
+            }
+        };
         for input in inputs.iter_mut().filter(|input| input.scan.is_none()) {
-            input.head = input.scan.insert(input.table.scan(*section)?).next()?;
+            input.head = next(input.scan.insert(input.table.scan(*section)?));
         }
         for _ in 0..STEP_ENTRIES {
             let heads = inputs.iter_mut().filter_map(|input| Some((input.head.as_ref()?.0, input)));
@@ -157,7 +177,7 @@ impl Writer {
                 inputs.iter_mut().for_each(|input| input.scan = None);
                 return Ok(std::mem::replace(section, Section::Names) == Section::Names);
             };
-            let (_, value) = std::mem::replace(head, scan.next()?).unwrap_or_default();
+            let (_, value) = std::mem::replace(head, next(scan)).unwrap_or_default();
             match *section {
                 Section::Rows if live.contains(PartitionId(key)) => self.counts[0] += 1,
                 Section::Names if live.contains(id_of_value(&value)) => {

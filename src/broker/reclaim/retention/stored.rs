@@ -21,13 +21,14 @@ pub(super) struct StoredSweep {
     zone: Option<(QueueId, PartitionId)>,
     members: PartitionWalk,
     is_waiting: bool,
-    began: LogTime,
+    /// When the sweep last advanced. The pause counts from its end, so that a slow one cannot run all the time.
+    advanced: LogTime,
     unchanged: u64,
 }
 
 impl StoredSweep {
     pub(super) fn new(now: LogTime) -> StoredSweep {
-        StoredSweep { began: now, ..StoredSweep::default() }
+        StoredSweep { advanced: now, ..StoredSweep::default() }
     }
 }
 
@@ -48,7 +49,7 @@ impl Retention {
             None if !cx.state.store.is_used() => None,
             None => Some(
                 sweep
-                    .began
+                    .advanced
                     .plus_us(cx.settings.retention_sweep_us.max(sweep.unchanged * PAUSE_PER_PARTITION_US)),
             ),
             Some(_) if sweep.is_waiting && cx.state.store.is_loading() => None,
@@ -68,6 +69,7 @@ impl Retention {
         if self.stored.zone.is_none() {
             self.stored = StoredSweep { zone: Some(Default::default()), ..StoredSweep::new(cx.now) };
         }
+        self.stored.advanced = cx.now;
         while units > 0
             && self.can_look_up()
             && let Some(zone) = self.stored.zone

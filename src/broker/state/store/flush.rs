@@ -57,6 +57,8 @@ pub(super) struct Flush {
     has_failed: bool,
     /// When to try again after a failure, or after a pass that left too many partitions.
     pub(super) retry: Option<LogTime>,
+    /// That time has passed. The pass may still have to wait for a checkpoint.
+    pub(super) is_retry_due: bool,
     /// The changed partitions after the last pass, and those of them that were `Held`.
     left: u64,
     held: u64,
@@ -155,7 +157,7 @@ impl State {
                     .for_each(|id| self.mark_changed(id));
                 return true;
             }
-            if !self.is_flush_due(now) {
+            if !self.is_flush_due() {
                 return false;
             }
             self.begin_pass();
@@ -166,14 +168,14 @@ impl State {
         true
     }
 
-    fn is_flush_due(&mut self, now: LogTime) -> bool {
+    fn is_flush_due(&mut self) -> bool {
         let (limits, changed) = (self.store.limits, self.store.changed.len());
         let threshold = match limits.is_tight {
             true => limits.changed.min(limits.resident as u64 / 2).max(1),
             false if self.store.is_used() => limits.changed << self.store.flush.doublings,
             false => limits.changed * FIRST_TABLE_FACTOR,
         };
-        let is_retry = self.store.flush.retry.take_if(|time| *time <= now).is_some();
+        let is_retry = std::mem::take(&mut self.store.flush.is_retry_due);
         self.store.flush.left = self.store.flush.left.min(changed);
         let flush = &self.store.flush;
         if changed < threshold || !self.can_page() || (flush.has_failed && flush.retry.is_some()) {

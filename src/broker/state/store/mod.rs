@@ -241,6 +241,7 @@ impl Store {
     /// Ends the pauses that are over.
     pub(in crate::broker) fn pass_time(&mut self, now: LogTime) {
         self.failure.take_if(|(_, time)| time.plus_seconds(60) <= now);
+        self.flush.is_retry_due |= self.flush.retry.take_if(|time| *time <= now).is_some();
         self.merge.retry.take_if(|time| *time <= now);
         self.letters.retry.take_if(|time| *time <= now);
         if self.loads.retry.take_if(|time| *time <= now).is_some() {
