@@ -76,6 +76,13 @@ impl ColdList {
         current.or(next)
     }
 
+    /// A partition turned out to be claimable after a lookup. Evicting it would repeat the load and the lookup.
+    pub(super) fn keep_looked_up(&mut self, id: PartitionId) {
+        if self.ahead.len() < IDLE_AHEAD as u64 {
+            self.ahead.insert(id);
+        }
+    }
+
     /// The next round, after moving it forward to `position` if that is earlier.
     pub(super) fn next_round(&mut self, position: u64) -> &mut IdSet {
         self.next.position =

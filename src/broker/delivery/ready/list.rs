@@ -76,7 +76,12 @@ impl List {
             (Some(Slot::Timed(set)), Visibility::At(time)) if set <= time => return false,
             (Some(Slot::Listed(position)), _) => _ = self.order.remove(&(position, partition)),
             (Some(Slot::Timed(time)), _) => _ = self.timers.remove(&(time, partition)),
-            (Some(Slot::Unknown), _) => _ = self.unknown.remove(&partition),
+            (Some(Slot::Unknown), _) => {
+                self.unknown.remove(&partition);
+                if let (Some(cold), Visibility::Now) = (&mut self.cold, visibility) {
+                    cold.keep_looked_up(partition);
+                }
+            }
             (None, _) => {}
         }
         let slot = match visibility {

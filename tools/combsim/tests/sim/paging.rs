@@ -63,3 +63,13 @@ fn every_task_type() {
 fn clusters() {
     with_stored_letters(|| check(seeds() / 5, combsim::cluster::run));
 }
+
+/// 57 fills the disk while a table is due. In 548, a cold partition needs an index lookup.
+#[test]
+fn waiting_for_space_or_a_lookup_does_not_spin() {
+    for history in [57, 548].into_iter().flat_map(|seed| History::of(FEW_PARTITIONS + seed)) {
+        if let Err(broken) = history.run() {
+            panic!("{history}: {}", broken.failure);
+        }
+    }
+}
