@@ -148,7 +148,7 @@ fn only_the_live_holder_can_hand_back() {
     let holder = bench.pop(pop("q"));
     bench.silent(Command::Return { lease: stale.lease.unwrap(), only: None });
     bench.silent(Command::Return { lease: LeaseId(9), only: None });
-    assert_eq!(bench.records(), records + 1, "the claim alone");
+    assert_eq!(bench.records(), records + 2, "the claim, and the expiry in the failure history");
     bench.ack(&holder, &ids[0], AckStatus::Completed);
     bench.silent(Command::Return { lease: holder.lease.unwrap(), only: None });
     let lease = bench.cursor("q", "p", GROUP).lease.map(|lease| lease.id);

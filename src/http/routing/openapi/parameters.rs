@@ -61,6 +61,7 @@ fn in_path<'a>(parent: &str, name: &'a str) -> Parameter<'a> {
         }
         (_, "key" | "timerKey") => ("The key, which may contain slashes.", text, Some("order-4711")),
         ("streams", "name") => ("The query's name.", text, Some("totals")),
+        ("policies", "name") => ("The policy's name.", text, Some("billing")),
         ("by-name", "name") => ("The trace name.", text, Some("customer-42")),
         ("lease", "id") => ("The `leaseId` of a pop.", uuid, None),
         ("dlq", "id") => ("The dead letter's id.", uuid, None),
