@@ -9,6 +9,7 @@ use super::{
     ATTRIBUTE_BYTES, FILTER_BYTES, LETTER_BYTES, OPERATION_BYTES, PAIR_BYTES, PARTITION_BYTES,
     PARTITION_ENTRY_BYTES, group_bytes, partition_bytes, queue_bytes,
 };
+use crate::broker::state::store::QUEUE_PARTITIONS_MIN;
 use crate::broker::state::{reasons, rows};
 use crate::engine::machine::{Impossible, Machine, SnapshotCursor};
 use crate::engine::recovery::bounded::MemoryGuard;
@@ -84,7 +85,10 @@ impl Sizer {
         let each = (self.pageable_peak.saturating_sub(self.filters) / self.partitions.max(1))
             .max(PARTITION_BYTES + PAIR_BYTES)
             + PARTITION_ENTRY_BYTES;
-        let least = fixed + all * STORED_BYTES + (self.runs_max + self.holders).min(all) * each;
+        let sizes = self.queues.values().map(|(partitions, _)| *partitions);
+        let in_small_queues: u64 = sizes.map(|partitions| partitions.min(QUEUE_PARTITIONS_MIN as u64)).sum();
+        let least =
+            fixed + all * STORED_BYTES + (self.runs_max + self.holders + in_small_queues).min(all) * each;
         // Recovery lets partitions and filters take a share of the limit before it moves them out.
         least + listed.min(least / 4)
     }

@@ -21,6 +21,8 @@ use crate::types::{FileNumber, GroupId, LogTime, PartitionId};
 const TABLE_BYTES: u64 = 32 << 20;
 /// A partition with more attributes is not stored, because they could not be freed in one step.
 const ATTRIBUTES_MAX: usize = 32;
+/// The sums of a queue take about as much memory as half this many partitions, so smaller queues are not stored.
+pub(in crate::broker::state) const QUEUE_PARTITIONS_MIN: usize = 48;
 /// With enough memory, the first table is written at this multiple of `Limits::changed`. Below it a start takes about
 /// a second anyway.
 const FIRST_TABLE_FACTOR: u64 = 4;
@@ -242,6 +244,9 @@ impl State {
         let queue = queue
             .filter(|_| partition.dead_letters_of().or(partition.lane_of()).is_none())
             .ok_or(Obstacle::Held)?;
+        if queue.partitions.len() < QUEUE_PARTITIONS_MIN && self.store.limits.fixed.is_none() {
+            return Err(Obstacle::Held);
+        }
         if partition.spans.iter().rev().any(|span| !self.index.is_indexed(span.segment())) {
             return Err(Obstacle::Unindexed);
         }

@@ -27,6 +27,7 @@ use std::sync::{Arc, Weak};
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+pub(super) use self::flush::QUEUE_PARTITIONS_MIN;
 use self::summary::Stored;
 use super::memory::PLAIN_BYTES;
 use crate::engine::tables::Directory;
