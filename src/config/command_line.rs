@@ -16,7 +16,7 @@ const HEADINGS: &[(&str, &[&str])] = &[
     ("Encryption at rest", &["encryption."]),
     ("Cluster", &["cluster."]),
     ("Storage", &["log.", "io."]),
-    ("Continuous archive", &["archive."]),
+    ("Continuous archive", &["archive.", "tiering."]),
     ("Request and memory limits", &["limits.", "memory."]),
     ("Admin queries", &["limits.page_", "limits.list_"]),
     ("Metrics and traces", &["metrics.", "limits.trace", "log.trace_"]),
