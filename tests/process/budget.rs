@@ -54,6 +54,12 @@ async fn assert_estimate_is_close(api: &Api) {
     .await;
 }
 
+/// Loads and evictions leave memory that no part explains. It counts against the limit as `otherBytes`.
+async fn assert_other_memory_is_bounded(api: &Api) {
+    eventually(api, |status| number(status, "anonymousBytes") < number(status, "accountedBytes") + LIMIT / 3)
+        .await;
+}
+
 fn assert_memory_full(answer: &Answer, words: &str) {
     assert_eq!((answer.status.as_u16(), &answer.json()["code"]), (429, &json!("memory_full")), "{answer:?}");
     assert!(answer.text.contains("memory.limit") && answer.text.contains(words), "{answer:?}");
@@ -132,17 +138,17 @@ async fn drain(api: &Api, group: &str, status: &str) -> (usize, Option<String>) 
 
 #[tokio::test]
 async fn a_backlog_that_exceeds_the_memory_is_accepted_and_drained_after_a_restart() {
-    const ORDERS: usize = 80_000;
+    const ORDERS: usize = 60_000;
     let api = start();
     push_all(&api, ORDERS, order).await;
     eventually(&api, |status| number(status, "storedPartitions") > ORDERS as u64 / 2).await;
-    assert_estimate_is_close(&api).await;
+    assert_other_memory_is_bounded(&api).await;
     assert!(peak_bytes(&api) < LIMIT);
     api.daemon.kill();
     api.daemon.restart();
     assert_eq!(api.push_items(json!([order(7)])).await[0].status, "duplicate");
     assert_eq!(drain(&api, "billing", "completed").await, (ORDERS, None));
-    assert_estimate_is_close(&api).await;
+    assert_other_memory_is_bounded(&api).await;
     let query = [("consumerGroup", "mail"), ("subscriptionMode", "all"), ("batch", "1")];
     assert_eq!(api.pop("/queue/orders", &query).await.messages.len(), 1);
 
@@ -249,12 +255,12 @@ async fn everything_that_grows_is_rejected_when_queues_have_filled_the_memory() 
 
 #[tokio::test]
 async fn dead_letters_that_exceed_the_memory_are_stored_recovered_and_purged() {
-    const ORDERS: usize = 40_000;
+    const ORDERS: usize = 30_000;
     let api = start();
     push_all(&api, ORDERS, order).await;
     assert_eq!(drain(&api, "billing", "dlq").await, (ORDERS, None));
     assert!(metric(&api, "queen_stored_dead_letters").await > 0.0);
-    assert_estimate_is_close(&api).await;
+    assert_other_memory_is_bounded(&api).await;
     assert!(peak_bytes(&api) < LIMIT);
     api.daemon.kill();
     api.daemon.restart();

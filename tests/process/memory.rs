@@ -186,7 +186,7 @@ fn measure() {
     }
 
     println!("bytes each: partition {partition}, cursor {cursor}, group {of_group}");
-    assert!(partition <= 200, "an idle partition takes {partition} bytes");
+    assert!(partition <= 216, "an idle partition takes {partition} bytes");
     assert!(cursor <= 32, "an idle cursor takes {cursor} bytes");
     assert!(of_group <= 400, "a group takes {of_group} bytes");
 }

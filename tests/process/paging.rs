@@ -20,12 +20,21 @@ struct Script {
     loads: f64,
 }
 
-/// Removes generated ids and times.
+/// Removes generated ids, times, and the count of segments, which are sealed earlier when partitions must leave memory.
 fn comparable(value: Value) -> Value {
     let varies = |key: &str| {
         let key = key.to_lowercase().replace('_', "");
-        ["id", "messageid", "partitionid", "queueid", "oldestmessage", "newestmessage", "lastactivity"]
-            .contains(&&*key)
+        [
+            "id",
+            "messageid",
+            "partitionid",
+            "queueid",
+            "oldestmessage",
+            "newestmessage",
+            "lastactivity",
+            "segments",
+        ]
+        .contains(&&*key)
             || ["at", "seconds", "timelag", "timestamp", "since"].iter().any(|end| key.ends_with(end))
     };
     match value {

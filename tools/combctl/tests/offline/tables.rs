@@ -195,7 +195,10 @@ async fn blind_corruption_is_named_and_loses_no_message() {
         let found = messages(&saved, &lane);
         let renamed = found.iter().filter(|line| !expected.contains(line)).count();
         assert_eq!((found.len(), said.status), (PARTITIONS, i32::from(renamed > 0)), "case {case}: {said:?}");
-        assert!(renamed == 0 || said.out.contains(&format!("cursors of {renamed} partitions")), "{said:?}");
+        // The filler's partition is in the same table.
+        let filler = run(&saved, &["export", "filler"]).contains("salvaged-");
+        let lost = renamed + usize::from(filler);
+        assert!(lost == 0 || said.out.contains(&format!("cursors of {lost} partitions")), "{said:?}");
     }
 }
 
