@@ -127,19 +127,7 @@ async fn every_counter_moves_by_what_happened() {
     let waiter = lane.clone();
     let waiting =
         tokio::spawn(async move { waiter.pop_with(&[("wait", "true"), ("timeout", "30000")]).await });
-    let parked = await_sample(
-        &api,
-        "queen_compress", // compression is off in these tests
-        "queen_problems", // moved by every test that provokes a problem
-        "queen_quota_",   // moved by the tests of policies
-        // These move when partitions and dead letters are stored in tables.
-        "queen_dead_letter_loads",
-        "queen_partition_",
-        "queen_stored_",
-        "queen_long_polls",
-        1.0,
-    )
-    .await;
+    let parked = await_sample(&api, "queen_long_polls", 1.0).await;
     assert_eq!(parked.get(&format!("queen_parked_long_polls{{queue=\"{}\"}}", lane.queue)), 1.0);
     let refused = api.get(&format!("/api/v1/pop/queue/{}?consumerGroup=readers&wait=true", lane.queue)).await;
     assert_eq!(refused.status, 429);
@@ -212,6 +200,13 @@ async fn every_counter_moves_by_what_happened() {
         "queen_stream_",
         "queen_table_",
         "queen_timers_",
+        // These need compression, a problem, a quota, or partitions on disk.
+        "queen_compress",
+        "queen_dead_letter_loads",
+        "queen_partition_",
+        "queen_problems",
+        "queen_quota_",
+        "queen_stored_",
     ];
     for family in after.families.keys().filter(|family| !still.iter().any(|still| family.starts_with(still)))
     {
