@@ -31,7 +31,7 @@ fn comparable(value: Value) -> Value {
             "queueid",
             "oldestmessage",
             "newestmessage",
-            "lastactivity",
+            "lastactivity", "txnhash",
             "segments",
         ]
         .contains(&&*key)

@@ -54,7 +54,7 @@ inline_schema!(Verbatim<'_>, {"type": "string"});
 
 /// An absolute time, or an age such as `2h`.
 pub(crate) struct Time(pub(crate) Option<WallTime>);
-inline_schema!(Time, {"type": "string", "examples": ["2026-11-30T12:00:00Z", "2h"]});
+inline_schema!(Time, {"type": "string", "anyOf": [{"format": "date-time"}, {"pattern": "^[1-9][0-9]{0,2}[smhd]$"}]});
 
 /// A number of seconds, or a duration with units.
 pub(crate) struct Seconds(pub(crate) Option<i64>);
