@@ -31,7 +31,8 @@ fn comparable(value: Value) -> Value {
             "queueid",
             "oldestmessage",
             "newestmessage",
-            "lastactivity", "txnhash",
+            "lastactivity",
+            "txnhash",
             "segments",
         ]
         .contains(&&*key)

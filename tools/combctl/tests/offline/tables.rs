@@ -294,3 +294,23 @@ async fn a_repair_that_cannot_be_written_is_a_problem() {
     expect(&lane.api, "partition_table_degraded").await;
     expect(&lane.api, "partition_table_failing").await;
 }
+
+#[tokio::test]
+async fn followers_store_and_purge_dead_letters_and_serve_them_after_a_failover() {
+    let cluster = cluster(3, &["--memory-partitions=1"]).await;
+    let [leader, first, second] = cluster.roles().await;
+    let mut lane = Lane::on(Arc::clone(&leader.daemon), "failed");
+    let followers_store = async |count: f64| {
+        for api in [first.api(), second.api()] {
+            eventually(async || (metric(&api, "queen_stored_dead_letters").await == count).then_some(()))
+                .await;
+        }
+    };
+    fail(&lane, 0..20).await;
+    followers_store(20.0).await;
+    assert_eq!(purge(&lane, "&partition=p0").await, 1);
+    followers_store(19.0).await;
+    leader.daemon.kill_and_restart_in_place();
+    lane.api = cluster.leader().await.api();
+    assert_whole(&lane, "", 1..20).await;
+}

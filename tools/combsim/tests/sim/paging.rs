@@ -61,7 +61,7 @@ fn every_task_type() {
 
 #[test]
 fn clusters() {
-    with_stored_letters(|| check(seeds() / 5, combsim::cluster::run));
+    check(seeds() / 5, combsim::cluster::run);
 }
 
 /// 57 fills the disk while a table is due. In 548, a cold partition needs an index lookup.
