@@ -33,6 +33,7 @@ fn comparable(value: Value) -> Value {
             "newestmessage",
             "lastactivity",
             "txnhash",
+            "deadletterid",
             "segments",
         ]
         .contains(&&*key)
@@ -44,7 +45,11 @@ fn comparable(value: Value) -> Value {
             .filter(|(key, _)| !varies(key))
             .map(|(key, it)| (key, comparable(it)))
             .collect(),
-        Value::Array(items) => items.into_iter().map(comparable).collect(),
+        Value::Array(mut items) => {
+            // Unregistered groups are listed by a hash that differs between logs.
+            items.sort_by_key(|item| (item["registered"] == false).then(|| item["name"].to_string()));
+            items.into_iter().map(comparable).collect()
+        }
         other => other,
     }
 }
