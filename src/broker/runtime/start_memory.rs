@@ -102,13 +102,15 @@ struct Guard<'a> {
     copies: Vec<(u64, u64)>,
     /// The resident partitions after the last spill.
     spilled_at: usize,
+    /// Removes the tables of interrupted starts, which would otherwise fill the disk in a crash loop.
+    cleanup: Option<Box<dyn FnOnce() + 'a>>,
     reasons: LongReasons,
 }
 
 impl<'a> Guard<'a> {
     fn new(
-        fs: &impl Fs,
-        layout: &Layout,
+        fs: &'a impl Fs,
+        layout: &'a Layout,
         budget: &'a Budget,
         new_log: LogId,
         version: u16,
@@ -123,8 +125,17 @@ impl<'a> Guard<'a> {
             version,
             copies: tables::copies(fs, layout)?,
             spilled_at: 0,
+            // After an error, the running daemon removes them.
+            cleanup: Some(Box::new(|| drop(tables::remove_unlisted(fs, layout)))),
             reasons: LongReasons::OnDisk,
         })
+    }
+
+    fn spill_letters(&mut self, state: &mut State) {
+        if let Some(cleanup) = self.cleanup.take() {
+            cleanup();
+        }
+        state.spill_letters();
     }
 
     /// Moves partitions to tables if the state takes much of the memory, and returns whether it did.
@@ -138,7 +149,7 @@ impl<'a> Guard<'a> {
             return false;
         }
         // A dead letter in memory keeps its partition there.
-        state.spill_letters();
+        self.spill_letters(state);
         state.spill_partitions();
         state.store.remove_spilled_tables(&self.copies.iter().map(|(number, _)| *number).collect::<Vec<_>>());
         (self.spilled_at, self.meter) = (state.partitions.len(), Meter::default());
@@ -196,7 +207,7 @@ impl MemoryGuard<State> for Guard<'_> {
             drop(state.index.page_filters(LogTime(0), bound));
         }
         if state.can_page() && state.letter_bytes() > limit.bytes / 4 {
-            state.spill_letters();
+            self.spill_letters(state);
         }
         let mut footprint = self.meter.measure(state, true);
         if self.spill(

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, io};
 
+use crate::engine::superblock;
 use crate::format::checkpoint::Decoder;
 use crate::format::file_header::FileKind;
 use crate::format::table::manifest::{EncodedManifest, TableFile};
@@ -100,4 +101,19 @@ pub(crate) fn manifest_of(
         })
     });
     collected.map(|()| manifest).map_err(io::Error::other)
+}
+
+/// Removes the tables that neither kept checkpoint needs. Call it only before any new table is written.
+pub(crate) fn remove_unlisted(fs: &impl Fs, layout: &Layout) -> io::Result<()> {
+    let mut unlisted = copies(fs, layout)?;
+    let Ok(Some((superblock, _))) = superblock::read(fs, layout) else { return Ok(()) };
+    for seq in [superblock.checkpoint, superblock.previous_checkpoint] {
+        if seq != Seq(0) && !unlisted.is_empty() {
+            let listed = listed_in(fs, layout, superblock.log, seq)?;
+            unlisted.retain(|(number, _)| listed.iter().all(|file| file.number != *number));
+        }
+    }
+    let directory = Directory::new(fs, layout);
+    unlisted.into_iter().for_each(|(number, _)| directory.remove(number));
+    Ok(())
 }

@@ -95,3 +95,17 @@ fn recovery_writes_tables_if_the_checkpoint_does_not_fit_and_survives_power_cuts
     assert!(interrupted > 0);
     assert_migrated(&bench, PARTITIONS);
 }
+
+#[test]
+fn tables_of_interrupted_starts_do_not_pile_up() {
+    let (mut bench, mut operations) = (flat(60_000), 8);
+    while tables(&bench) == 0 {
+        operations += operations / 2;
+        assert!(run(&mut bench, Some(32 << 20), operations, Crash::Kill));
+    }
+    let first = tables(&bench);
+    for _ in 0..2 {
+        assert!(run(&mut bench, Some(32 << 20), operations, Crash::Kill));
+        assert!(tables(&bench) <= first);
+    }
+}
