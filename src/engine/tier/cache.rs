@@ -1,4 +1,7 @@
-//! The chunks that were fetched from the archive, in a scratch file. The least recently used one leaves first.
+//! The chunks that were fetched from the archive, in a scratch file.
+//!
+//! Chunks of indexes leave in the order of their last use. Those of messages leave in the order of arrival, because the
+//! least recently used ones lie between a fast reader and a slow one, which needs them next.
 //!
 //! A chunk stays while anyone else holds its `Arc`. If the disk has no space, a few chunks are kept in memory, so that a
 //! backlog on a full disk can still be consumed.
@@ -99,7 +102,7 @@ impl Cache {
     pub(super) fn get(&mut self, key: Key) -> Option<Arc<Block>> {
         let entry = self.entries.get_mut(&key)?;
         // One of the most recent entries need not move.
-        if entry.last_use + 4 <= self.uses {
+        if key.0 == Half::Index && entry.last_use + 4 <= self.uses {
             self.uses += 1;
             self.by_use.remove(&std::mem::replace(&mut entry.last_use, self.uses));
             self.by_use.insert(self.uses, key);

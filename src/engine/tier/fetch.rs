@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -30,6 +30,12 @@ const RETRY_US: u64 = 500_000;
 
 /// Readers stop waiting when no fetch has succeeded for this long. The fetches continue.
 const STALL_US: u64 = 5_000_000;
+
+/// A segment has a reader for this long after each read.
+const READING_US: u64 = 150_000;
+
+/// The longest time for which read-ahead waits for slower readers, so that a much slower one is left behind.
+const PACING_US: u64 = 1_000_000;
 
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Limits {
@@ -67,6 +73,8 @@ struct Wanted {
     /// The lowest is fetched first.
     rank: (Need, u64),
     is_fetching: bool,
+    /// Until this time, it is not fetched while one of these segments has a reader.
+    pacing: Option<(u64, RangeInclusive<FileNumber>)>,
 }
 
 #[derive(Default)]
@@ -82,6 +90,8 @@ struct State {
     cache: Cache,
     wanted: BTreeMap<Key, Wanted>,
     requests: u64,
+    /// The segments that were read recently, each with the time until which that counts.
+    reading: BTreeMap<FileNumber, u64>,
     /// Recent failures, each with the time until which it stands.
     failed: BTreeMap<Key, (u64, Unavailable)>,
     /// The last fetch could not reach the store.
@@ -141,22 +151,52 @@ impl State {
         Unavailable::Failed(cause)
     }
 
-    fn request(&mut self, copy: &Arc<RemoteCopy>, key: Key, need: Need) {
+    /// Returns the request if it is new.
+    fn request(&mut self, copy: &Arc<RemoteCopy>, key: Key, need: Need) -> Option<&mut Wanted> {
         if let Some(wanted) = self.wanted.get_mut(&key) {
             wanted.rank.0 = wanted.rank.0.min(need);
-            return;
+            return None;
         }
         let has_capacity = self.wanted.len() as u64 * CHUNK_BYTES < self.capacity() / 2;
         let is_allowed = need == Need::Now || (need == Need::Soon && has_capacity && !self.is_down);
         if !is_allowed || self.cache.contains(key) || self.failure(key).is_some() {
-            return;
+            return None;
         }
         if self.wanted.is_empty() {
             self.progress_us = self.clock.boot_us();
         }
         self.requests += 1;
-        self.wanted
-            .insert(key, Wanted { copy: Arc::clone(copy), rank: (need, self.requests), is_fetching: false });
+        let wanted =
+            Wanted { copy: Arc::clone(copy), rank: (need, self.requests), is_fetching: false, pacing: None };
+        Some(self.wanted.entry(key).or_insert(wanted))
+    }
+
+    fn mean_bytes(&self) -> u64 {
+        (self.stored_bytes / self.copies.len().max(1) as u64).max(1)
+    }
+
+    fn note_reading(&mut self, segment: FileNumber) {
+        let now_us = self.clock.boot_us();
+        if self.reading.insert(segment, now_us + READING_US).is_none() {
+            self.reading.retain(|_, until_us| now_us < *until_us);
+        }
+    }
+
+    /// Workers pass through the log at different speeds. Once they are further apart than the cache is large, each fetches
+    /// everything again. So read-ahead waits for readers of the segments that it would evict or has just evicted.
+    fn pacing(&self, segment: FileNumber) -> Option<(u64, RangeInclusive<FileNumber>)> {
+        let cached = (self.capacity() / 8 * 7 / self.mean_bytes()).clamp(3, 1024) as usize;
+        let mut behind = self.copies.range(..segment).rev().map(|(number, _)| *number).skip(cached - 1);
+        // Offline commands read each segment once.
+        let nearest = behind.next().filter(|_| !self.limits.waits_for_failure)?;
+        Some((self.clock.boot_us() + PACING_US, behind.take(2 * cached).last().unwrap_or(nearest)..=nearest))
+    }
+
+    fn is_paced(&self, wanted: &Wanted) -> bool {
+        wanted.pacing.as_ref().filter(|_| !wanted.is_fetching).is_some_and(|(end_us, segments)| {
+            let now_us = self.clock.boot_us();
+            now_us < *end_us && self.reading.range(segments.clone()).any(|(_, until_us)| now_us < *until_us)
+        })
     }
 
     /// Requests the chunks after one that is read for the first time, in proportion to those read before it.
@@ -178,21 +218,25 @@ impl State {
                 break;
             }
             let end = (first + left).next_multiple_of(GROUP_CHUNKS).min(copy.file(half).chunks.len());
+            let pacing = self.pacing(copy.segment).filter(|_| half == Half::Messages);
             let opening = needed(&copy, half, &(0..0)).map(|(key, _)| key);
             for key in (first..end).map(|chunk| (half, copy.segment, chunk)).chain(opening) {
-                self.request(&copy, key, Need::Soon);
+                if let Some(wanted) = self.request(&copy, key, Need::Soon) {
+                    wanted.pacing.clone_from(&pacing);
+                }
             }
             left = left.saturating_sub(end.saturating_sub(first));
             // A reader that needed this segment's index from the archive will need the next one too.
             if first == 0 && self.cache.contains((Half::Index, segment, 0)) {
-                needed(&copy, Half::Index, &(0..1)).for_each(|(key, _)| self.request(&copy, key, Need::Soon));
+                needed(&copy, Half::Index, &(0..1))
+                    .for_each(|(key, _)| _ = self.request(&copy, key, Need::Soon));
             }
         }
     }
 
     /// Takes the most urgent chunk, with its wanted neighbours.
     fn next_fetch(&mut self) -> Option<(Arc<RemoteCopy>, Half, Range<usize>)> {
-        let waiting = self.wanted.iter().filter(|(_, wanted)| !wanted.is_fetching);
+        let waiting = self.wanted.iter().filter(|(_, wanted)| !wanted.is_fetching && !self.is_paced(wanted));
         let (&(half, segment, chunk), wanted) = waiting.min_by_key(|(_, wanted)| wanted.rank)?;
         let (copy, group) = (Arc::clone(&wanted.copy), chunk - chunk % GROUP_CHUNKS);
         let mut take = |chunk: &usize| {
@@ -305,8 +349,7 @@ impl Fetcher {
     /// How many average segments fit in a quarter of the cache, as a power of two so that it rarely changes.
     pub(crate) fn window_segments(&self) -> u64 {
         let state = lock(&self.state);
-        let mean = state.stored_bytes / state.copies.len().max(1) as u64;
-        1 << (state.capacity() / 4 / mean.max(1)).max(1).ilog2()
+        1 << (state.capacity() / 4 / state.mean_bytes()).max(1).ilog2()
     }
 
     /// Adds the cached chunks that a read of these logical bytes needs to `held`. Fails if any is missing.
@@ -320,6 +363,9 @@ impl Fetcher {
     ) -> Result<(), Unavailable> {
         let (mut state, mut result) = (lock(&self.state), Ok(()));
         let requests = state.requests;
+        if need == Need::Now && half == Half::Messages {
+            state.note_reading(copy.segment);
+        }
         for (key, has_bytes) in needed(copy, half, range) {
             if !held.0.iter().rev().take(8).any(|(known, _)| *known == key) {
                 let Some(block) = state.cache.get(key) else {
@@ -360,7 +406,8 @@ impl Fetcher {
 
     pub(super) fn is_coming(&self, copy: &RemoteCopy, range: &Range<u64>) -> bool {
         let state = lock(&self.state);
-        needed(copy, Half::Messages, range).any(|(key, _)| state.wanted.contains_key(&key))
+        needed(copy, Half::Messages, range)
+            .any(|(key, _)| state.wanted.get(&key).is_some_and(|wanted| !state.is_paced(wanted)))
     }
 
     pub(super) fn cached(&self, key: Key) -> Option<Arc<Block>> {
@@ -370,10 +417,18 @@ impl Fetcher {
     /// Makes one request to the store, after waiting up to `timeout` for work. Returns whether there was any.
     pub(crate) fn fetch(&self, objects: &dyn Objects, timeout: Duration) -> bool {
         let mut state = lock(&self.state);
-        if !timeout.is_zero() && !state.is_closed && state.wanted.values().all(|wanted| wanted.is_fetching) {
-            state = wait(&self.requested, state, timeout);
+        let mut next = state.next_fetch();
+        if next.is_none() && !timeout.is_zero() && !state.is_closed {
+            // Nothing signals the end of pacing.
+            let is_pacing = state.wanted.values().any(|wanted| !wanted.is_fetching);
+            state = wait(
+                &self.requested,
+                state,
+                if is_pacing { Duration::from_micros(READING_US / 10) } else { timeout },
+            );
+            next = state.next_fetch();
         }
-        let Some((copy, half, chunks)) = state.next_fetch() else { return false };
+        let Some((copy, half, chunks)) = next else { return false };
         drop(state);
         let key = |chunk| (half, copy.segment, chunk);
         let result = download(objects, &copy, half, &chunks).and_then(|data| {
@@ -437,5 +492,61 @@ impl Fetcher {
         state.wanted.remove(&key);
         state.publish();
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::format::stub::Stored;
+    use crate::types::{LogId, Seq};
+
+    fn copy(segment: u64) -> Arc<RemoteCopy> {
+        let file = |chunks: u64| Stored {
+            logical_bytes: chunks * CHUNK_BYTES,
+            bytes: chunks * CHUNK_BYTES,
+            chunks: vec![Chunk::default(); chunks as usize],
+        };
+        Arc::new(RemoteCopy {
+            archive: String::new(),
+            log: LogId(1),
+            segment: FileNumber(segment),
+            digest: 0,
+            last_seq: Seq(1),
+            messages: file(4),
+            index: file(0),
+        })
+    }
+
+    /// How long the read-ahead into segment 20 waits while an earlier segment is read. Four segments fit in the cache.
+    fn wait_us(earlier: u64, read_for_us: u64) -> u64 {
+        let (fetcher, (clock, hands)) = (Fetcher::default(), Clock::manual(0, 0));
+        fetcher.observe(clock.clone(), Arc::default());
+        fetcher.configure(Limits { memory_bytes: 19 * CHUNK_BYTES, ..Limits::default() }, None);
+        (1..=20).for_each(|segment| fetcher.add(&copy(segment)));
+        let (mut state, key) = (lock(&fetcher.state), |chunk| (Half::Messages, FileNumber(19), chunk));
+        for chunk in 0..4 {
+            state.cache.insert(key(chunk), Block::Memory(Bytes::new()));
+            state.cache.mark_read(key(chunk));
+        }
+        state.read_ahead(&copy(19), key(3));
+        while clock.boot_us() < STALL_US {
+            if clock.boot_us() <= read_for_us {
+                state.note_reading(FileNumber(earlier));
+            }
+            if state.next_fetch().is_some() {
+                break;
+            }
+            hands.advance_us(10_000);
+        }
+        clock.boot_us()
+    }
+
+    #[test]
+    fn read_ahead_waits_briefly_for_a_reader_that_would_fall_out_of_the_cache() {
+        assert_eq!(wait_us(17, u64::MAX), 0);
+        assert_eq!(wait_us(16, 100_000), 100_000 + READING_US);
+        assert_eq!(wait_us(16, u64::MAX), PACING_US);
+        assert_eq!(wait_us(7, u64::MAX), 0);
     }
 }
