@@ -119,7 +119,7 @@ impl<W: Waiter> Pager<W> {
         }
         if engine.is_checkpointing() || !state.store.is_flushing() {
             if engine.is_checkpoint_due() {
-                engine.set_manifest(state.store.freeze(engine.active_segment()));
+                engine.set_manifest(state.store.freeze(&state.index, engine.active_segment()));
             }
             engine.checkpoint(state, state.last_stamp);
         }

@@ -10,7 +10,7 @@ use crate::format::DecodeError;
 use crate::format::attribute::{Attribute, AttributeRecord, Key, Owner};
 use crate::format::record::Record;
 use crate::format::wire::Reader;
-use crate::types::{PartitionId, QueueId};
+use crate::types::{FileNumber, PartitionId, QueueId};
 
 const PART_BYTES: usize = 256 << 10;
 
@@ -94,6 +94,8 @@ pub(crate) struct Manifest {
     pub(crate) letters: LetterSummary,
     /// The stored dead letters of the partitions that the checkpoint itself holds.
     pub(crate) origins: BTreeMap<PartitionId, Vec<Pairs>>,
+    /// The messages in each sealed segment. A start does not read their spans, so only this shows that one was truncated.
+    pub(crate) sealed: BTreeMap<FileNumber, u64>,
 }
 
 /// A manifest as the first records of a checkpoint hold it.
@@ -119,16 +121,16 @@ impl EncodedManifest {
         encoded
     }
 
-    /// Appends the part about dead letters, which is left out if none was ever stored.
-    pub(crate) fn with_letters(
+    /// Appends the parts about dead letters and sealed segments.
+    pub(crate) fn with_letters_and_segments(
         mut self,
         letters: &LetterSummary,
         origins: Vec<(&PartitionId, &Vec<Pairs>)>,
+        sealed: &BTreeMap<FileNumber, u64>,
     ) -> EncodedManifest {
-        if letters.numbered > 0 {
-            letters.put(&mut self.bytes);
-            put_map(origins.into_iter(), &mut self.bytes);
-        }
+        letters.put(&mut self.bytes);
+        put_map(origins.into_iter(), &mut self.bytes);
+        put_map(sealed.iter(), &mut self.bytes);
         self
     }
 
@@ -154,11 +156,11 @@ impl EncodedManifest {
         let tables = self.files.iter().map(|file| Ok((*file, IdSet::get(&mut reader)?)));
         let tables = tables.collect::<Result<_, DecodeError>>()?;
         let (seed, summaries) = (reader.varint()?, Field::get(&mut reader)?);
-        let (letters, origins) = match reader.rest() {
+        let (letters, origins, sealed) = match reader.rest() {
             [] => Default::default(),
-            _ => (Field::get(&mut reader)?, Field::get(&mut reader)?),
+            _ => (Field::get(&mut reader)?, Field::get(&mut reader)?, Field::get(&mut reader)?),
         };
-        reader.end().map(|()| Manifest { tables, seed, summaries, letters, origins })
+        reader.end().map(|()| Manifest { tables, seed, summaries, letters, origins, sealed })
     }
 }
 

@@ -11,6 +11,7 @@ use crate::engine::tables::read::Table;
 use crate::format::attribute::{Attribute, AttributeRecord, Key, Owner};
 use crate::format::table::ids::IdSet;
 use crate::format::table::manifest::{EncodedManifest, Manifest, SpanList};
+use crate::index::Index;
 use crate::types::{FileNumber, GroupId, Offset, PartitionId, QueueId};
 
 /// Partitions and spans that one `SpanList` covers.
@@ -18,7 +19,7 @@ const LIST_UNITS: usize = 16;
 
 impl Store {
     /// Begins a checkpoint. Without stored partitions it has no manifest, and holds everything itself.
-    pub(in crate::broker) fn freeze(&mut self, active_segment: FileNumber) -> EncodedManifest {
+    pub(in crate::broker) fn freeze(&mut self, index: &Index, active_segment: FileNumber) -> EncodedManifest {
         assert!(!self.is_flushing(), "a checkpoint would refer to a table that is not durable");
         (self.unlisted_bytes, self.checkpoints_owed) = (0, self.checkpoints_owed.saturating_sub(1));
         self.queues.retain(|_, stored| !stored.summary.stored.is_empty());
@@ -34,12 +35,20 @@ impl Store {
         }
         let tables =
             self.tables.iter().filter(|open| !open.live.is_empty()).map(|open| (open.table.file, &open.live));
+        let sealed = index
+            .segments()
+            .filter(|(number, _)| *number < active_segment)
+            .map(|(number, segment)| (number, segment.messages()));
         EncodedManifest::new(
             tables,
             self.seed,
             self.queues.iter().map(|(queue, stored)| (queue, &stored.summary)),
         )
-        .with_letters(&self.letters.summary, self.letters.origins_in(&self.changed))
+        .with_letters_and_segments(
+            &self.letters.summary,
+            self.letters.origins_in(&self.changed),
+            &sealed.collect(),
+        )
     }
 
     /// All records of the checkpoint are taken.
@@ -70,6 +79,7 @@ impl State {
         (self.store.seed, self.store.spans_before) = (manifest.seed, segment);
         self.note_stamp(manifest.letters.newest);
         self.store.letters.summary = manifest.letters;
+        self.store.sealed = manifest.sealed;
         manifest.origins.into_iter().for_each(|(id, origin)| self.store.letters.load_origin(id, origin));
         for (queue, summary) in manifest.summaries {
             summary.segments.iter().for_each(|(segment, messages)| self.index.add_live(*segment, *messages));
@@ -90,6 +100,11 @@ impl State {
         let mut segments = self.store.queues.values().flat_map(|stored| stored.summary.segments.keys());
         let short =
             segments.find(|number| self.index.segment(**number).is_none_or(|it| it.live() > it.messages()));
+        let truncated = self.store.sealed.iter().find(|(number, messages)| {
+            !self.is_dropped(**number)
+                && self.index.segment(**number).map_or(0, |it| it.messages()) < **messages
+        });
+        let short = short.or(truncated.map(|(number, _)| number));
         match incomplete.or(short.map(|number| format!("messages of segment {number} are missing"))) {
             Some(problem) => Err(Impossible(format!("{problem}: a segment was truncated or removed"))),
             None => Ok(()),

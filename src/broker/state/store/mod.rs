@@ -133,6 +133,8 @@ pub(in crate::broker) struct Store {
     pub(super) frozen: Option<(IdSet, FileNumber)>,
     /// Recovery took the spans in earlier segments from the checkpoint.
     pub(super) spans_before: FileNumber,
+    /// The messages that those segments had at that checkpoint.
+    sealed: BTreeMap<FileNumber, u64>,
     /// Partitions that recovery stored before it had found all their messages.
     incomplete: IdSet,
     /// For the maintenance thread.

@@ -49,7 +49,7 @@ pub fn copy_tables(
     fs: &impl Fs,
     to: &Layout,
 ) -> io::Result<Vec<Record<'static>>> {
-    let manifest = state.store.freeze(active_segment);
+    let manifest = state.store.freeze(&state.index, active_segment);
     for table in state.store.tables().filter(|table| manifest.files.contains(&table.file)) {
         let [first, second] = to.table(table.file.number).map(|path| fs.open(&path, OpenMode::Create));
         let files = [first?, second?];
