@@ -322,7 +322,8 @@ impl<F: Fs> Maintenance<F> {
 
     fn tend_filters(&mut self) -> Outcome<F::File> {
         let unwanted = std::mem::take(&mut *self.removal.unwanted_filters.lock());
-        if !unwanted.is_empty() {
+        let is_lean = self.removal.unwanted_filters.is_lean.load(std::sync::atomic::Ordering::Relaxed);
+        if self.filters.set_lean(is_lean) || !unwanted.is_empty() {
             unwanted.into_iter().for_each(|segment| self.filters.remove(segment));
             return Outcome::Filtered { filters: Some(self.filters.tiers()), more: true };
         }

@@ -80,11 +80,15 @@ pub type Frames = Vec<(u64, bytes::Bytes)>;
 
 /// Segments whose filters the next `Job::Filters` releases. `Job` is a released type and cannot gain a variant.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct UnwantedFilters(Arc<Mutex<Vec<FileNumber>>>);
+pub(crate) struct UnwantedFilters {
+    segments: Arc<Mutex<Vec<FileNumber>>>,
+    /// The second and shared filters of all segments are unwanted too.
+    pub(super) is_lean: Arc<std::sync::atomic::AtomicBool>,
+}
 
 impl UnwantedFilters {
     pub(super) fn lock(&self) -> MutexGuard<'_, Vec<FileNumber>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.segments.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -31,8 +31,8 @@ pub(crate) struct IndexMemory {
 }
 
 impl Segment {
-    pub(super) fn filter_bytes(&self) -> u64 {
-        (self.messages + self.bare) * 9 / 2
+    pub(super) fn filter_bytes(&self, is_lean: bool) -> u64 {
+        (self.messages + self.bare) * if is_lean { 3 } else { 9 } / 2
     }
 
     /// [`unindexed_bytes`] of this segment.
@@ -71,10 +71,10 @@ impl Index {
         {
             let sum =
                 if self.resting.released.contains(number) { &mut released } else { &mut memory.filters };
-            *sum += segment.filter_bytes();
+            *sum += segment.filter_bytes(self.paged.is_lean);
         }
         // A filter that several segments share is built beside their own.
-        memory.build += released + (memory.filters + released) / 3;
+        memory.build += released + if self.paged.is_lean { 0 } else { (memory.filters + released) / 3 };
         memory
     }
 }

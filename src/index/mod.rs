@@ -642,7 +642,7 @@ impl Index {
         not_before: LogTime,
     ) -> Vec<bool> {
         self.resting.count(hashes.size_hint().0.max(1));
-        if self.unfiltered_since(not_before).next().is_some() {
+        if self.paged.is_lean || self.unfiltered_since(not_before).next().is_some() {
             return hashes.map(|_| true).collect();
         }
         let keys: SmallVec<[Keys; 4]> =

@@ -1,13 +1,17 @@
 //! Bounds the memory of the Bloom filters. A segment whose filter is not in memory is searched in its index file.
 //!
 //! Filters are kept for the newest segments within the deduplication window. Older ones return while they are searched
-//! often.
+//! often. If they exceed the bound, they first become *lean*: each segment keeps only its own filter, a third of the memory,
+//! and a search asks only the segments of its partition. Without that, one large queue would make every push read files.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use super::Index;
+use super::id_query::IdQuery;
 use super::resting::FilterChange;
+use super::spans::{Span, Spans};
+use super::tiers::{Candidates, Keys};
+use super::{Index, Segment};
 use crate::types::{FileNumber, LogTime};
 
 /// Older filters are loaded if their absence could cause so many reads between two checks.
@@ -37,6 +41,7 @@ pub(super) struct Paged {
     wanted_until: LogTime,
     /// The size of the other filters at the last check.
     kept_bytes: u64,
+    pub(super) is_lean: bool,
 }
 
 impl Paged {
@@ -52,6 +57,38 @@ impl Index {
     /// The size of the filters that the last `page_filters` has kept.
     pub(crate) fn kept_filter_bytes(&self) -> u64 {
         self.paged.kept_bytes
+    }
+
+    pub(crate) fn has_lean_filters(&self) -> bool {
+        self.paged.is_lean
+    }
+
+    #[cfg(feature = "sim")]
+    pub(crate) fn set_lean_filters(&mut self, is_lean: bool) {
+        self.paged.is_lean = is_lean;
+    }
+
+    /// Whether `elsewhere` can be slow or name many segments in vain.
+    #[inline]
+    pub(crate) fn lacks_filters(&self, not_before: LogTime) -> bool {
+        self.paged.is_lean || (!self.paged.segments.is_empty() && not_before <= self.paged.newest)
+    }
+
+    /// Like `elsewhere`, for messages that are in these spans.
+    pub(crate) fn elsewhere_in(&self, spans: &Spans, query: &IdQuery) -> Candidates {
+        self.resting.count(1);
+        self.paged.count(1, query.since);
+        let keys = Keys::of(query.partition, query.hash);
+        let recent = spans.iter().rev().take_while(|span| span.last_logged >= query.since).map(Span::segment);
+        let mut candidates: Candidates = recent
+            .filter(|number| {
+                !self.tiers.rules_out(*number, keys)
+                    && self.segments.get(number).is_some_and(|it| it.rows.is_none())
+            })
+            .collect();
+        candidates.sort_unstable_by(|one, other| other.cmp(one));
+        candidates.dedup();
+        candidates
     }
 
     /// Whether a search has to read the index file of this segment, and will have to for a while.
@@ -80,12 +117,18 @@ impl Index {
         if std::mem::take(paged.searches.get_mut()) * paged.segments.len() as u64 >= READS_MAX {
             paged.wanted_until = now.plus_seconds(WANTED_SECONDS);
         }
+        let is_wanted = now < paged.wanted_until;
+        let is_useful = |segment: &Segment| is_wanted || segment.last_logged >= bound.since;
+        let useful = self.segments.values().filter(|segment| segment.indexed && is_useful(segment));
+        let full: u64 = useful.map(|segment| segment.filter_bytes(false)).sum();
+        // Building the shared filters again reads every index file, so that needs a margin.
+        paged.is_lean =
+            full + if paged.is_lean { full / 2 } else { 0 } > bound.most_bytes.max(bound.least_bytes);
         let (mut bytes, mut released, mut loaded) = (0, Vec::new(), Vec::new());
         (paged.kept_bytes, paged.newest) = (0, LogTime(0));
         for (number, segment) in self.segments.iter().rev().filter(|(_, segment)| segment.indexed) {
-            bytes += segment.filter_bytes();
-            let is_useful = segment.last_logged >= bound.since || now < paged.wanted_until;
-            if bytes <= bound.least_bytes || (is_useful && bytes <= bound.most_bytes) {
+            bytes += segment.filter_bytes(paged.is_lean);
+            if bytes <= bound.least_bytes || (is_useful(segment) && bytes <= bound.most_bytes) {
                 paged.kept_bytes = bytes;
                 loaded.extend(paged.segments.take(number));
             } else {
@@ -117,13 +160,17 @@ mod tests {
             (segment.indexed, segment.messages, segment.last_logged) = (true, 1000, LogTime(number));
         }
         let check = |index: &mut Index, filters: u64| {
-            let bound = FilterBound { since: LogTime(2), least_bytes: 4500, most_bytes: filters * 4500 };
+            let bound = FilterBound { since: LogTime(2), least_bytes: 1500, most_bytes: filters * 4500 };
             index.page_filters(LogTime(5), bound).collect::<Vec<_>>()
         };
         let numbers = |numbers: &[u64]| numbers.iter().copied().map(FileNumber).collect();
         assert_eq!(check(&mut index, 9), [FilterChange::Release(numbers(&[1]))]);
+        assert!(!index.has_lean_filters());
+        assert_eq!((check(&mut index, 1), index.has_lean_filters()), (vec![], true));
+        assert_eq!((check(&mut index, 3), index.has_lean_filters()), (vec![], true));
         assert_eq!(check(&mut index, 0), [FilterChange::Release(numbers(&[3, 2]))]);
         assert_eq!(check(&mut index, 9), [FilterChange::Load(numbers(&[3, 2]))]);
+        assert!(!index.has_lean_filters());
         index.paged.count(READS_MAX as usize, LogTime(2));
         assert_eq!(check(&mut index, 9), []);
         index.paged.count(READS_MAX as usize, LogTime(0));

@@ -232,6 +232,21 @@ impl Tiers {
         candidates
     }
 
+    /// Whether a segment has a filter that denies an id.
+    pub(super) fn rules_out(&self, segment: FileNumber, keys: Keys) -> bool {
+        self.leaf(segment).is_some_and(|leaf| !leaf.may_hold(keys))
+    }
+
+    /// Keeps only the first filter of each segment.
+    fn make_lean(&mut self) {
+        for group in self.0.values_mut().map(Arc::make_mut) {
+            (group.low, group.high) = Default::default();
+            for leaf in group.leaves.iter_mut().flatten().filter(|leaf| leaf.second.is_some()) {
+                *leaf = Arc::new(Leaf::new(leaf.filter.clone(), leaf.messages, leaf.last_logged));
+            }
+        }
+    }
+
     /// Bytes of filters.
     #[must_use]
     pub fn bytes(&self) -> u64 {

@@ -139,6 +139,7 @@ impl Accountant {
             let bound = filter_bound(state, &shares, now);
             state.index.page_filters(now, bound)
         });
+        engine.set_lean_filters(state.index.has_lean_filters());
         for change in bounded.into_iter().flatten().chain(state.index.tend_filters(now, kept_bytes)) {
             match change {
                 FilterChange::Release(segments) => engine.release_filters(segments),
@@ -183,7 +184,8 @@ fn filter_bound(state: &State, shares: &Shares, now: LogTime) -> FilterBound {
     FilterBound {
         since: seconds.map_or(LogTime(0), |seconds| now.minus_seconds(seconds)),
         least_bytes,
-        most_bytes: ((kept as f64 + change) as u64).max(limit / 16),
+        most_bytes: ((kept as f64 + change) as u64)
+            .max(limit / if state.index.has_lean_filters() { 12 } else { 16 }),
     }
 }
 

@@ -357,7 +357,10 @@ pub(super) fn open<F: Fs, R: Ring<File = F::File>>(
     maintenance.removal.tier = Arc::clone(&status.tier);
     let mut state = recovered.machine;
     #[cfg(feature = "sim")]
-    super::sim::RESIDENT.get().inspect(|partitions| state.store.limits.fix(*partitions));
+    if let Some(partitions) = super::sim::RESIDENT.get() {
+        state.store.limits.fix(partitions);
+        state.index.set_lean_filters(partitions == 1);
+    }
     options.resident_partitions.inspect(|partitions| state.store.limits.fix(*partitions));
     engine.keep_reasons_on_disk(maintenance.fs.clone(), maintenance.layout.clone(), state.reasons.totals());
     state.last_stamp = state.last_stamp.max(recovered.last_stamp);

@@ -14,6 +14,7 @@ pub(super) fn resume(state: &State, engine: &mut Engine<impl Ring>) {
     for segment in engine.take_dropped() {
         engine.drop_segment(segment);
     }
+    engine.set_lean_filters(state.index.has_lean_filters());
     engine.load_filters(state.index.unknown().filter(|segment| !state.index.is_paged(*segment)).collect());
 }
 

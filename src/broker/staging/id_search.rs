@@ -5,7 +5,6 @@
 use std::collections::VecDeque;
 
 use super::Staging;
-use crate::broker::state::Partition;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::slack::Slack;
 use crate::index::id_query::IdQuery;
@@ -43,16 +42,15 @@ impl<J: Journal> Staging<'_, J> {
             return hits;
         }
         let IdQuery { partition, hash, since, .. } = *query;
-        for segment in self.state.index.elsewhere(partition, hash, since) {
-            // Unless retention has removed messages, only the segments of the spans can have the ids.
-            let is_absent = |known: &Partition| {
-                known.start <= query.offsets.start && known.spans.iter().all(|span| span.segment() != segment)
-            };
-            if self.state.index.is_paged(segment)
-                && self.state.partitions.get(&partition).is_some_and(is_absent)
-            {
-                continue;
+        let index = &self.state.index;
+        // Unless retention has removed messages, only the segments of the spans can have the ids.
+        let segments = match index.lacks_filters(since).then(|| self.state.partitions.get(&partition)) {
+            Some(Some(known)) if known.start <= query.offsets.start => {
+                index.elsewhere_in(&known.spans, query)
             }
+            _ => index.elsewhere(partition, hash, since),
+        };
+        for segment in segments {
             let lookup = Lookup::Find { segment, partition, hash };
             let found = match self.finds.get(&lookup) {
                 Some(Found::Ids(ids)) => Some(ids),

@@ -74,6 +74,8 @@ pub struct Builder {
     sharing: Option<Sharing>,
     /// What may have become complete: tier and first segment.
     to_share: BTreeSet<(Tier, u64)>,
+    /// No second or shared filters are kept.
+    is_lean: bool,
 }
 
 impl Builder {
@@ -81,6 +83,19 @@ impl Builder {
     #[must_use]
     pub fn tiers(&self) -> Arc<Tiers> {
         Arc::new(self.tiers.clone())
+    }
+
+    /// Drops the second and shared filters, or has the shared ones built again. Returns whether that is a change.
+    pub(crate) fn set_lean(&mut self, is_lean: bool) -> bool {
+        if std::mem::replace(&mut self.is_lean, is_lean) == is_lean {
+            return false;
+        }
+        (self.sharing, self.to_share) = Default::default();
+        self.tiers.make_lean();
+        for group in self.tiers.0.keys().copied().collect::<Vec<_>>() {
+            (0..LOW).for_each(|row| self.note(FileNumber(group * HIGH + row * LOW)));
+        }
+        true
     }
 
     /// Names sealed segments that have an index file and no filter here.
@@ -100,6 +115,9 @@ impl Builder {
     }
 
     fn note(&mut self, segment: FileNumber) {
+        if self.is_lean {
+            return;
+        }
         self.to_share.insert((Tier::Low, segment.0 / LOW * LOW));
         self.to_share.insert((Tier::High, segment.0 / HIGH * HIGH));
     }
@@ -111,7 +129,7 @@ impl Builder {
         self.failed.remove(&segment);
         // What is being filled was begun with what was there before.
         self.sharing.take_if(|sharing| sharing.of.holds(segment) && sharing.is_about(segment));
-        self.tiers.insert(segment, leaf);
+        self.tiers.insert(segment, Leaf { second: leaf.second.filter(|_| !self.is_lean), ..leaf });
     }
 
     /// A segment was sealed and has its leaf.
@@ -151,7 +169,7 @@ impl Builder {
         if let Some(segment) = self.wanted.last() {
             // Where a shared filter comes soon, a second one of its own would be read for nothing.
             let is_open = self.newest.0 / LOW == segment.0 / LOW && !self.is_over(Tier::Low, segment.0);
-            return Some(if is_open { Due::Leaf(*segment) } else { Due::Filter(*segment) });
+            return Some(if is_open && !self.is_lean { Due::Leaf(*segment) } else { Due::Filter(*segment) });
         }
         loop {
             if let Some(sharing) = &self.sharing {
